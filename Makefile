@@ -68,13 +68,14 @@ BENCH ?= $(basename $(notdir $(shell grep -l __main__ tests/benchmarks/*.py)))
 bench: $(VENV)/test.stamp
 	for name in $(BENCH); do tools/as-root $(BIN)/python tests/benchmarks/$$name.py $(FLAGS); done
 
-## Check the formatting, lint rules, import contracts, types and generated files.
+## Check the formatting, lint rules, import contracts, types, generated files and names in docstrings.
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports
 	$(BIN)/mypy
 	$(BIN)/python -m tools.generate --check
+	$(BIN)/python -m tools.stale_names
 
 ## Format the code, and fix the lint errors that ruff can fix.
 format: $(VENV)/test.stamp

@@ -1,4 +1,7 @@
-"""Runs scripts on a board over SSH. The board needs a shell and coreutils, and some tests need sudo."""
+"""Run shell scripts on a board over SSH.
+
+The board needs a shell and coreutils. Some tests also need sudo.
+"""
 
 import contextlib
 import shlex
@@ -12,29 +15,42 @@ from typing import TypeVar
 import pytest
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
-# As long as sshd's LoginGraceTime: logins that were given up earlier pile up on a busy board, and keep it busy.
+# The connect timeout matches sshd's LoginGraceTime. Logins that are abandoned sooner pile up on a busy board
+# and keep it busy.
 SSH = ("ssh", "-oBatchMode=yes", "-oCompression=no", "-oConnectTimeout=120", "-oServerAliveInterval=10")
 
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 
 
-def eventually(check: Callable[[], Answer], what: str, *, seconds: float, pause: float = 0.5) -> Answer:
-    """Return the first true answer of `check`; fails naming `what` when there is none in time."""
+def eventually(check: Callable[[], Result], what: str, *, seconds: float, pause: float = 0.5) -> Result:
+    """Poll a function until it returns a true value, and return that value.
+
+    Args:
+        check: The function to poll.
+        what: The awaited condition, for the message if the test fails with a timeout.
+        seconds: The timeout.
+        pause: The interval between calls, in seconds.
+    """
     deadline = time.monotonic() + seconds
-    while not (answer := check()):
+    while not (result := check()):
         if time.monotonic() > deadline:
-            pytest.fail(f"waited {seconds:.0f} s in vain until {what}")
+            pytest.fail(f"timed out after {seconds:.0f} s waiting until {what}")
         time.sleep(pause)
-    return answer
+    return result
 
 
 @dataclass(frozen=True)
 class Board:
-    """`destination` is ssh's: `pi@192.168.1.21`. `patience` is the seconds that anything may take."""
+    """An SSH connection to a board under test.
+
+    Attributes:
+        destination: The SSH destination, such as `pi@192.168.1.21`.
+        timeout: The time limit for any single operation, in seconds.
+    """
 
     destination: str
     ssh_options: tuple[str, ...]
-    patience: float
+    timeout: float
     sudo_password: str = field(default="", repr=False)
 
     def command(self, script: str) -> list[str]:
@@ -44,9 +60,12 @@ class Board:
     def attempt(
         self, script: str, *, seconds: float = 0, root: bool = False
     ) -> "subprocess.CompletedProcess[str]":
-        """Run a script that is expected to take `seconds`.
+        """Run a script on the board and return the result without checking its exit code.
 
-        With `root`, run it through sudo, or skip the test if the user cannot use sudo.
+        Args:
+            script: The shell script.
+            seconds: The script's expected duration, which is added to the timeout.
+            root: Run the script through sudo. The test is skipped if the user cannot use sudo.
         """
         if not root:
             return self._execute(script, seconds=seconds)
@@ -65,22 +84,25 @@ class Board:
             input=f"{self.sudo_password}\n" if sends_password else "",
             capture_output=True,
             errors="replace",
-            timeout=self.patience + seconds,
+            timeout=self.timeout + seconds,
             check=False,
         )
 
     def run(self, script: str, *, seconds: float = 0, root: bool = False) -> str:
-        done = self.attempt(script, seconds=seconds, root=root)
-        if done.returncode:
-            pytest.fail(f"exit code {done.returncode}: {(done.stderr or done.stdout).strip()}\n{script}")
-        return done.stdout.strip("\0 \n")
+        """Run a script like `attempt` and return its output. Fail the test if the script fails."""
+        result = self.attempt(script, seconds=seconds, root=root)
+        if result.returncode:
+            pytest.fail(
+                f"exit code {result.returncode}: {(result.stderr or result.stdout).strip()}\n{script}"
+            )
+        return result.stdout.strip("\0 \n")
 
     def read(self, pattern: str) -> str:
-        """Return the text of the files that match, "" if there are none."""
+        """Return the contents of the board's files that match a glob, or "" if there are none."""
         return self.run(f"cat {pattern} 2>/dev/null || true")
 
     def check_sudo_password(self) -> None:
-        """Fail if a password was given and sudo refuses it."""
+        """Fail the test if a sudo password was given and sudo rejects it."""
         if self.sudo_password and self._sudo is None:
             pytest.fail(f"sudo refuses the password of {self.destination}", pytrace=False)
 
@@ -97,25 +119,28 @@ class Board:
         return self.destination.rpartition("@")[2]
 
     def disconnect(self) -> None:
-        """End the shared connection, which would wait long for a board that has gone."""
+        """Close the shared SSH connection, which would hang for a long time after a reboot."""
         subprocess.run(
             [*SSH, *self.ssh_options, "-O", "exit", self.destination], capture_output=True, check=False
         )
 
     def await_boot_after(self, boot_id: str) -> str:
-        """Return the next boot's id, once ssh answers in it."""
+        """Wait until the board accepts SSH logins after a reboot, and return the new boot ID."""
 
-        def other() -> str:
+        def new_boot_id() -> str:
             self.disconnect()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 return self.attempt(f"grep -v {boot_id} {BOOT_ID}").stdout.strip()
             return ""
 
-        return eventually(other, "the board has booted again", seconds=self.patience, pause=2)
+        return eventually(new_boot_id, "the board has booted again", seconds=self.timeout, pause=2)
 
     def clock_error(self) -> float:
-        """Return by how many seconds its clock is at least ahead of ours (negative: behind)."""
+        """Return a lower bound for the board's clock offset from this computer, in seconds.
+
+        The result is positive if the board's clock is ahead.
+        """
         before = time.time()
-        its = float(self.run("date +%s.%N"))
+        board_time = float(self.run("date +%s.%N"))
         after = time.time()
-        return its - min(max(its, before), after)
+        return board_time - min(max(board_time, before), after)

@@ -1,4 +1,7 @@
-"""Options and fixtures. A test that does more than read says so by `@pytest.mark.needs(...)`."""
+"""Define the command-line options and fixtures of the hardware tests.
+
+A test that does more than read from the board must declare that with `@pytest.mark.needs(...)`.
+"""
 
 import getpass
 import json
@@ -15,13 +18,13 @@ from .node import Cluster, Node
 from .report import Report
 
 PERMISSIONS = {
-    "write": "write a file of 64 MB in /var/tmp, with load again and again for a minute",
+    "write": "write a 64 MB file in /var/tmp (together with load, repeatedly for a minute)",
     "load": "keep all processors busy",
-    "pods": "run pods in a namespace of their own",
+    "pods": "run pods in a dedicated namespace",
     "reboot": "reboot, or cut the power if --power-off is given",
-    "crash": "crash the kernel; if the watchdog fails, somebody must pull the plug",
+    "crash": "crash the kernel (if the watchdog fails, you must power-cycle the board)",
 }
-# Measurements of an idle board first, what may lose it last.
+# Measure the idle board first, and run the tests that could make it unreachable last.
 ORDER = ("test_system", "test_storage", "test_load", "test_pods", "test_restarts")
 SUDO_PASSWORD = pytest.StashKey[str]()
 
@@ -29,24 +32,38 @@ SUDO_PASSWORD = pytest.StashKey[str]()
 def pytest_addoption(parser):
     add = parser.getgroup("boards").addoption
     allowed = "; ".join(f"{name}: {text}" for name, text in PERMISSIONS.items())
-    add("--board", action="append", default=[], metavar="USER@HOST", help="a board to test; may be repeated")
-    add("--allow", default="", metavar="LIST", help=f"what tests may do besides reading, or all. {allowed}")
-    add("--ssh-config", metavar="FILE", help="instead of ~/.ssh/config")
+    add("--board", action="append", default=[], metavar="USER@HOST", help="a board to test (can be repeated)")
+    add(
+        "--allow",
+        default="",
+        metavar="LIST",
+        help=f"what tests may do besides reading, as a comma-separated list or 'all'. {allowed}",
+    )
+    add("--ssh-config", metavar="FILE", help="an SSH configuration file to use instead of ~/.ssh/config")
     add("--ask-sudo-password", action="store_true", help="ask once for the sudo password of the boards")
     add("--sudo-password-file", type=Path, metavar="FILE", help="read the sudo password from a file instead")
-    add("--kubeconfig", default="", metavar="FILE", help="of the boards' cluster; default: kubectl's")
+    add(
+        "--kubeconfig",
+        default="",
+        metavar="FILE",
+        help="the kubeconfig of the boards' cluster (default: the same as kubectl)",
+    )
     add("--image", default="busybox:stable", help="an image with busybox that the boards have or can pull")
-    add("--power-off", metavar="COMMAND", help="cuts the power of {host}: a smart plug, a PoE port")
-    add("--power-on", metavar="COMMAND", help="gives it back")
+    add(
+        "--power-off",
+        metavar="COMMAND",
+        help="a command that turns off the power of {host}, such as through a smart plug or a PoE port",
+    )
+    add("--power-on", metavar="COMMAND", help="a command that turns the power on again")
     add(
         "--sample-seconds",
         type=int,
         default=60,
         metavar="N",
-        help="how long idle writes and load are watched",
+        help="how long to measure idle writes and to apply load",
     )
-    add("--patience", type=float, default=300, metavar="SECONDS", help="how long a boot or a pod may take")
-    add("--report", type=Path, metavar="FILE", help="save the report, too")
+    add("--patience", type=float, default=300, metavar="SECONDS", help="the timeout for a boot or a pod")
+    add("--report", type=Path, metavar="FILE", help="also write the report to this file")
 
 
 def permissions(config):
@@ -66,11 +83,15 @@ def read_sudo_password(config):
 
 def pytest_configure(config):
     if unknown := permissions(config) - PERMISSIONS.keys():
-        raise pytest.UsageError(f"--allow {','.join(unknown)}: give all, or some of {','.join(PERMISSIONS)}")
+        raise pytest.UsageError(
+            f"--allow {','.join(unknown)}: the value must be 'all' or a list from {','.join(PERMISSIONS)}"
+        )
     if bool(config.option.power_off) != bool(config.option.power_on):
-        raise pytest.UsageError("--power-off and --power-on need each other")
+        raise pytest.UsageError("--power-off and --power-on must be used together")
     config.stash[SUDO_PASSWORD] = read_sudo_password(config)
-    config.addinivalue_line("markers", "needs(*permissions): runs only if --allow names them")
+    config.addinivalue_line(
+        "markers", "needs(*permissions): run the test only if --allow grants these permissions"
+    )
     config.pluginmanager.register(Report(config.option.report))
 
 
@@ -86,7 +107,7 @@ def pytest_collection_modifyitems(config, items):
         if not needed <= permissions(config):
             item.add_marker(pytest.mark.skip(f"needs --allow {','.join(sorted(needed))}"))
         if config.pluginmanager.hasplugin("timeout"):
-            item.add_marker(pytest.mark.timeout(0))  # --patience bounds each wait.
+            item.add_marker(pytest.mark.timeout(0))  # --patience limits each wait.
 
 
 @pytest.fixture(scope="session")
@@ -96,27 +117,29 @@ def options(pytestconfig):
 
 @pytest.fixture
 def note(record_property):
-    """Put a finding into the report."""
+    """Return a function that adds a measurement to the test's row in the report."""
     return lambda text: record_property("measured", text)
 
 
 @pytest.fixture(scope="session")
 def board(request, options):
-    words = ["-F", options.ssh_config] if options.ssh_config else []
+    ssh_options = ["-F", options.ssh_config] if options.ssh_config else []
     with tempfile.TemporaryDirectory() as folder:
         if sys.platform != "win32":
-            # One login for all: each one writes to the card.
-            words += ["-oControlMaster=auto", f"-oControlPath={folder}/ssh", "-oControlPersist=120"]
-        made = Board(request.param, tuple(words), options.patience, request.config.stash[SUDO_PASSWORD])
-        made.run("true")
-        made.check_sudo_password()
-        yield made
-        made.disconnect()
+            # Share one SSH connection, because every login writes to the SD card.
+            ssh_options += ["-oControlMaster=auto", f"-oControlPath={folder}/ssh", "-oControlPersist=120"]
+        connection = Board(
+            request.param, tuple(ssh_options), options.patience, request.config.stash[SUDO_PASSWORD]
+        )
+        connection.run("true")
+        connection.check_sudo_password()
+        yield connection
+        connection.disconnect()
 
 
 @pytest.fixture(scope="session")
 def node(board, options):
-    """The board's Node, found by its boot id: names and machine ids may be those of another board."""
+    """Find the board's Node by boot ID, because names and machine IDs may not be unique."""
     cluster = Cluster(options.kubeconfig, options.patience)
     boot_id = board.read(BOOT_ID)
     nodes = cluster.get("nodes")
@@ -126,26 +149,28 @@ def node(board, options):
             return Node(
                 cluster, each["metadata"]["name"], address, f"hw-tests-{secrets.token_hex(3)}", options.image
             )
-    # Who names a cluster or allows pods expects a node.
+    # A user who passes a kubeconfig or allows pods expects the board to be a node.
     give_up = (
         pytest.fail
         if options.kubeconfig or options.allow == "all" or "pods" in options.allow
         else pytest.skip
     )
     return give_up(
-        "the board is no node of this cluster" if nodes else "no cluster answers: check --kubeconfig"
+        "the board is not a node of this cluster" if nodes else "cannot reach the cluster. Check --kubeconfig"
     )
 
 
 @pytest.fixture(scope="session")
 def pods(node, options):
-    """The node, with a namespace for pods and the image pulled."""
+    """Return the board's Node after creating a test namespace and pulling the image."""
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": node.namespace}}
     node.cluster.kubectl("apply", "-f", "-", stdin=json.dumps(namespace))
     try:
         account = f"namespaces/{node.namespace}/serviceaccounts/default"
         eventually(
-            lambda: node.cluster.get(account), "the namespace has its account", seconds=options.patience
+            lambda: node.cluster.get(account),
+            "the namespace has its default ServiceAccount",
+            seconds=options.patience,
         )
         assert node.run_pod("first", "echo hello") == "hello"
         yield node
@@ -155,7 +180,7 @@ def pods(node, options):
 
 @pytest.fixture(scope="session")
 def web(pods):
-    """A web server in a pod; the seconds it took to answer."""
+    """Start a web server pod, and return the seconds until its first response."""
     start = time.monotonic()
     pods.start_web()
     return time.monotonic() - start

@@ -1,4 +1,4 @@
-"""A board as its cluster sees it, through kubectl; and the pods that tests put on it."""
+"""Inspect a board's Node and run test pods on it, using kubectl."""
 
 import http.client
 import json
@@ -28,30 +28,34 @@ exec httpd -f -p {PORT}
 class Cluster:
     """Runs kubectl, or edgekube's built-in commands if kubectl is not installed.
 
-    Use only the commands and flags that both have (see docs/cli.md). An empty `kubeconfig` selects the default.
+    Use only the commands and flags that both support (see docs/cli.md). An empty `kubeconfig` selects the
+    default.
     """
 
     kubeconfig: str
-    patience: float
+    timeout: float
 
-    def attempt(self, *words: str, stdin: str = "") -> "subprocess.CompletedProcess[str]":
+    def attempt(self, *arguments: str, stdin: str = "") -> "subprocess.CompletedProcess[str]":
         path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
         program = shutil.which("kubectl", path=path) or shutil.which("edgekube", path=path)
         if not program:
             pytest.skip("requires kubectl or edgekube on PATH")
-        command = [program, f"--kubeconfig={self.kubeconfig}", *words]
+        command = [program, f"--kubeconfig={self.kubeconfig}", *arguments]
         return subprocess.run(
-            command, input=stdin, capture_output=True, text=True, timeout=self.patience, check=False
+            command, input=stdin, capture_output=True, text=True, timeout=self.timeout, check=False
         )
 
-    def kubectl(self, *words: str, stdin: str = "") -> str:
-        done = self.attempt(*words, stdin=stdin)
-        if done.returncode:
-            pytest.fail(f"kubectl {' '.join(words)}: {done.stderr.strip()}")
-        return done.stdout
+    def kubectl(self, *arguments: str, stdin: str = "") -> str:
+        result = self.attempt(*arguments, stdin=stdin)
+        if result.returncode:
+            pytest.fail(f"kubectl {' '.join(arguments)}: {result.stderr.strip()}")
+        return result.stdout
 
     def get(self, path: str) -> dict[str, Any]:
-        """Return an object below /api/v1; an empty one without an answer, as when the board is the server, too."""
+        """Return the object at a path below /api/v1, or an empty dict if the request fails.
+
+        Failures are expected while a board that is also the server reboots.
+        """
         return json.loads(
             self.attempt("get", "--request-timeout=20s", "--raw", f"/api/v1/{path}").stdout or "{}"
         )
@@ -59,7 +63,7 @@ class Cluster:
 
 @dataclass(frozen=True)
 class Node:
-    """A board's Node; its test pods run `image` in `namespace`."""
+    """The Node of a board under test. Its test pods run `image` in `namespace`."""
 
     cluster: Cluster
     name: str
@@ -71,7 +75,10 @@ class Node:
         return self.cluster.get(f"nodes/{self.name}").get("status", {})
 
     def is_ready(self, boot_id: str) -> bool:
-        """Whether it is Ready in that boot: after a power cut the last report stands for a while."""
+        """Return True if the node has reported Ready during the given boot.
+
+        After a power cut, the status from the previous boot remains for a while.
+        """
         status = self.status()
         conditions = {each["type"]: each["status"] for each in status.get("conditions", ())}
         return conditions.get("Ready") == "True" and status["nodeInfo"]["bootID"] == boot_id
@@ -90,30 +97,32 @@ class Node:
         self.cluster.kubectl("-n", self.namespace, "apply", "-f", "-", stdin=json.dumps(pod))
 
     def run_pod(self, name: str, script: str, **more: Any) -> str:
-        """Run a pod to its end and return its log."""
+        """Run a shell script in a pod, wait until the pod terminates, and return its log."""
 
         def has_ended() -> bool:
             status = self.cluster.get(f"namespaces/{self.namespace}/pods/{name}").get("status", {})
             for each in status.get("containerStatuses", ()):
                 waiting = each["state"].get("waiting", {})
                 assert waiting.get("reason") != "ImagePullBackOff", (
-                    f"{self.image} cannot be pulled: give --image"
+                    f"{self.image} cannot be pulled. Choose another image with --image"
                 )
             return status.get("phase") in {"Succeeded", "Failed"}
 
         self.create_pod(name, script, **more)
-        eventually(has_ended, f"the pod {name} has ended", seconds=self.cluster.patience, pause=1)
+        eventually(has_ended, f"the pod {name} has terminated", seconds=self.cluster.timeout, pause=1)
         return self.cluster.kubectl("-n", self.namespace, "logs", name).strip()
 
     def start_web(self) -> None:
-        """Start a web server on a port of the board, and wait for its answer."""
+        """Start a web server pod on a host port of the board, and wait until it responds."""
         ports = [{"containerPort": PORT, "hostPort": PORT}]
         limits = {"memory": str(MEMORY_LIMIT)}
         self.create_pod("web", WEB, restart="Always", ports=ports, resources={"limits": limits})
-        eventually(lambda: self.ask_web("boot"), "the pod answers", seconds=self.cluster.patience, pause=0.1)
+        eventually(
+            lambda: self.fetch_from_web("boot"), "the pod responds", seconds=self.cluster.timeout, pause=0.1
+        )
 
-    def ask_web(self, name: str) -> str:
-        """Return a file of the web server, "" without an answer."""
+    def fetch_from_web(self, name: str) -> str:
+        """Fetch a file from the web server pod. Return "" if the server does not respond."""
         connection = http.client.HTTPConnection(self.address, PORT, timeout=3)
         try:
             connection.request("GET", f"/{name}")

@@ -1,4 +1,7 @@
-"""The report: a Markdown table for each board. Addresses and user names are left out, so that it can be posted."""
+"""Write the hardware test report, with one Markdown table for each board.
+
+IP addresses and user names are removed, so that the report can be posted publicly.
+"""
 
 import re
 from pathlib import Path
@@ -10,7 +13,11 @@ ADDRESS = re.compile(r"(\S+@)?(\b\d{1,3}(\.\d{1,3}){3}\b|\b[0-9a-f]{4}(:[0-9a-f]
 
 
 class Report:
-    """A pytest plug-in. A row is a test: its docstring's first line, its outcome, and what it gave to `note`."""
+    """A pytest plugin that adds one table row for each test.
+
+    A row contains the first line of the test's docstring, the outcome, and the measurements that the test
+    passed to `note`.
+    """
 
     def __init__(self, file: Path | None) -> None:
         self.file = file
@@ -34,7 +41,9 @@ class Report:
         for number, rows in enumerate(self.rows.values(), 1):
             lines += [f"### Board {number}", "", "| test | result | measured |", "|---|---|---|", *rows, ""]
         terminalreporter.section("edgekube hardware report")
-        terminalreporter.line("\n".join(lines) or "name a board: pytest hw_tests --board pi@192.168.1.21")
+        terminalreporter.line(
+            "\n".join(lines) or "specify a board to test: pytest hw_tests --board pi@192.168.1.21"
+        )
         if self.file and lines:
             self.file.parent.mkdir(parents=True, exist_ok=True)
             self.file.write_text("\n".join(lines), encoding="utf-8")

@@ -1,4 +1,7 @@
-"""Temperature, processor clock, voltage and throttling, from sysfs and from a Pi's `vcgencmd`."""
+"""Read a board's temperature, CPU frequency, voltage and throttling flags.
+
+The values come from sysfs and from the Raspberry Pi's `vcgencmd`.
+"""
 
 import re
 from dataclasses import dataclass
@@ -8,22 +11,24 @@ from .board import Board
 SCRIPT = """
 grep -sH . /sys/class/thermal/thermal_zone*/temp /sys/class/hwmon/*/in0_lcrit_alarm \
     /sys/devices/system/cpu/cpu0/cpufreq/scaling_cur_freq || true
-for question in get_throttled measure_volts 'pmic_read_adc EXT5V_V'; do vcgencmd $question 2>/dev/null || true; done
+for question in get_throttled measure_volts 'pmic_read_adc EXT5V_V'; do \
+vcgencmd $question 2>/dev/null || true; done
 """
-# By unit: the pattern, and what to divide by.
-FIGURES = {
+# For each unit, the pattern that finds a value and the divisor that converts it.
+MEASUREMENTS = {
     "°C": (r"/temp:(-?\d+)", 1000),
     "MHz": (r"scaling_cur_freq:(\d+)", 1000),
     "V core": (r"volt=([\d.]+)V", 1),
     "V supply": (r"EXT5V_V volt\(\d+\)=([\d.]+)V", 1),
 }
-# The bits of get_throttled; 16 bits higher they say that it has happened since the boot.
+# The names of the low bits of get_throttled. The same bits shifted by 16 mean that the condition has occurred
+# since boot.
 FLAGS = ("under-voltage", "frequency capped", "throttled", "soft temperature limit")
 
 
 @dataclass(frozen=True)
 class Readings:
-    """What SCRIPT printed, once or many times."""
+    """The output of one or more runs of SCRIPT."""
 
     text: str
 
@@ -34,7 +39,10 @@ class Readings:
 
     @property
     def faults(self) -> list[str]:
-        """What a better supply or a cooler must mend. A Pi 3 B+ meets its soft limit at 60 °C by design."""
+        """The active flags that call for a better power supply or better cooling.
+
+        The soft temperature limit is excluded, because a Pi 3 B+ reaches it at 60 °C by design.
+        """
         return [name for name in self.flags(0) if name != FLAGS[-1]]
 
 
@@ -43,9 +51,9 @@ def sample(board: Board) -> Readings:
 
 
 def summary(readings: Readings) -> str:
-    """Return the range of each figure; "" without sensors."""
+    """Summarize the range of each measurement. Return "" if the board has no sensors."""
     parts = []
-    for unit, (pattern, divisor) in FIGURES.items():
+    for unit, (pattern, divisor) in MEASUREMENTS.items():
         if values := [round(float(each) / divisor, 2) for each in re.findall(pattern, readings.text)]:
             parts.append(f"{' to '.join(f'{each:g}' for each in sorted({min(values), max(values)}))} {unit}")
     if "throttled=" in readings.text:

@@ -1,4 +1,7 @@
-"""Supply and cooling with all processors busy. The load ends by itself, also if the connection breaks."""
+"""Test the power supply and cooling while all CPUs are busy.
+
+The load stops by itself, even if the SSH connection breaks.
+"""
 
 import pytest
 
@@ -6,7 +9,7 @@ from .sensors import SCRIPT, Readings, summary
 
 
 @pytest.mark.needs("load")
-def test_under_load(board, options, note):
+def test_board_has_no_undervoltage_or_throttling_under_load(board, options, note):
     """Temperature, throttling and voltage under load."""
     seconds = options.sample_seconds
     script = f"""

@@ -1,4 +1,4 @@
-"""Pods on the board: how fast they start, and what they can reach."""
+"""Measure how fast pods start on the board, and check their network and device access."""
 
 import contextlib
 import http.client
@@ -18,13 +18,13 @@ DEVICES = {
 }
 
 
-def test_pod_start(pods, web, note):
+def test_pod_starts_with_memory_limit_applied(pods, web, note):
     """Pod start."""
-    note(f"{web:.1f} s from kubectl apply to its first answer, with the image there")
-    assert pods.ask_web("limit") == str(MEMORY_LIMIT), "its memory limit does not hold"
+    note(f"{web:.1f} s from kubectl apply to the first response, with the image already pulled")
+    assert pods.fetch_from_web("limit") == str(MEMORY_LIMIT), "the pod's memory limit is not applied"
 
 
-def test_pod_throughput(pods, web, note):
+def test_download_throughput_from_a_pod_can_be_measured(pods, web, note):
     """Network throughput from a pod."""
     with contextlib.closing(http.client.HTTPConnection(pods.address, PORT, timeout=60)) as connection:
         connection.request("GET", "/zeros")
@@ -32,13 +32,13 @@ def test_pod_throughput(pods, web, note):
             assert response.status == 200
             start = time.monotonic()
             size = 0
-            while time.monotonic() - start < 3 and (piece := response.read(1 << 16)):
-                size += len(piece)
+            while time.monotonic() - start < 3 and (chunk := response.read(1 << 16)):
+                size += len(chunk)
     note(f"{size * 8e-6 / (time.monotonic() - start):.0f} Mbit/s")
 
 
 @pytest.mark.parametrize("kind", DEVICES)
-def test_device(board, pods, kind, note):
+def test_pod_can_open_board_device(board, pods, kind, note):
     """{kind} in a pod.
 
     The device is opened and closed: no pin is driven, and nothing is sent on a bus.
@@ -47,12 +47,12 @@ def test_device(board, pods, kind, note):
         pytest.skip(f"the board has no {DEVICES[kind]}")
     resource = f"edgekube.io/{kind.lower()}"
     if pods.status()["allocatable"].get(resource, "0") != "0":
-        way = f"as {resource}"
+        access = f"as {resource}"
         fields = {"resources": {"limits": {resource: "1"}}}
     else:
-        way = "privileged"
+        access = "privileged"
         fields = {"securityContext": {"privileged": True}}
     script = f"for each in {DEVICES[kind]}; do test -c $each && true <> $each && echo opened $each; done"
     log = pods.run_pod(kind.lower(), script, **fields)
-    note(f"{way}: {log}")
-    assert "opened /dev/" in log, "the pod cannot open it"
+    note(f"{access}: {log}")
+    assert "opened /dev/" in log, "the pod cannot open the device"

@@ -1,4 +1,4 @@
-"""The board goes down and must come back by itself: a power cut or a reboot, and a kernel that hangs."""
+"""Test that the board recovers by itself from a power cut, a reboot and a kernel hang."""
 
 import shlex
 import subprocess
@@ -11,13 +11,17 @@ import pytest
 
 from .board import BOOT_ID, eventually
 
-# Long enough for a supply's capacitors to drain.
+# This is long enough for the capacitors of a power supply to drain.
 OFF_SECONDS = 5
 
 
 @dataclass(frozen=True)
 class Restart:
-    """Seconds from `cause` until each sign of life, and the clock's error at the first login."""
+    """The measurements of one restart.
+
+    `ssh`, `ready` and `answer` are the seconds from `cause` until SSH worked, the node was Ready, and the pod
+    responded. `clock_error` is the board's clock offset in seconds at the first login.
+    """
 
     cause: str
     ssh: float
@@ -27,18 +31,24 @@ class Restart:
 
 
 def expendable_boot(board):
-    """Return the boot id of a board whose kernel is neither this computer's nor a container's host's."""
+    """Return the board's boot ID, or skip the test if restarting the board is unsafe.
+
+    It is unsafe if the board is a container or is the computer that runs these tests.
+    """
     boot_id = board.read(BOOT_ID)
     own = Path(BOOT_ID)
     if (own.exists() and own.read_text().strip() == boot_id) or board.attempt(
         "systemd-detect-virt -c"
     ).stdout != "none\n":
-        pytest.skip("its kernel is not its own, or runs these tests")
+        pytest.skip("the board is a container, or is the computer that runs these tests")
     return boot_id
 
 
 def take_down(board, options):
-    """Return what was done, at the moment from which the boot is timed."""
+    """Reboot or power-cycle the board, and return a description of the method.
+
+    The boot is timed from the moment this function returns.
+    """
     if not options.power_off:
         board.attempt("systemctl reboot", root=True)
         return "the reboot command (no --power-off)"
@@ -65,7 +75,7 @@ def restart(board, pods, web, options):
 
     with ThreadPoolExecutor() as threads:
         answer = threads.submit(
-            seconds_until, lambda: pods.ask_web("boot") not in {"", old}, "the pod answers"
+            seconds_until, lambda: pods.fetch_from_web("boot") not in {"", old}, "the pod responds"
         )
         new = board.await_boot_after(old)
         ssh = time.monotonic() - start
@@ -75,10 +85,11 @@ def restart(board, pods, web, options):
 
 
 @pytest.mark.needs("pods", "reboot")
-def test_comes_back(board, restart, note):
+def test_node_and_pod_recover_after_board_restart(board, restart, note):
     """From power to Ready and to a pod's first answer."""
     note(
-        f"after {restart.cause}: ssh {restart.ssh:.0f} s, Ready {restart.ready:.0f} s, answer {restart.answer:.0f} s"
+        f"after {restart.cause}: ssh {restart.ssh:.0f} s, Ready {restart.ready:.0f} s, first "
+        f"response {restart.answer:.0f} s"
     )
     restarts = board.run("systemctl show --value -p NRestarts edgekube-agent")
     journal = "journalctl --boot --unit edgekube-agent --output short-monotonic --lines 200"
@@ -86,20 +97,22 @@ def test_comes_back(board, restart, note):
 
 
 @pytest.mark.needs("pods", "reboot")
-def test_clock_after_boot(board, restart, note):
+def test_board_clock_is_corrected_after_restart(board, restart, note):
     """Clock after a cold boot."""
     note(f"{restart.clock_error:+.0f} s at the first login after {restart.cause}")
-    eventually(lambda: abs(board.clock_error()) < 60, "the clock is right", seconds=board.patience, pause=2)
+    eventually(
+        lambda: abs(board.clock_error()) < 60, "the board's clock is correct", seconds=board.timeout, pause=2
+    )
     note(f"then {board.clock_error():+.1f} s")
 
 
 @pytest.mark.needs("crash")
-def test_watchdog_resets(board, note):
+def test_watchdog_resets_board_after_kernel_hang(board, note):
     """Watchdog resets a kernel that hangs."""
     old = expendable_boot(board)
     if board.read("/sys/class/watchdog/watchdog0/state") != "active":
-        pytest.skip("no watchdog is armed: the board would not come back")
-    # Without kernel.panic the kernel stays as it is, and only the watchdog can end that.
+        pytest.skip("no watchdog is armed, so the board would not recover")
+    # With kernel.panic set to 0, the kernel hangs after the crash until the watchdog resets the board.
     crash = "sleep 2; sync; echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger"
     board.run(f"test -w /proc/sysrq-trigger; systemd-run --quiet sh -ec '{crash}'", root=True)
     start = time.monotonic()

@@ -1,4 +1,4 @@
-"""The boot medium: what it is, how fast, and how fast it wears."""
+"""Identify the board's boot medium, and measure its speed and daily writes."""
 
 import re
 
@@ -7,17 +7,17 @@ import pytest
 from .board import BOOT_ID
 
 SECTOR_BYTES = 512
-# A tenth of what the slowest speed class promises: below it a card is failing, or a fake.
-LEAST_MB_PER_SECOND = 0.2
-MOST_GB_A_DAY = 20
+# This is a tenth of the slowest SD speed class. A slower card is failing or counterfeit.
+MIN_MB_PER_SECOND = 0.2
+MAX_GB_PER_DAY = 20
 SCRATCH = 'file=$(mktemp -p /var/tmp); exec 3<>"$file"; rm "$file"; file=/proc/$$/fd/3'
 
 
 @pytest.fixture(scope="session")
 def disk(board):
-    """The name of the whole device under the root file system."""
+    """Return the name of the block device that contains the root file system."""
     names = board.attempt('lsblk -snro KNAME "$(findmnt -nvo SOURCE /)"').stdout.split()
-    return names[-1] if names else pytest.skip("the root file system is on no block device")
+    return names[-1] if names else pytest.skip("the root file system is not on a block device")
 
 
 def timed(board, script, *, root=False):
@@ -27,11 +27,12 @@ def timed(board, script, *, root=False):
     return int(size), float(seconds)
 
 
-def test_medium(board, disk, note):
+def test_root_file_system_is_writable(board, disk, note):
     """Boot medium."""
     note(
         board.run(
-            f"lsblk -dno NAME,TRAN,SIZE,MODEL /dev/{disk}; cd /sys/block/{disk}; cat device/name device/date 2>&- || true"
+            f"lsblk -dno NAME,TRAN,SIZE,MODEL /dev/{disk}; cd /sys/block/{disk}; "
+            "cat device/name device/date 2>&- || true"
         )
     )
     kind, used, flags = board.run("findmnt -no FSTYPE,USE%,OPTIONS /").split()
@@ -39,7 +40,7 @@ def test_medium(board, disk, note):
     assert "rw" in flags.split(","), "the root file system is read-only"
 
 
-def test_flash_writes(board, disk, options, note):
+def test_daily_flash_writes_of_an_idle_node_stay_below_the_limit(board, disk, options, note):
     """Flash bytes a day."""
     seconds = options.sample_seconds
     counter = f"cat /sys/block/{disk}/stat"
@@ -50,28 +51,30 @@ def test_flash_writes(board, disk, options, note):
     daily = (after - before) / seconds * 86400
     note(f"{daily / 1e6:.0f} MB a day, from {after - before} bytes in {seconds} s")
     note(f"{after / 1e6:.0f} MB in the {float(uptime.split()[0]) / 3600:.1f} h since the boot")
-    # A shorter sample may be one burst.
-    assert seconds < 60 or daily < MOST_GB_A_DAY * 1e9, "that wears out an SD card"
+    # A sample shorter than a minute may consist of a single burst of writes.
+    assert seconds < 60 or daily < MAX_GB_PER_DAY * 1e9, "this write rate wears out an SD card"
 
 
-def test_read_speed(board, disk, note):
+def test_boot_medium_meets_minimum_read_speed(board, disk, note):
     """Read speed."""
     size, seconds = timed(board, f"dd if=/dev/{disk} of=/dev/null bs=4M count=16 iflag=direct", root=True)
     note(f"{size / seconds / 1e6:.1f} MB/s")
-    assert size / seconds / 1e6 > LEAST_MB_PER_SECOND, "replace the card"
+    assert size / seconds / 1e6 > MIN_MB_PER_SECOND, "the card reads too slowly and should be replaced"
 
 
 @pytest.mark.needs("write")
-def test_write_speed(board, note):
+def test_boot_medium_meets_minimum_write_and_sync_speed(board, note):
     """Write speed and sync time."""
     size, seconds = timed(board, f"{SCRATCH}; dd if=/dev/zero of=$file bs=4M count=16 conv=fsync")
     _, syncing = timed(board, f"{SCRATCH}; dd if=/dev/zero of=$file bs=4k count=100 oflag=dsync")
     note(f"{size / seconds / 1e6:.1f} MB/s; {syncing * 10:.1f} ms a sync of 4 KiB (mean of 100)")
-    assert size / seconds / 1e6 > LEAST_MB_PER_SECOND and syncing < 100, "replace the card"
+    assert size / seconds / 1e6 > MIN_MB_PER_SECOND and syncing < 100, (
+        "the card writes too slowly and should be replaced"
+    )
 
 
 @pytest.mark.needs("write", "load")
-def test_heavy_writes(board, note):
+def test_heavy_disk_writes_do_not_trigger_the_hardware_watchdog(board, note):
     """Heavy writes do not trip the watchdog."""
     if board.read("/sys/class/watchdog/watchdog0/state") != "active":
         pytest.skip("no watchdog is armed")

@@ -1,4 +1,4 @@
-"""What a board is, and what its kernel says of it. All of this only reads."""
+"""Check the board's model, kernel features, sensors and clock without changing anything."""
 
 import json
 import subprocess
@@ -12,7 +12,7 @@ from .sensors import sample, summary
 WATCHDOG = "/sys/class/watchdog/watchdog0"
 
 
-def test_model(board, note):
+def test_board_architecture_is_supported(board, note):
     """Model."""
     note(board.read("/proc/device-tree/model") or board.read("/sys/class/dmi/id/product_name") or "unknown")
     machine, cores, page, kib = board.run(
@@ -23,63 +23,63 @@ def test_model(board, note):
     assert machine != "armv6l", "edgekube needs ARMv7 or later"
 
 
-def test_cgroups(board, note):
+def test_required_cgroup_controllers_are_enabled(board, note):
     """Cgroup controllers."""
     unified = board.read("/sys/fs/cgroup/cgroup.controllers")
     controllers = (unified or board.run("ls /sys/fs/cgroup")).split()
     note(f"version {2 if unified else 1}: {' '.join(controllers)}")
     assert {"cpu", "memory", "pids"} <= set(controllers), (
-        "limits do not hold: sudo edgekube board prepare, reboot"
+        "resource limits cannot be enforced. Run `sudo edgekube board prepare` and reboot"
     )
 
 
-def test_board_check(board, note):
+def test_board_check_command_finds_no_fatal_problems(board, note):
     """`edgekube board check`."""
     if board.attempt("command -v edgekube").returncode:
         pytest.skip("edgekube is not installed")
     done = board.attempt("edgekube board check -o json", root=True)
     assert done.stdout, done.stderr
     note("; ".join(each["problem"] for each in json.loads(done.stdout)["problems"]) or "no problems")
-    assert done.returncode == 0, "run it on the board for the remedies"
+    assert done.returncode == 0, "run `sudo edgekube board check` on the board to see the fixes"
 
 
-def test_node(board, node, note):
+def test_node_on_the_board_under_test_is_ready(board, node, note):
     """Node."""
     status = node.status()
     note("{kubeletVersion}, {containerRuntimeVersion}".format(**status["nodeInfo"]))
     note(", ".join(each["type"] for each in status["conditions"] if each["status"] == "True"))
     process = board.read("/proc/$(systemctl show --value -p MainPID edgekube-agent)/status").split()
     if "VmRSS:" in process:
-        note(f"the agent takes {int(process[process.index('VmRSS:') + 1]) >> 10} MiB")
-    assert node.is_ready(board.read(BOOT_ID)), "it is not Ready"
+        note(f"the agent uses {int(process[process.index('VmRSS:') + 1]) >> 10} MiB")
+    assert node.is_ready(board.read(BOOT_ID)), "the node is not Ready"
 
 
-def test_sensors(board, note):
+def test_idle_board_has_no_undervoltage_or_throttling(board, note):
     """Temperature and voltage now."""
     readings = sample(board)
     note(summary(readings) or pytest.skip("the board has no sensors"))
     assert not readings.faults, ", ".join(readings.faults)
 
 
-def test_clock(board, note):
+def test_board_clock_is_accurate_to_one_minute(board, note):
     """Clock."""
     error = board.clock_error()
     note(f"{error:+.1f} s against this computer; RTC: {board.read('/sys/class/rtc/rtc0/name') or 'none'}")
-    assert abs(error) < 60, "it is wrong"
+    assert abs(error) < 60, "the board's clock is off by more than a minute"
 
 
-def test_watchdog_is_armed(board, note):
+def test_hardware_watchdog_is_active(board, note):
     """Watchdog is armed."""
     state = board.read(f"{WATCHDOG}/state") or pytest.skip("the kernel shows no watchdog")
     note(f"{board.read(f'{WATCHDOG}/identity')}, {state}, {board.read(f'{WATCHDOG}/timeout')} s")
-    assert state == "active", "nothing feeds it: sudo edgekube board prepare"
+    assert state == "active", "the watchdog is not armed. Run: sudo edgekube board prepare"
 
 
-def test_network(board, note):
+def test_board_transfers_data_over_ssh_in_both_directions(board, note):
     """Network throughput through ssh."""
     data = bytes(16 << 20)
     for direction, script, sent in [("from", f"head -c {len(data)} /dev/zero", b""), ("to", "wc -c", data)]:
         start = time.monotonic()
-        answer = subprocess.check_output(board.command(script), input=sent, timeout=board.patience)
+        answer = subprocess.check_output(board.command(script), input=sent, timeout=board.timeout)
         note(f"{len(data) * 8e-6 / (time.monotonic() - start):.0f} Mbit/s {direction} the board")
         assert (int(answer) if sent else len(answer)) == len(data)

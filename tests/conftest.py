@@ -1,4 +1,4 @@
-"""Fixtures every package may use: an API server in this process, a network namespace for one test."""
+"""Shared pytest configuration and fixtures, such as an in-process API server and a network namespace."""
 
 import asyncio
 import gc
@@ -29,21 +29,22 @@ pytest.register_assert_rewrite("tests.support")
 from tests.support.steady_loop import CHECKS_PER_SLICE, SteadyLoop  # noqa: E402
 from tests.support.tasks import running  # noqa: E402
 
-# A run of the suite is the same on every machine; `make system-test SUITE=fuzz` looks for new examples.
-PATIENT = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.register_profile("repeatable", PATIENT, derandomize=True)
-settings.register_profile("search", PATIENT, max_examples=1000)
+# By default, every machine generates the same examples. `make system-test SUITE=fuzz` searches for new ones.
+NO_TIME_LIMITS = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("repeatable", NO_TIME_LIMITS, derandomize=True)
+settings.register_profile("search", NO_TIME_LIMITS, max_examples=1000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "repeatable"))
 if settings().derandomize:
-    # Else hypothesis also draws literals of whichever modules a process happens to have loaded; it has no setting for it.
+    # Hypothesis also draws literals from the modules that happen to be loaded, and has no setting to disable
+    # that.
     providers._get_local_constants = providers.Constants
 
-MASTER = User("system:kube-controller-manager", ("system:masters",))
+CONTROLLER_MANAGER = User("system:kube-controller-manager", ("system:masters",))
 WRITES = frozenset({"create", "update", "patch", "delete", "deletecollection"})
 
 
 def pytest_sessionstart() -> None:
-    """Let the garbage collector rest while modules and tests are made, which stay."""
+    """Disable garbage collection during test collection, which creates only long-lived objects."""
     gc.disable()
 
 
@@ -52,13 +53,17 @@ def pytest_asyncio_loop_factories() -> dict[str, type[SteadyLoop]]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Let virtual time leap at once: looptime's 42 idle turns before each leap took half of these tests' time."""
+    """Make virtual time advance without delay.
+
+    By default, looptime runs 42 idle event loop iterations before each jump, which took half of these tests'
+    run time.
+    """
     if item.get_closest_marker("looptime"):
         item.add_marker(pytest.mark.looptime(noop_cycles=0))
 
 
 def pytest_collection_finish() -> None:
-    """Keep the collector from going through all modules and tests again and again."""
+    """Enable garbage collection again, and exclude the collected modules and tests from it."""
     gc.freeze()
     gc.enable()
 
@@ -78,8 +83,8 @@ def deterministic_time_budget() -> Iterator[None]:
         yield
 
 
-class Counting:
-    """A transport that notes what was written through it."""
+class RecordingTransport:
+    """A transport wrapper that records each write request in `writes`."""
 
     def __init__(self, transport, writes=None):
         self.transport = transport
@@ -101,7 +106,7 @@ def schemas() -> Schemas:
 
 @pytest.fixture
 def namespace() -> Iterator[Path]:
-    """Run the test in a network namespace of its own, as the node's."""
+    """Run the test in a new network namespace that stands in for the node's."""
     path = Path(f"/run/netns/ekt-{uuid.uuid4().hex[:8]}")
     netns.create(path)
     with Path("/proc/thread-self/ns/net").open("rb") as home:
@@ -110,14 +115,17 @@ def namespace() -> Iterator[Path]:
             yield path
         finally:
             netns.enter(Path(f"/proc/self/fd/{home.fileno()}"))
-            # The kernel takes apart whole namespaces much faster than their interfaces one by one.
+            # The kernel deletes a whole namespace much faster than its interfaces one by one.
             for each in path.parent.glob(f"{path.name}*"):
                 netns.remove(each)
 
 
 @pytest.fixture(scope="session")
 def started_store(schemas) -> Callable[[str], MemoryStore]:
-    """Make a store as an API server's first start leaves it, for a Service range: starting takes most tests' time."""
+    """Return a function that creates a bootstrapped store for a Service CIDR.
+
+    The records are cached, because bootstrapping an API server would take most of a test's run time.
+    """
 
     async def first_start(service_cidr: str):
         store = MemoryStore()
@@ -125,7 +133,7 @@ def started_store(schemas) -> Callable[[str], MemoryStore]:
         async with running(server.run()):
             await asyncio.wait_for(server.ready.wait(), 10)
             config = BootstrapConfig(address="192.0.2.1", service_cidr=service_cidr.partition(",")[0])
-            await bootstrap(Client(server.local(MASTER)), config)
+            await bootstrap(Client(server.local(CONTROLLER_MANAGER)), config)
             return (await store.list("")).records
 
     @cache
@@ -138,25 +146,25 @@ def started_store(schemas) -> Callable[[str], MemoryStore]:
 
 @pytest.fixture
 def api_store(started_store, api_config) -> MemoryStore:
-    """What `api_server` keeps its objects in."""
+    """Return the store that `api_server` uses."""
     return started_store(api_config.service_cidr)
 
 
 @pytest.fixture
 def api_config() -> ApiServerConfig:
-    """What `api_server` is configured with; a test may parametrize it."""
+    """Return the configuration of `api_server`. A test can parametrize this fixture."""
     return ApiServerConfig()
 
 
 @pytest.fixture
 def summaries() -> dict[str, bytes]:
-    """What nodes said of their usage, by name."""
+    """Return the stats summaries that nodes have reported, by node name."""
     return {}
 
 
 @pytest.fixture
 async def api_server(schemas, api_config, api_store, summaries):
-    """The API server with the namespaces every cluster has."""
+    """Yield a running API server that has the default namespaces."""
     server = ApiServer(api_store, schemas, api_config, summaries=summaries.get)
     async with running(server.run()):
         await asyncio.wait_for(server.ready.wait(), 10)
@@ -164,11 +172,11 @@ async def api_server(schemas, api_config, api_store, summaries):
 
 
 @pytest.fixture
-def api_carrier(api_server):
-    return Counting(api_server.local(MASTER))
+def api_transport(api_server):
+    return RecordingTransport(api_server.local(CONTROLLER_MANAGER))
 
 
 @pytest.fixture
-def api_client(api_carrier) -> Client:
-    """A client of a real API server in this process; `api_carrier.writes` lists what it wrote."""
-    return Client(api_carrier)
+def api_client(api_transport) -> Client:
+    """Return a client of the in-process API server. `api_transport.writes` lists its writes."""
+    return Client(api_transport)

@@ -1,7 +1,7 @@
-"""
-Conversion between API versions of built-in kinds: events, autoscalers.
+"""Converts Events and HorizontalPodAutoscalers between their API versions.
 
-Conversions are pure and lose nothing: what the other version has no field for is kept in annotations.
+The conversions are lossless, because data that has no field in the target version is stored in annotations.
+The functions in this module do no I/O.
 """
 
 from collections.abc import Callable, Mapping
@@ -20,7 +20,7 @@ _EVENT_FIELDS = {
     "firstTimestamp": "deprecatedFirstTimestamp",
     "lastTimestamp": "deprecatedLastTimestamp",
 }
-"""core/v1 → events.k8s.io/v1 (pkg/apis/events/v1/conversion.go)."""
+"""Maps core/v1 field names to events.k8s.io/v1 field names (pkg/apis/events/v1/conversion.go)."""
 METRICS, BEHAVIOR, CONDITIONS, CURRENT = (
     f"autoscaling.alpha.kubernetes.io/{name}"
     for name in ("metrics", "behavior", "conditions", "current-metrics")
@@ -28,30 +28,30 @@ METRICS, BEHAVIOR, CONDITIONS, CURRENT = (
 
 
 def _event(tree: JsonObject) -> JsonObject:
-    """Return a core event as events.k8s.io/v1 shows it."""
+    """Convert a core/v1 Event to events.k8s.io/v1."""
     renamed = {_EVENT_FIELDS.get(name, name): value for name, value in tree.items()}
     renamed.setdefault("eventTime", None)
     return {**renamed, "apiVersion": "events.k8s.io/v1"}
 
 
 def _core_event(tree: JsonObject) -> JsonObject:
-    back = {new: old for old, new in _EVENT_FIELDS.items()}
-    renamed = {back.get(name, name): value for name, value in tree.items()}
+    core_names = {new: old for old, new in _EVENT_FIELDS.items()}
+    renamed = {core_names.get(name, name): value for name, value in tree.items()}
     renamed.setdefault("involvedObject", {})
     return {**renamed, "apiVersion": "v1"}
 
 
 def _autoscaler_v1(tree: JsonObject) -> JsonObject:
-    """Return an autoscaling/v2 autoscaler as v1 shows it (pkg/apis/autoscaling/v1/conversion.go)."""
+    """Convert a HorizontalPodAutoscaler from v2 to v1 (pkg/apis/autoscaling/v1/conversion.go)."""
     spec = dict(tree.get("spec") or {})
     status = dict(tree.get("status") or {})
     metadata = dict(tree.get("metadata") or {})
-    notes = dict(metadata.get("annotations") or {})
+    annotations = dict(metadata.get("annotations") or {})
     others = []
     for metric in spec.pop("metrics", ()):
-        share = _cpu_share(metric)
-        if share is not None and "targetCPUUtilizationPercentage" not in spec:
-            spec["targetCPUUtilizationPercentage"] = share
+        utilization = _cpu_utilization(metric)
+        if utilization is not None and "targetCPUUtilizationPercentage" not in spec:
+            spec["targetCPUUtilizationPercentage"] = utilization
         else:
             others.append(metric)
     current = []
@@ -61,54 +61,59 @@ def _autoscaler_v1(tree: JsonObject) -> JsonObject:
             status["currentCPUUtilizationPercentage"] = used
         else:
             current.append(metric)
-    kept = {
+    preserved = {
         METRICS: others,
         BEHAVIOR: spec.pop("behavior", None),
         CONDITIONS: status.pop("conditions", None),
         CURRENT: current,
     }
-    notes.update({name: msgspec.json.encode(value).decode() for name, value in kept.items() if value})
-    if notes:
-        metadata["annotations"] = notes
-    shown = {**tree, "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": spec}
-    return {**shown, "status": {"currentReplicas": 0, "desiredReplicas": 0, **status}}
+    annotations.update(
+        {name: msgspec.json.encode(value).decode() for name, value in preserved.items() if value}
+    )
+    if annotations:
+        metadata["annotations"] = annotations
+    converted = {**tree, "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": spec}
+    return {**converted, "status": {"currentReplicas": 0, "desiredReplicas": 0, **status}}
 
 
-def _cpu_share(metric: JsonObject) -> int | None:
+def _cpu_utilization(metric: JsonObject) -> int | None:
     source = metric.get("resource") or {}
-    share: int | None = (source.get("target") or {}).get("averageUtilization")
-    return share if metric.get("type") == "Resource" and source.get("name") == "cpu" else None
+    utilization: int | None = (source.get("target") or {}).get("averageUtilization")
+    return utilization if metric.get("type") == "Resource" and source.get("name") == "cpu" else None
 
 
 def _autoscaler_v2(tree: JsonObject) -> JsonObject:
     spec = dict(tree.get("spec") or {})
     status = dict(tree.get("status") or {})
     metadata = dict(tree.get("metadata") or {})
-    notes = dict(metadata.get("annotations") or {})
-    kept = {name: _kept(notes.pop(name, "")) for name in (METRICS, BEHAVIOR, CONDITIONS, CURRENT)}
-    share = spec.pop("targetCPUUtilizationPercentage", None)
-    metrics = list(kept[METRICS] or ())
-    if share is not None:
-        target = {"type": "Utilization", "averageUtilization": share}
+    annotations = dict(metadata.get("annotations") or {})
+    preserved = {
+        name: _decode_annotation(annotations.pop(name, ""))
+        for name in (METRICS, BEHAVIOR, CONDITIONS, CURRENT)
+    }
+    utilization = spec.pop("targetCPUUtilizationPercentage", None)
+    metrics = list(preserved[METRICS] or ())
+    if utilization is not None:
+        target = {"type": "Utilization", "averageUtilization": utilization}
         metrics.insert(0, {"type": "Resource", "resource": {"name": "cpu", "target": target}})
     used = status.pop("currentCPUUtilizationPercentage", None)
-    current = list(kept[CURRENT] or ())
+    current = list(preserved[CURRENT] or ())
     if used is not None:
-        found = {"name": "cpu", "current": {"averageUtilization": used}}
-        current.insert(0, {"type": "Resource", "resource": found})
-    more = {"metrics": metrics, "behavior": kept[BEHAVIOR]}
-    spec.update({name: value for name, value in more.items() if value})
-    told = {"conditions": kept[CONDITIONS], "currentMetrics": current}
-    status.update({name: value for name, value in told.items() if value})
+        cpu_status = {"name": "cpu", "current": {"averageUtilization": used}}
+        current.insert(0, {"type": "Resource", "resource": cpu_status})
+    spec_fields = {"metrics": metrics, "behavior": preserved[BEHAVIOR]}
+    spec.update({name: value for name, value in spec_fields.items() if value})
+    status_fields = {"conditions": preserved[CONDITIONS], "currentMetrics": current}
+    status.update({name: value for name, value in status_fields.items() if value})
     metadata.pop("annotations", None)
-    if notes:
-        metadata["annotations"] = notes
+    if annotations:
+        metadata["annotations"] = annotations
     stored = {**tree, "apiVersion": "autoscaling/v2", "metadata": metadata, "spec": spec}
     return {**stored, "status": status} if status else stored
 
 
-def _kept(text: str) -> Any:
-    """Decode an annotation; invalid JSON counts as absent."""
+def _decode_annotation(text: str) -> Any:
+    """Decode the JSON in an annotation. Return None if it is empty or invalid."""
     try:
         return msgspec.json.decode(text) if text else None
     except msgspec.DecodeError:
@@ -121,12 +126,12 @@ CONVERSIONS: Mapping[tuple[str, str, str], Callable[[JsonObject], JsonObject]] =
     ("autoscaling/v2", "autoscaling/v1", "HorizontalPodAutoscaler"): _autoscaler_v1,
     ("autoscaling/v1", "autoscaling/v2", "HorizontalPodAutoscaler"): _autoscaler_v2,
 }
-"""From, to, kind."""
+"""The conversion function for each source version, target version and kind."""
 
 
 def convert(tree: JsonObject, api_version: str) -> JsonObject:
-    """Return an object in another version; the same object if it is of that version already."""
-    before = tree.get("apiVersion", "")
-    if before == api_version:
+    """Convert an object to an API version. An object in that version is returned unchanged."""
+    source_version = tree.get("apiVersion", "")
+    if source_version == api_version:
         return tree
-    return CONVERSIONS[before, api_version, tree.get("kind", "")](tree)
+    return CONVERSIONS[source_version, api_version, tree.get("kind", "")](tree)

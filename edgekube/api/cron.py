@@ -1,8 +1,10 @@
-"""
-Cron schedules of CronJobs: five fields, names, ranges, steps, `@daily` and `@every 1h30m`.
+"""Parses and evaluates the cron schedules of CronJobs.
 
-Times are Unix seconds. Clock changes follow robfig/cron, which Kubernetes uses: a local time that a
-change skips does not run that day, one that comes twice runs twice.
+A schedule has five fields with names, ranges and steps, or is a macro such as `@daily` or `@every 1h30m`.
+Times are Unix times in seconds.
+
+Daylight saving changes are handled as in robfig/cron, which Kubernetes uses. A job does not run at a local
+time that is skipped, and runs twice at a local time that is repeated.
 """
 
 import re
@@ -15,11 +17,14 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.duration import parse_duration
 
 SEARCH_YEARS = 5
-"""How far a schedule is searched: `0 0 30 2 *` never comes, `0 0 29 2 *` may need four years (eight over 2100)."""
-DIGITS = 9
-"""Of a number in a field."""
+"""The number of years to search for a matching time.
+
+`0 0 30 2 *` never matches. `0 0 29 2 *` can take four years, or eight around the year 2100.
+"""
+MAX_DIGITS = 9
+"""The maximum number of digits of a number in a field."""
 MAX_LENGTH = 1024
-"""Of a schedule; to list every value of every field takes half of that."""
+"""The maximum length of a schedule. Listing every value of every field takes half of this."""
 MINUTE = 60.0
 MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 WEEKDAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
@@ -37,7 +42,7 @@ _ZONE = re.compile(r"[A-Za-z0-9_+-]{1,32}(?:/[A-Za-z0-9_+-]{1,32}){0,2}")
 
 
 class CronError(EdgekubeError, ValueError):
-    """A schedule that cannot be parsed."""
+    """A cron schedule cannot be parsed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +64,10 @@ _FIELDS = (
 
 @dataclass(frozen=True, slots=True)
 class Fields:
-    """The five fields; `any_day` and `any_weekday` mark fields that are `*`."""
+    """The allowed values of the five cron fields.
+
+    `any_day` and `any_weekday` are True if the corresponding field is `*`.
+    """
 
     minutes: frozenset[int]
     hours: frozenset[int]
@@ -70,7 +78,10 @@ class Fields:
     any_weekday: bool
 
     def on_day(self, day: datetime) -> bool:
-        """Whether the schedule matches a day: by both day fields, or by either when neither is `*`."""
+        """Return whether the schedule matches a day.
+
+        If both the day of the month and the weekday are restricted, a match of either one is enough.
+        """
         monthly = day.day in self.days
         weekly = day.isoweekday() % 7 in self.weekdays
         return monthly and weekly if self.any_day or self.any_weekday else monthly or weekly
@@ -78,20 +89,23 @@ class Fields:
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """A cron schedule: `fields` in time zone `zone`, or `every` so many seconds."""
+    """A parsed cron schedule.
+
+    It has either `fields` in the time zone `zone`, or an interval of `every` seconds.
+    """
 
     fields: Fields | None
     zone: tzinfo = UTC
     every: float = 0.0
 
     def next(self, after: float) -> float | None:
-        """Return the first time after `after`, None when there is none within five years."""
+        """Return the first scheduled time after `after`, or None if there is none within five years."""
         if self.fields is None:
             return float(int(after)) + self.every
         return _search(self.fields, self.zone, (after // MINUTE + 1) * MINUTE, _forward)
 
     def latest(self, after: float, until: float) -> float | None:
-        """Return the last time in (after, until], None when there is none."""
+        """Return the last scheduled time in the interval (after, until], or None if there is none."""
         if self.fields is None:
             start = float(int(after))
             runs = (until - start) // self.every
@@ -101,34 +115,43 @@ class Schedule:
 
 
 def parse(text: str, zone: str = "", *, local: tzinfo = UTC) -> Schedule:
-    """Read a schedule; `zone` is an IANA name, "" is `local`; raises CronError."""
+    """Parse a cron schedule.
+
+    Args:
+        text: The schedule. A `TZ=` or `CRON_TZ=` prefix overrides `zone`.
+        zone: The IANA name of the time zone, or "" to use `local`.
+        local: The default time zone.
+
+    Raises:
+        CronError: The schedule or the time zone is invalid.
+    """
     if len(text) > MAX_LENGTH:
         raise CronError(f"must have at most {MAX_LENGTH} characters")
-    where = _zone(zone) if zone else local
+    time_zone = _zone(zone) if zone else local
     text = text.strip()
     if text.startswith(("TZ=", "CRON_TZ=")):
-        named, _, text = text.partition(" ")
-        where = _zone(named.partition("=")[2])
+        zone_prefix, _, text = text.partition(" ")
+        time_zone = _zone(zone_prefix.partition("=")[2])
         text = text.strip()
     if text.startswith("@every "):
-        return Schedule(None, where, _duration(text.removeprefix("@every ").strip()))
+        return Schedule(None, time_zone, _duration(text.removeprefix("@every ").strip()))
     if text.startswith("@"):
         if text not in MACROS:
             raise CronError(f"unrecognized descriptor: {text}")
         text = MACROS[text]
-    words = text.split()
-    if len(words) != len(_FIELDS):
-        raise CronError(f"expected exactly 5 fields, found {len(words)}: [{' '.join(words)}]")
-    minutes, hours, days, months, weekdays = (_values(w, f) for w, f in zip(words, _FIELDS, strict=True))
-    starred = [any(part in STARS for part in words[i].split(",")) for i in (2, 4)]
-    return Schedule(Fields(minutes, hours, days, months, weekdays, *starred), where)
+    parts = text.split()
+    if len(parts) != len(_FIELDS):
+        raise CronError(f"expected exactly 5 fields, found {len(parts)}: [{' '.join(parts)}]")
+    minutes, hours, days, months, weekdays = (_values(w, f) for w, f in zip(parts, _FIELDS, strict=True))
+    starred = [any(part in STARS for part in parts[i].split(",")) for i in (2, 4)]
+    return Schedule(Fields(minutes, hours, days, months, weekdays, *starred), time_zone)
 
 
 def _zone(name: str) -> tzinfo:
     if not name:
         return UTC
     if _ZONE.fullmatch(name) is None:
-        # zoneinfo takes it for a path and a Python package.
+        # Check the name first, because zoneinfo uses it as a file path and as a Python package name.
         raise CronError(f"unknown time zone {name}")
     try:
         return ZoneInfo(name)
@@ -160,7 +183,10 @@ def _range(text: str, field: _Field) -> Sequence[int]:
         high = _number(last, field) if dash else field.high if slash else low
     step = 1
     if slash and not (
-        step_text.isascii() and step_text.isdigit() and len(step_text) <= DIGITS and (step := int(step_text))
+        step_text.isascii()
+        and step_text.isdigit()
+        and len(step_text) <= MAX_DIGITS
+        and (step := int(step_text))
     ):
         raise CronError(f"step of range should be a positive number: {text}")
     if low < field.low:
@@ -173,7 +199,7 @@ def _range(text: str, field: _Field) -> Sequence[int]:
 
 
 def _number(text: str, field: _Field) -> int:
-    if text.isascii() and text.isdigit() and len(text) <= DIGITS:
+    if text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS:
         return int(text)
     if text and text.lower() in field.names:
         return field.names.index(text.lower())
@@ -182,7 +208,10 @@ def _number(text: str, field: _Field) -> int:
 
 @dataclass(frozen=True, slots=True)
 class _Direction:
-    """Search forwards or backwards: how to step to the next month, day and hour."""
+    """A direction in time, forward or backward, in which to search for a scheduled time.
+
+    It holds the functions that step to the adjacent month, day and hour in that direction.
+    """
 
     sign: int
     month: Callable[[datetime], datetime]
@@ -209,15 +238,18 @@ _backward = _Direction(
 
 
 def _search(fields: Fields, zone: tzinfo, start: float, direction: _Direction) -> float | None:
-    """Step over whole months, days and hours that do not fit until a minute does."""
+    """Find the nearest minute that matches a cron schedule, in the given direction.
+
+    Whole months, days and hours that do not match are skipped.
+    """
     now = start
     limit = SEARCH_YEARS * 366 * 86400.0
     while abs(now - start) <= limit:
         local = datetime.fromtimestamp(now, zone)
         if local.month not in fields.months:
-            now = _leave(direction.month(local), now, direction.sign)
+            now = _cross_boundary(direction.month(local), now, direction.sign)
         elif not fields.on_day(local):
-            now = _leave(direction.day(local), now, direction.sign)
+            now = _cross_boundary(direction.day(local), now, direction.sign)
         elif local.hour not in fields.hours:
             now += direction.hour(local)
         elif local.minute not in fields.minutes:
@@ -227,10 +259,14 @@ def _search(fields: Fields, zone: tzinfo, start: float, direction: _Direction) -
     return None
 
 
-def _leave(border: datetime, now: float, sign: int) -> float:
-    """Return the instant of a local border going forward, the minute before it going backward."""
-    instant = border.timestamp()
+def _cross_boundary(boundary: datetime, now: float, sign: int) -> float:
+    """Return the Unix time at which a cron search continues after it skips a month or day.
+
+    `boundary` is the local midnight to skip to. A forward search (`sign` > 0) continues at that midnight. A
+    backward search continues one minute before it.
+    """
+    instant = boundary.timestamp()
     if sign > 0:
-        # A midnight that a clock change skips lies, as an instant, at or after the change.
+        # If a clock change skips midnight, the timestamp of that midnight is at or after the change.
         return instant if instant > now else now + MINUTE
     return min(instant, now) - MINUTE

@@ -1,8 +1,7 @@
-"""
-The kind of a custom resource: one version of a CustomResourceDefinition with its schema.
+"""Describes one version of a CustomResourceDefinition, including its schema.
 
-A row of the scheme that carries one is normalised, defaulted, checked, printed and selected by it
-instead of by the tables of built-in kinds.
+A `Resource` that has a `CustomKind` uses it for normalization, defaulting, validation, printing and field
+selection, instead of the tables for built-in kinds.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -16,7 +15,7 @@ from edgekube.api.structural.ratcheting import NEW
 from edgekube.lib.json_types import JsonObject
 
 Rules = Callable[[JsonObject, JsonObject | None, FieldErrors], None]
-"""Checks an object, and its old form if there is one, by the CEL rules of its schema."""
+"""A function that runs the CEL rules of a schema on a new object and its old version, if any."""
 BLOCKING_REASONS = frozenset(
     {
         "FieldValueRequired",
@@ -26,17 +25,17 @@ BLOCKING_REASONS = frozenset(
         "FieldValueTypeInvalid",
     }
 )
-"""Reasons after which rules would only fail."""
+"""The error reasons after which CEL rules are skipped, because the rules would only fail."""
 UNCHECKED = (
-    "some validation rules were not checked because the object was invalid; correct the existing errors to complete "
-    "validation"
+    "some validation rules were not checked because the object was invalid; correct the "
+    "existing errors to complete validation"
 )
 ANY_OBJECT: JsonObject = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
 
 
 @dataclass(frozen=True, slots=True)
 class PrinterColumn:
-    """One of additionalPrinterColumns."""
+    """One entry of `additionalPrinterColumns`."""
 
     name: str
     type: str
@@ -48,7 +47,7 @@ class PrinterColumn:
 
 @dataclass(frozen=True, slots=True)
 class ScalePaths:
-    """Paths of a custom resource's scale subresource: replicas in spec and status, and the selector."""
+    """The field paths of a scale subresource: the replicas in spec and status, and the selector."""
 
     spec: tuple[str, ...]
     status: tuple[str, ...]
@@ -57,39 +56,50 @@ class ScalePaths:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CustomKind:
-    """One version's schema, printer columns, selectable fields, scale paths and CEL rules."""
+    """The schema, printer columns, selectable fields, scale paths and CEL rules of a CRD version."""
 
     schema: JsonObject = field(default_factory=lambda: ANY_OBJECT)
     preserve: bool = False
-    """spec.preserveUnknownFields, of definitions that were made as v1beta1."""
+    """The value of `spec.preserveUnknownFields`, which is set on CRDs that were created as v1beta1."""
     columns: Sequence[PrinterColumn] = ()
     fields: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """Selectable fields: their label, and where they are."""
+    """The field path of each selectable field, by its name in field selectors."""
     scale: ScalePaths | None = None
     rules: Rules | None = None
     list_kind: str = ""
     deprecation: str = ""
-    """The warning that all requests for this version get."""
+    """The deprecation warning that is returned for every request to this version."""
     revision: str = ""
-    """Changes with the definition."""
+    """A value that changes whenever the CustomResourceDefinition changes."""
 
     def prune(self, tree: JsonObject, embedded: PruneMetadata | None = None) -> list[str]:
-        """Drop unknown fields in place; return their paths."""
+        """Remove the unknown fields of an object in place, and return their paths."""
         return [] if self.preserve else structural.prune(tree, self.schema, embedded=embedded)
 
     def fill(self, tree: JsonObject) -> None:
-        """Fill in defaults."""
+        """Set the default values of an object in place."""
         structural.fill(tree, self.schema)
 
     def check(self, tree: JsonObject, old: JsonObject | None = None, *, subresource: str = "") -> list[Cause]:
-        """Return what is wrong with an object; a status is written too often to run rules for warnings only."""
+        """Validate a custom resource against its schema and its CEL rules.
+
+        Args:
+            tree: The new object.
+            old: The object before an update, or None for a create.
+            subresource: The subresource that is written, or "" for the main resource.
+
+        Returns:
+            The errors, followed by the warnings. A warning has the reason `RATCHETED` and reports an invalid
+            value that the update did not change. Writes to a subresource get no warnings, because checking
+            the unchanged values on every status write would be too expensive.
+        """
         errors = FieldErrors()
-        spared = FieldErrors()
-        errors.spared = None if subresource else spared
+        ratcheted = FieldErrors()
+        errors.ratcheted = None if subresource else ratcheted
         structural.validate(tree, self.schema, "", errors, old=NEW if old is None else old)
         if self.rules is not None:
             if any(cause.reason in BLOCKING_REASONS for cause in errors.causes):
                 errors.invalid("<nil>", None, UNCHECKED)
             else:
                 self.rules(tree, old, errors)
-        return errors.causes + [cause._replace(reason=RATCHETED) for cause in spared.causes]
+        return errors.causes + [cause._replace(reason=RATCHETED) for cause in ratcheted.causes]

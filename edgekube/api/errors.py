@@ -1,4 +1,7 @@
-"""Kubernetes API errors, each a `Status` (API conventions, "Response Status Kind")."""
+"""Exceptions for Kubernetes API errors.
+
+Each exception corresponds to a `Status` object (API conventions, "Response Status Kind").
+"""
 
 from collections.abc import Sequence
 from typing import Any, ClassVar, NamedTuple
@@ -7,26 +10,29 @@ from edgekube.lib.errors import EdgekubeError
 
 
 class Cause(NamedTuple):
-    """A StatusCause: `reason` is a CauseType such as FieldValueInvalid, `field` a path."""
+    """One cause of an API error (StatusCause).
+
+    `reason` is a CauseType such as FieldValueInvalid, and `field` is the path of the affected field.
+    """
 
     reason: str
     message: str
     field: str = ""
 
     def tree(self) -> dict[str, Any]:
-        """Return the JSON form."""
+        """Return the cause as a JSON object, without empty fields."""
         return {
             k: v for k, v in (("reason", self.reason), ("message", self.message), ("field", self.field)) if v
         }
 
 
 class StatusError(EdgekubeError):
-    """An API error: HTTP code, reason and message."""
+    """The base class of API errors, which have an HTTP status code, a reason and a message."""
 
     code: ClassVar[int] = 500
     reason: ClassVar[str] = "InternalError"
     continue_: str = ""
-    """Where a list that expired can be taken up again, inconsistently."""
+    """A continue token that resumes an expired list, without a consistent snapshot."""
 
     def __init__(
         self,
@@ -49,7 +55,7 @@ class StatusError(EdgekubeError):
         self.retry_after = retry_after
 
     def tree(self) -> dict[str, Any]:
-        """Return the `v1 Status` object as a JSON tree; `details.kind` is the plural resource."""
+        """Return the error as a `Status` object. Its `details.kind` is the plural resource name."""
         details: dict[str, Any] = {
             key: value
             for key, value in (
@@ -118,7 +124,7 @@ class NotAcceptable(StatusError):
 
 
 class AlreadyExists(StatusError):
-    """An object of this name exists (409)."""
+    """An object with this name already exists (409)."""
 
     code = 409
     reason = "AlreadyExists"
@@ -132,7 +138,7 @@ class Conflict(StatusError):
 
 
 class Expired(StatusError):
-    """The resource version is compacted; list again (410)."""
+    """The resource version has been compacted, so the client must list again (410)."""
 
     code = 410
     reason = "Expired"
@@ -153,14 +159,14 @@ class UnsupportedMediaType(StatusError):
 
 
 class Invalid(StatusError):
-    """The object fails validation; `causes` name the fields (422)."""
+    """The object is invalid, and `causes` lists the affected fields (422)."""
 
     code = 422
     reason = "Invalid"
 
 
 class TooManyRequests(StatusError):
-    """Retry after `retry_after` seconds (429)."""
+    """The client must wait `retry_after` seconds before it retries (429)."""
 
     code = 429
     reason = "TooManyRequests"
@@ -211,7 +217,7 @@ BY_REASON: dict[str, type[StatusError]] = {
 
 
 def from_tree(status: dict[str, Any]) -> StatusError:
-    """Return the error a server's `Status` object stands for."""
+    """Convert a `Status` object from a server to the matching exception."""
     details = status.get("details") or {}
     cls = BY_REASON.get(status.get("reason", ""), InternalError)
     return cls(

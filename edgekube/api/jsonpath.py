@@ -1,11 +1,12 @@
-"""
-JSONPath of printer columns, scale paths and selectable fields (Kubernetes docs, "JSONPath Support").
+"""Evaluates the JSONPath expressions of printer columns, scale paths and selectable fields.
 
-Read are fields (`.spec.replicas`, `['a.b']`), indexes (`[0]`, `[-1]`), `[*]`, slices and filters
-(`[?(@.type=="Ready")]`); the leading `$`, braces and dot may be left out.
+It supports fields (`.spec.replicas`, `['a.b']`), indexes (`[0]`, `[-1]`), `[*]`, slices and filters
+(`[?(@.type=="Ready")]`). The leading `$`, the braces and the first dot are optional. See "JSONPath Support"
+in the Kubernetes documentation.
 
-python-jsonpath reads RFC 9535, which has neither braces nor escaped dots, and takes 8 to 11 times as long for what
-every row of a table of custom resources asks (7 µs for `.spec.replicas`, here 0.9).
+python-jsonpath is not used, because it implements RFC 9535, which has neither braces nor escaped dots. It is
+also 8 to 11 times slower (7 µs instead of 0.9 µs for `.spec.replicas`), and paths are evaluated for every row
+of a table of custom resources.
 """
 
 import re
@@ -36,30 +37,33 @@ _COMPARE: Mapping[str, Callable[[Any, Any], bool]] = {
 
 
 class JsonPathError(EdgekubeError, ValueError):
-    """A path that cannot be parsed."""
+    """A JSONPath expression cannot be parsed."""
 
 
 @dataclass(frozen=True, slots=True)
 class JsonPath:
-    """A parsed path."""
+    """A parsed JSONPath expression."""
 
     text: str
     steps: tuple[Step, ...]
 
     def find(self, tree: Any) -> list[Any]:
-        """Return every value the path leads to."""
+        """Return all values in a JSON tree that the path selects."""
         found = [tree]
         for step in self.steps:
             found = [value for node in found for value in step(node)]
         return found
 
     def first(self, tree: Any) -> Any:
-        """Return the first value, None when there is none."""
+        """Return the first value that the path selects, or None if there is none."""
         return next(iter(self.find(tree)), None)
 
 
 def fields(text: str) -> tuple[str, ...] | None:
-    """Return the fields of a path that has nothing but fields, e.g. `.spec.replicas`; None for any other."""
+    """Split a simple path such as `.spec.replicas` into its field names.
+
+    Return None if the path contains anything other than field names.
+    """
     simple = re.fullmatch(r"(\.[A-Za-z_][\w-]*|\['[^']+'\])+", text)
     if simple is None:
         return None
@@ -68,7 +72,11 @@ def fields(text: str) -> tuple[str, ...] | None:
 
 @lru_cache(maxsize=256)
 def parse(text: str) -> JsonPath:
-    """Read a path; raises JsonPathError."""
+    """Parse a JSONPath expression.
+
+    Raises:
+        JsonPathError: The expression is malformed.
+    """
     inner = text.strip()
     if inner.startswith("{") and inner.endswith("}"):
         inner = inner[1:-1].strip()
@@ -91,7 +99,7 @@ def _step(match: re.Match[str], text: str) -> Step:
     for kind, make in _STEPS.items():
         if kind in found:
             return make(found[kind], text)
-    return _deep if match[0] == ".." else _every
+    return _descendants if match[0] == ".." else _children
 
 
 def _field(name: str) -> Step:
@@ -118,17 +126,17 @@ def _slice(part: slice) -> Step:
     return step
 
 
-def _every(node: Any) -> Iterator[Any]:
+def _children(node: Any) -> Iterator[Any]:
     if isinstance(node, list):
         yield from node
     elif isinstance(node, dict):
         yield from node.values()
 
 
-def _deep(node: Any) -> Iterator[Any]:
+def _descendants(node: Any) -> Iterator[Any]:
     yield node
-    for below in _every(node):
-        yield from _deep(below)
+    for child in _children(node):
+        yield from _descendants(child)
 
 
 def _filter(condition: str, text: str) -> Step:
@@ -137,21 +145,21 @@ def _filter(condition: str, text: str) -> Step:
         raise JsonPathError(f"unrecognized filter in {text!r}: {condition}")
     path = parse(match["path"])
     compare = _COMPARE.get(match["op"] or "")
-    wanted = _literal(match["value"] or "")
+    expected = _literal(match["value"] or "")
 
     def step(node: Any) -> Iterator[Any]:
-        for item in _every(node):
+        for item in _children(node):
             for value in path.find(item):
-                if compare is None or _holds(compare, value, wanted):
+                if compare is None or _holds(compare, value, expected):
                     yield item
                     break
 
     return step
 
 
-def _holds(compare: Callable[[Any, Any], bool], value: Any, wanted: Any) -> bool:
+def _holds(compare: Callable[[Any, Any], bool], value: Any, expected: Any) -> bool:
     try:
-        return compare(value, wanted)
+        return compare(value, expected)
     except TypeError:
         return False
 
@@ -161,14 +169,14 @@ def _slice_of(text: str) -> Step:
     return _slice(slice(int(low) if low else None, int(high) if high else None))
 
 
-def _plain(text: str) -> str:
+def _unescape(text: str) -> str:
     return re.sub(r"\\(.)", r"\1", text)
 
 
 _STEPS: Mapping[str, Callable[[str, str], Step]] = {
-    "name": lambda found, _: _every if found == "*" else _field(_plain(found)),
+    "name": lambda found, _: _children if found == "*" else _field(_unescape(found)),
     "dotted": lambda found, _: _field(found),
-    "quoted": lambda found, _: _field(_plain(found[1:-1])),
+    "quoted": lambda found, _: _field(_unescape(found[1:-1])),
     "index": lambda found, _: _index(int(found)),
     "slice": lambda found, _: _slice_of(found),
     "filter": _filter,

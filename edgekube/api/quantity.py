@@ -1,8 +1,7 @@
-"""
-Resource quantities such as `500m`, `1Gi`, `1e3` (apimachinery's resource.Quantity).
+"""Parses and formats resource quantities such as `500m`, `1Gi` and `1e3`.
 
-Amounts are exact to a billionth and at most 2**63 - 1, like Kubernetes': finer amounts are
-rounded away from zero, larger ones are cut to the limit.
+As in apimachinery's `resource.Quantity`, amounts are exact to one billionth and are at most 2**63 - 1. Finer
+amounts are rounded away from zero, and larger amounts are capped at the limit.
 """
 
 import re
@@ -20,33 +19,41 @@ _BINARY_NAMES = {power: suffix for suffix, power in _BINARY.items()}
 _NANO = 10**9
 _LIMIT = (2**63 - 1) * _NANO
 _EXACT = Context(prec=60)
-_LONGEST = 400
-"""Characters; nobody means a longer number, and arithmetic on one is slow."""
+_MAX_LENGTH = 400
+"""The maximum length of a quantity. Longer numbers have no practical use and are slow to process."""
 
 
 class InvalidQuantity(EdgekubeError):
-    """A quantity that cannot be parsed; the message is Kubernetes' own."""
+    """A quantity cannot be parsed. The message is the same as in Kubernetes."""
 
 
 @lru_cache(maxsize=1024)
 def parse(text: str) -> Decimal:
-    """Return the amount a quantity stands for; raise InvalidQuantity."""
+    """Parse a quantity into its exact amount.
+
+    Raises:
+        InvalidQuantity: The quantity is malformed.
+    """
     nanos, _ = _read(text)
     return Decimal(nanos).scaleb(-9, context=_EXACT)
 
 
 def canonical(text: str | float) -> str:
-    """Return the form Kubernetes stores: no fraction, the largest fitting suffix of the same family."""
+    """Return a quantity in the canonical form that Kubernetes stores.
+
+    That form has no fraction, and uses the largest possible suffix of the same family (binary, decimal or
+    exponent).
+    """
     return _canonical(text if isinstance(text, str) else repr(text))
 
 
 def milli(text: str) -> int:
-    """Return the amount in thousandths, rounded up."""
+    """Return the amount of a quantity in thousandths, rounded up."""
     return -(-_read(text)[0] // 10**6)
 
 
 def value(text: str) -> int:
-    """Return the amount in whole units, rounded up."""
+    """Return the amount of a quantity in whole units, rounded up."""
     return -(-_read(text)[0] // _NANO)
 
 
@@ -77,8 +84,8 @@ def _canonical(text: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _read(text: str) -> tuple[int, str]:
-    """Return billionths and the suffix family: decimal, binary or exponent."""
-    match = _SHAPE.fullmatch(text) if len(text) <= _LONGEST else None
+    """Return the amount in billionths, and the suffix family (decimal, binary or exponent)."""
+    match = _SHAPE.fullmatch(text) if len(text) <= _MAX_LENGTH else None
     if match is None or not (match[2] or match[3]):
         raise InvalidQuantity(f"quantities must match the regular expression '{PATTERN}'")
     sign, whole, fraction, suffix, exponent = match.groups(default="")
@@ -100,9 +107,9 @@ def _scale(suffix: str, exponent: str) -> tuple[int, int, str]:
 
 
 def _shifted(digits: int, power: int) -> int:
-    """Return digits * 10**power as a whole number within the limits, never working on huge powers."""
+    """Return digits * 10**power, rounded up and capped, without computing huge powers."""
     if digits == 0:
         return 0
     if power >= 0:
         return _LIMIT if power > 40 else min(digits * 10**power, _LIMIT)
-    return 1 if power < -_LONGEST else min(-(-digits // 10**-power), _LIMIT)
+    return 1 if power < -_MAX_LENGTH else min(-(-digits // 10**-power), _LIMIT)

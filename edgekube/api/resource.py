@@ -1,4 +1,4 @@
-"""Resources: group, version, kind, plural name, scope and storage of what the API serves."""
+"""Describes API resources by their group, version, kind, plural name, scope and durability."""
 
 from dataclasses import dataclass, field
 from enum import Enum
@@ -15,7 +15,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Object(Protocol):
-    """A typed object: a generated Struct with metadata."""
+    """A typed API object, which is a generated Struct that has `metadata`."""
 
     @property
     def metadata(self) -> meta_v1.ObjectMeta:
@@ -24,7 +24,7 @@ class Object(Protocol):
 
 
 class Key(NamedTuple):
-    """Namespace and name of an object; `namespace` is "" for cluster-scoped ones."""
+    """The namespace and name of an object. The namespace is "" for a cluster-scoped object."""
 
     namespace: str
     name: str
@@ -34,29 +34,35 @@ class Key(NamedTuple):
 
 
 _recent_key = lru_cache(64)(Key)
-"""All caches and indexes that take up an object keep one key of it."""
+"""Caches recent keys, so that all caches and indexes that store an object share one `Key` instance."""
 
 
 def key_of(obj: Object) -> Key:
-    """Return the key of a typed object."""
+    """Return the namespace and name of a typed object."""
     return _recent_key(obj.metadata.namespace, obj.metadata.name)
 
 
 class Durability(Enum):
-    """The durability of a write when it is acknowledged (by resource and subresource)."""
+    """How safely a write is stored by the time the API server acknowledges it.
+
+    The level depends on the resource and the subresource that are written.
+    """
 
     DURABLE = "durable"
-    """Synced: survives a power cut."""
+    """The write is synced to disk and survives a power cut."""
     SOFT = "soft"
-    """Survives a killed process; flushed within seconds."""
+    """The write survives a killed process, and is synced to disk within seconds."""
     DEFERRED = "deferred"
-    """Written within a minute, and at an orderly end: for what a controller makes anew after a crash."""
+    """The write reaches the disk within a minute, or at a clean shutdown.
+
+    This suits data that a controller recreates after a crash.
+    """
     VOLATILE = "volatile"
-    """Memory only."""
+    """The write is kept only in memory."""
 
 
 class Scope(Enum):
-    """Namespaced or cluster-scoped."""
+    """Whether the objects of a resource are namespaced or cluster-scoped."""
 
     NAMESPACED = "Namespaced"
     CLUSTER = "Cluster"
@@ -67,14 +73,14 @@ ALL_VERBS = ("create", "delete", "deletecollection", "get", "list", "patch", "up
 
 @dataclass(frozen=True, slots=True)
 class Resource(Generic[T]):
-    """One resource of the scheme: where a kind is served, and its Python type."""
+    """An API resource, with the path at which its kind is served and its Python type."""
 
     group: str
     version: str
     kind: str
     plural: str
     type: type[T]
-    """A generated Struct; `dict` for resources known only at run time (custom resources)."""
+    """A generated Struct, or `dict` for custom resources, which are known only at run time."""
     scope: Scope = field(default=Scope.NAMESPACED, kw_only=True)
     singular: str = field(default="", kw_only=True)
     short_names: tuple[str, ...] = field(default=(), kw_only=True)
@@ -83,16 +89,16 @@ class Resource(Generic[T]):
     subresources: tuple[str, ...] = field(default=(), kw_only=True)
     durability: Durability = field(default=Durability.DURABLE, kw_only=True)
     custom: "CustomKind | None" = field(default=None, kw_only=True, compare=False, repr=False)
-    """What a custom resource is normalised, defaulted, checked and shown by."""
+    """The schema and other settings of a custom resource. None for a built-in resource."""
     api_version: str = field(init=False, compare=False, repr=False)
-    """`v1`, `apps/v1`, …."""
+    """The `apiVersion` of the objects, such as `v1` or `apps/v1`."""
     group_resource: str = field(init=False, compare=False, repr=False)
-    """`pods`, `deployments.apps`: how errors and `kubectl get -o name` name it."""
+    """The name used in errors and by `kubectl get -o name`, such as `pods` or `deployments.apps`."""
     namespaced: bool = field(init=False, compare=False, repr=False)
     """Whether objects live in a namespace."""
 
     def __post_init__(self) -> None:
-        # No properties: one write reads them dozens of times.
+        # These are stored attributes and not properties, because one write reads them dozens of times.
         group = self.group
         object.__setattr__(self, "api_version", f"{group}/{self.version}" if group else self.version)
         object.__setattr__(self, "group_resource", f"{self.plural}.{group}" if group else self.plural)
@@ -100,11 +106,17 @@ class Resource(Generic[T]):
 
     @property
     def list_kind(self) -> str:
-        """The kind of its lists, which a CustomResourceDefinition may name."""
+        """The kind of a list of these objects. A CustomResourceDefinition can override it."""
         return (self.custom and self.custom.list_kind) or f"{self.kind}List"
 
     def path(self, namespace: str = "", name: str = "", subresource: str = "") -> str:
-        """Return the URL path of the collection, or of one object, or of its subresource."""
+        """Return the URL path of the collection, of one object, or of an object's subresource.
+
+        Args:
+            namespace: The namespace, or "" for all namespaces. It is ignored for cluster-scoped resources.
+            name: The name of the object, or "" for the collection.
+            subresource: The subresource, or "" for the object itself.
+        """
         parts = ["/api" if not self.group else f"/apis/{self.group}", self.version]
         if namespace and self.namespaced:
             parts += ["namespaces", namespace]

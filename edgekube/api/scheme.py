@@ -1,4 +1,7 @@
-"""The scheme: all resources, by path and by kind. Adding a kind is adding a row."""
+"""The scheme, a registry of all API resources that can be searched by path and by kind.
+
+To add a built-in kind, add a `Resource` to its module in `edgekube.api.kinds`.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
@@ -57,38 +60,41 @@ ALTERNATE_VERSIONS: Mapping[AnyResource, AnyResource] = {
     events_v1.EVENTS: core_v1.EVENTS,
     autoscaling_v1.HORIZONTAL_POD_AUTOSCALERS: autoscaling_v2.HORIZONTAL_POD_AUTOSCALERS,
 }
-"""Rows that show what another row stores."""
+"""Maps each resource that is only another view of stored objects to the resource that stores them."""
 
 
 class Scheme:
-    """A registry of resources; the API server adds custom resources at run time with `replace`."""
+    """A registry of API resources. The API server adds custom resources at run time with `replace`."""
 
-    def __init__(self, rows: Iterable[AnyResource] = BUILT_IN) -> None:
+    def __init__(self, resources: Iterable[AnyResource] = BUILT_IN) -> None:
         self._by_path: dict[tuple[str, str, str], AnyResource] = {}
         self._by_kind: dict[tuple[str, str, str], AnyResource] = {}
         self.generation = 0
-        """Counts changes, for those who keep something made of the rows."""
+        """The number of changes so far.
+
+        Callers use it to invalidate data that they derive from the scheme.
+        """
         self._listeners: list[Callable[[], None]] = []
-        for row in rows:
-            self.replace(row)
+        for resource in resources:
+            self.replace(resource)
 
     def __iter__(self) -> Iterator[AnyResource]:
         return iter(tuple(self._by_path.values()))
 
     def listen(self, listener: Callable[[], None]) -> None:
-        """Call `listener` after every change."""
+        """Register a function to call after every change to this registry of API resources."""
         self._listeners.append(listener)
 
-    def replace(self, row: AnyResource) -> None:
-        """Serve `row`, instead of an older row of the same path if there is one."""
-        self._by_path[row.group, row.version, row.plural] = row
-        self._by_kind[row.group, row.version, row.kind] = row
+    def replace(self, resource: AnyResource) -> None:
+        """Add a resource, replacing any existing resource that has the same path."""
+        self._by_path[resource.group, resource.version, resource.plural] = resource
+        self._by_kind[resource.group, resource.version, resource.kind] = resource
         self._changed()
 
-    def remove(self, row: AnyResource) -> None:
-        """Serve `row` no longer."""
-        self._by_path.pop((row.group, row.version, row.plural), None)
-        self._by_kind.pop((row.group, row.version, row.kind), None)
+    def remove(self, resource: AnyResource) -> None:
+        """Remove a resource from this registry of API resources."""
+        self._by_path.pop((resource.group, resource.version, resource.plural), None)
+        self._by_kind.pop((resource.group, resource.version, resource.kind), None)
         self._changed()
 
     def _changed(self) -> None:
@@ -97,10 +103,10 @@ class Scheme:
             listener()
 
     def by_path(self, group: str, version: str, plural: str) -> AnyResource | None:
-        """Return the row served at `/apis/<group>/<version>/<plural>`."""
+        """Return the resource served at `/apis/<group>/<version>/<plural>`, or None if there is none."""
         return self._by_path.get((group, version, plural))
 
     def by_kind(self, api_version: str, kind: str) -> AnyResource | None:
-        """Return the row of an object's `apiVersion` and `kind`."""
+        """Return the resource for an `apiVersion` and `kind`, or None if there is none."""
         group, _, version = api_version.rpartition("/")
         return self._by_kind.get((group, version, kind))

@@ -1,4 +1,7 @@
-"""The operators of label selectors and node selectors. The agent imports them without the selector parser."""
+"""The operators of label selectors and node selectors.
+
+The operators are in a separate module so that the agent can import them without the selector parser.
+"""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -30,14 +33,13 @@ PRESENT: Mapping[str, Callable[[str, Sequence[str]], bool]] = {
     ">": _greater,
     "<": _less,
 }
-"""What an operator says of a label that is there."""
+"""The function that evaluates each operator for a label that exists."""
 ABSENT = frozenset({"!=", "notin", "!"})
-"""Operators that hold for a label that is not there."""
+"""The operators that match if the label does not exist."""
 
 
 def expression_matches(operator: str, values: Sequence[str], *, label: str | None) -> bool:
-    """
-    Return whether a label satisfies one entry of `matchExpressions`.
+    """Return whether a label satisfies one entry of `matchExpressions`.
 
     Args:
         operator: In, NotIn, Exists or DoesNotExist. Node selectors may also use Gt and Lt.

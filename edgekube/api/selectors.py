@@ -1,9 +1,9 @@
-"""
-Label and field selectors (Kubernetes docs, "Labels and Selectors", "Field Selectors").
+"""Parses and evaluates label selectors and field selectors.
 
-Grammar and wording of errors follow apimachinery's `labels.Parse` and `fields.ParseSelector`,
-because people see them. Matchers are values: frozen, comparable, and `str()` gives canonical text
-that parses to an equal matcher.
+The grammar and the error messages follow apimachinery's labels.Parse and fields.ParseSelector, because
+users see those messages. See "Labels and Selectors" and "Field Selectors" in the Kubernetes documentation.
+
+Matchers are immutable and comparable. `str()` returns canonical text that parses to an equal matcher.
 """
 
 import re
@@ -20,8 +20,12 @@ SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z
 NAME_LENGTH = 63
 PREFIX_LENGTH = 253
 MAX_REQUIREMENTS = 256
+"""The maximum number of requirements in the selector of a query.
+
+The selector is evaluated for every object of a list and for every event of a watch.
+"""
 MAX_COMMAS = 4096
-"""Of a selector in a query, which is tried on every object of a list and on every event of a watch."""
+"""The maximum number of commas in the label selector of a query, which limits its number of values."""
 
 NAME_RULE = (
     "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an "
@@ -29,14 +33,16 @@ NAME_RULE = (
     "'([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')"
 )
 PREFIX_RULE = (
-    "prefix part a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', "
-    "and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is "
+    "prefix part a lowercase RFC 1123 subdomain must consist of lower case alphanumeric "
+    "characters, '-' or '.', and must start and end with an alphanumeric character (e.g. "
+    "'example.com', regex used for validation is "
     "'[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')"
 )
 VALUE_RULE = (
-    "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start "
-    "and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation "
-    "is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')"
+    "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or "
+    "'.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or "
+    "'my_value',  or '12345', regex used for validation is "
+    "'(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')"
 )
 
 TOKEN = re.compile(r"\s*(==|!=|[=!(),<>]|[^\s=!(),<>]+|$)")
@@ -47,7 +53,7 @@ EXPECTED_OPERATORS = "in, notin, =, ==, !=, gt, lt"
 
 @dataclass(frozen=True, slots=True)
 class Requirement:
-    """One requirement of a label selector; `values` are sorted and distinct."""
+    """One requirement of a label selector. Its `values` are sorted and have no duplicates."""
 
     key: str
     operator: str
@@ -55,7 +61,7 @@ class Requirement:
     values: tuple[str, ...] = ()
 
     def matches(self, labels: Mapping[str, str]) -> bool:
-        """Whether the labels satisfy it."""
+        """Return whether the labels satisfy this requirement."""
         value = labels.get(self.key)
         if value is None:
             return self.operator in ABSENT
@@ -67,28 +73,31 @@ class Requirement:
         if self.operator == "!":
             return f"!{self.key}"
         if self.operator in {"in", "notin"}:
-            # "()" would be no value at all, not the empty one.
+            # "()" would look like no value at all, so the empty value is written as "(,)".
             return f"{self.key} {self.operator} ({','.join(self.values) or ','})"
         return f"{self.key}{self.operator}{self.values[0]}"
 
 
 @dataclass(frozen=True, slots=True)
 class LabelMatcher:
-    """A label selector: all `requirements` must match; `nothing` matches no object (the nil selector)."""
+    """A label selector, which matches if all of its requirements match.
+
+    If `nothing` is True, it matches no object, like a nil selector in Go.
+    """
 
     requirements: tuple[Requirement, ...] = ()
     nothing: bool = False
 
     @property
     def empty(self) -> bool:
-        """Whether it matches everything."""
+        """Whether the selector matches every object."""
         return not self.requirements and not self.nothing
 
     def matches(self, labels: Mapping[str, str]) -> bool:
-        """Whether labels satisfy every requirement."""
+        """Return whether the labels satisfy every requirement."""
         if self.nothing:
             return False
-        # A plain loop: lists and watches come by here for every object.
+        # A plain loop is faster than all(), and lists and watches run this for every object.
         for requirement in self.requirements:  # noqa: SIM110
             if not requirement.matches(labels):
                 return False
@@ -100,7 +109,10 @@ class LabelMatcher:
 
 @dataclass(frozen=True, slots=True)
 class FieldTerm:
-    """One term of a field selector: `key` is (or, when `negated`, is not) `value`; a missing field is ""."""
+    """One term of a field selector, which requires the field `key` to equal `value`.
+
+    If `negated` is True, the field must differ instead. A missing field counts as "".
+    """
 
     key: str
     value: str
@@ -113,26 +125,29 @@ class FieldTerm:
 
 @dataclass(frozen=True, slots=True)
 class FieldMatcher:
-    """A field selector: all `terms` must match."""
+    """A field selector, which matches if all of its terms match."""
 
     terms: tuple[FieldTerm, ...] = ()
 
     @property
     def empty(self) -> bool:
-        """Whether it matches everything."""
+        """Whether the selector matches every object."""
         return not self.terms
 
     @property
     def keys(self) -> frozenset[str]:
-        """The field labels of the selector; a server rejects those the kind does not support."""
+        """The names of the fields in the selector.
+
+        The API server rejects a selector with a field that the requested kind does not support.
+        """
         return frozenset(term.key for term in self.terms)
 
     def exact(self, key: str) -> str | None:
-        """Return the value that `key` must have; None if it may have several."""
+        """Return the value that the selector requires for a field, or None if it requires no single value."""
         return next((term.value for term in self.terms if term.key == key and not term.negated), None)
 
     def matches(self, fields: Mapping[str, str]) -> bool:
-        """Whether fields satisfy every term."""
+        """Return whether an object's field values satisfy every term of this field selector."""
         for term in self.terms:  # noqa: SIM110
             if (fields.get(term.key, "") == term.value) is term.negated:
                 return False
@@ -148,7 +163,11 @@ ANY_FIELDS = FieldMatcher()
 
 
 def parse_labels(text: str) -> LabelMatcher:
-    """Read a label selector; "" matches everything. Raises BadRequest."""
+    """Parse a label selector. The empty string matches everything.
+
+    Raises:
+        BadRequest: The selector is malformed or too large.
+    """
     if text.count(",") > MAX_COMMAS or len(found := _Parser(text).requirements()) > MAX_REQUIREMENTS:
         raise BadRequest(
             f"labelSelector: must have at most {MAX_REQUIREMENTS} requirements and {MAX_COMMAS} values"
@@ -157,7 +176,13 @@ def parse_labels(text: str) -> LabelMatcher:
 
 
 def label_matcher(selector: meta_v1.LabelSelector | None) -> LabelMatcher:
-    """Return what an object's selector means: None matches nothing, an empty one everything. Raises BadRequest."""
+    """Convert a LabelSelector object to a matcher.
+
+    None matches nothing, and an empty selector matches everything.
+
+    Raises:
+        BadRequest: The selector is invalid.
+    """
     if selector is None:
         return NOTHING
     requirements = [requirement(key, "=", (value,)) for key, value in selector.match_labels.items()]
@@ -175,7 +200,16 @@ def _conjunction(requirements: list[Requirement]) -> LabelMatcher:
 
 
 def requirement(key: str, operator: str, values: tuple[str, ...]) -> Requirement:
-    """Return a checked requirement. Raises BadRequest."""
+    """Validate and build one requirement of a label selector.
+
+    Args:
+        key: The label key.
+        operator: One of the symbols listed for `Requirement.operator`.
+        values: The label values. They must be empty for `exists` and `!`.
+
+    Raises:
+        BadRequest: The key or the values are invalid.
+    """
     check_key(key)
     if operator in {"exists", "!"} and values:
         raise BadRequest("values: Invalid value: values set must be empty for exists and does not exist")
@@ -183,7 +217,8 @@ def requirement(key: str, operator: str, values: tuple[str, ...]) -> Requirement
         raise BadRequest("values: Invalid value: []: for 'in', 'notin' operators, values set can't be empty")
     if operator in {">", "<"} and not INTEGER.fullmatch(values[0]):
         raise BadRequest(
-            f"values[0]: Invalid value: \"{values[0]}\": for 'Gt', 'Lt' operators, the value must be an integer"
+            f"values[0]: Invalid value: \"{values[0]}\": for 'Gt', 'Lt' operators, the value "
+            "must be an integer"
         )
     for index, value in enumerate(values):
         if len(value) > NAME_LENGTH:
@@ -196,7 +231,11 @@ def requirement(key: str, operator: str, values: tuple[str, ...]) -> Requirement
 
 
 def check_key(key: str) -> None:
-    """Check a label's key: `[prefix/]name`. Raises BadRequest."""
+    """Validate a label key, which has the form `[prefix/]name`.
+
+    Raises:
+        BadRequest: The key is invalid.
+    """
     prefix, slash, name = key.rpartition("/")
     if slash and not prefix:
         raise BadRequest(f'key: Invalid value: "{key}": prefix part must be non-empty')
@@ -211,7 +250,7 @@ def check_key(key: str) -> None:
 
 
 class _Parser:
-    """Recursive descent over the tokens of one label selector."""
+    """A recursive-descent parser for one label selector."""
 
     def __init__(self, text: str) -> None:
         self._tokens = _tokens(text)
@@ -290,12 +329,16 @@ class _Parser:
 
 
 def _tokens(text: str) -> list[str]:
-    """Return the tokens, the last one being "" for the end."""
+    """Split a label selector into tokens. The last token is "", which marks the end."""
     return [match.group(1) for match in TOKEN.finditer(text.rstrip())] or [""]
 
 
 def parse_fields(text: str) -> FieldMatcher:
-    r"""Read a field selector; values escape `,`, `=` and `\` with a backslash. Raises BadRequest."""
+    """Parse a field selector. In values, commas, equals signs and backslashes must be escaped.
+
+    Raises:
+        BadRequest: The selector is malformed or too large.
+    """
     if text.count(",") >= MAX_REQUIREMENTS:
         raise BadRequest(f"fieldSelector: must have at most {MAX_REQUIREMENTS} requirements")
     terms = [_term(part, text) for part in _split(text) if part]
@@ -303,7 +346,7 @@ def parse_fields(text: str) -> FieldMatcher:
 
 
 def _split(text: str) -> Iterator[str]:
-    """Split at commas that no backslash precedes."""
+    """Split a field selector at the commas that are not escaped with a backslash."""
     start = 0
     escaped = False
     for index, char in enumerate(text):

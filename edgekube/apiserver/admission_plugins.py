@@ -1,17 +1,17 @@
-"""The admission plug-ins of the API server, in their order (kube-apiserver's AllOrderedPlugins)."""
+"""Lists the admission plugins in the order in which they run (AllOrderedPlugins in kube-apiserver)."""
 
 from ipaddress import IPv4Network, IPv6Network
 
 from edgekube.api import defaults
 from edgekube.api.resource import AnyResource
-from edgekube.api.schema import Normalised
+from edgekube.api.schema import Normalized
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.admission.address_announcer import ServiceAddressAnnouncer
-from edgekube.apiserver.admission.certificates import CertificateRequests, SignerStatements
+from edgekube.apiserver.admission.certificates import CertificateRequests, SignerAuthorization
 from edgekube.apiserver.admission.external_ips import ServiceExternalIps
 from edgekube.apiserver.admission.lifecycle import NamespaceLifecycle, ProtectedNames
 from edgekube.apiserver.admission.limit_ranger import LimitRanger
-from edgekube.apiserver.admission.nodes import TaintNodesByCondition
+from edgekube.apiserver.admission.node_taints import TaintNodesByCondition
 from edgekube.apiserver.admission.pod_node import PodResize, PodTopologyLabels
 from edgekube.apiserver.admission.pods import DefaultTolerationSeconds, ServiceAccount
 from edgekube.apiserver.admission.podsecurity.plugin import PodSecurity
@@ -32,7 +32,7 @@ from edgekube.apiserver.admission.storage import (
     DefaultStorageClass,
     StorageProtection,
 )
-from edgekube.apiserver.admission.webhook.plugin import MutatingWebhooks, Renew, ValidatingWebhooks
+from edgekube.apiserver.admission.webhook.plugin import MutatingWebhooks, Normalizer, ValidatingWebhooks
 from edgekube.apiserver.admission.webhook_client import WebhookClient
 from edgekube.apiserver.base.admission import AdmissionChain
 from edgekube.apiserver.base.admission_metrics import AdmissionMetrics
@@ -48,7 +48,7 @@ from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.json_types import JsonObject
 
 
-def admission_chain(  # noqa: PLR0913 - what thirty plug-ins need
+def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
     storage: ObjectStorage,
     caches: WatchCaches,
     *,
@@ -61,8 +61,14 @@ def admission_chain(  # noqa: PLR0913 - what thirty plug-ins need
     meter: AdmissionMetrics,
     external_ips: tuple[IPv4Network | IPv6Network, ...],
 ) -> AdmissionChain:
-    """Return the chain that every write passes."""
-    reviewed = (scheme, caches, storage, webhooks)
+    """Build the admission chain that runs on every write.
+
+    Args:
+        addresses: The plugin that allocates cluster IPs and node ports.
+        meter: The metrics that record admission latency and rejections.
+        external_ips: The CIDRs that the externalIPs of a Service must be in.
+    """
+    webhook_dependencies = (scheme, caches, storage, webhooks)
     return AdmissionChain(
         (
             NamespaceLifecycle(storage),
@@ -70,7 +76,7 @@ def admission_chain(  # noqa: PLR0913 - what thirty plug-ins need
             SizeLimits(),
             EscalationCheck(rbac, authorization),
             CertificateRequests(authorization),
-            SignerStatements(authorization),
+            SignerAuthorization(authorization),
             ServiceAccount(storage),
             DefaultTolerationSeconds(),
             TaintNodesByCondition(),
@@ -93,29 +99,31 @@ def admission_chain(  # noqa: PLR0913 - what thirty plug-ins need
                 storage,
                 authorization,
                 field_schema_of=FieldManager(codec.schemas).field_schema_of,
-                renew=_renewal(codec),
+                renew=_normalizer(codec),
             ),
-            MutatingWebhooks(*reviewed, meter=meter, authorization=authorization, renew=_renewal(codec)),
+            MutatingWebhooks(
+                *webhook_dependencies, meter=meter, authorization=authorization, renew=_normalizer(codec)
+            ),
             addresses,
             NodeRestriction(storage, lambda: addresses.ranges.others("")),
             NodeQuota(caches),
             ValidatingAdmissionPolicies(scheme, caches, storage, authorization),
-            ValidatingWebhooks(*reviewed, meter=meter, authorization=authorization),
+            ValidatingWebhooks(*webhook_dependencies, meter=meter, authorization=authorization),
             ServiceExternalIps(external_ips),
             ServiceAddressRegistration(addresses.address_registry),
-            # Last: it charges what the others made of the object.
+            # Quota runs last, because it charges for the object as the other plugins left it.
             ResourceQuota(storage),
         ),
         meter,
     )
 
 
-def _renewal(codec: Codec) -> Renew:
-    """Return what makes an object that a webhook changed whole again."""
+def _normalizer(codec: Codec) -> Normalizer:
+    """Return a function that normalizes and defaults an object again after a webhook changed it."""
 
-    def renew(row: AnyResource, tree: JsonObject) -> Normalised:
-        found = codec.normalise(tree, row, "Ignore", [])
-        defaults.apply(row, found.tree)
-        return found
+    def renew(resource: AnyResource, tree: JsonObject) -> Normalized:
+        normalized = codec.normalize(tree, resource, "Ignore", [])
+        defaults.apply(resource, normalized.tree)
+        return normalized
 
     return renew

@@ -1,4 +1,7 @@
-"""Objects of a new cluster: system namespaces, the `kubernetes` Service, default roles and flow schemas."""
+"""Creates the initial objects of a cluster.
+
+They include the system namespaces, the `kubernetes` Service, the default roles and the flow schemas.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -36,28 +39,31 @@ LOCAL_PATH_CLASS = storage_v1.StorageClass(
     volume_binding_mode="WaitForFirstConsumer",
     allow_volume_expansion=True,
 )
-"""A directory on the node: what a claim that names no class gets."""
+"""The default StorageClass, which provisions a directory on the node."""
 KUBERNETES_SERVICE = Key("default", "kubernetes")
 FRONT_PROXY = "front-proxy-client"
-"""The common name of the certificate that extension servers know this server by."""
+"""The common name of the client certificate that this server presents to extension API servers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BootstrapConfig:
-    """The API server's address and port as pods reach it, Service ranges and client CAs."""
+    """The settings from which the initial objects of a cluster are built."""
 
     address: str
-    """Empty where several servers are: their leader writes the endpoints."""
+    """The address at which pods reach the API server.
+
+    Empty if there are several servers, whose leader writes the endpoints.
+    """
     port: int = 6443
     service_cidr: str = "10.43.0.0/16"
     client_authority: str = ""
-    """PEM certificate that client certificates are checked against; "": there are none."""
+    """The CA certificate that verifies client certificates, in PEM format. Empty if they are not used."""
     front_proxy_authority: str = ""
-    """PEM certificate that extension servers check ours against."""
+    """The CA certificate with which extension API servers verify this server, in PEM format."""
 
 
 async def bootstrap(client: Client, config: BootstrapConfig) -> None:
-    """Make what is missing; harmless when repeated."""
+    """Create the initial objects that are missing. It is safe to call this repeatedly."""
     for name in NAMESPACE_NAMES:
         await _ensure(client, NAMESPACES, core_v1.Namespace(metadata=meta_v1.ObjectMeta(name=name)))
     await _refresh(client, CLUSTER_ROLES, rbac.cluster_roles(), reconcile.role)
@@ -68,8 +74,8 @@ async def bootstrap(client: Client, config: BootstrapConfig) -> None:
     for name, value in SYSTEM_CLASSES.items():
         meta = meta_v1.ObjectMeta(name=name)
         await _ensure(client, PRIORITY_CLASSES, scheduling_v1.PriorityClass(metadata=meta, value=value))
-    await _provide(client, PRIORITY_LEVELS, flowcontrol.levels())
-    await _provide(client, FLOW_SCHEMAS, flowcontrol.schemas())
+    await _ensure_untyped(client, PRIORITY_LEVELS, flowcontrol.levels())
+    await _ensure_untyped(client, FLOW_SCHEMAS, flowcontrol.schemas())
     if config.front_proxy_authority:
         await create_or_replace(client, CONFIG_MAPS, _authentication(config))
     await _ensure(client, SERVICES, _service(config))
@@ -78,7 +84,7 @@ async def bootstrap(client: Client, config: BootstrapConfig) -> None:
 
 
 async def advertise(client: Client, addresses: Sequence[str], *, port: int) -> None:
-    """Write the API servers' addresses into the `kubernetes` Service's endpoints."""
+    """Write the addresses of the API servers to the endpoints of the `kubernetes` Service."""
     await create_or_replace(client, ENDPOINTS, _endpoints(addresses, port))
     await create_or_replace(
         client, ENDPOINT_SLICES, endpoint_slice(KUBERNETES_SERVICE.name, addresses, ports={"https": port})
@@ -88,11 +94,16 @@ async def advertise(client: Client, addresses: Sequence[str], *, port: int) -> N
 async def _refresh(
     client: Client, resource: Resource[T], desired: Sequence[T], plan: Callable[[T, T], T | None]
 ) -> None:
-    """Create missing objects; update existing ones to what `plan` returns for the existing and the desired object."""
-    there = {key_of(found): found for found in (await client.list(resource)).items}
+    """Create the objects in `desired` that are missing, and update those that already exist.
+
+    Args:
+        plan: A function that takes the existing object and the desired object. It returns the updated object,
+            or None if no update is needed.
+    """
+    existing = {key_of(found): found for found in (await client.list(resource)).items}
     for obj in desired:
-        found = there.get(key_of(obj))
-        # Somebody else's write in between wins; the next start tries again.
+        found = existing.get(key_of(obj))
+        # A concurrent write takes precedence. The next server start tries again.
         with contextlib.suppress(Conflict, AlreadyExists, NotFound):
             if found is None:
                 await client.create(resource, obj)
@@ -100,15 +111,15 @@ async def _refresh(
                 await client.update(resource, changed)
 
 
-async def _provide(client: Client, row: AnyResource, desired: Iterable[dict[str, Any]]) -> None:
-    """Create missing objects of a kind without a type."""
-    listed = msgspec.json.decode(await client.transport.do(ApiRequest(verb="list", resource=row)))
-    there = {tree["metadata"]["name"] for tree in listed["items"]}
+async def _ensure_untyped(client: Client, resource: AnyResource, desired: Iterable[dict[str, Any]]) -> None:
+    """Create the missing objects of a resource that has no Python type."""
+    current = msgspec.json.decode(await client.transport.do(ApiRequest(verb="list", resource=resource)))
+    existing_names = {tree["metadata"]["name"] for tree in current["items"]}
     for tree in desired:
-        if tree["metadata"]["name"] not in there:
+        if tree["metadata"]["name"] not in existing_names:
             with contextlib.suppress(AlreadyExists):
                 body = msgspec.json.encode(tree)
-                await client.transport.do(ApiRequest(verb="create", resource=row, body=body))
+                await client.transport.do(ApiRequest(verb="create", resource=resource, body=body))
 
 
 async def _ensure(client: Client, resource: Resource[T], obj: T) -> None:
@@ -120,7 +131,7 @@ async def _ensure(client: Client, resource: Resource[T], obj: T) -> None:
 
 
 async def create_or_replace(client: Client, resource: Resource[T], obj: T) -> None:
-    """Write an object, whatever is there."""
+    """Create an object, or overwrite it if it already exists."""
     try:
         await client.update(resource, obj)
     except NotFound:
@@ -128,7 +139,10 @@ async def create_or_replace(client: Client, resource: Resource[T], obj: T) -> No
 
 
 def _authentication(config: BootstrapConfig) -> core_v1.ConfigMap:
-    """Return the ConfigMap extension-apiserver-authentication (Kubernetes docs, "Configure the Aggregation Layer")."""
+    """Return the extension-apiserver-authentication ConfigMap.
+
+    See "Configure the Aggregation Layer" in the Kubernetes documentation.
+    """
     lists = {
         "requestheader-allowed-names": (FRONT_PROXY,),
         "requestheader-username-headers": ("X-Remote-User",),
@@ -153,7 +167,7 @@ def _meta(labels: dict[str, str]) -> meta_v1.ObjectMeta:
 
 
 def _service(config: BootstrapConfig) -> core_v1.Service:
-    """The `kubernetes` Service has the first address of the range."""
+    """Return the `kubernetes` Service, which uses the first address of the Service CIDR."""
     address = str(ip_network(config.service_cidr)[1])
     port = core_v1.ServicePort(name="https", port=443, protocol="TCP", target_port=config.port)
     return core_v1.Service(
@@ -175,7 +189,13 @@ def _endpoints(addresses: Sequence[str], port: int) -> core_v1.Endpoints:
 def endpoint_slice(
     name: str, addresses: Sequence[str], *, ports: Mapping[str, int]
 ) -> discovery_v1.EndpointSlice:
-    """Return a slice of the `kubernetes` Service, with TCP ports by name."""
+    """Return an EndpointSlice for the `kubernetes` Service.
+
+    Args:
+        name: The name of the slice.
+        addresses: The IP addresses of the API servers.
+        ports: The TCP port numbers by name.
+    """
     ready = discovery_v1.EndpointConditions(ready=True)
     return discovery_v1.EndpointSlice(
         metadata=msgspec.structs.replace(

@@ -1,4 +1,4 @@
-"""The in-process transport: API calls through the request handler without HTTP."""
+"""Lets components in the server process call the API through the request handler, without HTTP."""
 
 from collections.abc import AsyncIterator
 
@@ -14,11 +14,10 @@ from edgekube.lib.time_budget import TimeBudget
 
 
 class InProcessTransport:
-    """
-    Calls the request handler as `user`.
+    """Sends API calls directly to the request handler as `user`, without HTTP.
 
-    All transports of a server share one `budget`, so that a burst of calls from controllers cannot delay the
-    requests of external clients for long.
+    All instances in a server share `budget`, which limits how long they may run in each event loop iteration.
+    A burst of calls from controllers therefore cannot delay the requests of external clients for long.
     """
 
     def __init__(self, handler: ApiHandler, user: User, *, budget: TimeBudget) -> None:
@@ -27,7 +26,7 @@ class InProcessTransport:
         self._user = user
 
     async def do(self, call: ApiRequest) -> bytes:
-        """Return the body of the successful answer."""
+        """Perform an API call and return the response body. Raise StatusError if it fails."""
         await self._budget.checkpoint()
         response = await self._handler.dispatch(self._request(call))
         return response.body
@@ -62,10 +61,10 @@ class InProcessTransport:
 
 
 class AuditedTransport(InProcessTransport):
-    """Calls the request handler on behalf of somebody outside: writes get an entry in the audit log."""
+    """Calls the request handler on behalf of an external user, and records writes in the audit log."""
 
     async def do(self, call: ApiRequest) -> bytes:
-        """Return the body of the successful answer."""
+        """Perform an API call and return the response body. Writes are audited."""
         if call.verb in {"get", "list"}:
             return await super().do(call)
         await self._budget.checkpoint()

@@ -1,4 +1,4 @@
-"""The /openapi/v2 and /openapi/v3 endpoints: documents built when first requested and kept compressed."""
+"""Serves /openapi/v2 and /openapi/v3. Documents are built on first request and cached in compressed form."""
 
 import asyncio
 import gzip
@@ -12,7 +12,7 @@ from edgekube.api import openapi
 from edgekube.api.openapi.custom import SchemaOf
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
-from edgekube.apiserver.aggregation.openapi import OpenApiDocument, unpacked
+from edgekube.apiserver.aggregation.openapi import OpenApiDocument, decompress_json
 from edgekube.apiserver.base.request import JSON, Request, Response
 from edgekube.apiserver.base.request_info import not_served
 from edgekube.lib.workers import WorkerThreads
@@ -23,19 +23,23 @@ GNOSTIC = (
     "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
     "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
 )
-"""How clients ask for v2 in protobuf, and how they did."""
+"""The current and the legacy media type for OpenAPI v2 in protobuf."""
 COMPRESSION_LEVEL = 6
 IMMUTABLE = ("Cache-Control", "public, immutable, max-age=31536000")
-"""Cache lifetime of documents requested by hash, which never change."""
+"""The header for documents that are requested by hash, and therefore never change."""
 
 
 class OpenApiHandler:
-    """Serves the OpenAPI documents of the rows that `rows` returns; `version` is part of the hash that clients cache by."""
+    """Serves the OpenAPI documents for the API resources that the function `resources` returns.
+
+    Clients cache each document under a hash. That hash includes `version`, which is the version of the
+    server.
+    """
 
     def __init__(
         self,
         schemas: Schemas,
-        rows: Callable[[], Iterable[AnyResource]],
+        resources: Callable[[], Iterable[AnyResource]],
         version: str,
         *,
         schema_of: SchemaOf,
@@ -44,56 +48,56 @@ class OpenApiHandler:
     ) -> None:
         self._schemas = schemas
         self._workers = workers
-        self._others = others
-        """What extension servers say of their kinds."""
-        self._rows = rows
+        self._extension_documents = others
+        """Returns the OpenAPI documents of the extension API servers."""
+        self._resources = resources
         self._version = version
         self._schema_of = schema_of
         self._documents: dict[tuple[str, str], bytes] = {}
         self._building = asyncio.Lock()
 
     async def page(self, request: Request) -> Response:
-        """Return the document of a path below /openapi; raises NotFound."""
+        """Return the document for a path under /openapi. Raise NotFound if there is none."""
         path = request.path.rstrip("/")
         if path == V3_PATH:
-            tree = openapi.index(self._rows(), self._digest(""))
+            tree = openapi.index(self._resources(), self._digest(""))
             tree["paths"] |= {
                 other.path: {"serverRelativeURL": f"{V3_PATH}/{other.path}?hash={other.hash}"}
-                for other in self._others()
+                for other in self._extension_documents()
             }
             return Response(body=msgspec.json.encode(tree))
         if path == V2_PATH:
-            return await self._older(request)
-        for row in self._rows():
-            if path == f"{V3_PATH}/{openapi.group_path(row.group, row.version)}":
-                return await self._document(request, row)
-        for other in self._others():
-            if other.whole and path == f"{V3_PATH}/{other.path}":
-                return await _sent(
-                    request, other.whole, other.hash, for_ever=request.query.get("hash") == other.hash
+            return await self._v2_document(request)
+        for resource in self._resources():
+            if path == f"{V3_PATH}/{openapi.group_path(resource.group, resource.version)}":
+                return await self._document(request, resource)
+        for other in self._extension_documents():
+            if other.converted_v3 and path == f"{V3_PATH}/{other.path}":
+                return await _document_response(
+                    request, other.converted_v3, other.hash, immutable=request.query.get("hash") == other.hash
                 )
         raise not_served()
 
-    async def _older(self, request: Request) -> Response:
-        """Answer in v2: gnostic's protobuf for those who ask for it, else JSON."""
-        wanted = next((kind for kind in GNOSTIC if kind in request.headers.get("accept", "")), "")
-        others = tuple(self._others())
+    async def _v2_document(self, request: Request) -> Response:
+        """Serve the OpenAPI v2 document, in gnostic's protobuf format if requested or else as JSON."""
+        protobuf_type = next((kind for kind in GNOSTIC if kind in request.headers.get("accept", "")), "")
+        others = tuple(self._extension_documents())
         digest = self._digest(V2_PATH, "\n".join(f"{one.path} {one.hash}" for one in others))
         tag = f'"{digest}"'
         headers = [("ETag", tag), ("Vary", "Accept, Accept-Encoding")]
         if request.headers.get("if-none-match") == tag:
             return Response(code=304, headers=headers)
-        key = (V2_PATH + wanted, digest)
+        key = (V2_PATH + protobuf_type, digest)
         async with self._building:
             if key not in self._documents:
-                # Of what is served no more nothing is kept.
-                for known in [k for k in self._documents if k[0].startswith(V2_PATH) and k[1] != digest]:
-                    del self._documents[known]
+                # Drop outdated documents.
+                for outdated in [k for k in self._documents if k[0].startswith(V2_PATH) and k[1] != digest]:
+                    del self._documents[outdated]
                 self._documents[key] = await self._workers.run(
-                    V2_PATH, partial(self._build_older, others, protobuf=bool(wanted))
+                    V2_PATH, partial(self._build_v2, others, protobuf=bool(protobuf_type))
                 )
-        # The other name has a sign that media types may not have.
-        kind = GNOSTIC[0] if wanted else JSON
+        # Always respond with the current name. The legacy name contains `@`, which is invalid here.
+        kind = GNOSTIC[0] if protobuf_type else JSON
         body = self._documents[key]
         if "gzip" in request.headers.get("accept-encoding", ""):
             return Response(body=body, content_type=kind, headers=[*headers, ("Content-Encoding", "gzip")])
@@ -101,61 +105,68 @@ class OpenApiHandler:
             body=await asyncio.to_thread(gzip.decompress, body), content_type=kind, headers=headers
         )
 
-    def _build_older(self, others: Sequence[OpenApiDocument], *, protobuf: bool) -> bytes:
-        from edgekube.api.openapi import gnostic, v2  # noqa: PLC0415 - only for older clients
+    def _build_v2(self, others: Sequence[OpenApiDocument], *, protobuf: bool) -> bytes:
+        from edgekube.api.openapi import gnostic, v2  # noqa: PLC0415 - only older clients need v2
 
-        tree = v2.document(self._schemas, self._rows(), self._version, schema_of=self._schema_of)
+        tree = v2.document(self._schemas, self._resources(), self._version, schema_of=self._schema_of)
         tree["definitions"] = v2.merge_definitions(
-            tree["definitions"], (unpacked(other.definitions) for other in others)
+            tree["definitions"], (decompress_json(other.definitions) for other in others)
         )
         return gzip.compress(
             gnostic.encode(tree) if protobuf else msgspec.json.encode(tree), COMPRESSION_LEVEL
         )
 
-    async def _document(self, request: Request, row: AnyResource) -> Response:
-        path = openapi.group_path(row.group, row.version)
-        for_ever = request.query.get("hash") == self._digest("")
+    async def _document(self, request: Request, resource: AnyResource) -> Response:
+        path = openapi.group_path(resource.group, resource.version)
+        immutable = request.query.get("hash") == self._digest("")
         digest = self._digest(path)
         if request.headers.get("if-none-match") == f'"{digest}"':
-            return await _sent(request, b"", digest, for_ever=for_ever)
-        return await _sent(request, await self._compressed(row, path), digest, for_ever=for_ever)
+            return await _document_response(request, b"", digest, immutable=immutable)
+        return await _document_response(
+            request, await self._compressed(resource, path), digest, immutable=immutable
+        )
 
-    async def _compressed(self, row: AnyResource, path: str) -> bytes:
+    async def _compressed(self, resource: AnyResource, path: str) -> bytes:
         key = (path, self._digest(path))
         async with self._building:
             if key not in self._documents:
-                # Of what is served no more nothing is kept.
-                for known in [
+                # Drop outdated documents.
+                for outdated in [
                     k for k in self._documents if not k[0].startswith(V2_PATH) and k[1] != self._digest(k[0])
                 ]:
-                    del self._documents[known]
-                # Takes a noticeable time on a small board: requests go on meanwhile.
+                    del self._documents[outdated]
+                # Building is slow on a small board, so use a thread to keep serving requests.
                 self._documents[key] = await self._workers.run(
-                    V3_PATH, partial(self._build, row.group, row.version)
+                    V3_PATH, partial(self._build, resource.group, resource.version)
                 )
         return self._documents[key]
 
     def _build(self, group: str, version: str) -> bytes:
-        tree = openapi.document(self._schemas, group, version, self._rows(), schema_of=self._schema_of)
+        tree = openapi.document(self._schemas, group, version, self._resources(), schema_of=self._schema_of)
         return gzip.compress(msgspec.json.encode(tree), COMPRESSION_LEVEL)
 
     def _digest(self, path: str, more: str = "") -> str:
-        """Hash what documents are made from: the server's version and the rows served."""
+        """Return a hash that identifies the contents of an OpenAPI document.
+
+        The hash covers the document's path, the server version and the served resources.
+        """
         text = "\n".join(
             f"{r.path()} {r.kind} {r.verbs} {r.subresources} {r.custom.revision if r.custom else ''}"
-            for r in self._rows()
+            for r in self._resources()
         )
         return hashlib.sha256(f"{self._version}\n{path}\n{text}{more}".encode()).hexdigest()[:32].upper()
 
 
-async def _sent(request: Request, packed: bytes, digest: str, *, for_ever: bool) -> Response:
-    """Return a document as the client takes it, or that it has it already."""
+async def _document_response(
+    request: Request, compressed: bytes, digest: str, *, immutable: bool
+) -> Response:
+    """Return a document, gzipped if the client accepts that, or 304 if the client's copy is current."""
     tag = f'"{digest}"'
     headers = [("ETag", tag), ("Vary", "Accept, Accept-Encoding")]
-    if for_ever:
+    if immutable:
         headers.append(IMMUTABLE)
     if request.headers.get("if-none-match") == tag:
         return Response(code=304, headers=headers)
     if "gzip" in request.headers.get("accept-encoding", ""):
-        return Response(body=packed, headers=[*headers, ("Content-Encoding", "gzip")])
-    return Response(body=await asyncio.to_thread(gzip.decompress, packed), headers=headers)
+        return Response(body=compressed, headers=[*headers, ("Content-Encoding", "gzip")])
+    return Response(body=await asyncio.to_thread(gzip.decompress, compressed), headers=headers)

@@ -1,8 +1,11 @@
-"""
-What an API server does because there are others: it catches up before it answers, and passes some requests on.
+"""Keeps an API server consistent with the other servers that share its datastore.
 
-Cluster IPs and node ports are allocated in the leader's memory, by fenced writes: so no two servers draw the
-same, and a Service costs no more writes than with one server.
+Before a server handles a request, it waits until the other servers' writes are visible. It forwards some
+requests to the elected leader server.
+
+The leader allocates cluster IPs and node ports in its memory. It stores them with fenced writes, which fail
+if it is no longer the leader. Two servers therefore never allocate the same value, and a Service needs no
+more writes than with one server.
 """
 
 import asyncio
@@ -28,7 +31,7 @@ from edgekube.store.replicated import ReplicatedStore
 READS = frozenset({"get", "list", "watch"})
 DEFINITION_TRIES = 20
 DEFINITION_SECONDS = 0.05
-"""How long a custom resource that another server serves already is waited for."""
+"""The interval between checks for a custom resource that another server may already serve."""
 
 
 class _ForwardedResponse(msgspec.Struct, frozen=True):
@@ -40,9 +43,12 @@ class _ForwardedResponse(msgspec.Struct, frozen=True):
 
 
 class ReplicationMiddleware:
-    """Waits for other servers' writes before a request is served, and forwards some requests to the leader.
+    """Keeps this API server consistent with the other servers that share its datastore.
 
-    `catch_up` returns the store's current revision, or raises StoreUnavailable.
+    Before a request is served, it waits until the other servers' writes are visible. It forwards some
+    requests to the elected leader server.
+
+    `catch_up` returns the datastore's current revision, or raises StoreUnavailable.
     """
 
     def __init__(
@@ -61,7 +67,11 @@ class ReplicationMiddleware:
     async def __call__(
         self, serve_locally: Serve, request: Request, address: RequestInfo | None, access: AccessRequest
     ) -> Response:
-        """Return the response to a successful request. Raises StatusError."""
+        """Serve an API request on this server, or forward it to the elected leader server.
+
+        Raises:
+            StatusError: The request failed.
+        """
         try:
             if address is not None and _must_catch_up(request, access):
                 await self._refresh(address)
@@ -71,29 +81,29 @@ class ReplicationMiddleware:
         except StoreUnavailable as error:
             raise ServiceUnavailable(str(error)) from error
         except ServiceUnavailable as error:
-            # Without Retry-After: client-go would repeat a write that may have happened.
+            # Omit Retry-After, because client-go would repeat a write that may have succeeded.
             if isinstance(error.__cause__, StoreUnavailable):
                 raise ServiceUnavailable(error.message) from error
             raise
 
     async def _refresh(self, address: RequestInfo) -> None:
-        """Wait until the caches show every write that any server has acknowledged."""
+        """Wait until this server's watch caches contain every write acknowledged by any server."""
         revision = await self._catch_up()
-        row = await self._stored_row(address)
-        if row is not None and self._store.is_volatile(prefix_of(row)):
+        resource = await self._storage_resource(address)
+        if resource is not None and self._store.is_volatile(prefix_of(resource)):
             revision = await self._store.sync()
-        # Connections outlive the caches, until the last writes are finished.
+        # During shutdown, connections stay open after the caches stop, until the last writes finish.
         if not self._caches.is_following:
             raise ServiceUnavailable("this server is shutting down", retry_after=1)
-        if row is not None:
-            self._caches.record_progress(row, revision)
+        if resource is not None:
+            self._caches.record_progress(resource, revision)
 
-    async def _stored_row(self, address: RequestInfo) -> AnyResource | None:
+    async def _storage_resource(self, address: RequestInfo) -> AnyResource | None:
         for _ in range(DEFINITION_TRIES):
             with suppress(NotFound):
-                row = resolve(self._services.scheme, address).row
-                view = self._services.versions.of(row)
-                return row if view is None else view.storage
+                resource = resolve(self._services.scheme, address).resource
+                view = self._services.versions.of(resource)
+                return resource if view is None else view.storage
             if (
                 self._caches.of(CUSTOM_RESOURCE_DEFINITIONS).get("", f"{address.plural}.{address.group}")
                 is None
@@ -125,7 +135,10 @@ class ReplicationMiddleware:
 
 
 def forwarding_methods(handler: ApiHandler) -> PeerMethods:
-    """Return the peer methods through which `handler` serves the requests that other servers forward."""
+    """Return the server-to-server RPC method that handles forwarded API requests.
+
+    The method passes each request from another server to `handler`.
+    """
 
     async def serve(_peer: PeerConnection, request: Request) -> _ForwardedResponse:
         try:
@@ -140,7 +153,11 @@ def forwarding_methods(handler: ApiHandler) -> PeerMethods:
 
 
 def _must_catch_up(request: Request, access: AccessRequest) -> bool:
-    """Controllers' writes need not: what they know came from these very caches."""
+    """Return True if a request must wait until other servers' writes are visible on this server.
+
+    Writes from controllers in this process need not wait, because those controllers read their state from
+    this server's watch caches.
+    """
     if access.verb in READS:
         return request.query.get("resourceVersion") != "0" and access.plural != "componentstatuses"
     return not request.is_in_process

@@ -1,4 +1,4 @@
-"""The API server: composes storage, registry, admission, authorization and HTTP."""
+"""Assembles the API server from storage, the registry, admission, authorization and the HTTP server."""
 
 import asyncio
 import socket
@@ -24,8 +24,8 @@ from edgekube.apiserver.apiextensions.controller import CrdController
 from edgekube.apiserver.apiextensions.conversion import webhook_converter
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.authn.authenticator import Authenticator, AuthenticatorChain
-from edgekube.apiserver.authn.boards import BoardAuthenticator
 from edgekube.apiserver.authn.certificates import CertificateAuthenticator
+from edgekube.apiserver.authn.node_certificates import BoardAuthenticator
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig, ServiceAccountTokens
 from edgekube.apiserver.authn.tokens import BootstrapTokenAuthenticator, StaticTokenAuthenticator
 from edgekube.apiserver.base.admission_metrics import AdmissionMetrics
@@ -37,7 +37,7 @@ from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.dialer.service_dialer import ServiceDialer
 from edgekube.apiserver.discovery import non_resource_paths
 from edgekube.apiserver.discovery.documents import Discovery
-from edgekube.apiserver.endpoints import reviews
+from edgekube.apiserver.endpoints import virtual_resources
 from edgekube.apiserver.endpoints.handler import ApiHandler, Middleware, NonResourcePaths
 from edgekube.apiserver.endpoints.list_watch import ListWatch
 from edgekube.apiserver.endpoints.representation import ResponseTransformer
@@ -69,35 +69,35 @@ from edgekube.transport.base import StreamGateway
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiServerConfig:
-    """Configuration of the API server."""
+    """The configuration of the API server."""
 
     service_cidr: str = "10.43.0.0/16"
     node_ports: tuple[int, int] = (30000, 32767)
     external_ips: tuple[IPv4Network | IPv6Network, ...] = ()
-    """Ranges that Services' externalIPs may be in."""
+    """The CIDRs that the externalIPs of a Service must be in."""
     reserved_ports: frozenset[int] = frozenset()
-    """Ports that servers listen on: never node ports."""
+    """The ports that servers listen on, which are never allocated as node ports."""
     version: str = "v1.37.0+edgekube"
     tokens: Mapping[str, User] = field(default_factory=dict)
-    """Static bearer tokens."""
+    """The users by static bearer token."""
     account_tokens: ServiceAccountTokenConfig | None = None
-    """How ServiceAccount tokens are signed; None: there are none."""
+    """The signing configuration for ServiceAccount tokens. None disables these tokens."""
     trusted: frozenset[str] = frozenset()
-    """Users that may do everything, by name: whoever has a certificate of such a name is one."""
+    """The names of users with all permissions. Any valid client certificate with such a name gets them."""
     auditor: Auditor | None = None
-    """The audit log of requests over HTTP; None: no audit log."""
+    """The auditor for HTTP requests. None disables the audit log."""
     seats: int = TOTAL_SEATS
-    """Requests under way at most, all limited priority levels together."""
+    """The maximum number of concurrent requests across all limited priority levels."""
     authenticators: tuple[Authenticator, ...] = ()
-    """Asked after certificates and static tokens."""
+    """Additional authenticators, which run after client certificates and static tokens."""
     anonymous: bool = True
-    """Whether requests without credentials are anonymous, rather than refused."""
+    """Whether requests without credentials are treated as anonymous instead of being rejected."""
     authorizers: tuple[Authorizer, ...] = ()
-    """Asked after the built-in rules."""
+    """Additional authorizers, which run after the built-in ones."""
     front_proxy: FrontProxy | None = None
-    """What extension servers know this server by; None: nothing."""
+    """The credentials that this server presents to extension API servers. None means no credentials."""
     is_replicated: bool = False
-    """Whether other servers share the store: see `replication`."""
+    """Whether other servers share the store. See the `replication` module."""
 
 
 MiddlewareFactory = Callable[[ApiServices, WatchCaches], Middleware]
@@ -105,7 +105,7 @@ MiddlewareFactory = Callable[[ApiServices, WatchCaches], Middleware]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Monitoring:
-    """Health checks and metrics of other components, which the API server serves with its own."""
+    """Health checks and metrics that other components publish through the API server."""
 
     readiness: Mapping[str, Callable[[], bool]] = field(default_factory=dict)
     """Checks for /readyz and /healthz, by name. They replace built-in checks of the same name."""
@@ -116,11 +116,12 @@ class Monitoring:
 
 
 class ApiServer:
-    """
-    The API server. `run` keeps caches and controllers; `serve` answers on sockets.
+    """The Kubernetes API server.
 
-    `extra_routes` maps `METHOD /path` to functions of the composition root.
-    `middleware` creates the middleware that runs around every request, as a replicated server requires.
+    `run` maintains the caches and runs the built-in controllers. `serve` handles HTTP requests on sockets.
+
+    `extra_routes` maps `METHOD /path` to handlers outside the Kubernetes API. `middleware` creates the
+    middleware that runs around every request, which a replicated server requires.
     """
 
     def __init__(
@@ -149,7 +150,9 @@ class ApiServer:
             *self._monitoring.collectors,
         ]
         """The sources of /metrics."""
-        self.caches = WatchCaches(store, [row for row in self.scheme if row not in ALTERNATE_VERSIONS])
+        self.caches = WatchCaches(
+            store, [resource for resource in self.scheme if resource not in ALTERNATE_VERSIONS]
+        )
         self._storage = ObjectStorage(self.caches)
         self._addresses = ServiceAddressAllocation(
             ClusterIpAllocator(*config.service_cidr.split(",")),
@@ -175,13 +178,13 @@ class ApiServer:
         self._local_services = AutoRegistrationController(self.scheme, self.services.registry)
         prober = AvailabilityProber(self._storage, self._dialer, config.front_proxy)
         self._aggregation = ApiServiceController(
-            self.caches, self.services.registry, prober, deleted=self._local_services.look
+            self.caches, self.services.registry, prober, deleted=self._local_services.request_reconcile
         )
         self._ranges = ServiceCidrController(self.caches, self.services.registry, self._addresses.ranges)
         self.handler = ApiHandler(
             self.services,
             ResponseTransformer(utcnow),
-            self._pages(),
+            self._non_resource_paths(),
             self.metrics,
             FlowDispatcher(self.caches, seats=config.seats),
             auditor=config.auditor,
@@ -204,19 +207,19 @@ class ApiServer:
         )
 
     def local(self, user: User) -> ApiTransport:
-        """Return a transport that calls the handler directly as `user`."""
+        """Return an API transport that calls the API handler in this process as `user`."""
         return InProcessTransport(self.handler, user, budget=self._in_process_budget)
 
     def audited(self, user: User) -> ApiTransport:
-        """Return a transport like `local` whose writes are noted in the audit log."""
+        """Return an in-process API transport for `user` that records writes in the audit log."""
         return AuditedTransport(self.handler, user, budget=self._in_process_budget)
 
     def end_connections(self, user: str) -> None:
-        """End a user's connections, watches among them: they were authenticated by what counts no more."""
+        """Close all connections of a user, including watches, after their credentials were revoked."""
         self.http.limits.users.close_all(user)
 
     async def run(self) -> None:
-        """Fill the caches, become ready, and keep them until cancelled."""
+        """Fill the caches, set `ready`, and run the caches and controllers until canceled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.caches.run(), name="caches")
             if self.config.auditor is not None:
@@ -236,11 +239,14 @@ class ApiServer:
             self.ready.set()
 
     async def load_service_addresses(self) -> None:
-        """Become the server that allocates cluster IPs and node ports; `repair_service_addresses` comes next."""
+        """Load the allocated cluster IPs and node ports, so that this server can allocate them.
+
+        Run `repair_service_addresses` afterward.
+        """
         await self._addresses.load(await self._storage.all(SERVICES))
 
     async def repair_service_addresses(self) -> None:
-        """Release leaked ones until cancelled."""
+        """Release leaked cluster IPs and node ports until canceled."""
         try:
             await keep_running(
                 lambda: self._addresses.repair(lambda: self._storage.all(SERVICES)), "addresses"
@@ -249,7 +255,7 @@ class ApiServer:
             self._addresses.forget()
 
     async def serve(self, sockets: Sequence[socket.socket], context: ssl.SSLContext | None) -> None:
-        """Answer HTTP (HTTPS with a TLS context) on listening sockets until cancelled."""
+        """Serve HTTP on listening sockets until canceled. TLS is used unless `context` is None."""
         await self.ready.wait()
         try:
             async with asyncio.TaskGroup() as group:
@@ -304,25 +310,26 @@ class ApiServer:
         )
 
     async def _store_health(self) -> str:
-        """Ask the store for something: what is wrong with it is what keeps it from answering."""
+        """Read from the store as a health check. Return the error message, or "" on success."""
         try:
             await self.caches.store.list("/health", limit=1)
         except StoreError as error:
             return str(error)
         return ""
 
-    def _pages(self) -> NonResourcePaths:
-        # Monitors ask for `etcd` by name. The embedded store lives as long as we do; one of three servers knows more.
+    def _non_resource_paths(self) -> NonResourcePaths:
+        # Monitoring tools query the `etcd` check by name. The embedded store is up as long as this process
+        # is. A replicated server replaces the readiness check with a real one.
         alive = {"ping": lambda: True, "etcd": lambda: True}
         ready = {**alive, "caches": self.ready.is_set, **self._monitoring.readiness}
         discovery = non_resource_paths.discovery_page(self._discover)
         documents = OpenApiHandler(
             self.services.codec.schemas,
-            self._rows,
+            self._served_resources,
             self.config.version,
             schema_of=self._schema_of,
             workers=self.services.workers,
-            others=lambda: self._aggregation.documents(),  # noqa: PLW0108 - made after this
+            others=lambda: self._aggregation.documents(),  # noqa: PLW0108 - it is created later
         )
         checks = {"healthz": ready, "livez": alive, "readyz": ready}
         health = {name: non_resource_paths.health_page(name, table) for name, table in checks.items()}
@@ -337,19 +344,19 @@ class ApiServer:
             below={"api": discovery, "apis": discovery, "openapi": documents.page, **health},
         )
 
-    def _rows(self) -> Sequence[AnyResource]:
-        """Return all resources served here, also those that are not stored."""
-        return (*self.scheme, *(entry.row for entry in reviews.NOT_STORED))
+    def _served_resources(self) -> Sequence[AnyResource]:
+        """Return all resources that this server serves, including those that are not stored."""
+        return (*self.scheme, *(entry.resource for entry in virtual_resources.NOT_STORED))
 
-    def _schema_of(self, row: AnyResource) -> JsonObject:
-        return self._definitions.schema_of(row)
+    def _schema_of(self, resource: AnyResource) -> JsonObject:
+        return self._definitions.schema_of(resource)
 
     def _discover(self) -> Discovery:
         generation = (self.scheme.generation, self._aggregation.generation)
         if self._discovery is None or self._discovered != generation:
             self._discovered = generation
             self._discovery = Discovery(
-                self._rows(), self._aggregation.extensions(), stored=self._versions.stored
+                self._served_resources(), self._aggregation.extensions(), stored=self._versions.stored
             )
         return self._discovery
 
@@ -359,7 +366,7 @@ class ApiServer:
         yield MetricFamily(
             "authorization_attempts_total",
             "counter",
-            "Authorized requests by result.",
+            "Authorization attempts by result.",
             ("result",),
             [Sample((result,), number) for result, number in attempts.items()],
         )

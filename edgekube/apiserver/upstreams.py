@@ -1,4 +1,4 @@
-"""Routing of requests that are proxied: to extension API servers, to pods, Services and nodes, and to pod streams."""
+"""Routes proxied requests to extension API servers, pods, Services, nodes and pod streams."""
 
 from collections.abc import Awaitable, Callable
 
@@ -13,11 +13,11 @@ from edgekube.apiserver.kubelet.pod_streams import PodStreamHandler
 from edgekube.transport.base import StreamGateway
 
 SummarySource = Callable[[str], bytes | Awaitable[bytes | None] | None]
-"""Returns the newest summary of a node (kubelet summary API, JSON), None when it sent none yet."""
+"""Returns the latest statistics of a node as kubelet summary JSON, or None if it has not sent any."""
 
 
 class UpstreamRouter:
-    """Finds the proxy that serves a request; each is imported with its first request."""
+    """Selects the proxy for a request. To save memory, proxies are imported on first use."""
 
     def __init__(
         self,
@@ -37,21 +37,21 @@ class UpstreamRouter:
         self._streaming = PodStreamHandler(handler, gateway)
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
-        """Return the finished response, or None when this server answers itself."""
+        """Proxy a request and return the finished response, or None if this server must handle it."""
         is_aggregated = self._aggregation.find(request.path) is not None
-        if is_aggregated and (answer := await self._extended(raw, request)) is not None:
+        if is_aggregated and (answer := await self._serve_aggregated(raw, request)) is not None:
             return answer
-        if "/proxy" in request.path and (answer := await self._proxied(raw, request)) is not None:
+        if "/proxy" in request.path and (answer := await self._serve_proxy(raw, request)) is not None:
             return answer
         return await self._streaming.serve(raw, request)
 
-    async def _extended(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
-        from edgekube.apiserver.aggregation.proxy import AggregatedProxy  # noqa: PLC0415 - see above
+    async def _serve_aggregated(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
+        from edgekube.apiserver.aggregation.proxy import AggregatedProxy  # noqa: PLC0415 - lazy import
 
         proxy = AggregatedProxy(self._handler, self._aggregation, self._dialer, self._front_proxy)
         return await proxy.serve(raw, request)
 
-    async def _proxied(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
+    async def _serve_proxy(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
         from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints  # noqa: PLC0415
         from edgekube.apiserver.proxy.handler import ProxyHandler  # noqa: PLC0415
 

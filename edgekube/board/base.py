@@ -1,20 +1,23 @@
-"""The board port: a machine's hardware facts, resource statistics and preflight checks."""
+"""The board interface, which provides hardware facts, resource statistics and preflight checks."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 REBOOT = "sudo reboot"
-"""The fix of a failure for which nothing else is left to do."""
+"""The suggested fix for a failure that only needs a reboot."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BoardFacts:
-    """Hardware and operating system: what does not change until the next boot. Memory in bytes."""
+    """The hardware and operating system properties that stay constant until the next boot.
+
+    `memory` and `page_size` are in bytes.
+    """
 
     hostname: str
     architecture: str
-    """GOARCH words: arm64, arm, amd64."""
+    """The architecture as a GOARCH value, such as arm64, arm or amd64."""
     operating_system: str
     os_image: str
     kernel_version: str
@@ -31,7 +34,11 @@ class BoardFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BoardStats:
-    """Resource use now: CPU in ns since boot, sizes in bytes, temperature in °C (None: no sensor)."""
+    """A snapshot of a machine's resource usage.
+
+    CPU time is in nanoseconds since boot, and sizes are in bytes. The temperature is in °C, or None if there
+    is no sensor.
+    """
 
     time: float
     """Seconds since the epoch."""
@@ -46,68 +53,78 @@ class BoardStats:
     received_bytes: int
     sent_bytes: int
     image_disk_capacity: int = 0
-    """Of the file system with the images; 0 if that is the same one."""
+    """The capacity of the file system that stores images, or 0 if it is not a separate one."""
     image_disk_available: int = 0
     image_inodes: int = 0
     image_inodes_free: int = 0
     processes: int = 0
-    """Processes and threads; 0 if unknown."""
+    """The number of processes and threads, or 0 if unknown."""
     processes_limit: int = 0
     load: tuple[float, float, float] = (0.0, 0.0, 0.0)
     temperature: float | None = None
     throttled: bool = False
     undervoltage: bool = False
     link_bytes: Mapping[str, int] = field(default_factory=dict)
-    """Received and sent since boot, by network interface."""
+    """The bytes received and sent since boot, by network interface."""
     uplinks: tuple[str, ...] = ()
-    """The interfaces of the default routes; without any, all that lead out."""
+    """The interfaces of the default routes, or all external interfaces if there is no default route."""
     disk_written_bytes: int = 0
-    """Since boot, to the partition with the agent's data."""
+    """The bytes written since boot to the partition that holds the agent's data."""
 
 
 @dataclass(frozen=True, slots=True)
 class PreflightFailure:
-    """A failed preflight check: the problem, and the command that fixes it. Not `fatal`: a warning."""
+    """A failed preflight check, with the problem and the command that fixes it.
+
+    If `fatal` is false, the failure is only a warning.
+    """
 
     problem: str
     fix: str
     fatal: bool = False
     reason: str = ""
-    """In CamelCase, for programs and events."""
+    """A CamelCase identifier for use in programs and events."""
     file: str = ""
     line: str = ""
-    """The line that `file` needs."""
+    """The line that must be added to `file`."""
     undo: str = ""
     check: str = ""
     condition: str = ""
-    """The node condition that is true meanwhile."""
+    """The node condition that is true while the check fails."""
 
     def describe(self) -> str:
-        """Return it as a few lines for a terminal."""
+        """Format the failure as a few lines of terminal output."""
         details = {"file": self.file, "line": self.line, "fix": self.fix, "undo": self.undo}
         lines = [f"     {name + ':':<5} {text}" for name, text in details.items() if text]
         return "\n".join([f"{'FAIL' if self.fatal else 'WARN'} {self.reason}: {self.problem}", *lines])
 
 
 class Board(Protocol):
-    """One machine."""
+    """The interface for inspecting a machine's hardware and operating system."""
 
     def facts(self) -> BoardFacts:
-        """Return hardware and operating system."""
+        """Return the machine's hardware and operating system properties."""
         ...
 
     def stats(self, *, sensors: bool = True) -> BoardStats:
-        """Return the current resource use; without `sensors` only memory, disk space and processes need be known."""
+        """Return the machine's current resource usage.
+
+        If `sensors` is false, an implementation may omit everything except memory, disk space and process
+        counts.
+        """
         ...
 
     async def wait_for_memory_growth(self, size: int) -> None:
-        """Return when `size` more bytes than now are in use; never, where the kernel has no notification."""
+        """Wait until memory usage grows by `size` bytes.
+
+        This never returns if the kernel does not support memory notifications.
+        """
         ...
 
     def condition_failures(self) -> Sequence[PreflightFailure]:
-        """Run only the checks that are node conditions; cheap enough for every node status."""
+        """Run only the checks that set node conditions. They are cheap enough for every status update."""
         ...
 
     def preflight_failures(self) -> Sequence[PreflightFailure]:
-        """Check cgroup controllers, kernel features, system packages and the clock; return what failed."""
+        """Check cgroups, kernel features, system packages and the clock, and return the failures."""
         ...

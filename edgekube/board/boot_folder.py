@@ -1,5 +1,4 @@
-"""
-The boot partition of a Raspberry Pi: where it is, and which of its files the firmware reads.
+"""Locate a Raspberry Pi's boot partition, and determine which of its files the firmware reads.
 
 Source: Raspberry Pi documentation, "config.txt" (conditional filters, `include`, `os_prefix`, `cmdline`).
 """
@@ -24,23 +23,32 @@ MODEL_FILTERS = (
     "pi5 pi500",
     "pi5 cm5",
 )
-"""For each model that can be a node, the filters that it passes."""
+"""The config.txt filters that match each supported model."""
 INCLUDE_DEPTH = 3
 
 
 def is_boot_folder(folder: Path) -> bool:
-    """Whether the firmware boots from it. Raspberry Pi OS has a config.txt in /boot, too, which nothing reads."""
+    """Return whether the firmware boots from this directory.
+
+    A config.txt alone is not enough, because Raspberry Pi OS has an unused one in /boot.
+    """
     patterns = ("start*.elf", "bcm2*.dtb", "current/bcm2*.dtb")
     return (folder / "config.txt").is_file() and any(any(folder.glob(each)) for each in patterns)
 
 
 def find_boot_folder(root: Path) -> Path | None:
-    """Return where the boot partition is mounted below `root`; None on a machine that is no Pi."""
+    """Return the boot partition's mount point below `root`, or None if this is not a Raspberry Pi."""
     return next((root / name for name in MOUNT_POINTS if is_boot_folder(root / name)), None)
 
 
 def config_lines(folder: Path, name: str = "config.txt", *, depth: int = INCLUDE_DEPTH) -> Iterator[str]:
-    """Yield the lines of config.txt, with included files in their places."""
+    """Yield the lines of config.txt, with `include` directives expanded.
+
+    Args:
+        folder: The boot partition.
+        name: The file to read, relative to `folder`.
+        depth: How many levels of includes to follow.
+    """
     path = folder / name.lstrip("/")
     for line in map(str.strip, path.read_text("latin-1").split("\n") if path.is_file() else ()):
         if not line.startswith("include "):
@@ -50,7 +58,12 @@ def config_lines(folder: Path, name: str = "config.txt", *, depth: int = INCLUDE
 
 
 def settings_of(lines: Collection[str], passed: Collection[str]) -> dict[str, str]:
-    """Return the last value of each setting, for a board that passes these filters (in lower case)."""
+    """Return the config.txt settings that take effect on a particular board.
+
+    Args:
+        lines: The lines of config.txt.
+        passed: The conditional filters that the board matches, in lowercase, such as `pi4` for `[pi4]`.
+    """
     settings: dict[str, str] = {}
     filters: dict[str, str] = {}
     for line in lines:
@@ -64,7 +77,15 @@ def settings_of(lines: Collection[str], passed: Collection[str]) -> dict[str, st
 
 
 def os_file(folder: Path, settings: Mapping[str, str], name: str) -> Path:
-    """Return where a kernel, initramfs or command line is loaded from. A prefix without a kernel is ignored."""
+    """Return the path from which the firmware loads a kernel, initramfs or command line file.
+
+    Like the firmware, this ignores an `os_prefix` that contains no kernel.
+
+    Args:
+        folder: The boot partition.
+        settings: The effective settings, as returned by `settings_of`.
+        name: The file name as it appears in config.txt.
+    """
     prefix = settings.get("os_prefix", "").lstrip("/")
     kernel = settings.get("kernel") or "kernel*.img"
     if name.startswith("/") or not (kernel.startswith("/") or any(folder.glob(prefix + kernel))):
@@ -73,9 +94,12 @@ def os_file(folder: Path, settings: Mapping[str, str], name: str) -> Path:
 
 
 def cmdline_files(folder: Path) -> tuple[Path, ...]:
-    """Return the existing files that some model takes its kernel command line from, the usual one first."""
+    """Return the existing kernel command line files that any Raspberry Pi model could boot with.
+
+    The file that is normally used comes first.
+    """
     lines = list(config_lines(folder))
-    # A serial number, a pin or a monitor: each may be this board's.
+    # Any filter on a serial number, GPIO pin or monitor could match this board.
     possible = {name for name in map(_filter_of, lines) if _filter_type(name) not in {"model", "none"}}
     boards = [{*model.split(), other} for other in ("", *sorted(possible)) for model in MODEL_FILTERS]
     found = (settings_of(lines, passed) for passed in boards)
@@ -88,7 +112,10 @@ def _filter_of(line: str) -> str:
 
 
 def _filter_type(name: str) -> str:
-    """Return a filter's type: one of the same type replaces it, those of other types must hold as well."""
+    """Return the type of a config.txt conditional filter, such as "model" for `[pi4]`.
+
+    A filter replaces an earlier filter of the same type. Filters of different types apply together.
+    """
     if re.match(r"(pi|cm)\d", name):
         return "model"
     return "serial" if name.startswith("0x") else re.split(r"[=<>&:]", name)[0]

@@ -1,4 +1,4 @@
-"""A machine's wall clock: the port, the kernel's, and one in memory."""
+"""The interface to a machine's wall clock, with a Linux implementation and a fake."""
 
 import ctypes
 import errno
@@ -8,29 +8,34 @@ from pathlib import Path
 from typing import Protocol
 
 INITIAL_PID_NAMESPACE = 0xEFFFFFFC
-"""Its inode number (PROC_PID_INIT_INO)."""
+"""The inode number of the initial PID namespace (PROC_PID_INIT_INO)."""
 MAX_ERROR_MICROSECONDS = 16_000_000
-"""The kernel's estimate of a clock that nothing keeps right; timedatectl judges by the same."""
+"""The maximum error that the kernel reports for an unsynchronized clock. timedatectl uses the same threshold.
+"""
 
 
 class SystemClock(Protocol):
-    """The wall clock, in Unix seconds."""
+    """The interface for reading and setting the wall clock."""
 
     def now(self) -> float:
-        """Return the time."""
+        """Return the current time in Unix seconds."""
         ...
 
     def is_synchronized(self) -> bool:
-        """Tell whether NTP or the like keeps it right."""
+        """Return whether NTP or a similar service keeps the clock synchronized."""
         ...
 
     def step(self, seconds: float) -> None:
-        """Set it forward, or back if negative; raises OSError."""
+        """Move the clock forward by `seconds`, or backward if the value is negative.
+
+        Raises:
+            OSError: The clock cannot be set.
+        """
         ...
 
 
 class _Timex(ctypes.Structure):
-    """The beginning of struct timex (adjtimex(2)), and room for the rest."""
+    """The first fields of struct timex (adjtimex(2)), with padding for the rest."""
 
     _fields_ = (
         ("modes", ctypes.c_uint),
@@ -42,40 +47,48 @@ class _Timex(ctypes.Structure):
 
 
 class LinuxClock:
-    """CLOCK_REALTIME."""
+    """The kernel's wall clock, CLOCK_REALTIME."""
 
     def now(self) -> float:
-        """Return the time."""
+        """Return the current time in Unix seconds."""
         return time.time()
 
     def is_synchronized(self) -> bool:
-        """Ask the kernel."""
+        """Return whether the kernel considers the clock synchronized."""
         state = _Timex()
-        answer = ctypes.CDLL(None).adjtimex(ctypes.byref(state))
-        return bool(answer >= 0 and state.maxerror < MAX_ERROR_MICROSECONDS)
+        result = ctypes.CDLL(None).adjtimex(ctypes.byref(state))
+        return bool(result >= 0 and state.maxerror < MAX_ERROR_MICROSECONDS)
 
     def step(self, seconds: float) -> None:
-        """Set the clock; raises PermissionError in a sandbox or container, where the kernel would set the host's."""
+        """Move the clock by `seconds`.
+
+        Raises:
+            PermissionError: The process runs in a container or in isolated namespaces, where this would
+                change the host's clock.
+        """
         if Path("/proc/self/ns/pid").stat().st_ino != INITIAL_PID_NAMESPACE:
-            raise PermissionError(errno.EPERM, "it is the clock of this container's host")
+            raise PermissionError(
+                errno.EPERM,
+                "cannot set the clock from a container, because that would change the host's clock",
+            )
         time.clock_settime(time.CLOCK_REALTIME, time.time() + seconds)
 
 
 @dataclass(slots=True, kw_only=True)
 class FakeClock:
-    """A clock that is `offset` seconds ahead of the machine's."""
+    """A fake clock that is `offset` seconds ahead of the real one."""
 
     offset: float = 0.0
     synchronized: bool = False
 
     def now(self) -> float:
-        """Return the time."""
+        """Return the real time plus the offset."""
         return time.time() + self.offset
 
     def is_synchronized(self) -> bool:
-        """Return what it was given."""
+        """Return the configured `synchronized` value."""
         return self.synchronized
 
     def step(self, seconds: float) -> None:
-        """Change the offset."""
+        """Move the fake clock by adding `seconds` to its offset from the real time."""
         self.offset += seconds

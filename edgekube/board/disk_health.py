@@ -1,4 +1,8 @@
-"""Wear, errors and speed of disks: eMMC's life time registers, NVMe's SMART log, ext4's counters. Blocking."""
+"""Read the wear, errors and speed of disks.
+
+The data comes from the eMMC lifetime registers, the NVMe SMART log and the ext4 counters. The functions in
+this module block.
+"""
 
 import contextlib
 import ctypes
@@ -13,21 +17,27 @@ from typing import NamedTuple
 from edgekube.board.system_files import SystemFiles, read, read_number
 
 SD_FULL_WRITES = 300
-"""SD cards do not report wear. Assumed: cells that last 1,000 erasures, and three of them for what is written once."""
+"""The assumed number of full writes that an SD card survives, because SD cards do not report wear.
+
+This assumes 1,000 erase cycles and a write amplification of about three.
+"""
 EMMC_RESERVE_USED = {2: 80, 3: 90}
-"""Percent of the spare blocks, by PRE_EOL_INFO (JESD84-B51, 7.4.23)."""
+"""The percentage of spare blocks used, for each PRE_EOL_INFO value (JESD84-B51, 7.4.23)."""
 NVME_IOCTL_ADMIN_CMD = 0xC0484E41
 NVME_GET_LOG_PAGE = 2
 NVME_SMART_LOG = 2
 SMART_BYTES = 512
 NVME_SPARE_LOW = 0x1
 NVME_DEGRADED_OR_READONLY = 0xC
-"""Bits of Critical Warning (NVM Express Base Specification, "SMART / Health Information")."""
+"""Bits of the Critical Warning field (NVM Express Base Specification, "SMART / Health Information")."""
 SLOW_SYNC_SECONDS = 0.5
 
 
 class Filesystem(NamedTuple):
-    """A mounted file system, and the /sys folders of its partition and disk (None: it is on no disk)."""
+    """A mounted file system and the sysfs directories of its partition and disk.
+
+    `partition` and `disk` are None if the file system is not on a disk.
+    """
 
     mount_point: str
     is_readonly: bool
@@ -36,7 +46,7 @@ class Filesystem(NamedTuple):
 
 
 class DiskWear(NamedTuple):
-    """What a disk says of its life; None: unknown."""
+    """The wear and failure indicators of a disk. None means unknown."""
 
     percent: int | None = None
     is_estimate: bool = False
@@ -46,34 +56,42 @@ class DiskWear(NamedTuple):
 
 
 def filesystem_of(files: SystemFiles, path: Path) -> Filesystem:
-    """Return the file system that an absolute path without symbolic links is on (proc_pid_mountinfo(5))."""
-    above = {str(each).replace(" ", "\\040") for each in (path, *path.parents)}
-    rows = (line.split() for line in reversed(files.text("/proc/self/mountinfo").splitlines()))
-    row = max(
-        (row for row in rows if len(row) > 8 and row[4] in above), key=lambda row: len(row[4]), default=None
+    """Return the file system that contains `path` (proc_pid_mountinfo(5)).
+
+    The path must be absolute and must not contain symlinks.
+    """
+    ancestors = {str(each).replace(" ", "\\040") for each in (path, *path.parents)}
+    entries = (line.split() for line in reversed(files.text("/proc/self/mountinfo").splitlines()))
+    entry = max(
+        (entry for entry in entries if len(entry) > 8 and entry[4] in ancestors),
+        key=lambda row: len(row[4]),
+        default=None,
     )
-    if row is None:
+    if entry is None:
         return Filesystem("/", is_readonly=False)
-    # Since Linux 6.15 ext4 stays "rw" after an error, and says emergency_ro.
-    is_readonly = not {"ro", "emergency_ro", "shutdown"}.isdisjoint(f"{row[5]},{row[-1]}".split(","))
-    # The number of a btrfs is no disk's.
+    # Since Linux 6.15, ext4 stays "rw" after an error and adds the option emergency_ro.
+    is_readonly = not {"ro", "emergency_ro", "shutdown"}.isdisjoint(f"{entry[5]},{entry[-1]}".split(","))
+    # The device number of a btrfs file system does not belong to a disk, so also try the device name.
     links = (
-        files.path(f"/sys/dev/block/{row[2]}"),
-        files.path(f"/sys/class/block/{Path(row[-2]).name or '-'}"),
+        files.path(f"/sys/dev/block/{entry[2]}"),
+        files.path(f"/sys/class/block/{Path(entry[-2]).name or '-'}"),
     )
     partition = next((link.resolve() for link in links if link.exists()), None)
     if partition is None:
-        return Filesystem(row[4], is_readonly)
-    below = partition
-    while lower := sorted(below.glob("slaves/*")):  # LUKS, LVM
-        below = lower[0].resolve()
+        return Filesystem(entry[4], is_readonly)
+    device = partition
+    while lower := sorted(device.glob("slaves/*")):  # LUKS, LVM
+        device = lower[0].resolve()
     return Filesystem(
-        row[4], is_readonly, partition, below.parent if (below / "partition").exists() else below
+        entry[4], is_readonly, partition, device.parent if (device / "partition").exists() else device
     )
 
 
 def refuses_writes(folder: Path) -> bool:
-    """Try a write: Debian's Linux 6.1 stops ext4 after an error and says nothing of it in the mount table."""
+    """Try to create a file in `folder`, and return True if the file system rejects the write.
+
+    On Debian's Linux 6.1, ext4 stops writing after an error, but the mount table does not show it.
+    """
     try:
         (folder / "write-probe").touch()
         (folder / "write-probe").unlink()
@@ -95,19 +113,23 @@ def read_wear(files: SystemFiles, filesystem: Filesystem) -> DiskWear:
     size = read_number(disk / "size") * 512
     if read(disk / "device/type") == "SD" and written and size:
         return DiskWear(100 * written // (size * SD_FULL_WRITES), is_estimate=True, written_bytes=written)
-    # 0x01 is 0 to 10 %, for each of two kinds of cells.
+    # The register has one value for each of two cell types. 0x01 means 0 to 10 % used.
     step = max((int(word, 16) for word in read(disk / "device/life_time").split()), default=0)
     reserve = EMMC_RESERVE_USED.get(read_number(disk / "device/pre_eol_info"), 0)
     return DiskWear(max(10 * (step - 1), reserve) if step or reserve else None, written_bytes=written)
 
 
 def read_smart(device: Path) -> bytes:
-    """Return an NVMe drive's SMART log; raises OSError."""
+    """Read the raw SMART log page of an NVMe drive.
+
+    Raises:
+        OSError: The device cannot be opened, or the command failed.
+    """
     page = ctypes.create_string_buffer(SMART_BYTES)
-    wanted = (SMART_BYTES // 4 - 1) << 16 | NVME_SMART_LOG
+    cdw10 = (SMART_BYTES // 4 - 1) << 16 | NVME_SMART_LOG
     # struct nvme_passthru_cmd: opcode, nsid, addr, data_len, cdw10.
     command = struct.pack(
-        "=B3xI16xQ4xII28x", NVME_GET_LOG_PAGE, 0xFFFFFFFF, ctypes.addressof(page), SMART_BYTES, wanted
+        "=B3xI16xQ4xII28x", NVME_GET_LOG_PAGE, 0xFFFFFFFF, ctypes.addressof(page), SMART_BYTES, cdw10
     )
     with device.open("rb", buffering=0) as file:
         if status := fcntl.ioctl(file, NVME_IOCTL_ADMIN_CMD, bytearray(command)):
@@ -116,7 +138,7 @@ def read_smart(device: Path) -> bytes:
 
 
 def parse_smart(page: bytes) -> DiskWear:
-    """Read an NVMe SMART log."""
+    """Parse an NVMe SMART log page."""
     warning, used, units, errors = struct.unpack_from("<B4xB42xQ104xI", page)
     return DiskWear(
         max(used, 100 if warning & NVME_SPARE_LOW else 0),
@@ -127,15 +149,18 @@ def parse_smart(page: bytes) -> DiskWear:
 
 
 def measure_sync(file: Path) -> float | None:
-    """Return the seconds that 4 KiB take to be durable, of a slow disk the best of three; None if it cannot write."""
+    """Measure how many seconds it takes to write and sync 4 KiB to `file`.
+
+    A slow disk is measured three times, and the best time is used. Return None if the write fails.
+    """
     times: list[float] = []
     with (
         contextlib.suppress(OSError),
         os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as probe,
     ):
         while len(times) < 3 and min(times, default=SLOW_SYNC_SECONDS) >= SLOW_SYNC_SECONDS:
-            begun = time.monotonic()
+            started_at = time.monotonic()
             os.pwrite(probe.fileno(), bytes(4096), 0)
             os.fdatasync(probe)
-            times.append(time.monotonic() - begun)
+            times.append(time.monotonic() - started_at)
     return min(times, default=None)

@@ -1,4 +1,4 @@
-"""Hardware and operating system facts from /proc, /sys and /etc, and the node labels detected from them."""
+"""Read hardware and operating system facts from /proc, /sys and /etc, and derive node labels."""
 
 import re
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ from edgekube.board.system_files import SystemFiles, read
 from edgekube.lib.architecture import goarch
 
 USERLAND_32_BIT = {"arm64": "arm", "amd64": "386"}
-"""Architecture of a 32-bit userland on a 64-bit kernel (as Raspberry Pi OS has it)."""
+"""The architecture of a 32-bit userland on each 64-bit kernel, as used by Raspberry Pi OS."""
 GPUS: Mapping[str, str] = {
     "v3d": "v3d",
     "vc4": "vc4",
@@ -24,12 +24,21 @@ GPUS: Mapping[str, str] = {
     "xe": "intel",
     "amdgpu": "amd",
 }
-"""Kernel driver (its first word) to label value, the preferred one first: a Pi has both v3d and vc4."""
+"""Maps the first word of a kernel driver's name to a label value.
+
+Earlier entries take priority, because a Raspberry Pi has both v3d and vc4.
+"""
 LABEL_VALUE_LENGTH = 63
 
 
 def read_facts(files: SystemFiles, *, machine: str, pointer_bits: int, page_size: int) -> BoardFacts:
-    """Return the facts; `machine` is uname's, `pointer_bits` those of programs (32 or 64)."""
+    """Read a machine's hardware and operating system properties.
+
+    Args:
+        machine: The output of `uname -m`.
+        pointer_bits: The pointer size of userland programs, 32 or 64.
+        page_size: The memory page size in bytes.
+    """
     model = board_model(files)
     system = files.fields("/etc/os-release", "=") or files.fields("/usr/lib/os-release", "=")
     machine_id = files.text("/etc/machine-id")
@@ -52,13 +61,20 @@ def read_facts(files: SystemFiles, *, machine: str, pointer_bits: int, page_size
 
 
 def architecture(machine: str, pointer_bits: int) -> str:
-    """Return the GOARCH word that images must match: the userland's, not the kernel's."""
-    word = goarch(machine)
-    return USERLAND_32_BIT.get(word, word) if pointer_bits == 32 else word
+    """Return the GOARCH value that container images must match.
+
+    The value depends on the architecture of the user space programs, which can differ from the kernel's.
+    """
+    kernel_architecture = goarch(machine)
+    return (
+        USERLAND_32_BIT.get(kernel_architecture, kernel_architecture)
+        if pointer_bits == 32
+        else kernel_architecture
+    )
 
 
 def board_model(files: SystemFiles) -> str:
-    """Return the device tree's or DMI's model, "" where there is none."""
+    """Return the model name from the device tree or DMI, or "" if there is none."""
     board = files.first("/proc/device-tree/model", "/sys/firmware/devicetree/base/model")
     if board:
         return board
@@ -67,13 +83,13 @@ def board_model(files: SystemFiles) -> str:
 
 
 def serial_number(files: SystemFiles) -> str:
-    """Return the number that the board's maker gave it; "" where the firmware tells none, or zeros."""
+    """Return the board's serial number, or "" if the firmware reports none or only zeros."""
     text = files.first("/proc/device-tree/serial-number", "/sys/firmware/devicetree/base/serial-number")
     return re.sub(r"[^A-Za-z0-9.:-]", "", text)[:64] if text.strip("0") else ""
 
 
 def count_cpus(online: str) -> int:
-    """Return how many CPUs a list such as "0-3,6" names."""
+    """Count the CPUs in a list such as "0-3,6"."""
     ranges = (part.partition("-") for part in online.split(",") if part)
     return sum(int(last or first) - int(first) + 1 for first, _, last in ranges) or 1
 
@@ -85,7 +101,7 @@ def memory(files: SystemFiles, *names: str) -> list[int]:
 
 
 def labels(files: SystemFiles, model: str) -> Mapping[str, str]:
-    """Return the detected node labels; what is unknown is left out."""
+    """Return the node labels detected from the hardware, omitting unknown values."""
     found = {
         BOARD_MODEL: label_value(model),
         "edgekube.io/storage": storage(files),
@@ -96,30 +112,30 @@ def labels(files: SystemFiles, model: str) -> Mapping[str, str]:
 
 
 def label_value(text: str) -> str:
-    """Convert text to a label value: [A-Za-z0-9._-], at most 63, alphanumeric at both ends."""
+    """Convert text to a valid Kubernetes label value of at most 63 characters."""
     return re.sub(r"[^a-z0-9._]+", "-", text.lower())[:LABEL_VALUE_LENGTH].strip("-._")
 
 
 def storage(files: SystemFiles) -> str:
-    """Return sd, emmc, nvme, ssd or hdd for the disk "/" is on; "" if it cannot be told."""
+    """Return the type of the root disk (sd, emmc, nvme, ssd or hdd), or "" if unknown."""
     disk = root_disk(files)
     return disk_kind(disk) if disk else ""
 
 
 def disk_kind(disk: Path) -> str:
-    """Return sd, emmc, nvme, ssd or hdd for a disk's /sys folder; "" if it cannot be told."""
+    """Return a disk's type (sd, emmc, nvme, ssd or hdd) from its sysfs directory, or "" if unknown."""
     if disk.name.startswith("nvme"):
         return "nvme"
     if disk.name.startswith("mmcblk"):
         return "sd" if read(disk / "device" / "type") == "SD" else "emmc"
     if disk.name.startswith("vd"):
-        return ""  # a virtual disk's report means nothing
+        return ""  # A virtual disk's rotational flag is meaningless.
     rotational = read(disk / "queue" / "rotational")
     return {"0": "ssd", "1": "hdd"}.get(rotational, "")
 
 
 def root_disk(files: SystemFiles) -> Path | None:
-    """Return the /sys folder of the disk (not the partition) that "/" is on."""
+    """Return the sysfs directory of the whole disk that holds "/", or None if there is none."""
     mounts = [line.split() for line in files.text("/proc/self/mountinfo").splitlines()]
     numbers = [fields[2] for fields in mounts if len(fields) > 4 and fields[4] == "/"]
     if not numbers:
@@ -132,7 +148,10 @@ def root_disk(files: SystemFiles) -> Path | None:
 
 
 def gpu(files: SystemFiles) -> str:
-    """Return the label value of the preferred GPU."""
+    """Return the value of the node's GPU label, or "" if the machine has no known GPU.
+
+    If there are several GPUs, the first match in `GPUS` is used.
+    """
     drivers = {
         line.removeprefix("DRIVER=").replace("-", "_").split("_")[0]
         for file in files.glob("/sys/class/drm/card*/device/uevent")

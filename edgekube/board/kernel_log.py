@@ -1,4 +1,7 @@
-"""Counts undervoltage and I/O errors in the kernel's log: no other counter has a dip of two seconds, or a failed write."""
+"""Count undervoltage events and I/O errors in the kernel log.
+
+No other counter records a brief voltage dip or a failed write.
+"""
 
 import os
 import re
@@ -12,23 +15,24 @@ RECORD = re.compile(
     rb"|(?:blk_update_request: )?(?:I/O|critical medium|timeout) error, dev (\w+), sector \d+ op 0x[012]:)",
     re.MULTILINE,
 )
-"""
-Documentation/ABI/testing/dev-kmsg. Priorities above 7 are of user space, and names that a pod chooses
-are never a message's beginning. Only reads, writes and flushes: many USB adapters fail every discard.
+"""Matches the relevant records (Documentation/ABI/testing/dev-kmsg).
+
+A pod cannot forge one, because user space messages have priorities above 7, and names that a pod chooses
+never start a message. Only reads, writes and flushes count, because many USB adapters fail every discard.
 """
 RECORD_BYTES = 8192
 MAX_RECORDS = 20_000
 
 
 class Occurrences(NamedTuple):
-    """How often something was logged, and when last, in seconds since boot."""
+    """The number of times an event was logged, and the time of the last one in seconds since boot."""
 
     total: int = 0
     last: float = -float("inf")
 
 
 class KernelLog:
-    """Follows /dev/kmsg from the oldest record that the kernel still has."""
+    """Reads /dev/kmsg incrementally, starting at the oldest record that the kernel still has."""
 
     def __init__(self, device: Path) -> None:
         self._device = device
@@ -36,7 +40,11 @@ class KernelLog:
         self._found: dict[str, Occurrences] = {}
 
     def read(self) -> dict[str, Occurrences]:
-        """Return occurrences of UNDERVOLTAGE, and of errors by the name of their disk; none without access to the log."""
+        """Return the counts of undervoltage events and disk I/O errors in the kernel log.
+
+        The keys are UNDERVOLTAGE and the names of the failing disks. The result is empty if the log is not
+        accessible.
+        """
         for record in self._records():
             for match in RECORD.finditer(record):
                 key = match[2].decode() if match[2] else UNDERVOLTAGE
@@ -52,7 +60,7 @@ class KernelLog:
                     self._descriptor = os.open(self._device, os.O_RDONLY | os.O_NONBLOCK)
                 record = os.read(self._descriptor, RECORD_BYTES)
             except BrokenPipeError:
-                continue  # Records were overwritten before we came to them.
+                continue  # Some records were overwritten before they were read.
             except OSError:
                 return
             if not record:

@@ -1,4 +1,7 @@
-"""The Linux machine this process runs on, or one whose /proc, /sys, /etc … lie below another root."""
+"""The Linux implementation of the board interface.
+
+It inspects the local machine, or another machine's /proc, /sys and /etc below a different root.
+"""
 
 import os
 import struct
@@ -19,23 +22,20 @@ from edgekube.board.system_files import SystemFiles
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProcessTraits:
-    """What system calls tell and no file does. None: ask for this process."""
+    """Machine properties that come from system calls instead of files.
+
+    A field that is None is read from the real system.
+    """
 
     machine: str | None = None
-    """`uname -m`."""
+    """The output of `uname -m`."""
     pointer_bits: int = struct.calcsize("P") * 8
     page_size: int | None = None
     user: int | None = None
 
 
 class LinuxBoard:
-    """
-    A Linux machine.
-
-    `disk` is a path on the file system to report (the agent's data), `images` one on that of the
-    images; `not_before` the earliest time the clock may show (the start of the CA's validity, epoch
-    seconds); `server` whether to check for what a server needs as well (a broker).
-    """
+    """A Linux machine, inspected through its /proc, /sys and /etc."""
 
     def __init__(
         self,
@@ -48,6 +48,14 @@ class LinuxBoard:
         process: ProcessTraits = ProcessTraits(),
         now: Callable[[], float] = time.time,
     ) -> None:
+        """Create a board for the machine whose files are below `root`.
+
+        Args:
+            disk: A path on the file system to report, normally the agent's data directory.
+            images: A path on the file system that stores images.
+            not_before: The earliest plausible time in Unix seconds, which is the start of the CA's validity.
+            server: Whether to also check the requirements of a server, such as the broker.
+        """
         self._files = SystemFiles(root)
         self._disk = disk or root
         self._images = images
@@ -57,7 +65,7 @@ class LinuxBoard:
         self._now = now
 
     def facts(self) -> BoardFacts:
-        """Return hardware and operating system."""
+        """Return the machine's hardware and operating system properties."""
         process = self._process
         return read_facts(
             self._files,
@@ -67,29 +75,33 @@ class LinuxBoard:
         )
 
     def stats(self, *, sensors: bool = True) -> BoardStats:
-        """Return the current resource use."""
+        """Return the current resource usage."""
         stats = read_stats(self._files, disk=self._disk, now=self._now(), images=self._images)
         return with_sensors(stats, self._files, disk=self._disk) if sensors else stats
 
     async def wait_for_memory_growth(self, size: int) -> None:
-        """Return when the kernel signals that `size` more bytes are in use."""
+        """Wait until the kernel signals that memory usage has grown by `size` bytes."""
         await wait_for_memory_growth(self._files, size)
 
     def condition_failures(self) -> Sequence[PreflightFailure]:
-        """Run the checks that are node conditions."""
+        """Run the checks that set node conditions, and return the failures."""
         return preflight_failures(self.check_inputs(), Depth.CONDITIONS)
 
     def preflight_failures(self) -> Sequence[PreflightFailure]:
-        """Run the preflight checks; return what failed."""
+        """Run the preflight checks, and return the failures."""
         return preflight_failures(self.check_inputs(), Depth.START)
 
     def check_inputs(self) -> CheckInputs:
-        """Return what the checks look at; another machine's tree tells nothing about its clock."""
-        is_own = self._files.root == Path("/")
+        """Collect the inputs for the preflight checks.
+
+        If this object inspects a root directory other than `/`, the clock cannot be checked and counts as
+        synchronized.
+        """
+        is_local = self._files.root == Path("/")
         return CheckInputs(
             files=self._files,
-            is_clock_synchronized=not is_own or LinuxClock().is_synchronized(),
-            is_container=is_own and Path("/proc/self/ns/pid").stat().st_ino != INITIAL_PID_NAMESPACE,
+            is_clock_synchronized=not is_local or LinuxClock().is_synchronized(),
+            is_container=is_local and Path("/proc/self/ns/pid").stat().st_ino != INITIAL_PID_NAMESPACE,
             now=self._now(),
             not_before=max(self._not_before, EARLIEST_CLOCK),
             user=os.geteuid() if self._process.user is None else self._process.user,

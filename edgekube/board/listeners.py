@@ -1,4 +1,4 @@
-"""Who listens on a TCP port (proc_net(5))."""
+"""Find the sockets and processes that listen on a TCP port (proc_net(5))."""
 
 import contextlib
 from pathlib import Path
@@ -17,12 +17,12 @@ def listening_sockets(port: int, root: Path = Path("/")) -> set[int]:
 
 
 def listening_process(port: int, root: Path = Path("/")) -> Path | None:
-    """Return the folder in /proc of a process that listens on a port, as far as we may see it."""
-    wanted = {f"socket:[{inode}]" for inode in listening_sockets(port, root)}
-    for process in root.glob("proc/[0-9]*") if wanted else ():
+    """Return the /proc directory of a process that listens on a port, or None if none is visible."""
+    sockets = {f"socket:[{inode}]" for inode in listening_sockets(port, root)}
+    for process in root.glob("proc/[0-9]*") if sockets else ():
         with contextlib.suppress(OSError):
             for descriptor in (process / "fd").iterdir():
                 with contextlib.suppress(OSError):
-                    if str(descriptor.readlink()) in wanted:
+                    if str(descriptor.readlink()) in sockets:
                         return process
     return None

@@ -1,4 +1,4 @@
-"""Finds the devices that pods can ask for, in /dev and /sys, and the node labels that tell of them."""
+"""Find the devices in /dev and /sys that pods can request, and derive node labels from them."""
 
 import re
 import zlib
@@ -17,10 +17,10 @@ SHARED_NODES = {
     "gpu": ("dri/renderD*", "mali0"),
     "sound": ("snd/pcm*", "snd/control*", "snd/timer"),
 }
-"""Patterns below /dev."""
+"""The device files of each kind of shared device, as glob patterns relative to /dev."""
 EXCLUSIVE_NODES = {"coral": "apex_*", "hailo": "hailo*"}
 CORAL_USB = frozenset({("1a6e", "089a"), ("18d1", "9302")})
-"""Before and after it has got its firmware."""
+"""The USB vendor and product IDs of a Coral accelerator, before and after its firmware is loaded."""
 CAMERAS = re.compile(r"unicam|rp1-cfe|camera|csi", re.IGNORECASE)
 CODECS = re.compile(r"codec|hevc|rpivid|vdec|venc|vpu|cedrus", re.IGNORECASE)
 CSI_CAMERA = "camera-csi"
@@ -28,7 +28,11 @@ USB_ATTRIBUTES = {"vendorId": "idVendor", "productId": "idProduct", "serial": "s
 
 
 class Peripheral(NamedTuple):
-    """A device: `name` is a DNS label that survives a reboot, `nodes` are its files in /dev, the main one first."""
+    """A device that pods can request.
+
+    `name` is a DNS label that stays the same across reboots. `nodes` are the device's files in /dev, with the
+    main one first.
+    """
 
     kind: str
     name: str
@@ -37,12 +41,12 @@ class Peripheral(NamedTuple):
 
 
 def change_marker(files: SystemFiles) -> object:
-    """Return something cheap that differs whenever a device came or went."""
+    """Return a value that changes whenever a device is added or removed. It is cheap to read."""
     return files.text("/sys/kernel/uevent_seqnum"), files.modified_ns("/dev")
 
 
 def find_peripherals(files: SystemFiles) -> list[Peripheral]:
-    """Return the devices, by name."""
+    """Return the connected peripherals, sorted by name."""
     found = [*_video(files), *_serial_ports(files), *_usb_corals(files)]
     for kind, patterns in SHARED_NODES.items():
         if (nodes := _nodes(files, patterns)) and nodes != ("/dev/snd/timer",):
@@ -51,7 +55,7 @@ def find_peripherals(files: SystemFiles) -> list[Peripheral]:
         found += [
             Peripheral(kind, _name(kind, Path(node).name), (node,), {}) for node in _nodes(files, [pattern])
         ]
-    # Cheap adapters all have the same serial number.
+    # Cheap adapters often share a serial number, so add the port to duplicate names.
     names = [each.name for each in found]
     distinct = {
         each.name if names.count(each.name) == 1 else _name(each.name, each.attributes.get("port", "")): each
@@ -61,7 +65,7 @@ def find_peripherals(files: SystemFiles) -> list[Peripheral]:
 
 
 def feature_labels(files: SystemFiles, peripherals: Sequence[Peripheral]) -> dict[str, str]:
-    """Return node labels for what may come and go while the board runs."""
+    """Return the node labels for hardware that can be added or removed at run time."""
     labels = {each.kind: "true" for each in peripherals}
     labels |= {
         f"usb-{each.attributes['vendorId']}_{each.attributes['productId']}": "true"
@@ -89,8 +93,8 @@ def _video(files: SystemFiles) -> Iterator[Peripheral]:
     for folder in folders:
         by_usb.setdefault(_usb_device(folder), []).append(folder)
     built_in = {folder.name: read(folder / "name") for folder in by_usb.pop(None, ())}
-    for usb, own in by_usb.items():
-        if usb and (nodes := _nodes(files, (folder.name for folder in own))):
+    for usb, usb_folders in by_usb.items():
+        if usb and (nodes := _nodes(files, (folder.name for folder in usb_folders))):
             yield _on_usb("camera", usb, nodes)
     media = {
         each.name: read(each / "model")
@@ -102,13 +106,13 @@ def _video(files: SystemFiles) -> Iterator[Peripheral]:
         yield Peripheral("video-codec", "video-codec", _nodes(files, (*codecs, "dma_heap/*")), {})
     sensors = [node for node, name in built_in.items() if CAMERAS.search(name)]
     if _nodes(files, sensors):
-        # libcamera drives the whole pipeline: receiver, sensor, ISP, encoder and their buffers.
+        # libcamera needs the whole pipeline, including the receiver, sensor, ISP, encoder and buffers.
         nodes = _nodes(files, (*sensors, *built_in, *media, "v4l-subdev*", "dma_heap/*"))
         yield Peripheral("camera", CSI_CAMERA, nodes, {"bus": "csi"})
 
 
 def _serial_ports(files: SystemFiles) -> Iterator[Peripheral]:
-    # Who has the console reads the kernel's messages, and the passwords typed there.
+    # Exclude consoles, because a pod could read kernel messages and typed passwords from them.
     consoles = files.text("/sys/class/tty/console/active").split()
     for folder in files.glob("/sys/class/tty/tty[A-Za-z]*"):
         nodes = _nodes(files, [folder.name])
@@ -120,7 +124,7 @@ def _serial_ports(files: SystemFiles) -> Iterator[Peripheral]:
         ):
             continue
         if usb := _usb_device(folder):
-            # One adapter may have several ports: its interface's folder is named like 1-1.2:1.0.
+            # One adapter can have several ports. The directory of each interface has a name like 1-1.2:1.0.
             interface = folder.resolve().relative_to(usb).parts[0].rpartition(".")[2]
             port = read(folder / "device/port_number").lstrip("0")
             yield _on_usb("serial", usb, nodes, part=f"if{interface}-{port}")
@@ -138,9 +142,13 @@ def _usb_corals(files: SystemFiles) -> Iterator[Peripheral]:
 
 
 def _on_usb(kind: str, usb: Path, nodes: tuple[str, ...], *, part: str = "") -> Peripheral:
-    said = {name: re.sub(r"[^ -~]", "?", read(usb / file))[:64] for name, file in USB_ATTRIBUTES.items()}
-    name = _name(kind, said["vendorId"], said["productId"], said["serial"] or usb.name, part)
-    return Peripheral(kind, name, nodes, {"bus": "usb", "port": usb.name, **said})
+    attributes = {
+        name: re.sub(r"[^ -~]", "?", read(usb / file))[:64] for name, file in USB_ATTRIBUTES.items()
+    }
+    name = _name(
+        kind, attributes["vendorId"], attributes["productId"], attributes["serial"] or usb.name, part
+    )
+    return Peripheral(kind, name, nodes, {"bus": "usb", "port": usb.name, **attributes})
 
 
 def _usb_device(folder: Path) -> Path | None:

@@ -1,4 +1,7 @@
-"""The table of checks: what keeps a machine from being a good node. It serves up, agent, install, status and doctor."""
+"""The list of preflight checks, which detect problems that keep a machine from working as a node.
+
+The commands `up`, `agent`, `install`, `status` and `doctor` all use it.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -10,33 +13,38 @@ from edgekube.board.checks import cgroups, kernel, network, programs, system
 from edgekube.board.checks.inputs import CheckInputs
 
 EARLIEST_CLOCK = 1_767_225_600.0
-"""2026-01-01: an earlier time is wrong (a board without RTC starts at its image's date)."""
+"""2026-01-01 in Unix seconds.
+
+An earlier time must be wrong. A board without a real-time clock boots with the date of its OS image.
+"""
 
 
 class Depth(IntEnum):
-    """How far to check; each depth includes those before it."""
+    """The thoroughness of a preflight run. Each level includes the checks of the lower levels."""
 
     CONDITIONS = 1
-    """A few reads from /sys: with every node status."""
+    """A few reads from /sys, which run with every node status update."""
     START = 2
-    """`up` and `agent`."""
+    """The checks for `edgekube up` and `edgekube agent`."""
     MACHINE = 3
-    """`install`."""
+    """The checks for `edgekube install`."""
     CLUSTER = 4
-    """`status`; may wait for the network."""
+    """The checks for `edgekube status`, which may wait for the network."""
     ALL = 5
-    """`doctor` and `board check`."""
+    """The checks for `edgekube doctor` and `edgekube board check`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One check; while it fails, the node has the `condition`. `for_pods`: a server without a node can do without."""
+    """A preflight check and the level at which it runs."""
 
     name: str
     run: Callable[[CheckInputs], Iterable[PreflightFailure]]
     depth: Depth
     condition: str = ""
+    """The node condition that is true while the check fails."""
     for_pods: bool = False
+    """Whether the check matters only for running pods. A server without an agent skips it."""
 
 
 CHECKS = (
@@ -60,7 +68,7 @@ CHECKS = (
 
 
 def preflight_failures(inputs: CheckInputs, depth: Depth) -> Sequence[PreflightFailure]:
-    """Run the checks up to a depth; return what failed."""
+    """Run the preflight checks whose level is at most `depth`, and return the failures."""
     checks = (check for check in CHECKS if check.depth <= depth and (inputs.agent or not check.for_pods))
     return [
         replace(failure, check=check.name, condition=check.condition)
@@ -73,11 +81,11 @@ def _run(check: Check, inputs: CheckInputs) -> Sequence[PreflightFailure]:
     try:
         return list(check.run(inputs))
     except (OSError, ValueError) as error:
-        # A damaged boot partition must neither hide the other results nor stop the node's status.
+        # An error such as a damaged boot partition must not hide other results or block the node status.
         return [
             PreflightFailure(
                 f"cannot check {check.name}: {error}",
-                "look at that file, and at `dmesg`",
+                "inspect the file that the error names, and the output of `dmesg`",
                 reason="CheckFailed",
             )
         ]

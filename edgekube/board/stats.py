@@ -1,4 +1,7 @@
-"""Resource statistics of a machine, by psutil; what it lacks (inodes, the firmware) from /proc and /sys."""
+"""Collect a machine's resource statistics.
+
+Most values come from psutil. Inode counts and firmware status are read from the kernel directly.
+"""
 
 import os
 import re
@@ -19,7 +22,9 @@ THROTTLED = (
 )
 UNDERVOLTAGE_BIT = 0x1
 THROTTLED_BITS = 0xE
-"""Bits of the Pi firmware's word: frequency capped, throttled, soft temperature limit, now."""
+"""The Raspberry Pi firmware's status bits for a currently active frequency cap, throttling or soft
+temperature limit.
+"""
 VIRTUAL_INTERFACES = ("lo", "veth", "vxlan", "tap", "ifb", "dummy", "docker", "podman", "cni")
 DEFAULT_ROUTES = {
     "/proc/net/route": r"^(?P<name>\S+)\t0{8}(\t\w+){4}\t(?P<metric>\d+)\t0{8}",
@@ -29,11 +34,17 @@ NS_PER_SECOND = 1_000_000_000
 
 
 def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | None = None) -> BoardStats:
-    """Return what can run out; `disk` is a path on the file system to report, `images` one on theirs, `now` epoch seconds."""
+    """Return the usage of memory, disk space, inodes and processes. The other counters are zero.
+
+    Args:
+        disk: A path on the file system to report.
+        now: The current time in Unix seconds.
+        images: A path on the file system that stores images.
+    """
     with _procfs(files):
         memory = psutil.virtual_memory()
     space = os.statvfs(disk)
-    image_space = _other(images, disk)
+    image_space = _image_filesystem_stats(images, disk)
     return BoardStats(
         time=now,
         cpu_ns=0,
@@ -56,23 +67,27 @@ def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | Non
 
 
 def with_sensors(stats: BoardStats, files: SystemFiles, *, disk: Path) -> BoardStats:
-    """Return `stats` with the counters of CPU, network and disk, and with temperature and voltage."""
+    """Return `stats` with CPU, network and disk counters, temperature and voltage added.
+
+    Args:
+        disk: A path on the disk whose written bytes are counted.
+    """
     with _procfs(files):
         cpu_ns = _cpu_ns()
         counters = psutil.net_io_counters(pernic=True, nowrap=False)
-    outward = _outward(files, counters.keys())
+    external = _external_interfaces(files, counters.keys())
     routed = _default_interfaces(files) & counters.keys()
     load = [float(word) for word in files.text("/proc/loadavg").split()[:3]] or [0.0, 0.0, 0.0]
-    word = throttled_word(files)
+    word = throttled_flags(files)
     return replace(
         stats,
         cpu_ns=cpu_ns,
-        received_bytes=sum(counters[name].bytes_recv for name in outward),
-        sent_bytes=sum(counters[name].bytes_sent for name in outward),
+        received_bytes=sum(counters[name].bytes_recv for name in external),
+        sent_bytes=sum(counters[name].bytes_sent for name in external),
         link_bytes={
-            name: counters[name].bytes_recv + counters[name].bytes_sent for name in (*outward, *routed)
+            name: counters[name].bytes_recv + counters[name].bytes_sent for name in (*external, *routed)
         },
-        uplinks=tuple(routed or outward),
+        uplinks=tuple(routed or external),
         disk_written_bytes=_written_bytes(files, disk),
         load=(load[0], load[1], load[2]),
         temperature=temperature(files),
@@ -81,8 +96,11 @@ def with_sensors(stats: BoardStats, files: SystemFiles, *, disk: Path) -> BoardS
     )
 
 
-def _other(images: Path | None, disk: Path) -> os.statvfs_result | None:
-    """Return the space of the images' file system if it is another one."""
+def _image_filesystem_stats(images: Path | None, disk: Path) -> os.statvfs_result | None:
+    """Return the usage of the file system that stores container images.
+
+    Return None if `images` is None, cannot be read, or is on the same file system as `disk`.
+    """
     try:
         if images is None or images.stat().st_dev == disk.stat().st_dev:
             return None
@@ -92,9 +110,9 @@ def _other(images: Path | None, disk: Path) -> os.statvfs_result | None:
 
 
 def processes(files: SystemFiles) -> int:
-    """Return how many processes and threads there are (proc(5), loadavg's fourth column)."""
-    words = files.text("/proc/loadavg").split()
-    count = words[3].partition("/")[2] if len(words) > 3 else ""
+    """Return the number of processes and threads, from /proc/loadavg (proc(5))."""
+    fields = files.text("/proc/loadavg").split()
+    count = fields[3].partition("/")[2] if len(fields) > 3 else ""
     return int(count) if count.isdecimal() else 0
 
 
@@ -105,7 +123,7 @@ def _number(files: SystemFiles, name: str) -> int:
 
 @contextmanager
 def _procfs(files: SystemFiles) -> Iterator[None]:
-    """Have psutil read this machine's /proc; on the running one, that changes nothing."""
+    """Temporarily make psutil read `<files.root>/proc` instead of `/proc`."""
     before = psutil.PROCFS_PATH
     psutil.PROCFS_PATH = str(files.path("/proc"))
     try:
@@ -115,19 +133,26 @@ def _procfs(files: SystemFiles) -> Iterator[None]:
 
 
 def _cpu_ns() -> int:
-    """Return the time all CPUs worked since boot, in ns."""
+    """Return the total busy time of all CPUs since boot, in nanoseconds."""
     cpu = psutil.cpu_times()
     return round((cpu.user + cpu.nice + cpu.system + cpu.irq + cpu.softirq + cpu.steal) * NS_PER_SECOND)
 
 
-def _outward(files: SystemFiles, names: Iterable[str]) -> list[str]:
-    """Return the interfaces that lead out: those with hardware, else all not made up."""
+def _external_interfaces(files: SystemFiles, names: Iterable[str]) -> list[str]:
+    """Return the names of the network interfaces that are not known virtual interfaces.
+
+    If some of them belong to a hardware device, return only those.
+    """
     likely = [name for name in names if not name.startswith(VIRTUAL_INTERFACES)]
     return [name for name in likely if files.exists(f"/sys/class/net/{name}/device")] or likely
 
 
 def _default_interfaces(files: SystemFiles) -> set[str]:
-    """Return the interface of the best default route of IPv4, else of IPv6 (proc_net(5))."""
+    """Return a set with the network interface of the default route that has the lowest metric.
+
+    IPv6 routes are used only if there is no IPv4 default route. The set is empty if there is no default route
+    at all. See proc_net(5).
+    """
     for name, pattern in DEFAULT_ROUTES.items():
         if routes := list(re.finditer(pattern, files.text(name), re.MULTILINE)):
             return {min(routes, key=lambda route: int(route["metric"], 16))["name"]}
@@ -135,19 +160,23 @@ def _default_interfaces(files: SystemFiles) -> set[str]:
 
 
 def _written_bytes(files: SystemFiles, disk: Path) -> int:
-    """Return what was written to the block device of a path (the kernel's block/stat.rst); 0 if it has none."""
+    """Return the bytes written to the block device that holds the path `disk`.
+
+    Return 0 if the path is not on a block device. See block/stat.rst in the kernel documentation.
+    """
     device = disk.stat().st_dev
-    words = files.text(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").split()
-    return int(words[6]) * 512 if len(words) > 6 else 0
+    fields = files.text(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").split()
+    return int(fields[6]) * 512 if len(fields) > 6 else 0
 
 
 def temperature(files: SystemFiles) -> float | None:
-    """Return the CPU's temperature in °C; None where nothing measures it."""
-    # Boards name their CPU's zone: one file, where psutil would ask every sensor, those of sleeping disks too.
+    """Return the CPU temperature in °C, or None if there is no sensor."""
+    # Boards label their CPU's thermal zone, so one read is enough. psutil would query every sensor, including
+    # those of sleeping disks.
     for zone in files.glob("/sys/class/thermal/thermal_zone*"):
         if _is_cpu_sensor(read(zone / "type")) and (text := read(zone / "temp")).lstrip("-").isdigit():
             return int(text) / 1000
-    # psutil knows no /sys but the running machine's.
+    # psutil can read only the local machine's /sys.
     chips = psutil.sensors_temperatures() if files.root == Path("/") else {}
     return chips[max(chips, key=_is_cpu_sensor)][0].current if chips else None
 
@@ -156,8 +185,8 @@ def _is_cpu_sensor(name: str) -> bool:
     return any(word in name.lower() for word in ("cpu", "soc", "coretemp", "k10temp"))
 
 
-def throttled_word(files: SystemFiles) -> int:
-    """Return the Pi firmware's word, 0 elsewhere."""
+def throttled_flags(files: SystemFiles) -> int:
+    """Return the Raspberry Pi firmware's throttling status bits, or 0 on other machines."""
     text = files.first(*THROTTLED)
     try:
         return int(text, 16) if text else 0
@@ -166,6 +195,6 @@ def throttled_word(files: SystemFiles) -> int:
 
 
 def undervoltage_alarm(files: SystemFiles) -> bool:
-    """Tell whether the Pi's voltage sensor complains (hwmon driver rpi_volt)."""
+    """Return whether the Raspberry Pi's voltage sensor reports undervoltage (hwmon driver rpi_volt)."""
     sensors = (name.parent for name in files.glob("/sys/class/hwmon/hwmon*/name") if read(name) == "rpi_volt")
     return any(read(sensor / "in0_lcrit_alarm") == "1" for sensor in sensors)

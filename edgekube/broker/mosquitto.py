@@ -1,9 +1,9 @@
-"""
-The supervised mosquitto: configuration, start, restart, end (mosquitto.conf(5)).
+"""Configures, starts and supervises the Mosquitto MQTT broker (see mosquitto.conf(5)).
 
-Certificates of the broker's own CA name who speaks, whatever client id is said: the hub may use everything
-below `ek/`, a board that a Node belongs to only that Node's topics. Boards of Nodes that were deleted are refused.
-Nothing is persisted: no secret reaches the broker's disk.
+A client is identified by its certificate from the broker's own CA, regardless of the client ID that it sends.
+The hub (the server component that communicates with agents) may use all topics below `ek/`. A node may use
+only its own topics and read broadcasts. The certificates of deleted Nodes are revoked. Persistence is
+disabled, so no Secret is ever written to the broker's disk.
 """
 
 import asyncio
@@ -33,38 +33,37 @@ from edgekube.network.nftables import connection_limit
 log = logging.getLogger(__name__)
 
 HUB = "hub"
-"""Common name of the hub's certificate."""
+"""The common name of the hub's certificate."""
 HUB_DOWN = "hub-down"
-"""That of its second connection, by which it sends nodes their desired state."""
+"""The common name for the hub's second connection, on which it sends nodes their desired state."""
 CONNECTIONS_PER_MACHINE = 1024
-"""To the broker; boards behind one router count as one machine."""
-CALM = 30.0
-"""Seconds the broker must live for the back-off to start afresh."""
+"""The maximum number of broker connections from one IP address. Nodes behind one NAT router share it."""
+STABLE_SECONDS = 30.0
+"""The time that Mosquitto must run before the restart backoff is reset."""
 MAX_LOG_BYTES = 1 << 20
 LOG_CHECK_SECONDS = 60.0
-START_TIMEOUT = 15.0
+START_TIMEOUT_SECONDS = 15.0
 RELOAD_SECONDS = 3.0
-"""For which mosquitto may be reading its files; it forgets a SIGHUP that comes meanwhile."""
+"""The time that Mosquitto may take to reload its files. It ignores any SIGHUP during that time."""
 METERED_QUIET_SECONDS = 46.0
+"""A connection that is idle for this long is treated as metered and gets no TCP keep-alive probes, which
+would cost 1.5 MB per day. Other nodes use an MQTT keep-alive of at most 30 seconds. The idle time is the only
+indication, because Mosquitto does not expose which client owns a socket.
 """
-A connection that sends nothing for so long is a metered board's, and is spared TCP's probes (1.5 MB a day).
-
-Other boards ask for an MQTT keep-alive of 30 s at most; mosquitto does not tell whose a socket is.
-"""
-PROBE = 0.05
-"""Seconds between two looks whether it accepts."""
+START_POLL_SECONDS = 0.05
+"""The interval between checks whether the starting broker accepts connections."""
 
 
 class BrokerFailed(EdgekubeError):
-    """Mosquitto cannot run; the message names its log."""
+    """Mosquitto cannot be started. The message explains why."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerOptions:
-    """Settings of mosquitto. `bind` is an address, "" for all."""
+    """The settings of Mosquitto. `bind` is the listen address, or "" for all addresses."""
 
     directory: Path
-    """Holds mosquitto.conf, acl and mosquitto.log."""
+    """The directory for mosquitto.conf, the ACL file and mosquitto.log."""
     cluster: str
     port: int
     authority: Path
@@ -73,38 +72,43 @@ class BrokerOptions:
     bind: str = ""
     program: str = "mosquitto"
     silence_seconds: int = 12
-    """A board whose machine does not answer for so long loses its connection; its node is NotReady a second later."""
+    """The time after which the connection of an unresponsive node is closed.
+
+    The node becomes NotReady one second later.
+    """
     memory_bytes: int = 0
-    """Of messages and subscriptions together; 0: a quarter of the machine's memory."""
+    """The memory limit for messages and subscriptions together. 0 means a quarter of the machine's memory."""
 
 
 def configuration(options: BrokerOptions) -> str:
-    """Return mosquitto.conf."""
+    """Return the contents of mosquitto.conf."""
     settings = {
         "per_listener_settings": "false",
         "listener": f"{options.port} {options.bind}".strip(),
         "cafile": options.authority,
         "certfile": options.certificate,
         "keyfile": options.key,
-        "tls_version": "tlsv1.2",  # The least; 1.3 is used by whoever can.
+        "tls_version": "tlsv1.2",  # The minimum. Clients can also use TLS 1.3.
         "require_certificate": "true",
         "use_identity_as_username": "true",
-        # Else a client could take the session of another by its id.
+        # Otherwise, a client could take over another client's session by using its ID.
         "use_username_as_clientid": "true",
         "allow_anonymous": "false",
         "acl_file": options.directory / "acl",
         "crlfile": options.directory / "revoked.crl",
         "persistence": "false",
-        # Flow control bounds streams to 256 KiB each, and the session layer resyncs what is dropped.
+        # Flow control limits each stream to 256 KiB, and a resync replaces any messages that are dropped.
         "max_queued_messages": "10000",
         "max_queued_bytes": str(64 << 20),
         "max_inflight_messages": "100",
         "message_size_limit": str(4 << 20),
-        # The limit above is of the payload alone; properties may have 256 MiB. Below `mqtt.MAX_PACKET_BYTES`.
+        # The limit above covers only the payload, and properties could add 256 MiB. This limit must stay
+        # below `transport.mqtt_client.MAX_PACKET_BYTES`.
         "max_packet_size": str(8 << 20),
-        # They stay in the broker's memory, as many as a board likes; nothing here sends any.
+        # edgekube uses no retained messages, and a node could fill the broker's memory with them.
         "retain_available": "false",
-        # No ACL limits subscriptions, and one of 200 bytes can cost 140 kB. Beyond this a client is dropped, or mosquitto exits.
+        # No ACL limits subscriptions, and a 200-byte subscription can use 140 kB. Above this limit, Mosquitto
+        # disconnects a client or exits.
         "memory_limit": min(options.memory_bytes or _machine_memory() // 4, 1 << 30),
         "max_keepalive": "300",
         "set_tcp_nodelay": "true",
@@ -114,7 +118,7 @@ def configuration(options: BrokerOptions) -> str:
         "connection_messages": "false",
     }
     if os.geteuid() == 0:
-        # It would become `mosquitto`, who cannot read our key.
+        # Mosquitto would otherwise switch to the user `mosquitto`, which cannot read the private key.
         settings["user"] = "root"
     lines = [
         f"{name} {value}"
@@ -129,12 +133,21 @@ def _machine_memory() -> int:
 
 
 def gateway_user(address: str) -> str:
-    """Return the common name of the stream gateway of the server at `address`, where there are several."""
+    """Return the certificate common name that a server uses for log and exec streams over MQTT.
+
+    This name is used in clusters with several servers.
+    """
     return f"streams-{address}"
 
 
 def access(cluster: str, boards: Mapping[str, str], *, servers: Sequence[str] = ()) -> str:
-    """Return the ACL file: users are common names of certificates, `boards` names of Nodes by those."""
+    """Return the contents of Mosquitto's ACL file, whose user names are certificate common names.
+
+    Args:
+        cluster: The name of the cluster.
+        boards: The node name for the common name of each node's certificate.
+        servers: The addresses of the servers whose stream gateways may connect.
+    """
     gateways = "".join(f"\nuser {gateway_user(address)}\ntopic readwrite ek/#\n" for address in servers)
     return f"user {HUB}\ntopic readwrite ek/#\n\nuser {HUB_DOWN}\ntopic write ek/#\n{gateways}" + "".join(
         f"\nuser {identity}\ntopic readwrite ek/{cluster}/n/{name}/#\ntopic read ek/{cluster}/all/#\n"
@@ -143,11 +156,14 @@ def access(cluster: str, boards: Mapping[str, str], *, servers: Sequence[str] = 
 
 
 async def limit_connections(port: int, limit: int = CONNECTIONS_PER_MACHINE) -> None:
-    """Have no machine take the broker's memory by idle connections; until cancelled."""
+    """Limit the number of MQTT broker connections per IP address, until canceled.
+
+    This keeps one machine from exhausting the broker's memory with idle connections.
+    """
     try:
         await asyncio.to_thread(connection_limit.program, port, limit)
     except (NetlinkError, OSError) as error:
-        log.warning("connections to the broker are not limited: %s", error)
+        log.warning("cannot limit the number of connections to the MQTT broker: %s", error)
         return
     try:
         await asyncio.Event().wait()
@@ -156,7 +172,10 @@ async def limit_connections(port: int, limit: int = CONNECTIONS_PER_MACHINE) -> 
 
 
 async def limit_log(path: Path) -> None:
-    """Empty mosquitto's log whenever it is large, until cancelled: anybody's failed handshake is a line in it."""
+    """Truncate Mosquitto's log whenever it becomes too large, until canceled.
+
+    Any host can make the log grow, because each failed TLS handshake adds a line.
+    """
     while True:
         with suppress(OSError):
             if (await asyncio.to_thread(path.stat)).st_size > MAX_LOG_BYTES:
@@ -165,7 +184,10 @@ async def limit_log(path: Path) -> None:
 
 
 class Broker:
-    """Runs mosquitto, and restarts it when it exits; `up` is set while it accepts connections."""
+    """Runs Mosquitto and restarts it when it exits.
+
+    The event `up` is set while Mosquitto accepts connections.
+    """
 
     name = "broker"
 
@@ -174,32 +196,42 @@ class Broker:
         self._backoff = Backoff[str](first=0.1, limit=MAX_RESTART_SECONDS)
         self.up = asyncio.Event()
         self.pid = 0
-        """Of the running mosquitto; 0 while there is none."""
+        """The process ID of Mosquitto, or 0 while it is not running."""
         self._file = options.directory / "boards.json"
-        """Boards that are let in and those that were, by the names in their certificates."""
+        """The file that stores the common names of the authorized and the revoked node certificates."""
         self._boards, self._removed = self._load()
         self._servers: Sequence[str] = ()
         self._writing = threading.Lock()
         self._reloaded_at = -math.inf
-        self._reload_in_doubt = asyncio.Event()
+        self._reload_may_be_lost = asyncio.Event()
 
     @property
     def options(self) -> BrokerOptions:
-        """What mosquitto is told."""
+        """The settings with which Mosquitto is configured."""
         return self._options
 
     def set_boards(self, boards: Mapping[str, str], authority: pki.KeyPair) -> Mapping[str, str]:
-        """
-        Let in the boards of these Nodes, by the names in their certificates; return those that were let in before.
+        """Allow only the nodes in `boards` to connect, and reload Mosquitto.
 
-        `authority` is the CA of their certificates, whose serial numbers are the names (hex).
+        The certificates of previously allowed nodes that are not in `boards` are revoked.
+
+        Args:
+            boards: A map from certificate common name to node name. The common name is the certificate's
+                serial number in hexadecimal.
+            authority: The CA that issued the certificates. It signs the revocation list.
+
+        Returns:
+            The entries that this call has revoked, in the same form as `boards`.
         """
         removed = self.write_boards(boards, authority)
         self.reload()
         return removed
 
     def write_boards(self, boards: Mapping[str, str], authority: pki.KeyPair) -> Mapping[str, str]:
-        """Do as `set_boards`, but for the `reload`; it waits for the disk, and may be called in a thread."""
+        """Write the ACL and the revocation list as `set_boards` does, but do not reload Mosquitto.
+
+        This method blocks on disk writes, and may be called in a thread.
+        """
         with self._writing:
             removed = {identity: name for identity, name in self._boards.items() if identity not in boards}
             folder = self._options.directory
@@ -211,14 +243,15 @@ class Broker:
                 folder / "acl", access(self._options.cluster, boards, servers=self._servers).encode()
             )
             write_atomic(folder / "revoked.crl", pki.revocation_list(authority, numbers))
-            # Last, here as on the disk: who could not write all of it has to try again.
+            # The state is updated last, on disk and in memory, so that the next call repeats a write that
+            # failed.
             write_atomic(self._file, json.dumps([dict(boards), revoked]).encode())
             self._boards = dict(boards)
             self._removed = set(revoked)
         return removed
 
     def set_servers(self, addresses: Sequence[str]) -> None:
-        """Let in the stream gateways of these servers."""
+        """Allow the servers at these addresses to relay log and exec streams, and reload Mosquitto."""
         with self._writing:
             self._servers = addresses
             write_changed(
@@ -235,49 +268,55 @@ class Broker:
         return boards, set(removed)
 
     def write(self) -> Path:
-        """Write the configuration and return its path."""
+        """Write mosquitto.conf and return its path."""
         path = self._options.directory / "mosquitto.conf"
         write_atomic(path, configuration(self._options).encode())
         return path
 
     def reload(self) -> None:
-        """Make mosquitto read its files again, certificates among them; connections stay."""
+        """Make Mosquitto reload its configuration and certificates without closing connections."""
         if self.pid:
             if time.monotonic() - self._reloaded_at < RELOAD_SECONDS:
-                self._reload_in_doubt.set()
+                self._reload_may_be_lost.set()
             self._signal_reload()
 
     def _signal_reload(self) -> None:
         self._reloaded_at = time.monotonic()
-        with suppress(ProcessLookupError):  # The next one reads the files anyway.
+        with suppress(ProcessLookupError):  # The next process reads the files when it starts.
             os.kill(self.pid, signal.SIGHUP)
 
     async def _repeat_reloads(self) -> None:
-        """Repeat the last of several reloads in a row."""
+        """Signal Mosquitto once more after several reloads in quick succession.
+
+        Mosquitto may have ignored the last reload signal.
+        """
         while True:
-            await self._reload_in_doubt.wait()
-            self._reload_in_doubt.clear()
+            await self._reload_may_be_lost.wait()
+            self._reload_may_be_lost.clear()
             await asyncio.sleep(RELOAD_SECONDS)
-            if not self._reload_in_doubt.is_set():
+            if not self._reload_may_be_lost.is_set():
                 self._signal_reload()
 
     def restart(self) -> None:
-        """End mosquitto with all its sessions; `run` starts another."""
+        """Kill Mosquitto, which closes all connections. `run` then starts a new process."""
         if self.pid:
             os.kill(self.pid, signal.SIGKILL)
 
     async def run(self) -> None:
-        """Run mosquitto, again with back-off when it dies; until cancelled. `set_boards` comes first."""
+        """Run Mosquitto until canceled, and restart it with backoff when it exits.
+
+        Call `set_boards` before this method.
+        """
         loop = asyncio.get_running_loop()
         path = self.write()
         while True:
             started = loop.time()
-            await self._live(path)
-            if loop.time() - started >= CALM:
+            await self._run_process(path)
+            if loop.time() - started >= STABLE_SECONDS:
                 self._backoff.forget("start")
             await asyncio.sleep(self._backoff.next("start"))
 
-    async def _live(self, path: Path) -> None:
+    async def _run_process(self, path: Path) -> None:
         process = await self._spawn(path)
         self.pid = process.pid
         try:
@@ -314,17 +353,17 @@ class Broker:
             raise BrokerFailed(message) from error
 
     async def _watch(self) -> None:
-        """Set `up` as soon as a connection is accepted, then look after the connections."""
+        """Set the `up` event when Mosquitto first accepts a connection, then manage TCP keep-alive."""
         host = self._options.bind or "127.0.0.1"
-        deadline = asyncio.get_running_loop().time() + START_TIMEOUT
+        deadline = asyncio.get_running_loop().time() + START_TIMEOUT_SECONDS
         while True:
             try:
                 _, writer = await asyncio.open_connection(host, self._options.port)
             except OSError:
                 if asyncio.get_running_loop().time() > deadline:
-                    log.warning("mosquitto does not accept on %s:%d", host, self._options.port)
-                    deadline += START_TIMEOUT
-                await asyncio.sleep(PROBE)
+                    log.warning("mosquitto is not accepting connections on %s:%d", host, self._options.port)
+                    deadline += START_TIMEOUT_SECONDS
+                await asyncio.sleep(START_POLL_SECONDS)
                 continue
             writer.close()
             self._enable_keepalive()
@@ -336,7 +375,7 @@ class Broker:
         wait = float(tcp_keepalive.PROBING_SECONDS)
         while True:
             await asyncio.sleep(wait)
-            with suppress(OSError):  # Told by `_enable_keepalive`.
+            with suppress(OSError):  # `_enable_keepalive` has already logged the error.
                 wait = await asyncio.to_thread(
                     tcp_keepalive.review_in_child,
                     self.pid,
@@ -351,5 +390,7 @@ class Broker:
             tcp_keepalive.enable_in_child(self.pid, options.port, silence_seconds=options.silence_seconds)
         except OSError as error:
             log.warning(
-                "no TCP keepalive at the broker, so silent boards are missed after a minute: %s", error
+                "cannot enable TCP keep-alive on the MQTT broker, so detecting an offline node "
+                "takes a minute: %s",
+                error,
             )

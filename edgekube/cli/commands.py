@@ -1,24 +1,33 @@
-"""The table of verbs. Modules are imported when their verb is used."""
+"""List every edgekube command with its help text and the module that implements it.
+
+A command's module is imported only when the command is used, which keeps startup fast.
+"""
 
 import importlib
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from edgekube.cli import kubectl
-from edgekube.cli.parsing import Parser, add_api_options, add_kubeconfig_options, split_verb
+from edgekube.cli.parsing import Parser, add_api_options, add_kubeconfig_options, split_command_name
 
 MACHINE = "Machines"
 FLEET = "Cluster"
 OTHER = "Other"
 BUILT_IN = "kubectl commands that have a built-in version for machines without kubectl"
 API = "api"
+"""A value of `Command.needs`. The command connects to an API server."""
 KUBECONFIG = "kubeconfig"
+"""A value of `Command.needs`. The command needs only a kubeconfig."""
 NOTHING = ""
-"""What a verb needs: a connection to an API server, a kubeconfig, neither."""
+"""A value of `Command.needs`. The command gets no shared connection options."""
 
 
 class Command(NamedTuple):
-    """One verb: its help, and where its two functions are (`module:add:run`)."""
+    """The help text of one command, and the names of the functions that implement it.
+
+    `module` is relative to `edgekube.cli`. In that module, the function named by `add` declares the
+    arguments, and the function named by `run` runs the command.
+    """
 
     group: str
     name: str
@@ -28,7 +37,7 @@ class Command(NamedTuple):
     run: str = "run"
     needs: str = API
     linux: bool = False
-    """Works on Linux only."""
+    """True if the command works only on Linux."""
 
 
 COMMANDS = (
@@ -43,7 +52,7 @@ COMMANDS = (
     Command(
         MACHINE,
         "down",
-        "stop the cluster on this machine; its data stays",
+        "stop the cluster on this machine and keep its data",
         "machine.down",
         needs=NOTHING,
         linux=True,
@@ -58,7 +67,7 @@ COMMANDS = (
     Command(
         MACHINE,
         "install",
-        "run server, agent or both as services that start at every boot",
+        "install the server, the agent or both as services that start at boot",
         "machine.install",
         needs=NOTHING,
         linux=True,
@@ -77,14 +86,14 @@ COMMANDS = (
     Command(
         MACHINE,
         "bundle",
-        "collect packages and images for boards without a network",
+        "collect packages and images for installing boards without internet access",
         "machine.bundle",
         needs=NOTHING,
     ),
     Command(
         MACHINE,
         "service",
-        "run an installed service in the foreground, as its unit does",
+        "run an installed service in the foreground, as its systemd unit does",
         "machine.service",
         needs=NOTHING,
         linux=True,
@@ -97,7 +106,9 @@ COMMANDS = (
         needs=NOTHING,
         linux=True,
     ),
-    Command(MACHINE, "agent", "run a node in the foreground", "machine.agent", needs=NOTHING, linux=True),
+    Command(
+        MACHINE, "agent", "run the node agent in the foreground", "machine.agent", needs=NOTHING, linux=True
+    ),
     Command(
         MACHINE,
         "ingress",
@@ -132,11 +143,12 @@ COMMANDS = (
     Command(BUILT_IN, "drain", "evict the pods of a node in preparation for maintenance", "kube.drain"),
     Command(BUILT_IN, "version", "print the versions of edgekube and the server", "kube.version"),
     Command(
-        FLEET, "top", "show the load, temperature and budgets of boards with 'top boards'", "cluster.top"
+        FLEET,
+        "top",
+        "show the load, temperature and resource budgets of boards ('top boards')",
+        "cluster.top",
     ),
-    Command(
-        FLEET, "dashboard", "open the web page that says whether everything is all right", "cluster.dashboard"
-    ),
+    Command(FLEET, "dashboard", "open a web page that shows the health of the cluster", "cluster.dashboard"),
     Command(
         FLEET,
         "mqtt",
@@ -153,7 +165,9 @@ COMMANDS = (
     Command(FLEET, "board", "list, approve, remove, prepare and check boards", "board", needs=NOTHING),
     Command(FLEET, "token", "create, list and delete join tokens for nodes", "cluster.token"),
     Command(FLEET, "snapshot", "save the cluster's state to a file, or restore it", "machine.snapshot"),
-    Command(FLEET, "etcd", "list the members of a cluster of several servers, or remove one", "cluster.etcd"),
+    Command(
+        FLEET, "etcd", "list or remove the etcd members of a cluster with several servers", "cluster.etcd"
+    ),
     Command(
         FLEET,
         "store",
@@ -165,7 +179,7 @@ COMMANDS = (
     Command(
         FLEET,
         "secrets-encrypt",
-        "show or replace the key that Secrets are encrypted with on the server's disk",
+        "show or rotate the key that encrypts Secrets on the server's disk",
         "cluster.secrets_encrypt",
     ),
     Command(OTHER, "completion", "print the completion script for a shell", "completion", needs=NOTHING),
@@ -175,31 +189,31 @@ BY_NAME = {command.name: command for command in COMMANDS}
 
 
 def belongs_to_kubectl(name: str, arguments: Sequence[str]) -> bool:
-    """Return whether a command is one of kubectl's. `top boards` is edgekube's own."""
+    """Return True if kubectl provides the command. Only edgekube provides `top boards`."""
     if name == "top":
-        return split_verb(arguments)[0] not in {"boards", "board"}
+        return split_command_name(arguments)[0] not in {"boards", "board"}
     return name in kubectl.COMMANDS
 
 
-def parser_of(command: Command, *, add_help: bool = True) -> Parser:
-    """Return the parser of one command."""
+def build_parser(command: Command, *, add_help: bool = True) -> Parser:
+    """Build the argument parser for one command."""
     text = command.help[0].upper() + command.help[1:] + "."
     if command.group == BUILT_IN:
         text += " This is the built-in version. If kubectl is installed, edgekube runs kubectl instead."
     parser = Parser(prog=f"edgekube {command.name}", description=text, add_help=add_help)
-    declare(command, parser)
+    add_command_arguments(command, parser)
     return parser
 
 
-def declare(command: Command, parser: Any) -> None:
-    """Declare a verb's options."""
-    getattr(module_of(command), command.add)(parser)
+def add_command_arguments(command: Command, parser: Any) -> None:
+    """Add a command's own arguments and its connection options to `parser`."""
+    getattr(import_command_module(command), command.add)(parser)
     if command.needs == API:
         add_api_options(parser)
     elif command.needs == KUBECONFIG:
         add_kubeconfig_options(parser)
 
 
-def module_of(command: Command) -> object:
-    """Import the module of a verb."""
+def import_command_module(command: Command) -> object:
+    """Import and return the module that implements a command."""
     return importlib.import_module(f"edgekube.cli.{command.module}")

@@ -1,4 +1,8 @@
-"""`edgekube completion`: scripts for bash, zsh, fish and PowerShell, and the answers they ask for (argcomplete)."""
+"""Implement `edgekube completion` for bash, zsh, fish and PowerShell.
+
+The command prints a script for the shell. That script calls edgekube again to get the completions, which are
+computed with argcomplete.
+"""
 
 import argparse
 import os
@@ -8,44 +12,48 @@ from pathlib import Path
 from typing import Any
 
 from edgekube.cli import kubectl
-from edgekube.cli.commands import BY_NAME, COMMANDS, belongs_to_kubectl, declare
-from edgekube.cli.parsing import add_api_options, split_verb
+from edgekube.cli.commands import BY_NAME, COMMANDS, add_command_arguments, belongs_to_kubectl
+from edgekube.cli.parsing import add_api_options, split_command_name
 
 SHELLS = ("bash", "zsh", "fish", "powershell")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    parser.add_argument("shell", choices=SHELLS)
+    """Add the command's arguments to `parser`."""
+    parser.add_argument("shell", choices=SHELLS, help="the shell to print the completion script for")
     parser.epilog = (
-        "For this shell: source <(edgekube completion bash). For all: put that line into ~/.bashrc."
+        "To enable completion in the current shell, run: source <(edgekube completion bash). To "
+        "enable it permanently, add that line to ~/.bashrc."
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print the script."""
-    import argcomplete  # noqa: PLC0415 - only here
+    """Print the completion script for the selected shell."""
+    import argcomplete  # noqa: PLC0415 - only completion needs it
 
     print(argcomplete.shellcode(["edgekube"], shell=options.shell))
     return 0
 
 
-def answer() -> None:
-    """Print the completions for the command line that the shell passed in the environment, and exit."""
-    import argcomplete  # noqa: PLC0415 - only here
+def print_completions() -> None:
+    """Print the completions for the command line in `COMP_LINE`, and exit."""
+    import argcomplete  # noqa: PLC0415 - only completion needs it
 
     line = os.environ.get("COMP_LINE", "")
     line = line[: int(os.environ.get("COMP_POINT", len(line)))]
     # The last word is still being typed. It is empty after a space.
     finished_words = re.split(r"\s+", line.lstrip())[1:-1]
-    name, rest = split_verb(finished_words)
+    name, rest = split_command_name(finished_words)
     program = kubectl.find(name, os.environ) if belongs_to_kubectl(name, rest) else None
     parser = _kubectl_parser(program, name) if program else _own_parser(name)
     argcomplete.autocomplete(parser, always_complete_options="long")
 
 
 def _kubectl_parser(program: Path, name: str) -> argparse.ArgumentParser:
-    """Return a parser that passes all words, including flags, to kubectl's completion."""
+    """Return an argparse parser that gets all of its shell completions from kubectl.
+
+    Every argument, including flags, is passed to kubectl.
+    """
 
     def complete(prefix: str, parsed_args: argparse.Namespace, **_more: Any) -> dict[str, str]:
         words = parsed_args.words or []
@@ -70,7 +78,7 @@ def _own_parser(name: str) -> argparse.ArgumentParser:
     for command in COMMANDS:
         subparser = subparsers.add_parser(command.name, help=command.help)
         if command.name == name and command.module:
-            declare(command, subparser)
+            add_command_arguments(command, subparser)
             _complete_names(subparser)
     for other in kubectl.COMMANDS:
         if other not in BY_NAME:
@@ -79,7 +87,8 @@ def _own_parser(name: str) -> argparse.ArgumentParser:
 
 
 def _complete_names(parser: argparse.ArgumentParser) -> None:
-    for action in parser._actions:  # noqa: SLF001 - argcomplete's documented way is an attribute of the action
+    """Attach completers to the arguments that take resource, pod or namespace names."""
+    for action in parser._actions:  # noqa: SLF001 - argcomplete expects the completer as an attribute of the action
         if action.dest in {"what", "pod"}:
             action.completer = _names  # type: ignore[attr-defined]
         elif action.dest == "namespace":
@@ -89,8 +98,12 @@ def _complete_names(parser: argparse.ArgumentParser) -> None:
 def _names(
     prefix: str, parsed_args: argparse.Namespace, action: argparse.Action, **_more: Any
 ) -> Iterable[str]:
-    """Return resource types, or names of the type typed before."""
-    from edgekube.cli.session import open_session  # noqa: PLC0415 - only where the server must be asked
+    """Return shell completions for an argument that names a pod or a resource.
+
+    A pod argument completes to pod names. Other arguments complete to resource types, or to object names if a
+    type was already entered.
+    """
+    from edgekube.cli.session import open_session  # noqa: PLC0415 - needed only to query the server
 
     typed = [word for word in getattr(parsed_args, action.dest, None) or () if word != prefix]
     with open_session(parsed_args) as session:
@@ -101,7 +114,7 @@ def _names(
             (ref, *_) = session.refs(typed[:1])
             items = session.get(session.path(ref))["items"]
             return [item["metadata"]["name"] for item in items]
-        return [row.plural for row in session.discovery if "list" in row.verbs]
+        return [resource.plural for resource in session.discovery if "list" in resource.verbs]
 
 
 def _namespaces(parsed_args: argparse.Namespace, **_more: Any) -> Iterable[str]:

@@ -1,4 +1,7 @@
-"""Command lines that work when pasted: with the program's path, sudo and options where they are needed."""
+"""Build command lines for messages, so that the user can paste them into a shell unchanged.
+
+The program's path, sudo and extra options are added where they are needed.
+"""
 
 import os
 import re
@@ -10,29 +13,35 @@ from pathlib import Path
 from edgekube.lib.process.sudo import invoking_uid
 
 SUDO_PATH = frozenset({"/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"})
-"""Where sudo looks for programs on Debian, whatever the caller's PATH is (secure_path in sudoers)."""
+"""The directories that sudo searches on Debian, regardless of PATH (secure_path in sudoers)."""
 
 
-def command_line(*words: str) -> str:
-    """Return how to call edgekube with `words` from the shell that called it now."""
-    return shlex.join([*program(), *words])
+def command_line(*arguments: str) -> str:
+    """Return a command line that runs edgekube with these arguments in the user's shell."""
+    return shlex.join([*program(), *arguments])
 
 
-def sudo_command_line(*words: str) -> str:
-    """Return a command line that runs edgekube with `words` as root. It starts with sudo unless the user is root."""
+def sudo_command_line(*arguments: str) -> str:
+    """Return a command line that runs edgekube as root, with sudo unless the user is root."""
     if _is_root_shell():
-        return command_line(*words)
-    return shlex.join(["sudo", *program(sudo=True), *words])
+        return command_line(*arguments)
+    return shlex.join(["sudo", *program(sudo=True), *arguments])
 
 
 def repeat_with_sudo() -> str:
-    """Return the current command line with sudo in front. It keeps $KUBECONFIG, which sudo would remove."""
+    """Return the current command line with sudo in front.
+
+    The result preserves $KUBECONFIG, which sudo would otherwise remove.
+    """
     keep = ["--preserve-env=KUBECONFIG"] if os.environ.get("KUBECONFIG") else []
     return shlex.join(["sudo", *keep, *program(sudo=True), *sys.argv[1:]])
 
 
 def ssh_tunnel_advice(address: str, port: int) -> str:
-    """Return how a user who is logged in over SSH opens a loopback port in a browser, or else an empty string."""
+    """Return instructions for opening a loopback port in a browser through an SSH tunnel.
+
+    The result is empty if the user is not logged in over SSH or `address` is not a loopback address.
+    """
     from edgekube.lib.net.hosts import is_loopback, url_host  # noqa: PLC0415 - most commands do not need it
 
     # The variable holds the client's address and port, then the server's (ssh(1)).
@@ -44,17 +53,26 @@ def ssh_tunnel_advice(address: str, port: int) -> str:
     ssh_port = [] if connection[3] == "22" else ["-p", connection[3]]
     host = url_host(address)
     command = shlex.join(["ssh", "-N", "-L", f"{host}:{port}:{host}:{port}", *ssh_port, destination])
-    return f"You are logged in over SSH. To open the URL on your own computer, first run this there:\n  {command}"
+    return (
+        "You are logged in over SSH. To open the URL on your own computer, first run this on that "
+        f"computer:\n  {command}"
+    )
 
 
 def _is_root_shell() -> bool:
-    """Return whether the user's shell runs as root. A command that was started by sudo does not count."""
+    """Return True if the user's shell runs as root. Running under sudo does not count."""
     is_root = getattr(os, "geteuid", lambda: -1)() == 0
     return is_root and invoking_uid() is None
 
 
 def program(*, sudo: bool = False) -> list[str]:
-    """Return `edgekube` if the shell (with `sudo`: sudo) finds this very program by that name, else its full path."""
+    """Return the arguments that start this edgekube installation from the user's shell.
+
+    The result is `["edgekube"]` if that name resolves to the running program, and a full path otherwise.
+
+    Args:
+        sudo: Check the directories that sudo searches, in addition to PATH.
+    """
     called = Path(sys.argv[0])
     if called.suffix == ".py":
         # A systemd service runs as a module, but its log should name the command that users type.
@@ -69,12 +87,19 @@ def program(*, sudo: bool = False) -> list[str]:
     return [str(called.absolute())]
 
 
-def pasteable(text: str, verbs: tuple[str, ...]) -> str:
-    """Return a message whose command lines, `[sudo] edgekube VERB …`, begin with what the shell finds; root needs no sudo."""
+def pasteable(text: str, commands: tuple[str, ...]) -> str:
+    """Rewrite each `[sudo] edgekube COMMAND` in a message so that it works when pasted.
+
+    `edgekube` becomes a full path if the shell would not find it, and `sudo` is removed for root.
+
+    Args:
+        text: The message.
+        commands: The command names to recognize after `edgekube`.
+    """
     root = _is_root_shell()
 
     def call(match: re.Match[str]) -> str:
         sudo = match[1] and not root
         return ("sudo " if sudo else "") + shlex.join(program(sudo=bool(sudo)))
 
-    return re.sub(rf"(?<![\w/.-])((?:sudo )?)edgekube(?= (?:{'|'.join(verbs)})\b)", call, text)
+    return re.sub(rf"(?<![\w/.-])((?:sudo )?)edgekube(?= (?:{'|'.join(commands)})\b)", call, text)

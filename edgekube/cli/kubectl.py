@@ -1,7 +1,7 @@
 """Run the real kubectl for kubectl's commands, with the kubeconfig that edgekube would use.
 
-A few of these commands also have a built-in version in `commands.COMMANDS`. It runs only when kubectl is not
-installed, which is the normal case on a board. See docs/cli.md.
+A few of these commands also have a built-in version in `commands.COMMANDS`. The built-in version runs only
+when kubectl is not installed, which is the normal case on a board. See docs/cli.md.
 """
 
 import os
@@ -75,8 +75,11 @@ COMPLETION_TIMEOUT_SECONDS = 10
 def find(command: str, env: Mapping[str, str]) -> Path | None:
     """Return the kubectl on PATH that should run `command`, or None if there is none.
 
-    Links to edgekube and scripts that have called edgekube for the same command are skipped. The result is not
-    resolved, because programs such as k3s act as kubectl only when they are called by that name.
+    To prevent a loop, this skips symbolic links to edgekube, and wrapper scripts that have already called
+    edgekube for this command.
+
+    The returned path may be a symbolic link. It is not resolved, because programs such as k3s act as kubectl
+    only when they are called by that name.
     """
     tried = _call_chain(command, env)
     for path in _executables("kubectl", env):
@@ -86,7 +89,7 @@ def find(command: str, env: Mapping[str, str]) -> Path | None:
 
 
 def is_plugin(command: str, env: Mapping[str, str]) -> bool:
-    """Return whether a kubectl plugin on PATH provides `command`."""
+    """Return True if a kubectl plugin on PATH provides `command`."""
     return any(_executables(f"kubectl-{command.replace('-', '_')}", env))
 
 
@@ -103,7 +106,7 @@ def run(program: Path, words: Sequence[str], *, command: str) -> int:
     Returns:
         The exit code of kubectl. The function returns only on Windows.
     """
-    from edgekube.cli.session import missing_kubeconfig_message  # noqa: PLC0415 - keeps services small
+    from edgekube.cli.session import missing_kubeconfig_message  # noqa: PLC0415 - saves memory in services
 
     env = _environment(program, command)
     files = env["KUBECONFIG"].split(os.pathsep)
@@ -123,9 +126,14 @@ def run(program: Path, words: Sequence[str], *, command: str) -> int:
 
 
 def complete(program: Path, words: Sequence[str], *, command: str) -> dict[str, str]:
-    """Return kubectl's shell completions for the last of `words`, each with its description.
+    """Return kubectl's shell completions for the last argument, each with its description.
 
     This uses the hidden `__complete` command of the Cobra library. The result is empty if kubectl fails.
+
+    Args:
+        program: The result of `find`.
+        words: All arguments, including the command. The last one may be incomplete.
+        command: The name of the command in `words`.
     """
     import subprocess  # noqa: PLC0415 - slow to import
 
@@ -146,8 +154,11 @@ def complete(program: Path, words: Sequence[str], *, command: str) -> dict[str, 
 
 
 def _environment(program: Path, command: str) -> dict[str, str]:
-    """Return kubectl's environment. A `--kubeconfig` flag takes precedence over it, as it does in edgekube."""
-    from edgekube.cli.session import kubeconfig_files  # noqa: PLC0415 - keeps services small
+    """Return the environment variables for kubectl, including KUBECONFIG.
+
+    A `--kubeconfig` flag takes precedence over that variable.
+    """
+    from edgekube.cli.session import kubeconfig_files  # noqa: PLC0415 - saves memory in services
 
     return {
         **os.environ,
@@ -163,12 +174,20 @@ def _needs_kubeconfig(command: str, words: Sequence[str]) -> bool:
 
 
 def _call_chain(command: str, env: Mapping[str, str]) -> list[str]:
+    """Return the paths of the kubectl programs already started for `command`.
+
+    Parent edgekube processes record these paths in an environment variable. This detects a kubectl wrapper
+    script that calls edgekube again.
+    """
     previous_command, *programs = env.get(CALL_CHAIN_VARIABLE, "").split("\n")
     return programs if previous_command == command else []
 
 
 def _executables(name: str, env: Mapping[str, str]) -> Iterator[Path]:
-    """Yield every program of that name on PATH. Unlike `shutil.which`, never search the working directory."""
+    """Yield every program with this name on PATH.
+
+    Unlike `shutil.which`, this never searches the working directory.
+    """
     suffixes = (".exe", ".cmd", ".bat") if sys.platform == "win32" else ("",)
     for folder in map(Path, os.get_exec_path(env)):
         for path in (folder / (name + suffix) for suffix in suffixes):

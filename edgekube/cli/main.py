@@ -1,4 +1,4 @@
-"""The `edgekube` command: runs a verb, and puts its errors into words."""
+"""Provide the `edgekube` entry point, which runs a command and prints its errors."""
 
 import os
 import sys
@@ -13,13 +13,13 @@ from edgekube.cli.commands import (
     MACHINE,
     OTHER,
     belongs_to_kubectl,
-    module_of,
-    parser_of,
+    build_parser,
+    import_command_module,
 )
 from edgekube.cli.parsing import (
     NotSupported,
     UsageError,
-    split_verb,
+    split_command_name,
 )
 from edgekube.cli.terminal import escape_controls
 from edgekube.client.discovery import suggestion
@@ -59,23 +59,23 @@ def run(words: Sequence[str]) -> int:
     Raises:
         EdgekubeError, OSError, or an ExceptionGroup of them: The command failed.
     """
-    name, rest = split_verb(words)
+    name, rest = split_command_name(words)
     while name == "help":
         words = [*rest, "--help"]
-        name, rest = split_verb(words)
+        name, rest = split_command_name(words)
     if not name:
-        return _without_verb(rest)
+        return _run_without_command(rest)
     if belongs_to_kubectl(name, rest) or (name not in BY_NAME and kubectl.is_plugin(name, os.environ)):
         return _run_kubectl_command(words)
     if name not in BY_NAME:
-        near = suggestion(name, sorted({*BY_NAME, *kubectl.COMMANDS}))
-        raise UsageError(f"unknown command \"{name}\"{near}\nSee 'edgekube --help' for usage.")
+        hint = suggestion(name, sorted({*BY_NAME, *kubectl.COMMANDS}))
+        raise UsageError(f"unknown command \"{name}\"{hint}\nSee 'edgekube --help' for usage.")
     return _run_own_command(name, rest)
 
 
 def _run_kubectl_command(words: Sequence[str]) -> int:
     """Run kubectl if it is installed, and the built-in version of the command otherwise."""
-    name, rest = split_verb(words)
+    name, rest = split_command_name(words)
     if program := kubectl.find(name, os.environ):
         if name == "version" and not any(
             word.startswith(("-o", "--output", "-h", "--help")) for word in rest
@@ -101,10 +101,10 @@ def _run_own_command(name: str, arguments: Sequence[str]) -> int:
     if command.linux and not sys.platform.startswith("linux"):
         raise UsageError(f"edgekube {name} works on Linux only. Run it on the board or on the server.")
     # A command with subcommands imports only the one that is used.
-    run_words = getattr(module_of(command), "run_words", None)
-    if run_words is not None and (ended := run_words(arguments)) is not None:
-        return int(ended)
-    return int(getattr(module_of(command), command.run)(parser_of(command).parse(arguments)))
+    run_words = getattr(import_command_module(command), "run_words", None)
+    if run_words is not None and (exit_code := run_words(arguments)) is not None:
+        return int(exit_code)
+    return int(getattr(import_command_module(command), command.run)(build_parser(command).parse(arguments)))
 
 
 def _print_own_version() -> None:
@@ -113,7 +113,7 @@ def _print_own_version() -> None:
     print_own_version()
 
 
-def _without_verb(words: Sequence[str]) -> int:
+def _run_without_command(words: Sequence[str]) -> int:
     """Handle `--version` and `--help`. Other flags without a command are an error."""
     if "--version" in words:
         _print_own_version()
@@ -126,49 +126,56 @@ def _without_verb(words: Sequence[str]) -> int:
 def main() -> None:
     """Run the command line and exit with its code."""
     if "_ARGCOMPLETE" in os.environ:
-        from edgekube.cli import completion  # noqa: PLC0415 - the shell asks
+        from edgekube.cli import completion  # noqa: PLC0415 - needed only for completion
 
-        completion.answer()
+        completion.print_completions()
     try:
         code = run(sys.argv[1:])
         sys.stdout.flush()
     except KeyboardInterrupt:
         code = 130
     except BrokenPipeError:
-        # Somebody closed our output, e.g. `| head`: no more to say (SIGPIPE's default, in Python).
+        # The reader closed the pipe, as `| head` does. Exit silently, like a program that is killed by
+        # SIGPIPE.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 141
     except (EdgekubeError, OSError, UnicodeError, BaseExceptionGroup) as error:
-        for each in leaves(error):
+        for each in leaf_exceptions(error):
             if not isinstance(each, EdgekubeError | OSError | UnicodeError):
                 raise
-            print(escape_controls(_with_hints(message_of(each))), file=sys.stderr)
+            print(escape_controls(_with_hints(format_error(each))), file=sys.stderr)
         code = 1
     sys.exit(code)
 
 
 def _with_hints(message: str) -> str:
-    """Return an error's message with command lines that can be pasted, and what to do about the local cluster."""
+    """Add a hint to an error message if the cluster on this machine may be stopped or recreated.
+
+    Also rewrite the commands in the message so that they work when pasted into the user's shell.
+    """
     from edgekube.cli import hints  # noqa: PLC0415 - only for errors
 
-    if LOCAL_SERVER in message and os.path.exists(LOCAL_DATA):  # noqa: PTH110 - pathlib is not needed else
+    if LOCAL_SERVER in message and os.path.exists(LOCAL_DATA):  # noqa: PTH110 - avoids importing pathlib
         message += "\nIs the cluster on this machine stopped? Start it: sudo edgekube up"
     elif "failed to verify certificate" in message and os.path.exists(LOCAL_DATA):  # noqa: PTH110
-        message += "\nWas the cluster on this machine made anew? Take its keys over: sudo edgekube kubeconfig --merge"
+        message += (
+            "\nWas the cluster on this machine recreated? Update your credentials: sudo edgekube "
+            "kubeconfig --merge"
+        )
     return hints.pasteable(message, tuple(BY_NAME))
 
 
-def leaves(error: BaseException) -> Iterator[BaseException]:
-    """Yield the errors that a group of groups holds."""
+def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
+    """Yield the individual exceptions in a possibly nested exception group."""
     if isinstance(error, BaseExceptionGroup):
         for each in error.exceptions:
-            yield from leaves(each)
+            yield from leaf_exceptions(each)
     else:
         yield error
 
 
-def message_of(error: BaseException) -> str:
-    """Return what kubectl would print for an error."""
+def format_error(error: BaseException) -> str:
+    """Format an exception as kubectl would print it."""
     reason = getattr(error, "reason", "")
     if isinstance(error, UnicodeError):
         return f"error: the input is not UTF-8 text: {error}"

@@ -1,4 +1,4 @@
-"""How answers look: tables for people, JSON, YAML and names for programs."""
+"""Format command output as tables, JSON or YAML."""
 
 import json
 import os
@@ -10,20 +10,27 @@ from edgekube.cli.terminal import escape_controls
 from edgekube.lib.formats import yaml
 
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"
+"""The Accept header that requests a server-side Table, with plain JSON as the fallback."""
 
 
 def as_json(tree: Any) -> str:
-    """Return indented JSON."""
+    """Format a value as indented JSON with sorted keys."""
     return json.dumps(tree, indent=4, ensure_ascii=False, sort_keys=True) + "\n"
 
 
 def as_yaml(tree: Any) -> str:
-    """Return YAML with kubectl's quotes, texts of several lines as blocks."""
+    """Format a value as YAML, with kubectl's quoting and multi-line strings as blocks."""
     return yaml.dump(tree)
 
 
-def rows_of(table: dict[str, Any], *, wide: bool, namespace: bool) -> tuple[list[str], list[list[str]]]:
-    """Return header and cells of a server's Table; priority > 0 columns only when `wide`."""
+def table_rows(table: dict[str, Any], *, wide: bool, namespace: bool) -> tuple[list[str], list[list[str]]]:
+    """Return the header and the rows of a Table object from the API server.
+
+    Args:
+        table: The `meta.k8s.io/v1` Table.
+        wide: Include the columns whose priority is above 0.
+        namespace: Add a NAMESPACE column in front.
+    """
     columns = table["columnDefinitions"]
     shown = [i for i, column in enumerate(columns) if wide or not column.get("priority")]
     header = [columns[i]["name"].upper() for i in shown]
@@ -39,18 +46,21 @@ def rows_of(table: dict[str, Any], *, wide: bool, namespace: bool) -> tuple[list
 
 
 def print_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print aligned columns, whole whatever the terminal's width; in colours on a terminal, unless NO_COLOR is set."""
-    coloured = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
-    sys.stdout.write((coloured_table if coloured else plain_table)(header, rows))
+    """Print a table with aligned columns, without truncating it to the terminal's width.
+
+    On a terminal the table is colored, unless NO_COLOR is set.
+    """
+    colored = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+    sys.stdout.write((colored_table if colored else plain_table)(header, rows))
 
 
 GREEN = "32"
+"""This and the following styles are SGR parameters of terminal escape sequences (ECMA-48)."""
 YELLOW = "33"
 RED = "31"
 FAINT = "2"
 BOLD = "1"
-"""SGR parameters (ECMA-48)."""
-COLOURS = {
+COLORS = {
     "Running": GREEN,
     "Ready": GREEN,
     "Active": GREEN,
@@ -71,30 +81,33 @@ COLOURS = {
 }
 
 
-def widths_of(lines: Sequence[Sequence[str]]) -> list[int]:
-    """Return how wide each column is with the space behind it: kubectl's three, and six at least."""
+def column_widths(lines: Sequence[Sequence[str]]) -> list[int]:
+    """Return the width of each column, including its padding.
+
+    As in kubectl, the padding is three spaces and the minimum width is six.
+    """
     return [max(*map(len, column), 3) + 3 for column in zip(*lines, strict=True)]
 
 
-def coloured_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Return `plain_table` with a bold header and coloured states."""
+def colored_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Format a table like `plain_table`, with a bold header and colored status values."""
     lines = _escaped((header, *rows))
-    widths = widths_of(lines)
-    codes = [[BOLD] * len(header), *([COLOURS.get(cell, "") for cell in row] for row in rows)]
+    widths = column_widths(lines)
+    codes = [[BOLD] * len(header), *([COLORS.get(cell, "") for cell in row] for row in rows)]
     return "".join(
         "".join(
             (f"\x1b[{code}m{cell}\x1b[0m" if code else cell) + " " * (width - len(cell))
-            for cell, code, width in zip(line, marks, widths, strict=True)
+            for cell, code, width in zip(line, line_codes, widths, strict=True)
         ).rstrip()
         + "\n"
-        for line, marks in zip(lines, codes, strict=True)
+        for line, line_codes in zip(lines, codes, strict=True)
     )
 
 
 def plain_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Return columns aligned by spaces as kubectl prints them."""
+    """Format a table with space-aligned columns, as kubectl does."""
     lines = _escaped((header, *rows))
-    widths = widths_of(lines)
+    widths = column_widths(lines)
     return "".join(
         "".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() + "\n"
         for line in lines

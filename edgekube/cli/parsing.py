@@ -1,4 +1,7 @@
-"""The command line as kubectl reads it: options before or after the verb, anywhere among the names."""
+"""Parse command lines with kubectl's rules, and provide shared argument types.
+
+Options may come before or after the command, and anywhere between positional arguments.
+"""
 
 import argparse
 import math
@@ -13,7 +16,7 @@ from edgekube.client.discovery import suggestion
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.duration import parse_duration, parse_timeout
 
-WITH_VALUE = frozenset(
+FLAGS_WITH_VALUE = frozenset(
     {
         "--as",
         "--as-group",
@@ -54,27 +57,34 @@ WITH_VALUE = frozenset(
         "-v",
     }
 )
-"""kubectl's flags that take a value and may come before the command. The word after one is not the command."""
+"""The kubectl flags that take a value and may come before the command."""
 
 
 class UsageError(EdgekubeError):
-    """The command line makes no sense; `str()` tells what would."""
+    """The command cannot run as it was given. The message explains how to correct it."""
 
 
 class NotSupported(UsageError):
-    """The command does not accept these arguments. If kubectl has the command, kubectl may accept them."""
+    """The command does not accept these arguments, although the real kubectl may."""
 
 
 class OptionalValue(argparse.Action):
-    """A flag whose value must be attached with `=`, like kubectl's `--cascade`. Without one, `const` is used."""
+    """A flag with an optional value that is attached with `=`, like kubectl's `--cascade`.
+
+    Without a value, `const` is used.
+    """
 
     def __call__(self, _parser: Any, namespace: argparse.Namespace, values: Any, *_: Any) -> None:
-        """Store the value."""
+        """Store the flag's value in the argparse namespace."""
         setattr(namespace, self.dest, values)
 
 
 class _HelpFormatter(argparse.HelpFormatter):
-    """As wide as the terminal. argparse asks shutil for that with every argument, which loads all compressors."""
+    """A help formatter that determines the terminal's width without shutil.
+
+    By default, argparse uses shutil whenever an argument is added. Importing shutil is slow, because it loads
+    all compression modules.
+    """
 
     def __init__(self, prog: str) -> None:
         try:
@@ -85,23 +95,30 @@ class _HelpFormatter(argparse.HelpFormatter):
 
 
 class Parser(argparse.ArgumentParser):
-    """An ArgumentParser that raises UsageError, and takes `--flag=true` and `--flag=false` as kubectl does."""
+    """An ArgumentParser that raises UsageError and accepts kubectl's `--flag=true|false`."""
 
     def __init__(self, **keywords: Any) -> None:
         super().__init__(**{"allow_abbrev": False, "formatter_class": _HelpFormatter, **keywords})
 
     def error(self, message: str) -> NoReturn:
-        """Raise instead of ending the program."""
+        """Raise NotSupported instead of exiting the program."""
         raise NotSupported(f"{message}\nSee '{self.prog} --help' for usage.")
 
     def parse(self, words: Sequence[str]) -> argparse.Namespace:
-        """Return the options; what follows a `--` is their `command` if they have one, else names. Raises UsageError."""
+        """Parse the arguments of a command.
+
+        Arguments after `--` are stored as `command` if the parser has a default for it. Otherwise they are
+        positional arguments.
+
+        Raises:
+            UsageError: The arguments are invalid.
+        """
         words, command = split_command(words)
-        words = [each for word in words for each in self._plain(word)]
+        words = [each for word in words for each in self._to_argparse_syntax(word)]
         if self.get_default("command") is None and command:
-            # argparse would read them as options all the same, when it takes names among options.
+            # When it parses intermixed arguments, argparse would treat these as options despite the `--`.
             if option := next((word for word in command if word.startswith("-")), ""):
-                self.error(f"{option!r} is no name")
+                self.error(f"{option!r} is not a valid name")
             words = [*words, *command]
             command = []
         simple = not any(isinstance(action, argparse._SubParsersAction) for action in self._actions)  # noqa: SLF001
@@ -112,12 +129,12 @@ class Parser(argparse.ArgumentParser):
             if not option:
                 self.error(f"unexpected arguments: {' '.join(unknown)}")
             name = option.partition("=")[0]
-            near = suggestion(name, list(self._option_string_actions))
-            raise NotSupported(f"unknown option: {name}{near}\nSee '{self.prog} --help' for usage.")
+            hint = suggestion(name, list(self._option_string_actions))
+            raise NotSupported(f"unknown option: {name}{hint}\nSee '{self.prog} --help' for usage.")
         options.command = command
         return options
 
-    def _plain(self, word: str) -> Sequence[str]:
+    def _to_argparse_syntax(self, word: str) -> Sequence[str]:
         """Translate one word from kubectl's flag syntax to argparse's."""
         name, equals, value = word.partition("=")
         action = self._option_string_actions.get(name)
@@ -130,44 +147,63 @@ class Parser(argparse.ArgumentParser):
         return (f"--no-{name[2:]}",) if f"--no-{name[2:]}" in self._option_string_actions else ()
 
 
-def split_verb(words: Sequence[str]) -> tuple[str, list[str]]:
-    """Return the verb and all other words; "" where there is none."""
-    at = 0
-    while at < len(words) and words[at].startswith("-") and words[at] != "--":
-        at += 2 if words[at] in WITH_VALUE else 1
-    if at >= len(words) or words[at] == "--":
+def split_command_name(words: Sequence[str]) -> tuple[str, list[str]]:
+    """Split a command line into the command name and the other arguments.
+
+    The name is "" if there is no command.
+    """
+    index = 0
+    while index < len(words) and words[index].startswith("-") and words[index] != "--":
+        index += 2 if words[index] in FLAGS_WITH_VALUE else 1
+    if index >= len(words) or words[index] == "--":
         return "", list(words)
-    return words[at], [*words[:at], *words[at + 1 :]]
+    return words[index], [*words[:index], *words[index + 1 :]]
 
 
 def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return what stands before the first `--`, and the command behind it with any `--` of its own."""
+    """Split the arguments at the first `--` and return the parts before and after it."""
     if "--" not in words:
         return list(words), []
-    at = list(words).index("--")
-    return list(words[:at]), list(words[at + 1 :])
+    index = list(words).index("--")
+    return list(words[:index]), list(words[index + 1 :])
 
 
 def add_kubeconfig_options(parser: argparse.ArgumentParser) -> None:
-    """Declare how to find a kubeconfig and what to take of it."""
+    """Add the `--kubeconfig` and `--context` options to `parser`."""
     parser.add_argument(
         "--kubeconfig",
         default="",
         metavar="FILE",
-        help="the kubeconfig to use; default: $KUBECONFIG, ~/.kube/config, the cluster on this machine",
+        help=(
+            "the kubeconfig file to use (default: $KUBECONFIG, then ~/.kube/config, then the "
+            "cluster on this machine)"
+        ),
     )
-    parser.add_argument("--context", default="", metavar="NAME", help="the kubeconfig's context to use")
+    parser.add_argument("--context", default="", metavar="NAME", help="the kubeconfig context to use")
 
 
-def add_api_options(parser: argparse.ArgumentParser, *, namespace_default: str = "the context's") -> None:
-    """Declare kubectl's global options for a command that uses the API. `namespace_default` is shown in the help."""
+def add_api_options(
+    parser: argparse.ArgumentParser, *, namespace_default: str = "the namespace of the context"
+) -> None:
+    """Add kubectl's global options to the parser of a command that uses the API.
+
+    `namespace_default` describes the default namespace in the help text.
+    """
     group = parser.add_argument_group("connection")
     add_kubeconfig_options(group)  # type: ignore[arg-type] # groups take arguments as parsers do
-    group.add_argument("-n", "--namespace", default="", metavar="NAME", help=f"default: {namespace_default}")
-    group.add_argument("--cluster", default="", metavar="NAME", help="the kubeconfig's cluster to use")
-    group.add_argument("--user", default="", metavar="NAME", help="the kubeconfig's user to use")
+    group.add_argument(
+        "-n",
+        "--namespace",
+        default="",
+        metavar="NAME",
+        help=f"the namespace to use (default: {namespace_default})",
+    )
+    group.add_argument("--cluster", default="", metavar="NAME", help="the kubeconfig cluster to use")
+    group.add_argument("--user", default="", metavar="NAME", help="the kubeconfig user to use")
     group.add_argument("-s", "--server", default="", metavar="URL", help="the address of the API server")
-    group.add_argument("--token", default="", help="a bearer token instead of the user's credentials")
+    group.add_argument(
+        "--token", default="", help="a bearer token to use instead of the kubeconfig's credentials"
+    )
     group.add_argument("--as", dest="impersonate", default="", metavar="USER", help="the user to impersonate")
     group.add_argument(
         "--as-group",
@@ -175,17 +211,17 @@ def add_api_options(parser: argparse.ArgumentParser, *, namespace_default: str =
         action="append",
         default=[],
         metavar="GROUP",
-        help="a group to impersonate; may be repeated",
+        help="a group to impersonate (can be repeated)",
     )
     group.add_argument(
-        "--insecure-skip-tls-verify", action="store_true", help="do not check the server's certificate"
+        "--insecure-skip-tls-verify", action="store_true", help="do not verify the server's certificate"
     )
     group.add_argument(
         "--request-timeout",
         type=timeout,
         default=60.0,
         metavar="DURATION",
-        help="how long one request may take, e.g. 5s",
+        help="the timeout for a single request, such as 5s",
     )
 
 
@@ -194,7 +230,7 @@ NODE_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]{0,61}[a-z0-9])?")
 
 
 def ip_address_text(text: str) -> str:
-    """Return an IP address in its standard form. This is an argparse type, and it rejects 0.0.0.0 and ::."""
+    """Parse an IP address argument and return its standard form. Reject 0.0.0.0 and `::`."""
     from ipaddress import ip_address  # noqa: PLC0415 - most commands do not need this module
 
     try:
@@ -207,44 +243,54 @@ def ip_address_text(text: str) -> str:
 
 
 def port_number(text: str) -> int:
-    """Return a TCP port; an argument's type."""
+    """Parse a TCP port argument."""
     if not (text.isascii() and text.isdecimal() and 0 < int(text) < 1 << 16):
-        raise argparse.ArgumentTypeError(f"{text!r} is no port; those are 1 to 65535")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a port number between 1 and 65535")
     return int(text)
 
 
 def dns_label(text: str) -> str:
-    """Return a cluster's name, which topics, cgroups and folders carry; an argument's type."""
+    """Validate a cluster name argument, which must be a DNS label or empty.
+
+    The name becomes part of MQTT topics, cgroup names and directory names.
+    """
     if text and LABEL.fullmatch(text) is None:
-        raise argparse.ArgumentTypeError(f"{text!r}: use lower case letters, digits and -, at most 63")
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a valid name. Use at most 63 lowercase letters, digits and '-'"
+        )
     return text
 
 
 def node_name(text: str) -> str:
-    """Return a node's name; an argument's type."""
+    """Validate a node name argument. An empty string is accepted."""
     if text and NODE_NAME.fullmatch(text) is None:
-        raise argparse.ArgumentTypeError(f"{text!r}: use lower case letters, digits, - and ., at most 63")
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a valid node name. Use at most 63 lowercase letters, digits, '-' and '.'"
+        )
     return text
 
 
-def told(parse: Callable[[str], Any]) -> Callable[[str], Any]:
-    """Return `parse` with its own words for what is wrong, which argparse else keeps to itself."""
+def argument_type(parse: Callable[[str], Any]) -> Callable[[str], Any]:
+    """Wrap a parsing function so that argparse shows the message of its ValueError.
 
-    def parse_or_tell(text: str) -> Any:
+    Without this, argparse replaces the message with a generic one.
+    """
+
+    def parse_argument(text: str) -> Any:
         try:
             return parse(text)
         except ValueError as error:
             raise argparse.ArgumentTypeError(str(error)) from error
 
-    return parse_or_tell
+    return parse_argument
 
 
-duration = told(parse_duration)
-"""An argument's type: seconds of 90s, 5m or 1h30m."""
-timeout = told(parse_timeout)
-"""An argument's type: seconds to wait; a plain number means seconds, too."""
+duration = argument_type(parse_duration)
+"""An argparse type that converts a duration such as 90s, 5m or 1h30m to seconds."""
+timeout = argument_type(parse_timeout)
+"""An argparse type for a timeout in seconds. It accepts a duration or a plain number."""
 
 
 def deadline_after(seconds: float) -> float:
-    """Return when a wait ends on the monotonic clock; 0 seconds are no limit, as for kubectl."""
+    """Return the deadline on the monotonic clock. As in kubectl, 0 seconds means no limit."""
     return time.monotonic() + seconds if seconds else math.inf

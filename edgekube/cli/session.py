@@ -1,4 +1,4 @@
-"""What every verb shares that talks to the API: the kubeconfig, the client, the names of objects."""
+"""Find the kubeconfig, connect to the API server and resolve resource names for commands."""
 
 import argparse
 import os
@@ -17,15 +17,15 @@ from edgekube.client.rest import JSON, RestClient
 from edgekube.provision import fixed_settings
 
 LOCAL = Path("/var/lib/edgekube/server/admin.kubeconfig")
-"""The kubeconfig of a cluster on this machine, used when nobody names another."""
+"""The admin kubeconfig of a server on this machine. It is used if the user has no other kubeconfig."""
 BOARD = Path("/run/edgekube-node/kubeconfig")
-"""That of the agent's local API, on a board that is no server."""
-LONGEST_TIMEOUT = 86400.0
-"""Seconds; sockets take none above 24 days."""
+"""The kubeconfig for the agent's local API, used on a node that is not a server."""
+MAX_TIMEOUT_SECONDS = 86400.0
+"""The upper limit for a request timeout. Sockets reject timeouts above 24 days."""
 
 
 class ResourceRef(NamedTuple):
-    """What a person named: a resource type and, maybe, an object of it."""
+    """A resource type from the command line, with an optional object name."""
 
     resource: ApiResource
     name: str = ""
@@ -35,25 +35,28 @@ class ResourceRef(NamedTuple):
 
 
 def local_data_dir() -> Path:
-    """Return the folder with this machine's `server/` and `agent/`: the installed one, else the default."""
+    """Return the data directory that contains this machine's `server/` and `agent/`.
+
+    This is the directory chosen at installation, or the default.
+    """
     return Path(fixed_settings.applied_to({}, fixed_settings.FILE).get("data-dir", LOCAL.parent.parent))
 
 
 def local_kubeconfig() -> Path:
-    """Return where a server on this machine has its administrator's kubeconfig."""
+    """Return the path of the admin kubeconfig of a server on this machine."""
     return local_data_dir() / LOCAL.parent.name / LOCAL.name
 
 
 def kubeconfig_files(explicit: str, env: Mapping[str, str]) -> Sequence[Path]:
-    """Return the kubeconfig's files: kubectl's, or the local cluster's where there are none."""
+    """Return the kubeconfig files that kubectl would use, or else this machine's kubeconfig."""
     paths = kubeconfig.files(explicit, env, kubeconfig.home_directory(env))
-    if not explicit and not env.get("KUBECONFIG") and not os.path.exists(paths[0]):  # noqa: PTH110 - Path.exists raises where we may not look
+    if not explicit and not env.get("KUBECONFIG") and not os.path.exists(paths[0]):  # noqa: PTH110 - Path.exists raises PermissionError
         return tuple(filter(os.path.exists, (local_kubeconfig(), BOARD)))[:1] or paths
     return paths
 
 
 def missing_kubeconfig_message(paths: Sequence[Path | str]) -> str:
-    """Return the message for the case that none of the kubeconfig files exists."""
+    """Return the error message for the case that none of the kubeconfig files exists."""
     return (
         f"no kubeconfig at {', '.join(map(str, paths))}\n"
         "If this machine is a server, create one: sudo edgekube kubeconfig --merge\n"
@@ -62,28 +65,32 @@ def missing_kubeconfig_message(paths: Sequence[Path | str]) -> str:
     )
 
 
-def config_of(options: argparse.Namespace) -> kubeconfig.ClientConfig:
-    """Return what --kubeconfig, --context, KUBECONFIG or the local cluster give; raises KubeconfigError."""
-    chosen = {name: getattr(options, name, "") for name in ("context", "cluster", "user")}
+def load_client_config(options: argparse.Namespace) -> kubeconfig.ClientConfig:
+    """Load the kubeconfig and apply the connection options from the command line.
+
+    Raises:
+        KubeconfigError: The kubeconfig is missing or invalid.
+    """
+    selection = {name: getattr(options, name, "") for name in ("context", "cluster", "user")}
     paths = kubeconfig_files(options.kubeconfig, os.environ)
     if not any(os.path.lexists(path) for path in paths):
         raise KubeconfigError(missing_kubeconfig_message(paths))
-    config = kubeconfig.load(paths, **chosen)
-    changed: dict[str, Any] = {
+    config = kubeconfig.load(paths, **selection)
+    overrides: dict[str, Any] = {
         name: value for name in ("server", "token", "impersonate") if (value := getattr(options, name, ""))
     }
-    if "token" in changed:
-        # Else the server would know us by the certificate, and never look at the token.
-        changed |= {"certificate": b"", "key": b""}
+    if "token" in overrides:
+        # The server would otherwise authenticate the client certificate and ignore the token.
+        overrides |= {"certificate": b"", "key": b""}
     if groups := getattr(options, "impersonate_groups", ()):
-        changed["impersonate_groups"] = tuple(groups)
+        overrides["impersonate_groups"] = tuple(groups)
     if getattr(options, "insecure_skip_tls_verify", False):
-        changed["insecure"] = True
-    return config._replace(**changed) if changed else config
+        overrides["insecure"] = True
+    return config._replace(**overrides) if overrides else config
 
 
 class Session:
-    """A client, the namespace meant, and what discovery tells about the server."""
+    """An API client together with the selected namespace and the server's discovery data."""
 
     def __init__(self, client: RestClient, namespace: str) -> None:
         self.client = client
@@ -91,55 +98,75 @@ class Session:
         self.discovery = Discovery(client)
 
     def get(self, path: str, accept: str = JSON, **query: str) -> Any:
-        """GET a path and return its JSON tree."""
+        """Send a GET request and return the decoded JSON response.
+
+        Args:
+            path: The URL path.
+            accept: The value of the Accept header.
+            **query: The query parameters.
+        """
         return self.client.get(path, query, accept=accept)
 
     def refs(self, words: Sequence[str]) -> list[ResourceRef]:
-        """Return what `pod/a pod/b`, `pod a b`, `pods,services` or `all` name; raises UsageError."""
+        """Resolve arguments such as `pod/a pod/b`, `pod a b`, `pods,services` or `all`.
+
+        Raises:
+            UsageError: There are no arguments, or only some of them have the form TYPE/NAME.
+        """
         if not words:
-            raise UsageError("name a resource, e.g. `pods`, `deployment/web` or `all`")
+            raise UsageError("specify a resource, such as `pods`, `deployment/web` or `all`")
         if any("/" in word for word in words):
             pairs = [word.partition("/") for word in words]
             if not all(kind and name for kind, _, name in pairs):
-                raise UsageError("with TYPE/NAME, every argument is TYPE/NAME")
+                raise UsageError("if one argument has the form TYPE/NAME, all arguments must have that form")
             return [ResourceRef(self.discovery.resolve(kind), name) for kind, _, name in pairs]
-        rows: list[ApiResource] = []
+        resources: list[ApiResource] = []
         for word in words[0].split(","):
-            rows += self._types(word)
-        return [ResourceRef(row, name) for row in rows for name in words[1:] or [""]]
+            resources += self._types(word)
+        return [ResourceRef(resource, name) for resource in resources for name in words[1:] or [""]]
 
     def _types(self, word: str) -> Sequence[ApiResource]:
         try:
             return [self.discovery.resolve(word)]
         except UnknownResource:
-            # `all`, and what custom resources add.
+            # The word may be a category, such as `all` or one that a custom resource defines.
             if members := self.discovery.category(word):
                 return members
             raise
 
     def objects(self, words: Sequence[str]) -> list[ResourceRef]:
-        """Return the objects that `words` name; raises UsageError where one names a type only."""
+        """Resolve arguments that must each identify one object.
+
+        Raises:
+            UsageError: An argument has a resource type but no object name.
+        """
         refs = self.refs(words)
         if any(not ref.name for ref in refs):
-            raise UsageError("name the object, e.g. deployment/web")
+            raise UsageError("specify the name of an object, such as deployment/web")
         return refs
 
-    def path(self, ref: ResourceRef, subresource: str = "", *, everywhere: bool = False) -> str:
-        """Return the URL path of a reference in the session's namespace (or in all)."""
-        return ref.resource.path("" if everywhere else self.namespace, ref.name, subresource)
+    def path(self, ref: ResourceRef, subresource: str = "", *, all_namespaces: bool = False) -> str:
+        """Return the URL path for a resource type or an object.
+
+        Args:
+            ref: The resource type and the optional object name.
+            subresource: A subresource such as "log", or "" for none.
+            all_namespaces: Address all namespaces instead of the session's namespace.
+        """
+        return ref.resource.path("" if all_namespaces else self.namespace, ref.name, subresource)
 
     @property
     def pods(self) -> ApiResource:
-        """The pods' resource type, which every server has."""
+        """The Pod resource type, which is known without discovery."""
         return ApiResource("", "v1", "Pod", "pods", singular="pod")
 
 
 @contextmanager
 def open_session(options: argparse.Namespace) -> Iterator[Session]:
-    """Talk to the API server that the options name."""
-    config = config_of(options)
+    """Open a session with the API server that the command-line options select."""
+    config = load_client_config(options)
     seconds = getattr(options, "request_timeout", 0.0) or 60.0
-    with RestClient(config, seconds=min(seconds, LONGEST_TIMEOUT), on_warning=_print_warning) as client:
+    with RestClient(config, seconds=min(seconds, MAX_TIMEOUT_SECONDS), on_warning=_print_warning) as client:
         yield Session(client, options.namespace or config.namespace)
 
 
@@ -148,9 +175,14 @@ def _print_warning(text: str) -> None:
 
 
 def open_server_session(options: argparse.Namespace) -> AbstractContextManager[Session]:
-    """As `open_session`, for verbs about the whole cluster; raises UsageError where only a board's agent would answer."""
+    """Open an API session for a command that needs access to the whole cluster.
+
+    Raises:
+        UsageError: The only available kubeconfig is for the agent's local API, which covers only one node.
+    """
     if tuple(kubeconfig_files(options.kubeconfig, os.environ)) == (BOARD,):
         raise UsageError(
-            "a board knows only itself; run this with sudo on a server, or name the cluster's --kubeconfig"
+            "this machine is only a node and cannot access the whole cluster. Run this command "
+            "with sudo on a server, or pass the cluster's --kubeconfig"
         )
     return open_session(options)

@@ -1,8 +1,8 @@
-"""
-The client port: requests to the API as bytes; `client.typed.Client` puts types on it.
+"""The transport interface for API requests, with bodies as raw bytes.
 
-There are two transports: HTTPS (`client.https`), and inside the server process a call of the API server's
-handler (`apiserver.in_process`), which takes the same way as a request from outside, without HTTP.
+`client.typed.Client` adds typed objects on top of it. There are two implementations. `client.https` uses
+HTTPS. `apiserver.in_process` calls the API server's handler inside the server process, and follows the same
+code path as an external request without HTTP.
 """
 
 from collections.abc import AsyncIterator, Mapping
@@ -11,11 +11,14 @@ from typing import Protocol
 import msgspec
 
 from edgekube.api.resource import AnyResource
-from edgekube.client.errors import Unreachable as Unreachable  # noqa: PLC0414 - the port's error
+from edgekube.client.errors import Unreachable as Unreachable  # noqa: PLC0414 - re-exported
 
 
 class ApiRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """One request. `verb` is get, list, create, update, patch, delete, deletecollection or watch."""
+    """A request to the Kubernetes API.
+
+    `verb` is get, list, create, update, patch, delete, deletecollection or watch.
+    """
 
     verb: str
     resource: AnyResource
@@ -23,25 +26,36 @@ class ApiRequest(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     subresource: str = ""
     query: Mapping[str, str] = msgspec.field(default_factory=dict)
-    """Query parameters by their Kubernetes names, e.g. labelSelector, fieldManager, dryRun."""
+    """The query parameters by their Kubernetes names, such as labelSelector, fieldManager and dryRun."""
     body: bytes = b""
     content_type: str = "application/json"
 
 
 class RawWatchEvent(msgspec.Struct, frozen=True, gc=False):
-    """`type` is ADDED, MODIFIED, DELETED or BOOKMARK; `raw` is the object's JSON."""
+    """A watch event whose object is still encoded as JSON in `raw`.
+
+    `type` is ADDED, MODIFIED, DELETED or BOOKMARK.
+    """
 
     type: str
     raw: bytes
 
 
 class ApiTransport(Protocol):
-    """Sends requests to the API server. Both methods raise api.errors.StatusError or Unreachable."""
+    """The interface for sending requests to the API server.
+
+    Both methods raise `api.errors.StatusError` for an error response and `Unreachable` if there is no
+    response.
+    """
 
     async def do(self, call: ApiRequest) -> bytes:
-        """Return the body of the successful answer (JSON)."""
+        """Send a request and return the JSON body of the successful response."""
         ...
 
     def watch(self, call: ApiRequest) -> AsyncIterator[RawWatchEvent]:
-        """Yield events until the server ends the watch; raises Expired when the revision is compacted."""
+        """Yield events until the server closes the watch.
+
+        Raises:
+            Expired: The requested resource version has been compacted.
+        """
         ...

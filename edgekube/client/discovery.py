@@ -1,4 +1,7 @@
-"""Aggregated discovery: which resources an API server has, and the one a person means (KEP-3352)."""
+"""List an API server's resource types, and resolve the names that users type.
+
+This module uses aggregated discovery (KEP-3352).
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -32,30 +35,38 @@ class ApiResource(NamedTuple):
 
     @property
     def api_version(self) -> str:
-        """`v1`, `apps/v1`, …."""
+        """The API version, such as `v1` or `apps/v1`."""
         return f"{self.group}/{self.version}" if self.group else self.version
 
     @property
     def group_resource(self) -> str:
-        """`pods`, `deployments.apps`."""
+        """The plural name with its group, such as `pods` or `deployments.apps`."""
         return f"{self.plural}.{self.group}" if self.group else self.plural
 
     @property
     def type_name(self) -> str:
-        """`pod`, `deployment.apps`: what stands before the slash of TYPE/NAME."""
+        """The TYPE part of TYPE/NAME, such as `pod` or `deployment.apps`."""
         name = self.singular or self.kind.lower()
         return f"{name}.{self.group}" if self.group else name
 
     @property
     def names(self) -> frozenset[str]:
-        """All names that people may use for it, without the group."""
+        """All names that users can type for this resource, without the group."""
         return frozenset({self.plural, self.singular, self.kind.lower(), *self.short_names} - {""})
 
     def path(self, namespace: str = "", name: str = "", subresource: str = "") -> str:
-        """Return the URL path of the collection, of one object, or of its subresource."""
+        """Return the URL path of the collection, an object or a subresource.
+
+        Args:
+            namespace: The namespace, or "" for all namespaces. It is ignored for cluster-scoped resources.
+            name: The name of an object, or "" for the collection.
+            subresource: The subresource, such as "status", or "" for the object itself.
+        """
         root = f"/apis/{self.group}" if self.group else "/api"
-        space = ("namespaces", namespace) if namespace and self.namespaced else ()
-        return "/".join(part for part in (root, self.version, *space, self.plural, name, subresource) if part)
+        namespace_parts = ("namespaces", namespace) if namespace and self.namespaced else ()
+        return "/".join(
+            part for part in (root, self.version, *namespace_parts, self.plural, name, subresource) if part
+        )
 
 
 STABLE = (
@@ -68,11 +79,17 @@ STABLE = (
         "", "v1", "Namespace", "namespaces", namespaced=False, singular="namespace", short_names=("ns",)
     ),
 )
-"""What every server has under these names for good: asked for most, and not worth a question."""
+"""The most used resources, which every server has under these names.
+
+They resolve without a discovery request.
+"""
 
 
 class Discovery:
-    """The resource types of one server. The core group, which most commands are about, is asked for first."""
+    """The resource types of one API server, fetched on demand.
+
+    The core group is fetched first, because most commands only need that group.
+    """
 
     def __init__(self, client: RestClient) -> None:
         self._client = client
@@ -82,40 +99,50 @@ class Discovery:
         for root in (CORE, GROUPS):
             if root not in self._found:
                 tree = self._client.get(root, accept=ACCEPT)
-                self._found[root] = [row for group in tree["items"] for row in resources_of(group)]
+                self._found[root] = [resource for group in tree["items"] for resource in resources_of(group)]
             yield from self._found[root]
 
     def resolve(self, word: str) -> ApiResource:
-        """Return the resource that `word` names: po, pod, pods, deployments.apps, Deployment …; raises UnknownResource."""
+        """Return the resource for a name such as po, pod, pods, deployments.apps or Deployment.
+
+        Raises:
+            UnknownResource: The server has no resource with this name.
+        """
         name, _, group = word.lower().partition(".")
-        for row in STABLE:
-            if name in row.names and not group:
-                return row
-        for row in self:
-            if name in row.names and (not group or group in {row.group, f"{row.version}.{row.group}"}):
-                return row
+        for resource in STABLE:
+            if name in resource.names and not group:
+                return resource
+        for resource in self:
+            if name in resource.names and (
+                not group or group in {resource.group, f"{resource.version}.{resource.group}"}
+            ):
+                return resource
         raise UnknownResource(
             f'the server doesn\'t have a resource type "{word}"' + suggestion(word, self.words())
         )
 
     def of_kind(self, api_version: str, kind: str) -> ApiResource:
-        """Return the resource of a manifest's apiVersion and kind; raises UnknownResource."""
-        for row in self:
-            if (row.api_version, row.kind) == (api_version, kind):
-                return row
+        """Return the resource for the apiVersion and kind of a manifest.
+
+        Raises:
+            UnknownResource: The server has no such kind.
+        """
+        for resource in self:
+            if (resource.api_version, resource.kind) == (api_version, kind):
+                return resource
         raise UnknownResource(f'no matches for kind "{kind}" in version "{api_version}"')
 
     def category(self, word: str) -> Sequence[ApiResource]:
-        """Return the members of a category such as `all`."""
-        return [row for row in self if row.preferred and word in row.categories]
+        """Return the resources in a category such as `all`."""
+        return [resource for resource in self if resource.preferred and word in resource.categories]
 
     def words(self) -> Sequence[str]:
         """Return the plurals and short names of all resource types."""
-        return sorted({name for row in self for name in (row.plural, *row.short_names)})
+        return sorted({name for resource in self for name in (resource.plural, *resource.short_names)})
 
 
 def resources_of(group: dict[str, Any]) -> Iterator[ApiResource]:
-    """Yield the resources of an APIGroupDiscovery, the preferred version's first."""
+    """Yield the resources of an APIGroupDiscovery, starting with the preferred version."""
     name = group.get("metadata", {}).get("name", "")
     seen: set[str] = set()
     for version in group["versions"]:
@@ -136,8 +163,8 @@ def resources_of(group: dict[str, Any]) -> Iterator[ApiResource]:
 
 
 def suggestion(word: str, known: Sequence[str]) -> str:
-    """Return a question after the nearest known words, "" when none is near."""
-    from difflib import get_close_matches  # noqa: PLC0415 - only mistakes need it
+    """Return a "did you mean" suffix with similar known words, or "" if none is similar."""
+    from difflib import get_close_matches  # noqa: PLC0415 - only needed for errors
 
-    near = get_close_matches(word, known, n=3, cutoff=0.6)
-    return "; did you mean " + " or ".join(near) + "?" if near else ""
+    similar = get_close_matches(word, known, n=3, cutoff=0.6)
+    return "; did you mean " + " or ".join(similar) + "?" if similar else ""

@@ -1,4 +1,7 @@
-"""Errors of a call to the API: no answer, or an answer that is an error. Imports little, for command lines."""
+"""Exceptions for API requests that get an error response or no response.
+
+This module has few imports, so that the CLI starts quickly.
+"""
 
 import json
 
@@ -25,11 +28,11 @@ from edgekube.lib.errors import EdgekubeError
 
 
 class Unreachable(EdgekubeError):
-    """The API server did not answer; whether a write happened is unknown."""
+    """The API server did not respond. A write may or may not have been applied."""
 
 
 class KubeconfigError(EdgekubeError):
-    """The kubeconfig cannot be read, or does not say what is needed."""
+    """The kubeconfig cannot be read, or a required entry is missing."""
 
 
 BY_CODE: dict[int, type[StatusError]] = {
@@ -54,7 +57,11 @@ BY_CODE: dict[int, type[StatusError]] = {
 
 
 def error_of(code: int, body: bytes) -> StatusError:
-    """Return the error a failed answer stands for; one without a Status is a proxy's, and goes by its code."""
+    """Convert an error response to a StatusError.
+
+    A body that is not a Status object comes from a proxy. In that case, the HTTP status code selects the
+    error.
+    """
     try:
         tree = json.loads(body)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Credentials from a program the kubeconfig names (client.authentication.k8s.io ExecCredential)."""
+"""Get credentials from a kubeconfig exec plugin (client.authentication.k8s.io ExecCredential)."""
 
 import base64
 import json
@@ -11,12 +11,25 @@ from typing import Any
 from edgekube.client.errors import KubeconfigError
 
 TIMEOUT_SECONDS = 60.0
-"""How long the program may take; some open a browser."""
+"""The timeout for the plugin. Some plugins open a browser and wait for the user."""
 DEFAULT_VERSION = "client.authentication.k8s.io/v1"
 
 
 def run_plugin(plugin: Mapping[str, Any], cluster: Mapping[str, Any], *, folder: Path) -> dict[str, Any]:
-    """Run the program; return `token`, `client-certificate-data`, `client-key-data` as far as it gave them."""
+    """Run an exec plugin and return the credentials that it prints.
+
+    Args:
+        plugin: The `exec` section of the kubeconfig's user.
+        cluster: The kubeconfig's cluster, which is passed to the plugin if it sets `provideClusterInfo`.
+        folder: The directory of the kubeconfig, against which a relative command path is resolved.
+
+    Returns:
+        The keys `token`, `client-certificate-data` and `client-key-data`, each only if the plugin provides
+        it.
+
+    Raises:
+        KubeconfigError: The plugin failed or printed no ExecCredential.
+    """
     version = plugin.get("apiVersion") or DEFAULT_VERSION
     spec: dict[str, Any] = {"interactive": False}
     if plugin.get("provideClusterInfo"):
@@ -25,18 +38,18 @@ def run_plugin(plugin: Mapping[str, Any], cluster: Mapping[str, Any], *, folder:
     command = str(plugin.get("command", ""))
     if "/" in command or os.sep in command:
         command = str(folder / command)
-    named = {entry["name"]: entry["value"] for entry in plugin.get("env") or ()}
+    plugin_env = {entry["name"]: entry["value"] for entry in plugin.get("env") or ()}
     try:
-        # The user's own kubeconfig names the program: running it is what they ask for.
-        done = subprocess.run(  # noqa: S603
+        # The command comes from the user's own kubeconfig, so it is trusted.
+        result = subprocess.run(  # noqa: S603
             [command, *(plugin.get("args") or ())],
-            env={**os.environ, **named, "KUBERNETES_EXEC_INFO": info},
+            env={**os.environ, **plugin_env, "KUBERNETES_EXEC_INFO": info},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             timeout=TIMEOUT_SECONDS,
             check=True,
         )
-        status = json.loads(done.stdout)["status"]
+        status = json.loads(result.stdout)["status"]
     except (OSError, subprocess.SubprocessError) as error:
         hint = plugin.get("installHint") or ""
         raise KubeconfigError(f"exec plugin {command!r}: {error} {hint}".strip()) from error

@@ -1,4 +1,4 @@
-"""The HTTPS transport for programs with an event loop, over aiohttp; `client.rest` is the blocking one."""
+"""The asyncio HTTPS transport, based on aiohttp. For blocking requests, see `client.rest`."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -23,10 +23,10 @@ METHODS = {
     "delete": "DELETE",
     "deletecollection": "DELETE",
 }
-CONNECT = 10.0
-"""Seconds to connect."""
-TOTAL = 60.0
-"""Seconds a call that is no watch may take."""
+CONNECT_TIMEOUT_SECONDS = 10.0
+"""The timeout for opening a connection."""
+REQUEST_TIMEOUT_SECONDS = 60.0
+"""The timeout for a whole request. It does not apply to watches."""
 
 
 class _Line(msgspec.Struct):
@@ -35,7 +35,7 @@ class _Line(msgspec.Struct):
 
 
 class HttpsTransport:
-    """A transport for one cluster; use with `async with`."""
+    """An `ApiTransport` that connects to one cluster over HTTPS. Use it with `async with`."""
 
     def __init__(self, config: ClientConfig) -> None:
         self.config = config
@@ -48,7 +48,7 @@ class HttpsTransport:
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=tls, limit=32),
             headers=self.headers,
-            timeout=aiohttp.ClientTimeout(total=TOTAL, connect=CONNECT),
+            timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS),
             read_bufsize=1 << 20,
         )
         return self
@@ -58,18 +58,19 @@ class HttpsTransport:
     ) -> None:
         if self._session is not None:
             await self._session.close()
-            # Lets aiohttp's TLS transports finish closing (its documented graceful shutdown).
+            # Let aiohttp's TLS transports finish closing, as its documentation on graceful shutdown
+            # recommends.
             await asyncio.sleep(0)
 
     @property
     def session(self) -> aiohttp.ClientSession:
-        """The open session, for WebSocket streams."""
+        """The open aiohttp session, which callers can use for WebSocket streams."""
         if self._session is None:
             raise Unreachable("the client is not open")
         return self._session
 
     async def do(self, call: ApiRequest) -> bytes:
-        """Return the body of the successful answer."""
+        """Send a request and return the body of the successful response."""
         return await self.raw(
             METHODS[call.verb], _path(call), call.query, call.body, accept="", content_type=call.content_type
         )
@@ -84,7 +85,20 @@ class HttpsTransport:
         accept: str = "",
         content_type: str = "application/json",
     ) -> bytes:
-        """Do any request below the server's URL; raises StatusError or Unreachable."""
+        """Send a request to any path on the server, and return the response body.
+
+        Args:
+            method: The HTTP method.
+            path: The URL path, relative to the server's URL.
+            query: The query parameters, in any form that aiohttp accepts.
+            body: The request body.
+            accept: The Accept header, or "" for JSON.
+            content_type: The media type of the body.
+
+        Raises:
+            StatusError: The server returned an error.
+            Unreachable: The server did not respond.
+        """
         headers = {"Content-Type": content_type} if body else {}
         if accept:
             headers["Accept"] = accept
@@ -96,17 +110,17 @@ class HttpsTransport:
                 data=body or None,
                 headers=headers,
                 server_hostname=self._tls_name,
-            ) as answer:
-                data = await answer.read()
+            ) as response:
+                data = await response.read()
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise Unreachable(f"{self.config.server}: {error or type(error).__name__}") from error
-        if answer.status >= 400:
-            raise error_of(answer.status, data)
+            raise Unreachable(f"{self.config.server}: {str(error) or type(error).__name__}") from error
+        if response.status >= 400:
+            raise error_of(response.status, data)
         return data
 
     async def watch(self, call: ApiRequest) -> AsyncIterator[RawWatchEvent]:
-        """Yield events until the server ends the watch."""
-        timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT)
+        """Yield events until the server closes the watch."""
+        timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_SECONDS)
         decoder = msgspec.json.Decoder(_Line)
         try:
             async with self.session.get(
@@ -114,22 +128,22 @@ class HttpsTransport:
                 params=call.query,
                 timeout=timeout,
                 server_hostname=self._tls_name,
-            ) as answer:
-                if answer.status >= 400:
-                    raise error_of(answer.status, await answer.read())
-                async for line in lines_of(answer.content):
+            ) as response:
+                if response.status >= 400:
+                    raise error_of(response.status, await response.read())
+                async for line in lines_of(response.content):
                     event = decoder.decode(line)
                     if event.type == "ERROR":
                         raise from_tree(msgspec.json.decode(event.object))
                     yield RawWatchEvent(event.type, bytes(event.object))
         except msgspec.DecodeError as error:
-            raise Unreachable(f"{self.config.server}: no watch event: {error}") from error
+            raise Unreachable(f"{self.config.server}: invalid watch event: {error}") from error
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise Unreachable(f"{self.config.server}: {error or type(error).__name__}") from error
+            raise Unreachable(f"{self.config.server}: {str(error) or type(error).__name__}") from error
 
 
 async def lines_of(content: aiohttp.StreamReader) -> AsyncIterator[bytes]:
-    """Yield lines of any length (StreamReader.readline has a limit)."""
+    """Yield the non-empty lines of a stream, without the length limit of `readline`."""
     parts: list[bytes] = []
     async for chunk in content.iter_any():
         first, *lines = chunk.split(b"\n")

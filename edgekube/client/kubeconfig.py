@@ -1,7 +1,6 @@
-"""
-Which cluster, as whom: kubeconfig files (k8s.io/client-go/tools/clientcmd/api/v1).
+"""Read, write and merge kubeconfig files (k8s.io/client-go/tools/clientcmd/api/v1).
 
-Several files in KUBECONFIG are merged as kubectl does: the first to name an entry wins.
+Several files in KUBECONFIG are merged as kubectl merges them. The first file that defines an entry wins.
 """
 
 import base64
@@ -20,7 +19,7 @@ SECTIONS = ("contexts", "clusters", "users")
 
 
 class ClientConfig(NamedTuple):
-    """Everything needed to talk to one cluster as one user. Certificates and keys are PEM."""
+    """The address of a cluster and the credentials of one user. Certificates and keys are PEM."""
 
     server: str
     authority: bytes = b""
@@ -34,7 +33,7 @@ class ClientConfig(NamedTuple):
     impersonate_groups: tuple[str, ...] = ()
 
     def headers(self) -> list[tuple[str, str]]:
-        """Return the request headers that say who asks."""
+        """Return the HTTP headers for authentication, impersonation and the user agent."""
         found = [("User-Agent", "edgekube")]
         if self.token:
             found.append(("Authorization", f"Bearer {self.token}"))
@@ -43,11 +42,15 @@ class ClientConfig(NamedTuple):
         return found + [("Impersonate-Group", group) for group in self.impersonate_groups]
 
     def ssl_context(self) -> ssl.SSLContext:
-        """Return a TLS context that trusts the cluster's CA and shows our certificate; raises KubeconfigError."""
+        """Return a TLS context that trusts the cluster's CA and presents the client certificate.
+
+        Raises:
+            KubeconfigError: A certificate or the key is invalid.
+        """
         try:
             return self._ssl_context()
         except (ssl.SSLError, ValueError) as error:
-            raise KubeconfigError(f"certificates for {self.server}: {error}") from error
+            raise KubeconfigError(f"cannot load the certificates for {self.server}: {error}") from error
 
     def _ssl_context(self) -> ssl.SSLContext:
         context = ssl.create_default_context(cadata=self.authority.decode() if self.authority else None)
@@ -55,16 +58,16 @@ class ClientConfig(NamedTuple):
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
         if self.certificate and self.key:
-            with _file_of(self.certificate + b"\n" + self.key) as name:
+            with _temporary_file(self.certificate + b"\n" + self.key) as name:
                 context.load_cert_chain(name)
         return context
 
 
 @contextmanager
-def _file_of(data: bytes) -> Iterator[str]:
-    """Lend the name of a file with `data`: the ssl module reads key pairs from files only."""
+def _temporary_file(data: bytes) -> Iterator[str]:
+    """Yield the path of a temporary file with `data`, because `ssl` only loads keys from files."""
     if sys.platform == "linux":
-        # In memory, so that no key is written to flash.
+        # Keep the file in memory, so that the key is never written to flash.
         descriptor = os.memfd_create("key", os.MFD_CLOEXEC)
         try:
             os.write(descriptor, data)
@@ -72,11 +75,11 @@ def _file_of(data: bytes) -> Iterator[str]:
         finally:
             os.close(descriptor)
     else:
-        import tempfile  # noqa: PLC0415 - costs time at every start
+        import tempfile  # noqa: PLC0415 - slow to import
 
         descriptor, name = tempfile.mkstemp()
         try:
-            # Windows opens no file twice: it is closed before it is read.
+            # Close the file before it is read, because Windows cannot open it twice.
             with os.fdopen(descriptor, "wb") as file:
                 file.write(data)
             yield name
@@ -85,7 +88,10 @@ def _file_of(data: bytes) -> Iterator[str]:
 
 
 def home_directory(env: Mapping[str, str], *, platform: str = sys.platform) -> Path:
-    """Return where `.kube` lies, by client-go's rules (util/homedir): on Windows HOME comes before USERPROFILE."""
+    """Return the directory that contains `.kube`, following client-go's util/homedir.
+
+    On Windows, HOME takes precedence over USERPROFILE.
+    """
     if platform != "win32":
         return Path(env.get("HOME") or Path.home())
     drive = env.get("HOMEDRIVE", "") + env["HOMEPATH"] if env.get("HOMEPATH") else ""
@@ -98,7 +104,14 @@ def home_directory(env: Mapping[str, str], *, platform: str = sys.platform) -> P
 def files(
     explicit: str, env: Mapping[str, str], home: Path, *, separator: str = os.pathsep
 ) -> Sequence[Path]:
-    """Return the files to read: --kubeconfig, else KUBECONFIG (a list), else ~/.kube/config."""
+    """Return the paths of the kubeconfig files to read.
+
+    Args:
+        explicit: The value of --kubeconfig, or "" if it is not set. It has the highest precedence.
+        env: The environment variables. KUBECONFIG, a list of paths, is used next.
+        home: The home directory. Its `.kube/config` is the default.
+        separator: The character that separates the paths in KUBECONFIG.
+    """
     if explicit:
         return (Path(explicit),)
     named = tuple(Path(part) for part in env.get("KUBECONFIG", "").split(separator) if part)
@@ -106,12 +119,22 @@ def files(
 
 
 def load(paths: Sequence[Path], *, context: str = "", cluster: str = "", user: str = "") -> ClientConfig:
-    """Return what `context` ("": the current one) names, with another cluster or user if told; raises KubeconfigError."""
+    """Read and merge kubeconfig files, and return the configuration of one context.
+
+    Args:
+        paths: The files to read, in order of precedence.
+        context: The name of the context, or "" for the current context.
+        cluster: The name of a cluster that overrides the context's, or "".
+        user: The name of a user that overrides the context's, or "".
+
+    Raises:
+        KubeconfigError: The files cannot be read, or a required entry is missing.
+    """
     merged = _merge(paths)
     name = context or merged["current-context"]
     if not name:
         known = ", ".join(sorted(map(str, merged["contexts"]))) or "none"
-        raise KubeconfigError(f"no context is set: use --context NAME; there is: {known}")
+        raise KubeconfigError(f"no context is set: use --context NAME. Available contexts: {known}")
     chosen = _named(merged, "contexts", name, "context")
     chosen |= {key: value for key, value in (("cluster", cluster), ("user", user)) if value}
     return _config(merged, chosen)
@@ -121,19 +144,19 @@ def _config(merged: Mapping[str, Any], chosen: Mapping[str, Any]) -> ClientConfi
     cluster = _named(merged, "clusters", chosen.get("cluster", ""), "cluster")
     user = _named(merged, "users", chosen["user"], "user") if chosen.get("user") else {}
     if plugin := user.get("exec"):
-        from edgekube.client.execplugin import run_plugin  # noqa: PLC0415 - few have one
+        from edgekube.client.execplugin import run_plugin  # noqa: PLC0415 - rarely needed
 
         user |= run_plugin(plugin, cluster, folder=user["__folder__"])
     if not cluster.get("server"):
-        raise KubeconfigError(f"cluster {chosen.get('cluster')!r} names no server")
+        raise KubeconfigError(f"cluster {chosen.get('cluster')!r} has no server URL")
     return ClientConfig(
         server=str(cluster["server"]).rstrip("/"),
-        authority=_material(cluster, "certificate-authority"),
+        authority=_read_credential(cluster, "certificate-authority"),
         insecure=bool(cluster.get("insecure-skip-tls-verify")),
         server_name=cluster.get("tls-server-name", ""),
-        certificate=_material(user, "client-certificate"),
-        key=_material(user, "client-key"),
-        token=user.get("token") or _material(user, "token", suffix="File").decode().strip(),
+        certificate=_read_credential(user, "client-certificate"),
+        key=_read_credential(user, "client-key"),
+        token=user.get("token") or _read_credential(user, "token", suffix="File").decode().strip(),
         namespace=chosen.get("namespace") or "default",
         impersonate=user.get("as", ""),
         impersonate_groups=tuple(user.get("as-groups") or ()),
@@ -141,7 +164,11 @@ def _config(merged: Mapping[str, Any], chosen: Mapping[str, Any]) -> ClientConfi
 
 
 def parse(text: str, source: object) -> dict[str, Any]:
-    """Return a kubeconfig's tree, {} for an empty file; raises KubeconfigError naming `source`."""
+    """Parse the text of a kubeconfig. An empty file results in {}.
+
+    Raises:
+        KubeconfigError: The text is not a valid kubeconfig. The message starts with `source`.
+    """
     try:
         tree = yaml.load(text) or {}
     except yaml.YamlError as error:
@@ -184,8 +211,12 @@ def _named(merged: Mapping[str, Any], section: str, name: str, inner: str) -> di
     return {"__folder__": folder, **(entry.get(inner) or {})}
 
 
-def _material(entry: Mapping[str, Any], name: str, *, suffix: str = "") -> bytes:
-    """Return inline `<name>-data`, or the content of the file `<name>` (relative to its kubeconfig)."""
+def _read_credential(entry: Mapping[str, Any], name: str, *, suffix: str = "") -> bytes:
+    """Return a credential from a kubeconfig entry, or b"" if the entry has none.
+
+    The base64 field `<name>-data` takes precedence. Otherwise, the credential is read from the file that the
+    field `<name><suffix>` names. A relative path is resolved against the kubeconfig's directory.
+    """
     if data := entry.get(f"{name}-data"):
         try:
             return base64.b64decode(data)
@@ -201,7 +232,7 @@ def _material(entry: Mapping[str, Any], name: str, *, suffix: str = "") -> bytes
 
 
 def render(config: ClientConfig, *, name: str) -> str:
-    """Return a kubeconfig, YAML, with everything inline."""
+    """Return a kubeconfig as YAML, with the certificates and the key embedded."""
 
     def encoded(**values: bytes) -> dict[str, str]:
         return {
@@ -228,12 +259,18 @@ def render(config: ClientConfig, *, name: str) -> str:
 def merge_into(
     existing: Mapping[str, Any], new: Mapping[str, Any], *, reserved: Collection[str] = ()
 ) -> tuple[dict[str, Any], str]:
-    """
-    Add the one cluster, user and context of `new` to a person's kubeconfig; return it and the context's name.
+    """Add a cluster, its user and its context to an existing kubeconfig.
 
-    What is there stays: entries of the same name give way only when they are about the same server or the same
-    CA; else the new ones get a number. The current context changes only where none was set.
-    The names in `reserved` are never used for new entries.
+    An entry with the same name is replaced only if it has the same server or the same CA. Otherwise, the new
+    entries get a numeric suffix. The current context is set only if there was none.
+
+    Args:
+        existing: The user's parsed kubeconfig.
+        new: A parsed kubeconfig with exactly one cluster, user and context.
+        reserved: Names that must not be used for new entries.
+
+    Returns:
+        The merged kubeconfig and the name of the added context.
     """
     cluster = new["clusters"][0]["cluster"]
     name = str(new["clusters"][0]["name"])
@@ -261,7 +298,7 @@ def merge_into(
     for section, entry in entries.items():
         by_name = {old.get("name"): old for old in existing.get(section) or ()}
         if section == "contexts" and chosen in by_name:
-            # The namespace that its owner chose stays.
+            # Keep the namespace that the user set for this context.
             entry["context"] = (by_name[chosen].get("context") or {}) | entry["context"]
         merged[section] = list((by_name | {entry["name"]: entry}).values())
     merged["current-context"] = existing.get("current-context") or chosen
@@ -269,13 +306,16 @@ def merge_into(
 
 
 def without_cluster(existing: Mapping[str, Any], authority: str, *, fallback_context: str) -> dict[str, Any]:
-    """
-    Return a kubeconfig without one cluster, its contexts, and the users that only those contexts name.
+    """Remove a cluster from a kubeconfig, and return the result.
+
+    The cluster's contexts are removed too, and so are users that no other context needs.
 
     Args:
         existing: A parsed kubeconfig.
-        authority: The cluster's `certificate-authority-data`. It identifies the cluster even if it was renamed.
-        fallback_context: Becomes the current context if the current one is removed and this one exists.
+        authority: The cluster's `certificate-authority-data`. It identifies the cluster even if it was
+            renamed.
+        fallback_context: The context to select if the current context is removed. It is ignored if it does
+            not exist.
     """
     clusters = {
         entry.get("name")
@@ -286,13 +326,15 @@ def without_cluster(existing: Mapping[str, Any], authority: str, *, fallback_con
         return dict(existing)
     contexts = {entry.get("name"): entry.get("context") or {} for entry in existing.get("contexts") or ()}
     removed = {name for name, context in contexts.items() if context.get("cluster") in clusters}
-    kept = contexts.keys() - removed
-    users = {contexts[name].get("user") for name in removed} - {contexts[name].get("user") for name in kept}
+    remaining_contexts = contexts.keys() - removed
+    users = {contexts[name].get("user") for name in removed} - {
+        contexts[name].get("user") for name in remaining_contexts
+    }
     remaining = dict(existing)
     for section, names in (("clusters", clusters), ("contexts", removed), ("users", users)):
         remaining[section] = [
             entry for entry in existing.get(section) or () if entry.get("name") not in names
         ]
     if existing.get("current-context") in removed:
-        remaining["current-context"] = fallback_context if fallback_context in kept else ""
+        remaining["current-context"] = fallback_context if fallback_context in remaining_contexts else ""
     return remaining

@@ -1,4 +1,7 @@
-"""A blocking REST client over http.client: what the command line uses, since it starts fast and runs on any system."""
+"""A blocking REST client that is based on `http.client`.
+
+The CLI uses it because it imports quickly and works on every operating system.
+"""
 
 import json
 import re
@@ -16,13 +19,16 @@ from edgekube.lib.net.hosts import url_host
 
 JSON = "application/json"
 CONNECT_SECONDS = 10.0
-PIECE_BYTES = 1 << 16
+CHUNK_BYTES = 1 << 16
 WARNING_PATTERN = r'299 \S+ "((?:[^"\\]|\\.)*)"'
 Query = Mapping[str, str] | Iterable[tuple[str, str]]
 
 
 class RestClient:
-    """Requests to one API server, one at a time over one connection; raises StatusError and Unreachable."""
+    """A client that sends requests to one API server, one at a time over a single connection.
+
+    Its methods raise `StatusError` for an error response and `Unreachable` if there is no response.
+    """
 
     def __init__(
         self,
@@ -58,19 +64,33 @@ class RestClient:
         self.close()
 
     def close(self) -> None:
-        """Close the connection; the next request opens another."""
+        """Close the connection. The next request opens a new one."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None
 
     def get(self, path: str, query: Query = (), *, accept: str = JSON) -> Any:
-        """GET a path and return its JSON tree."""
+        """Send a GET request and return the decoded JSON response.
+
+        Args:
+            path: The URL path, relative to the server's URL.
+            query: The query parameters, as a mapping or as pairs.
+            accept: The Accept header.
+        """
         return json.loads(self.request("GET", path, query, accept=accept))
 
     def send(
         self, method: str, path: str, body: object, *, query: Query = (), content_type: str = JSON
     ) -> Any:
-        """Send `body` as JSON and return the answer's JSON tree."""
+        """Send a request with a JSON body and return the decoded JSON response.
+
+        Args:
+            method: The HTTP method.
+            path: The URL path, relative to the server's URL.
+            body: The value to encode as JSON.
+            query: The query parameters, as a mapping or as pairs.
+            content_type: The media type of the body, such as a patch type.
+        """
         data = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
         return json.loads(self.request(method, path, query, body=data, content_type=content_type) or b"null")
 
@@ -85,31 +105,41 @@ class RestClient:
         content_type: str = JSON,
         limit: int | None = None,
     ) -> bytes:
-        """Return the body of the successful answer, cut off after `limit` bytes."""
+        """Send a request and return the raw body of the successful response.
+
+        Args:
+            method: The HTTP method.
+            path: The URL path, relative to the server's URL.
+            query: The query parameters, as a mapping or as pairs.
+            body: The request body.
+            accept: The Accept header.
+            content_type: The media type of the body.
+            limit: The maximum number of bytes to read, or None to read the whole body.
+        """
         headers = {"Accept": accept} | ({"Content-Type": content_type} if body else {})
-        answer = self._answer(method, path, query, body=body, headers=headers)
+        response = self._get_response(method, path, query, body=body, headers=headers)
         try:
-            data = answer.read(limit)
+            data = response.read(limit)
             if limit is not None:
-                answer.close()
+                response.close()
                 self.close()
         except (OSError, HTTPException) as error:
             self.close()
             raise self.unreachable(error) from error
-        if answer.status >= 400:
-            raise error_of(answer.status, data)
+        if response.status >= 400:
+            raise error_of(response.status, data)
         return data
 
     def stream(self, path: str, query: Query = ()) -> Iterator[bytes]:
-        """GET a path and yield its body as it comes, for as long as it lasts: logs and watches."""
-        answer = self._answer("GET", path, query, headers={"Accept": JSON})
-        if answer.status >= 400:
-            raise error_of(answer.status, answer.read())
+        """Send a GET request and yield the body in chunks as they arrive, for logs and watches."""
+        response = self._get_response("GET", path, query, headers={"Accept": JSON})
+        if response.status >= 400:
+            raise error_of(response.status, response.read())
         if self._connection is not None and self._connection.sock is not None:
             self._connection.sock.settimeout(None)
         try:
-            while piece := answer.read1(PIECE_BYTES):
-                yield piece
+            while chunk := response.read1(CHUNK_BYTES):
+                yield chunk
         except IncompleteRead:
             return
         except (OSError, HTTPException) as error:
@@ -118,7 +148,11 @@ class RestClient:
             self.close()
 
     def connect(self) -> socket.socket:
-        """Return a new connection to the server, for streams. Raises Unreachable."""
+        """Open a new connection to the server and return its socket, for streaming protocols.
+
+        Raises:
+            Unreachable: The connection or the TLS handshake failed.
+        """
         try:
             plain = socket.create_connection((_host(self._host), self._port), timeout=CONNECT_SECONDS)  # type: ignore[arg-type]  # getaddrinfo takes bytes, typeshed does not
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -126,7 +160,8 @@ class RestClient:
                 return plain
             if self._context is None:
                 self._context = self.config.ssl_context()
-            # The machine is there; a board's local API is only started by this connection.
+            # The host is reachable, so use the longer timeout. A node's local API only starts on the first
+            # connection.
             plain.settimeout(self._seconds)
             name = self.config.server_name or self._host
             return self._context.wrap_socket(plain, server_hostname=_host(name))
@@ -134,17 +169,17 @@ class RestClient:
             raise self.unreachable(error) from error
 
     def target(self, path: str, query: Query = ()) -> str:
-        """Return a path of the API as the request line has it."""
+        """Return the request target, which is the escaped path with its query string."""
         text = urlencode(query if isinstance(query, Mapping) else list(query))
         return self._prefix + quote(path, safe="/:@!$&'()*+,;=~") + ("?" + text if text else "")
 
     @property
     def authority(self) -> str:
-        """The server's host and port as the Host header has them."""
+        """The server's host and port, formatted for the Host header."""
         host = url_host(self._host)
         return f"{host}:{self._port}"
 
-    def _answer(
+    def _get_response(
         self, method: str, path: str, query: Query, *, headers: Mapping[str, str], body: bytes = b""
     ) -> HTTPResponse:
         target = self.target(path, query)
@@ -153,7 +188,7 @@ class RestClient:
             try:
                 return self._exchange(method, target, body, headers)
             except ConnectionError:
-                # The server may end an idle connection at any time; reading twice does no harm.
+                # The server may close an idle connection at any time, and a GET request is safe to repeat.
                 if not reused or method != "GET":
                     raise
                 self.close()
@@ -179,9 +214,12 @@ class RestClient:
         return response
 
     def unreachable(self, error: Exception) -> Unreachable:
-        """Return what kubectl says when there is no answer."""
+        """Convert a connection error to an `Unreachable` error with the same message as kubectl's."""
         if isinstance(error, ConnectionRefusedError):
-            text = f"The connection to the server {self.authority} was refused - did you specify the right host or port?"
+            text = (
+                f"The connection to the server {self.authority} was refused - did you specify the "
+                "right host or port?"
+            )
             return Unreachable(text)
         if isinstance(error, ssl.SSLCertVerificationError):
             reason = f"tls: failed to verify certificate: x509: {error.verify_message}"
@@ -190,10 +228,11 @@ class RestClient:
         elif isinstance(error, TimeoutError):
             reason = f"dial tcp {self.authority}: i/o timeout"
         else:
-            reason = f"{self.authority}: {getattr(error, 'strerror', '') or error or type(error).__name__}"
+            detail = getattr(error, "strerror", "") or str(error) or type(error).__name__
+            reason = f"{self.authority}: {detail}"
         return Unreachable(f"Unable to connect to the server: {reason}")
 
 
 def _host(name: str) -> str | bytes:
-    """Return a host as bytes where that says the same: for text Python loads the tables of international names."""
+    """Return an ASCII host name as bytes, which prevents Python from loading its IDNA tables."""
     return name.encode() if name.isascii() else name

@@ -1,4 +1,4 @@
-"""API client with typed objects: get, list, create, update, patch, delete and watch over a transport."""
+"""An API client that gets, lists, creates, updates, patches, deletes and watches typed objects."""
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -25,7 +25,7 @@ class _RawList(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class ObjectList(Generic[T]):
-    """A page of a list, as of `resource_version`; `continue_` is "" on the last page."""
+    """One page of a list at `resource_version`. `continue_` is "" on the last page."""
 
     items: Sequence[T]
     resource_version: str
@@ -33,7 +33,7 @@ class ObjectList(Generic[T]):
 
 
 class WatchEvent(msgspec.Struct, Generic[T], frozen=True):
-    """One watch event; a BOOKMARK carries only metadata.resourceVersion and so has no object."""
+    """A watch event. For a BOOKMARK, only `resource_version` is set and `object` is None."""
 
     type: str
     resource_version: str
@@ -49,7 +49,10 @@ class _Version(msgspec.Struct, rename="camel"):
 
 
 class _Bookmark(msgspec.Struct):
-    """All that is read of a bookmark; servers leave nulls in the rest of its metadata."""
+    """The decoded part of a watch BOOKMARK event, which is only its resourceVersion.
+
+    API servers send nulls in the other metadata fields.
+    """
 
     metadata: _Version
 
@@ -63,14 +66,27 @@ def _options(**values: str | int | bool | None) -> dict[str, str]:
 
 
 class Client:
-    """CRUD and watch. `field_manager` is recorded in managedFields. Raises StatusError subclasses, Unreachable."""
+    """A typed client for the Kubernetes API.
+
+    `field_manager` is the name that writes record in managedFields. All methods raise a subclass of
+    `StatusError` for an error response, and `Unreachable` if there is no response.
+    """
 
     def __init__(self, transport: ApiTransport, *, field_manager: str = "edgekube") -> None:
         self.transport = transport
         self._write = {"fieldManager": field_manager}
 
     async def get(self, resource: Resource[T], key: Key, *, subresource: str = "") -> T:
-        """Return one object; raises NotFound."""
+        """Return one object.
+
+        Args:
+            resource: The resource type.
+            key: The namespace and name of the object.
+            subresource: The subresource to read, or "" for the object itself.
+
+        Raises:
+            NotFound: The object does not exist.
+        """
         call = ApiRequest(
             verb="get", resource=resource, namespace=key.namespace, name=key.name, subresource=subresource
         )
@@ -87,7 +103,17 @@ class Client:
         continue_: str = "",
         resource_version: str = "",
     ) -> ObjectList[T]:
-        """Return the objects a label and a field selector choose, in `namespace` or in all ("")."""
+        """Return the objects that match the selectors.
+
+        Args:
+            resource: The resource type.
+            namespace: The namespace, or "" for all namespaces.
+            labels: A label selector, or "" for no filter.
+            fields: A field selector, or "" for no filter.
+            limit: The maximum number of objects per page, or 0 for no limit.
+            continue_: The continue token of the previous page.
+            resource_version: The `resourceVersion` parameter, or "" for the latest state.
+        """
         query = _options(
             labelSelector=labels,
             fieldSelector=fields,
@@ -110,12 +136,20 @@ class Client:
     async def create(
         self, resource: Resource[T], obj: T, *, namespace: str = "", name: str = "", subresource: str = ""
     ) -> T:
-        """Create and return as stored; `name` is needed only with a subresource (e.g. binding)."""
-        space = namespace or _meta(obj).namespace
+        """Create an object and return it as it was stored.
+
+        Args:
+            resource: The resource type.
+            obj: The object to create.
+            namespace: The namespace, or "" to use the one in the object's metadata.
+            name: The name of the parent object. It is only needed with a subresource.
+            subresource: The subresource to post to, such as "binding".
+        """
+        target_namespace = namespace or _meta(obj).namespace
         call = ApiRequest(
             verb="create",
             resource=resource,
-            namespace=space,
+            namespace=target_namespace,
             name=name,
             subresource=subresource,
             query=self._write,
@@ -124,11 +158,16 @@ class Client:
         return _decode(await self.transport.do(call), resource.type)
 
     async def post(self, resource: Resource[Any], key: Key, subresource: str, body: object) -> bytes:
-        """
-        POST, and return the answer unread.
+        """Send a POST request and return the response body without decoding it.
 
-        For subresources whose kind is not the resource's own (binding, eviction, token), and for new
-        objects whose stored form nobody needs (`key` without a name, `subresource` "").
+        Use this for subresources that have their own kind, such as binding, eviction and token. It can also
+        create an object when the stored result is not needed.
+
+        Args:
+            resource: The resource type.
+            key: The key of the parent object. To create an object, leave the name empty.
+            subresource: The subresource, or "" to create an object.
+            body: The value to send as JSON.
         """
         call = ApiRequest(
             verb="create",
@@ -142,7 +181,16 @@ class Client:
         return await self.transport.do(call)
 
     async def update(self, resource: Resource[T], obj: T, *, subresource: str = "") -> T:
-        """Replace; raises Conflict when the object carries an old resourceVersion."""
+        """Replace an object and return it as it was stored.
+
+        Args:
+            resource: The resource type.
+            obj: The new version of the object.
+            subresource: The subresource to replace, such as "status", or "" for the object itself.
+
+        Raises:
+            Conflict: The object's resourceVersion is out of date.
+        """
         meta = _meta(obj)
         call = ApiRequest(
             verb="update",
@@ -164,7 +212,15 @@ class Client:
         kind: str = MERGE_PATCH,
         subresource: str = "",
     ) -> T:
-        """Patch with `patch` (a JSON tree) of media type `kind`."""
+        """Patch an object and return the result.
+
+        Args:
+            resource: The resource type.
+            key: The namespace and name of the object.
+            patch: The patch, as a value that can be encoded as JSON.
+            kind: The media type of the patch.
+            subresource: The subresource to patch, or "" for the object itself.
+        """
         call = ApiRequest(
             verb="patch",
             resource=resource,
@@ -187,11 +243,19 @@ class Client:
         uid: str = "",
         resource_version: str = "",
     ) -> T | None:
-        """
-        Delete; `uid` and `resource_version` are preconditions, `propagation` is Background, Foreground or Orphan.
+        """Delete an object.
 
-        Return the object as it is now when the server shows it (it may wait for finalizers or its
-        grace period), None when the server answers with a Status.
+        Args:
+            resource: The resource type.
+            key: The namespace and name of the object.
+            grace: The grace period in seconds, or None for the default.
+            propagation: Background, Foreground or Orphan, or "" for the default.
+            uid: If set, the object is deleted only if it has this UID.
+            resource_version: If set, the object is deleted only if it has this resourceVersion.
+
+        Returns:
+            The object, which may still be waiting for finalizers or its grace period. None if the server
+            responds with a Status instead.
         """
         preconditions = _options(uid=uid, resourceVersion=resource_version)
         options: dict[str, Any] = {"apiVersion": "v1", "kind": "DeleteOptions"}
@@ -208,10 +272,10 @@ class Client:
             name=key.name,
             body=msgspec.json.encode(options),
         )
-        answer = await self.transport.do(call)
-        if _decode(answer, _KindOnly).kind in {"Status", ""}:
+        response = await self.transport.do(call)
+        if _decode(response, _KindOnly).kind in {"Status", ""}:
             return None
-        return _decode(answer, resource.type)
+        return _decode(response, resource.type)
 
     async def delete_collection(
         self,
@@ -222,7 +286,15 @@ class Client:
         fields: str = "",
         propagation: str = "",
     ) -> None:
-        """Delete all objects the selectors choose, in `namespace`; `propagation` as for `delete`."""
+        """Delete all objects that match the selectors.
+
+        Args:
+            resource: The resource type.
+            namespace: The namespace of the objects.
+            labels: A label selector, or "" for no filter.
+            fields: A field selector, or "" for no filter.
+            propagation: Background, Foreground or Orphan, or "" for the default.
+        """
         query = _options(labelSelector=labels, fieldSelector=fields, propagationPolicy=propagation)
         await self.transport.do(
             ApiRequest(verb="deletecollection", resource=resource, namespace=namespace, query=query)
@@ -238,7 +310,19 @@ class Client:
         fields: str = "",
         options: Mapping[str, str] | None = None,
     ) -> AsyncIterator[WatchEvent[T]]:
-        """Yield changes after resource version `since`, with bookmarks; raises Expired to ask for a new list."""
+        """Yield watch events, including bookmarks.
+
+        Args:
+            resource: The resource type.
+            namespace: The namespace, or "" for all namespaces.
+            since: The resourceVersion after which events are sent.
+            labels: A label selector, or "" for no filter.
+            fields: A field selector, or "" for no filter.
+            options: Additional query parameters.
+
+        Raises:
+            Expired: The history since that version was compacted, so the caller must list again.
+        """
         query = {
             "watch": "true",
             "allowWatchBookmarks": "true",
@@ -271,8 +355,8 @@ def _decode(raw: bytes, kind: type[T]) -> T:
 
 
 def _unreadable(error: msgspec.DecodeError) -> Unreachable:
-    # Not the API's words: a captive portal, a proxy, or a cluster of another age.
-    return Unreachable(f"the answer cannot be read: {error}")
+    # The response may come from a captive portal, a proxy or a cluster of another version.
+    return Unreachable(f"the server's response cannot be decoded: {error}")
 
 
 def _meta(obj: object) -> meta_v1.ObjectMeta:

@@ -1,8 +1,7 @@
-"""
-Remote commands over a WebSocket: exec and attach (v5.channel.k8s.io, KEP-4006).
+"""Stream exec and attach sessions over a WebSocket (v5.channel.k8s.io, KEP-4006).
 
-One thread reads and writes the connection, because a TLS connection must not be used by two at once;
-others hand it their input through a queue. Works wherever `select` knows sockets, Windows included.
+A single thread reads and writes the connection, because a TLS connection is not thread-safe. Other threads
+pass their input through a queue. The code only uses `select` on sockets, so it also works on Windows.
 """
 
 import select
@@ -26,7 +25,7 @@ from wsproto.events import (
 from wsproto.utilities import RemoteProtocolError
 
 from edgekube.client.errors import Unreachable, error_of
-from edgekube.client.rest import PIECE_BYTES, Query, RestClient
+from edgekube.client.rest import CHUNK_BYTES, Query, RestClient
 
 STDIN = 0
 STDOUT = 1
@@ -35,12 +34,12 @@ ERROR = 3
 RESIZE = 4
 CLOSE = 255
 PROTOCOLS = ("v5.channel.k8s.io", "v4.channel.k8s.io")
-QUEUED_PIECES = 4
-"""Pieces of standard input that may wait for the connection."""
+MAX_QUEUED_CHUNKS = 4
+"""The maximum number of standard input chunks that may wait in the queue."""
 
 
 class CommandStream:
-    """An open remote command: iterate over its output as pairs of channel and bytes."""
+    """An open exec or attach session. Iterate over it to get pairs of channel number and data."""
 
     def __init__(self, client: RestClient, path: str, query: Query) -> None:
         self._client = client
@@ -48,10 +47,10 @@ class CommandStream:
         self._protocol = WSConnection(ConnectionType.CLIENT)
         self._out = bytearray()
         self._input: deque[bytes] = deque()
-        self._room = Semaphore(QUEUED_PIECES)
+        self._queue_slots = Semaphore(MAX_QUEUED_CHUNKS)
         self._wake, self._waker = socket.socketpair()
         self._received: deque[Event] = deque()
-        self._half = bytearray()
+        self._partial_message = bytearray()
         self.subprotocol = ""
         try:
             self._socket.settimeout(0)
@@ -66,12 +65,19 @@ class CommandStream:
             each.close()
 
     def write(self, data: bytes) -> None:
-        """Send standard input, b"" for its end; for another thread, which waits while much is under way."""
-        self._room.acquire()  # noqa: SIM115,RUF100 - given back by the reader
+        """Send data to the container's standard input, or close that input if `data` is empty.
+
+        Do not call this from the thread that iterates over the output. The call blocks while the send queue
+        is full.
+        """
+        self._queue_slots.acquire()  # noqa: SIM115,RUF100 - released in _take_input
         self.post(bytes((STDIN,)) + data if data else bytes((CLOSE, STDIN)))
 
     def post(self, message: bytes) -> None:
-        """Send a message without waiting; for signal handlers, too."""
+        """Queue a WebSocket message for sending, without blocking.
+
+        This is safe to call from a signal handler.
+        """
         self._input.append(message)
         try:
             self._waker.send(b"\0")
@@ -89,10 +95,10 @@ class CommandStream:
                 if isinstance(event, Ping):
                     self._out += self._protocol.send(event.response())
                 if isinstance(event, BytesMessage):
-                    self._half += event.data
-                    if event.message_finished and self._half:
-                        message = bytes(self._half)
-                        self._half = bytearray()
+                    self._partial_message += event.data
+                    if event.message_finished and self._partial_message:
+                        message = bytes(self._partial_message)
+                        self._partial_message = bytearray()
                         yield message[0], message[1:]
             if not self._exchange():
                 return
@@ -125,9 +131,12 @@ class CommandStream:
                 raise error_of(refused, body) if refused else Unreachable("the server closed the connection")
 
     def _exchange(self) -> bool:
-        """Wait for the connection or for input and pass on what there is; return False when the connection ended."""
+        """Wait until the socket or queued input is ready, then send and receive data.
+
+        Return False if the socket has closed.
+        """
         pending = isinstance(self._socket, ssl.SSLSocket) and self._socket.pending() > 0
-        # Input waits until all before it is sent: the other side decides the pace.
+        # Backpressure: do not take more input until all earlier input has been sent.
         readers = [self._socket] if self._out else [self._socket, self._wake]
         writers = [self._socket] if self._out else []
         readable, writable, _ = select.select(readers, writers, [], 0 if pending else None)
@@ -141,7 +150,7 @@ class CommandStream:
     def _take_input(self) -> None:
         message = self._input.popleft()
         if message[0] in {STDIN, CLOSE}:
-            self._room.release()
+            self._queue_slots.release()
         if message[0] != CLOSE or self.subprotocol == PROTOCOLS[0]:
             self._out += self._protocol.send(BytesMessage(data=message))
 
@@ -155,7 +164,7 @@ class CommandStream:
 
     def _receive(self) -> bool:
         try:
-            data = self._socket.recv(PIECE_BYTES)
+            data = self._socket.recv(CHUNK_BYTES)
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return True
         except OSError as error:
@@ -163,13 +172,20 @@ class CommandStream:
         try:
             self._protocol.receive_data(data or None)
         except RemoteProtocolError as error:
-            raise Unreachable(f"{self._client.authority}: no WebSocket: {error}") from error
+            raise Unreachable(f"{self._client.authority}: invalid WebSocket data: {error}") from error
         self._received.extend(self._protocol.events())
         return bool(data)
 
 
 def query_of(command: Sequence[str], container: str, *, stdin: bool, tty: bool) -> list[tuple[str, str]]:
-    """Return the query of a PodExecOptions or PodAttachOptions."""
+    """Return the query parameters for an exec or attach request.
+
+    Args:
+        command: The command and its arguments. It is empty for attach.
+        container: The name of the container, or "" for the default container.
+        stdin: Whether to stream standard input.
+        tty: Whether to allocate a terminal, which merges standard error into standard output.
+    """
     flags = {"stdin": stdin, "stdout": True, "stderr": not tty, "tty": tty}
     query = [(name, "true") for name, value in flags.items() if value]
     query += [("command", word) for word in command]

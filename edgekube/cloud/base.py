@@ -1,8 +1,10 @@
-"""
-Cloud provider port: load balancers, instance metadata and volumes (a small k8s.io/cloud-provider).
+"""The cloud provider interface for load balancers, instance metadata and volumes.
 
-A provider that lacks one of them has None in its place. The API is the source of truth: after a restart `adopt`
-passes the addresses that Services have, so a provider needs no store of its own.
+It is a small version of k8s.io/cloud-provider. A provider returns None for a feature that it does not
+support.
+
+The Kubernetes API is the source of truth. After a restart, `adopt` passes in the addresses that Services
+already have, so a provider needs no storage of its own.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,37 +15,46 @@ from edgekube.lib.errors import EdgekubeError
 
 
 class CloudError(EdgekubeError):
-    """The provider cannot do it now; `str()` says why."""
+    """A cloud provider operation failed. The message gives the reason."""
 
 
 class BadCloudConfig(CloudError):
-    """The provider's configuration is not understood; the message names the entry."""
+    """The provider's configuration is invalid. The message names the invalid entry."""
 
 
 class AddressUnavailable(CloudError):
-    """No address can be assigned: the pool is exhausted or missing, or address or port are taken."""
+    """No load balancer address can be assigned.
+
+    The pool is missing or exhausted, or the requested address or port is in use.
+    """
 
 
 Port = tuple[str, int]
-"""Protocol and number."""
+"""A protocol and a port number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CloudNode:
-    """A node as a provider sees it."""
+    """The properties of a node that a cloud provider needs."""
 
     name: str
     addresses: tuple[str, ...] = ()
-    """Those to reach it at, best first: external before internal ones."""
+    """The node's IP addresses in order of preference, with external addresses before internal ones."""
     provider_id: str = ""
     labels: Mapping[str, str] = field(default_factory=dict)
     reserved_ports: frozenset[Port] = frozenset()
-    """Ports the machine needs itself, such as ssh: never a load balancer's at its addresses."""
+    """The ports that the machine itself needs, such as SSH.
+
+    A load balancer cannot use them on the node's addresses.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InstanceMetadata:
-    """Zone, region and type of a node's machine; "" where unknown (cloud-provider: InstanceMetadata)."""
+    """The zone, region and type of a node's machine, like cloud-provider's InstanceMetadata.
+
+    Unknown values are "".
+    """
 
     zone: str = ""
     region: str = ""
@@ -51,46 +62,53 @@ class InstanceMetadata:
     shut_down: bool = False
     provider_id: str = ""
     external_addresses: tuple[str, ...] = ()
-    """Public addresses, which the machine's own interfaces may not show; they count if there is a `provider_id`."""
+    """The public addresses, which may not be assigned to an interface.
+
+    They are used only if `provider_id` is set.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadBalancer:
-    """The load balancer that a Service of type LoadBalancer asks for."""
+    """The desired load balancer of a Service of the type LoadBalancer."""
 
     uid: str
     name: str
-    """`namespace/name`, for messages."""
+    """The Service's `namespace/name`, for use in messages."""
     ports: frozenset[Port]
     ip_families: tuple[str, ...] = ("IPv4",)
-    """The IP families to have an address of each, where the provider can."""
+    """The IP families that should each get an address, if the provider supports them."""
     requested_ip: str = ""
-    """The address requested (spec.loadBalancerIP); "" for any."""
+    """The address in `spec.loadBalancerIP`, or "" to accept any address."""
     annotations: Mapping[str, str] = field(default_factory=dict)
     current_ips: tuple[str, ...] = ()
-    """Addresses in the Service's status."""
+    """The addresses that are currently in the Service's status."""
     machine_ips: frozenset[str] = frozenset()
-    """Addresses of the cluster's nodes and servers, which no pool may give away."""
+    """The addresses of the cluster's nodes and servers, which must not be assigned from a pool."""
     node_ports: Mapping[Port, int] = field(default_factory=dict)
     source_ranges: tuple[str, ...] = ()
     provider: str = ""
-    """The provider that spec.loadBalancerClass names."""
+    """The name of the provider that `spec.loadBalancerClass` selects."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoadBalancerStatus:
-    """External addresses of a load balancer. `announced`: a node must answer ARP and NDP for them on the LAN."""
+    """The external addresses of a load balancer.
+
+    If `announced` is true, a node must answer ARP and NDP requests for them on the LAN.
+    """
 
     addresses: tuple[str, ...]
     announced: bool = False
     hostname: str = ""
     proxied: bool = False
-    """Whether the addresses belong to a proxy. Nodes then do not intercept traffic to them (ipMode: Proxy)."""
+    """Whether the addresses belong to a proxy, so that nodes do not intercept their traffic (ipMode: Proxy).
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VolumeRequest:
-    """A disk to be made; `parameters` are its StorageClass's."""
+    """A request to create a disk. `parameters` come from its StorageClass."""
 
     name: str
     gibibytes: int
@@ -100,7 +118,7 @@ class VolumeRequest:
 
 @dataclass(frozen=True, slots=True)
 class CloudVolume:
-    """A disk of the cloud."""
+    """A disk that exists in the cloud."""
 
     id: str
     gibibytes: int
@@ -108,72 +126,101 @@ class CloudVolume:
 
 
 class InstanceProvider(Protocol):
-    """Metadata of nodes' machines (cloud-provider: InstancesV2)."""
+    """The interface for machine metadata, like cloud-provider's InstancesV2."""
 
     async def instance(self, node: CloudNode) -> InstanceMetadata | None:
-        """Return what is known of a node's machine; None: it is no more, so the node may be deleted. Raises CloudError."""
+        """Return the metadata of a node's machine.
+
+        Returns:
+            The metadata, or None if the machine no longer exists and the Node may be deleted.
+
+        Raises:
+            CloudError: The cloud cannot be queried.
+        """
         ...
 
 
 class LoadBalancerProvider(Protocol):
-    """Load balancers (cloud-provider: LoadBalancer)."""
+    """The interface for load balancers, like cloud-provider's LoadBalancer."""
 
     def adopt(self, known: Iterable[LoadBalancer]) -> None:
-        """Restore assignments from Services' statuses, the oldest first; called once, before `ensure`."""
+        """Restore the address assignments from the statuses of existing Services.
+
+        This is called once, before `ensure`, with the oldest Service first.
+        """
         ...
 
     async def ensure(self, balancer: LoadBalancer, nodes: Sequence[CloudNode]) -> LoadBalancerStatus:
-        """Create or update a load balancer to `nodes`; idempotent. Raises CloudError, AddressUnavailable."""
+        """Create or update a load balancer that forwards to `nodes`. This method is idempotent.
+
+        Raises:
+            AddressUnavailable: No address can be assigned.
+            CloudError: The operation failed for another reason.
+        """
         ...
 
     async def delete(self, uid: str) -> None:
-        """Release a load balancer's addresses; an unknown one is no error. Raises CloudError."""
+        """Delete a load balancer and release its addresses. Do nothing if it does not exist.
+
+        Raises:
+            CloudError: The operation failed.
+        """
         ...
 
 
 class VolumeProvider(Protocol):
-    """Disks, by id or name (CSI: the Controller service). All methods may be repeated, and raise CloudError."""
+    """The interface for disks, like the CSI Controller service.
+
+    Disks are identified by ID or by name. All methods are idempotent and raise CloudError on failure.
+    """
 
     async def create(self, request: VolumeRequest) -> CloudVolume:
-        """Create a disk, or return the one of that name."""
+        """Create a disk, or return the existing disk with the requested name."""
         ...
 
     async def attach(self, volume: str, provider_id: str) -> tuple[str, ...]:
-        """Attach a disk that no other machine has; return the paths at one of which it will appear."""
+        """Attach a disk to a machine, and return the device paths where it may appear.
+
+        The disk must not be attached to another machine.
+        """
         ...
 
     async def detach(self, volume: str, provider_id: str) -> None:
-        """Detach a disk if this machine has it."""
+        """Detach a disk if it is attached to this machine."""
         ...
 
     async def delete(self, volume: str) -> None:
-        """Delete a disk that is not attached; an unknown one is no error."""
+        """Delete a disk that is not attached. Do nothing if it does not exist."""
         ...
 
 
 class CloudProvider(Protocol):
-    """A provider."""
+    """The interface of a cloud provider, which gives access to its optional features."""
 
     @property
     def name(self) -> str:
-        """Name of the provider, as in its URL's scheme."""
+        """The name of the provider, which is also its URL scheme."""
         ...
 
     @property
     def instances(self) -> InstanceProvider | None:
-        """Instance metadata; None when not supported."""
+        """The provider of instance metadata, or None if it is not supported."""
         ...
 
     @property
     def load_balancers(self) -> LoadBalancerProvider | None:
-        """Load balancers; None when not supported."""
+        """The provider of load balancers, or None if they are not supported."""
         ...
 
     @property
     def volumes(self) -> VolumeProvider | None:
-        """Disks; None when not supported."""
+        """The provider of disks, or None if they are not supported."""
         ...
 
     def configure(self, data: Mapping[str, str]) -> None:
-        """Take the entries of the ConfigMap kube-system/cloud-config, {} for none; raises BadCloudConfig and keeps the old."""
+        """Apply the data of the ConfigMap kube-system/cloud-config, which is {} if it does not exist.
+
+        Raises:
+            BadCloudConfig: The data is invalid. The previous configuration stays in effect.
+        """
         ...

@@ -1,13 +1,13 @@
-"""
-Cloud provider `edge`: load balancers on LANs, from pools of addresses.
+"""The `edge` cloud provider, which assigns load balancer addresses on a LAN.
 
-Load balancers get an address of a pool of the LAN, for which one node answers ARP and NDP; of
-each of their IP families one, if the pool has both. Without pools they get the nodes' own addresses, on which every node forwards the port: good enough for a
-board and its owner, and like k3s's ServiceLB.
+A load balancer gets an address from a pool, and one node answers ARP and NDP requests for it. A dual-stack
+Service gets one address of each IP family if the pool has both. Without pools, load balancers use the nodes'
+own addresses and every node forwards the port. This works like k3s's ServiceLB and is sufficient for small
+clusters.
 
-Pools are entries of the ConfigMap kube-system/cloud-config that begin with `pool.`: addresses,
-ranges and CIDRs, separated by commas or white space. Entries that begin with `zone.` say which
-addresses are in a zone.
+Pools are the entries of the ConfigMap kube-system/cloud-config that begin with `pool.`. They list addresses,
+ranges and CIDRs, separated by commas or whitespace. Entries that begin with `zone.` list the addresses that
+belong to a zone.
 
     pool.default: 192.168.1.240-192.168.1.250
     pool.public: 203.0.113.0/29, 203.0.113.77, 2001:db8:7::/120
@@ -32,15 +32,21 @@ from edgekube.cloud.base import (
     Port,
 )
 
-POOL = "pool."
-ZONE = "zone."
+POOL_PREFIX = "pool."
+ZONE_PREFIX = "zone."
 POOL_ANNOTATION = "edgekube.io/address-pool"
-"""Of a Service: the pool to take an address of."""
+"""The Service annotation that selects the address pool."""
 SHARING_ANNOTATION = "edgekube.io/address-sharing-key"
-"""Services with the same key may share an address as long as their ports differ."""
+"""The Service annotation that allows address sharing.
+
+Services with the same value may share an address if their ports differ.
+"""
 DEFAULT_POOL = "default"
 MAX_RANGE = 1 << 16
-"""IPv4 addresses of one range; ranges of IPv6 are never walked to their end."""
+"""The maximum number of addresses in an IPv4 range.
+
+IPv6 ranges have no limit, because they are never fully scanned.
+"""
 Address = IPv4Address | IPv6Address
 
 
@@ -51,43 +57,47 @@ def open_cloud(url: str) -> CloudProvider:
 
 @dataclass(frozen=True, slots=True)
 class AddressRange:
-    """Addresses from `first` to `last`."""
+    """An inclusive range of IP addresses."""
 
     first: Address
     last: Address
 
     @property
     def family(self) -> str:
-        """`IPv4` or `IPv6`."""
+        """The IP family, either `IPv4` or `IPv6`."""
         return f"IPv{self.first.version}"
 
     def __contains__(self, address: Address) -> bool:
         return address.version == self.first.version and int(self.first) <= int(address) <= int(self.last)
 
     def __iter__(self) -> Iterator[str]:
-        make = type(self.first)
-        return (str(make(number)) for number in range(int(self.first), int(self.last) + 1))
+        address_type = type(self.first)
+        return (str(address_type(number)) for number in range(int(self.first), int(self.last) + 1))
 
 
 @dataclass(frozen=True, slots=True)
 class AddressPools:
-    """Pools and zones by name."""
+    """The address ranges of the pools and the zones, by name."""
 
     pools: Mapping[str, tuple[AddressRange, ...]] = field(default_factory=dict)
     zones: Mapping[str, tuple[AddressRange, ...]] = field(default_factory=dict)
 
 
 def parse_config(data: Mapping[str, str]) -> AddressPools:
-    """Read a ConfigMap's entries; raises BadCloudConfig."""
+    """Parse the address pools and zones in the data of the ConfigMap kube-system/cloud-config.
+
+    Raises:
+        BadCloudConfig: An entry is invalid.
+    """
     pools: dict[str, tuple[AddressRange, ...]] = {}
     zones: dict[str, tuple[AddressRange, ...]] = {}
     for name, text in sorted(data.items()):
-        for prefix, into in ((POOL, pools), (ZONE, zones)):
+        for prefix, into in ((POOL_PREFIX, pools), (ZONE_PREFIX, zones)):
             if name.startswith(prefix):
                 into[name.removeprefix(prefix)] = _ranges(name, text)
                 break
         else:
-            raise BadCloudConfig(f"{name}: must begin with {POOL} or {ZONE}")
+            raise BadCloudConfig(f"the key {name} must begin with {POOL_PREFIX} or {ZONE_PREFIX}")
     return AddressPools(pools, zones)
 
 
@@ -100,9 +110,9 @@ def _ranges(name: str, text: str) -> tuple[AddressRange, ...]:
             raise BadCloudConfig(f"{name}: {error}") from error
         size = int(found[-1].last) - int(found[-1].first)
         if size < 0 or (size >= MAX_RANGE and found[-1].family == "IPv4"):
-            raise BadCloudConfig(f"{name}: {word} holds no or too many addresses")
+            raise BadCloudConfig(f"{name}: the range {word} is empty or has too many addresses")
     if not found:
-        raise BadCloudConfig(f"{name}: no addresses")
+        raise BadCloudConfig(f"{name}: no addresses are listed. Add at least one address or range")
     return tuple(found)
 
 
@@ -111,35 +121,47 @@ def _range(word: str) -> AddressRange:
     if dash:
         found = AddressRange(ip_address(first), ip_address(last))
         if found.first.version != found.last.version:
-            raise ValueError(f"{word}: an IPv4 and an IPv6 address")
+            raise ValueError(f"{word}: a range cannot mix IPv4 and IPv6 addresses")
         return found
     network = ip_network(word)
-    # The first address of an IPv6 subnet is every router's (RFC 4291, 2.6.1).
+    # The first address of an IPv6 subnet is the Subnet-Router anycast address (RFC 4291, section 2.6.1).
     anycast = network.version == 6 and network.num_addresses > 2
     return AddressRange(network[int(anycast)], network[-1])
 
 
 @dataclass(frozen=True, slots=True)
 class AddressAssignment:
-    """Addresses and ports assigned to one load balancer."""
+    """The addresses and ports that are assigned to one load balancer."""
 
     name: str
     addresses: tuple[str, ...]
     ports: frozenset[Port]
     sharing_key: str = ""
-    """Its sharing key."""
+    """The value of the Service's `SHARING_ANNOTATION`, or "" if it does not share its address."""
 
 
 AddressAssignments = Mapping[str, AddressAssignment]
 
 
 def assign_addresses(
-    balancer: LoadBalancer, nodes: Sequence[CloudNode], config: AddressPools, holdings: AddressAssignments
+    balancer: LoadBalancer, nodes: Sequence[CloudNode], config: AddressPools, assignments: AddressAssignments
 ) -> LoadBalancerStatus:
-    """Choose addresses: the current ones if still allowed, else the first that are free. Raises AddressUnavailable."""
-    others = [holding for uid, holding in holdings.items() if uid != balancer.uid]
+    """Select the addresses of a load balancer.
+
+    It keeps its current addresses if they are still allowed. Otherwise, it gets the first free ones.
+
+    Args:
+        balancer: The load balancer.
+        nodes: The nodes whose addresses are used if there is no pool.
+        config: The configured pools.
+        assignments: The current assignments of all load balancers, by Service UID.
+
+    Raises:
+        AddressUnavailable: No suitable address is free.
+    """
+    others = [assignment for uid, assignment in assignments.items() if uid != balancer.uid]
     if not config.pools:
-        return LoadBalancerStatus(_of_nodes(balancer, nodes, others))
+        return LoadBalancerStatus(_node_addresses(balancer, nodes, others))
     pool = balancer.annotations.get(POOL_ANNOTATION) or (
         DEFAULT_POOL if DEFAULT_POOL in config.pools else min(config.pools)
     )
@@ -147,59 +169,75 @@ def assign_addresses(
     if ranges is None:
         raise AddressUnavailable(f"there is no address pool {pool!r}")
     if balancer.requested_ip:
-        ranges = tuple(_narrowed(balancer, ranges, pool))
+        ranges = tuple(_restrict_to_requested(balancer, ranges, pool))
     found = []
     for family in balancer.ip_families:
-        mine = [part for part in ranges if part.family == family]
-        found += [_first_free(balancer, mine, holdings, pool)] if mine else []
+        family_ranges = [part for part in ranges if part.family == family]
+        found += [_first_free(balancer, family_ranges, assignments, pool)] if family_ranges else []
     if not found:
         raise AddressUnavailable(f"address pool {pool!r} has no {' or '.join(balancer.ip_families)} address")
     return LoadBalancerStatus(tuple(found), announced=True)
 
 
 def _first_free(
-    balancer: LoadBalancer, ranges: Sequence[AddressRange], holdings: AddressAssignments, pool: str
+    balancer: LoadBalancer, ranges: Sequence[AddressRange], assignments: AddressAssignments, pool: str
 ) -> str:
-    """Return the address it has, if it is of these ranges, or the first that is free. Raises AddressUnavailable."""
-    others = [holding for uid, holding in holdings.items() if uid != balancer.uid]
-    had = holdings[balancer.uid].addresses if balancer.uid in holdings else ()
-    candidates = [address for address in had if any(ip_address(address) in part for part in ranges)]
+    """Choose a load balancer's IP address from `ranges`.
+
+    Return its current address if that is in one of the ranges, and otherwise the first free address.
+    """
+    others = [assignment for uid, assignment in assignments.items() if uid != balancer.uid]
+    current = assignments[balancer.uid].addresses if balancer.uid in assignments else ()
+    candidates = [address for address in current if any(ip_address(address) in part for part in ranges)]
     key = balancer.annotations.get(SHARING_ANNOTATION, "")
     for address in chain(candidates, *ranges):
-        # What it has stays: a node that claims the address may lie.
+        # Keep a current address even if a node claims it, because the node may report a false address.
         if address in balancer.machine_ips and address not in candidates:
             if address == balancer.requested_ip:
                 raise AddressUnavailable(f"{address} is the address of a node or server of the cluster")
             continue
-        there = [holding for holding in others if address in holding.addresses]
+        holders = [assignment for assignment in others if address in assignment.addresses]
         if all(
-            key and holding.sharing_key == key and not holding.ports & balancer.ports for holding in there
+            key and assignment.sharing_key == key and not assignment.ports & balancer.ports
+            for assignment in holders
         ):
             return address
         if address == balancer.requested_ip:
-            raise AddressUnavailable(f"{balancer.requested_ip} is taken by {there[0].name}")
+            raise AddressUnavailable(f"{balancer.requested_ip} is taken by {holders[0].name}")
     raise AddressUnavailable(f"address pool {pool!r} has no address left")
 
 
-def _narrowed(balancer: LoadBalancer, ranges: Sequence[AddressRange], pool: str) -> Iterator[AddressRange]:
-    """Leave of the wanted address's family that address only."""
-    wanted = balancer.requested_ip
+def _restrict_to_requested(
+    balancer: LoadBalancer, ranges: Sequence[AddressRange], pool: str
+) -> Iterator[AddressRange]:
+    """Yield the address ranges to allocate from when a Service requests a specific IP address.
+
+    For the IP family of that address, the only range is the address itself. The ranges of the other IP family
+    are yielded unchanged.
+    """
+    requested = balancer.requested_ip
     try:
-        address = ip_address(wanted)
+        address = ip_address(requested)
     except ValueError as error:
-        raise AddressUnavailable(f"{wanted} is not an IP address") from error
+        raise AddressUnavailable(f"{requested} is not an IP address") from error
     if not any(address in part for part in ranges):
-        raise AddressUnavailable(f"{wanted} is not in address pool {pool!r}")
+        raise AddressUnavailable(f"{requested} is not in address pool {pool!r}")
     if f"IPv{address.version}" not in balancer.ip_families:
-        raise AddressUnavailable(f"{wanted} is not {' or '.join(balancer.ip_families)}")
+        raise AddressUnavailable(
+            f"the requested IP {requested} is not an {' or '.join(balancer.ip_families)} address"
+        )
     yield AddressRange(address, address)
     yield from (part for part in ranges if part.first.version != address.version)
 
 
-def _of_nodes(
+def _node_addresses(
     balancer: LoadBalancer, nodes: Sequence[CloudNode], others: Sequence[AddressAssignment]
 ) -> tuple[str, ...]:
-    """Return one address of each family of each node; of two balancers that want a port the first keeps it."""
+    """Return the nodes' own IP addresses, for a load balancer that has no address pool.
+
+    Each node contributes one address per IP family. If two load balancers need the same port, the one that
+    was assigned first keeps it.
+    """
     found: dict[str, None] = {}
     for family in balancer.ip_families:
         version = int(family[-1])
@@ -209,36 +247,41 @@ def _of_nodes(
     for node in nodes:
         for protocol, number in sorted(node.reserved_ports & balancer.ports):
             raise AddressUnavailable(
-                f"port {number}/{protocol} is needed by node {node.name} itself, and there is no address pool: add one "
-                "to ConfigMap kube-system/cloud-config, or choose another port"
+                f"port {number}/{protocol} is needed by node {node.name} itself, and there is no "
+                "address pool: add one to ConfigMap kube-system/cloud-config, or choose another "
+                "port"
             )
     if balancer.requested_ip:
         addresses = tuple(address for address in addresses if address == balancer.requested_ip)
         if not addresses:
             raise AddressUnavailable(
-                f"{balancer.requested_ip} is no node's address, and there is no address pool"
+                f"the requested IP {balancer.requested_ip} is not the address of a node, and no "
+                "address pool is configured"
             )
-    for holding in others:
-        if (both := holding.ports & balancer.ports) and set(addresses) & set(holding.addresses):
+    for assignment in others:
+        if (both := assignment.ports & balancer.ports) and set(addresses) & set(assignment.addresses):
             protocol, number = min(both)
             raise AddressUnavailable(
-                f"port {number}/{protocol} of the nodes is taken by {holding.name}, and there is no address pool"
+                f"port {number}/{protocol} of the nodes is taken by {assignment.name}, "
+                "and there is no address pool"
             )
     return addresses
 
 
 def _first(node: CloudNode, version: int) -> Address | None:
-    every = (ip_address(text) for text in node.addresses)
-    return next((address for address in every if address.version == version), None)
+    addresses = (ip_address(text) for text in node.addresses)
+    return next((address for address in addresses if address.version == version), None)
 
 
 class EdgeCloud:
-    """
-    The provider. Assignments are kept in memory, and `adopt` restores them after a restart.
+    """The `edge` cloud provider, which assigns load balancer addresses on a LAN.
+
+    Assignments are kept in memory, and `adopt` restores them after a restart.
 
     Args:
         published_address: The IP address of a proxy that forwards ports to the nodes, such as the host of a
-            sandbox. It becomes the external address of each node, and of load balancers if there is no pool.
+            cluster that runs in network namespaces. It becomes the external address of each node. It is also
+            the address of load balancers if there is no address pool.
     """
 
     name = "edge"
@@ -247,24 +290,31 @@ class EdgeCloud:
     def __init__(self, *, published_address: str = "") -> None:
         self._published_address = published_address
         self._config = AddressPools()
-        self._holdings: dict[str, AddressAssignment] = {}
+        self._assignments: dict[str, AddressAssignment] = {}
 
     @property
     def instances(self) -> "EdgeCloud":
-        """Itself."""
+        """This provider, which also implements the instances interface."""
         return self
 
     @property
     def load_balancers(self) -> "EdgeCloud":
-        """Itself."""
+        """This provider, which also implements the load balancer interface."""
         return self
 
     def configure(self, data: Mapping[str, str]) -> None:
-        """Take pools and zones; balancers keep their addresses until they are ensured again."""
+        """Apply new address pools and zones.
+
+        A load balancer keeps its addresses until `ensure` is next called for it.
+        """
         self._config = parse_config(data)
 
     async def instance(self, node: CloudNode) -> InstanceMetadata | None:
-        """Return a board's zone and model. A board never ends by itself: it is off, lost or broken, nobody knows."""
+        """Return the zone and the board model of a node.
+
+        This never returns None, which would mean that the machine no longer exists. The provider cannot know
+        whether an offline board is gone permanently.
+        """
         metadata = InstanceMetadata(type=node.labels.get(BOARD_MODEL, ""))
         if self._published_address:
             metadata = replace(
@@ -276,39 +326,47 @@ class EdgeCloud:
         return metadata
 
     def adopt(self, known: Iterable[LoadBalancer]) -> None:
-        """Take what the Services' statuses say; of two with one address the first has it."""
+        """Restore load balancer address assignments from the statuses of Services.
+
+        If two Services conflict, the one that comes first in `known` keeps its addresses.
+        """
         for balancer in known:
             if not balancer.current_ips:
                 continue
             key = balancer.annotations.get(SHARING_ANNOTATION, "")
-            mine = AddressAssignment(balancer.name, balancer.current_ips, balancer.ports, key)
+            restored = AddressAssignment(balancer.name, balancer.current_ips, balancer.ports, key)
             clashes = (
                 other
-                for other in self._holdings.values()
-                if set(other.addresses) & set(mine.addresses)
-                and (other.ports & mine.ports or (self._config.pools and other.sharing_key != key))
+                for other in self._assignments.values()
+                if set(other.addresses) & set(restored.addresses)
+                and (other.ports & restored.ports or (self._config.pools and other.sharing_key != key))
             )
             if next(clashes, None) is None:
-                self._holdings[balancer.uid] = mine
+                self._assignments[balancer.uid] = restored
 
     async def ensure(self, balancer: LoadBalancer, nodes: Sequence[CloudNode]) -> LoadBalancerStatus:
-        """Give addresses, or say why not; one that can have none keeps none."""
+        """Assign addresses to a load balancer.
+
+        Raises:
+            AddressUnavailable: No suitable address is free. The load balancer also loses its previous
+                addresses.
+        """
         is_proxied = bool(self._published_address) and not self._config.pools
         if is_proxied:
             family = f"IPv{ip_address(self._published_address).version}"
             balancer = replace(balancer, ip_families=(family,))
             nodes = [replace(node, addresses=(self._published_address,)) for node in nodes]
         try:
-            assigned = assign_addresses(balancer, nodes, self._config, self._holdings)
+            assigned = assign_addresses(balancer, nodes, self._config, self._assignments)
         except AddressUnavailable:
-            self._holdings.pop(balancer.uid, None)
+            self._assignments.pop(balancer.uid, None)
             raise
         key = balancer.annotations.get(SHARING_ANNOTATION, "")
-        self._holdings[balancer.uid] = AddressAssignment(
+        self._assignments[balancer.uid] = AddressAssignment(
             balancer.name, assigned.addresses, balancer.ports, key
         )
         return replace(assigned, proxied=is_proxied)
 
     async def delete(self, uid: str) -> None:
         """Release a load balancer's addresses."""
-        self._holdings.pop(uid, None)
+        self._assignments.pop(uid, None)

@@ -1,4 +1,7 @@
-"""Find and open cloud providers: entry points of the group `edgekube.cloud`, named by URL scheme."""
+"""Open a cloud provider by URL.
+
+Providers are registered as entry points in the group `edgekube.cloud`, named after their URL scheme.
+"""
 
 from importlib.metadata import entry_points
 
@@ -8,11 +11,15 @@ OPENERS = "edgekube.cloud"
 
 
 def open_cloud(url: str) -> CloudProvider:
-    """Open the provider that `url` names, e.g. `edge://`. Raises CloudError."""
+    """Open the provider for a URL such as `edge://`.
+
+    Raises:
+        CloudError: No provider is installed for the URL's scheme, or the URL is invalid.
+    """
     scheme = url.partition(":")[0]
     found = entry_points(group=OPENERS, name=scheme)
     if not found:
         known = ", ".join(sorted(entry_points(group=OPENERS).names)) or "none"
-        raise CloudError(f"{url}: no cloud provider is called {scheme!r} here; there is: {known}")
+        raise CloudError(f"{url}: no cloud provider is called {scheme!r}. Available providers: {known}")
     cloud: CloudProvider = next(iter(found)).load()(url)
     return cloud

@@ -1,4 +1,8 @@
-"""Name of the cluster: set at the first start, and never changed, since topics and cgroups contain it."""
+"""Store and check the name of the cluster.
+
+The name is set when the server first starts. It cannot be changed later, because MQTT topics and cgroup paths
+contain it.
+"""
 
 import re
 import zlib
@@ -12,32 +16,40 @@ DEFAULT_NAME = "edgekube"
 
 
 class ClusterNameError(EdgekubeError):
-    """The data directory belongs to a cluster of another name."""
+    """The data directory belongs to a cluster with a different name."""
 
 
 def stored_name(paths: ServerPaths) -> str:
-    """Return the name of the cluster whose files these are, "" where there is none."""
+    """Return the cluster name stored in the data directory, or "" if none is stored."""
     return paths.name.read_text(encoding="utf-8").strip() if paths.name.exists() else ""
 
 
 def check_name(name: str, paths: ServerPaths) -> None:
-    """Raise ClusterNameError if the directory belongs to a cluster of another name."""
-    owner = stored_name(paths)
-    if owner and owner != name:
+    """Raise ClusterNameError if the data directory belongs to a cluster with a different name."""
+    stored = stored_name(paths)
+    if stored and stored != name:
         raise ClusterNameError(
-            f"{paths.root} belongs to the cluster {owner!r}, and a cluster cannot be renamed; "
-            f"use --name {owner}, or another --data-dir for a new cluster"
+            f"{paths.root} belongs to the cluster {stored!r}, and a cluster cannot be renamed. "
+            f"Use --name {stored}, or choose another --data-dir for a new cluster"
         )
 
 
 def claim_name(name: str, paths: ServerPaths) -> None:
-    """Write the name at the first start; raises ClusterNameError at a later one with another name."""
+    """Store the cluster name in the data directory, unless it is already stored.
+
+    Raises:
+        ClusterNameError: The data directory belongs to a cluster with a different name.
+    """
     check_name(name, paths)
     write_changed(paths.name, f"{name}\n".encode(), mode=0o644)
 
 
 def default_name(data_dir: Path) -> str:
-    """Return the name of a cluster that nobody named: each directory has its own."""
+    """Return the cluster name to use when the user did not choose one.
+
+    The default data directory gives "edgekube". Any other directory gives its own name followed by a checksum
+    of its path, so that clusters on the same machine get different names.
+    """
     if data_dir.absolute() == DEFAULT:
         return DEFAULT_NAME
     stem = re.sub(r"[^a-z0-9]+", "-", data_dir.name.lower()).strip("-")[:20] or DEFAULT_NAME

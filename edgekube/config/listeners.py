@@ -1,4 +1,4 @@
-"""Open the listening sockets that a server's options describe."""
+"""Open the TCP sockets on which the API server listens."""
 
 import socket
 
@@ -6,18 +6,28 @@ from edgekube.config.options import ServerOptions
 from edgekube.lib.net.hosts import socket_family
 
 BACKLOG = 512
-FREEBIND = 15
-"""IP_FREEBIND (ip(7)): an address that comes later, e.g. by DHCP, may be bound now."""
+IP_FREEBIND = 15
+"""The socket option IP_FREEBIND (see ip(7)).
+
+It allows binding to an address that the machine does not have yet, such as one that DHCP assigns later.
+"""
 
 
 def listening_sockets(options: ServerOptions) -> list[socket.socket]:
-    """Return the inherited listening socket, if any, and one for each address to bind."""
+    """Return the API server's listening sockets.
+
+    These are the socket inherited as `options.listen_fd`, if there is one, and a new socket for each bind
+    address.
+
+    Raises:
+        OSError: An address cannot be bound. The error names the address and the port.
+    """
     sockets = [socket.socket(fileno=options.listen_fd)] if options.listen_fd >= 0 else []
     for address in options.bind:
         family = socket_family(address)
         sock = socket.socket(family, socket.SOCK_STREAM)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.setsockopt(socket.IPPROTO_IP, FREEBIND, 1)
+        sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
         try:
             sock.bind((address, options.port))
         except OSError as error:
@@ -25,7 +35,8 @@ def listening_sockets(options: ServerOptions) -> list[socket.socket]:
         sock.listen(BACKLOG)
         sockets.append(sock)
     for sock in sockets:
-        # No child, the broker least of all, may keep it open after us, or accept on it.
+        # Child processes, especially the MQTT broker, must not inherit the socket. They could accept
+        # connections on it, or keep it open after the server exits.
         sock.set_inheritable(False)
         sock.settimeout(0)
     return sockets

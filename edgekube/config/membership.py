@@ -1,4 +1,8 @@
-"""Membership of a node, kept on its disk: how to reach the brokers, and the cluster's settings."""
+"""Read and write the membership file, which a node saves when it joins a cluster.
+
+The file holds the node's name, the URLs of the MQTT brokers and the cluster's network settings. With this
+file, the agent can start without contacting the server.
+"""
 
 from pathlib import Path
 
@@ -11,54 +15,61 @@ from edgekube.lib.filesystem.files import write_atomic
 JOIN_PATH = "/edgekube/v1/join"
 AUTHORITY_PATH = "/edgekube/v1/ca"
 ANOTHER_BOARD = "another board"
-"""Stands for the serial number of a key's board where that has none."""
+"""A placeholder that is stored instead of a serial number.
+
+It marks a node key as copied from another board, even if the boards have no serial numbers.
+"""
 
 
 class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """Settings of the cluster that every node needs; addresses and CIDRs as text."""
+    """The cluster settings that every node needs. Addresses and CIDRs are strings."""
 
     cluster: str
     brokers: tuple[str, ...]
-    """`mqtts://host:port`, tried in turn."""
+    """The URLs of the MQTT brokers, as `mqtts://host:port`. The agent tries them in order."""
     cluster_dns: str
     cluster_domain: str
     cluster_cidr: str
-    """Of IPv4; "" where pods have IPv6 addresses only."""
+    """The IPv4 CIDR for pods, or "" if pods have only IPv6 addresses."""
     service_cidr: str
-    """Likewise."""
+    """The IPv4 CIDR for Services, or "" if Services have only IPv6 addresses."""
     cluster_cidr6: str = ""
-    """In clusters whose pods have IPv6 addresses, too or only."""
+    """The IPv6 CIDR for pods, or "" if pods have only IPv4 addresses."""
     service_cidr6: str = ""
-    """In clusters whose Services have IPv6 addresses, too or only."""
+    """The IPv6 CIDR for Services, or "" if Services have only IPv4 addresses."""
     network: str = "auto"
-    """Which ways lead to other nodes' pods, where a node says nothing else: `auto`, `routes` or `vxlan`."""
+    """The routing mode for pod traffic between nodes: `auto`, `routes` or `vxlan`. A node can override it."""
 
     @property
     def dual_stack(self) -> bool:
-        """Tell whether pods have addresses of both IP families."""
+        """Whether pods have both IPv4 and IPv6 addresses."""
         return bool(self.cluster_cidr and self.cluster_cidr6)
 
     @property
     def ipv6_first(self) -> bool:
-        """Tell whether pods, Services and nodes are known by their IPv6 addresses."""
+        """Whether IPv6 is the primary IP family of pods, Services and nodes."""
         return ":" in self.cluster_dns
 
 
 class Membership(msgspec.Struct, frozen=True, rename="camel"):
-    """The node's name and its cluster's settings."""
+    """The node's name and the settings of the cluster that the node has joined."""
 
     node_name: str
     facts: ClusterFacts
     server: str = ""
-    """URL of the API server that answered last."""
+    """The URL of the API server that responded most recently."""
 
 
 class NotJoined(EdgekubeError):
-    """This node has no membership, or an unreadable one."""
+    """The node's membership file is missing or cannot be decoded."""
 
 
 def load(path: Path) -> Membership:
-    """Read the membership; raises NotJoined."""
+    """Read the file with the settings that the node saved when it joined its cluster.
+
+    Raises:
+        NotJoined: The file is missing or cannot be decoded.
+    """
     try:
         return msgspec.json.decode(path.read_bytes(), type=Membership)
     except (FileNotFoundError, msgspec.DecodeError) as error:
@@ -66,20 +77,27 @@ def load(path: Path) -> Membership:
 
 
 def save(path: Path, membership: Membership) -> None:
-    """Write the membership."""
+    """Atomically write the file that holds the node's name and its cluster's settings."""
     write_atomic(path, msgspec.json.encode(membership))
 
 
 def is_copied(paths: AgentPaths, serial: str) -> bool:
-    """Tell whether the key is another board's than the one with this serial number ("": it has none)."""
+    """Return True if the node key was created on a different board.
+
+    This happens when an SD card is cloned or moved to another board.
+
+    Args:
+        paths: The paths of the agent's files.
+        serial: The serial number of this board, or "" if it has none.
+    """
     try:
-        owner = paths.key_serial.read_text(errors="replace")
+        key_serial = paths.key_serial.read_text(errors="replace")
     except FileNotFoundError:
         return False
-    # A new firmware may begin to tell a number, or cease to.
-    return owner == ANOTHER_BOARD or bool(owner and serial and owner != serial)
+    # A missing serial number is not a mismatch, because a firmware update can start or stop reporting one.
+    return key_serial == ANOTHER_BOARD or bool(key_serial and serial and key_serial != serial)
 
 
 def mark_copied(paths: AgentPaths) -> None:
-    """Note that the key is another board's."""
+    """Record on disk that the node's private key was created on a different machine."""
     write_atomic(paths.key_serial, ANOTHER_BOARD.encode())

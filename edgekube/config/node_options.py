@@ -1,4 +1,7 @@
-"""Resource options of a node, in the syntax of kubelet's flags."""
+"""Define the agent's kubelet-style options, and parse them from the kubelet's flag syntax.
+
+Each parser takes the value of one command-line flag and raises ValueError if the value is invalid.
+"""
 
 import re
 from collections.abc import Mapping
@@ -12,68 +15,97 @@ from edgekube.lib.formats.duration import parse_duration
 from edgekube.node.common.config import ImageGcSettings
 from edgekube.node.common.eviction_settings import BadThreshold, EvictionSettings, parse_amount
 
-SHARED_DISK = ("--eviction-hard", "memory.available<100Mi", "--image-gc-high-threshold", "100")
-"""Flags for nodes in sandboxes: they share the machine's disk, and must not act when it is full."""
+SHARED_DISK_FLAGS = ("--eviction-hard", "memory.available<100Mi", "--image-gc-high-threshold", "100")
+"""Agent flags for nodes that run in a sandbox.
+
+These nodes share the host's disk, so they must not evict pods or delete images when that disk is full.
+"""
 KUBELET_DEFAULTS: Mapping[str, Any] = {
     "pod_logs_dir": Path("/var/log/pods"),
     "root_dir": Path("/var/lib/kubelet"),
     "system_pods": ("kube-dns", "metrics-server"),
 }
-"""Where a real node's KubeletConfig differs from that of one which keeps to its own folders."""
+"""The KubeletConfig fields that a real node overrides.
+
+Without these overrides, a node uses only its own directories.
+"""
 _NAME = r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"
 _DNS_LABEL = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions:
-    """Options of `edgekube agent` about resources; times in seconds."""
+    """The options of `edgekube agent` that correspond to kubelet settings. Durations are in seconds."""
 
     max_pods: int = 110
     oom_score_adj: int = -999
-    """Of the agent; each container has its own, by its pod's class."""
+    """The OOM score adjustment of the agent itself. Containers get theirs from the pod's QoS class."""
     kube_reserved: Mapping[str, str] = field(default_factory=dict)
     system_reserved: Mapping[str, str] = field(default_factory=dict)
     eviction: EvictionSettings = field(default_factory=EvictionSettings)
     image_gc: ImageGcSettings = field(default_factory=ImageGcSettings)
     manifests: Path | None = None
-    """The folder of static pods; None: `manifests` below the data directory."""
+    """The directory of static pod manifests. None means `manifests` in the data directory."""
     shutdown_timeout: float = 30.0
-    """How long containers may take to stop at a shutdown after which their pods go on."""
+    """The time that containers get to stop during a shutdown, if their pods will resume afterward."""
     shutdown_grace: float = 0.0
-    """If not 0, a shutdown fails the pods as the kubelet does, and they may take this long together."""
+    """The total time that all pods get to terminate during a shutdown.
+
+    If it is not 0, a shutdown marks the pods as failed, as the kubelet does.
+    """
     shutdown_grace_critical: float = 0.0
-    """The part of it that is kept for critical pods."""
+    """The part of `shutdown_grace` that is reserved for critical pods."""
     private_registry: Path = Path("/etc/edgekube/registries.yaml")
     localhost_registry_fallback: str = ""
-    """An IP address to try when a registry on localhost refuses the connection. A sandbox names its host here."""
+    """An IP address to try when a registry on localhost refuses the connection.
+
+    In a sandbox, this is the address of the host.
+    """
     kubelet: Mapping[str, Any] = field(default_factory=lambda: dict(KUBELET_DEFAULTS))
-    """Further fields of KubeletConfig, by name."""
+    """Additional KubeletConfig values, keyed by field name."""
 
 
 def labels(text: str) -> dict[str, str]:
-    """Return `disk=ssd,room=` as a mapping; raises ValueError, also for labels that only an administrator may set."""
-    found = dict(_label(part) for part in _words(text))
+    """Parse node labels such as `disk=ssd,room=` into a dictionary.
+
+    Raises:
+        ValueError: A label is malformed, or only an administrator may set it.
+    """
+    found = dict(_parse_label(part) for part in _split_list(text))
     for key in forbidden_labels(found, {}) + [key for key in found if key == HOSTNAME]:
-        raise ValueError(f"a node may not give itself {key}; use: kubectl label node NAME {key}={found[key]}")
+        raise ValueError(
+            f"a node cannot set the label {key} on itself. Use: kubectl label node NAME {key}={found[key]}"
+        )
     return found
 
 
 def taints(text: str) -> tuple[tuple[str, str, str], ...]:
-    """Return key, value and effect of each of `gpu=true:NoSchedule,slow:PreferNoSchedule`; raises ValueError."""
+    """Parse taints such as `gpu=true:NoSchedule,slow:PreferNoSchedule`.
+
+    Returns:
+        A tuple of (key, value, effect) for each taint.
+
+    Raises:
+        ValueError: A taint is malformed or has an unknown effect.
+    """
     found = []
-    for part in _words(text):
+    for part in _split_list(text):
         pair, _, effect = part.rpartition(":")
         if effect not in {"NoSchedule", "PreferNoSchedule", "NoExecute"}:
             raise ValueError(f"{part!r} should end in :NoSchedule, :PreferNoSchedule or :NoExecute")
-        found.append((*_label(pair), effect))
+        found.append((*_parse_label(pair), effect))
     return tuple(found)
 
 
 def sysctls(text: str) -> tuple[str, ...]:
-    """Return the patterns of `net.ipv4.ip_forward,kernel.msg*`; raises ValueError for those of the whole machine."""
+    """Parse a list of sysctl patterns such as `net.ipv4.ip_forward,kernel.msg*`.
+
+    Raises:
+        ValueError: A pattern is not namespaced, so it would affect the whole machine.
+    """
     from edgekube.node.pod.sysctls import IPC, NET  # noqa: PLC0415 - loads the API's types
 
-    found = tuple(part.replace("/", ".") for part in _words(text))
+    found = tuple(part.replace("/", ".") for part in _split_list(text))
     for pattern in found:
         if not pattern.startswith((NET, *IPC)) or not re.fullmatch(r"[a-z0-9_.-]+\*?", pattern):
             raise ValueError(f"the sysctl {pattern!r} is not known to be namespaced")
@@ -81,30 +113,44 @@ def sysctls(text: str) -> tuple[str, ...]:
 
 
 def log_size(text: str) -> int:
-    """Return the bytes of `10Mi`; raises ValueError."""
-    _quantity(text)
+    """Parse a log file size such as `10Mi` into bytes.
+
+    Raises:
+        ValueError: The text is not a quantity, or the size is less than 1Ki.
+    """
+    _validate_quantity(text)
     if quantity.value(text) < 1024:
-        raise ValueError(f"{text} is less than 1Ki")
+        raise ValueError(f"the log file size must be at least 1Ki, got {text}")
     return quantity.value(text)
 
 
 def log_files(text: str) -> int:
-    """Return a number of log files; raises ValueError."""
+    """Parse the maximum number of log files per container.
+
+    Raises:
+        ValueError: The text is not an integer of at least 2.
+    """
     if int(text) < 2:
-        raise ValueError("must be at least 2")
+        raise ValueError("the number of log files must be at least 2")
     return int(text)
 
 
 def system_pods(text: str) -> tuple[str, ...]:
-    """Return which parts of the agent are shown as pods; raises ValueError."""
+    """Parse the list of built-in agent components that are shown as pods, such as `kube-dns`.
+
+    Raises:
+        ValueError: A component is unknown.
+    """
     known = KUBELET_DEFAULTS["system_pods"]
-    if not set(_words(text)) <= set(known):
-        raise ValueError(f"choose from {', '.join(known)}")
-    return _words(text)
+    if not set(_split_list(text)) <= set(known):
+        raise ValueError(f"unknown component; choose from {', '.join(known)}")
+    return _split_list(text)
 
 
-def _label(text: str) -> tuple[str, str]:
-    # Not by api.validation, which would stay in the agent's memory.
+def _parse_label(text: str) -> tuple[str, str]:
+    """Parse and validate one `key=value` label."""
+    # This does not use api.validation, because importing it would permanently increase the agent's memory
+    # use.
     key, _, value = text.partition("=")
     if not re.fullmatch(
         rf"((?=[^/]{{1,253}}/){_DNS_LABEL}(\.{_DNS_LABEL})*/)?{_NAME}=({_NAME})?", f"{key}={value}"
@@ -115,36 +161,59 @@ def _label(text: str) -> tuple[str, str]:
     return key, value
 
 
-def _words(text: str) -> tuple[str, ...]:
+def _split_list(text: str) -> tuple[str, ...]:
+    """Split a comma-separated list, and drop whitespace and empty items."""
     return tuple(filter(None, (word.strip() for word in text.split(","))))
 
 
 def resources(text: str) -> dict[str, str]:
-    """Return `cpu=100m,memory=100Mi` as a mapping; raises ValueError."""
-    found = _pairs(text, "=")
+    """Parse reserved resources such as `cpu=100m,memory=100Mi` into a dictionary.
+
+    Raises:
+        ValueError: A resource cannot be reserved, or an amount is not a quantity.
+    """
+    found = _parse_pairs(text, "=")
     for name, amount in found.items():
         if name not in ("cpu", "memory", "ephemeral-storage", "pid"):
-            raise ValueError(f"cannot reserve {name!r}: cpu, memory and ephemeral-storage can be")
-        _quantity(amount)
+            raise ValueError(
+                f"cannot reserve {name!r}: only cpu, memory, ephemeral-storage and pid can be reserved"
+            )
+        _validate_quantity(amount)
     return found
 
 
 def thresholds(text: str) -> dict[str, str]:
-    """Return `memory.available<100Mi,nodefs.available<10%` as a mapping; raises ValueError."""
-    return _checked(_pairs(text, "<"))
+    """Parse eviction thresholds such as `memory.available<100Mi,nodefs.available<10%`.
+
+    Raises:
+        ValueError: An eviction signal or an amount is invalid.
+    """
+    return _validate_signals(_parse_pairs(text, "<"))
 
 
-def reclaims(text: str) -> dict[str, str]:
-    """Return `nodefs.available=1Gi` as a mapping; raises ValueError."""
-    return _checked(_pairs(text, "="))
+def minimum_reclaims(text: str) -> dict[str, str]:
+    """Parse minimum reclaim amounts for eviction, such as `nodefs.available=1Gi`.
+
+    Raises:
+        ValueError: An eviction signal or an amount is invalid.
+    """
+    return _validate_signals(_parse_pairs(text, "="))
 
 
-def graces(text: str) -> dict[str, float]:
-    """Return `memory.available=1m30s` as a mapping of seconds; raises ValueError."""
-    return {name: parse_duration(value) for name, value in _checked(_pairs(text, "="), values=False).items()}
+def grace_periods(text: str) -> dict[str, float]:
+    """Parse soft eviction grace periods such as `memory.available=1m30s` into seconds.
+
+    Raises:
+        ValueError: An eviction signal or a duration is invalid.
+    """
+    return {
+        name: parse_duration(value)
+        for name, value in _validate_signals(_parse_pairs(text, "="), values=False).items()
+    }
 
 
-def _checked(found: dict[str, str], *, values: bool = True) -> dict[str, str]:
+def _validate_signals(found: dict[str, str], *, values: bool = True) -> dict[str, str]:
+    """Validate the eviction signals, and also their amounts if `values` is True."""
     for signal, value in found.items():
         try:
             parse_amount(signal, value if values else "0")
@@ -153,19 +222,20 @@ def _checked(found: dict[str, str], *, values: bool = True) -> dict[str, str]:
     return found
 
 
-def _pairs(text: str, sign: str) -> dict[str, str]:
+def _parse_pairs(text: str, separator: str) -> dict[str, str]:
+    """Parse a comma-separated list of names and values that are joined by `separator`."""
     found: dict[str, str] = {}
-    for part in _words(text):
-        name, there, value = part.partition(sign)
-        if not there or not value:
-            raise ValueError(f"{part!r} should be name{sign}value")
+    for part in _split_list(text):
+        name, has_separator, value = part.partition(separator)
+        if not has_separator or not value:
+            raise ValueError(f"{part!r} should be name{separator}value")
         if name in found:
-            raise ValueError(f"{name} is there twice")
+            raise ValueError(f"{name} is specified twice")
         found[name] = value
     return found
 
 
-def _quantity(text: str) -> None:
+def _validate_quantity(text: str) -> None:
     try:
         quantity.parse(text)
     except quantity.InvalidQuantity as error:

@@ -1,30 +1,35 @@
-"""Options of servers, agents, and clusters on one machine."""
+"""Define the options of `edgekube server`, `edgekube agent` and `edgekube up`."""
 
 import ipaddress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from edgekube.api.edge.machine_ports import DASHBOARD, DASHBOARD_BROKER
+from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER
 from edgekube.config.node_options import NodeOptions
 from edgekube.config.paths import DEFAULT, NODE_RUN, RUN
 from edgekube.lib.net.hosts import url_host
 
 API_PORT = 6443
 AUTO = "auto"
-"""Instead of a server's URL: look for it on the LAN."""
+"""The value to use instead of a server URL to make the agent discover the server on the LAN."""
 NODE_PREFIX6 = 64
-"""Bits of a node's share of the IPv6 pod addresses."""
+"""The prefix length of the IPv6 pod CIDR that each node gets."""
 SERVICE_PREFIX6 = 108
-"""Bits that a range of IPv6 Services has at least, as for kube-apiserver."""
-_PODS = {"IPv4": "10.244.0.0/14", "IPv6": "fd00:10:244::/48"}
-_SERVICES = {"IPv4": "10.96.0.0/16", "IPv6": "fd00:10:96::/112"}
+"""The minimum prefix length of an IPv6 Service CIDR. kube-apiserver has the same limit."""
+_POD_CIDRS = {"IPv4": "10.244.0.0/14", "IPv6": "fd00:10:244::/48"}
+_SERVICE_CIDRS = {"IPv4": "10.96.0.0/16", "IPv6": "fd00:10:96::/112"}
 FAMILIES = ("IPv4", "IPv6", "IPv4,IPv6", "IPv6,IPv4")
-"""IP families that a cluster's addresses can have, the primary one first."""
+"""The supported combinations of IP families. The primary family comes first."""
 
 
 def family_flags(families: str) -> tuple[str, ...]:
-    """Return the flags of a server whose pods and Services have addresses of `families`."""
-    pods, services = (",".join(cidrs[each] for each in families.split(",")) for cidrs in (_PODS, _SERVICES))
+    """Return the `--cluster-cidr` and `--service-cidr` flags with their default values.
+
+    `families` is a comma-separated list of IP families, such as "IPv4,IPv6".
+    """
+    pods, services = (
+        ",".join(cidrs[each] for each in families.split(",")) for cidrs in (_POD_CIDRS, _SERVICE_CIDRS)
+    )
     return "--cluster-cidr", pods, "--service-cidr", services
 
 
@@ -33,106 +38,124 @@ BROKER_PORT = 8883
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
-    """Options of `edgekube server`."""
+    """The options of `edgekube server`."""
 
     data_dir: Path = DEFAULT / "server"
     cluster: str = "edgekube"
     bind: tuple[str, ...] = ("0.0.0.0",)
-    """Addresses the API listens on."""
+    """The addresses on which the API server listens."""
     port: int = API_PORT
     listen_fd: int = -1
-    """A listening socket inherited from the supervisor, besides `bind`."""
+    """The file descriptor of a listening socket inherited from the supervisor, or -1 for none.
+
+    It is used in addition to `bind`.
+    """
     advertise: str = "127.0.0.1"
-    """The address nodes and pods reach this server at."""
-    settled: bool = True
-    """Whether that was told; else it is the machine's own, and follows it."""
+    """The address at which nodes and pods reach this server."""
+    is_advertise_fixed: bool = True
+    """Whether `advertise` was set explicitly. If not, it follows the machine's current address."""
     external: str = "127.0.0.1"
-    """The address the administrator's kubeconfig names."""
+    """The server address that is written to the administrator's kubeconfig."""
     external_port: int = API_PORT
     published_address: str = ""
-    """The IP address of a proxy that forwards ports to the nodes. It is reported in place of the nodes' addresses."""
+    """The IP address of a proxy that forwards ports to the nodes.
+
+    It is reported in place of the nodes' addresses.
+    """
     broker: str = ""
-    """An MQTT broker to use instead of starting one: `mqtts://host:port`, trusting this cluster's CA."""
+    """An external MQTT broker to use instead of starting one, as `mqtts://host:port`.
+
+    It must trust this cluster's CA.
+    """
     broker_port: int = BROKER_PORT
     dashboard_port: int = DASHBOARD
-    """Of the web page; 0: none is served."""
+    """The port of the web dashboard. 0 disables the dashboard."""
     dashboard_broker_port: int = DASHBOARD_BROKER
     store: str = ""
-    """The store's URL; "" is the embedded one below `data_dir`."""
+    """The URL of the store. "" selects the embedded store in `data_dir`."""
     scheduler_config: Path | None = None
-    """A KubeSchedulerConfiguration with the scheduler's profiles."""
+    """A KubeSchedulerConfiguration file that defines the scheduler's profiles."""
     token_auth_file: Path | None = None
-    """Bearer tokens: lines of `token,user,uid,"group1,group2"`."""
+    """A file of static bearer tokens. Each line has the form `token,user,uid,"group1,group2"`."""
     anonymous_auth: bool = True
-    """Whether requests without credentials are anonymous, rather than refused."""
+    """Whether requests without credentials are treated as anonymous instead of being rejected."""
     discovery: bool = True
-    """Whether boards on the LAN may find this server by CoAP, and ask for approval without a token."""
+    """Whether nodes on the LAN can discover this server over CoAP and request approval without a token."""
     audit_policy_file: Path | None = None
-    """An audit.k8s.io/v1 Policy."""
+    """A file that contains an audit.k8s.io/v1 Policy."""
     audit_log_path: Path | None = None
-    """Where the audit log is written; None: there is none."""
+    """The path of the audit log. None disables audit logging."""
     audit_log_maxsize: int = 100
-    """MiB after which the audit log is turned over."""
+    """The size in MiB at which the audit log is rotated."""
     audit_log_maxbackup: int = 10
-    """How many older audit logs are kept."""
+    """The number of rotated audit logs to keep."""
     cluster_init: bool = False
-    """Whether to keep the state in an etcd of its own, which other servers can join."""
+    """Whether to store the cluster state in a local etcd, which other servers can then join."""
     cluster_reset: bool = False
     server: str = ""
-    """`https://host:6443` of a server to join, with `token_file`; needed once."""
+    """An existing server to join, as `https://host:6443`.
+
+    It requires `token_file` and is needed only at the first start.
+    """
     token_file: Path | None = None
     node_name: str = ""
-    """Among the servers; "": the host name."""
+    """The name of this server within the control plane. "" means the host name."""
     virtual_ip: str = ""
-    """The address that the leader of several servers holds."""
+    """A virtual IP address for a control plane with several servers. The current leader holds it."""
     cells: bool = False
-    """Whether each of several servers runs a hub for the boards at its own broker."""
+    """Whether every server, not only the leader, runs a hub for the nodes that are connected to its own MQTT
+    broker.
+    """
     tls_san: tuple[str, ...] = ()
     etcd_port: int = 2379
     is_replicated: bool = False
-    """Whether other servers may share the store; found out at the start."""
+    """Whether other servers can share the store. The server determines this at startup."""
     snapshot_schedule_cron: str = ""
     snapshot_retention: int = 5
-    cluster_cidr: str = _PODS["IPv4"]
-    """Pods' addresses: a CIDR, in dual-stack clusters a comma and one of the other family after it."""
+    cluster_cidr: str = _POD_CIDRS["IPv4"]
+    """The pod CIDR. A dual-stack cluster has one CIDR of each IP family, separated by a comma."""
     service_cidr: str = "10.96.0.0/16"
-    """Services' addresses, likewise, the same family first."""
+    """The Service CIDR, in the same format as `cluster_cidr` and with the same IP family first."""
     external_ip_cidr: str = ""
-    """Ranges that Services' externalIPs may be in, with commas between; "" for none."""
+    """Comma-separated CIDRs from which Services may use externalIPs. "" allows none."""
     cluster_domain: str = "cluster.local"
     network: str = "auto"
-    """Which ways lead to other nodes' pods: `auto`, `routes` or `vxlan`."""
+    """The routing mode for pod traffic between nodes: `auto`, `routes` or `vxlan`."""
     ingress: bool = True
     """Whether this server serves Ingresses, on ports 80 and 443."""
     cloud: str = "edge://"
-    """The cloud provider's URL; "" for none."""
+    """The URL of the cloud provider, or "" for none."""
 
     @property
     def cloud_url(self) -> str:
-        """The cloud provider's URL, including the published address if the built-in provider is used."""
+        """The cloud provider's URL.
+
+        For the built-in provider `edge://`, the `published_address` option is appended as a query parameter
+        if it is set.
+        """
         if self.published_address and self.cloud == "edge://":
             return f"{self.cloud}?published-address={self.published_address}"
         return self.cloud
 
     @property
     def peer_port(self) -> int:
-        """Where servers talk to each other."""
+        """The port on which servers communicate with each other."""
         return self.port + 1
 
     @property
     def snapshot_schedule(self) -> str:
-        """When snapshots are taken, as cron writes it; "": never."""
+        """The cron schedule for snapshots, or "" if scheduled snapshots are disabled."""
         schedule = self.snapshot_schedule_cron or ("0 */12 * * *" if self.is_replicated else "")
         return "" if schedule == "off" else schedule
 
     @property
     def broker_urls(self) -> tuple[str, ...]:
-        """Where nodes find the broker."""
+        """The URLs at which nodes reach the MQTT broker."""
         return (self.broker or f"mqtts://{url_host(self.advertise)}:{self.broker_port}",)
 
     @property
     def server_ports(self) -> frozenset[int]:
-        """The TCP ports of this machine that nodes and users need: the API's, the broker's, the dashboards'."""
+        """The TCP ports that the server itself uses, such as those of the API, broker and dashboard."""
         shared = (self.peer_port, self.etcd_port, self.etcd_port + 1) if self.is_replicated else ()
         return frozenset(
             {*shared, self.port, self.broker_port, self.dashboard_port, self.dashboard_broker_port}
@@ -140,54 +163,63 @@ class ServerOptions:
 
     @property
     def external_ip_cidrs(self) -> tuple[ipaddress.IPv4Network | ipaddress.IPv6Network, ...]:
-        """The ranges of Services' external IPs; raises ValueError."""
+        """The CIDRs allowed for the external IPs of Services. Raises ValueError if one is invalid."""
         return tuple(map(ipaddress.ip_network, filter(None, self.external_ip_cidr.split(","))))
 
     @property
     def cluster_cidrs(self) -> tuple[str, str]:
-        """Pods' IPv4 CIDR and IPv6 CIDR, "" for none; raises ValueError."""
-        four, six = _by_family(self.cluster_cidr)
-        if six is not None and (six.prefixlen % 8 or six.prefixlen > NODE_PREFIX6):
-            raise ValueError(f"{six}: the prefix length must be a multiple of 8, at most {NODE_PREFIX6}")
-        return _text(four), _text(six)
+        """The IPv4 and IPv6 pod CIDRs, with "" for an unused family. Raises ValueError if invalid."""
+        ipv4, ipv6 = _by_family(self.cluster_cidr)
+        if ipv6 is not None and (ipv6.prefixlen % 8 or ipv6.prefixlen > NODE_PREFIX6):
+            raise ValueError(
+                f"{ipv6}: the prefix length of an IPv6 pod CIDR must be a multiple of 8, and at most "
+                f"{NODE_PREFIX6}"
+            )
+        return _text(ipv4), _text(ipv6)
 
     @property
     def service_cidrs(self) -> tuple[str, str]:
-        """Services' IPv4 CIDR and IPv6 CIDR, "" for none; raises ValueError."""
-        four, six = _by_family(self.service_cidr)
-        if six is not None and six.prefixlen < SERVICE_PREFIX6:
-            raise ValueError(f"{six}: a range of Services has at least {SERVICE_PREFIX6} bits of prefix")
+        """The IPv4 and IPv6 Service CIDRs, with "" for an unused family. Raises ValueError if invalid."""
+        ipv4, ipv6 = _by_family(self.service_cidr)
+        if ipv6 is not None and ipv6.prefixlen < SERVICE_PREFIX6:
+            raise ValueError(
+                f"{ipv6}: the prefix length of an IPv6 Service CIDR must be at least {SERVICE_PREFIX6}"
+            )
         first = self.cluster_cidr.partition(",")[0]
         if (":" in first) != (":" in self.service_cidr.partition(",")[0]):
-            raise ValueError(f"{self.service_cidr}: the first must be of the same family as pods' {first}")
-        return _text(four), _text(six)
+            raise ValueError(
+                f"{self.service_cidr}: the first Service CIDR must be of the same family as the "
+                f"first pod CIDR, {first}"
+            )
+        return _text(ipv4), _text(ipv6)
 
     @property
     def cluster_dns(self) -> str:
-        """The DNS Service's address: the tenth of the service range."""
-        return str(self._services[10])
+        """The cluster IP of the DNS Service, which is the tenth address of the Service CIDR."""
+        return str(self._service_network[10])
 
     @property
     def kubernetes_address(self) -> str:
-        """The `kubernetes` Service's address: the first of the service range."""
-        return str(self._services[1])
+        """The cluster IP of the `kubernetes` Service, which is the first address of the Service CIDR."""
+        return str(self._service_network[1])
 
     @property
-    def _services(self) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+    def _service_network(self) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
         return ipaddress.ip_network(self.service_cidr.partition(",")[0])
 
 
 def _by_family(cidrs: str) -> tuple[ipaddress.IPv4Network | None, ipaddress.IPv6Network | None]:
-    four: ipaddress.IPv4Network | None = None
-    six: ipaddress.IPv6Network | None = None
+    """Parse comma-separated CIDRs into an IPv4 and an IPv6 network, with None for a missing one."""
+    ipv4: ipaddress.IPv4Network | None = None
+    ipv6: ipaddress.IPv6Network | None = None
     for network in map(ipaddress.ip_network, cidrs.split(",")):
-        if (four if network.version == 4 else six) is not None:
+        if (ipv4 if network.version == 4 else ipv6) is not None:
             raise ValueError(f"{cidrs}: at most one CIDR of each family")
         if isinstance(network, ipaddress.IPv4Network):
-            four = network
+            ipv4 = network
         else:
-            six = network
-    return four, six
+            ipv6 = network
+    return ipv4, ipv6
 
 
 def _text(network: object) -> str:
@@ -196,7 +228,7 @@ def _text(network: object) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentOptions:
-    """Options of `edgekube agent`."""
+    """The options of `edgekube agent`."""
 
     data_dir: Path = DEFAULT / "agent"
     server: str = ""
@@ -205,26 +237,33 @@ class AgentOptions:
     insecure_join: bool = False
     """Whether the node may join without a token, and therefore without verifying the server."""
     await_token_file: bool = False
-    """Whether a server that starts now will write the token file."""
+    """Whether to wait for the token file, because a server that is also starting will write it."""
     node_name: str = ""
-    """Default: the machine's host name."""
+    """The name of the node. "" means the machine's host name."""
     node_ip: str = ""
-    """Default: the address the default route's interface (or else the first one) has, followed as it changes."""
+    """The node's IP address.
+
+    "" means the current address of the interface that has the default route, or else of the first interface.
+    The agent then follows changes of that address.
+    """
     node_interface: str = ""
-    """The interface whose address is the node's."""
+    """The network interface from which the node's IP address is taken."""
     network: str = ""
-    """Which ways lead to other nodes' pods: `auto`, `routes`, `vxlan`; "": as the server says."""
+    """The routing mode for pod traffic between nodes: `auto`, `routes` or `vxlan`.
+
+    "" uses the server's setting.
+    """
     runtime: str = ""
-    """The runtime's URL; "" starts a podman of our own below `data_dir`."""
+    """The URL of the container runtime. "" starts a private podman instance in `data_dir`."""
     run_dir: Path = NODE_RUN
-    """Volatile state: sockets."""
+    """The directory for files that do not survive a reboot, such as sockets."""
     cgroup_root: str = "/edgekube"
     node: NodeOptions = field(default_factory=NodeOptions)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpOptions:
-    """Options of `edgekube up` and `edgekube down`."""
+    """The options of `edgekube up` and `edgekube down`, which manage a single-machine cluster."""
 
     data_dir: Path = DEFAULT
     run_dir: Path = RUN
@@ -235,26 +274,32 @@ class UpOptions:
     node_address: str = "10.50.0.2"
     """The node's IPv4 address inside the sandbox."""
     address: str = "127.0.0.1"
-    """The machine's own address, outside a sandbox: pods and further nodes reach the server by it."""
+    """The machine's IP address when no sandbox is used.
+
+    Pods and additional nodes reach the server at this address.
+    """
     node_address6: str = "fd00:50::2"
-    """Its IPv6 address there, if the cluster has such."""
+    """The node's IPv6 address inside the sandbox, if the cluster uses IPv6."""
     agent_flags: tuple[str, ...] = ()
-    """More flags for `edgekube agent`."""
+    """Additional flags for `edgekube agent`."""
     families: str = FAMILIES[0]
-    """Of which IP families pods' and Services' addresses are, one of FAMILIES."""
+    """The IP families of pods and Services. The value is one of FAMILIES."""
     network: str = "auto"
-    """Which ways lead to other nodes' pods: `auto`, `routes` or `vxlan`."""
+    """The routing mode for pod traffic between nodes: `auto`, `routes` or `vxlan`."""
     ingress: bool = True
-    """Whether an ingress controller runs, too."""
+    """Whether to run the ingress controller."""
     offline: bool = True
     """Whether the sandbox has no route to the outside. `edgekube up` sets this only for `--offline`."""
     publish_address: str = ""
-    """The host's IP address on which the sandbox's ports are published. If it is empty, none are published."""
+    """The host's IP address on which the sandbox's ports are published, or "" to publish none."""
     patience: float = 120.0
-    """Seconds the cluster may take to become ready."""
+    """The number of seconds to wait for the cluster to become ready."""
 
     @property
     def node_addresses(self) -> tuple[str, ...]:
-        """The node's addresses inside the sandbox, that it is known by first."""
-        own = {"IPv4": self.node_address, "IPv6": self.node_address6}
-        return tuple(own[family] for family in self.families.split(","))
+        """The node's IP addresses in the network namespace that `edgekube up` creates.
+
+        The primary address comes first.
+        """
+        by_family = {"IPv4": self.node_address, "IPv6": self.node_address6}
+        return tuple(by_family[family] for family in self.families.split(","))

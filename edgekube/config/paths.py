@@ -1,4 +1,7 @@
-"""Paths of all files: one data directory with `server/` and `agent/`."""
+"""Define the paths of the server's and the agent's files, and of edgekube's own API routes.
+
+All persistent files are in one data directory, which has the subdirectories `server/` and `agent/`.
+"""
 
 import logging
 from dataclasses import dataclass
@@ -11,38 +14,47 @@ log = logging.getLogger(__name__)
 DEFAULT = Path("/var/lib/edgekube")
 RUN = Path("/run/edgekube")
 NODE_RUN = Path("/run/edgekube-node")
-"""What an agent keeps until the next boot."""
+"""The directory for agent files that are kept only until the next boot."""
 SNAPSHOT_PATH = "/edgekube/v1/snapshot"
-"""The URL path of the API server's route that answers with a snapshot."""
+"""The API route that returns a snapshot of the cluster."""
 SNAPSHOT_KEY_PATH = "/edgekube/v1/snapshot-key"
-"""The route that answers with the key of snapshots."""
+"""The API route that returns the key with which snapshots are encrypted."""
 SCHEDULED_SNAPSHOTS_PATH = "/edgekube/v1/scheduled-snapshots"
-"""The route that lists (GET) and prunes (POST) a server's scheduled snapshots."""
+"""The API route that lists (GET) and prunes (POST) a server's scheduled snapshots."""
 SERVERS_PATH = "/edgekube/v1/servers"
-"""The route that lists the servers' etcd members; below it `tokens`, `join` and `leave`."""
+"""The API route that lists the servers' etcd members. Its subpaths are `tokens`, `join` and `leave`."""
 DASHBOARD_LINK_PATH = "/edgekube/v1/dashboard-link"
-"""POST returns the code of a link to the server's web page."""
+"""The API route that creates (POST) the code for a link to the server's web dashboard."""
 ENCRYPTION_PATH = "/edgekube/v1/secrets-encryption"
-"""The route that tells of the encryption of Secrets (GET) and replaces its key (POST)."""
+"""The API route that reports the status of Secret encryption (GET) and rotates its key (POST)."""
 
 
-def close_to_others(*folders: Path) -> None:
-    """Make folders that only their owner may enter, as Secrets are in them; raises OSError."""
+def create_private_directories(*folders: Path) -> None:
+    """Create directories that only their owner can access, because they will contain Secrets.
+
+    Log a warning if another user owns or can write to a parent directory, because that user could replace the
+    private directory.
+
+    Raises:
+        OSError: A directory cannot be created or made private.
+    """
     for folder in folders:
         private_folder(folder)
         if (parent := replaceable_parent(folder)) is not None:
-            log.warning("%s may be replaced by other users: %s is theirs or open to them", folder, parent)
+            log.warning(
+                "%s may be replaced by other users, because they own or can write to %s", folder, parent
+            )
 
 
 @dataclass(frozen=True, slots=True)
 class ServerPaths:
-    """The server's files below `root`."""
+    """The paths of the server's files under the directory `root`."""
 
     root: Path
 
     @property
     def tls(self) -> Path:
-        """Keys and certificates."""
+        """The directory of keys and certificates."""
         return self.root / "tls"
 
     @property
@@ -52,42 +64,45 @@ class ServerPaths:
 
     @property
     def store(self) -> Path:
-        """The embedded store; absolute, since in its URL a relative path would begin at /."""
+        """The embedded SQLite store. The path is absolute, because a store URL cannot be relative."""
         return self.root.absolute() / "state.db"
 
     @property
     def etcd(self) -> Path:
-        """The data of the server's etcd member."""
+        """The data directory of the server's etcd member."""
         return self.root / "etcd"
 
     @property
     def member(self) -> Path:
-        """The server's place among several; a single one has no such file."""
+        """The file that records this server's etcd membership. A standalone server does not have it."""
         return self.root / "member.json"
 
     @property
     def snapshots(self) -> Path:
-        """Scheduled snapshots."""
+        """The directory for scheduled snapshots of the cluster's data."""
         return self.root / "snapshots"
 
     @property
     def remote_kubeconfig(self) -> Path:
-        """The administrator's kubeconfig with the virtual IP, if there is one."""
+        """The administrator's kubeconfig that connects to the control plane's virtual IP address.
+
+        The file exists only if the cluster has such an address.
+        """
         return self.root / "remote.kubeconfig"
 
     @property
     def encryption_config(self) -> Path:
-        """The keys that Secrets are encrypted with in the store, as Kubernetes' EncryptionConfiguration."""
+        """The Kubernetes EncryptionConfiguration with the keys that encrypt Secrets in the store."""
         return self.root / "encryption-config.json"
 
     @property
     def snapshot_key(self) -> Path:
-        """The key that snapshots are encrypted with."""
+        """The file that holds the encryption key for snapshots of the cluster's data."""
         return self.root / "snapshot.key"
 
     @property
     def name(self) -> Path:
-        """The cluster's name, which nodes' topics carry: it never changes."""
+        """The file that holds the cluster name. MQTT topics contain the name, so it never changes."""
         return self.root / "cluster-name"
 
     @property
@@ -97,12 +112,12 @@ class ServerPaths:
 
     @property
     def merged_contexts(self) -> Path:
-        """The list of users' kubeconfigs into which the administrator's kubeconfig was merged."""
+        """The file that lists the kubeconfig files to which the administrator's context was added."""
         return self.root / "merged-contexts.json"
 
     @property
     def node_token(self) -> Path:
-        """The join token for nodes that the first start makes."""
+        """The join token for nodes, which the server creates at its first start."""
         return self.root / "node-token"
 
     @property
@@ -112,49 +127,55 @@ class ServerPaths:
 
     @property
     def broker(self) -> Path:
-        """Mosquitto's configuration and log."""
+        """The directory for Mosquitto's configuration and log."""
         return self.root / "mosquitto"
 
 
 @dataclass(frozen=True, slots=True)
 class AgentPaths:
-    """The agent's files below `root`."""
+    """The paths of the agent's files under the directory `root`."""
 
     root: Path
 
     @property
     def broker_certificate(self) -> Path:
-        """The node's certificate for brokers."""
+        """The node's client certificate for MQTT brokers."""
         return self.root / "tls" / "broker-client.crt"
 
     @property
     def api_certificate(self) -> Path:
-        """The node's certificate for API servers."""
+        """The node's client certificate for API servers."""
         return self.root / "tls" / "apiserver-client.crt"
 
     @property
     def key(self) -> Path:
-        """The board's key: its identity, in both certificates."""
+        """The node's private key. It is the node's identity, and both client certificates use it."""
         return self.root / "tls" / "node.key"
 
     @property
     def local_credentials(self) -> Path:
-        """Key, certificate and CA certificate of the local API, and of its one user."""
+        """The PEM file with the key, certificate and CA certificate for the node's local API.
+
+        The local API and its only client both use this file.
+        """
         return self.root / "tls" / "local-api.pem"
 
     @property
     def key_serial(self) -> Path:
-        """The serial number of the board that the key was made on."""
+        """The file that holds the serial number of the board on which the node key was created."""
         return self.root / "tls" / "node.serial"
 
     @property
     def join_status(self) -> Path:
-        """Why the board waits, and its short codes, while it does."""
+        """The file that reports why the node is still waiting to join the cluster.
+
+        It also holds the verification codes of the pending join request.
+        """
         return self.root / "join-status.json"
 
     @property
     def broker_authority(self) -> Path:
-        """The CA certificate of the brokers."""
+        """The CA certificate of the MQTT brokers."""
         return self.root / "tls" / "broker-ca.crt"
 
     @property
@@ -164,25 +185,28 @@ class AgentPaths:
 
     @property
     def membership(self) -> Path:
-        """What joining told: brokers, cluster name, DNS."""
+        """The file with the settings that the node received when it joined the cluster.
+
+        They include the MQTT broker URLs, the cluster name and the DNS address.
+        """
         return self.root / "membership.json"
 
     @property
     def clock(self) -> Path:
-        """The last time known to be true."""
+        """The file that records the most recent time at which the node's clock was known to be right."""
         return self.root / "clock"
 
     @property
     def desired_state(self) -> Path:
-        """Desired state, as the hub sent it."""
+        """The node's on-disk copy of the desired state that it received from the server."""
         return self.root / "desired-state"
 
     @property
     def network(self) -> Path:
-        """Pod addresses."""
+        """The directory that records the IP addresses allocated to pods."""
         return self.root / "network"
 
     @property
     def podman(self) -> Path:
-        """Podman's storage."""
+        """Podman's storage directory."""
         return self.root / "podman"

@@ -1,4 +1,7 @@
-"""Options of `edgekube up` that a cluster remembers, for later `up`, `down` and `status`; which of them may change."""
+"""Save the options of `edgekube up`, and check which of them a later `up` may change.
+
+The options are stored in the data directory. Later runs of `up`, `down` and `status` read them from there.
+"""
 
 import shlex
 from pathlib import Path
@@ -11,7 +14,7 @@ from edgekube.lib.filesystem.files import write_changed
 
 FILE = "options.json"
 FIXED = {"node_name": "--node-name", "families": "--ip-families", "network": "--network"}
-"""Options that the cluster's nodes and Services were made with."""
+"""The options that cannot change after the cluster is created, mapped to their flags."""
 PER_START = {
     "run_dir": "--run-dir",
     "port": "--port",
@@ -21,15 +24,18 @@ PER_START = {
     "offline": "--offline",
     "publish_address": "--publish-address",
 }
-"""Options that the next start can change."""
+"""The options that can change when the cluster is started again, mapped to their flags."""
 
 
 class OptionRefused(EdgekubeError):
-    """An option cannot be applied to the cluster as it is."""
+    """An option cannot be applied to the existing cluster."""
 
 
 class SavedOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of the last start; the next one has them, too, except for ingress controller and agent's flags."""
+    """The options with which the cluster was last started.
+
+    The next start reuses them, except for `ingress` and `agent_flags`.
+    """
 
     run_dir: str = str(UpOptions().run_dir)
     sandbox: bool | None = None
@@ -44,7 +50,7 @@ class SavedOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def save_options(options: UpOptions) -> None:
-    """Write them into the data directory."""
+    """Save the options in the cluster's data directory."""
     names = SavedOptions.__struct_fields__
     values = {name: getattr(options, name) for name in names}
     saved = msgspec.convert(values | {"run_dir": str(options.run_dir.absolute())}, SavedOptions)
@@ -52,7 +58,11 @@ def save_options(options: UpOptions) -> None:
 
 
 def load_options(data_dir: Path) -> SavedOptions:
-    """Return what the cluster there was started with, the defaults where there is none. Raises EdgekubeError."""
+    """Return the options saved in the data directory, or the defaults if none are saved.
+
+    Raises:
+        EdgekubeError: The options file cannot be read or decoded.
+    """
     file = data_dir / FILE
     try:
         return msgspec.json.decode(file.read_bytes(), type=SavedOptions)
@@ -62,37 +72,49 @@ def load_options(data_dir: Path) -> SavedOptions:
         raise EdgekubeError(f"{file}: {error}") from error
 
 
-def check_options(wanted: UpOptions, saved: SavedOptions, *, is_running: bool) -> None:
-    """Raise OptionRefused for the first option of `wanted` that an existing cluster would not get."""
+def check_options(requested: UpOptions, saved: SavedOptions, *, is_running: bool) -> None:
+    """Check that the requested options can be applied to an existing cluster.
+
+    Args:
+        requested: The options of the current `edgekube up` command.
+        saved: The options with which the cluster was last started.
+        is_running: Whether the cluster is running. If it is, options that take effect only at startup cannot
+            change either.
+
+    Raises:
+        OptionRefused: An option differs from its saved value and cannot be changed.
+    """
     for field, option in FIXED.items():
-        given = getattr(wanted, field)
-        kept = getattr(saved, field)
-        if given != kept:
+        value = getattr(requested, field)
+        saved_value = getattr(saved, field)
+        if value != saved_value:
             raise OptionRefused(
-                f"{option} {given}: fixed when the cluster was made, as {kept}; for another cluster choose another --data-dir"
+                f"{option} {value}: this option was fixed at {saved_value} when the cluster was "
+                "created. To create another cluster, choose another --data-dir"
             )
     if not is_running:
         return
     for field, option in PER_START.items():
-        given = getattr(wanted, field)
-        kept = getattr(saved, field)
-        # Who says nothing of the ingress controller or of flags leaves them as they are.
-        if field in {"ingress", "agent_flags"} and given == getattr(UpOptions(), field):
+        value = getattr(requested, field)
+        saved_value = getattr(saved, field)
+        # If the user did not specify the ingress option or agent flags, the current values stay.
+        if field in {"ingress", "agent_flags"} and value == getattr(UpOptions(), field):
             continue
-        if (str(given) if field == "run_dir" else given) != kept:
+        if (str(value) if field == "run_dir" else value) != saved_value:
             raise OptionRefused(
-                f"{_as_typed(option, given)}: the cluster runs without it; run `sudo edgekube down{_where(wanted)}` first"
+                f"{_format_option(option, value)}: the cluster is running without this option. "
+                f"Run `sudo edgekube down{_data_dir_flag(requested)}` first"
             )
 
 
-def _as_typed(option: str, value: object) -> str:
-    """Return the option as on a command line."""
+def _format_option(option: str, value: object) -> str:
+    """Format an option as the user would type it on the command line."""
     if isinstance(value, bool):
         return option if value else option.replace("--", "--no-", 1)
     return " ".join(f"{option}={each}" for each in (value if isinstance(value, tuple) else (value,)))
 
 
-def _where(options: UpOptions) -> str:
+def _data_dir_flag(options: UpOptions) -> str:
     return (
         ""
         if options.data_dir == UpOptions().data_dir

@@ -1,9 +1,8 @@
-"""
-Event recorder: core/v1 Events, aggregated and rate-limited (client-go's tools/record).
+"""Record core/v1 Events with aggregation and rate limiting, like client-go's tools/record.
 
-`EventRecorder` never blocks and never fails: events wait in a bounded queue. As in client-go's EventCorrelator
-the same event again raises `count`, similar events are combined, and each source may write a burst of 25 events
-about one object, then one every five minutes.
+`EventRecorder` never blocks and never fails, because events wait in a bounded queue. As in client-go's
+EventCorrelator, a repeated event increments `count`, and similar events are combined. Each source may write a
+burst of 25 events about one object, and then one every five minutes.
 """
 
 import asyncio
@@ -30,23 +29,26 @@ log = logging.getLogger(__name__)
 
 QUEUE_SIZE = 1000
 CONCURRENT_WRITES = 64
-"""Events written at the same time: a store takes them as one batch."""
+"""The number of events that are written concurrently, so that the store can commit them as one batch."""
 CACHE_SIZE = 1024
 WINDOW_SECONDS = 600.0
-"""Seconds after which the same event is a new one."""
+"""A repeated event counts as a new event after this time."""
 MAX_SIMILAR = 10
-"""Different messages of one kind about one object before they are combined."""
+"""The number of different messages with the same reason about one object, after which they are combined."""
 BURST = 25
 REFILL_SECONDS = 300.0
 COMBINED = "(combined from similar events): "
 MAX_MESSAGE_LENGTH = 1024
-"""Characters of a message."""
+"""The maximum length of a message, in characters."""
 NORMAL = "Normal"
 WARNING = "Warning"
 
 
 class EventToRecord(msgspec.Struct, frozen=True):
-    """An event that a plan asks to record; `type` is Normal or Warning."""
+    """A Kubernetes Event that decision logic returns, so that its caller can record it.
+
+    `type` is Normal or Warning.
+    """
 
     type: str
     reason: str
@@ -54,21 +56,24 @@ class EventToRecord(msgspec.Struct, frozen=True):
 
 
 class InvolvedObject(Object, Protocol):
-    """The object an event is about (`involvedObject`): typed, with apiVersion and kind."""
+    """A typed object with an apiVersion and a kind, which can be an event's `involvedObject`."""
 
     @property
     def api_version(self) -> str:
-        """Its apiVersion."""
+        """The apiVersion of the object."""
         ...
 
     @property
     def kind(self) -> str:
-        """Its kind."""
+        """The kind of the object."""
         ...
 
 
 class EventKey(msgspec.Struct, frozen=True, gc=False):
-    """What makes two events the same event, whose `count` is raised (client-go: getEventKey)."""
+    """The fields that identify an event, like client-go's getEventKey.
+
+    Recording an event with the same fields again increments the `count` of the existing Event.
+    """
 
     about: core_v1.ObjectReference
     component: str
@@ -85,7 +90,7 @@ class _WrittenEvent(msgspec.Struct, frozen=True, gc=False):
 
 
 class EventBroadcaster:
-    """Writes the events of its recorders to the API, in the background (client-go: EventBroadcaster)."""
+    """A background writer for the events of all its recorders, like client-go's EventBroadcaster."""
 
     name = "events"
 
@@ -105,7 +110,7 @@ class EventBroadcaster:
         return EventRecorder(self, component)
 
     def record(self, event: EventKey) -> None:
-        """Queue one event; over the limits it is dropped and counted in `dropped`."""
+        """Queue an event. If the queue or rate limit is exceeded, drop it and count it in `dropped`."""
         if event not in self._pending and (len(self._pending) >= QUEUE_SIZE or not self._allowed(event)):
             self.dropped += 1
             return
@@ -113,7 +118,7 @@ class EventBroadcaster:
         self._wake.set()
 
     async def run(self) -> None:
-        """Write until cancelled."""
+        """Write queued events to the API server until canceled."""
         while True:
             while not self._pending:
                 self._wake.clear()
@@ -123,7 +128,11 @@ class EventBroadcaster:
                     group.create_task(self._try_write(event, message, times))
 
     def _take(self) -> dict[EventKey, tuple[str, int]]:
-        """Take what waits; return the newest message and how many there were, by what they count as."""
+        """Take a batch of events from the queue.
+
+        Returns:
+            A map from each aggregated event to its latest message and its number of occurrences.
+        """
         taken: dict[EventKey, tuple[str, int]] = {}
         while self._pending and len(taken) < CONCURRENT_WRITES:
             event, times = self._pending.popitem(last=False)
@@ -135,11 +144,14 @@ class EventBroadcaster:
         try:
             await self._write(event, message, times)
         except (StatusError, Unreachable) as error:
-            # An event is not worth a retry; e.g. its namespace is being deleted.
-            log.info("event %s of %s not written: %s", event.reason, event.about.name, error)
+            # Events are not retried. A write can fail, for example, because the namespace is being deleted.
+            log.info("cannot write event %s for %s: %s", event.reason, event.about.name, error)
 
     async def _write(self, event: EventKey, message: str, times: int) -> None:
-        """Write one event, or count it up; `message` is the newest of those that are combined in it."""
+        """Create an Event, or add `times` to the count of an existing Event.
+
+        If the Event combines several similar events, `message` is the message of the latest event.
+        """
         now = self._clock()
         if event.message == COMBINED:
             message = COMBINED + message
@@ -192,29 +204,41 @@ class EventBroadcaster:
 
 
 class EventRecorder:
-    """Records events of one component."""
+    """A recorder for the events of one component."""
 
     def __init__(self, sink: EventBroadcaster, component: str) -> None:
         self._sink = sink
         self._component = component
 
     def record(self, about: InvolvedObject, event: EventToRecord) -> None:
-        """Record a planned event."""
+        """Record a Kubernetes Event about an object, given the event's type, reason and message."""
         self._sink.record(
             EventKey(_reference(about), self._component, event.type, event.reason, event.message)
         )
 
     def normal(self, about: InvolvedObject, reason: str, message: str) -> None:
-        """Record an event of type Normal."""
+        """Record an event of the type Normal.
+
+        Args:
+            about: The object that the event is about.
+            reason: A short CamelCase identifier, such as "Scheduled".
+            message: The description for users.
+        """
         self._sink.record(EventKey(_reference(about), self._component, NORMAL, reason, message))
 
     def warning(self, about: InvolvedObject, reason: str, message: str) -> None:
-        """Record an event of type Warning: somebody may have to act."""
+        """Record an event of the type Warning, which may require action from a user.
+
+        Args:
+            about: The object that the event is about.
+            reason: A short CamelCase identifier, such as "FailedScheduling".
+            message: The description for users.
+        """
         self._sink.record(EventKey(_reference(about), self._component, WARNING, reason, message))
 
 
 def _reference(about: InvolvedObject) -> core_v1.ObjectReference:
-    # Without the resourceVersion: it would make every repetition another event.
+    # Omit the resourceVersion, because it would make every repetition a separate event.
     meta = about.metadata
     return core_v1.ObjectReference(
         api_version=about.api_version, kind=about.kind, namespace=meta.namespace, name=meta.name, uid=meta.uid
@@ -225,7 +249,7 @@ def _event(event: EventKey, message: str, now: float, *, times: int, serial: int
     moment = format_time(now)
     return core_v1.Event(
         metadata=meta_v1.ObjectMeta(
-            # As client-go: the object's name and a number that is different each time.
+            # As in client-go, the name is the object's name followed by a unique number.
             name=f"{event.about.name}.{int(now * 1e6) << 12 | serial & 0xFFF:x}",
             namespace=event.about.namespace or "default",
         ),
@@ -241,6 +265,6 @@ def _event(event: EventKey, message: str, now: float, *, times: int, serial: int
     )
 
 
-def _trim(memory: OrderedDict[K, V]) -> None:
-    while len(memory) > CACHE_SIZE:
-        memory.popitem(last=False)
+def _trim(cache: OrderedDict[K, V]) -> None:
+    while len(cache) > CACHE_SIZE:
+        cache.popitem(last=False)

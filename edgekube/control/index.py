@@ -1,4 +1,4 @@
-"""Index over cached objects (client-go: Indexer): from a value to the objects that have it."""
+"""Look up cached objects by a derived value, like client-go's Indexer."""
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
@@ -12,17 +12,20 @@ V = TypeVar("V", bound=Hashable)
 
 
 def namespace_of(obj: Object) -> Iterable[str]:
-    """Index objects by namespace."""
+    """Return the namespace of an object as its index value."""
     return (obj.metadata.namespace,)
 
 
 def node_of(pod: Any) -> Iterable[str]:
-    """Index pods by their node; those without one nowhere."""
+    """Return the node name of a pod as its index value. Unscheduled pods are not indexed."""
     return (pod.spec.node_name,) if pod.spec.node_name else ()
 
 
 class Index(Generic[T, V]):
-    """Objects by each value that `values(object)` yields; `of(value)` looks them up."""
+    """An index that looks up cached objects by a derived value, such as a pod's node name.
+
+    The function `values` returns the values under which an object is indexed.
+    """
 
     def __init__(self, reader: Lister[T], values: Callable[[T], Iterable[V]]) -> None:
         self._values = values
@@ -30,12 +33,12 @@ class Index(Generic[T, V]):
         reader.subscribe(self._follow)
 
     def of(self, value: V) -> tuple[T, ...]:
-        """Return the objects that have `value`."""
+        """Return the objects that are indexed under `value`."""
         found = self._found.get(value)
         return tuple(found.values()) if found else ()
 
     def count(self, value: V) -> int:
-        """Return how many objects have `value`."""
+        """Return the number of objects that are indexed under `value`."""
         return len(self._found.get(value, ()))
 
     def _follow(self, old: T | None, new: T | None) -> None:

@@ -1,13 +1,12 @@
-"""
-Informer: a cache of one resource, filled from the API by list and watch (client-go: SharedInformer).
+"""Cache API objects with list and watch, like client-go's SharedInformer.
 
-A broken watch resumes at the last revision seen; a compacted one starts over with a list, whose
-difference to the cache is reported as if the missed events had arrived. Subscribers therefore
-never need to know which of the two happened.
+An interrupted watch resumes at the last revision that it received. If that revision was compacted, the
+informer lists all objects again and reports the differences as normal change events. Subscribers therefore do
+not need to distinguish the two cases.
 
-A controller that writes passes the API's answer to its informer (`observe_write`), so that it never decides
-on something older than its own writes (client-go: MutationCache). Resource versions are compared as numbers
-(KEP-5504).
+A controller passes the result of each write to its informer with `observe_write`. It then never acts on data
+that is older than its own writes, as with client-go's MutationCache. Resource versions are compared as
+numbers (KEP-5504).
 """
 
 import asyncio
@@ -32,15 +31,19 @@ log = logging.getLogger(__name__)
 T = TypeVar("T", bound=Object)
 V = TypeVar("V", bound=Hashable)
 PAGE_SIZE = 500
-"""Objects a list call asks for at once."""
-NUMEROUS: tuple[object, ...] = (core_v1.Pod, core_v1.Node)
+"""The number of objects to request in one list call."""
+HIGH_VOLUME_TYPES: tuple[object, ...] = (core_v1.Pod, core_v1.Node)
 MAX_SIBLINGS = 256
 HEALTHY_WATCH_SECONDS = 5.0
-"""Seconds a watch must last to count as healthy; shorter ones back off, or they would make a hot loop."""
+"""The minimum duration of a healthy watch. Shorter watches are retried with a backoff to avoid a hot loop."""
 
 
 class Informer(ObjectCache[T], Generic[T]):
-    """Cache of one resource, optionally narrowed by selectors, kept up to date by `run`; `jitter` returns 0…1."""
+    """A cache of one resource type that `run` keeps up to date.
+
+    `labels` and `fields` are optional selectors. `jitter` returns a number between 0 and 1 that randomizes
+    retry delays.
+    """
 
     def __init__(
         self,
@@ -58,14 +61,18 @@ class Informer(ObjectCache[T], Generic[T]):
         self._fields = fields
         self._jitter = jitter
         self._backoff = Backoff[str](first=0.1, limit=30.0)
-        self._seen = 0
-        self._ahead: dict[Key, T] = {}
-        self._shares_parts = resource.type in NUMEROUS
+        self._last_revision = 0
+        self._unconfirmed_writes: dict[Key, T] = {}
+        self._shares_parts = resource.type in HIGH_VOLUME_TYPES
         self._siblings: dict[tuple[str, str], T] = {}
-        """The newest object of each generateName and phase."""
+        """The latest object for each combination of generateName and phase."""
 
     def set(self, obj: T) -> None:
-        """Store `obj`; in a large cache it shares what it can with its former self, or with a sibling."""
+        """Store an object in the cache.
+
+        In a large cache, fields that are equal to those of the previous version, or of a similar object, are
+        stored only once to save memory.
+        """
         if self._shares_parts and len(self) >= PAGE_SIZE:
             old = self.get(key_of(obj))
             if old is None or old.metadata.resource_version != obj.metadata.resource_version:
@@ -74,21 +81,21 @@ class Informer(ObjectCache[T], Generic[T]):
 
     def _share(self, obj: Any, old: Any) -> None:
         if obj.status.phase == "Pending":
-            return  # It is replaced soon.
+            return  # Pending objects are replaced soon.
         if len(self._siblings) > MAX_SIBLINGS:
             self._siblings.clear()
         family = (obj.metadata.generate_name, obj.status.phase)
-        model = (
+        template = (
             old
             if old is not None and old.status.phase == obj.status.phase == "Running"
             else self._siblings.get(family)
         )
-        if model is not None:
-            share_parts(obj, model)
+        if template is not None:
+            share_parts(obj, template)
         self._siblings[family] = obj
 
     async def run(self) -> None:
-        """List and watch until cancelled."""
+        """List and watch the API objects to keep the cache up to date, until canceled."""
         loop = asyncio.get_running_loop()
         since = ""
         while True:
@@ -96,10 +103,14 @@ class Informer(ObjectCache[T], Generic[T]):
             try:
                 if not since:
                     since = await self._list()
-                since = await self._follow(since)
+                since = await self._watch(since)
             except Expired as error:
                 since = ""
-                log.info("%s: listing again: %s", self.resource.group_resource, error)
+                log.info(
+                    "%s: the watch expired, so the objects are listed again: %s",
+                    self.resource.group_resource,
+                    error,
+                )
             except (Unreachable, StatusError) as error:
                 log.warning("%s: %s", self.resource.group_resource, error)
             if loop.time() - started >= HEALTHY_WATCH_SECONDS:
@@ -109,41 +120,44 @@ class Informer(ObjectCache[T], Generic[T]):
             await asyncio.sleep(delay * (0.5 + self._jitter()))
 
     def observe_write(self, obj: T) -> None:
-        """Store the object a write returned, ahead of the watch; ignored if the watch has passed it already."""
+        """Store the result of a write before the watch delivers it.
+
+        The object is ignored if the watch has already passed its resource version.
+        """
         version = _number(obj.metadata.resource_version)
-        if version <= self._seen:
+        if version <= self._last_revision:
             return
         key = key_of(obj)
-        self._ahead[key] = obj
+        self._unconfirmed_writes[key] = obj
         self.set(obj)
 
     def observe_delete(self, obj: T) -> None:
-        """Remove `obj`, which the API no longer has, ahead of the watch."""
+        """Remove a deleted object from the cache before the watch reports the deletion."""
         key = key_of(obj)
-        self._ahead.pop(key, None)
+        self._unconfirmed_writes.pop(key, None)
         self._drop_uid(key, obj.metadata.uid)
 
-    async def _follow(self, since: str) -> str:
+    async def _watch(self, since: str) -> str:
         events = self._client.watch(self.resource, since=since, labels=self._labels, fields=self._fields)
         async for event in events:
             since = event.resource_version
-            self._seen = max(self._seen, _number(since))
+            self._last_revision = max(self._last_revision, _number(since))
             if event.object is None:
                 continue
             key = key_of(event.object)
             if event.type == "DELETED":
-                self._passed(key, since)
+                self._has_caught_up(key, since)
                 self._drop_uid(key, event.object.metadata.uid)
-            elif self._passed(key, since):
+            elif self._has_caught_up(key, since):
                 self.set(event.object)
         return since
 
-    def _passed(self, key: Key, since: str) -> bool:
-        """Tell whether the watch has caught up with our own last write of `key`."""
-        ahead = self._ahead.get(key)
+    def _has_caught_up(self, key: Key, since: str) -> bool:
+        """Return whether the watch has caught up with this process's last write to `key`."""
+        ahead = self._unconfirmed_writes.get(key)
         if ahead is not None and _number(ahead.metadata.resource_version) > _number(since):
             return False
-        self._ahead.pop(key, None)
+        self._unconfirmed_writes.pop(key, None)
         return True
 
     def _drop_uid(self, key: Key, uid: str) -> None:
@@ -160,29 +174,40 @@ class Informer(ObjectCache[T], Generic[T]):
             page = await self._client.list(
                 self.resource, labels=self._labels, fields=self._fields, limit=PAGE_SIZE, continue_=token
             )
-            some = {key_of(obj): obj for obj in page.items}
-            listed |= some
+            page_objects = {key_of(obj): obj for obj in page.items}
+            listed |= page_objects
             if not self.synced.is_set():
-                await self._take_all(some, listed, budget=budget)
+                await self._apply_all_listed(page_objects, listed, budget=budget)
             if not (token := page.continue_):
                 break
-        await self._take_all([*(self._objects.keys() - listed.keys()), *listed], listed, budget=budget)
-        self._seen = _number(page.resource_version)
-        for key in tuple(self._ahead):
-            if self._passed(key, page.resource_version):
-                self._take(key, listed)
+        await self._apply_all_listed(
+            [*(self._objects.keys() - listed.keys()), *listed], listed, budget=budget
+        )
+        self._last_revision = _number(page.resource_version)
+        for key in tuple(self._unconfirmed_writes):
+            if self._has_caught_up(key, page.resource_version):
+                self._apply_listed(key, listed)
         self.synced.set()
         return page.resource_version
 
-    async def _take_all(self, keys: Iterable[Key], listed: Mapping[Key, T], *, budget: TimeBudget) -> None:
-        """Apply the listed state of `keys`. Blocking the event loop for 10,000 objects would cost a server its lease."""
+    async def _apply_all_listed(
+        self, keys: Iterable[Key], listed: Mapping[Key, T], *, budget: TimeBudget
+    ) -> None:
+        """Update the cached objects for `keys` from the result of a list request.
+
+        The method yields to the event loop regularly. Blocking the loop for 10,000 objects would make the
+        server lose its leader lease.
+        """
         for key in keys:
             await budget.checkpoint()
-            if key not in self._ahead:
-                self._take(key, listed)
+            if key not in self._unconfirmed_writes:
+                self._apply_listed(key, listed)
 
-    def _take(self, key: Key, listed: Mapping[Key, T]) -> None:
-        """Store the listed form of an object, or remove the object if it is not listed."""
+    def _apply_listed(self, key: Key, listed: Mapping[Key, T]) -> None:
+        """Update one cached object from the result of a list request.
+
+        If the result does not contain `key`, the object is removed from the cache.
+        """
         if key not in listed:
             self.delete(key)
         elif listed[key] is not self.get(key):
@@ -194,7 +219,10 @@ def _number(version: str) -> int:
 
 
 class Informers:
-    """Shared informers, one for each resource and selector (client-go: SharedInformerFactory); `run` runs them all."""
+    """A factory for shared informers, like client-go's SharedInformerFactory.
+
+    There is one informer for each combination of resource and selectors. `run` runs all of them.
+    """
 
     name = "informers"
 
@@ -210,7 +238,13 @@ class Informers:
         return iter(tuple(self._informers.values()))
 
     def of(self, resource: Resource[T], *, labels: str = "", fields: str = "") -> Informer[T]:
-        """Return the informer of `resource`, of all its objects or of those selected, made at first use."""
+        """Return the shared informer for a resource, and create it on first use.
+
+        Args:
+            resource: The resource type.
+            labels: A label selector, or "" for no filter.
+            fields: A field selector, or "" for no filter.
+        """
         path = (resource.group, resource.version, resource.plural, labels, fields)
         informer = self._informers.get(path)
         if informer is None:
@@ -219,7 +253,7 @@ class Informers:
         return informer
 
     def index(self, resource: Resource[T], values: Callable[[T], Iterable[V]]) -> Index[T, V]:
-        """Return the index of `resource` by `values`; all who ask with the same function share it."""
+        """Return an index of a resource by `values`. Callers that pass the same function share it."""
         informer = self.of(resource)
         found = self._indexes.get((id(informer), values))
         if found is None:
@@ -227,7 +261,10 @@ class Informers:
         return found
 
     def subset(self, resource: Resource[T], belongs: Callable[[T], bool]) -> Lister[T]:
-        """Return the objects that `belongs` accepts; all who ask with the same function share them."""
+        """Return a view of the objects for which `belongs` returns true.
+
+        Callers that pass the same function share the view.
+        """
         informer = self.of(resource)
         found = self._subsets.get((id(informer), belongs))
         if found is None:
@@ -235,11 +272,11 @@ class Informers:
         return found
 
     def known(self, resource: Resource[Any]) -> Informer[Any] | None:
-        """Return the informer of all objects of `resource` if somebody uses one already."""
+        """Return the unfiltered informer of a resource if it already exists, or None otherwise."""
         return self._informers.get((resource.group, resource.version, resource.plural, "", ""))
 
     async def run(self) -> None:
-        """Run all informers until cancelled, those asked for later included."""
+        """Run all informers until canceled, including those that are created later."""
         async with asyncio.TaskGroup() as group:
             self._group = group
             try:

@@ -1,8 +1,8 @@
-"""
-In-memory cache of objects with change handlers (client-go: `cache.Store` and `ResourceEventHandler`).
+"""An in-memory object cache with change handlers.
 
-On the server an Informer fills it (list and watch), on a node the deltas that the hub sends. Loops depend on
-`Lister` only.
+It corresponds to client-go's cache.Store and ResourceEventHandler. On the server, an Informer fills it
+with list and watch. On a node, it is filled from the changes that the server sends. Control loops depend only
+on the read-only `Lister` interface.
 """
 
 import asyncio
@@ -20,24 +20,31 @@ ChangeHandler = Callable[[T | None, T | None], None]
 
 
 class Lister(Protocol[T_co]):
-    """Read access to a cache: `get`, iteration, and change handlers by `subscribe`."""
+    """Read-only access to a cache, with lookup, iteration and change handlers."""
 
     synced: asyncio.Event
-    """Set once the cache has been complete for the first time (client-go: `HasSynced`)."""
+    """An event that is set once the cache has been filled for the first time, like client-go's HasSynced.
+    """
 
     def get(self, key: Key) -> T_co | None:
-        """Return the object as last seen."""
+        """Return the cached object, or None if there is none."""
         ...
 
     def __iter__(self) -> Iterator[T_co]: ...
 
     def subscribe(self, handler: ChangeHandler[T_co]) -> None:
-        """Call `handler(old, new)` for every change, starting with what is there; it must not block."""
+        """Call `handler(old, new)` for each existing object and for every later change.
+
+        `old` is None for an added object, and `new` is None for a deleted one. The handler must not block.
+        """
         ...
 
 
 class ObjectCache(Generic[T]):
-    """Objects by key, with change handlers; whoever fills it calls `set`, `delete` and `replace`."""
+    """A mapping from keys to objects that calls handlers on each change.
+
+    Its owner fills it with `set`, `delete` and `replace`.
+    """
 
     def __init__(self, objects: Iterable[T] = (), *, synced: asyncio.Event | None = None) -> None:
         # A cache that is derived from another cache shares that cache's event.
@@ -52,17 +59,20 @@ class ObjectCache(Generic[T]):
         return len(self._objects)
 
     def get(self, key: Key) -> T | None:
-        """Return the object as last seen."""
+        """Return the cached object, or None if there is none."""
         return self._objects.get(key)
 
     def subscribe(self, handler: ChangeHandler[T]) -> None:
-        """Call `handler(old, new)` for every change, starting with what is there; it must not block."""
+        """Call `handler(old, new)` for each existing object and for every later change.
+
+        `old` is None for an added object, and `new` is None for a deleted one. The handler must not block.
+        """
         self._handlers.append(handler)
         for obj in tuple(self._objects.values()):
             _call(handler, None, obj)
 
     def set(self, obj: T) -> None:
-        """Store `obj`; the same resource version again is no change."""
+        """Store an object and notify the handlers, unless the same version is already cached."""
         key = key_of(obj)
         old = self._objects.get(key)
         if old is not None and _same(old, obj):
@@ -71,13 +81,13 @@ class ObjectCache(Generic[T]):
         self._notify(old, obj)
 
     def delete(self, key: Key) -> None:
-        """Remove the object of that key, if there is one."""
+        """Remove the object with this key, if it exists."""
         old = self._objects.pop(key, None)
         if old is not None:
             self._notify(old, None)
 
     def replace(self, objects: Iterable[T]) -> None:
-        """Replace the content by `objects`; handlers see the difference as if it had been watched."""
+        """Replace all objects, notify the handlers of the differences, and mark the cache as synced."""
         fresh = {key_of(obj): obj for obj in objects}
         for key in self._objects.keys() - fresh.keys():
             self.delete(key)
@@ -91,7 +101,10 @@ class ObjectCache(Generic[T]):
 
 
 class Subset(ObjectCache[T]):
-    """Some objects of another cache: its handlers cost the others nothing, and see one that leaves as deleted."""
+    """A filtered view of another cache.
+
+    Its handlers are only called for matching objects. An object that stops matching is reported as deleted.
+    """
 
     def __init__(self, whole: Lister[T], belongs: Callable[[T], bool]) -> None:
         super().__init__(synced=whole.synced)
@@ -106,12 +119,14 @@ class Subset(ObjectCache[T]):
 
 
 def _call(handler: ChangeHandler[T], old: T | None, new: T | None) -> None:
-    """Call a handler; an object that it cannot read stops neither the cache nor the other handlers."""
+    """Call a handler and log any exception, so that the cache and other handlers keep working."""
     try:
         handler(old, new)
     except Exception:
         obj = old if new is None else new
-        log.exception("%s %s cannot be followed", type(obj).__name__, key_of(obj) if obj is not None else "")
+        log.exception(
+            "a change handler failed for %s %s", type(obj).__name__, key_of(obj) if obj is not None else ""
+        )
 
 
 def _same(old: Object, new: Object) -> bool:

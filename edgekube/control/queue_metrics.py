@@ -1,4 +1,4 @@
-"""Metrics of a work queue (Kubernetes' `workqueue_*`), at a fraction of a microsecond a key."""
+"""Collect the Kubernetes `workqueue_*` metrics, at a cost below one microsecond per key."""
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -7,7 +7,7 @@ from typing import Any, Literal
 from edgekube.lib.metrics import Histogram, MetricFamily, Sample
 
 BUCKETS = tuple(10.0**power for power in range(-8, 2))
-"""Upper bounds, seconds."""
+"""The upper bounds of the histogram buckets, in seconds."""
 
 
 def _durations() -> Histogram:
@@ -16,76 +16,81 @@ def _durations() -> Histogram:
 
 @dataclass(slots=True)
 class QueueMetrics:
-    """Counters and histograms of one queue; times are seconds of any steady clock."""
+    """The counters and histograms of one queue. Times are seconds on any monotonic clock."""
 
     adds: int = 0
     retries: int = 0
-    """Keys asked for after a delay."""
+    """The number of keys that were added with a delay."""
     queue_duration: Histogram = field(default_factory=_durations)
-    """From adding a key to taking it."""
+    """The time from adding a key until a worker takes it."""
     work_duration: Histogram = field(default_factory=_durations)
-    """From taking a key to `done`."""
+    """The time from taking a key until `done` is called."""
     queued: dict[Any, float] = field(default_factory=dict)
     taken: dict[Any, float] = field(default_factory=dict)
 
     def added(self, key: Hashable, now: float) -> None:
-        """Count a key that was added."""
+        """Record that a key was added to the work queue."""
         self.adds += 1
         self.queued[key] = now
 
     def began(self, key: Hashable, now: float) -> None:
-        """Observe how long a key waited: it was taken from the queue."""
+        """Record that a worker took a key, and how long the key was queued."""
         self.queue_duration.observe(now - self.queued.pop(key, now))
         self.taken[key] = now
 
     def ended(self, key: Hashable, now: float) -> None:
-        """Observe how long a key was worked on: it is done."""
+        """Record that a worker finished a key, and how long the processing took."""
         self.work_duration.observe(now - self.taken.pop(key, now))
 
 
 VALUES: Sequence[
     tuple[str, Literal["counter", "gauge"], str, Callable[[int, QueueMetrics, float], float]]
 ] = (
-    ("adds_total", "counter", "Keys added.", lambda _depth, queue, _now: queue.adds),
+    (
+        "adds_total",
+        "counter",
+        "Total number of keys added to the work queue.",
+        lambda _depth, queue, _now: queue.adds,
+    ),
     (
         "retries_total",
         "counter",
-        "Keys added again after a delay.",
+        "Total number of keys added to the work queue with a delay.",
         lambda _depth, queue, _now: queue.retries,
     ),
-    ("depth", "gauge", "Keys that wait.", lambda depth, _queue, _now: depth),
+    ("depth", "gauge", "Current number of keys in the work queue.", lambda depth, _queue, _now: depth),
     (
         "unfinished_work_seconds",
         "gauge",
-        "Seconds of work on keys that are not done.",
+        "Total seconds spent so far on work queue items that are still being processed.",
         lambda _depth, queue, now: sum(now - one for one in queue.taken.values()),
     ),
     (
         "longest_running_processor_seconds",
         "gauge",
-        "Seconds of work on the oldest key that is not done.",
+        "Seconds spent so far on the longest-running work queue item.",
         lambda _depth, queue, now: max((now - one for one in queue.taken.values()), default=0),
     ),
 )
 
 
 def collect_metrics(queues: Iterable[tuple[str, int, QueueMetrics]], now: float) -> Iterator[MetricFamily]:
-    """Yield the metrics of queues (name, depth, metrics)."""
-    every = list(queues)
+    """Yield the metric families for queues, each given as its name, depth and metrics."""
+    all_queues = list(queues)
     for metric, kind, text, value in VALUES:
-        samples = [Sample((name,), value(depth, queue, now)) for name, depth, queue in every]
+        samples = [Sample((name,), value(depth, queue, now)) for name, depth, queue in all_queues]
         yield MetricFamily(f"workqueue_{metric}", kind, text, ("name",), samples)
     yield MetricFamily(
         "workqueue_queue_duration_seconds",
         "histogram",
-        "How long keys wait.",
+        "Seconds that a key stays in the work queue before it is processed.",
         ("name",),
-        [Sample((name,), queue.queue_duration.copy()) for name, _, queue in every],
+        [Sample((name,), queue.queue_duration.copy()) for name, _, queue in all_queues],
     )
     yield MetricFamily(
         "workqueue_work_duration_seconds",
         "histogram",
-        "How long keys are worked on.",
+        "Seconds that it takes to process a work queue item.",
         ("name",),
-        [Sample((name,), queue.work_duration.copy()) for name, _, queue in every],
+        [Sample((name,), queue.work_duration.copy()) for name, _, queue in all_queues],
     )

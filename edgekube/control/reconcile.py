@@ -1,8 +1,7 @@
-"""
-Controller: a work queue, workers and retries around a `reconcile` function (as in controller-runtime).
+"""Run a `reconcile` function with a work queue, workers and retries, like controller-runtime.
 
-Reconciling is level-based: `reconcile` gets the key of an object that may need work, never what happened to it.
-It reads the whole state from its caches, decides, writes, and returns.
+Reconciliation is level-based. `reconcile` receives the key of an object that may need work, never the event
+that changed it. It reads the current state from its caches, computes the changes, writes them and returns.
 """
 
 import asyncio
@@ -26,27 +25,34 @@ K = TypeVar("K", bound=Hashable)
 K_contra = TypeVar("K_contra", bound=Hashable, contravariant=True)
 T = TypeVar("T", bound=Object)
 
-MAX_PROMPT_OBJECTS = 100
-GATHER_SECONDS_PER_OBJECT = 0.001
-MAX_GATHER_SECONDS = 1.0
-"""So a key takes about 1 % of a core for a thousand objects, however fast they change."""
+MAX_UNBATCHED_OBJECTS = 100
+BATCH_SECONDS_PER_OBJECT = 0.001
+MAX_BATCH_SECONDS = 1.0
+"""The longest batching delay.
+
+With these delays, a key that covers a thousand objects uses about 1% of a core, however fast they change.
+"""
 
 
 class TerminalError(EdgekubeError):
-    """An error that retrying cannot mend until the object changes (controller-runtime: TerminalError)."""
+    """An error that a retry cannot fix until the object changes, as in controller-runtime."""
 
 
 class Reconciler(Protocol[K_contra]):
     """The logic of one controller."""
 
     async def reconcile(self, key: K_contra) -> float | None:
-        """Bring the actual state nearer to the object's spec; return seconds until the next try (RequeueAfter), or None."""
+        """Move the actual state of one object toward its desired state.
+
+        Returns:
+            The seconds until the key is reconciled again (RequeueAfter), or None to wait for the next change.
+        """
         ...
 
 
 @dataclass(slots=True)
 class Controller(Generic[K]):
-    """Run a reconciler over a queue with `workers` tasks."""
+    """A control loop that runs a reconciler on the keys of a queue, with `workers` tasks."""
 
     name: str
     reconciler: Reconciler[K]
@@ -58,31 +64,44 @@ class Controller(Generic[K]):
     def watch(
         self, reader: Lister[T], keys: Callable[[T], Iterable[K]], *, size: Callable[[K], int] | None = None
     ) -> None:
-        """Queue `keys(object)` for the old and the new form of every object that changes; see `gather` for `size`."""
-        add = self.queue.add if size is None else lambda key: self.gather(key, size(key))
+        """Enqueue keys whenever an object in a cache changes.
+
+        The controller also waits for this cache to sync before it starts.
+
+        Args:
+            reader: The cache to watch.
+            keys: Returns the keys to reconcile for an object. It is called for both the old and the new
+                version of the object.
+            size: Returns how many objects must be read to reconcile a key. If it is set, `add_batched` delays
+                keys with more objects for longer, so that more changes are handled together.
+        """
+        add = self.queue.add if size is None else lambda key: self.add_batched(key, size(key))
 
         def enqueue(old: T | None, new: T | None) -> None:
-            for form in (old, new):
-                if form is not None:
-                    for key in keys(form):
+            for version in (old, new):
+                if version is not None:
+                    for key in keys(version):
                         add(key)
 
         reader.subscribe(enqueue)
         self.wait_for(reader)
 
-    def gather(self, key: K, size: int) -> None:
-        """Queue a key whose reconcile reads `size` objects: the more, the longer it waits for further changes."""
-        if size <= MAX_PROMPT_OBJECTS:
+    def add_batched(self, key: K, size: int) -> None:
+        """Enqueue a key whose reconciliation reads `size` objects.
+
+        The larger the size, the longer the key is delayed, so that more changes are handled together.
+        """
+        if size <= MAX_UNBATCHED_OBJECTS:
             self.queue.add(key)
         else:
-            self.queue.add_within(key, min(size * GATHER_SECONDS_PER_OBJECT, MAX_GATHER_SECONDS))
+            self.queue.add_within(key, min(size * BATCH_SECONDS_PER_OBJECT, MAX_BATCH_SECONDS))
 
     def wait_for(self, reader: Lister[T]) -> None:
-        """Reconcile nothing before a cache has synced."""
+        """Delay the start of the workers until a cache has synced."""
         self._synced.append(reader.synced)
 
     async def run(self) -> None:
-        """Wait until the caches have synced, then reconcile until cancelled."""
+        """Wait until the caches have synced, then reconcile until canceled."""
         for synced in self._synced:
             await synced.wait()
         stopped = asyncio.Event()
@@ -97,7 +116,8 @@ class Controller(Generic[K]):
                 stopped.set()
 
     async def _work(self, stopped: asyncio.Event, budget: TimeBudget) -> None:
-        # Cancellation alone is not enough: a reconciler's TaskGroup loses it if one of its tasks fails just then.
+        # Cancellation alone is not enough. A reconciler's TaskGroup swallows it if one of its tasks fails at
+        # that moment.
         while not stopped.is_set():
             key = await self.queue.get()
             try:
@@ -108,25 +128,26 @@ class Controller(Generic[K]):
 
     async def _reconcile(self, key: K) -> None:
         try:
-            again = await self.reconciler.reconcile(key)
+            requeue_after = await self.reconciler.reconcile(key)
         except (TerminalError, Invalid) as error:
-            # Retrying soon cannot help; a change of the object will queue it again. Looked at
-            # again late all the same, since what forbade it may not be an object we watch.
+            # An early retry cannot help, and a change to the object enqueues it again. Still retry after a
+            # long delay, because the cause may not be an object that this controller watches.
             log.error("%s: %s: not retrying: %s", self.name, key, error)  # noqa: TRY400 - expected, no traceback
             self.backoff.forget(key)
             self.queue.add_after(key, 300)
         except Conflict:
-            # Somebody was faster; the watch will bring the newer version.
+            # Another client changed the object first. The watch will deliver the newer version.
             self.queue.add_after(key, self.backoff.next(key))
         except (StatusError, Unreachable) as error:
-            # Forbidden too: what forbade it (a quota, a ServiceAccount not made yet) often passes.
+            # Also retry Forbidden. Its cause, such as a quota or a missing ServiceAccount, is often
+            # temporary.
             log.warning("%s: %s: %s", self.name, key, error)
             self.queue.add_after(key, self.backoff.next(key))
         except Exception:
-            # The one place that may catch everything: one bad object must not stop the others.
-            log.exception("%s: %s failed", self.name, key)
+            # Catch every exception here, so that one bad object does not stop the controller.
+            log.exception("%s: reconciling %s failed", self.name, key)
             self.queue.add_after(key, self.backoff.next(key))
         else:
             self.backoff.forget(key)
-            if again is not None:
-                self.queue.add_after(key, again)
+            if requeue_after is not None:
+                self.queue.add_after(key, requeue_after)

@@ -1,8 +1,8 @@
-"""
-Times that objects hold, on a clock that is set while we run.
+"""Correct the timestamps in API objects after the wall clock has jumped.
 
-A board without a clock of its own boots with yesterday's time, and NTP corrects it: what was written a second ago
-then seems a day old. So each step of the wall clock is remembered, told by the monotonic one.
+A board without a real-time clock boots with an old time, which NTP later corrects. A timestamp that was
+written one second ago can then appear to be a day old. This module detects each jump by comparing the wall
+clock with the monotonic clock, and shifts earlier timestamps by the same amount.
 """
 
 from dataclasses import dataclass
@@ -10,14 +10,18 @@ from dataclasses import dataclass
 from edgekube.lib.clock import Clock, parse_time
 
 STEP_SECONDS = 1.0
-"""Less is drift, which NTP corrects without a step."""
+"""The threshold for a clock step. A smaller difference is drift, which NTP corrects gradually."""
 MAX_ERAS = 16
 MAX_FUTURE_TIMES = 4096
 
 
 @dataclass(slots=True)
 class _Era:
-    """A time without steps: monotonic seconds from and to, and how far the wall clock was ahead of them."""
+    """A period during which the wall clock did not jump.
+
+    `begin` and `end` are seconds on the monotonic clock. `offset` is the wall clock minus the monotonic
+    clock.
+    """
 
     begin: float
     end: float
@@ -25,7 +29,10 @@ class _Era:
 
 
 class RecordedTimes:
-    """Places times that were written while we run on the clock as it is now; `tick` are monotonic seconds."""
+    """Corrects earlier timestamps for the jumps that the wall clock has made since then.
+
+    `clock` returns Unix seconds, and `tick` returns monotonic seconds.
+    """
 
     def __init__(self, clock: Clock, tick: Clock) -> None:
         self._clock = clock
@@ -33,53 +40,66 @@ class RecordedTimes:
         now = tick()
         self._eras = [_Era(now, now, clock() - now)]
         self._first_seen: dict[float, float] = {}
-        """When times that lay in the future were first read (monotonic seconds)."""
+        """The monotonic time at which each future timestamp was first read."""
 
     def now(self) -> float:
-        """Return the time, to be recorded: how the clock is set is remembered."""
+        """Return the current Unix time, for use in a new timestamp.
+
+        This also checks whether the wall clock has jumped, so that the timestamp can be corrected later.
+        """
         self._current()
         return self._clock()
 
     def parse(self, text: str) -> float:
-        """Return `past` of an RFC 3339 time; 0.0 for no time."""
+        """Convert an RFC 3339 timestamp to Unix seconds, corrected for jumps of the wall clock.
+
+        Return 0.0 for an empty string.
+        """
         return self.past(parse_time(text)) if text else 0.0
 
-    def past(self, told: float) -> float:
-        """
-        Return the Unix seconds that the clock, as it is set now, showed when something happened at `told`.
+    def past(self, timestamp: float) -> float:
+        """Return the Unix time of a past event, corrected for jumps of the wall clock.
 
-        A time in the future is of a clock that is or was ahead, a node's perhaps: it counts from when it was first read.
+        A timestamp can be in the future if it came from a clock that was ahead, such as a node's clock. In
+        that case, return the time at which this method first received the timestamp.
         """
-        placed = self.place(told)
-        if told not in self._first_seen:
-            if placed <= self._clock() + STEP_SECONDS:
-                return placed
+        corrected = self.place(timestamp)
+        if timestamp not in self._first_seen:
+            if corrected <= self._clock() + STEP_SECONDS:
+                return corrected
             if len(self._first_seen) >= MAX_FUTURE_TIMES:
                 del self._first_seen[next(iter(self._first_seen))]
-            self._first_seen[told] = self._tick()
-        return min(placed, self._first_seen[told] + self.offset())
+            self._first_seen[timestamp] = self._tick()
+        return min(corrected, self._first_seen[timestamp] + self.offset())
 
-    def place(self, told: float) -> float:
-        """Return Unix seconds on the clock as it is set now; what was told before we ran stays as it is. If it was so twice, the later counts."""
+    def place(self, timestamp: float) -> float:
+        """Correct a Unix timestamp for the jumps of the wall clock since it was recorded.
+
+        A timestamp from before this process started is returned unchanged. After a backward jump, the clock
+        shows some times twice. Such a timestamp is assumed to be from after the jump.
+        """
         current = self._current()
         for era in reversed(self._eras):
-            if era.begin - STEP_SECONDS <= told - era.offset <= era.end + STEP_SECONDS:
-                return told if era is current else told - era.offset + current.offset
-        return told
+            if era.begin - STEP_SECONDS <= timestamp - era.offset <= era.end + STEP_SECONDS:
+                return timestamp if era is current else timestamp - era.offset + current.offset
+        return timestamp
 
     def offset(self) -> float:
-        """Return how far the wall clock is ahead of the monotonic one now; a step changes it."""
+        """Return the wall clock minus the monotonic clock, in seconds.
+
+        The value changes whenever the wall clock jumps.
+        """
         return self._current().offset
 
     def _current(self) -> _Era:
         now = self._tick()
         last = self._eras[-1]
         offset = self._clock() - now
-        seen = last.end
+        last_checked = last.end
         last.end = now
         if abs(offset - last.offset) <= STEP_SECONDS:
             last.offset = offset
             return last
-        # The step was made at any time since the last look.
-        self._eras = [*self._eras[1 - MAX_ERAS :], _Era(seen, now, offset)]
+        # The step may have happened at any time since the last check.
+        self._eras = [*self._eras[1 - MAX_ERAS :], _Era(last_checked, now, offset)]
         return self._eras[-1]

@@ -1,4 +1,4 @@
-"""Index of label selectors: finds those that may match an object without trying them all."""
+"""Find the label selectors that may match an object, without evaluating all selectors."""
 
 from collections.abc import Hashable, Iterator
 from typing import Generic, TypeVar
@@ -8,36 +8,50 @@ from edgekube.api.types import meta_v1
 
 K = TypeVar("K", bound=Hashable)
 
-_Place = tuple[str, str, str]
-"""A namespace ("" for any) and a label that is demanded ("", "" for none)."""
+_Bucket = tuple[str, str, str]
+"""A namespace, and the name and value of a required label.
+
+Empty strings mean any namespace or no required label.
+"""
 
 
 class SelectorIndex(Generic[K]):
-    """Keys of selectors by namespace and one label each; `candidates` may name some that do not match."""
+    """An index of selectors by their namespace and one of their required labels.
+
+    `candidates` may return selectors that do not match, so the caller must still evaluate them.
+    """
 
     def __init__(self) -> None:
-        self._places: dict[K, _Place] = {}
-        self._found: dict[_Place, dict[K, None]] = {}
+        self._bucket_by_key: dict[K, _Bucket] = {}
+        self._keys_by_bucket: dict[_Bucket, dict[K, None]] = {}
 
     def put(self, key: K, namespace: str, selector: meta_v1.LabelSelector | None) -> None:
-        """Add or replace a selector for objects of a namespace ("": of any); None matches all."""
+        """Add or replace a selector.
+
+        Args:
+            key: The identifier of the selector, usually the key of its owner.
+            namespace: The namespace that the selector applies to, or "" for all namespaces.
+            selector: The selector. None matches all objects.
+        """
         self.drop(key)
-        demanded = min(selector.match_labels.items(), default=("", "")) if selector is not None else ("", "")
-        place = self._places[key] = (namespace, *demanded)
-        self._found.setdefault(place, {})[key] = None
+        required_label = (
+            min(selector.match_labels.items(), default=("", "")) if selector is not None else ("", "")
+        )
+        bucket = self._bucket_by_key[key] = (namespace, *required_label)
+        self._keys_by_bucket.setdefault(bucket, {})[key] = None
 
     def drop(self, key: K) -> None:
-        """Remove a selector, if it is there."""
-        place = self._places.pop(key, None)
-        if place is not None:
-            held = self._found[place]
-            del held[key]
-            if not held:
-                del self._found[place]
+        """Remove a selector, if it exists."""
+        bucket = self._bucket_by_key.pop(key, None)
+        if bucket is not None:
+            keys = self._keys_by_bucket[bucket]
+            del keys[key]
+            if not keys:
+                del self._keys_by_bucket[bucket]
 
     def candidates(self, namespace: str, labels: Labels) -> Iterator[K]:
-        """Yield every key whose selector may match an object, each once."""
-        for where in (namespace, ""):
-            yield from self._found.get((where, "", ""), ())
+        """Yield the key of each selector that may match an object with this namespace and labels."""
+        for scope in (namespace, ""):
+            yield from self._keys_by_bucket.get((scope, "", ""), ())
             for name, value in labels.items():
-                yield from self._found.get((where, name, value), ())
+                yield from self._keys_by_bucket.get((scope, name, value), ())

@@ -1,4 +1,7 @@
-"""Lets decoded objects share their equal parts: the pods of one owner differ in little but names and addresses."""
+"""Save memory by sharing the equal parts of decoded objects.
+
+For example, the pods of one owner differ in little more than their names and addresses.
+"""
 
 from typing import Any
 
@@ -7,15 +10,18 @@ from msgspec.structs import astuple, force_setattr
 
 
 def share_parts(new: Any, other: Any) -> None:
-    """Replace the parts of the Struct `new` that equal those of `other` by these; its value stays the same."""
-    for name, mine, theirs in zip(new.__struct_fields__, astuple(new), astuple(other), strict=True):
-        if mine is theirs or (kind := type(mine)) is not type(theirs):
+    """Save memory by making two msgspec Structs share the field values that are equal.
+
+    Each such value in `new` is replaced with the object from `other`, so `new` still has the same content.
+    """
+    for name, value, other_value in zip(new.__struct_fields__, astuple(new), astuple(other), strict=True):
+        if value is other_value or (kind := type(value)) is not type(other_value):
             continue
-        if mine == theirs:
-            force_setattr(new, name, theirs)
+        if value == other_value:
+            force_setattr(new, name, other_value)
         elif kind is tuple:
-            for one, another in zip(mine, theirs, strict=False):
-                if isinstance(one, Struct):
-                    share_parts(one, another)
-        elif isinstance(mine, Struct):
-            share_parts(mine, theirs)
+            for item, other_item in zip(value, other_value, strict=False):
+                if isinstance(item, Struct):
+                    share_parts(item, other_item)
+        elif isinstance(value, Struct):
+            share_parts(value, other_value)

@@ -1,4 +1,4 @@
-"""ValidatingAdmissionPolicy status: type errors in the policy's CEL expressions."""
+"""Type-checks the CEL expressions of each ValidatingAdmissionPolicy and reports errors in its status."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -21,30 +21,30 @@ from edgekube.controllers.context import ControllerContext
 from edgekube.lib.json_types import JsonObject
 
 MAX_KINDS = 10
-"""Kinds against which a policy is checked at most."""
+"""The maximum number of kinds that a policy is type-checked against."""
 _META = {"$ref": "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"}
 
 
 class PolicyStatus(msgspec.Struct, frozen=True, rename="camel"):
-    """Fields of the status that this controller reads."""
+    """The fields of a policy's status that this controller reads."""
 
     observed_generation: int = 0
 
 
 class AdmissionPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """Fields of a policy that this controller reads."""
+    """The fields of a ValidatingAdmissionPolicy that this controller reads."""
 
     metadata: meta_v1.ObjectMeta = meta_v1.ObjectMeta()
     spec: JsonObject = {}
     status: PolicyStatus = PolicyStatus()
 
 
-_ROW: AnyResource = VALIDATING_POLICIES
-POLICIES: Resource[AdmissionPolicy] = replace(_ROW, type=AdmissionPolicy)
+_UNTYPED_POLICIES: AnyResource = VALIDATING_POLICIES
+POLICIES: Resource[AdmissionPolicy] = replace(_UNTYPED_POLICIES, type=AdmissionPolicy)
 
 
 def matched_resources(spec: JsonObject, scheme: Scheme) -> list[AnyResource]:
-    """Return the resources that matchConstraints names; rules with a wildcard are ignored."""
+    """Return the resources that a policy's `matchConstraints` lists, ignoring wildcards."""
     found: dict[tuple[str, str, str], AnyResource] = {}
     for rule in spec.get("matchConstraints", {}).get("resourceRules", ()):
         groups = rule.get("apiGroups", ())
@@ -52,37 +52,49 @@ def matched_resources(spec: JsonObject, scheme: Scheme) -> list[AnyResource]:
         if any("*" in name for name in (*groups, *versions)):
             continue
         plurals = [name for name in rule.get("resources", ()) if not {"*", "/"} & set(name)]
-        for place in product(sorted(groups), sorted(versions), sorted(plurals)):
-            row = scheme.by_path(*place)
-            if row is not None and len(found) < MAX_KINDS:
-                found[row.group, row.version, row.kind] = row
+        for path in product(sorted(groups), sorted(versions), sorted(plurals)):
+            resource = scheme.by_path(*path)
+            if resource is not None and len(found) < MAX_KINDS:
+                found[resource.group, resource.version, resource.kind] = resource
     return [found[key] for key in sorted(found)]
 
 
 def type_check_warnings(
     spec: JsonObject, kinds: Mapping[str, CelType], params: CelType
 ) -> Iterator[JsonObject]:
-    """Yield a warning for each expression that has a type error for one of `kinds`."""
+    """Yield a warning for each of a policy's expressions that has a type error.
+
+    Args:
+        spec: The spec of the policy.
+        kinds: The CEL type of each kind that the policy matches, keyed by the name to show in warnings.
+        params: The CEL type of the policy's `params` variable.
+    """
     scopes = {name: _scope(spec, kind, params) for name, kind in kinds.items()}
     for index, validation in enumerate(spec.get("validations", ())):
         for field in ("expression", "messageExpression"):
             text = validation.get(field, "")
             found = [(name, check(text, scope)[1]) for name, scope in scopes.items()]
-            told = "\n".join(f"{name}: {mistakes}\n" for name, mistakes in found if mistakes)
-            if told:
-                yield {"fieldRef": f"spec.validations[{index}].{field}", "warning": told}
+            warning = "\n".join(f"{name}: {errors}\n" for name, errors in found if errors)
+            if warning:
+                yield {"fieldRef": f"spec.validations[{index}].{field}", "warning": warning}
 
 
 def _scope(spec: JsonObject, kind: CelType, params: CelType) -> Mapping[str, CelType]:
-    given = {**SCOPE, "object": kind, "oldObject": kind, "params": params}
+    """Return the CEL type of each variable that an admission policy's expressions can use.
+
+    `kind` is the type of `object` and `oldObject`, and `params` is the type of the policy's parameters.
+    """
+    base_scope = {**SCOPE, "object": kind, "oldObject": kind, "params": params}
     declared: dict[str, CelType] = {}
-    for one in spec.get("variables", ()):
-        declared[one["name"]] = variable(check(one["expression"], with_variables(given, declared))[0])
-    return with_variables(given, declared)
+    for declaration in spec.get("variables", ()):
+        declared[declaration["name"]] = variable(
+            check(declaration["expression"], with_variables(base_scope, declared))[0]
+        )
+    return with_variables(base_scope, declared)
 
 
 class AdmissionPolicyStatusReconciler:
-    """Checks each policy whenever its spec changes."""
+    """Type-checks a ValidatingAdmissionPolicy whenever its spec changes."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.policies = context.informers.of(POLICIES)
@@ -91,21 +103,23 @@ class AdmissionPolicyStatusReconciler:
 
     @cached_property
     def _schemas(self) -> Schemas:
-        """Opened with the first policy: most clusters have none."""
+        """The OpenAPI schemas. They are loaded on first use because most clusters have no policies."""
         return Schemas.load()
 
     async def reconcile(self, key: Key) -> float | None:
-        """Check one policy and write its status."""
+        """Type-check one policy and write the warnings to its status."""
         policy = self.policies.get(key)
         if policy is None or (policy.metadata.generation or 0) <= policy.status.observed_generation:
             return None
-        named = {
-            f"{row.group}/{row.version}, Kind={row.kind}": self._kind(row)
-            for row in matched_resources(policy.spec, self._scheme)
+        kind_types = {
+            f"{resource.group}/{resource.version}, Kind={resource.kind}": self._cel_type_of(resource)
+            for resource in matched_resources(policy.spec, self._scheme)
         }
-        wanted = policy.spec.get("paramKind", {})
-        params = self._scheme.by_kind(wanted.get("apiVersion", ""), wanted.get("kind", ""))
-        found = list(type_check_warnings(policy.spec, named, self._kind(params) if params else DYN))
+        param_kind = policy.spec.get("paramKind", {})
+        params = self._scheme.by_kind(param_kind.get("apiVersion", ""), param_kind.get("kind", ""))
+        found = list(
+            type_check_warnings(policy.spec, kind_types, self._cel_type_of(params) if params else DYN)
+        )
         status = {
             "observedGeneration": policy.metadata.generation,
             "typeChecking": {"expressionWarnings": found or None},
@@ -113,21 +127,22 @@ class AdmissionPolicyStatusReconciler:
         await self._writer.patch(key, {"status": status}, subresource="status")
         return None
 
-    def _kind(self, row: AnyResource) -> CelType:
-        if row.custom is not None:
-            schema = row.custom.schema
+    def _cel_type_of(self, resource: AnyResource) -> CelType:
+        """Return the CEL type of a resource's objects, or `DYN` if its schema is unknown."""
+        if resource.custom is not None:
+            schema = resource.custom.schema
             identity = {"apiVersion": {"type": "string"}, "kind": {"type": "string"}, "metadata": _META}
             schema = {**schema, "properties": {**schema.get("properties", {}), **identity}}
-        elif name := self._schemas.definition_of(row.api_version, row.kind):
+        elif name := self._schemas.definition_of(resource.api_version, resource.kind):
             schema = self._schemas.definition(name)
         else:
             return DYN
-        return type_of_schema(schema, row.kind, self._schemas.definition, root=True) or DYN
+        return type_of_schema(schema, resource.kind, self._schemas.definition, root=True) or DYN
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = AdmissionPolicyStatusReconciler(context)
-    controller = Controller("validatingadmissionpolicy-status", logic)
-    controller.watch(logic.policies, lambda policy: [key_of(policy)])
+    """Create the controller that writes the status of ValidatingAdmissionPolicies."""
+    reconciler = AdmissionPolicyStatusReconciler(context)
+    controller = Controller("validatingadmissionpolicy-status", reconciler)
+    controller.watch(reconciler.policies, lambda policy: [key_of(policy)])
     return controller

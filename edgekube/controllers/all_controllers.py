@@ -1,4 +1,4 @@
-"""Table of all controllers; a new one gets a row here."""
+"""Lists and creates all controllers. To add a controller, add its build function to `CONTROLLERS`."""
 
 from collections.abc import Callable, Sequence
 
@@ -17,14 +17,14 @@ from edgekube.controllers import (
     service_account_tokens,
     ttl_after_finished,
 )
-from edgekube.controllers.certificates import boards, pod_requests
 from edgekube.controllers.certificates import controller as certificates
+from edgekube.controllers.certificates import join_requests, pod_requests
 from edgekube.controllers.cloud import attacher, cloud_nodes, load_balancers, provisioner
 from edgekube.controllers.context import ControllerContext, ControllerOptions, Runnable
 from edgekube.controllers.cronjob import controller as cronjob
 from edgekube.controllers.daemonset import controller as daemonset
 from edgekube.controllers.deployment import controller as deployment
-from edgekube.controllers.devices import claims, device_taint_eviction, gone_drivers, pod_claims, slices
+from edgekube.controllers.devices import claims, device_taint_eviction, pod_claims, removed_drivers, slices
 from edgekube.controllers.disruption import controller as disruption
 from edgekube.controllers.endpoints import controller as endpoints
 from edgekube.controllers.endpoints import mirroring
@@ -89,19 +89,28 @@ CONTROLLERS: Sequence[Callable[[ControllerContext], Runnable]] = (
     service_account_tokens.build,
     certificates.build,
     pod_requests.build,
-    boards.build,
+    join_requests.build,
     slices.build,
-    gone_drivers.build,
+    removed_drivers.build,
     device_taint_eviction.build,
     pod_claims.build,
     claims.build,
-    # Last: it reads the caches that the others made.
+    # The garbage collector must come last because it uses the caches that the other controllers create.
     garbage.build,
 )
 
 
 def build_controllers(client: Client, informers: Informers, options: ControllerOptions) -> list[Runnable]:
-    """Return all controllers; run each in its own task beside `informers.run()`."""
+    """Create all controllers and the event broadcaster that they share.
+
+    Args:
+        client: The API client that the controllers write with.
+        informers: The shared informers. The caller must run `informers.run()`.
+        options: The settings of the controllers.
+
+    Returns:
+        The event broadcaster and the controllers. The caller must run each one in its own task.
+    """
     events = EventBroadcaster(client, options.clock)
     context = ControllerContext(client, informers, options, events)
     return [events, *(make(context) for make in CONTROLLERS)]

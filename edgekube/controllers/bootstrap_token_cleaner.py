@@ -1,6 +1,6 @@
-"""Bootstrap token cleaner: deletes expired bootstrap tokens (pkg/controller/bootstrap/tokencleaner.go)."""
+"""Deletes expired bootstrap tokens, like Kubernetes' pkg/controller/bootstrap/tokencleaner.go."""
 
-from edgekube.api.edge.join_tokens import KEPT_SECONDS, LABEL, TokenTerms
+from edgekube.api.edge.join_tokens import LABEL, RETENTION_SECONDS, TokenTerms
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
@@ -13,27 +13,31 @@ TYPE = "bootstrap.kubernetes.io/token"
 
 
 def expiration_time(secret: core_v1.Secret) -> float | None:
-    """Return when a token expires (Unix seconds): None for never, 0 if the time is invalid."""
+    """Return the Unix time at which a bootstrap token expires.
+
+    Returns:
+        None if the token never expires, or 0 if its expiration time is invalid.
+    """
     return TokenTerms.parse(secret.data).end
 
 
 class BootstrapTokenCleaner:
-    """Deletes the Secrets of expired tokens."""
+    """Deletes the Secrets of expired bootstrap tokens."""
 
     def __init__(self, context: ControllerContext) -> None:
-        # Only these: all Secrets of a cluster are much to remember.
+        # Watch only token Secrets, because caching every Secret in the cluster would use too much memory.
         self.secrets = context.informers.of(core.SECRETS, fields=f"type={TYPE}")
         self._writer = ObjectWriter(context.client, self.secrets)
         self._clock = context.clock
 
     async def reconcile(self, key: Key) -> float | None:
-        """Delete the token if it has expired."""
+        """Delete one bootstrap token if it has expired."""
         secret = self.secrets.get(key)
         due = None if secret is None or key.namespace != NAMESPACE else expiration_time(secret)
         if secret is None or due is None:
             return None
         if LABEL in secret.metadata.labels:
-            due += KEPT_SECONDS
+            due += RETENTION_SECONDS
         if due > self._clock():
             return due - self._clock()
         await self._writer.delete(secret)
@@ -41,8 +45,8 @@ class BootstrapTokenCleaner:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = BootstrapTokenCleaner(context)
-    controller = Controller("token-cleaner", logic)
-    controller.watch(logic.secrets, lambda secret: [key_of(secret)])
+    """Create the controller that deletes expired bootstrap tokens."""
+    reconciler = BootstrapTokenCleaner(context)
+    controller = Controller("token-cleaner", reconciler)
+    controller.watch(reconciler.secrets, lambda secret: [key_of(secret)])
     return controller

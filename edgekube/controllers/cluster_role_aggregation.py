@@ -1,4 +1,4 @@
-"""ClusterRole aggregation controller: rules of ClusterRoles with an aggregationRule."""
+"""Fills in the rules of each ClusterRole that has an `aggregationRule`."""
 
 from collections.abc import Iterable
 
@@ -16,7 +16,7 @@ Role = rbac_v1.ClusterRole
 
 
 def aggregate_rules(role: Role, roles: Iterable[Role]) -> tuple[rbac_v1.PolicyRule, ...]:
-    """Return the rules of all ClusterRoles that a selector matches, without duplicates."""
+    """Return the rules of all ClusterRoles that `role` aggregates, without duplicates."""
     rule = role.aggregation_rule
     selectors = rule.cluster_role_selectors if rule else ()
     found: list[rbac_v1.PolicyRule] = []
@@ -24,7 +24,7 @@ def aggregate_rules(role: Role, roles: Iterable[Role]) -> tuple[rbac_v1.PolicyRu
         if other.metadata.name == role.metadata.name:
             continue
         if any(matches(selector, other.metadata.labels) for selector in selectors):
-            found += [one for one in other.rules if one not in found]
+            found += [policy_rule for policy_rule in other.rules if policy_rule not in found]
     return tuple(found)
 
 
@@ -36,7 +36,7 @@ class ClusterRoleAggregationReconciler:
         self._writer = ObjectWriter(context.client, self.roles)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Update the rules of one ClusterRole."""
+        """Update the rules of one aggregated ClusterRole."""
         role = self.roles.get(key)
         if role is None or role.aggregation_rule is None or role.metadata.deletion_timestamp:
             return None
@@ -51,8 +51,8 @@ class ClusterRoleAggregationReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = ClusterRoleAggregationReconciler(context)
-    controller = Controller("clusterrole-aggregation", logic)
-    controller.watch(logic.roles, logic.keys)
+    """Create the ClusterRole aggregation controller."""
+    reconciler = ClusterRoleAggregationReconciler(context)
+    controller = Controller("clusterrole-aggregation", reconciler)
+    controller.watch(reconciler.roles, reconciler.keys)
     return controller

@@ -1,4 +1,4 @@
-"""ControllerContext: client, informers and options that every controller is built with."""
+"""Defines the API client, informers and options that every controller receives when it is created."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -16,52 +16,65 @@ from edgekube.lib.clock import Clock
 from edgekube.lib.time_zone import local_time_zone
 
 SignCertificate = Callable[[str, Sequence[str], float], bytes]
-"""Signs a certificate request: (base64 PEM request, usages, seconds valid) → PEM certificate. Called in a thread."""
+"""A function that signs a certificate request and returns the PEM certificate.
+
+Its arguments are the base64-encoded PEM request, the key usages and the lifetime in seconds. It is called in
+a worker thread.
+"""
 
 
 SignBoard = Callable[[str, str, bytes], bytes]
-"""Signs both certificates of a board: (Node's name, its identity, PEM request) → PEM. Called in a thread."""
+"""A function that issues the API and broker certificates of a joining node and returns them as PEM.
+
+Its arguments are the node's name, its identity and the PEM request. It is called in a worker thread.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ControllerOptions:
-    """Settings of the controllers, named as kube-controller-manager's flags."""
+    """The settings of the controllers, named after the flags of kube-controller-manager."""
 
     cluster_cidr: str = "10.42.0.0/16"
-    """CIDR of all pod addresses; dual-stack clusters have an IPv4 and an IPv6 CIDR, separated by a comma."""
+    """The CIDR of all pod addresses.
+
+    A dual-stack cluster has an IPv4 and an IPv6 CIDR, separated by a comma.
+    """
     node_cidr_mask_size: int = 24
-    """Prefix length of a node's pod CIDR."""
+    """The prefix length of each node's IPv4 pod CIDR."""
     node_cidr_mask_size_ipv6: int = 64
-    """Prefix length of a node's IPv6 pod CIDR."""
+    """The prefix length of each node's IPv6 pod CIDR."""
     root_ca: str = ""
-    """PEM of the CA that signed the API server's certificate; "" publishes no kube-root-ca.crt."""
+    """The PEM certificate of the API server's CA. If it is empty, kube-root-ca.crt is not published."""
     node_monitor_grace_seconds: float = 40.0
-    """Time without a renewed Lease after which a node's status is Unknown."""
+    """The time that a node can go without renewing its Lease before its status becomes Unknown."""
     terminated_pod_gc_threshold: int = 1000
-    """Terminated pods that may exist before the oldest are deleted."""
+    """The number of terminated pods that can exist before the oldest ones are deleted."""
     sign: SignCertificate | None = None
-    """Signs certificate requests with the cluster's CA; None: requests are not signed."""
+    """The function that signs certificate requests with the cluster's CA. None disables signing."""
     sign_board: SignBoard | None = None
-    """Signs the requests of boards that join; None: none can join."""
+    """The function that signs the certificate requests of joining nodes. If it is None, no node can join."""
     cloud: CloudProvider | None = None
-    """Provider of load balancers and instance metadata."""
+    """The cloud provider, which supplies load balancers and instance metadata."""
     server_ports: frozenset[int] = frozenset({6443, 8883})
-    """TCP ports that API servers and brokers listen on."""
+    """The TCP ports that the API servers and MQTT brokers listen on."""
     time_zone: tzinfo = field(default_factory=local_time_zone)
-    """Of CronJobs that name none."""
+    """The time zone for CronJobs that do not set `spec.timeZone`."""
     clock: Clock = time.time
     tick: Clock = time.monotonic
-    """Returns seconds that only grow: what durations are counted by, for a board's clock is set while it runs."""
+    """The monotonic clock. Durations use it because a board's wall clock can be set while it is running."""
     is_connected: Callable[[str], bool] = field(default=lambda _node: False)
-    """Tells whether a node has a connection: it lives then, however late its Lease is renewed."""
+    """Returns whether a node is connected.
+
+    A connected node counts as alive even if its Lease renewal is late.
+    """
     pod_lease_age: Callable[[str], float] = field(default=lambda _node: 0.0)
-    """Returns the seconds since a lease of any pod on a node was last renewed (`when-cut-off: stop`)."""
+    """Returns the seconds since a node last renewed the lease of any pod with `when-cut-off: stop`."""
     scheme: Scheme = field(default_factory=Scheme)
 
 
 @dataclass(frozen=True, slots=True)
 class ControllerContext:
-    """Client, shared informers, options and event broadcaster."""
+    """The API client, informers, options and event broadcaster that all controllers share."""
 
     client: Client
     informers: Informers
@@ -70,27 +83,31 @@ class ControllerContext:
 
     @property
     def clock(self) -> Clock:
-        """Returns Unix seconds, for people to read."""
+        """The wall clock, in Unix seconds. Use it for timestamps that people read."""
         return self.options.clock
 
     @property
     def tick(self) -> Clock:
-        """Returns monotonic seconds, for durations."""
+        """The monotonic clock, in seconds. Use it to measure durations."""
         return self.options.tick
 
     def recorded_times(self) -> RecordedTimes:
-        """Return what reads the times in objects, for durations: the clock may be set after they were written."""
+        """Create a timestamp parser that compensates for changes of the wall clock.
+
+        Use it to compute durations from the timestamps in objects, because the clock may have been set after
+        they were written.
+        """
         return RecordedTimes(self.options.clock, self.options.tick)
 
 
 class Runnable(Protocol):
-    """A task that the server runs until it stops (controller-runtime: Runnable)."""
+    """A task that runs until the server stops, like `Runnable` in controller-runtime."""
 
     @property
     def name(self) -> str:
-        """Name for logs and tasks."""
+        """The name used in log messages and for the asyncio task."""
         ...
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Run until the task is canceled."""
         ...

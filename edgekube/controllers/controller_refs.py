@@ -1,4 +1,8 @@
-"""Controller references: adopt matching orphans, release objects that no longer match (ControllerRefManager)."""
+"""Manages the owner references that link pods and other objects to the workload that controls them.
+
+A workload adopts objects that match its selector and have no controller. It releases objects that no longer
+match. This follows Kubernetes' ControllerRefManager.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -20,7 +24,7 @@ T = TypeVar("T", bound=Object)
 
 @dataclass(frozen=True, slots=True)
 class OwnershipPlan(Generic[T]):
-    """Objects already `owned`, orphans to `adopt`, and owned ones to `release`."""
+    """The objects that a workload keeps, the orphans that it adopts, and the objects that it releases."""
 
     owned: tuple[T, ...]
     adopt: tuple[T, ...]
@@ -42,25 +46,37 @@ def is_controlled_by(obj: Object, owner: Object) -> bool:
 
 
 def owner_or_namespace(obj: Object) -> Iterable[str]:
-    """Index by uid of the controller, or by namespace for objects without one; the two never collide."""
+    """Return an object's index key: the UID of its controller, or its namespace if it has none.
+
+    The two kinds of key never collide, so one index finds both owned objects and orphans.
+    """
     reference = get_controller_of(obj)
     return [reference.uid if reference else obj.metadata.namespace]
 
 
 def is_outside_replica_sets(obj: Object) -> bool:
-    """Tell whether no ReplicaSet controls `obj`. Most pods have one, and so mean nothing to other workloads."""
+    """Return whether an object is not controlled by a ReplicaSet.
+
+    Most pods belong to a ReplicaSet. The controllers of other workloads use this filter to skip them.
+    """
     reference = get_controller_of(obj)
     return reference is None or reference.kind != "ReplicaSet"
 
 
 def count_owned(owners: Lister[Object], owned: Index[Any, str], key: Key) -> int:
-    """Return how many objects the owner of that key controls; `owned` is an index by `owner_or_namespace`."""
+    """Return the number of objects that a workload controls, or 0 if the workload does not exist.
+
+    Args:
+        owners: The cache of workloads.
+        owned: The controlled objects, indexed by `owner_or_namespace`.
+        key: The key of the workload.
+    """
     owner = owners.get(key)
     return owned.count(owner.metadata.uid) if owner is not None else 0
 
 
 def owner_keys(obj: Object, kind: str) -> Iterable[Key]:
-    """Return the key of the controller of `obj` if it is of that kind."""
+    """Return a list with the key of an object's controller, or an empty list if it is not a `kind`."""
     reference = get_controller_of(obj)
     return [Key(obj.metadata.namespace, reference.name)] if reference and reference.kind == kind else []
 
@@ -72,8 +88,7 @@ def owner_or_adopter_keys(
     by_namespace: Index[T, str],
     selector_of: Callable[[T], meta_v1.LabelSelector | None],
 ) -> Iterable[Key]:
-    """
-    Return the keys of the workloads to reconcile when an object changes.
+    """Return the keys of the workloads to reconcile when an object changes.
 
     That is the object's controller, or every workload that could adopt the object if it has no controller.
 
@@ -104,36 +119,47 @@ def controller_reference(owner: InvolvedObject) -> meta_v1.OwnerReference:
 def plan_ownership(
     owner: Object, selector: meta_v1.LabelSelector, candidates: Iterable[T]
 ) -> OwnershipPlan[T]:
-    """Decide which of `candidates` the owner keeps, adopts and releases; objects of other controllers are ignored."""
-    mine: list[T] = []
+    """Decide which objects a workload keeps, adopts and releases.
+
+    Args:
+        owner: The workload. If it is being deleted, it neither adopts nor releases objects.
+        selector: The workload's label selector.
+        candidates: The objects to consider. Objects that have a different controller are ignored.
+    """
+    owned: list[T] = []
     adopt: list[T] = []
     release: list[T] = []
-    going = bool(owner.metadata.deletion_timestamp)
-    kept = None
+    owner_is_terminating = bool(owner.metadata.deletion_timestamp)
+    last_owned_metadata = None
     for obj in candidates:
-        # Replicas are alike in all that counts here.
-        traits = (obj.metadata.owner_references, obj.metadata.labels, obj.metadata.annotations)
-        if traits == kept:
-            mine.append(obj)
+        # Replicas usually have identical metadata, so reuse the result for the last owned object.
+        metadata = (obj.metadata.owner_references, obj.metadata.labels, obj.metadata.annotations)
+        if metadata == last_owned_metadata:
+            owned.append(obj)
             continue
         reference = get_controller_of(obj)
-        fits = matches(selector, obj.metadata.labels) and not is_mirror_pod(obj)
+        is_match = matches(selector, obj.metadata.labels) and not is_mirror_pod(obj)
         if reference is not None and reference.uid == owner.metadata.uid:
-            if fits or going:
-                mine.append(obj)
-                kept = traits
+            if is_match or owner_is_terminating:
+                owned.append(obj)
+                last_owned_metadata = metadata
             elif not obj.metadata.deletion_timestamp or obj.metadata.finalizers:
                 release.append(obj)
-        elif reference is None and fits and not going and not obj.metadata.deletion_timestamp:
+        elif (
+            reference is None
+            and is_match
+            and not owner_is_terminating
+            and not obj.metadata.deletion_timestamp
+        ):
             adopt.append(obj)
-    return OwnershipPlan(tuple(mine), tuple(adopt), tuple(release))
+    return OwnershipPlan(tuple(owned), tuple(adopt), tuple(release))
 
 
 class LiveReader(Protocol):
-    """Reads owners from the API instead of the cache."""
+    """Reads objects from the API server, bypassing the cache."""
 
     async def get_live(self, key: Key) -> Object | None:
-        """Return the object; None when it does not exist."""
+        """Return the object from the API server, or None if it does not exist."""
         ...
 
 
@@ -146,17 +172,22 @@ async def claim_objects(
     objects: ObjectWriter[T],
     finalizer: str = "",
 ) -> Sequence[T]:
-    """
-    Adopt and release objects; return those that `owner` controls afterwards.
+    """Adopt and release objects for a workload, and return those that it controls afterward.
 
-    Its controller's `finalizer`, if it has one, comes and goes with the owner reference.
+    Args:
+        owner: The workload.
+        selector: The workload's label selector.
+        candidates: The objects that the workload owns or could adopt.
+        owners: Reads the workload from the API server, to confirm that it still exists before it adopts.
+        objects: Patches the candidates.
+        finalizer: A finalizer to add to adopted objects and remove from released ones, or "" for none.
     """
     claimed = plan_ownership(owner, selector, candidates)
     for obj in claimed.release:
         await objects.patch(key_of(obj), release_patch(obj, owner, finalizer))
     if not claimed.adopt:
         return claimed.owned
-    # The cache may be stale: an owner that is being deleted must not adopt.
+    # The cache may be stale. Check the live owner, because an owner that is being deleted must not adopt.
     live = await owners.get_live(key_of(owner))
     if live is None or live.metadata.uid != owner.metadata.uid or live.metadata.deletion_timestamp:
         return claimed.owned
@@ -169,7 +200,13 @@ async def claim_objects(
 def references_patch(
     obj: Object, references: Iterable[meta_v1.OwnerReference], finalizers: Iterable[str] | None = None
 ) -> dict[str, Any]:
-    """Return a merge patch that sets owner references, and finalizers if given, of exactly this version of `obj`."""
+    """Return a merge patch that replaces an object's owner references.
+
+    Args:
+        obj: The object to patch. The patch fails if the object has changed since this version.
+        references: The new owner references.
+        finalizers: The new finalizers, or None to leave them unchanged.
+    """
     changes = {} if finalizers is None else {"finalizers": list(finalizers)}
     return {
         "metadata": {
@@ -182,13 +219,25 @@ def references_patch(
 
 
 def adoption_patch(obj: Object, owner: InvolvedObject, finalizer: str = "") -> dict[str, Any]:
-    """Return a merge patch that makes `owner` the controller of `obj`."""
+    """Return a merge patch that makes `owner` the controller of `obj`.
+
+    Args:
+        obj: The object to adopt.
+        owner: The adopting workload.
+        finalizer: A finalizer to add as well, or "" for none.
+    """
     references = (*obj.metadata.owner_references, controller_reference(owner))
     return references_patch(obj, references, {*obj.metadata.finalizers, finalizer} if finalizer else None)
 
 
 def release_patch(obj: Object, owner: Object, finalizer: str = "") -> dict[str, Any]:
-    """Return a merge patch that removes `owner` from the owner references of `obj`."""
+    """Return a merge patch that removes `owner` from the owner references of `obj`.
+
+    Args:
+        obj: The object to release.
+        owner: The workload that controls it.
+        finalizer: A finalizer to remove as well, or "" for none.
+    """
     references = (r for r in obj.metadata.owner_references if r.uid != owner.metadata.uid)
-    left = [name for name in obj.metadata.finalizers if name != finalizer]
-    return references_patch(obj, references, left if finalizer else None)
+    remaining = [name for name in obj.metadata.finalizers if name != finalizer]
+    return references_patch(obj, references, remaining if finalizer else None)

@@ -1,7 +1,7 @@
-"""
-ControllerRevisions: the history of a StatefulSet's or DaemonSet's pod template (pkg/controller/history).
+"""Records the pod template history of StatefulSets and DaemonSets in ControllerRevisions.
 
-A revision holds a strategic merge patch that restores the template; `kubectl rollout undo` sends it.
+Each revision holds a strategic merge patch that restores one template. `kubectl rollout undo` sends that
+patch. This follows Kubernetes' pkg/controller/history.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -31,11 +31,11 @@ DEFAULT_HISTORY_LIMIT = 10
 
 
 class RevisionedSpec(Protocol):
-    """Fields of a spec with a revision history."""
+    """The fields of a workload's spec that its revision history depends on."""
 
     @property
     def selector(self) -> meta_v1.LabelSelector:
-        """Selects pods and revisions."""
+        """The label selector for the workload's pods and ControllerRevisions."""
         ...
 
     @property
@@ -45,37 +45,36 @@ class RevisionedSpec(Protocol):
 
     @property
     def revision_history_limit(self) -> int | None:
-        """Old revisions to keep; None means 10."""
+        """The number of old revisions to keep. None means 10."""
         ...
 
 
 class RevisionedWorkload(InvolvedObject, Protocol):
-    """A StatefulSet or DaemonSet."""
+    """A workload that keeps its history in ControllerRevisions: a StatefulSet or a DaemonSet."""
 
     @property
     def spec(self) -> RevisionedSpec:
-        """Template, selector and history limit."""
+        """The workload's pod template, selector and revision history limit."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class RevisionHistory:
-    """Revisions of a workload: the one of its current template, and older ones."""
+    """A workload's ControllerRevisions, split into the current one and the older ones."""
 
     current: apps_v1.ControllerRevision
-    """Revision of the current template; it has the highest `revision` number."""
+    """The revision of the current template. It has the highest `revision` number."""
     create: bool = False
     renumber: bool = False
     old: tuple[apps_v1.ControllerRevision, ...] = ()
-    """Other revisions, oldest first."""
+    """The other revisions, oldest first."""
 
 
 def template_patch(template: core_v1.PodTemplateSpec) -> dict[str, Any]:
-    """
-    Return the patch that restores `template`.
+    """Return the strategic merge patch that restores a pod template.
 
-    Its keys are sorted, as Go writes them: `kubectl rollout undo` compares bytes to see that there is
-    nothing to undo.
+    The keys are sorted as Go sorts them, because `kubectl rollout undo` compares patches byte by byte to
+    detect that there is nothing to undo.
     """
     return {"spec": {"template": {"$patch": "replace", **msgspec.to_builtins(template, order="sorted")}}}
 
@@ -89,31 +88,48 @@ def revision_template(revision: apps_v1.ControllerRevision) -> core_v1.PodTempla
 def plan_history(
     owner: RevisionedWorkload, known: Iterable[apps_v1.ControllerRevision], collisions: int
 ) -> RevisionHistory:
-    """Return the history with the current template as its newest revision, created or renumbered if necessary."""
+    """Plan a workload's history so that its current template is the newest revision.
+
+    Args:
+        owner: The StatefulSet or DaemonSet.
+        known: The ControllerRevisions that it controls.
+        collisions: Its `status.collisionCount`, which affects the name of a new revision.
+
+    Returns:
+        The history, with flags that say whether the current revision must be created or renumbered.
+    """
     ordered = sorted(known, key=lambda r: (r.revision or 0, r.metadata.creation_timestamp, r.metadata.name))
     desired = msgspec.json.decode(msgspec.json.encode(template_patch(owner.spec.template)))
     number = (ordered[-1].revision or 0) + 1 if ordered else 1
     same = [revision for revision in ordered if revision.data == desired]
     if not same:
-        return RevisionHistory(_new(owner, desired, number, collisions), create=True, old=tuple(ordered))
+        return RevisionHistory(
+            _new_revision(owner, desired, number, collisions), create=True, old=tuple(ordered)
+        )
     found = same[-1]
     old = tuple(revision for revision in ordered if revision is not found)
     if found is ordered[-1]:
         return RevisionHistory(found, old=old)
-    # A rollback: the old revision becomes the newest.
+    # This is a rollback, so the old revision gets the highest number.
     return RevisionHistory(msgspec.structs.replace(found, revision=number), renumber=True, old=old)
 
 
 def revisions_to_delete(
     history: RevisionHistory, limit: int | None, live: Collection[str]
 ) -> Sequence[apps_v1.ControllerRevision]:
-    """Return the oldest revisions over the limit that no pod uses; `live` are the names of those in use."""
-    idle = [revision for revision in history.old if revision.metadata.name not in live]
+    """Return the oldest unused revisions that exceed the history limit.
+
+    Args:
+        history: The workload's revisions.
+        limit: The workload's `revisionHistoryLimit`, or None for the default.
+        live: The names of the revisions that pods still use.
+    """
+    unused = [revision for revision in history.old if revision.metadata.name not in live]
     keep = DEFAULT_HISTORY_LIMIT if limit is None else limit
-    return idle[: max(0, len(idle) - keep)]
+    return unused[: max(0, len(unused) - keep)]
 
 
-def _new(
+def _new_revision(
     owner: RevisionedWorkload, data: dict[str, Any], number: int, collisions: int
 ) -> apps_v1.ControllerRevision:
     label = safe_hash(msgspec.json.encode(data, order="deterministic"), collisions)
@@ -146,7 +162,16 @@ class ControllerRevisions:
     async def sync(
         self, owner: RevisionedWorkload, collisions: int, owners: ObjectWriter[Any]
     ) -> tuple[RevisionHistory, int]:
-        """Write the history of `owner`; return it and the new collision count."""
+        """Create or renumber the ControllerRevision for a workload's current template.
+
+        Args:
+            owner: The StatefulSet or DaemonSet.
+            collisions: Its `status.collisionCount`.
+            owners: Reads the workload from the API server before it adopts revisions.
+
+        Returns:
+            The updated history and the new collision count.
+        """
         candidates = (
             *self._by_owner.of(owner.metadata.uid),
             *self._by_owner.of(owner.metadata.namespace),
@@ -182,6 +207,12 @@ class ControllerRevisions:
     async def truncate(
         self, owner: RevisionedWorkload, history: RevisionHistory, live: Collection[str]
     ) -> None:
-        """Delete revisions over revisionHistoryLimit."""
+        """Delete a workload's unused revisions that exceed its `revisionHistoryLimit`.
+
+        Args:
+            owner: The StatefulSet or DaemonSet.
+            history: The history that `sync` returned.
+            live: The names of the revisions that pods still use.
+        """
         for revision in revisions_to_delete(history, owner.spec.revision_history_limit, live):
             await self._writer.delete(revision)

@@ -1,4 +1,7 @@
-"""Ephemeral volume controller: claims of generic ephemeral volumes, owned by their pod (KEP-1698)."""
+"""Creates a PersistentVolumeClaim for each generic ephemeral volume of a pod (KEP-1698).
+
+The pod owns the claim, so the claim is deleted together with the pod.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -17,14 +20,14 @@ from edgekube.controllers.pods import is_active
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Claims to create, and names of claims that belong to something else."""
+    """The claims to create for a pod, and the names of existing claims that the pod does not own."""
 
     create: tuple[core_v1.PersistentVolumeClaim, ...]
     foreign: tuple[str, ...]
 
 
 def ephemeral_volumes_of(pod: core_v1.Pod) -> Iterable[core_v1.Volume]:
-    """Return the pod's generic ephemeral volumes."""
+    """Return a pod's generic ephemeral volumes, or none if the pod is finished or terminating."""
     if not is_active(pod):
         return ()
     return [
@@ -33,14 +36,14 @@ def ephemeral_volumes_of(pod: core_v1.Pod) -> Iterable[core_v1.Volume]:
 
 
 def plan(pod: core_v1.Pod, claims: dict[str, core_v1.PersistentVolumeClaim]) -> Plan:
-    """Plan the claims of a pod; `claims` are the existing ones by name."""
+    """Decide which claims to create for a pod, given the existing claims by name."""
     create = []
     foreign = []
     for volume in ephemeral_volumes_of(pod):
         name = f"{pod.metadata.name}-{volume.name}"
         existing = claims.get(name)
         if existing is None:
-            create.append(_claim(pod, volume, name))
+            create.append(_new_claim(pod, volume, name))
             continue
         owner = get_controller_of(existing)
         if owner is None or owner.uid != pod.metadata.uid:
@@ -48,7 +51,7 @@ def plan(pod: core_v1.Pod, claims: dict[str, core_v1.PersistentVolumeClaim]) -> 
     return Plan(tuple(create), tuple(foreign))
 
 
-def _claim(pod: core_v1.Pod, volume: core_v1.Volume, name: str) -> core_v1.PersistentVolumeClaim:
+def _new_claim(pod: core_v1.Pod, volume: core_v1.Volume, name: str) -> core_v1.PersistentVolumeClaim:
     template = volume.ephemeral.volume_claim_template if volume.ephemeral else None
     assert template is not None
     meta = template.metadata or meta_v1.ObjectMeta()
@@ -65,7 +68,7 @@ def _claim(pod: core_v1.Pod, volume: core_v1.Volume, name: str) -> core_v1.Persi
 
 
 class EphemeralVolumeReconciler:
-    """Creates the claims of pods' ephemeral volumes."""
+    """Creates PersistentVolumeClaims for the generic ephemeral volumes of pods."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.pods = context.informers.subset(core.PODS, has_volume_claims)
@@ -74,17 +77,20 @@ class EphemeralVolumeReconciler:
         self._events = context.events.recorder("ephemeral_volume")
 
     async def reconcile(self, key: Key) -> float | None:
-        """Create the missing claims of one pod."""
+        """Create the missing ephemeral volume claims of one pod."""
         pod = self.pods.get(key)
         if pod is None:
             return None
         names = [f"{key.name}-{volume.name}" for volume in ephemeral_volumes_of(pod)]
         found = {name: claim for name in names if (claim := self.claims.get(Key(key.namespace, name)))}
-        decided = plan(pod, found)
-        for name in decided.foreign:
-            why = f'PVC "{key.namespace}/{name}" was not created for pod "{key.namespace}/{key.name}" (pod is not owner)'
-            self._events.warning(pod, "FailedBinding", f"ephemeral volume controller: {why}")
-        for claim in decided.create:
+        planned = plan(pod, found)
+        for name in planned.foreign:
+            message = (
+                f'PVC "{key.namespace}/{name}" was not created for pod "{key.namespace}/{key.name}" '
+                "(pod is not owner)"
+            )
+            self._events.warning(pod, "FailedBinding", f"ephemeral volume controller: {message}")
+        for claim in planned.create:
             try:
                 await self._writer.create(claim)
             except AlreadyExists:
@@ -93,15 +99,15 @@ class EphemeralVolumeReconciler:
         return None
 
 
-def _of_claim(claim: core_v1.PersistentVolumeClaim) -> Iterable[Key]:
+def _owner_pod_keys(claim: core_v1.PersistentVolumeClaim) -> Iterable[Key]:
     owner = get_controller_of(claim)
     return [Key(claim.metadata.namespace, owner.name)] if owner is not None and owner.kind == "Pod" else []
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = EphemeralVolumeReconciler(context)
-    controller = Controller("ephemeral-volume", logic)
-    controller.watch(logic.pods, lambda pod: [key_of(pod)] if ephemeral_volumes_of(pod) else [])
-    controller.watch(logic.claims, _of_claim)
+    """Create the ephemeral volume controller."""
+    reconciler = EphemeralVolumeReconciler(context)
+    controller = Controller("ephemeral-volume", reconciler)
+    controller.watch(reconciler.pods, lambda pod: [key_of(pod)] if ephemeral_volumes_of(pod) else [])
+    controller.watch(reconciler.claims, _owner_pod_keys)
     return controller

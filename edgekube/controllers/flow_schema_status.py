@@ -1,4 +1,4 @@
-"""FlowSchema status: the Dangling condition, true while the priority level does not exist."""
+"""Sets the Dangling condition of each FlowSchema, which is true if its priority level does not exist."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -18,7 +18,7 @@ DANGLING = "Dangling"
 
 
 class FlowControlObject(msgspec.Struct, frozen=True, kw_only=True):
-    """Fields of a FlowSchema or PriorityLevelConfiguration that this controller reads."""
+    """The fields of a FlowSchema or PriorityLevelConfiguration that this controller reads."""
 
     metadata: meta_v1.ObjectMeta = meta_v1.ObjectMeta()
     spec: JsonObject = {}
@@ -26,29 +26,35 @@ class FlowControlObject(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def level(self) -> str:
-        """Name of the FlowSchema's priority level."""
+        """The name of the priority level that the FlowSchema references."""
         name: str = self.spec.get("priorityLevelConfiguration", {}).get("name", "")
         return name
 
 
-def _typed(row: AnyResource) -> Resource[FlowControlObject]:
-    return replace(row, type=FlowControlObject)
+def _typed(resource: AnyResource) -> Resource[FlowControlObject]:
+    return replace(resource, type=FlowControlObject)
 
 
 def conditions(schema: FlowControlObject, *, found: bool, now: str) -> Sequence[JsonObject] | None:
-    """Return the new conditions; None if they are up to date."""
+    """Return a FlowSchema's new conditions, or None if they are already up to date.
+
+    Args:
+        schema: The FlowSchema.
+        found: Whether its priority level exists.
+        now: The current time in RFC 3339 format.
+    """
     desired = {
         "status": "False" if found else "True",
         "reason": "Found" if found else "NotFound",
         "message": f'This FlowSchema references the PriorityLevelConfiguration object named "{schema.level}" '
         + ("and it exists" if found else "but there is no such object"),
     }
-    held = schema.status.get("conditions") or []
-    old: JsonObject = next((one for one in held if one["type"] == DANGLING), {})
+    current = schema.status.get("conditions") or []
+    old: JsonObject = next((condition for condition in current if condition["type"] == DANGLING), {})
     if desired.items() <= old.items():
         return None
     since = old["lastTransitionTime"] if old.get("status") == desired["status"] else now
-    others = [one for one in held if one["type"] != DANGLING]
+    others = [condition for condition in current if condition["type"] != DANGLING]
     return [*others, {"type": DANGLING, "lastTransitionTime": since, **desired}]
 
 
@@ -62,7 +68,7 @@ class FlowSchemaStatusReconciler:
         self._clock = context.clock
 
     async def reconcile(self, key: Key) -> float | None:
-        """Update one FlowSchema."""
+        """Update the Dangling condition of one FlowSchema."""
         schema = self.schemas.get(key)
         if schema is None or schema.metadata.deletion_timestamp:
             return None
@@ -73,14 +79,14 @@ class FlowSchemaStatusReconciler:
         return None
 
     def schemas_of_level(self, level: FlowControlObject) -> list[Key]:
-        """Return the keys of the FlowSchemas with a priority level."""
+        """Return the keys of the FlowSchemas that reference the given priority level."""
         return [key_of(schema) for schema in self.schemas if schema.level == level.metadata.name]
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = FlowSchemaStatusReconciler(context)
-    controller = Controller("flowschema-status", logic)
-    controller.watch(logic.schemas, lambda schema: [key_of(schema)])
-    controller.watch(logic.levels, logic.schemas_of_level)
+    """Create the controller that writes the status of FlowSchemas."""
+    reconciler = FlowSchemaStatusReconciler(context)
+    controller = Controller("flowschema-status", reconciler)
+    controller.watch(reconciler.schemas, lambda schema: [key_of(schema)])
+    controller.watch(reconciler.levels, reconciler.schemas_of_level)
     return controller

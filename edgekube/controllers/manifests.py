@@ -1,8 +1,13 @@
-"""
-Applies the files of a server's `manifests` folder, at its start and when they change (k3s: "Auto-Deploying Manifests").
+"""Applies the files in a server's `manifests` directory at startup and whenever they change.
 
-An object that is taken out of a file is deleted; a file that is removed or emptied leaves its objects, and one beside
-which there is a `<file>.skip` is not read. A ConfigMap in kube-system lists what a file made, and gets its events.
+This follows "Auto-Deploying Manifests" in k3s:
+
+- Removing an object from a file deletes the object from the cluster.
+- Deleting or emptying a file leaves its objects in the cluster.
+- A file is ignored if `<file>.skip` exists next to it.
+
+Each file has a ConfigMap in kube-system that lists the objects created from it. Events about the file are
+recorded on that ConfigMap.
 """
 
 import asyncio
@@ -29,21 +34,23 @@ from edgekube.lib.formats import yaml
 
 log = logging.getLogger(__name__)
 
-OWNER = "edgekube.io/manifest"
-"""Annotation: the file that an object comes from."""
-LOOK_SECONDS = 5.0
-FIRST = ("CustomResourceDefinition", "Namespace")
+MANIFEST_ANNOTATION = "edgekube.io/manifest"
+"""The annotation that names the manifest file that an object came from."""
+POLL_INTERVAL_SECONDS = 5.0
+KINDS_APPLIED_FIRST = ("CustomResourceDefinition", "Namespace")
 HINTS = {"HelmChart": ": install the chart with helm, or put the output of `helm template` here"}
 
 
-class _Head(msgspec.Struct, rename="camel"):
+class _ObjectHeader(msgspec.Struct, rename="camel"):
+    """The type and metadata of an object in a manifest."""
+
     api_version: str
     kind: str
     metadata: meta_v1.ObjectMeta
 
 
-class _Ref(NamedTuple):
-    """An object, in whichever version of its group."""
+class _ObjectRef(NamedTuple):
+    """Identifies an object independently of its API version."""
 
     group: str
     kind: str
@@ -52,7 +59,7 @@ class _Ref(NamedTuple):
 
 
 class ManifestDeployer:
-    """Follows one folder."""
+    """Polls one directory and applies the manifests in it."""
 
     def __init__(self, folder: Path, client: Client, *, scheme: Scheme, events: EventBroadcaster) -> None:
         self._folder = folder
@@ -61,25 +68,34 @@ class ManifestDeployer:
         self._events = events.recorder("deploy")
         self._seen: dict[str, object] | None = None
         self._due: dict[str, float] = {}
-        """Files that are to be applied, and from when on."""
+        """The files that are waiting to be applied, each with the earliest time for its next attempt."""
         self._backoff = Backoff[str](first=1.0)
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Poll the manifests directory until the task is canceled."""
         self._folder.mkdir(exist_ok=True)
         while True:
-            await self.look(asyncio.get_running_loop().time())
-            await asyncio.sleep(LOOK_SECONDS)
+            await self.poll(asyncio.get_running_loop().time())
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
-    async def look(self, now: float) -> None:
-        """Apply what has changed and then stayed as it is for one look: a file may be half written."""
-        before = self._seen
-        self._seen = await asyncio.to_thread(self._files)
-        changed = {name: now for name, mark in self._seen.items() if (before or {}).get(name) != mark}
+    async def poll(self, now: float) -> None:
+        """Scan the manifests directory once, and apply the files that changed or need a retry.
+
+        After a change, nothing is applied until a later scan finds no more changes, because a file may be
+        only partly written.
+
+        Args:
+            now: The time on the event loop's clock, in seconds.
+        """
+        previous = self._seen
+        self._seen = await asyncio.to_thread(self._scan_files)
+        changed = {
+            name: now for name, fingerprint in self._seen.items() if (previous or {}).get(name) != fingerprint
+        }
         self._due = {name: at for name, at in self._due.items() if name in self._seen} | changed
-        if changed and before is not None:
+        if changed and previous is not None:
             return
-        # All are applied before any is pruned: an object may have moved to another file.
+        # Apply all files before pruning any, because an object may have moved to another file.
         applied = {name: await self._apply_file(name) for name, at in sorted(self._due.items()) if at <= now}
         for name, objects in applied.items():
             if objects is None:
@@ -90,110 +106,135 @@ class ManifestDeployer:
             self._backoff.forget(name)
             del self._due[name]
 
-    def _files(self) -> dict[str, object]:
+    def _scan_files(self) -> dict[str, object]:
+        """Return the modification time, size and inode of each manifest, keyed by its relative path."""
         found: dict[str, object] = {}
         for path in self._folder.rglob("*"):
             name = str(path.relative_to(self._folder))
-            wanted = (
+            is_manifest = (
                 path.suffix in {".yaml", ".yml", ".json"} and "/." not in f"/{name}" and name.isprintable()
             )
-            if wanted and path.is_file() and not Path(f"{path}.skip").exists():
-                about = path.stat()
-                found[name] = (about.st_mtime_ns, about.st_size, about.st_ino)
+            if is_manifest and path.is_file() and not Path(f"{path}.skip").exists():
+                stat = path.stat()
+                found[name] = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
         return found
 
-    async def _apply_file(self, name: str) -> set[_Ref] | None:
-        """Apply all that can be; return the file's objects, None if something failed."""
-        objects: set[_Ref] = set()
+    async def _apply_file(self, name: str) -> set[_ObjectRef] | None:
+        """Apply as many of the objects in a manifest file as possible.
+
+        Returns:
+            References to all objects in the file, or None if the file could not be read or any object failed.
+        """
+        objects: set[_ObjectRef] = set()
         failures = []
         try:
-            documents = await asyncio.to_thread(_read, self._folder / name)
+            documents = await asyncio.to_thread(_read_manifest, self._folder / name)
         except (OSError, yaml.YamlError, msgspec.ValidationError) as error:
             documents = []
             failures = [" ".join(str(error).split())]
-        for head, tree in documents:
+        for head, body in documents:
             try:
-                objects.add(await self._apply(head, tree, file=name))
+                objects.add(await self._apply(head, body, file=name))
             except EdgekubeError as error:
                 failures.append(f"{head.kind} {head.metadata.name}: {error}")
-        record = await self._record(name)
-        await self._remember(record, objects | _listed(record))
+        inventory = await self._get_or_create_inventory(name)
+        await self._save_inventory(inventory, objects | _inventory_objects(inventory))
         if failures:
             text = f'Applying manifest at "{self._folder / name}" failed: {"; ".join(failures)[:800]}'
             log.warning("%s", text)
-            self._events.warning(record, "ApplyManifestFailed", text)
+            self._events.warning(inventory, "ApplyManifestFailed", text)
             return None
-        self._events.normal(record, "AppliedManifest", f'Applied manifest at "{self._folder / name}"')
+        self._events.normal(inventory, "AppliedManifest", f'Applied manifest at "{self._folder / name}"')
         return objects
 
-    async def _apply(self, head: _Head, tree: dict[str, Any], *, file: str) -> _Ref:
-        row = self._scheme.by_kind(head.api_version, head.kind)
+    async def _apply(self, head: _ObjectHeader, body: dict[str, Any], *, file: str) -> _ObjectRef:
+        resource = self._scheme.by_kind(head.api_version, head.kind)
         meta = head.metadata
-        if row is None:
-            raise NotFound(f"no such kind in {head.api_version}{HINTS.get(head.kind, '')}")
+        if resource is None:
+            raise NotFound(f"the cluster has no such kind in {head.api_version}{HINTS.get(head.kind, '')}")
         if not meta.name:
             raise BadRequest("metadata.name: Required value")
-        ref = _Ref(row.group, row.kind, (meta.namespace or "default") if row.namespaced else "", meta.name)
-        tree["metadata"]["annotations"] = {**meta.annotations, OWNER: file}
-        await self._ask(
+        ref = _ObjectRef(
+            resource.group,
+            resource.kind,
+            (meta.namespace or "default") if resource.namespaced else "",
+            meta.name,
+        )
+        body["metadata"]["annotations"] = {**meta.annotations, MANIFEST_ANNOTATION: file}
+        await self._request(
             "patch",
             ref,
-            row=row,
+            resource=resource,
             query={"fieldManager": "deploy", "force": "true"},
-            body=msgspec.json.encode(tree),
+            body=msgspec.json.encode(body),
             content_type="application/apply-patch+yaml",
         )
         return ref
 
-    async def _prune(self, name: str, objects: set[_Ref]) -> None:
-        record = await self._record(name)
-        for ref in _listed(record) - objects:
-            row = next((row for row in self._scheme if (row.group, row.kind) == ref[:2]), None)
+    async def _prune(self, name: str, objects: set[_ObjectRef]) -> None:
+        """Delete the objects that were created from a manifest file but have been removed from it."""
+        inventory = await self._get_or_create_inventory(name)
+        for ref in _inventory_objects(inventory) - objects:
+            resource = next(
+                (resource for resource in self._scheme if (resource.group, resource.kind) == ref[:2]), None
+            )
             with contextlib.suppress(NotFound):
-                found = msgspec.json.decode(await self._ask("get", ref, row=row), type=_Head) if row else None
-                if row and found and found.metadata.annotations.get(OWNER) == name:
-                    await self._ask("delete", ref, row=row, query={"propagationPolicy": "Background"})
-        await self._remember(record, objects)
+                found = (
+                    msgspec.json.decode(
+                        await self._request("get", ref, resource=resource), type=_ObjectHeader
+                    )
+                    if resource
+                    else None
+                )
+                if resource and found and found.metadata.annotations.get(MANIFEST_ANNOTATION) == name:
+                    await self._request(
+                        "delete", ref, resource=resource, query={"propagationPolicy": "Background"}
+                    )
+        await self._save_inventory(inventory, objects)
 
-    async def _ask(self, verb: str, ref: _Ref, *, row: AnyResource, **more: Any) -> bytes:
+    async def _request(self, verb: str, ref: _ObjectRef, *, resource: AnyResource, **fields: Any) -> bytes:
         return await self._client.transport.do(
-            ApiRequest(verb=verb, resource=row, namespace=ref.namespace, name=ref.name, **more)
+            ApiRequest(verb=verb, resource=resource, namespace=ref.namespace, name=ref.name, **fields)
         )
 
-    async def _record(self, file: str) -> core_v1.ConfigMap:
-        name = f"manifest-{re.sub('[^a-z0-9]+', '-', file.lower())[:100]}-{blake2b(file.encode(), digest_size=4).hexdigest()}"
+    async def _get_or_create_inventory(self, file: str) -> core_v1.ConfigMap:
+        """Return the ConfigMap that lists the objects of a manifest file, creating it if needed."""
+        slug = re.sub("[^a-z0-9]+", "-", file.lower())[:100]
+        name = f"manifest-{slug}-{blake2b(file.encode(), digest_size=4).hexdigest()}"
         try:
             return await self._client.get(CONFIG_MAPS, Key("kube-system", name))
         except NotFound:
             meta = meta_v1.ObjectMeta(namespace="kube-system", name=name)
             return await self._client.create(CONFIG_MAPS, core_v1.ConfigMap(metadata=meta))
 
-    async def _remember(self, record: core_v1.ConfigMap, objects: set[_Ref]) -> None:
-        if objects != _listed(record):
+    async def _save_inventory(self, inventory: core_v1.ConfigMap, objects: set[_ObjectRef]) -> None:
+        if objects != _inventory_objects(inventory):
             data = {"objects": "\n".join(map("/".join, sorted(objects)))}
-            await self._client.update(CONFIG_MAPS, msgspec.structs.replace(record, data=data))
+            await self._client.update(CONFIG_MAPS, msgspec.structs.replace(inventory, data=data))
 
 
-def _listed(record: core_v1.ConfigMap) -> set[_Ref]:
+def _inventory_objects(inventory: core_v1.ConfigMap) -> set[_ObjectRef]:
     return {
-        _Ref(*line.split("/")) for line in record.data.get("objects", "").splitlines() if line.count("/") == 3
+        _ObjectRef(*line.split("/"))
+        for line in inventory.data.get("objects", "").splitlines()
+        if line.count("/") == 3
     }
 
 
-def _read(path: Path) -> list[tuple[_Head, dict[str, Any]]]:
-    """Return a file's objects, those that others need first."""
+def _read_manifest(path: Path) -> list[tuple[_ObjectHeader, dict[str, Any]]]:
+    """Parse a manifest file and return its objects, with CRDs and Namespaces first."""
     found = []
     for document in msgspec.convert(
         list(filter(None, yaml.load_all(path.read_bytes()))), list[dict[str, Any]]
     ):
         is_list = str(document.get("kind")).endswith("List") and "items" in document
-        for tree in msgspec.convert(
+        for body in msgspec.convert(
             (document["items"] or []) if is_list else [document], list[dict[str, Any]]
         ):
-            # What `kubectl get -o yaml` adds would be a precondition.
-            meta = msgspec.convert(tree.get("metadata") or {}, dict[str, Any])
-            tree["metadata"] = {
+            # Drop the fields that `kubectl get -o yaml` adds, because they would act as preconditions.
+            meta = msgspec.convert(body.get("metadata") or {}, dict[str, Any])
+            body["metadata"] = {
                 k: v for k, v in meta.items() if v and k not in {"uid", "resourceVersion", "managedFields"}
             }
-            found.append((msgspec.convert(tree, _Head), tree))
-    return sorted(found, key=lambda pair: pair[0].kind not in FIRST)
+            found.append((msgspec.convert(body, _ObjectHeader), body))
+    return sorted(found, key=lambda pair: pair[0].kind not in KINDS_APPLIED_FIRST)

@@ -1,4 +1,4 @@
-"""Objects in every namespace: the `default` ServiceAccount and the ConfigMap kube-root-ca.crt."""
+"""Creates the `default` ServiceAccount and the kube-root-ca.crt ConfigMap in every namespace."""
 
 from collections.abc import Iterable
 
@@ -15,14 +15,14 @@ from edgekube.controllers.context import ControllerContext
 DEFAULT = "default"
 ROOT_CA = "kube-root-ca.crt"
 _DESCRIPTION = (
-    "Contains a CA bundle that can be used to verify the kube-apiserver when using internal endpoints such as the "
-    "internal service IP or kubernetes.default.svc. No other usage is guaranteed across distributions of Kubernetes "
-    "clusters."
+    "Contains a CA bundle that can be used to verify the kube-apiserver when using internal "
+    "endpoints such as the internal service IP or kubernetes.default.svc. No other usage is "
+    "guaranteed across distributions of Kubernetes clusters."
 )
 
 
 def is_active(namespace: core_v1.Namespace | None) -> bool:
-    """Tell whether objects may be created in a namespace."""
+    """Return whether a namespace exists and is not being deleted."""
     return namespace is not None and not namespace.metadata.deletion_timestamp
 
 
@@ -35,7 +35,7 @@ class DefaultServiceAccountReconciler:
         self._writer = ObjectWriter(context.client, self.accounts)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Create it if it is missing."""
+        """Create the `default` ServiceAccount in one namespace if it is missing."""
         if not is_active(self.namespaces.get(key)) or self.accounts.get(Key(key.name, DEFAULT)) is not None:
             return None
         try:
@@ -47,17 +47,17 @@ class DefaultServiceAccountReconciler:
 
 
 class RootCaPublisher:
-    """Publishes the API server's CA in each namespace."""
+    """Publishes the API server's CA certificate as a ConfigMap in each namespace."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.namespaces = context.informers.of(core.NAMESPACES)
-        # Only these: all ConfigMaps of a cluster are much to remember.
+        # Watch only these ConfigMaps, because caching all ConfigMaps would use too much memory.
         self.maps = context.informers.of(core.CONFIG_MAPS, fields=f"metadata.name={ROOT_CA}")
         self._writer = ObjectWriter(context.client, self.maps)
         self._data = {"ca.crt": context.options.root_ca}
 
     async def reconcile(self, key: Key) -> float | None:
-        """Create the ConfigMap, or restore its content."""
+        """Create the kube-root-ca.crt ConfigMap in one namespace, or restore its content."""
         if not self._data["ca.crt"] or not is_active(self.namespaces.get(key)):
             return None
         existing = self.maps.get(Key(key.name, ROOT_CA))
@@ -73,25 +73,25 @@ class RootCaPublisher:
         return None
 
 
-def _itself(namespace: core_v1.Namespace) -> Iterable[Key]:
+def _namespace_keys(namespace: core_v1.Namespace) -> Iterable[Key]:
     return [Key("", namespace.metadata.name)]
 
 
 def build_service_accounts(context: ControllerContext) -> Controller[Key]:
-    """Return the controller of `default` ServiceAccounts."""
-    logic = DefaultServiceAccountReconciler(context)
-    controller = Controller("serviceaccount", logic)
-    controller.watch(logic.namespaces, _itself)
+    """Create the controller that adds the `default` ServiceAccount to each namespace."""
+    reconciler = DefaultServiceAccountReconciler(context)
+    controller = Controller("serviceaccount", reconciler)
+    controller.watch(reconciler.namespaces, _namespace_keys)
     controller.watch(
-        logic.accounts, lambda a: [Key("", a.metadata.namespace)] if a.metadata.name == DEFAULT else []
+        reconciler.accounts, lambda a: [Key("", a.metadata.namespace)] if a.metadata.name == DEFAULT else []
     )
     return controller
 
 
 def build_root_ca(context: ControllerContext) -> Controller[Key]:
-    """Return the controller that publishes the CA."""
-    logic = RootCaPublisher(context)
-    controller = Controller("root-ca", logic)
-    controller.watch(logic.namespaces, _itself)
-    controller.watch(logic.maps, lambda found: [Key("", found.metadata.namespace)])
+    """Create the controller that adds the kube-root-ca.crt ConfigMap to each namespace."""
+    reconciler = RootCaPublisher(context)
+    controller = Controller("root-ca", reconciler)
+    controller.watch(reconciler.namespaces, _namespace_keys)
+    controller.watch(reconciler.maps, lambda found: [Key("", found.metadata.namespace)])
     return controller

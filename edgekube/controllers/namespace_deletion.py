@@ -1,4 +1,7 @@
-"""Namespace controller: deletes all content of a terminating namespace, pods first (KEP-5080), then finalizes it."""
+"""Deletes all objects in a terminating namespace and then removes the namespace's finalizer.
+
+Pods are deleted before all other objects (KEP-5080).
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -20,26 +23,29 @@ from edgekube.lib.clock import format_time
 
 FINALIZER = "kubernetes"
 RETRY_SECONDS = 1.0
-"""Time until the next attempt while content remains."""
+"""The delay before the next attempt while the namespace still contains objects."""
 PAGE_SIZE = 500
 
 
 @dataclass(slots=True)
 class RemainingContent:
-    """Objects left by resource and by finalizer, and errors."""
+    """The objects left in a namespace, counted by resource and by finalizer, and any deletion errors."""
 
     objects: Counter[str] = field(default_factory=Counter)
     finalizers: Counter[str] = field(default_factory=Counter)
     errors: list[str] = field(default_factory=list)
     pods_first: bool = False
-    """Whether a pod is left that must go before the other objects."""
+    """Whether a pod remains that must be deleted before the other objects."""
 
 
-def goes_first(pod: PartialObject) -> bool:
-    """
-    Tell whether the rest of the namespace waits for this pod: it, or who holds its finalizer, may need other objects.
+def must_be_deleted_first(pod: PartialObject) -> bool:
+    """Return whether this pod must be gone before the other objects in its namespace are deleted.
 
-    The exception is a stopped pod that only its Job holds: the Job may let go of it only when it is deleted itself.
+    This is normally true, because the pod may need those objects, and so may a controller that has a
+    finalizer on the pod.
+
+    The exception is a stopped pod that has only the Job tracking finalizer. That finalizer might not be
+    removed until the Job itself is deleted.
     """
     meta = pod.metadata
     has_stopped = bool(meta.deletion_timestamp) and not meta.deletion_grace_period_seconds
@@ -49,7 +55,13 @@ def goes_first(pod: PartialObject) -> bool:
 def conditions(
     old: Sequence[core_v1.NamespaceCondition], remaining: RemainingContent, now: float
 ) -> tuple[core_v1.NamespaceCondition, ...]:
-    """Return the conditions that say what blocks the deletion."""
+    """Return the namespace conditions that explain what is blocking its deletion.
+
+    Args:
+        old: The current conditions. Unchanged ones keep their transition time.
+        remaining: What is left in the namespace.
+        now: The current time in Unix seconds.
+    """
     known = {condition.type: condition for condition in old}
     for kind, status, reason, message in _deletion_conditions(remaining):
         before = known.get(kind)
@@ -62,21 +74,21 @@ def conditions(
 
 
 def _deletion_conditions(remaining: RemainingContent) -> Iterator[tuple[str, str, str, str]]:
-    """Yield type, status, reason and message of each condition."""
+    """Yield the type, status, reason and message of each deletion condition."""
     content = ", ".join(
         f"{name} has {count} resource instances" for name, count in sorted(remaining.objects.items())
     )
-    holds = ", ".join(
+    finalizers = ", ".join(
         f"{name} in {count} resource instances" for name, count in sorted(remaining.finalizers.items())
     )
-    good = "All content successfully deleted, may be waiting on finalization"
-    rows = (
+    deleted_message = "All content successfully deleted, may be waiting on finalization"
+    cases = (
         (
             "NamespaceDeletionContentFailure",
             "; ".join(remaining.errors),
             "ContentDeletionFailed",
             "ContentDeleted",
-            good,
+            deleted_message,
         ),
         (
             "NamespaceContentRemaining",
@@ -87,14 +99,14 @@ def _deletion_conditions(remaining: RemainingContent) -> Iterator[tuple[str, str
         ),
         (
             "NamespaceFinalizersRemaining",
-            holds and f"Some content in the namespace has finalizers remaining: {holds}",
+            finalizers and f"Some content in the namespace has finalizers remaining: {finalizers}",
             "SomeFinalizersRemain",
             "ContentHasNoFinalizers",
             "All content-preserving finalizers finished",
         ),
     )
-    for kind, trouble, bad_reason, good_reason, fine in rows:
-        yield (kind, "True", bad_reason, trouble) if trouble else (kind, "False", good_reason, fine)
+    for kind, problem, problem_reason, ok_reason, ok_message in cases:
+        yield (kind, "True", problem_reason, problem) if problem else (kind, "False", ok_reason, ok_message)
 
 
 class NamespaceReconciler:
@@ -109,45 +121,55 @@ class NamespaceReconciler:
 
     async def reconcile(self, key: Key) -> float | None:
         """Delete the content of one terminating namespace."""
-        found = self.namespaces.get(key)
-        if found is None or not found.metadata.deletion_timestamp or FINALIZER not in found.spec.finalizers:
+        namespace = self.namespaces.get(key)
+        if (
+            namespace is None
+            or not namespace.metadata.deletion_timestamp
+            or FINALIZER not in namespace.spec.finalizers
+        ):
             return None
         remaining = await self._delete_all_content(key.name)
         if not remaining.objects and not remaining.errors:
-            rest = tuple(name for name in found.spec.finalizers if name != FINALIZER)
+            rest = tuple(name for name in namespace.spec.finalizers if name != FINALIZER)
             spec = core_v1.NamespaceSpec(finalizers=rest)
             await self._client.update(
-                core.NAMESPACES, msgspec.structs.replace(found, spec=spec), subresource="finalize"
+                core.NAMESPACES, msgspec.structs.replace(namespace, spec=spec), subresource="finalize"
             )
             return None
-        desired = conditions(found.status.conditions, remaining, self._clock())
-        if desired != found.status.conditions:
-            status = msgspec.structs.replace(found.status, conditions=desired)
-            await self._writer.update(msgspec.structs.replace(found, status=status), subresource="status")
+        desired = conditions(namespace.status.conditions, remaining, self._clock())
+        if desired != namespace.status.conditions:
+            status = msgspec.structs.replace(namespace.status, conditions=desired)
+            await self._writer.update(msgspec.structs.replace(namespace, status=status), subresource="status")
         return RETRY_SECONDS
 
     async def _delete_all_content(self, namespace: str) -> RemainingContent:
         remaining = RemainingContent()
-        rows = [row for row in self._scheme if row.namespaced and {"list", "delete"} <= set(row.verbs)]
-        rows.sort(key=lambda row: row.group_resource != "pods")
-        for row in rows:
+        resources = [
+            resource
+            for resource in self._scheme
+            if resource.namespaced and {"list", "delete"} <= set(resource.verbs)
+        ]
+        resources.sort(key=lambda row: row.group_resource != "pods")
+        for resource in resources:
             try:
-                await self._delete_resource(row, namespace, remaining)
+                await self._delete_resource(resource, namespace, remaining)
             except (NotFound, MethodNotAllowed):
                 continue
             except StatusError as error:
-                remaining.errors.append(f"{row.group_resource}: {error}")
+                remaining.errors.append(f"{resource.group_resource}: {error}")
             if remaining.pods_first:
                 break
         return remaining
 
-    async def _delete_resource(self, row: AnyResource, namespace: str, remaining: RemainingContent) -> None:
-        partial: Resource[PartialObject] = replace(row, type=PartialObject)
+    async def _delete_resource(
+        self, resource: AnyResource, namespace: str, remaining: RemainingContent
+    ) -> None:
+        partial: Resource[PartialObject] = replace(resource, type=PartialObject)
         page = await self._client.list(partial, namespace=namespace, limit=PAGE_SIZE)
         if not page.items:
             return
-        if "deletecollection" in row.verbs:
-            await self._client.delete_collection(row, namespace=namespace, propagation="Background")
+        if "deletecollection" in resource.verbs:
+            await self._client.delete_collection(resource, namespace=namespace, propagation="Background")
         else:
             for item in page.items:
                 try:
@@ -158,16 +180,16 @@ class NamespaceReconciler:
                     continue
         rest = (await self._client.list(partial, namespace=namespace, limit=PAGE_SIZE)).items
         if rest:
-            remaining.objects[row.group_resource] += len(rest)
-        if row.group_resource == "pods":
-            remaining.pods_first = any(map(goes_first, rest))
+            remaining.objects[resource.group_resource] += len(rest)
+        if resource.group_resource == "pods":
+            remaining.pods_first = any(map(must_be_deleted_first, rest))
         for item in rest:
             remaining.finalizers.update(item.metadata.finalizers)
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = NamespaceReconciler(context)
-    controller = Controller("namespace", logic, workers=2)
-    controller.watch(logic.namespaces, lambda namespace: [key_of(namespace)])
+    """Create the controller that deletes the content of terminating namespaces."""
+    reconciler = NamespaceReconciler(context)
+    controller = Controller("namespace", reconciler, workers=2)
+    controller.watch(reconciler.namespaces, lambda namespace: [key_of(namespace)])
     return controller

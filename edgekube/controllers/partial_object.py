@@ -1,4 +1,4 @@
-"""Objects of any kind with their metadata only, for controllers that need neither spec nor status."""
+"""Defines a metadata-only view of any object, for controllers that need neither its spec nor its status."""
 
 import msgspec
 

@@ -1,8 +1,7 @@
-"""
-Creation of pods in bounded numbers and growing batches.
+"""Creates pods in growing batches and limits how many are created at once.
 
-`replicas`, `parallelism` and `completions` are numbers that any user may write, up to 2,147,483,647; the memory
-and time of the control plane are everybody's.
+Any user can set `replicas`, `parallelism` or `completions` as high as 2,147,483,647. These limits keep one
+workload from using up the control plane's memory and CPU time.
 """
 
 import asyncio
@@ -19,11 +18,14 @@ from edgekube.controllers.pods import is_active
 T = TypeVar("T")
 
 BURST = 500
-"""Pods created or deleted by one reconcile at most, and pods of one owner that may wait for a node (burstReplicas)."""
+"""The maximum number of pods that one reconcile creates or deletes (`burstReplicas` in Kubernetes).
+
+It is also the maximum number of unscheduled pods per workload.
+"""
 
 
-def creatable(missing: int, pods: Iterable[core_v1.Pod]) -> int:
-    """Return how many of an owner's `missing` pods to create now; `pods` are those it has."""
+def creatable_pod_count(missing: int, pods: Iterable[core_v1.Pod]) -> int:
+    """Return how many of a workload's `missing` pods can be created now, given its existing `pods`."""
     unscheduled = sum(is_active(pod) for pod in pods if not pod.spec.node_name) if missing > 0 else 0
     return max(0, min(missing, BURST - unscheduled))
 
@@ -35,11 +37,19 @@ async def create_in_batches(
     owner: Object,
     owners: Lister[Object],
 ) -> None:
-    """
-    Create one, then two, four, eight … at a time (slowStartBatch): a template that the API refuses costs one request.
+    """Create objects in concurrent batches of 1, 2, 4, 8 and so on (`slowStartBatch` in Kubernetes).
 
-    Ends early when `owners` no longer has the owner alive: nodes would start the rest only to stop it.
-    Raises ExceptionGroup with what `create` raised.
+    A template that the API server rejects therefore costs only one request. Creation stops early if the owner
+    is deleted, because nodes would start the remaining pods only to stop them again.
+
+    Args:
+        items: One item for each object to create.
+        create: Creates the object for one item.
+        owner: The workload that the objects belong to.
+        owners: The cache that is checked before each batch to see whether the owner still exists.
+
+    Raises:
+        ExceptionGroup: `create` raised an exception for at least one item of a batch.
     """
     start = 0
     size = 1
@@ -52,13 +62,21 @@ async def create_in_batches(
 
 
 def _is_alive(owner: Object, owners: Lister[Object]) -> bool:
-    now = owners.get(key_of(owner))
-    return now is not None and now.metadata.uid == owner.metadata.uid and not now.metadata.deletion_timestamp
+    current = owners.get(key_of(owner))
+    return (
+        current is not None
+        and current.metadata.uid == owner.metadata.uid
+        and not current.metadata.deletion_timestamp
+    )
 
 
 @asynccontextmanager
 async def reporting_refusal(report: Callable[[StatusError], Awaitable[None]]) -> AsyncIterator[None]:
-    """Call `report` when the API refuses an owner's child (a quota, a webhook), then raise the error for a retry."""
+    """Call `report` if the API server rejects a request in the block, and re-raise the error.
+
+    A quota or a webhook can reject an object that a workload creates. `AlreadyExists` and `Conflict` are
+    re-raised without being reported.
+    """
     try:
         yield
     except (AlreadyExists, Conflict):

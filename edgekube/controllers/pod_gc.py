@@ -1,7 +1,7 @@
-"""
-Pod garbage collector (pkg/controller/podgc).
+"""Deletes pods that no other controller cleans up, like Kubernetes' pkg/controller/podgc.
 
-It deletes pods of deleted nodes, terminating ones of nodes out of service, and terminated ones over the limit.
+These are the pods of deleted nodes, terminating pods on out-of-service nodes, and the oldest terminated pods
+when there are too many.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -20,18 +20,23 @@ from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.nodes.health import is_node_ready
 
 NODE_QUARANTINE_SECONDS = 40.0
-"""Time after a node's deletion until its pods are deleted: it may be registered again."""
+"""The time to keep the pods of a deleted node, in case the node registers again."""
 ALL = "all"
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Pods to delete: `orphans` of deleted nodes and `lost` ones, which are marked as failed first, and `surplus`."""
+    """The pods to delete, grouped by the reason for deleting them."""
 
     orphans: tuple[core_v1.Pod, ...]
+    """The pods of deleted nodes. They are marked as Failed before they are deleted."""
     lost: tuple[core_v1.Pod, ...]
-    """Terminating pods whose node is out of service and will never say that they ended."""
+    """Terminating pods on out-of-service nodes, which will never report that the pods have stopped.
+
+    They are marked as Failed before they are deleted.
+    """
     surplus: tuple[core_v1.Pod, ...]
+    """Terminated pods over the limit, and terminating pods that were never scheduled."""
     requeue_after: float | None
 
 
@@ -44,12 +49,21 @@ def plan(
     keep: int,
     out_of_service: Collection[str] = (),
 ) -> Plan:
-    """Plan the deletions; `missing` has the time since which a node has not existed."""
+    """Decide which pods to garbage collect.
+
+    Args:
+        pods: All pods in the cluster.
+        nodes: The names of the existing nodes.
+        missing: The time at which each deleted node was first found missing, by node name.
+        now: The time on the monotonic clock, in seconds.
+        keep: The maximum number of terminated pods to keep. 0 means no limit.
+        out_of_service: The names of the nodes that are out of service.
+    """
     orphans = []
     lost = []
     surplus = []
-    waits = []
-    ended = []
+    delays = []
+    terminated = []
     for pod in pods:
         name = pod.spec.node_name
         if name and name not in nodes:
@@ -57,21 +71,21 @@ def plan(
             if wait <= 0:
                 orphans.append(pod)
             else:
-                waits.append(wait)
+                delays.append(wait)
         elif name in out_of_service and pod.metadata.deletion_timestamp:
             lost.append(pod)
         elif not name and pod.metadata.deletion_timestamp:
             surplus.append(pod)
         elif pod.status.phase in TERMINAL_PHASES and not pod.metadata.deletion_timestamp:
-            ended.append(pod)
-    ended.sort(key=lambda pod: (pod.metadata.creation_timestamp, pod.metadata.name))
+            terminated.append(pod)
+    terminated.sort(key=lambda pod: (pod.metadata.creation_timestamp, pod.metadata.name))
     if keep > 0:
-        surplus += ended[: max(len(ended) - keep, 0)]
-    return Plan(tuple(orphans), tuple(lost), tuple(surplus), min(waits, default=None))
+        surplus += terminated[: max(len(terminated) - keep, 0)]
+    return Plan(tuple(orphans), tuple(lost), tuple(surplus), min(delays, default=None))
 
 
 def is_out_of_service(node: core_v1.Node | None) -> bool:
-    """Tell whether a node is off for good: tainted so by an administrator, and not Ready."""
+    """Return whether a node is not Ready and an administrator has tainted it as out of service."""
     return (
         node is not None
         and any(taint.key == OUT_OF_SERVICE for taint in node.spec.taints)
@@ -80,7 +94,7 @@ def is_out_of_service(node: core_v1.Node | None) -> bool:
 
 
 class PodGcReconciler:
-    """Deletes pods that no other controller deletes; has one key for all pods."""
+    """Deletes pods that no other controller deletes. A single work queue key covers all pods."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.pods = context.informers.of(core.PODS)
@@ -93,37 +107,41 @@ class PodGcReconciler:
         self._missing: dict[str, float] = {}
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[str]:
-        """Return the key if the pod may have to be deleted."""
-        node = self.nodes.get(Key("", pod.spec.node_name)) if pod.spec.node_name else None
-        ending = bool(pod.metadata.deletion_timestamp)
-        stray = (node is None and bool(pod.spec.node_name)) or (
-            ending and (node is None or is_out_of_service(node))
-        )
-        return [ALL] if stray or pod.status.phase in TERMINAL_PHASES else []
+        """Return the work queue key that triggers garbage collection if this pod may need it.
 
-    def is_missed(self, node: str) -> bool:
-        """Tell whether pods wait for a deleted node to come back."""
+        The controller uses a single key for all pods. The result is empty if the pod needs no cleanup.
+        """
+        node = self.nodes.get(Key("", pod.spec.node_name)) if pod.spec.node_name else None
+        is_terminating = bool(pod.metadata.deletion_timestamp)
+        is_orphaned = (node is None and bool(pod.spec.node_name)) or (
+            is_terminating and (node is None or is_out_of_service(node))
+        )
+        return [ALL] if is_orphaned or pod.status.phase in TERMINAL_PHASES else []
+
+    def is_node_missing(self, node: str) -> bool:
+        """Return whether a Node has been deleted, but its pods are kept in case it registers again."""
         return node in self._missing
 
     async def reconcile(self, _key: str) -> float | None:
-        """Delete the pods in question."""
+        """Delete all pods that currently qualify for garbage collection."""
         now = self._tick()
         nodes = {node.metadata.name for node in self.nodes}
-        strays = {pod.spec.node_name for pod in self.pods if pod.spec.node_name} - nodes
-        self._missing = {name: self._missing.get(name, now) for name in strays}
+        missing_nodes = {pod.spec.node_name for pod in self.pods if pod.spec.node_name} - nodes
+        self._missing = {name: self._missing.get(name, now) for name in missing_nodes}
         out_of_service = {node.metadata.name for node in self.nodes if is_out_of_service(node)}
-        decided = plan(
+        planned = plan(
             tuple(self.pods), nodes, self._missing, now, keep=self._keep, out_of_service=out_of_service
         )
-        for pod in decided.orphans:
-            await self._orphan(pod, self._clock())
-        for pod in decided.lost:
+        for pod in planned.orphans:
+            await self._delete_orphan(pod, self._clock())
+        for pod in planned.lost:
             await self._fail_and_delete(pod, self._clock(), "node is out of service")
-        for pod in decided.surplus:
+        for pod in planned.surplus:
             await self._writer.delete(pod, grace=0)
-        return decided.requeue_after
+        return planned.requeue_after
 
-    async def _orphan(self, pod: core_v1.Pod, now: float) -> None:
+    async def _delete_orphan(self, pod: core_v1.Pod, now: float) -> None:
+        """Delete a pod after confirming with the API server that its node no longer exists."""
         try:
             await self._client.get(core.NODES, Key("", pod.spec.node_name))
         except NotFound:
@@ -132,9 +150,9 @@ class PodGcReconciler:
             return
         await self._fail_and_delete(pod, now, "node no longer exists")
 
-    async def _fail_and_delete(self, pod: core_v1.Pod, now: float, why: str) -> None:
+    async def _fail_and_delete(self, pod: core_v1.Pod, now: float, cause: str) -> None:
         if pod.status.phase not in TERMINAL_PHASES:
-            status = disruption_status(pod, "DeletionByPodGC", message=f"PodGC: {why}", now=now)
+            status = disruption_status(pod, "DeletionByPodGC", message=f"PodGC: {cause}", now=now)
             patch = {"metadata": {"uid": pod.metadata.uid}, "status": {**status, "phase": "Failed"}}
             try:
                 pod = await self._writer.patch(
@@ -143,21 +161,22 @@ class PodGcReconciler:
             except (NotFound, Conflict):
                 return
             except (Invalid, RequestEntityTooLarge):
-                # Its node wrote the status: that must keep neither this pod, with its tokens, nor those after it.
+                # A node can write a status that makes this patch fail. That must not block the deletion of
+                # this pod, whose tokens would stay valid, or of the pods after it.
                 pass
         await self._writer.delete(pod, grace=0)
 
 
 def build(context: ControllerContext) -> Controller[str]:
-    """Return the controller."""
-    logic = PodGcReconciler(context)
-    controller = Controller("pod-gc", logic)
+    """Create the pod garbage collector."""
+    reconciler = PodGcReconciler(context)
+    controller = Controller("pod-gc", reconciler)
 
     def node_changed(_old: core_v1.Node | None, new: core_v1.Node | None) -> None:
-        if new is None or is_out_of_service(new) or logic.is_missed(new.metadata.name):
-            controller.gather(ALL, len(logic.pods))
+        if new is None or is_out_of_service(new) or reconciler.is_node_missing(new.metadata.name):
+            controller.add_batched(ALL, len(reconciler.pods))
 
-    controller.watch(logic.pods, logic.keys_of_pod, size=lambda _key: len(logic.pods))
-    controller.wait_for(logic.nodes)
-    logic.nodes.subscribe(node_changed)
+    controller.watch(reconciler.pods, reconciler.keys_of_pod, size=lambda _key: len(reconciler.pods))
+    controller.wait_for(reconciler.nodes)
+    reconciler.nodes.subscribe(node_changed)
     return controller

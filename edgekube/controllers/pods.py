@@ -1,4 +1,4 @@
-"""Pod status helpers shared by controllers: active, ready and available pods."""
+"""Helpers that determine whether a pod is active, ready or available."""
 
 from collections.abc import Iterable
 
@@ -8,12 +8,12 @@ from edgekube.lib.clock import ParseTime, parse_time
 
 
 def is_active(pod: core_v1.Pod) -> bool:
-    """Tell whether the pod neither terminated nor is being deleted (controller.IsPodActive)."""
+    """Return whether a pod is neither terminated nor being deleted (controller.IsPodActive)."""
     return pod.status.phase not in TERMINAL_PHASES and not pod.metadata.deletion_timestamp
 
 
 def ready_since(pod: core_v1.Pod, parse: ParseTime = parse_time) -> float | None:
-    """Return when the pod became ready (Unix seconds); None while it is not ready."""
+    """Return the Unix time at which a pod became ready, or None if it is not ready."""
     for condition in pod.status.conditions:
         if condition.type == "Ready":
             return parse(condition.last_transition_time) if condition.status == "True" else None
@@ -21,7 +21,13 @@ def ready_since(pod: core_v1.Pod, parse: ParseTime = parse_time) -> float | None
 
 
 def available_at(pod: core_v1.Pod, min_ready_seconds: int, *, parse: ParseTime) -> float | None:
-    """Return when the pod has been ready for minReadySeconds (Unix seconds); None while it is not ready."""
+    """Return the Unix time at which a pod counts as available, or None if it is not ready.
+
+    Args:
+        pod: The pod.
+        min_ready_seconds: How long the pod must have been ready. If this is 0, a ready pod returns 0.
+        parse: Converts a timestamp to Unix seconds.
+    """
     for condition in pod.status.conditions:
         if condition.type == "Ready" and condition.status == "True":
             return parse(condition.last_transition_time) + min_ready_seconds if min_ready_seconds else 0.0
@@ -31,7 +37,14 @@ def available_at(pod: core_v1.Pod, min_ready_seconds: int, *, parse: ParseTime) 
 def seconds_until_next_available(
     pods: Iterable[core_v1.Pod], min_ready_seconds: int, *, now: float, parse: ParseTime
 ) -> float | None:
-    """Return the seconds until the next ready pod becomes available, or None if there is no such pod."""
+    """Return the seconds until the next ready pod becomes available, or None if there is no such pod.
+
+    Args:
+        pods: The pods of one workload.
+        min_ready_seconds: How long a pod must have been ready to count as available.
+        now: The current time in Unix seconds.
+        parse: Converts a timestamp to Unix seconds.
+    """
     times = (available_at(pod, min_ready_seconds, parse=parse) for pod in pods)
     return min((time - now for time in times if time is not None and time > now), default=None)
 
@@ -42,5 +55,5 @@ def desired_replicas(workload: apps_v1.Deployment | apps_v1.ReplicaSet | apps_v1
 
 
 def max_restart_count(pod: core_v1.Pod) -> int:
-    """Return the highest restart count of its containers."""
+    """Return the highest restart count among a pod's containers."""
     return max((status.restart_count for status in pod.status.container_statuses), default=0)

@@ -1,7 +1,6 @@
-"""
-Token controller: Secrets of type kubernetes.io/service-account-token (tokens_controller.go).
+"""Fills in Secrets of type kubernetes.io/service-account-token, like Kubernetes' tokens_controller.go.
 
-Such a token is bound to its Secret, and is valid as long as that exists.
+Each token is bound to its Secret and stays valid for as long as the Secret exists.
 """
 
 import base64
@@ -20,7 +19,7 @@ TYPE = "kubernetes.io/service-account-token"
 NAME = "kubernetes.io/service-account.name"
 UID = "kubernetes.io/service-account.uid"
 LIFETIME_SECONDS = 1 << 32
-"""Lifetime requested for tokens: the longest possible."""
+"""The lifetime requested for tokens, which is the longest that the API allows."""
 
 
 class ServiceAccountTokenReconciler:
@@ -34,11 +33,11 @@ class ServiceAccountTokenReconciler:
         self._root_ca = context.options.root_ca
 
     async def reconcile(self, key: Key) -> None:
-        """Complete one Secret, or delete it if its ServiceAccount is gone."""
+        """Fill in one token Secret, or delete it if its ServiceAccount no longer exists."""
         secret = self.secrets.get(key)
         if secret is None or secret.metadata.deletion_timestamp or secret.type != TYPE:
             return
-        account = await self._account(secret)
+        account = await self._find_account(secret)
         if account is None or _belongs_to_other_account(secret, account):
             await self._writer.delete(secret)
             return
@@ -46,8 +45,11 @@ class ServiceAccountTokenReconciler:
         if missing is not None:
             await self._writer.patch(key, missing)
 
-    async def _account(self, secret: core_v1.Secret) -> core_v1.ServiceAccount | None:
-        """Return the ServiceAccount; asks the API before saying that it is gone, since the cache may be stale."""
+    async def _find_account(self, secret: core_v1.Secret) -> core_v1.ServiceAccount | None:
+        """Return a Secret's ServiceAccount, or None if it does not exist.
+
+        A cache miss is confirmed with the API server, because the cache may be stale.
+        """
         key = Key(secret.metadata.namespace, secret.metadata.annotations.get(NAME, ""))
         found = self.accounts.get(key)
         if found is not None and not _belongs_to_other_account(secret, found):
@@ -63,7 +65,7 @@ class ServiceAccountTokenReconciler:
     async def _patch_to_complete(
         self, secret: core_v1.Secret, account: core_v1.ServiceAccount
     ) -> object | None:
-        """Return a patch with the missing data; None if the Secret is complete."""
+        """Return a patch that adds the missing data to a Secret, or None if nothing is missing."""
         requested = {"namespace": secret.metadata.namespace}
         if self._root_ca:
             requested["ca.crt"] = self._root_ca
@@ -73,15 +75,15 @@ class ServiceAccountTokenReconciler:
             if secret.data.get(name) != (text := _base64(value))
         }
         if not secret.data.get("token"):
-            data["token"] = _base64(await self._token(secret, account))
-        named = secret.metadata.annotations.get(UID) == account.metadata.uid
-        if not data and named:
+            data["token"] = _base64(await self._request_token(secret, account))
+        has_account_uid = secret.metadata.annotations.get(UID) == account.metadata.uid
+        if not data and has_account_uid:
             return None
         annotations = {UID: account.metadata.uid}
         meta = {"resourceVersion": secret.metadata.resource_version, "annotations": annotations}
         return {"metadata": meta, "data": data}
 
-    async def _token(self, secret: core_v1.Secret, account: core_v1.ServiceAccount) -> str:
+    async def _request_token(self, secret: core_v1.Secret, account: core_v1.ServiceAccount) -> str:
         meta = secret.metadata
         reference = {"kind": "Secret", "apiVersion": "v1", "name": meta.name, "uid": meta.uid}
         desired = {
@@ -93,7 +95,7 @@ class ServiceAccountTokenReconciler:
         return str(msgspec.json.decode(body)["status"]["token"])
 
     def secrets_of_account(self, account: core_v1.ServiceAccount) -> list[Key]:
-        """Return the keys of a ServiceAccount's Secrets."""
+        """Return the keys of a ServiceAccount's token Secrets."""
         meta = account.metadata
         return [
             key_of(secret)
@@ -104,7 +106,7 @@ class ServiceAccountTokenReconciler:
 
 
 def _belongs_to_other_account(secret: core_v1.Secret, account: core_v1.ServiceAccount) -> bool:
-    """Tell whether the Secret belongs to a deleted ServiceAccount of the same name."""
+    """Return whether the Secret belongs to a deleted ServiceAccount that had the same name."""
     return secret.metadata.annotations.get(UID, account.metadata.uid) != account.metadata.uid
 
 
@@ -113,9 +115,9 @@ def _base64(text: str) -> str:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = ServiceAccountTokenReconciler(context)
-    controller = Controller("service-account-tokens", logic)
-    controller.watch(logic.secrets, lambda secret: [key_of(secret)])
-    controller.watch(logic.accounts, logic.secrets_of_account)
+    """Create the controller that fills in ServiceAccount token Secrets."""
+    reconciler = ServiceAccountTokenReconciler(context)
+    controller = Controller("service-account-tokens", reconciler)
+    controller.watch(reconciler.secrets, lambda secret: [key_of(secret)])
+    controller.watch(reconciler.accounts, reconciler.secrets_of_account)
     return controller

@@ -1,4 +1,4 @@
-"""TTL-after-finished controller: deletes finished Jobs after ttlSecondsAfterFinished."""
+"""Deletes finished Jobs when their `ttlSecondsAfterFinished` has passed."""
 
 from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.resource import Key, key_of
@@ -8,16 +8,16 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.lib.clock import ParseTime, parse_time
 
-ENDED = frozenset({"Complete", "Failed"})
+FINISHED_CONDITIONS = frozenset({"Complete", "Failed"})
 
 
 def expiration_time(job: batch_v1.Job, parse: ParseTime = parse_time) -> float | None:
-    """Return when to delete the Job (Unix seconds); None if it runs or has no TTL."""
+    """Return the Unix time at which to delete a Job, or None if it is unfinished or has no TTL."""
     ttl = job.spec.ttl_seconds_after_finished
     if ttl is None or job.metadata.deletion_timestamp:
         return None
     for condition in job.status.conditions:
-        if condition.type in ENDED and condition.status == "True":
+        if condition.type in FINISHED_CONDITIONS and condition.status == "True":
             return parse(condition.last_transition_time) + ttl
     return None
 
@@ -38,7 +38,7 @@ class TtlAfterFinishedReconciler:
         if job is None or due is None:
             return None
         if due <= self._clock():
-            # The TTL may just have been raised: what counts is what the API has.
+            # Check the live Job before deleting it, because its TTL may just have been raised.
             job = await self._writer.get_live(key)
             due = None if job is None else expiration_time(job, self._times.parse)
             if job is None or due is None:
@@ -50,8 +50,8 @@ class TtlAfterFinishedReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = TtlAfterFinishedReconciler(context)
-    controller = Controller("ttl-after-finished", logic)
-    controller.watch(logic.jobs, lambda job: [key_of(job)] if expiration_time(job) is not None else [])
+    """Create the controller that deletes finished Jobs after their TTL."""
+    reconciler = TtlAfterFinishedReconciler(context)
+    controller = Controller("ttl-after-finished", reconciler)
+    controller.watch(reconciler.jobs, lambda job: [key_of(job)] if expiration_time(job) is not None else [])
     return controller

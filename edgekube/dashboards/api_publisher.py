@@ -1,4 +1,7 @@
-"""Copies a cache of derived objects to the storage that the API serves them from."""
+"""Make objects that the server computes, such as node health summaries, readable in the API.
+
+This module copies them from an in-memory cache to the API server's storage.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -16,29 +19,36 @@ from edgekube.store.base import StoreError
 T = TypeVar("T", bound=Object)
 
 WATCH_BYTES_PER_SECOND = 700
-"""What changes of figures may cost a watcher, however large the fleet is."""
+"""The maximum traffic that metrics updates cause for one watcher, regardless of the size of the fleet."""
 RETRY_SECONDS = 2.0
 
 
 class ObjectSink(Protocol):
-    """The API's objects of a read-only kind; raises StoreError."""
+    """The API server's storage for a kind of object that clients can only read.
+
+    Its methods raise StoreError on failure.
+    """
 
     async def keys(self) -> Sequence[Key]:
         """Return the keys of all objects."""
         ...
 
     async def put(self, key: Key, obj: Object | None) -> None:
-        """Create or replace an object; None deletes it."""
+        """Create or replace an object, or delete it if `obj` is None."""
         ...
 
 
-def differs_in_figures_only(old: Board, new: Board) -> bool:
-    """Tell whether a change of a Board can wait."""
+def differs_in_metrics_only(old: Board, new: Board) -> bool:
+    """Return whether two versions of a Board (a node's health summary) differ only in metrics."""
     return old.usage is not None and msgspec.structs.replace(old, usage=new.usage) == new
 
 
 class ApiPublisher(Generic[T]):
-    """Writes changes at once, but those that `can_wait` in turn, within WATCH_BYTES_PER_SECOND."""
+    """A controller that copies objects from an in-memory cache to the API server's storage.
+
+    A change is normally written immediately. If `can_wait` returns true for it, the change is throttled so
+    that watchers receive at most `WATCH_BYTES_PER_SECOND` of such changes.
+    """
 
     def __init__(
         self,
@@ -57,9 +67,9 @@ class ApiPublisher(Generic[T]):
         cache.subscribe(self._changed)
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Copy changes from the cache to the API server's storage until canceled."""
         await self._cache.synced.wait()
-        # What an earlier term as the leader left.
+        # Also reconcile the objects that remain from this server's previous term as the leader.
         for key in await self._sink.keys():
             self._urgent.queue.add(key)
         async with asyncio.TaskGroup() as group:
@@ -71,7 +81,10 @@ class ApiPublisher(Generic[T]):
                 await asyncio.sleep(len(msgspec.json.encode(self._cache.get(key))) / WATCH_BYTES_PER_SECOND)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Write or delete one object."""
+        """Write one object to the API server's storage, or delete it from there.
+
+        If that fails, return the seconds until the next attempt.
+        """
         try:
             await self._sink.put(key, self._cache.get(key))
         except StoreError:

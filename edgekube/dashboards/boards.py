@@ -1,4 +1,4 @@
-"""BoardController: keeps a Board for every Node in a cache, which all dashboards read. Keys are node names."""
+"""Maintain a Board (a node's health summary) for every Node, in a cache for all dashboards."""
 
 import asyncio
 import time
@@ -13,23 +13,30 @@ from edgekube.control.index import node_of
 from edgekube.control.informer import Informers
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.reconcile import Controller
-from edgekube.dashboards.plan import PLACE, is_cut_off, plan_board, with_usage
+from edgekube.dashboards.plan import ZONE_LABEL, plan_board, went_offline_together, with_usage
 from edgekube.dashboards.usage import StatsSample, read_sample
 from edgekube.lib.clock import Clock
 from edgekube.lib.formats.decoding import MalformedData
 
-GATHER_SECONDS = 1.0
-"""Changes of a node's pods and statistics within this time cost one new Board."""
+BATCH_SECONDS = 1.0
+"""Changes to a node's pods and statistics within this time are combined into one Board update."""
 BOARDS_PER_SECOND = 50
-"""In a large fleet changes of pods wait longer, so that a rollout makes no more than that."""
+"""The maximum rate of Board updates from pod changes.
+
+In a large fleet, these updates are delayed to keep to it.
+"""
 
 
-def _place_of(node: core_v1.Node) -> Iterable[str]:
-    return filter(None, (node.metadata.labels.get(PLACE),))
+def _zone_of(node: core_v1.Node) -> Iterable[str]:
+    return filter(None, (node.metadata.labels.get(ZONE_LABEL),))
 
 
 class BoardController:
-    """Fills `boards`, and `samples` with the newest statistics of each."""
+    """Builds a Board (health summary) for each node from its Node, pods and statistics.
+
+    The work queue keys are node names. `boards` is the cache of Boards, and `samples` holds the latest
+    statistics of each node.
+    """
 
     name = "boards"
 
@@ -41,26 +48,30 @@ class BoardController:
         self._nodes = informers.of(NODES)
         self._pods = informers.of(PODS)
         self._pods_on = informers.index(PODS, node_of)
-        self._nodes_at = informers.index(NODES, _place_of)
+        self._nodes_by_zone = informers.index(NODES, _zone_of)
         self._planned: set[str] = set()
-        """Boards that lack nothing but newer figures."""
-        self._cut_off: set[str] = set()
-        self._changed_places: set[str] = set()
+        """The names of the Boards that are up to date except for their metrics."""
+        self._offline_zones: set[str] = set()
+        self._changed_zones: set[str] = set()
         self._controller: Controller[str] = Controller(self.name, self)
         self._controller.watch(self._nodes, self._node_changed)
         self._pods.subscribe(self._pod_changed)
 
     def observe_summary(self, node: str, summary: bytes) -> None:
-        """Take a node's statistics summary (JSON)."""
+        """Store a node's JSON statistics and schedule an update of its Board (health summary)."""
         self._summaries[node] = summary
-        delay = GATHER_SECONDS
+        delay = BATCH_SECONDS
         if len(self._nodes) > BOARDS_PER_SECOND:
-            # At the full second, with the others: waking up costs an idle server more than a Board.
-            delay -= asyncio.get_running_loop().time() % GATHER_SECONDS
+            # Update all Boards together at the full second. For an idle server, a wakeup costs more than an
+            # update.
+            delay -= asyncio.get_running_loop().time() % BATCH_SECONDS
         self._controller.queue.add_after(node, delay)
 
     async def run(self) -> None:
-        """Work until cancelled; `boards.synced` is set once every Node was looked at."""
+        """Keep the Board (health summary) of each node up to date until canceled.
+
+        `boards.synced` is set once every Node has been processed.
+        """
         await self._nodes.synced.wait()
         await self._pods.synced.wait()
         if not len(self._controller.queue):
@@ -68,9 +79,9 @@ class BoardController:
         await self._controller.run()
 
     async def reconcile(self, name: str) -> float | None:
-        """Make the Board of a node anew."""
+        """Rebuild the Board (health summary) of one node."""
         try:
-            self._review_places()
+            self._update_offline_zones()
             self._update(Key("", name))
         finally:
             if not len(self._controller.queue):
@@ -94,33 +105,37 @@ class BoardController:
                 self.samples[name] = read_sample(
                     summary, self.samples.get(name), time=self._clock(), monotonic=now
                 )
-        cut_off = node.metadata.labels.get(PLACE) in self._cut_off
+        is_zone_offline = node.metadata.labels.get(ZONE_LABEL) in self._offline_zones
         if before is not None and name in self._planned and (sample := self.samples.get(name)):
             self.boards.set(with_usage(before, node, sample=sample))
             return
         self._planned.add(name)
         board = plan_board(
-            node, self._pods_on.of(name), sample=self.samples.get(name), before=before, cut_off=cut_off
+            node,
+            self._pods_on.of(name),
+            sample=self.samples.get(name),
+            before=before,
+            is_zone_offline=is_zone_offline,
         )
         if board != before:
             self.boards.set(board)
 
-    def _review_places(self) -> None:
-        while self._changed_places:
-            place = self._changed_places.pop()
-            nodes = self._nodes_at.of(place)
-            if is_cut_off(nodes) != (place in self._cut_off):
-                self._cut_off ^= {place}
+    def _update_offline_zones(self) -> None:
+        while self._changed_zones:
+            zone = self._changed_zones.pop()
+            nodes = self._nodes_by_zone.of(zone)
+            if went_offline_together(nodes) != (zone in self._offline_zones):
+                self._offline_zones ^= {zone}
                 for node in nodes:
                     self._planned.discard(node.metadata.name)
                     self._controller.queue.add(node.metadata.name)
 
     def _node_changed(self, node: core_v1.Node) -> Iterable[str]:
-        self._changed_places.update(_place_of(node))
+        self._changed_zones.update(_zone_of(node))
         self._planned.discard(node.metadata.name)
         return (node.metadata.name,)
 
     def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         for name in {pod.spec.node_name for pod in (old, new) if pod is not None} - {""}:
             self._planned.discard(name)
-            self._controller.queue.add_after(name, max(GATHER_SECONDS, len(self._nodes) / BOARDS_PER_SECOND))
+            self._controller.queue.add_after(name, max(BATCH_SECONDS, len(self._nodes) / BOARDS_PER_SECOND))

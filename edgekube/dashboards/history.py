@@ -1,4 +1,7 @@
-"""A day of each board's figures in memory: 16 bits a value, 4.6 kB a board. Nothing is written to flash."""
+"""Keep one day of metrics for each node in memory.
+
+Each value takes 16 bits, which adds up to 4.6 kB per node. Nothing is written to flash.
+"""
 
 import asyncio
 import math
@@ -16,20 +19,24 @@ from edgekube.transport.wire import PastUsage
 
 STEP_SECONDS = 300
 STEPS = 288
-FIGURES = tuple(
+METRIC_FIELDS = tuple(
     field for field in msgspec.structs.fields(BoardUsage) if not field.name.endswith(("time", "bytes"))
 )
-ROW = struct.Struct(f"{len(FIGURES)}e")
-"""Half-precision numbers; NaN: not known."""
-UNKNOWN_ROW = ROW.pack(*[math.nan] * len(FIGURES))
+ROW = struct.Struct(f"{len(METRIC_FIELDS)}e")
+"""The layout of one sample as half-precision floats. NaN means that the value is unknown."""
+UNKNOWN_ROW = ROW.pack(*[math.nan] * len(METRIC_FIELDS))
 MAX_PAST_BYTES = 32 * STEPS
 SCALE = 64
+"""Values are divided by this factor, so that the kbit/s of a fast connection fit into a half-precision float.
+
+Integers up to 2,048 stay exact.
+"""
 MAX_HALF = 65504
-"""Values are kept divided by SCALE, so that kbit/s of a fast link fit; whole numbers up to 2,048 stay exact."""
+"""The largest half-precision float."""
 
 
 class UsageHistory:
-    """Samples all boards every STEP_SECONDS of the monotonic clock."""
+    """The metrics history of all nodes, sampled every `STEP_SECONDS` on the monotonic clock."""
 
     name = "board-history"
 
@@ -37,25 +44,36 @@ class UsageHistory:
         self._boards = boards
         self._clock = clock
         self._rows: dict[str, bytes] = {}
-        """By uid, oldest first."""
+        """The packed samples by Board UID, oldest first."""
         self._sampled_at = 0.0
 
     async def run(self) -> None:
-        """Sample until cancelled."""
+        """Sample the metrics of all nodes periodically until canceled."""
         self._sampled_at = asyncio.get_running_loop().time()
         while True:
             await asyncio.sleep(STEP_SECONDS)
             self.sample()
 
     def sample(self) -> None:
-        """Add a step; the oldest goes, and so do boards that were removed."""
+        """Add a sample for each node, and drop expired samples and the history of deleted nodes."""
         self._sampled_at = asyncio.get_running_loop().time()
         self._rows = {
             board.metadata.uid: self._with_newest(board)[-STEPS * ROW.size :] for board in self._boards
         }
 
     async def fill_in(self, name: str, body: bytes) -> bytes:
-        """Take what a board measured while it was away, for steps of which nothing is known; raises MalformedData."""
+        """Fill gaps in a node's history with the measurements that it took while it was offline.
+
+        Args:
+            name: The name of the node.
+            body: A list of `PastUsage`, encoded as msgpack.
+
+        Returns:
+            An empty response body.
+
+        Raises:
+            MalformedData: The body cannot be decoded.
+        """
         board = self._boards.get(Key("", name))
         if board is None or len(body) > MAX_PAST_BYTES:
             return b""
@@ -72,7 +90,11 @@ class UsageHistory:
         return b""
 
     def encode(self, name: str) -> bytes | None:
-        """Return a BoardHistory (JSON): `times` in Unix seconds, the last one now, and a list for each figure."""
+        """Return a node's metrics history as a JSON BoardHistory, or None if the node does not exist.
+
+        In the JSON, `times` lists the sample times in Unix seconds and ends with the current time. `series`
+        has one list of values for each metric.
+        """
         board = self._boards.get(Key("", name))
         if board is None:
             return None
@@ -82,7 +104,7 @@ class UsageHistory:
         times = [*(int(sampled) - back * STEP_SECONDS for back in reversed(range(len(rows) - 1))), int(now)]
         series = {
             field.encode_name: [None if math.isnan(value) else round(value * SCALE) for value in values]
-            for field, values in zip(FIGURES, zip(*rows, strict=True), strict=True)
+            for field, values in zip(METRIC_FIELDS, zip(*rows, strict=True), strict=True)
         }
         return msgspec.json.encode(
             {
@@ -100,7 +122,7 @@ class UsageHistory:
 
 
 def _row(usage: BoardUsage | PastUsage | None) -> bytes:
-    values = (getattr(usage, field.name, None) for field in FIGURES)
+    values = (getattr(usage, field.name, None) for field in METRIC_FIELDS)
     return ROW.pack(
         *(math.nan if value is None else max(-MAX_HALF, min(value / SCALE, MAX_HALF)) for value in values)
     )

@@ -1,4 +1,4 @@
-"""InterruptionLog: when each problem of a board began and ended, bounded and in memory."""
+"""Record when each problem of a node started and ended, in a bounded in-memory log."""
 
 import time
 import uuid
@@ -15,26 +15,33 @@ from edgekube.lib.clock import Clock, format_time
 
 MAX_INTERRUPTIONS = 1000
 MAX_PER_BOARD = 50
-"""The second keeps a board that flaps, or lies, from pushing out those of others."""
-SILENCE = ""
-"""Stands for all problems of a silent board: what the server takes it for may change while it lasts."""
+"""The limit per node prevents a flapping or malicious node from displacing the entries of other nodes."""
+OFFLINE_KEY = ""
+"""The key for all problems of an offline node. The presumed cause may change during a single outage."""
 OUTCOMES = {
-    (False, False): ("LinkLoss", "No link"),
-    (False, True): ("PowerLoss", "Board off"),
+    (False, False): ("LinkLoss", "Connection lost"),
+    (False, True): ("PowerLoss", "Power lost"),
     (True, False): ("Stopped", "Agent stopped"),
     (True, True): ("Reboot", "Planned restart"),
 }
-"""(it said goodbye, it has booted since) → type and summary of a silence that is over."""
+"""The type and summary of an outage that has ended.
+
+The key is whether the agent announced its shutdown, and whether the node has rebooted since.
+"""
 
 
 def _problems(board: Board | None) -> dict[str, BoardProblem]:
     if board is None or board.status == "Joining":
         return {}
-    return {problem.type if board.is_online else SILENCE: problem for problem in board.problems}
+    return {problem.type if board.is_online else OFFLINE_KEY: problem for problem in board.problems}
 
 
 class InterruptionLog:
-    """Fills `interruptions` from changes of boards. Times are the server's: a board's clock may be wrong."""
+    """Records when each problem of a node starts and ends, in the cache `interruptions`.
+
+    It detects problems by watching Boards (node health summaries). It uses the server's clock, because a
+    node's clock may be wrong.
+    """
 
     def __init__(self, boards: Lister[Board], *, clock: Clock = time.time) -> None:
         self.interruptions: ObjectCache[Interruption] = ObjectCache(synced=boards.synced)
@@ -59,20 +66,24 @@ class InterruptionLog:
             self._note_problems(old, new)
 
     def _correct_outcome(self, name: str) -> None:
-        """A board counts as back once it is connected; that it has booted may be known a moment later."""
-        booted = {OUTCOMES[said, False][0]: OUTCOMES[said, True] for said in (False, True)}
-        silences = [
-            each for each in self._of_board.of(name) if (each.type, each.summary) in OUTCOMES.values()
-        ]
-        if silences and (outcome := booted.get(silences[-1].type)):
-            self.interruptions.set(replace(silences[-1], type=outcome[0], summary=outcome[1]))
+        """Update the recorded cause of a node's last outage after learning that the node rebooted.
+
+        A node counts as online as soon as it connects. The new boot ID that reveals the reboot may arrive a
+        moment later.
+        """
+        booted = {
+            OUTCOMES[was_stopped, False][0]: OUTCOMES[was_stopped, True] for was_stopped in (False, True)
+        }
+        outages = [each for each in self._of_board.of(name) if (each.type, each.summary) in OUTCOMES.values()]
+        if outages and (outcome := booted.get(outages[-1].type)):
+            self.interruptions.set(replace(outages[-1], type=outcome[0], summary=outcome[1]))
 
     def _note_problems(self, old: Board | None, new: Board) -> None:
         before = _problems(old)
         name = new.metadata.name
         for kind, problem in _problems(new).items():
             if kind == "NotReady" and old is not None and old.status != "Ready":
-                continue  # Every agent starts so.
+                continue  # Every agent is NotReady while it starts.
             if kind not in before:
                 now = format_time(self._clock())
                 start = now if old else min(now, max(problem.since, new.metadata.creation_timestamp))
@@ -85,8 +96,8 @@ class InterruptionLog:
     def _begin(self, board: Board, problem: BoardProblem, *, start: str) -> Key:
         own = self._of_board.of(board.metadata.name)
         if len(own) >= MAX_PER_BOARD or len(self.interruptions) >= MAX_INTERRUPTIONS:
-            among = own if len(own) >= MAX_PER_BOARD else tuple(self.interruptions)
-            self.interruptions.delete(key_of(next((each for each in among if each.end), among[0])))
+            candidates = own if len(own) >= MAX_PER_BOARD else tuple(self.interruptions)
+            self.interruptions.delete(key_of(next((each for each in candidates if each.end), candidates[0])))
         meta = meta_v1.ObjectMeta(
             name=f"{next(self._numbers):06}", uid=str(uuid.uuid4()), creation_timestamp=start
         )
@@ -107,7 +118,7 @@ class InterruptionLog:
         known = self.interruptions.get(key) if key else None
         if known is None or new is None:
             return
-        if kind == SILENCE:
+        if kind == OFFLINE_KEY:
             outcome, summary = OUTCOMES[old.status == "Stopped", old.boot_id != new.boot_id]
             known = replace(known, type=outcome, summary=summary)
         self.interruptions.set(replace(known, end=max(known.start, format_time(self._clock()))))

@@ -1,4 +1,7 @@
-"""The Board of a Node, its pods and its statistics. Pure."""
+"""Build a Board, a node's health summary for dashboards, from its Node, pods and statistics.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
@@ -7,7 +10,12 @@ from typing import get_args
 import msgspec
 
 from edgekube.api import quantity
-from edgekube.api.edge.boards import FIRMWARE_ANNOTATION, LINK_ANNOTATION, LINK_KINDS, SERIAL_ANNOTATION
+from edgekube.api.edge.board_annotations import (
+    FIRMWARE_ANNOTATION,
+    LINK_ANNOTATION,
+    LINK_KINDS,
+    SERIAL_ANNOTATION,
+)
 from edgekube.api.edge.budgets import read_budgets
 from edgekube.api.edge.labels import BOARD_MODEL
 from edgekube.api.edge.node_conditions import KUBELET_STOPPED, LINK_FLAPPING, NODE_NOT_READY
@@ -21,18 +29,25 @@ from edgekube.dashboards.remedies import CONDITIONS, OTHER_CONDITION, STATES, de
 from edgekube.dashboards.usage import StatsSample, usage_of
 from edgekube.lib.clock import parse_time
 
-PLACE = "topology.kubernetes.io/zone"
-TOGETHER_SECONDS = 60
-"""Boards that fall silent within this time do so for one reason."""
+ZONE_LABEL = "topology.kubernetes.io/zone"
+COMMON_OUTAGE_SECONDS = 60
+"""Nodes that go offline within this time of each other are assumed to have a common cause."""
 MAX_PROBLEMS = 8
+"""The maximum number of problems in a Board. A node controls this list, and every dashboard receives it."""
 MAX_WORKLOADS = 110
-"""The limits of a Board's lists. A node controls their content, and every dashboard receives them."""
-SILENCE = {
+"""The maximum number of workloads in a Board."""
+OFFLINE_MESSAGES = {
     "Offline": "It stopped responding. It reported no problem before that.",
-    "NoLink": "Its connection is known to be intermittent. It keeps running its pods and reports when it reconnects.",
-    "CutOff": "All nodes in this zone went offline in the same minute, so the site has probably lost its network or power.",
+    "NoLink": (
+        "This node is known to have an intermittent connection. It keeps running its pods, and "
+        "reports their status when it reconnects."
+    ),
+    "CutOff": (
+        "All nodes in this zone went offline in the same minute, so the site has probably lost its "
+        "network or power."
+    ),
     "Stopped": "It was shut down, or its agent was stopped.",
-    "Joining": "It was admitted, but has not reached the broker yet.",
+    "Joining": "It was approved to join, but has not connected to the server's MQTT broker yet.",
 }
 """The messages for nodes that are not connected and therefore cannot report a cause."""
 
@@ -43,21 +58,31 @@ def plan_board(
     *,
     sample: StatsSample | None,
     before: Board | None,
-    cut_off: bool,
+    is_zone_offline: bool,
 ) -> Board:
-    """Return a node's Board; `cut_off` is what `is_cut_off` says of its place."""
+    """Build a node's Board, the object that summarizes the node's health for dashboards.
+
+    Args:
+        node: The Node object.
+        pods: The pods that are bound to the node.
+        sample: The node's latest statistics, or None if there are none.
+        before: The node's previous Board, or None if there is none.
+        is_zone_offline: Whether the node's zone has several nodes, and all of them went offline together.
+    """
     meta = node.metadata
     info = node.status.node_info
     status, since = status_of(node)
     if status == "Offline" and before is not None and before.status == "Stopped":
-        # Its Lease has expired since, which is no news.
+        # The Lease of a stopped node is expected to expire, so keep the status Stopped.
         status = before.status
         since = before.since
-    problems = sorted(_problems(node, status, since=since, cut_off=cut_off), key=_rank)[:MAX_PROBLEMS]
+    problems = sorted(_problems(node, status, since=since, is_zone_offline=is_zone_offline), key=_rank)[
+        :MAX_PROBLEMS
+    ]
     cpus, memory = (_capacity(node, name) for name in ("cpu", "memory"))
     active = [pod for pod in pods if pod.status.phase not in TERMINAL_PHASES]
-    # A silent board does not know that its pods are deleted.
-    running = [pod for pod in active if status in SILENCE or not pod.metadata.deletion_timestamp]
+    # An offline node does not know that its pods were deleted, so it still runs them.
+    running = [pod for pod in active if status in OFFLINE_MESSAGES or not pod.metadata.deletion_timestamp]
     budgets = read_budgets(meta.annotations)
     return Board(
         metadata=meta_v1.ObjectMeta(
@@ -67,7 +92,7 @@ def plan_board(
         since=since,
         health=problems[0].severity if problems else "Healthy",
         unschedulable=bool(node.spec.unschedulable),
-        place=meta.labels.get(PLACE, ""),
+        place=meta.labels.get(ZONE_LABEL, ""),
         model=_model(node),
         serial=printable(meta.annotations.get(SERIAL_ANNOTATION, "")),
         firmware=printable(meta.annotations.get(FIRMWARE_ANNOTATION, "")),
@@ -88,14 +113,23 @@ def plan_board(
 
 
 def with_usage(board: Board, node: core_v1.Node, *, sample: StatsSample) -> Board:
-    """Return a Board with newer figures."""
+    """Return a copy of a Board (a node's health summary) with updated usage metrics.
+
+    Args:
+        board: The current Board.
+        node: The Node object, which provides the CPU capacity.
+        sample: The node's latest statistics.
+    """
     return msgspec.structs.replace(
         board, usage=usage_of(sample, cpus=_capacity(node, "cpu"), memory=board.memory_bytes)
     )
 
 
 def status_of(node: core_v1.Node) -> tuple[BoardStatus, str]:
-    """Return what a node's Ready condition stands for, and since when."""
+    """Return a node's dashboard status, such as "Offline", and when that status began (RFC 3339).
+
+    The status is derived from the node's Ready condition.
+    """
     ready = _ready(node)
     if ready is None or ready.reason == "NodeStatusNeverUpdated":
         return "Joining", node.metadata.creation_timestamp
@@ -107,35 +141,45 @@ def status_of(node: core_v1.Node) -> tuple[BoardStatus, str]:
     return "Ready" if ready.status == "True" else "Offline", since
 
 
-def is_cut_off(nodes: Sequence[core_v1.Node]) -> bool:
-    """Tell whether the nodes of a place are several, and all went silent together."""
+def went_offline_together(nodes: Sequence[core_v1.Node]) -> bool:
+    """Return whether there are at least two nodes and all of them went offline at the same time."""
     if len(nodes) < 2 or any(status_of(node)[0] != "Offline" for node in nodes):
         return False
     times = [parse_time(status_of(node)[1]) for node in nodes]
-    return max(times) - min(times) <= TOGETHER_SECONDS
+    return max(times) - min(times) <= COMMON_OUTAGE_SECONDS
 
 
 def _problems(
-    node: core_v1.Node, status: BoardStatus, *, since: str, cut_off: bool
+    node: core_v1.Node, status: BoardStatus, *, since: str, is_zone_offline: bool
 ) -> Iterator[BoardProblem]:
     problem = partial(describe, name=node.metadata.name, model=_model(node))
-    true = {
+    active_conditions = {
         printable(each.type): each
         for each in node.status.conditions
         if each.status == "True" and each.type != "Ready"
     }
-    if status in SILENCE:
+    if status in OFFLINE_MESSAGES:
         expected = node.metadata.annotations.get(LINK_ANNOTATION) in LINK_KINDS
         kind: str = (
-            status if status != "Offline" else "NoLink" if expected else "CutOff" if cut_off else status
+            status
+            if status != "Offline"
+            else "NoLink"
+            if expected
+            else "CutOff"
+            if is_zone_offline
+            else status
         )
-        starved = kind == "Offline" and "UnderVoltage" in true
-        message = "Its supply voltage was too low before it went offline." if starved else SILENCE[kind]
+        had_under_voltage = kind == "Offline" and "UnderVoltage" in active_conditions
+        message = (
+            "Its supply voltage was too low before it went offline."
+            if had_under_voltage
+            else OFFLINE_MESSAGES[kind]
+        )
         yield problem(kind, STATES[kind], since=since, message=message)
         return
     if status == "NotReady" and (ready := _ready(node)):
         yield problem(status, STATES[status], since=since, message=printable(ready.message, MAX_MESSAGE))
-    for kind, each in true.items():
+    for kind, each in active_conditions.items():
         if kind not in STATES:
             remedy = CONDITIONS.get(kind, OTHER_CONDITION)
             message = printable(each.message, MAX_MESSAGE)
@@ -155,7 +199,7 @@ def _capacity(node: core_v1.Node, name: str) -> int:
 
 
 def _model(node: core_v1.Node) -> str:
-    """Return "Raspberry Pi 4 Model B" for the label raspberry-pi-4-model-b-rev-1.5."""
+    """Return the model name, such as "Raspberry Pi 4 Model B" for raspberry-pi-4-model-b-rev-1.5."""
     return node.metadata.labels.get(BOARD_MODEL, "").partition("-rev-")[0].replace("-", " ").title()
 
 
@@ -182,7 +226,7 @@ def _workloads(pods: Iterable[core_v1.Pod]) -> tuple[BoardWorkload, ...]:
 
 
 def _unready(pod: core_v1.Pod) -> tuple[str, str, str] | None:
-    """Return the name of a pod, the reason why it is not ready and the time since when, or None if it is ready."""
+    """Return (pod name, reason, not ready since) for an unready pod, or None for a ready pod."""
     since = not_ready_since(pod)
     if since is None:
         return None

@@ -1,4 +1,7 @@
-"""Finds out why one pod is not working, and which workload it belongs to. All functions are pure."""
+"""Find out why a pod is not working, and which workload it belongs to.
+
+The functions in this module do no I/O.
+"""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -10,13 +13,16 @@ from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
 
 MAX_WORD = 64
+"""The maximum length of a short value from a node, in characters. Every dashboard receives this text."""
 MAX_MESSAGE = 300
-"""The limits, in characters, for text that a node controls. Every dashboard receives this text."""
-PROBE_PATIENCE_SECONDS = 30.0
-"""A readiness probe may fail for this long before it is reported, because it also fails during a normal start."""
+"""The maximum length of a message from a node, in characters."""
+PROBE_GRACE_SECONDS = 30.0
+"""A failing readiness probe is reported only after this time, because it also fails during a normal start."""
 REPEATED_RESTARTS = 3
 RECENT_SECONDS = 120.0
-"""A running container is in a crash loop if it has restarted REPEATED_RESTARTS times and last exited this recently."""
+"""A running container is in a crash loop if it has restarted `REPEATED_RESTARTS` times and last exited within
+this time.
+"""
 _OWNER = re.compile(r"\w{1,63} [a-z0-9][a-z0-9.-]{0,252}", re.ASCII)
 """The kind and the name of an owner. The API accepts any text in an owner reference."""
 _MISSING = re.compile(r'\b(secret|configmap) ("[^"]+") not found')
@@ -34,7 +40,11 @@ class WorkloadKey(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """A cause that was found. `type` is a key of `remedies.WORKLOADS`, and the names are used in its command."""
+    """The cause of a pod's failure.
+
+    `type` selects an entry in `remedies.WORKLOADS`, which suggests a command to the user. `pod`, `container`
+    and `claim` are the names that are inserted into that command.
+    """
 
     type: str
     message: str
@@ -45,7 +55,7 @@ class Failure:
 
 
 def workload_of(pod: core_v1.Pod) -> WorkloadKey:
-    """Return the workload that users know a pod by: its Deployment rather than its ReplicaSet, for example."""
+    """Return the workload of a pod, such as its Deployment rather than its ReplicaSet."""
     meta = pod.metadata
     owner = next((each for each in meta.owner_references if each.controller and each.kind != "Node"), None)
     if owner is None or not _OWNER.fullmatch(f"{owner.kind} {owner.name}"):
@@ -57,7 +67,10 @@ def workload_of(pod: core_v1.Pod) -> WorkloadKey:
 
 
 def printable(text: str, limit: int = MAX_WORD) -> str:
-    """Shorten text from a node to `limit` characters, and replace control characters, which terminals would obey."""
+    """Truncate text from a node to `limit` characters and replace its control characters.
+
+    A terminal would interpret control characters as commands.
+    """
     text = text[:limit]
     return text if text.isprintable() else "".join(each if each.isprintable() else " " for each in text)
 
@@ -71,8 +84,7 @@ def not_ready_since(pod: core_v1.Pod) -> str | None:
 
 
 def running_failure(pod: core_v1.Pod, warnings: Sequence[core_v1.Event], *, now: float) -> Failure | None:
-    """
-    Return why a pod fails on its node, or None if it works or may still be starting.
+    """Return why a pod fails on its node, or None if it works or may still be starting.
 
     Args:
         pod: A pod that is bound to a node and has not terminated.
@@ -91,13 +103,16 @@ def running_failure(pod: core_v1.Pod, warnings: Sequence[core_v1.Event], *, now:
                 container=container.name,
             )
     probe = _probe_message(warnings, ("Readiness",))
-    if since and probe and now - parse_time(since) >= PROBE_PATIENCE_SECONDS:
+    if since and probe and now - parse_time(since) >= PROBE_GRACE_SECONDS:
         return Failure(type="ProbeFailed", message=probe, since=since, pod=pod.metadata.name)
     return None
 
 
 def _containers(pod: core_v1.Pod) -> Iterator[tuple[core_v1.Container, core_v1.ContainerStatus]]:
-    """Yield each container with its status. Names come from the spec, because a node can report any name."""
+    """Yield each of a pod's containers together with its status.
+
+    A status whose name is not in the pod's spec is ignored, because a node could report arbitrary names.
+    """
     statuses = {
         each.name: each for each in (*pod.status.init_container_statuses, *pod.status.container_statuses)
     }
@@ -107,7 +122,7 @@ def _containers(pod: core_v1.Pod) -> Iterator[tuple[core_v1.Container, core_v1.C
 
 
 def _waiting_cause(container: core_v1.Container, status: core_v1.ContainerStatus) -> tuple[str, str] | None:
-    """Return the problem type and the message if the container cannot be created."""
+    """Return a problem type and a message if a container cannot be created, or else None."""
     waiting = status.state.waiting if status.state else None
     if waiting is None:
         return None
@@ -128,7 +143,7 @@ def _crash_cause(
     *,
     now: float,
 ) -> tuple[str, str] | None:
-    """Return the problem type and the message if the container exits repeatedly."""
+    """Return a problem type and a message if a container exits repeatedly, or else None."""
     state = status.state or core_v1.ContainerState()
     ended = state.terminated or (status.last_state.terminated if status.last_state else None)
     is_backing_off = state.waiting is not None and state.waiting.reason == "CrashLoopBackOff"
@@ -154,7 +169,7 @@ def _crash_cause(
 def _exited_again(
     status: core_v1.ContainerStatus, ended: core_v1.ContainerStateTerminated, *, now: float
 ) -> bool:
-    """Return whether a container is in a crash loop, but between two periods of back-off."""
+    """Return whether a container is crash looping, although it is not in CrashLoopBackOff now."""
     if not ended.finished_at:
         # The container did not exit. Its node lost power.
         return False

@@ -1,4 +1,7 @@
-"""The problems of nodes and workloads, and their remedies. `edgekube status` and all dashboards show this text."""
+"""Define the problems of nodes and workloads, and their remedies.
+
+`edgekube status` and all dashboards show this text.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -8,7 +11,11 @@ from edgekube.api.kinds.edgekube_v1 import BoardProblem, Health
 
 @dataclass(frozen=True, slots=True)
 class Remedy:
-    """The text for one type of BoardProblem. `describe` fills in `{name}`, `{type}`, `{supply}` and `{rating}`."""
+    """The text templates that describe one type of node problem and how to fix it.
+
+    `describe` fills in the placeholders `{name}` (the node), `{type}` (the problem), and `{supply}` and
+    `{rating}` (the power supply).
+    """
 
     severity: Health
     part: str
@@ -27,18 +34,20 @@ STATES: Mapping[str, Remedy] = {
     "Offline": Remedy(
         "Critical",
         "power",
-        "Down",
-        "is down",
-        "boards are down",
+        "Offline",
+        "is offline",
+        "boards are offline",
         "Check its network connection and its power supply{rating}. If both are fine, restart it.",
     ),
-    "NoLink": Remedy("Autonomous", "net", "On its own", "has no link", "boards have no link"),
+    "NoLink": Remedy(
+        "Autonomous", "net", "Running offline", "is running offline", "boards are running offline"
+    ),
     "CutOff": Remedy(
         "Autonomous",
         "net",
-        "Cut off",
-        "is cut off",
-        "boards are cut off",
+        "Site offline",
+        "is unreachable",
+        "boards are unreachable",
         "Check the power and the router at the site. Nodes that have power keep running their pods.",
     ),
     "Stopped": Remedy(
@@ -56,7 +65,7 @@ STATES: Mapping[str, Remedy] = {
         "Not ready",
         "cannot run pods",
         "boards cannot run pods",
-        "Find the cause, on the board:",
+        "Run this command on the node to find the cause:",
         DOCTOR,
     ),
     "Joining": Remedy(
@@ -65,11 +74,11 @@ STATES: Mapping[str, Remedy] = {
         "Joining",
         "has not reported yet",
         "boards have not reported yet",
-        "If this lasts over a minute, find the cause on the board:",
+        "If this takes more than a minute, run this command on the node to find the cause:",
         DOCTOR,
     ),
 }
-"""What the server finds of a board that is not Ready."""
+"""The remedies for nodes that are not Ready, by problem type."""
 
 CONDITIONS: Mapping[str, Remedy] = {
     "DiskPressure": Remedy(
@@ -78,7 +87,7 @@ CONDITIONS: Mapping[str, Remedy] = {
         "Disk full",
         "has a full disk",
         "boards have a full disk",
-        "See what fills it, on the board:",
+        "Run this command on the node to find the largest directories:",
         "sudo du -xhd3 /var | sort -h | tail",
     ),
     "MemoryPressure": Remedy(
@@ -87,7 +96,7 @@ CONDITIONS: Mapping[str, Remedy] = {
         "Memory full",
         "is out of memory",
         "boards are out of memory",
-        "See which pods take most, then limit or move them:",
+        "Limit or move the pods that use the most memory. List the pods by memory use:",
         "kubectl top pods -A --sort-by memory",
     ),
     "PIDPressure": Remedy(
@@ -96,7 +105,7 @@ CONDITIONS: Mapping[str, Remedy] = {
         "Too many processes",
         "has too many processes",
         "boards have too many processes",
-        "Restart the pod that starts them. It is one of these:",
+        "Restart the pod that creates the processes. List the pods on the node:",
         PODS,
     ),
     "NetworkUnavailable": Remedy(
@@ -104,25 +113,28 @@ CONDITIONS: Mapping[str, Remedy] = {
         "net",
         "No pod network",
         "cannot reach other boards",
-        "boards cannot reach others",
-        "Find the cause, on the board:",
+        "boards cannot reach other boards",
+        "Run this command on the node to find the cause:",
         DOCTOR,
     ),
     "UnderVoltage": Remedy(
         "Warning",
         "power",
-        "Too little power",
-        "gets too little power",
-        "boards get too little power",
-        "Change the power supply or its cable: it needs {supply}.",
+        "Low voltage",
+        "has a low supply voltage",
+        "boards have a low supply voltage",
+        "Replace the power supply or its cable. The board needs {supply}.",
     ),
     "Throttled": Remedy(
         "Warning",
         "chip",
-        "Slowed down",
-        "is slowed down",
-        "boards are slowed down",
-        "If it is hot, give it air. Else change the power supply: it needs {supply}.",
+        "CPU throttled",
+        "has a throttled CPU",
+        "boards have a throttled CPU",
+        (
+            "If the board is hot, improve its cooling. Otherwise, replace the power supply. The "
+            "board needs {supply}."
+        ),
     ),
     "HighTemperature": Remedy(
         "Warning",
@@ -130,15 +142,15 @@ CONDITIONS: Mapping[str, Remedy] = {
         "Too hot",
         "is too hot",
         "boards are too hot",
-        "Give it air: open the case, clean the fan, or move it away from the heat.",
+        "Improve the cooling: open the case, clean the fan, or move the board away from heat sources.",
     ),
     "FlashWorn": Remedy(
         "Warning",
         "card",
-        "Worn card",
-        "has a worn memory card",
-        "memory cards are worn",
-        "Move its pods away, then put in a new card. The board asks to join again.",
+        "Worn SD card",
+        "has a worn SD card",
+        "boards have a worn SD card",
+        "Replace the SD card. The board then requests to join again. Drain the node first:",
         DRAIN,
     ),
     "ReadonlyFilesystem": Remedy(
@@ -147,7 +159,7 @@ CONDITIONS: Mapping[str, Remedy] = {
         "Disk read-only",
         "cannot write to its disk",
         "boards cannot write to their disks",
-        "Move its pods away and reboot it. If that happens again, put in a new card.",
+        "Reboot the node, and replace the SD card if the problem returns. Drain the node first:",
         DRAIN,
     ),
     "DiskErrors": Remedy(
@@ -156,7 +168,7 @@ CONDITIONS: Mapping[str, Remedy] = {
         "Disk errors",
         "has a failing disk",
         "boards have a failing disk",
-        "Save its volumes, move its pods away, then put in a new card or disk.",
+        "Back up the node's volumes, then replace the SD card or disk. Drain the node first:",
         DRAIN,
     ),
     "SlowDisk": Remedy(
@@ -165,24 +177,27 @@ CONDITIONS: Mapping[str, Remedy] = {
         "Slow disk",
         "has a slow disk",
         "boards have a slow disk",
-        "Use a card of class A2 or an SSD, or move pods that write much to another board.",
+        "Use a class A2 SD card or an SSD, or move write-heavy pods to another node.",
     ),
     "WatchdogInactive": Remedy(
         "Warning",
         "card",
         "No watchdog",
-        "is not reset if it hangs",
-        "boards are not reset if they hang",
-        "Arm its watchdog, on the board:",
+        "has no active watchdog",
+        "boards have no active watchdog",
+        (
+            "Without a watchdog, the board is not reset if it hangs. Run this command on the node "
+            "to enable it:"
+        ),
         "sudo edgekube board prepare",
     ),
     "OverBudget": Remedy(
         "Warning",
         "net",
         "Over budget",
-        "has spent today's budget",
-        "boards have spent today's budget",
-        "Wait for midnight or raise the budget. See what it has spent:",
+        "has used up today's data or disk write budget",
+        "boards have used up today's data or disk write budget",
+        "Wait until midnight or raise the budget. Show today's usage:",
         "edgekube top boards {name}",
     ),
     "WeakWifi": Remedy(
@@ -191,15 +206,18 @@ CONDITIONS: Mapping[str, Remedy] = {
         "Weak Wi-Fi",
         "has weak Wi-Fi",
         "boards have weak Wi-Fi",
-        "Move it nearer to the access point, take it out of a metal case, or use a cable.",
+        "Move the board closer to the access point, take it out of a metal case, or use Ethernet.",
     ),
     "ClockUnsynchronized": Remedy(
         "Warning",
         "net",
         "No time server",
-        "reaches no time server",
-        "boards reach no time server",
-        "Let UDP port 123 through the router there, or name a time server it can reach in /etc/systemd/timesyncd.conf.",
+        "cannot reach a time server",
+        "boards cannot reach a time server",
+        (
+            "Allow UDP port 123 on the site's router, or set a reachable time server in "
+            "/etc/systemd/timesyncd.conf."
+        ),
     ),
     "MemoryCgroupMissing": Remedy(
         "Warning",
@@ -207,11 +225,11 @@ CONDITIONS: Mapping[str, Remedy] = {
         "No memory limits",
         "ignores memory limits",
         "boards ignore memory limits",
-        "Switch them on, on the board, then reboot it:",
+        "Run this command on the node to enable memory limits, then reboot it:",
         f"{DOCTOR} --fix",
     ),
 }
-"""Node conditions that are a problem while True."""
+"""The remedies for Node conditions that indicate a problem while their status is True."""
 
 OTHER_CONDITION = Remedy(
     "Warning",
@@ -219,22 +237,22 @@ OTHER_CONDITION = Remedy(
     "{type}",
     "reports {type}",
     "boards report {type}",
-    "See its events:",
+    "Show the node's conditions and events:",
     "kubectl describe node {name}",
 )
-"""For conditions of other programs, e.g. node-problem-detector's."""
+"""The remedy for conditions that other programs set, such as node-problem-detector."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkloadRemedy:
-    """
-    The text for one type of WorkloadProblem.
+    """The text that describes one type of workload problem and how to fix it.
 
     Attributes:
-        summary: The words that follow the workload's name.
-        remedy: What to do. The last sentence introduces the command.
-        arguments: The arguments of kubectl. `{target}` is the failing pod as pod/NAME, or the workload if there is no
-            such pod. `{container}` and `{claim}` are names.
+        summary: A short description, which is shown after the workload's name.
+        remedy: What the user should do. Its last sentence introduces a suggested kubectl command.
+        arguments: The arguments of that command. `{target}` is replaced with the failing pod as pod/NAME, or
+            with the workload if no pod is failing. `{container}` and `{claim}` are replaced with the names of
+            the affected container and PersistentVolumeClaim.
     """
 
     summary: str
@@ -250,7 +268,9 @@ WORKLOADS: Mapping[str, WorkloadRemedy] = {
     ),
     "ImagePullFailed": WorkloadRemedy(
         summary="cannot pull its image",
-        remedy="Check the image's name, its pull Secret and the node's access to the registry. Show the pod's events:",
+        remedy=(
+            "Check the image name, the pull Secret and the node's registry access. Show the pod's events:"
+        ),
     ),
     "CrashLoopBackOff": WorkloadRemedy(
         summary="keeps restarting",
@@ -262,12 +282,12 @@ WORKLOADS: Mapping[str, WorkloadRemedy] = {
         remedy="Raise the container's memory limit, or reduce its memory use. Show its current limits:",
     ),
     "SecretMissing": WorkloadRemedy(
-        summary="needs a missing Secret",
+        summary="needs a Secret that does not exist",
         remedy="Create the Secret, or correct its name in the pod's spec. List the existing Secrets:",
         arguments="get secrets",
     ),
     "ConfigMapMissing": WorkloadRemedy(
-        summary="needs a missing ConfigMap",
+        summary="needs a ConfigMap that does not exist",
         remedy="Create the ConfigMap, or correct its name in the pod's spec. List the existing ConfigMaps:",
         arguments="get configmaps",
     ),
@@ -277,14 +297,18 @@ WORKLOADS: Mapping[str, WorkloadRemedy] = {
     ),
     "ProbeFailed": WorkloadRemedy(
         summary="fails a probe",
-        remedy="Check the application, and the probe's port, path and timing. Show the pod's probes and events:",
+        remedy=(
+            "Check the application, and the probe's port, path and timing. Show the pod's probes and events:"
+        ),
     ),
     "Unschedulable": WorkloadRemedy(
-        summary="fits on no node",
-        remedy="Lower the pod's requests, relax its node selection, or add a node. Show what the pod requires:",
+        summary="cannot be scheduled on any node",
+        remedy=(
+            "Lower the pod's requests, relax its node selection, or add a node. Show what the pod requires:"
+        ),
     ),
     "ClaimMissing": WorkloadRemedy(
-        summary="needs a missing volume claim",
+        summary="needs a volume claim that does not exist",
         remedy="Create the claim, or correct its name in the pod's spec. List the existing claims:",
         arguments="get persistentvolumeclaims",
     ),
@@ -295,7 +319,9 @@ WORKLOADS: Mapping[str, WorkloadRemedy] = {
     ),
     "QuotaExceeded": WorkloadRemedy(
         summary="is blocked by a quota",
-        remedy="Raise the quota, or adjust the pod's requests and limits. Show how much of the quota is used:",
+        remedy=(
+            "Raise the quota, or adjust the pod's requests and limits. Show how much of the quota is used:"
+        ),
         arguments="describe resourcequotas",
     ),
     "FailedCreate": WorkloadRemedy(
@@ -304,17 +330,22 @@ WORKLOADS: Mapping[str, WorkloadRemedy] = {
     ),
     "RolloutStalled": WorkloadRemedy(
         summary="has a stalled rollout",
-        remedy="Correct the new pod template, or go back to the previous one. Show what the rollout is waiting for:",
+        remedy=(
+            "Correct the new pod template, or go back to the previous one. Show what the rollout is "
+            "waiting for:"
+        ),
     ),
     "NotReady": WorkloadRemedy(summary="does not become ready", remedy="Show what the pod is waiting for:"),
     "Failed": WorkloadRemedy(
         summary="has failed",
-        remedy="Delete it after you have fixed the cause. Read the log of the container that failed:",
+        remedy=(
+            "Delete the workload after you have fixed the cause. Read the log of the container that failed:"
+        ),
         arguments="logs {target} -c {container}",
     ),
     "Terminated": WorkloadRemedy(
         summary="has failed",
-        remedy="Delete it after you have fixed the cause. Show its events:",
+        remedy="Delete the workload after you have fixed the cause. Show its events:",
     ),
 }
 """The remedies by the type of the WorkloadProblem."""
@@ -324,11 +355,26 @@ SUPPLIES = {
     "Raspberry Pi 4": "5.1 V and 3 A",
     "Raspberry Pi": "5.1 V and 2.5 A",
 }
-"""By the beginning of the model, the first that fits (Raspberry Pi documentation, "Power supply")."""
+"""The power supply ratings by model name prefix. The first match is used.
+
+The source is the section "Power supply" of the Raspberry Pi documentation.
+"""
 
 
 def describe(kind: str, remedy: Remedy, *, name: str, model: str, since: str, message: str) -> BoardProblem:
-    """Return a problem of the node `name`. People paste the command, so it contains no other text from the node."""
+    """Build the BoardProblem object that describes one problem of a node and its remedy.
+
+    The remedy may suggest a command that users paste into a shell. For safety, the only node-specific text in
+    that command is the node's name.
+
+    Args:
+        kind: The problem type, such as "DiskPressure".
+        remedy: The text templates for this type.
+        name: The name of the node.
+        model: The board model, which determines the power supply rating.
+        since: The time when the problem began, in RFC 3339 format.
+        message: The details of the problem.
+    """
     rating = next((text for start, text in SUPPLIES.items() if model.startswith(start)), "")
     supply = rating or "the power supply that its manufacturer specifies"
     advice = remedy.remedy.format(supply=supply, rating=f" ({rating})" if rating else "")

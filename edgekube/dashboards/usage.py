@@ -1,4 +1,7 @@
-"""A board's figures from its statistics summary (kubelet's /stats/summary). A board may send anything."""
+"""Compute a node's metrics from its statistics summary (the kubelet's /stats/summary).
+
+The summary comes from the node and is not trusted, so all values are checked.
+"""
 
 from dataclasses import dataclass
 from typing import Annotated
@@ -11,11 +14,11 @@ from edgekube.lib.formats.decoding import decode_json
 
 Amount = Annotated[float, msgspec.Meta(ge=0, le=1e20)]
 ByteCount = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
-MAX_FIGURE = 10**9
+MAX_METRIC_VALUE = 10**9
 
 
 class _Part(msgspec.Struct, frozen=True, rename="camel"):
-    """The members that are read of cpu, memory, network and fs."""
+    """The fields read from `cpu`, `memory`, `network` and `fs` in the kubelet's /stats/summary."""
 
     usage_nano_cores: Amount = 0
     working_set_bytes: Amount = 0
@@ -44,7 +47,7 @@ class _Today(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class NodeStats(msgspec.Struct, frozen=True):
-    """The member `node` of a summary."""
+    """The `node` object of a statistics summary."""
 
     cpu: _Part
     memory: _Part
@@ -60,7 +63,7 @@ class _Summary(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class StatsSample:
-    """A node's statistics, and when they arrived: in Unix seconds, and by the monotonic clock."""
+    """A node's statistics and their arrival time, in Unix seconds and on the monotonic clock."""
 
     stats: NodeStats
     time: float
@@ -69,19 +72,37 @@ class StatsSample:
 
 
 def read_sample(summary: bytes, before: StatsSample | None, *, time: float, monotonic: float) -> StatsSample:
-    """Decode a summary; raises MalformedData."""
+    """Decode a statistics summary into a sample.
+
+    Args:
+        summary: The summary, encoded as JSON.
+        before: The node's previous sample, from which the network rate is computed, or None.
+        time: The arrival time in Unix seconds.
+        monotonic: The arrival time on the monotonic clock, in seconds.
+
+    Raises:
+        MalformedData: The summary is invalid.
+    """
     stats = decode_json(summary, _Summary).node
     rate = None
     if before is not None and monotonic > before.monotonic:
         old = before.stats.network
         new = stats.network
-        moved = new.rx_bytes + new.tx_bytes - old.rx_bytes - old.tx_bytes
-        rate = moved * 8 / 1000 / (monotonic - before.monotonic) if moved >= 0 else None
+        transferred_bytes = new.rx_bytes + new.tx_bytes - old.rx_bytes - old.tx_bytes
+        rate = (
+            transferred_bytes * 8 / 1000 / (monotonic - before.monotonic) if transferred_bytes >= 0 else None
+        )
     return StatsSample(stats, time, monotonic, rate)
 
 
 def usage_of(sample: StatsSample, *, cpus: float, memory: float) -> BoardUsage:
-    """Return the figures of a board with that many processors and bytes of memory."""
+    """Compute a node's usage metrics from a sample.
+
+    Args:
+        sample: The node's latest statistics.
+        cpus: The number of CPUs in the node.
+        memory: The node's memory capacity in bytes.
+    """
     stats = sample.stats
     sensors = sample.stats.board
     return BoardUsage(
@@ -89,15 +110,17 @@ def usage_of(sample: StatsSample, *, cpus: float, memory: float) -> BoardUsage:
         cpu_percent=_percent(stats.cpu.usage_nano_cores / 1e9, cpus),
         memory_percent=_percent(stats.memory.working_set_bytes, memory),
         disk_percent=_percent(stats.fs.used_bytes, stats.fs.capacity_bytes),
-        network_kbps=_figure(sample.network_kbps),
-        temperature_celsius=_figure(sensors.temperature_celsius),
-        flash_wear_percent=_figure(sensors.flash_wear_percent),
-        wifi_signal_dbm=_figure(sensors.wifi_signal_dbm),
-        network_megabytes=_figure((stats.network.rx_bytes + stats.network.tx_bytes) / 1e6),
-        flash_written_megabytes=_figure(sensors.flash_written_bytes and sensors.flash_written_bytes / 1e6),
+        network_kbps=_bounded_int(sample.network_kbps),
+        temperature_celsius=_bounded_int(sensors.temperature_celsius),
+        flash_wear_percent=_bounded_int(sensors.flash_wear_percent),
+        wifi_signal_dbm=_bounded_int(sensors.wifi_signal_dbm),
+        network_megabytes=_bounded_int((stats.network.rx_bytes + stats.network.tx_bytes) / 1e6),
+        flash_written_megabytes=_bounded_int(
+            sensors.flash_written_bytes and sensors.flash_written_bytes / 1e6
+        ),
         data_today_bytes=stats.today.data_bytes,
         flash_today_bytes=stats.today.flash_bytes,
-        under_voltage_count=_figure(sensors.under_voltage_count),
+        under_voltage_count=_bounded_int(sensors.under_voltage_count),
     )
 
 
@@ -105,5 +128,5 @@ def _percent(part: float, whole: float) -> int:
     return round(min(100 * part / whole, 100)) if whole > 0 else 0
 
 
-def _figure(value: float | None) -> int | None:
-    return round(value) if value is not None and abs(value) <= MAX_FIGURE else None
+def _bounded_int(value: float | None) -> int | None:
+    return round(value) if value is not None and abs(value) <= MAX_METRIC_VALUE else None

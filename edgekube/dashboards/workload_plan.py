@@ -1,10 +1,13 @@
-"""Decides whether a workload has a problem, and which cause to report if it has several. All functions are pure."""
+"""Decide whether a workload has a problem, and which cause to report if it has several.
+
+The functions in this module do no I/O.
+"""
 
 import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from edgekube.api.edge.boards import LINK_ANNOTATION, LINK_KINDS
+from edgekube.api.edge.board_annotations import LINK_ANNOTATION, LINK_KINDS
 from edgekube.api.edge.node_conditions import NODE_NOT_READY
 from edgekube.api.edge.pod_readiness import outage_of
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
@@ -27,18 +30,21 @@ from edgekube.dashboards.remedies import WORKLOADS
 from edgekube.lib.clock import parse_time
 
 Workload = apps_v1.Deployment | apps_v1.StatefulSet | apps_v1.DaemonSet | batch_v1.Job
-PATIENCE_SECONDS = 300.0
-"""A workload that is not ready for an unknown reason is reported after this time. Until then, it may be starting."""
+STARTUP_GRACE_SECONDS = 300.0
+"""The time after which a workload that is not ready for an unknown reason is reported.
+
+Until then, it may still be starting.
+"""
 MAX_NODES = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedWorkload:
-    """
-    Everything that the diagnosis of one workload depends on.
+    """The cluster state that is needed to find out whether one workload has a problem.
 
     Attributes:
-        owner: The workload's object. It is None for a single pod and for the kinds of other controllers.
+        owner: The workload's API object, such as a Deployment. It is None for a pod without a controller, and
+            for kinds of workload that this module does not know.
         warnings: Returns the Warning events of the object with a given UID, newest first.
         now: The current time in Unix seconds.
     """
@@ -67,7 +73,8 @@ class ObservedWorkload:
         active = self.active_pods
         ready = sum(not_ready_since(pod) is None for pod in active)
         if isinstance(owner, apps_v1.DaemonSet):
-            # As in Kubernetes, desiredNumberScheduled leaves out NotReady nodes. Their pods are still wanted.
+            # As in Kubernetes, desiredNumberScheduled excludes NotReady nodes, but their pods still count as
+            # desired.
             return ready, max(owner.status.desired_number_scheduled if owner.status else 0, len(active))
         if isinstance(owner, batch_v1.Job):
             is_idle = owner.spec.suspend or owner.spec.parallelism == 0 or _job_condition(owner, "Complete")
@@ -76,56 +83,62 @@ class ObservedWorkload:
 
 
 def problem_key(key: WorkloadKey) -> Key:
-    """Return the namespace and name of a workload's WorkloadProblem, for example default/deployment.web."""
+    """Return the key of the WorkloadProblem object that reports a workload's problem.
+
+    For example, the Deployment `web` in the namespace `default` gives default/deployment.web.
+    """
     return Key(key.namespace, f"{key.kind.lower()}.{key.name}")
 
 
-def plan_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
+def plan_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
     """Return the most specific problem of a workload, or None if it works or may still be starting."""
-    if seen.owner is not None and seen.owner.metadata.deletion_timestamp:
+    if workload.owner is not None and workload.owner.metadata.deletion_timestamp:
         return None
-    if isinstance(seen.owner, batch_v1.Job) and (failed := _job_condition(seen.owner, "Failed")):
-        failure = _job_failure(seen, seen.owner, condition=failed)
-        return _problem(seen, failure, severity="Warning") if failure else None
-    if failure := _pod_failure(seen):
-        return _problem(seen, failure, severity="Warning")
+    if isinstance(workload.owner, batch_v1.Job) and (failed := _job_condition(workload.owner, "Failed")):
+        failure = _job_failure(workload, workload.owner, condition=failed)
+        return _problem(workload, failure, severity="Warning") if failure else None
+    if failure := _pod_failure(workload):
+        return _problem(workload, failure, severity="Warning")
     return (
-        _container_problem(seen) or _creation_problem(seen) or _node_problem(seen) or _waiting_problem(seen)
+        _container_problem(workload)
+        or _creation_problem(workload)
+        or _node_problem(workload)
+        or _waiting_problem(workload)
     )
 
 
-def _container_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
+def _container_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
     """Return a problem if pods fail on nodes that are Ready. The status of other pods may be stale."""
     failing = [
         (pod.spec.node_name, found)
-        for pod in seen.active_pods
+        for pod in workload.active_pods
         if pod.spec.node_name
-        and not outage_of(seen.node_of(pod))
-        and (found := running_failure(pod, seen.warnings(pod.metadata.uid), now=seen.now))
+        and not outage_of(workload.node_of(pod))
+        and (found := running_failure(pod, workload.warnings(pod.metadata.uid), now=workload.now))
     ]
     if not failing:
         return None
-    return _problem(seen, _noting_stall(seen, failing[0][1]), nodes=[node for node, _ in failing])
+    return _problem(workload, _with_stall_note(workload, failing[0][1]), nodes=[node for node, _ in failing])
 
 
-def _waiting_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
+def _waiting_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
     """Return a problem if pods cannot be scheduled, or if they take too long to become ready."""
-    if failure := _scheduling_failure(seen):
-        return _problem(seen, _noting_stall(seen, failure))
-    if failure := _stalled_rollout(seen) or _slow_start(seen):
-        nodes = [pod.spec.node_name for pod in seen.pods if pod.metadata.name == failure.pod]
-        return _problem(seen, failure, nodes=nodes)
+    if failure := _scheduling_failure(workload):
+        return _problem(workload, _with_stall_note(workload, failure))
+    if failure := _stalled_rollout(workload) or _slow_start(workload):
+        nodes = [pod.spec.node_name for pod in workload.pods if pod.metadata.name == failure.pod]
+        return _problem(workload, failure, nodes=nodes)
     return None
 
 
 def _problem(
-    seen: ObservedWorkload, failure: Failure, *, nodes: Sequence[str] = (), severity: Health | None = None
+    workload: ObservedWorkload, failure: Failure, *, nodes: Sequence[str] = (), severity: Health | None = None
 ) -> WorkloadProblem:
-    namespace, kind, name = seen.key
-    key = problem_key(seen.key)
+    namespace, kind, name = workload.key
+    key = problem_key(workload.key)
     remedy = WORKLOADS[failure.type]
-    ready, desired = seen.counts()
-    # People paste the command, so it contains only names that the API server has validated.
+    ready, desired = workload.counts()
+    # Users paste this command, so it contains only names that the API server has validated.
     arguments = remedy.arguments.format(
         target=f"pod/{failure.pod}" if failure.pod else f"{kind.lower()}/{name}",
         container=failure.container,
@@ -162,31 +175,33 @@ def _job_condition(job: batch_v1.Job, kind: str) -> batch_v1.JobCondition | None
 
 
 def _job_failure(
-    seen: ObservedWorkload, job: batch_v1.Job, *, condition: batch_v1.JobCondition
+    workload: ObservedWorkload, job: batch_v1.Job, *, condition: batch_v1.JobCondition
 ) -> Failure | None:
     """Return the failure of a Job, unless a later run of its CronJob has succeeded."""
     since = condition.last_transition_time
     for owner in job.metadata.owner_references:
         cron_job = (
-            seen.cron_jobs.get(Key(seen.key.namespace, owner.name)) if owner.kind == "CronJob" else None
+            workload.cron_jobs.get(Key(workload.key.namespace, owner.name))
+            if owner.kind == "CronJob"
+            else None
         )
         if cron_job is not None and cron_job.status.last_successful_time >= since:
             return None
     message = f"{condition.message.rstrip('.')}."
-    for pod in reversed(seen.pods):
-        if container := _container_with_log(seen, pod):
+    for pod in reversed(workload.pods):
+        if container := _container_with_log(workload, pod):
             return Failure(
                 type="Failed", message=message, since=since, pod=pod.metadata.name, container=container
             )
     return Failure(type="Terminated", message=message, since=since)
 
 
-def _pod_failure(seen: ObservedWorkload) -> Failure | None:
+def _pod_failure(workload: ObservedWorkload) -> Failure | None:
     """Return the failure of a pod that has no controller to replace it."""
-    pod = next(iter(seen.pods), None) if seen.key.kind == "Pod" else None
+    pod = next(iter(workload.pods), None) if workload.key.kind == "Pod" else None
     if pod is None or pod.status.phase != "Failed" or pod.metadata.deletion_timestamp:
         return None
-    container = "" if pod.status.reason else _container_with_log(seen, pod)
+    container = "" if pod.status.reason else _container_with_log(workload, pod)
     return Failure(
         type="Failed" if container else "Terminated",
         message=pod.status.message or "A container exited with an error.",
@@ -196,9 +211,9 @@ def _pod_failure(seen: ObservedWorkload) -> Failure | None:
     )
 
 
-def _container_with_log(seen: ObservedWorkload, pod: core_v1.Pod) -> str:
-    """Return the name of a container that exited with an error and whose log can be read, or an empty string."""
-    if pod.metadata.deletion_timestamp or outage_of(seen.node_of(pod)):
+def _container_with_log(workload: ObservedWorkload, pod: core_v1.Pod) -> str:
+    """Return the name of a failed container whose log can be read, or "" if there is none."""
+    if pod.metadata.deletion_timestamp or outage_of(workload.node_of(pod)):
         return ""
     failed = {
         each.name
@@ -210,9 +225,9 @@ def _container_with_log(seen: ObservedWorkload, pod: core_v1.Pod) -> str:
     )
 
 
-def _creation_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
+def _creation_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
     """Return a problem if the API server rejects the workload's pods."""
-    owner = seen.owner
+    owner = workload.owner
     refusals = []
     if isinstance(owner, apps_v1.Deployment):
         refusals = [
@@ -220,26 +235,29 @@ def _creation_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
             for each in owner.status.conditions
             if (each.type, each.status) == ("ReplicaFailure", "True")
         ]
-    elif owner is not None and sum(not _has_ended(pod) for pod in seen.pods) < seen.counts()[1]:
+    elif owner is not None and sum(not _has_ended(pod) for pod in workload.pods) < workload.counts()[1]:
         # The other controllers report the error only as an event.
-        events = seen.warnings(owner.metadata.uid)
+        events = workload.warnings(owner.metadata.uid)
         refusals = [(each.message, each.first_timestamp) for each in events if each.reason == "FailedCreate"]
     if not refusals:
         return None
     message, since = refusals[0]
     is_quota = "exceeded quota" in message or "failed quota" in message
     return _problem(
-        seen, Failure(type="QuotaExceeded" if is_quota else "FailedCreate", message=message, since=since)
+        workload, Failure(type="QuotaExceeded" if is_quota else "FailedCreate", message=message, since=since)
     )
 
 
-def _node_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
-    """Return a problem if the workload lacks ready pods because their nodes are NotReady. Static pods are left out."""
-    ready, desired = seen.counts()
+def _node_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
+    """Return a problem if pods are not ready because their nodes are NotReady. Ignore static pods."""
+    ready, desired = workload.counts()
     nodes = {
         node.metadata.name: node
-        for pod in seen.pods
-        if not _has_ended(pod) and not is_mirror_pod(pod) and (node := seen.node_of(pod)) and outage_of(node)
+        for pod in workload.pods
+        if not _has_ended(pod)
+        and not is_mirror_pod(pod)
+        and (node := workload.node_of(pod))
+        and outage_of(node)
     }
     if ready >= desired or not nodes:
         return None
@@ -254,11 +272,11 @@ def _node_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
         for node in nodes.values()
     )
     failure = Failure(type=NODE_NOT_READY, message=message, since=status_of(nodes[first])[1])
-    return _problem(seen, failure, nodes=list(nodes), severity="Autonomous" if is_expected else None)
+    return _problem(workload, failure, nodes=list(nodes), severity="Autonomous" if is_expected else None)
 
 
-def _scheduling_failure(seen: ObservedWorkload) -> Failure | None:
-    for pod in seen.active_pods:
+def _scheduling_failure(workload: ObservedWorkload) -> Failure | None:
+    for pod in workload.active_pods:
         refusal = next((each for each in pod.status.conditions if each.reason == "Unschedulable"), None)
         if refusal is not None and not pod.spec.node_name:
             failure = Failure(
@@ -267,16 +285,16 @@ def _scheduling_failure(seen: ObservedWorkload) -> Failure | None:
                 since=pod.metadata.creation_timestamp,
                 pod=pod.metadata.name,
             )
-            return _blaming_claim(seen, pod, failure=failure)
+            return _with_claim_cause(workload, pod, failure=failure)
     return None
 
 
-def _blaming_claim(seen: ObservedWorkload, pod: core_v1.Pod, *, failure: Failure) -> Failure:
+def _with_claim_cause(workload: ObservedWorkload, pod: core_v1.Pod, *, failure: Failure) -> Failure:
     """Return a more specific failure if the scheduler rejected the pod because of a volume claim."""
     if "persistentvolume" not in failure.message.lower().replace(" ", ""):
         return failure
     for key, _is_ephemeral in pod_claims(pod):
-        claim = seen.claims.get(key)
+        claim = workload.claims.get(key)
         if claim is None:
             return replace(
                 failure,
@@ -284,39 +302,47 @@ def _blaming_claim(seen: ObservedWorkload, pod: core_v1.Pod, *, failure: Failure
                 message=f'The PersistentVolumeClaim "{key.name}" does not exist.',
             )
         if claim.status.phase != "Bound":
-            reason = next((each.message for each in seen.warnings(claim.metadata.uid)), "")
+            reason = next((each.message for each in workload.warnings(claim.metadata.uid)), "")
             message = f'The PersistentVolumeClaim "{key.name}" is not bound. {reason}'
             return replace(failure, type="ClaimUnbound", message=message, claim=key.name)
     return failure
 
 
-def _stalled_rollout(seen: ObservedWorkload) -> Failure | None:
-    conditions = seen.owner.status.conditions if isinstance(seen.owner, apps_v1.Deployment) else ()
+def _stalled_rollout(workload: ObservedWorkload) -> Failure | None:
+    conditions = workload.owner.status.conditions if isinstance(workload.owner, apps_v1.Deployment) else ()
     stall = next((each for each in conditions if each.reason == "ProgressDeadlineExceeded"), None)
     if stall is None:
         return None
-    pod = next((each.metadata.name for each in seen.active_pods if not_ready_since(each)), "")
+    pod = next((each.metadata.name for each in workload.active_pods if not_ready_since(each)), "")
     return Failure(type="RolloutStalled", message=stall.message, since=stall.last_transition_time, pod=pod)
 
 
-def _noting_stall(seen: ObservedWorkload, failure: Failure) -> Failure:
-    if _stalled_rollout(seen) is None:
+def _with_stall_note(workload: ObservedWorkload, failure: Failure) -> Failure:
+    if _stalled_rollout(workload) is None:
         return failure
     return replace(failure, message=f"The rollout has stalled. {failure.message}")
 
 
-def _slow_start(seen: ObservedWorkload) -> Failure | None:
-    """Return a failure if the workload has lacked a ready pod for a long time without a known cause."""
-    active = seen.active_pods
+def _slow_start(workload: ObservedWorkload) -> Failure | None:
+    """Return a failure if a pod has been unready for too long, or if no pod was ever created.
+
+    The limit is `STARTUP_GRACE_SECONDS`. Pods on nodes that have an outage are ignored. Return None if
+    neither case applies.
+    """
+    active = workload.active_pods
     for pod in active:
         since = not_ready_since(pod)
-        if since and seen.now - parse_time(since) > PATIENCE_SECONDS and not outage_of(seen.node_of(pod)):
-            reason = next((each.message for each in seen.warnings(pod.metadata.uid)), "")
+        if (
+            since
+            and workload.now - parse_time(since) > STARTUP_GRACE_SECONDS
+            and not outage_of(workload.node_of(pod))
+        ):
+            reason = next((each.message for each in workload.warnings(pod.metadata.uid)), "")
             message = f"Pod {pod.metadata.name} has not been ready for more than five minutes. {reason}"
             return Failure(type="NotReady", message=message, since=since, pod=pod.metadata.name)
-    if seen.owner is None or seen.pods or not seen.counts()[1]:
+    if workload.owner is None or workload.pods or not workload.counts()[1]:
         return None
-    since = seen.owner.metadata.creation_timestamp
-    if seen.now - parse_time(since) <= PATIENCE_SECONDS:
+    since = workload.owner.metadata.creation_timestamp
+    if workload.now - parse_time(since) <= STARTUP_GRACE_SECONDS:
         return None
     return Failure(type="FailedCreate", message="No pod has been created.", since=since)

@@ -1,4 +1,7 @@
-"""Keeps a WorkloadProblem in memory for each workload that has one. The web page and `edgekube status` show them."""
+"""Maintain an in-memory WorkloadProblem for each workload that has a problem.
+
+The web page and `edgekube status` show these objects.
+"""
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,10 +22,13 @@ from edgekube.dashboards.pod_failures import WorkloadKey, workload_of
 from edgekube.dashboards.workload_plan import ObservedWorkload, plan_problem, problem_key
 from edgekube.lib.clock import Clock
 
-GATHER_SECONDS = 1.0
-"""All changes of a workload within this time cause one diagnosis."""
+BATCH_SECONDS = 1.0
+"""All changes to a workload within this time are combined into one diagnosis."""
 RECHECK_SECONDS = 10.0
-"""An unhealthy workload is diagnosed at this interval, because time, nodes, claims and events can change the result."""
+"""The interval at which an unhealthy workload is diagnosed again.
+
+The result can change with time, and with changes to nodes, claims and events.
+"""
 
 
 def _workloads_of(pod: core_v1.Pod) -> Iterable[WorkloadKey]:
@@ -30,7 +36,7 @@ def _workloads_of(pod: core_v1.Pod) -> Iterable[WorkloadKey]:
 
 
 class WorkloadController:
-    """Fills the cache `problems`. Keys are WorkloadKeys."""
+    """The controller that diagnoses workloads and stores the results in `problems`."""
 
     name = "workload-problems"
 
@@ -64,9 +70,13 @@ class WorkloadController:
         await self._controller.run()
 
     async def reconcile(self, key: WorkloadKey) -> float | None:
-        """Diagnose one workload, and return the seconds until the next diagnosis if it is unhealthy."""
+        """Check one workload for problems, and update its WorkloadProblem object.
+
+        Returns:
+            The seconds until the next check, or None if the workload is healthy.
+        """
         owners = self._owners.get(key.kind)
-        seen = ObservedWorkload(
+        workload = ObservedWorkload(
             key=key,
             owner=owners.get(Key(key.namespace, key.name)) if owners is not None else None,
             pods=self._pods_of.of(key),
@@ -76,22 +86,22 @@ class WorkloadController:
             warnings=self._warnings,
             now=self._clock(),
         )
-        problem = plan_problem(seen)
+        problem = plan_problem(workload)
         if problem is None:
             self.problems.delete(problem_key(key))
         elif problem != self.problems.get(problem_key(key)):
             self.problems.set(problem)
-        ready, desired = seen.counts()
-        return RECHECK_SECONDS if problem or ready < max(desired, len(seen.active_pods)) else None
+        ready, desired = workload.counts()
+        return RECHECK_SECONDS if problem or ready < max(desired, len(workload.active_pods)) else None
 
     def _warnings(self, uid: str) -> Sequence[core_v1.Event]:
         return sorted(self._warnings_of.of(uid), key=lambda event: event.last_timestamp, reverse=True)
 
     def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         for pod in filter(None, (old, new)):
-            self._controller.queue.add_within(workload_of(pod), GATHER_SECONDS)
+            self._controller.queue.add_within(workload_of(pod), BATCH_SECONDS)
 
     def _owner_changed(self, kind: str, old: Object | None, new: Object | None) -> None:
         if owner := new or old:
             key = WorkloadKey(owner.metadata.namespace, kind, owner.metadata.name)
-            self._controller.queue.add_within(key, GATHER_SECONDS)
+            self._controller.queue.add_within(key, BATCH_SECONDS)

@@ -1,4 +1,7 @@
-"""The supervised etcd member: its command line (of 3.4 and 3.5 alike), start, restart and end."""
+"""Start, supervise and stop the server's local etcd process.
+
+The command line works with both etcd 3.4 and 3.5.
+"""
 
 import asyncio
 import logging
@@ -20,26 +23,34 @@ from edgekube.store.etcd.client import TIMEOUT_SECONDS, EtcdClient, TlsFiles
 
 log = logging.getLogger(__name__)
 
-KEPT_LINES = 3
-CALM_SECONDS = 30.0
+ERROR_LOG_LINES = 3
+"""The number of etcd's last log lines to include in an error."""
+STABLE_RUN_SECONDS = 30.0
+"""If etcd ran for at least this long before it exited, it is restarted without a delay."""
 RESTART_SECONDS = 5.0
-"""A member that soon exits again, as on a full disk, stays away for longer than a lease: its server must not lead."""
+"""The delay before restarting an etcd that keeps exiting, for example because the disk is full.
+
+It is longer than the leader lease, so that this server loses the leadership.
+"""
 WAL_BYTES = 64_000_000
-"""What etcd reserves for its log after each start; without it, it runs just long enough to renew a lease."""
-REMOVED = (b"permanently removed from the cluster", b"data-dir used by this member must be removed")
+"""The disk space that etcd preallocates for its write-ahead log at each start.
+
+With less free space, etcd runs just long enough to renew a lease and then exits.
+"""
+REMOVAL_MARKERS = (b"permanently removed from the cluster", b"data-dir used by this member must be removed")
 
 
 class EtcdFailed(EdgekubeError):
-    """etcd cannot run; `str()` says what to do."""
+    """etcd cannot run. The message explains why."""
 
 
 class MemberRemoved(EdgekubeError):
-    """The other members have removed this one."""
+    """This member has been removed from the etcd cluster."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EtcdOptions:
-    """Settings of one member: clients reach it at `port`, other members at the next one."""
+    """The settings of one etcd member. Clients connect to `port`, and peers to `port + 1`."""
 
     name: str
     address: str
@@ -47,21 +58,24 @@ class EtcdOptions:
     directory: Path
     tls: TlsFiles
     initial_cluster: str = ""
-    """`name=peer URL,…` of the cluster that it joins at its first start; "": it founds one."""
+    """The members of the cluster to join at the first start, as `name=peer URL,...`.
+
+    "" creates a new cluster.
+    """
     flags: tuple[str, ...] = ()
 
     def client(self, *, timeout: float = TIMEOUT_SECONDS) -> EtcdClient:
-        """Return a client of this member alone."""
+        """Return a client that connects only to this etcd member."""
         return EtcdClient([(self.address, self.port)], self.tls, timeout=timeout)
 
 
 def peer_url(address: str, port: int) -> str:
-    """Return where other members reach the member whose clients use `port`."""
+    """Return the peer URL of the etcd member that has this address and client port."""
     return f"https://{url_host(address)}:{port + 1}"
 
 
 def find_program() -> str:
-    """Return the path of etcd; raises EtcdFailed."""
+    """Return the path of the etcd executable. Raise EtcdFailed if it is not installed."""
     program = shutil.which("etcd")
     if program is None:
         raise EtcdFailed(f"etcd is not installed. Run: {install_command('etcd-server')}")
@@ -69,7 +83,7 @@ def find_program() -> str:
 
 
 def command(options: EtcdOptions) -> list[str]:
-    """Return etcd's command line; raises EtcdFailed."""
+    """Return the command line that starts etcd. Raise EtcdFailed if it is not installed."""
     clients = f"https://{url_host(options.address)}:{options.port}"
     peers = peer_url(options.address, options.port)
     tls = {
@@ -91,7 +105,8 @@ def command(options: EtcdOptions) -> list[str]:
         **{f"peer-{name}": value for name, value in tls.items()},
         # A member that returns from a partition must not force an election on the others.
         "pre-vote": "true",
-        # Raft's log stays in memory until a snapshot: the default of 100,000 entries is too much for a board.
+        # The Raft log stays in memory until a snapshot. The default of 100,000 entries uses too much memory
+        # for a Raspberry Pi.
         "snapshot-count": 5000,
         "max-wals": 2,
         "max-snapshots": 2,
@@ -104,7 +119,12 @@ def command(options: EtcdOptions) -> list[str]:
 
 
 async def run_once(options: EtcdOptions) -> NoReturn:
-    """Run etcd until cancelled; raises MemberRemoved, or EtcdFailed with its last words, when it exits."""
+    """Run etcd until it exits or the task is canceled.
+
+    Raises:
+        MemberRemoved: etcd reported that this member was removed from the cluster.
+        EtcdFailed: etcd exited. The message contains its last log lines.
+    """
     process = await asyncio.create_subprocess_exec(
         *command(options),
         stdin=DEVNULL,
@@ -116,13 +136,16 @@ async def run_once(options: EtcdOptions) -> NoReturn:
         start_new_session=True,
     )
     assert process.stderr is not None
-    last: deque[str] = deque(maxlen=KEPT_LINES)
+    last: deque[str] = deque(maxlen=ERROR_LOG_LINES)
     try:
         async for line in process.stderr:
-            # Not those that quote a stranger's TLS handshake, or a key.
-            if b'"caller":"etcdserver/server.go' in line and any(words in line for words in REMOVED):
+            # Check the caller, because other log lines can quote a key or an untrusted TLS handshake.
+            if b'"caller":"etcdserver/server.go' in line and any(
+                marker in line for marker in REMOVAL_MARKERS
+            ):
                 raise MemberRemoved(options.name)
-            # Many a second while another member is away: too much for a card.
+            # Use the debug level. While a peer is offline, etcd logs many lines per second, which would wear
+            # out an SD card.
             log.debug("%s", text := line[:500].decode(errors="replace").rstrip())
             if (not last or text.startswith(("{", "panic"))) and (
                 '"level":"warn"' not in text or "etcdmain/" in text
@@ -134,13 +157,20 @@ async def run_once(options: EtcdOptions) -> NoReturn:
 
 
 async def supervise(options: EtcdOptions) -> None:
-    """Run etcd, again when it exits, until cancelled; raises MemberRemoved."""
+    """Run etcd and restart it whenever it exits, until the task is canceled.
+
+    Raises:
+        MemberRemoved: This member was removed from the cluster.
+    """
     now = asyncio.get_running_loop().time
     while True:
         started = now()
         try:
             await run_once(options)
         except EtcdFailed as error:
-            log.error("%s", error)  # noqa: TRY400 - no fault of this program
-        if now() - started < CALM_SECONDS or shutil.disk_usage(options.directory.parent).free < WAL_BYTES:
+            log.error("%s", error)  # noqa: TRY400 - a traceback would not help
+        if (
+            now() - started < STABLE_RUN_SECONDS
+            or shutil.disk_usage(options.directory.parent).free < WAL_BYTES
+        ):
             await asyncio.sleep(RESTART_SECONDS)

@@ -1,4 +1,4 @@
-"""What servers tell each other of themselves for `edgekube etcd member-list`."""
+"""Exchange health information between servers for `edgekube etcd member-list`."""
 
 import time
 from datetime import timedelta
@@ -7,19 +7,28 @@ import msgspec
 
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.ha.joining import ask_directly
+from edgekube.ha.joining import call_server
 
 MAX_SKEW_SECONDS = 60
 
 
 class ServerHealth(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """Whether a server reaches etcd and the leader, and what its clock says."""
+    """The health of one server.
+
+    `is_ready` is whether it can reach etcd and the leader of the control plane. `time` is the server's clock
+    in Unix seconds.
+    """
 
     is_ready: bool
     time: float
 
     def clock_problem(self, now: float, name: str) -> str:
-        """Return how far the clock is from `now`, that of the server `name`; "" if that does no harm."""
+        """Describe this server's clock skew, or return "" if it is within MAX_SKEW_SECONDS.
+
+        Args:
+            now: The time on the reference server, in Unix seconds.
+            name: The name of the reference server.
+        """
         skew = round(self.time - now)
         if abs(skew) <= MAX_SKEW_SECONDS:
             return ""
@@ -27,9 +36,10 @@ class ServerHealth(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 async def health_of(options: ServerOptions, address: str) -> ServerHealth:
-    """Request the health of the server at an address. A server that does not respond is not ready."""
+    """Request the health of the server at `address`.
+
+    If the server does not respond, the result reports it as not ready.
+    """
     endpoint = (address, options.peer_port)
-    health = await ask_directly(
-        ServerPaths(options.data_dir), endpoint, method="health", returns=ServerHealth
-    )
+    health = await call_server(ServerPaths(options.data_dir), endpoint, method="health", returns=ServerHealth)
     return health or ServerHealth(is_ready=False, time=time.time())

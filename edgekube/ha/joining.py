@@ -1,4 +1,8 @@
-"""A server's way into the cluster: with a token the first time, by its certificate when it has lost its data."""
+"""Join this server to an existing multi-server control plane.
+
+A server joins with a token the first time. If it later loses its etcd data, it rejoins with its peer
+certificate.
+"""
 
 import asyncio
 import logging
@@ -17,20 +21,20 @@ from edgekube.ha.state import (
     set_etcd_data_aside,
     settings_of,
 )
-from edgekube.joining.node.client import JoinRefused, ServerAway, fetch_authority, post
+from edgekube.joining.node.client import JoinRefused, ServerUnavailable, fetch_authority, post
 from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.net.tls import ignore_dates
 from edgekube.security.join_tokens import JoinToken
 from edgekube.store.base import StoreUnavailable
-from edgekube.store.peers import ask_peer
+from edgekube.store.peers import call_peer
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 RETRY_SECONDS = 1.0
-ASK_SECONDS = 2.0
-JOIN_SECONDS = 30.0
-MAX_ANSWER_BYTES = 16 << 20
+CALL_TIMEOUT_SECONDS = 2.0
+JOIN_TIMEOUT_SECONDS = 30.0
+MAX_RESPONSE_BYTES = 16 << 20
 SHARED_FILES = (
     *(
         f"tls/{name}-ca.{part}"
@@ -44,11 +48,14 @@ SHARED_FILES = (
     "encryption-config.json",
     "mosquitto/boards.json",
 )
-"""What a new server gets of the data directory; the last file names the boards that were removed."""
+"""The files that a new server receives, relative to the data directory.
+
+The last one records the nodes that were removed.
+"""
 
 
 class ServerJoinRequest(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """A server's application; `settings` are those that it has flags for."""
+    """A server's request to join. `settings` holds the cluster settings that its flags specify."""
 
     name: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9][a-z0-9.-]{0,52}\Z")]
     address: str
@@ -58,18 +65,32 @@ class ServerJoinRequest(msgspec.Struct, frozen=True, kw_only=True, rename="camel
 
 
 class ServerJoinAnswer(msgspec.Struct, frozen=True):
-    """The new server's state, and SHARED_FILES."""
+    """The response to a server that joins the control plane.
+
+    `state` is the new server's record of its etcd membership. `files` holds the contents of the files that
+    all servers share, by name.
+    """
 
     state: MemberState
     files: dict[str, bytes]
 
 
-async def join(options: ServerOptions, before: MemberState | None) -> MemberState:
-    """Ask until a server has made this one a member, and save what it sent; raises MembershipError."""
+async def join(options: ServerOptions, previous: MemberState | None) -> MemberState:
+    """Join the control plane, retrying until an existing server accepts the request.
+
+    The membership state and the shared files in the response are saved to disk.
+
+    Args:
+        options: This server's options.
+        previous: This server's earlier state if it is rejoining, or None to join with a server join token.
+
+    Raises:
+        MembershipError: The join token is missing, or the request was rejected.
+    """
     paths = ServerPaths(options.data_dir)
-    said = ""
+    last_error = ""
     request = ServerJoinRequest(
-        name=before.name if before else own_name(options),
+        name=previous.name if previous else own_name(options),
         address=options.advertise,
         settings=settings_of(options),
         is_external=bool(options.store),
@@ -77,14 +98,14 @@ async def join(options: ServerOptions, before: MemberState | None) -> MemberStat
     while True:
         try:
             answer = await (
-                _ask_peers(paths, before, request)
-                if before
-                else asyncio.to_thread(_ask_with_token, options, request)
+                _join_with_certificate(paths, previous, request)
+                if previous
+                else asyncio.to_thread(_join_with_token, options, request)
             )
             break
-        except (StoreUnavailable, ServerAway) as error:
-            if said != (said := str(error)):
-                log.warning("waiting to join the cluster: %s", said)
+        except (StoreUnavailable, ServerUnavailable) as error:
+            if last_error != (last_error := str(error)):
+                log.warning("waiting to join the cluster: %s", last_error)
         await asyncio.sleep(RETRY_SECONDS)
     set_etcd_data_aside(paths)
     for name in SHARED_FILES:
@@ -94,25 +115,41 @@ async def join(options: ServerOptions, before: MemberState | None) -> MemberStat
     return save_state(paths, answer.state)
 
 
-async def ask_directly(
+async def call_server(
     paths: ServerPaths, endpoint: tuple[str, int], *, method: str, returns: type[T]
 ) -> T | None:
-    """Return what a server says of itself, None if it does not answer; raises OSError without a certificate."""
-    # With a wrong clock here, all others would else seem to be lost.
+    """Call a method without arguments on one specific server.
+
+    Args:
+        paths: The paths of this server's files, which include its peer certificate.
+        endpoint: The address and peer port of the other server.
+        method: The name of the remote method.
+        returns: The type of the result.
+
+    Returns:
+        The result, or None if the server does not respond.
+
+    Raises:
+        OSError: This server has no peer certificate.
+    """
+    # Ignore certificate dates. Otherwise, a wrong local clock would make all peers seem offline.
     context = ignore_dates(peer_tls(paths).context())
     try:
-        return await ask_peer(
-            endpoint, context, method=method, argument=None, returns=returns, seconds=ASK_SECONDS
+        return await call_peer(
+            endpoint, context, method=method, argument=None, returns=returns, seconds=CALL_TIMEOUT_SECONDS
         )
     except StoreUnavailable:
         return None
 
 
-async def generations_of(paths: ServerPaths, state: MemberState) -> dict[str, int]:
-    """Return the generations of the other servers that answer, by address."""
+async def peer_generations(paths: ServerPaths, state: MemberState) -> dict[str, int]:
+    """Return the cluster generation that each responding server reports, keyed by address.
+
+    A higher generation means that the cluster has since been reset or restored.
+    """
     answers = await asyncio.gather(
         *(
-            ask_directly(paths, (each, state.peer_port), method="generation", returns=int)
+            call_server(paths, (each, state.peer_port), method="generation", returns=int)
             for each in state.peers
         )
     )
@@ -120,40 +157,47 @@ async def generations_of(paths: ServerPaths, state: MemberState) -> dict[str, in
 
 
 async def is_superseded(paths: ServerPaths, state: MemberState) -> bool:
-    """Tell whether the cluster was reset or restored on another server."""
-    return max((await generations_of(paths, state)).values(), default=0) > state.generation
+    """Return True if the cluster has since been reset or restored on another server."""
+    return max((await peer_generations(paths, state)).values(), default=0) > state.generation
 
 
-async def _ask_peers(paths: ServerPaths, state: MemberState, request: ServerJoinRequest) -> ServerJoinAnswer:
-    generations = await generations_of(paths, state)
+async def _join_with_certificate(
+    paths: ServerPaths, state: MemberState, request: ServerJoinRequest
+) -> ServerJoinAnswer:
+    """Rejoin the control plane, authenticating with this server's existing peer certificate.
+
+    The request is sent only to servers with the newest cluster generation, so that it does not reach a server
+    that missed a reset or restore of the cluster.
+    """
+    generations = await peer_generations(paths, state)
     newest = max([state.generation, *generations.values()])
-    failure = StoreUnavailable(f"none of the servers {', '.join(state.peers)} answers")
+    failure = StoreUnavailable(f"none of the other servers responds ({', '.join(state.peers)})")
     for address in [address for address, generation in generations.items() if generation == newest]:
         try:
-            return await ask_peer(
+            return await call_peer(
                 (address, state.peer_port),
                 peer_tls(paths).context(),
                 method="join",
                 argument=request,
                 returns=ServerJoinAnswer,
-                seconds=JOIN_SECONDS,
+                seconds=JOIN_TIMEOUT_SECONDS,
             )
         except StoreUnavailable as error:
             failure = error
     raise failure
 
 
-def _ask_with_token(options: ServerOptions, request: ServerJoinRequest) -> ServerJoinAnswer:
+def _join_with_token(options: ServerOptions, request: ServerJoinRequest) -> ServerJoinAnswer:
     if options.token_file is None:
         raise MembershipError(
-            "--server needs --token-file, with what `edgekube token create --role server` printed"
+            "--server requires --token-file, with a token from `edgekube token create --role server`"
         )
     token = JoinToken.read(options.token_file)
     body = msgspec.json.encode(msgspec.structs.replace(request, token=str(token)))
     try:
         authority = fetch_authority(options.server, token.authority)
         answer = post(
-            options.server, authority, path=f"{SERVERS_PATH}/join", body=body, limit=MAX_ANSWER_BYTES
+            options.server, authority, path=f"{SERVERS_PATH}/join", body=body, limit=MAX_RESPONSE_BYTES
         )
     except JoinRefused as error:
         raise MembershipError(f"{options.server}: {error}") from error

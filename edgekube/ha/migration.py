@@ -1,7 +1,10 @@
-"""
-Moves a stopped server's state between etcd and the embedded store; resets and restores go the same way.
+"""Move a stopped server's state between the embedded SQLite store and etcd.
 
-The state is whole in one of the two at every moment, and `ServerPaths.member` says in which.
+Cluster resets and snapshot restores use the same steps: the state is exported to the embedded store and then
+loaded into a new etcd.
+
+At every moment, one of the two stores holds the complete state. The file `ServerPaths.member` records which
+one.
 """
 
 import asyncio
@@ -16,7 +19,7 @@ from pathlib import Path
 from edgekube.config.paths import ServerPaths
 from edgekube.ha import etcd_process
 from edgekube.ha.etcd_process import EtcdOptions
-from edgekube.ha.joining import generations_of
+from edgekube.ha.joining import peer_generations
 from edgekube.ha.state import (
     MembershipError,
     MemberState,
@@ -37,22 +40,49 @@ from edgekube.store.sqlite.database_file import check_unused, locked
 
 log = logging.getLogger(__name__)
 
-START_SECONDS = 120.0
+START_TIMEOUT_SECONDS = 120.0
 PRIVATE_PORT = 22379
 
 
-async def found(paths: ServerPaths, state: MemberState, *, member: EtcdOptions) -> MemberState:
-    """Make a new etcd of one member, with all that the embedded store has; raises EdgekubeError."""
+async def create_etcd_cluster(paths: ServerPaths, state: MemberState, *, member: EtcdOptions) -> MemberState:
+    """Create a new single-member etcd cluster and copy the embedded SQLite store into it.
+
+    Args:
+        paths: The paths of the server's files.
+        state: The server's record of its etcd membership, in the phase FOUNDING (creating a new cluster).
+        member: The settings of the etcd process, which runs only during the copy.
+
+    Returns:
+        The updated and saved record. Its phase is MEMBER, which means that the server now uses etcd.
+
+    Raises:
+        EdgekubeError: etcd failed, or the data could not be copied.
+    """
     set_etcd_data_aside(paths)
-    with closing(member.client(timeout=START_SECONDS)) as client:
-        return await race(move_in(paths, state, store=EtcdStore(client)), etcd_process.run_once(member))
+    with closing(member.client(timeout=START_TIMEOUT_SECONDS)) as client:
+        return await race(
+            import_embedded_store(paths, state, store=EtcdStore(client)), etcd_process.run_once(member)
+        )
 
 
-async def move_in(paths: ServerPaths, state: MemberState, *, store: EtcdStore) -> MemberState:
-    """Fill an empty store on etcd with all that the embedded one has; raises EdgekubeError."""
+async def import_embedded_store(paths: ServerPaths, state: MemberState, *, store: EtcdStore) -> MemberState:
+    """Copy the embedded SQLite store into an empty etcd store, and switch the server to etcd.
+
+    Args:
+        paths: The paths of the server's files.
+        state: The server's record of its etcd membership.
+        store: The destination store.
+
+    Returns:
+        The updated and saved record. Its phase is MEMBER, which means that the server now uses etcd.
+
+    Raises:
+        EdgekubeError: The etcd store is not empty, or the data could not be copied.
+    """
     if await store.count():
         raise MembershipError(
-            "--store: this etcd has a cluster already; join it with --server and --token-file, or name another prefix"
+            "--store: this etcd has a cluster already. Join it with --server and --token-file, "
+            "or use another key prefix"
         )
     if paths.store.exists():
         page = backup.read_all(paths.store)
@@ -64,28 +94,43 @@ async def move_in(paths: ServerPaths, state: MemberState, *, store: EtcdStore) -
 
 
 def set_store_aside(paths: ServerPaths) -> None:
-    """Keep the embedded store of a server that uses etcd under another name."""
+    """Rename the embedded store to `state.db.before-etcd`, because the server now uses etcd."""
     if paths.store.exists():
         paths.store.replace(paths.store.with_name(f"{paths.store.name}.before-etcd"))
 
 
 def to_etcd(paths: ServerPaths) -> None:
-    """Have the next start move the embedded store into etcd; raises EdgekubeError."""
+    """Make the server move its embedded store into etcd at the next start.
+
+    Raises:
+        EdgekubeError: etcd is not installed, or the store is missing or in use.
+    """
     etcd_process.find_program()
     if load_state(paths) is None:
         if not paths.store.exists():
-            raise MembershipError(f"{paths.store}: no such file; name the server's directory by --data-dir")
+            raise MembershipError(
+                f"{paths.store}: no such file. Specify the server's directory with --data-dir"
+            )
         check_unused(paths.store)
         save_state(paths, MemberState(phase=Phase.FOUNDING))
 
 
 def to_sqlite(paths: ServerPaths) -> list[str]:
-    """Make the only server a single one; return the flags that it had from the cluster. Raises EdgekubeError."""
-    state = _own_member(paths)
+    """Move the data of the last remaining server from etcd back to the embedded SQLite store.
+
+    Returns:
+        The `edgekube server` flags that reproduce the settings that this server had received from the
+        cluster.
+
+    Raises:
+        EdgekubeError: The cluster has other servers, or the data cannot be exported.
+    """
+    state = _load_local_member(paths)
     if state.peers and state.phase is not Phase.FOUNDING:
         raise MembershipError(
-            f"the cluster has more servers ({', '.join(state.peers)}); remove them first by `edgekube etcd leave NAME`, "
-            "or, if they are lost, by `edgekube server --cluster-reset`"
+            f"the cluster has more servers ({', '.join(state.peers)}). Remove them first with "
+            "`edgekube etcd leave NAME`. If they are permanently lost, run `edgekube server "
+            "--cluster-reset`"
         )
     _export(paths, state)
     paths.member.unlink()
@@ -94,12 +139,16 @@ def to_sqlite(paths: ServerPaths) -> list[str]:
 
 
 def reset(paths: ServerPaths) -> None:
-    """Have the next start found the cluster anew, from what this member has; raises EdgekubeError."""
-    state = _own_member(paths)
-    if running := asyncio.run(generations_of(paths, state)):
+    """Make the server create a new single-member etcd cluster from its data at the next start.
+
+    Raises:
+        EdgekubeError: Other servers are running, or the data cannot be exported.
+    """
+    state = _load_local_member(paths)
+    if running := asyncio.run(peer_generations(paths, state)):
         raise MembershipError(
-            f"other servers are running ({', '.join(sorted(running))}), and a reset would discard what they have; "
-            "start this one as usual, or stop them first"
+            f"other servers are running ({', '.join(sorted(running))}), and a reset would "
+            "discard their data. Start this server without a reset, or stop the others first"
         )
     _export(paths, state)
     _begin_generation(paths, state)
@@ -107,27 +156,32 @@ def reset(paths: ServerPaths) -> None:
 
 @contextmanager
 def restoring(paths: ServerPaths) -> Iterator[None]:
-    """Give a member an embedded store to restore into; if that succeeds, its next start founds the cluster anew."""
+    """Prepare a server that uses etcd for a snapshot restore, which runs inside this context.
+
+    The current state is exported to the embedded store, which the restore then replaces. If the restore
+    succeeds, the next start creates a new single-member cluster. On a server without etcd, this does nothing.
+    """
     if not paths.member.exists():
         yield
         return
-    state = _own_member(paths)
+    state = _load_local_member(paths)
     try:
         _export(paths, state)
     except EdgekubeError as error:
-        # Damaged data are the very reason to restore; they are kept, too.
-        log.warning("the present state cannot be read: %s", error)
+        # Damaged data is a common reason for a restore, so it is not an error. The data is kept.
+        log.warning("the cluster state that this restore replaces cannot be read from etcd: %s", error)
     yield
     _begin_generation(paths, state)
 
 
-def _own_member(paths: ServerPaths) -> MemberState:
+def _load_local_member(paths: ServerPaths) -> MemberState:
+    """Return the state of a stopped server that has its own etcd member, or raise an error."""
     state = load_state(paths)
     if state is None or state.is_external:
         raise MembershipError(f"the server in {paths.root} has no etcd member of its own")
     if state.phase is Phase.REMOVED:
         raise MembershipError(
-            f"the server in {paths.root} was removed from its cluster; use one that was not"
+            f"the server in {paths.root} was removed from its cluster. Use a server that is still a member"
         )
     check_unused(paths.store)
     return state
@@ -145,12 +199,15 @@ def _begin_generation(paths: ServerPaths, state: MemberState) -> None:
 
 
 def _export(paths: ServerPaths, state: MemberState) -> None:
-    """Write the embedded store from a copy of the member's data, which needs no quorum."""
+    """Export the etcd data to the embedded SQLite store.
+
+    The export runs on a copy of the etcd data directory, so it needs no quorum.
+    """
     if state.phase is Phase.FOUNDING:
         return
     if not has_etcd_data(paths):
         raise MembershipError(
-            f"{paths.etcd} has no data; use another server, or: sudo edgekube snapshot restore FILE"
+            f"{paths.etcd} has no data. Use another server, or run: sudo edgekube snapshot restore FILE"
         )
     folder = paths.root / "etcd.export"
     with locked(paths.store):
@@ -164,7 +221,10 @@ def _export(paths: ServerPaths, state: MemberState) -> None:
 
 
 def _private_member(name: str, folder: Path) -> EtcdOptions:
-    """Return a member on the loopback with a CA of its own, so that no other server can hear it."""
+    """Return the settings of a temporary etcd that no other server can connect to.
+
+    It listens on a random loopback address and has its own CA.
+    """
     address = f"127.{'.'.join(str(1 + secrets.randbelow(254)) for _ in range(3))}"
     now = datetime.now(UTC)
     tls = TlsFiles(authority=folder / "ca.crt", certificate=folder / "peer.crt", key=folder / "peer.key")
@@ -184,7 +244,7 @@ def _private_member(name: str, folder: Path) -> EtcdOptions:
 
 
 async def _snapshot(member: EtcdOptions, file: Path) -> None:
-    store = EtcdStore(member.client(timeout=START_SECONDS))
+    store = EtcdStore(member.client(timeout=START_TIMEOUT_SECONDS))
 
     async def save() -> None:
         try:

@@ -1,4 +1,4 @@
-"""A server's port for the other servers, and its calls to theirs."""
+"""Serve the peer port on which servers call each other, and make calls to other servers."""
 
 import asyncio
 import socket
@@ -14,17 +14,17 @@ from edgekube.config.paths import ServerPaths
 from edgekube.ha.state import peer_tls
 from edgekube.lib.net import tcp_keepalive
 from edgekube.store.etcd.election import ServerIdentity
-from edgekube.store.peers import CONNECT_SECONDS, PeerConnection, PeerMethods, ask_peer
+from edgekube.store.peers import CONNECT_TIMEOUT_SECONDS, PeerConnection, PeerMethods, call_peer
 
 T = TypeVar("T")
-CALL_SECONDS = 30.0
-SILENCE_SECONDS = 30
+CALL_TIMEOUT_SECONDS = 30.0
+KEEPALIVE_TIMEOUT_SECONDS = 30
 MAX_HANDSHAKES = 128
 ACCEPT_RETRY_SECONDS = 0.1
 
 
 class PeerService:
-    """Calls other servers, and serves calls from clients that have a server's certificate."""
+    """Calls other servers, and accepts calls from clients that have a server's peer certificate."""
 
     def __init__(self, options: ServerOptions) -> None:
         self._options = options
@@ -32,31 +32,45 @@ class PeerService:
         self._limits = ConnectionLimits(MAX_HANDSHAKES)
 
     async def connect(self, server: ServerIdentity) -> PeerConnection:
-        """Return a new connection to a server; raises StoreUnavailable."""
+        """Open a new connection to a server. Raise StoreUnavailable if that fails."""
         return await PeerConnection.open((server.address, self._options.peer_port), self._tls.context())
 
-    async def ask(self, server: ServerIdentity, method: str, *, argument: object, returns: type[T]) -> T:
-        """Make one call; raises StoreUnavailable."""
+    async def call(self, server: ServerIdentity, method: str, *, argument: object, returns: type[T]) -> T:
+        """Call one method on a server and return the result.
+
+        Args:
+            server: The server to call.
+            method: The name of the remote method.
+            argument: The method's only argument.
+            returns: The type into which the result is decoded.
+
+        Raises:
+            StoreUnavailable: The server did not respond.
+        """
         endpoint = (server.address, self._options.peer_port)
-        return await ask_peer(
+        return await call_peer(
             endpoint,
             self._tls.context(),
             method=method,
             argument=argument,
             returns=returns,
-            seconds=CALL_SECONDS,
+            seconds=CALL_TIMEOUT_SECONDS,
         )
 
     async def run(self, methods: PeerMethods) -> None:
-        """Serve `methods` until canceled. Raises OSError if the port is in use."""
+        """Handle other servers' remote calls to `methods` until canceled.
+
+        Raises:
+            OSError: The peer port is already in use.
+        """
         loop = asyncio.get_running_loop()
         options = self._options
         (listener,) = listening_sockets(
             replace(options, bind=(options.advertise,), port=options.peer_port, listen_fd=-1)
         )
-        for option in tcp_keepalive.socket_options(SILENCE_SECONDS):
+        for option in tcp_keepalive.socket_options(KEEPALIVE_TIMEOUT_SECONDS):
             listener.setsockopt(*option)
-        loaded: int | None = None
+        loaded_mtime: int | None = None
         with listener:
             async with asyncio.TaskGroup() as group:
                 while True:
@@ -65,8 +79,8 @@ class PeerService:
                     except OSError:
                         await asyncio.sleep(ACCEPT_RETRY_SECONDS)
                         continue
-                    # It is renewed while the server runs.
-                    if loaded != (loaded := self._tls.certificate.stat().st_mtime_ns):
+                    # Reload the certificate if it has changed, because it is renewed while the server runs.
+                    if loaded_mtime != (loaded_mtime := self._tls.certificate.stat().st_mtime_ns):
                         context = self._tls.context(ssl.Purpose.CLIENT_AUTH)
                     self._limits.accepted(accepted, peer)
                     group.create_task(
@@ -85,7 +99,7 @@ class PeerService:
                 lambda: asyncio.StreamReaderProtocol(reader),
                 accepted,
                 ssl=context,
-                ssl_handshake_timeout=CONNECT_SECONDS,
+                ssl_handshake_timeout=CONNECT_TIMEOUT_SECONDS,
             )
         except OSError:
             accepted.close()

@@ -1,4 +1,4 @@
-"""The API server's routes about servers: their list, their tokens, joining and leaving."""
+"""Define the API routes that list servers, create server tokens, and let servers join and leave."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
@@ -10,8 +10,8 @@ from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.serving.server import ExtraRoute
 from edgekube.config.paths import SERVERS_PATH
 from edgekube.ha.joining import ServerJoinAnswer, ServerJoinRequest
+from edgekube.ha.member_manager import Roster
 from edgekube.ha.peer_service import PeerService
-from edgekube.ha.roster import Roster
 from edgekube.ha.server_tokens import ServerTokenRequest, ServerTokens
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.store.base import StoreUnavailable
@@ -21,7 +21,14 @@ from edgekube.store.etcd.election import Election
 def server_routes(
     roster: Roster, tokens: ServerTokens, *, election: Election, peers: PeerService
 ) -> Mapping[str, ExtraRoute]:
-    """Return the routes by `METHOD /path`."""
+    """Return the API routes that manage servers, keyed by `METHOD /path`.
+
+    Args:
+        roster: Adds, lists and removes servers.
+        tokens: Creates and verifies server join tokens.
+        election: The leader election, which tracks the running servers.
+        peers: Calls other servers. When this server is to be removed, another server must do the removal.
+    """
 
     async def describe(_nothing: None) -> object:
         return {"members": await roster.describe()}
@@ -32,11 +39,11 @@ def server_routes(
 
     async def leave(name: str) -> object:
         own = election.identity
-        # The lease of a server that has just left lives on for some seconds.
+        # A server that has just left still appears alive until its lease expires a few seconds later.
         others = [each for each in election.alive if each != own and each in election.known]
         if others and name in {own.name, own.address}:
-            # Its own member would be gone before the work is done.
-            await peers.ask(others[0], "leave", argument=name, returns=object)
+            # Another server must do the removal, because this server's etcd member would stop halfway.
+            await peers.call(others[0], "leave", argument=name, returns=object)
         else:
             await roster.remove(name)
         return {}
@@ -49,13 +56,15 @@ def server_routes(
     }
 
 
-def _route(shape: Any, answer: Callable[[Any], Awaitable[object]]) -> ExtraRoute:
+def _route(shape: Any, handler: Callable[[Any], Awaitable[object]]) -> ExtraRoute:
+    """Create a route that decodes the JSON body as `shape`, calls the handler and encodes the result."""
+
     async def route(body: bytes, _headers: Mapping[str, str], _user: User | None) -> tuple[int, str, bytes]:
         try:
             return (
                 200,
                 "application/json",
-                msgspec.json.encode(await answer(shape and decode_json(body, shape))),
+                msgspec.json.encode(await handler(shape and decode_json(body, shape))),
             )
         except MalformedData as error:
             raise BadRequest(str(error)) from error

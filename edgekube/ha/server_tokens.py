@@ -1,8 +1,9 @@
-"""
-Tokens by which servers join, and get every key of the cluster.
+"""Create and verify the tokens with which additional servers join.
 
-They look like a node's and are listed, deleted and cleaned up as those. But their Secret holds only an HMAC under
-a key of the servers: who may read or write Secrets in kube-system can neither learn nor make one.
+A joining server receives every key of the cluster, so these tokens need more protection than node tokens.
+They have the same format, and are listed, deleted and cleaned up in the same way. However, their Secret
+contains only an HMAC, computed with a key that only servers have. A user who can read or write Secrets in
+kube-system can therefore neither obtain nor forge a server token.
 """
 
 import base64
@@ -21,33 +22,37 @@ from edgekube.lib import pki
 from edgekube.lib.clock import format_time, parse_datetime, utcnow
 from edgekube.security.join_tokens import InvalidToken, JoinToken
 
-PROOF = "server-token-hmac"
-HINT = "make one on a server: edgekube token create --role server"
+HMAC_FIELD = "server-token-hmac"
+HINT = "create one on a server: edgekube token create --role server"
 
 
 class ServerTokenRequest(msgspec.Struct, frozen=True):
-    """How many seconds a token is valid (0: for ever), and what it is for."""
+    """A request for a server token. `seconds` is its lifetime, and 0 means that it never expires."""
 
     seconds: Annotated[float, msgspec.Meta(ge=0, le=1e10)]
     description: str = ""
 
 
 class ServerTokens:
-    """Makes and checks server tokens; `authority` is the CA of API servers."""
+    """Creates and verifies server tokens. `authority` is the CA of the API servers."""
 
     def __init__(self, client: Client, authority: pki.KeyPair) -> None:
         self._client = client
         self._authority = authority
 
     async def create(self, request: ServerTokenRequest) -> str:
-        """Return a new token; raises StatusError."""
+        """Create a server token, store its Secret and return the token.
+
+        Raises:
+            StatusError: The Secret cannot be created.
+        """
         token = JoinToken.new(pki.fingerprint(self._authority.certificate))
-        end = format_time(utcnow() + timedelta(seconds=request.seconds)) if request.seconds else ""
+        expiration = format_time(utcnow() + timedelta(seconds=request.seconds)) if request.seconds else ""
         data = {
             "token-id": token.id,
             "description": f"for servers: {request.description}",
-            "expiration": end,
-            PROOF: self._proof(token, end),
+            "expiration": expiration,
+            HMAC_FIELD: self._proof(token, expiration),
         }
         meta = meta_v1.ObjectMeta(namespace=token.key.namespace, name=token.key.name)
         await self._client.create(
@@ -61,20 +66,25 @@ class ServerTokens:
         return str(token)
 
     async def check(self, text: str) -> None:
-        """Raise Forbidden unless the text is a valid server token."""
-        refusal = Forbidden(f"the token is a node's, or is expired, deleted or wrong; {HINT}")
+        """Raise Forbidden unless `text` is a valid server token that has not expired."""
+        refusal = Forbidden(
+            "the join token is not valid for a server: it is a node token, or is expired, deleted "
+            f"or wrong; {HINT}"
+        )
         try:
             token = JoinToken.parse(text)
             data = (await self._client.get(SECRETS, token.key)).data
         except (InvalidToken, NotFound) as error:
             raise refusal from error
-        end = base64.b64decode(data.get("expiration", "")).decode(errors="replace")
-        if not hmac.compare_digest(base64.b64decode(data.get(PROOF, "")), self._proof(token, end).encode()):
+        expiration = base64.b64decode(data.get("expiration", "")).decode(errors="replace")
+        if not hmac.compare_digest(
+            base64.b64decode(data.get(HMAC_FIELD, "")), self._proof(token, expiration).encode()
+        ):
             raise refusal
-        if end and parse_datetime(end) <= utcnow():
-            raise Forbidden(f"the token expired on {end}; {HINT}")
+        if expiration and parse_datetime(expiration) <= utcnow():
+            raise Forbidden(f"the token expired on {expiration}; {HINT}")
 
-    def _proof(self, token: JoinToken, end: str) -> str:
+    def _proof(self, token: JoinToken, expiration: str) -> str:
         return hmac.new(
-            self._authority.key, f"server token {token.bearer} {end}".encode(), "sha256"
+            self._authority.key, f"server token {token.bearer} {expiration}".encode(), "sha256"
         ).hexdigest()

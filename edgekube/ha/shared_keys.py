@@ -1,8 +1,10 @@
-"""
-The keys of Secrets on several servers: they travel by TLS between servers, never through etcd.
+"""Keep the Secret encryption keys the same on all servers.
 
-The leader replaces a key in three rounds, each of which every server must confirm: all learn the new key, all
-encrypt with it, and, when no value is left under another, all erase the others. It may be interrupted anywhere.
+The keys are sent directly between servers over TLS. They are never stored in etcd.
+
+The leader rotates a key in three rounds, and every server must confirm each round. First, all servers add the
+new key. Second, they start to encrypt with it. Third, after all Secrets are re-encrypted, they erase the old
+keys. It is safe to interrupt a rotation at any point.
 """
 
 import asyncio
@@ -11,20 +13,20 @@ from collections.abc import Sequence
 from edgekube.config.paths import ServerPaths
 from edgekube.ha.peer_service import PeerService
 from edgekube.security.secrets_encryption import Keys, SecretsEncryption, new_key
-from edgekube.snapshots.restore import kept_file
+from edgekube.snapshots.restore import pre_restore_file
 from edgekube.store.base import StoreUnavailable
-from edgekube.store.etcd.election import LEADER, Election, ServerIdentity, Term
+from edgekube.store.etcd.election import LEADER_KEY, Election, ServerIdentity, Term
 from edgekube.store.peers import PeerConnection, PeerMethods
 from edgekube.store.replicated import ReplicatedStore
 
 
 class SharedSecretsEncryption(SecretsEncryption):
-    """Encryption keys that all servers have."""
+    """Manages Secret encryption keys that are shared by all servers."""
 
     def __init__(
         self, store: ReplicatedStore, paths: ServerPaths, *, election: Election, peers: PeerService
     ) -> None:
-        super().__init__(store, paths.encryption_config, kept=kept_file(paths))
+        super().__init__(store, paths.encryption_config, pre_restore_state=pre_restore_file(paths))
         self._replicated = store
         self._election = election
         self._peers = peers
@@ -39,11 +41,18 @@ class SharedSecretsEncryption(SecretsEncryption):
         }
 
     async def run(self) -> None:
-        """Replace the key when old values may be on the disks, until cancelled; that also ends an interrupted rotation."""
+        """Rotate the key whenever old values of Secrets may be on disk, until canceled.
+
+        This also completes an interrupted rotation.
+        """
         await self._rotate_regularly()
 
     async def rotate(self) -> int:
-        """Encrypt all Secrets with a new key; return how many. Raises StoreUnavailable unless all servers run."""
+        """Re-encrypt all Secrets with a new key, and return how many were re-encrypted.
+
+        Raises:
+            StoreUnavailable: Not all servers are running.
+        """
         leader = await self._replicated.leader()
         if isinstance(leader, PeerConnection):
             return await leader.call("rotate-keys", None, returns=int)
@@ -51,39 +60,42 @@ class SharedSecretsEncryption(SecretsEncryption):
             servers = self._election.known
             old = dict(self.keys)
             new = new_key()
-            if away := [each.name for each in servers if each not in self._election.alive]:
+            if offline := [each.name for each in servers if each not in self._election.alive]:
                 raise StoreUnavailable(
-                    f"a new key needs all servers; start {', '.join(away)}, or: edgekube etcd leave NAME"
+                    "all servers must be running to rotate the encryption key. Start "
+                    f"{', '.join(offline)}, or remove each offline server with: edgekube etcd "
+                    "leave NAME"
                 )
-            await self._tell(servers, old | new, term=leader)
-            await self._tell(servers, new | old, term=leader)
+            await self._distribute_keys(servers, old | new, term=leader)
+            await self._distribute_keys(servers, new | old, term=leader)
             with self._replicated.durable.fenced(leader.token):
                 count = await self.store.reencrypt()
-            await self._tell(servers, new, term=leader)
+            await self._distribute_keys(servers, new, term=leader)
             return count
 
-    async def _tell(self, servers: Sequence[ServerIdentity], keys: Keys, *, term: Term) -> None:
+    async def _distribute_keys(self, servers: Sequence[ServerIdentity], keys: Keys, *, term: Term) -> None:
+        """Send the keys to all servers, and wait until each one has saved them."""
         await self._replicated.revision()
         if self._election.known != servers:
-            raise StoreUnavailable("a server joined or left meanwhile; try again")
+            raise StoreUnavailable("a server joined or left during the key rotation. Try again")
         argument = (term.token.revision, keys)
         await asyncio.gather(
-            *(self._peers.ask(each, "set-keys", argument=argument, returns=object) for each in servers)
+            *(self._peers.call(each, "set-keys", argument=argument, returns=object) for each in servers)
         )
 
-    async def _set_keys(self, _peer: PeerConnection, order: tuple[int, Keys]) -> None:
-        term, keys = order
+    async def _set_keys(self, _peer: PeerConnection, request: tuple[int, Keys]) -> None:
+        term, keys = request
         async with self._setting:
-            # The watch cache has decrypted all events under old keys after this.
+            # After this call, the watch cache has decrypted every event that used an old key.
             await self._replicated.revision()
-            leader = await self._replicated.get(LEADER)
+            leader = await self._replicated.get(LEADER_KEY)
             if leader is None or leader.revision != term:
-                raise StoreUnavailable("the leader changed meanwhile; try again")
+                raise StoreUnavailable("another server became the leader during the key rotation. Try again")
             is_switch = next(iter(keys)) != next(iter(self.keys))
-            await self._use(keys)
+            await self._save_keys(keys)
             if len(keys) == 1:
                 self.store.outdated = False
-                await self._erase_kept()
+                await self._erase_pre_restore_state()
         if is_switch:
-            # Writes that were encrypted with the key before are over by then.
+            # Wait until all writes that were encrypted with the previous key have finished or timed out.
             await asyncio.sleep(self._replicated.durable.client.timeout)

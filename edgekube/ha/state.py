@@ -1,4 +1,4 @@
-"""What a server of several keeps on its disk about its place in the cluster."""
+"""Read and write a server's record of its membership in a multi-server control plane."""
 
 import shutil
 import socket
@@ -24,7 +24,7 @@ FIXED_SETTINGS = (
     "service_cidr",
     "cluster_domain",
 )
-"""Options that are the same on all servers."""
+"""The options that must be the same on all servers."""
 SETTINGS = (
     *FIXED_SETTINGS,
     "virtual_ip",
@@ -36,70 +36,86 @@ SETTINGS = (
     "discovery",
     "anonymous_auth",
 )
-"""Options that a joining server takes over, unless it has a flag for them."""
+"""The options that a joining server inherits from the cluster, unless its own flags set them."""
 
 
 class MembershipError(EdgekubeError):
-    """The server cannot take its place in the cluster; `str()` says what to do."""
+    """The server cannot join or stay in the control plane. The message explains what to do."""
 
 
 class Phase(Enum):
-    """Where a server is on its way into the cluster, or out of it."""
+    """The stage of a server's membership in the control plane."""
 
     FOUNDING = "founding"
-    """Its next start makes a new etcd of one member, out of the embedded store if there is one."""
+    """The next start creates a new single-member etcd cluster and imports the embedded store, if any."""
     JOINING = "joining"
     MEMBER = "member"
     REMOVED = "removed"
 
 
 class MemberState(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """The content of `ServerPaths.member`; name and address are empty until the first start."""
+    """A server's membership state, which is stored in the file `ServerPaths.member`.
+
+    `name` and `address` are empty until the first start.
+    """
 
     phase: Phase
     name: str = ""
     address: str = ""
     generation: int = 1
-    """Grows with each reset and restore: a server that meets a higher one starts empty."""
+    """A counter that increases with each cluster reset or restore.
+
+    A server that finds a peer with a higher generation rejoins with empty data.
+    """
     initial_cluster: str = ""
     settings: dict[str, Any] = {}
     peers: tuple[str, ...] = ()
-    """Addresses of the other servers; while founding, of those before the reset or restore."""
+    """The addresses of the other servers.
+
+    In the FOUNDING phase, these are the servers from before the reset or restore.
+    """
     peer_port: int = 0
     is_external: bool = False
-    """Whether etcd is somebody else's (--store)."""
+    """Whether the server uses an external etcd (`--store`) instead of running its own."""
 
 
 def load_state(paths: ServerPaths) -> MemberState | None:
-    """Return the state, None of a server that is no member; raises MembershipError."""
+    """Read the server's membership state. Return None for a standalone server.
+
+    Raises:
+        MembershipError: The file is damaged.
+    """
     try:
         return msgspec.json.decode(paths.member.read_bytes(), type=MemberState)
     except FileNotFoundError:
         return None
     except msgspec.DecodeError as error:
-        raise MembershipError(f"{paths.member}: {error}; remove {paths.root} and join again") from error
+        raise MembershipError(
+            f"{paths.member} is damaged: {error}. Delete {paths.root}, and join this server to the "
+            "cluster again"
+        ) from error
 
 
 def save_state(paths: ServerPaths, state: MemberState, **changes: Any) -> MemberState:
-    """Write the state with these changes, and return it."""
+    """Apply `changes` to the fields of the state, write it to disk and return the new state."""
     state = msgspec.structs.replace(state, **changes)
     write_changed(paths.member, msgspec.json.encode(state))
     return state
 
 
 def own_name(options: ServerOptions) -> str:
-    """Return the name that a new member has."""
+    """Return this server's name, which is `--node-name` or else the host name."""
     return options.node_name or socket.gethostname().lower()
 
 
 def settings_of(options: ServerOptions) -> dict[str, Any]:
-    """Return those of SETTINGS that are not the defaults."""
+    """Return the options listed in SETTINGS whose values differ from the defaults."""
     default = ServerOptions()
     return {name: value for name in SETTINGS if (value := getattr(options, name)) != getattr(default, name)}
 
 
 def flag_of(name: str, value: Any) -> str:
-    """Return a setting as it is written on the command line."""
+    """Format a setting as a command-line flag."""
     if value is True:
         return f"--{name.replace('_', '-')}"
     if value is False:
@@ -111,15 +127,21 @@ def flag_of(name: str, value: Any) -> str:
 
 
 def effective_options(options: ServerOptions, state: MemberState) -> ServerOptions:
-    """Return the options with the cluster's settings and the member's address; raises MembershipError."""
-    if options.settled and options.advertise != state.address:
+    """Return the options, combined with the cluster's settings and this member's saved address.
+
+    Raises:
+        MembershipError: `--advertise` or `--store` conflicts with the saved state.
+    """
+    if options.is_advertise_fixed and options.advertise != state.address:
         raise MembershipError(
-            f"--advertise {options.advertise}: the other servers know this one as {state.address}; to move it, remove "
-            f"{options.data_dir} and join again, or, if it is the only server, run it once with --cluster-reset"
+            f"--advertise {options.advertise}: the other servers know this one as "
+            f"{state.address}. To change the address, delete {options.data_dir} and join again. "
+            "If this is the only server, run it once with --cluster-reset instead"
         )
     if state.is_external != bool(options.store):
         raise MembershipError(
-            f"--store: this server became a member {'with' if state.is_external else 'without'} it"
+            "--store: this server joined its cluster "
+            f"{'with' if state.is_external else 'without'} --store, and that cannot be changed"
         )
     inherited: dict[str, Any] = {
         name: tuple(value) if isinstance(value, list) else value
@@ -127,7 +149,11 @@ def effective_options(options: ServerOptions, state: MemberState) -> ServerOptio
         if name in SETTINGS
     }
     options = replace(
-        options, **inherited | settings_of(options), advertise=state.address, settled=True, is_replicated=True
+        options,
+        **inherited | settings_of(options),
+        advertise=state.address,
+        is_advertise_fixed=True,
+        is_replicated=True,
     )
     if options.virtual_ip and ("::" if ":" in options.virtual_ip else "0.0.0.0") not in options.bind:
         return replace(options, bind=tuple(dict.fromkeys((*options.bind, options.virtual_ip))))
@@ -135,7 +161,7 @@ def effective_options(options: ServerOptions, state: MemberState) -> ServerOptio
 
 
 def peer_tls(paths: ServerPaths) -> TlsFiles:
-    """Return the files by which servers and their etcd members know each other."""
+    """Return the TLS files with which servers and their etcd members authenticate each other."""
     return TlsFiles(
         authority=paths.tls / "peer-ca.crt", certificate=paths.tls / "peer.crt", key=paths.tls / "peer.key"
     )
@@ -151,21 +177,21 @@ def etcd_options(options: ServerOptions, state: MemberState) -> EtcdOptions:
         directory=paths.etcd,
         tls=peer_tls(paths),
         initial_cluster=state.initial_cluster,
-        # etcd derives its cluster's id from this: members from before a reset are turned away.
+        # etcd derives the cluster ID from this token, so it rejects members from before a reset.
         flags=(f"--initial-cluster-token={options.cluster}-{state.generation}",),
     )
 
 
 def has_etcd_data(paths: ServerPaths) -> bool:
-    """Tell whether the etcd member has ever started."""
+    """Return True if the server's etcd member has ever started and written data."""
     return any((paths.etcd / "member" / "wal").glob("*.wal"))
 
 
 def set_etcd_data_aside(paths: ServerPaths) -> None:
-    """Keep the member's data as `etcd.old`, in the place of what was kept before."""
+    """Move the etcd data directory to `etcd.old`, replacing any previous one."""
     if has_etcd_data(paths):
-        kept = paths.etcd.with_suffix(".old")
-        shutil.rmtree(kept, ignore_errors=True)
-        paths.etcd.rename(kept)
+        backup_dir = paths.etcd.with_suffix(".old")
+        shutil.rmtree(backup_dir, ignore_errors=True)
+        paths.etcd.rename(backup_dir)
         sync_folder(paths.root)
     shutil.rmtree(paths.etcd, ignore_errors=True)

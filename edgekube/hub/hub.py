@@ -66,8 +66,7 @@ Report = TypeVar("Report")
 
 
 class Hub:
-    """
-    Sends nodes their objects and writes their reports. The caller runs the transports and the informers.
+    """Sends nodes their objects and writes their reports. The caller runs the transports and the informers.
 
     Args:
         transport: The connection on which the messages of nodes arrive. Its MQTT will message should be an
@@ -80,7 +79,7 @@ class Hub:
         system_clock: The clock that nodes synchronize with.
         clock: Returns the Unix time in seconds, for timestamps in objects.
         sign_certificate: Renews the certificate of a node.
-        downward: A separate connection for messages to nodes, or None to use `transport`. On a shared
+        downlink_transport: A separate connection for messages to nodes. None uses `transport`. On a shared
             connection, the broker's acknowledgments can be delayed by thousands of incoming reports.
 
     Attributes:
@@ -104,14 +103,16 @@ class Hub:
         system_clock: SystemClock,
         clock: Clock = time.time,
         sign_certificate: SignCertificate = refuse_to_sign,
-        downward: Transport | None = None,
+        downlink_transport: Transport | None = None,
     ) -> None:
-        downward = downward or transport
+        downlink_transport = downlink_transport or transport
         self._nodes = informers.of(NODES)
         self._tasks = BackgroundTasks()
         self.sessions = NodeSessions(epoch)
         self._cron_pods = CronPods(client, informers)
-        self.downlink = Downlink(downward, topics, informers, self.sessions, cron_pods=self._cron_pods.pods)
+        self.downlink = Downlink(
+            downlink_transport, topics, informers, self.sessions, cron_pods=self._cron_pods.pods
+        )
         self.messenger = NodeMessenger(self.sessions, self.downlink)
 
         mark_written = self.messenger.mark_written
@@ -134,7 +135,7 @@ class Hub:
             tasks=self._tasks,
         )
         self._epochs = EpochAnnouncer(
-            (transport, downward), self.sessions, downlink=self.downlink, presence=self.presence
+            (transport, downlink_transport), self.sessions, downlink=self.downlink, presence=self.presence
         )
         self._supervisor = SessionSupervisor(
             self.sessions,

@@ -1,4 +1,8 @@
-"""API clients that act as a node, so that node authorizer and NodeRestriction decide what its reports may write."""
+"""Defines the API clients with which the hub writes on behalf of a node.
+
+Each client acts as its node, so the Node authorizer and the NodeRestriction admission plugin limit what the
+node's reports can write.
+"""
 
 import logging
 from collections.abc import Callable
@@ -10,8 +14,8 @@ from edgekube.client.typed import Client
 log = logging.getLogger(__name__)
 
 NodeClients = Callable[[str], Client]
-"""Returns a client that acts as `system:node:<name>`."""
-REFUSALS = (
+"""A function that takes a node name and returns a client that acts as `system:node:<name>`."""
+PERMANENT_ERRORS = (
     BadRequest,
     Forbidden,
     Invalid,
@@ -22,19 +26,29 @@ REFUSALS = (
     AttributeError,
     RecursionError,
 )
-"""Errors that the same write would get again, since the API refuses it or it is not of its shape: it is not repeated."""
+"""Errors that mean that the API server rejected a write or that the report is malformed.
+
+Such a write is not retried, because it would fail again.
+"""
 
 
 @dataclass(slots=True)
-class RefusalLog:
-    """Logs requests refused to nodes: the first, second, fourth, eighth … of each, so that none fills the disk."""
+class RejectionLog:
+    """Logs the rejected requests of nodes without letting one node fill the disk.
+
+    For each node, only the 1st, 2nd, 4th, 8th and so on rejection is logged.
+    """
 
     _counts: dict[str, int] = field(default_factory=dict)
 
     def add(self, node: str, error: Exception) -> None:
-        """Note a refusal."""
+        """Count a rejected request of the node, and log it if the count is a power of two."""
         count = self._counts[node] = self._counts.get(node, 0) + 1
         if count & (count - 1) == 0:
             log.warning(
-                "node %s was refused (%d so far): %s: %.2000r", node, count, type(error).__name__, str(error)
+                "rejected a request from node %s (%d so far): %s: %.2000r",
+                node,
+                count,
+                type(error).__name__,
+                str(error),
             )

@@ -1,4 +1,7 @@
-"""Objects that a pod refers to, which its node may therefore see (as in Kubernetes' node authorizer)."""
+"""Finds the objects that a pod refers to.
+
+A node may receive these objects for its own pods, as with the Node authorizer of Kubernetes.
+"""
 
 from typing import NamedTuple
 
@@ -25,7 +28,7 @@ SLICES = "discovery.k8s.io/v1/endpointslices"
 
 
 class ObjectRef(NamedTuple):
-    """An object by path, `v1/configmaps`, namespace and name."""
+    """Identifies an object by its resource path (such as `v1/configmaps`), namespace and name."""
 
     path: str
     namespace: str
@@ -36,16 +39,18 @@ class ObjectRef(NamedTuple):
 
 
 SELECTED_BUNDLES = ObjectRef(TRUST_BUNDLES_PATH, "", "")
-"""Stands for the trust bundles that a pod chooses by signer and labels, not by name."""
+"""A placeholder reference for the ClusterTrustBundles that a pod selects by signer and labels instead of by
+name.
+"""
 
 
 def resource_path(resource: AnyResource) -> str:
-    """Return `v1/pods`, `discovery.k8s.io/v1/endpointslices`."""
+    """Return the API version and plural name of a resource, such as `v1/pods`."""
     return f"{resource.api_version}/{resource.plural}"
 
 
 def pod_references(pod: core_v1.Pod) -> frozenset[ObjectRef]:
-    """Return the ConfigMaps and Secrets a pod names anywhere, its claims and its trust bundles."""
+    """Return the ConfigMaps, Secrets, PVCs, ResourceClaims and trust bundles that a pod uses."""
     namespace = pod.metadata.namespace
     claims = (ObjectRef(CLAIMS, *key) for key, _ in pod_claims(pod))
     devices = (ObjectRef(RESOURCE_CLAIMS_PATH, *key) for key in pod_resource_claims(pod).values())
@@ -61,5 +66,8 @@ def pod_references(pod: core_v1.Pod) -> frozenset[ObjectRef]:
 
 
 def volume_secrets(volume: core_v1.PersistentVolume) -> frozenset[ObjectRef]:
-    """Return the Secrets with which a node mounts a bound volume; not those of the driver's controller."""
+    """Return the Secrets that a node needs to mount a bound volume.
+
+    Secrets that only the CSI driver's controller uses are not included.
+    """
     return frozenset(ObjectRef(SECRETS, *key) for key in persistent_volume_secrets(volume))

@@ -1,4 +1,7 @@
-"""Annotations of Ingresses as people know them from ingress-nginx, HAProxy's controllers and Traefik. Pure."""
+"""Parses the Ingress annotations of ingress-nginx, the HAProxy controllers and Traefik.
+
+The functions in this module do no I/O.
+"""
 
 import re
 from collections.abc import Callable, Mapping
@@ -20,28 +23,33 @@ DOMAINS = frozenset(
     }
 )
 MAX_SECONDS = 24 * 86400
+"""The longest timeout, because HAProxy stores milliseconds in 31 bits."""
 MAX_RANGES = 50
-"""HAProxy counts milliseconds in 31 bits, and reads 64 words of a line."""
+"""The maximum number of CIDRs in a list, because HAProxy reads at most 64 words per line."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackendSettings:
-    """How requests reach a backend; 0 is the proxy's default."""
+    """The protocol, timeouts and limits for requests to a backend. Zero selects the proxy's default."""
 
     protocol: str = ""
-    """HTTP, HTTPS, GRPC or GRPCS; "": as the Service says."""
+    """HTTP, HTTPS, GRPC or GRPCS. If it is empty, the Service's port determines the protocol."""
     connect_seconds: int = 0
     server_seconds: int = 0
     tunnel_seconds: int = 0
     body_bytes: int = 0
     allowed: tuple[str, ...] = ()
-    """CIDRs of the clients that are let in; (): all."""
+    """The CIDRs of the clients that are allowed. If it is empty, all clients are allowed."""
     denied: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class IngressAnnotations:
-    """What an Ingress' annotations come to; `closed`: it asks for a protection that it would not get."""
+    """The settings that result from the annotations of an Ingress.
+
+    `closed` is true if the Ingress requests an access control that cannot be enforced. Its backends then
+    return 503.
+    """
 
     backend: BackendSettings
     redirect: bool
@@ -53,7 +61,9 @@ class IngressAnnotations:
 def _amount(text: str, units: Mapping[str, int]) -> int:
     found = re.fullmatch(r"([0-9]{1,12})([a-z]?)", text.lower())
     if found is None or found[2] not in units:
-        raise ValueError(f"must be a number, with one of the units {', '.join(filter(None, units))} or none")
+        raise ValueError(
+            f"must be a number, optionally followed by one of the units {', '.join(filter(None, units))}"
+        )
     return int(found[1]) * units[found[2]]
 
 
@@ -66,7 +76,7 @@ def _bytes(text: str) -> int:
 
 
 def _ranges(text: str) -> tuple[str, ...]:
-    # An IPv6 zone may be any text.
+    # Reject IPv6 zones (after "%"), because a zone may contain arbitrary text.
     if text.count(",") >= MAX_RANGES or "%" in text:
         raise ValueError(f"must be at most {MAX_RANGES} CIDRs")
     return tuple(str(ip_network(part.strip(), strict=False)) for part in text.split(","))
@@ -79,9 +89,12 @@ def _protocol(text: str) -> str:
 
 
 def _merged(value: Any, earlier: Any) -> Any:
-    """Return what two annotations for one setting come to; of two lists of CIDRs neither may be dropped."""
+    """Combine two annotations for the same setting by taking the larger value.
+
+    Two CIDR lists must be equal, because it is not safe to ignore either of them.
+    """
     if isinstance(value, tuple) and set(value) != set(earlier):
-        raise ValueError("another annotation lists other CIDRs")
+        raise ValueError("another annotation for the same setting lists different CIDRs")
     return max(value, earlier)
 
 
@@ -95,30 +108,39 @@ SETTINGS: tuple[tuple[str, Callable[[str], Any], str], ...] = (
     ("allowed", _ranges, "(white|allow)list-source-range|allow-list|whitelist"),
     ("denied", _ranges, "denylist-source-range|deny-list|blacklist"),
 )
-"""Field of BackendSettings, its parser, and the names of its annotations."""
-NO_SETTING = r"(force-)?ssl-redirect|router\.(tls|entrypoints)|websocket-services|proxy-(request-)?buffering|proxy-http-version"
-"""Read apart, or asking for what is so anyway."""
-PROTECTING = r"(basic-|o)?auth.*|router\.(middlewares|tls\.options)|.*list(-source-range)?"
+"""Each entry has a field of BackendSettings, its parser, and a pattern for the annotation names."""
+OTHER_KNOWN_ANNOTATIONS = (
+    r"(force-)?ssl-redirect|router\.(tls|entrypoints)|websocket-services"
+    r"|proxy-(request-)?buffering|proxy-http-version"
+)
+"""Annotations that are parsed separately, or that request the default behavior."""
+SECURITY_ANNOTATIONS = r"(basic-|o)?auth.*|router\.(middlewares|tls\.options)|.*list(-source-range)?"
 
 
 def read_annotations(annotations: Mapping[str, str]) -> IngressAnnotations:
-    """Return what the annotations of an Ingress ask for, and which of them are not followed."""
+    """Parse the annotations of an Ingress, and list those that are invalid or unsupported."""
     known = {key: key.partition("/")[2] for key in sorted(annotations) if key.partition("/")[0] in DOMAINS}
     values = {name: annotations[key].strip() for key, name in known.items()}
     fields: dict[str, Any] = {}
-    wrong = {}
+    errors = {}
     for key, name in known.items():
-        row = next((row for row in SETTINGS if re.fullmatch(row[2], name)), None)
+        setting = next((setting for setting in SETTINGS if re.fullmatch(setting[2], name)), None)
         try:
-            if row is not None:
-                value = row[1](annotations[key].strip())
-                fields[row[0]] = _merged(value, fields.get(row[0], value))
-            elif not re.fullmatch(NO_SETTING, name):
-                wrong[key] = "not supported"
+            if setting is not None:
+                value = setting[1](annotations[key].strip())
+                fields[setting[0]] = _merged(value, fields.get(setting[0], value))
+            elif not re.fullmatch(OTHER_KNOWN_ANNOTATIONS, name):
+                errors[key] = "not supported"
         except ValueError as error:
-            wrong[key] = str(error)[:200]
-    closing = {key for key in wrong if re.fullmatch(PROTECTING, known[key])}
-    outcome = {True: "it may protect the site, which answers 503 until it is removed", False: "it is ignored"}
+            errors[key] = str(error)[:200]
+    unsupported_security = {key for key in errors if re.fullmatch(SECURITY_ANNOTATIONS, known[key])}
+    outcome = {
+        True: (
+            "this annotation may be meant to protect the site, so the site returns 503 until the "
+            "annotation is removed"
+        ),
+        False: "it is ignored",
+    }
     entries = values.get("router.entrypoints", "")
     redirect = (
         "true" in {values.get("ssl-redirect"), values.get("force-ssl-redirect")} or entries == "websecure"
@@ -127,20 +149,37 @@ def read_annotations(annotations: Mapping[str, str]) -> IngressAnnotations:
         BackendSettings(**fields),
         redirect,
         tls="websecure" in entries or values.get("router.tls") == "true",
-        closed=bool(closing),
-        problems=tuple(f"{key}: {why}; {outcome[key in closing]}" for key, why in wrong.items()),
+        closed=bool(unsupported_security),
+        problems=tuple(
+            f"{key}: {reason}; {outcome[key in unsupported_security]}" for key, reason in errors.items()
+        ),
     )
 
 
 def for_port(
     settings: BackendSettings, service: core_v1.Service, *, port: core_v1.ServicePort
 ) -> BackendSettings:
-    """Return settings with the protocol of a Service's port: as for Traefik, TLS if it is 443 or named https…."""
+    """Fill in the backend protocol from a Service port, unless an annotation has set it.
+
+    As in Traefik, a port without a known scheme uses TLS if its number is 443 or its name starts with
+    "https".
+
+    Args:
+        settings: The settings from the annotations of the Ingress.
+        service: The backend Service, which may have Traefik's `service.serversscheme` annotation.
+    """
     scheme = (
         service.metadata.annotations.get(f"{TRAEFIK}/service.serversscheme") or port.app_protocol
     ).lower()
-    said = {"http": "HTTP", "ws": "HTTP", "https": "HTTPS", "wss": "HTTPS", "h2c": "GRPC", "grpc": "GRPC"}
+    protocols = {
+        "http": "HTTP",
+        "ws": "HTTP",
+        "https": "HTTPS",
+        "wss": "HTTPS",
+        "h2c": "GRPC",
+        "grpc": "GRPC",
+    }
     guessed = "HTTPS" if port.port == 443 or port.name.startswith("https") else ""
     return replace(
-        settings, protocol=settings.protocol or said.get(scheme.removeprefix("kubernetes.io/"), guessed)
+        settings, protocol=settings.protocol or protocols.get(scheme.removeprefix("kubernetes.io/"), guessed)
     )

@@ -1,4 +1,7 @@
-"""Whether a TLS Secret can be served: OpenSSL loads it as HAProxy does, then a client in this process tries it."""
+"""Checks whether HAProxy can serve the certificate in a TLS Secret.
+
+The check loads the certificate with OpenSSL, as HAProxy does, and then performs a TLS handshake in memory.
+"""
 
 import os
 import ssl
@@ -6,23 +9,29 @@ from typing import NamedTuple
 
 from edgekube.lib.errors import EdgekubeError
 
-LONGEST_CHAIN = 64 << 10
-"""Bytes of PEM; TLS clients refuse longer ones (Go takes 64 KiB, OpenSSL 100)."""
-LONGEST_KEY = 4 << 10
-"""Bytes of PEM: an RSA key of 4,096 bits has 3,300. A longer one costs the proxy, which all share, 30 ms and more a connection."""
-_OTHER_KEY = "tls.key is not the key of tls.crt"
+MAX_CHAIN_BYTES = 64 << 10
+"""The maximum size of a PEM certificate chain. Go clients accept 64 KiB, and OpenSSL accepts 100 KiB."""
+MAX_KEY_BYTES = 4 << 10
+"""The maximum size of a PEM private key. A 4,096-bit RSA key takes about 3,300 bytes.
+
+A larger key costs the shared proxy 30 ms or more per connection.
+"""
+_KEY_MISMATCH = "tls.key is not the key of tls.crt"
 _REASONS = {
-    "KEY_VALUES_MISMATCH": _OTHER_KEY,
-    "KEY_TYPE_MISMATCH": _OTHER_KEY,
-    "NO_CERTIFICATE_ASSIGNED": _OTHER_KEY,
-    "EE_KEY_TOO_SMALL": "its key is too short: use RSA with 2048 bits or ECDSA",
-    "CA_MD_TOO_WEAK": "it is signed with MD5 or SHA-1: have it issued anew",
+    "KEY_VALUES_MISMATCH": _KEY_MISMATCH,
+    "KEY_TYPE_MISMATCH": _KEY_MISMATCH,
+    "NO_CERTIFICATE_ASSIGNED": _KEY_MISMATCH,
+    "EE_KEY_TOO_SMALL": "the certificate's key is too short: use 2048-bit RSA or ECDSA",
+    "CA_MD_TOO_WEAK": "the certificate uses MD5 or SHA-1: reissue it with a stronger hash",
 }
-"""OpenSSL's reason → what to say."""
+"""The message for the user, by OpenSSL error reason."""
 
 
 class CertificateProblem(NamedTuple):
-    """What is wrong with a certificate; `usable`: it is served all the same, and clients will complain."""
+    """A problem with a certificate.
+
+    If `usable` is true, the certificate is still served, but clients will report an error.
+    """
 
     message: str
     usable: bool = False
@@ -33,30 +42,32 @@ class _PassPhraseNeeded(EdgekubeError):
 
 
 def check_certificate(certificate: bytes, key: bytes) -> CertificateProblem | None:
-    """Return what is wrong with a certificate chain and its private key (PEM), None if nothing is."""
-    if len(certificate) > LONGEST_CHAIN:
-        return CertificateProblem(f"tls.crt has {len(certificate)} bytes, clients take {LONGEST_CHAIN}")
-    if len(key) > LONGEST_KEY:
+    """Check a PEM certificate chain and its private key. Return None if there is no problem."""
+    if len(certificate) > MAX_CHAIN_BYTES:
+        return CertificateProblem(
+            f"tls.crt has {len(certificate)} bytes, but clients accept at most {MAX_CHAIN_BYTES}"
+        )
+    if len(key) > MAX_KEY_BYTES:
         return CertificateProblem(f"tls.key has {len(key)} bytes: use RSA with 4096 bits at most, or ECDSA")
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
         _load(server, certificate + b"\n" + key)
-        _shake_hands(server, certificate)
+        _handshake(server, certificate)
     except _PassPhraseNeeded:
         return CertificateProblem("tls.key has a pass phrase: store it without one (openssl pkey -in FILE)")
     except ssl.SSLCertVerificationError as error:
-        return CertificateProblem(f"clients will refuse it: {error.verify_message}", usable=True)
+        return CertificateProblem(f"clients will refuse the certificate: {error.verify_message}", usable=True)
     except (ssl.SSLError, ValueError) as error:
-        said = f"tls.crt and tls.key are not a certificate and its key in PEM: {error}"
-        return CertificateProblem(_REASONS.get(getattr(error, "reason", None) or "", said))
+        message = f"tls.crt and tls.key are not a certificate and its key in PEM: {error}"
+        return CertificateProblem(_REASONS.get(getattr(error, "reason", None) or "", message))
     return None
 
 
 def _load(context: ssl.SSLContext, pem: bytes) -> None:
-    """Load a chain and key; `ssl` reads files only, so from one that is in memory."""
+    """Load a certificate chain and key through an in-memory file, because `ssl` reads only files."""
 
     def refuse() -> bytes:
-        # Without this OpenSSL asks on the terminal, and waits.
+        # Without this callback, OpenSSL would prompt for the passphrase on the terminal and block.
         raise _PassPhraseNeeded
 
     descriptor = os.memfd_create("certificate")
@@ -65,8 +76,8 @@ def _load(context: ssl.SSLContext, pem: bytes) -> None:
         context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=refuse)
 
 
-def _shake_hands(server: ssl.SSLContext, certificate: bytes) -> None:
-    """Connect a client that trusts the certificate itself; raises SSLError as the client does."""
+def _handshake(server: ssl.SSLContext, certificate: bytes) -> None:
+    """Perform a handshake with a client that trusts the certificate. Raise SSLError on failure."""
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

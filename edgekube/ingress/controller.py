@@ -1,7 +1,10 @@
-"""
-The loops: one table of all Ingresses, handed to the proxy when it differs, and the status of each Ingress.
+"""The control loops that configure the ingress proxy and update the status of Ingresses.
 
-What is wrong with one Ingress or its Secret is told by an event of it, and the others are served.
+One loop builds a routing table from all Ingresses and passes it to the proxy when it changes. The other loop
+publishes this node's addresses in the status of each Ingress.
+
+A problem with an Ingress or its Secret is reported as an event on that Ingress. The other Ingresses are still
+served.
 """
 
 import asyncio
@@ -35,56 +38,63 @@ from edgekube.ingress.plan import (
     ingresses_to_serve,
     is_for_this_controller,
 )
-from edgekube.ingress.refusals import RefusedIngresses
+from edgekube.ingress.rejected import RefusedIngresses
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
 
 CLASS = "edgekube"
 STATUS_WORKERS = 2
-GATHER = 0.5
-"""Seconds between two configurations: a reload costs the proxy a process."""
+DEBOUNCE_SECONDS = 0.5
+"""The delay that batches changes into one configuration, because each reload starts a new proxy process."""
 CERTIFICATE_CHECK_SECONDS = 12 * 3600.0
-"""How often certificates are looked at again that did not change: they end."""
+"""How often unchanged certificates are checked again, because they expire."""
 RESOLVE_SECONDS = 30.0
+"""The interval between DNS lookups of ExternalName Services."""
 RETRY_SECONDS = 10.0
-"""Between two lookups of externalNames; until a proxy that failed is tried again."""
+"""The delay before the proxy is configured again after a failure."""
 _KEY = "everything"
 
 Addresses = Callable[[], Sequence[str]]
 
 
 class IngressFailed(EdgekubeError):
-    """HAProxy is not installed, cannot listen or rejects its configuration; the message says which."""
+    """HAProxy is not installed, cannot listen on its ports, or rejects its configuration."""
 
 
 async def ensure_class(client: Client) -> None:
-    """Make the IngressClass if it is not there: as the default, unless there is another."""
+    """Create the IngressClass `edgekube` if it is missing.
+
+    It becomes the default class unless another class is already the default.
+    """
     classes = (await client.list(networking.INGRESS_CLASSES)).items
     if any(each.metadata.name == CLASS for each in classes):
         return
-    taken = any(each.metadata.annotations.get(DEFAULT_CLASS) == "true" for each in classes)
-    made = networking_v1.IngressClass(
-        metadata=meta_v1.ObjectMeta(name=CLASS, annotations={} if taken else {DEFAULT_CLASS: "true"}),
+    has_default = any(each.metadata.annotations.get(DEFAULT_CLASS) == "true" for each in classes)
+    ingress_class = networking_v1.IngressClass(
+        metadata=meta_v1.ObjectMeta(name=CLASS, annotations={} if has_default else {DEFAULT_CLASS: "true"}),
         spec=networking_v1.IngressClassSpec(controller=CONTROLLER),
     )
     with contextlib.suppress(AlreadyExists):
-        await client.create(networking.INGRESS_CLASSES, made)
+        await client.create(networking.INGRESS_CLASSES, ingress_class)
 
 
 class Proxy(Protocol):
-    """What serves a table."""
+    """A reverse proxy that serves a routing table."""
 
     async def check(self, table: RoutingTable) -> str:
-        """Return why the proxy would refuse a table, "" if it takes it."""
+        """Return the reason why the proxy would reject a table, or "" if it is valid."""
         ...
 
     async def serve(self, table: RoutingTable) -> None:
-        """Take up a table, without dropping connections."""
+        """Switch to a new routing table without dropping connections."""
         ...
 
 
 class IngressController:
-    """Follow the cluster; `addresses` are published in the Ingresses' status."""
+    """Watches Ingresses and related objects, and keeps the proxy's configuration up to date.
+
+    `addresses` returns the IP addresses to publish in the status of each Ingress.
+    """
 
     def __init__(
         self,
@@ -108,10 +118,10 @@ class IngressController:
         self._slices_of = Index(self.slices, service_keys)
         self._client = client
         self._proxy = proxy
-        self._sink = EventBroadcaster(client, clock)
-        self._events = self._sink.recorder("edgekube-ingress")
+        self._broadcaster = EventBroadcaster(client, clock)
+        self._events = self._broadcaster.recorder("edgekube-ingress")
         self._table: RoutingTable | None = None
-        self._told: frozenset[IngressProblem] = frozenset()
+        self._reported_problems: frozenset[IngressProblem] = frozenset()
         self._refusals = RefusedIngresses(proxy.check)
         self._certificates = _CheckedCertificates(clock)
         self._status: Controller[Key] = Controller(
@@ -121,7 +131,7 @@ class IngressController:
         )
 
     async def run(self) -> None:
-        """Make the class if it is not there, then follow until cancelled."""
+        """Create the IngressClass if needed, and then run the control loops until canceled."""
         await ensure_class(self._client)
         controller: Controller[str] = Controller("ingress", self)
         for reader in (self.ingresses, self.classes, self.services, self.slices, self.secrets):
@@ -130,37 +140,38 @@ class IngressController:
         self._status.watch(self.ingresses, lambda found: [key_of(found)])
         self._status.watch(self.classes, lambda _: [key_of(found) for found in self.ingresses])
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._sink.run(), name="events")
+            group.create_task(self._broadcaster.run(), name="events")
             group.create_task(controller.run(), name="ingress")
             group.create_task(self._status.run(), name="ingress-status")
 
     async def reconcile(self, key: str) -> float:
-        """Bring the proxy up to date."""
+        """Update the proxy's routing table, and return the delay in seconds until the next run."""
         del key
-        await asyncio.sleep(GATHER)
-        world = self._world()
-        world = replace(world, certificate_problems=await self._certificates.problems(world))
-        names = _external_names(world)
-        addresses = await self._external_names.look_up(names, world.services.values())
-        world = replace(world, external_names=addresses, default_certificate=self._default_certificate)
+        await asyncio.sleep(DEBOUNCE_SECONDS)
+        inputs = self._inputs()
+        inputs = replace(inputs, certificate_problems=await self._certificates.problems(inputs))
+        names = _external_names(inputs)
+        addresses = await self._external_names.look_up(names, inputs.services.values())
+        inputs = replace(inputs, external_names=addresses, default_certificate=self._default_certificate)
         try:
-            table = await self._refusals.table(world)
+            table = await self._refusals.table(inputs)
             if table != self._table:
                 self._table = None
                 await self._proxy.serve(table)
                 self._table = table
         except IngressFailed as error:
-            self._complain(
-                IngressProblem(key_of(each), "NotServed", str(error)) for each in ingresses_to_serve(world)
+            self._report_problems(
+                IngressProblem(key_of(each), "NotServed", str(error)) for each in ingresses_to_serve(inputs)
             )
             return RETRY_SECONDS
-        self._complain(table.problems)
-        # When this machine's address changes, so do the endpoints of the Service `kubernetes`.
-        for each in world.ingresses:
+        self._report_problems(table.problems)
+        # This also covers a new address of this machine, which changes the endpoints of the Service
+        # `kubernetes`.
+        for each in inputs.ingresses:
             self._status.queue.add(key_of(each))
         return RESOLVE_SECONDS if names else CERTIFICATE_CHECK_SECONDS
 
-    def _world(self) -> IngressInputs:
+    def _inputs(self) -> IngressInputs:
         services = {key_of(item): item for item in self.services}
         return IngressInputs(
             ingresses=tuple(self.ingresses),
@@ -170,17 +181,19 @@ class IngressController:
             secrets={key_of(item): item for item in self.secrets},
         )
 
-    def _complain(self, complaints: Iterable[IngressProblem]) -> None:
-        now = frozenset(complaints)
-        for complaint in sorted(now - self._told, key=lambda item: (item.ingress, item.message)):
-            ingress = self.ingresses.get(complaint.ingress)
+    def _report_problems(self, problems: Iterable[IngressProblem]) -> None:
+        current = frozenset(problems)
+        for problem in sorted(
+            current - self._reported_problems, key=lambda item: (item.ingress, item.message)
+        ):
+            ingress = self.ingresses.get(problem.ingress)
             if ingress is not None:
-                self._events.warning(ingress, complaint.reason, complaint.message)
-        self._told = now
+                self._events.warning(ingress, problem.reason, problem.message)
+        self._reported_problems = current
 
 
 class IngressStatus:
-    """Publishes the addresses in the status of each Ingress that is for this controller."""
+    """Publishes this node's addresses in the status of each Ingress that this controller serves."""
 
     def __init__(
         self,
@@ -196,7 +209,7 @@ class IngressStatus:
         self._writer = ObjectWriter(client, ingresses)
 
     async def reconcile(self, key: Key) -> None:
-        """Write the status if it differs."""
+        """Add this node's addresses to the status of an Ingress if they are missing."""
         ingress = self._ingresses.get(key)
         if (
             ingress is None
@@ -204,61 +217,66 @@ class IngressStatus:
             or not is_for_this_controller(ingress, tuple(self._classes))
         ):
             return
-        shown = ingress.status.load_balancer.ingress if ingress.status.load_balancer else ()
-        listed = {item.ip for item in shown}
+        published = ingress.status.load_balancer.ingress if ingress.status.load_balancer else ()
+        listed = {item.ip for item in published}
         own = set(self._addresses())
         if own <= listed:
             return
-        # Other nodes may serve it, too: to remove their addresses would have them write again, for ever.
+        # Keep the addresses of other nodes that serve the Ingress. Otherwise, the nodes would overwrite each
+        # other forever.
         nodes = (await self._client.list(core.NODES)).items if listed else ()
         others = listed & {each.address for node in nodes for each in node.status.addresses}
         if listed - others:
-            await asyncio.sleep(GATHER)
-        tree = [{"ip": address} for address in sorted(own | others)]
-        await self._writer.patch(key, {"status": {"loadBalancer": {"ingress": tree}}}, subresource="status")
+            await asyncio.sleep(DEBOUNCE_SECONDS)
+        entries = [{"ip": address} for address in sorted(own | others)]
+        await self._writer.patch(
+            key, {"status": {"loadBalancer": {"ingress": entries}}}, subresource="status"
+        )
 
 
 class _CheckedCertificates:
-    """What is wrong with the certificates that Ingresses name; each is looked at once, and again as time passes."""
+    """Checks the certificates that Ingresses refer to, and caches each result for a limited time."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._known: dict[tuple[bytes, bytes, int], CertificateProblem | None] = {}
 
-    async def problems(self, world: IngressInputs) -> dict[Key, CertificateProblem]:
-        """Return the problems by Secret."""
+    async def problems(self, inputs: IngressInputs) -> dict[Key, CertificateProblem]:
+        """Return the problem of each faulty certificate, by the key of its Secret."""
         period = int(self._clock() // CERTIFICATE_CHECK_SECONDS)
         known = self._known
         found = {}
         self._known = {}
-        for key in _certificates_of(world):
-            mark = (*certificate_parts(world.secrets[key]), period)
-            if mark not in self._known:
-                self._known[mark] = (
-                    known[mark] if mark in known else await asyncio.to_thread(check_certificate, *mark[:2])
+        for key in _certificates_of(inputs):
+            cache_key = (*certificate_parts(inputs.secrets[key]), period)
+            if cache_key not in self._known:
+                self._known[cache_key] = (
+                    known[cache_key]
+                    if cache_key in known
+                    else await asyncio.to_thread(check_certificate, *cache_key[:2])
                 )
-            if problem := self._known[mark]:
+            if problem := self._known[cache_key]:
                 found[key] = problem
         return found
 
 
-def _external_names(world: IngressInputs) -> set[str]:
-    """Return the externalNames of the Services that Ingresses lead to."""
+def _external_names(inputs: IngressInputs) -> set[str]:
+    """Return the externalName of each ExternalName Service that an Ingress uses as a backend."""
     names = set()
-    for ingress in ingresses_to_serve(world):
+    for ingress in ingresses_to_serve(inputs):
         paths = (path for rule in ingress.spec.rules if rule.http for path in rule.http.paths)
         for backend in (ingress.spec.default_backend, *(path.backend for path in paths)):
             key = Key(ingress.metadata.namespace, backend.service.name if backend and backend.service else "")
-            if (service := world.services.get(key)) and service.spec.type == "ExternalName":
+            if (service := inputs.services.get(key)) and service.spec.type == "ExternalName":
                 names.add(service.spec.external_name)
     return names
 
 
-def _certificates_of(world: IngressInputs) -> set[Key]:
+def _certificates_of(inputs: IngressInputs) -> set[Key]:
     named = {
         Key(ingress.metadata.namespace, entry.secret_name)
-        for ingress in ingresses_to_serve(world)
+        for ingress in ingresses_to_serve(inputs)
         for entry in ingress.spec.tls
         if entry.secret_name
     }
-    return {key for key in named if key in world.secrets}
+    return {key for key in named if key in inputs.secrets}

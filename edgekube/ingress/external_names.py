@@ -1,8 +1,7 @@
-"""
-Addresses of the externalNames that Ingresses lead to.
+"""Resolves the DNS names of ExternalName Services that Ingresses use as backends.
 
-None is a pod's or a Service's. The proxy connects as its node, so any namespace would reach any other past
-NetworkPolicies and allow-lists (CVE-2021-25740).
+A name that resolves to a pod or Service address is rejected. The proxy connects from its node's address, so
+such a name would let any namespace bypass the NetworkPolicies and allow lists of another (CVE-2021-25740).
 """
 
 import asyncio
@@ -16,21 +15,28 @@ from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
 from edgekube.lib.errors import EdgekubeError
 
-LOOKUP_SECONDS = 3.0
-"""For all names together."""
+LOOKUP_TIMEOUT_SECONDS = 3.0
+"""The time limit for resolving all names."""
 POD_RANGES_SECONDS = 120.0
-"""Between two lists of the Nodes."""
+"""How long the pod CIDRs of the Nodes are cached."""
 
 Resolve = Callable[[str, int], Awaitable[str]]
-"""Returns an address of a host, for a port, that users may send requests to; raises EdgekubeError."""
+"""A function that resolves a host and port to an address that users are allowed to reach.
+
+It raises EdgekubeError if there is no such address.
+"""
 
 
 class ExternalNames:
-    """Resolves names in turn; one without an answer keeps the address it had. `cluster_cidrs` cover nodes to come."""
+    """Resolves external names one after another, starting with the least recently queried.
+
+    If a lookup fails, the name keeps its previous address. `cluster_cidrs` also excludes the pod addresses of
+    nodes that join later.
+    """
 
     def __init__(self, client: Client, resolve: Resolve | None, *, cluster_cidrs: Iterable[str] = ()) -> None:
         self._cluster_ranges = [ip_network(cidr.strip(), strict=False) for cidr in cluster_cidrs]
-        self._asked_at: dict[str, float] = {}
+        self._queried_at: dict[str, float] = {}
         self._client = client
         self._resolve = resolve
         self._known: dict[str, str] = {}
@@ -38,15 +44,19 @@ class ExternalNames:
         self._listed_at = -math.inf
 
     async def look_up(self, names: Collection[str], services: Iterable[core_v1.Service]) -> dict[str, str]:
-        """Return the addresses that may be used, by name; raises StatusError."""
+        """Resolve `names` and return the addresses that are outside the cluster, by name.
+
+        Raises:
+            StatusError: The Nodes cannot be listed.
+        """
         known = self._known = {name: at for name, at in self._known.items() if name in names}
-        asked_at = self._asked_at = {name: self._asked_at.get(name, -math.inf) for name in names}
+        queried_at = self._queried_at = {name: self._queried_at.get(name, -math.inf) for name in names}
         if self._resolve is None or not names:
             return {}
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LOOKUP_SECONDS):
-                for name in sorted(names, key=asked_at.__getitem__):
-                    asked_at[name] = asyncio.get_running_loop().time()
+            async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
+                for name in sorted(names, key=queried_at.__getitem__):
+                    queried_at[name] = asyncio.get_running_loop().time()
                     with contextlib.suppress(EdgekubeError):
                         known[name] = await self._resolve(name, 80)
         if (now := asyncio.get_running_loop().time()) >= self._listed_at + POD_RANGES_SECONDS:

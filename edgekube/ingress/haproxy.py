@@ -1,7 +1,7 @@
-"""
-The table as HAProxy's configuration (HAProxy 2.4 or newer, configuration.txt).
+"""Renders a routing table as a configuration for HAProxy 2.4 or newer (configuration.txt).
 
-Hosts come from validated names and paths from a safe alphabet, so nothing in it can end a word.
+Host names are validated and paths use only safe characters, so no value can break out of its word in the
+configuration.
 """
 
 from collections.abc import Collection, Iterator
@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from edgekube.ingress.annotations import BackendSettings
-from edgekube.ingress.guards import path_condition, share_rules, share_tables, spelling_rules
 from edgekube.ingress.plan import ANY, RoutingTable, VirtualHost
+from edgekube.ingress.protection_rules import path_condition, share_rules, share_tables, spelling_rules
 
 CLIENT_ADDRESS_HEADERS = (
     "Forwarded",
@@ -28,40 +28,48 @@ CLIENT_ADDRESS_HEADERS = (
     "X-Envoy-External-Address",
     "Proxy",
 )
-"""Headers besides X-Forwarded-* by which proxies tell who asks, for what (RFC 7239; httpoxy for the last)."""
+"""The headers, besides X-Forwarded-*, in which proxies report the client or the original request (RFC 7239).
+
+`Proxy` is included because of the httpoxy vulnerability.
+"""
 _FORGED_HEADERS = "|".join(("X-Forwarded-.*", *CLIENT_ADDRESS_HEADERS)).lower().replace("-", "[^a-z0-9]")
-"""CGI, PHP and WSGI do not tell X_Real_IP from X-Real-IP."""
+"""The pattern accepts any separator, because CGI, PHP and WSGI treat X_Real_IP and X-Real-IP as the same
+header.
+"""
 _HOST = r"^([A-Za-z0-9._-]*|\[[A-Za-z0-9:.%]+\])(:[0-9]*)?$"
 MAX_HOPS = 5
 
 
 _TLS = " ssl verify none sni var(txn.host)"
 SERVER_OPTIONS = {"HTTPS": _TLS, "GRPC": " proto h2", "GRPCS": f"{_TLS} alpn h2"}
-"""By protocol. Apps' own certificates are self-signed: like ingress-nginx, the proxy does not verify them."""
+"""The HAProxy server options for each backend protocol.
+
+Backend certificates are self-signed, so the proxy does not verify them. ingress-nginx does the same.
+"""
 NOBODY = 65534
 NO_HOST = "!none.invalid"
-"""A filter that matches no host; without any HAProxy goes by the names in the certificate."""
+"""An SNI filter that matches no host. Without a filter, HAProxy would use the names in the certificate."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProxyOptions:
-    """Where it listens and keeps its files."""
+    """The listen addresses, file directory and limits of HAProxy."""
 
     directory: Path
     http: str = "*:80"
     https: str = "*:443"
     ipv6: bool = False
-    """Whether `*` means IPv6 addresses, too."""
+    """Whether `*` also includes IPv6 addresses."""
     connections: int = 2000
-    """At once; each takes some 33 KB at most."""
+    """The maximum number of concurrent connections. Each uses up to about 33 KB of memory."""
     unprivileged: bool = False
-    """Whether workers give up root."""
+    """Whether the worker processes drop root privileges."""
     generation: int = 0
-    """Counts configurations; a worker tells which one it was started with."""
+    """The version number of the configuration. A worker reports the version that it was started with."""
 
 
 def render(table: RoutingTable, options: ProxyOptions) -> str:
-    """Return haproxy.cfg."""
+    """Return the contents of haproxy.cfg for a routing table."""
     lines = [*_global(options), *_frontend(table, options)]
     for name, servers in sorted(table.backends.items()):
         lines += ["", f"backend {name}", "  balance roundrobin"]
@@ -72,7 +80,7 @@ def render(table: RoutingTable, options: ProxyOptions) -> str:
 
 
 def servers_of(table: RoutingTable) -> dict[str, str]:
-    """Return address and options of all servers, by `backend/server`."""
+    """Return the address and options of each backend server, keyed by `backend/server`."""
     lines = (
         f"{name}/{_server(table, name, address=each)}"
         for name, servers in table.backends.items()
@@ -82,18 +90,31 @@ def servers_of(table: RoutingTable) -> dict[str, str]:
 
 
 def server_commands(old: RoutingTable, new: RoutingTable, *, draining: Collection[str]) -> list[str] | None:
-    """Return the admin commands that lead from one table to the other; None if more than servers differ."""
+    """Return the admin socket commands that change HAProxy's servers from `old` to `new`.
+
+    Args:
+        old: The table that HAProxy currently serves.
+        new: The desired table.
+        draining: The servers that are disabled but not yet deleted. They only need to be enabled again.
+
+    Returns:
+        The commands, or None if the tables differ in more than their servers, which requires a reload.
+    """
     if (
         old.backends.keys() != new.backends.keys()
         or replace(old, backends=new.backends, problems=new.problems) != new
     ):
         return None
-    had = servers_of(old)
-    has = servers_of(new)
+    old_servers = servers_of(old)
+    new_servers = servers_of(new)
     return [
-        *(f"add server {name} {has[name]}" for name in has if name not in had and name not in draining),
-        *(f"enable server {name}" for name in has if name not in had),
-        *(f"disable server {name}" for name in had if name not in has),
+        *(
+            f"add server {name} {new_servers[name]}"
+            for name in new_servers
+            if name not in old_servers and name not in draining
+        ),
+        *(f"enable server {name}" for name in new_servers if name not in old_servers),
+        *(f"disable server {name}" for name in old_servers if name not in new_servers),
     ]
 
 
@@ -115,15 +136,15 @@ def _backend(settings: BackendSettings) -> Iterator[str]:
 
 
 def certificate_list(table: RoutingTable, options: ProxyOptions) -> str:
-    """
-    Return the crt-list: which certificate is for which hosts.
+    """Return the contents of HAProxy's crt-list file, which assigns certificates to hosts.
 
-    The first one is for hosts that no line names. One without hosts is for nothing else, whatever names are in it.
+    The first certificate is the default for hosts that no line names. A certificate without hosts is used
+    only as the default, regardless of the names that it contains.
     """
     folder = options.directory / "certificates"
-    for_others = [(name, (NO_HOST,)) for name, (_, hosts) in table.certificates.items() if not hosts]
+    fallback = [(name, (NO_HOST,)) for name, (_, hosts) in table.certificates.items() if not hosts]
     named = sorted((name, hosts) for name, (_, hosts) in table.certificates.items() if hosts)
-    entries = (f"{folder / name}.pem {' '.join(hosts)}" for name, hosts in (*for_others, *named))
+    entries = (f"{folder / name}.pem {' '.join(hosts)}" for name, hosts in (*fallback, *named))
     return "\n".join(entries) + "\n"
 
 
@@ -148,7 +169,8 @@ def _global(options: ProxyOptions) -> Iterator[str]:
         "  timeout http-keep-alive 60s",
         "  timeout connect 5s",
         "  timeout client 60s",
-        # Traefik, which manifests for k3s are written for, has no limit: event streams and long polls rely on it.
+        # Manifests for k3s are written for Traefik, which has no limit. Event streams and long polls rely on
+        # that.
         "  timeout server 1h",
         "  timeout tunnel 24h",
         "  timeout client-fin 30s",
@@ -157,20 +179,28 @@ def _global(options: ProxyOptions) -> Iterator[str]:
 
 
 def _frontend(table: RoutingTable, options: ProxyOptions) -> Iterator[str]:
-    yield from ("", "frontend web", f"  bind {_place(options.http, options)}")
+    yield from ("", "frontend web", f"  bind {_bind_address(options.http, options)}")
     if table.certificates:
-        yield f"  bind {_place(options.https, options)} ssl crt-list {options.directory / 'certificates.list'} alpn h2,http/1.1"
+        yield (
+            f"  bind {_bind_address(options.https, options)} ssl "
+            f"crt-list {options.directory / 'certificates.list'} alpn h2,http/1.1"
+        )
     yield from (
         *share_rules(options.connections),
-        # Of "a,b" or "a:@b" the proxy would read one name, and the app the other.
-        f"  http-request deny deny_status 400 if {{ req.fhdr(host) -m found }} !{{ req.fhdr(host) -m reg '{_HOST}' }}",
-        # A proxy in front of the app would drop our headers that are named there (RFC 9110, 7.6.1).
+        # With a Host such as "a,b" or "a:@b", the proxy and the application would read different names.
+        (
+            f"  http-request deny deny_status 400 if {{ req.fhdr(host) -m found }} "
+            f"!{{ req.fhdr(host) -m reg '{_HOST}' }}"
+        ),
+        # Another proxy in front of the application would drop the headers listed in Connection (RFC 9110,
+        # 7.6.1).
         f"  http-request deny deny_status 400 if {{ req.hdr(connection) -i -m reg '^({_FORGED_HEADERS})$' }}",
-        # What follows an upgrade to HTTP/2 would pass no rule.
+        # Requests after an upgrade to HTTP/2 would bypass all rules.
         "  http-request del-header Upgrade if { req.hdr(upgrade) -i -m beg h2 }",
-        # Apps believe these headers, so none of a client's own gets through.
+        # Applications trust these headers, so remove any that the client sent.
         f"  http-request del-header '^({_FORGED_HEADERS})$' -m reg",
-        # An ExternalName may lead back here: one request would take all connections (RFC 8586).
+        # An ExternalName may point back to this proxy. One looping request would use all connections (RFC
+        # 8586).
         f"  http-request return status 508 if {{ req.hdr_cnt(CDN-Loop) ge {MAX_HOPS} }}",
         "  http-request add-header CDN-Loop edgekube",
         "  http-request set-header X-Forwarded-For %[src]",
@@ -182,14 +212,20 @@ def _frontend(table: RoutingTable, options: ProxyOptions) -> Iterator[str]:
         "  http-request set-var(txn.host) req.hdr(host),field(1,:),rtrim(.),lower",
     )
     for number, site in enumerate(table.virtual_hosts):
-        yield f"  http-request set-var(txn.site) int({number}){_when(site)}"
+        yield f"  http-request set-var(txn.site) int({number}){_site_condition(site)}"
     for number, site in enumerate(table.virtual_hosts):
         yield from spelling_rules(table, site, number=number)
         if site.redirect:
-            yield f"  http-request redirect scheme https code 308 if !{{ ssl_fc }} {{ var(txn.site) -m int {number} }}"
+            yield (
+                f"  http-request redirect scheme https code 308 if !{{ ssl_fc }} "
+                f"{{ var(txn.site) -m int {number} }}"
+            )
     for number, site in enumerate(table.virtual_hosts):
         for route in site.routes:
-            yield f"  use_backend {route.backend} if {{ var(txn.site) -m int {number} }} {path_condition(route)}"
+            yield (
+                f"  use_backend {route.backend} if {{ var(txn.site) -m int {number} }} "
+                f"{path_condition(route)}"
+            )
     if table.default:
         yield f"  default_backend {table.default}"
     else:
@@ -201,17 +237,17 @@ def _frontend(table: RoutingTable, options: ProxyOptions) -> Iterator[str]:
         )
 
 
-def _place(address: str, options: ProxyOptions) -> str:
+def _bind_address(address: str, options: ProxyOptions) -> str:
     host, _, port = address.rpartition(":")
     return f":::{port} v4v6" if options.ipv6 and host in {"", "*"} else address
 
 
-def _when(site: VirtualHost) -> str:
-    """Return the condition under which a request is for a site none before it took."""
-    free = " if !{ var(txn.site) -m found }"
+def _site_condition(site: VirtualHost) -> str:
+    """Return the condition that matches requests for this host that no earlier host matched."""
+    unassigned = " if !{ var(txn.site) -m found }"
     if site.host == ANY:
-        return free
+        return unassigned
     if site.host.startswith("*."):
         rest = site.host[1:].replace(".", "\\\\.")
-        return f"{free} {{ var(txn.host) -m reg ^[^.]+{rest}$ }}"
-    return f"{free} {{ var(txn.host) -m str {site.host.lower()} }}"
+        return f"{unassigned} {{ var(txn.host) -m reg ^[^.]+{rest}$ }}"
+    return f"{unassigned} {{ var(txn.host) -m str {site.host.lower()} }}"

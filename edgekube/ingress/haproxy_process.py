@@ -1,4 +1,4 @@
-"""HAProxy as a child process, and its files."""
+"""Runs HAProxy as a child process and writes its configuration files."""
 
 import asyncio
 import contextlib
@@ -24,28 +24,36 @@ log = logging.getLogger(__name__)
 PROGRAM = "haproxy"
 CONFIG = "haproxy.cfg"
 NOT_INSTALLED = f"haproxy is not installed. Run: {install_command('haproxy')}"
-RELOAD_SECONDS = 30.0
-WORKERS = 8
-"""A worker outlives a reload until its last connection ends. Beyond so many the oldest is ended: each takes megabytes."""
+RELOAD_TIMEOUT_SECONDS = 30.0
+MAX_WORKERS = 8
+"""The maximum number of workers to keep during a reload.
+
+An old worker runs until its last connection closes and uses megabytes of memory, so the oldest are
+terminated.
+"""
 
 
 class HaProxy:
-    """HAProxy in master-worker mode; servers change by its admin socket, all else by a reload that drops no connection."""
+    """Runs HAProxy in master-worker mode and applies routing tables to it.
+
+    Backend servers are changed through the admin socket. All other changes use a reload, which does not drop
+    connections.
+    """
 
     def __init__(self, options: ProxyOptions) -> None:
         self._options = options
         self._configured = asyncio.Event()
         self._served: RoutingTable | None = None
-        """What the newest worker has; None: unknown."""
+        """The table that the newest worker serves, or None if it is unknown."""
         self._draining: set[str] = set()
-        """Servers that are disabled, and are deleted once they have no connections."""
+        """The disabled servers, which are deleted when they have no more connections."""
         self._restarts = Backoff[str](first=2.0, limit=60.0)
         self._process: Process | None = None
         self._checked: RoutingTable | None = None
         """The last table that HAProxy accepted."""
 
     async def run(self) -> None:
-        """Run it once there is a configuration, again when it dies; until cancelled."""
+        """Start HAProxy once it has a configuration, and restart it when it exits, until canceled."""
         await self._configured.wait()
         while True:
             self._process = await asyncio.create_subprocess_exec(
@@ -66,7 +74,10 @@ class HaProxy:
             await asyncio.sleep(self._restarts.next(""))
 
     async def check(self, table: RoutingTable) -> str:
-        """Have HAProxy read the table's configuration, beside the one in use; return its errors."""
+        """Validate a table with `haproxy -c`, and return the errors, or "" if there are none.
+
+        The configuration in use is not affected.
+        """
         if shutil.which(PROGRAM) is None:
             raise IngressFailed(NOT_INSTALLED)
         self._checked = None
@@ -79,7 +90,11 @@ class HaProxy:
         return ""
 
     async def serve(self, table: RoutingTable) -> None:
-        """Write the configuration and have it taken up; raises IngressFailed, and goes on with the old one."""
+        """Write the configuration for a table and make HAProxy use it.
+
+        Raises:
+            IngressFailed: HAProxy did not accept the configuration. It keeps serving the previous one.
+        """
         if replace(table, problems=()) != self._checked and (error := await self.check(table)):
             raise IngressFailed(error)
         before = self._served
@@ -92,43 +107,49 @@ class HaProxy:
         self._restarts.forget("")
 
     async def _change_servers(self, old: RoutingTable, new: RoutingTable) -> bool:
-        """Make the running worker serve `new`; False if that takes a reload."""
+        """Apply server changes through the admin socket. Return False if a reload is required."""
         commands = server_commands(old, new, draining=self._draining)
         if commands is None:
             return False
         for command in commands:
-            if (answer := await self._ask(command)) not in {"", "New server registered."}:
-                log.warning("haproxy: %s: %s", command, answer)
+            if (response := await self._admin_command(command)) not in {"", "New server registered."}:
+                log.warning("haproxy: %s: %s", command, response)
                 return False
-        gone = self._draining.union(servers_of(old)).difference(servers_of(new))
-        self._draining = {name for name in gone if await self._ask(f"del server {name}") != "Server deleted."}
+        removed = self._draining.union(servers_of(old)).difference(servers_of(new))
+        self._draining = {
+            name for name in removed if await self._admin_command(f"del server {name}") != "Server deleted."
+        }
         return True
 
     async def _reload(self) -> None:
-        """Return when a worker has the new configuration: until then the master may miss another signal."""
+        """Reload HAProxy and wait until a worker has the new configuration.
+
+        Until then, HAProxy's master process could miss another reload signal.
+        """
         if self._process is not None and self._process.returncode is None:
-            _end_oldest_workers(self._process.pid)
+            _terminate_oldest_workers(self._process.pid)
             self._process.send_signal(signal.SIGUSR2)
         self._configured.set()
         self._draining.clear()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RELOAD_SECONDS):
+            async with asyncio.timeout(RELOAD_TIMEOUT_SECONDS):
                 while self._process is None or self._process.returncode is None:
                     if (
                         f"description: {self._options.generation}"
-                        in (await self._ask("show info")).splitlines()
+                        in (await self._admin_command("show info")).splitlines()
                     ):
                         return
                     await asyncio.sleep(0.1)
-        places = f"{self._options.http} or {self._options.https}"
+        addresses = f"{self._options.http} or {self._options.https}"
         raise IngressFailed(
-            f"HAProxy does not take up its configuration: another program may listen on {places} (ss -ltnp)"
+            "HAProxy did not load its configuration. Another program may be listening on "
+            f"{addresses} (check with ss -ltnp)"
         )
 
-    async def _ask(self, command: str) -> str:
-        """Return the answer of the admin socket (management.txt, 9.3), or why there is none."""
+    async def _admin_command(self, command: str) -> str:
+        """Run an admin socket command (management.txt, 9.3), and return the response or the error."""
         try:
-            async with asyncio.timeout(RELOAD_SECONDS):
+            async with asyncio.timeout(RELOAD_TIMEOUT_SECONDS):
                 reader, writer = await asyncio.open_unix_connection(
                     str(self._options.directory / "admin.sock")
                 )
@@ -136,17 +157,17 @@ class HaProxy:
                     writer.write(f"{command}\n".encode())
                     return (await reader.read()).decode(errors="replace").strip()
         except OSError as error:
-            return f"no answer: {error}"
+            return f"no response from HAProxy's admin socket: {error}"
 
 
-def _end_oldest_workers(master: int) -> None:
+def _terminate_oldest_workers(master: int) -> None:
     with contextlib.suppress(OSError):
-        for pid in Path(f"/proc/{master}/task/{master}/children").read_text().split()[:-WORKERS]:
+        for pid in Path(f"/proc/{master}/task/{master}/children").read_text().split()[:-MAX_WORKERS]:
             os.kill(int(pid), signal.SIGTERM)
 
 
 def _write(table: RoutingTable, options: ProxyOptions) -> None:
-    """Write the certificates, their list, and the configuration."""
+    """Write the certificate files, the crt-list and haproxy.cfg."""
     folder = options.directory / "certificates"
     private_folder(options.directory)
     private_folder(folder)

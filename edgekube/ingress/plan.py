@@ -1,4 +1,7 @@
-"""Routing table of the ingress proxy, from Ingresses, Services, EndpointSlices and Secrets. Pure."""
+"""Builds the proxy's routing table from Ingresses, Services, EndpointSlices and Secrets.
+
+The functions in this module do no I/O.
+"""
 
 import base64
 import binascii
@@ -17,33 +20,40 @@ from edgekube.lib.net.hosts import url_host
 CONTROLLER = "edgekube.io/ingress"
 DEFAULT_CLASS = "ingressclass.kubernetes.io/is-default-class"
 K3S_CLASS = "traefik"
-"""Served, too, unless there is such a class."""
+"""The default class of k3s. Its Ingresses are also served, unless an IngressClass with this name exists."""
 ANY = ""
-"""The site of hosts nobody named."""
+"""The host of the rules that apply to all hosts without rules of their own."""
 _PATH = re.compile(r"/[A-Za-z0-9._~!$&()*+,;=:@%/-]{0,1023}")
 _EXACT = 0
 _PREFIX = 1
-LONGEST_NAME = 200
+MAX_NAME_LENGTH = 200
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Route:
-    """One path of a site; routes sort as they are asked: exact before prefix, the longest first."""
+    """One path of a virtual host, with its backend.
+
+    Routes sort in matching order. Exact paths come before prefixes, and longer paths come before shorter
+    ones.
+    """
 
     kind: int
-    shortness: int
+    negative_length: int
     path: str
     backend: str
 
     @property
     def exact(self) -> bool:
-        """Whether the path must be the very same; else its elements must begin so."""
+        """Whether the path must match exactly. Otherwise, it matches as a prefix of whole path segments."""
         return self.kind == _EXACT
 
 
 @dataclass(frozen=True, slots=True)
 class VirtualHost:
-    """Routes of a host name, a wildcard (`*.example.com`) or ANY; `redirect`: HTTP redirects to HTTPS."""
+    """The routes of a host name, a wildcard such as `*.example.com`, or ANY.
+
+    If `redirect` is true, HTTP requests are redirected to HTTPS.
+    """
 
     host: str
     routes: tuple[Route, ...]
@@ -52,7 +62,7 @@ class VirtualHost:
 
 @dataclass(frozen=True, slots=True)
 class IngressProblem:
-    """An error in an Ingress, for an event."""
+    """An error in an Ingress, which is reported as a Warning event."""
 
     ingress: Key
     reason: str
@@ -61,89 +71,95 @@ class IngressProblem:
 
 @dataclass(frozen=True, slots=True)
 class RoutingTable:
-    """Everything that the proxy is configured with."""
+    """The virtual hosts, backends and certificates that the proxy is configured with."""
 
     virtual_hosts: tuple[VirtualHost, ...] = ()
     default: str = ""
-    """The backend of what no route takes; "": 404."""
+    """The backend for requests that match no route. If it is empty, the proxy returns 404."""
     backends: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """Name → `address:port` of its servers."""
+    """The `address:port` of each backend's servers, by backend name."""
     certificates: Mapping[str, tuple[bytes, tuple[str, ...]]] = field(default_factory=dict)
-    """Name → PEM with key, and the hosts it is for (none: those without one; the first such counts)."""
+    """The PEM chain with its key, and the hosts that use it, by certificate name.
+
+    The first certificate without hosts is the default for hosts that have no certificate.
+    """
     problems: tuple[IngressProblem, ...] = ()
     settings: Mapping[str, BackendSettings] = field(default_factory=dict)
-    """By backend."""
+    """The settings of each backend, by backend name."""
 
 
 @dataclass(frozen=True, slots=True)
 class IngressInputs:
-    """Objects that the routing table depends on."""
+    """The API objects and lookup results from which the routing table is built."""
 
     ingresses: Iterable[networking_v1.Ingress] = ()
     classes: Iterable[networking_v1.IngressClass] = ()
     services: Mapping[Key, core_v1.Service] = field(default_factory=dict)
     slices: Mapping[Key, Sequence[discovery_v1.EndpointSlice]] = field(default_factory=dict)
-    """By Service."""
+    """The EndpointSlices of each Service, by the key of the Service."""
     secrets: Mapping[Key, core_v1.Secret] = field(default_factory=dict)
-    """Of type kubernetes.io/tls."""
+    """The Secrets of type kubernetes.io/tls."""
     certificate_problems: Mapping[Key, CertificateProblem] = field(default_factory=dict)
-    """By Secret."""
+    """The problem of each faulty certificate, by the key of its Secret."""
     external_names: Mapping[str, str] = field(default_factory=dict)
-    """The address of each externalName that has one which may be used."""
+    """The IP address of each externalName that resolved to an allowed address."""
     default_certificate: bytes = b""
-    """PEM with key, for when Ingresses ask for TLS and none has a certificate."""
+    """The PEM certificate and key to use if Ingresses request TLS but none has a certificate."""
 
 
 def is_for_this_controller(
     ingress: networking_v1.Ingress, classes: Iterable[networking_v1.IngressClass]
 ) -> bool:
-    """Tell whether an Ingress is for this controller: by its class, or the default class."""
-    mine = [item for item in classes if item.spec.controller == CONTROLLER]
+    """Return whether an Ingress belongs to this controller, by its class or the default class."""
+    own_classes = [item for item in classes if item.spec.controller == CONTROLLER]
     name = ingress.spec.ingress_class_name or ingress.metadata.annotations.get(INGRESS_CLASS_ANNOTATION)
     if name == K3S_CLASS and all(item.metadata.name != name for item in classes):
-        return bool(mine)
+        return bool(own_classes)
     if name:
-        return any(item.metadata.name == name for item in mine)
-    return any(item.metadata.annotations.get(DEFAULT_CLASS) == "true" for item in mine)
+        return any(item.metadata.name == name for item in own_classes)
+    return any(item.metadata.annotations.get(DEFAULT_CLASS) == "true" for item in own_classes)
 
 
-def plan(world: IngressInputs) -> RoutingTable:
-    """Return the table; of two Ingresses that claim one path the older wins, as Kubernetes advises."""
-    maker = _Maker(world)
-    for ingress in ingresses_to_serve(world):
-        maker.take(ingress)
-    return maker.table()
+def plan(inputs: IngressInputs) -> RoutingTable:
+    """Build the routing table for all Ingresses of this controller.
+
+    If two Ingresses claim the same path, the older one wins, as Kubernetes recommends.
+    """
+    builder = _TableBuilder(inputs)
+    for ingress in ingresses_to_serve(inputs):
+        builder.add_ingress(ingress)
+    return builder.table()
 
 
-def ingresses_to_serve(world: IngressInputs) -> Sequence[networking_v1.Ingress]:
-    """Return the Ingresses of this controller, the oldest first."""
-    chosen = [item for item in world.ingresses if is_for_this_controller(item, world.classes)]
+def ingresses_to_serve(inputs: IngressInputs) -> Sequence[networking_v1.Ingress]:
+    """Return the Ingresses of this controller, starting with the oldest."""
+    chosen = [item for item in inputs.ingresses if is_for_this_controller(item, inputs.classes)]
     return sorted(chosen, key=lambda item: (item.metadata.creation_timestamp or "", key_of(item)))
 
 
-class _Maker:
-    def __init__(self, world: IngressInputs) -> None:
-        self._world = world
+class _TableBuilder:
+    def __init__(self, inputs: IngressInputs) -> None:
+        self._inputs = inputs
         self._routes: dict[str, dict[tuple[int, str], Route]] = {}
         self._redirects: set[str] = set()
         self._default = ""
         self._settings: dict[str, BackendSettings] = {}
-        self._asked = read_annotations({})
-        """Of the Ingress that is being taken."""
-        self._wants_tls = False
+        self._annotations = read_annotations({})
+        """The annotations of the Ingress that is currently being added."""
+        self._needs_tls = False
         self._backends: dict[str, tuple[str, ...]] = {}
         self._certificates: dict[str, tuple[bytes, tuple[str, ...]]] = {}
-        self._certified: dict[str, Key] = {}
-        """Whose certificate a host has."""
-        self._complaints: list[IngressProblem] = []
+        self._secret_by_host: dict[str, Key] = {}
+        """The Secret that provides the certificate of each host."""
+        self._problems: list[IngressProblem] = []
 
-    def take(self, ingress: networking_v1.Ingress) -> None:
-        """Add what one Ingress says."""
-        self._asked = asked = read_annotations(ingress.metadata.annotations)
-        self._wants_tls |= asked.tls or bool(ingress.spec.tls)
-        for problem in asked.problems:
-            self._complain(ingress, "BadAnnotation", problem)
-        if asked.redirect and asked.tls:
+    def add_ingress(self, ingress: networking_v1.Ingress) -> None:
+        """Add the routes and certificates of one Ingress."""
+        self._annotations = annotations = read_annotations(ingress.metadata.annotations)
+        self._needs_tls |= annotations.tls or bool(ingress.spec.tls)
+        for problem in annotations.problems:
+            self._add_problem(ingress, "BadAnnotation", problem)
+        if annotations.redirect and annotations.tls:
             self._redirects |= {rule.host for rule in ingress.spec.rules if rule.host not in self._routes}
         if ingress.spec.default_backend is not None and not self._default:
             self._default = self._backend(ingress, ingress.spec.default_backend)
@@ -153,19 +169,19 @@ class _Maker:
                 self._route(ingress, routes, item)
         for entry in ingress.spec.tls:
             self._certificate(ingress, entry)
-            if asked.redirect:
+            if annotations.redirect:
                 self._redirects |= set(entry.hosts)
 
     def table(self) -> RoutingTable:
-        """Return all that was taken."""
+        """Return the routing table for all Ingresses that were added."""
         sites = tuple(
             VirtualHost(host, tuple(sorted(routes.values())), host in self._redirects)
             for host, routes in sorted(self._routes.items(), key=lambda pair: _rank(pair[0]))
         )
-        if self._wants_tls and not self._certificates and self._world.default_certificate:
-            self._certificates["default"] = (self._world.default_certificate, ())
+        if self._needs_tls and not self._certificates and self._inputs.default_certificate:
+            self._certificates["default"] = (self._inputs.default_certificate, ())
         return RoutingTable(
-            sites, self._default, self._backends, self._certificates, tuple(self._complaints), self._settings
+            sites, self._default, self._backends, self._certificates, tuple(self._problems), self._settings
         )
 
     def _route(
@@ -176,10 +192,10 @@ class _Maker:
     ) -> None:
         path = item.path or "/"
         if not _PATH.fullmatch(path):
-            self._complain(
+            self._add_problem(
                 ingress,
                 "BadPath",
-                f"path {path[:100]!r} is longer than 1024 or holds characters that are not served",
+                (f"path {path[:100]!r} is longer than 1024 characters or contains unsupported characters"),
             )
             return
         kind = _EXACT if item.path_type == "Exact" else _PREFIX
@@ -188,26 +204,28 @@ class _Maker:
         if (kind, path) not in routes:
             routes[kind, path] = Route(kind, -len(path), path, self._backend(ingress, item.backend))
         else:
-            self._complain(
+            self._add_problem(
                 ingress,
                 "PathTaken",
-                f"path {path} of that host is served by an earlier rule or an older Ingress",
+                f"path {path} of this host is already served by an earlier rule or an older Ingress",
             )
         if "*" in path or "(" in path:
-            self._complain(ingress, "BadPath", f"path {path} is taken literally: patterns are not supported")
+            self._add_problem(
+                ingress, "BadPath", f"path {path} is matched literally, because patterns are not supported"
+            )
 
     def _backend(self, ingress: networking_v1.Ingress, desired: networking_v1.IngressBackend) -> str:
-        """Return the name of a backend, made if need be; one that leads nowhere answers 503."""
+        """Add a backend if needed and return its name. The backend "nowhere" always returns 503."""
         if desired.service is None or desired.service.port is None:
-            self._complain(ingress, "BadBackend", "resource backends are not supported")
+            self._add_problem(ingress, "BadBackend", "resource backends are not supported")
             return "nowhere"
-        if self._asked.closed:
+        if self._annotations.closed:
             return "nowhere"
         namespace = ingress.metadata.namespace
         service = desired.service.name
         port = desired.service.port
         name = f"{namespace}_{service}_{port.name or port.number}"
-        if self._asked.backend != BackendSettings():
+        if self._annotations.backend != BackendSettings():
             name += f"_{ingress.metadata.name}"
         self._backends[name] = self._servers(ingress, Key(namespace, service), port, backend=name)
         return name
@@ -220,9 +238,9 @@ class _Maker:
         *,
         backend: str,
     ) -> tuple[str, ...]:
-        service = self._world.services.get(key)
+        service = self._inputs.services.get(key)
         if service is None:
-            self._complain(ingress, "BadBackend", f"Service {key} does not exist")
+            self._add_problem(ingress, "BadBackend", f"Service {key} does not exist")
             return ()
         ports = [
             p
@@ -233,79 +251,95 @@ class _Maker:
         if external and not ports and desired.number:
             ports = [core_v1.ServicePort(port=desired.number)]
         if not ports:
-            self._complain(
+            self._add_problem(
                 ingress, "BadBackend", f"Service {key} has no port {desired.name or desired.number}"
             )
             return ()
-        self._settings[backend] = for_port(self._asked.backend, service, port=ports[0])
+        self._settings[backend] = for_port(self._annotations.backend, service, port=ports[0])
         if external:
-            address = self._world.external_names.get(external)
+            address = self._inputs.external_names.get(external)
             target = ports[0].target_port
             if address is None:
-                self._complain(
-                    ingress, "BadBackend", f"Service {key}: {external} has no address outside the cluster"
+                self._add_problem(
+                    ingress,
+                    "BadBackend",
+                    (
+                        f"Service {key}: the externalName {external} does not resolve to an address "
+                        "outside the cluster"
+                    ),
                 )
                 return ()
             number = target if isinstance(target, int) and target else ports[0].port
             return (f"{url_host(address)}:{number}",)
-        slices = self._world.slices.get(key, ())
-        # One family is enough: those of the other are the same pods.
-        return _reached(slices, "IPv4", ports[0].name) or _reached(slices, "IPv6", ports[0].name)
+        slices = self._inputs.slices.get(key, ())
+        # One IP family is enough, because the endpoints of the other family are the same pods.
+        return _ready_endpoints(slices, "IPv4", ports[0].name) or _ready_endpoints(
+            slices, "IPv6", ports[0].name
+        )
 
     def _certificate(self, ingress: networking_v1.Ingress, entry: networking_v1.IngressTLS) -> None:
         if not entry.secret_name:
             return
         key = Key(ingress.metadata.namespace, entry.secret_name)
-        secret = self._world.secrets.get(key)
+        secret = self._inputs.secrets.get(key)
         if secret is None:
-            self._complain(
+            self._add_problem(
                 ingress,
                 "BadSecret",
-                f"there is no Secret {key} of type kubernetes.io/tls: its hosts have no certificate",
+                (
+                    f"there is no Secret {key} of type kubernetes.io/tls, so the hosts that use it "
+                    "have no certificate"
+                ),
             )
             return
         parts = certificate_parts(secret)
         if not all(parts):
-            self._complain(ingress, "BadSecret", f"Secret {key} has no tls.crt or no tls.key")
+            self._add_problem(ingress, "BadSecret", f"Secret {key} has no tls.crt or no tls.key")
             return
-        problem = self._world.certificate_problems.get(key)
+        problem = self._inputs.certificate_problems.get(key)
         if problem is not None:
-            self._complain(ingress, "BadCertificate", f"Secret {key}: {problem.message}")
+            self._add_problem(ingress, "BadCertificate", f"Secret {key}: {problem.message}")
             if not problem.usable:
                 return
-        # Without hosts the Ingress' own are meant; without those, too, all that have no other certificate.
-        wanted = entry.hosts or tuple(rule.host for rule in ingress.spec.rules if rule.host)
-        hosts = [host for host in wanted if self._claims(ingress, host, key)]
-        if wanted and not hosts:
+        # An entry without hosts applies to the hosts of the rules. If those have none either, it becomes the
+        # default.
+        requested_hosts = entry.hosts or tuple(rule.host for rule in ingress.spec.rules if rule.host)
+        hosts = [host for host in requested_hosts if self._claims(ingress, host, key)]
+        if requested_hosts and not hosts:
             return
         name = certificate_name(key)
         merged = tuple(dict.fromkeys((*self._certificates.get(name, (b"", ()))[1], *hosts)))
         self._certificates[name] = (b"\n".join(parts) + b"\n", merged)
 
     def _claims(self, ingress: networking_v1.Ingress, host: str, secret: Key) -> bool:
-        """Tell whether a host gets this certificate: the oldest Ingress' counts, or anybody could replace it."""
-        owner = self._certified.setdefault(host, secret)
+        """Claim a host for a Secret's certificate, and return whether the claim succeeded.
+
+        The oldest Ingress wins. Otherwise, any user could replace the certificate of a host.
+        """
+        owner = self._secret_by_host.setdefault(host, secret)
         if owner != secret:
-            # Not which one: it may be of another namespace.
-            self._complain(ingress, "HostTaken", f"{host} has the certificate that an older Ingress names")
+            # Do not name the older Ingress, because it may be in another namespace.
+            self._add_problem(
+                ingress, "HostTaken", f"{host} already uses the certificate of an older Ingress"
+            )
         return owner == secret
 
-    def _complain(self, ingress: networking_v1.Ingress, reason: str, message: str) -> None:
-        self._complaints.append(IngressProblem(key_of(ingress), reason, message))
+    def _add_problem(self, ingress: networking_v1.Ingress, reason: str, message: str) -> None:
+        self._problems.append(IngressProblem(key_of(ingress), reason, message))
 
 
 def certificate_name(secret: Key) -> str:
-    """Return the name of a Secret's certificate in a table, short enough for a file's."""
+    """Return the name of a Secret's certificate, which is short enough for a file name."""
     name = f"{secret.namespace}_{secret.name}"
     return (
         name
-        if len(name) <= LONGEST_NAME
-        else f"{name[:LONGEST_NAME]}-{blake2b(name.encode(), digest_size=8).hexdigest()}"
+        if len(name) <= MAX_NAME_LENGTH
+        else f"{name[:MAX_NAME_LENGTH]}-{blake2b(name.encode(), digest_size=8).hexdigest()}"
     )
 
 
 def certificate_parts(secret: core_v1.Secret) -> tuple[bytes, bytes]:
-    """Return the certificate chain and the key of a TLS Secret; b"" for what it lacks."""
+    """Return the certificate chain and the key of a TLS Secret. A missing part is b""."""
     try:
         certificate, key = (
             base64.b64decode(secret.data.get(name, "")).strip() for name in ("tls.crt", "tls.key")
@@ -315,11 +349,13 @@ def certificate_parts(secret: core_v1.Secret) -> tuple[bytes, bytes]:
     return certificate, key
 
 
-def _reached(slices: Iterable[discovery_v1.EndpointSlice], family: str, port_name: str) -> tuple[str, ...]:
-    """Return the ready endpoints of a family, as HAProxy writes them."""
-    shown = "[{}]:{}" if family == "IPv6" else "{}:{}"
+def _ready_endpoints(
+    slices: Iterable[discovery_v1.EndpointSlice], family: str, port_name: str
+) -> tuple[str, ...]:
+    """Return the ready endpoints of one IP family in HAProxy's `address:port` format."""
+    template = "[{}]:{}" if family == "IPv6" else "{}:{}"
     found = {
-        shown.format(address, port.port)
+        template.format(address, port.port)
         for item in slices
         if item.address_type == family
         for port in item.ports
@@ -332,5 +368,5 @@ def _reached(slices: Iterable[discovery_v1.EndpointSlice], family: str, port_nam
 
 
 def _rank(host: str) -> tuple[int, int, str]:
-    """Sort exact hosts first, then wildcards, the longest first, then ANY."""
+    """Return a sort key that puts exact hosts first, then wildcards (longest first), then ANY."""
     return (2 if host == ANY else 1 if host.startswith("*.") else 0, -len(host), host)

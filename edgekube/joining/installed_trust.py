@@ -1,4 +1,7 @@
-"""Applies the checks of `trust` to a machine's installed settings, for `edgekube install` and `edgekube status`."""
+"""Check that a machine's installed settings refer to the cluster that it belongs to.
+
+This module applies the checks in `trust` for `edgekube install` and `edgekube status`.
+"""
 
 from pathlib import Path
 
@@ -10,13 +13,13 @@ from edgekube.security.join_tokens import InvalidToken, JoinToken
 
 
 def stored_token(settings: Settings, root: Path = Path("/")) -> JoinToken | None:
-    """Return the token that the services of the machine at `root` read, or None if there is no valid one."""
+    """Return the join token installed on the machine at `root`, or None if it has no valid one."""
     file = Path("/", str(settings.values.get("token-file", TOKEN_FILE)))
     return _read_if_valid(below(root, file))
 
 
 def is_member(settings: Settings, root: Path = Path("/")) -> bool:
-    """Return whether the service that would use the token already knows its cluster's CA."""
+    """Return True if the installed agent or server already belongs to a cluster."""
     if SERVER not in settings.services:
         return _agent_paths(settings, root).api_authority.exists()
     server = _server_paths(settings, root)
@@ -26,14 +29,15 @@ def is_member(settings: Settings, root: Path = Path("/")) -> bool:
 def conflicts(
     settings: Settings, token: JoinToken | None, *, root: Path = Path("/")
 ) -> list[PreflightFailure]:
-    """Return the ways in which the settings name another cluster than the one that the machine belongs to.
+    """Return a failure for each setting that refers to a cluster other than the machine's own.
 
-    On a running machine, this connects to the configured server. That takes up to three seconds if it is offline.
+    On a running machine, this connects to the configured server. That takes up to three seconds if the server
+    is offline.
 
     Args:
         settings: The installed settings, or those that are about to be installed.
         token: The token that goes with the settings, if there is one.
-        root: Where the machine's file system is mounted.
+        root: The directory where the machine's file system is mounted.
     """
     agent = _agent_paths(settings, root)
     server = _server_paths(settings, root)

@@ -1,4 +1,4 @@
-"""What a board and a server say to each other when it joins, as JSON."""
+"""Define the JSON messages that a node and a server exchange when the node joins."""
 
 from typing import Annotated
 
@@ -8,31 +8,47 @@ from edgekube.config.membership import ClusterFacts
 
 
 class JoinRequest(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """A board's application: a PEM certificate request for `system:node:<name>`, signed with its key."""
+    """A node's request to join the cluster.
+
+    `csr` is a PEM certificate signing request for `system:node:<name>`, signed with the node's key.
+    """
 
     csr: Annotated[str, msgspec.Meta(max_length=2048)]
     model: str = ""
     token: str = ""
-    """`<id>.<secret>` of a join token; only over HTTPS, to a server with the token's CA."""
+    """The `<id>.<secret>` part of a join token.
+
+    It is sent only over HTTPS, and only to a server whose CA matches the token.
+    """
     needs_pin: bool = False
-    """Whether the board sees several clusters and does not know which is its own."""
+    """Whether the node has found several clusters and needs a PIN to identify the right one."""
     certificate_end: float | None = None
-    """Of a member, Unix seconds: the server judges it, since a board that lay in a drawer does not know the date."""
+    """The expiration time of the certificate of a node that has already joined, in Unix seconds.
+
+    The server decides whether it has expired, because a node that was powered off may have a wrong clock.
+    """
 
 
 class JoinPending(msgspec.Struct, frozen=True, tag="pending"):
-    """The request waits for a person; the board makes the short code from `nonce`."""
+    """The server's response while a join request waits for an administrator's approval.
+
+    The node derives its short verification code from `nonce`.
+    """
 
     nonce: str
     message: str
 
 
 class JoinAnswer(msgspec.Struct, frozen=True, rename="camel", tag="joined"):
-    """The node's name, its certificates for API servers and brokers, the brokers' CA (PEM), and the cluster's facts."""
+    """The server's response to an approved join request.
+
+    It contains the node's name, its client certificates for the API servers and the brokers, the brokers' CA
+    certificate (all PEM), and the cluster settings.
+    """
 
     node_name: str
     certificates: str
-    """Empty for a member whose own are still valid."""
+    """The node's new certificates, or "" if it has already joined and its certificates are still valid."""
     broker_authority: str
     facts: ClusterFacts
     nonce: str = ""

@@ -1,7 +1,7 @@
-"""
-Removes a node's pods, mounts, interfaces and packet rules from a machine that is not a sandbox.
+"""Remove a node's pods, mounts, network interfaces and nftables rules from a real machine.
 
-Pods keep running when the agent stops, so that it can be restarted; `edgekube down` has to end them.
+Pods keep running when the agent stops, so that the agent can be restarted without disruption. `edgekube down`
+must therefore terminate them itself, unless the node runs in a sandbox.
 """
 
 import asyncio
@@ -29,18 +29,18 @@ from edgekube.node.volumes.network.mounts import read_records
 from edgekube.runtime.cgroups import slice_of
 
 TERMINATION_TIMEOUT_SECONDS = 10.0
-"""Seconds pods' processes may take to be gone."""
+"""The time to wait for the processes of pods to exit after they are killed."""
 MONITOR_GRACE_SECONDS = 3.0
 
 
 def clear_node(paths: AgentPaths, cgroup: str) -> None:
-    """Kill the pods below `cgroup` and remove everything that the agent set up; idempotent."""
+    """Kill the pods in `cgroup` and remove everything that the agent set up. This is idempotent."""
     kill_pods(lambda: _processes(paths.podman, cgroup))
     for file, record in read_records(paths.root / MOUNT_RECORDS).items():
-        # The next agent has to mount it again, also in this boot.
+        # Clear the boot ID, so that the next agent mounts the volume again even without a reboot.
         write_atomic(file, msgspec.json.encode(msgspec.structs.replace(record, boot_id="")))
-        for place in filter(None, (record.target, record.staging)):
-            unmount_below(Path(place).parent)
+        for path in filter(None, (record.target, record.staging)):
+            unmount_below(Path(path).parent)
     for folder in (paths.root, NODE_RUN):
         unmount_below(folder)
     with contextlib.suppress(NotJoined):
@@ -48,10 +48,10 @@ def clear_node(paths: AgentPaths, cgroup: str) -> None:
 
 
 def kill_pods(find: Callable[[], Iterable[int]], *, grace: float = MONITOR_GRACE_SECONDS) -> None:
-    """
-    Kill processes until `find` yields no pid; monitors only after `grace` seconds.
+    """Kill the processes that `find` returns, until there are none left or the timeout expires.
 
-    A container whose monitor has not noted its end is running in podman's eyes, until an agent finds out.
+    Container monitors (conmon) are spared for the first `grace` seconds, so that they can record the exit of
+    their containers. Otherwise podman reports those containers as running until an agent checks them.
     """
     spared_until = time.monotonic() + grace
     while (found := list(find())) and time.monotonic() < spared_until + TERMINATION_TIMEOUT_SECONDS:
@@ -63,7 +63,7 @@ def kill_pods(find: Callable[[], Iterable[int]], *, grace: float = MONITOR_GRACE
 
 
 def terminate_pods(cgroup: str, *, seconds: float) -> None:
-    """Send SIGTERM to the pods' processes, and wait a while for them to end."""
+    """Send SIGTERM to the processes of the pods in `cgroup`, and wait up to `seconds` for their exit."""
     deadline = time.monotonic() + seconds
     for pid in _processes(None, cgroup):
         with contextlib.suppress(ProcessLookupError):
@@ -73,20 +73,20 @@ def terminate_pods(cgroup: str, *, seconds: float) -> None:
 
 
 def _processes(podman: Path | None, cgroup: str) -> Iterator[int]:
-    """Yield the pids of pods' processes, and of their monitors, who name the pod's folder."""
+    """Yield the PIDs of the pods' processes, and of conmon processes that use the `podman` path."""
     for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            places = [line.split(":", 2)[2] for line in (entry / "cgroup").read_text().splitlines()]
-            words = (entry / "cmdline").read_bytes().split(b"\0")
+            cgroups = [line.split(":", 2)[2] for line in (entry / "cgroup").read_text().splitlines()]
+            argv = (entry / "cmdline").read_bytes().split(b"\0")
             monitor = (
-                podman and words[0].endswith(b"conmon") and any(w.startswith(bytes(podman)) for w in words)
+                podman and argv[0].endswith(b"conmon") and any(w.startswith(bytes(podman)) for w in argv)
             )
-            if monitor or any(place.startswith((f"{cgroup}/", f"/{slice_of(cgroup)}/")) for place in places):
+            if monitor or any(path.startswith((f"{cgroup}/", f"/{slice_of(cgroup)}/")) for path in cgroups):
                 yield int(entry.name)
 
 
 async def _clear_network(paths: AgentPaths, facts: ClusterFacts) -> None:
-    # Which part of the cluster's addresses was this node's does not matter any more.
+    # Cleanup does not need this node's own pod CIDR, so the cluster CIDR is used in its place.
     addressing = NodeNetworkConfig(
         pod_cidr=facts.cluster_cidr,
         cluster_cidr=facts.cluster_cidr,

@@ -1,4 +1,8 @@
-"""Shows why a board has not joined, and its short code: in the log, `edgekube status`, on its screen and its card."""
+"""Show why a node has not joined yet, along with its verification code.
+
+The status appears in the log, in `edgekube status`, on the console login screen, and in a file on the SD
+card's boot partition.
+"""
 
 import contextlib
 import json
@@ -14,22 +18,31 @@ from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.rate_limit import TokenBucket
 
 ISSUE_FILE = "etc/issue.d/edgekube.issue"
-"""What agetty(8) prints above the login prompt; Debian 12's ignores /run/issue.d."""
+"""The text that agetty(8) prints above the login prompt.
+
+It is under /etc because agetty on Debian 12 ignores /run/issue.d.
+"""
 CARD_FILE = "edgekube-join.txt"
 
 
 class JoinStatus:
-    """Writes the status when it changes; `root` is the machine's, for screen and boot partition (None: neither)."""
+    """Writes the join status to the log and to the status files whenever it changes.
+
+    Args:
+        paths: The paths of the agent's files.
+        root: The root of the machine's file system. If it is None, nothing is written to the login screen or
+            the boot partition.
+    """
 
     def __init__(self, paths: AgentPaths, root: Path | None) -> None:
         self._paths = paths
         self._root = root
         self._shown = ""
-        # Strangers on the LAN have a say in the text, and must not wear the card out with it.
+        # Any host on the LAN can influence the text, so writes are rate limited to protect the SD card.
         self._writes = TokenBucket(1 / 120, 30)
 
     def show(self, text: str, codes: Sequence[str]) -> None:
-        """Show lines of text, which name the short `codes`."""
+        """Show the status `text`, which contains the verification `codes`, if it has changed."""
         if text == self._shown or not self._writes.take(time.monotonic()):
             return
         self._shown = text
@@ -43,7 +56,7 @@ class JoinStatus:
 
 
 def read(paths: AgentPaths) -> str:
-    """Return why the board waits; "" if it does not."""
+    """Return the reason why the node is waiting to join, or "" if it is not waiting."""
     try:
         return str(json.loads(paths.join_status.read_bytes())["text"])
     except (OSError, ValueError, KeyError):
@@ -51,7 +64,7 @@ def read(paths: AgentPaths) -> str:
 
 
 def clear(paths: AgentPaths, root: Path | None = Path("/")) -> None:
-    """Remove the status from wherever it is shown."""
+    """Remove the join status from the data directory, the login screen and the boot partition."""
     if not paths.join_status.exists():
         return
     files = [paths.join_status]
@@ -62,19 +75,19 @@ def clear(paths: AgentPaths, root: Path | None = Path("/")) -> None:
         with contextlib.suppress(OSError):
             file.unlink()
     if root is not None:
-        with contextlib.suppress(OSError):  # Others have files there.
+        with contextlib.suppress(OSError):  # The directory may contain other files.
             (root / ISSUE_FILE).parent.rmdir()
     _refresh_screen(root)
 
 
 def _write(file: Path, text: str) -> None:
-    # A full disk or a read-only boot partition is no reason not to join.
+    # A full disk or a read-only boot partition must not prevent the node from joining.
     with contextlib.suppress(OSError):
         if file.exists() and file.read_bytes() == text.encode():
             return
         try:
             write_atomic(file, text.encode())
-        except PermissionError:  # FAT refuses modes.
+        except PermissionError:  # FAT does not support file modes.
             file.write_bytes(text.encode())
 
 

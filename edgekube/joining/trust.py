@@ -1,10 +1,10 @@
-"""
-Checks that a machine joins, and stays in, only the cluster that its owner named.
+"""Check that a machine joins, and stays in, only the cluster that its owner specified.
 
-A server can run anything as root on its nodes, so a node must know which cluster to trust before it joins.
-A cluster is identified by the hash of its server CA, which is part of every join token.
-A machine stores the CA certificate when it joins. A later token or `--server` that names another cluster is
-reported, because the stored membership would otherwise win silently.
+A server can run anything as root on its nodes, so a node must know which cluster to trust before it joins. A
+cluster is identified by the hash of its server CA, which is part of every join token.
+
+A machine stores the CA certificate when it joins. If a later token or `--server` refers to another cluster,
+the mismatch is reported. Otherwise the machine would silently stay in its old cluster.
 
 The running agent imports this module, so it must not import `cryptography`, which costs 19 MB of memory.
 """
@@ -24,12 +24,13 @@ PROBE_TIMEOUT_SECONDS = 3.0
 TOKEN_REQUIRED = (
     "a node needs a join token to verify its server. "  # noqa: S105 - This is a message, not a secret.
     "Create one on the server with `sudo edgekube token create`, and pass it with --token-file FILE. "
-    "To trust whichever server answers instead, which gives that server root on this machine, pass --insecure-join"
+    "To trust whichever server answers instead, which gives that server root on this machine, "
+    "pass --insecure-join"
 )
 
 
 def stored_ca_hash(certificate: Path) -> str:
-    """Return the SHA-256 hash of a PEM certificate file as a token contains it, or "" if the file is unreadable."""
+    """Return the hash of a PEM certificate file as used in join tokens, or "" if it is unreadable."""
     try:
         return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate.read_text())).hexdigest()
     except (OSError, ValueError):
@@ -37,12 +38,12 @@ def stored_ca_hash(certificate: Path) -> str:
 
 
 def token_mismatch(token: JoinToken, certificate: Path, *, data_dir: Path) -> PreflightFailure | None:
-    """Return a fatal failure if a token is for another cluster than the one that this machine belongs to.
+    """Return a fatal failure if the token is for a different cluster, and None otherwise.
 
     Args:
         token: The token that the owner provided.
         certificate: The server CA certificate that the machine stored when it joined or created its cluster.
-        data_dir: The data directory that contains `certificate`. The remedy names it.
+        data_dir: The data directory that contains `certificate`. It appears in the suggested fix.
     """
     stored = stored_ca_hash(certificate)
     if stored in {"", token.authority}:
@@ -60,9 +61,16 @@ def token_mismatch(token: JoinToken, certificate: Path, *, data_dir: Path) -> Pr
 def server_mismatch(url: str, certificate: Path, *, data_dir: Path) -> PreflightFailure | None:
     """Connect to a server, and return a warning if it does not belong to this machine's cluster.
 
-    The result is only a warning, because another machine may have taken over the address of a server that moved.
-    It is None if the server is unreachable or if `url` is not an HTTPS URL. Nothing but a TLS handshake is sent.
-    The other arguments are those of `token_mismatch`.
+    The mismatch is only a warning, because another machine may have taken over the address of a server that
+    moved. Only a TLS handshake is sent.
+
+    Args:
+        url: The URL of the server.
+        certificate: The server CA certificate that the machine stored when it joined or created its cluster.
+        data_dir: The data directory that contains `certificate`. It appears in the suggested fix.
+
+    Returns:
+        The warning, or None if the server matches, is unreachable or does not have an HTTPS URL.
     """
     try:
         parts = urlsplit(url)

@@ -1,10 +1,13 @@
-"""
-Lab: a cluster of sandboxes on simulated LANs on this machine, for tests and for trying things.
+"""The lab: a simulated multi-node cluster on one machine, for tests and experiments.
 
-One sandbox is the switch (a bridge for each LAN and nothing else), one the master, the others nodes
-and clients; each is a machine of its own, nodes with a podman of their own. Several LANs are joined
-by a router. No machine has a route to the outside unless the lab is online.
-Killing a machine's first process is a power cut.
+Each lab machine is a sandbox (see `edgekube.machine.sandbox`). One is the switch, which holds a bridge for
+each LAN. The others are servers, nodes and clients, and each node has its own podman. A router connects the
+LANs if there are several. No machine has a route to the outside unless the lab is online. Killing a machine's
+supervisor simulates a power cut.
+
+`topology` computes the machines and addresses from the options, `machines` starts them, and `machine_links`
+connects them and injects network faults. Read `lab` first, because its class `Lab` is the interface to all of
+these.
 """
 
 from edgekube.lab.lab import Lab

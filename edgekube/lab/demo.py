@@ -1,4 +1,7 @@
-"""Demo for `edgekube up --demo` and `edgekube lab up --demo`: a Deployment of two web servers and a Service."""
+"""Deploy the demo of `edgekube up --demo` and `edgekube lab up --demo`.
+
+The demo is a Deployment with two web servers, and a Service in front of them.
+"""
 
 import shutil
 import socket
@@ -17,7 +20,7 @@ from edgekube.config.paths import ServerPaths
 from edgekube.lib.architecture import goarch
 from edgekube.lib.net.hosts import socket_family, url_host
 from edgekube.machine import sandbox
-from edgekube.machine.up import Api, Say, UpError, agent_paths
+from edgekube.machine.up import Api, ProgressReporter, UpError, agent_paths
 
 if TYPE_CHECKING:
     from edgekube.lab import Lab
@@ -34,11 +37,12 @@ mkdir -p /www && echo "Hello from ${POD_NAME:-$(hostname)}${NODE_NAME:+ on $NODE
 exec httpd -f -p ${all}8080 -h /www
 """
 APPLETS = (
-    "sh httpd wget nc nslookup cat echo ls mkdir rm touch tar env hostname ps kill id sleep date tail head grep seq "
+    "sh httpd wget nc nslookup cat echo ls mkdir rm touch tar env hostname ps kill id sleep "
+    "date tail head grep seq "
     "tty stty true false test dd"
 )
-READY = 180.0
-"""Seconds the demo may take to become ready."""
+READY_TIMEOUT_SECONDS = 180.0
+"""The time to wait for the demo to become ready."""
 _FETCH = """
 import sys, urllib.request
 without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -62,33 +66,41 @@ class DemoEndpoint:
         return f"http://{url_host(self.address)}:{self.port}/"
 
 
-def run(options: UpOptions, say: Say) -> DemoEndpoint:
-    """Deploy the demo on a cluster of one machine, and wait until it responds. Raises UpError."""
+def run(options: UpOptions, report: ProgressReporter) -> DemoEndpoint:
+    """Deploy the demo on a single-machine cluster, and wait until it responds.
+
+    Raises:
+        UpError: The demo could not be deployed or does not respond.
+    """
     api = Api(kubeconfig.load((ServerPaths(options.data_dir / "server").kubeconfig,)))
     place_image(agent_paths(options).root / "images")
     address = options.publish_address if options.sandbox else options.address
-    endpoint = _deploy(api, say, host_address=address, node_address=options.node_addresses[0])
+    endpoint = _deploy(api, report, host_address=address, node_address=options.node_addresses[0])
     enter: Enter = list
     if not address:
         machine = sandbox.find(options.run_dir, options.name)
         if machine is None:
             raise UpError("the cluster has stopped")
         enter = partial(sandbox.enter, machine)
-    say(f"Service {NAME} responds: {_fetch(endpoint.url, enter)}")
+    report(f"Service {NAME} responds: {_fetch(endpoint.url, enter)}")
     return endpoint
 
 
-def run_in_lab(lab: "Lab", say: Say) -> DemoEndpoint:
-    """Deploy the demo on a lab whose nodes have the image, and wait until it responds. Raises UpError."""
+def run_in_lab(lab: "Lab", report: ProgressReporter) -> DemoEndpoint:
+    """Deploy the demo on a lab whose nodes already have the image, and wait until it responds.
+
+    Raises:
+        UpError: The demo could not be deployed or does not respond.
+    """
     address = lab.options.publish_address
-    endpoint = _deploy(lab.api(), say, host_address=address, node_address=lab.address(lab.names[0]))
+    endpoint = _deploy(lab.api(), report, host_address=address, node_address=lab.address(lab.names[0]))
     enter: Enter = list if address else partial(lab.command, lab.node_lan_client)
-    say(f"Service {NAME} responds: {_fetch(endpoint.url, enter)}")
+    report(f"Service {NAME} responds: {_fetch(endpoint.url, enter)}")
     return endpoint
 
 
-def _deploy(api: Api, say: Say, *, host_address: str, node_address: str) -> DemoEndpoint:
-    """Apply the manifests. `host_address` is where the host reaches node ports, or empty if it cannot."""
+def _deploy(api: Api, report: ProgressReporter, *, host_address: str, node_address: str) -> DemoEndpoint:
+    """Apply the manifests. `host_address` is where the host reaches node ports, or "" if it cannot."""
     services = api.json("GET", "/api/v1/services")["items"]
     port = _choose_node_port(services, host_address)
     exposed = service()
@@ -99,12 +111,12 @@ def _deploy(api: Api, say: Say, *, host_address: str, node_address: str) -> Demo
     del workload["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]
     apply(api, "/apis/apps/v1/namespaces/default/deployments", workload)
     apply(api, "/api/v1/namespaces/default/services", exposed)
-    wait(api, say)
+    wait(api, report)
     return DemoEndpoint(address=host_address or node_address, port=port)
 
 
 def _choose_node_port(services: Sequence[dict[str, Any]], host_address: str) -> int:
-    """Return the demo's current node port, or else the first one that neither a Service nor the host uses."""
+    """Return the demo's current node port, or else the first one that is not in use."""
     taken = set()
     for each in services:
         ports = [port["nodePort"] for port in each["spec"].get("ports", ()) if port.get("nodePort")]
@@ -126,12 +138,15 @@ def _is_in_use(address: str, port: int) -> bool:
 
 
 def place_image(folder: Path) -> None:
-    """Put the image's archive where the agent loads images from; the same bytes every time."""
+    """Build the demo's image archive in `folder`, from which the agent loads images.
+
+    The archive is reproducible, so it has the same bytes every time.
+    """
     from edgekube.runtime.image_archive import write_archive  # noqa: PLC0415 - only the demo builds images
 
     busybox = shutil.which("busybox") or "/bin/busybox"
     if not Path(busybox).exists():
-        raise UpError("busybox is missing; apt-get install busybox-static")
+        raise UpError("busybox is missing. Install it with: apt-get install busybox-static")
     applets = APPLETS.split()
     folder.mkdir(parents=True, exist_ok=True)
     write_archive(
@@ -145,36 +160,43 @@ def place_image(folder: Path) -> None:
 
 
 def apply(api: Api, collection: str, manifest: dict[str, Any]) -> None:
-    """Create or update an object with server-side apply. `collection` is the URL path of its resource."""
+    """Create or update an object with server-side apply.
+
+    Args:
+        api: The API client.
+        collection: The URL path of the object's resource, such as `/api/v1/namespaces/default/services`.
+        manifest: The object to apply.
+    """
     path = f"{collection}/{manifest['metadata']['name']}?fieldManager=edgekube-demo&force=true"
     api.json("PATCH", path, manifest, content_type="application/apply-patch+yaml")
 
 
-def wait(api: Api, say: Say) -> None:
-    """Wait until both replicas are ready."""
-    deadline = time.monotonic() + READY
-    said = -1
+def wait(api: Api, report: ProgressReporter) -> None:
+    """Wait until both replicas of the demo's Deployment are ready."""
+    deadline = time.monotonic() + READY_TIMEOUT_SECONDS
+    reported = -1
     while time.monotonic() < deadline:
         ready = (
             api.json("GET", f"/apis/apps/v1/namespaces/default/deployments/{NAME}")
             .get("status", {})
             .get("readyReplicas", 0)
         )
-        if ready != said:
-            say(f"Deployment {NAME}: {ready}/2 Ready")
-            said = ready
+        if ready != reported:
+            report(f"Deployment {NAME}: {ready}/2 Ready")
+            reported = ready
         if ready == 2:
             return
         time.sleep(0.1)
     raise UpError(
-        f"Deployment {NAME} is not ready after {READY:.0f} seconds. To see why, run: edgekube status"
+        f"Deployment {NAME} is not ready after {READY_TIMEOUT_SECONDS:.0f} seconds. "
+        "To see why, run: edgekube status"
     )
 
 
 def _fetch(url: str, enter: Enter) -> str:
-    """Return the page at a URL, retrying while the Service's endpoints reach the node. Raises UpError."""
+    """Fetch a page, retrying until the node has the Service's endpoints. Raise UpError on timeout."""
     command = enter([sys.executable, "-I", "-c", _FETCH, url])
-    deadline = time.monotonic() + READY
+    deadline = time.monotonic() + READY_TIMEOUT_SECONDS
     while True:
         result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed command
         if result.returncode == 0:

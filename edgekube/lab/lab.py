@@ -1,4 +1,4 @@
-"""The lab: start, break and stop it."""
+"""Start and stop a lab, and inject faults such as power cuts and packet loss."""
 
 import filecmp
 import shutil
@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from edgekube.client import kubeconfig
-from edgekube.config.node_options import SHARED_DISK
+from edgekube.config.node_options import SHARED_DISK_FLAGS
 from edgekube.config.options import family_flags
 from edgekube.config.paths import SERVERS_PATH, ServerPaths
 from edgekube.lab import link_setup
 from edgekube.lab.machine_links import SWITCH, MachineLinks
-from edgekube.lab.machines import AT_ONCE, Machines
+from edgekube.lab.machines import MAX_PARALLEL, Machines
 from edgekube.lab.state import MachineState, StateFile
 from edgekube.lab.topology import NODE_INTERFACE, LabError, LabOptions, Role, virtual_ip
 from edgekube.lib.filesystem.files import write_atomic
@@ -24,32 +24,42 @@ from edgekube.machine.up import Api, listen, wait_for
 
 PROGRAM = (sys.executable, "-m", "edgekube.cli.main")
 SERVER_TOKEN = "server-token"  # noqa: S105 - a file's name
-JOIN_SECONDS = 120.0
+JOIN_TIMEOUT_SECONDS = 120.0
 IDLE = (("idle", ("sleep", "infinity")),)
 
 
 class Lab:
-    """A server, nodes and clients on LANs; `up` and `down` are idempotent and work from any process."""
+    """A simulated cluster of servers, nodes and client machines on one or more LANs.
+
+    The server machines are named `master`, `master2` and so on. `up` and `down` are idempotent and can be
+    called from any process.
+    """
 
     def __init__(self, options: LabOptions) -> None:
         self.options = options
         self._machines = Machines(options)
-        self._cables = MachineLinks(self._machines)
-        self.places = self._machines.places
+        self._links = MachineLinks(self._machines)
+        self.topology = self._machines.topology
         self.programs: dict[str, Sequence[str]] = {}
-        """By machine: what this object starts there in place of this edgekube, such as another version."""
+        """Commands to run instead of the current edgekube, keyed by machine name.
+
+        This allows a machine to run another version.
+        """
 
     @classmethod
     def find(cls, directory: Path) -> "Lab":
-        """Return the lab that is in `directory`; raises LabError."""
+        """Return the existing lab in `directory`. Raise LabError if there is none."""
         state = StateFile(directory).read()
         if state is None:
-            raise LabError(f"no lab in {directory}; start one: sudo edgekube lab up")
+            raise LabError(f"no lab in {directory}. To start a simulated cluster, run: sudo edgekube lab up")
         return cls(state.options(directory))
 
     @classmethod
-    def remains(cls, directory: Path, name: str) -> "Lab":
-        """Return what is left in `directory` of a lab of which no state says anything: good for `down` alone."""
+    def from_leftovers(cls, directory: Path, name: str) -> "Lab":
+        """Reconstruct a lab from its directories when its state file is missing.
+
+        The result is suitable only for calling `down`.
+        """
         nodes, lans, more, sites = (
             len(list(directory.glob(f"{role}[0-9]*")))
             for role in (Role.NODE, Role.CLIENT, Role.MASTER, Role.NAT)
@@ -67,7 +77,7 @@ class Lab:
 
     @staticmethod
     def check_port(directory: Path, port: int) -> None:
-        """Raise UpError if the lab's master is still to be started and its port is taken; nothing has changed then."""
+        """Raise UpError if the API port is in use although none of the lab's servers is running."""
         state = StateFile(directory).read()
         masters = (
             [each.handle for name, each in state.machines.items() if name.startswith(Role.MASTER)]
@@ -79,71 +89,74 @@ class Lab:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The nodes."""
-        return tuple(place.name for place in self.places.values() if place.role is Role.NODE)
+        """The names of the lab's nodes."""
+        return tuple(spec.name for spec in self.topology.values() if spec.role is Role.NODE)
 
     @property
     def masters(self) -> tuple[str, ...]:
-        """The servers."""
-        return tuple(place.name for place in self.places.values() if place.role is Role.MASTER)
+        """The names of the lab's server machines."""
+        return tuple(spec.name for spec in self.topology.values() if spec.role is Role.MASTER)
 
     @property
     def clients(self) -> tuple[str, ...]:
-        """The machines outside the cluster, one on each LAN."""
-        return tuple(place.name for place in self.places.values() if place.role is Role.CLIENT)
+        """The names of the client machines, which are not part of the cluster. Each LAN has one."""
+        return tuple(spec.name for spec in self.topology.values() if spec.role is Role.CLIENT)
 
     @property
     def node_lan_client(self) -> str:
         """The client machine on the LAN of the first node."""
-        return self.clients[self.places[self.names[0]].cables[0].lan]
+        return self.clients[self.topology[self.names[0]].cables[0].lan]
 
     @property
     def server_paths(self) -> ServerPaths:
-        """The master's files."""
+        """The paths of the first server's files."""
         return self.paths_of("master")
 
     def paths_of(self, master: str) -> ServerPaths:
-        """Return the files of one of the masters."""
+        """Return the paths of the named server's files."""
         return ServerPaths(self._machines.folder(master) / "server")
 
     @property
     def state_path(self) -> Path:
-        """The file by which other processes find the lab."""
+        """The state file through which other processes find the lab."""
         return self._machines.file.path
 
     def address(self, machine: str) -> str:
-        """Return a machine's address on its (first) LAN."""
-        return self._machines.place(machine).address
+        """Return a machine's primary IP address on its first LAN."""
+        return self._machines.spec(machine).address
 
     def up(self) -> None:
-        """Start what does not run and wait until all nodes are Ready."""
+        """Start all machines that are not running, and wait until all nodes are Ready."""
         self.check_port(self.options.directory, self.options.port)
         joining = [name for name in self.masters[1:] if not self.paths_of(name).member.exists()]
-        self.start([name for name in self.places if name not in (SWITCH, *self.names, *joining)])
-        # Nodes that try to join before there is a master only take its processor time.
-        wait_for(self.server_paths.kubeconfig.exists, "the master writes its kubeconfig")
+        self.start([name for name in self.topology if name not in (SWITCH, *self.names, *joining)])
+        # Start the nodes later, because their attempts to join would take CPU time from the starting server.
+        wait_for(self.server_paths.kubeconfig.exists, "the server writes its kubeconfig")
         if joining:
-            self._join_masters(joining)
+            self._join_servers(joining)
         for node in self.names:
-            self._place_images(self._machines.folder(node) / "agent" / "images")
+            self._copy_images(self._machines.folder(node) / "agent" / "images")
         self.start(self.names)
         self.wait_ready(self.names)
 
     def start(self, machines: Sequence[str]) -> None:
-        """Start these machines, and first the switch, where they do not run."""
-        self._machines.begin()
+        """Start the switch and then the named machines. Machines that are running are skipped."""
+        self._machines.create_state()
         self._start(SWITCH)
-        with ThreadPoolExecutor(AT_ONCE) as pool:
+        with ThreadPoolExecutor(MAX_PARALLEL) as pool:
             list(pool.map(self._start, machines))
 
     def down(self, *, keep: bool = True) -> None:
-        """End everything, also what a start left that never finished; the machines' files stay if `keep`."""
-        self._machines.end_all()
-        self._machines.forget(keep=keep)
+        """Stop all machines, including any that an interrupted start left behind.
 
-    def start_master(self, name: str = "master") -> None:
-        """Start the master's machine; raises UpError when the port is taken."""
-        master = self.places[name].address
+        The machines' files are deleted unless `keep` is True.
+        """
+        self._machines.kill_all()
+        self._machines.delete_state(keep=keep)
+
+    def start_server(self, name: str = "master") -> None:
+        """Start a server machine. Raise UpError if the API port is in use."""
+        master = self.topology[name].address
         with listen(self.options.port, is_shared=self.options.masters > 1) as listener:
             server: tuple[str, ...] = (
                 *self.programs.get(name, PROGRAM),
@@ -175,11 +188,11 @@ class Lab:
         self.plug(name)
 
     def start_node(self, node: str, *, plugged: bool = True) -> None:
-        """Start a node's machine (again, after a power cut); without its cable if not `plugged`."""
+        """Start or restart a node's machine. If `plugged` is False, it has no network cable."""
         folder = self._machines.folder(node)
         # Only a new disk gets the images here, so that a removed image does not come back after a power cut.
         if not (folder / "agent" / "images").exists():
-            self._place_images(folder / "agent" / "images")
+            self._copy_images(folder / "agent" / "images")
         master = self.masters[self.names.index(node) % len(self.masters) if self.options.cells else 0]
         agent: tuple[str, ...] = (
             *self.programs.get(node, PROGRAM),
@@ -187,7 +200,7 @@ class Lab:
             "--data-dir",
             str(folder / "agent"),
             "--server",
-            f"https://{url_host(self.places[master].address)}:6443",
+            f"https://{url_host(self.topology[master].address)}:6443",
             "--await-token-file",
             "--token-file",
             str(self.server_paths.node_token),
@@ -197,7 +210,7 @@ class Lab:
             NODE_INTERFACE,
             "--cgroup-root",
             self._machines.cgroup(node),
-            *SHARED_DISK,
+            *SHARED_DISK_FLAGS,
             *self.options.agent_flags,
         )
         if self.options.online:
@@ -208,7 +221,7 @@ class Lab:
                 *PROGRAM,
                 "ingress",
                 f"--kubeconfig={self.server_paths.kubeconfig}",
-                f"--server=https://{url_host(self.places[master].address)}:6443",
+                f"--server=https://{url_host(self.topology[master].address)}:6443",
                 f"--address={self.options.publish_address}",
             )
             children.append(("ingress", ingress))
@@ -217,33 +230,36 @@ class Lab:
             self.plug(node)
 
     def plug(self, machine: str) -> None:
-        """Put a machine's cable in, as good or bad as it was before."""
-        self._cables.plug(machine)
+        """Connect a machine's network cable. Any loss or latency that was set earlier still applies."""
+        self._links.plug(machine)
 
     def cut_power(self, machine: str) -> None:
-        """End a machine at once."""
+        """Simulate a power cut by killing a machine immediately."""
         if machine == SWITCH:
-            raise LabError("all cables end in the switch; take links down instead")
+            raise LabError(
+                "the simulated switch cannot be powered off, because all machines are connected "
+                "to it. Take the network links of individual machines down instead"
+            )
         self._machines.cut_power(machine)
 
     def power(self, machine: str, state: str) -> None:
-        """Set a machine's power `on` or `off`; harmless when it is so already."""
+        """Turn a machine `on` or `off`. Do nothing if it is already in that state."""
         if state == "off":
             self.cut_power(machine)
         else:
             self._start(machine)
 
     def link(self, machine: str, state: str) -> None:
-        """Set a machine's port on the LAN `up` or `down`."""
-        self._cables.set_link(machine, state)
+        """Set the switch port of a machine `up` or `down`."""
+        self._links.set_link(machine, state)
 
     def loss(self, machine: str, percent: float) -> None:
-        """Let a machine's cable lose so many percent of the frames, in each direction."""
-        self._cables.set_loss(machine, percent)
+        """Drop this percentage of the frames on a machine's link, in each direction."""
+        self._links.set_loss(machine, percent)
 
     def latency(self, machine: str, milliseconds: float) -> None:
-        """Let every frame on a machine's cable take so much longer, in each direction."""
-        self._cables.set_latency(machine, milliseconds)
+        """Delay every frame on a machine's link by this many milliseconds, in each direction."""
+        self._links.set_latency(machine, milliseconds)
 
     def command(self, machine: str, command: Sequence[str]) -> list[str]:
         """Return the command line that runs `command` on a machine of the lab."""
@@ -252,39 +268,45 @@ class Lab:
     def run(
         self, machine: str, command: Sequence[str], *, timeout: float = 60
     ) -> "subprocess.CompletedProcess[str]":
-        """Run a command on a machine of the lab and return what it said; `timeout` in seconds."""
+        """Run a command on a machine of the lab, and capture its output.
+
+        Args:
+            machine: The name of the machine.
+            command: The program and its arguments.
+            timeout: The time limit in seconds.
+        """
         line = self.command(machine, command)
         return subprocess.run(line, capture_output=True, text=True, check=False, timeout=timeout)  # noqa: S603 - ours
 
     def api(self) -> Api:
-        """Return a client of the master."""
+        """Return a client for the lab's API server."""
         return Api(kubeconfig.load((self.server_paths.kubeconfig,)))
 
     def ready(self, node: str) -> bool:
-        """Tell whether the master calls a node Ready; False when there is no master to ask."""
+        """Return True if the node is Ready. Return False if it is not, or if no server responds."""
         return self.server_paths.kubeconfig.exists() and self.api().node_ready(node)
 
     def wait_ready(self, nodes: Sequence[str]) -> None:
         """Wait until these nodes are Ready."""
-        wait_for(self.server_paths.kubeconfig.exists, "the master writes its kubeconfig")
+        wait_for(self.server_paths.kubeconfig.exists, "the server writes its kubeconfig")
         api = self.api()
         for node in nodes:
             wait_for(lambda name=node: api.node_ready(name), f"node {node} is Ready")  # type: ignore[misc]
 
     def running(self, machine: str) -> bool:
-        """Tell whether a machine has power."""
+        """Return True if a machine is powered on."""
         return self._machines.running(machine)
 
     def machine(self, machine: str) -> MachineState:
-        """Return what is known of a machine; raises LabError when the lab is not up."""
-        return self._machines.state().machines[self._machines.place(machine).name]
+        """Return the recorded state of a machine. Raise LabError if the lab is not running."""
+        return self._machines.state().machines[self._machines.spec(machine).name]
 
     def _start(self, machine: str) -> None:
         if self.running(machine):
             return
-        role = self._machines.place(machine).role
+        role = self._machines.spec(machine).role
         if role is Role.MASTER:
-            self.start_master(machine)
+            self.start_server(machine)
         elif role is Role.NODE:
             self.start_node(machine)
         elif role is Role.SWITCH:
@@ -301,7 +323,7 @@ class Lab:
                 link_setup.masquerade(self._machines.pid(machine))
 
     def _host_children(self, machine: str) -> Sequence[tuple[str, Sequence[str]]]:
-        """Return the port publisher for the client on the first node's LAN, which connects to the nodes from there."""
+        """Return the port publisher if `machine` is the client on the first node's LAN."""
         if machine != self.node_lan_client or not self.options.publish_address:
             return ()
         server = virtual_ip(self.options) if self.options.masters > 1 else self.address("master")
@@ -311,6 +333,7 @@ class Lab:
         return (publisher,)
 
     def _member_flags(self, master: str) -> tuple[str, ...]:
+        """Return the flags with which a server creates or joins a multi-server control plane."""
         if self.options.masters == 1:
             return ()
         address = virtual_ip(self.options)
@@ -319,20 +342,22 @@ class Lab:
             return "--cluster-init", "--virtual-ip", address, *(("--cells",) if self.options.cells else ())
         return "--server", f"https://{url_host(address)}:6443", "--token-file", str(token)
 
-    def _join_masters(self, masters: Sequence[str]) -> None:
+    def _join_servers(self, masters: Sequence[str]) -> None:
         api = self.api()
-        wait_for(api.ready, "the first master is ready")
-        token = api.json("POST", f"{SERVERS_PATH}/tokens", {"seconds": 0, "description": "the lab's"})
+        wait_for(api.ready, "the first server is ready")
+        token = api.json(
+            "POST", f"{SERVERS_PATH}/tokens", {"seconds": 0, "description": "created by the lab"}
+        )
         write_atomic(self._machines.folder("master") / SERVER_TOKEN, f"{token}\n".encode())
         self.start(masters)
         for name in masters:
             wait_for(
                 (self.paths_of(name).broker / "mosquitto.conf").exists,
                 f"{name} has joined",
-                patience=JOIN_SECONDS,
+                patience=JOIN_TIMEOUT_SECONDS,
             )
 
-    def _place_images(self, folder: Path) -> None:
+    def _copy_images(self, folder: Path) -> None:
         """Copy the lab's image archives to a node, unless it has the same files already."""
         for image in self.options.images:
             folder.mkdir(parents=True, exist_ok=True)

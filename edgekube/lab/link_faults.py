@@ -1,8 +1,7 @@
-"""
-Link faults: loss and latency.
+"""Simulate packet loss and latency on the lab's links.
 
-By netem (tc-netem(8)) where the kernel has it. Else loss is an nftables rule in the switch, and
-latency a small process that takes the cable's place and hands frames on later.
+If the kernel has netem (see tc-netem(8)), it provides both. Otherwise, an nftables rule in the switch drops
+frames, and a small relay process in the middle of the link delays them.
 """
 
 import os
@@ -20,24 +19,24 @@ from edgekube.lab.state import MachineState
 from edgekube.lab.topology import LabError, LinkPair, bridge
 from edgekube.machine import sandbox
 
-STEPS = 100_000
-"""Loss is rounded to a thousandth of a percent."""
-QUEUE = 20_000
-"""Frames netem holds."""
-LONGEST = 60_000.0
+LOSS_STEPS = 100_000
+"""The resolution of the nftables loss rule, which is a thousandth of a percent."""
+NETEM_QUEUE_FRAMES = 20_000
+"""The maximum number of frames in netem's queue."""
+MAX_LATENCY_MS = 60_000.0
 TABLE = "table bridge lab_loss"
 
 
 def check(state: MachineState) -> None:
-    """Raise LabError when no cable can be like that."""
+    """Raise LabError if the loss or the latency is out of range."""
     if not 0 <= state.loss <= 100:
-        raise LabError(f"loss is 0 to 100 percent, not {state.loss:g}")
-    if not 0 <= state.latency <= LONGEST:
-        raise LabError(f"latency is 0 to {LONGEST:g} milliseconds, not {state.latency:g}")
+        raise LabError(f"packet loss must be from 0 to 100 percent, got {state.loss:g}")
+    if not 0 <= state.latency <= MAX_LATENCY_MS:
+        raise LabError(f"latency must be from 0 to {MAX_LATENCY_MS:g} milliseconds, got {state.latency:g}")
 
 
 def has_netem(switch: int) -> bool:
-    """Tell whether the kernel has netem, by trying it on the switch's loopback."""
+    """Return True if the kernel supports netem. `switch` is the PID of the switch's supervisor."""
     if shutil.which("tc") is None:
         return False
     try:
@@ -49,22 +48,35 @@ def has_netem(switch: int) -> bool:
 
 
 def netem_line(interface: str, state: MachineState) -> str:
-    """Return the line for tc -batch."""
+    """Return the `tc -batch` command that applies the loss and latency to an interface."""
     if not state.loss and not state.latency:
         return f"qdisc replace dev {interface} root noqueue"
-    return f"qdisc replace dev {interface} root netem limit {QUEUE} delay {state.latency:g}ms loss {state.loss:g}%"
+    return (
+        f"qdisc replace dev {interface} root netem limit {NETEM_QUEUE_FRAMES} "
+        f"delay {state.latency:g}ms loss {state.loss:g}%"
+    )
 
 
 def apply_netem(switch: int, machine: int, cable: LinkPair, state: MachineState) -> None:
-    """Make a cable as `state` says, in each direction at the end where frames enter it."""
+    """Apply the loss and latency to both ends of a link with netem.
+
+    Args:
+        switch: The PID of the switch's supervisor.
+        machine: The PID of the machine's supervisor.
+        cable: The link between the two.
+        state: The machine's state, which holds the loss and latency.
+    """
     for pid, interface in ((switch, cable.port), (machine, cable.interface)):
         run_in(pid, ("tc", "-batch", "-"), netem_line(interface, state) + "\n")
 
 
 def loss_rules(losses: Mapping[str, float]) -> str:
-    """Return the nft(8) script that makes ports lose so many percent of the frames each way, and no others any."""
+    """Return the nft(8) script that drops frames on switch ports, in both directions.
+
+    `losses` maps each port to its loss in percent. The script replaces all earlier loss rules.
+    """
     rules = [
-        f"  {side} {{ {port}, {_far(port)} }}{_sometimes(percent)} drop"
+        f"  {side} {{ {port}, {_far(port)} }}{_random_match(percent)} drop"
         for port, percent in sorted(losses.items())
         if percent
         for side in ("iifname", "oifname")
@@ -73,20 +85,32 @@ def loss_rules(losses: Mapping[str, float]) -> str:
     return "\n".join([TABLE, f"delete {TABLE}", f"{TABLE} {{", *chain, "}", ""])
 
 
-def _sometimes(percent: float) -> str:
-    # nft refuses a comparison that always holds.
-    return f" numgen random mod {STEPS} < {round(percent * STEPS / 100)}" if percent < 100 else ""
+def _random_match(percent: float) -> str:
+    """Return the nft expression that matches this percentage of frames at random."""
+    # nft rejects a comparison that is always true.
+    return f" numgen random mod {LOSS_STEPS} < {round(percent * LOSS_STEPS / 100)}" if percent < 100 else ""
 
 
 def apply_losses(switch: int, losses: Mapping[str, float]) -> None:
-    """Make the ports lose frames; raises LabError."""
+    """Apply the loss percentage of each switch port with nftables. Raise LabError on failure."""
     if shutil.which("nft") is None:
-        raise LabError("this kernel has no netem, so loss needs nft: apt-get install nftables")
+        raise LabError(
+            "this kernel lacks netem, so simulating packet loss requires nft. Run: apt-get install nftables"
+        )
     run_in(switch, ("nft", "-f", "-"), loss_rules(losses))
 
 
 def start_relay(switch: int, cable: LinkPair, milliseconds: float) -> int:
-    """Let a process delay what the cable carries; returns its pid."""
+    """Insert a relay process that delays the frames on a link, and return its PID.
+
+    Args:
+        switch: The PID of the switch's supervisor.
+        cable: The link to delay.
+        milliseconds: The delay in each direction.
+
+    Raises:
+        LabError: The relay could not be started.
+    """
     near = _near(cable.port)
     far = _far(cable.port)
     batch(switch, [f"link add {near} type veth peer name {far}", f"link set {near} up"])
@@ -105,12 +129,12 @@ def start_relay(switch: int, cable: LinkPair, milliseconds: float) -> int:
         near,
         f"{milliseconds:g}",
     ]
-    with tempfile.TemporaryFile() as said:
+    with tempfile.TemporaryFile() as stderr:
         launcher = subprocess.Popen(  # noqa: S603 - our own program
             command,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
-            stderr=said,
+            stderr=stderr,
             start_new_session=True,
             cwd="/",
         )
@@ -120,16 +144,24 @@ def start_relay(switch: int, cable: LinkPair, milliseconds: float) -> int:
         if output is not None:
             output.close()
         if not ready:
-            said.seek(0)
-            raise LabError(f"frames cannot be delayed here: {said.read().decode(errors='replace')[-300:]}")
-    # It is to outlive us: the Popen object must not complain when it goes.
+            stderr.seek(0)
+            raise LabError(
+                f"cannot start the relay that delays frames: {stderr.read().decode(errors='replace')[-300:]}"
+            )
+    # The process keeps running after this one exits. Prevent the ResourceWarning from Popen.
     launcher.returncode = 0
     batch(switch, [f"link set {cable.port} nomaster", f"link set {far} master {bridge(cable.lan)} up"])
     return pid
 
 
 def stop_relay(switch: int, cable: LinkPair, pid: int) -> None:
-    """End the delaying process and connect the cable's port itself again, if it is there."""
+    """Kill a link's relay process, and attach the link's port directly to its bridge again.
+
+    Args:
+        switch: The PID of the switch's supervisor.
+        cable: The link. It is not an error if its port no longer exists.
+        pid: The PID of the relay process.
+    """
     if _is_relay(pid):
         os.kill(pid, signal.SIGKILL)
     script = (
@@ -147,8 +179,10 @@ def _is_relay(pid: int) -> bool:
 
 
 def _near(port: str) -> str:
+    """Return the name of the veth end that the relay of this port uses."""
     return f"q{port[1:]}"
 
 
 def _far(port: str) -> str:
+    """Return the name of the veth end that replaces this port on the bridge while it is relayed."""
     return f"r{port[1:]}"

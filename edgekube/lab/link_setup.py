@@ -1,4 +1,4 @@
-"""Creates bridges, veth pairs, addresses and routes by ip(8) batches."""
+"""Create the lab's bridges, veth pairs, addresses and routes with `ip -batch`."""
 
 import subprocess
 import time
@@ -7,14 +7,24 @@ from collections.abc import Sequence
 from edgekube.lab.topology import LabError, LabMachine, LinkPair, bridge
 
 ATTEMPTS = 40
-"""After a power cut the kernel takes a moment to take the old cable away."""
+"""The number of attempts to create a veth pair.
+
+After a power cut, the kernel needs a moment to remove the old one.
+"""
 
 
 def run_in(pid: int, command: Sequence[str], text: str = "") -> str:
-    """
-    Run `command` in the network namespace of `pid`, `text` its input; returns its output.
+    """Run a command in the network namespace of a process, and return its output.
 
-    Only this namespace is entered, so that pids and files mean what they mean here. Raises LabError.
+    Only the network namespace is entered, so PIDs and file paths are those of the host.
+
+    Args:
+        pid: The process whose network namespace is entered.
+        command: The program and its arguments.
+        text: The command's standard input.
+
+    Raises:
+        LabError: The command failed.
     """
     line = ["nsenter", "-t", str(pid), "-n", *command]
     result = subprocess.run(line, input=text, capture_output=True, text=True, check=False)  # noqa: S603 - our own
@@ -24,12 +34,12 @@ def run_in(pid: int, command: Sequence[str], text: str = "") -> str:
 
 
 def batch(pid: int, lines: Sequence[str]) -> None:
-    """Run lines of ip(8) in the network namespace of `pid`; the first that fails ends it with LabError."""
+    """Run ip(8) commands in the network namespace of `pid`. Raise LabError at the first failure."""
     run_in(pid, ("ip", "-batch", "-"), "".join(f"{line}\n" for line in lines))
 
 
 def bridges(lans: int) -> list[str]:
-    """Return the lines that make the switch's bridges."""
+    """Return the ip(8) commands that create one bridge per LAN in the switch."""
     lines: list[str] = []
     for lan in range(lans):
         lines += [f"link add {bridge(lan)} type bridge", f"link set {bridge(lan)} up"]
@@ -37,7 +47,7 @@ def bridges(lans: int) -> list[str]:
 
 
 def port(cable: LinkPair, pid: int) -> list[str]:
-    """Return the switch's lines for a cable to the machine whose first process is `pid`."""
+    """Return the ip(8) commands that link the switch to the machine with the supervisor `pid`."""
     end = f"name {cable.interface} address {cable.mac} netns {pid}"
     return [
         f"link add {cable.port} type veth peer {end}",
@@ -45,22 +55,32 @@ def port(cable: LinkPair, pid: int) -> list[str]:
     ]
 
 
-def inside(place: LabMachine) -> list[str]:
-    """Return the machine's own lines."""
+def machine_commands(spec: LabMachine) -> list[str]:
+    """Return the ip(8) commands that configure a machine's interfaces and routes."""
     lines: list[str] = []
-    for cable in place.cables:
+    for cable in spec.cables:
         if cable.address:
             lines.append(f"address add {cable.address}/24 dev {cable.interface}")
         lines.append(f"link set {cable.interface} up")
         if cable.address6:
-            # There is nobody to have the same one; a tentative address could not be bound yet.
+            # Skip duplicate address detection. No conflict is possible, and a tentative address cannot be
+            # bound.
             lines.append(f"address add {cable.address6}/64 dev {cable.interface} nodad")
-    return lines + [f"route add {network} via {router}" for network, router in place.routes]
+    return lines + [f"route add {network} via {router}" for network, router in spec.routes]
 
 
-def plug(switch: int, machine: int, place: LabMachine) -> None:
-    """Put all cables of a machine in; `switch` and `machine` are first processes' pids. Raises LabError."""
-    for cable in place.cables:
+def plug(switch: int, machine: int, spec: LabMachine) -> None:
+    """Create all links of a machine, and configure its addresses and routes.
+
+    Args:
+        switch: The PID of the switch's supervisor.
+        machine: The PID of the machine's supervisor.
+        spec: The machine's links and routes.
+
+    Raises:
+        LabError: A link could not be created.
+    """
+    for cable in spec.cables:
         for attempt in range(ATTEMPTS):
             try:
                 run_in(switch, ("sh", "-c", f"ip link delete {cable.port} 2>/dev/null; true"))
@@ -71,7 +91,7 @@ def plug(switch: int, machine: int, place: LabMachine) -> None:
                 time.sleep(0.05)
             else:
                 break
-    batch(machine, inside(place))
+    batch(machine, machine_commands(spec))
 
 
 FORWARD = """
@@ -80,11 +100,15 @@ echo 1 > ip_forward
 for folder in conf/*; do echo 1 > $folder/rp_filter; done
 echo 1 > /proc/sys/net/ipv6/conf/all/forwarding
 """
-"""Only what comes from and goes to a LAN is forwarded: there is no default route, and rp_filter is strict (RFC 3704)."""
+"""The script that enables forwarding.
+
+Only traffic between the lab's LANs is forwarded, because there is no default route and rp_filter is strict
+(RFC 3704).
+"""
 
 
 def forward(router: int) -> None:
-    """Make the router route."""
+    """Enable IP forwarding in the machine whose supervisor has the PID `router`."""
     run_in(router, ("sh", "-ec", FORWARD))
 
 
@@ -94,10 +118,10 @@ table inet nat {
     chain arriving { type filter hook forward priority 0; iifname wan ct state new drop; }
 }
 """
-"""The strictest kind: another port for each destination."""
+"""The rules for symmetric NAT, the strictest kind. Each destination gets a different source port."""
 
 
 def masquerade(router: int) -> None:
-    """Make a site's router route, and hide its LAN."""
+    """Enable forwarding and NAT in the site router whose supervisor has the PID `router`."""
     run_in(router, ("nft", "-f", "-"), NAT)
     forward(router)

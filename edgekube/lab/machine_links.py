@@ -1,4 +1,7 @@
-"""Links between the lab's machines and its switch, with their faults, which survive power cuts."""
+"""Manage the links between the lab's machines and its switch.
+
+The faults that are set on a link, such as loss and latency, persist across simulated power cuts.
+"""
 
 import contextlib
 from collections.abc import Iterator
@@ -12,41 +15,44 @@ SWITCH = "switch"
 
 
 class MachineLinks:
-    """The links of all machines."""
+    """Connects the lab's machines to the switch, and applies faults to their links."""
 
     def __init__(self, machines: Machines) -> None:
         self._machines = machines
         self._netem: bool | None = None
 
     def plug(self, name: str) -> None:
-        """Put a machine's cables in, as good or bad as they were before."""
-        place = self._machines.place(name)
-        link_setup.plug(self._machines.pid(SWITCH), self._machines.pid(name), place)
+        """Connect a machine's links, and reapply any faults that were set earlier."""
+        spec = self._machines.spec(name)
+        link_setup.plug(self._machines.pid(SWITCH), self._machines.pid(name), spec)
         with self._machines.file.edit(name) as state:
             state.plugged = True
             if state.loss or state.latency or state.relay or state.link != "up":
-                self._apply(name, place.cables[0], state)
+                self._apply(name, spec.cables[0], state)
 
     def set_link(self, name: str, link: str) -> None:
-        """Set the machine's port at the switch `up` or `down`."""
-        with self._changed(name) as state:
+        """Set the switch port of a machine `up` or `down`."""
+        with self._edit_link(name) as state:
             state.link = link
 
     def set_loss(self, name: str, percent: float) -> None:
-        """Let the cable lose so many percent of the frames, in each direction."""
-        with self._changed(name) as state:
+        """Drop this percentage of the frames on a machine's link, in each direction."""
+        with self._edit_link(name) as state:
             state.loss = percent
 
     def set_latency(self, name: str, milliseconds: float) -> None:
-        """Let every frame take so much longer, in each direction."""
-        with self._changed(name) as state:
+        """Delay every frame on a machine's link by this many milliseconds, in each direction."""
+        with self._edit_link(name) as state:
             state.latency = milliseconds
 
     @contextlib.contextmanager
-    def _changed(self, name: str) -> Iterator[MachineState]:
-        cables = self._machines.place(name).cables
+    def _edit_link(self, name: str) -> Iterator[MachineState]:
+        """Yield a machine's state for editing, and then validate and apply its link faults."""
+        cables = self._machines.spec(name).cables
         if len(cables) != 1:
-            raise LabError(f"{name} has not one cable but {len(cables)}: choose a machine at its end")
+            raise LabError(
+                f"{name} has {len(cables)} simulated network cables. Choose a machine that has exactly one"
+            )
         with self._machines.file.edit(name) as state:
             yield state
             link_faults.check(state)
@@ -60,16 +66,16 @@ class MachineLinks:
         if self._netem:
             link_faults.apply_netem(switch, self._machines.pid(name), cable, state)
         else:
-            self._lose(switch, name, state.loss)
+            self._apply_loss(switch, name, state.loss)
             if state.relay:
                 link_faults.stop_relay(switch, cable, state.relay)
             state.relay = link_faults.start_relay(switch, cable, state.latency) if state.latency else 0
         link_setup.batch(switch, [f"link set {cable.port} {state.link}"])
 
-    def _lose(self, switch: int, name: str, percent: float) -> None:
+    def _apply_loss(self, switch: int, name: str, percent: float) -> None:
         machines = self._machines.state().machines
         before = {other: machine.loss for other, machine in machines.items() if machine.loss}
         after = {other: loss for other, loss in {**before, name: percent}.items() if loss}
         if before or after:
-            ports = {self._machines.place(other).cables[0].port: loss for other, loss in after.items()}
+            ports = {self._machines.spec(other).cables[0].port: loss for other, loss in after.items()}
             link_faults.apply_losses(switch, ports)

@@ -1,4 +1,4 @@
-"""Processes of the lab's machines: started, found again by other processes, stopped."""
+"""Start, find and stop the sandboxes that act as the lab's machines."""
 
 import shlex
 import shutil
@@ -6,31 +6,36 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from edgekube.lab.state import LabState, StateFile, fresh
+from edgekube.lab.state import LabState, StateFile, initial_state
 from edgekube.lab.topology import LabError, LabMachine, LabOptions, Role, lab_machines
 from edgekube.machine import sandbox
 
-AT_ONCE = 8
-"""Machines started or ended at the same time."""
+MAX_PARALLEL = 8
+"""The maximum number of machines that are started or stopped in parallel."""
 
 
 class Machines:
-    """All machines of one lab."""
+    """Manages the sandboxes of all machines in one lab."""
 
     def __init__(self, options: LabOptions) -> None:
         self.options = options
-        self.places = lab_machines(options)
+        self.topology = lab_machines(options)
         self.file = StateFile(options.directory)
 
-    def begin(self) -> None:
-        """Note the lab before anything runs; harmless when it is there. Raises LabError if it is another."""
+    def create_state(self) -> None:
+        """Create the lab's state file unless it exists. Call this before any machine starts.
+
+        Raises:
+            LabError: The directory contains a lab with different options.
+        """
         state = self.file.read()
         if state is None:
-            self.file.write(fresh(self.options, list(self.places)))
+            self.file.write(initial_state(self.options, list(self.topology)))
         elif state.options(self.options.directory) != self.options:
             raise LabError(
-                f"{self.options.directory} has a lab with other options; "
-                f"end it: sudo edgekube lab down --directory {shlex.quote(str(self.options.directory))}"
+                f"{self.options.directory} already has a lab (simulated cluster) with other "
+                "options. To stop it, run: sudo edgekube lab down --directory "
+                f"{shlex.quote(str(self.options.directory))}"
             )
 
     def start(
@@ -41,8 +46,7 @@ class Machines:
         descriptor: int = -1,
         host_children: Sequence[tuple[str, Sequence[str]]] = (),
     ) -> None:
-        """
-        Start a machine.
+        """Start a machine.
 
         Args:
             name: The name of the machine.
@@ -56,7 +60,7 @@ class Machines:
             run_dir=self.options.directory,
             log_dir=self.options.directory / name / "logs",
             children=children,
-            online=self.options.online and self.place(name).role in {Role.MASTER, Role.NODE},
+            online=self.options.online and self.spec(name).role in {Role.MASTER, Role.NODE},
             host_children=host_children,
         )
         handle = sandbox.launch(machine, (descriptor,) if descriptor >= 0 else ())
@@ -65,7 +69,7 @@ class Machines:
             state.plugged = False
 
     def cut_power(self, name: str) -> None:
-        """End a machine at once; harmless when it does not run."""
+        """Kill a machine immediately. Do nothing if it is not running."""
         with self.file.edit(name) as state:
             handle = state.handle
             state.handle = None
@@ -73,60 +77,62 @@ class Machines:
         if handle is not None:
             sandbox.kill(handle)
 
-    def end_all(self) -> None:
-        """End every machine, also those that no file speaks of, and remove their cgroups."""
+    def kill_all(self) -> None:
+        """Kill all machines, including any that the state file does not list, and remove their cgroups."""
         try:
             state = self.file.read()
         except LabError:
             state = None
         known = state.machines.values() if state is not None else ()
-        with ThreadPoolExecutor(AT_ONCE) as pool:
+        with ThreadPoolExecutor(MAX_PARALLEL) as pool:
             list(pool.map(sandbox.kill, [machine.handle for machine in known if machine.handle is not None]))
         sandbox.kill_strays(self.options.directory)
-        for name in self.places:
+        for name in self.topology:
             sandbox.remove_cgroups(self.cgroup(name))
 
-    def forget(self, *, keep: bool) -> None:
-        """Remove the state, and the machines' disks unless `keep`."""
+    def delete_state(self, *, keep: bool) -> None:
+        """Delete the state file, and also the machines' directories unless `keep` is True."""
         for file in (self.file.path, *self.options.directory.glob(f".{self.file.path.name}.*")):
             file.unlink(missing_ok=True)
         if not keep:
-            for name in self.places:
+            for name in self.topology:
                 shutil.rmtree(self.folder(name), ignore_errors=True)
 
     def state(self) -> LabState:
-        """Return what is known; raises LabError when the lab is not up."""
+        """Return the lab's recorded state. Raise LabError if the lab is not running."""
         state = self.file.read()
         if state is None:
-            raise LabError(f"no lab in {self.options.directory}; start one: sudo edgekube lab up")
+            raise LabError(
+                f"no lab in {self.options.directory}. To start a simulated cluster, run: sudo edgekube lab up"
+            )
         return state
 
-    def place(self, name: str) -> LabMachine:
-        """Return a machine's place; raises LabError when there is none of that name."""
-        if name not in self.places:
-            raise LabError(f"no machine {name!r}; there are {', '.join(self.places)}")
-        return self.places[name]
+    def spec(self, name: str) -> LabMachine:
+        """Return a machine's role, links and routes. Raise LabError if the name is unknown."""
+        if name not in self.topology:
+            raise LabError(f"no machine {name!r}; there are {', '.join(self.topology)}")
+        return self.topology[name]
 
     def running(self, name: str) -> bool:
-        """Tell whether a machine has power."""
-        handle = self.state().machines[self.place(name).name].handle
+        """Return True if a machine is powered on."""
+        handle = self.state().machines[self.spec(name).name].handle
         return handle is not None and sandbox.alive(handle)
 
     def handle(self, name: str) -> sandbox.MachineRef:
-        """Return a running machine's handle; raises LabError when it does not run."""
-        handle = self.state().machines[self.place(name).name].handle
+        """Return the reference to a machine's sandbox. Raise LabError if it is not running."""
+        handle = self.state().machines[self.spec(name).name].handle
         if handle is None or not sandbox.alive(handle):
-            raise LabError(f"{name} has no power; sudo edgekube lab power {name} on")
+            raise LabError(f"{name} has no power. To turn it on, run: sudo edgekube lab power {name} on")
         return handle
 
     def pid(self, name: str) -> int:
-        """Return the pid of a running machine's first process, as the host sees it."""
+        """Return the host PID of a running machine's supervisor."""
         return self.handle(name).pid
 
     def folder(self, name: str) -> Path:
-        """Return a machine's disk."""
+        """Return the directory that holds a machine's files."""
         return self.options.directory / name
 
     def cgroup(self, name: str) -> str:
-        """Return the cgroup a machine's pods live below."""
+        """Return the parent cgroup of all pods on a machine."""
         return f"/{self.options.name}-{name}"

@@ -1,9 +1,10 @@
-"""
-Carries Ethernet frames between two interfaces, each a while later: `relay.py PORT PORT MILLISECONDS`.
+"""Forward Ethernet frames between two interfaces with a fixed delay.
 
-For kernels without netem. Run by path, with nothing but the standard library, so that it starts in
-milliseconds; says `ready` when it carries. PACKET_VNET_HDR hands over segmentation and checksum work
-not done yet with each frame, so big frames pass as they are (packet(7)).
+Usage: `relay.py PORT PORT MILLISECONDS`. The program prints `ready` when it starts forwarding.
+
+The lab uses it on kernels without netem. It is run by file path and imports only the standard library, so
+that it starts in milliseconds. With PACKET_VNET_HDR, each frame keeps its pending segmentation and checksum
+offloads, so large frames pass unchanged (see packet(7)).
 """
 
 import errno
@@ -17,39 +18,39 @@ ETH_P_ALL = 3
 SOL_PACKET = 263
 PACKET_VNET_HDR = 15
 PACKET_IGNORE_OUTGOING = 23
-LARGEST = 1 << 17
-MOST = 20_000
-"""Frames on their way in one direction; more are lost, as in any queue."""
+MAX_FRAME_BYTES = 1 << 17
+MAX_QUEUED_FRAMES = 20_000
+"""The maximum number of queued frames per direction. Further frames are dropped."""
 BURST = 64
 
 
 class DelayLine:
-    """One direction of a link: frames and when they are due, in seconds."""
+    """A queue that delays the frames in one direction of a link. Times are in seconds."""
 
-    def __init__(self, delay: float, most: int = MOST) -> None:
+    def __init__(self, delay: float, capacity: int = MAX_QUEUED_FRAMES) -> None:
         self._delay = delay
-        self._most = most
+        self._capacity = capacity
         self._frames: deque[tuple[float, bytes]] = deque()
 
     def put(self, frame: bytes, now: float) -> None:
-        """Take a frame in; it is lost when the line is full."""
-        if len(self._frames) < self._most:
+        """Queue a frame, or drop it if the queue is full."""
+        if len(self._frames) < self._capacity:
             self._frames.append((now + self._delay, frame))
 
     def due(self, now: float) -> list[bytes]:
-        """Take out what has travelled long enough."""
+        """Remove and return the frames whose delay has elapsed."""
         out = []
         while self._frames and self._frames[0][0] <= now:
             out.append(self._frames.popleft()[1])
         return out
 
     def next(self) -> float | None:
-        """Return when the next frame is due, or None."""
+        """Return the time at which the next frame is due, or None if the queue is empty."""
         return self._frames[0][0] if self._frames else None
 
 
 def open_port(name: str) -> socket.socket:
-    """Return a socket with all frames that come in at an interface."""
+    """Open a raw socket that receives all frames that arrive on an interface."""
     port = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
     port.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
     port.setsockopt(SOL_PACKET, PACKET_IGNORE_OUTGOING, 1)
@@ -59,14 +60,14 @@ def open_port(name: str) -> socket.socket:
 
 
 def receive(port: socket.socket, line: DelayLine) -> None:
-    """Take in what waits at a port."""
+    """Move the frames that are waiting on a socket into the delay queue."""
     for _ in range(BURST):
         try:
-            frame = port.recv(LARGEST)
+            frame = port.recv(MAX_FRAME_BYTES)
         except BlockingIOError:
             return
         except OSError as error:
-            # The link is down; it comes up again.
+            # The link is down, but it can come up again.
             if error.errno == errno.ENETDOWN:
                 return
             raise
@@ -74,7 +75,11 @@ def receive(port: socket.socket, line: DelayLine) -> None:
 
 
 def send(port: socket.socket, frames: list[bytes]) -> None:
-    """Send frames; what a port cannot take now is lost. Raises OSError when the port is gone."""
+    """Send frames, and drop any that the interface cannot accept now.
+
+    Raises:
+        OSError: The interface no longer exists.
+    """
     for frame in frames:
         try:
             port.send(frame)
@@ -84,27 +89,33 @@ def send(port: socket.socket, frames: list[bytes]) -> None:
             continue
 
 
-def carry(left: socket.socket, right: socket.socket, delay: float) -> None:
-    """Carry frames both ways until a port is gone."""
-    ways = ((left, right, DelayLine(delay)), (right, left, DelayLine(delay)))
+def forward_frames(left: socket.socket, right: socket.socket, delay: float) -> None:
+    """Forward frames in both directions until an interface disappears.
+
+    Args:
+        left: The raw socket of one interface.
+        right: The raw socket of the other interface.
+        delay: The delay in seconds.
+    """
+    directions = ((left, right, DelayLine(delay)), (right, left, DelayLine(delay)))
     while True:
-        times = [at for _, _, line in ways if (at := line.next()) is not None]
+        times = [at for _, _, line in directions if (at := line.next()) is not None]
         timeout = max(0.0, min(times) - time.monotonic()) if times else None
         ready, _, _ = select.select([left, right], [], [], timeout)
-        for source, target, line in ways:
+        for source, target, line in directions:
             if source in ready:
                 receive(source, line)
             send(target, line.due(time.monotonic()))
 
 
 def main() -> None:
-    """Run what the command line says."""
+    """Run the relay with the command-line arguments PORT PORT MILLISECONDS."""
     left, right, milliseconds = sys.argv[1:]
     ports = open_port(left), open_port(right)
     sys.stdout.write("ready\n")
     sys.stdout.flush()
     try:
-        carry(*ports, float(milliseconds) / 1000)
+        forward_frames(*ports, float(milliseconds) / 1000)
     except OSError as error:
         sys.exit(f"{left}: {error}")
 

@@ -1,4 +1,4 @@
-"""State of a running lab: a JSON file in its directory, shared by all processes."""
+"""Store the state of a running lab in a JSON file that all processes share."""
 
 import contextlib
 import fcntl
@@ -16,21 +16,21 @@ FILE = "lab.json"
 
 
 class MachineState(msgspec.Struct, omit_defaults=True):
-    """A machine's process and its link's faults."""
+    """The sandbox of one machine, and the faults on its link."""
 
     handle: MachineRef | None = None
     plugged: bool = True
     link: str = "up"
     loss: float = 0.0
-    """Percent of the frames lost, in each direction."""
+    """The percentage of frames that are dropped, in each direction."""
     latency: float = 0.0
-    """Milliseconds added to each frame, in each direction."""
+    """The delay added to each frame in each direction, in milliseconds."""
     relay: int = 0
-    """The pid of the process that delays the cable's frames; 0: there is none."""
+    """The PID of the relay process that delays the link's frames, or 0 if there is none."""
 
 
 class LabState(msgspec.Struct):
-    """The options the lab was made with, and its machines."""
+    """The options with which a lab was created, and the state of each machine."""
 
     name: str
     nodes: int
@@ -49,7 +49,7 @@ class LabState(msgspec.Struct):
     publish_address: str = ""
 
     def options(self, directory: Path) -> LabOptions:
-        """Return the options again."""
+        """Return the LabOptions with which the lab in `directory` was created."""
         return LabOptions(
             directory=directory,
             name=self.name,
@@ -69,8 +69,8 @@ class LabState(msgspec.Struct):
         )
 
 
-def fresh(options: LabOptions, names: list[str]) -> LabState:
-    """Return the state of a lab of which nothing runs yet."""
+def initial_state(options: LabOptions, names: list[str]) -> LabState:
+    """Return the initial state of a lab in which no machine is running."""
     return LabState(
         name=options.name,
         nodes=options.nodes,
@@ -91,13 +91,13 @@ def fresh(options: LabOptions, names: list[str]) -> LabState:
 
 
 class StateFile:
-    """The file; writers in any process or thread take turns (flock(2) on the directory)."""
+    """The lab's state file. Writers in all processes lock its directory with flock(2)."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / FILE
 
     def read(self) -> LabState | None:
-        """Return the state, or None when there is no lab; raises LabError on a damaged file."""
+        """Return the state, or None if there is no lab. Raise LabError if the file is damaged."""
         try:
             return msgspec.json.decode(self.path.read_bytes(), type=LabState)
         except FileNotFoundError:
@@ -106,24 +106,30 @@ class StateFile:
             raise LabError(f"{self.path}: {error}") from error
 
     def write(self, state: LabState) -> None:
-        """Replace the state."""
-        with self._turn():
+        """Replace the contents of the state file."""
+        with self._lock():
             self._write(state)
 
     @contextlib.contextmanager
     def edit(self, machine: str) -> Iterator[MachineState]:
-        """Give one machine's state to change and write it back. Raises LabError when there is no such machine."""
-        with self._turn():
+        """Lock the file, yield one machine's state for editing, and write it back.
+
+        Raises:
+            LabError: The lab or the machine does not exist.
+        """
+        with self._lock():
             state = self.read()
             if state is None:
-                raise LabError(f"no lab in {self.path.parent}; start one: sudo edgekube lab up")
+                raise LabError(
+                    f"no lab in {self.path.parent}. To start a simulated cluster, run: sudo edgekube lab up"
+                )
             if machine not in state.machines:
                 raise LabError(f"no machine {machine!r}; there are {', '.join(state.machines)}")
             yield state.machines[machine]
             self._write(state)
 
     @contextlib.contextmanager
-    def _turn(self) -> Iterator[None]:
+    def _lock(self) -> Iterator[None]:
         self.path.parent.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:

@@ -1,4 +1,4 @@
-"""Topology of a lab: machines, links and addresses, derived from its options."""
+"""Compute a lab's machines, links and addresses from its options."""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -7,66 +7,74 @@ from pathlib import Path
 from edgekube.lib.errors import EdgekubeError
 
 NETWORKS = tuple(f"10.{50 + number}.0" for number in range(4))
-"""The LANs' first three octets."""
+"""The first three octets of each LAN's IPv4 network."""
 NETWORKS6 = tuple(f"fd00:50:{number}" for number in range(4))
-"""The same of IPv6: the first three groups."""
+"""The first three groups of each LAN's IPv6 network."""
 SITE_NETWORK = "192.168.1"
+"""The first three octets of the IPv4 network that every site behind NAT uses."""
 SITE_NETWORK6 = "fd00:168:1"
-"""Of every site behind NAT."""
+"""The first three groups of the IPv6 network that every site behind NAT uses."""
 FIRST_NAT = 201
-MOST_SITES = 8
+MAX_SITES = 8
 ROUTER_HOST = 1
 FIRST_NODE = 10
 CLIENT_HOST = 250
-FIRST_MASTER = 2
+FIRST_SERVER = 2
 VIRTUAL_HOST = 9
-MOST_NODES = 100
-MOST_MASTERS = 5
+MAX_NODES = 100
+MAX_SERVERS = 5
 NODE_INTERFACE = "eth0"
 
 
 class LabError(EdgekubeError):
-    """The lab cannot do that; `str()` says why."""
+    """A lab operation failed. The message explains why."""
 
 
 class Role(StrEnum):
-    """What a machine of the lab is for."""
+    """The role of a machine in the lab."""
 
     SWITCH = "switch"
-    """All LANs' bridges; a machine without addresses."""
+    """The machine that holds the bridge of every LAN. It has no IP addresses."""
     ROUTER = "router"
     NAT = "nat"
-    """The router of a site: it lets connections out to the masters' LAN, and none in."""
+    """The NAT router of a site. It allows connections out to the servers' LAN, but none in."""
     MASTER = "master"
     NODE = "node"
     CLIENT = "client"
-    """A machine on the LAN that has nothing to do with the cluster and knows no way to pods or Services."""
+    """A machine on the LAN that is not part of the cluster and has no routes to pods or Services."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LabOptions:
-    """A lab's size and place."""
+    """The options of a lab, such as its directory and its number of machines."""
 
     directory: Path
     name: str = "lab"
     nodes: int = 3
     masters: int = 1
-    """More than one share etcd, the virtual IP, and `port`."""
+    """The number of servers. Several servers share an etcd cluster, the virtual IP and `port`."""
     cells: bool = False
     lans: int = 1
     sites: int = 0
-    """Further LANs, each behind NAT and all with the same addresses; the nodes are there."""
+    """The number of additional LANs behind NAT, which all use the same addresses.
+
+    If there are any, all nodes are placed on them.
+    """
     port: int = 16443
-    """Of the API on the host's 127.0.0.1."""
+    """The port of the API server on the host's 127.0.0.1."""
     network: str = "auto"
-    """The way to other nodes' pods: `auto`, `routes` or `vxlan`."""
+    """The routing mode for pod traffic between nodes: `auto`, `routes` or `vxlan`."""
     families: str = "IPv4"
-    """Of machines', pods' and Services' addresses: IPv4, IPv6 or both, those they are known by first."""
+    """The IP families of machines, pods and Services, separated by a comma.
+
+    The primary family comes first.
+    """
     server_flags: tuple[str, ...] = ()
+    """Additional flags for `edgekube server`."""
     agent_flags: tuple[str, ...] = ()
-    """Further flags of `edgekube server` and `edgekube agent`."""
+    """Additional flags for `edgekube agent`."""
     images: tuple[Path, ...] = ()
-    """Image archives every node has on its disk."""
+    """The image archives that are copied to every node."""
     online: bool = False
     """Whether servers and nodes can reach everything that the host can reach."""
     publish_address: str = ""
@@ -75,19 +83,22 @@ class LabOptions:
 
 @dataclass(frozen=True, slots=True)
 class LinkPair:
-    """A veth pair (veth(4)) from a machine's `interface` to the switch's `port`, in LAN number `lan` from 0."""
+    """A veth pair (see veth(4)) that connects a machine's `interface` to the switch's `port`.
+
+    `lan` is the zero-based number of the LAN.
+    """
 
     interface: str
     port: str
     lan: int
     host: int
-    """The machine's number on the LAN, of which its addresses are made."""
+    """The machine's host number on the LAN, which is the last part of its addresses."""
     families: tuple[str, ...] = ("IPv4",)
     is_behind_nat: bool = False
 
     @property
     def address(self) -> str:
-        """Its IPv4 address, "" in a lab without."""
+        """The interface's IPv4 address, or "" if the lab does not use IPv4."""
         return (
             f"{SITE_NETWORK if self.is_behind_nat else NETWORKS[self.lan]}.{self.host}"
             if "IPv4" in self.families
@@ -96,7 +107,7 @@ class LinkPair:
 
     @property
     def address6(self) -> str:
-        """Its IPv6 address, likewise."""
+        """The interface's IPv6 address, or "" if the lab does not use IPv6."""
         return (
             f"{SITE_NETWORK6 if self.is_behind_nat else NETWORKS6[self.lan]}::{self.host}"
             if "IPv6" in self.families
@@ -105,13 +116,13 @@ class LinkPair:
 
     @property
     def mac(self) -> str:
-        """The interface's address, the same after every power cut: a locally administered one (IEEE 802)."""
+        """The interface's locally administered MAC address (IEEE 802), which is stable across restarts."""
         return f"02:00:0a:{50 + self.lan:02x}:00:{self.host:02x}"
 
 
 @dataclass(frozen=True, slots=True)
 class LabMachine:
-    """A machine and its links; `routes` are pairs of a network and the router's address."""
+    """A machine and its links. Each of `routes` is a destination network and a gateway address."""
 
     name: str
     role: Role
@@ -120,12 +131,12 @@ class LabMachine:
 
     @property
     def address(self) -> str:
-        """What it is known by on its first LAN; "" for the switch."""
+        """The machine's primary IP address on its first LAN, or "" for the switch."""
         if not self.cables:
             return ""
         cable = self.cables[0]
-        own = {"IPv4": cable.address, "IPv6": cable.address6}
-        return own[cable.families[0]]
+        by_family = {"IPv4": cable.address, "IPv6": cable.address6}
+        return by_family[cable.families[0]]
 
 
 def bridge(lan: int) -> str:
@@ -134,35 +145,43 @@ def bridge(lan: int) -> str:
 
 
 def lab_machines(options: LabOptions) -> dict[str, LabMachine]:
-    """Return the lab's machines by name; nodes take turns on the LANs. Raises LabError."""
-    if not 1 <= options.nodes <= MOST_NODES:
-        raise LabError(f"a lab has 1 to {MOST_NODES} nodes, not {options.nodes}")
+    """Return the lab's machines by name. Nodes are assigned to the LANs in round-robin order.
+
+    Raises:
+        LabError: The number of nodes, LANs, servers or sites is out of range.
+    """
+    if not 1 <= options.nodes <= MAX_NODES:
+        raise LabError(f"a lab (simulated cluster) must have 1 to {MAX_NODES} nodes, got {options.nodes}")
     if not 1 <= options.lans <= len(NETWORKS):
-        raise LabError(f"a lab has 1 to {len(NETWORKS)} LANs, not {options.lans}")
-    if not 1 <= options.masters <= MOST_MASTERS:
-        raise LabError(f"a lab has 1 to {MOST_MASTERS} masters, not {options.masters}")
-    if not 0 <= options.sites <= MOST_SITES:
-        raise LabError(f"a lab has 0 to {MOST_SITES} sites, not {options.sites}")
+        raise LabError(f"a lab (simulated cluster) must have 1 to {len(NETWORKS)} LANs, got {options.lans}")
+    if not 1 <= options.masters <= MAX_SERVERS:
+        raise LabError(
+            f"a lab (simulated cluster) must have 1 to {MAX_SERVERS} servers, got {options.masters}"
+        )
+    if not 0 <= options.sites <= MAX_SITES:
+        raise LabError(
+            f"a lab (simulated cluster) must have 0 to {MAX_SITES} remote sites, got {options.sites}"
+        )
     lans = range(options.lans)
-    made = [LabMachine("switch", Role.SWITCH)]
+    machines = [LabMachine("switch", Role.SWITCH)]
     if options.lans > 1:
         ports = (_cable(f"eth{lan}", f"p-router{lan + 1}", lan, ROUTER_HOST, options) for lan in lans)
-        made.append(LabMachine("router", Role.ROUTER, tuple(ports)))
-    made.extend(
-        _host(f"master{number + 1}" if number else "master", Role.MASTER, 0, FIRST_MASTER + number, options)
+        machines.append(LabMachine("router", Role.ROUTER, tuple(ports)))
+    machines.extend(
+        _host(f"master{number + 1}" if number else "master", Role.MASTER, 0, FIRST_SERVER + number, options)
         for number in range(options.masters)
     )
-    made.extend(_nat(site, options) for site in range(options.sites))
-    made.extend(_node(number, options) for number in range(options.nodes))
-    made.extend(
+    machines.extend(_nat(site, options) for site in range(options.sites))
+    machines.extend(_node(number, options) for number in range(options.nodes))
+    machines.extend(
         _host(f"client{lan + 1}", Role.CLIENT, lan, CLIENT_HOST, options)
         for lan in range(options.lans + options.sites)
     )
-    return {place.name: place for place in made}
+    return {machine.name: machine for machine in machines}
 
 
 def virtual_ip(options: LabOptions) -> str:
-    """Return the address that moves between several masters."""
+    """Return the virtual IP address that the lab's servers share."""
     return _host("", Role.MASTER, 0, VIRTUAL_HOST, options).address
 
 
@@ -186,7 +205,8 @@ def _node(number: int, options: LabOptions) -> LabMachine:
 def _host(name: str, role: Role, lan: int, host: int, options: LabOptions) -> LabMachine:
     if lan >= options.lans:
         router = _cable("", "", lan, ROUTER_HOST, options)
-        # In an online lab, the default route leads to the host, so only the servers' LAN is behind the router.
+        # In an online lab, the default route leads to the host, so only the servers' LAN is routed through
+        # the NAT router.
         destinations = (
             (f"{NETWORKS[0]}.0/24", f"{NETWORKS6[0]}::/64") if options.online else ("default", "default")
         )

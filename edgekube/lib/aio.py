@@ -1,4 +1,4 @@
-"""Doing one thing until something else happens, or what may never end."""
+"""asyncio helpers to cancel work on an event, race tasks, restart loops and share calls."""
 
 import asyncio
 import contextlib
@@ -10,57 +10,68 @@ from typing import Any, Generic, TypeVar
 
 log = logging.getLogger(__name__)
 
-RESTART_SECONDS = 5.0
+RESTART_DELAY_SECONDS = 5.0
 T = TypeVar("T")
 Loop = Callable[[], Coroutine[Any, Any, None]]
 
 
-async def unless(event: asyncio.Event, work: Coroutine[Any, Any, T]) -> tuple[T | None, bool]:
-    """Do `work` until `event` is set; return (its result, True), or (None, False) when it was dropped."""
+async def run_until_event(event: asyncio.Event, work: Coroutine[Any, Any, T]) -> tuple[T | None, bool]:
+    """Run `work`, and cancel it if `event` is set first.
+
+    Returns:
+        (result, True) if `work` finished, or (None, False) if it was canceled.
+    """
     task = asyncio.create_task(work)
-    bell = asyncio.create_task(event.wait())
+    event_task = asyncio.create_task(event.wait())
     try:
-        await asyncio.wait((task, bell), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((task, event_task), return_when=asyncio.FIRST_COMPLETED)
         return (task.result(), True) if task.done() else (None, False)
     finally:
-        await drop(task, bell)
+        await cancel_and_wait(task, event_task)
 
 
-async def drop(*tasks: "asyncio.Task[Any]") -> None:
-    """Cancel tasks and wait until they have ended."""
+async def cancel_and_wait(*tasks: "asyncio.Task[Any]") -> None:
+    """Cancel tasks and wait until they have finished."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def keep_running(loop: Loop, name: str) -> None:
-    """Run a loop that serves all, and start it again when an error ends it: one object must not stop a program."""
+    """Run a long-lived loop, and restart it after a delay whenever it raises an exception.
+
+    This keeps one bad object from stopping the whole program. `name` identifies the loop in the log.
+    """
     while True:
         try:
             return await loop()
         except Exception:
-            log.exception("%s: starting again in %.0f s", name, RESTART_SECONDS)
-        await asyncio.sleep(RESTART_SECONDS)
+            log.exception("%s failed, restarting in %.0f s", name, RESTART_DELAY_SECONDS)
+        await asyncio.sleep(RESTART_DELAY_SECONDS)
 
 
 class DaemonThreads:
-    """
-    Runs calls that may never return, as on a disk that has died, each in a daemon thread of its own.
+    """Runs blocking calls that may hang forever, such as I/O on a failed disk, in daemon threads.
 
-    The kernel lets nobody end such a thread: a pool would run out of them, and wait for them at the end.
+    A hung thread cannot be killed. A thread pool would run out of threads, and would wait for them when the
+    process exits.
     """
 
     def __init__(self, *, limit: int) -> None:
         self._limit = limit
         self._hanging: dict[str, int] = {}
-        """How many calls have been given up and have not returned, by key."""
+        """The number of abandoned calls that have not returned yet, by key."""
 
-    async def run(self, key: str, work: Callable[[], T], *, patience: float | None) -> T:
-        """
-        Return what `work` returns, or raise what it raises.
+    async def run(self, key: str, work: Callable[[], T], *, timeout_seconds: float | None) -> T:
+        """Call `work` in a new daemon thread, and return its result or raise its exception.
 
-        Raises TimeoutError after `patience` seconds (None: never), and at once while a call of that key
-        hangs that was given up, or `limit` others do.
+        Args:
+            key: Identifies the resource that the call uses, such as a path.
+            timeout_seconds: How long to wait before the call is abandoned, or None to wait forever.
+
+        Raises:
+            TimeoutError: The call timed out. It is raised immediately if an abandoned call with the same key
+                is still hanging, or if calls for `limit` keys are hanging.
         """
         if key in self._hanging or len(self._hanging) >= self._limit:
             raise TimeoutError
@@ -70,95 +81,103 @@ class DaemonThreads:
         def call() -> None:
             try:
                 result = work()
-            except BaseException as error:  # noqa: BLE001 - raised where it is waited for
+            except BaseException as error:  # noqa: BLE001 - the waiting task raises it again
                 done.set_exception(error)
             else:
                 done.set_result(result)
 
         threading.Thread(target=call, name=f"call {key}", daemon=True).start()
         try:
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(timeout_seconds):
                 return await asyncio.wrap_future(done)
         finally:
             if not done.done():
                 self._hanging[key] = self._hanging.get(key, 0) + 1
-                done.add_done_callback(lambda _: self._returned(key))
+                done.add_done_callback(lambda _: self._on_hanging_call_returned(key))
 
-    def _returned(self, key: str) -> None:
+    def _on_hanging_call_returned(self, key: str) -> None:
         self._hanging[key] -= 1
         if not self._hanging[key]:
             del self._hanging[key]
 
 
-async def race(*works: Coroutine[Any, Any, T]) -> T:
-    """Return or raise what the first to end does; the others are cancelled, and have ended by then."""
-    tasks = [asyncio.create_task(work) for work in works]
+async def race(*coroutines: Coroutine[Any, Any, T]) -> T:
+    """Run coroutines concurrently, and return the result of the first one to finish.
+
+    If that coroutine raises an exception, the exception is propagated. The other coroutines are canceled and
+    awaited before this function returns.
+    """
+    tasks = [asyncio.create_task(work) for work in coroutines]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         first = next(task for task in tasks if task.done())
         if first.cancelled():
-            # Passed on, it would end the caller without a word.
-            raise RuntimeError(f"{first.get_coro()} was cancelled from within")
+            # Propagating CancelledError would stop the caller silently.
+            raise RuntimeError(f"{first.get_coro()} was canceled unexpectedly")
         return first.result()
     finally:
-        await drop(*tasks)
+        await cancel_and_wait(*tasks)
 
 
 class Signal:
-    """Wakes those who wait for a condition: asyncio.Condition without the lock."""
+    """Wakes tasks that wait for a condition, like asyncio.Condition without the lock."""
 
     def __init__(self) -> None:
         self._event = asyncio.Event()
 
     def notify(self) -> None:
-        """Have all who wait test their conditions again."""
+        """Make all waiting tasks check their conditions again."""
         self._event.set()
         self._event.clear()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Return as soon as `condition` holds."""
+        """Wait until `condition()` is true. It is checked now and after each `notify`."""
         while not condition():
             await self._event.wait()
 
     async def until_changed(self, read: Callable[[], object], value: object) -> None:
-        """Return as soon as `read` returns something else than `value`."""
+        """Wait until `read()` returns something other than `value`."""
         await self.until(lambda: read() != value)
 
 
 class SharedCall(Generic[T]):
-    """
-    One call at a time for many callers: each gets the result of a call that began after it asked.
+    """Shares one call of an async function between concurrent callers.
 
-    An error goes to all who wait, so that nobody waits for two time-outs.
+    Only one call runs at a time. Each caller gets the result of a call that started after its request. An
+    exception is raised in all waiting callers, so no caller has to wait for two timeouts.
     """
 
     def __init__(self, call: Callable[[], Coroutine[Any, Any, T]]) -> None:
         self._call = call
         self._task: asyncio.Task[T] | None = None
-        self._has_begun = False
+        self._has_started = False
 
     async def __call__(self) -> T:
-        """Return the result."""
-        if self._task is not None and self._has_begun and not self._task.done():
+        """Return the result of a call that starts after this request."""
+        if self._task is not None and self._has_started and not self._task.done():
             await asyncio.shield(self._task)
         if self._task is None or self._task.done():
-            self._has_begun = False
+            self._has_started = False
             self._task = asyncio.create_task(self._run())
-            # Its callers may all be gone by then.
+            # Retrieve the exception, because all callers may have been canceled by then.
             self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await asyncio.shield(self._task)
 
     async def cancel(self) -> None:
-        """End the call under way."""
+        """Cancel the call in progress, if there is one."""
         if self._task is not None:
-            await drop(self._task)
+            await cancel_and_wait(self._task)
 
     async def _run(self) -> T:
-        self._has_begun = True
+        self._has_started = True
         return await self._call()
 
 
 def abort(transport: asyncio.WriteTransport) -> None:
-    """End a connection at once; harmless for a TLS one that was closed twice, where Debian 12's Python 3.11.2 raises."""
+    """Close a connection immediately.
+
+    Python 3.11.2 on Debian 12 raises AttributeError for a TLS connection that was closed twice. That error is
+    ignored.
+    """
     with contextlib.suppress(AttributeError):
         transport.abort()

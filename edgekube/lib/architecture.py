@@ -1,4 +1,4 @@
-"""What a machine's architecture is called by Go, and so by Kubernetes and by images."""
+"""Converts CPU architectures to the Go names that Kubernetes and container images use."""
 
 import platform
 
@@ -11,20 +11,24 @@ ARCHITECTURES = {
     "i686": "386",
     "riscv64": "riscv64",
 }
-"""`uname -m` to GOARCH."""
+"""The GOARCH name for each output of `uname -m`."""
 
 
 def goarch(machine: str = "") -> str:
-    """Return the GOARCH of `machine` (as `uname -m` has it), or of this one."""
+    """Return the GOARCH name for a `uname -m` value. The default is this machine."""
     machine = machine or platform.machine()
     return ARCHITECTURES.get(machine, machine)
 
 
 def architecture_mismatch(image: str, node: str) -> str:
-    """Say why an image will not run on a node, both by GOARCH; "" if it will, or does not tell."""
+    """Explain why an image cannot run on a node, given the GOARCH name of each.
+
+    Return "" if the image can run or if its architecture is unknown.
+    """
     if not image or goarch(image) == node or (image, node) in {("arm", "arm64"), ("386", "amd64")}:
         return ""
     return (
-        f'is built for {image}, and this node is {node}: without emulation it fails with "exec format error". '
+        f"is built for {image}, and this node is {node}: "
+        'without emulation it fails with "exec format error". '
         f"Use an image for linux/{node}, or the nodeSelector kubernetes.io/arch: {image}"
     )

@@ -1,4 +1,4 @@
-"""Exponential back-off per key, as client-go's ItemExponentialFailureRateLimiter has it."""
+"""Exponential backoff per key, like client-go's ItemExponentialFailureRateLimiter."""
 
 from collections.abc import Hashable
 from typing import Generic, TypeVar
@@ -6,11 +6,17 @@ from typing import Generic, TypeVar
 K = TypeVar("K", bound=Hashable)
 
 MAX_RESTART_SECONDS = 3.0
-"""Longest pause before a program of the cluster is started again: what ends it often must not keep it away."""
+"""The longest delay before a cluster component is restarted.
+
+It is short so that repeated crashes cannot keep the component down for long.
+"""
 
 
 class Backoff(Generic[K]):
-    """Delays in seconds: `first`, doubled at each failure of a key, at most `limit`."""
+    """Computes a retry delay for each key, in seconds.
+
+    The delay starts at `first` and doubles with each failure, up to `limit`.
+    """
 
     def __init__(self, *, first: float = 0.005, limit: float = 300.0) -> None:
         self._first = first
@@ -18,15 +24,15 @@ class Backoff(Generic[K]):
         self._failures: dict[K, int] = {}
 
     def next(self, key: K) -> float:
-        """Count a failure of `key` and return how long to wait."""
+        """Record a failure of `key` and return the delay in seconds before the next attempt."""
         failures = self._failures.get(key, 0)
         self._failures[key] = failures + 1
         return float(min(self._first * 2 ** min(failures, 60), self._limit))
 
     def failures(self, key: K) -> int:
-        """Return how often `key` failed since it was last forgotten."""
+        """Return the number of failures of `key` since the last call to `forget`."""
         return self._failures.get(key, 0)
 
     def forget(self, key: K) -> None:
-        """Start `key` afresh."""
+        """Reset the failure count of `key`."""
         self._failures.pop(key, None)

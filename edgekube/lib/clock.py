@@ -1,5 +1,4 @@
-"""
-Wall-clock time, and the RFC 3339 timestamps in which the Kubernetes API records it.
+"""Wall-clock time, and the RFC 3339 timestamps in which the Kubernetes API records it.
 
 A time is either Unix seconds or a datetime with a time zone. An unset time is 0 in Unix seconds and
 the empty string in an API object, and the functions of this module convert each into the other.
@@ -37,8 +36,7 @@ def _format(time: float | datetime, precision: str) -> str:
 
 
 def parse_datetime(text: str) -> datetime:
-    """
-    Parse an RFC 3339 timestamp. Digits beyond microseconds are dropped.
+    """Parse an RFC 3339 timestamp. Digits beyond microseconds are dropped.
 
     Raises:
         ValueError: The text is empty, is malformed, or has neither `Z` nor a UTC offset.
@@ -50,8 +48,7 @@ def parse_datetime(text: str) -> datetime:
 
 
 def parse_time(text: str) -> float:
-    """
-    Convert an RFC 3339 timestamp to Unix seconds.
+    """Convert an RFC 3339 timestamp to Unix seconds.
 
     An empty or invalid timestamp counts as unset and yields 0, so that one damaged field cannot stop
     a control loop. Use `parse_datetime` where an invalid timestamp must be reported.

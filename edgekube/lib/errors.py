@@ -1,5 +1,5 @@
-"""The root of the one error tree."""
+"""The base class of edgekube's exceptions."""
 
 
 class EdgekubeError(Exception):
-    """Anything edgekube raises on purpose."""
+    """The base class of all errors that edgekube raises deliberately."""

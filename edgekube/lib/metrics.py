@@ -1,8 +1,8 @@
-"""
-Prometheus metrics: counters cheap enough for every request, and their text by prometheus-client.
+"""Prometheus metrics that are cheap enough to update on every request.
 
-Programs count in plain numbers and `Histogram`s. When /metrics is read, they describe them as `MetricFamily`s,
-copies that a thread turns into text; only then is prometheus-client imported (4 MB).
+Components count with plain numbers and `Histogram` objects. When /metrics is requested, they return copies as
+`MetricFamily` values, which a thread converts to text. prometheus-client uses 4 MB of memory, so it is
+imported only then.
 """
 
 from bisect import bisect_left
@@ -14,27 +14,30 @@ if TYPE_CHECKING:
     from prometheus_client import Metric
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-"""Of Prometheus' text exposition format."""
+"""The content type of Prometheus' text exposition format."""
 
 
 class Histogram:
-    """Counts values by upper bounds; one observation costs a fraction of a microsecond."""
+    """Counts values in buckets with upper `bounds`. An observation takes less than a microsecond."""
 
     __slots__ = ("bounds", "counts", "total")
 
     def __init__(self, bounds: Sequence[float]) -> None:
         self.bounds = bounds
         self.counts = [0] * (len(bounds) + 1)
-        """Values by bucket, not cumulative; the last one is over all bounds."""
+        """The number of values in each bucket (not cumulative).
+
+        The last bucket is for values above all bounds.
+        """
         self.total = 0.0
 
     def observe(self, value: float) -> None:
-        """Count a value."""
+        """Add a value to the histogram."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
 
     def copy(self) -> "Histogram":
-        """Return the histogram as it is now."""
+        """Return a snapshot of the histogram."""
         copy = Histogram(self.bounds)
         copy.counts = self.counts.copy()
         copy.total = self.total
@@ -45,29 +48,32 @@ class Sample(NamedTuple):
     """The value of a metric for one set of labels."""
 
     labels: Sequence[str]
-    """Values of the family's labels."""
+    """The label values, in the order of the family's label names."""
     value: float | Histogram
     time: float | None = None
-    """Unix time at which it was measured; None: now."""
+    """The Unix time of the measurement, or None for the current time."""
 
 
 class MetricFamily(NamedTuple):
-    """All samples of one metric."""
+    """A metric's name, type and help text, with all of its samples."""
 
     name: str
     type: Literal["counter", "gauge", "histogram"]
     help: str
     labels: Sequence[str]
-    """Names of the labels."""
+    """The label names."""
     samples: Sequence[Sample]
 
 
 Collector = Callable[[], Iterable[MetricFamily]]
-"""Returns what a component counts, as it is now."""
+"""A function that returns the current metrics of a component."""
 
 
 def exposition(families: Iterable[MetricFamily], *, process: bool = False) -> bytes:
-    """Return families as text, with those of every `process` (CPU, memory, open files); takes milliseconds."""
+    """Render metrics in Prometheus' text format. This takes a few milliseconds.
+
+    If `process` is true, the standard process metrics (CPU, memory, open files) are included.
+    """
     from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest  # noqa: PLC0415
     from prometheus_client.registry import Collector as Source  # noqa: PLC0415
 
@@ -94,7 +100,7 @@ def _metric(family: MetricFamily) -> "Metric":
         return histograms
     kind: Any = family.type
     if kind == "counter" and not name.endswith("_total"):
-        # The library adds the suffix, which a few of Kubernetes' counters do not have.
+        # prometheus-client would append `_total`, but some Kubernetes counters do not have that suffix.
         kind = "unknown"
     metric = Metric(name.removesuffix("_total") if kind == "counter" else name, family.help, kind)
     for values, value, time in family.samples:

@@ -1,8 +1,9 @@
-"""
-X.509 certificates (RFC 5280) and requests for them (PKCS#10, RFC 2986): ECDSA P-256 where the key is ours.
+"""Creates and parses X.509 certificates (RFC 5280) and certificate requests (PKCS#10, RFC 2986).
 
-`cryptography` costs 19 MB, so only processes that sign (the server) or ask to be signed (a join,
-which is a short-lived process of its own) import this module.
+All keys that this module generates are ECDSA P-256.
+
+The `cryptography` package uses 19 MB of memory. Only the server, which signs certificates, and the
+short-lived join process, which requests one, import this module.
 """
 
 import base64
@@ -25,13 +26,13 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import write_atomic
 
 BACKDATE = timedelta(days=1)
-"""Authorities begin a day early, so that a board whose clock is somewhat behind accepts them."""
+"""A CA is valid from a day before its creation, so that a node whose clock is behind accepts it."""
 REQUEST_BACKDATE = timedelta(minutes=5)
-"""That of certificates signed for the certificates API, as Kubernetes' are."""
+"""How far certificates for the certificates API are backdated. Kubernetes uses the same value."""
 CA_LIFETIME = timedelta(days=3650)
 LEAF_LIFETIME = timedelta(days=365)
 USER_UID = ObjectIdentifier("1.3.6.1.4.1.57683.2")
-"""Attribute of a subject: the UID of the Kubernetes user that a client certificate stands for."""
+"""The subject attribute that holds the UID of the Kubernetes user in a client certificate."""
 EXTENDED_USAGES = {
     "client auth": ExtendedKeyUsageOID.CLIENT_AUTH,
     "server auth": ExtendedKeyUsageOID.SERVER_AUTH,
@@ -41,11 +42,11 @@ EXTENDED_USAGES = {
     "ocsp signing": ExtendedKeyUsageOID.OCSP_SIGNING,
 }
 KEY_USAGES = {"digital signature": "digital_signature", "key encipherment": "key_encipherment"}
-"""Usages of the certificates API by the bits of the key usage extension."""
+"""The bit of the key usage extension for each usage name of the certificates API."""
 
 
 class BadCertificateRequest(EdgekubeError):
-    """The bytes are no certificate request, or it does not prove possession of its key."""
+    """A certificate request is malformed or is not signed by its own key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,22 +57,23 @@ class KeyPair:
     key: bytes
 
     def save(self, certificate: Path, key: Path) -> None:
-        """Write both; the key is readable by the owner only."""
+        """Write the certificate and the key to files. Only the owner can read the key file."""
         write_atomic(key, self.key, mode=0o600)
         write_atomic(certificate, self.certificate, mode=0o644)
 
     @classmethod
     def load(cls, certificate: Path, key: Path) -> "KeyPair":
-        """Read both; raises FileNotFoundError."""
+        """Read a certificate and its key from files. Raise FileNotFoundError if one is missing."""
         return cls(certificate.read_bytes(), key.read_bytes())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subject:
-    """
-    Who a certificate is for: `organizations` are Kubernetes groups, `uid` is the user's, `serial` a device's number.
+    """The identity in a certificate.
 
-    `hosts` are names or addresses: with them it is a server's certificate, without them a client's.
+    `organizations` are Kubernetes groups, `uid` is the user's UID, and `serial` is a device's serial number.
+    `hosts` are DNS names or IP addresses. A subject with hosts gets a server certificate, and one without
+    gets a client certificate.
     """
 
     name: str
@@ -80,7 +82,7 @@ class Subject:
     uid: str = ""
     serial: str = ""
     is_peer: bool = False
-    """Whether a server is a client of its like, too, as etcd's members are."""
+    """Whether a server certificate is also valid for client authentication, as etcd members require."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,9 +93,9 @@ class CertificateRequestInfo:
     organizations: tuple[str, ...] = ()
     uid: str = ""
     serial: str = ""
-    """Of the device."""
+    """The serial number of the device."""
     key: str = ""
-    """SHA-256 of the public key, hex; "" when the request is not signed with it."""
+    """The SHA-256 digest of the public key in hex, or "" if the request's signature is invalid."""
     dns: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
     emails: tuple[str, ...] = ()
@@ -101,7 +103,7 @@ class CertificateRequestInfo:
 
 
 def new_key() -> bytes:
-    """Return a new P-256 private key, PEM PKCS#8."""
+    """Generate a P-256 private key in PEM-encoded PKCS#8 format."""
     return ec.generate_private_key(ec.SECP256R1()).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -116,13 +118,25 @@ def public_key(key: bytes) -> bytes:
     )
 
 
-def digest_of_key(key: bytes) -> str:
-    """Return what `CertificateRequestInfo.key` is for requests made with a PEM private key; raises ValueError."""
+def key_fingerprint(key: bytes) -> str:
+    """Return the SHA-256 digest of a PEM private key's public key, in hex.
+
+    The result equals `CertificateRequestInfo.key` for requests that are signed with this key.
+
+    Raises:
+        ValueError: The key cannot be parsed.
+    """
     return _key_digest(_private(key))
 
 
 def new_authority(name: str, now: datetime, *, begin: datetime | None = None) -> KeyPair:
-    """Return a self-signed CA, good from `begin` on; None: BACKDATE before now."""
+    """Create a self-signed certificate authority (CA).
+
+    Args:
+        name: The common name of the CA.
+        now: The current time. The CA expires CA_LIFETIME later.
+        begin: The start of the validity period, or None for BACKDATE before `now`.
+    """
     key = new_key()
     private = _private(key)
     subject = _name(Subject(name=name))
@@ -137,13 +151,19 @@ def new_authority(name: str, now: datetime, *, begin: datetime | None = None) ->
 
 
 def issue(authority: KeyPair, subject: Subject, now: datetime) -> KeyPair:
-    """Return a new key with a certificate for `subject`."""
+    """Generate a key and issue a certificate for it.
+
+    Args:
+        authority: The CA that signs the certificate.
+        subject: The identity to put in the certificate.
+        now: The current time, from which the expiration date is computed.
+    """
     key = new_key()
     return KeyPair(_sign(authority, subject, _private(key).public_key(), now), key)
 
 
 def request(key: bytes, subject: Subject) -> bytes:
-    """Return a PEM certificate request (PKCS#10) by the holder of `key`."""
+    """Create a PEM certificate request (PKCS#10) for `subject`, signed with the PEM `key`."""
     csr = (
         x509.CertificateSigningRequestBuilder()
         .subject_name(_name(subject))
@@ -155,10 +175,17 @@ def request(key: bytes, subject: Subject) -> bytes:
 def sign_request(
     authority: KeyPair, csr: bytes, subject: Subject, now: datetime, *, serial_number: int | None = None
 ) -> bytes:
-    """
-    Return a PEM certificate for the key in `csr`, naming `subject` (never what the request claims).
+    """Issue a PEM certificate for the public key in a certificate request.
 
-    `serial_number` is the certificate's, by which it may be revoked; None: a random one.
+    Args:
+        authority: The CA that signs the certificate.
+        csr: The PEM certificate request.
+        subject: The identity to put in the certificate. The subject in the request is ignored.
+        now: The current time, from which the expiration date is computed.
+        serial_number: The serial number by which the certificate can be revoked, or None for a random one.
+
+    Raises:
+        BadCertificateRequest: The request is malformed or is not signed by its own ECDSA key.
     """
     try:
         parsed = _load_request(csr)
@@ -171,10 +198,10 @@ def sign_request(
 
 
 def _load_request(pem: bytes) -> x509.CertificateSigningRequest:
-    """Return a request of which every part can be read; raises ValueError."""
+    """Parse a PEM certificate request completely. Raise ValueError if any part is invalid."""
     try:
         csr = x509.load_pem_x509_csr(pem)
-        # The library reads these when they are asked for, and each may be anything.
+        # The library parses these fields lazily, and any of them may be malformed.
         _ = csr.subject, csr.extensions, csr.public_key(), csr.is_signature_valid
     except (
         x509.DuplicateExtension,
@@ -188,7 +215,10 @@ def _load_request(pem: bytes) -> x509.CertificateSigningRequest:
 
 
 def revocation_list(authority: KeyPair, serial_numbers: Iterable[int]) -> bytes:
-    """Return the PEM list (CRL) that revokes these certificates of `authority`, good for as long as that is."""
+    """Return a PEM certificate revocation list (CRL) for the given serial numbers.
+
+    The list is valid for as long as the CA `authority` is.
+    """
     issuer = x509.load_pem_x509_certificate(authority.certificate)
     builder = (
         x509.CertificateRevocationListBuilder()
@@ -205,7 +235,10 @@ def revocation_list(authority: KeyPair, serial_numbers: Iterable[int]) -> bytes:
 
 
 def parse_request(text: str) -> CertificateRequestInfo | None:
-    """Return what a base64 PEM request (`spec.request` of the certificates API) asks for; None when it cannot be read."""
+    """Parse a base64-encoded PEM certificate request. Return None if it is malformed.
+
+    This is the format of `spec.request` in a CertificateSigningRequest.
+    """
     try:
         csr = _load_request(base64.b64decode(text))
         names = _alternative_names(csr)
@@ -228,7 +261,14 @@ def parse_request(text: str) -> CertificateRequestInfo | None:
 def sign_as_requested(
     authority: KeyPair, text: str, *, usages: Iterable[str], now: datetime, seconds: float
 ) -> bytes:
-    """Return the PEM certificate that a base64 PEM request asks for: its subject, names and key, for `usages`."""
+    """Issue a PEM certificate with the subject, alternative names and key of a request.
+
+    Args:
+        authority: The CA that signs the certificate.
+        text: The base64-encoded PEM certificate request.
+        usages: Usage names of the certificates API, such as "client auth".
+        seconds: The requested lifetime. The certificate never outlives its CA.
+    """
     csr = _load_request(base64.b64decode(text))
     issuer = x509.load_pem_x509_certificate(authority.certificate)
     chosen = frozenset(usages)
@@ -236,7 +276,7 @@ def sign_as_requested(
     builder = _builder(csr.subject, issuer.subject, csr.public_key(), now - REQUEST_BACKDATE, now + lifetime)
     bits = [flag for usage, flag in KEY_USAGES.items() if usage in chosen]
     if bits:
-        # An extension without any bit makes OpenSSL refuse the whole certificate (RFC 5280, 4.2.1.3).
+        # OpenSSL rejects a certificate whose key usage extension has no bit set (RFC 5280, 4.2.1.3).
         builder = builder.add_extension(_key_usage(*bits), critical=True)
     extended = [oid for usage, oid in EXTENDED_USAGES.items() if usage in chosen]
     if extended:
@@ -245,7 +285,7 @@ def sign_as_requested(
 
 
 def is_issued_by(certificate: bytes, authority: bytes) -> bool:
-    """Tell whether the CA certificate `authority` signed `certificate`."""
+    """Return whether `certificate` was signed by the CA certificate `authority`."""
     try:
         x509.load_pem_x509_certificate(certificate).verify_directly_issued_by(
             x509.load_pem_x509_certificate(authority)
@@ -256,7 +296,7 @@ def is_issued_by(certificate: bytes, authority: bytes) -> bool:
 
 
 def hosts_of(certificate: bytes) -> frozenset[str]:
-    """Return the names and addresses a certificate is valid for."""
+    """Return the DNS names and IP addresses for which a certificate is valid."""
     parsed = x509.load_pem_x509_certificate(certificate)
     try:
         names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -267,12 +307,12 @@ def hosts_of(certificate: bytes) -> frozenset[str]:
 
 
 def not_before(certificate: bytes) -> datetime:
-    """Return when a certificate begins (UTC)."""
+    """Return the start of a certificate's validity period, in UTC."""
     return x509.load_pem_x509_certificate(certificate).not_valid_before_utc
 
 
 def not_after(certificate: bytes) -> datetime:
-    """Return when a certificate ends (UTC)."""
+    """Return the expiration time of a certificate, in UTC."""
     return x509.load_pem_x509_certificate(certificate).not_valid_after_utc
 
 
@@ -282,20 +322,15 @@ def common_name(certificate: bytes) -> str:
 
 
 def first_certificate(pem: bytes) -> bytes:
-    """Return the first certificate of a PEM text, and nothing else of it; raises ValueError."""
+    """Return only the first certificate in PEM data. Raise ValueError if there is no valid one."""
     try:
         return x509.load_pem_x509_certificate(pem).public_bytes(serialization.Encoding.PEM)
     except x509.InvalidVersion as error:
         raise ValueError(str(error)) from error
 
 
-def key_fingerprint(key: bytes) -> str:
-    """Return the SHA-256 of a PEM private key's public key, hex, as CertificateRequestInfo has it."""
-    return _key_digest(_private(key))
-
-
 def fingerprint(certificate: bytes) -> str:
-    """Return the SHA-256 of the DER form, hex: what a join token carries."""
+    """Return the SHA-256 digest of a certificate's DER form in hex, as used in join tokens."""
     der = x509.load_pem_x509_certificate(certificate).public_bytes(serialization.Encoding.DER)
     return hashlib.sha256(der).hexdigest()
 
@@ -309,7 +344,8 @@ def _sign(
 ) -> bytes:
     issuer = x509.load_pem_x509_certificate(authority.certificate)
     usage = ExtendedKeyUsageOID.SERVER_AUTH if subject.hosts else ExtendedKeyUsageOID.CLIENT_AUTH
-    # It begins with its CA: signed under a clock that is ahead, it is good when the clock is right again.
+    # Validity starts with that of the CA. A certificate signed while the clock was ahead then stays valid
+    # after the clock is corrected.
     begin = issuer.not_valid_before_utc
     end = max(now, begin - LEAF_LIFETIME / 2) + LEAF_LIFETIME
     builder = (
@@ -324,7 +360,7 @@ def _sign(
 
 
 def _signed(builder: x509.CertificateBuilder, authority: KeyPair, names: Sequence[x509.GeneralName]) -> bytes:
-    """Return the PEM certificate of a leaf."""
+    """Add the extensions of a leaf certificate, sign it and return it as PEM."""
     private = _private(authority.key)
     builder = builder.add_extension(
         x509.BasicConstraints(ca=False, path_length=None), critical=True

@@ -1,7 +1,7 @@
-"""
-Keys and certificates of pods, whose signers and algorithms are not ours (KEP-3257, KEP-4317).
+"""Generates keys and parses certificates for pods (KEP-3257, KEP-4317).
 
-An agent runs this module as a program, with a key type as its argument, and so does not keep `cryptography` (19 MB).
+Unlike in `pki`, the signers and algorithms are chosen by users. The agent runs this module as a separate
+process, with the key type as its argument, so that it does not keep `cryptography` (19 MB) in memory.
 """
 
 import base64
@@ -30,7 +30,10 @@ _UNREADABLE = (
 
 
 class Certificate(NamedTuple):
-    """What is checked of a certificate; `pem` is in the canonical form, and keys can be compared."""
+    """The fields of a certificate that validation needs.
+
+    `pem` is in canonical form, and `key` can be compared with other public keys.
+    """
 
     pem: str
     key: object
@@ -40,7 +43,7 @@ class Certificate(NamedTuple):
 
 
 def read_certificates(pem: str) -> list[Certificate]:
-    """Return the certificates in a text; none if any of its PEM blocks is something else."""
+    """Parse all certificates in PEM text. Return [] if any block is not a valid certificate."""
     try:
         found = [
             Certificate(
@@ -58,7 +61,10 @@ def read_certificates(pem: str) -> list[Certificate]:
 
 
 def requested_key(stub: str) -> object | None:
-    """Return the key of a PKCS#10 request (DER in base64); None unless it is of a supported type and has signed it."""
+    """Return the public key of a base64-encoded DER certificate request (PKCS#10).
+
+    Return None if the key type is unsupported or the request's signature is invalid.
+    """
     with suppress(*_UNREADABLE):
         request = x509.load_der_x509_csr(base64.b64decode(stub))
         key = request.public_key()
@@ -76,7 +82,11 @@ def requested_key(stub: str) -> object | None:
 
 
 def new_request(key_type: str) -> tuple[str, str]:
-    """Return a new private key (PEM, PKCS#8), and an empty request that it has signed (DER in base64)."""
+    """Generate a private key and an empty certificate request that is signed with it.
+
+    Returns:
+        The key as PEM-encoded PKCS#8, and the request as base64-encoded DER.
+    """
     key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey
     if key_type == "ED25519":
         key = ed25519.Ed25519PrivateKey.generate()

@@ -1,4 +1,4 @@
-"""Token buckets. Times are seconds of a monotonic clock."""
+"""Rate limiters based on token buckets. All times are seconds on a monotonic clock."""
 
 from collections.abc import Hashable
 from dataclasses import dataclass
@@ -8,14 +8,14 @@ MAX_SOURCES = 4096
 
 @dataclass(slots=True)
 class TokenBucket:
-    """Allows `burst` events at once, and `rate` a second in the long run."""
+    """A rate limiter that allows `burst` events at once and `rate` events per second on average."""
 
     rate: float
     burst: int
     _full_at: float = -float("inf")
 
     def take(self, now: float) -> bool:
-        """Count an event if it is allowed, and tell whether it is."""
+        """Return whether an event is allowed now, and count it if it is."""
         full_at = max(self._full_at, now)
         if (full_at - now) * self.rate > self.burst - 1 + 1e-6:
             return False
@@ -23,16 +23,22 @@ class TokenBucket:
         return True
 
     def charge(self, events: float) -> None:
-        """Count the event just taken as so many more; what exceeds the burst is waited off."""
+        """Charge additional tokens for the event that was just allowed.
+
+        If the charge exceeds the burst, later events are rejected until the debt is repaid.
+        """
         self._full_at += events / self.rate
 
 
 @dataclass(slots=True)
 class FloodGate(TokenBucket):
-    """A bucket in which refused events count, too: of a flood nothing passes until it has ebbed for a second."""
+    """A token bucket that also counts rejected events.
+
+    During a flood, no event is allowed until the flood has paused for a second.
+    """
 
     def take(self, now: float) -> bool:
-        """Count an event, and tell whether it is allowed."""
+        """Count an event, and return whether it is allowed."""
         if TokenBucket.take(self, now):
             return True
         self._full_at = min(self._full_at + 1 / self.rate, now + (self.burst - 1) / self.rate + 1)
@@ -40,8 +46,7 @@ class FloodGate(TokenBucket):
 
 
 class SourceBuckets:
-    """
-    A separate token bucket for each source of events.
+    """A separate token bucket for each source of events.
 
     The times may also come from the wall clock. If it is set back, the buckets continue to fill.
 
@@ -69,12 +74,15 @@ class SourceBuckets:
 
 
 class SourceRateLimit:
-    """A bucket for each source in front of one for all, so that no single source uses up the whole."""
+    """Combines a rate limit for each source with a total limit for all sources.
+
+    The per-source limit is checked first, so that one source cannot use up the total.
+    """
 
     def __init__(self, *, each: TokenBucket, total: TokenBucket) -> None:
         self._sources = SourceBuckets(each)
         self._total = total
 
     def take(self, source: str, now: float) -> bool:
-        """Count an event of `source` if it is allowed, and tell whether it is."""
+        """Return whether an event of `source` is allowed, and count it if it is."""
         return self._sources.take(source, now) and self._total.take(now)

@@ -1,5 +1,4 @@
-"""
-A time budget that keeps long loops from blocking the event loop.
+"""A time budget that keeps long loops from blocking the event loop.
 
 An `await` suspends a task only if the result is not ready. A loop over thousands of objects, or over a socket
 that always has data, can therefore delay every request, probe and lease renewal in the process. Such a loop
@@ -24,16 +23,15 @@ from time import perf_counter_ns
 SLICE_NANOSECONDS = 5_000_000
 """How long the users of one budget may run before they yield. This equals Python's thread switch interval."""
 MAX_WAKEUPS = 64
-"""The number of waiting tasks that are woken for a slice. Waking all tasks of a long queue would be quadratic."""
+"""The number of waiting tasks that are woken per slice. Waking a whole long queue would be quadratic."""
 
 
 class TimeBudget:
-    """
-    Grants one time slice in each iteration of the event loop.
+    """Grants one time slice in each iteration of the event loop.
 
-    A slice begins with the first check, and it is renewed when the event loop runs again. A loop that suspends
-    for other reasons therefore rarely waits here. Tasks that share a budget share its slice, and they continue
-    in the order in which they arrived.
+    A slice begins with the first check, and it is renewed when the event loop runs again. A loop that
+    suspends for other reasons therefore rarely waits here. Tasks that share a budget share its slice, and
+    they continue in the order in which they arrived.
     """
 
     def __init__(self) -> None:
@@ -42,7 +40,7 @@ class TimeBudget:
         self._waiters: deque[asyncio.Event] = deque()
 
     def is_spent(self) -> bool:
-        """Return whether the current slice is used up. This is for callbacks, which cannot await `checkpoint`."""
+        """Return whether the current slice is used up, for callbacks that cannot await `checkpoint`."""
         now = perf_counter_ns()
         if self._deadline is None:
             self._deadline = now + SLICE_NANOSECONDS

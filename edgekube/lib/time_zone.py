@@ -1,4 +1,4 @@
-"""This machine's time zone."""
+"""Determines the time zone of this machine."""
 
 import os
 from datetime import UTC, tzinfo
@@ -7,7 +7,10 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 
 def local_time_zone() -> tzinfo:
-    """Return the zone that TZ names, else that of /etc/localtime, else UTC (tzset(3)); with its summer time rules."""
+    """Return the local time zone, including its daylight saving time rules.
+
+    As in tzset(3), the zone comes from TZ or, if that is not set, from /etc/localtime. The fallback is UTC.
+    """
     name = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
     try:
         if not name.startswith("/"):

@@ -1,10 +1,9 @@
-"""
-Connects a sandbox to the host's network.
+"""Connect a sandbox to the host's network.
 
-A sandbox has its own network namespace. To connect it to the outside, the supervisor creates a tap
-interface in it, and slirp4netns(1) turns the packets on that interface into ordinary sockets of the
-host. The sandbox therefore reaches whatever a program on the host can reach, including VPNs, and the
-host's interfaces, routes and firewall do not change.
+A sandbox has its own network namespace. To connect it to the outside, the supervisor creates a tap interface
+in it, and slirp4netns(1) turns the packets on that interface into ordinary sockets of the host. The sandbox
+therefore reaches whatever a program on the host can reach, including VPNs, and the host's interfaces, routes
+and firewall do not change.
 
 Incoming connections are handled by `edgekube.machine.port_publisher`.
 """
@@ -22,14 +21,16 @@ PROGRAM = "slirp4netns"
 INTERFACE = "host0"
 CIDR = "10.49.0.0/24"
 HOST_ADDRESS = "10.49.0.2"
-"""The address at which nodes and pods reach the host's 127.0.0.1. slirp4netns always uses the second address."""
+"""The address at which nodes and pods reach the host's 127.0.0.1. slirp4netns always uses the second address
+of the CIDR.
+"""
 AGENT_FLAG = f"--localhost-registry-fallback={HOST_ADDRESS}"
 """Lets an agent in the sandbox pull from a registry on the host's 127.0.0.1."""
 SANDBOX_NAMESPACE = "/proc/1/ns/net"
 """The sandbox's network namespace, as seen by a program that its supervisor started."""
 
 _OWN_ADDRESS = "10.49.0.100"
-# slirp4netns does not let us choose these.
+# slirp4netns does not allow these IPv6 addresses to be configured.
 _HOST_ADDRESS6 = "fd00::2"
 _OWN_ADDRESS6 = "fd00::100"
 _MTU = 1500
@@ -47,8 +48,7 @@ class HostNetworkError(EdgekubeError):
 
 
 def check_host(*, online: bool, publish_address: str) -> None:
-    """
-    Check the host before a sandbox starts, because a later failure would only appear in a log.
+    """Check the host before a sandbox starts, because a later failure would only appear in a log.
 
     Args:
         online: Whether the sandbox needs outgoing connections.
@@ -75,8 +75,7 @@ def check_host(*, online: bool, publish_address: str) -> None:
 
 
 def port_publisher(kubeconfig: Path, address: str, *, server_address: str) -> tuple[str, Sequence[str]]:
-    """
-    Return the name and the command of the process that publishes ports, for `Machine.host_children`.
+    """Return the name and the command of the process that publishes ports, for `Machine.host_children`.
 
     Args:
         kubeconfig: The administrator's kubeconfig.
@@ -95,8 +94,7 @@ def port_publisher(kubeconfig: Path, address: str, *, server_address: str) -> tu
 
 
 def setup_commands(*, ipv6: bool) -> list[str]:
-    """
-    Return the lines for `ip -batch` that create the tap interface and route through it.
+    """Return the lines for `ip -batch` that create the tap interface and route through it.
 
     The sandbox reads the host's /etc/resolv.conf, which often names a local resolver such as
     127.0.0.53. DNS queries for 127.0.0.0/8 are therefore routed to the host. That rule must come

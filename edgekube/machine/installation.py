@@ -1,4 +1,4 @@
-"""This machine's installed services: what they should run with, what they do run with, and whether they are ready."""
+"""Inspect the edgekube services installed on this machine, and validate changes to their settings."""
 
 import contextlib
 import ipaddress
@@ -24,16 +24,16 @@ FINGERPRINTS = RUN / "services"
 SOURCE_INSTALL = Path("/opt/edgekube")
 """The directory into which `make up` installs edgekube and kubectl. See tools/install."""
 SOURCE_INSTALL_LINKS = Path("/usr/local/bin")
-START_OVER = "to start over, without data and volumes: sudo edgekube uninstall"
+START_OVER = "to start over, which deletes all data and volumes, run: sudo edgekube uninstall"
 
 
 def is_installed() -> bool:
-    """Tell whether systemd runs edgekube on this machine."""
+    """Return True if edgekube is installed as systemd services on this machine."""
     return systemd.is_booted() and (units.FOLDER / units.SLICE).exists()
 
 
 def package_version() -> str:
-    """Return the version of the Debian package that this program is from; "" if it is from none."""
+    """Return the version of this program's Debian package, or "" if it is not from a package."""
     return (content_of(Path(sys.executable).parent.parent / "BUILD") or b"").decode().strip()
 
 
@@ -43,7 +43,7 @@ def is_source_install() -> bool:
 
 
 def _build() -> str:
-    """Return a text that changes whenever this program is replaced, so that its services are restarted."""
+    """Return an ID that changes when this program is replaced, so that its services are restarted."""
     source_digest = content_of(Path(sys.prefix, "SOURCE_DIGEST")) or b""
     return package_version() or source_digest.decode().strip() or __version__
 
@@ -51,7 +51,13 @@ def _build() -> str:
 def desired(
     settings: Settings, arguments: Mapping[str, Sequence[str]], *, token: bytes | None = None
 ) -> DesiredInstallation:
-    """Return the installation of this very program with these settings."""
+    """Describe the installation that runs this program with the given settings.
+
+    Args:
+        settings: The machine's settings.
+        arguments: The command-line arguments of each service, keyed by service name.
+        token: A join token to install, if any.
+    """
     packaged = package_version()
     program = ("/usr/bin/edgekube",) if packaged else (sys.executable, "-m", "edgekube.cli.main")
     return DesiredInstallation(
@@ -60,21 +66,28 @@ def desired(
 
 
 def observe() -> ObservedServices:
-    """Ask systemd and the services; raises ProvisionError."""
-    noted = {file.name: file.read_text() for file in FINGERPRINTS.glob("*.service")}
-    return ObservedServices(states=systemd.unit_states(units.all_names()), fingerprints=noted)
+    """Return the state of each systemd unit and the fingerprint with which each service started.
+
+    Raises:
+        ProvisionError: systemd cannot be queried.
+    """
+    fingerprints = {file.name: file.read_text() for file in FINGERPRINTS.glob("*.service")}
+    return ObservedServices(states=systemd.unit_states(units.all_names()), fingerprints=fingerprints)
 
 
-def note_start(service: str, arguments: Sequence[str]) -> None:
-    """Note what a service starts with. Without the note it is only restarted once too often."""
+def record_start(service: str, arguments: Sequence[str]) -> None:
+    """Record a fingerprint of the arguments, unit file and build with which a service starts.
+
+    Write errors are ignored, because a missing fingerprint only causes one unnecessary restart.
+    """
     name = units.unit_name(service)
     with contextlib.suppress(OSError):
-        noted = fingerprint(arguments, unit=(units.FOLDER / name).read_text(), build=_build())
-        write_unsynced(FINGERPRINTS / name, noted.encode())
+        digest = fingerprint(arguments, unit=(units.FOLDER / name).read_text(), build=_build())
+        write_unsynced(FINGERPRINTS / name, digest.encode())
 
 
 def member(settings: Settings) -> Membership | None:
-    """Return the node's membership; None before it has joined."""
+    """Return the node's membership, or None if it has not joined a cluster."""
     try:
         return membership.load(AgentPaths(settings.data_dir / AGENT).membership)
     except NotJoined:
@@ -82,13 +95,18 @@ def member(settings: Settings) -> Membership | None:
 
 
 def check_change(before: Settings, after: Settings) -> None:
-    """Raise ProvisionError for a change that would be ignored, split the cluster, or orphan pods and data."""
+    """Check that the installed settings can safely change from `before` to `after`.
+
+    Raises:
+        ProvisionError: The change would have no effect, split the cluster, or orphan pods and data.
+    """
     joined = member(before) if AGENT in before.services else None
     has_cluster = SERVER in before.services and ServerPaths(before.data_dir / SERVER).name.exists()
     if (joined or has_cluster) and before.data_dir != after.data_dir:
         raise ProvisionError(
-            f"data-dir: the data is in {before.data_dir}, and volumes are known by their paths. To move it: "
-            f"sudo edgekube uninstall --keep-data, copy it, mount the copy at {before.data_dir}, sudo edgekube install"
+            f"data-dir: the data is in {before.data_dir}, and volumes depend on that path. To "
+            "move it, run `sudo edgekube uninstall --keep-data`, copy the directory, mount the "
+            f"copy at {before.data_dir}, and run `sudo edgekube install`"
         )
     if has_cluster and SERVER in after.services:
         _check_cluster(before, after)
@@ -103,12 +121,14 @@ def check_change(before: Settings, after: Settings) -> None:
         )
     for key in ("run-dir", "cgroup-root"):
         if is_installed() and before.values.get(key) != after.values.get(key):
-            raise ProvisionError(f"{key}: cannot change while pods run; first: sudo edgekube down")
+            raise ProvisionError(
+                f"{key}: cannot change while pods run. Stop them first with: sudo edgekube down"
+            )
 
 
 def _check_cluster(before: Settings, after: Settings) -> None:
-    """Refuse a change of what boards learn when they join: those that come later would disagree with the others."""
-    from edgekube.ha.state import load_state  # noqa: PLC0415 - services start without a client of etcd
+    """Reject changes to settings that nodes receive when they join, so that all nodes agree."""
+    from edgekube.ha.state import load_state  # noqa: PLC0415 - avoids loading the etcd client
 
     state = load_state(ServerPaths(before.data_dir / SERVER))
     for key in fixed_settings.OF_CLUSTER:
@@ -116,7 +136,7 @@ def _check_cluster(before: Settings, after: Settings) -> None:
         default = (state.settings if state else {}).get(name, getattr(ServerOptions(), name))
         old, new = (_as_flag(each.values.get(key, default)) for each in (before, after))
         if old != new and not (key == "cluster-cidr" and _is_resized(old, new)):
-            raise ProvisionError(f"{key}: this cluster has {old} for good; {START_OVER}")
+            raise ProvisionError(f"{key}: this cluster uses {old}, which cannot be changed; {START_OVER}")
 
 
 def _as_flag(value: object) -> str:
@@ -124,7 +144,7 @@ def _as_flag(value: object) -> str:
 
 
 def _is_resized(old: str, new: str) -> bool:
-    """Tell whether two lists of CIDRs differ only in the ranges' sizes."""
+    """Return True if two comma-separated lists of CIDRs differ only in their prefix lengths."""
     try:
         pairs = zip(old.split(","), new.split(","), strict=True)
         return all(ipaddress.ip_network(a).overlaps(ipaddress.ip_network(b)) for a, b in pairs)
@@ -133,8 +153,8 @@ def _is_resized(old: str, new: str) -> bool:
 
 
 def is_api_ready(settings: Settings) -> bool:
-    """Tell whether this machine's own API server is ready."""
-    from edgekube.machine.up import Api  # noqa: PLC0415 - services start without an HTTP client
+    """Return True if the API server on this machine is ready."""
+    from edgekube.machine.up import Api  # noqa: PLC0415 - avoids loading an HTTP client
 
     try:
         access = kubeconfig.load((ServerPaths(settings.data_dir / SERVER).kubeconfig,))

@@ -1,5 +1,4 @@
-"""
-The process that publishes a sandbox's ports on the host.
+"""The process that publishes a sandbox's ports on the host.
 
 The sandbox's supervisor starts it in the host's network namespace, so it listens on the host. Only
 its outgoing sockets are created inside the sandbox. See `edgekube.proxy.relays.published_ports`.
@@ -14,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from edgekube.api.edge.machine_ports import DASHBOARD, DASHBOARD_BROKER
+from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER
 from edgekube.api.kinds.core_v1 import NODES, SERVICES
 from edgekube.api.kinds.networking_v1 import INGRESSES
 from edgekube.client import kubeconfig

@@ -1,4 +1,4 @@
-"""Runs the table of checks for this machine, and puts what failed into words."""
+"""Run the preflight checks on this machine and report the failures."""
 
 import contextlib
 from collections.abc import Callable, Sequence
@@ -22,18 +22,21 @@ class PreflightError(EdgekubeError):
     """The machine failed a fatal preflight check."""
 
 
-def check(say: Callable[[str], None]) -> None:
-    """Check the machine before `up` or `lab up`, and print warnings. Raises PreflightError for fatal problems."""
+def check(report: Callable[[str], None]) -> None:
+    """Check the machine before `up` or `lab up`, and pass each warning to `report`.
+
+    Raises:
+        PreflightError: A check failed that prevents the node from starting.
+    """
     failures = run_checks(LinuxBoard().check_inputs(), Depth.START)
     for failure in failures:
         if not prevents_start(failure):
-            say(replace(failure, fatal=False).describe())
-    refuse(failures)
+            report(replace(failure, fatal=False).describe())
+    raise_if_fatal(failures)
 
 
 def prevents_start(failure: PreflightFailure) -> bool:
-    """
-    Return whether a failed check must keep the node from starting.
+    """Return whether a failed check must keep the node from starting.
 
     A node does start with a problem that it reports as a condition. For example, Raspberry Pi OS
     disables the memory cgroup by default, and only pods with a memory limit need it.
@@ -41,32 +44,45 @@ def prevents_start(failure: PreflightFailure) -> bool:
     return failure.fatal and not failure.condition
 
 
-def refuse(failures: Sequence[PreflightFailure]) -> None:
+def raise_if_fatal(failures: Sequence[PreflightFailure]) -> None:
     """Raise PreflightError if any of these failures must keep the node from starting."""
     if failures := list(filter(prevents_start, failures)):
         raise PreflightError("this machine is not ready:\n" + "\n".join(each.describe() for each in failures))
 
 
 def run_checks(inputs: CheckInputs, depth: Depth, *, remember: bool = True) -> Sequence[PreflightFailure]:
-    """Run the checks; `remember` an advised reboot, so that the next boot can tell that it did not help."""
+    """Run the preflight checks and return the failures.
+
+    Args:
+        inputs: The facts about the machine that the checks examine.
+        depth: The level of checks to run.
+        remember: Whether to record on disk that a reboot was advised. The next boot can then report that the
+            reboot did not help.
+    """
     files = inputs.files
-    note = inputs.files.path(REBOOT_NOTE)
+    note_file = inputs.files.path(REBOOT_NOTE)
     boot = files.text(BOOT_ID)
     advised = files.text(REBOOT_NOTE)
     failures = preflight_failures(inputs, depth)
-    waits = any(failure.reason in {REBOOT_PENDING, NOT_APPLIED} for failure in failures)
+    needs_reboot = any(failure.reason in {REBOOT_PENDING, NOT_APPLIED} for failure in failures)
     with contextlib.suppress(OSError):
-        if remember and waits and not advised:
-            write_atomic(note, boot.encode(), mode=0o644)
-        elif remember and advised and not waits:
-            note.unlink()
+        if remember and needs_reboot and not advised:
+            write_atomic(note_file, boot.encode(), mode=0o644)
+        elif remember and advised and not needs_reboot:
+            note_file.unlink()
     return failures
 
 
 def failures_of(
     settings: Settings, depth: Depth = Depth.MACHINE, *, remember: bool = True
 ) -> Sequence[PreflightFailure]:
-    """Run the checks for what the settings say; a machine without any is checked as a future node."""
+    """Run the preflight checks that apply to a machine's settings, and return the failures.
+
+    Args:
+        settings: The installed settings. A machine without any is checked as a future node.
+        depth: The level of checks to run.
+        remember: Whether to record on disk that a reboot was advised.
+    """
     values = settings.values
     member = installation.member(settings)
     ports = {"port": API_PORT, "broker-port": BROKER_PORT} if SERVER in settings.services else {}

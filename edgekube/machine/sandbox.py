@@ -1,9 +1,11 @@
-"""
-Sandbox: a supervisor and its programs in namespaces of their own, like a separate machine.
+"""Start and stop sandboxes, which run programs in separate namespaces as if on another machine.
 
-Nothing is mounted, no interface made and no rule set in the host's namespaces, and none of the
-namespaces has a name there: when the supervisor's process ends, all of it is gone. Only cgroups
-and files outlive it; `remove_cgroups` and the data directory's owner see to those.
+A sandbox consists of a supervisor process and its children. It creates no mounts, interfaces or firewall
+rules in the host's namespaces, and its own namespaces are not named on the host. All of that disappears when
+the supervisor exits.
+
+Only cgroups and files remain. `remove_cgroups` removes the cgroups, and the owner of the data directory
+removes the files.
 """
 
 import contextlib
@@ -24,20 +26,25 @@ from edgekube.lib.filesystem.files import private_folder, write_atomic
 from edgekube.machine import host_network
 
 CGROUPS = Path("/sys/fs/cgroup")
-STARTUP = 10.0
-"""Seconds the namespaces may take to appear."""
+STARTUP_TIMEOUT_SECONDS = 10.0
+"""The time to wait for the supervisor to appear in the new namespaces."""
 
-RELEASE = 5.0
-"""Seconds the kernel may take to let go of a cgroup."""
+CGROUP_RELEASE_SECONDS = 5.0
+"""The time to wait for the kernel to release an empty cgroup."""
 
 
 class SandboxError(EdgekubeError):
-    """The sandbox cannot be made or entered."""
+    """A sandbox cannot be started or stopped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Machine:
-    """Programs to run in a sandbox, and where. `addresses` are CIDRs of its interface; () for none."""
+    """The description of a sandbox and the programs to run in it.
+
+    `children` holds the name and the command of each program. `addresses` holds the addresses of the
+    sandbox's interface in CIDR notation, and is empty for no interface. If `isolated` is False, the programs
+    run in the host's namespaces.
+    """
 
     name: str
     run_dir: Path
@@ -46,7 +53,7 @@ class Machine:
     addresses: tuple[str, ...] = ()
     isolated: bool = True
     hostname: str = ""
-    """Of the machine; "": this machine's."""
+    """The sandbox's host name. "" keeps the name of the host."""
     online: bool = False
     """Whether the sandbox can open connections to everything that the host can reach."""
     host_children: Sequence[tuple[str, Sequence[str]]] = ()
@@ -54,20 +61,19 @@ class Machine:
 
 
 class MachineRef(msgspec.Struct, frozen=True):
-    """Reference to a running sandbox: its supervisor's process on the host."""
+    """A reference to a running sandbox, which is identified by its supervisor's PID on the host."""
 
     pid: int
     start_time: int
-    """Field 22 of /proc/<pid>/stat, so that a reused pid is not mistaken for ours (proc(5))."""
+    """The process start time, field 22 of /proc/<pid>/stat (see proc(5)). It detects a reused PID."""
     launcher: int
     isolated: bool
 
 
 def start(machine: Machine, descriptors: Sequence[int] = ()) -> MachineRef:
-    """
-    Start the supervisor; return when it runs and `find` finds it.
+    """Start a sandbox, and record it in the run directory so that `find` can locate it.
 
-    It inherits the file `descriptors`, and so does its first child.
+    The supervisor and its first child inherit the file descriptors in `descriptors`.
     """
     handle = launch(machine, descriptors)
     write_atomic(_file(machine.run_dir, machine.name), msgspec.json.encode(handle))
@@ -116,13 +122,13 @@ def _launch(
             cwd="/",
         )
     pid = first_child(launcher) if machine.isolated else launcher.pid
-    # It is to outlive us: the Popen object must not complain when it goes.
+    # The process keeps running after this one exits. Prevent the ResourceWarning from Popen.
     launcher.returncode = 0
     return MachineRef(pid, _start_time(pid) or 0, launcher.pid, machine.isolated)
 
 
 def find(run_dir: Path, name: str) -> MachineRef | None:
-    """Return the running machine of that name, or None."""
+    """Return the running sandbox with this name, or None if there is none."""
     try:
         handle = msgspec.json.decode(_file(run_dir, name).read_bytes(), type=MachineRef)
     except (FileNotFoundError, msgspec.DecodeError):
@@ -131,75 +137,95 @@ def find(run_dir: Path, name: str) -> MachineRef | None:
 
 
 def was_started(run_dir: Path, name: str) -> bool:
-    """Tell whether a machine of that name was started and not stopped since, whether or not it still runs."""
+    """Return True if this sandbox was started and not stopped, even if it has since crashed."""
     return _file(run_dir, name).exists()
 
 
 def alive(handle: MachineRef) -> bool:
-    """Tell whether that very machine runs."""
+    """Return True if the referenced sandbox is still running."""
     return _start_time(handle.pid) == handle.start_time
 
 
-def stop(run_dir: Path, name: str, *, patience: float = 30.0) -> None:
-    """End the machine in order, SIGKILL after `patience` seconds; harmless when it does not run."""
+def stop(run_dir: Path, name: str, *, timeout: float = 30.0) -> None:
+    """Stop a sandbox gracefully. Do nothing if it is not running.
+
+    Args:
+        run_dir: The directory in which the sandbox is recorded.
+        name: The name of the sandbox.
+        timeout: The seconds to wait after SIGTERM before sending SIGKILL.
+
+    Raises:
+        SandboxError: The supervisor does not exit even after SIGKILL.
+    """
     handle = find(run_dir, name)
     if handle is not None:
-        for number, seconds in ((signal.SIGTERM, patience), (signal.SIGKILL, 10.0)):
+        for number, seconds in ((signal.SIGTERM, timeout), (signal.SIGKILL, 10.0)):
             _signal(handle.pid, number)
-            if _gone(handle, seconds):
+            if _wait_for_exit(handle, seconds):
                 break
         else:
-            raise SandboxError(f"process {handle.pid} does not end")
+            raise SandboxError(f"process {handle.pid} did not exit")
     _file(run_dir, name).unlink(missing_ok=True)
 
 
 def cut_power(run_dir: Path, name: str) -> None:
-    """End the machine as a power cut does: at once, without a word to anything in it."""
+    """Simulate a power cut by killing the sandbox without notifying any process in it."""
     handle = find(run_dir, name)
     if handle is not None:
         kill(handle)
 
 
 def kill(handle: MachineRef) -> None:
-    """End the machine at once; returns when all of it is gone. Raises SandboxError when it does not go."""
+    """Kill a sandbox, and wait until all of its processes have exited.
+
+    Raises:
+        SandboxError: The supervisor does not exit.
+    """
     if not alive(handle):
         return
     _signal(handle.pid, signal.SIGKILL)
-    if not _gone(handle, 10.0):
-        raise SandboxError(f"process {handle.pid} does not end")
+    if not _wait_for_exit(handle, 10.0):
+        raise SandboxError(f"process {handle.pid} did not exit")
 
 
 def kill_strays(logs: Path) -> int:
-    """End every machine that logs below the folder `logs`, known by its command line; return how many processes."""
+    """Kill every sandbox whose log directory is under `logs`, even if it is not recorded anywhere.
+
+    Sandboxes are found by the command lines of their supervisors.
+
+    Returns:
+        The number of processes that were killed.
+    """
     found = {pid: _start_time(pid) for pid in _supervisors(logs)}
     for pid in found:
         _signal(pid, signal.SIGKILL)
     deadline = time.monotonic() + 10.0
     while any(began is not None and _start_time(pid) == began for pid, began in found.items()):
         if time.monotonic() > deadline:
-            raise SandboxError(f"of processes {sorted(found)} some do not end")
+            raise SandboxError(f"some of the processes {sorted(found)} did not exit")
         time.sleep(0.02)
     return len(found)
 
 
 def enter(handle: MachineRef, command: Sequence[str]) -> list[str]:
-    """Return the command line that runs `command` inside the machine (nsenter(1))."""
+    """Return the command line that runs `command` inside the sandbox with nsenter(1)."""
     if not handle.isolated:
         return list(command)
     return ["nsenter", "-t", str(handle.pid), "-m", "-n", "-p", "-u", "-i", *command]
 
 
-def remove_cgroups(parent: str, *, seconds: float = RELEASE) -> None:
-    """Remove the (empty) cgroup tree `parent` from every hierarchy, v1 or v2, trying for some seconds."""
+def remove_cgroups(parent: str, *, seconds: float = CGROUP_RELEASE_SECONDS) -> None:
+    """Remove the empty cgroup tree `parent` from every v1 and v2 hierarchy, retrying for `seconds`."""
     roots = [CGROUPS, *(path for path in CGROUPS.iterdir() if path.is_dir())]
     trees = [tree for root in roots if (tree := root / parent.lstrip("/")).is_dir()]
     deadline = time.monotonic() + seconds
-    # The kernel may be busy with a cgroup for a moment after its last process (rmdir(2): EBUSY).
-    while (trees := [tree for tree in trees if not _removed(tree)]) and time.monotonic() < deadline:
+    # rmdir(2) can fail with EBUSY for a moment after the last process in a cgroup has exited.
+    while (trees := [tree for tree in trees if not _try_remove(tree)]) and time.monotonic() < deadline:
         time.sleep(0.05)
 
 
-def _removed(tree: Path) -> bool:
+def _try_remove(tree: Path) -> bool:
+    """Try to remove a cgroup tree, and return True if it is gone."""
     for folder in sorted(_folders(tree), key=lambda path: len(path.parts), reverse=True):
         with contextlib.suppress(OSError):
             folder.rmdir()
@@ -212,7 +238,7 @@ def _folders(tree: Path) -> Iterable[Path]:
 
 
 def _unshare() -> list[str]:
-    # --propagation private: no mount made inside is seen outside.
+    # With private propagation, mounts created in the sandbox are not visible on the host.
     return [
         "unshare",
         "--mount",
@@ -229,7 +255,7 @@ def _unshare() -> list[str]:
 
 
 def _supervisors(logs: Path) -> Iterable[int]:
-    """Yield supervisors, and the unshare(1) processes that wait for them, in this order of /proc."""
+    """Yield the PIDs of supervisors that log under `logs`, and of their unshare(1) parents."""
     for folder in Path("/proc").glob("[0-9]*"):
         found = log_dir_of(int(folder.name))
         if found is not None and found.is_relative_to(logs):
@@ -242,14 +268,14 @@ def running_log_dirs() -> set[Path]:
 
 
 def log_dir_of(pid: int) -> Path | None:
-    """Return where the supervisor with this pid logs; None if the process is no supervisor."""
+    """Return the log directory of the supervisor with this PID, or None if it is not a supervisor."""
     try:
-        words = Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
+        argv = Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
     except OSError:
         return None
-    if "edgekube.machine.supervisor" in words:
+    if "edgekube.machine.supervisor" in argv:
         with contextlib.suppress(ValueError, KeyError, TypeError):
-            return Path(json.loads(words[-1])["log_dir"])
+            return Path(json.loads(argv[-1])["log_dir"])
     return None
 
 
@@ -259,12 +285,16 @@ def _signal(pid: int, number: int) -> None:
 
 
 def first_child(launcher: subprocess.Popen[bytes]) -> int:
-    """Wait for the process that `launcher` forks into new namespaces and return its pid; raises SandboxError."""
+    """Wait until `launcher` has forked a process into the new namespaces, and return its PID.
+
+    Raises:
+        SandboxError: The launcher exited, or no process appeared in time.
+    """
     children = Path(f"/proc/{launcher.pid}/task/{launcher.pid}/children")
-    deadline = time.monotonic() + STARTUP
+    deadline = time.monotonic() + STARTUP_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         if launcher.poll() is not None:
-            raise SandboxError(f"unshare ended with {launcher.returncode}; see supervisor.log")
+            raise SandboxError(f"unshare exited with code {launcher.returncode}. See supervisor.log")
         pids = children.read_text().split()
         if pids:
             return int(pids[0])
@@ -272,12 +302,13 @@ def first_child(launcher: subprocess.Popen[bytes]) -> int:
     raise SandboxError("no process appeared in the new namespaces")
 
 
-def _gone(handle: MachineRef, seconds: float) -> bool:
+def _wait_for_exit(handle: MachineRef, seconds: float) -> bool:
+    """Wait up to `seconds` for a sandbox to exit, and return True if it did."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         with contextlib.suppress(ChildProcessError):
             os.waitpid(handle.launcher, os.WNOHANG)
-        # The launcher holds the listening socket too, until it has seen its child end.
+        # Also wait for the launcher, which holds the listening socket until its child has exited.
         if _start_time(handle.pid) != handle.start_time and _start_time(handle.launcher) is None:
             return True
         time.sleep(0.02)

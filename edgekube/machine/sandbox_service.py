@@ -1,4 +1,4 @@
-"""The sandbox of `edgekube up` as a systemd service."""
+"""Run the sandbox of `edgekube up` as a systemd service."""
 
 import contextlib
 import signal
@@ -17,7 +17,13 @@ from edgekube.provision.service_notify import ServiceNotifier
 
 
 def run(options: UpOptions) -> int:
-    """Run the sandbox until SIGTERM; it counts as alive while its API server is. Raises UpError."""
+    """Run the sandbox until SIGTERM, and return the exit code.
+
+    The systemd watchdog is notified for as long as the sandbox's API server responds.
+
+    Raises:
+        UpError: The sandbox cannot be started.
+    """
     notifier = ServiceNotifier.from_environment()
     stopping = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
@@ -32,7 +38,7 @@ def run(options: UpOptions) -> int:
             )
             notifier.send("WATCHDOG=1")
     if machine is not None:
-        # Its pods end with it: the agent is to stop them in order first.
+        # The pods cannot outlive the sandbox, so this marker makes the agent stop them gracefully first.
         with contextlib.suppress(OSError):
             Path(f"/proc/{machine.pid}/root{NODE_RUN}", MARKER).touch()
     up.down(options, print)

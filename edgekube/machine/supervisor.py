@@ -1,10 +1,11 @@
-"""
-Supervisor: the first process of a sandbox; starts server and agent, and restarts them when they exit.
+"""The supervisor, which starts the server and the agent and restarts them when they exit.
 
-In a sandbox it is PID 1 of its own PID, mount, network, UTS and IPC namespaces (namespaces(7)), so
-it also reaps orphans, and its death ends everything below it: the kernel takes processes, mounts,
-network namespaces and rules away with it. It holds the API's listening socket, so a killed server
-loses no connection attempt. Kept small: no asyncio, nothing imported that a supervisor need not have.
+In a sandbox, it is PID 1 of its own PID, mount, network, UTS and IPC namespaces (see namespaces(7)), so it
+also reaps orphaned processes. When it exits, the kernel removes all of the sandbox's processes, mounts,
+network namespaces and firewall rules.
+
+The supervisor holds the API server's listening socket, so connection attempts are not lost while the server
+restarts. To stay small, it does not use asyncio and imports as little as possible.
 """
 
 import contextlib
@@ -24,33 +25,46 @@ from types import FrameType
 from edgekube.lib.backoff import MAX_RESTART_SECONDS
 from edgekube.machine import host_network
 
-FIRST_DELAY = 0.2
-"""Seconds before a dead child is started again, doubled up to MAX_RESTART_SECONDS while it dies young."""
-YOUNG = 10.0
-PATIENCE = 20.0
-"""Seconds the children get to end when we are told to end."""
+INITIAL_RESTART_SECONDS = 0.2
+"""The initial delay before a child is restarted.
+
+It doubles up to MAX_RESTART_SECONDS while the child keeps crashing soon after it starts.
+"""
+MIN_UPTIME_SECONDS = 10.0
+"""A child that exits sooner than this after its start is considered to be in a crash loop."""
+STOP_TIMEOUT_SECONDS = 20.0
+"""The time that each child gets to exit after SIGTERM before it is killed."""
 CRASHES = "crashes.json"
-"""The file beside the logs that tells which children died, and how; there is none before one did."""
+"""The file in the log directory that records which children exited and how.
+
+It does not exist until a child has exited.
+"""
 TAIL_BYTES = 4096
 
 
 @dataclass(slots=True)
 class Child:
-    """One supervised program; `process` is None while it is not running."""
+    """A supervised program. `process` is None while the program is not running."""
 
     name: str
     command: Sequence[str]
     process: subprocess.Popen[bytes] | None = None
     started: float = 0.0
-    delay: float = FIRST_DELAY
+    delay: float = INITIAL_RESTART_SECONDS
     due: float = 0.0
     crashes: int = 0
-    """Deaths in a row, each soon after the start."""
+    """The number of consecutive exits that happened soon after a start."""
     code: int = 0
-    """Exit code of the last death; negative: the signal."""
+    """The last exit code. A negative value is the number of the signal that killed the process."""
 
     def start(self, now: float, log: Path, descriptors: Sequence[int]) -> None:
-        """Run it, its output appended to `log`."""
+        """Start the program.
+
+        Args:
+            now: The time on the monotonic clock, in seconds.
+            log: The file to which the program's output is appended.
+            descriptors: The file descriptors that the program inherits.
+        """
         with log.open("ab") as output:
             self.process = subprocess.Popen(  # noqa: S603 - our own program
                 self.command,
@@ -63,10 +77,10 @@ class Child:
         self.started = now
 
     def ended(self, now: float, code: int) -> None:
-        """Plan the next start: soon, later if it keeps dying young."""
-        young = now - self.started < YOUNG
-        self.delay = min(self.delay * 2, MAX_RESTART_SECONDS) if young else FIRST_DELAY
-        self.crashes = self.crashes + 1 if young else 1
+        """Record an exit and schedule the restart, with a longer delay after each early crash."""
+        crashed_early = now - self.started < MIN_UPTIME_SECONDS
+        self.delay = min(self.delay * 2, MAX_RESTART_SECONDS) if crashed_early else INITIAL_RESTART_SECONDS
+        self.crashes = self.crashes + 1 if crashed_early else 1
         self.code = code
         self.due = now + self.delay
         self.process = None
@@ -74,20 +88,21 @@ class Child:
 
 @dataclass(slots=True)
 class Supervisor:
-    """Keeps `children` running until SIGTERM or SIGINT, then stops them in reverse order."""
+    """Keeps `children` running until SIGTERM or SIGINT, and then stops them in reverse order."""
 
     children: Sequence[Child]
     log_dir: Path
     descriptors: Sequence[int] = ()
-    """Inherited by the first child only."""
+    """The file descriptors that only the first child inherits."""
     stopping: bool = field(default=False, init=False)
 
     def run(self) -> None:
-        """Supervise until told to stop."""
+        """Supervise the children until SIGTERM or SIGINT."""
         signal.signal(signal.SIGTERM, self._stop)
         signal.signal(signal.SIGINT, self._stop)
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        # Every signal writes a byte here, so none can fall between looking and sleeping.
+        # Every signal writes a byte to this pipe, so a signal that arrives just before the sleep is not
+        # missed.
         wake, written = os.pipe()
         (self.log_dir / CRASHES).unlink(missing_ok=True)
         os.set_blocking(wake, False)
@@ -102,14 +117,14 @@ class Supervisor:
                     child.start(now, self.log_dir / f"{child.name}.log", descriptors)
                     if child.crashes:
                         self._record_crashes()
-            self._nap(now, wake)
-        self._end()
+            self._sleep(now, wake)
+        self._stop_children()
 
     def _stop(self, _signal: int, _frame: FrameType | None) -> None:
         self.stopping = True
 
     def _reap(self, now: float) -> None:
-        """Collect every dead child; as PID 1 also the orphans of podman and conmon."""
+        """Reap all exited children. As PID 1, this includes the orphans of podman and conmon."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -129,40 +144,51 @@ class Supervisor:
             for child in self.children
             if child.crashes
         }
-        # A full disk must not end the one who restarts the others.
+        # A full disk must not crash the supervisor.
         with contextlib.suppress(OSError):
             new = self.log_dir / f".{CRASHES}"
             new.write_text(json.dumps(found), encoding="ascii")
             new.replace(self.log_dir / CRASHES)
 
-    def _nap(self, now: float, wake: int) -> None:
-        """Sleep until a signal comes or the next start is due."""
+    def _sleep(self, now: float, wake: int) -> None:
+        """Sleep until a signal arrives or the next restart is due."""
         due = [child.due - now for child in self.children if child.process is None]
         ready, _, _ = select.select([wake], [], [], max(0.01, min(due)) if due else None)
         if ready:
             os.read(wake, 4096)
 
-    def _end(self) -> None:
+    def _stop_children(self) -> None:
         for child in reversed(self.children):
             if child.process is not None:
                 child.process.terminate()
                 try:
-                    child.process.wait(PATIENCE)
+                    child.process.wait(STOP_TIMEOUT_SECONDS)
                 except subprocess.TimeoutExpired:
                     child.process.kill()
 
 
 def crashes_of(log_dir: Path, now: float) -> list[str]:
-    """Say of each child that is down, or was a moment ago, how it ended and what it said last; `now` is monotonic."""
+    """Describe each child that is not running or has just been restarted.
+
+    Args:
+        log_dir: The supervisor's log directory.
+        now: The time on the monotonic clock, in seconds.
+
+    Returns:
+        One line per child, with its exit status and the last line of its log.
+    """
     try:
         found = json.loads((log_dir / CRASHES).read_bytes())
     except (OSError, ValueError):
         return []
     return [
-        f"{name} ended {'once' if crashes == 1 else f'{crashes} times in a row'}, last with "
-        f"{f'exit code {code}' if code >= 0 else f'signal {-code}'}: {_last_line(log_dir / f'{name}.log')}"
+        (
+            f"{name} exited {'once' if crashes == 1 else f'{crashes} times in a row'}, most recently "
+            f"with {f'exit code {code}' if code >= 0 else f'signal {-code}'}: "
+            f"{_last_line(log_dir / f'{name}.log')}"
+        )
         for name, (crashes, code, started) in found.items()
-        if started is None or now - started < YOUNG
+        if started is None or now - started < MIN_UPTIME_SECONDS
     ]
 
 
@@ -173,14 +199,14 @@ def _last_line(log: Path) -> str:
             lines = file.read().decode(errors="replace").split("\n")
     except OSError as error:
         return str(error)
-    return next((line.strip() for line in reversed(lines) if line.strip()), "it said nothing")
+    return next((line.strip() for line in reversed(lines) if line.strip()), "its log is empty")
 
 
 def prepare_namespaces() -> None:
-    """Make the new namespaces a fresh machine: loopback up, volatile directories empty."""
+    """Make the new namespaces resemble a freshly booted machine, with empty runtime directories."""
     unified = Path("/sys/fs/cgroup/unified")
     if os.path.ismount(unified):
-        # crun takes a hybrid tree for cgroup v2 and then misses the controllers.
+        # crun mistakes a hybrid cgroup hierarchy for cgroup v2, and then cannot find the controllers.
         _run("umount", str(unified))
     for folder in (
         "/run/netns",
@@ -193,20 +219,25 @@ def prepare_namespaces() -> None:
     ):
         Path(folder).mkdir(parents=True, exist_ok=True)
         _run("mount", "-t", "tmpfs", "-o", "mode=755", "edgekube", folder)
-    # Podman keeps its 2,048 locks there: shared with the host, those of sandboxes that are gone would use them up.
+    # Podman keeps its 2,048 locks in /dev/shm. If it were shared with the host, sandboxes that no longer
+    # exist would use them up.
     _run("mount", "-t", "tmpfs", "-o", "mode=1777,nosuid,nodev", "edgekube", "/dev/shm")  # noqa: S108
-    # A machine that starts has booted: its agent counts the restarts of its pods, and says so.
+    # Use a new boot ID, so that the agent treats each start as a reboot and reports its pods' restarts.
     boot_id = Path("/run/edgekube-node/boot_id")
     boot_id.write_text(f"{uuid.uuid4()}\n", encoding="ascii")
     _run("mount", "--bind", str(boot_id), "/proc/sys/kernel/random/boot_id")
     boot_id.unlink()
-    # As systemd has it: mounts made later reach the containers that ask for them (mountPropagation).
+    # Use shared propagation, as systemd does, so that later mounts reach containers that set
+    # mountPropagation.
     _run("mount", "--make-rshared", "/")
     _run("ip", "link", "set", "lo", "up")
 
 
 def mount_own_folders(disk: Path) -> None:
-    """Give the machine its own of the folders whose paths pods know; their content is in `disk`."""
+    """Bind-mount directories from `disk` over /var/log and /var/lib/kubelet.
+
+    Pods rely on these exact paths, so each sandbox needs its own copy of them.
+    """
     for name, folder in (("var-log", Path("/var/log")), ("kubelet", Path("/var/lib/kubelet"))):
         own = disk / name
         own.mkdir(parents=True, exist_ok=True)
@@ -215,10 +246,10 @@ def mount_own_folders(disk: Path) -> None:
 
 
 def add_node_interface(addresses: Sequence[str]) -> None:
-    """Give the namespace the one interface a machine would have; it leads nowhere (a bridge without ports)."""
+    """Create `eth0` with these addresses. It is a bridge without ports, so it connects to nothing."""
     _run("ip", "link", "add", "eth0", "type", "bridge")
     for address in addresses:
-        # There is nobody to have the same one, and a tentative address could not be bound yet.
+        # Skip duplicate address detection. No conflict is possible, and a tentative address cannot be bound.
         _run("ip", "address", "add", address, "dev", "eth0", *(("nodad",) if ":" in address else ()))
     _run("ip", "link", "set", "eth0", "up")
 
@@ -241,7 +272,7 @@ def _run(*command: str, stdin: str = "") -> None:
 
 
 def main() -> None:
-    """Run what the JSON on the command line says (see `app.sandbox`)."""
+    """Run the supervisor with the JSON plan in the first argument (see `edgekube.machine.sandbox`)."""
     plan = json.loads(sys.argv[1])
     if plan["isolated"]:
         mount_own_folders(Path(plan["log_dir"]) / "machine")

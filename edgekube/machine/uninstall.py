@@ -1,4 +1,4 @@
-"""Plans of `edgekube uninstall`, and the end of an installed node's pods."""
+"""Plan the steps of `edgekube uninstall`, and stop the pods of an installed node."""
 
 import contextlib
 import os
@@ -23,8 +23,11 @@ from edgekube.provision.steps import Action, ProvisionError, Step, output_of
 
 PURGED = ".purged"
 """The package's postrm script creates this file in the data directory when it deletes the settings."""
-DATA = (SERVER, AGENT, "logs", PURGED, saved_options.FILE, Path(REBOOT_NOTE).name)
-"""What is ours in the data directory: it may be a disk with other things on it."""
+DATA_ENTRIES = (SERVER, AGENT, "logs", PURGED, saved_options.FILE, Path(REBOOT_NOTE).name)
+"""The entries of the data directory that belong to edgekube.
+
+Only these are deleted, because the directory can be a disk that also holds other files.
+"""
 NAMESPACES = Path("/run/netns")
 PODMAN = Path("/var/lib/containers")
 SHORT_NAME_LOCK = Path("/var/cache/containers/short-name-aliases.conf.lock")
@@ -55,7 +58,7 @@ LAST_GRACE_SECONDS = 10.0
 
 
 def stop_pods(settings: Settings) -> None:
-    """End what is left of the pods, and remove their mounts, links, packet rules and cgroups."""
+    """Terminate any remaining pods, and remove their mounts, interfaces, nftables rules and cgroups."""
     from edgekube.joining.node_cleanup import clear_node, terminate_pods  # noqa: PLC0415 - a dry run needs no netlink
 
     cgroup = str(settings.values.get("cgroup-root", AgentOptions().cgroup_root))
@@ -66,7 +69,10 @@ def stop_pods(settings: Settings) -> None:
 
 
 def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
-    """Return the steps that end pods and services and remove them; unless `keep_data`, settings and data as well."""
+    """Return the steps that stop and remove the pods and services.
+
+    Unless `keep_data` is True, the steps also delete the settings and the data.
+    """
     observed = installation.observe() if systemd.is_booted() else None
     steps = plan_removal(observed, root=installation.ROOT)
     if (
@@ -74,7 +80,7 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
         and observed.states[units.unit_name(AGENT)].active == "active"
         and _run_dir(settings).is_dir()
     ):
-        steps.insert(0, Action("tell the agent to stop its pods", (_run_dir(settings) / MARKER).touch))
+        steps.insert(0, Action("signal the agent to stop its pods", (_run_dir(settings) / MARKER).touch))
     started_by_up = (settings.data_dir / saved_options.FILE).exists()
     if started_by_up and not steps:
         steps += _plan_stop_without_systemd(settings.data_dir)
@@ -91,31 +97,35 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
         ]
         if settings.role != SERVER:
             steps.append(
-                Action("remove the node's mounts, links and packet rules", partial(_clear_node, settings))
+                Action(
+                    "remove the node's mounts, network interfaces and nftables rules",
+                    partial(_clear_node, settings),
+                )
             )
         overrides = (units.FOLDER / f"{name}.d" for name in units.all_names())
         paths += [
             *overrides,
             NODE_RUN,
             Path("/run/edgekube-ingress"),
-            *(settings.data_dir / name for name in DATA),
+            *(settings.data_dir / name for name in DATA_ENTRIES),
         ]
-        # Last: an uninstall that was interrupted finds the data directory again.
+        # Delete the settings last, so that an interrupted uninstall can still find the data directory.
         paths.append(FOLDER)
     return [*steps, *(Action(f"remove {path}", partial(_remove, path)) for path in paths if path.exists())]
 
 
 def plan_program_removal(data_dirs: Collection[Path]) -> list[Step]:
-    """
-    Return the steps that remove the copies of edgekube and kubectl that `make up` installed, if this is one.
+    """Return the steps that remove the copies of edgekube and kubectl that `make up` installed.
 
-    The changes of `edgekube doctor --fix` are undone first, because nothing could undo them afterward.
+    There are no steps if this program was installed in another way. The changes of `edgekube doctor --fix`
+    are undone first, because nothing could undo them afterward.
 
     Args:
         data_dirs: The directories of the clusters and labs that the same uninstall stops.
 
     Raises:
-        ProvisionError: Another cluster still needs this program, or a fixed boot file was edited since.
+        ProvisionError: Another cluster still needs this program, or a boot file was edited after it was
+            fixed.
     """
     if not installation.is_source_install():
         return []
@@ -148,9 +158,9 @@ def _remove_program(path: Path) -> None:
 
 
 def _plan_stop_without_systemd(data_dir: Path) -> list[Step]:
-    """Return the step that stops a cluster that `edgekube up` started under its own supervisor, if there is one."""
-    from edgekube.config import cluster_name  # noqa: PLC0415 - the pods service does not need these modules
-    from edgekube.machine import up  # noqa: PLC0415 - the pods service does not need these modules
+    """Return the step that stops a cluster that `edgekube up` runs without systemd, if any."""
+    from edgekube.config import cluster_name  # noqa: PLC0415 - rarely needed
+    from edgekube.machine import up  # noqa: PLC0415 - rarely needed
 
     saved = saved_options.load_options(data_dir)
     name = cluster_name.stored_name(ServerPaths(data_dir / SERVER)) or cluster_name.default_name(data_dir)
@@ -163,19 +173,19 @@ def _plan_stop_without_systemd(data_dir: Path) -> list[Step]:
 
 
 def _clear_node(settings: Settings) -> None:
-    """Remove what a node has outside its own folders; what other programs use as well, only if it is empty."""
+    """Remove a node's files outside the data directory. Shared directories are removed only if empty."""
     if AGENT in settings.services:
         stop_pods(settings)
     join_status.clear(AgentPaths(settings.data_dir / AGENT))
-    # These have the kubelet's names, and may be another cluster's.
+    # These are the standard kubelet directories, so another Kubernetes installation may own them.
     if not any(Path(file).exists() for file in OTHER_KUBELETS):
         for name in KUBELET_FOLDERS:
             _remove(Path(name))
     if NAMESPACES.is_dir() and not any(NAMESPACES.iterdir()):
-        # It is bound onto itself, which Path.is_mount does not see.
+        # The directory is bind-mounted onto itself, which Path.is_mount cannot detect.
         with contextlib.suppress(ProvisionError):
             output_of(("umount", NAMESPACES))
-    # Loading an image leaves these, empty, wherever the storage is.
+    # Loading an image creates these empty directories, even if podman's storage is elsewhere.
     for empty in ("storage/tmp", "storage"):
         with contextlib.suppress(OSError):
             (PODMAN / empty).rmdir()
@@ -192,7 +202,10 @@ def _run_dir(settings: Settings) -> Path:
 
 
 def _remove(path: Path) -> None:
-    """Remove a tree, but nothing of what is mounted in it; a mount point stays, and so does the target of a link."""
+    """Delete a directory tree without deleting the contents of file systems mounted inside it.
+
+    If `path` itself is a mount point or the target of a symlink, the emptied directory remains.
+    """
     if path.is_dir():
         unmount_below(path)
         for entry in path.iterdir():
@@ -201,6 +214,6 @@ def _remove(path: Path) -> None:
         path.unlink(missing_ok=True)
     with contextlib.suppress(OSError):
         path.rmdir()
-    if path.name in DATA or path.parent == RUN:
+    if path.name in DATA_ENTRIES or path.parent == RUN:
         with contextlib.suppress(OSError):
             path.parent.rmdir()

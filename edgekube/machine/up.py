@@ -1,9 +1,8 @@
-"""
-Starts and stops a whole cluster on this machine (`edgekube up`, `edgekube down`).
+"""Start and stop a complete cluster on this machine, for `edgekube up` and `edgekube down`.
 
-In a sandbox (the default where the machine is not a board) server, broker, agent, podman, pods and Services
-all live in namespaces of their own. The API server listens on the host's 127.0.0.1. See `host_network`
-for outgoing connections, and `port_publisher` for incoming ones.
+Unless the machine is a board, the cluster runs in a sandbox by default. The server, broker, agent, podman,
+pods and Services then all run in separate namespaces, and the API server listens on the host's 127.0.0.1. See
+`host_network` for outgoing connections, and `port_publisher` for incoming ones.
 """
 
 import socket
@@ -24,45 +23,52 @@ from edgekube.client.errors import Unreachable
 from edgekube.client.rest import RestClient
 from edgekube.config import saved_options
 from edgekube.config.cluster_name import check_name, stored_name
-from edgekube.config.node_options import SHARED_DISK
+from edgekube.config.node_options import SHARED_DISK_FLAGS
 from edgekube.config.options import UpOptions, family_flags
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.lib.errors import EdgekubeError
-from edgekube.machine import host_network, own_node, sandbox
+from edgekube.machine import host_network, rejoin, sandbox
 
-Say = Callable[[str], None]
+ProgressReporter = Callable[[str], None]
 REQUEST_TIMEOUT_SECONDS = 10.0
-POLL = 0.1
-MAX_POLL = 5.0
-"""Seconds between two looks while waiting."""
+POLL_SECONDS = 0.1
+MAX_POLL_SECONDS = 5.0
+"""The maximum interval between readiness checks."""
 
 
 class UpError(EdgekubeError):
-    """The cluster did not start; the message says why and what to do."""
+    """The cluster did not start. The message explains why and what to do."""
 
 
 class NotFoundError(UpError):
     """The API server has no such object."""
 
 
-def up(options: UpOptions, say: Say) -> None:
-    """Start the cluster and wait until its node is Ready; harmless when it runs already."""
+def up(options: UpOptions, report: ProgressReporter) -> None:
+    """Start the cluster unless it is already running, and wait until its node is Ready."""
     paths = ServerPaths(options.data_dir / "server")
     if check_start(options) is None:
         if stored_name(paths):
             since = datetime.fromtimestamp(paths.name.stat().st_mtime).astimezone()
-            say(f"resuming cluster {options.name} of {since:%Y-%m-%d %H:%M} in {options.data_dir}")
+            report(f"resuming cluster {options.name} of {since:%Y-%m-%d %H:%M} in {options.data_dir}")
         else:
-            say(f"creating cluster {options.name} in {options.data_dir}")
-        say("starting server and agent" + (" in a sandbox" if options.sandbox else ""))
+            report(f"creating cluster {options.name} in {options.data_dir}")
+        report("starting server and agent" + (" in a sandbox" if options.sandbox else ""))
         start_supervisor(options)
     else:
-        say("already up")
-    wait_ready(options, say)
+        report("already up")
+    wait_ready(options, report)
 
 
 def check_start(options: UpOptions) -> sandbox.MachineRef | None:
-    """Return the supervisor if it runs already; raises EdgekubeError for options that the cluster cannot get."""
+    """Check that the cluster can start with these options.
+
+    Returns:
+        The cluster's supervisor if it is already running, or else None.
+
+    Raises:
+        EdgekubeError: The options conflict with the existing cluster, or the host cannot support them.
+    """
     paths = ServerPaths(options.data_dir / "server")
     check_name(options.name, paths)
     if options.sandbox:
@@ -71,9 +77,10 @@ def check_start(options: UpOptions) -> sandbox.MachineRef | None:
     logs = sandbox.log_dir_of(handle.pid) if handle else None
     if logs is not None and logs.resolve() != (options.data_dir / "logs").resolve():
         raise UpError(
-            f"--data-dir {options.data_dir}: a cluster {options.name} runs already, with {logs.parent}; choose another --name"
+            f"--data-dir {options.data_dir}: a cluster named {options.name} is already running "
+            f"in {logs.parent}. Choose another --name"
         )
-    # A server that was started without `up` has no options of it.
+    # A server that was not started by `up` has no saved options.
     if stored_name(paths) and (options.data_dir / saved_options.FILE).exists():
         saved = saved_options.load_options(options.data_dir)
         handle = handle or sandbox.find(Path(saved.run_dir), options.name)
@@ -82,35 +89,37 @@ def check_start(options: UpOptions) -> sandbox.MachineRef | None:
 
 
 def start_supervisor(options: UpOptions) -> None:
-    """Start the process that runs server and agent; raises UpError."""
+    """Start the supervisor that runs the server and the agent. Raise UpError if the port is in use."""
     with listen(options.port) as listener:
         machine = machine_of(options, listener.fileno())
         saved_options.save_options(options)
         sandbox.start(machine, (listener.fileno(),))
 
 
-def down(options: UpOptions, say: Say) -> None:
-    """Stop the cluster; what it stored stays in the data directory."""
+def down(options: UpOptions, report: ProgressReporter) -> None:
+    """Stop the cluster. Its data stays in the data directory."""
     running = sandbox.find(options.run_dir, options.name) is not None
-    say(f"stopping cluster {options.name}" if running else f"cluster {options.name} is not running")
-    # An agent that somebody runs without `up` keeps its pods.
-    ours = sandbox.was_started(options.run_dir, options.name)
+    report(f"stopping cluster {options.name}" if running else f"cluster {options.name} is not running")
+    # Do not remove the pods of an agent that was started without `up`.
+    started_by_up = sandbox.was_started(options.run_dir, options.name)
     sandbox.stop(options.run_dir, options.name)
-    if ours and not options.sandbox:
-        from edgekube.joining.node_cleanup import clear_node  # noqa: PLC0415 - a sandbox takes everything with it
+    if started_by_up and not options.sandbox:
+        from edgekube.joining.node_cleanup import clear_node  # noqa: PLC0415 - not needed for a sandbox
 
         clear_node(agent_paths(options), cgroup_of(options))
-    # What another machine of that name still uses is not worth waiting for.
-    sandbox.remove_cgroups(cgroup_of(options), seconds=sandbox.RELEASE if ours else 0.0)
+    # Do not wait for cgroups that another cluster with the same name may still be using.
+    sandbox.remove_cgroups(
+        cgroup_of(options), seconds=sandbox.CGROUP_RELEASE_SECONDS if started_by_up else 0.0
+    )
 
 
 def cgroup_of(options: UpOptions) -> str:
-    """Return the cgroup all of the machine's pods live below."""
+    """Return the parent cgroup of all pods of this cluster."""
     return f"/{options.name}"
 
 
 def listen(port: int, *, is_shared: bool = False) -> socket.socket:
-    """Return the API's listening socket on 127.0.0.1; raises UpError when the port is taken."""
+    """Open the API server's listening socket on 127.0.0.1. Raise UpError if the port is in use."""
     listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
@@ -118,14 +127,17 @@ def listen(port: int, *, is_shared: bool = False) -> socket.socket:
         listener.bind(("127.0.0.1", port))
     except OSError as error:
         listener.close()
-        hint = f"see who has it: ss -ltnp 'sport = :{port}'; or choose another: --port {port + (10000 if port < 50000 else -10000)}"
+        hint = (
+            f"to see which program uses it, run: ss -ltnp 'sport = :{port}'. Or choose another: "
+            f"--port {port + (10000 if port < 50000 else -10000)}"
+        )
         raise UpError(f"127.0.0.1:{port}: {error.strerror}; {hint}") from error
     listener.listen(512)
     return listener
 
 
 def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
-    """Return what the supervisor is to run."""
+    """Describe the sandbox and the server and agent commands. The server inherits `listen_fd`."""
     program = [sys.executable, "-m", "edgekube.cli.main"]
     addresses = options.node_addresses if options.sandbox else (options.address,)
     token = ServerPaths(options.data_dir / "server").node_token
@@ -165,7 +177,7 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
         *(["--node-ip", addresses[0]] if options.sandbox else []),
         "--cgroup-root",
         cgroup_of(options),
-        *(SHARED_DISK if options.sandbox else ()),
+        *(SHARED_DISK_FLAGS if options.sandbox else ()),
         *options.agent_flags,
     ]
     if is_online:
@@ -191,49 +203,69 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
     )
 
 
-def wait_ready(options: UpOptions, say: Say, *, supervised: bool = True) -> None:
-    """Wait for the API, then for the node, of a supervisor or else of systemd; raises UpError with the end of the logs."""
+def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool = True) -> None:
+    """Wait until the API server and then the node are ready.
+
+    Args:
+        options: The cluster's options, including the timeout.
+        report: A function that prints a progress message.
+        supervised: True if edgekube's own supervisor runs the cluster, or False if systemd does.
+
+    Raises:
+        UpError: The supervisor exited or the timeout expired. For a supervised cluster, the message includes
+            the last lines of the logs.
+    """
     paths = ServerPaths(options.data_dir / "server")
     deadline = time.monotonic() + options.patience
     api: Api | None = None
-    said = False
-    while (began := time.monotonic()) < deadline:
+    api_was_ready = False
+    while (poll_started_at := time.monotonic()) < deadline:
         machine = sandbox.find(options.run_dir, options.name)
         if machine is None and supervised:
-            raise UpError(f"the supervisor ended\n{log_tails(options)}")
+            raise UpError(f"the supervisor exited\n{log_tails(options)}")
         if paths.kubeconfig.exists():
-            # Until it is ready, the file may be that of the last start, with another port.
-            if api is None or not said:
+            # Until the server is ready, the kubeconfig may be from the previous start and name another port.
+            if api is None or not api_was_ready:
                 api = Api(kubeconfig.load((paths.kubeconfig,)))
             if api.ready():
-                if not said:
-                    say(f"API server ready at {api.access.server}")
-                    said = True
+                if not api_was_ready:
+                    report(f"API server ready at {api.access.server}")
+                    api_was_ready = True
                 if api.node_ready(options.node_name):
-                    say(f"node {options.node_name} Ready")
+                    report(f"node {options.node_name} Ready")
                     return
-                # Joining makes the Node before the board has its membership.
-                if api.node_missing(options.node_name) and own_node.forget_membership(
+                # Joining creates the Node before the membership, so a membership without a Node means that
+                # the Node was deleted.
+                if api.node_missing(options.node_name) and rejoin.forget_membership(
                     agent_paths(options), machine
                 ):
-                    say(f"node {options.node_name} was deleted; it joins again")
-        # On a slow board, asking all the time would take the processor from what is waited for.
-        time.sleep(min(POLL + 3 * (time.monotonic() - began), MAX_POLL))
+                    report(f"node {options.node_name} was deleted from the cluster, so it is joining again")
+        # Poll less often on a slow board, where the checks would take CPU time from the starting cluster.
+        time.sleep(min(POLL_SECONDS + 3 * (time.monotonic() - poll_started_at), MAX_POLL_SECONDS))
     logs = log_tails(options) if supervised else "See why: sudo edgekube status"
     raise UpError(f"not ready after {options.patience:.0f} s\n{logs}")
 
 
 def wait_for(condition: Callable[[], bool], what: str, *, patience: float = 120.0) -> None:
-    """Look again and again until `condition` holds; raises UpError naming `what` was waited for."""
+    """Poll until `condition` returns True.
+
+    Args:
+        condition: The function to poll.
+        what: The condition in words, which completes "waiting until ..." in the error message.
+        patience: The timeout in seconds.
+
+    Raises:
+        UpError: The timeout expired.
+    """
     deadline = time.monotonic() + patience
     while not condition():
         if time.monotonic() > deadline:
             raise UpError(f"timed out after {patience:.0f} s waiting until {what}")
-        time.sleep(POLL)
+        time.sleep(POLL_SECONDS)
 
 
 def log_tails(options: UpOptions, *, lines: int = 8) -> str:
-    """Return the last lines of every log."""
+    """Return the last lines of each of the cluster's log files."""
     text = ""
     for file in sorted((options.data_dir / "logs").glob("*.log")):
         tail = file.read_text(errors="replace").splitlines()[-lines:]
@@ -242,20 +274,20 @@ def log_tails(options: UpOptions, *, lines: int = 8) -> str:
 
 
 class Api:
-    """Blocking calls to the local API server."""
+    """A minimal blocking client for the local API server."""
 
     def __init__(self, access: kubeconfig.ClientConfig) -> None:
         self.access = access
 
     def ready(self) -> bool:
-        """Tell whether /readyz says ok."""
+        """Return True if `/readyz` reports that the API server is ready."""
         try:
             return self.call("GET", "/readyz") == b"ok"
         except UpError:
             return False
 
     def node_ready(self, name: str) -> bool:
-        """Tell whether the node's Ready condition is True."""
+        """Return True if the node's Ready condition is True."""
         try:
             node = self.json("GET", f"/api/v1/nodes/{name}")
         except UpError:
@@ -263,7 +295,7 @@ class Api:
         return is_condition_true(node, "Ready")
 
     def node_missing(self, name: str) -> bool:
-        """Tell whether the server says that there is no such Node."""
+        """Return True if the API server responds that the Node does not exist."""
         try:
             self.call("GET", f"/api/v1/nodes/{name}")
         except NotFoundError:
@@ -275,14 +307,24 @@ class Api:
     def json(
         self, method: str, path: str, body: object = None, *, content_type: str = "application/json"
     ) -> Any:
-        """Call and decode; raises UpError."""
+        """Like `call`, but encode the request body and decode the response as JSON."""
         data = b"" if body is None else msgspec.json.encode(body)
         return msgspec.json.decode(self.call(method, path, data, content_type=content_type))
 
     def call(
         self, method: str, path: str, body: bytes = b"", *, content_type: str = "application/json"
     ) -> bytes:
-        """Call and return the answer's body; raises UpError."""
+        """Send a request to the API server and return the body of the response.
+
+        Args:
+            method: The HTTP method.
+            path: The URL path, optionally with a query string.
+            body: The request body.
+            content_type: The media type of the request body.
+
+        Raises:
+            UpError: The server is unreachable or returned an error. A 404 raises the subclass NotFoundError.
+        """
         resource, _, query = path.partition("?")
         parameters = parse_qsl(query, keep_blank_values=True)
         try:
@@ -298,5 +340,5 @@ class Api:
 
 
 def agent_paths(options: UpOptions) -> AgentPaths:
-    """Return where the machine's agent keeps its files."""
+    """Return the paths of the files of this cluster's agent."""
     return AgentPaths(options.data_dir / "agent")

@@ -1,9 +1,8 @@
-"""
-Adds a cluster to the kubeconfig of the user who runs edgekube, and removes it again.
+"""Add a cluster to the kubeconfig of the user who runs edgekube, and remove it again.
 
-Only root can read a server's kubeconfig, so these commands usually run under sudo. The user's files
-are then read and written with the user's own permissions. The server's data directory records which
-files received its credentials, so that `edgekube uninstall` can remove them from each one.
+Only root can read a server's kubeconfig, so these commands usually run under sudo. The user's files are then
+read and written with the user's own permissions. The server's data directory records which files received its
+credentials, so that `edgekube uninstall` can remove them from each one.
 """
 
 import contextlib
@@ -47,8 +46,7 @@ def merge(
     backup: bool = False,
     dry_run: bool = False,
 ) -> MergedContext:
-    """
-    Add a kubeconfig with one cluster and one user to the calling user's kubeconfig.
+    """Add a kubeconfig with one cluster and one user to the calling user's kubeconfig.
 
     Args:
         new: The parsed kubeconfig to add.
@@ -73,7 +71,8 @@ def merge(
         other_texts = {other: other.read_text(encoding="utf-8") for other in other_paths if other.exists()}
     existing = kubeconfig.parse(text, path)
     others = [kubeconfig.parse(other_text, other) for other, other_text in other_texts.items()]
-    # kubectl uses the first file that has a name or a current context, so the new entries could hide these.
+    # kubectl takes each name and the current context from the first file that defines it, so new entries
+    # could hide those in the other files.
     reserved = {
         str(entry.get("name"))
         for other in others
@@ -105,7 +104,10 @@ def merge(
 
 
 def use_cluster(server: ServerPaths) -> MergedContext:
-    """Make a server on this machine the current context of the calling user. Raises like `merge`."""
+    """Add a local server to the calling user's kubeconfig, and make it the current context.
+
+    This raises the same errors as `merge`.
+    """
     new = kubeconfig.parse(server.kubeconfig.read_text(encoding="utf-8"), server.kubeconfig)
     context = merge(new, source=server.kubeconfig, switch=True)
     record(server, context)
@@ -122,7 +124,7 @@ def record(server: ServerPaths, context: MergedContext) -> None:
 
 
 def recorded(server: ServerPaths) -> list[MergedContext]:
-    """Return the kubeconfigs that hold a server's credentials. A missing or damaged record counts as empty."""
+    """Return the kubeconfigs that hold a server's credentials, or [] if the record is unreadable."""
     try:
         return msgspec.json.decode(server.merged_contexts.read_bytes(), type=list[MergedContext])
     except (OSError, msgspec.DecodeError):
@@ -130,8 +132,7 @@ def recorded(server: ServerPaths) -> list[MergedContext]:
 
 
 def remove(server: ServerPaths, context: MergedContext) -> None:
-    """
-    Remove a server from a user's kubeconfig, from its backup and from kubectl's cache.
+    """Remove a server from a user's kubeconfig, from its backup and from kubectl's cache.
 
     A file in which nothing else remains is deleted. If a file cannot be changed, this function prints
     a warning instead of raising an error, because one user's file must not prevent an uninstall.
@@ -164,7 +165,8 @@ def _remove_from_file(path: Path, context: MergedContext, *, authority: str) -> 
 
 
 def _remove_kubectl_cache(folder: Path, url: str) -> None:
-    # kubectl names the directory after the server's host and port (k8s.io/cli-runtime, computeDiscoverCacheDir).
+    # kubectl names the directory after the server's host and port (k8s.io/cli-runtime,
+    # computeDiscoverCacheDir).
     directory = re.sub(r"[^\w/.]", "_", url.removeprefix("https://"))
     shutil.rmtree(folder / "cache" / "discovery" / directory, ignore_errors=True)
     if folder.is_dir() and {entry.name for entry in folder.iterdir()} <= {"cache"}:
@@ -181,10 +183,10 @@ def _sudo_uid() -> int | None:
 
 @contextlib.contextmanager
 def _as_user(uid: int | None) -> Iterator[Path]:
-    """
-    Use the permissions of a user, and provide that user's home directory. None means the current user.
+    """Switch to a user's permissions, and yield that user's home directory.
 
-    The body must not import modules, because the user may not be able to read this program.
+    None means the current user. The body must not import modules, because the user may not be able to read
+    this program.
     """
     if sys.platform == "win32" or uid is None:
         yield kubeconfig.home_directory(os.environ)

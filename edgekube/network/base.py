@@ -1,8 +1,9 @@
-"""
-The network port: interfaces that Linux and an in-memory adapter implement.
+"""Interfaces for node networking, each with a Linux and an in-memory implementation.
 
-PodNetwork makes pods' network namespaces, PeerRoutes the routes to other nodes' pods, ServiceRules the
-packet rules that load-balance connections to Services, HostAddresses watches the node's own addresses.
+- `PodNetwork` creates the network namespaces of pods.
+- `PeerRoutes` maintains the routes to pods on other nodes.
+- `ServiceRules` programs the packet rules that load-balance connections to Services.
+- `HostAddresses` watches the node's own IP addresses.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -14,7 +15,7 @@ from edgekube.lib.errors import EdgekubeError
 
 
 class NetworkError(EdgekubeError):
-    """Root of the port's errors; `str()` is fit for an event."""
+    """The base class of network errors. The message is suitable for a Kubernetes event."""
 
 
 class AddressesExhausted(NetworkError):
@@ -29,19 +30,19 @@ class Attachment:
     netns: str
     address: str
     interface: str
-    """The host's end of the veth pair; "" where there is none."""
+    """The name of the host's end of the veth pair, or "" if there is no such interface."""
     secondary_address: str = ""
-    """Its address of the other IP family in a dual-stack cluster."""
+    """The pod's address in the other IP family. It is set only in a dual-stack cluster."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """All its addresses, the primary one first."""
+        """All IP addresses of the pod, starting with the primary one."""
         return tuple(filter(None, (self.address, self.secondary_address)))
 
 
 @dataclass(frozen=True, slots=True)
 class TrafficCounters:
-    """Bytes and packets since the interface was made, as the pod sees them."""
+    """The bytes and packets that a pod has received and sent since its interface was created."""
 
     received_bytes: int
     sent_bytes: int
@@ -50,7 +51,10 @@ class TrafficCounters:
 
 
 class Bandwidth(NamedTuple):
-    """Bits per second that a pod may receive (`ingress`) and send (`egress`); 0: no limit."""
+    """A pod's receive (`ingress`) and send (`egress`) limits in bits per second.
+
+    Zero means no limit.
+    """
 
     ingress: int = 0
     egress: int = 0
@@ -60,10 +64,19 @@ UNLIMITED = Bandwidth()
 
 
 class PodNetwork(Protocol):
-    """Sets up and removes pods' network namespaces. All calls are idempotent and complete a half-made state."""
+    """Creates and removes the network namespaces of pods.
+
+    Every method is idempotent and completes any work that an interrupted call left unfinished.
+    """
 
     async def reserve(self, uid: str) -> Attachment:
-        """Return what `attach` will: the address is held and the namespace exists, but nothing may run in it yet."""
+        """Allocate the pod's IP address and create its namespace, without connecting it.
+
+        Nothing may run in the namespace until `attach` has finished.
+
+        Returns:
+            The same attachment that `attach` will return.
+        """
         ...
 
     async def attach(
@@ -75,10 +88,15 @@ class PodNetwork(Protocol):
         bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
     ) -> Attachment:
-        """
-        Give the pod a namespace, an address of the node's CIDR and a route; returns the same when it has them.
+        """Give a pod a network namespace, an address from the node's pod CIDR and a route.
 
-        `loopback`: the node's 127.0.0.0/8 may lead there, for its hostPorts.
+        If the pod is already attached, return its existing attachment.
+
+        Args:
+            uid: The UID of the pod.
+            sysctls: The kernel settings to apply in the pod's namespace, by name.
+            bandwidth: The pod's bandwidth limits.
+            loopback: Whether connections to 127.0.0.0/8 on the node may be forwarded to the pod's hostPorts.
         """
         ...
 
@@ -87,79 +105,101 @@ class PodNetwork(Protocol):
         ...
 
     async def list(self) -> Sequence[Attachment]:
-        """Return every pod that holds an address, half-made ones too: so nothing is lost that should be detached."""
+        """Return the attachment of every pod that holds an IP address.
+
+        Partly attached pods are included, so that the caller can detach them too.
+        """
         ...
 
     async def traffic(self, uid: str) -> TrafficCounters:
-        """Return the pod's counters."""
+        """Return the traffic counters of the pod's network interface."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Another node: its own address and the CIDR of its pods, IPv4 unless the cluster has none."""
+    """The IP address and pod CIDR of another node.
+
+    `address` and `pod_cidr` are IPv4, except in an IPv6-only cluster.
+    """
 
     address: str
     pod_cidr: str
     address6: str = ""
     pod_cidr6: str = ""
-    """In dual-stack clusters; without `address6` it is reached by a tunnel."""
+    """The peer's IPv6 pod CIDR in a dual-stack cluster.
+
+    If `address6` is empty, it is reached through a tunnel.
+    """
     probe_key: str = ""
-    """Signs its probes for neighbours; "": it takes none, and its address decides how it is reached."""
+    """The key that signs the probes that test whether the peer is on the same LAN.
+
+    If it is empty, the peer does not accept probes, and its address alone determines the route.
+    """
 
     @property
     def pod_cidrs(self) -> tuple[str, ...]:
-        """Those of all its families."""
+        """The peer's pod CIDRs, one for each IP family."""
         return tuple(filter(None, (self.pod_cidr, self.pod_cidr6)))
 
 
 class PeerRoutes(Protocol):
-    """Routes to the pods of other nodes."""
+    """Maintains the routes to pods on other nodes."""
 
     async def set_peers(self, peers: Mapping[str, Peer], *, own: str = "") -> None:
-        """
-        Make `peers` (by node name) the only ones; raises NetworkError for those it could not, after doing the rest.
+        """Add routes to the given peers and remove the routes to all others.
 
-        `own` is the address those peers know this node by, "" if none is known.
+        Args:
+            peers: The other nodes, by node name.
+            own: The IP address by which the peers know this node, or "" if it is unknown.
+
+        Raises:
+            NetworkError: Some peers cannot be reached. The routes to the other peers are still set.
         """
         ...
 
     async def restore(self) -> None:
-        """Restore the packet rules that pods need to leave the node, if another program removed them; cheap if not."""
+        """Restore the packet rules for outgoing pod traffic if another program removed them.
+
+        The call is cheap when the rules are still in place.
+        """
         ...
 
 
 class NodeAddress(NamedTuple):
-    """An address this node itself has on an interface."""
+    """An IP address on one of this node's interfaces."""
 
     interface: str
     address: str
     default: bool = False
-    """Whether a default route leaves by that interface."""
+    """Whether a default route uses this interface."""
 
 
 class HostAddresses(Protocol):
-    """The node's own addresses, and a signal when they change (DHCP, a cable, another network)."""
+    """Lists the node's IP addresses and reports changes, such as a new DHCP lease or network."""
 
     async def addresses(self) -> Sequence[NodeAddress]:
-        """
-        Return the node's addresses without the pod network's.
+        """Return the node's IP addresses, excluding those of the pod network.
 
-        IPv4 first, and of a family those of the interface that the best IPv4 default route leaves by.
+        IPv4 addresses come first. Within each family, the addresses on the interface of the preferred IPv4
+        default route come first.
         """
         ...
 
     async def changed(self) -> None:
-        """Wait until addresses, links or our routes may have changed since the last call; one waiter at a time."""
+        """Wait until addresses, interfaces or edgekube's routes may have changed.
+
+        Changes since the previous call count too. Only one task may wait at a time.
+        """
         ...
 
     def close(self) -> None:
-        """End it."""
+        """Stop watching for address changes."""
         ...
 
 
 class Transport(Enum):
-    """What a service port carries; the value is the IP protocol number."""
+    """The transport protocol of a Service port. The value is the IP protocol number."""
 
     TCP = 6
     UDP = 17
@@ -172,7 +212,10 @@ ANY_ADDRESSES = frozenset({ANY_IPV4, ANY_IPV6})
 
 
 class Frontend(NamedTuple):
-    """An address and port that clients connect to; ANY_IPV4 (ANY_IPV6) stands for all addresses of the node: a node port."""
+    """An IP address, protocol and port that clients connect to.
+
+    For a node port, the address is ANY_IPV4 or ANY_IPV6, which stands for all addresses of the node.
+    """
 
     address: str
     transport: Transport
@@ -180,12 +223,12 @@ class Frontend(NamedTuple):
 
     @property
     def is_node_port(self) -> bool:
-        """Tell whether it is there at all addresses of this node."""
+        """Whether the frontend accepts connections on all addresses of this node."""
         return self.address in ANY_ADDRESSES
 
 
 class Backend(NamedTuple):
-    """An endpoint that connections are forwarded to; `local`: it is on this node."""
+    """An endpoint that connections are forwarded to. `local` is true if it is on this node."""
 
     address: str
     port: int
@@ -194,66 +237,101 @@ class Backend(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ForwardingRule:
-    """How connections to a frontend are load-balanced: evenly over `backends`, refused if there are none."""
+    """Describes how connections to a frontend are load-balanced.
+
+    Connections are spread evenly over `backends`. If there are no backends, connections are refused.
+    """
 
     name: str
-    """`namespace/service:port`, shown in rules' comments."""
+    """The Service port as `namespace/service:port`. It appears in the comments of the packet rules."""
     backends: tuple[Backend, ...]
     affinity_seconds: int = 0
-    """Seconds for which a client address keeps its backend after its last connection; 0: not at all."""
+    """How long a client address keeps its backend after its last connection.
+
+    Zero disables session affinity.
+    """
     masquerade: bool = False
-    """Replace the client's address by the node's (SNAT), so that replies return through this node."""
+    """Whether to replace the client's address with the node's (SNAT), so that replies return through this
+    node.
+    """
     internal_backends: tuple[Backend, ...] = ()
-    """For clients in the cluster (pods, this node), where these differ from those for external clients."""
+    """The backends for clients inside the cluster (pods and this node), if they differ from `backends`."""
     source_ranges: tuple[str, ...] = ()
-    """loadBalancerSourceRanges: packets from other CIDRs are dropped; (): all are allowed."""
+    """The Service's loadBalancerSourceRanges.
+
+    Packets from other CIDRs are dropped. Empty allows all sources.
+    """
     drop_without_backends: bool = False
-    """Without backends drop packets instead of refusing them: other nodes have some."""
+    """Whether to drop packets instead of refusing them if there are no backends, because other nodes have
+    some.
+    """
     random: bool = False
-    """Random instead of round-robin."""
+    """Whether to choose backends at random instead of round-robin."""
     own_address: bool = False
-    """Only while the frontend's address is this node's own: connections to another machine's are left alone."""
+    """Whether the rule applies only while this node has the frontend's address.
+
+    If another machine has the address, connections to it are not changed.
+    """
     loopback: bool = False
-    """Of a frontend at ANY_IPV4: it also listens on 127.0.0.0/8, for the node itself."""
+    """Whether a frontend at ANY_IPV4 also accepts the node's own connections to 127.0.0.0/8."""
     watched: bool = False
-    """New connections are reported (`ServiceRules.watch`), whatever becomes of them."""
+    """Whether new connections are reported to `ServiceRules.watch`, even if they are then refused or dropped.
+    """
 
     @property
     def all_backends(self) -> tuple[Backend, ...]:
-        """All backends, whoever the client is."""
+        """The backends for both external and internal clients."""
         return self.backends + self.internal_backends
 
 
 class ConntrackUsage(NamedTuple):
-    """Entries of the conntrack table and its limit (nf_conntrack_max); a full table drops new connections."""
+    """The number of entries in the conntrack table, and its limit (nf_conntrack_max).
+
+    The kernel drops new connections when the table is full.
+    """
 
     entries: int
     limit: int
 
 
 class ServiceRules(Protocol):
-    """Packet rules that load-balance Services. Each call is one atomic transaction."""
+    """Programs the packet rules that load-balance Services. Each call is one atomic transaction."""
 
     async def replace(self, rules: Mapping[Frontend, ForwardingRule]) -> None:
-        """Replace all rules; established connections continue."""
+        """Replace all Service rules without interrupting established connections."""
         ...
 
     async def change(self, put: Mapping[Frontend, ForwardingRule], drop: Collection[Frontend]) -> None:
-        """Set some frontends and remove others; costs no more than the change. On NetworkError nothing changed."""
+        """Add or update the frontends in `put`, and remove the frontends in `drop`.
+
+        The cost depends only on the size of the change.
+
+        Raises:
+            NetworkError: The update failed, and no rule was changed.
+        """
         ...
 
     async def intact(self) -> bool:
-        """Tell cheaply whether what was programmed is still there (another program may flush all rules)."""
+        """Return whether the programmed rules still exist.
+
+        Another program may flush all rules at any time. This check is cheap.
+        """
         ...
 
     async def watch(self, connecting: Callable[[Frontend], None]) -> None:
-        """Call `connecting` with the destination of connections to `watched` rules; before `replace`. Raises NetworkError."""
+        """Register a callback for new connections to rules that have `watched` set.
+
+        Call this method before `replace`. The callback receives the destination of each connection.
+
+        Raises:
+            NetworkError: Connections cannot be watched.
+        """
         ...
 
     async def conntrack_usage(self) -> ConntrackUsage:
-        """Return how full the conntrack table is."""
+        """Return the number of entries in the conntrack table, and its limit."""
         ...
 
     async def clear(self) -> None:
-        """Remove everything."""
+        """Remove all Service rules."""
         ...

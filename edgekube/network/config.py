@@ -4,41 +4,47 @@ from dataclasses import dataclass, field
 
 from edgekube.network.peer_routes import RoutingMode, gateway_of
 
-_COUNTED = "0.0.0.0/16"
-"""Numbers of pods that have no IPv4 address."""
+_NUMBERING_CIDR = "0.0.0.0/16"
+"""The CIDR from which pods get a unique number in a cluster without IPv4."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeNetworkConfig:
-    """Pod, cluster and service CIDRs of IPv4 and IPv6 ("" where the cluster lacks a family), MTU and routing mode."""
+    """The CIDRs, MTU and routing mode of a node's pod network.
+
+    The CIDRs of an IP family that the cluster does not use are empty strings.
+    """
 
     pod_cidr: str
-    """This node's own; its first address is the gateway."""
+    """This node's IPv4 pod CIDR. Its first host address is the gateway of the pods."""
     cluster_cidr: str
-    """Holds all nodes' pod CIDRs: traffic to it is not masqueraded."""
+    """The CIDR that contains the pod CIDRs of all nodes. Traffic to it is not masqueraded."""
     service_cidr: str
-    """ClusterIPs are allocated from it."""
+    """The CIDR from which ClusterIPs are allocated."""
     addresses: tuple[str, ...] = field(default=())
-    """Further addresses of this node that pods reach, such as the cluster DNS address."""
+    """Additional addresses of this node that pods can reach, such as the cluster DNS address."""
     mtu: int = 0
-    """Of pods' interfaces, in bytes; 0: the smallest MTU of the routes to other nodes."""
+    """The MTU of pod interfaces, in bytes. Zero selects the smallest MTU of the routes to other nodes."""
     mode: RoutingMode = RoutingMode.AUTO
-    """How other nodes' pods are reached."""
+    """How traffic is routed to pods on other nodes."""
 
     pod_cidr6: str = ""
-    """This node's own IPv6 CIDR, /96 or shorter."""
+    """This node's IPv6 pod CIDR. Its prefix length is at most 96."""
     cluster_cidr6: str = ""
-    """All nodes' IPv6 pod CIDRs; its prefix length is a multiple of 8."""
+    """The CIDR that contains the IPv6 pod CIDRs of all nodes. Its prefix length is a multiple of 8."""
     service_cidr6: str = ""
     ipv6_first: bool = False
-    """Whether the IPv6 address is the primary one of pods that have two."""
+    """Whether the IPv6 address is the primary address of a dual-stack pod."""
 
     @property
-    def numbers(self) -> str:
-        """The IPv4 CIDR that pods are allocated from; in an IPv6-only cluster a private one that only numbers them."""
-        return self.pod_cidr or _COUNTED
+    def allocation_cidr(self) -> str:
+        """The IPv4 CIDR from which pod addresses are allocated.
+
+        In an IPv6-only cluster, this is an internal CIDR that only gives each pod a unique number.
+        """
+        return self.pod_cidr or _NUMBERING_CIDR
 
     @property
     def gateways(self) -> tuple[str, ...]:
-        """The node's addresses in its pod CIDRs, IPv4 first."""
+        """The node's own addresses in its pod CIDRs, with the IPv4 address first."""
         return tuple(gateway_of(cidr) for cidr in (self.pod_cidr, self.pod_cidr6) if cidr)

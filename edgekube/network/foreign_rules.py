@@ -1,7 +1,7 @@
-"""
-nftables rules of other programs (firewalld, ufw, Docker) that may drop pods' packets.
+"""Describes nftables rules of other programs (firewalld, ufw, Docker) that may drop pod traffic.
 
-They are read, never changed. A Match of an unsupported kind has no field: whether it holds is unknown.
+edgekube reads these rules but never changes them. An unsupported condition becomes a `Match` without a field,
+which means that its result is unknown.
 """
 
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 
 class Field(Enum):
-    """The packet field that a Match compares; values are bytes as the kernel compares them."""
+    """The packet field that a `Match` compares. Field values are bytes in the kernel's format."""
 
     IN = "iifname"
     OUT = "oifname"
@@ -25,17 +25,20 @@ class Field(Enum):
 
 
 class Match(NamedTuple):
-    """A condition of a rule: the masked field equals `value` (or not); field None: an unsupported condition."""
+    """A condition of a rule, which compares a masked packet field with `value`.
+
+    If `equal` is false, the comparison is negated. If `field` is None, the condition is unsupported.
+    """
 
     field: Field | None = None
     value: bytes = b""
     mask: bytes = b""
-    """As long as the field, or b"" for all of it."""
+    """The bit mask, which has the length of the field. An empty mask compares the whole field."""
     equal: bool = True
 
 
 class Verdict(Enum):
-    """What a rule does with packets that meet all its conditions."""
+    """The action of a rule for packets that meet all of its conditions."""
 
     NONE = "goes on"
     ACCEPT = "accept"
@@ -46,7 +49,7 @@ class Verdict(Enum):
 
 
 class Rule(NamedTuple):
-    """A rule; `target` is the chain of a jump or goto."""
+    """An nftables rule. `target` names the chain to continue in after a jump or goto."""
 
     matches: tuple[Match, ...]
     verdict: Verdict
@@ -63,14 +66,14 @@ class Hook(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Chain:
-    """A chain of another program's table; `family` as in nft(8)."""
+    """A chain in another program's nftables table. `family` is an address family from nft(8)."""
 
     family: str
     table: str
     name: str
     hook: Hook = Hook.NONE
     drops: bool = False
-    """Whether its policy is to drop."""
+    """Whether the chain's default policy is to drop packets."""
     rules: tuple[Rule, ...] = ()
 
 
@@ -78,23 +81,27 @@ class ForeignRules(Protocol):
     """Reads other programs' nftables rules."""
 
     async def chains(self) -> Sequence[Chain]:
-        """Return all chains of others' tables for IP packets; raises NetworkError."""
+        """Return all chains that handle IP packets in the tables of other programs.
+
+        Raises:
+            NetworkError: The rules cannot be read.
+        """
         ...
 
     def close(self) -> None:
-        """End it."""
+        """Release the resources that are used to read the rules."""
         ...
 
 
 class MemoryForeignRules:
-    """ForeignRules that are told what there is."""
+    """A fake `ForeignRules` that returns a predefined list of chains."""
 
     def __init__(self, chains: Sequence[Chain] = ()) -> None:
-        self.there = chains
+        self.stored_chains = chains
 
     async def chains(self) -> Sequence[Chain]:
-        """Return what is there."""
-        return self.there
+        """Return the predefined chains."""
+        return self.stored_chains
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing, because the fake holds no resources."""

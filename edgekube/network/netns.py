@@ -1,7 +1,7 @@
-"""
-Network namespaces by the kernel's own calls (unshare(2), setns(2), mount(2)), as `ip netns` names them.
+"""Creates, enters and removes named network namespaces, in the same way as `ip netns`.
 
-A namespace is entered by threads that end afterwards, so no thread ever has to find its way back.
+The module calls unshare(2), setns(2) and mount(2) directly. It enters a namespace only in a temporary thread,
+so no thread ever has to switch back to its original namespace.
 """
 
 import asyncio
@@ -25,32 +25,32 @@ _SELF = "/proc/thread-self/ns/net"
 
 
 def create(path: Path) -> None:
-    """Make a namespace known as `path`; one that is there already is kept."""
+    """Create a network namespace and mount it at `path`, unless one is already mounted there."""
     if exists(path):
         return
     try:
-        # So that unmounting reaches copies in other mount namespaces, as ip-netns(8) does.
+        # A shared mount lets a later unmount propagate to other mount namespaces. ip-netns(8) does the same.
         make_rshared(path.parent)
     except OSError as error:
-        raise NetworkError(f"mount: {error}") from error
+        raise NetworkError(f"cannot make {path.parent} a shared mount: {error}") from error
     path.touch(mode=0o444)
 
-    def born() -> None:
+    def unshare_and_mount() -> None:
         _call("unshare", _CLONE_NEWNET)
         _call("mount", _SELF.encode(), bytes(path), b"none", MS_BIND, None)
 
-    in_thread(born)
+    in_thread(unshare_and_mount)
 
 
 def remove(path: Path) -> None:
-    """Forget the name; the namespace goes when the last process in it has gone."""
+    """Unmount and delete a namespace file. The namespace exists until its last process exits."""
     if exists(path):
         _call("umount2", bytes(path), MNT_DETACH)
     path.unlink(missing_ok=True)
 
 
 def exists(path: Path) -> bool:
-    """Tell whether a namespace is mounted at `path` (and not only the empty file it is mounted on)."""
+    """Return whether a namespace is mounted at `path`. An empty mount point does not count."""
     try:
         return path.stat().st_dev == Path("/proc/self/ns/net").stat().st_dev
     except OSError:
@@ -58,7 +58,10 @@ def exists(path: Path) -> bool:
 
 
 def run_inside(path: Path, work: Callable[[], T]) -> T:
-    """Run `work` in the namespace and return its answer; sockets it opens stay in that namespace."""
+    """Call `work` in the namespace at `path` and return its result.
+
+    Sockets that `work` opens stay in that namespace.
+    """
 
     def work_inside() -> T:
         enter(path)
@@ -98,20 +101,23 @@ async def connect_in(
 
 
 def enter(path: Path) -> None:
-    """Move the calling thread into the namespace."""
+    """Move the calling thread into the network namespace at `path`."""
     with path.open("rb") as file:
         _call("setns", file.fileno(), _CLONE_NEWNET)
 
 
 def in_thread(work: Callable[[], T]) -> T:
-    """Run `work` in a thread of its own, which inherits the caller's namespace, and return or raise its outcome."""
-    answers: list[T] = []
+    """Call `work` in a new thread, and return its result or raise its exception.
+
+    The new thread inherits the caller's network namespace.
+    """
+    results: list[T] = []
     failures: list[BaseException] = []
 
     def run() -> None:
         try:
-            answers.append(work())
-        except BaseException as error:  # noqa: BLE001 - carried over to the waiting thread and raised there
+            results.append(work())
+        except BaseException as error:  # noqa: BLE001 - the waiting thread raises it again
             failures.append(error)
 
     thread = threading.Thread(target=run, name="netns")
@@ -119,11 +125,12 @@ def in_thread(work: Callable[[], T]) -> T:
     thread.join()
     if failures:
         raise failures[0]
-    return answers[0]
+    return results[0]
 
 
 def _call(name: str, *arguments: bytes | int | None) -> None:
-    # Flags are passed as unsigned long where the call wants that; int would do for the values used.
+    """Call the libc function `name`, and raise NetworkError if it fails."""
+    # mount(2) takes its flags as an unsigned long, although the values used here would fit in an int.
     libc = ctypes.CDLL(None, use_errno=True)
     values = [
         ctypes.c_ulong(item) if name == "mount" and isinstance(item, int) else item for item in arguments

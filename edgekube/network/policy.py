@@ -1,9 +1,10 @@
-"""
-The port of NetworkPolicy enforcement: which connections to and from this node's pods are allowed.
+"""The interface for enforcing NetworkPolicies on the pods of this node.
 
-Values are addresses and ports only; selectors were resolved before (`proxy.policyplan`). A pod that
-is not named in `Policing.isolated` is open. The node itself always reaches its pods and its pods
-always reach it; a pod always reaches itself; answers always come back.
+The types here contain only addresses and ports, because `proxy.policyplan` has already resolved the
+selectors. A pod that is not listed in `DesiredPolicies.isolated` has no restrictions.
+
+Some traffic is always allowed: traffic between the node and its pods, traffic from a pod to itself, and
+replies on allowed connections.
 """
 
 from collections.abc import Mapping
@@ -17,14 +18,17 @@ LAST_PORT = 65535
 
 
 class Direction(Enum):
-    """Of traffic, seen from the pod."""
+    """The direction of traffic from the pod's point of view."""
 
     INGRESS = "ingress"
     EGRESS = "egress"
 
 
 class PortRange(NamedTuple):
-    """Ports `first` to `last`, both included; 0 to 65535 means all of the protocol, said or not."""
+    """The ports from `first` to `last`, inclusive.
+
+    The range 0 to 65535 matches all traffic of the protocol, whether or not it names a port.
+    """
 
     transport: Transport
     first: int = 0
@@ -32,7 +36,7 @@ class PortRange(NamedTuple):
 
 
 class PodPort(NamedTuple):
-    """A port of a pod."""
+    """A pod's IP address with one protocol and port number."""
 
     address: str
     transport: Transport
@@ -40,7 +44,7 @@ class PodPort(NamedTuple):
 
 
 class Policy(NamedTuple):
-    """One direction of a NetworkPolicy; `name` is `namespace/name`."""
+    """Identifies the ingress or egress part of a NetworkPolicy. `name` is `namespace/name`."""
 
     direction: Direction
     name: str
@@ -50,7 +54,7 @@ class Policy(NamedTuple):
 
 
 class IsolatedPod(NamedTuple):
-    """One direction of a pod, by its address."""
+    """Identifies a pod, by IP address, whose traffic is restricted in one direction."""
 
     direction: Direction
     address: str
@@ -58,17 +62,20 @@ class IsolatedPod(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AllowRule:
-    """Traffic that a policy allows: with one of the peers, to one of the ports."""
+    """A policy rule that allows traffic if it matches one of the peers and one of the ports."""
 
     any_peer: bool = False
-    """All peers; else only those in one of `peers` or `cidrs`."""
+    """Whether all peers are allowed. Otherwise, the peer must be in `peers` or `cidrs`."""
     peers: tuple[str, ...] = ()
-    """Names of sets in `Policing.addresses`."""
+    """The names of address sets in `DesiredPolicies.addresses`."""
     cidrs: tuple[str, ...] = ()
     ports: tuple[PortRange, ...] = ()
-    """Where it may go to; with `port_sets` empty too: anywhere, by any protocol."""
+    """The allowed destination ports.
+
+    If this and `port_sets` are empty, all ports and protocols are allowed.
+    """
     port_sets: tuple[str, ...] = ()
-    """Names of sets in `Policing.port_sets`."""
+    """The names of port sets in `DesiredPolicies.port_sets`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,34 +83,43 @@ class DesiredPolicies:
     """The policies to enforce on a node, with selectors resolved to addresses."""
 
     isolated: Mapping[IsolatedPod, tuple[Policy, ...]] = field(default_factory=dict)
-    """Traffic of these pods is allowed if one of the policies allows it."""
+    """The policies of each isolated pod. Traffic is allowed if at least one of them allows it."""
     policies: Mapping[Policy, tuple[AllowRule, ...]] = field(default_factory=dict)
     addresses: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    """Sets of peers by name, of both families."""
+    """Sets of IPv4 and IPv6 peer addresses, by set name."""
     port_sets: Mapping[str, frozenset[PodPort]] = field(default_factory=dict)
-    """Sets of named ports by name."""
+    """Sets of resolved named ports, by set name."""
     descriptions: Mapping[str, str] = field(default_factory=dict)
-    """Selectors behind the sets, by name, for rules' comments."""
+    """The selector that produced each set, by set name. It appears in the comments of the packet rules."""
 
     def __bool__(self) -> bool:
         return bool(self.isolated)
 
 
 class PolicyRules(Protocol):
-    """Packet rules that enforce NetworkPolicies. Each call is one atomic transaction; on NetworkError nothing changed."""
+    """Programs the packet rules that enforce NetworkPolicies.
+
+    Each call is one atomic transaction. If it raises NetworkError, no rule has changed.
+    """
 
     async def replace(self, desired: DesiredPolicies) -> None:
-        """Make `desired` all there is, whatever was there; live connections go on."""
+        """Replace all policy rules with `desired`, without interrupting established connections."""
         ...
 
     async def change(self, desired: DesiredPolicies) -> None:
-        """Go from what the last call made to `desired`; costs no more than the difference."""
+        """Update the rules from the previously applied policies to `desired`.
+
+        The cost depends only on the size of the difference.
+        """
         ...
 
     async def intact(self) -> bool:
-        """Tell cheaply whether what was programmed is still there (another program may flush all rules)."""
+        """Return whether the programmed rules still exist.
+
+        Another program may flush all rules at any time. This check is cheap.
+        """
         ...
 
     async def clear(self) -> None:
-        """Remove all rules: no pod is isolated."""
+        """Remove all policy rules, so that no pod is isolated."""
         ...

@@ -1,4 +1,7 @@
-"""Kernel settings of the calling thread's network namespace (sysctl(8), /proc/sys/net)."""
+"""Reads and writes the kernel settings of the calling thread's network namespace.
+
+See sysctl(8). The settings are the files below /proc/sys/net.
+"""
 
 import re
 from collections.abc import Sequence
@@ -11,22 +14,36 @@ _PROC = Path("/proc/sys")
 
 
 def is_network(name: str) -> bool:
-    """Tell whether a setting belongs to the network namespace."""
+    """Return whether a sysctl belongs to the network namespace."""
     return name.startswith(("net.", "net/"))
 
 
 def path_of(name: str) -> str:
-    """Return the file of a setting: the separator is whichever of "." and "/" comes first (sysctl.d(5))."""
+    """Convert a sysctl name to its path below /proc/sys.
+
+    As in sysctl.d(5), the first "." or "/" in the name determines which of the two is the separator.
+
+    Raises:
+        NetworkError: The name is not a valid network sysctl.
+    """
     if not _NAME.fullmatch(name) or ".." in name or "//" in name:
-        raise NetworkError(f"bad sysctl name {name!r}")
+        raise NetworkError(f"invalid sysctl name {name!r}")
     return name if name[3] == "/" else name.translate(str.maketrans("./", "/."))
 
 
 def write(path: str, value: str, *, missing_ok: bool = False) -> None:
-    """Set what is at `path` below /proc/sys; NetworkError if it cannot be, or is not there."""
+    """Set a sysctl, unless it already has the value.
+
+    Args:
+        path: The path of the setting below /proc/sys.
+        missing_ok: Whether to ignore a setting that this kernel does not have.
+
+    Raises:
+        NetworkError: The setting cannot be written or does not exist.
+    """
     file = _PROC / path
     try:
-        # What is so already need not be writable (/proc/sys is read-only in many containers).
+        # Skip unnecessary writes, because /proc/sys is read-only in many containers.
         if file.read_text().split() != value.split():
             file.write_text(value)
     except OSError as error:
@@ -38,7 +55,7 @@ def write(path: str, value: str, *, missing_ok: bool = False) -> None:
 
 
 def read(path: str) -> str:
-    """Return what is at `path` below /proc/sys, "" if there is no such thing."""
+    """Return the value of the sysctl at `path` below /proc/sys, or "" if it cannot be read."""
     try:
         return (_PROC / path).read_text().strip()
     except OSError:
@@ -46,10 +63,10 @@ def read(path: str) -> str:
 
 
 def has_ipv6() -> bool:
-    """Tell whether the kernel can do IPv6."""
+    """Return whether the kernel supports IPv6."""
     return (_PROC / "net/ipv6/conf").is_dir()
 
 
 def children(path: str) -> Sequence[str]:
-    """Return the names below a folder of settings."""
+    """Return the names of the entries in a directory below /proc/sys."""
     return [item.name for item in (_PROC / path).iterdir()]

@@ -1,8 +1,9 @@
-"""
-The VXLAN device and its neighbour and forwarding tables (RFC 7348; rtnetlink(7), bridge(8) fdb).
+"""Manages the VXLAN device and its neighbor and forwarding tables.
 
-Nothing is learned from packets: which MAC a peer's address has, and at which node a MAC is, is written as
-permanent entries. All entries of the device are ours.
+The device learns nothing from packets. Permanent entries map each peer's gateway address to a MAC address,
+and each MAC address to a node. edgekube owns all entries of the device.
+
+See RFC 7348, rtnetlink(7) and the `fdb` command in bridge(8).
 """
 
 import errno
@@ -15,9 +16,9 @@ from edgekube.network.netlink.rtnetlink_socket import Message
 
 DEVICE = "ekvx"
 VNI = 69
-"""Not 1, which flannel uses on the same port; the same on all nodes."""
+"""The VXLAN network identifier of all nodes. It is not 1, because flannel uses 1 on the same port."""
 PORT = 8472
-"""UDP; Linux's default, and not 4789, which Docker's overlay networks take."""
+"""The UDP port for VXLAN. This is Linux's default. Docker's overlay networks use 4789."""
 
 _AF_BRIDGE = 7
 _PERMANENT = 0x80
@@ -26,7 +27,10 @@ _SELF = 0x02
 
 @dataclass(frozen=True, slots=True)
 class VxlanDevice:
-    """The VXLAN device as the kernel has it; `is_ours`: VNI, port and learning are as this module sets them."""
+    """The current state of the VXLAN device in the kernel.
+
+    `is_ours` is true if the VNI, port and learning mode match the values that this module sets.
+    """
 
     index: int
     mac: bytes
@@ -34,11 +38,11 @@ class VxlanDevice:
     up: bool
     is_ours: bool
     local: str = ""
-    """The address its packets come from; "" or the unspecified one: whichever the route says."""
+    """The source address of VXLAN packets. If it is empty or unspecified, the route determines the source."""
 
 
 async def find_device(kernel: Rtnetlink) -> VxlanDevice | None:
-    """Return the device, if there is one."""
+    """Return the state of the VXLAN device, or None if it does not exist."""
     try:
         (found,) = await kernel.request("get vxlan device", "link", "get", ifname=DEVICE)
     except NetlinkError as error:
@@ -47,23 +51,29 @@ async def find_device(kernel: Rtnetlink) -> VxlanDevice | None:
         raise
     return VxlanDevice(
         index=found["index"],
-        mac=_packed(found.get_attr("IFLA_ADDRESS")),
+        mac=_parse_mac(found.get_attr("IFLA_ADDRESS")),
         mtu=found.get_attr("IFLA_MTU") or 0,
         up=bool(found["flags"] & 1),
         is_ours=_is_ours(found),
-        local=_local(found),
+        local=_local_address(found),
     )
 
 
 async def add_device(kernel: Rtnetlink, mac: bytes, mtu: int, *, ipv6: bool = False, local: str = "") -> None:
-    """
-    Make the device, carried by IPv4 or `ipv6`. It has no address and no interface below it: routes decide.
+    """Create the VXLAN device.
 
-    `local` is the address its packets come from, by which other nodes know them.
+    The device has no IP address and is not bound to an interface. The routing table selects the interface.
 
-    NetlinkError with EOPNOTSUPP: the kernel has no VXLAN.
+    Args:
+        mac: The MAC address of the device, as six bytes.
+        mtu: The MTU of the device, in bytes.
+        ipv6: Whether the tunnel runs over IPv6 instead of IPv4.
+        local: The source address of VXLAN packets, by which other nodes recognize this node.
+
+    Raises:
+        NetlinkError: The request failed. EOPNOTSUPP means that the kernel does not support VXLAN.
     """
-    # The unspecified one tells the family.
+    # Even without a source address, IPv6 needs "::" to select the address family.
     family = {"vxlan_local6": local or "::"} if ipv6 else {"vxlan_local": local} if local else {}
     await kernel.request(
         "add vxlan device",
@@ -80,25 +90,31 @@ async def add_device(kernel: Rtnetlink, mac: bytes, mtu: int, *, ipv6: bool = Fa
     )
 
 
-async def neighbours(kernel: Rtnetlink, index: int) -> dict[str, bytes]:
-    """Return the device's permanent neighbours of both families: MACs by address."""
+async def neighbors(kernel: Rtnetlink, index: int) -> dict[str, bytes]:
+    """Return the device's permanent IPv4 and IPv6 neighbors as a map from IP to MAC address."""
     return {
-        entry.get_attr("NDA_DST"): _packed(entry.get_attr("NDA_LLADDR"))
+        entry.get_attr("NDA_DST"): _parse_mac(entry.get_attr("NDA_LLADDR"))
         for family in (socket.AF_INET, socket.AF_INET6)
         for entry in await _entries(kernel, family, index)
     }
 
 
 async def forwarding_entries(kernel: Rtnetlink, index: int) -> dict[bytes, str]:
-    """Return the device's forwarding entries: nodes' addresses by MAC."""
+    """Return the device's forwarding entries as a map from MAC address to node address."""
     found = await _entries(kernel, _AF_BRIDGE, index)
-    return {_packed(entry.get_attr("NDA_LLADDR")): entry.get_attr("NDA_DST") for entry in found}
+    return {_parse_mac(entry.get_attr("NDA_LLADDR")): entry.get_attr("NDA_DST") for entry in found}
 
 
-async def put_neighbour(kernel: Rtnetlink, index: int, address: str, mac: bytes) -> None:
-    """Set the MAC of an address."""
+async def put_neighbor(kernel: Rtnetlink, index: int, address: str, mac: bytes) -> None:
+    """Add or replace a permanent neighbor entry that maps an IP address to a MAC address.
+
+    Args:
+        index: The interface index of the VXLAN device.
+        address: The peer's gateway address.
+        mac: The MAC address of the peer's VXLAN device.
+    """
     await kernel.request(
-        f"add neighbour {address}",
+        f"add neighbor {address}",
         "neigh",
         "replace",
         ifindex=index,
@@ -109,7 +125,13 @@ async def put_neighbour(kernel: Rtnetlink, index: int, address: str, mac: bytes)
 
 
 async def put_forwarding_entry(kernel: Rtnetlink, index: int, mac: bytes, remote: str) -> None:
-    """Set the node that a MAC is at."""
+    """Add or replace a permanent forwarding entry that maps a MAC address to a node.
+
+    Args:
+        index: The interface index of the VXLAN device.
+        mac: The MAC address of the peer's VXLAN device.
+        remote: The peer's node address.
+    """
     await kernel.request(
         f"add forwarding entry to {remote}",
         "neigh",
@@ -123,14 +145,22 @@ async def put_forwarding_entry(kernel: Rtnetlink, index: int, mac: bytes, remote
     )
 
 
-async def remove_neighbour(kernel: Rtnetlink, index: int, address: str) -> None:
-    """Remove the entry of an address; no error when there is none."""
+async def remove_neighbor(kernel: Rtnetlink, index: int, address: str) -> None:
+    """Remove the neighbor entry for an IP address, if it exists.
+
+    Args:
+        index: The interface index of the VXLAN device.
+    """
     with ignoring(errno.ENOENT):
-        await kernel.request(f"delete neighbour {address}", "neigh", "del", ifindex=index, dst=address)
+        await kernel.request(f"delete neighbor {address}", "neigh", "del", ifindex=index, dst=address)
 
 
 async def remove_forwarding_entry(kernel: Rtnetlink, index: int, mac: bytes) -> None:
-    """Remove the entry of a MAC; no error when there is none."""
+    """Remove the forwarding entry for a MAC address, if it exists.
+
+    Args:
+        index: The interface index of the VXLAN device.
+    """
     name = mac.hex(":")
     with ignoring(errno.ENOENT):
         await kernel.request(
@@ -147,7 +177,7 @@ async def remove_forwarding_entry(kernel: Rtnetlink, index: int, mac: bytes) -> 
 async def _entries(kernel: Rtnetlink, family: int, index: int) -> list[Message]:
     return [
         entry
-        async for entry in kernel.dump("neighbours", "neigh", family=family)
+        async for entry in kernel.dump("neighbors", "neigh", family=family)
         if entry["family"] == family
         and entry["ifindex"] == index
         and entry["state"] & _PERMANENT
@@ -156,24 +186,24 @@ async def _entries(kernel: Rtnetlink, family: int, index: int) -> list[Message]:
     ]
 
 
-def _packed(mac: str | None) -> bytes:
+def _parse_mac(mac: str | None) -> bytes:
     return bytes.fromhex((mac or "").replace(":", ""))
 
 
-def _data(link: Message) -> Message | None:
+def _vxlan_attributes(link: Message) -> Message | None:
     information = link.get_attr("IFLA_LINKINFO")
     if information is None or information.get_attr("IFLA_INFO_KIND") != "vxlan":
         return None
     return information.get_attr("IFLA_INFO_DATA")
 
 
-def _local(link: Message) -> str:
-    data = _data(link)
+def _local_address(link: Message) -> str:
+    data = _vxlan_attributes(link)
     found = data and (data.get_attr("IFLA_VXLAN_LOCAL") or data.get_attr("IFLA_VXLAN_LOCAL6"))
     return "" if found in {None, "::"} else str(found)
 
 
 def _is_ours(link: Message) -> bool:
-    data = _data(link)
-    wanted = {"IFLA_VXLAN_ID": VNI, "IFLA_VXLAN_LEARNING": 0, "IFLA_VXLAN_PORT": PORT}
-    return data is not None and all(data.get_attr(name) == value for name, value in wanted.items())
+    data = _vxlan_attributes(link)
+    expected = {"IFLA_VXLAN_ID": VNI, "IFLA_VXLAN_LEARNING": 0, "IFLA_VXLAN_PORT": PORT}
+    return data is not None and all(data.get_attr(name) == value for name, value in expected.items())

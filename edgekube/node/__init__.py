@@ -1,0 +1,17 @@
+"""The kubelet part of the agent, which runs the pods that are assigned to this node.
+
+The agent keeps the node's pods and the objects that they use in a local cluster cache. `kubelet` watches that
+cache and starts one worker for each pod. The workers create networks, volumes and containers. Pod status,
+node status and events go back to the server through a reporter.
+
+Start with `kubelet`, which connects all components, and then read the `pod` subpackage. The other main
+subpackages are:
+
+- `admission` and `eviction` reject or terminate pods when the node lacks resources.
+- `containers` tracks the state of the container runtime.
+- `images`, `volumes`, `env`, `devices`, `probes` and `log` provide what containers need to run.
+- `status` reports the node's status and resource usage.
+- `static_pods` runs pods from local manifest files.
+- `offline` handles operation without a connection to the server.
+- `common` contains the configuration and shared definitions.
+"""

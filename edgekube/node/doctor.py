@@ -1,4 +1,7 @@
-"""Runs all of the board's checks for `edgekube doctor --fleet`, in a process of their own: they block, and load much."""
+"""Runs the board checks on this node for `edgekube doctor --fleet`.
+
+The checks run in a separate process, because they block and import many modules.
+"""
 
 import asyncio
 import sys
@@ -13,10 +16,16 @@ COMMAND = (sys.executable, "-m", "edgekube.cli.main", "board", "check", "-o", "j
 TIMEOUT_SECONDS = 50.0
 
 
-async def send_checks(stream: Stream, turn: asyncio.Lock) -> None:
-    """Send the results as an HTTP answer, its head on STDERR; one run at a time. Raises ServiceUnavailable."""
+async def send_checks(stream: Stream, lock: asyncio.Lock) -> None:
+    """Run the checks and send the results as an HTTP response.
+
+    The status and headers go to STDERR, and the body goes to STDOUT. `lock` allows only one run at a time.
+
+    Raises:
+        ServiceUnavailable: The checks could not run or timed out.
+    """
     try:
-        async with asyncio.timeout(TIMEOUT_SECONDS), turn:
+        async with asyncio.timeout(TIMEOUT_SECONDS), lock:
             _, output, errors = await run_program(*COMMAND)
     except OSError as error:
         raise ServiceUnavailable(f"the checks did not finish: {error.strerror or 'timed out'}") from error

@@ -1,7 +1,7 @@
-"""
-The kubelet part of the agent: a worker for each pod in the cluster cache, and what they share.
+"""The kubelet part of the agent, which runs a worker for each pod in the cluster cache.
 
-`Kubelet(...).run()` works until cancelled; containers run on, and the next agent takes them up.
+This module also creates the components that the workers share. `Kubelet.run` runs until it is canceled. The
+containers keep running after that, and the agent adopts them when it starts again.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from edgekube.api.edge.budgets import OVER_BUDGET
-from edgekube.api.edge.offline_pods import stops_when_cut_off
+from edgekube.api.edge.offline_pods import stops_when_offline
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_references import pod_config_map_names, pod_secret_names
 from edgekube.api.helpers.trust_bundles import bundle_projections
@@ -36,10 +36,10 @@ from edgekube.node.eviction.signals import UsageMeter
 from edgekube.node.images.commands import ImageCommands
 from edgekube.node.images.imported import ImportedImages
 from edgekube.node.images.manager import NodeImages
-from edgekube.node.images.pulled import PulledImages
+from edgekube.node.images.pull_records import PulledImages
 from edgekube.node.log.files import Rotation
 from edgekube.node.offline.boot_order import start_in_order
-from edgekube.node.offline.fencing import FencePorts, PodFence
+from edgekube.node.offline.fencing import FenceDependencies, PodFence
 from edgekube.node.orphans import OrphanCleaner
 from edgekube.node.plugins.manager import PluginManager
 from edgekube.node.pod.allocation import Allocations
@@ -69,10 +69,10 @@ from edgekube.node.static_pods.source import MirrorReporter, StaticPods
 from edgekube.node.static_pods.system_pods import METRICS, SystemPods
 from edgekube.node.status.allocatable import NodeResources
 from edgekube.node.status.budget import BudgetMeter, BudgetStatus, BytesBeyondLan
-from edgekube.node.status.check_conditions import memory_cgroup_problem
 from edgekube.node.status.hardware import HardwareStatus
 from edgekube.node.status.network_state import NetworkState, OpenNetwork
 from edgekube.node.status.node_status import NodeBuilder, NodeConditions, NodeStatusLoop
+from edgekube.node.status.preflight_conditions import memory_cgroup_problem
 from edgekube.node.status.stats import StatsLoop, SummaryBuilder
 from edgekube.node.streams import StreamServer
 from edgekube.node.volumes.manager import VolumeManager
@@ -86,14 +86,14 @@ from edgekube.transport.base import StreamHandler
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KubeletHooks:
-    """Optional features that the agent adds to the kubelet. The defaults turn them off."""
+    """Optional features that the agent adds to the kubelet. By default, all of them are disabled."""
 
-    fence: FencePorts | None = None
+    fence: FenceDependencies | None = None
     """Enforces `edgekube.io/when-cut-off: stop`."""
     services_ready: asyncio.Event | None = None
-    """Set when Services work. After a boot, pods wait for it."""
+    """Set when Services are reachable. After a boot, pods wait for this event before they start."""
     offline_run: Callable[[core_v1.Pod], core_v1.Pod | None] = lambda _pod: None
-    """Returns the pod that did the work of a Job's pod while the node was offline."""
+    """Takes a Job's pod and returns the pod that already did its work while the node was offline, or None."""
     on_summary: Callable[[Mapping[str, Any]], None] = lambda _summary: None
     """Receives the node's part of each stats summary, even if the summary is not sent."""
     on_log_dropped: Callable[[ContainerInfo], None] = lambda _container: None
@@ -105,10 +105,10 @@ class KubeletHooks:
 
 
 class Kubelet:
-    """Runs all pods of this node.
+    """Runs all pods on this node.
 
-    This class creates the kubelet's parts, gives each one its dependencies, and routes changes between them.
-    `clock` and `tmpfs` let tests use virtual time and avoid mounts.
+    This class creates the kubelet's components, gives each one its dependencies, and routes changes between
+    them. Tests use `clock` and `tmpfs` to run in virtual time and without mounts.
     """
 
     def __init__(
@@ -151,7 +151,7 @@ class Kubelet:
             self._reporter, config.node_name, is_over_budget=lambda: self.budget.status.is_over
         )
 
-        # Each part is created after the parts that it uses. These come first, because the pod workers share them.
+        # Each component is created after the ones that it uses. The pod workers share these first ones.
         self._containers = ContainerCache(
             runtime.containers, self._containers_changed, period=config.relist_period
         )
@@ -199,7 +199,7 @@ class Kubelet:
         self._cgroups = PodCgroups(config)
 
         self._container_gc = ContainerGc(
-            runtime=runtime.containers, containers=self._containers, over=self._is_over
+            runtime=runtime.containers, containers=self._containers, is_terminated=self._is_terminated
         )
         self._image_gc = ImageGc(
             settings=config.image_gc,
@@ -234,7 +234,7 @@ class Kubelet:
             dra=self._plugins.dra,
             status_checkpoint=self._status_checkpoint,
             pods_synced=cache.pods.synced,
-            known=self._known,
+            known=self._is_known_pod,
         )
         self._static = StaticPods(
             config.manifests_dir,
@@ -257,7 +257,7 @@ class Kubelet:
         )
         self._node_status = self._new_status_loop()
         self._stats = self._new_stats_loop()
-        self._gate = PodAdmission(
+        self._admission = PodAdmission(
             config=config,
             status=self._node_status,
             resources=self._resources,
@@ -265,7 +265,7 @@ class Kubelet:
             pods=cache.pods,
             containers=self._containers,
             workers=self._workers,
-            pressure=self._evictor.refuses,
+            pressure=self._evictor.check_admission,
             events=self.events,
         )
         self.image_commands = ImageCommands(
@@ -329,19 +329,19 @@ class Kubelet:
             clock=self._clock,
         )
 
-    def _new_fence(self, ports: FencePorts) -> PodFence:
+    def _new_fence(self, dependencies: FenceDependencies) -> PodFence:
         folder = (self._config.run_dir or self._config.data_dir).absolute() / "fence" / self._facts.boot_id
-        return PodFence(ports, folder=folder, containers=self._containers, events=self.events)
+        return PodFence(dependencies, folder=folder, containers=self._containers, events=self.events)
 
     def _new_worker(self, pod: core_v1.Pod) -> PodWorker:
-        memory = WorkerState()
+        worker_state = WorkerState()
         observer = PodObserver(
-            memory,
+            worker_state,
             containers=self._containers,
             times=self._times,
             network=self._network,
             devices=self._pod_devices,
-            free_resources=lambda uid: self._allocations.room(
+            free_resources=lambda uid: self._allocations.free_resources(
                 uid, self._cache.pods, self._resources.allocatable()
             ),
             pods_dir=self._config.pods_dir,
@@ -349,9 +349,9 @@ class Kubelet:
         )
         return PodWorker(
             pod,
-            memory,
+            worker_state,
             observer=observer,
-            executor=self._new_executor(memory),
+            executor=self._new_executor(worker_state),
             reports=StatusReports(pod, reporter=self._reporter, checkpoint=self._status_checkpoint),
             prober=self._prober,
             allocations=self._allocations,
@@ -359,13 +359,13 @@ class Kubelet:
             clock=self._clock,
         )
 
-    def _new_executor(self, memory: WorkerState) -> PodExecutor:
+    def _new_executor(self, worker_state: WorkerState) -> PodExecutor:
         """Create the objects that perform the steps of one pod. They share the state of its worker."""
         tokens = PodTokens(self._reporter)
-        sandbox_failures = SandboxFailures(memory, events=self.events, clock=self._clock)
-        container_failures = ContainerFailures(memory, events=self.events, clock=self._clock)
+        sandbox_failures = SandboxFailures(worker_state, events=self.events, clock=self._clock)
+        container_failures = ContainerFailures(worker_state, events=self.events, clock=self._clock)
         network = SandboxNetwork(
-            memory,
+            worker_state,
             node_name=self._config.node_name,
             network=self._network,
             containers=self._containers,
@@ -374,7 +374,7 @@ class Kubelet:
             failures=sandbox_failures,
         )
         volumes = SandboxVolumes(
-            memory,
+            worker_state,
             volumes=self._volumes,
             devices=self._pod_devices,
             network=self._network,
@@ -393,7 +393,7 @@ class Kubelet:
             events=self.events,
         )
         resizer = Resizer(
-            memory,
+            worker_state,
             config=self._config,
             node_memory=self._facts.memory,
             runtime=self._runtime.containers,
@@ -405,11 +405,11 @@ class Kubelet:
         )
 
         def before_create(pod: core_v1.Pod) -> None:
-            resizer.fit(pod)
+            resizer.update_pod_cgroup(pod)
             network.may_attach.set()
 
         creator = ContainerCreator(
-            memory,
+            worker_state,
             runtime=self._runtime.containers,
             containers=self._containers,
             specs=self._specs,
@@ -420,14 +420,14 @@ class Kubelet:
             clock=self._clock,
         )
         stopper = ContainerStopper(
-            memory,
+            worker_state,
             runtime=self._runtime,
             containers=self._containers,
             network=self._network,
             events=self.events,
         )
         runner = ContainerRunner(
-            memory,
+            worker_state,
             runtime=self._runtime,
             containers=self._containers,
             stopper=stopper,
@@ -436,7 +436,7 @@ class Kubelet:
             clock=self._clock,
         )
         cleanup = PodCleanup(
-            memory,
+            worker_state,
             config=self._config,
             network=self._network,
             volumes=self._volumes,
@@ -459,16 +459,21 @@ class Kubelet:
 
     @property
     def workers(self) -> Mapping[str, PodWorker]:
-        """The pods' workers, by uid."""
+        """The pod workers, by pod UID."""
         return self._workers
 
     @property
     def stream_handler(self) -> StreamHandler:
-        """Serves exec, attach, logs and portforward."""
+        """The handler for exec, attach, logs and port-forward streams."""
         return self._streams.serve
 
     def set_node_ip(self, address: str, other: str) -> None:
-        """Go by other addresses from now on (`other` is of the other IP family, "" for none); pods' hostIP follows."""
+        """Change the node's IP addresses, and update the hostIP of its pods.
+
+        Args:
+            address: The new primary address.
+            other: The address in the other IP family, or "" if there is none.
+        """
         self._network.set_addresses(address, other)
         self.system_pods.report()
         self._status_changed.set()
@@ -476,31 +481,39 @@ class Kubelet:
             worker.wake()
 
     def set_hardware(self, status: HardwareStatus) -> None:
-        """Report the board's health and devices; new figures alone wait for the next stats summary."""
-        before = self._hardware
+        """Update the board's health and device status.
+
+        If only the metrics have changed, they are reported with the next stats summary.
+        """
+        previous = self._hardware
         self._hardware = status
-        if before._replace(figures=status.figures) == status:
+        if previous._replace(metrics=status.metrics) == status:
             return
         self._status_changed.set()
         for kind, (is_true, reason, message) in status.conditions.items():
-            if is_true != before.conditions.get(kind, (False,))[0]:
-                self.events.node_event(reason, message if is_true else f"{kind} has ended", warning=is_true)
+            if is_true != previous.conditions.get(kind, (False,))[0]:
+                self.events.node_event(
+                    reason, message if is_true else f"The condition {kind} no longer applies", warning=is_true
+                )
 
     def set_network_problem(self, problem: str) -> None:
-        """Say in the node's conditions and in an event why others do not reach its pods; "": they do."""
+        """Report why other nodes cannot reach this node's pods, as a node condition and an event.
+
+        An empty string clears the problem.
+        """
         self._network.set_problem(problem)
         self._status_changed.set()
         if problem:
             self.events.node_event("PodCIDRConflict", problem, warning=True)
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Run the kubelet until the task is canceled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._prober.run(), name="prober")
             group.create_task(self._bring_up_network(), name="network")
             for name, loop in self._loops().items():
                 group.create_task(keep_running(loop, name), name=name)
-            # What runs must be known before anything is decided, or it would be started twice.
+            # Wait for the list of existing containers. Otherwise, running containers would be started again.
             await self._containers.synced.wait()
             self._group = group
             group.create_task(self._static.run(), name="static-pods")
@@ -524,7 +537,7 @@ class Kubelet:
                 self._group = None
 
     def _loops(self) -> Mapping[str, Loop]:
-        """Return what goes on for all pods, by name."""
+        """Return the node-wide background loops, by name."""
         return {
             "containers": self._containers.run,
             "images": self._images.imported.run,
@@ -537,9 +550,9 @@ class Kubelet:
                 self._config.node_name,
                 boot_id=self._facts.boot_id,
                 command=reboot_command(),
-                tell=self.events.node_event,
+                record_event=self.events.node_event,
             ),
-            "orphans": self._sweep,
+            "orphans": self._remove_orphans,
             "plugins": self._plugins.run,
             "volumes": VolumeReclaimer(self._cache, self._reporter).run,
             "eviction": self._evictor.run,
@@ -549,29 +562,37 @@ class Kubelet:
         }
 
     async def shut_down(self, *, grace: float, critical: float) -> None:
-        """End the pods, for the machine is being shut down; seconds as in `shutdown.end`."""
+        """Terminate all pods because the machine is shutting down.
+
+        Args:
+            grace: The total time available, in seconds.
+            critical: The final part of `grace` that is reserved for critical pods, in seconds.
+        """
         grace = await shutdown.wait_for_workers(self._static.loaded, grace=grace)
-        self._gate.close(shutdown.REFUSED)
-        self._conditions.set_not_ready(shutdown.READY)
+        self._admission.close(shutdown.REFUSED)
+        self._conditions.set_not_ready(shutdown.NOT_READY_MESSAGE)
         self._status_changed.set()
         workers = tuple(self._workers.values())
         await shutdown.shut_down_pods(workers, grace=grace, critical=min(critical, grace))
         for pod in self._static:
-            # They come back with the machine.
+            # Static pods must start again after the next boot.
             self._status_checkpoint.forget(pod.metadata.uid)
 
     async def suspend(self, *, grace: float) -> None:
-        """Stop the containers within `grace` seconds, for the machine is being shut down; pods go on after its boot."""
+        """Stop all containers within `grace` seconds because the machine is shutting down.
+
+        The pods resume after the next boot.
+        """
         grace = await shutdown.wait_for_workers(self._static.loaded, grace=grace)
         self._group = None  # Pods that arrive from now on get no worker.
-        self._conditions.set_not_ready(shutdown.READY)
+        self._conditions.set_not_ready(shutdown.NOT_READY_MESSAGE)
         self._status_changed.set()
         await shutdown.suspend_pods(tuple(self._workers.values()), grace=grace)
 
-    # --- pods ---
+    # Pod lifecycle.
 
     def _bound_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
-        """Take a change of the pods that the master has for us; mirrors of our own are none."""
+        """Handle a change of a pod that is bound to this node. Mirror pods are ignored."""
         if new is not None and self._offline_run(new) is not None:
             new = None
         self._pod_changed(pod_from_api(old), pod_from_api(new))
@@ -581,8 +602,8 @@ class Kubelet:
             self._reporter.adopt(new)
         self._pod_changed(old, new)
 
-    async def _sweep(self) -> None:
-        # Before that, what belongs to static pods seems to belong to nobody.
+    async def _remove_orphans(self) -> None:
+        # Until the static pods are loaded, their containers and files would look like orphans.
         await self._static.loaded.wait()
         await self._orphans.run()
 
@@ -604,42 +625,42 @@ class Kubelet:
             worker.update(new)
         elif self._group is not None:
             worker = self._workers[new.metadata.uid] = self._new_worker(new)
-            if self._fence and stops_when_cut_off(new) and new is not self._static.get(key_of(new)):
+            if self._fence and stops_when_offline(new) and new is not self._static.get(key_of(new)):
                 self._fence.add(worker)
-            work = self._work(worker, late=not self._gate.admit(worker))
+            work = self._run_worker(worker, late=not self._admission.admit(worker))
             self._group.create_task(work, name=f"pod-{new.metadata.name}")
 
-    async def _work(self, worker: PodWorker, *, late: bool) -> None:
+    async def _run_worker(self, worker: PodWorker, *, late: bool) -> None:
         if late:
-            await self._gate.admit_late(worker)
+            await self._admission.admit_late(worker)
         await worker.run()
         meta = worker.pod.metadata
-        # A finished worker stays while the cache still has its pod, lest the pod begin anew.
+        # Keep a finished worker while its pod is still in the cache, so that the pod does not start again.
         current = next((pod for pod in self._cache.pods if pod.metadata.uid == meta.uid), None)
         if current is None:
             self._workers.pop(meta.uid, None)
         self._reporter.forget(meta.uid)
-        self._gate.forget(meta.uid)
-        self._static.look()
-        self._orphans.look()
+        self._admission.forget(meta.uid)
+        self._static.request_scan()
+        self._orphans.request_scan()
 
     def _pods(self) -> Iterator[core_v1.Pod]:
-        """Yield all pods that are to be here, begun or not; what has ended needs no image any more."""
+        """Yield the pods whose images are needed. Terminated pods need none."""
         yield from self._static
         yield from self._cache.cron_pods
-        yield from (pod for pod in self._cache.pods if not self._is_over(pod.metadata.uid))
+        yield from (pod for pod in self._cache.pods if not self._is_terminated(pod.metadata.uid))
         yield from (worker.pod for worker in self._workers.values() if worker.active)
 
-    def _is_over(self, uid: str) -> bool:
+    def _is_terminated(self, uid: str) -> bool:
         worker = self._workers.get(uid)
-        return worker is not None and worker.memory.final
+        return worker is not None and worker.state.final
 
     def _offline_run(self, pod: core_v1.Pod) -> core_v1.Pod | None:
         """Return the offline run that replaces a pod. A pod that already has a worker is never replaced."""
         return None if pod.metadata.uid in self._workers else self._hooks.offline_run(pod)
 
     def _find_pod(self, key: Key, uid: str) -> core_v1.Pod | None:
-        """Return the pod that runs on this node for a pod of the API. An empty `uid` matches any pod."""
+        """Return the local pod that corresponds to a pod in the API. An empty `uid` matches any UID."""
         pod = self._cache.pods.get(key) or self._static.get(key)
         if pod is None or (uid and pod.metadata.uid != uid):
             return None
@@ -647,8 +668,8 @@ class Kubelet:
             return self._static.get(key) or pod
         return self._offline_run(pod) or pod
 
-    def _known(self, uid: str) -> bool:
-        """Tell whether a pod's things are somebody's business; a finished worker has none left."""
+    def _is_known_pod(self, uid: str) -> bool:
+        """Return whether a pod still owns its resources on the node. A finished worker owns none."""
         worker = self._workers.get(uid)
         if worker is not None:
             return not worker.finished
@@ -659,9 +680,9 @@ class Kubelet:
         if worker is not None and not worker.finished:
             worker.wake()
         else:
-            self._orphans.look()
+            self._orphans.request_scan()
 
-    # --- what pods use ---
+    # Changes in the objects and resources that pods depend on.
 
     def _config_map_changed(self, old: core_v1.ConfigMap | None, new: core_v1.ConfigMap | None) -> None:
         self._source_changed(new or old, pod_config_map_names)
@@ -678,15 +699,15 @@ class Kubelet:
         if source is None:
             return
         for worker in self._workers.values():
-            near = worker.pod.metadata.namespace == source.metadata.namespace
-            if near and source.metadata.name in used(worker.pod):
+            same_namespace = worker.pod.metadata.namespace == source.metadata.namespace
+            if same_namespace and source.metadata.name in used(worker.pod):
                 worker.sources_changed()
 
     def _plugins_changed(self) -> None:
-        """Report other devices, health or drivers; pods that waited for them need not wait for their back-off."""
+        """Report changed devices or drivers, and retry the pods that waited for them without back-off."""
         self._status_changed.set()
         for worker in self._workers.values():
-            if worker.memory.sandbox or worker.memory.failures:
+            if worker.state.sandbox or worker.state.failures:
                 worker.sources_changed()
             worker.wake()
 
@@ -695,10 +716,10 @@ class Kubelet:
             worker.retry_images()
         self._status_changed.set()
 
-    def _budget_changed(self, before: BudgetStatus, after: BudgetStatus) -> None:
+    def _budget_changed(self, previous: BudgetStatus, after: BudgetStatus) -> None:
         self._images.defer_large_pulls(after.pulls_wait)
         self._images_loaded()
-        if after.is_over != before.is_over:
+        if after.is_over != previous.is_over:
             _, reason, message = after.conditions[OVER_BUDGET]
             self.events.node_event(reason, message, warning=after.is_over)
 
@@ -707,7 +728,7 @@ class Kubelet:
         for worker in self._workers.values():
             worker.wake()
         self._status_changed.set()
-        self._orphans.look()
+        self._orphans.request_scan()
 
     async def _rotate_logs(self) -> None:
         config = self._config

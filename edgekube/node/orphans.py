@@ -1,4 +1,4 @@
-"""Removes containers, network namespaces, folders and cgroups that belong to no known pod."""
+"""Removes containers, network namespaces, directories and cgroups that belong to no known pod."""
 
 import asyncio
 import logging
@@ -19,14 +19,14 @@ from edgekube.runtime.base import ContainerInfo, ContainerManager, ContainerPhas
 
 log = logging.getLogger(__name__)
 
-GRACE = 10.0
-RETRY = 30.0
-CGROUP_RETRY = 6.0
-"""Seconds; the runtime's monitors stay for 5 s after an exec."""
+STOP_GRACE_SECONDS = 10.0
+RETRY_SECONDS = 30.0
+CGROUP_RETRY_SECONDS = 6.0
+"""The first retry delay for busy cgroups. The runtime's monitor processes stay for 5 s after an exec."""
 
 
 class OrphanCleaner:
-    """Removes orphans; `known(uid)` tells whether a pod exists."""
+    """Removes orphaned pod resources. `known` takes a pod UID and returns whether that pod exists."""
 
     def __init__(
         self,
@@ -53,14 +53,14 @@ class OrphanCleaner:
         self._retry: asyncio.TimerHandle | None = None
         self._wake = asyncio.Event()
         self._wake.set()
-        self._backoff = Backoff[str](first=CGROUP_RETRY, limit=600.0)
+        self._backoff = Backoff[str](first=CGROUP_RETRY_SECONDS, limit=600.0)
 
-    def look(self) -> None:
-        """Look again soon."""
+    def request_scan(self) -> None:
+        """Schedule a search for orphans."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Look whenever asked, until cancelled."""
+        """Remove orphans whenever a scan is requested, until the task is canceled."""
         await self._pods_synced.wait()
         await self._containers.synced.wait()
         while True:
@@ -69,20 +69,20 @@ class OrphanCleaner:
             try:
                 await self._sweep()
             except (EdgekubeError, OSError) as error:
-                log.warning("cannot remove orphans, retrying: %s", error)
-                self._look_later()
+                log.warning("cannot clean up after unknown pods, retrying: %s", error)
+                self._schedule_retry()
 
-    def _look_later(self) -> None:
+    def _schedule_retry(self) -> None:
         if self._retry is not None:
             self._retry.cancel()
-        self._retry = asyncio.get_running_loop().call_later(RETRY, self.look)
+        self._retry = asyncio.get_running_loop().call_later(RETRY_SECONDS, self.request_scan)
 
     async def _sweep(self) -> None:
-        strays = [
+        orphans = [
             i for i in self._containers.all() if not self._known(i.labels.get(container_labels.POD_UID, ""))
         ]
-        if strays:
-            await asyncio.gather(*(self._end(info) for info in strays))
+        if orphans:
+            await asyncio.gather(*(self._remove_container(info) for info in orphans))
         network = self._network.pod_network
         if network is not None:
             for attachment in await network.list():
@@ -96,7 +96,7 @@ class OrphanCleaner:
         if self._remove_cgroups():
             self._backoff.forget("cgroups")
         else:
-            asyncio.get_running_loop().call_later(self._backoff.next("cgroups"), self.look)
+            asyncio.get_running_loop().call_later(self._backoff.next("cgroups"), self.request_scan)
         await asyncio.gather(*(self._dra.unprepare(uid) for uid in self._dra.pods() if not self._known(uid)))
 
     async def _remove_folders(self) -> None:
@@ -105,24 +105,24 @@ class OrphanCleaner:
                 try:
                     await self._volumes.remove(folder, everything=True)
                 except EdgekubeError as error:
-                    # A volume whose driver is gone must not keep other pods' things here.
+                    # A volume whose driver is gone must not block the cleanup of other pods.
                     log.warning(
                         "cannot remove the volumes of unknown pod %s, retrying: %s", folder.uid, error
                     )
-                    self._look_later()
+                    self._schedule_retry()
 
     def _remove_cgroups(self) -> bool:
         config = self._config
         found = pod_cgroups(config.cgroup_mount, config.cgroup_root)
-        strays = [path for path, uid in found.items() if not self._known(uid)]
-        removed = [remove_cgroup(config.cgroup_mount, path) for path in strays]
+        orphans = [path for path, uid in found.items() if not self._known(uid)]
+        removed = [remove_cgroup(config.cgroup_mount, path) for path in orphans]
         return all(removed)
 
-    async def _end(self, info: ContainerInfo) -> None:
+    async def _remove_container(self, info: ContainerInfo) -> None:
         log.info("removing container %s of an unknown pod", info.name)
         containers = self._runtime
         if info.phase is ContainerPhase.RUNNING:
-            await containers.stop(info.id, grace=GRACE)
+            await containers.stop(info.id, grace=STOP_GRACE_SECONDS)
         await containers.remove(info.id)
         await self._containers.refresh(info.id)
 

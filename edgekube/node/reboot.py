@@ -1,28 +1,46 @@
-"""Reboots the board when its Node's annotation names the running boot: once, however often that is read."""
+"""Reboots the machine when an annotation on its Node contains the current boot ID.
+
+The boot ID changes with the reboot, so each request causes only one reboot.
+"""
 
 import asyncio
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from edgekube.api.edge.boards import REBOOT_ANNOTATION
+from edgekube.api.edge.board_annotations import REBOOT_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.control.object_cache import Lister
 
 
 def reboot_command() -> Sequence[str]:
-    """Return what reboots this machine; nothing unless the agent is its service: a sandbox's machine is not the node."""
+    """Return the command that reboots this machine, or () if the agent is not a systemd service.
+
+    This prevents an agent in a sandbox from rebooting its host, which is not the node.
+    """
     is_service = os.getppid() == 1 and os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())
     return ("systemctl", "reboot") if is_service and Path("/proc/1/comm").read_text() == "systemd\n" else ()
 
 
 async def reboot_on_request(
-    nodes: Lister[core_v1.Node], name: str, *, boot_id: str, command: Sequence[str], tell: Callable[..., None]
+    nodes: Lister[core_v1.Node],
+    name: str,
+    *,
+    boot_id: str,
+    command: Sequence[str],
+    record_event: Callable[..., None],
 ) -> None:
-    """Wait for the request and run `command`; `tell(reason, message, warning=)` records an event of the node."""
+    """Wait for reboot requests on the Node, and run the reboot command for each one.
+
+    Args:
+        name: The name of this node.
+        boot_id: The current boot ID, which the annotation must match.
+        command: The reboot command. If it is empty, a request only produces a RebootFailed event.
+        record_event: Records a node event, given the reason, the message and the keyword `warning`.
+    """
     requested = asyncio.Event()
 
-    def is_asked(node: core_v1.Node | None) -> bool:
+    def is_requested(node: core_v1.Node | None) -> bool:
         return (
             node is not None
             and node.metadata.name == name
@@ -30,28 +48,30 @@ async def reboot_on_request(
         )
 
     nodes.subscribe(
-        lambda old, new: requested.set() if boot_id and is_asked(new) and not is_asked(old) else None
+        lambda old, new: requested.set() if boot_id and is_requested(new) and not is_requested(old) else None
     )
     while True:
         await requested.wait()
         requested.clear()
-        failure = "the agent is not a systemd service of this machine; see edgekube install"
+        failure = "the agent is not a systemd service on this machine. Set it up with edgekube install"
         if command:
-            tell("Rebooting", f"Rebooting, as the annotation {REBOOT_ANNOTATION} requests", warning=False)
+            record_event(
+                "Rebooting", f"Rebooting, as the annotation {REBOOT_ANNOTATION} requests", warning=False
+            )
             failure = await _run(command)
         if failure:
-            tell("RebootFailed", f"Cannot reboot: {failure}", warning=True)
+            record_event("RebootFailed", f"Cannot reboot: {failure}", warning=True)
 
 
 async def _run(command: Sequence[str]) -> str:
-    """Return why a command failed, "" if it did not."""
+    """Run a command. Return its error message, or "" if it succeeded."""
     try:
         process = await asyncio.create_subprocess_exec(*command, stderr=asyncio.subprocess.PIPE)
     except OSError as error:
         return str(error)
-    _, said = await process.communicate()
+    _, stderr = await process.communicate()
     return (
-        said.decode(errors="replace").strip() or f"exit code {process.returncode}"
+        stderr.decode(errors="replace").strip() or f"exit code {process.returncode}"
         if process.returncode
         else ""
     )

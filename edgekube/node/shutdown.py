@@ -1,15 +1,16 @@
-"""
-The machine is being shut down: end the pods in order, the critical ones last (KEP-2000).
+"""Stops pods in order when the machine shuts down, with critical pods last (KEP-2000).
 
-Only a shutdown of the machine ends pods; an agent that is merely stopped leaves them running. Which
-of the two a SIGTERM means, systemd knows: while shutdown.target is about to be reached,
-`systemctl is-system-running` says "stopping" (systemctl(1)), for reboot, poweroff, halt and kexec
-alike. Other init systems say it by a file, `shutdown` in the agent's run directory. The agent's
-service needs no inhibitor lock, but time to end: TimeoutStopSec= beyond the grace period, and an
-order After=network.target, so that it is stopped while the network is there to report.
+Pods are stopped only when the machine shuts down. If only the agent stops, they keep running. The agent
+receives SIGTERM in both cases, so it queries systemd. During a reboot, poweroff, halt or kexec, `systemctl
+is-system-running` prints "stopping" (systemctl(1)). Other init systems signal a shutdown by creating the file
+`shutdown` in the agent's run directory.
 
-The kubelet fails every pod, and leaves it to controllers to make new ones. A board may boot without its
-server, so by default pods are suspended instead: their containers stop in the same order, and start again.
+The agent's service needs no inhibitor lock. It needs a TimeoutStopSec= that is longer than the grace period.
+It also needs After=network.target, so that it can still report while it stops.
+
+The Kubernetes kubelet marks every pod as failed and relies on controllers to replace it. An edgekube node may
+boot without its server, so by default its pods are suspended instead. Their containers stop in the same
+order, and start again after the boot.
 """
 
 import asyncio
@@ -36,82 +37,102 @@ MESSAGE = "Pod was terminated in response to imminent node shutdown."
 REFUSED = TerminationReason(
     reason="NodeShutdown", message="Pod was rejected: Pod was rejected as the node is shutting down."
 )
-READY = SHUTTING_DOWN
-"""What the Ready condition says meanwhile."""
+NOT_READY_MESSAGE = SHUTTING_DOWN
+"""The message of the node's Ready condition during a shutdown."""
 MARKER = "shutdown"
-ASK = 2.0
-"""Seconds systemd has to answer."""
-POLL = 0.1
-SLACK = 3.0
-"""Seconds beyond their grace that containers may take to be cleared away."""
+SYSTEMD_TIMEOUT_SECONDS = 2.0
+"""The timeout for querying systemd."""
+POLL_SECONDS = 0.1
+CLEANUP_SECONDS = 3.0
+"""The extra time after the grace period that the cleanup of containers may take."""
 Pod = TypeVar("Pod", bound=EvictablePod)
 
 
 @dataclass(frozen=True, slots=True)
 class ShutdownGroup(Generic[Pod]):
-    """Pods that are terminated together, and the seconds they have."""
+    """A group of pods that are terminated together, and their grace period in seconds."""
 
     pods: tuple[Pod, ...]
     seconds: float
 
 
 def shutdown_groups(pods: Iterable[Pod], *, grace: float, critical: float) -> tuple[ShutdownGroup[Pod], ...]:
-    """Return the groups in order: critical pods get `critical` seconds at the end, others the rest of `grace`."""
+    """Split the active pods into groups in shutdown order: regular pods, then critical pods.
+
+    Args:
+        grace: The total time available, in seconds.
+        critical: The part of `grace` that is reserved for critical pods, in seconds.
+    """
     active = [pod for pod in pods if pod.active]
     groups = (
         ShutdownGroup(tuple(pod for pod in active if not is_critical(pod.pod)), max(grace - critical, 0.0)),
         ShutdownGroup(tuple(pod for pod in active if is_critical(pod.pod)), critical),
     )
-    return tuple(wave for wave in groups if wave.pods)
+    return tuple(group for group in groups if group.pods)
 
 
-async def wait_for_workers(made: asyncio.Event, *, grace: float) -> float:
-    """Wait until an agent that is still starting has found its pods, for half of `grace` at most; return the seconds left."""
-    if made.is_set():
+async def wait_for_workers(workers_created: asyncio.Event, *, grace: float) -> float:
+    """Wait until a starting agent has created its pod workers, for at most half of `grace`.
+
+    Returns:
+        The remaining grace period, in seconds.
+    """
+    if workers_created.is_set():
         return grace
     now = asyncio.get_running_loop().time
     deadline = now() + grace
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(grace / 2):
-            await made.wait()
+            await workers_created.wait()
     return max(deadline - now(), 0.0)
 
 
 async def shut_down_pods(pods: Sequence[EvictablePod], *, grace: float, critical: float) -> None:
-    """Terminate all pods; returns when they have terminated, at the latest some seconds after `grace`."""
-    for wave in shutdown_groups(pods, grace=grace, critical=critical):
+    """Terminate all pods and wait for them, until a few seconds after `grace` at the latest.
+
+    Args:
+        grace: The total time available, in seconds.
+        critical: The final part of `grace` that is reserved for critical pods, in seconds.
+    """
+    for group in shutdown_groups(pods, grace=grace, critical=critical):
         log.warning(
-            "the machine is shutting down: terminating %d pods within %.0f s", len(wave.pods), wave.seconds
+            "the machine is shutting down: terminating %d pods within %.0f s", len(group.pods), group.seconds
         )
-        for pod in wave.pods:
-            pod.terminate(termination_reason(pod.pod, wave.seconds))
-        for _ in range(int((wave.seconds + SLACK) / POLL)):
-            if not any(pod.active for pod in wave.pods):
+        for pod in group.pods:
+            pod.terminate(termination_reason(pod.pod, group.seconds))
+        for _ in range(int((group.seconds + CLEANUP_SECONDS) / POLL_SECONDS)):
+            if not any(pod.active for pod in group.pods):
                 break
-            await asyncio.sleep(POLL)
+            await asyncio.sleep(POLL_SECONDS)
 
 
 async def suspend_pods(workers: Sequence[PodWorker], *, grace: float) -> None:
-    """Stop all containers within about `grace` seconds, of which the last third is for critical pods, if there are any."""
+    """Stop all containers within about `grace` seconds, so that they restart after the boot.
+
+    If there are critical pods, the last third of the time is reserved for them. Running pods with the restart
+    policy Never or OnFailure are marked as failed instead.
+    """
     critical = grace / 3 if any(worker.active and is_critical(worker.pod) for worker in workers) else 0.0
-    for wave in shutdown_groups(workers, grace=grace, critical=critical):
-        log.info("the machine is shutting down: stopping %d pods within %.0f s", len(wave.pods), wave.seconds)
-        for worker in wave.pods:
+    for group in shutdown_groups(workers, grace=grace, critical=critical):
+        log.info(
+            "the machine is shutting down: stopping %d pods within %.0f s", len(group.pods), group.seconds
+        )
+        for worker in group.pods:
             if worker.pod.spec.restart_policy in {"Never", "OnFailure"} and worker.running:
-                # A Job's program that exits with 0 on SIGTERM has not done its work.
-                worker.terminate(termination_reason(worker.pod, wave.seconds))
+                # A Job's container may exit with 0 on SIGTERM even though its work is unfinished.
+                worker.terminate(termination_reason(worker.pod, group.seconds))
             else:
-                worker.suspend(wave.seconds)
-        for _ in range(int((wave.seconds + SLACK) / POLL)):
-            await asyncio.sleep(POLL)
+                worker.suspend(group.seconds)
+        for _ in range(int((group.seconds + CLEANUP_SECONDS) / POLL_SECONDS)):
+            await asyncio.sleep(POLL_SECONDS)
             if not any(
-                worker.running or (worker.active and worker.memory.termination) for worker in wave.pods
+                worker.running or (worker.active and worker.state.termination) for worker in group.pods
             ):
                 break
 
 
 def termination_reason(pod: core_v1.Pod, seconds: float) -> TerminationReason:
-    """Return the termination of a pod, with its own grace period but no more than `seconds`."""
+    """Return the shutdown TerminationReason for a pod, with its grace period capped at `seconds`."""
     return TerminationReason(
         reason=TERMINATED, message=MESSAGE, grace=min(grace_of(pod), seconds), disrupted=True
     )
@@ -120,11 +141,11 @@ def termination_reason(pod: core_v1.Pod, seconds: float) -> TerminationReason:
 async def is_machine_shutting_down(
     run_dir: Path, *, command: Sequence[str] = ("systemctl", "is-system-running")
 ) -> bool:
-    """Tell whether the machine is shutting down, rather than just the agent stopping."""
+    """Return whether the whole machine is shutting down, and not only the agent."""
     if await asyncio.to_thread((run_dir / MARKER).exists):
         return True
     try:
-        async with asyncio.timeout(ASK):
+        async with asyncio.timeout(SYSTEMD_TIMEOUT_SECONDS):
             result = await run_program(*command)
     except (OSError, TimeoutError):
         return False

@@ -1,4 +1,4 @@
-"""Serves exec, attach, logs and port-forward over streams (kubelet's server/remotecommand)."""
+"""Serves exec, attach, logs and port-forward streams, like the kubelet's server/remotecommand."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,7 @@ import msgspec
 from edgekube.api.errors import BadRequest, NotFound, StatusError
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.clock import Clock, parse_time
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.network.netns import connect_in
@@ -21,7 +21,7 @@ from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.common.pod_spec import container_named, every_container
 from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.log.container_log import read_log
-from edgekube.node.log.files import logged
+from edgekube.node.log.files import logged_attempts
 from edgekube.node.log.reader import LogOptions
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
 from edgekube.node.status.network_state import NetworkState
@@ -47,16 +47,16 @@ from edgekube.transport.base import (
 )
 
 SUCCESS: dict[str, object] = {"metadata": {}, "status": "Success"}
-BLOCK = 32 * 1024
+BLOCK_BYTES = 32 * 1024
 PULL_FAILURES = {
     "ErrImagePull": "image can't be pulled",
     "ImagePullBackOff": "trying and failing to pull image",
 }
-"""What `kubectl logs` says of containers that wait for their image, by the reason in their status."""
+"""The message that `kubectl logs` shows for a container that waits for its image, by waiting reason."""
 LOG_READERS = 2
-"""Logs that are read from disk at the same moment; others wait for their turn, a block each."""
-LAST_WORDS = 1.0
-"""Seconds a client stays attached after its stdin has ended."""
+"""The number of logs that are read from disk at the same time. Readers alternate, one block each."""
+DETACH_DELAY_SECONDS = 1.0
+"""The time for which a client stays attached after its stdin has closed."""
 
 
 class _Size(msgspec.Struct, frozen=True):
@@ -65,7 +65,7 @@ class _Size(msgspec.Struct, frozen=True):
 
 
 def exit_status(code: int) -> dict[str, object]:
-    """Return the Status that tells a client a command's exit code."""
+    """Return the Status object that reports a command's exit code to the client."""
     if code == 0:
         return SUCCESS
     return {
@@ -78,10 +78,11 @@ def exit_status(code: int) -> dict[str, object]:
 
 
 class StreamServer:
-    """Serves streams for users of this node's pods.
+    """Serves client streams to the pods on this node.
 
-    `find_pod(key, uid)` returns the pod whose containers serve a request, or None if there is no such pod.
-    `system_log(pod)` returns the log file of a pod that represents a part of the agent, or None for other pods.
+    Args:
+        find_pod: Takes a pod's key and UID, and returns the local pod that serves the request, or None.
+        system_log: Returns the log file of a pod that represents an agent component, or None for other pods.
     """
 
     def __init__(
@@ -106,7 +107,7 @@ class StreamServer:
         self._clock = clock
         self._log_readers = asyncio.Semaphore(LOG_READERS)
         self._checking = asyncio.Lock()
-        self._kinds: dict[str, Callable[[StreamRequest, Stream, core_v1.Pod], Awaitable[None]]] = {
+        self._handlers: dict[str, Callable[[StreamRequest, Stream, core_v1.Pod], Awaitable[None]]] = {
             "exec": self._exec,
             "attach": self._attach,
             "logs": self._logs,
@@ -115,28 +116,28 @@ class StreamServer:
         }
 
     async def serve(self, request: StreamRequest, stream: Stream) -> None:
-        """Serve one stream to its end; a StatusError goes to the other side as a Status on ERROR."""
+        """Serve one stream until it ends. Errors are sent to the client as a Status on the ERROR channel."""
         try:
-            kind = self._kinds.get(request.kind)
+            handler = self._handlers.get(request.kind)
             if request.kind == NODE_LOGS:
                 await _while_open(stream, _node_logs(stream, request.url))
             elif request.kind == NODE_CHECKS:
-                from edgekube.node.doctor import send_checks  # noqa: PLC0415 - seldom asked for
+                from edgekube.node.doctor import send_checks  # noqa: PLC0415 - rarely used
 
                 await _while_open(stream, send_checks(stream, self._checking))
             elif request.kind == NODE_CONFIG:
                 await _send_config(stream, self._config)
-            elif kind is None:
+            elif handler is None:
                 raise BadRequest(f"unknown stream {request.kind}")
             else:
-                await kind(request, stream, self._pod(request))
+                await handler(request, stream, self._pod(request))
         except StatusError as error:
             await stream.send(ERROR, msgspec.json.encode(error.tree()))
         except ContainerRuntimeError as error:
             await stream.send(ERROR, msgspec.json.encode(StatusError(str(error)).tree()))
         await stream.close()
 
-    # --- finding ---
+    # Looking up pods and containers.
 
     def _pod(self, request: StreamRequest) -> core_v1.Pod:
         pod = self._find_pod(Key(request.namespace, request.pod), request.uid)
@@ -147,20 +148,20 @@ class StreamServer:
     def _name(self, request: StreamRequest, pod: core_v1.Pod) -> str:
         name = request.container or pod.spec.containers[0].name
         if container_named(pod, name) is None:
-            known = ", ".join(container.name for container in every_container(pod))
-            raise BadRequest(f"container {name} is not valid for pod {request.pod}; it has {known}")
+            names = ", ".join(container.name for container in every_container(pod))
+            raise BadRequest(f"container {name} is not valid for pod {request.pod}; it has {names}")
         return name
 
     def _attempts(self, pod: core_v1.Pod, name: str) -> list[ContainerInfo]:
         infos = self._containers.of_pod(pod.metadata.uid)
-        own = [info for info in infos if info.labels.get(container_labels.CONTAINER_NAME) == name]
-        return sorted(own, key=lambda info: container_labels.attempt_of(info.labels), reverse=True)
+        attempts = [info for info in infos if info.labels.get(container_labels.CONTAINER_NAME) == name]
+        return sorted(attempts, key=lambda info: container_labels.attempt_of(info.labels), reverse=True)
 
     def _running(self, request: StreamRequest, pod: core_v1.Pod) -> tuple[str, core_v1.Container]:
         name = self._name(request, pod)
         if self._system_log(pod):
             raise BadRequest(
-                f"pod {request.pod} shows a part of the node's agent: it has no container to enter"
+                f"pod {request.pod} represents a part of the node's agent and has no container to enter"
             )
         for info in self._attempts(pod, name):
             if info.phase is ContainerPhase.RUNNING:
@@ -169,31 +170,33 @@ class StreamServer:
                 return info.id, container
         raise BadRequest(f'container not found ("{name}"): it is not running')
 
-    # --- exec and attach ---
+    # Exec and attach.
 
     async def _exec(self, request: StreamRequest, stream: Stream, pod: core_v1.Pod) -> None:
-        identity, _ = self._running(request, pod)
-        session = await self._sessions.exec(identity, request.command, stdin=request.stdin, tty=request.tty)
-        code = await _carry(session, stream, request)
+        container_id, _ = self._running(request, pod)
+        session = await self._sessions.exec(
+            container_id, request.command, stdin=request.stdin, tty=request.tty
+        )
+        code = await _relay(session, stream, request)
         await stream.send(ERROR, msgspec.json.encode(exit_status(code)))
 
     async def _attach(self, request: StreamRequest, stream: Stream, pod: core_v1.Pod) -> None:
-        identity, container = self._running(request, pod)
+        container_id, container = self._running(request, pod)
         stdin = request.stdin and bool(container.stdin)
-        session = await self._sessions.attach(identity, stdin=stdin, tty=bool(container.tty))
+        session = await self._sessions.attach(container_id, stdin=stdin, tty=bool(container.tty))
         if stdin and (container.tty or not container.stdin_once):
-            code = await _visit(session, stream, request)
+            code = await _relay_until_stdin_closes(session, stream, request)
         else:
-            code = await _carry(session, stream, request)
+            code = await _relay(session, stream, request)
         await stream.send(ERROR, msgspec.json.encode(exit_status(code)))
 
-    # --- logs ---
+    # Logs.
 
     async def _logs(self, request: StreamRequest, stream: Stream, pod: core_v1.Pod) -> None:
         name = self._name(request, pod)
-        own = self._system_log(pod)
-        attempt = 0 if own else self._attempt(request, pod, name)
-        path = own or PodFolder.of(self._config.pods_dir, pod).log(name, attempt)
+        system_log = self._system_log(pod)
+        attempt = 0 if system_log else self._attempt(request, pod, name)
+        path = system_log or PodFolder.of(self._config.pods_dir, pod).log(name, attempt)
         since = parse_time(request.since_time)
         if request.since_seconds is not None:
             since = self._clock() - request.since_seconds
@@ -206,62 +209,66 @@ class StreamServer:
             merged=True,
         )
         output = read_log(
-            path, options, lambda: not own and self._ended(pod, name, attempt), turns=self._log_readers
+            path,
+            options,
+            lambda: not system_log and self._has_exited(pod, name, attempt),
+            turns=self._log_readers,
         )
         await _while_open(stream, _send_output(stream, output))
 
     def _attempt(self, request: StreamRequest, pod: core_v1.Pod, name: str) -> int:
-        begun = [info for info in self._attempts(pod, name) if info.phase is not ContainerPhase.CREATED]
+        started = [info for info in self._attempts(pod, name) if info.phase is not ContainerPhase.CREATED]
         if request.previous:
-            if len(begun) < 2 and not (
-                begun
-                and begun[0].phase is ContainerPhase.EXITED
-                and container_labels.attempt_of(begun[0].labels)
+            if len(started) < 2 and not (
+                started
+                and started[0].phase is ContainerPhase.EXITED
+                and container_labels.attempt_of(started[0].labels)
             ):
                 raise BadRequest(f'previous terminated container "{name}" in pod "{request.pod}" not found')
             return (
-                container_labels.attempt_of(begun[1].labels)
-                if len(begun) > 1
-                else container_labels.attempt_of(begun[0].labels) - 1
+                container_labels.attempt_of(started[1].labels)
+                if len(started) > 1
+                else container_labels.attempt_of(started[0].labels) - 1
             )
-        if not begun and (known := logged(PodFolder.of(self._config.pods_dir, pod).root / name)):
-            return known[-1]  # Its container was removed to make room.
-        if not begun:
+        if not started and (on_disk := logged_attempts(PodFolder.of(self._config.pods_dir, pod).root / name)):
+            return on_disk[-1]  # The container was removed to free disk space.
+        if not started:
             raise BadRequest(
-                f'container "{name}" in pod "{request.pod}" is waiting to start: {self._why(pod, name)}'
+                f'container "{name}" in pod "{request.pod}" is waiting to start: '
+                f"{self._waiting_reason(pod, name)}"
             )
-        return container_labels.attempt_of(begun[0].labels)
+        return container_labels.attempt_of(started[0].labels)
 
-    def _why(self, pod: core_v1.Pod, name: str) -> str:
-        # The cache has no status: the server sends none back.
-        known = self._status_checkpoint.load(pod.metadata.uid) or pod.status
-        for status in (*known.init_container_statuses, *known.container_statuses):
+    def _waiting_reason(self, pod: core_v1.Pod, name: str) -> str:
+        # The cached pod has no status, because the server does not send it back to the node.
+        pod_status = self._status_checkpoint.load(pod.metadata.uid) or pod.status
+        for status in (*pod_status.init_container_statuses, *pod_status.container_statuses):
             if status.name == name and status.state and status.state.waiting:
                 reason = status.state.waiting.reason or "ContainerCreating"
                 return PULL_FAILURES.get(reason, reason)
         return "ContainerCreating"
 
-    def _ended(self, pod: core_v1.Pod, name: str, attempt: int) -> bool:
+    def _has_exited(self, pod: core_v1.Pod, name: str, attempt: int) -> bool:
         for info in self._attempts(pod, name):
             if container_labels.attempt_of(info.labels) == attempt:
                 return info.phase is not ContainerPhase.RUNNING
         return True
 
-    # --- port-forward ---
+    # Port forwarding.
 
     async def _forward(self, request: StreamRequest, stream: Stream, pod: core_v1.Pod) -> None:
         netns = await self._netns(pod)
         try:
             reader, writer = await _localhost(netns, request.port)
         except OSError as error:
-            why = os.strerror(error.errno) if error.errno else str(error)
+            reason = os.strerror(error.errno) if error.errno else str(error)
             raise StatusError(
-                f"failed to connect to localhost:{request.port} inside namespace: {why}"
+                f"failed to connect to localhost:{request.port} inside namespace: {reason}"
             ) from error
         try:
             async with asyncio.TaskGroup() as group:
                 incoming = group.create_task(_to_socket(stream, writer))
-                while data := await reader.read(BLOCK):
+                while data := await reader.read(BLOCK_BYTES):
                     await stream.send(STDOUT, data)
                 await stream.send(STDOUT, b"")
                 if not writer.is_closing():
@@ -277,22 +284,22 @@ class StreamServer:
         for attachment in found:
             if attachment.uid == pod.metadata.uid:
                 return attachment.netns
-        raise BadRequest(f"pod {pod.metadata.name} has no network")
+        raise BadRequest(f"pod {pod.metadata.name} has no network namespace on this node")
 
 
 async def _node_logs(stream: Stream, url: str) -> None:
-    """Send an HTTP answer: first its head, on STDERR, then the body."""
-    from edgekube.node.log import node_logs  # noqa: PLC0415 - seldom asked for
+    """Send node logs as an HTTP response, with status and headers on STDERR and the body on STDOUT."""
+    from edgekube.node.log import node_logs  # noqa: PLC0415 - rarely used
 
-    answer = await node_logs.answer(url)
-    await stream.send(STDERR, msgspec.json.encode({"code": answer.code, "headers": answer.headers}))
-    async for piece in answer.body:
-        await stream.send(STDOUT, piece)
+    response = await node_logs.answer(url)
+    await stream.send(STDERR, msgspec.json.encode({"code": response.code, "headers": response.headers}))
+    async for chunk in response.body:
+        await stream.send(STDOUT, chunk)
 
 
 async def _send_config(stream: Stream, config: KubeletConfig) -> None:
-    """Send `/configz` as an HTTP answer."""
-    from edgekube.node.status.configz import configz  # noqa: PLC0415 - seldom asked for
+    """Send `/configz` as an HTTP response."""
+    from edgekube.node.status.configz import configz  # noqa: PLC0415 - rarely used
 
     head = {"code": 200, "headers": {"Content-Type": "application/json"}}
     await stream.send(STDERR, msgspec.json.encode(head))
@@ -300,15 +307,15 @@ async def _send_config(stream: Stream, config: KubeletConfig) -> None:
 
 
 async def _send_output(stream: Stream, output: AsyncGenerator[tuple[int, bytes], None]) -> None:
-    """Send a log's output as fast as the other side takes it."""
+    """Send log output in blocks, as fast as the client reads it."""
     async with contextlib.aclosing(output):
         async for _, data in output:
-            for start in range(0, len(data), BLOCK):
-                await stream.send(STDOUT, data[start : start + BLOCK])
+            for start in range(0, len(data), BLOCK_BYTES):
+                await stream.send(STDOUT, data[start : start + BLOCK_BYTES])
 
 
 async def _localhost(netns: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect to a program that listens on 127.0.0.1, or on ::1 alone; raises OSError."""
+    """Connect to a port on 127.0.0.1 in a network namespace, and fall back to ::1 if it is refused."""
     try:
         return await connect_in(netns, "127.0.0.1", port)
     except ConnectionRefusedError:
@@ -331,72 +338,79 @@ async def _to_socket(stream: Stream, writer: asyncio.StreamWriter) -> None:
     writer.close()
 
 
-async def _carry(
-    session: ProcessSession, stream: Stream, request: StreamRequest, *, said: asyncio.Event | None = None
+async def _relay(
+    session: ProcessSession,
+    stream: Stream,
+    request: StreamRequest,
+    *,
+    stdin_closed: asyncio.Event | None = None,
 ) -> int:
-    """Carry frames both ways until the process's output ends; return its exit code. `said`: stdin ended."""
-    incoming = asyncio.ensure_future(_to_session(session, stream, said))
+    """Relay frames in both directions until the process's output ends, and return its exit code.
+
+    `stdin_closed` is set when the client closes its stdin.
+    """
+    incoming = asyncio.ensure_future(_to_session(session, stream, stdin_closed))
     outgoing = asyncio.ensure_future(_from_session(session, stream, request))
     try:
         await asyncio.wait((incoming, outgoing), return_when=asyncio.FIRST_COMPLETED)
         if incoming.done() and not outgoing.done() and incoming.exception() is not None:
-            # The client went away.
+            # The client disconnected.
             outgoing.cancel()
             incoming.result()
         await outgoing
         return await session.wait()
     finally:
-        await drop(incoming, outgoing)
+        await cancel_and_wait(incoming, outgoing)
         await session.close()
 
 
-async def _visit(session: ProcessSession, stream: Stream, request: StreamRequest) -> int:
-    """Carry frames both ways until the client has no more to say: the container goes on without it."""
-    said = asyncio.Event()
-    talk = asyncio.ensure_future(_carry(session, stream, request, said=said))
-    end = asyncio.ensure_future(said.wait())
+async def _relay_until_stdin_closes(session: ProcessSession, stream: Stream, request: StreamRequest) -> int:
+    """Relay frames in both directions until the client closes stdin. The container keeps running."""
+    stdin_closed = asyncio.Event()
+    relay = asyncio.ensure_future(_relay(session, stream, request, stdin_closed=stdin_closed))
+    end = asyncio.ensure_future(stdin_closed.wait())
     try:
-        await asyncio.wait((talk, end), return_when=asyncio.FIRST_COMPLETED)
-        # What was said last is still on its way, and may have an answer.
-        await asyncio.wait((talk,), timeout=LAST_WORDS)
-        return talk.result() if talk.done() else 0
+        await asyncio.wait((relay, end), return_when=asyncio.FIRST_COMPLETED)
+        # The last input may still be in transit, and it may produce output.
+        await asyncio.wait((relay,), timeout=DETACH_DELAY_SECONDS)
+        return relay.result() if relay.done() else 0
     finally:
-        await drop(talk, end)
+        await cancel_and_wait(relay, end)
 
 
-async def _to_session(session: ProcessSession, stream: Stream, said: asyncio.Event | None) -> None:
+async def _to_session(session: ProcessSession, stream: Stream, stdin_closed: asyncio.Event | None) -> None:
     while (frame := await stream.receive()) is not None:
         channel, data = frame
         if channel == STDIN:
             await session.write(data)
-            if said is not None and not data:
-                said.set()
+            if stdin_closed is not None and not data:
+                stdin_closed.set()
         elif channel == RESIZE and data:
             size = decode_json(data, _Size)
             await session.resize(size.width, size.height)
 
 
 async def _from_session(session: ProcessSession, stream: Stream, request: StreamRequest) -> None:
-    wanted = {1: request.stdout, 2: request.stderr}
-    while (piece := await session.read()) is not None:
-        channel, data = piece
-        if data and wanted.get(channel, True):
+    requested = {1: request.stdout, 2: request.stderr}
+    while (chunk := await session.read()) is not None:
+        channel, data = chunk
+        if data and requested.get(channel, True):
             await stream.send(channel, data)
 
 
 async def _while_open(stream: Stream, work: Coroutine[object, object, None]) -> None:
-    """Do `work`, but not beyond the moment at which the other side goes away."""
+    """Run `work`, and cancel it if the client disconnects."""
     task = asyncio.ensure_future(work)
-    gone = asyncio.ensure_future(_gone(stream))
+    closed = asyncio.ensure_future(_wait_closed(stream))
     try:
-        await asyncio.wait((task, gone), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((task, closed), return_when=asyncio.FIRST_COMPLETED)
         if task.done():
             task.result()
     finally:
-        await drop(task, gone)
+        await cancel_and_wait(task, closed)
 
 
-async def _gone(stream: Stream) -> None:
+async def _wait_closed(stream: Stream) -> None:
     with contextlib.suppress(StreamClosed):
         while await stream.receive() is not None:
             pass

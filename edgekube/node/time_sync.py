@@ -1,8 +1,7 @@
-"""
-Time synchronization for boards without RTC and NTP: they take the time from their server.
+"""Sets the clock from the server on nodes that have no real-time clock and no NTP.
 
-A clock that NTP keeps right is never touched. The last time known to be true is kept on disk, and the clock is never
-left or set behind it.
+A clock that NTP has synchronized is never changed. The last known good time is saved on disk. The clock is
+advanced to that time if it is behind, and it is never set to an earlier time.
 """
 
 import asyncio
@@ -21,15 +20,25 @@ log = logging.getLogger(__name__)
 
 TOLERANCE_SECONDS = 2.0
 SETTLED_SECONDS = 3600.0
-"""A server without NTP that has run for less may have booted with yesterday's time: it sets no clock back."""
+"""The uptime that a server without NTP needs before it may set a node's clock back.
+
+A server that has just booted may still have yesterday's time.
+"""
 CHECK_SECONDS = 900.0
 RETRY_SECONDS = 15.0
 SAVE_SECONDS = 86400.0
-"""Between two writes of the known time."""
+"""The interval between writes of the last known good time."""
 
 
 def plan(now: float, server: ServerTime, *, round_trip: float, known: float) -> float:
-    """Return the seconds to step an unsynchronized clock by, which said `now` when the server's answer came."""
+    """Return the number of seconds by which to step an unsynchronized clock, or 0 to leave it.
+
+    Args:
+        now: The node's time when the server's response arrived, in Unix seconds.
+        server: The server's response.
+        round_trip: The duration of the request, in seconds.
+        known: The last known good time, in Unix seconds.
+    """
     step = server.seconds + round_trip / 2 - now
     if abs(step) <= TOLERANCE_SECONDS + round_trip or server.seconds < known:
         return 0.0
@@ -37,10 +46,12 @@ def plan(now: float, server: ServerTime, *, round_trip: float, known: float) -> 
 
 
 class TimeSync:
-    """
-    Keeps a board's clock right; `file` holds the last time known to be true (Unix seconds).
+    """Keeps the node's clock synchronized with the server.
 
-    `marker` exists while the clock agrees with a synchronized server, as systemd-timesyncd's does.
+    Args:
+        file: The file that stores the last known good time, in Unix seconds.
+        marker: A file that exists while the clock matches a synchronized server, like the marker file of
+            systemd-timesyncd.
     """
 
     def __init__(self, clock: SystemClock, link: NodeLink, *, file: Path, marker: Path | None = None) -> None:
@@ -54,31 +65,36 @@ class TimeSync:
             self._known = 0
 
     async def run(self) -> None:
-        """Advance the clock to the known time, then follow the server; until cancelled."""
+        """Advance the clock to the last known good time, then follow the server until canceled."""
         behind = self._known - self._clock.now()
         if behind > TOLERANCE_SECONDS and not self._clock.is_synchronized():
-            self._step(behind, "the last time known to be true")
+            self._step(behind, "the last known good time")
         while True:
             delay = await self.reconcile()
             await asyncio.sleep(delay)
 
     async def reconcile(self) -> float:
-        """Set the clock if need be, as soon as there is a link; return the seconds until the next check."""
+        """Correct the clock if necessary, and return the delay before the next check in seconds.
+
+        If the clock is not synchronized, this waits for a connection to the server.
+        """
         if self._clock.is_synchronized():
             await self._save(self._clock.now())
             return CHECK_SECONDS
         await self._link.wait_connected()
         loop = asyncio.get_running_loop()
-        asked = loop.time()
+        requested_at = loop.time()
         try:
             server = await self._link.requests.server_time()
         except Disconnected as error:
-            log.debug("the server's time is not known: %s", error)
+            log.debug("cannot get the server's time: %s", error)
             return RETRY_SECONDS
-        step = plan(self._clock.now(), server, round_trip=loop.time() - asked, known=self._known)
+        step = plan(self._clock.now(), server, round_trip=loop.time() - requested_at, known=self._known)
         if step and not self._clock.is_synchronized():
             self._step(step, "the server's time")
-        agrees = abs(self._clock.now() - server.seconds) <= 2 * (TOLERANCE_SECONDS + loop.time() - asked)
+        agrees = abs(self._clock.now() - server.seconds) <= 2 * (
+            TOLERANCE_SECONDS + loop.time() - requested_at
+        )
         self._mark(synchronized=server.is_synchronized and agrees)
         if server.is_synchronized:
             await self._save(server.seconds)
@@ -100,7 +116,7 @@ class TimeSync:
             log.info("set %s", change)
 
     async def _save(self, true_time: float) -> None:
-        # Also an earlier one: should a time server have been wrong once, its time must not bind for ever.
+        # Save earlier times too. Otherwise, one wrong time from a time server would apply permanently.
         if abs(true_time - self._known) < SAVE_SECONDS:
             return
         self._known = int(true_time)

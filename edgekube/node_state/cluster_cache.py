@@ -1,8 +1,7 @@
-"""
-The objects of the cluster that one node may see: what kubelet, proxy and DNS read.
+"""Holds the cluster objects that one node may see. The kubelet, the proxy and DNS read them here.
 
-`node.link` fills it from the hub's deltas and keeps it on the node's disk, so that all of them go on
-working while the control plane cannot be reached.
+`node.link` fills the cache from the hub's messages and stores the objects on the node's disk. These
+components therefore keep working while the control plane is unreachable.
 """
 
 from dataclasses import dataclass, field
@@ -17,20 +16,20 @@ from edgekube.node_state.network_policy import PeerSlice
 
 @dataclass(slots=True)
 class ClusterCache:
-    """One ObjectCache for each kind that a node reads."""
+    """The node's local copy of cluster objects, with one ObjectCache for each kind."""
 
     pods: ObjectCache[core_v1.Pod] = field(default_factory=ObjectCache)
-    """Pods bound to this node."""
+    """The pods that are bound to this node."""
     cron_pods: ObjectCache[core_v1.Pod] = field(default_factory=ObjectCache)
-    """Those of CronJobs that are pinned to it (`control.cron_pods`)."""
+    """The prepared pods of the CronJobs that are pinned to this node (see `api.edge.cron_pods`)."""
     config_maps: ObjectCache[core_v1.ConfigMap] = field(default_factory=ObjectCache)
     secrets: ObjectCache[core_v1.Secret] = field(default_factory=ObjectCache)
     trust_bundles: ObjectCache[TrustBundle] = field(default_factory=ObjectCache)
     claims: ObjectCache[core_v1.PersistentVolumeClaim] = field(default_factory=ObjectCache)
     volumes: ObjectCache[core_v1.PersistentVolume] = field(default_factory=ObjectCache)
-    """Those of this node's pods, and those whose data this node has to remove."""
+    """The volumes of this node's pods, and the volumes whose data this node must delete."""
     attachments: ObjectCache[storage_v1.VolumeAttachment] = field(default_factory=ObjectCache)
-    """Those of this node's pods' CSI volumes."""
+    """The VolumeAttachments for the CSI volumes of this node's pods."""
     csi_drivers: ObjectCache[storage_v1.CSIDriver] = field(default_factory=ObjectCache)
     resource_claims: ObjectCache[ClaimedDevices] = field(default_factory=ObjectCache)
     nodes: ObjectCache[core_v1.Node] = field(default_factory=ObjectCache)
@@ -40,8 +39,11 @@ class ClusterCache:
     endpoint_samples: ObjectCache[EndpointSample] = field(default_factory=ObjectCache)
     endpoint_subscriptions: ObjectCache[EndpointSubscription] = field(default_factory=ObjectCache)
     policies: ObjectCache[networking_v1.NetworkPolicy] = field(default_factory=ObjectCache)
-    """Those that select one of this node's pods."""
+    """The NetworkPolicies that select a pod on this node."""
     namespaces: ObjectCache[core_v1.Namespace] = field(default_factory=ObjectCache)
-    """Labels of those of this node's pods, if policies ask for them."""
+    """The Namespaces of this node's pods, with only their labels.
+
+    They are sent only if a policy needs them.
+    """
     peer_slices: ObjectCache[PeerSlice] = field(default_factory=ObjectCache)
-    """Whom the selectors in policies mean."""
+    """The addresses of the pods that the peer selectors of the policies match."""

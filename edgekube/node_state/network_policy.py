@@ -1,15 +1,17 @@
-"""
-NetworkPolicy peers: selectors over the pods of the whole cluster, resolved to addresses for each node.
+"""Defines how the peer selectors of NetworkPolicies are resolved to IP addresses for each node.
 
-A node knows its own pods; the peers a policy selects may be anywhere. Giving every node every pod's
-labels would cost a message to all nodes whenever any pod changes (with 1000 nodes and 10 pod changes a
-second: 10,000 deliveries a second, most of them of no use). So the server evaluates the selectors: a
-node gets the policies that select one of its pods, and for each distinct selector in them the
-addresses it means, in slices, so that one pod's change sends a few hundred bytes to the nodes that
-enforce a policy about it and nothing to others. "All pods" needs no answer: that is the cluster's
-CIDR. A node answers for its own pods itself (it knows their labels and addresses, and is
-told their namespaces' labels), so that without the master what it has on its disk goes on being
-enforced, also for pods that come back with another address.
+A node knows only its own pods, but a policy can select peers anywhere in the cluster. Sending every pod's
+labels to every node would be too expensive. With 1000 nodes and 10 pod changes per second, it would take
+10,000 deliveries per second, and most would be useless.
+
+The server therefore evaluates the selectors. A node receives the policies that select one of its pods. For
+each distinct peer selector (a PeerQuery), it receives the matching addresses in PeerSlices. A pod change then
+sends a few hundred bytes to the nodes that enforce a policy about that pod, and nothing to the others. A
+selector for all pods needs no PeerSlice, because it equals the cluster's CIDR.
+
+A node evaluates the selectors for its own pods itself. It knows their labels and addresses, and it receives
+the labels of their namespaces. While offline, it can thus keep enforcing the policies on its disk, even for
+pods that restart with another address.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -24,27 +26,31 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1, meta_v1, networking_v1
 
 PEER_SLICES_PATH = "edgekube/v1/peerslices"
-"""The path of PeerSlices on the wire; the API does not serve them."""
+"""The resource path of PeerSlices in the hub's messages. The API server does not serve them."""
 BUCKETS = 32
-"""Slices a query has at most: a node's pods are in the slice chosen by its name."""
+"""The maximum number of PeerSlices for one query. A hash of the node name selects the slice for a pod."""
 
 Labels = Mapping[str, str]
 
 
 class PeerQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A selector of peer pods; with `port` only those with a container port of that name, and its number."""
+    """A selector for the peer pods of a NetworkPolicy rule.
+
+    If `port` is set, the query matches only pods with a container port of that name, and also resolves the
+    port's number.
+    """
 
     namespace: str = ""
-    """Namespace of the pods; "": those that `namespaces` selects."""
+    """The namespace of the pods. If it is "", the `namespaces` selector applies instead."""
     namespaces: meta_v1.LabelSelector | None = None
     pods: meta_v1.LabelSelector | None = None
-    """None: all of the namespaces."""
+    """The pod selector. None selects all pods in the namespaces."""
     protocol: str = ""
     port: str = ""
 
     @property
     def name(self) -> str:
-        """Return a hash of the query: equal queries have equal names."""
+        """A hash that identifies the query. Equal queries have equal names."""
         return blake2b(msgspec.json.encode(self, order="sorted"), digest_size=8).hexdigest()
 
     @property
@@ -55,13 +61,19 @@ class PeerQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return selectors.is_empty(self.namespaces) and (self.pods is None or selectors.is_empty(self.pods))
 
     def __str__(self) -> str:
-        """Return it for messages: `pods role=api in namespaces team=one`."""
+        """Describe the query for messages, such as `pods role=api in namespaces team=one`."""
         port = f"{self.protocol.lower()} port {self.port} of " if self.port else ""
-        where = self.namespace or f"namespaces {_said(self.namespaces)}"
-        return f"{port}pods {_said(self.pods)} in {where}"
+        where = self.namespace or f"namespaces {_describe_selector(self.namespaces)}"
+        return f"{port}pods {_describe_selector(self.pods)} in {where}"
 
     def matches(self, namespace: str, labels: Labels, namespace_labels: Labels) -> bool:
-        """Tell whether a pod with these labels is selected, whatever its ports."""
+        """Return True if the query selects a pod, ignoring its ports.
+
+        Args:
+            namespace: The name of the pod's namespace.
+            labels: The labels of the pod.
+            namespace_labels: The labels of the pod's namespace.
+        """
         if self.namespace:
             if namespace != self.namespace:
                 return False
@@ -70,31 +82,34 @@ class PeerQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.pods is None or selectors.matches(self.pods, labels)
 
     def ports(self, pod: core_v1.Pod) -> tuple[int, ...]:
-        """Return the numbers the pod has for the port: (0,) when none was asked for."""
+        """Return the pod's port numbers for the query's named port, or (0,) if it names no port."""
         return named_ports(pod, self.protocol, self.port) if self.port else (0,)
 
 
-def _said(selector: meta_v1.LabelSelector | None) -> str:
+def _describe_selector(selector: meta_v1.LabelSelector | None) -> str:
     if selector is None or selectors.is_empty(selector):
         return "all"
-    words = [f"{key}={value}" for key, value in sorted(selector.match_labels.items())]
-    for want in selector.match_expressions:
-        values = f" ({' '.join(want.values)})" if want.values else ""
-        words.append(f"{want.key} {want.operator}{values}")
-    return ",".join(words)
+    terms = [f"{key}={value}" for key, value in sorted(selector.match_labels.items())]
+    for requirement in selector.match_expressions:
+        values = f" ({' '.join(requirement.values)})" if requirement.values else ""
+        terms.append(f"{requirement.key} {requirement.operator}{values}")
+    return ",".join(terms)
 
 
 class PeerSlice(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Addresses of a part of the pods that a PeerQuery selects; `query` is its name (as EndpointSlices of a Service)."""
+    """The addresses of some of the pods that a PeerQuery selects.
+
+    A query has several PeerSlices, as a Service has several EndpointSlices. `query` is the name of the query.
+    """
 
     metadata: meta_v1.ObjectMeta = meta_v1.ObjectMeta()
     query: str = ""
     peers: dict[str, dict[int, tuple[str, ...]]] = {}
-    """By node and port number (0 when the query names none): addresses of both families."""
+    """The IPv4 and IPv6 addresses by node name and port number. The port is 0 if the query names none."""
 
 
 class PolicyRule(NamedTuple):
-    """An ingress or egress rule, sorted: peers by selectors and by address, ports by number and by name."""
+    """An ingress or egress rule, with its peers and ports grouped by type."""
 
     any_peer: bool
     """The rule lists no peers, so it allows all."""
@@ -109,7 +124,13 @@ def parse_rule(
     peers: tuple[networking_v1.NetworkPolicyPeer, ...],
     ports: tuple[networking_v1.NetworkPolicyPort, ...],
 ) -> PolicyRule:
-    """Parse the peers and ports of a rule of a policy in `namespace`."""
+    """Group the peers and ports of a NetworkPolicy rule by type.
+
+    Args:
+        namespace: The namespace of the policy, which applies to peers without a namespace selector.
+        peers: The `from` or `to` list of the rule.
+        ports: The `ports` list of the rule.
+    """
     return PolicyRule(
         any_peer=not peers,
         queries=tuple(_query(namespace, peer) for peer in peers if peer.ip_block is None),
@@ -126,27 +147,27 @@ def _query(namespace: str, peer: networking_v1.NetworkPolicyPeer) -> PeerQuery:
 
 
 def named_port_queries(rule: PolicyRule) -> Iterator[PeerQuery]:
-    """Yield the queries for the named ports of an egress rule: the peers' ports, not the pod's own."""
-    # With no peers named, whatever pod has such a port.
-    yield from _with_ports((_EVERYBODY,) if rule.any_peer else rule.queries, rule)
+    """Yield the queries that resolve the named ports of an egress rule on its peer pods."""
+    # A rule without peers applies to every pod that has such a port.
+    yield from _with_ports((_ALL_PODS,) if rule.any_peer else rule.queries, rule)
 
 
 def ip_block_port_queries(rule: PolicyRule) -> Iterator[PeerQuery]:
-    """Yield the queries for an egress rule's named ports of pods in its blocks of addresses."""
-    yield from _with_ports((_EVERYBODY,) if rule.ip_blocks else (), rule)
+    """Yield the queries that resolve an egress rule's named ports for pods in its IP blocks."""
+    yield from _with_ports((_ALL_PODS,) if rule.ip_blocks else (), rule)
 
 
-def _with_ports(found: Iterable[PeerQuery], rule: PolicyRule) -> Iterator[PeerQuery]:
-    for query in found:
+def _with_ports(queries: Iterable[PeerQuery], rule: PolicyRule) -> Iterator[PeerQuery]:
+    for query in queries:
         for port in rule.named_ports:
             yield msgspec.structs.replace(query, protocol=port.protocol or "TCP", port=str(port.port))
 
 
-_EVERYBODY = PeerQuery(namespaces=meta_v1.LabelSelector())
+_ALL_PODS = PeerQuery(namespaces=meta_v1.LabelSelector())
 
 
 def policy_directions(policy: networking_v1.NetworkPolicy) -> tuple[bool, bool]:
-    """Tell whether a policy restricts ingress and egress (spec.policyTypes and its default)."""
+    """Return whether a policy restricts ingress and egress, applying the default of `policyTypes`."""
     spec = policy.spec
     if spec.policy_types:
         return "Ingress" in spec.policy_types, "Egress" in spec.policy_types
@@ -154,24 +175,30 @@ def policy_directions(policy: networking_v1.NetworkPolicy) -> tuple[bool, bool]:
 
 
 def peer_queries(policy: networking_v1.NetworkPolicy) -> dict[str, PeerQuery]:
-    """Return the queries a policy needs resolved, by name."""
+    """Return the peer queries that the server must resolve for a policy, by query name."""
     spec = policy.spec
     namespace = policy.metadata.namespace
     ingress, egress = policy_directions(policy)
-    found: list[PeerQuery] = []
+    queries: list[PeerQuery] = []
     for incoming in spec.ingress if ingress else ():
-        found += parse_rule(namespace, incoming.from_, incoming.ports).queries
+        queries += parse_rule(namespace, incoming.from_, incoming.ports).queries
     for outgoing in spec.egress if egress else ():
         rule = parse_rule(namespace, outgoing.to, outgoing.ports)
-        found += (*named_port_queries(rule), *ip_block_port_queries(rule))
-        # Without a port by number nothing is asked of the peers alone.
+        queries += (*named_port_queries(rule), *ip_block_port_queries(rule))
+        # A rule with only named ports needs only the port queries above.
         if rule.numbered_ports or not rule.named_ports:
-            found += rule.queries
-    return {query.name: query for query in found if not query.selects_all_pods}
+            queries += rule.queries
+    return {query.name: query for query in queries if not query.selects_all_pods}
 
 
 def named_ports(pod: core_v1.Pod, protocol: str, name: str) -> tuple[int, ...]:
-    """Return the numbers of the pod's container ports of that name and protocol."""
+    """Return the numbers of a pod's container ports that have this name and protocol.
+
+    Args:
+        pod: The pod. Its regular containers and sidecar containers are searched.
+        protocol: "TCP", "UDP" or "SCTP".
+        name: The name of the container port.
+    """
     sidecars = (c for c in pod.spec.init_containers if c.restart_policy == "Always")
     return tuple(
         sorted(
@@ -186,17 +213,17 @@ def named_ports(pod: core_v1.Pod, protocol: str, name: str) -> tuple[int, ...]:
 
 
 def is_policy_target(pod: core_v1.Pod) -> bool:
-    """Tell whether policies apply to a pod: it has an address of its own and has not terminated."""
+    """Return True if policies apply to a pod, which must not use the host network or be terminated."""
     return not pod.spec.host_network and pod.status.phase not in TERMINAL_PHASES
 
 
 def addresses_of(pod: core_v1.Pod) -> tuple[str, ...]:
-    """Return a pod's addresses (status.podIPs)."""
+    """Return a pod's IP addresses from `status.podIPs`, or from `status.podIP` if that is empty."""
     return tuple(item.ip for item in pod.status.pod_ips) or tuple(filter(None, (pod.status.pod_ip,)))
 
 
 def selects(policy: networking_v1.NetworkPolicy, pod: core_v1.Pod) -> bool:
-    """Tell whether a policy's podSelector selects a pod."""
+    """Return True if a policy's podSelector selects a pod."""
     selector = policy.spec.pod_selector or meta_v1.LabelSelector()
     return (
         policy.metadata.namespace == pod.metadata.namespace

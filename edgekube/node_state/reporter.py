@@ -1,24 +1,29 @@
-"""
-What a node's agent reports to the control plane: pod status, node status, events, statistics.
+"""Defines how a node reports pod status, node status, events and metrics to the control plane.
 
-Kubelet, proxy and DNS call `Reporter`; `node.link` implements it over MQTT. The control plane need not be
-reachable: reports wait on the node.
+The kubelet, the proxy and DNS call `Reporter`, and `node.link` implements it over MQTT. If the control plane
+is unreachable, the reports wait on the node.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 
-MAX_MESSAGE = 2048
-"""Characters of a message in a pod's status or event: it may quote an image, a registry or a probe's answer."""
+MAX_MESSAGE_LENGTH = 2048
+"""The maximum length of a message in a pod's status or event.
+
+Such a message can quote an image name, a registry's error or a probe's output.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeEvent:
-    """An event a node reports about the object named (core/v1 Event); `type` is Normal or Warning."""
+    """An event that a node reports about an object. The hub turns it into a core/v1 Event.
+
+    `path`, `key` and `uid` identify the object. `type` is Normal or Warning.
+    """
 
     path: str
     key: Key
@@ -27,47 +32,74 @@ class NodeEvent:
     reason: str
     message: str
     field_path: str = ""
-    is_local: bool = False
-    """Whether the event is kept for the node's local API only, and is not sent to the server."""
+    is_local: bool = field(default=False, compare=False)
+    """Whether the event is kept for the node's local API only, and is not sent to the server.
+
+    Comparisons ignore this field, so that the repetitions of an event share one count.
+    """
 
 
 class Reporter(Protocol):
-    """Reports to the control plane; every call returns at once, coalesces, and is repeated until acknowledged."""
+    """The interface through which a node reports to the control plane.
+
+    The reporting methods return immediately. A newer report replaces an older one about the same object, and
+    reports are repeated until they are confirmed.
+    """
 
     def pod_status(self, key: Key, uid: str, status: core_v1.PodStatus) -> None:
-        """Report a pod's status; only the newest of a pod matters."""
+        """Report a pod's status. It replaces any earlier status of the pod that has not been sent.
+
+        Args:
+            key: The namespace and name of the pod.
+            uid: The UID, which distinguishes the pod from earlier pods with the same name.
+            status: The complete status.
+        """
         ...
 
     def pod_gone(self, key: Key, uid: str) -> None:
-        """Report that a pod being deleted has ended and left nothing behind."""
+        """Report that a terminating pod has stopped and that its resources have been removed."""
         ...
 
     def volume_gone(self, name: str, uid: str) -> None:
-        """Report that the data of a volume being deleted are removed."""
+        """Report that the data of a deleted volume has been removed."""
         ...
 
     def mirror_pod(self, pod: core_v1.Pod) -> None:
-        """Request the mirror pod of a static pod; harmless when there is one."""
+        """Request a mirror pod for a static pod. This has no effect if the mirror pod exists."""
         ...
 
     def node_status(self, node: core_v1.Node) -> None:
-        """Report labels, annotations, taints and status of this node."""
+        """Report the labels, annotations, taints and status of this node."""
         ...
 
     def event(self, event: NodeEvent) -> None:
-        """Report an event; repeats are counted, the rate is bounded."""
+        """Report an event. Repeated events are counted, and events above the rate limit are dropped."""
         ...
 
     def stats(self, summary: bytes) -> None:
-        """Report resource usage (kubelet summary API shape, JSON)."""
+        """Report resource usage as JSON in the format of the kubelet's summary API."""
         ...
 
     async def service_account_token(
         self, key: Key, audience: str, seconds: int, pod: core_v1.Pod
     ) -> tuple[str, str]:
-        """Return a token for ServiceAccount `key` bound to `pod`, and its expiry (RFC 3339); raises Disconnected."""
+        """Return a ServiceAccount token that is bound to a pod, and its expiry in RFC 3339 format.
+
+        Args:
+            key: The namespace and name of the ServiceAccount.
+            audience: The audience of the token, or "" for the default audience.
+            seconds: The requested lifetime of the token.
+            pod: The pod to which the token is bound.
+
+        Raises:
+            Disconnected: The token cannot be obtained from the server.
+        """
         ...
 
     async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
-        """Return the certificate for a pod's key; raises Disconnected, also while it is not issued."""
+        """Return the certificate for a pod's key.
+
+        Raises:
+            Disconnected: The server is unreachable, or the certificate has not been issued yet.
+        """
         ...

@@ -1,4 +1,4 @@
-"""Downloads Debian packages of any release and architecture with this machine's apt, without touching its state."""
+"""Download Debian packages for any release and architecture, without changing this machine's apt state."""
 
 import shutil
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from edgekube.provision.steps import ProvisionError, output_of
 
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 SUITES = {"Debian": "{}", "Debian-Security": "{}-security"}
-"""Label of an archive → its suite for a release."""
+"""Maps the label of a Debian archive to the format of its suite name."""
 OFFICIAL_MIRRORS = {
     "Debian": "http://ftp.debian.org/debian",
     "Debian-Security": "http://security.debian.org/debian-security",
@@ -39,35 +39,42 @@ def debian_sources(release: str, mirror: str = "") -> str:
     Args:
         release: The code name, such as `bookworm`.
         mirror: The URL of the only mirror to use, without security updates. By default, this machine's Debian
-            mirrors are used. A machine that has none, such as one with Ubuntu, uses Debian's official mirrors.
+            mirrors are used. A machine that has none, such as one with Ubuntu, uses Debian's official
+            mirrors.
 
     Raises:
         ProvisionError: apt or Debian's archive keys are not installed.
     """
     if shutil.which("apt-get") is None or not KEYRING.exists():
-        raise ProvisionError("this needs apt and debian-archive-keyring: run it on Debian, Ubuntu or a board")
-    found = {"Debian": mirror}
+        raise ProvisionError(
+            "downloading Debian packages requires apt and debian-archive-keyring. Run this command "
+            "on Debian, Ubuntu or Raspberry Pi OS"
+        )
+    mirrors = {"Debian": mirror}
     if not mirror:
         targets = output_of(("apt-get", "indextargets", "--format", "$(LABEL)|$(REPO_URI)"))
-        found = {label: uri for label, _, uri in (line.partition("|") for line in targets.splitlines())}
-    if "Debian" not in found:
-        found = OFFICIAL_MIRRORS
+        mirrors = {label: uri for label, _, uri in (line.partition("|") for line in targets.splitlines())}
+    if "Debian" not in mirrors:
+        mirrors = OFFICIAL_MIRRORS
     return "".join(
-        f"deb [signed-by={KEYRING}] {found[label]} {suite.format(release)} main\n"
+        f"deb [signed-by={KEYRING}] {mirrors[label]} {suite.format(release)} main\n"
         for label, suite in SUITES.items()
-        if label in found
+        if label in mirrors
     )
 
 
 @dataclass(frozen=True, slots=True)
 class AptDownloader:
-    """An apt for which nothing is installed, with its lists in the folder `state`. Methods raise ProvisionError."""
+    """Runs apt as if no package were installed, with its package lists in the directory `state`.
+
+    All methods may raise ProvisionError.
+    """
 
     state: Path
     architecture: str
 
     def update(self, sources: str) -> None:
-        """Fetch the lists of packages, and check their signatures."""
+        """Fetch the package lists for a sources.list, and verify their signatures."""
         (self.state / "lists/partial").mkdir(parents=True, exist_ok=True)
         (self.state / "status").touch()
         (self.state / "sources.list").write_text(sources)
@@ -76,12 +83,12 @@ class AptDownloader:
         output_of((*self._apt_get(), "update", "--error-on=any"))
 
     def download(self, packages: Sequence[str], folder: Path) -> None:
-        """Put these packages, and no others, into a folder."""
+        """Download packages into a directory, without their dependencies."""
         folder.mkdir(parents=True, exist_ok=True)
         output_of(("env", "--chdir", folder, *self._apt_get(), "download", *packages))
 
     def satisfy(self, depends: str, folder: Path) -> None:
-        """Put all packages into a folder that a `Depends` field needs, directly or not."""
+        """Download all direct and indirect dependencies of a `Depends` field into a directory."""
         (folder / "partial").mkdir(parents=True, exist_ok=True)
         archives = f"-oDir::Cache::archives={folder.absolute()}"
         output_of((*self._apt_get(), archives, "satisfy", "--download-only", depends))

@@ -1,7 +1,8 @@
-"""
-Air-gap bundle: a folder from which boards install without a network. Its names are valid on FAT.
+"""Build and verify air-gap bundles, from which boards install without a network.
 
-    install.sh  SHA256SUMS  edgekube_<version>_<architecture>.deb  debs/<release>-<architecture>/  images/
+A bundle is a directory whose file names are valid on FAT:
+
+  install.sh  SHA256SUMS  edgekube_<version>_<architecture>.deb  debs/<release>-<architecture>/  images/
 
 SHA256SUMS detects damage. A signed bundle also has SHA256SUMS.sig, which detects forgery if the user supplies
 the public key. The bundle never contains that key, because a forger could replace it too.
@@ -49,13 +50,16 @@ class BundleContents:
 def build(contents: BundleContents, folder: Path, *, say: Callable[[str], None]) -> None:
     """Create the bundle in `folder`. An existing bundle is replaced only after the new one is complete.
 
+    Args:
+        say: Prints a progress message.
+
     Raises:
         ProvisionError: The contents are invalid, or downloading or signing failed.
         OSError: The bundle cannot be written.
     """
     if folder.exists() and not set(_files(folder)) <= _listed(folder):
         raise ProvisionError(
-            f"--output {folder}: it holds files that are not a bundle's; name another folder"
+            f"--output {folder} contains files that do not belong to a bundle; choose another folder"
         )
     sources = {release: debian_sources(release, contents.mirror) for release in contents.releases}
     packages = {_field(package, "Architecture"): package for package in contents.packages}
@@ -104,28 +108,31 @@ def verify(folder: Path, keyring: Path | None = None) -> None:
 
     Args:
         folder: A bundle. With a keyring, it can also be a release that `make release` built.
-        keyring: Public keys. If given, one of them must have signed the checksums, and every file must be listed.
+        keyring: Public keys. If given, one of them must have signed the checksums, and every file must be
+            listed.
 
     Raises:
         ProvisionError: A file is missing, damaged or not signed.
     """
     sums = _checksums(folder)
-    there = set(_files(folder))
+    present = set(_files(folder))
     if keyring:
         signatures.verify(folder / CHECKSUMS, keyring)
     elif INSTALLER not in sums:
         raise ProvisionError(
             f"{folder} is not a bundle: {CHECKSUMS} is missing or incomplete. See `edgekube bundle --help`."
         )
-    faults = [
-        f"{name} is {'damaged' if name in there else 'missing'}"
+    problems = [
+        f"{name} is {'damaged' if name in present else 'missing'}"
         for name, digest in sums.items()
-        if name not in there or digest_of(folder / name) != digest
+        if name not in present or digest_of(folder / name) != digest
     ]
     if keyring:
-        faults += [f"{name} is not signed" for name in sorted(there - sums.keys())]
-    if faults:
-        raise ProvisionError(f"{folder}: {'; '.join(faults[:10])}. Copy or build it again.")
+        problems += [
+            f"{name} is not signed (the checksums omit it)" for name in sorted(present - sums.keys())
+        ]
+    if problems:
+        raise ProvisionError(f"{folder}: {'; '.join(problems[:10])}. Copy or build it again.")
 
 
 def verify_released_package(package: Path, keyring: Path) -> None:
@@ -146,19 +153,19 @@ def _checksums(folder: Path) -> dict[str, str]:
 
 
 def _listed(folder: Path) -> set[str]:
-    """Return the files of the bundle in a folder; none if it holds no bundle."""
+    """Return the files that a bundle's checksums list, or an empty set if `folder` is not a bundle."""
     return set(_checksums(folder)) if (folder / "debs").is_dir() else set()
 
 
 def _files(folder: Path) -> list[str]:
     if not folder.is_dir():
-        raise ProvisionError(f"{folder} is no folder")
+        raise ProvisionError(f"{folder} is not a directory")
     names = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
     return sorted(name for name in names if name not in (CHECKSUMS, f"{CHECKSUMS}.sig"))
 
 
 def write_index(repository: Path) -> None:
-    """Make a folder of packages a flat repository (sources.list(5))."""
+    """Turn a directory of packages into a flat apt repository (sources.list(5))."""
     stanzas = []
     for downloaded in sorted(repository.glob("*.deb")):
         file = downloaded.rename(repository / _portable(downloaded.name))

@@ -1,4 +1,7 @@
-"""The settings that a machine's data depends on, as `edgekube install` last accepted them. Every verb imports this."""
+"""Store the settings that a machine's data depends on, as `edgekube install` last accepted them.
+
+Every CLI command imports this module.
+"""
 
 import json
 from collections.abc import Mapping
@@ -11,12 +14,15 @@ KEYS = ("data-dir", "run-dir", "cgroup-root", "node-name", *OF_CLUSTER)
 
 
 def encode(values: Mapping[str, Any]) -> bytes:
-    """Return the file's content for a machine's settings."""
+    """Return the contents of the fixed settings file for a machine's settings."""
     return json.dumps({key: values[key] for key in KEYS if key in values}).encode() + b"\n"
 
 
 def applied_to(values: Mapping[str, Any], file: Path) -> dict[str, Any]:
-    """Return the settings with those of KEYS as the file has them; unchanged if it cannot be read."""
+    """Return `values` with the settings in KEYS replaced by those in `file`.
+
+    The values are returned unchanged if the file cannot be read.
+    """
     try:
         fixed = dict(json.loads(file.read_bytes()))
     except (OSError, ValueError, TypeError):

@@ -1,4 +1,4 @@
-"""What `edgekube doctor --fix` changes: for each reason of a failed check, an edit of the file that it names."""
+"""Plan the file edits with which `edgekube doctor --fix` repairs failed preflight checks."""
 
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -17,7 +17,7 @@ def _replace_first_line(content: bytes, line: bytes) -> bytes:
 
 
 def _append_for_all_models(content: bytes, line: bytes) -> bytes:
-    # The file may end within a filter such as [cm4].
+    # The file may end inside a filter section such as [cm4].
     return content.removesuffix(b"\n") + b"\n[all]\n" + line + b"\n"
 
 
@@ -28,12 +28,16 @@ EDITS: Mapping[str, Callable[[bytes, bytes], bytes]] = {
 
 
 def undo_log(root: Path) -> UndoLog:
-    """Return the record of what was fixed on the machine at `root`."""
+    """Return the undo log of the fixes applied to the machine at `root`."""
     return UndoLog(below(root, UNDO_FILE), root)
 
 
 def plan_fixes(failures: Iterable[PreflightFailure], root: Path) -> list[Step]:
-    """Return the edits for those failures that a line in a file mends; raises OSError."""
+    """Return the steps that fix those failures that need only a changed line in a file.
+
+    Raises:
+        OSError: A file cannot be read.
+    """
     steps = []
     for failure in failures:
         if failure.reason in EDITS and failure.line:
@@ -44,11 +48,16 @@ def plan_fixes(failures: Iterable[PreflightFailure], root: Path) -> list[Step]:
 
 
 def plan_undo(root: Path) -> list[Step]:
-    """Return the steps that take all fixes back; raises ProvisionError if that would lose somebody's later edit."""
+    """Return the steps that revert all fixes.
+
+    Raises:
+        ProvisionError: Reverting would discard a later edit of a file.
+    """
     log = undo_log(root)
-    # An old root= on the kernel command line is a board that does not boot.
+    # Restoring an outdated root= on the kernel command line would make the board unbootable.
     if edited := log.edited_by_others():
         raise ProvisionError(
-            f"{edited[0]} was edited after the fix; take the fix back by hand, and remove {log.file}"
+            f"{edited[0]} was edited after `edgekube doctor --fix` changed it. Revert the fix "
+            f"manually, and remove {log.file}"
         )
     return log.plan_undo()

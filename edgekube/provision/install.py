@@ -1,4 +1,8 @@
-"""Plans of `edgekube install`: settings file, token and units; a restart for each service that runs with other ones."""
+"""Plan the steps of `edgekube install`.
+
+The plan writes the settings file, the token and the systemd units, and restarts each service whose
+configuration changed.
+"""
 
 import contextlib
 import hashlib
@@ -33,23 +37,40 @@ class DesiredInstallation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedServices:
-    """By unit: systemd's state, and the `fingerprint` that the service noted when it started."""
+    """The current state of a machine's services, keyed by unit name.
+
+    `fingerprints` holds the result of `fingerprint` that each service recorded when it started.
+    """
 
     states: Mapping[str, UnitState]
     fingerprints: Mapping[str, str]
 
 
 def fingerprint(arguments: Sequence[str], *, unit: str, build: str) -> str:
-    """Return a digest of all that a service reads only at its start."""
+    """Return a digest of everything that a service reads only at startup.
+
+    Args:
+        arguments: The service's command line arguments.
+        unit: The text of its systemd unit.
+        build: The identifier of the installed edgekube build.
+    """
     return hashlib.sha256("\0".join((build, unit, *arguments)).encode()).hexdigest()
 
 
 def plan_install(
     desired: DesiredInstallation, observed: ObservedServices | None, *, root: Path
 ) -> list[Step]:
-    """Return the steps for the machine at `root`; `observed` is None if it is not running. Raises ProvisionError."""
+    """Return the steps that bring a machine to the desired installation.
+
+    Args:
+        observed: The state of the services, or None if the machine is not running.
+        root: The directory at which the machine's file system is mounted.
+
+    Raises:
+        ProvisionError: The settings cannot be expressed as systemd units.
+    """
     texts = units.render(desired.settings, desired.program)
-    # First, while the settings that they ran with are still there.
+    # Stop obsolete services first, while the settings that they run with still exist.
     steps = plan_removal(observed, root=root, keep=texts)
     if desired.token is not None:
         steps += plan_file(below(root, settings.TOKEN_FILE), desired.token or None, mode=0o600, secret=True)
@@ -74,19 +95,25 @@ def plan_install(
 
 
 def outdated_units(desired: DesiredInstallation, observed: ObservedServices) -> list[str]:
-    """Return the services that do not run, or run with other flags, another unit or another build."""
+    """Return the units that are not running, or that run with outdated flags, unit text or build."""
     texts = units.render(desired.settings, desired.program)
-    found = []
+    outdated = []
     for service in desired.settings.services:
         name = units.unit_name(service)
-        wanted = fingerprint(desired.arguments[service], unit=texts[name], build=desired.build)
-        if observed.states[name].active != "active" or observed.fingerprints.get(name) != wanted:
-            found.append(name)
-    return found
+        expected = fingerprint(desired.arguments[service], unit=texts[name], build=desired.build)
+        if observed.states[name].active != "active" or observed.fingerprints.get(name) != expected:
+            outdated.append(name)
+    return outdated
 
 
 def plan_removal(observed: ObservedServices | None, *, root: Path, keep: Collection[str] = ()) -> list[Step]:
-    """Return the steps that stop, disable and remove all units except `keep`."""
+    """Return the steps that stop, disable and remove edgekube's systemd units.
+
+    Args:
+        observed: The state of the services, or None if the machine is not running.
+        root: The directory at which the machine's file system is mounted.
+        keep: The names of the units to leave in place.
+    """
     steps: list[Step] = []
     for name in (name for name in units.all_names() if name not in keep):
         if observed is not None and observed.states[name].active != "inactive":
@@ -97,16 +124,16 @@ def plan_removal(observed: ObservedServices | None, *, root: Path, keep: Collect
     return [*steps, RELOAD] if steps and observed is not None else steps
 
 
-def _plan_settings(wanted: Settings, root: Path) -> list[Step]:
-    # A file that says the same keeps its comments.
+def _plan_settings(desired: Settings, root: Path) -> list[Step]:
+    # Leave an equivalent file untouched, so that it keeps its comments.
     with contextlib.suppress(ProvisionError):
-        if settings.load(root) == wanted:
+        if settings.load(root) == desired:
             return []
-    return plan_file(below(root, settings.CONFIG_FILE), wanted.encode(), mode=0o600)
+    return plan_file(below(root, settings.CONFIG_FILE), desired.encode(), mode=0o600)
 
 
 def _enable(root: Path, name: str) -> None:
-    """Do as `systemctl enable`, also on a machine that is not running, and so that it survives a power cut."""
+    """Enable a unit like `systemctl enable`, but durably and without a running systemd."""
     wants = below(root, units.WANTS)
     wants.mkdir(exist_ok=True)
     (wants / name).symlink_to(units.FOLDER / name)
@@ -115,6 +142,7 @@ def _enable(root: Path, name: str) -> None:
 
 def _stop(name: str) -> None:
     RunCommand(("systemctl", "stop", name)).apply()
-    # Else systemd would list it until the next boot. It refuses units that it has forgotten already.
+    # Otherwise systemd lists a failed unit until the next boot. The command fails if the unit is already
+    # unloaded.
     with contextlib.suppress(ProvisionError):
         RunCommand(("systemctl", "reset-failed", name)).apply()

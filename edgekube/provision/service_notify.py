@@ -1,4 +1,7 @@
-"""Readiness and liveness of a service, for systemd (sd_notify(3)). Without systemd all of it does nothing."""
+"""Report a service's readiness and liveness to systemd (sd_notify(3)).
+
+Without systemd, the notifications do nothing.
+"""
 
 import asyncio
 import contextlib
@@ -14,45 +17,56 @@ from edgekube.board.listeners import listening_sockets
 
 PINGS_PER_TIMEOUT = 4
 STARTUP_SECONDS = 20.0
-"""After this a service counts as started though it still waits, e.g. for other servers: the boot must go on."""
-CLEAR_UP_SECONDS = 20.0
+"""The time after which a service is reported as started even if it is still waiting, for example for other
+servers. This keeps it from blocking the boot.
+"""
+CLEANUP_SECONDS = 20.0
 POLL_SECONDS = 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceNotifier:
-    """systemd's socket ("": none), and the seconds between two signs of life."""
+    """Sends status notifications and watchdog pings to systemd.
+
+    `address` is systemd's socket, or "" if there is none. `period` is the ping interval in seconds.
+    """
 
     address: str = ""
     period: float = 15.0
 
     @classmethod
     def from_environment(cls) -> Self:
-        """Take systemd's variables out of the environment: podman and mosquitto would use them, too."""
+        """Create a notifier from systemd's environment variables, and remove them.
+
+        Otherwise Podman and Mosquitto would inherit the variables and use them too.
+        """
         address = os.environ.pop("NOTIFY_SOCKET", "")
         timeout = os.environ.pop("WATCHDOG_USEC", "60000000")
         os.environ.pop("WATCHDOG_PID", None)
         if address:
-            # The watchdog's SIGABRT then leaves in the journal where each thread hung.
+            # When the watchdog sends SIGABRT, this writes the stack of each thread to the journal.
             faulthandler.enable()
         return cls(
             f"\0{address[1:]}" if address.startswith("@") else address, int(timeout) / 1e6 / PINGS_PER_TIMEOUT
         )
 
     def send(self, *lines: str) -> None:
-        """Send assignments such as READY=1."""
+        """Send variable assignments such as READY=1 to systemd."""
         if self.address:
             with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
                 sock.settimeout(1.0)
                 sock.sendto("\n".join(lines).encode(), self.address)
 
     def stopping(self, seconds: float) -> None:
-        """Ask for time to stop: `seconds` of work, and some to clear up."""
-        self.send(f"EXTEND_TIMEOUT_USEC={int((seconds + CLEAR_UP_SECONDS) * 1e6)}")
+        """Extend systemd's stop timeout to `seconds`, plus some time for cleanup."""
+        self.send(f"EXTEND_TIMEOUT_USEC={int((seconds + CLEANUP_SECONDS) * 1e6)}")
 
     @contextlib.contextmanager
     def waiting(self, status: str) -> Iterator[None]:
-        """Count as started and alive while the block waits for something outside, if that takes more than a moment."""
+        """Keep the service reported as ready and alive while the block waits for something external.
+
+        Nothing is sent if the block finishes within about a second.
+        """
         done = threading.Event()
 
         def ping() -> None:
@@ -70,7 +84,10 @@ class ServiceNotifier:
             thread.join()
 
     async def watch(self, service: "asyncio.Task[None]", is_started: Callable[[], bool]) -> None:
-        """Await `service`; meanwhile report it started, and alive for as long as event loop and worker threads respond."""
+        """Await `service`, and meanwhile report its readiness and send watchdog pings.
+
+        The pings stop if the event loop or the worker threads hang.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + STARTUP_SECONDS
         started = False
@@ -85,9 +102,9 @@ class ServiceNotifier:
 
 
 def is_listening(port: int) -> bool:
-    """Tell whether this very process listens on a TCP port."""
-    own = set()
+    """Return whether the current process listens on a TCP port."""
+    inodes = set()
     for entry in os.scandir("/proc/self/fd"):
         with contextlib.suppress(OSError):
-            own.add(entry.stat().st_ino)
-    return bool(own & listening_sockets(port))
+            inodes.add(entry.stat().st_ino)
+    return bool(inodes & listening_sockets(port))

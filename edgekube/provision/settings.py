@@ -1,4 +1,8 @@
-"""The settings file, /etc/edgekube/config.yaml: a role, and the flags of `server` and `agent` without their dashes."""
+"""Read and validate the settings file, /etc/edgekube/config.yaml.
+
+The file contains the machine's role and the flags of `edgekube server` and `edgekube agent`, without their
+leading dashes.
+"""
 
 import difflib
 from collections.abc import Mapping
@@ -19,17 +23,17 @@ AGENT = "agent"
 BOTH = "both"
 SANDBOX = "sandbox"
 ROLES = {SERVER: (SERVER,), AGENT: (AGENT,), BOTH: (SERVER, AGENT), SANDBOX: (SANDBOX,)}
-"""Role → its services, in the order of their start."""
-OF_K3S = {
-    "disable": "for traefik use --no-ingress, and leave out the rest",
+"""The services of each role, in the order in which they start."""
+K3S_SETTING_HINTS = {
+    "disable": "to disable traefik, use --no-ingress. Omit the other components",
     "disable-agent": "use the role server",
     "flannel-backend": "see --network",
     "flannel-iface": "use --node-interface",
     "https-listen-port": "use --port",
-    "kubelet-arg": "give the kubelet's flag itself, such as --max-pods 20",
-    "write-kubeconfig-mode": "for a kubeconfig of your own run: sudo edgekube kubeconfig --merge",
+    "kubelet-arg": "pass the kubelet flag directly, such as --max-pods 20",
+    "write-kubeconfig-mode": "to get a kubeconfig for your user, run: sudo edgekube kubeconfig --merge",
 }
-"""Setting of k3s → what to do instead, where a similar name would mislead."""
+"""Advice for k3s settings for which suggesting a similar name would be misleading."""
 _HEADER = """\
 # The keys are the flags of `edgekube server` and `edgekube agent`.
 # After a change run `sudo edgekube install`: it restarts what the change concerns.
@@ -38,7 +42,10 @@ _HEADER = """\
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Flag:
-    """A service's flag. A `switch` takes no value; `negation` is the flag that turns it off, if there is one."""
+    """A command line flag of a service.
+
+    A `switch` takes no value. `negation` is the flag that turns it off, if there is one.
+    """
 
     name: str
     switch: bool = False
@@ -46,51 +53,59 @@ class Flag:
     repeated: bool = False
 
     def words(self, value: Any) -> list[str]:
-        """Return a setting as command line arguments; raises ValueError."""
+        """Convert a setting's value to command line arguments.
+
+        Raises:
+            ValueError: The value has the wrong type.
+        """
         if self.switch:
             if not isinstance(value, bool):
                 raise ValueError("must be true or false")
             return list(filter(None, [self.name if value else self.negation]))
         values = value if isinstance(value, list) else [value]
         if not all(type(each) in {str, int, float} for each in values):
-            raise ValueError("must be text, a number, or a list of those")
+            raise ValueError("must be a string, a number, or a list of those")
         texts = list(map(str, values))
         return [f"{self.name}={text}" for text in (texts if self.repeated else [",".join(texts)])]
 
 
 FlagTable = Mapping[str, Mapping[str, Flag]]
-"""Service → key → flag."""
+"""The flags of each service, keyed by service name and then by setting name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What a machine is to run ("": nothing), and with which flags."""
+    """A machine's role and the flags of its services. The role "" means that nothing runs."""
 
     role: str = ""
     values: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def services(self) -> tuple[str, ...]:
-        """The role's services."""
+        """The services that the role runs."""
         return ROLES.get(self.role, ())
 
     @property
     def data_dir(self) -> Path:
-        """The folder that holds `server/` and `agent/`."""
+        """The directory that contains the `server/` and `agent/` data directories."""
         return Path(str(self.values.get("data-dir", DATA_DIR)))
 
     def encode(self) -> bytes:
-        """Return the file's content."""
+        """Return the contents of the settings file."""
         return f"{_HEADER}role: {self.role}\n{yaml.dump(dict(self.values)) if self.values else ''}".encode()
 
 
 def below(root: Path, path: Path) -> Path:
-    """Return where an absolute path of a machine is, if its file system is at `root`."""
+    """Return the location of a machine's absolute path when its file system is mounted at `root`."""
     return root / path.relative_to("/")
 
 
 def parse(content: bytes, source: object) -> Settings:
-    """Return the settings in a YAML text from `source`; raises ProvisionError."""
+    """Parse settings from YAML. `source` names their origin in error messages.
+
+    Raises:
+        ProvisionError: The YAML or the role is invalid.
+    """
     try:
         tree = yaml.load(content) or {}
     except yaml.YamlError as error:
@@ -104,36 +119,50 @@ def parse(content: bytes, source: object) -> Settings:
 
 
 def load(root: Path = Path("/")) -> Settings:
-    """Return a machine's settings, empty ones if it has none; raises ProvisionError, OSError."""
+    """Load a machine's settings. Return empty settings if the file does not exist.
+
+    Raises:
+        ProvisionError: The file is invalid.
+        OSError: The file cannot be read.
+    """
     file = below(root, CONFIG_FILE)
     return parse(content_of(file) or b"", file)
 
 
 def in_effect(root: Path = Path("/")) -> Settings:
-    """Return a machine's settings without the edits that `install` has to check first; raises as `load`."""
+    """Load a machine's settings, ignoring edits that `edgekube install` must validate first.
+
+    This raises the same errors as `load`.
+    """
     written = load(root)
     return Settings(written.role, fixed_settings.applied_to(written.values, below(root, fixed_settings.FILE)))
 
 
 def check_keys(settings: Settings, flags: FlagTable) -> None:
-    """Raise ProvisionError for a key that is no service's flag."""
+    """Raise ProvisionError if a setting is unknown or the data directory is invalid."""
     known = {key for table in flags.values() for key in table}
     for key in sorted(settings.values.keys() - known):
-        if key in OF_K3S:
-            raise ProvisionError(f"{key} is a setting of k3s; {OF_K3S[key]}")
+        if key in K3S_SETTING_HINTS:
+            raise ProvisionError(f"{key} is a setting of k3s; {K3S_SETTING_HINTS[key]}")
         near = difflib.get_close_matches(key, known, 1)
         raise ProvisionError(
             f"unknown setting {key}; "
             + (f"did you mean {near[0]}?" if near else "see edgekube install --help")
         )
     if not settings.data_dir.is_absolute() or not settings.data_dir.name:
-        raise ProvisionError(
-            f"data-dir: {settings.data_dir} must be the absolute path of a folder of its own"
-        )
+        raise ProvisionError(f"data-dir: {settings.data_dir} must be the absolute path of a dedicated folder")
 
 
 def arguments(settings: Settings, service: str, *, flags: FlagTable, has_token: bool) -> list[str]:
-    """Return a service's command line arguments; `has_token`: TOKEN_FILE exists. Raises ProvisionError."""
+    """Return the command line arguments of a service.
+
+    Args:
+        service: The name of the service, such as "server" or "agent".
+        has_token: Whether TOKEN_FILE exists.
+
+    Raises:
+        ProvisionError: A setting has the wrong type.
+    """
     values = {**settings.values, "data-dir": str(settings.data_dir / service)}
     if service != AGENT and "port" in values:
         values.setdefault("external-port", values["port"])
@@ -143,7 +172,7 @@ def arguments(settings: Settings, service: str, *, flags: FlagTable, has_token: 
         token = settings.data_dir / SERVER / "node-token"
         values |= {"server": local_url(settings), "token-file": str(token), "await-token-file": True}
     words = []
-    # An error is to name what a person wrote, not the port that follows from it.
+    # Check the derived external-port last, so that an error names the setting that the user wrote.
     for key in sorted(values.keys() & flags[service].keys(), key=lambda key: (key == "external-port", key)):
         try:
             words += flags[service][key].words(values[key])
@@ -153,7 +182,7 @@ def arguments(settings: Settings, service: str, *, flags: FlagTable, has_token: 
 
 
 def local_url(settings: Settings) -> str:
-    """Return where this machine reaches its own API server."""
+    """Return the URL at which this machine reaches its own API server."""
     bound = settings.values.get("bind") or "0.0.0.0"
     addresses = list(map(str, bound if isinstance(bound, list) else [bound]))
     host = "127.0.0.1" if {"0.0.0.0", "::", "127.0.0.1"} & set(addresses) else addresses[0]

@@ -1,7 +1,7 @@
-"""
-Provisioning steps: planned by comparing what is with what should be, shown as a diff, applied, undone.
+"""Provisioning steps, which can be shown as a diff, applied and undone.
 
-A plan is a list of steps. It is empty when there is nothing to do, which makes every run idempotent.
+A plan is a list of steps that results from comparing the current state with the desired state. It is empty
+when there is nothing to do, which makes every run idempotent.
 """
 
 import difflib
@@ -20,29 +20,38 @@ from edgekube.lib.filesystem.files import sync_folder, write_atomic_on_fat
 
 
 class ProvisionError(EdgekubeError):
-    """A step cannot be planned or applied; the message says what to do."""
+    """A step cannot be planned or applied. The message explains how to proceed."""
 
 
 class Step(Protocol):
-    """One change to a machine or a card."""
+    """One change to a machine or an SD card."""
 
     @property
     def summary(self) -> str:
-        """What it does, in one line."""
+        """A one-line description of the change."""
         ...
 
     def diff(self) -> str:
-        """Return the unified diff; "" if it changes no text."""
+        """Return the unified diff, or "" if the step changes no text file."""
         ...
 
     def apply(self) -> None:
-        """Make the change; raises ProvisionError, OSError."""
+        """Make the change.
+
+        Raises:
+            ProvisionError: A command or precondition failed.
+            OSError: A file cannot be changed.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class FileChange:
-    """A file's content before and after; None: there is no file. The content of a `secret` is never shown."""
+    """A step that creates, replaces or removes a file.
+
+    `before` or `after` is None if the file does not exist then. The content of a `secret` file is never
+    shown.
+    """
 
     path: Path
     before: bytes | None
@@ -52,7 +61,7 @@ class FileChange:
 
     @property
     def summary(self) -> str:
-        """What it does, in one line."""
+        """A one-line description of the change."""
         return f"{'remove' if self.after is None else 'write'} {self.path}"
 
     def diff(self) -> str:
@@ -67,7 +76,7 @@ class FileChange:
         )
 
     def apply(self) -> None:
-        """Replace or remove the file; a power cut leaves the old or the new one."""
+        """Replace or remove the file atomically, so that a power cut leaves the old or the new state."""
         if self.after is None:
             self.path.unlink(missing_ok=True)
             sync_folder(self.path.parent)
@@ -77,7 +86,7 @@ class FileChange:
 
 @dataclass(frozen=True, slots=True)
 class RunCommand:
-    """A program to run."""
+    """A step that runs a command."""
 
     argv: tuple[str, ...]
 
@@ -87,23 +96,23 @@ class RunCommand:
         return shlex.join(self.argv)
 
     def diff(self) -> str:
-        """Return "": what a program changes is not known."""
+        """Return "", because the changes that a command makes are unknown."""
         return ""
 
     def apply(self) -> None:
-        """Run it; raises ProvisionError."""
+        """Run the command, and raise ProvisionError if it fails."""
         output_of(self.argv)
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """A change that is neither a file's content nor a program."""
+    """A step that calls a Python function."""
 
     summary: str
     function: Callable[[], object]
 
     def diff(self) -> str:
-        """Return "": it changes no text."""
+        """Return "", because this step has no text diff."""
         return ""
 
     def apply(self) -> None:
@@ -112,23 +121,27 @@ class Action:
 
 
 def output_of(argv: Sequence[str | Path], *, env: Mapping[str, str] | None = None) -> str:
-    """Run a program and return its standard output; raises ProvisionError with what it printed."""
+    """Run a program and return its standard output.
+
+    Raises:
+        ProvisionError: The program cannot be started or failed. The message includes its output.
+    """
     try:
-        done = subprocess.run(  # noqa: S603 - no shell
+        result = subprocess.run(  # noqa: S603 - no shell
             argv, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", env=env, check=False
         )
     except OSError as error:
         raise ProvisionError(f"cannot run {argv[0]}: {error.strerror}") from error
-    if done.returncode:
-        printed = (done.stdout[-1000:] + done.stderr[-2000:]).strip()
+    if result.returncode:
+        output = (result.stdout[-1000:] + result.stderr[-2000:]).strip()
         raise ProvisionError(
-            f"{shlex.join(map(str, argv))} failed with exit code {done.returncode}: {printed}"
+            f"{shlex.join(map(str, argv))} failed with exit code {result.returncode}: {output}"
         )
-    return done.stdout
+    return result.stdout
 
 
 def content_of(path: Path) -> bytes | None:
-    """Return a file's content, None if there is no file; raises OSError."""
+    """Return a file's content, or None if it does not exist. Other errors raise OSError."""
     try:
         return path.read_bytes()
     except FileNotFoundError:
@@ -136,7 +149,12 @@ def content_of(path: Path) -> bytes | None:
 
 
 def plan_file(path: Path, content: bytes | None, *, mode: int = 0o644, secret: bool = False) -> list[Step]:
-    """Return the step that gives a file this content (None: removes it); none if it is so already."""
+    """Return the step that gives a file this content, or no step if it already has it.
+
+    Args:
+        content: The desired content, or None to remove the file.
+        secret: Whether to hide the content in diffs.
+    """
     before = content_of(path)
     return [] if before == content else [FileChange(path, before, content, mode, secret)]
 
@@ -150,18 +168,21 @@ class _Original(msgspec.Struct, frozen=True):
     mode: int
     secret: bool
     written: str = ""
-    """The digest of what the first change made of it."""
+    """The digest of the file's content after the first change."""
 
 
 @dataclass(frozen=True, slots=True)
 class UndoLog:
-    """What files below `root` held before their first change, kept in `file`; `root` may be mounted elsewhere later."""
+    """Records the original content of changed files below `root`, so that they can be restored.
+
+    The log is stored in `file`. Its paths are relative, so `root` may be mounted elsewhere later.
+    """
 
     file: Path
     root: Path
 
     def apply(self, steps: Iterable[Step]) -> None:
-        """Apply steps; each file's original is on the disk before the file changes."""
+        """Apply steps, and save each file's original content to disk before changing it."""
         originals = self._load()
         for step in steps:
             if isinstance(step, FileChange):
@@ -177,14 +198,14 @@ class UndoLog:
         steps: list[Step] = []
         for name, original in reversed(self._load().items()):
             path = self.root / name
-            # A card is somebody else's input.
+            # The log may come from an untrusted SD card.
             if not path.resolve().is_relative_to(self.root.resolve()):
                 raise ProvisionError(f"{self.file}: {name} is outside {self.root}")
             steps += plan_file(path, original.content, mode=original.mode & 0o777, secret=original.secret)
         return steps + plan_file(self.file, None, secret=True)
 
     def edited_by_others(self) -> list[Path]:
-        """Return the files that hold neither their original nor what their first change made of it."""
+        """Return the files that match neither their original content nor their first change."""
         known = {
             self.root / name: {each.written, _digest(each.content)} for name, each in self._load().items()
         }
@@ -195,5 +216,6 @@ class UndoLog:
             return msgspec.json.decode(content_of(self.file) or b"{}", type=dict[str, _Original])
         except msgspec.DecodeError as error:
             raise ProvisionError(
-                f"{self.file} is damaged ({error}); remove it to go on without undo"
+                f"the undo log {self.file} is damaged ({error}). Remove it to continue. Earlier "
+                "changes then cannot be undone"
             ) from error

@@ -1,4 +1,4 @@
-"""What systemd says about units."""
+"""Query the state and logs of systemd units, and restart them."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,7 +13,10 @@ _PROPERTIES = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnitState:
-    """A unit's properties (org.freedesktop.systemd1(5)); `since` is in seconds of the monotonic clock."""
+    """The properties of a unit (org.freedesktop.systemd1(5)).
+
+    `since` is when the unit became active, in seconds on the monotonic clock.
+    """
 
     loaded: bool = False
     active: str = "inactive"
@@ -25,30 +28,34 @@ class UnitState:
 
 
 def is_booted() -> bool:
-    """Tell whether systemd runs this machine (sd_booted(3))."""
+    """Return whether this machine was booted with systemd (sd_booted(3))."""
     return Path("/run/systemd/system").is_dir()
 
 
 def unit_states(names: Sequence[str]) -> dict[str, UnitState]:
-    """Return the state of each unit; raises ProvisionError."""
+    """Return the state of each unit, keyed by name.
+
+    Raises:
+        ProvisionError: systemctl failed.
+    """
     blocks = output_of(("systemctl", "show", f"--property={_PROPERTIES}", *names)).strip().split("\n\n")
-    rows = [dict(line.partition("=")[::2] for line in block.splitlines()) for block in blocks]
+    units = [dict(line.partition("=")[::2] for line in block.splitlines()) for block in blocks]
     return {
-        row["Id"]: UnitState(
-            loaded=row["LoadState"] == "loaded",
-            active=row["ActiveState"],
-            sub=row["SubState"],
-            restarts=int(row.get("NRestarts", 0)),
-            needs_reload=row["NeedDaemonReload"] == "yes",
-            status=row.get("StatusText", ""),
-            since=int(row["ActiveEnterTimestampMonotonic"]) / 1e6,
+        properties["Id"]: UnitState(
+            loaded=properties["LoadState"] == "loaded",
+            active=properties["ActiveState"],
+            sub=properties["SubState"],
+            restarts=int(properties.get("NRestarts", 0)),
+            needs_reload=properties["NeedDaemonReload"] == "yes",
+            status=properties.get("StatusText", ""),
+            since=int(properties["ActiveEnterTimestampMonotonic"]) / 1e6,
         )
-        for row in rows
+        for properties in units
     }
 
 
 def log_tail(unit: str, *, lines: int = 8) -> str:
-    """Return the last lines that a service printed since the boot; "" without a journal."""
+    """Return a service's last log lines from this boot, or "" if the journal is unavailable."""
     identifier = unit.removesuffix(".service")
     try:
         return output_of(("journalctl", "-b", "-q", "-o", "cat", "-n", str(lines), "-t", identifier)).strip()
@@ -58,7 +65,7 @@ def log_tail(unit: str, *, lines: int = 8) -> str:
 
 @dataclass(frozen=True, slots=True)
 class RestartUnit:
-    """The step that starts a service, or starts it again."""
+    """A step that starts or restarts a service."""
 
     unit: str
 
@@ -68,11 +75,15 @@ class RestartUnit:
         return f"systemctl restart {self.unit}"
 
     def diff(self) -> str:
-        """Return "": it changes no text."""
+        """Return "", because this step has no text diff."""
         return ""
 
     def apply(self) -> None:
-        """Return when the service says that it is ready; raises ProvisionError with the end of its log."""
+        """Restart the service and wait until it reports that it is ready.
+
+        Raises:
+            ProvisionError: The service did not start. The message includes the end of its log.
+        """
         try:
             output_of(("systemctl", "restart", self.unit))
         except ProvisionError as error:

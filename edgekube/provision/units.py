@@ -1,4 +1,7 @@
-"""The systemd units of a machine, as text. They hold no flags: `edgekube service` reads the settings file."""
+"""Generate the systemd units of a machine.
+
+The units contain no flags, because `edgekube service` reads them from the settings file.
+"""
 
 import re
 from collections.abc import Sequence
@@ -13,7 +16,10 @@ SLICE = "edgekube.slice"
 PODS = "pods"
 STOP_ORDER = (SANDBOX, AGENT, PODS, SERVER)
 
-_HEADER = "# Written by `edgekube install`. Settings: /etc/edgekube/config.yaml; for the rest: systemctl edit {unit}\n"
+_HEADER = (
+    "# Written by `edgekube install`. Settings: /etc/edgekube/config.yaml; "
+    "for the rest: systemctl edit {unit}\n"
+)
 _SLICE = """\
 [Unit]
 Description=edgekube services
@@ -88,7 +94,8 @@ SystemCallFilter=@system-service pidfd_getfd adjtimex clock_adjtime clock_adjtim
 SystemCallErrorNumber=EPERM
 """,
     AGENT: """\
-# Pods outlive the agent. They would inherit any filter of system calls, capabilities or mounts, so there is none.
+# Pods outlive the agent. They would inherit any restriction of system calls, capabilities
+# or mounts, so this unit sets none.
 KillMode=process
 Delegate=yes
 """,
@@ -119,12 +126,19 @@ def unit_name(service: str) -> str:
 
 
 def all_names() -> tuple[str, ...]:
-    """Return every unit that a machine may have, in the order in which they stop."""
+    """Return the names of all units that edgekube can install, in the order in which they stop."""
     return (*map(unit_name, STOP_ORDER), SLICE)
 
 
 def render(settings: Settings, program: Sequence[str]) -> dict[str, str]:
-    """Return name → text of a role's units; `program` runs edgekube. Raises ProvisionError."""
+    """Return the text of each unit that the machine's role needs, keyed by unit name.
+
+    Args:
+        program: The command that runs edgekube.
+
+    Raises:
+        ProvisionError: A path contains a character that a unit file cannot represent.
+    """
     writable = [str(settings.data_dir / SERVER)]
     if audit_log := settings.values.get("audit-log-path"):
         writable.append(str(Path(audit_log).parent))
@@ -148,7 +162,7 @@ def render(settings: Settings, program: Sequence[str]) -> dict[str, str]:
 
 
 def _quoted(words: Sequence[str]) -> str:
-    """Return words as systemd.syntax(7) has them."""
+    """Quote and join arguments according to systemd.syntax(7)."""
     for word in words:
         if re.search(r"""["'\\$\x00-\x1f]""", word):
             raise ProvisionError(

@@ -1,8 +1,9 @@
-"""
-The container runtime port: containers, exec sessions and images of one node (what CRI is to a kubelet).
+"""Defines the container runtime interface, which manages the containers, exec sessions and images of a node.
 
-A container joins a network namespace made by the network port; there is no sandbox container.
-The kubelet keeps its own data in container labels, so that a restarted agent adopts running containers.
+This interface has the role that the CRI has for the kubelet. Unlike the CRI, it has no sandbox container.
+Each container joins a network namespace that the network backend has created.
+
+The kubelet stores its own data in container labels, so that a restarted agent can adopt running containers.
 """
 
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -15,25 +16,34 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.runtime.spec import ContainerSpec, ResourceLimits
 
 POD_UID_LABEL = "edgekube.io/pod-uid"
-"""Label of every container that belongs to a pod."""
+"""The label that is set on every container that belongs to a pod."""
 SECRETS_LABEL = "edgekube.io/secrets"
-"""Label of containers with Secrets in their environment: what the runtime stored of them is overwritten when they go."""
+"""The label of containers that have Secrets in their environment.
+
+When such a container is removed, the data that the runtime stored about it is overwritten.
+"""
 
 
 class ContainerRuntimeError(EdgekubeError):
-    """The runtime refused or failed; the port's base error. `str()` is fit for an event."""
+    """Base class for all container runtime errors. The message is suitable for an Event."""
 
 
 class RuntimeUnavailable(ContainerRuntimeError):
-    """The runtime's service does not answer (killed, hung): what was asked may or may not have happened. Retry."""
+    """The runtime service does not respond, for example because it was killed or it hangs.
+
+    The requested operation may or may not have taken place. The caller should retry.
+    """
 
 
 class ContainerNotFound(ContainerRuntimeError):
-    """The container does not exist (any more)."""
+    """The container does not exist or has been removed."""
 
 
 class StartInterrupted(ContainerRuntimeError):
-    """A container's start was interrupted by the death of agent or service, and cannot continue: recreate it."""
+    """The agent or the runtime service died while the container was starting.
+
+    The start cannot be resumed, so the caller must recreate the container.
+    """
 
 
 class ImageNotFound(ContainerRuntimeError):
@@ -45,11 +55,11 @@ class ImagePullError(ContainerRuntimeError):
 
 
 class RegistryUnavailable(ImagePullError):
-    """The registry cannot be reached, or the connection failed: a retry may succeed."""
+    """The registry is unreachable or the connection failed, so a retry may succeed."""
 
 
 class PullTooLarge(RegistryUnavailable):
-    """The pull needs more bytes from the registry than it may take, or that cannot be known."""
+    """The pull would exceed its download limit, or its size cannot be determined."""
 
 
 class InvalidContainerSpec(ContainerRuntimeError):
@@ -64,7 +74,7 @@ class RuntimeHandlerNotFound(InvalidContainerSpec):
 
 
 class ContainerPhase(Enum):
-    """A container's state."""
+    """The lifecycle state of a container."""
 
     CREATED = "created"
     RUNNING = "running"
@@ -75,7 +85,7 @@ class ContainerPhase(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ProcessUser:
-    """User, group and supplementary groups of a process."""
+    """The user, group and supplementary groups of a process."""
 
     uid: int
     gid: int
@@ -84,7 +94,10 @@ class ProcessUser:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerInfo:
-    """A container's status. Times are seconds since the epoch, 0 when not yet."""
+    """The status of a container.
+
+    Times are in seconds since the epoch. A time of 0 means that the event has not happened yet.
+    """
 
     id: str
     name: str
@@ -100,14 +113,20 @@ class ContainerInfo:
     oom_killed: bool = False
     error: str = ""
     runtime: str = "podman"
-    """The scheme of its containerID in a pod's status."""
+    """The scheme of the `containerID` field in the pod's status."""
     user: ProcessUser | None = None
-    """Who its first process was started as; None before that, or when the runtime does not tell."""
+    """The user that the container's first process was started as.
+
+    None if the container has not started, or if the runtime does not report the user.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerEvent:
-    """A container's state changed: `action` is created, started, died, oom or removed."""
+    """A change in the state of a container.
+
+    `action` is "created", "started", "died", "oom" or "removed".
+    """
 
     id: str
     action: str
@@ -116,7 +135,7 @@ class ContainerEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerStats:
-    """A container's resource use: CPU in ns since its start, memory in bytes."""
+    """The resource usage of a container. CPU time is counted from the container's start."""
 
     id: str
     cpu_ns: int
@@ -127,7 +146,11 @@ class ContainerStats:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImageInfo:
-    """An image on the node; `names` are tags, `digests` repo digests, `user` the config's USER."""
+    """An image that is stored on the node.
+
+    `names` holds the image's tags, `digests` its repository digests, and `user` the USER from its
+    configuration.
+    """
 
     id: str
     names: tuple[str, ...]
@@ -135,30 +158,36 @@ class ImageInfo:
     size: int = 0
     user: str = ""
     architecture: str = field(default="", compare=False)
-    """GOARCH; "" in lists, which do not tell."""
+    """The architecture as a GOARCH value. It is "" in image lists, which do not include it."""
     label_bytes: int = 0
-    """Length of its labels, all of which the runtime repeats with each container."""
+    """The total size of the image's labels. The runtime copies these labels to each container."""
     unsafe: str = ""
-    """A setting by which it would reach beyond its container, in words; "" if it has none."""
+    """A description of an image setting that would give access outside the container, or "" if there is none.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class RegistryCredentials:
-    """Username and password for a registry."""
+    """The username and password for a registry."""
 
     username: str
     password: str
 
 
 class ProcessSession(Protocol):
-    """Streams of a process, by exec or attach. Output comes as (channel, data): 1 stdout, 2 stderr."""
+    """The input and output streams of a process, opened by exec or attach."""
 
     async def write(self, data: bytes) -> None:
-        """Write to stdin; b"" closes it."""
+        """Write to the process's stdin. Empty data closes stdin."""
         ...
 
     async def read(self) -> tuple[int, bytes] | None:
-        """Return the next (1 stdout | 2 stderr, data); None at the end. With a TTY all is stdout."""
+        """Read the next chunk of output.
+
+        Returns:
+            A (channel, data) pair, or None when the output has ended. Channel 1 is stdout and channel 2 is
+            stderr. With a TTY, all output is on stdout.
+        """
         ...
 
     async def resize(self, width: int, height: int) -> None:
@@ -166,38 +195,49 @@ class ProcessSession(Protocol):
         ...
 
     async def wait(self) -> int:
-        """Return the exit code (exec; 0 for attach) after the output has ended."""
+        """Wait for the output to end and return the exit code, which is always 0 for attach."""
         ...
 
     async def close(self) -> None:
-        """Close the streams; an exec'd process runs on."""
+        """Close the streams. A process that was started by exec keeps running."""
         ...
 
 
 class ContainerManager(Protocol):
-    """Creates, starts, stops and lists containers. All methods raise ContainerRuntimeError."""
+    """Creates, starts, stops and lists containers. Any method can raise ContainerRuntimeError."""
 
     async def create(self, spec: ContainerSpec) -> str:
-        """Create and return the id; an existing container of that name is replaced if it never ran."""
+        """Create a container and return its ID.
+
+        An existing container with the same name is replaced if it has never run.
+        """
         ...
 
     async def start(self, container: str) -> None:
-        """Start; no-op when it runs."""
+        """Start a container. Do nothing if it is already running."""
         ...
 
     async def stop(self, container: str, *, grace: float) -> None:
-        """Send the stop signal, SIGKILL after `grace` seconds; returns when it has ended. No-op when it has."""
+        """Stop a container and wait for it to exit. Do nothing if it has already exited.
+
+        The container receives its stop signal first, and SIGKILL after `grace` seconds.
+        """
         ...
 
     async def remove(self, container: str) -> None:
-        """Remove with its image's volumes, killing if needed; no-op when it is gone."""
+        """Remove a container and the volumes that its image declares.
+
+        A running container is killed first. Do nothing if the container does not exist.
+        """
         ...
 
     async def update(self, container: str, limits: ResourceLimits) -> None:
-        """
-        Change a running container's cgroup limits; None leaves as it is, the OOM score stays.
+        """Change the cgroup limits of a running container.
 
-        Before lowering memory, compare with the use: below it, cgroup v1 refuses and v2 kills.
+        A limit of None keeps its current value. The OOM score is never changed.
+
+        Check the current memory usage before lowering the memory limit. If the limit is below the usage,
+        cgroup v1 rejects it and cgroup v2 kills processes.
         """
         ...
 
@@ -206,23 +246,30 @@ class ContainerManager(Protocol):
         ...
 
     async def inspect(self, container: str) -> ContainerInfo:
-        """Return one container; raises ContainerNotFound."""
+        """Return the status of a container. Raise ContainerNotFound if it does not exist."""
         ...
 
     def events(self) -> AsyncIterator[ContainerEvent]:
-        """Yield events from now on; raises RuntimeUnavailable when the stream breaks (then list again)."""
+        """Yield container events as they occur, starting now.
+
+        Raises:
+            RuntimeUnavailable: The event stream broke. The caller should list the containers again.
+        """
         ...
 
     async def stats(self) -> Sequence[ContainerStats]:
-        """Return the resource use of each running container."""
+        """Return the resource usage of each running container."""
         ...
 
     async def writable_layer_sizes(self) -> Mapping[str, int]:
-        """Return the bytes in each container's writable layer, by id; slow, since the runtime walks the files."""
+        """Return the size in bytes of each container's writable layer, by container ID.
+
+        This call is slow, because the runtime scans all files.
+        """
         ...
 
     async def remove_unused_volumes(self) -> None:
-        """Remove what images' volumes left on the disk: those of containers that were not removed properly."""
+        """Remove the image-declared volumes of containers that were not removed cleanly."""
         ...
 
 
@@ -231,7 +278,7 @@ EXEC_OUTPUT_BYTES = 10 * 1024
 
 @dataclass(frozen=True, slots=True)
 class ExecResult:
-    """A command's exit code, and the first EXEC_OUTPUT_BYTES of its stdout and stderr."""
+    """The exit code of a command and the first EXEC_OUTPUT_BYTES of its stdout and stderr."""
 
     exit_code: int
     output: bytes
@@ -241,19 +288,40 @@ class SessionManager(Protocol):
     """Runs processes in containers and attaches to them."""
 
     async def exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> ProcessSession:
-        """Run a further process in a running container; raises ContainerNotFound, ContainerRuntimeError."""
+        """Start an additional process in a running container.
+
+        Args:
+            container: The container ID.
+            command: The program and its arguments.
+            stdin: Whether the caller will write to the process's stdin.
+            tty: Whether to allocate a terminal.
+
+        Raises:
+            ContainerNotFound: The container does not exist.
+            ContainerRuntimeError: The process could not be started.
+        """
         ...
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
-        """Run a command to its end, cheaply: for probes and hooks (CRI: ExecSync). Raises as `exec`, or fails by its code."""
+        """Run a command in a container and wait for it to finish, like ExecSync in the CRI.
+
+        This is the low-overhead method for probes and lifecycle hooks. A failure either raises the same
+        errors as `exec` or appears as the exit code.
+        """
         ...
 
     async def attach(self, container: str, *, stdin: bool, tty: bool) -> ProcessSession:
-        """Attach to the container's main process."""
+        """Attach to the container's main process.
+
+        Args:
+            container: The container ID.
+            stdin: Whether the caller will write to the process's stdin.
+            tty: Whether the caller expects a terminal.
+        """
         ...
 
     async def reopen_log(self, container: str) -> None:
-        """Make the log writer reopen `log_path` (after a rotation renamed it)."""
+        """Make the container's log writer reopen `log_path` after log rotation renamed the file."""
         ...
 
 
@@ -261,13 +329,22 @@ class ImageManager(Protocol):
     """Pulls, lists and removes images."""
 
     async def inspect(self, image: str) -> ImageInfo:
-        """Return the image of that reference; raises ImageNotFound."""
+        """Return the image with the given reference. Raise ImageNotFound if it is not on the node."""
         ...
 
     async def pull(
         self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
     ) -> str:
-        """Pull, `max_bytes` of layers at most, and return the image id; raises ImagePullError."""
+        """Pull an image and return its ID.
+
+        Args:
+            image: The image reference.
+            credentials: The registry credentials, or None to use none.
+            max_bytes: The maximum total size of the layers to download, or None for no limit.
+
+        Raises:
+            ImagePullError: The pull failed.
+        """
         ...
 
     async def list(self) -> Sequence[ImageInfo]:
@@ -275,33 +352,36 @@ class ImageManager(Protocol):
         ...
 
     async def remove(self, image: str) -> None:
-        """Remove an unused image; no-op when it is gone."""
+        """Remove an unused image. Do nothing if it does not exist."""
         ...
 
     async def untag(self, name: str) -> None:
-        """
-        Remove a full name with a tag, even if containers use the image. Do nothing if no image has that name.
+        """Remove a full `name:tag` from its image, even if containers use the image.
 
-        Containers keep running. The runtime may delete an image that has neither names nor containers left.
+        Do nothing if no image has that name. Containers keep running. The runtime may delete an image that
+        has no names and no containers left.
         """
         ...
 
     async def load(self, archive: Path) -> Sequence[str]:
-        """
-        Load a Docker or OCI archive, and return the full names of its images.
+        """Load a Docker or OCI archive, and return the full names of its images.
 
-        A name without a registry belongs to Docker Hub, as in Kubernetes: `nginx` is `docker.io/library/nginx:latest`.
+        As in Kubernetes, a name without a registry belongs to Docker Hub. For example, `nginx` means
+        `docker.io/library/nginx:latest`.
         """
         ...
 
     async def remove_partial_downloads(self) -> None:
-        """Delete the partial blobs of interrupted pulls to free disk space; such pulls start over."""
+        """Delete the partial blobs of interrupted pulls to free disk space.
+
+        Those pulls can then no longer be resumed and start from the beginning.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class RuntimeInfo:
-    """Name and version for a Node's `status.nodeInfo`."""
+    """The runtime's name and version, as reported in a Node's `status.nodeInfo`."""
 
     name: str
     version: str
@@ -309,27 +389,27 @@ class RuntimeInfo:
 
 
 class ContainerRuntime(Protocol):
-    """A container runtime: containers, exec sessions and images."""
+    """A container runtime, which manages containers, exec sessions and images."""
 
     @property
     def containers(self) -> ContainerManager:
-        """Containers."""
+        """The interface for managing containers."""
         ...
 
     @property
     def sessions(self) -> SessionManager:
-        """Exec and attach."""
+        """The interface for exec and attach."""
         ...
 
     @property
     def images(self) -> ImageManager:
-        """Images on the node."""
+        """The interface for managing the node's images."""
         ...
 
     async def info(self) -> RuntimeInfo:
-        """Return name and version; raises RuntimeUnavailable."""
+        """Return the runtime's name and version. Raise RuntimeUnavailable if it does not respond."""
         ...
 
     async def close(self) -> None:
-        """Close connections; containers run on."""
+        """Close the connections to the runtime. Containers keep running."""
         ...

@@ -1,4 +1,4 @@
-"""ExecSync by way of an interactive session, for runtimes that have nothing cheaper."""
+"""Implements ExecSync with an interactive session, for runtimes that have no cheaper method."""
 
 from collections.abc import Sequence
 
@@ -6,12 +6,21 @@ from edgekube.runtime.base import EXEC_OUTPUT_BYTES, ExecResult, SessionManager
 
 
 async def exec_in_session(sessions: SessionManager, container: str, command: Sequence[str]) -> ExecResult:
-    """Run a command to its end; raises as `SessionManager.exec`."""
+    """Run a command in an exec session and wait for it to finish.
+
+    Args:
+        sessions: The session manager of the runtime.
+        container: The container ID.
+        command: The program and its arguments.
+
+    Raises:
+        ContainerRuntimeError: `SessionManager.exec` failed.
+    """
     output = bytearray()
     session = await sessions.exec(container, command, stdin=False, tty=False)
     try:
-        while (piece := await session.read()) is not None:
-            output += piece[1][: EXEC_OUTPUT_BYTES - len(output)]
+        while (chunk := await session.read()) is not None:
+            output += chunk[1][: EXEC_OUTPUT_BYTES - len(output)]
         return ExecResult(await session.wait(), bytes(output))
     finally:
         await session.close()

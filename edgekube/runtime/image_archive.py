@@ -1,9 +1,10 @@
-"""
-Container image archives built from plain files.
+"""Builds container image archives from plain files.
 
-The format is `docker save`'s: a tar with manifest.json, the config and one layer. The same input
-gives the same bytes (no clock, no owner), hence the same image id.
-(https://github.com/moby/docker-image-spec/blob/main/v1.2.md)
+The format is that of `docker save`, a tar file with manifest.json, the image configuration and one layer. It
+contains no real timestamps or file owners, so the same input always produces the same bytes and the same
+image ID.
+
+See https://github.com/moby/docker-image-spec/blob/main/v1.2.md.
 """
 
 import hashlib
@@ -22,14 +23,14 @@ GROUP = b"root:x:0:\nnobody:x:65534:\n"
 
 @dataclass(frozen=True, slots=True)
 class ArchiveEntry:
-    """A file in an image: its bytes; or where a symbolic link points; or, with neither, a folder."""
+    """An entry in an image: a file if `data` is set, a symlink if `link` is set, else a directory."""
 
     data: bytes | None = None
     mode: int = 0o644
     link: str = ""
 
 
-def write_archive(  # noqa: PLR0913 - an image has that many parts
+def write_archive(  # noqa: PLR0913 - one argument per image setting
     path: Path,
     name: str,
     *,
@@ -44,11 +45,16 @@ def write_archive(  # noqa: PLR0913 - an image has that many parts
     volumes: Sequence[str] = (),
     architecture: str = "amd64",
 ) -> str:
-    """
-    Write the image `name` to `path` and return its id (hex).
+    """Write an image archive and return the image ID in hexadecimal.
 
-    `binary` is a static busybox for /bin, with a link for each of `applets`; `files` are further
-    files by path without the leading slash; `architecture` is a GOARCH word.
+    Args:
+        path: The archive file to write.
+        name: The image name, including its tag.
+        binary: A statically linked busybox to install in /bin.
+        applets: The busybox applets that get a symbolic link in /bin.
+        files: Additional files, keyed by their path without the leading slash.
+        volumes: The paths that the image declares as volumes.
+        architecture: A GOARCH value.
     """
     tree = _busybox(binary, applets) if binary else {}
     tree |= {

@@ -1,9 +1,8 @@
-"""
-Reads the image archives that `podman save`, `docker save` and `skopeo copy` write.
+"""Reads the image archives that `podman save`, `docker save` and `skopeo copy` write.
 
-Either manifest.json lists images (docker-archive), or index.json does (oci-archive).
-(https://github.com/moby/docker-image-spec/blob/main/v1.2.md,
-https://github.com/opencontainers/image-spec/blob/main/image-layout.md)
+A docker-archive lists its images in manifest.json, and an oci-archive lists them in index.json. See
+https://github.com/moby/docker-image-spec/blob/main/v1.2.md and
+https://github.com/opencontainers/image-spec/blob/main/image-layout.md.
 """
 
 import bz2
@@ -21,22 +20,22 @@ import msgspec
 
 from edgekube.lib.formats.decoding import decode_json
 
-PIECE = 1 << 20
-MANIFEST_LIMIT = 4 << 20
-"""Bytes of a manifest; registries allow no more either."""
-ZSTD = b"\x28\xb5\x2f\xfd"
-UNPACKERS: Mapping[bytes, Callable[[Path], BufferedIOBase]] = {
+CHUNK_BYTES = 1 << 20
+MAX_MANIFEST_BYTES = 4 << 20
+"""The maximum size of a manifest. Registries have the same limit."""
+ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
+DECOMPRESSORS: Mapping[bytes, Callable[[Path], BufferedIOBase]] = {
     b"\x1f\x8b": gzip.GzipFile,
     b"BZh": bz2.BZ2File,
     b"\xfd7zXZ\0": lzma.LZMAFile,
 }
-"""How to open files that begin like this."""
-NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
-"""Annotations with an image's name, the fullest first."""
+"""The function that opens each compression format, keyed by the format's magic bytes."""
+NAME_ANNOTATIONS = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
+"""The annotations that can hold an image's name, with the most complete name first."""
 
 
 class DockerImage(msgspec.Struct):
-    """An image in manifest.json, with paths in the archive."""
+    """An image entry in manifest.json. `config` and `layers` are paths within the archive."""
 
     config: str = msgspec.field(name="Config")
     layers: list[str] = msgspec.field(name="Layers")
@@ -51,62 +50,66 @@ class Blob(msgspec.Struct):
 
     @property
     def path(self) -> str:
-        """Where it is in the archive."""
+        """The path of the blob within the archive."""
         return f"blobs/{self.digest.replace(':', '/')}"
 
 
 class OciIndex(msgspec.Struct):
-    """index.json."""
+    """The contents of index.json in an oci-archive."""
 
     manifests: list[Blob]
 
 
 class OciManifest(msgspec.Struct):
-    """An image, or an index of one for several architectures: that has neither config nor layers."""
+    """An OCI image manifest, or a multi-architecture index, which has no config and no layers."""
 
     config: Blob | None = None
     layers: list[Blob] = []
 
 
 class ImageConfig(msgspec.Struct):
-    """The part of an image's configuration that is needed here."""
+    """The fields of an image configuration that this module uses."""
 
     architecture: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedImage:
-    """An image in an archive. `id` and `architecture` are "" for an index of several architectures."""
+    """An image in an archive. `id` and `architecture` are "" for a multi-architecture index."""
 
     names: tuple[str, ...]
-    """The names as the archive spells them, which may be without a registry."""
+    """The names exactly as they appear in the archive. They may lack a registry."""
     id: str = ""
     architecture: str = ""
 
 
-def unpacked(path: Path) -> Iterator[bytes]:
-    """Yield a file's content in pieces, decompressed if it is compressed; raises OSError, ValueError."""
+def read_decompressed(path: Path) -> Iterator[bytes]:
+    """Yield the contents of a file in chunks, decompressing it if necessary.
+
+    Raises:
+        OSError: The file cannot be read.
+        ValueError: The file is damaged, incomplete or compressed with zstd.
+    """
     with path.open("rb") as file:
         head = file.read(6)
-    if head.startswith(ZSTD):
+    if head.startswith(ZSTD_MAGIC):
         raise ValueError(f"{path} is compressed by zstd; unpack it first: unzstd {path}")
-    opener = next((opener for magic, opener in UNPACKERS.items() if head.startswith(magic)), None)
+    opener = next((opener for magic, opener in DECOMPRESSORS.items() if head.startswith(magic)), None)
     try:
         with opener(path) if opener else path.open("rb") as file:
-            while piece := file.read(PIECE):
-                yield piece
+            while chunk := file.read(CHUNK_BYTES):
+                yield chunk
     except (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile) as error:
         raise ValueError(f"{path} is damaged or incomplete: {error}") from error
 
 
 def read_image_names(path: Path) -> tuple[str, ...]:
-    """Return the names of all images in an archive. Raises as `read_images` does."""
+    """Return the names of all images in an archive. Raise the same errors as `read_images`."""
     return tuple(name for image in read_images(path) for name in image.names)
 
 
 def read_images(path: Path) -> list[SavedImage]:
-    """
-    Return the images in an archive.
+    """Return the images in an archive.
 
     Raises:
         ValueError: The file is not an image archive, or it is incomplete.
@@ -115,14 +118,14 @@ def read_images(path: Path) -> list[SavedImage]:
     try:
         with tarfile.open(path) as tar:
             files = set(tar.getnames())
-            # Docker writes both lists, and manifest.json has all names of each image.
+            # Docker writes both files, but only manifest.json has all names of each image.
             if "manifest.json" in files:
                 return list(_docker_images(tar, files))
             if "index.json" in files:
                 return list(_oci_images(tar, files))
-            raise ValueError("it has neither manifest.json nor index.json")  # noqa: TRY301 - gets the same prefix
+            raise ValueError("the archive has neither manifest.json nor index.json")  # noqa: TRY301 - adds the prefix below
     except (tarfile.TarError, KeyError, ValueError, EOFError, zlib.error, lzma.LZMAError) as error:
-        # What tarfile says of other files has a line for each compression it tried.
+        # For a file that is not a tar file, tarfile's error has one line per compression that it tried.
         reason = "it is not a tar file" if "\n" in str(error) else error
         raise ValueError(f"{path} is not an image archive: {reason}") from error
 
@@ -135,7 +138,7 @@ def _docker_images(tar: tarfile.TarFile, files: set[str]) -> Iterator[SavedImage
 
 def _oci_images(tar: tarfile.TarFile, files: set[str]) -> Iterator[SavedImage]:
     for blob in decode_json(_read(tar, "index.json"), OciIndex).manifests:
-        names = tuple(blob.annotations[key] for key in NAMES if key in blob.annotations)[:1]
+        names = tuple(blob.annotations[key] for key in NAME_ANNOTATIONS if key in blob.annotations)[:1]
         manifest = decode_json(_read(tar, blob.path), OciManifest)
         if manifest.config is None:
             yield SavedImage(names=names)
@@ -158,7 +161,7 @@ def _read(tar: tarfile.TarFile, name: str) -> bytes:
     file = tar.extractfile(name)
     if file is None:
         raise ValueError(f"{name} is not a file")
-    data = file.read(MANIFEST_LIMIT + 1)
-    if len(data) > MANIFEST_LIMIT:
-        raise ValueError(f"{name} has more than {MANIFEST_LIMIT} bytes")
+    data = file.read(MAX_MANIFEST_BYTES + 1)
+    if len(data) > MAX_MANIFEST_BYTES:
+        raise ValueError(f"{name} has more than {MAX_MANIFEST_BYTES} bytes")
     return data

@@ -1,4 +1,4 @@
-"""What a container is created from: its process, mounts, devices, limits and confinement."""
+"""Defines the specification of a container: its process, mounts, devices, limits and security settings."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -7,16 +7,16 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mount:
-    """A bind mount; `propagation` is private, rslave or rshared. With `image`, `source` is an image reference."""
+    """A bind mount. `propagation` is "private", "rslave" or "rshared"."""
 
     source: str
     target: str
     read_only: bool = False
     propagation: str = "private"
     image: bool = False
-    """Mount an image's files, read only (KEP-4639)."""
+    """If true, `source` is an image reference, and the image's files are mounted read-only (KEP-4639)."""
     sub_path: str = ""
-    """Folder or file within the image; "" for all of it."""
+    """The directory or file within the image to mount, or "" for the whole image."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,12 +27,18 @@ class Device:
     target: str
     permissions: str = "rwm"
     is_cdi: bool = False
-    """`source` names a device in the files of /etc/cdi and /var/run/cdi (Container Device Interface)."""
+    """If true, `source` names a Container Device Interface (CDI) device that is defined in /etc/cdi or
+    /var/run/cdi.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResourceLimits:
-    """Cgroup limits; None is unlimited. Memory in bytes, cpu quota in µs of each `cpu_period` µs."""
+    """The cgroup limits of a container. None means unlimited.
+
+    `memory` is in bytes. `cpu_quota` is the number of microseconds of CPU time allowed in each period of
+    `cpu_period` microseconds.
+    """
 
     memory: int | None = None
     cpu_shares: int | None = None
@@ -44,33 +50,42 @@ class ResourceLimits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerSecurityContext:
-    """User, capabilities and confinement of the process. `user` is "uid[:gid]" or a name, "" the image's own."""
+    """The user, capabilities and security profiles of a container's process.
+
+    `user` is "uid[:gid]" or a user name. An empty string selects the image's user.
+    """
 
     user: str = ""
     groups: tuple[int, ...] = ()
     prefers_login_group: bool = False
-    """The gid in `user` is only for a user that the image's /etc/passwd does not know."""
+    """If true, the GID in `user` applies only if the user is not in the image's /etc/passwd."""
     privileged: bool = False
     read_only_root: bool = False
     no_new_privileges: bool = False
     cap_add: tuple[str, ...] = ()
     cap_drop: tuple[str, ...] = ()
     seccomp: str = ""
-    """"" the runtime's default, "unconfined", or a profile's path."""
+    """The path of a seccomp profile, "unconfined", or "" for the runtime's default."""
     apparmor: str = ""
-    """"" the runtime's default, "unconfined", or the name of a loaded profile."""
+    """The name of a loaded AppArmor profile, "unconfined", or "" for the runtime's default."""
     sysctls: Mapping[str, str] = field(default_factory=dict)
     mask_proc: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerSpec:
-    """A container to create. `command` replaces the image's entrypoint, `args` its cmd; None keeps them."""
+    """The specification of a container to create.
+
+    `command` replaces the image's ENTRYPOINT and `args` replaces its CMD. None keeps the image's value.
+    """
 
     name: str
     image: str
     image_id: str = ""
-    """The very image that was checked, should a pull give its name to another meanwhile."""
+    """The ID of the image that was checked.
+
+    It pins the image in case a pull moves the name to another image.
+    """
     command: tuple[str, ...] | None = None
     args: tuple[str, ...] | None = None
     env: Mapping[str, str] = field(default_factory=dict)
@@ -84,14 +99,20 @@ class ContainerSpec:
     stdin_once: bool = False
     tty: bool = False
     netns: str = ""
-    """Path of the network namespace to join; "" is the host's (the node's) own."""
+    """The path of the network namespace to join, or "" for the host's network namespace."""
     pid_of: str = ""
-    """Container id whose PID namespace to share; "host" for the node's; "" an own one."""
+    """The ID of the container whose PID namespace to share, "host" for the host's, or "" for a private one.
+    """
     ipc_of: str = ""
     hostname: str = ""
     cgroup_parent: str = ""
     log_path: Path
-    """Where stdout and stderr go, in CRI log format (`<RFC3339Nano> stdout|stderr F|P <line>`)."""
+    """The file that receives stdout and stderr in the CRI log format (`<RFC3339Nano> stdout|stderr F|P
+    <line>`).
+    """
     stop_signal: str = ""
     handler: str = ""
-    """Name of the OCI runtime that is to run it; "" whichever there is, and any other is refused."""
+    """The name of the OCI runtime to use, or "" for the default.
+
+    A runtime that the node does not have is rejected.
+    """

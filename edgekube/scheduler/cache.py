@@ -1,4 +1,8 @@
-"""Scheduler cache: nodes with their pods, including pods assumed to be bound before the API confirms it."""
+"""Cache the nodes and their pods for the scheduler.
+
+The cache includes assumed pods, which the scheduler has placed but whose binding the API server has not
+confirmed yet.
+"""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -16,14 +20,17 @@ _COUNTED = attrgetter("requests", "ports", "owner", "anti_affinity")
 
 
 class SchedulerCache:
-    """Nodes, pods and volumes, updated one event at a time; pods of unknown nodes are kept for later."""
+    """The scheduler's view of nodes, pods and volumes, updated from watch events.
+
+    A pod on an unknown node is remembered until that node appears.
+    """
 
     def __init__(self) -> None:
         self._nodes: dict[str, NodeInfo] = {}
         self._order: tuple[NodeInfo, ...] = ()
         self._images: Counter[str] = Counter()
-        self._waiting: dict[str, dict[str, PodInfo]] = {}
-        self._where: dict[str, str] = {}
+        self._pods_on_unknown_nodes: dict[str, dict[str, PodInfo]] = {}
+        self._node_by_pod: dict[str, str] = {}
         self._anti_affine: set[str] = set()
         self._assumed: set[str] = set()
         self._nominated: dict[str, dict[str, PodInfo]] = {}
@@ -38,7 +45,7 @@ class SchedulerCache:
         return len(self._nodes)
 
     def snapshot(self) -> Snapshot:
-        """Return the current state; valid until the next update."""
+        """Return a view of the current state, which is valid until the next update."""
         nominated = {name: tuple(pods.values()) for name, pods in self._nominated.items()}
         return Snapshot(
             self._order,
@@ -51,11 +58,11 @@ class SchedulerCache:
         )
 
     def node(self, name: str) -> NodeInfo | None:
-        """Return one node."""
+        """Return the node with this name, or None if it is unknown."""
         return self._nodes.get(name)
 
     def nominate(self, pod: PodInfo, node: str) -> None:
-        """Reserve room on `node` for a pod that preempted others; "" ends the reservation."""
+        """Reserve capacity on `node` for a pod that preempted others. "" clears the reservation."""
         for name in tuple(self._nominated):
             pods = self._nominated[name]
             if pods.pop(pod.uid, None) is not None and not pods:
@@ -78,33 +85,33 @@ class SchedulerCache:
             return
         self._nodes[name] = info = NodeInfo(node)
         self._images.update(info.images.keys())
-        for pod in self._waiting.pop(name, {}).values():
+        for pod in self._pods_on_unknown_nodes.pop(name, {}).values():
             info.add(pod)
         self._order = tuple(self._nodes.values())
 
     def remove_node(self, name: str) -> None:
-        """Remove a node; its pods are kept in case it comes back."""
+        """Remove a node. Its pods are remembered in case the node is added again."""
         info = self._nodes.pop(name, None)
         if info is None:
             return
         self._images.subtract(info.images.keys())
         if info.pods:
-            self._waiting[name] = dict(info.pods)
+            self._pods_on_unknown_nodes[name] = dict(info.pods)
         self._order = tuple(self._nodes.values())
 
     def set_pod(self, pod: core_v1.Pod) -> None:
-        """Add or update a pod; one that has terminated or has no node uses no resources."""
+        """Add or update a pod. A terminated or unscheduled pod uses no node's resources."""
         uid = pod.metadata.uid
         if pod.status.phase in TERMINAL_PHASES:
             self.remove_pod(uid)
         elif pod.spec.node_name:
             self._assumed.discard(uid)
-            self._seen(pod, pod.spec.node_name)
+            self._set_bound_pod(pod, pod.spec.node_name)
         elif uid not in self._assumed:
             self.remove_pod(uid)
 
-    def _seen(self, pod: core_v1.Pod, name: str) -> None:
-        """Count a pod on its node; a newer form of one that is there changes its sums only if it must."""
+    def _set_bound_pod(self, pod: core_v1.Pod, name: str) -> None:
+        """Add or update a bound pod, recalculating its node's totals only if necessary."""
         uid = pod.metadata.uid
         node = self._nodes.get(name)
         known = node.pods.get(uid) if node is not None else None
@@ -118,14 +125,14 @@ class SchedulerCache:
             self._put(info, name)
 
     def assume(self, pod: PodInfo, node: str) -> None:
-        """Count a pod on the node chosen for it before the API confirms."""
+        """Count a pod on its selected node before the API server confirms the binding."""
         spec = msgspec.structs.replace(pod.pod.spec, node_name=node)
         placed = msgspec.structs.replace(pod.pod, spec=spec)
         self._assumed.add(pod.uid)
         self._put(pod.of(placed), node)
 
     def forget(self, uid: str) -> None:
-        """Undo `assume`; a confirmed pod stays."""
+        """Undo `assume`. A pod whose binding has been confirmed is kept."""
         if uid in self._assumed:
             self.remove_pod(uid)
 
@@ -133,26 +140,26 @@ class SchedulerCache:
         """Remove a pod and free its resources."""
         self._assumed.discard(uid)
         self._anti_affine.discard(uid)
-        name = self._where.pop(uid, None)
+        name = self._node_by_pod.pop(uid, None)
         if name is None:
             return
         if name in self._nodes:
             self._nodes[name].remove(uid)
             return
-        waiting = self._waiting.get(name, {})
+        waiting = self._pods_on_unknown_nodes.get(name, {})
         waiting.pop(uid, None)
         if not waiting:
-            self._waiting.pop(name, None)
+            self._pods_on_unknown_nodes.pop(name, None)
 
     def _put(self, pod: PodInfo, name: str) -> None:
         assumed = pod.uid in self._assumed
         self.remove_pod(pod.uid)
         if assumed:
             self._assumed.add(pod.uid)
-        self._where[pod.uid] = name
+        self._node_by_pod[pod.uid] = name
         if pod.anti_affinity:
             self._anti_affine.add(pod.uid)
         if name in self._nodes:
             self._nodes[name].add(pod)
         else:
-            self._waiting.setdefault(name, {})[pod.uid] = pod
+            self._pods_on_unknown_nodes.setdefault(name, {})[pod.uid] = pod

@@ -1,9 +1,8 @@
-"""
-Equivalence cache: filter and score results per node, for pods that ask for the same.
+"""Cache filter and score results per node for pods with identical requirements.
 
-Pods of one Deployment get the same results on every node, and a pod that is scheduled changes one node only:
-its `version` says whether a result still holds. Only plug-ins marked `cacheable` are cached, which look at
-nothing but the node and the fields in `equivalence_class` (KEP-5598 has the same idea).
+The pods of one Deployment get the same results on every node, and scheduling a pod changes only one node. A
+node's `version` shows whether a cached result is still valid. Only plugins marked `cacheable` are cached.
+They read nothing but the node and the pod fields in `equivalence_class`. KEP-5598 uses the same idea.
 """
 
 from collections import OrderedDict
@@ -17,39 +16,47 @@ from edgekube.scheduler.plugins import FilterPlugin, Plugins, ScoreNormalization
 from edgekube.scheduler.scores import NodeScore
 
 MAX_CLASSES = 64
-"""Equivalence classes cached at once; the least recently used are dropped."""
+"""The maximum number of cached equivalence classes. The least recently used one is dropped."""
 
 Rejection = tuple[FilterPlugin, Sequence[str]]
 Evaluation = tuple[int, Rejection | None, float, tuple[float, ...]]
-"""Node version, rejecting filter, sum of final scores, and scores that are still to be normalised."""
+"""The node version, the rejection if any, the sum of the final scores, and the scores that still need
+normalizing.
+"""
 
 
 class EquivalenceCache:
-    """Evaluators by equivalence class; one cache serves all profiles of a scheduler."""
+    """An LRU cache with one evaluator per equivalence class, shared by all scheduler profiles."""
 
     def __init__(self) -> None:
-        self._shapes: OrderedDict[tuple[int, bytes], NodeEvaluator] = OrderedDict()
+        self._evaluators: OrderedDict[tuple[int, bytes], NodeEvaluator] = OrderedDict()
         self.evaluations = 0
-        """Number of evaluations that were not cached."""
+        """The number of evaluations that missed the cache."""
 
     def evaluator_for(self, pod: PodInfo, snapshot: Snapshot, plugins: Plugins) -> "NodeEvaluator":
-        """Return the evaluator with the results cached for pods like this one."""
+        """Return the evaluator that holds the cached results for this pod's equivalence class.
+
+        Args:
+            pod: The pod to schedule.
+            snapshot: The current cluster state.
+            plugins: The plugins of the pod's scheduler profile.
+        """
         key = (id(plugins), equivalence_class(pod))
-        found = self._shapes.get(key)
+        found = self._evaluators.get(key)
         if found is None:
-            found = self._shapes[key] = NodeEvaluator(pod, snapshot, plugins, self)
-            if len(self._shapes) > MAX_CLASSES:
-                self._shapes.popitem(last=False)
+            found = self._evaluators[key] = NodeEvaluator(pod, snapshot, plugins, self)
+            if len(self._evaluators) > MAX_CLASSES:
+                self._evaluators.popitem(last=False)
         else:
-            self._shapes.move_to_end(key)
+            self._evaluators.move_to_end(key)
         if len(found.evaluations) > 2 * len(snapshot.nodes):
-            # Nodes that are gone.
+            # Drop the results for nodes that no longer exist.
             found.evaluations.clear()
         return found
 
 
 def equivalence_class(pod: PodInfo) -> bytes:
-    """Return the fields of a pod that cacheable plug-ins may read, encoded."""
+    """Encode the pod fields that cacheable plugins may read, for use as a cache key."""
     spec = pod.pod.spec
     affinity = spec.affinity.node_affinity if spec.affinity else None
     names = (spec.node_name, [container.image for container in spec.containers])
@@ -60,44 +67,44 @@ def equivalence_class(pod: PodInfo) -> bytes:
 
 
 class NodeEvaluator:
-    """Runs the cacheable plug-ins on one node at a time; `pod` stands for its whole equivalence class."""
+    """Runs the cacheable plugins on individual nodes for one equivalence class of pods."""
 
-    def __init__(self, pod: PodInfo, snapshot: Snapshot, plugins: Plugins, memory: EquivalenceCache) -> None:
-        self._memory = memory
+    def __init__(self, pod: PodInfo, snapshot: Snapshot, plugins: Plugins, cache: EquivalenceCache) -> None:
+        self._cache = cache
         self.evaluations: dict[NodeInfo, Evaluation] = {}
         self.checks = [
-            (row, check)
-            for row in plugins.filters
-            if row.cacheable and callable(check := row.make(pod, snapshot))
+            (plugin, check)
+            for plugin in plugins.filters
+            if plugin.cacheable and callable(check := plugin.make(pod, snapshot))
         ]
         self.uncached = Plugins(
-            [row for row in plugins.filters if not row.cacheable],
-            [row for row in plugins.scores if not row.cacheable],
+            [plugin for plugin in plugins.filters if not plugin.cacheable],
+            [plugin for plugin in plugins.scores if not plugin.cacheable],
         )
-        """Plug-ins to run for every pod."""
+        """The plugins that cannot be cached and must run for every pod."""
         self._fixed: list[tuple[ScorePlugin, NodeScore]] = []
-        self._open: list[NodeScore] = []
+        self._unnormalized: list[NodeScore] = []
         self.relative: list[ScorePlugin] = []
-        """Plug-ins of an evaluation's scores that are still to be normalised, in order."""
-        for row in plugins.scores:
-            measure = row.make(pod, snapshot) if row.cacheable else None
+        """The plugins whose scores still need normalizing, in the order of an Evaluation's scores."""
+        for plugin in plugins.scores:
+            measure = plugin.make(pod, snapshot) if plugin.cacheable else None
             if measure is None:
                 continue
-            if row.normalise is ScoreNormalization.NONE:
-                self._fixed.append((row, measure))
+            if plugin.normalization is ScoreNormalization.NONE:
+                self._fixed.append((plugin, measure))
             else:
-                self._open.append(measure)
-                self.relative.append(row)
+                self._unnormalized.append(measure)
+                self.relative.append(plugin)
 
     def evaluate(self, node: NodeInfo) -> Evaluation:
         """Run all cacheable filters and scores on a node and cache the result."""
-        self._memory.evaluations += 1
+        self._cache.evaluations += 1
         self.evaluations[node] = found = self._evaluate(node)
         return found
 
     def _evaluate(self, node: NodeInfo) -> Evaluation:
-        for row, check in self.checks:
-            if why := check(node):
-                return node.version, (row, why), 0.0, ()
-        points = sum([row.weight * measure(node) for row, measure in self._fixed])
-        return node.version, None, points, tuple([measure(node) for measure in self._open])
+        for plugin, check in self.checks:
+            if reasons := check(node):
+                return node.version, (plugin, reasons), 0.0, ()
+        points = sum([plugin.weight * measure(node) for plugin, measure in self._fixed])
+        return node.version, None, points, tuple([measure(node) for measure in self._unnormalized])

@@ -1,9 +1,8 @@
-"""
-Filter plug-ins: which nodes are feasible for a pod.
+"""Define the filter plugins that decide which nodes are feasible for a pod.
 
-A PreFilter is a function of pod and snapshot. It returns a NodeFilter to run on every node, None when the pod
-does not use the feature, or PreFilterRejected when no node is feasible. A NodeFilter returns the reasons
-against a node, in kube-scheduler's words.
+A PreFilter takes a pod and a snapshot. It returns a NodeFilter to run on every node, None if the pod does not
+use the feature, or PreFilterRejected if no node is feasible. A NodeFilter returns its reasons for rejecting a
+node, worded as in kube-scheduler.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,20 +25,21 @@ NodeFilter = Callable[[NodeInfo], Sequence[str]]
 
 
 class UnschedulableAndUnresolvable(str):
-    """A reason that preemption cannot remove."""
+    """A reason for rejecting a node that preemption cannot resolve."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
 class PreFilterRejected:
-    """No node is feasible, and preemption does not help."""
+    """A PreFilter result that means that no node is feasible, even with preemption."""
 
     reason: str
 
 
 PreFilter = Callable[[PodInfo, Snapshot], NodeFilter | PreFilterRejected | None]
 FITS: Sequence[str] = ()
+"""The result of a NodeFilter that accepts the node."""
 
 
 def node_unschedulable(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
@@ -51,11 +51,13 @@ def node_unschedulable(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
 
 
 def node_name(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
-    """Accept only the node named in the spec."""
-    wanted = pod.pod.spec.node_name
-    if not wanted:
+    """Accept only the node named in the pod's `spec.nodeName`."""
+    requested_node = pod.pod.spec.node_name
+    if not requested_node:
         return None
-    return lambda node: FITS if node.name == wanted else ("node(s) didn't match the requested node name",)
+    return lambda node: (
+        FITS if node.name == requested_node else ("node(s) didn't match the requested node name",)
+    )
 
 
 def taint_toleration(pod: PodInfo, _: Snapshot) -> NodeFilter:
@@ -76,32 +78,32 @@ def node_affinity(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
     """Accept only nodes that match nodeSelector and required node affinity."""
     if not has_required_nodes(pod.pod.spec):
         return None
-    why = ("node(s) didn't match Pod's node affinity/selector",)
-    return lambda node: FITS if matches_node(pod.pod.spec, node.name, node.labels) else why
+    reasons = ("node(s) didn't match Pod's node affinity/selector",)
+    return lambda node: FITS if matches_node(pod.pod.spec, node.name, node.labels) else reasons
 
 
 def declared_features(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
-    """Reject nodes whose agent is too old for the pod."""
+    """Reject nodes whose agent does not declare the features that the pod requires."""
     if not restarts_all_containers(pod.pod.spec):
         return None
-    why = ("node(s) didn't match Pod's required features",)
-    return lambda node: FITS if RESTART_ALL_CONTAINERS in node.node.status.declared_features else why
+    reasons = ("node(s) didn't match Pod's required features",)
+    return lambda node: FITS if RESTART_ALL_CONTAINERS in node.node.status.declared_features else reasons
 
 
 def memory_cgroup(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
     """Keep pods with a memory limit off nodes whose kernel cannot enforce it."""
     if not has_memory_limit(pod.pod.spec):
         return None
-    why = ("node(s) had no memory cgroup for the pod's memory limit (MemoryCgroupMissing)",)
-    return lambda node: why if lacks_memory_cgroup(node.node) else FITS
+    reasons = ("node(s) had no memory cgroup for the pod's memory limit (MemoryCgroupMissing)",)
+    return lambda node: reasons if lacks_memory_cgroup(node.node) else FITS
 
 
 def node_ports(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
     """Accept only nodes on which the pod's host ports are free."""
     if not pod.ports:
         return None
-    why = ("node(s) didn't have free ports for the requested pod ports",)
-    return lambda node: why if any(node.port_taken(port) for port in pod.ports) else FITS
+    reasons = ("node(s) didn't have free ports for the requested pod ports",)
+    return lambda node: reasons if any(node.port_taken(port) for port in pod.ports) else FITS
 
 
 def resources_fit(pod: PodInfo, _: Snapshot) -> NodeFilter:
@@ -113,10 +115,10 @@ def resources_fit(pod: PodInfo, _: Snapshot) -> NodeFilter:
         if len(node.pods) + 1 > node.allocatable.get("pods", 0):
             reasons.append("Too many pods")
         for name, amount in needs:
-            has = node.allocatable.get(name, 0)
-            if amount > has - node.requested.get(name, 0):
+            allocatable = node.allocatable.get(name, 0)
+            if amount > allocatable - node.requested.get(name, 0):
                 text = f"Insufficient {name}"
-                reasons.append(UnschedulableAndUnresolvable(text) if amount > has else text)
+                reasons.append(UnschedulableAndUnresolvable(text) if amount > allocatable else text)
         return reasons
 
     return check

@@ -1,4 +1,7 @@
-"""Pod affinity and anti-affinity, as filter and as score (core/v1 PodAffinityTerm)."""
+"""Implement pod affinity and anti-affinity as a filter and a score plugin.
+
+The rules follow PodAffinityTerm in core/v1.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -15,26 +18,29 @@ _EXISTING = ("node(s) didn't satisfy existing pods anti-affinity rules",)
 
 
 def inter_pod_affinity(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
-    """Accept only nodes that satisfy pod affinity, pod anti-affinity and the anti-affinity of existing pods."""
+    """Accept only nodes that satisfy the required pod affinity and anti-affinity terms.
+
+    This includes the anti-affinity of pods that are already running.
+    """
     affinity = pod.pod.spec.affinity
-    near = affinity.pod_affinity if affinity else None
-    wanted = near.required_during_scheduling_ignored_during_execution if near else ()
+    pod_affinity = affinity.pod_affinity if affinity else None
+    required = pod_affinity.required_during_scheduling_ignored_during_execution if pod_affinity else ()
     existing = _domains_refusing(pod, snapshot)
-    if not (wanted or pod.anti_affinity or existing):
+    if not (required or pod.anti_affinity or existing):
         return None
-    together = [(term.topology_key, _domains(term, pod, snapshot)) for term in wanted]
+    affinity_domains = [(term.topology_key, _domains(term, pod, snapshot)) for term in required]
     # The first pod of a group whose affinity matches its own labels may run anywhere.
-    first = not any(domains for _, domains in together) and all(
-        matches_affinity_term(term, pod, pod.key.namespace, snapshot) for term in wanted
+    is_first_pod = not any(domains for _, domains in affinity_domains) and all(
+        matches_affinity_term(term, pod, pod.key.namespace, snapshot) for term in required
     )
-    apart = [(term.topology_key, _domains(term, pod, snapshot)) for term in pod.anti_affinity]
+    anti_affinity_domains = [(term.topology_key, _domains(term, pod, snapshot)) for term in pod.anti_affinity]
 
     def check(node: NodeInfo) -> Sequence[str]:
         labels = node.labels
-        for key, domains in together:
-            if key not in labels or not (first or labels[key] in domains):
+        for key, domains in affinity_domains:
+            if key not in labels or not (is_first_pod or labels[key] in domains):
                 return _AFFINITY
-        if any(labels.get(key) in domains for key, domains in apart):
+        if any(labels.get(key) in domains for key, domains in anti_affinity_domains):
             return _ANTI
         return _EXISTING if any(labels.get(key) == value for key, value in existing) else FITS
 
@@ -42,7 +48,7 @@ def inter_pod_affinity(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
 
 
 def inter_pod_affinity_score(pod: PodInfo, snapshot: Snapshot) -> Callable[[NodeInfo], float] | None:
-    """Sum the weights of the preferred terms that the node satisfies."""
+    """Score a node by summing the weights of the preferred affinity terms that it satisfies."""
     terms = list(_preferences(pod))
     if not terms:
         return None
@@ -54,16 +60,23 @@ def inter_pod_affinity_score(pod: PodInfo, snapshot: Snapshot) -> Callable[[Node
     return score
 
 
-def matches_affinity_term(term: Term, other: PodInfo, home: str, snapshot: Snapshot) -> bool:
-    """Tell whether `other` matches an affinity term of a pod in the namespace `home`."""
-    if not _namespace_fits(term, other.key.namespace, home, snapshot):
+def matches_affinity_term(term: Term, other: PodInfo, own_namespace: str, snapshot: Snapshot) -> bool:
+    """Return True if a pod matches another pod's affinity term.
+
+    Args:
+        term: The affinity term.
+        other: The pod to test against the term.
+        own_namespace: The namespace of the pod that the term belongs to.
+        snapshot: The cluster state, which provides the labels of namespaces.
+    """
+    if not _namespace_fits(term, other.key.namespace, own_namespace, snapshot):
         return False
     return matches(term.label_selector, other.labels)
 
 
-def _namespace_fits(term: Term, namespace: str, home: str, snapshot: Snapshot) -> bool:
+def _namespace_fits(term: Term, namespace: str, own_namespace: str, snapshot: Snapshot) -> bool:
     if not term.namespaces and term.namespace_selector is None:
-        return namespace == home
+        return namespace == own_namespace
     if namespace in term.namespaces:
         return True
     return matches(term.namespace_selector, snapshot.namespaces.get(namespace, {}))
@@ -72,7 +85,7 @@ def _namespace_fits(term: Term, namespace: str, home: str, snapshot: Snapshot) -
 def _domains(term: Term, pod: PodInfo, snapshot: Snapshot) -> Counter[str]:
     """Count the pods that match a term of `pod`, by topology domain."""
     selector = term.label_selector
-    home = pod.key.namespace
+    own_namespace = pod.key.namespace
     counts: Counter[str] = Counter()
     for node in snapshot.nodes:
         domain = node.labels.get(term.topology_key)
@@ -81,7 +94,8 @@ def _domains(term: Term, pod: PodInfo, snapshot: Snapshot) -> Counter[str]:
         found = sum(
             1
             for other in node.pods.values()
-            if matches(selector, other.labels) and _namespace_fits(term, other.key.namespace, home, snapshot)
+            if matches(selector, other.labels)
+            and _namespace_fits(term, other.key.namespace, own_namespace, snapshot)
         )
         if found:
             counts[domain] += found
@@ -89,7 +103,7 @@ def _domains(term: Term, pod: PodInfo, snapshot: Snapshot) -> Counter[str]:
 
 
 def _domains_refusing(pod: PodInfo, snapshot: Snapshot) -> set[tuple[str, str]]:
-    """Return the topology domains from which existing pods' anti-affinity bars this pod."""
+    """Return the topology domains where the anti-affinity of existing pods excludes this pod."""
     return {
         (term.topology_key, node.labels[term.topology_key])
         for node, other in snapshot.pods_with_anti_affinity()

@@ -1,4 +1,4 @@
-"""Metrics of the scheduler, under kube-scheduler's names."""
+"""Export the scheduler's metrics under the same names as kube-scheduler."""
 
 from collections.abc import Iterator
 
@@ -7,18 +7,18 @@ from edgekube.scheduler.queue import SchedulingQueue
 
 
 def collect_metrics(queue: SchedulingQueue) -> Iterator[MetricFamily]:
-    """Yield the numbers of pending pods and of attempts to schedule them."""
+    """Yield the metrics for pending pods and scheduling attempts."""
     yield MetricFamily(
         "scheduler_pending_pods",
         "gauge",
-        "Pods that wait, by queue.",
+        "Number of pending pods, by queue.",
         ("queue",),
         [Sample((name,), depth) for name, depth in queue.depths().items()],
     )
     yield MetricFamily(
         "scheduler_schedule_attempts_total",
         "counter",
-        "Attempts to schedule pods, by result.",
+        "Number of attempts to schedule pods, by result.",
         ("profile", "result"),
         [Sample(labels, number) for labels, number in sorted(queue.attempts.items())],
     )

@@ -1,7 +1,7 @@
-"""
-PodInfo and NodeInfo: pods and nodes with precomputed sums, and the snapshot that plug-ins read.
+"""Define the precomputed views of pods and nodes that scheduler plugins read.
 
-Amounts are whole numbers: thousandths of a CPU for `cpu`, units (bytes) for everything else.
+Resource amounts are integers. `cpu` is in millicores, and all other resources are in their base unit, such as
+bytes.
 """
 
 from collections import Counter
@@ -21,30 +21,31 @@ from edgekube.scheduler.pod_resize import effective_spec
 
 Resources = Mapping[str, int]
 Port = tuple[str, str, int]
-"""Host address ("" or 0.0.0.0: all), protocol, port."""
+"""A host port as (address, protocol, port). "" and 0.0.0.0 mean all addresses."""
 DEFAULT_CPU = 100
+"""The CPU in millicores that scoring assumes for a pod without a request, as in kube-scheduler."""
 DEFAULT_MEMORY = 200 * 1024**2
-"""Requests that scores assume for a container without any (kube-scheduler's figures)."""
-_EVERYWHERE = ("", "0.0.0.0", "::")
+"""The memory in bytes that scoring assumes for a pod without a request, as in kube-scheduler."""
+_WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")
 
 
 class PodInfo(msgspec.Struct, frozen=True, eq=False, gc=False):
-    """A pod with its requests, host ports and required anti-affinity."""
+    """A pod with its precomputed requests, host ports and required anti-affinity terms."""
 
     pod: core_v1.Pod
     key: Key
     uid: str
     requests: Resources
     score_requests: tuple[int, int]
-    """CPU and memory for scoring, never zero."""
+    """The CPU and memory requests used for scoring. Defaults replace zero values."""
     ports: tuple[Port, ...]
     owner: str
-    """uid of the controller, "" for none."""
+    """The UID of the pod's controller, or "" if it has none."""
     anti_affinity: tuple[core_v1.PodAffinityTerm, ...]
-    """Required terms, which later pods must respect as well."""
+    """The required anti-affinity terms, which also restrict pods that are scheduled later."""
 
     def of(self, pod: core_v1.Pod) -> "PodInfo":
-        """Return a PodInfo for another version of the pod, with the same requests."""
+        """Return a copy for another version of the pod, without recomputing the requests."""
         return msgspec.structs.replace(self, pod=pod)
 
     @property
@@ -54,17 +55,17 @@ class PodInfo(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @property
     def priority(self) -> int:
-        """Priority from its PriorityClass; 0 by default."""
+        """The priority from the pod's PriorityClass, or 0 if it has none."""
         return self.pod.spec.priority or 0
 
 
 def parse_quantities(quantities: Mapping[str, str]) -> dict[str, int]:
-    """Return quantities as whole numbers."""
+    """Convert resource quantities to integers, with CPU in millicores."""
     return {name: milli(text) if name == "cpu" else value(text) for name, text in quantities.items()}
 
 
 def pod_info(pod: core_v1.Pod) -> PodInfo:
-    """Return the PodInfo of a pod."""
+    """Compute the requests, host ports and anti-affinity terms of a pod."""
     spec = pod.spec
     amounts = pod_requests(effective_spec(pod))
     for mapping in driver_resources(pod):
@@ -85,13 +86,13 @@ def pod_info(pod: core_v1.Pod) -> PodInfo:
 
 @lru_cache(64)
 def _shared_requests(amounts: tuple[tuple[str, int], ...]) -> tuple[Resources, tuple[int, int]]:
-    """Return requests, and those for scoring: one copy for all replicas."""
+    """Return the requests and the scoring requests. The cache lets replicas share one copy."""
     requests = dict(amounts)
     return requests, (requests.get("cpu") or DEFAULT_CPU, requests.get("memory") or DEFAULT_MEMORY)
 
 
 def updated_pod_info(info: PodInfo, pod: core_v1.Pod) -> PodInfo:
-    """Return the PodInfo of a newer version of a pod; recomputes only what changed."""
+    """Return the PodInfo for a newer version of a pod, recomputing it only if necessary."""
     old = info.pod
     resized = (pod.metadata.generation or 1) > 1 and pod.status.container_statuses
     claimed = driver_resources(old) != driver_resources(pod)
@@ -106,11 +107,11 @@ def updated_pod_info(info: PodInfo, pod: core_v1.Pod) -> PodInfo:
 
 
 def pod_requests(spec: core_v1.PodSpec) -> dict[str, int]:
-    """
-    Return the pod's effective requests.
+    """Return the pod's effective resource requests.
 
-    The containers and sidecars together, or one init container with the sidecars started before
-    it if that is more, and the overhead (KEP-753).
+    For each resource, this is the sum over the containers and sidecars, plus the pod overhead. If an init
+    container and the sidecars started before it need more than that sum, their amount is used instead
+    (KEP-753).
     """
     total: dict[str, int] = {}
     for container in spec.containers:
@@ -124,11 +125,11 @@ def pod_requests(spec: core_v1.PodSpec) -> dict[str, int]:
             need = dict(sidecars)
         else:
             _add(need, sidecars)
-        _raise(peak, need)
+        _apply_maximum(peak, need)
     _add(total, sidecars)
-    _raise(total, peak)
+    _apply_maximum(total, peak)
     if spec.resources is not None:
-        # Pod-level requests take the place of the sums (KEP-2837).
+        # Pod-level requests replace the sums over the containers (KEP-2837).
         total.update(_requests(spec.resources))
     _add(total, parse_quantities(spec.overhead))
     return total
@@ -143,7 +144,7 @@ def _add(total: dict[str, int], more: Resources) -> None:
         total[name] = total.get(name, 0) + amount
 
 
-def _raise(total: dict[str, int], floor: Resources) -> None:
+def _apply_maximum(total: dict[str, int], floor: Resources) -> None:
     for name, amount in floor.items():
         total[name] = max(total.get(name, 0), amount)
 
@@ -158,29 +159,29 @@ def _host_ports(spec: core_v1.PodSpec) -> Iterator[Port]:
 
 @dataclass(slots=True, eq=False)
 class NodeInfo:
-    """A node and the sums over its pods, updated one pod at a time."""
+    """A node with its pods and their total requests, which are updated incrementally."""
 
     node: core_v1.Node
     name: str = ""
     labels: Mapping[str, str] = field(default_factory=dict)
     allocatable: Resources = field(default_factory=dict)
     images: Mapping[str, int] = field(default_factory=dict)
-    """Size in bytes by image name."""
+    """The size in bytes of each image on the node, by image name."""
     pods: dict[str, PodInfo] = field(default_factory=dict)
     requested: dict[str, int] = field(default_factory=dict)
     score_requests: list[int] = field(default_factory=lambda: [0, 0])
     ports: Counter[Port] = field(default_factory=Counter)
     owners: Counter[str] = field(default_factory=Counter)
     pods_with_anti_affinity: dict[str, PodInfo] = field(default_factory=dict)
-    """Pods with required anti-affinity."""
+    """The pods that have required anti-affinity terms, by UID."""
     version: int = 0
-    """Increases with every change."""
+    """A counter that increases with every change and invalidates cached plugin results."""
 
     def __post_init__(self) -> None:
         self.update(self.node)
 
     def update(self, node: core_v1.Node) -> None:
-        """Take a newer version of the node."""
+        """Replace the Node object with a newer version."""
         self.version += 1
         self.node = node
         self.name = node.metadata.name
@@ -189,35 +190,35 @@ class NodeInfo:
         self.images = {name: image.size_bytes or 0 for image in node.status.images for name in image.names}
 
     def add(self, pod: PodInfo) -> None:
-        """Add a pod."""
+        """Add a pod and count its requests and host ports."""
         self.pods[pod.uid] = pod
         self._count(pod, 1)
         if pod.anti_affinity:
             self.pods_with_anti_affinity[pod.uid] = pod
 
     def replace_pod(self, pod: PodInfo) -> None:
-        """Replace a pod by a newer version with the same requests."""
+        """Replace a pod with a newer version that has the same requests."""
         self.pods[pod.uid] = pod
         if pod.anti_affinity:
             self.pods_with_anti_affinity[pod.uid] = pod
 
     def remove(self, uid: str) -> None:
-        """Remove a pod."""
+        """Remove a pod and release its requests and host ports."""
         pod = self.pods.pop(uid, None)
         if pod is not None:
             self._count(pod, -1)
             self.pods_with_anti_affinity.pop(uid, None)
 
     def with_changes(self, *, removed: Iterable[str] = (), added: Iterable[PodInfo] = ()) -> "NodeInfo":
-        """Return a copy without the removed and with the added pods."""
-        twin = copy(self)
+        """Return a copy of this node with some pods removed (by UID) and others added."""
+        clone = copy(self)
         for name in ("pods", "requested", "score_requests", "ports", "owners", "pods_with_anti_affinity"):
-            setattr(twin, name, copy(getattr(self, name)))
+            setattr(clone, name, copy(getattr(self, name)))
         for uid in removed:
-            twin.remove(uid)
+            clone.remove(uid)
         for pod in added:
-            twin.add(pod)
-        return twin
+            clone.add(pod)
+        return clone
 
     def _count(self, pod: PodInfo, sign: int) -> None:
         self.version += 1
@@ -234,19 +235,19 @@ class NodeInfo:
             if not self.owners[pod.owner]:
                 del self.owners[pod.owner]
 
-    def port_taken(self, wanted: Port) -> bool:
-        """Tell whether a host port is in use, on the same address or on all."""
-        address, protocol, number = wanted
+    def port_taken(self, port: Port) -> bool:
+        """Return True if a host port conflicts with a port that a pod on this node uses."""
+        address, protocol, number = port
         return any(
             (protocol, number) == (used[1], used[2])
-            and (address == used[0] or address in _EVERYWHERE or used[0] in _EVERYWHERE)
+            and (address == used[0] or address in _WILDCARD_ADDRESSES or used[0] in _WILDCARD_ADDRESSES)
             for used in self.ports
         )
 
 
 @dataclass(frozen=True, slots=True)
 class Storage:
-    """PersistentVolumeClaims, PersistentVolumes and StorageClasses."""
+    """The cached PersistentVolumeClaims, PersistentVolumes and StorageClasses."""
 
     claims: Mapping[Key, core_v1.PersistentVolumeClaim] = field(default_factory=dict)
     volumes: Mapping[str, core_v1.PersistentVolume] = field(default_factory=dict)
@@ -255,26 +256,29 @@ class Storage:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """All nodes with their pods, including assumed ones; `namespaces` holds the labels of each namespace."""
+    """The cluster state that plugins read: all nodes with their bound and assumed pods.
+
+    `namespaces` holds the labels of each namespace.
+    """
 
     nodes: Sequence[NodeInfo]
     namespaces: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     storage: Storage = field(default_factory=Storage)
     nominated: Mapping[str, Sequence[PodInfo]] = field(default_factory=dict)
-    """Pods nominated to a node, by node name."""
+    """The pods that are nominated to each node, by node name."""
     images: Mapping[str, int] = field(default_factory=dict)
-    """Number of nodes that have an image, by image name."""
+    """The number of nodes that have each image, by image name."""
     devices: DeviceState = field(default_factory=DeviceState)
     has_anti_affinity: bool = True
-    """Whether any pod may have required anti-affinity."""
+    """False if no pod has required anti-affinity, which lets plugins skip the search."""
 
     def pods_with_anti_affinity(self) -> Iterable[tuple[NodeInfo, PodInfo]]:
-        """Yield pods with required anti-affinity, with their nodes."""
+        """Yield (node, pod) for each pod that has required anti-affinity terms."""
         for node in self.nodes if self.has_anti_affinity else ():
             for pod in node.pods_with_anti_affinity.values():
                 yield node, pod
 
     def replace_node(self, node: NodeInfo) -> "Snapshot":
-        """Return the snapshot with a changed version of one node."""
+        """Return a copy of the snapshot in which `node` replaces the node of the same name."""
         nodes = tuple(node if known.name == node.name else known for known in self.nodes)
         return replace(self, nodes=nodes, has_anti_affinity=True)

@@ -1,7 +1,6 @@
-"""
-Tables of filter and score plug-ins, and the cluster events that may make an unschedulable pod schedulable.
+"""List the filter and score plugins, and the events that trigger a scheduling retry.
 
-Other packages add plug-ins through the entry-point group `edgekube.scheduler`: each entry point names a
+Other packages add plugins through the entry point group `edgekube.scheduler`. Each entry point names a
 FilterPlugin or a ScorePlugin.
 """
 
@@ -19,7 +18,7 @@ ENTRY_POINT_GROUP = "edgekube.scheduler"
 
 
 class ClusterEvent(Enum):
-    """Changes that may make an unschedulable pod schedulable (kube-scheduler's ClusterEvent)."""
+    """A change that may make an unschedulable pod schedulable, as in kube-scheduler."""
 
     POD_ADDED = "pod added"
     POD_GONE = "pod gone"
@@ -34,13 +33,16 @@ class ClusterEvent(Enum):
 
 @dataclass(frozen=True, slots=True)
 class FilterPlugin:
-    """
-    A filter plug-in.
+    """The definition of a filter plugin.
 
-    `events`: changes that may make it accept a node it rejected. `unresolvable`: removing pods (preemption)
-    would not help. `cluster_wide`: depends on the pods of all nodes, so preemption prepares it anew for each
-    dry run. `cacheable`: never rejects all nodes at once, and reads nothing but the node and the pod's fields
-    in `equivalence_cache.equivalence_class`.
+    Attributes:
+        make: The PreFilter that creates the node filter for a pod.
+        events: The changes after which the plugin may accept a node that it rejected.
+        unresolvable: True if preemption cannot make a rejected node feasible.
+        cluster_wide: True if the result depends on the pods of all nodes. Preemption then runs the PreFilter
+            again for each dry run.
+        cacheable: True if the plugin never returns PreFilterRejected, and reads only the node and the pod
+            fields in `equivalence_cache.equivalence_class`.
     """
 
     name: str
@@ -52,7 +54,7 @@ class FilterPlugin:
 
 
 class ScoreNormalization(Enum):
-    """How raw scores become 0…100."""
+    """The method for scaling a plugin's raw scores to the range 0 to 100."""
 
     NONE = "none"
     HIGH = "the highest is best"
@@ -61,12 +63,12 @@ class ScoreNormalization(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ScorePlugin:
-    """A score plug-in and its weight; `cacheable` as in FilterPlugin."""
+    """The definition of a score plugin. `cacheable` has the same meaning as in FilterPlugin."""
 
     name: str
     make: PreScore
     weight: float
-    normalise: ScoreNormalization = ScoreNormalization.NONE
+    normalization: ScoreNormalization = ScoreNormalization.NONE
     cacheable: bool = field(default=False, kw_only=True)
 
 
@@ -150,16 +152,16 @@ SCORES: tuple[ScorePlugin, ...] = (
 
 @dataclass(frozen=True, slots=True)
 class Plugins:
-    """Filter and score plug-ins of one scheduler profile."""
+    """The filter and score plugins of one scheduler profile."""
 
     filters: Sequence[FilterPlugin] = FILTERS
     scores: Sequence[ScorePlugin] = SCORES
 
 
 def installed_plugins() -> Plugins:
-    """Return the built-in plug-ins and those of other installed packages."""
+    """Return the built-in plugins and those registered by other installed packages."""
     extra = [entry.load() for entry in entry_points(group=ENTRY_POINT_GROUP)]
     return Plugins(
-        (*FILTERS, *(row for row in extra if isinstance(row, FilterPlugin))),
-        (*SCORES, *(row for row in extra if isinstance(row, ScorePlugin))),
+        (*FILTERS, *(plugin for plugin in extra if isinstance(plugin, FilterPlugin))),
+        (*SCORES, *(plugin for plugin in extra if isinstance(plugin, ScorePlugin))),
     )

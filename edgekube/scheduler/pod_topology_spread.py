@@ -1,4 +1,8 @@
-"""PodTopologySpread (KEP-895): a filter for DoNotSchedule, a score for ScheduleAnyway and by default."""
+"""Implement the PodTopologySpread plugin (KEP-895).
+
+The filter enforces DoNotSchedule constraints. The score handles ScheduleAnyway constraints. If a pod has no
+constraints, the score spreads the pods of its controller across nodes.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -21,7 +25,7 @@ _LABEL = (
 
 def topology_spread(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
     """Accept only nodes that keep the skew within maxSkew."""
-    constraints = _of(pod, "DoNotSchedule")
+    constraints = _constraints_with_action(pod, "DoNotSchedule")
     if not constraints:
         return None
     rules = [_rule(constraint, pod, snapshot) for constraint in constraints]
@@ -39,8 +43,8 @@ def topology_spread(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
 
 
 def spread_score(pod: PodInfo, snapshot: Snapshot) -> Callable[[NodeInfo], float] | None:
-    """Count matching pods in the node's topology domain: fewer is better."""
-    soft = _of(pod, "ScheduleAnyway")
+    """Score a node by the number of matching pods in its topology domain. Lower is better."""
+    soft = _constraints_with_action(pod, "ScheduleAnyway")
     if soft:
         counted = [(c.topology_key, _counts(c, pod, snapshot)) for c in soft]
         return lambda node: sum(counts.get(node.labels.get(key, ""), 0) for key, counts in counted)
@@ -49,13 +53,14 @@ def spread_score(pod: PodInfo, snapshot: Snapshot) -> Callable[[NodeInfo], float
     return lambda node: node.owners.get(pod.owner, 0)
 
 
-def _of(pod: PodInfo, action: str) -> list[Constraint]:
+def _constraints_with_action(pod: PodInfo, action: str) -> list[Constraint]:
     return [c for c in pod.pod.spec.topology_spread_constraints if c.when_unsatisfiable == action]
 
 
 def _rule(
     constraint: Constraint, pod: PodInfo, snapshot: Snapshot
 ) -> tuple[Constraint, Mapping[str, int], int, int]:
+    """Return the constraint, its counts by domain, their minimum, and 1 if the pod matches it."""
     counts = _counts(constraint, pod, snapshot)
     few = len(counts) < (constraint.min_domains or 1)
     floor = 0 if few else min(counts.values(), default=0)
@@ -63,7 +68,7 @@ def _rule(
 
 
 def _counts(constraint: Constraint, pod: PodInfo, snapshot: Snapshot) -> Mapping[str, int]:
-    """Count matching pods by topology domain, over eligible nodes; domains without pods count 0."""
+    """Count the matching pods in each topology domain of the eligible nodes, including zeros."""
     selector = constraint.label_selector
     counts: Counter[str] = Counter()
     for node in snapshot.nodes:

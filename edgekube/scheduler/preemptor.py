@@ -1,4 +1,4 @@
-"""Preemptor: evicts the victims of a preemption and nominates the node."""
+"""Carry out a preemption by evicting its victims and nominating the node."""
 
 from collections.abc import Iterable
 
@@ -42,27 +42,39 @@ class Preemptor:
         self._budgets: Iterable[policy_v1.PodDisruptionBudget] = informers.of(policy.POD_DISRUPTION_BUDGETS)
 
     def find_preemption(
-        self, pod: PodInfo, why: Unschedulable, plugins: Plugins
+        self, pod: PodInfo, failure: Unschedulable, plugins: Plugins
     ) -> tuple[str, Preemption | None]:
-        """Return the message for the pod's condition, and the preemption to carry out, if any."""
-        if not why.candidates or pod.pod.spec.preemption_policy == "Never":
-            return str(why), None
+        """Look for a preemption that would make a pod schedulable.
+
+        Args:
+            pod: The unschedulable pod.
+            failure: The result of the failed scheduling attempt.
+            plugins: The plugins of the pod's scheduler profile.
+
+        Returns:
+            The message for the pod's PodScheduled condition, and the preemption or None.
+        """
+        if not failure.candidates or pod.pod.spec.preemption_policy == "Never":
+            return str(failure), None
         snapshot = self._cache.snapshot()
         if has_terminating_victims(pod, snapshot):
-            return f"{why.message} preemption: {TERMINATING_VICTIMS}", None
-        found = find_preemption(pod, snapshot, plugins, candidates=why.candidates, budgets=self._budgets)
-        return (str(why), None) if found is None else (why.message, found)
+            return f"{failure.message} preemption: {TERMINATING_VICTIMS}", None
+        found = find_preemption(pod, snapshot, plugins, candidates=failure.candidates, budgets=self._budgets)
+        return (str(failure), None) if found is None else (failure.message, found)
 
-    async def preempt(self, pod: PodInfo, found: Preemption) -> None:
-        """Evict the victims and nominate the node; pods of lower priority lose their nomination to it."""
-        for other in self._cache.nominated(found.node):
+    async def preempt(self, pod: PodInfo, preemption: Preemption) -> None:
+        """Evict the victims and nominate the node for the pod.
+
+        Pods of lower priority lose their nomination to that node.
+        """
+        for other in self._cache.nominated(preemption.node):
             if other.priority < pod.priority:
                 self._cache.nominate(other, "")
                 await self._patch(other, {"nominatedNodeName": None}, MERGE_PATCH)
-        self._cache.nominate(pod, found.node)
-        for victim in found.victims:
+        self._cache.nominate(pod, preemption.node)
+        for victim in preemption.victims:
             if not victim.pod.metadata.deletion_timestamp:
-                await self._evict(victim, pod, found.node)
+                await self._evict(victim, pod, preemption.node)
 
     async def _evict(self, victim: PodInfo, pod: PodInfo, node: str) -> None:
         name = pod.pod.spec.scheduler_name or "default-scheduler"

@@ -1,8 +1,8 @@
-"""
-Scheduler profiles, from a KubeSchedulerConfiguration (kubescheduler.config.k8s.io/v1).
+"""Read scheduler profiles from a KubeSchedulerConfiguration.
 
-Of each profile: `schedulerName`, and per extension point (`filter`, `score`, `multiPoint`) which
-plug-ins are disabled (`*`: all) and which are enabled, scores with their weight.
+The API version is kubescheduler.config.k8s.io/v1. Each profile supports `schedulerName` and the extension
+points `filter`, `score` and `multiPoint`. An extension point can disable plugins (`*` disables all), enable
+them, and set the weight of score plugins.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -17,21 +17,25 @@ DEFAULT_SCHEDULER = "default-scheduler"
 
 
 class InvalidProfile(EdgekubeError):
-    """Invalid KubeSchedulerConfiguration; the message names the field."""
+    """The KubeSchedulerConfiguration is invalid. The message names the field."""
 
 
-class _Row(Protocol):
+class _NamedPlugin(Protocol):
     @property
     def name(self) -> str:
-        """The plug-in's name."""
+        """The plugin's name."""
         ...
 
 
-R = TypeVar("R", bound=_Row)
+R = TypeVar("R", bound=_NamedPlugin)
 
 
 def parse_profiles(configuration: Mapping[str, Any], available: Plugins) -> Mapping[str, Plugins]:
-    """Return the plug-ins by scheduler name; raises InvalidProfile."""
+    """Return the plugins of each profile, by scheduler name.
+
+    Raises:
+        InvalidProfile: The configuration is invalid.
+    """
     if configuration.get("kind") != KIND:
         raise InvalidProfile(f"kind: must be {KIND}")
     found: dict[str, Plugins] = {}
@@ -41,16 +45,16 @@ def parse_profiles(configuration: Mapping[str, Any], available: Plugins) -> Mapp
         if name in found:
             raise InvalidProfile(f"{where}.schedulerName: Duplicate value: {name}")
         plugins = profile.get("plugins") or {}
-        both = plugins.get("multiPoint") or {}
+        multi_point = plugins.get("multiPoint") or {}
         _check(plugins, available, where)
-        filters = _chosen(available.filters, (both, plugins.get("filter") or {}), _same)
-        scores = _chosen(available.scores, (both, plugins.get("score") or {}), _weighed)
+        filters = _enabled_plugins(available.filters, (multi_point, plugins.get("filter") or {}), _unchanged)
+        scores = _enabled_plugins(available.scores, (multi_point, plugins.get("score") or {}), _with_weight)
         found[name] = Plugins(filters, scores)
     return found
 
 
 def _check(plugins: Mapping[str, Any], available: Plugins, where: str) -> None:
-    known = {row.name for row in available.filters} | {row.name for row in available.scores}
+    known = {plugin.name for plugin in available.filters} | {plugin.name for plugin in available.scores}
     for point in ("multiPoint", "filter", "score"):
         for number, entry in enumerate((plugins.get(point) or {}).get("enabled") or ()):
             if entry.get("name") not in known:
@@ -59,10 +63,11 @@ def _check(plugins: Mapping[str, Any], available: Plugins, where: str) -> None:
                 )
 
 
-def _chosen(
-    rows: Iterable[R], points: Iterable[Mapping[str, Any]], shape: Callable[[R, Mapping[str, Any]], R]
+def _enabled_plugins(
+    plugins: Iterable[R], points: Iterable[Mapping[str, Any]], configure: Callable[[R, Mapping[str, Any]], R]
 ) -> tuple[R, ...]:
-    everything = {row.name: row for row in rows}
+    """Apply the `disabled` and `enabled` lists of the extension points to a set of plugins."""
+    everything = {plugin.name: plugin for plugin in plugins}
     chosen = dict(everything)
     for point in points:
         for entry in point.get("disabled") or ():
@@ -71,13 +76,13 @@ def _chosen(
             chosen.pop(entry["name"], None)
         for entry in point.get("enabled") or ():
             if entry["name"] in everything:
-                chosen[entry["name"]] = shape(everything[entry["name"]], entry)
+                chosen[entry["name"]] = configure(everything[entry["name"]], entry)
     return tuple(chosen.values())
 
 
-def _same(row: FilterPlugin, _entry: Mapping[str, Any]) -> FilterPlugin:
-    return row
+def _unchanged(plugin: FilterPlugin, _entry: Mapping[str, Any]) -> FilterPlugin:
+    return plugin
 
 
-def _weighed(row: ScorePlugin, entry: Mapping[str, Any]) -> ScorePlugin:
-    return replace(row, weight=entry["weight"]) if entry.get("weight") else row
+def _with_weight(plugin: ScorePlugin, entry: Mapping[str, Any]) -> ScorePlugin:
+    return replace(plugin, weight=entry["weight"]) if entry.get("weight") else plugin

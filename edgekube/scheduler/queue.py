@@ -1,8 +1,7 @@
-"""
-Scheduling queue: active pods, pods in back-off, and unschedulable pods.
+"""Queue the pods that need a node, as active, in backoff or unschedulable.
 
-An unschedulable pod waits for a cluster event that its rejecting filters name. An event that happens during
-the scheduling attempt counts too, or it would be missed.
+An unschedulable pod waits for a cluster event that could change the result of the filters that rejected it.
+Events that occur during the scheduling attempt also count, because they would otherwise be missed.
 """
 
 import asyncio
@@ -17,7 +16,7 @@ from edgekube.scheduler.node_info import PodInfo, pod_info, updated_pod_info
 from edgekube.scheduler.plugins import ClusterEvent, Plugins
 
 MAX_UNSCHEDULABLE_SECONDS = 300.0
-"""An unschedulable pod is tried again after this time, whatever happened."""
+"""An unschedulable pod is retried after this time, even if no relevant event occurs."""
 
 ALL_EVENTS = frozenset(ClusterEvent)
 
@@ -25,39 +24,49 @@ ALL_EVENTS = frozenset(ClusterEvent)
 @dataclass(slots=True)
 class _Entry:
     info: PodInfo
-    sleeping: frozenset[str] = frozenset()
-    """The filters that refused it, while it sleeps."""
-    taken: int = 0
-    """Count of changes when it was last taken."""
+    rejected_by: frozenset[str] = frozenset()
+    """The filters that rejected the pod. Empty unless the pod is unschedulable."""
+    dequeued_at_event: int = 0
+    """The value of the queue's event counter when the pod was last dequeued."""
     timer: asyncio.TimerHandle | None = None
 
 
 class SchedulingQueue:
-    """Pods without a node, by uid. Every pod from `get` must be given to one of the `mark_` methods."""
+    """A priority queue of the pods that have no node yet.
+
+    Every pod that `get` returns must be passed to `mark_scheduled`, `mark_unschedulable` or
+    `mark_failed`.
+    """
 
     def __init__(self, profiles: Iterable[Plugins]) -> None:
-        self._wakes: Mapping[str, frozenset[ClusterEvent]] = {
-            row.name: row.events for plugins in profiles for row in plugins.filters
+        self._events_by_filter: Mapping[str, frozenset[ClusterEvent]] = {
+            plugin.name: plugin.events for plugins in profiles for plugin in plugins.filters
         }
         self._entries: dict[str, _Entry] = {}
         self._heap: list[tuple[int, str, int, str]] = []
         self._ready: set[str] = set()
-        self._sleeping: dict[frozenset[str], set[str]] = {}
-        """Pods by the filters that refused them: thousands may wait for the same."""
-        self._working: set[str] = set()
+        self._unschedulable: dict[frozenset[str], set[str]] = {}
+        """The UIDs of unschedulable pods, grouped by rejecting filters so that an event is checked once per
+        group.
+        """
+        self._in_flight: set[str] = set()
         self._backoff = Backoff[str](first=1.0, limit=10.0)
         self._changes: dict[ClusterEvent, int] = {}
         self._count = 0
         self._serial = 0
         self._event = asyncio.Event()
         self.attempts: Counter[tuple[str, str]] = Counter()
-        """Decisions by the pod's scheduler name and how they ended."""
+        """The number of scheduling attempts, by scheduler name and result."""
 
     def depths(self) -> Mapping[str, int]:
-        """Return the number of pods by queue, under kube-scheduler's names."""
-        active = len(self._ready) + len(self._working)
-        sleeping = sum(map(len, self._sleeping.values()))
-        return {"active": active, "backoff": len(self) - active - sleeping, "unschedulable": sleeping}
+        """Return the number of pods in each subqueue, using kube-scheduler's queue names."""
+        active = len(self._ready) + len(self._in_flight)
+        unschedulable = sum(map(len, self._unschedulable.values()))
+        return {
+            "active": active,
+            "backoff": len(self) - active - unschedulable,
+            "unschedulable": unschedulable,
+        }
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -75,7 +84,7 @@ class SchedulingQueue:
             return
         changed = entry.info.pod.spec != pod.spec or entry.info.labels != pod.metadata.labels
         entry.info = updated_pod_info(entry.info, pod)
-        if changed and entry.sleeping:
+        if changed and entry.rejected_by:
             self._retry_after_backoff(uid, entry)
 
     def drop(self, uid: str) -> None:
@@ -86,39 +95,39 @@ class SchedulingQueue:
             if entry.timer is not None:
                 entry.timer.cancel()
         self._ready.discard(uid)
-        self._working.discard(uid)
+        self._in_flight.discard(uid)
         self._backoff.forget(uid)
 
     async def get(self) -> PodInfo:
-        """Wait for the next pod: the highest priority, then the oldest."""
+        """Wait for and return the next pod, ordered by highest priority and then by age."""
         while True:
             while self._heap:
                 *_, uid = heapq.heappop(self._heap)
                 if uid in self._ready:
                     self._ready.discard(uid)
-                    self._working.add(uid)
+                    self._in_flight.add(uid)
                     entry = self._entries[uid]
-                    entry.taken = self._count
+                    entry.dequeued_at_event = self._count
                     return entry.info
             self._event.clear()
             await self._event.wait()
 
     def mark_scheduled(self, uid: str) -> None:
-        """Remove a pod that was bound."""
-        self._ended(uid, "scheduled")
+        """Record a successful attempt and remove the pod from the queue."""
+        self._record_attempt(uid, "scheduled")
         self.drop(uid)
 
     def mark_unschedulable(self, uid: str, plugins: frozenset[str]) -> None:
-        """Keep a pod until an event that the filters in `plugins` name."""
-        self._ended(uid, "unschedulable")
+        """Hold a pod until an event occurs that could change the result of these filters."""
+        self._record_attempt(uid, "unschedulable")
         entry = self._entries.get(uid)
-        self._working.discard(uid)
+        self._in_flight.discard(uid)
         if entry is None:
             return
-        entry.sleeping = plugins
-        self._sleeping.setdefault(plugins, set()).add(uid)
+        entry.rejected_by = plugins
+        self._unschedulable.setdefault(plugins, set()).add(uid)
         if any(
-            changed > entry.taken and self._may_help(change, plugins)
+            changed > entry.dequeued_at_event and self._may_help(change, plugins)
             for change, changed in self._changes.items()
         ):
             self._retry_after_backoff(uid, entry)
@@ -126,14 +135,14 @@ class SchedulingQueue:
             self._push_after(uid, entry, MAX_UNSCHEDULABLE_SECONDS)
 
     def mark_failed(self, uid: str) -> None:
-        """Retry after a back-off: the attempt ended in an error."""
-        self._ended(uid, "error")
+        """Record an attempt that ended in an error, and retry the pod after a backoff."""
+        self._record_attempt(uid, "error")
         entry = self._entries.get(uid)
-        self._working.discard(uid)
+        self._in_flight.discard(uid)
         if entry is not None:
             self._retry_after_backoff(uid, entry)
 
-    def _ended(self, uid: str, result: str) -> None:
+    def _record_attempt(self, uid: str, result: str) -> None:
         entry = self._entries.get(uid)
         if entry is not None:
             self.attempts[entry.info.pod.spec.scheduler_name, result] += 1
@@ -142,25 +151,25 @@ class SchedulingQueue:
         """Retry the unschedulable pods that this event may help."""
         self._count += 1
         self._changes[change] = self._count
-        for plugins in [plugins for plugins in self._sleeping if self._may_help(change, plugins)]:
-            for uid in tuple(self._sleeping[plugins]):
+        for plugins in [plugins for plugins in self._unschedulable if self._may_help(change, plugins)]:
+            for uid in tuple(self._unschedulable[plugins]):
                 self._retry_after_backoff(uid, self._entries[uid])
 
     def _may_help(self, change: ClusterEvent, plugins: frozenset[str]) -> bool:
-        """Tell whether one of these filters names the event."""
-        return any(change in self._wakes.get(name, ALL_EVENTS) for name in plugins)
+        """Return True if the event could change the result of one of these filters."""
+        return any(change in self._events_by_filter.get(name, ALL_EVENTS) for name in plugins)
 
     def _leave_unschedulable(self, uid: str, entry: _Entry) -> None:
-        """Remove a pod from the unschedulable ones."""
-        others = self._sleeping.get(entry.sleeping)
+        """Remove a pod from the set of unschedulable pods."""
+        others = self._unschedulable.get(entry.rejected_by)
         if others is not None:
             others.discard(uid)
             if not others:
-                del self._sleeping[entry.sleeping]
-        entry.sleeping = frozenset()
+                del self._unschedulable[entry.rejected_by]
+        entry.rejected_by = frozenset()
 
     def _retry_after_backoff(self, uid: str, entry: _Entry) -> None:
-        """Queue a pod after its back-off, so that a busy cluster does not retry the same pod all the time."""
+        """Requeue a pod after a backoff, so that frequent events do not retry it constantly."""
         self._leave_unschedulable(uid, entry)
         self._push_after(uid, entry, self._backoff.next(uid))
 
@@ -171,7 +180,7 @@ class SchedulingQueue:
 
     def _push(self, uid: str) -> None:
         entry = self._entries.get(uid)
-        if entry is None or uid in self._ready or uid in self._working:
+        if entry is None or uid in self._ready or uid in self._in_flight:
             return
         self._leave_unschedulable(uid, entry)
         entry.timer = None

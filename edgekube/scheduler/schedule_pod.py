@@ -1,4 +1,7 @@
-"""Scheduling algorithm: filter the nodes, score them, select the best. Pure."""
+"""Select a node for one pod by filtering the nodes and scoring the feasible ones.
+
+The functions in this module do no I/O.
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -11,7 +14,10 @@ from edgekube.scheduler.plugins import FilterPlugin, Plugins, ScoreNormalization
 from edgekube.scheduler.scores import MAX_NODE_SCORE
 
 MIN_FEASIBLE_NODES = 100
-"""Nodes that are always searched; in larger clusters a share must be feasible (percentageOfNodesToScore)."""
+"""The minimum number of feasible nodes to look for.
+
+Large clusters use a percentage (percentageOfNodesToScore).
+"""
 PREEMPTION_NOT_HELPFUL = "Preemption is not helpful for scheduling"
 NO_VICTIMS_FOUND = "No preemption victims found for incoming pod"
 
@@ -26,14 +32,14 @@ class ScheduleResult:
 
 @dataclass(frozen=True, slots=True)
 class Unschedulable:
-    """No node is feasible; `plugins` are the filters that rejected nodes."""
+    """The result when no node is feasible. `plugins` names the filters that rejected nodes."""
 
     message: str
     plugins: frozenset[str]
     candidates: tuple[NodeInfo, ...] = ()
     """Nodes on which preemption might help."""
     preemption: str = ""
-    """Why preemption does not help, for the message."""
+    """The part of the message that explains why preemption does not help."""
 
     def __str__(self) -> str:
         return f"{self.message} preemption: {self.preemption}" if self.preemption else self.message
@@ -48,12 +54,23 @@ def schedule_pod(
     plugins: Plugins,
     *,
     start: int = 0,
-    memory: EquivalenceCache | None = None,
+    cache: EquivalenceCache | None = None,
 ) -> ScheduleResult | Unschedulable:
-    """Select a node; the search starts at node number `start`, so that all nodes are used evenly."""
+    """Select the best node for a pod.
+
+    Args:
+        pod: The pod to schedule.
+        snapshot: The current cluster state.
+        plugins: The plugins of the pod's scheduler profile.
+        start: The index of the first node to examine. Rotating it spreads pods over all nodes.
+        cache: Plugin results from earlier pods, or None to evaluate every node again.
+
+    Returns:
+        The selected node, or the reasons why no node is feasible.
+    """
     if not snapshot.nodes:
         return Unschedulable("no nodes available to schedule pods", frozenset({"NodeName"}))
-    evaluator = (memory or EquivalenceCache()).evaluator_for(pod, snapshot, plugins)
+    evaluator = (cache or EquivalenceCache()).evaluator_for(pod, snapshot, plugins)
     rest = run_pre_filters(pod, snapshot, evaluator.uncached)
     if isinstance(rest, Unschedulable):
         return rest
@@ -63,17 +80,17 @@ def schedule_pod(
         return ScheduleResult(nominated_node.name, 0)
     found = _find_feasible_nodes(pod, snapshot, checks, evaluator, rest=rest, start=start)
     if not found.feasible:
-        return _unschedulable(pod, len(snapshot.nodes), found.refused)
+        return _unschedulable(pod, len(snapshot.nodes), found.rejected)
     return ScheduleResult(_select_host(pod, snapshot, found, evaluator).name, found.evaluated_nodes)
 
 
 @dataclass(slots=True)
 class _FeasibleNodes:
-    """Feasible nodes with their evaluations, and the rejected ones."""
+    """The feasible nodes with their evaluations, and the rejected nodes with the reasons."""
 
     feasible: list[NodeInfo] = field(default_factory=list)
-    findings: list[Evaluation] = field(default_factory=list)
-    refused: list[tuple[NodeInfo, FilterPlugin, Sequence[str]]] = field(default_factory=list)
+    evaluations: list[Evaluation] = field(default_factory=list)
+    rejected: list[tuple[NodeInfo, FilterPlugin, Sequence[str]]] = field(default_factory=list)
     evaluated_nodes: int = 0
 
 
@@ -86,75 +103,94 @@ def _find_feasible_nodes(
     rest: NodeFilters,
     start: int,
 ) -> _FeasibleNodes:
-    """Evaluate nodes until enough are feasible; `rest` are the filters that are not cached."""
+    """Evaluate nodes until enough are feasible. `rest` holds the uncached filters."""
     found = _FeasibleNodes()
     nodes = snapshot.nodes
     total = len(snapshot.nodes)
     feasible = found.feasible
-    enough = _num_feasible_nodes_to_find(total, pod)
+    target_count = _num_feasible_nodes_to_find(total, pod)
     nominated = snapshot.nominated
     known = evaluator.evaluations
     for number in range(start, start + total):
         node = nodes[number % total]
-        finding = known.get(node)
-        if finding is None or finding[0] != node.version:
-            finding = evaluator.evaluate(node)
-        against = finding[1]
-        if against is None:
-            against = (_run_filters(node, rest) if rest else None) or (
+        evaluation = known.get(node)
+        if evaluation is None or evaluation[0] != node.version:
+            evaluation = evaluator.evaluate(node)
+        rejection = evaluation[1]
+        if rejection is None:
+            rejection = (_run_filters(node, rest) if rest else None) or (
                 _run_filters_with_nominated_pods(pod, node, checks, snapshot) if nominated else None
             )
-        if against is not None:
-            found.refused.append((node, *against))
+        if rejection is not None:
+            found.rejected.append((node, *rejection))
             continue
         feasible.append(node)
-        found.findings.append(finding)
-        if len(feasible) >= enough:
+        found.evaluations.append(evaluation)
+        if len(feasible) >= target_count:
             break
     found.evaluated_nodes = number - start + 1
     return found
 
 
 def run_pre_filters(pod: PodInfo, snapshot: Snapshot, plugins: Plugins) -> NodeFilters | Unschedulable:
-    """Return the filters to run on each node, or Unschedulable if no node can be feasible."""
+    """Run the PreFilter of each filter plugin for a pod.
+
+    Args:
+        pod: The pod to schedule.
+        snapshot: The current cluster state.
+        plugins: The plugins to run.
+
+    Returns:
+        The filters to run on each node, or Unschedulable if no node can be feasible.
+    """
     checks: list[tuple[FilterPlugin, NodeFilter]] = []
-    for row in plugins.filters:
-        made = row.make(pod, snapshot)
-        if isinstance(made, PreFilterRejected):
+    for plugin in plugins.filters:
+        node_filter = plugin.make(pod, snapshot)
+        if isinstance(node_filter, PreFilterRejected):
             head = f"0/{len(snapshot.nodes)} nodes are available"
             final = f"{head}: {len(snapshot.nodes)} {PREEMPTION_NOT_HELPFUL}."
-            return Unschedulable(f"{head}: {made.reason}.", frozenset({row.name}), preemption=final)
-        if made is not None:
-            checks.append((row, made))
+            return Unschedulable(f"{head}: {node_filter.reason}.", frozenset({plugin.name}), preemption=final)
+        if node_filter is not None:
+            checks.append((plugin, node_filter))
     return checks
 
 
 def run_filters(
     pod: PodInfo, node: NodeInfo, checks: NodeFilters, snapshot: Snapshot
 ) -> tuple[FilterPlugin, Sequence[str]] | None:
-    """Return the first filter that rejects the node and its reasons; None when the pod fits."""
+    """Check whether a pod fits on a node, both with and without the pods nominated to it.
+
+    Args:
+        pod: The pod to schedule.
+        node: The node to check.
+        checks: The filters from `run_pre_filters`.
+        snapshot: The cluster state, which provides the nominated pods.
+
+    Returns:
+        The first filter that rejects the node and its reasons, or None if the pod fits.
+    """
     return _run_filters_with_nominated_pods(pod, node, checks, snapshot) or _run_filters(node, checks)
 
 
 def _run_filters_with_nominated_pods(
     pod: PodInfo, node: NodeInfo, checks: NodeFilters, snapshot: Snapshot
 ) -> tuple[FilterPlugin, Sequence[str]] | None:
-    """Return the rejection of a node as it will be once the pods nominated to it are there."""
-    # Resources freed by preemption stay reserved for the pods that preempted, though they are not bound yet.
-    coming = _nominated_pods(pod, node, snapshot) if snapshot.nominated else None
-    return _run_filters(node.with_changes(added=coming), checks) if coming else None
+    """Run the filters as if the pods nominated to the node were already running on it."""
+    # Resources freed by preemption stay reserved for the preempting pods until they are bound.
+    nominated_pods = _nominated_pods(pod, node, snapshot) if snapshot.nominated else None
+    return _run_filters(node.with_changes(added=nominated_pods), checks) if nominated_pods else None
 
 
 def _run_filters(node: NodeInfo, checks: NodeFilters) -> tuple[FilterPlugin, Sequence[str]] | None:
-    for row, check in checks:
-        if why := check(node):
-            return row, why
+    for plugin, check in checks:
+        if reasons := check(node):
+            return plugin, reasons
     return None
 
 
 def _nominated_pods(pod: PodInfo, node: NodeInfo, snapshot: Snapshot) -> list[PodInfo]:
-    coming = snapshot.nominated.get(node.name, ())
-    return [other for other in coming if other.uid != pod.uid and other.priority >= pod.priority]
+    nominated_pods = snapshot.nominated.get(node.name, ())
+    return [other for other in nominated_pods if other.uid != pod.uid and other.priority >= pod.priority]
 
 
 def _nominated_node(pod: PodInfo, snapshot: Snapshot, checks: NodeFilters) -> NodeInfo | None:
@@ -170,19 +206,23 @@ def _unschedulable(
     pod: PodInfo, total: int, refused: Sequence[tuple[NodeInfo, FilterPlugin, Sequence[str]]]
 ) -> Unschedulable:
     head = f"0/{total} nodes are available"
-    reasons = Counter(reason for _, _, why in refused for reason in why)
+    reasons = Counter(reason for _, _, node_reasons in refused for reason in node_reasons)
     text = f"{head}: {_join_reasons(reasons)}."
-    blamed = frozenset(row.name for _, row, _ in refused)
+    rejecting_plugins = frozenset(plugin.name for _, plugin, _ in refused)
     if pod.pod.spec.preemption_policy == "Never":
-        return Unschedulable(text, blamed, preemption="not eligible due to preemptionPolicy=Never.")
-    candidates = tuple(node for node, row, why in refused if not _is_unresolvable(row, why))
-    hopes = {PREEMPTION_NOT_HELPFUL: total - len(candidates), NO_VICTIMS_FOUND: len(candidates)}
-    preemption = Counter({words: count for words, count in hopes.items() if count})
-    return Unschedulable(text, blamed, candidates, f"{head}: {_join_reasons(preemption)}.")
+        return Unschedulable(
+            text, rejecting_plugins, preemption="not eligible due to preemptionPolicy=Never."
+        )
+    candidates = tuple(
+        node for node, plugin, node_reasons in refused if not _is_unresolvable(plugin, node_reasons)
+    )
+    outcomes = {PREEMPTION_NOT_HELPFUL: total - len(candidates), NO_VICTIMS_FOUND: len(candidates)}
+    preemption = Counter({reason_text: count for reason_text, count in outcomes.items() if count})
+    return Unschedulable(text, rejecting_plugins, candidates, f"{head}: {_join_reasons(preemption)}.")
 
 
-def _is_unresolvable(row: FilterPlugin, why: Sequence[str]) -> bool:
-    return row.unresolvable or any(isinstance(reason, UnschedulableAndUnresolvable) for reason in why)
+def _is_unresolvable(plugin: FilterPlugin, reasons: Sequence[str]) -> bool:
+    return plugin.unresolvable or any(isinstance(reason, UnschedulableAndUnresolvable) for reason in reasons)
 
 
 def _select_host(
@@ -191,30 +231,30 @@ def _select_host(
     nodes = found.feasible
     if len(nodes) == 1:
         return nodes[0]
-    totals = [finding[2] for finding in found.findings]
-    for number, row in enumerate(evaluator.relative):
-        _add_scores(totals, [finding[3][number] for finding in found.findings], row)
-    for row in evaluator.uncached.scores:
-        measure = row.make(pod, snapshot)
+    totals = [evaluation[2] for evaluation in found.evaluations]
+    for number, plugin in enumerate(evaluator.relative):
+        _add_scores(totals, [evaluation[3][number] for evaluation in found.evaluations], plugin)
+    for plugin in evaluator.uncached.scores:
+        measure = plugin.make(pod, snapshot)
         if measure is not None:
-            _add_scores(totals, [measure(node) for node in nodes], row)
+            _add_scores(totals, [measure(node) for node in nodes], plugin)
     most = max(totals)
     best = (node for node, points in zip(nodes, totals, strict=True) if points == most)
     return max(best, key=lambda node: (-len(node.pods), node.name))
 
 
-def _add_scores(totals: list[float], measures: Sequence[float], row: ScorePlugin) -> None:
-    """Normalise one plug-in's scores and add them to the totals."""
+def _add_scores(totals: list[float], measures: Sequence[float], plugin: ScorePlugin) -> None:
+    """Normalize one plugin's scores and add them to the totals."""
     low = min(measures)
     high = max(measures)
-    if row.normalise is ScoreNormalization.NONE:
+    if plugin.normalization is ScoreNormalization.NONE:
         low = 0.0
-        scale = row.weight
+        scale = plugin.weight
     elif low == high:
         return
     else:
-        scale = row.weight * MAX_NODE_SCORE / (high - low)
-        if row.normalise is ScoreNormalization.LOW:
+        scale = plugin.weight * MAX_NODE_SCORE / (high - low)
+        if plugin.normalization is ScoreNormalization.LOW:
             low = high
             scale = -scale
     for number, measure in enumerate(measures):
@@ -222,7 +262,10 @@ def _add_scores(totals: list[float], measures: Sequence[float], row: ScorePlugin
 
 
 def _num_feasible_nodes_to_find(total: int, pod: PodInfo) -> int:
-    """As kube-scheduler does; for a pod without preferences the best of the least number is as good."""
+    """Return how many feasible nodes to find before scoring, using kube-scheduler's formula.
+
+    A pod without affinity or spread constraints needs only the minimum number.
+    """
     if total <= MIN_FEASIBLE_NODES or not (pod.pod.spec.affinity or pod.pod.spec.topology_spread_constraints):
         return min(total, MIN_FEASIBLE_NODES)
     return max(MIN_FEASIBLE_NODES, total * max(50 - total // 125, 5) // 100)

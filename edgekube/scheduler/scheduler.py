@@ -1,4 +1,7 @@
-"""Scheduler: takes pods from the queue, selects a node and binds them; several bindings run at once."""
+"""Run the scheduling loop, which takes pods from the queue and binds them to nodes.
+
+Several bindings can be in progress at the same time.
+"""
 
 import asyncio
 import logging
@@ -26,6 +29,7 @@ from edgekube.scheduler.event_handlers import EventHandlers
 from edgekube.scheduler.node_info import NodeInfo, PodInfo
 from edgekube.scheduler.plugins import Plugins, installed_plugins
 from edgekube.scheduler.preemptor import Preemptor
+from edgekube.scheduler.profiles import DEFAULT_SCHEDULER
 from edgekube.scheduler.queue import SchedulingQueue
 from edgekube.scheduler.schedule_pod import ScheduleResult, Unschedulable, schedule_pod
 from edgekube.scheduler.volume_binder import VolumeBinder, VolumeBindingError
@@ -33,16 +37,15 @@ from edgekube.scheduler.volume_filters import VolumeBindings, bindings_for_node
 
 log = logging.getLogger(__name__)
 
-DEFAULT_SCHEDULER = "default-scheduler"
 MAX_BINDINGS = 64
-"""Concurrent bindings: those that wait for storage share one commit."""
+"""The maximum number of concurrent bindings. Concurrent writes to the store share one commit."""
 
 
 class Scheduler:
-    """
-    Binds pods whose `schedulerName` is one of `profiles`. Run `run` while `informers` run.
+    """Binds pods to nodes. The informers must be running while `run` runs.
 
-    `profiles` are the plug-ins by scheduler name; without any, the installed ones as default-scheduler.
+    `profiles` maps each `schedulerName` to its plugins, and pods with other scheduler names are ignored. By
+    default there is one profile, default-scheduler, with all installed plugins.
     """
 
     name = "scheduler"
@@ -64,12 +67,12 @@ class Scheduler:
         self._events = {name: self._sink.recorder(name) for name in self._profiles}
         self._slots = asyncio.Semaphore(MAX_BINDINGS)
         self._successes = FloodGate(10, 400)
-        """Limits the event Scheduled, which in a large rollout would displace all others."""
+        """Rate limit for Scheduled events, which would displace all other events in a large rollout."""
         self._start = 0
         self._budget = TimeBudget()
-        self._memory = EquivalenceCache()
-        self._follower = EventHandlers(informers, self.cache, self.queue, self._ours)
-        self._binder = VolumeBinder(client, self.cache, self.queue, self._follower.storage_changed)
+        self._equivalence_cache = EquivalenceCache()
+        self._event_handlers = EventHandlers(informers, self.cache, self.queue, self._should_schedule)
+        self._binder = VolumeBinder(client, self.cache, self.queue, self._event_handlers.storage_changed)
         self._claims = ClaimBinder(client, informers, state=self.cache.devices, queue=self.queue)
         self._preemptors = {
             name: Preemptor(client, informers, self.cache, clock=clock, events=events)
@@ -77,8 +80,8 @@ class Scheduler:
         }
 
     async def run(self) -> None:
-        """Schedule pods until cancelled."""
-        await self._follower.start()
+        """Schedule pods until the task is canceled."""
+        await self._event_handlers.start()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._sink.run(), name="scheduler-events")
             while True:
@@ -88,38 +91,40 @@ class Scheduler:
 
     def _decide(self, pod: PodInfo) -> ScheduleResult | Unschedulable:
         plugins = self._profiles[_profile(pod)]
-        return schedule_pod(pod, self.cache.snapshot(), plugins, start=self._start, memory=self._memory)
+        return schedule_pod(
+            pod, self.cache.snapshot(), plugins, start=self._start, cache=self._equivalence_cache
+        )
 
     async def _schedule(self, pod: PodInfo, group: asyncio.TaskGroup) -> None:
         try:
             await self._budget.checkpoint()
             if claims := pod_resource_claims(pod.pod):
                 await precompile_selectors(filter(None, map(self.cache.devices.claims.get, claims.values())))
-            found = self._decide(pod)
-            if isinstance(found, Unschedulable):
-                await self._handle_unschedulable(pod, found)
+            result = self._decide(pod)
+            if isinstance(result, Unschedulable):
+                await self._handle_unschedulable(pod, result)
                 return
-            self._start = (self._start + found.evaluated_nodes) % max(len(self.cache), 1)
-            node = self.cache.node(found.node)
-            wanted = (
+            self._start = (self._start + result.evaluated_nodes) % max(len(self.cache), 1)
+            node = self.cache.node(result.node)
+            volume_bindings = (
                 bindings_for_node(pod, node, self.cache.storage)
                 if node and pod.pod.spec.volumes
                 else VolumeBindings()
             )
-            self.cache.assume(pod, found.node)
+            self.cache.assume(pod, result.node)
             if claims and node and not await self._reserve_claims(pod, node):
                 return
-            if wanted or (claims and self._claims.has_binding_conditions(pod)):
-                # Making a volume or attaching a device may take minutes, which must not hold up the others.
-                group.create_task(self._pre_bind(pod, found, wanted), name=f"pre-bind-{pod.key}")
+            if volume_bindings or (claims and self._claims.has_binding_conditions(pod)):
+                # Provisioning a volume or attaching a device may take minutes and must not block other pods.
+                group.create_task(self._pre_bind(pod, result, volume_bindings), name=f"pre-bind-{pod.key}")
             else:
-                await self._bind(pod, found)
+                await self._bind(pod, result)
         except (StatusError, Unreachable) as error:
             log.warning("%s: %s", pod.key, error)
         except Exception:
-            # The loop's one catch-all: a pod that breaks a plug-in must not stop the others.
+            # Catch everything here, so that a pod that crashes a plugin does not stop the scheduler.
             log.exception("%s", pod.key)
-            self._failed(pod)
+            self._handle_failure(pod)
         finally:
             self._slots.release()
 
@@ -127,50 +132,52 @@ class Scheduler:
         try:
             await self._claims.reserve(pod, node)
         except (AllocationError, StatusError, Unreachable) as error:
-            self._failed(pod)
+            self._handle_failure(pod)
             self._events[_profile(pod)].warning(pod.pod, "FailedScheduling", f"allocating devices: {error}")
             return False
         return True
 
-    async def _pre_bind(self, pod: PodInfo, found: ScheduleResult, wanted: VolumeBindings | None) -> None:
+    async def _pre_bind(
+        self, pod: PodInfo, result: ScheduleResult, volume_bindings: VolumeBindings | None
+    ) -> None:
         try:
-            if wanted:
-                await self._binder.bind(pod, wanted, found.node)
+            if volume_bindings:
+                await self._binder.bind(pod, volume_bindings, result.node)
             await self._claims.wait_until_ready(pod)
-            await self._bind(pod, found)
+            await self._bind(pod, result)
         except (VolumeBindingError, AllocationError, StatusError, Unreachable) as error:
-            self._failed(pod)
+            self._handle_failure(pod)
             self._events[_profile(pod)].warning(pod.pod, "FailedScheduling", str(error))
 
-    async def _bind(self, pod: PodInfo, found: ScheduleResult) -> None:
+    async def _bind(self, pod: PodInfo, result: ScheduleResult) -> None:
         binding = core_v1.Binding(
             metadata=meta_v1.ObjectMeta(name=pod.key.name, namespace=pod.key.namespace, uid=pod.uid),
-            target=core_v1.ObjectReference(kind="Node", name=found.node),
+            target=core_v1.ObjectReference(kind="Node", name=result.node),
         )
         events = self._events[_profile(pod)]
         try:
             await self._client.post(core.PODS, pod.key, "binding", binding)
         except (NotFound, Conflict):
-            # Gone, or bound by somebody else: the watch will say which.
-            self._failed(pod)
+            # The pod was deleted or bound by another client. The watch will report which.
+            self._handle_failure(pod)
         except (StatusError, Unreachable) as error:
-            self._failed(pod)
+            self._handle_failure(pod)
             events.warning(pod.pod, "FailedScheduling", f"binding rejected: {error}")
         else:
             self.queue.mark_scheduled(pod.uid)
             if self._successes.take(time.monotonic()):
-                events.normal(pod.pod, "Scheduled", f"Successfully assigned {pod.key} to {found.node}")
+                events.normal(pod.pod, "Scheduled", f"Successfully assigned {pod.key} to {result.node}")
 
-    def _failed(self, pod: PodInfo) -> None:
+    def _handle_failure(self, pod: PodInfo) -> None:
         self.cache.forget(pod.uid)
         self.queue.mark_failed(pod.uid)
 
-    async def _handle_unschedulable(self, pod: PodInfo, why: Unschedulable) -> None:
+    async def _handle_unschedulable(self, pod: PodInfo, failure: Unschedulable) -> None:
         name = _profile(pod)
         preemptor = self._preemptors[name]
-        message, preemption = preemptor.find_preemption(pod, why, self._profiles[name])
-        # First asleep, then the victims go: their going must wake it.
-        self.queue.mark_unschedulable(pod.uid, why.plugins)
+        message, preemption = preemptor.find_preemption(pod, failure, self._profiles[name])
+        # Mark the pod as unschedulable before evicting victims, so that their deletion triggers a retry.
+        self.queue.mark_unschedulable(pod.uid, failure.plugins)
         await self._claims.release(pod)
         if preemption is not None:
             await preemptor.preempt(pod, preemption)
@@ -187,7 +194,7 @@ class Scheduler:
             since = format_time(self._clock())
             if known is not None and known.status == "False":
                 since = known.last_transition_time
-            told = {
+            condition = {
                 "type": "PodScheduled",
                 "status": "False",
                 "reason": desired[1],
@@ -195,7 +202,7 @@ class Scheduler:
                 "lastTransitionTime": since,
                 "observedGeneration": generation,
             }
-            status |= {"conditions": [told], "observedGeneration": generation}
+            status |= {"conditions": [condition], "observedGeneration": generation}
         if nominated and nominated != pod.pod.status.nominated_node_name:
             status["nominatedNodeName"] = nominated
         if status:
@@ -204,8 +211,12 @@ class Scheduler:
                 core.PODS, pod.key, patch, kind=STRATEGIC_MERGE_PATCH, subresource="status"
             )
 
-    def _ours(self, pod: core_v1.Pod) -> bool:
-        """Tell whether to schedule this pod: our schedulerName, no scheduling gates, its claims made, not terminating."""
+    def _should_schedule(self, pod: core_v1.Pod) -> bool:
+        """Return True if a pod is ready to be scheduled by this scheduler.
+
+        The pod must use one of the profiles, have no scheduling gates, not be terminating, and have all its
+        ResourceClaims generated.
+        """
         return (
             (pod.spec.scheduler_name or DEFAULT_SCHEDULER) in self._profiles
             and not pod.spec.scheduling_gates

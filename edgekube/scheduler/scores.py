@@ -1,8 +1,7 @@
-"""
-Score plug-ins: which feasible node is best.
+"""Define the score plugins that rank the feasible nodes for a pod.
 
-A PreScore is a function of pod and snapshot. It returns a function that scores a node, or None when the pod
-does not use the feature. Scores are 0…100, or are normalised over the nodes afterwards.
+A PreScore takes a pod and a snapshot. It returns a function that scores a node, or None if the pod does not
+use the feature. Scores either range from 0 to 100 or are normalized across the nodes afterward.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,9 +15,10 @@ NodeScore = Callable[[NodeInfo], float]
 PreScore = Callable[[PodInfo, Snapshot], NodeScore | None]
 MAX_NODE_SCORE = 100.0
 _MIB = 1024**2
-_SMALL = 23 * _MIB
-_LARGE = 1000 * _MIB
-"""Bytes of images below and above which more makes no difference (kube-scheduler's figures)."""
+_MIN_IMAGE_BYTES = 23 * _MIB
+"""Images smaller than this in total do not raise a node's score, as in kube-scheduler."""
+_MAX_IMAGE_BYTES = 1000 * _MIB
+"""The image size per container at which a node gets the maximum score, as in kube-scheduler."""
 
 CONDITION_PENALTIES: Mapping[str, float] = MappingProxyType(
     {
@@ -34,7 +34,7 @@ CONDITION_PENALTIES: Mapping[str, float] = MappingProxyType(
         "WeakWifi": 20.0,
     }
 )
-"""Points that a true node condition takes off the score."""
+"""The points that are subtracted from a node's score for each condition that is true."""
 
 
 def least_allocated(pod: PodInfo, _: Snapshot) -> NodeScore:
@@ -43,21 +43,21 @@ def least_allocated(pod: PodInfo, _: Snapshot) -> NodeScore:
 
     def measure(node: NodeInfo) -> float:
         return (
-            _left(node, "cpu", node.score_requests[0] + cpu)
-            + _left(node, "memory", node.score_requests[1] + memory)
+            _free_percent(node, "cpu", node.score_requests[0] + cpu)
+            + _free_percent(node, "memory", node.score_requests[1] + memory)
         ) / 2
 
     return measure
 
 
 def balanced_allocation(pod: PodInfo, _: Snapshot) -> NodeScore:
-    """Prefer nodes with similar shares of CPU and memory in use."""
+    """Prefer nodes whose CPU and memory would be used in similar proportions."""
     cpu, memory = pod.score_requests
 
     def measure(node: NodeInfo) -> float:
         used = (
-            MAX_NODE_SCORE - _left(node, "cpu", node.score_requests[0] + cpu),
-            MAX_NODE_SCORE - _left(node, "memory", node.score_requests[1] + memory),
+            MAX_NODE_SCORE - _free_percent(node, "cpu", node.score_requests[0] + cpu),
+            MAX_NODE_SCORE - _free_percent(node, "memory", node.score_requests[1] + memory),
         )
         return MAX_NODE_SCORE - abs(used[0] - used[1]) / 2
 
@@ -65,7 +65,7 @@ def balanced_allocation(pod: PodInfo, _: Snapshot) -> NodeScore:
 
 
 def taint_toleration(pod: PodInfo, _: Snapshot) -> NodeScore:
-    """Count PreferNoSchedule taints the pod does not tolerate."""
+    """Score a node by its number of untolerated PreferNoSchedule taints. Lower is better."""
     tolerations = pod.pod.spec.tolerations
 
     def measure(node: NodeInfo) -> float:
@@ -78,7 +78,7 @@ def taint_toleration(pod: PodInfo, _: Snapshot) -> NodeScore:
 
 
 def node_affinity(pod: PodInfo, _: Snapshot) -> NodeScore | None:
-    """Add up the weights of the preferred node affinity terms that hold."""
+    """Score a node by summing the weights of the preferred node affinity terms it matches."""
     affinity = pod.pod.spec.affinity.node_affinity if pod.pod.spec.affinity else None
     terms = affinity.preferred_during_scheduling_ignored_during_execution if affinity else ()
     if not terms:
@@ -89,14 +89,17 @@ def node_affinity(pod: PodInfo, _: Snapshot) -> NodeScore | None:
 
 
 def image_locality(pod: PodInfo, snapshot: Snapshot) -> NodeScore | None:
-    """Prefer nodes that already have the pod's images: pulls over slow links take the longest part of a start."""
-    names = [_full(container.image) for container in pod.pod.spec.containers]
+    """Prefer nodes that already have the pod's images.
+
+    On a slow connection, pulling images is the longest part of starting a pod.
+    """
+    names = [_with_default_tag(container.image) for container in pod.pod.spec.containers]
     total = max(len(snapshot.nodes), 1)
     spread = {name: count / total for name in names if (count := snapshot.images.get(name))}
     if not spread:
         return None
-    floor = _SMALL
-    ceiling = _LARGE * max(len(names), 1)
+    floor = _MIN_IMAGE_BYTES
+    ceiling = _MAX_IMAGE_BYTES * max(len(names), 1)
 
     def measure(node: NodeInfo) -> float:
         size = sum(node.images.get(name, 0) * share for name, share in spread.items())
@@ -106,22 +109,22 @@ def image_locality(pod: PodInfo, snapshot: Snapshot) -> NodeScore | None:
 
 
 def board_health(_pod: PodInfo, _: Snapshot) -> NodeScore:
-    """Prefer boards without thermal, voltage or pressure conditions."""
+    """Prefer nodes without temperature, voltage, disk, Wi-Fi or pressure conditions."""
 
     def measure(node: NodeInfo) -> float:
-        bad = sum(
+        penalty = sum(
             CONDITION_PENALTIES.get(c.type, 0.0) for c in node.node.status.conditions if c.status == "True"
         )
-        return max(0.0, MAX_NODE_SCORE - bad)
+        return max(0.0, MAX_NODE_SCORE - penalty)
 
     return measure
 
 
-def _left(node: NodeInfo, resource: str, used: int) -> float:
+def _free_percent(node: NodeInfo, resource: str, used: int) -> float:
     capacity = node.allocatable.get(resource, 0)
     return MAX_NODE_SCORE * (capacity - used) / capacity if 0 < used <= capacity else 0.0
 
 
-def _full(image: str) -> str:
-    """Return the image name with the tag that is meant when none is written."""
+def _with_default_tag(image: str) -> str:
+    """Return the image name with `:latest` added if it has no tag or digest."""
     return image if "@" in image or ":" in image.rsplit("/", 1)[-1] else f"{image}:latest"

@@ -1,4 +1,7 @@
-"""Binding a pod's volumes before the pod itself (the PreBind part of VolumeBinding in kube-scheduler)."""
+"""Bind a pod's volumes before the pod is bound to its node.
+
+This is the PreBind step of kube-scheduler's VolumeBinding plugin.
+"""
 
 import asyncio
 
@@ -18,15 +21,15 @@ from edgekube.scheduler.queue import SchedulingQueue
 from edgekube.scheduler.volume_filters import VolumeBindings, are_claims_bound
 
 BIND_TIMEOUT_SECONDS = 600.0
-"""Time for provisioning a volume (kube-scheduler's bindTimeoutSeconds)."""
+"""The time allowed for provisioning a volume (kube-scheduler's bindTimeoutSeconds)."""
 
 
 class VolumeBindingError(EdgekubeError):
-    """The claims were not bound; the message is for an Event."""
+    """The pod's claims could not be bound. The message is reported in an Event."""
 
 
 class VolumeBinder:
-    """Writes volume bindings, then waits until the PersistentVolume controller has completed them."""
+    """Writes volume bindings and waits for the PersistentVolume controller to complete them."""
 
     def __init__(
         self, client: Client, cache: SchedulerCache, queue: SchedulingQueue, storage_changed: asyncio.Event
@@ -36,43 +39,55 @@ class VolumeBinder:
         self._queue = queue
         self._storage_changed = storage_changed
 
-    async def bind(self, pod: PodInfo, wanted: VolumeBindings, node: str) -> None:
-        """Bind the claims and return when all are bound; raises VolumeBindingError."""
+    async def bind(self, pod: PodInfo, bindings: VolumeBindings, node: str) -> None:
+        """Bind or provision a pod's volumes, and wait until all its claims are bound.
+
+        Args:
+            pod: The pod that was assigned to the node.
+            bindings: The volumes to reserve and the claims to provision.
+            node: The name of the selected node.
+
+        Raises:
+            VolumeBindingError: Binding failed or timed out, or the pod was deleted.
+        """
         try:
-            for volume, claim in wanted.volumes:
+            for volume, claim in bindings.volumes:
                 await self._reserve(volume, claim)
-            for claim in wanted.provision:
+            for claim in bindings.provision:
                 await self._select(claim, node)
         except (Conflict, NotFound) as error:
             raise VolumeBindingError(f"binding volumes: {error}") from error
         try:
             async with asyncio.timeout(BIND_TIMEOUT_SECONDS):
                 while not are_claims_bound(pod, self._cache.storage):
-                    self._check(pod, node, wanted)
+                    self._check(pod, node, bindings)
                     self._storage_changed.clear()
                     await self._storage_changed.wait()
         except TimeoutError as error:
             raise VolumeBindingError("binding volumes: timed out waiting for the condition") from error
 
-    def _check(self, pod: PodInfo, node: str, wanted: VolumeBindings) -> None:
+    def _check(self, pod: PodInfo, node: str, bindings: VolumeBindings) -> None:
         if pod.uid not in self._queue:
             raise VolumeBindingError("binding volumes: the pod is gone")
-        for claim in wanted.provision:
-            now = self._cache.claims.get(key_of(claim))
-            if now is None:
+        for claim in bindings.provision:
+            current = self._cache.claims.get(key_of(claim))
+            if current is None:
                 raise VolumeBindingError(
                     f'binding volumes: persistentvolumeclaim "{claim.metadata.name}" is gone'
                 )
-            if not rules.is_fully_bound(now) and now.metadata.annotations.get(rules.SELECTED_NODE) != node:
+            if (
+                not rules.is_fully_bound(current)
+                and current.metadata.annotations.get(rules.SELECTED_NODE) != node
+            ):
                 raise VolumeBindingError("binding volumes: provisioning failed for the selected node")
 
     async def _reserve(self, volume: core_v1.PersistentVolume, claim: core_v1.PersistentVolumeClaim) -> None:
         if rules.is_bound_to_claim(volume, claim):
             return
-        marks = {**volume.metadata.annotations, rules.BOUND_BY_CONTROLLER: "yes"}
+        annotations = {**volume.metadata.annotations, rules.BOUND_BY_CONTROLLER: "yes"}
         reserved = msgspec.structs.replace(
             volume,
-            metadata=msgspec.structs.replace(volume.metadata, annotations=marks),
+            metadata=msgspec.structs.replace(volume.metadata, annotations=annotations),
             spec=msgspec.structs.replace(volume.spec, claim_ref=rules.claim_reference(claim)),
         )
         self._cache.volumes[volume.metadata.name] = await self._client.update(

@@ -1,4 +1,4 @@
-"""Filter plug-ins for volumes, and the bindings that a pod's claims need on a node."""
+"""Define the volume filter plugins, and find volumes for a pod's unbound claims."""
 
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -12,7 +12,7 @@ from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot, Storage
 
 UNBOUND = "pod has unbound immediate PersistentVolumeClaims"
 NODE_CONFLICT = ("node(s) didn't match PersistentVolume's node affinity",)
-NOTHING = ("node(s) didn't find available persistent volumes to bind",)
+NO_MATCHING_VOLUME = ("node(s) didn't find available persistent volumes to bind",)
 MISSING = ("node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)",)
 EXCLUSIVE = "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode"
 ZONE = ("node(s) had no available volume zone",)
@@ -27,7 +27,7 @@ Claims = tuple[rules.Claim, ...]
 
 @dataclass(frozen=True, slots=True)
 class VolumeBindings:
-    """What to bind before a pod is bound to its node: volumes to claims, and claims to provision."""
+    """The volumes to bind and the claims to provision before a pod is bound to its node."""
 
     volumes: tuple[tuple[rules.Volume, rules.Claim], ...] = ()
     provision: Claims = ()
@@ -59,16 +59,29 @@ def volume_binding(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | PreFilterRe
                 return MISSING
             if not rules.is_usable_on_node(volume, node.name, node.labels):
                 return NODE_CONFLICT
-        return FITS if not waiting or find_volume_bindings(waiting, node, storage) is not None else NOTHING
+        return (
+            FITS
+            if not waiting or find_volume_bindings(waiting, node, storage) is not None
+            else NO_MATCHING_VOLUME
+        )
 
     return check
 
 
 def find_volume_bindings(waiting: Claims, node: NodeInfo, storage: Storage) -> VolumeBindings | None:
-    """Return how to bind the claims for `node`; None when that is impossible."""
+    """Find an existing volume or a provisioner for each unbound claim.
+
+    Args:
+        waiting: The unbound claims, which are waiting for their first consumer.
+        node: The node on which the volumes must be usable.
+        storage: The cached volumes and storage classes.
+
+    Returns:
+        The bindings, or None if some claim cannot be satisfied on this node.
+    """
     matched: list[tuple[rules.Volume, rules.Claim]] = []
     provision: list[rules.Claim] = []
-    # Smallest claims first, so that none takes a volume that is larger than it needs.
+    # Match the smallest claims first, so that no claim takes a larger volume than it needs.
     for claim in sorted(waiting, key=rules.requested_bytes):
         chosen = claim.metadata.annotations.get(rules.SELECTED_NODE)
         if chosen and chosen != node.name:
@@ -89,7 +102,16 @@ def find_volume_bindings(waiting: Claims, node: NodeInfo, storage: Storage) -> V
 
 
 def bindings_for_node(pod: PodInfo, node: NodeInfo, storage: Storage) -> VolumeBindings | None:
-    """Return what to bind before `pod` runs on `node`; None when that is impossible."""
+    """Find the volume bindings that a pod needs in order to run on a node.
+
+    Args:
+        pod: The pod whose unbound claims are matched.
+        node: The node on which the volumes must be usable.
+        storage: The cached claims, volumes and storage classes.
+
+    Returns:
+        The bindings, or None if some claim cannot be satisfied on this node.
+    """
     found = _claims(pod, storage)
     if isinstance(found, PreFilterRejected):
         return None
@@ -99,13 +121,16 @@ def bindings_for_node(pod: PodInfo, node: NodeInfo, storage: Storage) -> VolumeB
 
 
 def are_claims_bound(pod: PodInfo, storage: Storage) -> bool:
-    """Tell whether all claims of a pod are bound."""
+    """Return True if all PersistentVolumeClaims of a pod are bound."""
     found = _claims(pod, storage)
     return not isinstance(found, PreFilterRejected) and all(map(rules.is_fully_bound, found))
 
 
 def volume_restrictions(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
-    """Reject nodes where another pod uses a ReadWriteOncePod claim of this pod (VolumeRestrictions)."""
+    """Reject nodes where another pod uses one of this pod's ReadWriteOncePod claims.
+
+    This is kube-scheduler's VolumeRestrictions plugin.
+    """
     storage = snapshot.storage
     keys = {
         key
@@ -131,7 +156,7 @@ def volume_zone(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
         return None
 
     def check(node: NodeInfo) -> Sequence[str]:
-        # A board without any zone label belongs to no zone, and so is never in the wrong one.
+        # A node without any zone label is accepted for volumes in every zone.
         if not any(key in node.labels for key in ZONES):
             return FITS
         return FITS if all(node.labels.get(key) in values for key, values in required) else ZONE
@@ -145,16 +170,20 @@ def _claims(pod: PodInfo, storage: Storage) -> Claims | PreFilterRejected:
         claim = storage.claims.get(key)
         if claim is None:
             if ephemeral:
-                why = f'waiting for ephemeral volume controller to create the persistentvolumeclaim "{key.name}"'
-                return PreFilterRejected(why)
+                reason = (
+                    "waiting for ephemeral volume controller to create the persistentvolumeclaim "
+                    f'"{key.name}"'
+                )
+                return PreFilterRejected(reason)
             return PreFilterRejected(f'persistentvolumeclaim "{key.name}" not found')
         if claim.metadata.deletion_timestamp:
             return PreFilterRejected(f'persistentvolumeclaim "{key.name}" is being deleted')
         if claim.status is not None and claim.status.phase == "Lost":
             return PreFilterRejected(
-                f'persistentvolumeclaim "{key.name}" bound to non-existent persistentvolume "{claim.spec.volume_name}"'
+                f'persistentvolumeclaim "{key.name}" bound to non-existent '
+                f'persistentvolume "{claim.spec.volume_name}"'
             )
-        if ephemeral and not rules.is_made_for(claim, pod.pod):
+        if ephemeral and not rules.is_owned_by_pod(claim, pod.pod):
             return PreFilterRejected(f"PVC {key} was not created for pod {pod.key} (pod is not owner)")
         found.append(claim)
     return tuple(found)

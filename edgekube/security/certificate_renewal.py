@@ -1,4 +1,4 @@
-"""Renews the server's certificates at half of their lifetime, without a restart."""
+"""Renew the server's certificates when half of their lifetime has passed, without a restart."""
 
 import asyncio
 import logging
@@ -14,15 +14,18 @@ from edgekube.security import credentials
 
 log = logging.getLogger(__name__)
 
-CHECK_SECONDS = 600.0
-"""Seconds between two looks: the clock may have been set right meanwhile."""
+CHECK_INTERVAL_SECONDS = 600.0
+"""The interval between checks. It is short because the clock can be corrected at any time."""
 
 
 class CertificateRenewal:
-    """
-    Renews certificates; `context` is the API server's TLS context, `reload` makes the broker read its files again.
+    """A background service that renews the server's certificates and loads the new ones.
 
-    `options` name the hosts that the certificates are valid for.
+    Args:
+        options: The server options, which determine the host names and addresses in the certificates.
+        paths: The paths of the server's files.
+        context: The TLS context of the API server.
+        reload: A function that makes the MQTT broker read its certificate files again.
     """
 
     name = "renewal"
@@ -34,35 +37,35 @@ class CertificateRenewal:
         self._paths = paths
         self._context = context
         self._reload = reload
-        self._is_unfinished = False
+        self._needs_retry = False
 
     async def run(self) -> None:
-        """Check regularly until cancelled."""
+        """Check the certificates periodically until the task is canceled."""
         while True:
-            await asyncio.sleep(CHECK_SECONDS)
-            self.look(datetime.now(UTC))
+            await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+            self.renew_if_due(datetime.now(UTC))
 
     def set_address(self, address: str) -> None:
-        """Renew the certificates now, for the server's new address."""
+        """Reissue the certificates immediately, because the server's address has changed."""
         self.options = replace(self.options, advertise=address)
-        self.look(datetime.now(UTC))
+        self.renew_if_due(datetime.now(UTC))
 
-    def look(self, now: datetime) -> None:
-        """Renew certificates that are due; new connections use them."""
+    def renew_if_due(self, now: datetime) -> None:
+        """Renew the certificates that are due, and use them for new connections."""
         try:
-            if not credentials.renew(self.options, self._paths, now) and not self._is_unfinished:
+            if not credentials.renew(self.options, self._paths, now) and not self._needs_retry:
                 return
         except OSError as error:
-            log.warning("the server's certificates are not renewed yet: %s", error)
-            self._is_unfinished = True
+            log.warning("the server's certificates were not renewed, will retry: %s", error)
+            self._needs_retry = True
             return
-        self._is_unfinished = False
-        serve_with(self._context, self._paths)
+        self._needs_retry = False
+        load_server_certificate(self._context, self._paths)
         tls_context.cache_clear()
         self._reload()
         log.info("renewed the server's certificates")
 
 
-def serve_with(context: ssl.SSLContext, paths: ServerPaths) -> None:
+def load_server_certificate(context: ssl.SSLContext, paths: ServerPaths) -> None:
     """Load the API server's certificate into the TLS context."""
     context.load_cert_chain(paths.tls / "apiserver.crt", paths.tls / "apiserver.key")

@@ -1,4 +1,8 @@
-"""Keys and certificates of the server: created at the first start, renewed when due."""
+"""Create the server's keys, certificates and tokens, and renew the certificates when they are due.
+
+A board has no battery-backed clock and can boot with any date. Certificates are therefore not renewed while
+the clock is implausibly far from the time of the last write to the store.
+"""
 
 import logging
 import os
@@ -25,30 +29,39 @@ ADMIN = pki.Subject(name="kubernetes-admin", organizations=("system:masters",))
 HUB = pki.Subject(name="hub")
 HUB_DOWN = pki.Subject(name="hub-down")
 FRONT_PROXY = pki.Subject(name="front-proxy-client")
-CA_BEGIN = datetime.fromtimestamp(EARLIEST_CLOCK, UTC)
-MAX_BEHIND = timedelta(days=1)
-MAX_AHEAD = timedelta(days=180)
-"""How far the clock may be from when the server's data were last written."""
+CA_NOT_BEFORE = datetime.fromtimestamp(EARLIEST_CLOCK, UTC)
+"""The start of the validity period of every CA certificate."""
+MAX_CLOCK_BEHIND = timedelta(days=1)
+"""The clock is implausible if it is more than this far before the last write to the store."""
+MAX_CLOCK_AHEAD = timedelta(days=180)
+"""The clock is implausible if it is more than this far after the last write to the store."""
 TOUCH_AFTER = timedelta(days=30)
+"""The age at which the modification time of an idle store is refreshed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Authorities:
-    """The cluster's CAs, one for each audience: no audience accepts certificates of another's CA."""
+    """The cluster's certificate authorities (CAs).
+
+    Each audience has its own CA, and does not accept certificates that another CA has signed.
+    """
 
     server: pki.KeyPair
-    """Of API servers: what clients, pods and joining nodes know the cluster by."""
+    """The CA that signs API server certificates.
+
+    Clients, pods and joining nodes use it to verify the cluster.
+    """
     client: pki.KeyPair
-    """Of clients of the API."""
+    """The CA that signs the certificates of API clients."""
     broker: pki.KeyPair
-    """Of the MQTT brokers and those who may connect to them."""
+    """The CA that signs the certificates of the MQTT brokers and their clients."""
     front_proxy: pki.KeyPair
-    """Of the certificate that extension servers know this server by."""
+    """The CA that signs the certificate with which this server authenticates to extension API servers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """Keys, certificates and tokens that the server uses."""
+    """The keys, certificates and tokens that the server uses."""
 
     authorities: "Authorities"
     service_account_key: bytes
@@ -57,7 +70,11 @@ class Credentials:
 
 
 def prepare(options: ServerOptions, paths: ServerPaths) -> Credentials:
-    """Load or make everything, and write the administrator's kubeconfig. Raises ClusterNameError."""
+    """Load or create all of the server's credentials, and write the administrator's kubeconfig.
+
+    Raises:
+        ClusterNameError: The data directory belongs to a cluster with a different name.
+    """
     claim_name(options.cluster, paths)
     now = datetime.now(UTC)
     tls = paths.tls
@@ -77,16 +94,25 @@ def prepare(options: ServerOptions, paths: ServerPaths) -> Credentials:
 
 
 def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
-    """Make what is missing or ends too soon of the certificates that the authorities sign; tell whether any was new."""
+    """Issue the certificates that are missing or due for renewal, and update the kubeconfigs.
+
+    Args:
+        options: The server options, which determine the host names and addresses in the certificates.
+        paths: The paths of the server's files.
+        now: The current wall-clock time. If it is implausible, no certificate is renewed because of its age.
+
+    Returns:
+        True if at least one certificate was issued.
+    """
     tls = paths.tls
     authorities = _authorities(tls, now)
     api = pki.Subject(name="kube-apiserver", hosts=_api_hosts(options))
     broker = pki.Subject(
         name="broker", hosts=("127.0.0.1", "localhost", options.advertise, *_shared_hosts(options))
     )
-    doubt = clock_doubt(paths, now)
-    if doubt:
-        log.warning("%s: certificates are not renewed until it is right", doubt)
+    clock_problem = find_clock_problem(paths, now)
+    if clock_problem:
+        log.warning("%s: certificates are not renewed until the clock is correct", clock_problem)
     else:
         _touch_idle_data(paths, now)
     leaves = (
@@ -97,12 +123,15 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
         ("admin", authorities.client, ADMIN),
         ("front-proxy-client", authorities.front_proxy, FRONT_PROXY),
         *(
-            _replica_leaves(options, _authority(tls, "peer-ca", now), broker=authorities.broker)
+            _multi_server_leaves(options, _authority(tls, "peer-ca", now), broker=authorities.broker)
             if options.is_replicated
             else ()
         ),
     )
-    made = [_leaf(tls, stem, signer, subject, now=None if doubt else now) for stem, signer, subject in leaves]
+    issued = [
+        _ensure_leaf(tls, stem, signer, subject, now=None if clock_problem else now)
+        for stem, signer, subject in leaves
+    ]
     access = kubeconfig.ClientConfig(
         server=f"https://{url_host(options.external)}:{options.external_port}",
         authority=authorities.server.certificate,
@@ -115,18 +144,21 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
         write_changed(paths.remote_kubeconfig, kubeconfig.render(remote, name=options.cluster).encode())
     else:
         paths.remote_kubeconfig.unlink(missing_ok=True)
-    return any(made)
+    return any(issued)
 
 
-def _replica_leaves(
+def _multi_server_leaves(
     options: ServerOptions, peers: pki.KeyPair, *, broker: pki.KeyPair
 ) -> list[tuple[str, pki.KeyPair, pki.Subject]]:
-    """Return what one of several servers needs besides: for etcd and the other servers, and for its stream gateway."""
-    own = (options.advertise,)
+    """Return the additional certificates that a server needs in a multi-server control plane.
+
+    One is for etcd and the other servers, and one is for this server's stream gateway.
+    """
+    hosts = (options.advertise,)
     return [
-        ("peer", peers, pki.Subject(name="peer", hosts=own, is_peer=True)),
-        # With its address as a host, too, so that it is made anew for another.
-        ("streams", broker, pki.Subject(name=gateway_user(options.advertise), hosts=own, is_peer=True)),
+        ("peer", peers, pki.Subject(name="peer", hosts=hosts, is_peer=True)),
+        # The address is also listed as a host, so that the certificate is reissued when it changes.
+        ("streams", broker, pki.Subject(name=gateway_user(options.advertise), hosts=hosts, is_peer=True)),
     ]
 
 
@@ -134,19 +166,29 @@ def _shared_hosts(options: ServerOptions) -> tuple[str, ...]:
     return tuple(filter(None, (options.virtual_ip, *options.tls_san)))
 
 
-def clock_doubt(paths: ServerPaths, now: datetime) -> str:
-    """Return why the clock cannot be true, going by what was stored last; "" if it may be."""
+def find_clock_problem(paths: ServerPaths, now: datetime) -> str:
+    """Check the clock against the time of the last write to the store.
+
+    Returns:
+        A message that explains why the clock must be wrong, or "" if the clock is plausible.
+    """
     times = [file.stat().st_mtime for file in _data_files(paths)]
     if not times:
         return ""
     stored = datetime.fromtimestamp(max(times), UTC)
-    if stored - MAX_BEHIND <= now <= stored + MAX_AHEAD:
+    if stored - MAX_CLOCK_BEHIND <= now <= stored + MAX_CLOCK_AHEAD:
         return ""
-    return f"the clock says {now:%Y-%m-%d %H:%M} UTC, but this server's data were last written at {stored:%Y-%m-%d %H:%M}"
+    return (
+        f"the clock shows {now:%Y-%m-%d %H:%M} UTC, but this server's data was last written at "
+        f"{stored:%Y-%m-%d %H:%M}"
+    )
 
 
 def _touch_idle_data(paths: ServerPaths, now: datetime) -> None:
-    """Note that time has passed: a cluster in which nothing is written would come to doubt a true clock."""
+    """Refresh the modification time of an idle store.
+
+    Otherwise, a cluster that writes nothing would eventually treat a correct clock as wrong.
+    """
     newest = max(_data_files(paths), key=os.path.getmtime, default=None)
     if newest is not None and newest.stat().st_mtime < (now - TOUCH_AFTER).timestamp():
         os.utime(newest, (now.timestamp(), now.timestamp()))
@@ -162,7 +204,7 @@ def _data_files(paths: ServerPaths) -> list[Path]:
 
 
 def _authorities(tls: Path, now: datetime) -> Authorities:
-    """Load the CAs, made at need."""
+    """Load the CAs, and create any that are missing."""
     return Authorities(
         server=_authority(tls, "server-ca", now),
         client=_authority(tls, "client-ca", now),
@@ -177,19 +219,20 @@ def _authority(tls: Path, stem: str, now: datetime) -> pki.KeyPair:
     try:
         return pki.KeyPair.load(certificate, key)
     except FileNotFoundError:
-        # From a date that is over on every clock: nobody knows whether that of a first start is right.
-        authority = pki.new_authority(f"edgekube-{stem}", max(now, CA_BEGIN), begin=CA_BEGIN)
+        # The clock may be wrong at the first start, so the CA is valid from a fixed date in the past.
+        authority = pki.new_authority(f"edgekube-{stem}", max(now, CA_NOT_BEFORE), begin=CA_NOT_BEFORE)
         authority.save(certificate, key)
         return authority
 
 
-def _leaf(
+def _ensure_leaf(
     tls: Path, stem: str, authority: pki.KeyPair, subject: pki.Subject, *, now: datetime | None
 ) -> bool:
-    """
-    Make `stem`.crt and .key unless good ones are there: same CA and begin, all hosts, more than half their life left.
+    """Issue `<stem>.crt` and `<stem>.key` unless usable ones exist. Return True if they were issued.
 
-    `now` None: the time is not known, so how much is left does not matter.
+    An existing certificate is usable if `authority` signed it, it becomes valid no later than the CA, it
+    covers all hosts, and more than half of its lifetime is left. If `now` is None, the time is unknown and
+    the remaining lifetime is ignored.
     """
     certificate = tls / f"{stem}.crt"
     key = tls / f"{stem}.key"
@@ -225,7 +268,7 @@ def _node_token(paths: ServerPaths, authority: pki.KeyPair) -> JoinToken:
         token = JoinToken.parse(paths.node_token.read_text())
     except (FileNotFoundError, InvalidToken):
         return renew_node_token(paths, authority)
-    # A restore may have brought another CA.
+    # Restoring a snapshot may have replaced the CA. A token for the old CA is then useless.
     return (
         token
         if token.authority == pki.fingerprint(authority.certificate)
@@ -234,7 +277,7 @@ def _node_token(paths: ServerPaths, authority: pki.KeyPair) -> JoinToken:
 
 
 def renew_node_token(paths: ServerPaths, authority: pki.KeyPair) -> JoinToken:
-    """Write a new join token for nodes and return it."""
+    """Create a new join token for nodes, write it to the token file and return it."""
     token = JoinToken.new(pki.fingerprint(authority.certificate))
     write_atomic(paths.node_token, f"{token}\n".encode())
     return token

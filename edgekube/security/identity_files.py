@@ -1,4 +1,8 @@
-"""The files by which boards, pods and people recognize a cluster: its CAs, the key of account tokens, its name."""
+"""Read and write the files that make up a cluster's identity.
+
+These are the CAs, the key that signs service account tokens, and the cluster name. Nodes, pods and users
+recognize any server that has these files as part of the same cluster.
+"""
 
 import re
 from collections.abc import Mapping
@@ -7,16 +11,27 @@ from pathlib import Path
 from edgekube.lib.filesystem.files import write_changed
 
 NAME = re.compile(r"tls/[a-z-]+-ca\.(crt|key)|tls/service-account\.key|cluster-name")
-"""Below the server's directory. All other certificates are issued anew by a server that has these."""
+"""Matches the paths of the identity files, relative to the server's directory.
+
+A server that has these files can reissue all other certificates.
+"""
 
 
 def read_identity_files(root: Path) -> dict[str, bytes]:
-    """Return their contents by relative path; raises OSError."""
+    """Return the contents of the identity files, keyed by their path relative to `root`.
+
+    Raises:
+        OSError: A file cannot be read.
+    """
     names = (file.relative_to(root).as_posix() for file in (*root.glob("*"), *root.glob("tls/*")))
     return {name: (root / name).read_bytes() for name in names if NAME.fullmatch(name)}
 
 
 def write_identity_files(root: Path, files: Mapping[str, bytes]) -> None:
-    """Write them, and no file of another name; raises OSError."""
+    """Write the identity files under `root`. Entries of `files` with any other path are ignored.
+
+    Raises:
+        OSError: A file cannot be written.
+    """
     for name in filter(NAME.fullmatch, files):
         write_changed(root / name, files[name], mode=0o600 if name.endswith(".key") else 0o644)

@@ -1,10 +1,13 @@
-"""
-Join tokens: `edge1::<CA hash>::<id>.<secret>`.
+"""Create and parse join tokens, which have the form `edge1::<CA hash>::<id>.<secret>`.
 
-The hash is the SHA-256 of the cluster CA's DER form, so a joining node knows it talks to the
-right master before it has any certificate. `<id>.<secret>` is a Kubernetes bootstrap token, kept as
-a Secret `bootstrap-token-<id>` in kube-system (Kubernetes docs, "Authenticating with Bootstrap Tokens").
-`edge1::<CA hash>` alone has no secret: it tells a board which cluster to believe, and a person approves the board.
+The hash is the SHA-256 of the cluster's CA certificate in DER form. With it, a joining node can verify the
+server before the node has any certificate.
+
+`<id>.<secret>` is a Kubernetes bootstrap token. It is stored in the Secret `bootstrap-token-<id>` in
+kube-system (see "Authenticating with Bootstrap Tokens" in the Kubernetes documentation).
+
+The short form `edge1::<CA hash>` contains no secret. It only identifies the cluster that the node should
+trust, and an administrator must approve the node.
 """
 
 import re
@@ -24,12 +27,12 @@ PATTERN = re.compile(r"edge1::([0-9a-f]{64})(?:::([a-z0-9]{6})\.([a-z0-9]{16}))?
 
 
 class InvalidToken(EdgekubeError):
-    """The text is not a join token."""
+    """The text is not a valid join token."""
 
 
 @dataclass(frozen=True, slots=True)
 class JoinToken:
-    """A join token's parts."""
+    """A parsed join token. `authority` is the CA hash. `id` and `secret` are "" in the short form."""
 
     authority: str
     id: str
@@ -40,17 +43,21 @@ class JoinToken:
 
     @property
     def bearer(self) -> str:
-        """The bootstrap token; "" for none."""
+        """The bootstrap token `<id>.<secret>`, or "" if this join token contains no secret."""
         return f"{self.id}.{self.secret}" if self.id else ""
 
     @property
     def key(self) -> Key:
-        """The Secret's key."""
+        """The namespace and name of the Secret that stores the bootstrap token."""
         return Key("kube-system", f"bootstrap-token-{self.id}")
 
     @classmethod
     def parse(cls, text: str) -> "JoinToken":
-        """Read a token; raises InvalidToken."""
+        """Parse a join token.
+
+        Raises:
+            InvalidToken: The text is not a valid join token.
+        """
         match = PATTERN.fullmatch(text.strip())
         if match is None:
             raise InvalidToken(
@@ -75,14 +82,21 @@ class JoinToken:
 
     @classmethod
     def new(cls, authority: str) -> "JoinToken":
-        """Make a token with fresh secrets for the CA of that hash."""
+        """Create a token with a random ID and secret for the CA whose hash is `authority`."""
         return cls(authority, *("".join(secrets.choice(ALPHABET) for _ in range(size)) for size in (6, 16)))
 
 
-def secret_of(
+def build_token_secret(
     token: JoinToken, *, description: str, expiration: str = "", terms: Mapping[str, str] | None = None
 ) -> core_v1.Secret:
-    """Return the Secret that makes the server honour `token` until `expiration` (RFC 3339; "": for ever), on further `terms`."""
+    """Build the bootstrap token Secret that makes the server accept a join token.
+
+    Args:
+        token: The join token.
+        description: A description of the token for administrators.
+        expiration: The expiration time in RFC 3339 format, or "" if the token never expires.
+        terms: Additional entries for the Secret, which set conditions on the use of the token.
+    """
     data = {
         "token-id": token.id,
         "token-secret": token.secret,

@@ -1,4 +1,8 @@
-"""Makes the local API's credentials: `python -m … FILE`. They count on this board only, whatever its clock says."""
+"""Create the TLS credentials for the node's local API.
+
+Run this module with `python -m`, and pass the output file as the only argument. The credentials work only on
+this node. They are valid from 1970 to 2200, so a wrong clock does not affect them.
+"""
 
 import sys
 from datetime import UTC, datetime
@@ -7,14 +11,20 @@ from pathlib import Path
 from edgekube.lib import pki
 from edgekube.lib.filesystem.files import write_atomic
 
-BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
-END = datetime(2200, 1, 1, tzinfo=UTC)
+NOT_BEFORE = datetime(1970, 1, 1, tzinfo=UTC)
+NOT_AFTER = datetime(2200, 1, 1, tzinfo=UTC)
 
 
 def create_credentials(file: Path) -> None:
-    """Write a key, its certificate and that of a CA whose key is thrown away; raises OSError."""
-    authority = pki.new_authority("edgekube-local-ca", END, begin=BEGIN)
-    pair = pki.issue(authority, pki.Subject(name="root", hosts=("127.0.0.1",), is_peer=True), END)
+    """Write a new key, its certificate and the CA certificate to one PEM file.
+
+    The CA's key is discarded, so no other certificate can be signed with it.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
+    authority = pki.new_authority("edgekube-local-ca", NOT_AFTER, begin=NOT_BEFORE)
+    pair = pki.issue(authority, pki.Subject(name="root", hosts=("127.0.0.1",), is_peer=True), NOT_AFTER)
     write_atomic(file, pair.certificate + authority.certificate + pair.key)
 
 

@@ -1,7 +1,7 @@
-"""
-Renews a node's certificates at half of their lifetime, over its MQTT connection.
+"""Renew a node's certificates over its MQTT connection when half of their lifetime has passed.
 
-Its request is made by this module run as a program, for signing needs `cryptography` (19 MB).
+Signing a certificate request requires the `cryptography` package, which uses 19 MB of memory. To keep it out
+of the agent, the agent runs this module as a separate program to create the request.
 """
 
 import asyncio
@@ -21,60 +21,77 @@ from edgekube.transport.base import Disconnected
 
 log = logging.getLogger(__name__)
 
-LOOK = 3600.0
-"""Seconds between two looks."""
-AGAIN = 5.0
-"""Seconds between two looks while the certificate is old: a board may be up for minutes only."""
-LEFT = timedelta(days=182)
-"""Half of what a certificate is signed for (pki.LEAF_LIFETIME)."""
-BEGIN = b"-----BEGIN CERTIFICATE-----"
+CHECK_INTERVAL_SECONDS = 3600.0
+"""The interval between checks of the certificate."""
+RETRY_INTERVAL_SECONDS = 5.0
+"""The interval between attempts while renewal is due.
+
+It is short because a node may be powered on for only a few minutes.
+"""
+RENEW_BEFORE = timedelta(days=182)
+"""A certificate is renewed when it has less than this time left. This is half of pki.LEAF_LIFETIME."""
+PEM_HEADER = b"-----BEGIN CERTIFICATE-----"
 VALIDITY = re.compile(rb"\x30.\x17\x0d(\d{12})Z\x17\x0d(\d{12})Z", re.DOTALL)
-"""The two UTCTimes of a certificate (RFC 5280, 4.1.2.5.1), in DER."""
+"""Matches the notBefore and notAfter UTCTime values of a DER certificate (RFC 5280, 4.1.2.5.1)."""
 
 
-async def keep(link: NodeLink, paths: AgentPaths) -> None:
-    """Renew the certificate whenever that is due and somebody there to sign it, until cancelled."""
+async def keep_renewed(link: NodeLink, paths: AgentPaths) -> None:
+    """Renew the certificates whenever they are due and the node is connected. Run until canceled."""
     while True:
-        wanted = due(paths.broker_certificate.read_bytes(), datetime.now(UTC))
-        if wanted and link.connected:
+        is_due = is_renewal_due(paths.broker_certificate.read_bytes(), datetime.now(UTC))
+        if is_due and link.connected:
             try:
                 await renew(link.requests, paths)
-                # Under a wrong clock the new one is due as well.
-                wanted = False
+                # If the clock is wrong, the new certificate also seems due. Do not retry immediately.
+                is_due = False
             except Disconnected as error:
-                log.warning("the node's certificate is not renewed yet: %s", error)
-        await asyncio.sleep(AGAIN if wanted else LOOK)
+                log.warning("the node's certificate was not renewed, will retry: %s", error)
+        await asyncio.sleep(RETRY_INTERVAL_SECONDS if is_due else CHECK_INTERVAL_SECONDS)
 
 
-def due(certificate: bytes, now: datetime) -> bool:
-    """Tell whether less than LEFT of a PEM certificate's life is left, or it has not begun."""
+def is_renewal_due(certificate: bytes, now: datetime) -> bool:
+    """Return True if a PEM certificate expires within RENEW_BEFORE or is not valid yet."""
     found = VALIDITY.search(ssl.PEM_cert_to_DER_cert(certificate.decode()))
-    assert found is not None, "our own authority writes them so"
+    assert found is not None, "the cluster's CA always encodes the validity period as UTCTime"
     start, end = (datetime.strptime(f"{text.decode()}+0000", "%y%m%d%H%M%S%z") for text in found.groups())
-    # All begin with their CA, whenever they were signed.
-    return now < start or end - now < LEFT
+    # Every certificate has the same start date as its CA, so only the end date shows its age.
+    return now < start or end - now < RENEW_BEFORE
 
 
 async def renew(requests: Requests, paths: AgentPaths) -> None:
-    """Have the board's key certified anew; raises Disconnected. The next connection uses it."""
+    """Request new certificates for the node's key and save them. The next connection uses them.
+
+    Raises:
+        Disconnected: The request could not be created, or the server did not respond.
+    """
     program = (sys.executable, "-m", __name__, str(paths.key))
     exit_code, request, _ = await run_program(*program, capture_stderr=False)
     if exit_code:
-        raise Disconnected("no certificate request could be made")
+        raise Disconnected("could not create a certificate signing request")
     save_certificates(await requests.certificate(request), paths)
     log.info("renewed the node's certificates")
 
 
 def save_certificates(certificates: bytes, paths: AgentPaths) -> None:
-    """Write the API's and the brokers' (PEM, in this order); the one whose age is looked at comes last."""
-    api, broker = (BEGIN + part for part in certificates.split(BEGIN)[1:])
+    """Save the node's two client certificates.
+
+    The broker certificate is written last, because its age decides whether renewal is due.
+
+    Args:
+        certificates: The API server client certificate followed by the broker client certificate, as PEM.
+        paths: The paths of the agent's files.
+    """
+    api, broker = (PEM_HEADER + part for part in certificates.split(PEM_HEADER)[1:])
     write_atomic(paths.api_certificate, api, mode=0o644)
     write_atomic(paths.broker_certificate, broker, mode=0o644)
 
 
 def main() -> int:
-    """Print a certificate request of the key in a file; whose it is the server knows better."""
-    from edgekube.lib import pki  # noqa: PLC0415 - see above
+    """Print a certificate signing request for the key file given as the first argument.
+
+    The subject is a placeholder, because the server determines the node's identity itself.
+    """
+    from edgekube.lib import pki  # noqa: PLC0415 - see the module docstring
 
     key = Path(sys.argv[1]).read_bytes()
     sys.stdout.write(pki.request(key, pki.Subject(name="node")).decode())

@@ -1,4 +1,9 @@
-"""Remembers removed boards and spent join tokens beside the store, so that restoring an older snapshot revives none."""
+"""Record deleted Nodes and revoked join tokens, so that restoring a snapshot does not bring them back.
+
+An old snapshot can contain the Node of a stolen board, or a join token that has since been deleted or used
+up. The records are therefore kept in files outside the store, and the server deletes such objects again when
+it starts.
+"""
 
 import json
 import logging
@@ -8,7 +13,7 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from edgekube.api.edge import join_tokens
-from edgekube.api.edge.boards import KEY_ANNOTATION
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.errors import NotFound, StatusError
 from edgekube.api.kinds.core_v1 import NODES, SECRETS
 from edgekube.api.resource import Object, Resource, key_of
@@ -23,10 +28,16 @@ TOKEN_FIELDS = f"metadata.namespace={join_tokens.NAMESPACE},type={join_tokens.SE
 
 
 class Revocations(Generic[T]):
-    """
-    The objects that this server saw lose their credential; `file` has it by uid, which only a restore brings back.
+    """A persistent record of the objects of one resource whose credentials were revoked.
 
-    `credential` returns the public name of what an object lets in, "" for nothing; `fields` selects the objects.
+    Objects are recorded by UID. A UID can reappear only when a snapshot is restored.
+
+    Args:
+        file: The JSON file that maps each revoked UID to its credential.
+        resource: The resource to track.
+        credential: A function that returns a non-secret identifier of the credential that an object grants,
+            or "" if it grants none.
+        fields: A field selector that limits the tracked objects.
     """
 
     def __init__(
@@ -36,42 +47,57 @@ class Revocations(Generic[T]):
         self._resource = resource
         self._credential = credential
         self._fields = fields
-        self._named = file.with_suffix(".next")
+        self._pending_file = file.with_suffix(".next")
         self._present: dict[str, str] = {}
         self._revoked: dict[str, str] = {}
         with suppress(FileNotFoundError, ValueError):
             self._revoked = json.loads(file.read_bytes())
 
     @property
-    def awaits_start(self) -> bool:
-        """Whether objects were named that no start has deleted yet."""
-        return self._named.exists()
+    def has_pending_revocations(self) -> bool:
+        """Whether there are revocations that the next server start must still apply."""
+        return self._pending_file.exists()
 
     def revoke_at_next_start(self, names: Sequence[str]) -> None:
-        """Have the restored objects of these names deleted, too, instead of those named before; raises OSError."""
+        """Make the next server start delete the restored objects with these names.
+
+        The names replace those of any earlier call.
+
+        Raises:
+            OSError: The list of names cannot be written.
+        """
         if names:
-            write_atomic(self._named, "\n".join(names).encode())
+            write_atomic(self._pending_file, "\n".join(names).encode())
         else:
-            self._named.unlink(missing_ok=True)
+            self._pending_file.unlink(missing_ok=True)
 
     async def delete_restored(self, client: Client) -> list[T]:
-        """Delete the objects that are back, and return the others; call before any board is answered."""
+        """Delete the revoked objects that a restore brought back, and return the remaining objects.
+
+        Call this before the server handles any request from a node.
+        """
         objects = (await client.list(self._resource, fields=self._fields)).items
-        if self.awaits_start:
-            names = set(self._named.read_text().split())
+        if self.has_pending_revocations:
+            names = set(self._pending_file.read_text().split())
             self._revoked |= self._credentials(obj for obj in objects if obj.metadata.name in names)
             write_atomic(self._file, json.dumps(self._revoked).encode())
-            self._named.unlink()
-        back = self._credentials(objects).keys() & self._revoked.keys()
+            self._pending_file.unlink()
+        restored_uids = self._credentials(objects).keys() & self._revoked.keys()
         for obj in objects:
-            if obj.metadata.uid in back:
+            if obj.metadata.uid in restored_uids:
                 await self._delete(client, obj)
-        kept = [obj for obj in objects if obj.metadata.uid not in back]
-        self._present = self._credentials(kept)
-        return kept
+        remaining = [obj for obj in objects if obj.metadata.uid not in restored_uids]
+        self._present = self._credentials(remaining)
+        return remaining
 
     def update(self, objects: Iterable[T]) -> None:
-        """Note which credentials are gone since the last call, and forget those granted anew; raises OSError."""
+        """Record the credentials that have disappeared since the last call.
+
+        A credential that has been granted again is removed from the record.
+
+        Raises:
+            OSError: The record cannot be written.
+        """
         present = self._credentials(objects)
         granted = set(present.values())
         known = self._revoked | self._present
@@ -86,23 +112,27 @@ class Revocations(Generic[T]):
         return {obj.metadata.uid: name for obj in live if (name := self._credential(obj))}
 
     async def _delete(self, client: Client, obj: T) -> None:
-        what = f"{self._resource.kind.lower()} {key_of(obj)}"
-        log.warning("%s of the restored snapshot is revoked: deleting it", what)
+        description = f"{self._resource.kind.lower()} {key_of(obj)}"
+        log.warning("deleting %s, which was revoked after the restored snapshot was taken", description)
         try:
             with suppress(NotFound):
                 await client.delete(self._resource, key_of(obj), uid=obj.metadata.uid)
         except StatusError as error:
-            # A webhook may refuse; without a server nobody could mend that.
-            log.warning("%s is not deleted (%s); delete it with kubectl", what, error)
+            # An admission webhook can reject the deletion. The server must start anyway, because the webhook
+            # cannot be fixed without it.
+            log.warning("could not delete %s (%s). Delete it with kubectl", description, error)
 
 
 def removed_boards(folder: Path) -> Revocations[core_v1.Node]:
-    """Return the record of deleted Nodes that is kept in `folder`."""
+    """Return the record of deleted Nodes, which is stored in `folder`."""
     return Revocations(folder / "deleted-nodes.json", NODES, credential=_board_key)
 
 
 def spent_tokens(folder: Path) -> Revocations[core_v1.Secret]:
-    """Return the record of deleted and used-up tokens, of boards and of servers, that is kept in `folder`."""
+    """Return the record of deleted and used-up join tokens, which is stored in `folder`.
+
+    It covers the tokens of both nodes and servers.
+    """
     return Revocations(folder / "spent-tokens.json", SECRETS, credential=_usable_token, fields=TOKEN_FIELDS)
 
 

@@ -1,9 +1,10 @@
-"""
-Encryption of Secrets at rest: the keys in use, and their rotation.
+"""Manage and rotate the keys that encrypt Secrets at rest.
 
-The keys are in the server's directory, as an EncryptionConfiguration that only root may read. A disk keeps what was
-replaced or deleted on it for long; it is worth nothing once the key is replaced and the old one overwritten. That
-is done by `edgekube secrets-encrypt rotate-keys`, and within an hour after Secrets were replaced or deleted.
+The keys are stored in the server's directory, in an EncryptionConfiguration that only root can read.
+
+Old values of updated or deleted Secrets can stay on a disk for a long time. They become unreadable once the
+key is rotated and the old key is overwritten. The key is rotated by `edgekube secrets-encrypt rotate-keys`,
+and automatically within an hour after a Secret is updated or deleted.
 """
 
 import asyncio
@@ -28,11 +29,14 @@ from edgekube.store.encryption import KEY_BYTES, EncryptedStore, ValueCipher
 log = logging.getLogger(__name__)
 
 ROTATION_SECONDS = 3600.0
-"""Between two replacements of the key at least; one writes some 2 KB for each Secret."""
-KEPT_SECONDS = 7 * 86400.0
-"""How long the state before a restore can be brought back: it needs the keys of its time."""
+"""The minimum time between automatic key rotations. A rotation writes about 2 KB per Secret."""
+RESTORE_UNDO_SECONDS = 7 * 86400.0
+"""The period during which a restore can be undone.
+
+Automatic key rotation pauses during this time, because the previous state needs its old keys.
+"""
 Keys = dict[str, bytes]
-"""By name; the first encrypts, all decrypt."""
+"""Encryption keys by name. The first key encrypts, and every key can decrypt."""
 
 
 class _Key(msgspec.Struct):
@@ -60,7 +64,11 @@ class _Configuration(msgspec.Struct, tag_field="kind", tag="EncryptionConfigurat
 
 
 def load_keys(path: Path) -> Keys:
-    """Return the keys of a configuration file; raises StoreError when it cannot be read."""
+    """Read the keys from an EncryptionConfiguration file.
+
+    Raises:
+        StoreError: The file is not an EncryptionConfiguration with aesgcm keys.
+    """
     try:
         (resource,) = msgspec.json.decode(path.read_bytes(), type=_Configuration).resources
         provider = resource.providers[0].aesgcm
@@ -70,102 +78,129 @@ def load_keys(path: Path) -> Keys:
         raise StoreError(f"{path}: not an EncryptionConfiguration with aesgcm keys: {error}") from error
 
 
-def configuration_of(keys: Mapping[str, bytes]) -> bytes:
-    """Return the configuration file of these keys."""
-    made = [_Key(name, base64.b64encode(key).decode()) for name, key in keys.items()]
-    providers = [_Providers(aesgcm=_Provider(made)), _Providers(identity={})]
+def encode_configuration(keys: Mapping[str, bytes]) -> bytes:
+    """Encode the keys as the contents of an EncryptionConfiguration file."""
+    entries = [_Key(name, base64.b64encode(key).decode()) for name, key in keys.items()]
+    providers = [_Providers(aesgcm=_Provider(entries)), _Providers(identity={})]
     resource = _Resource(["secrets"], providers)
     return msgspec.json.format(msgspec.json.encode(_Configuration("apiserver.config.k8s.io/v1", [resource])))
 
 
 def new_key() -> Keys:
-    """Return a new key, named after the time."""
+    """Generate a random key whose name contains the current time."""
     return {
         f"aesgcmkey-{datetime.now(UTC):%Y%m%dT%H%M%S}-{secrets.token_hex(2)}": secrets.token_bytes(KEY_BYTES)
     }
 
 
 class SecretsEncryption:
-    """Encryption keys of a server; use its `store` in place of the given one."""
+    """The manager of a server's Secret encryption keys.
 
-    def __init__(self, store: Store, config: Path, *, kept: Path) -> None:
-        """`kept`: the state before the last restore, which is erased with the keys of its time."""
+    Its `store` attribute wraps the original store and encrypts Secrets. Use it instead of the original.
+    """
+
+    def __init__(self, store: Store, config: Path, *, pre_restore_state: Path) -> None:
+        """Load the keys, or create the first key if there is no configuration yet.
+
+        Args:
+            store: The store to wrap.
+            config: The path of the EncryptionConfiguration file.
+            pre_restore_state: The copy of the store from before the last restore. A key rotation erases it
+                together with the old keys.
+        """
         self._config = config
-        self._kept = kept
+        self._pre_restore_state = pre_restore_state
         self._rotating = asyncio.Lock()
         if not config.exists():
-            write_atomic(config, configuration_of(new_key()))
+            write_atomic(config, encode_configuration(new_key()))
         erase_leftovers(config.parent)
         self._keys = load_keys(config)
         self.store = EncryptedStore(store, ValueCipher(self._keys), (prefix_of(SECRETS),))
 
     async def check(self) -> None:
-        """Raise StoreError unless the Secrets can be read: the server could not start, and would not say why."""
+        """Raise StoreError if the stored Secrets cannot be decrypted.
+
+        Without this check, the server would fail to start without reporting the cause.
+        """
         try:
             await self.store.list(prefix_of(SECRETS), limit=1)
         except StoreUnavailable as error:
-            raise StoreError(f"{error}: put back {self._config}, or restore a snapshot") from error
+            raise StoreError(
+                f"{error}. Put the original {self._config} back, or restore a snapshot"
+            ) from error
 
     @property
     def keys(self) -> Mapping[str, bytes]:
-        """All keys that values may be encrypted with."""
+        """All keys with which stored values may be encrypted."""
         return self._keys
 
     async def run(self) -> None:
-        """Finish what was interrupted, then replace the key when old values may be on the disk; until cancelled."""
+        """Finish an interrupted key rotation, and then rotate the key whenever needed until canceled.
+
+        A rotation is needed when old values of Secrets may still be on the disk.
+        """
         if len(self._keys) > 1:
-            await self._finish()
+            await self._finish_rotation()
         await self._rotate_regularly()
 
     async def _rotate_regularly(self) -> None:
         while True:
             await asyncio.sleep(ROTATION_SECONDS)
-            if (self.store.outdated or len(self._keys) > 1) and not self._is_recent(self._kept):
+            if (self.store.outdated or len(self._keys) > 1) and not self._is_recent(self._pre_restore_state):
                 try:
                     await self.rotate()
                 except (StoreError, OSError) as error:
-                    log.warning("the key of Secrets is not replaced: %s", error)
+                    log.warning("could not rotate the encryption key for Secrets: %s", error)
 
     async def rotate(self) -> int:
-        """Encrypt all Secrets with a new key and erase the old one; return how many. Raises StoreError, OSError."""
+        """Re-encrypt all Secrets with a new key, and erase the old key.
+
+        Returns:
+            The number of Secrets that were re-encrypted.
+
+        Raises:
+            StoreError: The Secrets cannot be rewritten.
+            OSError: The key file cannot be written.
+        """
         async with self._rotating:
-            # Both are on the disk before anything is encrypted with the new one.
-            await self._use(new_key() | self._keys)
-            count = await self._finish()
-            await self._erase_kept()
+            # Save both the new and the old key before anything is encrypted with the new one.
+            await self._save_keys(new_key() | self._keys)
+            count = await self._finish_rotation()
+            await self._erase_pre_restore_state()
             return count
 
-    async def _use(self, keys: Keys) -> None:
-        await asyncio.to_thread(write_erasing, self._config, configuration_of(keys))
+    async def _save_keys(self, keys: Keys) -> None:
+        await asyncio.to_thread(write_erasing, self._config, encode_configuration(keys))
         self._keys = keys
         self.store.cipher = ValueCipher(keys)
 
-    async def _erase_kept(self) -> None:
-        if self._kept.exists():
-            await asyncio.to_thread(erase, self._kept)
+    async def _erase_pre_restore_state(self) -> None:
+        if self._pre_restore_state.exists():
+            await asyncio.to_thread(erase, self._pre_restore_state)
 
     @staticmethod
     def _is_recent(path: Path) -> bool:
-        return path.exists() and time.time() - path.stat().st_ctime < KEPT_SECONDS
+        return path.exists() and time.time() - path.stat().st_ctime < RESTORE_UNDO_SECONDS
 
-    async def _finish(self) -> int:
+    async def _finish_rotation(self) -> int:
+        """Re-encrypt all Secrets with the first key, drop the other keys and return the count."""
         count = await self.store.reencrypt()
         current = dict([next(iter(self._keys.items()))])
-        await self._use(current)
+        await self._save_keys(current)
         log.info("%d Secrets are encrypted with the key %s", count, next(iter(current)))
         return count
 
-    async def answer(
+    async def handle_status(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Tell an administrator which keys there are."""
-        return refusal(user) or _json({"keys": list(self._keys), "encrypted": 0})
+        """Handle a request for the names of the encryption keys. Only administrators are allowed."""
+        return forbid_unless_admin(user) or _json({"keys": list(self._keys), "encrypted": 0})
 
-    async def answer_rotation(
+    async def handle_rotation(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Replace the key for an administrator."""
-        if refused := refusal(user):
+        """Handle a request to rotate the encryption key. Only administrators are allowed."""
+        if refused := forbid_unless_admin(user):
             return refused
         try:
             count = await self.rotate()
@@ -174,11 +209,11 @@ class SecretsEncryption:
         return _json({"keys": list(self._keys), "encrypted": count})
 
 
-def refusal(user: User | None) -> tuple[int, str, bytes] | None:
-    """Return the answer to who is no administrator, None to who is."""
+def forbid_unless_admin(user: User | None) -> tuple[int, str, bytes] | None:
+    """Return a 403 response unless the user is in `system:masters`, in which case return None."""
     if user is not None and MASTERS in user.groups:
         return None
-    error = Forbidden("this is about every Secret: only system:masters may do it")
+    error = Forbidden("only system:masters may do this, because it affects every Secret")
     return error.code, "application/json", msgspec.json.encode(error.tree())
 
 

@@ -1,8 +1,10 @@
-"""
-Snapshots: the store, the keys of its Secrets and the CAs as one encrypted file, taken while the server runs.
+"""Create and decrypt snapshots of a running cluster.
 
-The key of snapshots is another than that of Secrets and stays, so that old ones can be restored; who wants to
-restore one on another machine needs it there.
+A snapshot is one encrypted file. It contains the store, the keys that encrypt its Secrets, and the cluster's
+CAs.
+
+The snapshot key is separate from the keys for Secrets. It is never rotated, so old snapshots can always be
+restored. To restore a snapshot on another machine, that machine needs the snapshot key.
 """
 
 import asyncio
@@ -17,7 +19,7 @@ from edgekube.api.errors import ServiceUnavailable
 from edgekube.apiserver.base.user import User
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.security.identity_files import read_identity_files
-from edgekube.security.secrets_encryption import SecretsEncryption, refusal
+from edgekube.security.secrets_encryption import SecretsEncryption, forbid_unless_admin
 from edgekube.store.base import StoreError
 from edgekube.store.encryption import KEY_BYTES, open_file, seal_file
 
@@ -26,7 +28,11 @@ PURPOSE = "snapshot"
 
 
 class SnapshotContent(msgspec.Struct, frozen=True):
-    """Encrypted content: keys by name, the current one first, the store's file, and the identity files."""
+    """The decrypted contents of a snapshot.
+
+    `keys` holds the Secret encryption keys by name, with the current key first. `state` is the store's
+    database file. `files` holds the cluster's identity files.
+    """
 
     keys: dict[str, bytes]
     state: bytes
@@ -34,30 +40,42 @@ class SnapshotContent(msgspec.Struct, frozen=True):
 
 
 def load_key(path: Path) -> bytes:
-    """Return the key of snapshots, made at need; raises StoreError."""
+    """Return the snapshot key from a file, and create the file first if it does not exist.
+
+    Raises:
+        StoreError: The file does not contain a valid key.
+    """
     if not path.exists():
         write_atomic(path, f"{secrets.token_hex(KEY_BYTES)}\n".encode())
     return read_key(path)
 
 
 def read_key(path: Path) -> bytes:
-    """Return the key in a file; raises StoreError."""
+    """Read the snapshot key from a file.
+
+    Raises:
+        StoreError: The file is unreadable or does not contain a valid key.
+    """
     try:
         key = bytes.fromhex(path.read_text().strip())
     except (ValueError, OSError) as error:
-        raise StoreError(f"{path}: no key of snapshots: {error}") from error
+        raise StoreError(f"{path}: cannot read the snapshot key: {error}") from error
     if len(key) != KEY_BYTES:
-        raise StoreError(f"{path}: no key of snapshots: it has {2 * KEY_BYTES} hexadecimal digits")
+        raise StoreError(f"{path}: invalid snapshot key: it must have {2 * KEY_BYTES} hexadecimal digits")
     return key
 
 
 def open_snapshot(data: bytes, key: bytes) -> SnapshotContent:
-    """Return what is in a snapshot; raises StoreError."""
+    """Decrypt and decode a snapshot.
+
+    Raises:
+        StoreError: The key is wrong, or the snapshot is damaged.
+    """
     return msgspec.msgpack.decode(open_file(key, data.removeprefix(MAGIC), PURPOSE), type=SnapshotContent)
 
 
 class Snapshots:
-    """Serves snapshots of one store to administrators; one at a time."""
+    """Takes snapshots of the store, one at a time, and serves them to administrators."""
 
     def __init__(self, encryption: SecretsEncryption, key: Path) -> None:
         self._encryption = encryption
@@ -68,8 +86,8 @@ class Snapshots:
     async def get(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Answer with the file's bytes."""
-        if refused := refusal(user):
+        """Handle a request to download a new snapshot. Only administrators are allowed."""
+        if refused := forbid_unless_admin(user):
             return refused
         try:
             return 200, "application/octet-stream", await self.take()
@@ -77,20 +95,24 @@ class Snapshots:
             raise ServiceUnavailable(str(error)) from error
 
     async def take(self) -> bytes:
-        """Return a snapshot; raises StoreError."""
+        """Take a snapshot and return it as an encrypted file.
+
+        Raises:
+            StoreError: The store cannot be copied.
+        """
         async with self._lock:
             with tempfile.TemporaryDirectory() as folder:
                 path = Path(folder) / "snapshot"
                 await self._encryption.store.snapshot(path)
-                return await asyncio.to_thread(self._sealed, path)
+                return await asyncio.to_thread(self._encrypt, path)
 
     async def get_key(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Answer with the key, in hexadecimal digits."""
-        return refusal(user) or (200, "text/plain", f"{self._key.hex()}\n".encode())
+        """Handle a request for the snapshot key, in hexadecimal. Only administrators are allowed."""
+        return forbid_unless_admin(user) or (200, "text/plain", f"{self._key.hex()}\n".encode())
 
-    def _sealed(self, path: Path) -> bytes:
+    def _encrypt(self, path: Path) -> bytes:
         content = SnapshotContent(
             dict(self._encryption.keys), path.read_bytes(), read_identity_files(self._root)
         )

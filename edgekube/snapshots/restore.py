@@ -1,4 +1,4 @@
-"""Restores a snapshot into a stopped server, and keeps the state that it replaces."""
+"""Restore a snapshot on a stopped server, and keep the previous state so that the restore can be undone."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -16,19 +16,19 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import private_folder, write_atomic
 from edgekube.security.identity_files import read_identity_files, write_identity_files
 from edgekube.security.revocations import removed_boards, spent_tokens
-from edgekube.security.secrets_encryption import configuration_of, load_keys
+from edgekube.security.secrets_encryption import encode_configuration, load_keys
 from edgekube.snapshots.archive import MAGIC, open_snapshot, read_key
 from edgekube.store.base import StoreError
 from edgekube.store.open import restore
 from edgekube.store.sqlite import backup
 from edgekube.store.sqlite.database_file import check_unused
 
-SYSTEM = path_of(NAMESPACES, Key("", "kube-system"))
-KEPT_IDENTITY = "identity.before-restore"
+KUBE_SYSTEM_KEY = path_of(NAMESPACES, Key("", "kube-system"))
+PRE_RESTORE_IDENTITY_DIR = "identity.before-restore"
 
 
 class RestoreError(EdgekubeError):
-    """The snapshot was not restored; nothing has changed."""
+    """The snapshot was not restored, and nothing was changed."""
 
 
 class _Meta(msgspec.Struct, rename="camel"):
@@ -42,7 +42,7 @@ class _Object(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class ClusterIdentity:
-    """Identity of a cluster: uid and creation time of its kube-system namespace."""
+    """Identifies a cluster by the UID and creation time of its kube-system namespace."""
 
     uid: str
     created: str
@@ -53,7 +53,11 @@ class ClusterIdentity:
 
 @dataclass(frozen=True, slots=True)
 class OpenedSnapshot:
-    """A decrypted snapshot: the store's file, the keys of the Secrets in it, and the snapshot's own key."""
+    """A decrypted snapshot.
+
+    `state` is the path of the store's database file. `keys` are the keys that encrypt the Secrets in it.
+    `key` is the key with which the snapshot itself was encrypted.
+    """
 
     state: Path
     keys: Mapping[str, bytes] = field(default_factory=dict)
@@ -63,21 +67,29 @@ class OpenedSnapshot:
 
 
 def identity_of(file: Path) -> ClusterIdentity:
-    """Return the identity of the cluster in a store or snapshot; raises StoreError."""
-    meta = msgspec.json.decode(backup.read(file, SYSTEM) or b"{}", type=_Object).metadata
+    """Return the identity of the cluster in a store file or a decrypted snapshot.
+
+    Raises:
+        StoreError: The file cannot be read.
+    """
+    meta = msgspec.json.decode(backup.read(file, KUBE_SYSTEM_KEY) or b"{}", type=_Object).metadata
     return ClusterIdentity(meta.uid, meta.creation_timestamp)
 
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
-    """Names of Nodes, and of join tokens' Secrets."""
+    """The names of the Nodes and join token Secrets that grant access to a cluster."""
 
     boards: Sequence[str] = ()
     tokens: Sequence[str] = ()
 
 
 def admitted_by(snapshot: OpenedSnapshot) -> Admitted:
-    """Return who a snapshot lets into the cluster; raises StoreError."""
+    """Return the Nodes and join tokens that have access to the cluster in a snapshot.
+
+    Raises:
+        StoreError: The snapshot cannot be read.
+    """
     keys = [record.key for record in backup.read_all(snapshot.state).records]
     prefixes = prefix_of(NODES), path_of(SECRETS, Key(join_tokens.NAMESPACE, join_tokens.SECRET_PREFIX))
     return Admitted(
@@ -86,61 +98,93 @@ def admitted_by(snapshot: OpenedSnapshot) -> Admitted:
 
 
 def is_new_machine(paths: ServerPaths, snapshot: OpenedSnapshot) -> bool:
-    """Tell whether no server of the snapshot's cluster has run here, which would know what was revoked since."""
+    """Return True if no server of the snapshot's cluster has run on this machine.
+
+    Such a machine has no record of the Nodes and tokens that were revoked after the snapshot was taken.
+    """
     authority = "tls/client-ca.crt"
-    is_ours = snapshot.files.get(authority) in {None, read_identity_files(paths.root).get(authority)}
-    has_run = (paths.broker / "boards.json").exists() and not spent_tokens(paths.broker).awaits_start
-    return not (is_ours and has_run)
+    is_same_cluster = snapshot.files.get(authority) in {None, read_identity_files(paths.root).get(authority)}
+    has_run = (paths.broker / "boards.json").exists() and not spent_tokens(
+        paths.broker
+    ).has_pending_revocations
+    return not (is_same_cluster and has_run)
 
 
 def revoke(paths: ServerPaths, revoked: Admitted) -> None:
-    """Have the server's next start delete these, before it answers anybody; raises OSError."""
+    """Make the server delete these Nodes and tokens at its next start, before it serves requests.
+
+    Raises:
+        OSError: The list of revocations cannot be written.
+    """
     removed_boards(paths.broker).revoke_at_next_start(revoked.boards)
     spent_tokens(paths.broker).revoke_at_next_start(revoked.tokens)
 
 
-def kept_file(paths: ServerPaths) -> Path:
-    """Return where the state before the last restore is."""
+def pre_restore_file(paths: ServerPaths) -> Path:
+    """Return the path of the copy of the store from before the last restore."""
     return paths.store.with_name(f"{paths.store.name}.before-restore")
 
 
-def kept_snapshot(paths: ServerPaths) -> OpenedSnapshot:
-    """Return the state and the identity files before the last restore."""
-    return OpenedSnapshot(kept_file(paths), files=read_identity_files(paths.root / KEPT_IDENTITY))
+def pre_restore_snapshot(paths: ServerPaths) -> OpenedSnapshot:
+    """Return the store and the identity files from before the last restore, as a snapshot."""
+    return OpenedSnapshot(
+        pre_restore_file(paths), files=read_identity_files(paths.root / PRE_RESTORE_IDENTITY_DIR)
+    )
 
 
 def check(paths: ServerPaths, file: Path, *, force: bool) -> ClusterIdentity:
-    """Return whose state `file` would replace; raises RestoreError, StoreError."""
+    """Check that a snapshot can replace the server's state.
+
+    Args:
+        paths: The paths of the server's files.
+        file: The decrypted snapshot.
+        force: Whether to accept a snapshot of a different cluster.
+
+    Returns:
+        The identity of the cluster that would be replaced. It is empty if the store is missing or damaged.
+
+    Raises:
+        RestoreError: The snapshot is from a different cluster.
+        StoreError: The store is in use, or the snapshot cannot be read.
+    """
     check_unused(paths.store)
     snapshot = identity_of(file)
     try:
         present = identity_of(paths.store) if paths.store.exists() else ClusterIdentity("", "")
     except StoreError:
-        # A damaged store is the very reason to restore one; it is kept, too.
+        # A damaged store is a common reason for a restore, so it is not an error. It is also kept.
         return ClusterIdentity("", "")
     if present.uid and present.uid != snapshot.uid and not force:
         raise RestoreError(
-            f"{file} is a snapshot of another cluster ({snapshot}) than the one in {paths.root} ({present}); "
-            "to replace it nevertheless, use --force"
+            f"{file} is a snapshot of one cluster ({snapshot}), but {paths.root} holds another "
+            f"cluster ({present}). To replace the cluster anyway, use --force"
         )
     return present
 
 
 @contextmanager
-def opened(paths: ServerPaths, file: Path, key_file: Path | None = None) -> Iterator[OpenedSnapshot]:
-    """
-    Decrypt a snapshot for as long as the context is open; a plain store's file is taken as it is.
+def decrypt_snapshot(
+    paths: ServerPaths, file: Path, key_file: Path | None = None
+) -> Iterator[OpenedSnapshot]:
+    """Decrypt a snapshot into a temporary file that exists until the context exits.
 
-    Without `key_file` the key is that of the server's directory. Raises StoreError, RestoreError.
+    Args:
+        paths: The paths of the server's files.
+        file: The snapshot. An unencrypted store file is also accepted and used as it is.
+        key_file: The file with the snapshot key. None means the key in the server's directory.
+
+    Raises:
+        RestoreError: The key file is missing, or the snapshot cannot be decrypted with it.
+        StoreError: The key file is invalid.
     """
-    if not file.is_file() or not _begins(file, MAGIC):
+    if not file.is_file() or not _starts_with(file, MAGIC):
         yield OpenedSnapshot(file)
         return
     key_file = key_file or paths.snapshot_key
     if not key_file.exists():
         raise RestoreError(
-            f"{file} is encrypted, and {key_file} is not there: use --key-file FILE with what "
-            "`edgekube snapshot key` printed on the old server"
+            f"{file} is encrypted, and {key_file} does not exist. Use --key-file FILE with the "
+            "key that `edgekube snapshot key` printed on the old server"
         )
     key = read_key(key_file)
     try:
@@ -156,22 +200,25 @@ def opened(paths: ServerPaths, file: Path, key_file: Path | None = None) -> Iter
         state.unlink(missing_ok=True)
 
 
-def _begins(file: Path, magic: bytes) -> bool:
+def _starts_with(file: Path, magic: bytes) -> bool:
     with file.open("rb") as content:
         return content.read(len(magic)) == magic
 
 
-def put_back(paths: ServerPaths, snapshot: OpenedSnapshot) -> None:
-    """
-    Replace the server's state by a snapshot; the old state is kept. What fails changes nothing. Raises StoreError.
+def restore_snapshot(paths: ServerPaths, snapshot: OpenedSnapshot) -> None:
+    """Replace the server's state with a snapshot, and keep a copy of the previous state.
 
-    The server learns the snapshot's keys first; its next start encrypts all Secrets with its own.
+    The snapshot's Secret encryption keys are first added to the server's keys. At its next start, the server
+    re-encrypts all Secrets with its own key.
+
+    Raises:
+        StoreError: The store cannot be replaced. The previous state is then unchanged.
     """
     known = load_keys(paths.encryption_config) if paths.encryption_config.exists() else {}
     if snapshot.keys.keys() - known.keys():
-        write_atomic(paths.encryption_config, configuration_of({**known, **snapshot.keys}))
+        write_atomic(paths.encryption_config, encode_configuration({**known, **snapshot.keys}))
     if snapshot.key and not paths.snapshot_key.exists():
         write_atomic(paths.snapshot_key, f"{snapshot.key.hex()}\n".encode())
-    restore(f"sqlite:///{paths.store}", snapshot.state, keep=kept_file(paths))
-    write_identity_files(paths.root / KEPT_IDENTITY, read_identity_files(paths.root))
+    restore(f"sqlite:///{paths.store}", snapshot.state, keep=pre_restore_file(paths))
+    write_identity_files(paths.root / PRE_RESTORE_IDENTITY_DIR, read_identity_files(paths.root))
     write_identity_files(paths.root, snapshot.files)

@@ -1,4 +1,4 @@
-"""Snapshots that a server takes by itself, into its data directory."""
+"""Take snapshots on a cron schedule, and keep the newest ones in the server's data directory."""
 
 import asyncio
 import logging
@@ -17,15 +17,22 @@ from edgekube.apiserver.base.user import User
 from edgekube.lib.clock import format_time
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.formats.decoding import MalformedData, decode_json
-from edgekube.security.secrets_encryption import refusal
+from edgekube.security.secrets_encryption import forbid_unless_admin
 from edgekube.store.base import StoreError
 
 log = logging.getLogger(__name__)
 
 CHECK_SECONDS = 60.0
-"""Longest sleep: the clock may be set meanwhile. Also the pause after a failure."""
+"""The maximum time to sleep, because the clock can be changed at any time.
+
+This is also the delay after a failure.
+"""
 NAME = re.compile(r"snapshot-(\d+)-\d{8}T\d{6}Z")
-"""The number gives the order: a wrong clock must not make the newest one the first to go."""
+"""Matches the name of a snapshot file.
+
+Files are ordered by the sequence number, so that a wrong clock cannot cause the newest one to be deleted
+first.
+"""
 
 
 class _PruneRequest(msgspec.Struct):
@@ -33,7 +40,13 @@ class _PruneRequest(msgspec.Struct):
 
 
 class ScheduledSnapshots:
-    """Keeps the newest `retention` of what `take` returns in `folder`."""
+    """Takes scheduled snapshots and deletes the oldest ones.
+
+    Args:
+        take: A function that returns a new snapshot.
+        folder: The directory in which snapshots are saved.
+        retention: The number of snapshots to keep.
+    """
 
     def __init__(self, take: Callable[[], Awaitable[bytes]], folder: Path, *, retention: int) -> None:
         self._take = take
@@ -41,7 +54,10 @@ class ScheduledSnapshots:
         self._retention = retention
 
     async def run(self, schedule: str) -> None:
-        """Take snapshots until cancelled; one that was due while the server was off is made up for."""
+        """Take snapshots on a cron schedule until canceled.
+
+        If a snapshot was due while the server was off, one is taken immediately.
+        """
         times = cron.parse(schedule)
         last = max((file.stat().st_mtime for file in self._files().values()), default=time.time())
         while (due := times.next(last := min(last, now := time.time()))) is not None:
@@ -56,19 +72,24 @@ class ScheduledSnapshots:
                 await asyncio.sleep(CHECK_SECONDS)
 
     async def save(self, now: datetime) -> None:
-        """Take one, then delete the oldest; raises StoreError, OSError."""
+        """Save a new snapshot, and then delete the oldest ones beyond the retention limit.
+
+        Raises:
+            StoreError: The snapshot cannot be taken.
+            OSError: The snapshot cannot be written.
+        """
         file = self._folder / f"snapshot-{max(self._files(), default=0) + 1}-{now:%Y%m%dT%H%M%SZ}"
         await asyncio.to_thread(write_atomic, file, await self._take())
         log.info("saved %s", file)
         self._prune(self._retention)
 
-    async def answer_list(
+    async def handle_list(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Tell an administrator which there are, the oldest first."""
-        if refused := refusal(user):
+        """Handle an administrator's request to list the scheduled snapshots, oldest first."""
+        if refused := forbid_unless_admin(user):
             return refused
-        rows = [
+        entries = [
             {
                 "name": file.name,
                 "location": str(file),
@@ -77,13 +98,17 @@ class ScheduledSnapshots:
             }
             for file in self._files().values()
         ]
-        return 200, "application/json", msgspec.json.encode({"snapshots": rows})
+        return 200, "application/json", msgspec.json.encode({"snapshots": entries})
 
-    async def answer_prune(
+    async def handle_prune(
         self, body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Delete the oldest for an administrator; raises BadRequest."""
-        if refused := refusal(user):
+        """Handle an administrator's request to delete the oldest scheduled snapshots.
+
+        Raises:
+            BadRequest: The request body is malformed.
+        """
+        if refused := forbid_unless_admin(user):
             return refused
         try:
             retention = decode_json(body, _PruneRequest).retention

@@ -1,9 +1,10 @@
-"""
-The store port: etcd's semantics as Kubernetes needs them, no more.
+"""Defines the store interface, which offers the subset of etcd's semantics that Kubernetes needs.
 
-One global revision counts every change. An acknowledged durable write survives kill -9 and
-power cut; a watch from revision r delivers every later event once, in order, or raises
-Compacted; revisions never repeat, not even after a crash.
+Every implementation gives these guarantees:
+
+- One global revision increases with every change. Revisions never repeat, even after a crash.
+- An acknowledged durable write survives `kill -9` and a power cut.
+- A watch delivers every later event exactly once and in order, or raises Compacted.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -18,7 +19,11 @@ from edgekube.lib.errors import EdgekubeError
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """A key and its value; `revision` is that of its last change (of the deletion, in a delete event)."""
+    """A key and its value.
+
+    `revision` is the revision of the key's last change. In a delete event, it is the revision of the
+    deletion.
+    """
 
     key: str
     value: bytes
@@ -28,7 +33,10 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class StoreEvent(msgspec.Struct, frozen=True, gc=False):
-    """One event: `record` is the new form (of a deletion: the last value, at the deletion's revision)."""
+    """A change to one key.
+
+    `record` is the new state. For a deletion, it holds the last value with the revision of the deletion.
+    """
 
     record: Record
     previous: Record | None
@@ -37,7 +45,10 @@ class StoreEvent(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class RecordPage:
-    """Records in key order, all as of `revision`; `more` tells that the limit cut the list."""
+    """A page of records in key order, all read at `revision`.
+
+    `more` is true if the limit cut the list short.
+    """
 
     records: Sequence[Record]
     revision: int
@@ -46,11 +57,11 @@ class RecordPage:
 
 
 class StoreError(EdgekubeError):
-    """Root of the port's errors."""
+    """Base class for all store errors."""
 
 
 class KeyExists(StoreError):
-    """`create` of a key that is there."""
+    """A write tried to create a key that already exists."""
 
     def __init__(self, current: Record) -> None:
         super().__init__(f"{current.key} exists")
@@ -58,7 +69,7 @@ class KeyExists(StoreError):
 
 
 class RevisionMismatch(StoreError):
-    """The expected revision is not the current one; `current` is None when the key is not there."""
+    """The key's revision differs from the expected one. `current` is None if the key does not exist."""
 
     def __init__(self, key: str, current: Record | None) -> None:
         super().__init__(f"{key} changed")
@@ -66,73 +77,99 @@ class RevisionMismatch(StoreError):
 
 
 class Compacted(StoreError):
-    """The revision asked for is no longer kept; list again. `oldest` is the first revision still watchable."""
+    """The requested revision is no longer in the history, so the caller must list again.
+
+    `oldest` is the first revision that can still be watched.
+    """
 
     def __init__(self, oldest: int) -> None:
-        super().__init__(f"compacted before {oldest}")
+        super().__init__(f"revisions before {oldest} have been compacted")
         self.oldest = oldest
 
 
 class FutureRevision(StoreError):
-    """`list` at a revision that has not happened yet."""
+    """A list requested a revision that the store has not reached yet."""
 
 
 class StoreUnavailable(StoreError):
-    """The store cannot answer now (full disk, no quorum); the write did not happen or its fate is unknown."""
+    """The store cannot serve requests now, for example because the disk is full or quorum is lost.
+
+    A write that fails with this error may or may not have been applied.
+    """
 
 
 class Store(Protocol):
-    """A key-value store with revisions. Every write is atomic and single-key."""
+    """A key-value store with revisions. Every write is atomic and changes a single key."""
 
     async def get(self, key: str) -> Record | None:
-        """Return the current record of `key`."""
+        """Return the current record of `key`, or None if the key does not exist."""
         ...
 
     async def list(self, prefix: str, *, limit: int = 0, after: str = "", revision: int = 0) -> RecordPage:
-        """
-        Return records under `prefix` in key order, from the key after `after`, at most `limit` (0: all).
+        """Return the records whose keys start with `prefix`, in key order.
 
-        `revision` other than 0 asks for the state as of then; raises Compacted when it is too old,
-        FutureRevision when it is yet to come.
+        Args:
+            limit: The maximum number of records, or 0 for all.
+            after: Return only keys that sort after this one.
+            revision: The revision at which to read, or 0 for the current one.
+
+        Raises:
+            Compacted: `revision` is too old.
+            FutureRevision: `revision` has not been reached yet.
         """
         ...
 
     async def put(
         self, key: str, value: bytes, *, expected: int, durability: Durability = Durability.DURABLE
     ) -> Record:
-        """
-        Write if the key's current revision is `expected` (0: the key must not exist); return the new record.
+        """Write a value if the key has the expected revision, and return the new record.
 
-        Raises KeyExists (expected 0), Mismatch (else) or StoreUnavailable.
+        Args:
+            expected: The key's current revision, or 0 if the key must not exist.
+            durability: Whether and how soon the write must reach the disk.
+
+        Raises:
+            KeyExists: `expected` is 0, but the key exists.
+            RevisionMismatch: The key has a different revision or does not exist.
+            StoreUnavailable: The store cannot accept the write now.
         """
         ...
 
     async def delete(self, key: str, *, expected: int, durability: Durability = Durability.DURABLE) -> Record:
-        """
-        Delete if the current revision is `expected`; return the last value at the deletion's revision.
+        """Delete a key if it has the expected revision.
 
-        Raises Mismatch (`current` None: not there) or StoreUnavailable. A key never written with less
-        than `durability` is gone as surely as it was there.
+        Args:
+            expected: The key's current revision.
+            durability: Whether and how soon the deletion must reach the disk. If all writes of the key were
+                at least this durable, the deletion is as certain to persist as they were.
+
+        Returns:
+            The last value, with the revision of the deletion.
+
+        Raises:
+            RevisionMismatch: The key has a different revision or does not exist.
+            StoreUnavailable: The store cannot accept the write now.
         """
         ...
 
     def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
-        """
-        Yield batches of changes with revision > `after`, in order, for ever; raises Compacted.
+        """Yield batches of changes under `prefix` that are newer than revision `after`, in order.
 
-        A consumer that falls too far behind gets Compacted and lists again. A write's change is handed
-        to watchers before the writer gets its answer.
+        Each change is handed to watchers before the write that caused it returns.
+
+        Raises:
+            Compacted: `after` is too old, or the consumer fell too far behind. It must list again.
         """
         ...
 
     async def revision(self) -> int:
-        """Return the current revision (of the newest acknowledged change)."""
+        """Return the current revision, which is that of the newest acknowledged change."""
         ...
 
     async def snapshot(self, path: Path) -> int:
-        """Write a consistent backup to `path` while running; return its revision."""
+        """Write a consistent backup to `path` without stopping the store, and return its revision."""
         ...
 
     async def close(self) -> None:
-        """Flush and release."""
+        """Flush pending writes and release all resources."""
         ...

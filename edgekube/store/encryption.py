@@ -1,8 +1,7 @@
-"""
-Encryption at rest: values under some prefixes are AES-GCM ciphertext in the store below (as Kubernetes' `aesgcm` provider).
+"""Encrypts the values under selected key prefixes at rest, like the `aesgcm` provider of Kubernetes.
 
-A stored value reads `k8s:enc:aesgcm:v1:<key's name>:`, 12 bytes of nonce, ciphertext and tag; the store's key is
-authenticated with it, so that nobody can put one Secret's value in the place of another's.
+A stored value consists of `k8s:enc:aesgcm:v1:<key name>:`, a 12-byte nonce, the ciphertext and the tag. The
+store key is authenticated together with the value, so an attacker cannot swap the values of two Secrets.
 """
 
 import os
@@ -26,77 +25,83 @@ from edgekube.store.base import (
     StoreUnavailable,
 )
 
-MARK = b"k8s:enc:aesgcm:v1:"
+ENCRYPTED_PREFIX = b"k8s:enc:aesgcm:v1:"
 NONCE_BYTES = 12
 KEY_BYTES = 32
 PAGE_SIZE = 100
 
 
 class ValueCipher:
-    """Encrypts with the first of its keys (by name), decrypts with any."""
+    """Encrypts with the first of its named keys, and decrypts with any of them."""
 
     def __init__(self, keys: Mapping[str, bytes]) -> None:
         self._keys = {name.encode(): AESGCM(key) for name, key in keys.items()}
         self._current = next(iter(self._keys))
 
     def encrypt(self, path: str, value: bytes) -> bytes:
-        """Return the stored form of a value; `path` is the store's key."""
+        """Encrypt a value for storage. `path` is its key in the store."""
         nonce = os.urandom(NONCE_BYTES)
         sealed = self._keys[self._current].encrypt(nonce, value, path.encode())
-        return b"%b%b:%b%b" % (MARK, self._current, nonce, sealed)
+        return b"%b%b:%b%b" % (ENCRYPTED_PREFIX, self._current, nonce, sealed)
 
     def decrypt(self, path: str, stored: bytes) -> bytes:
-        """Return a value from its stored form; one that was never encrypted stays. Raises StoreUnavailable."""
-        if not stored.startswith(MARK):
+        """Decrypt a stored value. A value that was never encrypted is returned unchanged.
+
+        Raises:
+            StoreUnavailable: The encryption key is missing, or the value fails authentication.
+        """
+        if not stored.startswith(ENCRYPTED_PREFIX):
             return stored
-        name, _, sealed = stored[len(MARK) :].partition(b":")
+        name, _, sealed = stored[len(ENCRYPTED_PREFIX) :].partition(b":")
         if (key := self._keys.get(name)) is None:
-            raise StoreUnavailable(
-                f"{path}: the encryption key {name.decode(errors='replace')!r} is not there"
-            )
+            raise StoreUnavailable(f"{path}: the encryption key {name.decode(errors='replace')!r} is missing")
         try:
             return key.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], path.encode())
         except InvalidTag as error:
             raise StoreUnavailable(
-                f"{path}: the stored value was changed, or is of another object"
+                f"{path}: decryption failed, because the stored value was modified or belongs to "
+                "another object"
             ) from error
 
     def is_current(self, stored: bytes) -> bool:
-        """Tell whether a stored value is encrypted with the first key."""
-        return stored.startswith(MARK + self._current + b":")
+        """Return whether a stored value is encrypted with the current (first) key."""
+        return stored.startswith(ENCRYPTED_PREFIX + self._current + b":")
 
 
 class EncryptedStore:
-    """A store whose values under `prefixes` (each ends in a slash) are encrypted below it."""
+    """Wraps a store and encrypts the values under `prefixes`, each of which must end in a slash."""
 
     def __init__(self, store: Store, cipher: ValueCipher, prefixes: Sequence[str]) -> None:
         self._store = store
         self._prefixes = tuple(prefixes)
         self.cipher = cipher
-        """May be replaced at any time: by one that knows the old keys, too."""
+        """The cipher in use. It can be replaced at any time by one that also has the old keys."""
         self.outdated = True
-        """Whether encrypted values may have been replaced or deleted since the last `reencrypt`: the disk may keep them."""
+        """Whether encrypted values may have been overwritten or deleted since the last `reencrypt`.
+
+        If so, their old contents may still be on disk.
+        """
 
     async def get(self, key: str) -> Record | None:
-        """Return the current record of `key`."""
+        """Return the decrypted record of `key`, or None if the key does not exist."""
         record = await self._store.get(key)
-        return record and self._opened(record)
+        return record and self._decrypt_record(record)
 
     async def list(self, prefix: str, *, limit: int = 0, after: str = "", revision: int = 0) -> RecordPage:
-        """Return records under `prefix`, in key order."""
+        """Return the decrypted records under `prefix` in key order. See `Store.list` for the arguments."""
         page = await self._store.list(prefix, limit=limit, after=after, revision=revision)
-        if not self._concerns(prefix):
+        if not self._overlaps_encrypted(prefix):
             return page
-        records = [self._opened(record) for record in page.records]
+        records = [self._decrypt_record(record) for record in page.records]
         return RecordPage(records, page.revision, page.more, page.remaining)
 
     async def put(
         self, key: str, value: bytes, *, expected: int, durability: Durability = Durability.DURABLE
     ) -> Record:
-        """Write if the key's current revision is `expected`."""
+        """Write a value, encrypting it if its key is under one of the prefixes. See `Store.put`."""
         if not key.startswith(self._prefixes):
             return await self._store.put(key, value, expected=expected, durability=durability)
-        with self._opening(key):
+        with self._decrypt_conflicts(key):
             record = await self._store.put(
                 key, self.cipher.encrypt(key, value), expected=expected, durability=durability
             )
@@ -104,16 +109,16 @@ class EncryptedStore:
         return msgspec.structs.replace(record, value=value)
 
     async def delete(self, key: str, *, expected: int, durability: Durability = Durability.DURABLE) -> Record:
-        """Delete if the current revision is `expected`."""
-        with self._opening(key):
+        """Delete a key and return its decrypted last value. See `Store.delete` for the arguments."""
+        with self._decrypt_conflicts(key):
             record = await self._store.delete(key, expected=expected, durability=durability)
         self.outdated = self.outdated or key.startswith(self._prefixes)
-        return self._opened(record)
+        return self._decrypt_record(record)
 
     def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
-        """Yield batches of changes with revision > `after`."""
+        """Yield batches of decrypted changes that are newer than revision `after`."""
         events = self._store.watch(prefix, after=after)
-        return self._opened_events(events) if self._concerns(prefix) else events
+        return self._decrypt_events(events) if self._overlaps_encrypted(prefix) else events
 
     async def revision(self) -> int:
         """Return the current revision."""
@@ -124,14 +129,14 @@ class EncryptedStore:
         return await self._store.snapshot(path)
 
     async def close(self) -> None:
-        """Flush and release."""
+        """Close the underlying store."""
         await self._store.close()
 
     async def reencrypt(self) -> int:
-        """Write all values anew that are not encrypted with the current key; return how many there were."""
+        """Rewrite all values that are not encrypted with the current key, and return their number."""
         total = 0
         while count := sum([await self._reencrypt(prefix) for prefix in self._prefixes]):
-            # Again: a write that was under way may have brought one more.
+            # Repeat, because a write in progress may have added another value with an old key.
             total += count
         self.outdated = False
         return total
@@ -149,28 +154,30 @@ class EncryptedStore:
                     try:
                         await self._store.put(record.key, value, expected=record.revision)
                     except RevisionMismatch:
-                        continue  # Somebody wrote it meanwhile.
+                        continue  # Another client has written the key in the meantime.
             after = page.records[-1].key if page.records else ""
             more = page.more
         return count
 
-    def _concerns(self, prefix: str) -> bool:
-        return any(prefix.startswith(ours) or ours.startswith(prefix) for ours in self._prefixes)
+    def _overlaps_encrypted(self, prefix: str) -> bool:
+        return any(
+            prefix.startswith(encrypted) or encrypted.startswith(prefix) for encrypted in self._prefixes
+        )
 
-    def _opened(self, record: Record) -> Record:
+    def _decrypt_record(self, record: Record) -> Record:
         if not record.key.startswith(self._prefixes):
             return record
         return msgspec.structs.replace(record, value=self.cipher.decrypt(record.key, record.value))
 
-    async def _opened_events(
+    async def _decrypt_events(
         self, events: AsyncIterator[Sequence[StoreEvent]]
     ) -> AsyncIterator[Sequence[StoreEvent]]:
         try:
             async for batch in events:
                 yield [
                     StoreEvent(
-                        self._opened(event.record),
-                        event.previous and self._opened(event.previous),
+                        self._decrypt_record(event.record),
+                        event.previous and self._decrypt_record(event.previous),
                         event.deleted,
                     )
                     for event in batch
@@ -180,25 +187,38 @@ class EncryptedStore:
                 await close()
 
     @contextmanager
-    def _opening(self, key: str) -> Iterator[None]:
-        """Decrypt the record that a refused write carries."""
+    def _decrypt_conflicts(self, key: str) -> Iterator[None]:
+        """Decrypt the current record that the exception of a rejected write carries."""
         try:
             yield
         except KeyExists as error:
-            raise KeyExists(self._opened(error.current)) from None
+            raise KeyExists(self._decrypt_record(error.current)) from None
         except RevisionMismatch as error:
-            raise RevisionMismatch(key, error.current and self._opened(error.current)) from None
+            raise RevisionMismatch(key, error.current and self._decrypt_record(error.current)) from None
 
 
 def seal_file(key: bytes, content: bytes, purpose: str) -> bytes:
-    """Return `content` encrypted as a file of its own; `purpose` is authenticated with it."""
+    """Encrypt data for storage in a separate file.
+
+    Args:
+        key: The AES key.
+        purpose: A label that is authenticated with the data. `open_file` needs the same label.
+    """
     nonce = os.urandom(NONCE_BYTES)
     return nonce + AESGCM(key).encrypt(nonce, content, purpose.encode())
 
 
 def open_file(key: bytes, sealed: bytes, purpose: str) -> bytes:
-    """Return the content that `seal_file` encrypted; raises StoreError when key or purpose are others."""
+    """Decrypt data that `seal_file` encrypted.
+
+    Args:
+        key: The AES key.
+        purpose: The label that was passed to `seal_file`.
+
+    Raises:
+        StoreError: The key or purpose is different, or the data is damaged.
+    """
     try:
         return AESGCM(key).decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], purpose.encode())
     except (InvalidTag, ValueError) as error:
-        raise StoreError("it was encrypted with another key, or is damaged") from error
+        raise StoreError("the file was encrypted with another key, or is damaged") from error

@@ -1,4 +1,4 @@
-"""In-memory store: nothing outlives the process. For tests, and for trying things out."""
+"""An in-memory store for tests and experiments. Its contents are lost when the process exits."""
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -11,12 +11,15 @@ from edgekube.store.watch_history import MAX_BYTES, MAX_EVENTS, WatchHistory
 
 
 def open_store(_url: str) -> Store:
-    """Open an empty store; the URL says nothing more."""
+    """Open an empty in-memory store. The URL is ignored."""
     return MemoryStore()
 
 
 class MemoryStore:
-    """A dict with revisions that begins with `records`; `changes` and `size` bound the history."""
+    """A store that keeps its records in a dictionary, starting with `records`.
+
+    `changes` and `size` limit the watch history, in events and in bytes.
+    """
 
     def __init__(
         self, records: Iterable[Record] = (), *, changes: int = MAX_EVENTS, size: int = MAX_BYTES
@@ -24,26 +27,28 @@ class MemoryStore:
         self._records: dict[str, Record] = {record.key: record for record in records}
         self._keys: list[str] = sorted(self._records)
         newest = max((record.revision for record in self._records.values()), default=1)
-        self._feed = WatchHistory(newest, changes=changes, size=size)
+        self._history = WatchHistory(newest, changes=changes, size=size)
         self._closed = False
 
     async def get(self, key: str) -> Record | None:
-        """Return the current record of `key`."""
-        self._usable()
+        """Return the current record of `key`, or None if the key does not exist."""
+        self._check_open()
         return self._records.get(key)
 
     async def list(self, prefix: str, *, limit: int = 0, after: str = "", revision: int = 0) -> RecordPage:
-        """Return records under `prefix`, in key order."""
-        self._usable()
-        now = self._feed.revision
+        """Return the records under `prefix` in key order. See `Store.list` for the arguments."""
+        self._check_open()
+        now = self._history.revision
         if revision:
-            self._feed.check(revision)
-            past = self._feed.list_at(self._under(prefix, 0), prefix, now=now, then=revision)
+            self._history.check(revision)
+            past = self._history.list_at(
+                self._records_under(prefix, 0), prefix, current_revision=now, target_revision=revision
+            )
             return page_of(past, after=after, limit=limit, revision=revision)
         start = bisect_right(self._keys, after) if after else 0
-        return page_of(self._under(prefix, start), after="", limit=limit, revision=now)
+        return page_of(self._records_under(prefix, start), after="", limit=limit, revision=now)
 
-    def _under(self, prefix: str, start: int) -> Sequence[Record]:
+    def _records_under(self, prefix: str, start: int) -> Sequence[Record]:
         found: list[Record] = []
         for index in range(max(start, bisect_left(self._keys, prefix)), len(self._keys)):
             key = self._keys[index]
@@ -55,28 +60,28 @@ class MemoryStore:
     async def put(
         self, key: str, value: bytes, *, expected: int, durability: Durability = Durability.DURABLE
     ) -> Record:
-        """Write; every class is as durable as memory is."""
+        """Write a value if the key has the expected revision. `durability` is ignored. See `Store.put`."""
         del durability
-        self._usable()
+        self._check_open()
         current = self._records.get(key)
         check_revision(key, current, expected)
-        revision = self._feed.revision + 1
+        revision = self._history.revision + 1
         record = Record(key, value, revision, current.create_revision if current else revision)
         self.apply(StoreEvent(record, current))
         return record
 
     async def delete(self, key: str, *, expected: int, durability: Durability = Durability.DURABLE) -> Record:
-        """Delete; every class is as durable as memory is."""
+        """Delete a key if it has the expected revision. `durability` is ignored. See `Store.delete`."""
         del durability
-        self._usable()
+        self._check_open()
         current = check_existing(key, self._records.get(key), expected)
-        revision = self._feed.revision + 1
+        revision = self._history.revision + 1
         record = Record(key, current.value, revision, current.create_revision)
         self.apply(StoreEvent(record, current, deleted=True))
         return record
 
     def apply(self, event: StoreEvent) -> None:
-        """Make a change that was decided already, here or in the store of which this is a copy."""
+        """Apply a change without checking preconditions, such as one from the store that this one copies."""
         record = event.record
         key = event.record.key
         previous = self._records.get(key)
@@ -86,36 +91,36 @@ class MemoryStore:
             if previous is None:
                 insort(self._keys, key)
             self._records[key] = record
-        self._feed.publish([StoreEvent(record, previous, event.deleted)], record.revision)
+        self._history.publish([StoreEvent(record, previous, event.deleted)], record.revision)
 
     def replace(self, page: RecordPage) -> None:
-        """Become a copy of another store; watches end with Compacted."""
+        """Replace all contents with a copy of another store. Open watches raise Compacted."""
         self._records = {record.key: record for record in page.records}
         self._keys = sorted(self._records)
-        self._feed.restart(page.revision)
+        self._history.restart(page.revision)
 
     def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
-        """Yield batches of changes after revision `after`."""
-        return self._feed.watch(prefix, after=after)
+        """Yield batches of changes that are newer than revision `after`."""
+        return self._history.watch(prefix, after=after)
 
     async def revision(self) -> int:
         """Return the current revision."""
-        self._usable()
-        return self._feed.revision
+        self._check_open()
+        return self._history.revision
 
     async def snapshot(self, path: Path) -> int:
-        """Write all records in the layout of the embedded store, which can be opened from it."""
-        self._usable()
-        from edgekube.store.sqlite.backup import write_new  # noqa: PLC0415 - seldom used
+        """Write a backup in the SQLite store's format, so that the SQLite store can open it."""
+        self._check_open()
+        from edgekube.store.sqlite.backup import write_new  # noqa: PLC0415 - rarely used
 
-        write_new(path, self._records.values(), self._feed.revision)
-        return self._feed.revision
+        write_new(path, self._records.values(), self._history.revision)
+        return self._history.revision
 
     async def close(self) -> None:
-        """End every watch."""
+        """Close the store and end all watches."""
         self._closed = True
-        self._feed.close()
+        self._history.close()
 
-    def _usable(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
             raise StoreUnavailable("the store is closed")

@@ -1,4 +1,7 @@
-"""Stores by URL: the scheme names the adapter, found among the entry points of group `edgekube.store`."""
+"""Opens and restores stores by URL.
+
+The URL scheme selects a backend from the `edgekube.store` entry point group.
+"""
 
 from importlib.metadata import entry_points
 from pathlib import Path
@@ -11,24 +14,33 @@ RESTORERS = "edgekube.store.restore"
 
 
 def open_store(url: str) -> Store:
-    """Open the store that `url` names, e.g. `memory://` or `sqlite:///var/lib/edgekube/state.db`. Raises StoreError."""
-    store: Store = _adapter(OPENERS, url)(url)
+    """Open the store at a URL such as `memory://` or `sqlite:///var/lib/edgekube/state.db`.
+
+    Raises:
+        StoreError: The scheme is unknown, or the store cannot be opened.
+    """
+    store: Store = _load_backend(OPENERS, url)(url)
     return store
 
 
 def restore(url: str, path: Path, *, keep: Path | None = None) -> None:
+    """Restore a store from a backup. The store must not be in use.
+
+    Args:
+        url: The URL of the store to restore.
+        path: The backup file.
+        keep: The file in which to preserve an existing SQLite store.
+
+    Raises:
+        StoreError: The restore failed and changed nothing.
     """
-    Make the store that `url` names out of the backup at `path`, while nothing runs on it.
-
-    An embedded store that is there is kept as the file `keep`. What fails changes nothing. Raises StoreError.
-    """
-    _adapter(RESTORERS, url)(url, path, keep=keep)
+    _load_backend(RESTORERS, url)(url, path, keep=keep)
 
 
-def _adapter(group: str, url: str) -> Any:
+def _load_backend(group: str, url: str) -> Any:
     scheme = url.partition(":")[0]
     found = entry_points(group=group, name=scheme)
     if not found:
         known = ", ".join(sorted(entry_points(group=group).names)) or "none"
-        raise StoreError(f"{url}: no store is called {scheme!r} here; there is: {known}")
+        raise StoreError(f"{url}: unknown store type {scheme!r} (available: {known})")
     return next(iter(found)).load()

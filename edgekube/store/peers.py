@@ -1,8 +1,7 @@
-"""
-Connections between the servers of a cluster: calls and notifications, in order, over mutual TLS.
+"""Carries ordered calls and notifications between the servers of a cluster over mutual TLS.
 
-A frame is four bytes of length and a msgpack array `[id, method, body, error]`. A call has an id and a method, its
-answer the same id and no method, a notification no id.
+Each frame is a 4-byte length followed by the msgpack array `[id, method, body, error]`. A call has an ID and
+a method. Its response has the same ID and no method. A notification has a method and the ID 0.
 """
 
 import asyncio
@@ -23,11 +22,14 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 MAX_BYTES = 128 << 20
-"""Of one frame, and of all that the other side has not read."""
-CONNECT_SECONDS = 3.0
+"""The maximum size of one frame, and of all buffered data that the peer has not read yet."""
+CONNECT_TIMEOUT_SECONDS = 3.0
 PeerHandler = Callable[["PeerConnection", Any], Awaitable[object]]
 PeerMethods = Mapping[str, tuple[Any, PeerHandler]]
-"""By name: the type of the argument, and what answers. The caller gets its errors as StoreUnavailable."""
+"""The argument type and the handler of each method, by name.
+
+The caller receives a handler's errors as StoreUnavailable.
+"""
 
 
 class _Frame(msgspec.Struct, array_like=True):
@@ -38,7 +40,7 @@ class _Frame(msgspec.Struct, array_like=True):
 
 
 class PeerConnection:
-    """One end of a connection; it works while `run` runs."""
+    """One end of a connection between two servers. It works only while `run` is running."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -48,9 +50,9 @@ class PeerConnection:
 
     @classmethod
     async def open(cls, endpoint: tuple[str, int], context: ssl.SSLContext) -> "PeerConnection":
-        """Connect; raises StoreUnavailable."""
+        """Connect to another server. Raise StoreUnavailable if that fails."""
         try:
-            async with asyncio.timeout(CONNECT_SECONDS):
+            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 return cls(*await asyncio.open_connection(*endpoint, ssl=context))
         except OSError as error:
             raise StoreUnavailable(
@@ -59,47 +61,55 @@ class PeerConnection:
 
     @property
     def is_open(self) -> bool:
-        """Whether anything can be sent."""
+        """Whether the connection is open for sending."""
         return not self._writer.is_closing()
 
     def notify(self, method: str, argument: object) -> None:
-        """Send a notification; it is handled before anything that is sent later."""
+        """Send a notification. The peer handles it before anything that is sent later."""
         self._send(_Frame(0, method, msgspec.msgpack.encode(argument)))
 
     async def call(self, method: str, argument: object, *, returns: type[T]) -> T:
-        """Return the answer; raises StoreUnavailable. The caller sets the time limit."""
+        """Call a method on the peer and return its result. The caller must apply its own timeout.
+
+        Args:
+            argument: A value that msgpack can encode.
+            returns: The type as which the result is decoded.
+
+        Raises:
+            StoreUnavailable: The connection is closed, or the handler failed.
+        """
         if not self.is_open:
             raise StoreUnavailable("the connection to the other server is closed")
-        number = next(self._ids)
-        answer = self._calls[number] = asyncio.get_running_loop().create_future()
+        call_id = next(self._ids)
+        response = self._calls[call_id] = asyncio.get_running_loop().create_future()
         try:
-            self._send(_Frame(number, method, msgspec.msgpack.encode(argument)))
-            frame = await answer
+            self._send(_Frame(call_id, method, msgspec.msgpack.encode(argument)))
+            frame = await response
         finally:
-            del self._calls[number]
+            del self._calls[call_id]
         if frame.error:
             raise StoreUnavailable(frame.error)
         return msgspec.msgpack.decode(frame.body, type=returns)
 
     async def run(self, methods: PeerMethods) -> None:
-        """Serve the other side until the connection ends; calls that have begun are finished."""
+        """Handle the peer's frames until the connection ends, then let running calls finish."""
         async with asyncio.TaskGroup() as group:
             try:
                 while frame := await self._receive():
                     if not frame.method:
-                        self._settle(frame)
+                        self._complete_call(frame)
                     elif frame.id:
-                        group.create_task(self._answer(frame, methods), name=f"peer-{frame.method}")
+                        group.create_task(self._respond(frame, methods), name=f"peer-{frame.method}")
                     else:
                         await self._handle(frame, methods)
             finally:
                 self.close()
 
     def close(self) -> None:
-        """End the connection and the calls that wait."""
+        """Close the connection and fail all pending calls."""
         abort(self._writer.transport)
-        for number in self._calls:
-            self._settle(_Frame(number, "", b"", "the connection to the other server was lost"))
+        for call_id in self._calls:
+            self._complete_call(_Frame(call_id, "", b"", "the connection to the other server was lost"))
 
     async def _receive(self) -> _Frame | None:
         with suppress(OSError, EOFError, msgspec.DecodeError):
@@ -111,21 +121,21 @@ class PeerConnection:
     async def _handle(self, frame: _Frame, methods: PeerMethods) -> object:
         if frame.method not in methods:
             raise StoreUnavailable(f"the other server has no method {frame.method!r}: its version differs")
-        shape, handler = methods[frame.method]
-        return await handler(self, msgspec.msgpack.decode(frame.body, type=shape))
+        argument_type, handler = methods[frame.method]
+        return await handler(self, msgspec.msgpack.decode(frame.body, type=argument_type))
 
-    async def _answer(self, frame: _Frame, methods: PeerMethods) -> None:
+    async def _respond(self, frame: _Frame, methods: PeerMethods) -> None:
         try:
             self._send(_Frame(frame.id, "", msgspec.msgpack.encode(await self._handle(frame, methods))))
         except Exception as error:
             if not isinstance(error, EdgekubeError | OSError):
-                log.exception("call %s of another server", frame.method)
+                log.exception("call %s from another server failed", frame.method)
             self._send(_Frame(frame.id, "", b"", str(error) or type(error).__name__))
 
-    def _settle(self, frame: _Frame) -> None:
-        answer = self._calls.get(frame.id)
-        if answer is not None and not answer.done():
-            answer.set_result(frame)
+    def _complete_call(self, frame: _Frame) -> None:
+        response = self._calls.get(frame.id)
+        if response is not None and not response.done():
+            response.set_result(frame)
 
     def _send(self, frame: _Frame) -> None:
         if self.is_open:
@@ -135,7 +145,7 @@ class PeerConnection:
                 self.close()
 
 
-async def ask_peer(
+async def call_peer(
     endpoint: tuple[str, int],
     context: ssl.SSLContext,
     *,
@@ -144,7 +154,17 @@ async def ask_peer(
     returns: type[T],
     seconds: float,
 ) -> T:
-    """Make one call on a connection of its own; raises StoreUnavailable, after `seconds` at the latest."""
+    """Open a connection to another server, make one call and return its result.
+
+    Args:
+        endpoint: The server's host and port.
+        argument: A value that msgpack can encode.
+        returns: The type as which the result is decoded.
+        seconds: The timeout for connecting and calling together.
+
+    Raises:
+        StoreUnavailable: The call failed or timed out.
+    """
 
     async def receive() -> T:
         await connection.run({})

@@ -1,4 +1,8 @@
-"""The store of several servers: etcd, and for volatile keys a copy of the leader's memory (see `volatile`)."""
+"""The store for a cluster with several servers.
+
+Durable keys are stored in etcd. Volatile keys are kept in the leader's memory and copied to the followers
+(see `volatile`).
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -20,20 +24,21 @@ from edgekube.store.etcd.election import Term
 from edgekube.store.etcd.store import EtcdStore
 from edgekube.store.memory import MemoryStore
 from edgekube.store.peers import PeerConnection, PeerMethods
-from edgekube.store.volatile import VolatileKeys, VolatilePrimary, VolatileWrite, WriteAnswer
+from edgekube.store.volatile import VolatileKeys, VolatilePrimary, VolatileWrite, WriteResult
 
-LEADER_SECONDS = 8.0
-"""How long a call waits for a leader and its answer: longer than a takeover."""
-PING_SECONDS = 1.0
-SILENCE_SECONDS = 5.0
+LEADER_TIMEOUT_SECONDS = 8.0
+"""The time that a call waits for a leader and its response. This is longer than a failover takes."""
+PING_INTERVAL_SECONDS = 1.0
+PING_TIMEOUT_SECONDS = 5.0
 RETRY_SECONDS = 0.05
 
 
 class ReplicatedStore:
-    """
-    A Store whose volatile prefixes have revisions of their own; a list or watch is of one sort of keys.
+    """A Store that keeps durable keys in etcd and volatile keys in replicated memory.
 
-    Those work during `leading` or `follow`; `changed` tells when either begins or ends.
+    The two kinds of keys have separate revisions, so one list or watch covers only one kind. Volatile keys
+    are available only while `leading` or `follow` is active. `changed` is notified when either of them starts
+    or ends.
     """
 
     def __init__(self, durable: EtcdStore, keys: VolatileKeys) -> None:
@@ -45,12 +50,12 @@ class ReplicatedStore:
 
     @property
     def has_leader(self) -> bool:
-        """Whether this server leads, or is connected to the one that does."""
+        """Whether this server is the leader or is connected to the leader."""
         return self._leader is not None
 
     @property
     def methods(self) -> PeerMethods:
-        """What followers call."""
+        """The methods that followers call on the leader."""
         return {
             "follow": (str, lambda peer, name: self._primary().add_follower(peer, name)),
             "write": (VolatileWrite, lambda _peer, write: self._primary().write(write)),
@@ -58,51 +63,57 @@ class ReplicatedStore:
         }
 
     async def get(self, key: str) -> Record | None:
-        """Return the record of `key`; that of a volatile key is current after `sync`."""
-        return await self._holder(key).get(key)
+        """Return the record of `key`. Call `sync` first to get the latest state of a volatile key."""
+        return await self._store_for(key).get(key)
 
     async def list(self, prefix: str, *, limit: int = 0, after: str = "", revision: int = 0) -> RecordPage:
-        """Return records under `prefix`, in key order; volatile ones are current after `sync`."""
-        return await self._holder(prefix).list(prefix, limit=limit, after=after, revision=revision)
+        """Return the records under `prefix` in key order. See `Store.list` for the arguments.
+
+        Call `sync` first to get the latest state of volatile keys.
+        """
+        return await self._store_for(prefix).list(prefix, limit=limit, after=after, revision=revision)
 
     async def put(
         self, key: str, value: bytes, *, expected: int, durability: Durability = Durability.DURABLE
     ) -> Record:
-        """Write if the key's current revision is `expected`."""
+        """Write a value through the leader if the key is volatile, and otherwise to etcd. See `Store.put`."""
         if self.is_volatile(key):
             return await self._write(VolatileWrite(key, value, expected, durability))
         return await self.durable.put(key, value, expected=expected)
 
     async def delete(self, key: str, *, expected: int, durability: Durability = Durability.DURABLE) -> Record:
-        """Delete if the current revision is `expected`."""
+        """Delete a key through the leader if it is volatile, and otherwise in etcd. See `Store.delete`."""
         if self.is_volatile(key):
             return await self._write(VolatileWrite(key, None, expected, durability))
         return await self.durable.delete(key, expected=expected)
 
     def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
-        """Yield batches of changes; a new leader ends watches of volatile keys with Compacted."""
-        return self._holder(prefix).watch(prefix, after=after)
+        """Yield batches of changes. Watches of volatile keys raise Compacted when the leader changes."""
+        return self._store_for(prefix).watch(prefix, after=after)
 
     async def revision(self) -> int:
         """Return the current revision of durable keys."""
         return await self.durable.revision()
 
     async def snapshot(self, path: Path) -> int:
-        """Write a backup of what is durable."""
+        """Write a backup of the durable keys."""
         return await self.durable.snapshot(path)
 
     async def close(self) -> None:
-        """End every watch."""
+        """Close the store and end all watches."""
         await self._memory.close()
         await self.durable.close()
 
     def is_volatile(self, key: str) -> bool:
-        """Tell whether a key or prefix lives in the leader's memory."""
+        """Return whether a key or prefix is stored in the leader's memory."""
         return key.startswith(self._keys.prefixes)
 
     async def sync(self) -> int:
-        """Return the revision of volatile keys, once watchers have had every write of them acknowledged anywhere."""
-        async with _patiently():
+        """Catch up with the leader and return the revision of the volatile keys.
+
+        When this returns, local watchers have received every volatile write that any server has acknowledged.
+        """
+        async with _leader_timeout():
             while True:
                 leader = await self._find_leader()
                 with suppress(StoreUnavailable):
@@ -116,15 +127,19 @@ class ReplicatedStore:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def leader(self) -> Term | PeerConnection:
-        """Return this server's term, or the connection to a leader that has just answered; raises StoreUnavailable."""
-        async with _patiently():
+        """Return this server's term if it is the leader, or else a connection to the leader.
+
+        Raises:
+            StoreUnavailable: No leader responded in time.
+        """
+        async with _leader_timeout():
             await self.sync()
             leader = await self._find_leader()
         return leader if isinstance(leader, PeerConnection) else leader.term
 
     @asynccontextmanager
     async def leading(self, term: Term) -> AsyncIterator[None]:
-        """Order the writes of volatile keys for as long as the context is open."""
+        """Act as the leader, which orders all volatile writes, for the duration of the `with` block."""
         if isinstance(self._leader, PeerConnection):
             self._leader.close()
             await self.changed.until(lambda: self._leader is None)
@@ -138,7 +153,10 @@ class ReplicatedStore:
             primary.end()
 
     async def follow(self, connection: PeerConnection, name: str) -> None:
-        """Copy the memory of the leader at the other end, as the server `name`, until it is gone or silent."""
+        """Replicate the leader's volatile keys until it disconnects or stops responding.
+
+        `name` is the name of this server.
+        """
 
         async def replace(_peer: PeerConnection, page: RecordPage) -> None:
             if self._leader is None:
@@ -158,27 +176,27 @@ class ReplicatedStore:
                 self._set_leader(None)
 
     async def _subscribe(self, connection: PeerConnection, name: str) -> None:
-        async with asyncio.timeout(LEADER_SECONDS):
+        async with asyncio.timeout(LEADER_TIMEOUT_SECONDS):
             await connection.call("follow", name, returns=object)
         while self._leader is connection:
-            await asyncio.sleep(PING_SECONDS)
-            async with asyncio.timeout(SILENCE_SECONDS):
+            await asyncio.sleep(PING_INTERVAL_SECONDS)
+            async with asyncio.timeout(PING_TIMEOUT_SECONDS):
                 await connection.call("revision", None, returns=int)
 
     async def _write(self, write: VolatileWrite) -> Record:
-        async with _patiently():
+        async with _leader_timeout():
             leader = await self._find_leader()
             if isinstance(leader, PeerConnection):
                 if self.durable.is_fenced:
                     raise StoreUnavailable("this server is no longer the leader")
-                answer = await leader.call("write", write, returns=WriteAnswer)
+                result = await leader.call("write", write, returns=WriteResult)
             else:
-                answer = await leader.write(write)
-        if answer.is_written and answer.record:
-            return answer.record
-        if answer.record and not write.expected and write.value is not None:
-            raise KeyExists(answer.record)
-        raise RevisionMismatch(write.key, answer.record)
+                result = await leader.write(write)
+        if result.is_written and result.record:
+            return result.record
+        if result.record and not write.expected and write.value is not None:
+            raise KeyExists(result.record)
+        raise RevisionMismatch(write.key, result.record)
 
     async def _find_leader(self) -> VolatilePrimary | PeerConnection:
         await self.changed.until(lambda: self.has_leader)
@@ -199,14 +217,15 @@ class ReplicatedStore:
         self._leader = leader
         self.changed.notify()
 
-    def _holder(self, key: str) -> Store:
+    def _store_for(self, key: str) -> Store:
         return self._memory if self.is_volatile(key) else self.durable
 
 
 @asynccontextmanager
-async def _patiently() -> AsyncIterator[None]:
+async def _leader_timeout() -> AsyncIterator[None]:
+    """Raise StoreUnavailable if the `with` block takes longer than LEADER_TIMEOUT_SECONDS."""
     try:
-        async with asyncio.timeout(LEADER_SECONDS):
+        async with asyncio.timeout(LEADER_TIMEOUT_SECONDS):
             yield
     except TimeoutError as error:
-        raise StoreUnavailable(f"no leading server answered within {LEADER_SECONDS:g} s") from error
+        raise StoreUnavailable(f"no leading server answered within {LEADER_TIMEOUT_SECONDS:g} s") from error

@@ -1,8 +1,7 @@
-"""
-Recent events of a store, in memory: serves watches, and lists at a past revision.
+"""Keeps a store's recent events in memory to serve watches and lists at past revisions.
 
-Belongs to the event loop's thread. Bounded by number and by bytes; a watcher that has more than the
-bound waiting is cut off with Compacted.
+The history is limited by event count and by size. A watcher that falls behind by more than the event limit
+receives Compacted. Use this module only from the event loop's thread.
 """
 
 import asyncio
@@ -12,13 +11,13 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from edgekube.store.base import Compacted, FutureRevision, Record, StoreEvent
 
 MAX_EVENTS = 4096
-"""How many changes are kept, and may wait for one watcher."""
+"""The maximum number of events in the history, and in the queue of one watcher."""
 MAX_BYTES = 4 << 20
-"""How many bytes of values are kept."""
+"""The maximum total size of the values in the history."""
 
 
 class _Watcher:
-    """One watch: its prefix and the events it has yet to deliver."""
+    """The state of one watch: its prefix and its undelivered events."""
 
     __slots__ = ("lagging", "prefix", "waiting", "wake")
 
@@ -30,49 +29,53 @@ class _Watcher:
 
 
 class WatchHistory:
-    """
-    Publishes events in revision order, and keeps the last of them.
+    """Publishes events to watchers in revision order and keeps the most recent events.
 
-    `revision` is the newest one; watches and lists can begin at `compacted_revision` or later.
+    `revision` is the newest revision. Watches and lists can start at `compacted_revision` or later.
     """
 
     def __init__(self, revision: int, *, changes: int = MAX_EVENTS, size: int = MAX_BYTES) -> None:
         self.revision = revision
         self.compacted_revision = revision
-        self._limit = changes
-        self._size = size
+        self._max_events = changes
+        self._max_bytes = size
         self._history: deque[StoreEvent] = deque()
         self._bytes = 0
         self._watchers: dict[str, set[_Watcher]] = {}
-        self._odd: set[str] = set()
-        """Watched prefixes that do not end in a slash."""
+        self._unaligned_prefixes: set[str] = set()
+        """The watched prefixes that do not end in a slash."""
         self._closed = False
 
     def publish(self, changes: Sequence[StoreEvent], revision: int) -> None:
-        """Add events, the last at or before `revision`, and hand them to the watches of their keys."""
+        """Record events, deliver them to the matching watchers and advance to `revision`.
+
+        No event may be newer than `revision`.
+        """
         for change in changes:
             self._history.append(change)
-            self._bytes += _weight(change)
-            for watcher in self._concerned(change.record.key):
-                self._hand(watcher, change)
+            self._bytes += _event_bytes(change)
+            for watcher in self._watchers_of(change.record.key):
+                self._enqueue(watcher, change)
         self.revision = revision
-        while len(self._history) > self._limit or (self._bytes > self._size and len(self._history) > 1):
-            gone = self._history.popleft()
-            self._bytes -= _weight(gone)
-            self.compacted_revision = gone.record.revision
+        while len(self._history) > self._max_events or (
+            self._bytes > self._max_bytes and len(self._history) > 1
+        ):
+            evicted = self._history.popleft()
+            self._bytes -= _event_bytes(evicted)
+            self.compacted_revision = evicted.record.revision
 
-    def _concerned(self, key: str) -> Iterator[_Watcher]:
-        """Yield the watches of a key, found by the key's own prefixes, however many watch other keys."""
+    def _watchers_of(self, key: str) -> Iterator[_Watcher]:
+        """Yield the watchers of a key. Looking up its prefixes avoids scanning unrelated watchers."""
         end = key.find("/")
         while end >= 0:
             yield from self._watchers.get(key[: end + 1], ())
             end = key.find("/", end + 1)
-        for prefix in self._odd:
+        for prefix in self._unaligned_prefixes:
             if key.startswith(prefix):
                 yield from self._watchers[prefix]
 
-    def _hand(self, watcher: _Watcher, change: StoreEvent) -> None:
-        if len(watcher.waiting) >= self._limit:
+    def _enqueue(self, watcher: _Watcher, change: StoreEvent) -> None:
+        if len(watcher.waiting) >= self._max_events:
             watcher.waiting.clear()
             watcher.lagging = True
         if not watcher.lagging:
@@ -80,7 +83,7 @@ class WatchHistory:
         watcher.wake.set()
 
     def restart(self, revision: int) -> None:
-        """Go on at `revision` without knowing what led there: every watch ends with Compacted."""
+        """Discard the history and continue at `revision`. All watches raise Compacted."""
         self.revision = self.compacted_revision = revision
         self._history.clear()
         self._bytes = 0
@@ -90,14 +93,14 @@ class WatchHistory:
                 watcher.wake.set()
 
     def close(self) -> None:
-        """End every watch."""
+        """End all watches."""
         self._closed = True
         for watchers in self._watchers.values():
             for watcher in watchers:
                 watcher.wake.set()
 
     async def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
-        """Watch as `Store.watch` does; the iterator ends when the store is closed."""
+        """Yield batches of changes like `Store.watch`. The iterator ends when the store is closed."""
         if after < self.compacted_revision:
             raise Compacted(self.compacted_revision)
         watcher = _Watcher(prefix)
@@ -108,7 +111,7 @@ class WatchHistory:
         )
         self._watchers.setdefault(prefix, set()).add(watcher)
         if not prefix.endswith("/"):
-            self._odd.add(prefix)
+            self._unaligned_prefixes.add(prefix)
         try:
             while True:
                 if watcher.lagging:
@@ -131,26 +134,37 @@ class WatchHistory:
         watchers.discard(watcher)
         if not watchers:
             del self._watchers[watcher.prefix]
-            self._odd.discard(watcher.prefix)
+            self._unaligned_prefixes.discard(watcher.prefix)
 
     def check(self, revision: int) -> None:
-        """Raise Compacted or FutureRevision unless the state as of `revision` can be listed."""
+        """Raise Compacted or FutureRevision if the state at `revision` cannot be listed."""
         if revision > self.revision:
-            raise FutureRevision(f"revision {revision} is yet to come; now is {self.revision}")
+            raise FutureRevision(
+                f"revision {revision} is in the future, the current revision is {self.revision}"
+            )
         if revision < self.compacted_revision:
             raise Compacted(self.compacted_revision)
 
-    def list_at(self, records: Iterable[Record], prefix: str, *, now: int, then: int) -> list[Record]:
-        """
-        Return all records under `prefix` as of revision `then`, given all those as of `now`.
+    def list_at(
+        self, records: Iterable[Record], prefix: str, *, current_revision: int, target_revision: int
+    ) -> list[Record]:
+        """Reconstruct the records under `prefix` at a past revision by undoing later events.
 
-        Raises Compacted.
+        Args:
+            records: All records under `prefix` at `current_revision`.
+            current_revision: The revision at which `records` were read.
+            target_revision: The past revision to reconstruct.
+
+        Raises:
+            Compacted: `target_revision` is no longer in the history.
         """
-        if then < self.compacted_revision:
+        if target_revision < self.compacted_revision:
             raise Compacted(self.compacted_revision)
         state = {record.key: record for record in records}
         for change in reversed(self._history):
-            if then < change.record.revision <= now and change.record.key.startswith(prefix):
+            if target_revision < change.record.revision <= current_revision and change.record.key.startswith(
+                prefix
+            ):
                 if change.previous is None:
                     state.pop(change.record.key, None)
                 else:
@@ -158,5 +172,5 @@ class WatchHistory:
         return [state[key] for key in sorted(state)]
 
 
-def _weight(change: StoreEvent) -> int:
+def _event_bytes(change: StoreEvent) -> int:
     return len(change.record.value) + (len(change.previous.value) if change.previous else 0)

@@ -1,4 +1,4 @@
-"""An in-memory board for tests: reports the values it is given."""
+"""An in-memory board for tests, which reports the values that the test sets."""
 
 import asyncio
 from collections.abc import Sequence
@@ -46,7 +46,7 @@ STATS = BoardStats(
 
 
 class FakeBoard:
-    """A board with given facts, statistics and preflight failures; change them with `set_…`."""
+    """A board with fixed facts, statistics and preflight failures that the `set_*` methods change."""
 
     def __init__(
         self, facts: BoardFacts = FACTS, stats: BoardStats = STATS, failures: Sequence[PreflightFailure] = ()
@@ -57,15 +57,15 @@ class FakeBoard:
         self._waiting: dict[asyncio.Event, int] = {}
 
     def facts(self) -> BoardFacts:
-        """Return the given facts."""
+        """Return the configured facts."""
         return self._facts
 
-    def stats(self, *, sensors: bool = True) -> BoardStats:  # noqa: ARG002 - the port's
-        """Return the given statistics."""
+    def stats(self, *, sensors: bool = True) -> BoardStats:  # noqa: ARG002 - required by the interface
+        """Return the configured statistics."""
         return self._stats
 
     async def wait_for_memory_growth(self, size: int) -> None:
-        """Return when `set_stats` has lowered the available memory by `size`."""
+        """Wait until `set_stats` has lowered the available memory by `size` bytes."""
         reached = asyncio.Event()
         self._waiting[reached] = self._stats.memory_available - size
         try:
@@ -74,24 +74,24 @@ class FakeBoard:
             del self._waiting[reached]
 
     def condition_failures(self) -> Sequence[PreflightFailure]:
-        """Return the given failures that are node conditions."""
+        """Return the configured preflight failures that map to a node condition."""
         return [failure for failure in self._failures if failure.condition]
 
     def preflight_failures(self) -> Sequence[PreflightFailure]:
-        """Return the given failures."""
+        """Return the configured preflight failures."""
         return self._failures
 
     def set_facts(self, **changes: Any) -> None:
-        """Replace some facts, e.g. `boot_id` for a reboot."""
+        """Change some facts, such as `boot_id` to simulate a reboot."""
         self._facts = replace(self._facts, **changes)
 
     def set_stats(self, **changes: Any) -> None:
-        """Replace some statistics, e.g. `temperature`."""
+        """Change some statistics, such as `temperature`."""
         self._stats = replace(self._stats, **changes)
         for reached, limit in self._waiting.items():
             if self._stats.memory_available <= limit:
                 reached.set()
 
     def set_preflight_failures(self, failures: Sequence[PreflightFailure]) -> None:
-        """Replace the failures."""
+        """Replace the preflight failures."""
         self._failures = tuple(failures)

@@ -1,4 +1,8 @@
-"""The network port in memory: pods have addresses but no interfaces, service rules are looked up, not programmed."""
+"""In-memory implementations of the network interfaces for tests.
+
+Pods get IP addresses but no network devices. Service rules are stored in a dictionary that tests can query,
+and are not programmed into the kernel.
+"""
 
 import asyncio
 import random
@@ -22,31 +26,31 @@ from edgekube.network.pods.ipam import next_free_address
 
 
 class MemoryPodNetwork:
-    """PodNetwork and PeerRoutes without a kernel; the first address of `pod_cidr` is the gateway's."""
+    """An in-memory PodNetwork and PeerRoutes. The gateway has the first address of `pod_cidr`."""
 
     def __init__(self, pod_cidr: str = "10.244.0.0/24") -> None:
         self._network = IPv4Network(pod_cidr)
         self._pods: dict[str, Attachment] = {}
-        self._last = ""
+        self._last_address = ""
         self.sysctls: dict[str, Mapping[str, str]] = {}
-        """What each pod asked for, by uid."""
+        """The sysctls that each pod requested, by pod UID."""
         self.bandwidths: dict[str, Bandwidth] = {}
-        """What each pod is allowed, by uid."""
+        """The bandwidth limits of each pod, by pod UID."""
         self.loopbacks: dict[str, bool] = {}
-        """Whether the node's 127.0.0.0/8 may lead to a pod, by uid."""
+        """Whether the node's 127.0.0.0/8 may be forwarded to the pod, by pod UID."""
         self.peers: Mapping[str, Peer] = {}
         self.own = ""
-        """What peers call this node."""
+        """The name by which peers know this node."""
 
     async def prepare(self) -> None:
-        """Nothing to prepare."""
+        """Do nothing, because the fake needs no setup."""
 
     async def reserve(self, uid: str) -> Attachment:
-        """Hold an address for the pod."""
+        """Reserve an IP address for a pod."""
         if uid not in self._pods:
             taken = {str(self._network[1]), *(pod.address for pod in self._pods.values())}
-            self._last = next_free_address(self._network, taken, self._last)
-            self._pods[uid] = Attachment(uid, f"/run/netns/ek-{uid}", self._last, "")
+            self._last_address = next_free_address(self._network, taken, self._last_address)
+            self._pods[uid] = Attachment(uid, f"/run/netns/ek-{uid}", self._last_address, "")
         return self._pods[uid]
 
     async def attach(
@@ -58,7 +62,13 @@ class MemoryPodNetwork:
         bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
     ) -> Attachment:
-        """Give the pod an address."""
+        """Give a pod an IP address and record its network settings.
+
+        Args:
+            uid: The pod's UID.
+            hostname: Ignored by the fake.
+            loopback: Whether the node's 127.0.0.0/8 may be forwarded to the pod.
+        """
         del hostname
         await self.reserve(uid)
         self.sysctls[uid] = dict(sysctls)
@@ -67,88 +77,88 @@ class MemoryPodNetwork:
         return self._pods[uid]
 
     async def detach(self, uid: str) -> None:
-        """Free the address."""
+        """Release a pod's IP address and discard its settings."""
         self._pods.pop(uid, None)
         self.sysctls.pop(uid, None)
         self.bandwidths.pop(uid, None)
         self.loopbacks.pop(uid, None)
 
     async def list(self) -> Sequence[Attachment]:
-        """Return what is attached."""
+        """Return the attachments of all pods."""
         return list(self._pods.values())
 
     async def traffic(self, uid: str) -> TrafficCounters:
-        """Return zeros: nothing flows here."""
+        """Return zero counters, because the fake carries no traffic."""
         if uid not in self._pods:
             raise NetworkError(f"pod {uid} has no interface")
         return TrafficCounters(0, 0, 0, 0)
 
     async def set_peers(self, peers: Mapping[str, Peer], *, own: str = "") -> None:
-        """Remember the peers."""
+        """Store the peers, so that tests can inspect them."""
         self.peers = dict(peers)
         self.own = own
 
     async def restore(self) -> None:
-        """Nothing to restore."""
+        """Do nothing, because the fake has no kernel state to restore."""
 
     async def clear(self) -> None:
-        """Forget everything."""
+        """Remove all pods and peers."""
         self._pods.clear()
         self.peers = {}
 
 
 class MemoryHostAddresses:
-    """Surroundings that are told what they are."""
+    """A fake source of the node's IP addresses, which returns the addresses that the test sets."""
 
     def __init__(self, addresses: Iterable[NodeAddress] = ()) -> None:
         self._addresses = tuple(addresses)
         self._changed = asyncio.Event()
 
     def set(self, addresses: Iterable[NodeAddress]) -> None:
-        """Have other addresses from now on."""
+        """Replace the addresses and wake up the caller of `changed`."""
         self._addresses = tuple(addresses)
         self._changed.set()
 
     async def changed(self) -> None:
-        """Wait for `set`."""
+        """Wait until `set` is called."""
         await self._changed.wait()
         self._changed.clear()
 
     async def addresses(self) -> Sequence[NodeAddress]:
-        """Return what was set."""
+        """Return the current addresses."""
         return self._addresses
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing, because the fake holds no resources."""
 
 
 class MemoryServiceRules:
-    """ServiceRules that can be asked which backend a new connection would get."""
+    """In-memory ServiceRules. Tests call `connect` to see which backend a new connection would get."""
 
     def __init__(
         self, cluster_cidr: str = "10.244.0.0/16", *, cluster_cidr6: str = "fd00:10:244::/48"
     ) -> None:
         self._clusters = (ip_network(cluster_cidr), ip_network(cluster_cidr6))
-        self._chance = random.Random(0)  # noqa: S311 - nothing secret about a backend
+        self._random = random.Random(0)  # noqa: S311 - not used for security
         self.rules: dict[Frontend, ForwardingRule] = {}
         self.transactions = 0
-        """How many atomic steps were made."""
+        """The number of atomic updates that have been applied."""
         self.tracked = ConntrackUsage(0, 65536)
         self._connecting: Callable[[Frontend], None] = lambda _frontend: None
-        self._turns: dict[Frontend, int] = {}
-        self._kept: dict[tuple[Frontend, str], tuple[Backend, float]] = {}
+        self._round_robin_counters: dict[Frontend, int] = {}
+        self._affinities: dict[tuple[Frontend, str], tuple[Backend, float]] = {}
         self._intact = False
 
     async def replace(self, rules: Mapping[Frontend, ForwardingRule]) -> None:
-        """Make `rules` all there is."""
+        """Replace all rules."""
         self.rules = dict(rules)
-        self._turns.clear()
-        self._kept.clear()
+        self._round_robin_counters.clear()
+        self._affinities.clear()
         self._intact = True
         self.transactions += 1
 
     async def change(self, put: Mapping[Frontend, ForwardingRule], drop: Collection[Frontend]) -> None:
-        """Set some, remove others."""
+        """Add or replace the rules in `put` and remove those in `drop`."""
         absent = [frontend for frontend in drop if frontend not in self.rules]
         if absent or not self._intact:
             raise NetworkError(f"no rule for {absent[0]}" if absent else "the rules are gone")
@@ -156,42 +166,48 @@ class MemoryServiceRules:
             del self.rules[frontend]
         self.rules |= put
         for frontend in (*put, *drop):
-            self._turns.pop(frontend, None)
+            self._round_robin_counters.pop(frontend, None)
         self.transactions += 1
 
     async def intact(self) -> bool:
-        """Tell whether nobody flushed."""
+        """Return whether the rules are installed and have not been flushed."""
         return self._intact
 
     async def watch(self, connecting: Callable[[Frontend], None]) -> None:
-        """Have `connect` report to `connecting`."""
+        """Register the callback that `connect` calls for a watched frontend."""
         self._connecting = connecting
 
     async def conntrack_usage(self) -> ConntrackUsage:
-        """Return what `tracked` was set to."""
+        """Return the value of `tracked`, which tests can set."""
         return self.tracked
 
     async def clear(self) -> None:
-        """Remove everything."""
+        """Remove all rules."""
         self.flush()
 
     def flush(self) -> None:
-        """Do as another program that flushes all rules."""
+        """Simulate another program flushing all rules."""
         self.rules = {}
         self._intact = False
 
     def connect(self, frontend: Frontend, *, client: str = "192.0.2.1", now: float = 0.0) -> Backend | None:
-        """
-        Return the backend of a new connection; None: refused. Clients of the cluster CIDR are pods.
+        """Simulate a new connection and return its backend, or None if the connection is refused.
 
-        KeyError: there is no such frontend. TimeoutError: the packets are dropped.
+        Args:
+            frontend: The Service address to connect to.
+            client: The source IP address. An address in the cluster CIDR counts as a pod.
+            now: The current time in seconds, used for session affinity.
+
+        Raises:
+            KeyError: The frontend does not exist.
+            TimeoutError: The packets would be dropped.
         """
         rule = self.rules[frontend]
         address = ip_address(client)
         if rule.watched:
             self._connecting(frontend)
         if rule.source_ranges and not any(address in ip_network(cidr) for cidr in rule.source_ranges):
-            raise TimeoutError(f"{client} is not let in")
+            raise TimeoutError(f"{client} is not in the allowed source ranges")
         backends = (
             rule.internal_backends
             if rule.internal_backends and any(address in cidr for cidr in self._clusters)
@@ -201,14 +217,14 @@ class MemoryServiceRules:
             if rule.drop_without_backends:
                 raise TimeoutError("no backend on this node")
             return None
-        kept, until = self._kept.get((frontend, client), (None, 0.0))
-        if rule.affinity_seconds and kept in backends and now < until:
-            chosen = kept
+        previous, expires_at = self._affinities.get((frontend, client), (None, 0.0))
+        if rule.affinity_seconds and previous in backends and now < expires_at:
+            chosen = previous
         elif rule.random:
-            chosen = self._chance.choice(backends)
+            chosen = self._random.choice(backends)
         else:
-            turn = self._turns.get(frontend, 0)
-            self._turns[frontend] = turn + 1
-            chosen = backends[turn % len(backends)]
-        self._kept[frontend, client] = (chosen, now + rule.affinity_seconds)
+            counter = self._round_robin_counters.get(frontend, 0)
+            self._round_robin_counters[frontend] = counter + 1
+            chosen = backends[counter % len(backends)]
+        self._affinities[frontend, client] = (chosen, now + rule.affinity_seconds)
         return chosen

@@ -1,4 +1,4 @@
-"""PolicyRules in memory, which tell whether a connection would be allowed."""
+"""An in-memory implementation of PolicyRules that tests can query for whether a connection is allowed."""
 
 from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
@@ -8,83 +8,96 @@ from edgekube.network.policy import AllowRule, DesiredPolicies, Direction, Isola
 
 
 class MemoryPolicyRules:
-    """Evaluates new connections between pods and other addresses than the node's own."""
+    """Evaluates network policies for new connections. Traffic with the node itself is not modeled."""
 
     def __init__(self) -> None:
         self.desired = DesiredPolicies()
         self.transactions = 0
-        """How many atomic steps were made."""
+        """The number of atomic updates that have been applied."""
         self._intact = False
 
     async def replace(self, desired: DesiredPolicies) -> None:
-        """Make `desired` all there is."""
+        """Replace all rules with `desired`."""
         self._check(desired)
         self.desired = desired
         self._intact = True
         self.transactions += 1
 
     async def change(self, desired: DesiredPolicies) -> None:
-        """Go to `desired`."""
+        """Update the rules to `desired`. Raise NetworkError if they have been flushed."""
         if not self._intact:
             raise NetworkError("the rules are gone")
         await self.replace(desired)
 
     async def intact(self) -> bool:
-        """Tell whether nobody flushed."""
+        """Return whether the rules are installed and have not been flushed."""
         return self._intact
 
     async def clear(self) -> None:
-        """Remove everything."""
+        """Remove all rules."""
         self.flush()
 
     def flush(self) -> None:
-        """Do as another program that flushes all rules."""
+        """Simulate another program flushing all rules."""
         self.desired = DesiredPolicies()
         self._intact = False
 
     def close(self) -> None:
-        """Nothing to let go."""
+        """Do nothing, because the fake holds no resources."""
 
     def allows(self, source: str, target: str, transport: Transport | None, port: int = 0) -> bool:
-        """Tell whether a packet passes; `transport` None is a protocol without ports, such as ICMP."""
+        """Return whether the policies allow a new connection.
+
+        Args:
+            source: The source IP address.
+            target: The destination IP address.
+            transport: The transport protocol, or None for a protocol without ports, such as ICMP.
+            port: The destination port.
+        """
         if source == target:
             return True
-        out = self._lets(IsolatedPod(Direction.EGRESS, source), target, target, transport, port)
-        return out and self._lets(IsolatedPod(Direction.INGRESS, target), source, target, transport, port)
+        egress_allowed = self._pod_allows(
+            IsolatedPod(Direction.EGRESS, source), target, target, transport, port
+        )
+        return egress_allowed and self._pod_allows(
+            IsolatedPod(Direction.INGRESS, target), source, target, transport, port
+        )
 
-    def _lets(self, pod: IsolatedPod, peer: str, target: str, transport: Transport | None, port: int) -> bool:
+    def _pod_allows(
+        self, pod: IsolatedPod, peer: str, target: str, transport: Transport | None, port: int
+    ) -> bool:
         policies = self.desired.isolated.get(pod)
         if policies is None:
             return True
         return any(
-            self._is_peer(grant, peer) and self._is_port(grant, target, transport, port)
+            self._matches_peer(rule, peer) and self._matches_port(rule, target, transport, port)
             for policy in policies
-            for grant in self.desired.policies[policy]
+            for rule in self.desired.policies[policy]
         )
 
-    def _is_peer(self, grant: AllowRule, peer: str) -> bool:
-        if grant.any_peer or any(peer in self.desired.addresses[name] for name in grant.peers):
+    def _matches_peer(self, rule: AllowRule, peer: str) -> bool:
+        if rule.any_peer or any(peer in self.desired.addresses[name] for name in rule.peers):
             return True
-        return any(ip_address(peer) in ip_network(cidr) for cidr in grant.cidrs)
+        return any(ip_address(peer) in ip_network(cidr) for cidr in rule.cidrs)
 
-    def _is_port(self, grant: AllowRule, target: str, transport: Transport | None, port: int) -> bool:
-        if not grant.ports and not grant.port_sets:
+    def _matches_port(self, rule: AllowRule, target: str, transport: Transport | None, port: int) -> bool:
+        if not rule.ports and not rule.port_sets:
             return True
         if transport is None:
             return False
-        if any(ports.transport is transport and ports.first <= port <= ports.last for ports in grant.ports):
+        if any(ports.transport is transport and ports.first <= port <= ports.last for ports in rule.ports):
             return True
         return any(
-            PodPort(target, transport, port) in self.desired.port_sets[name] for name in grant.port_sets
+            PodPort(target, transport, port) in self.desired.port_sets[name] for name in rule.port_sets
         )
 
     def _check(self, desired: DesiredPolicies) -> None:
-        """Raise what a kernel would: a name that leads nowhere."""
-        grants = [grant for policy in desired.policies.values() for grant in policy]
+        """Raise NetworkError if a rule refers to an undefined name, as the kernel would."""
+        rules = [rule for policy in desired.policies.values() for rule in policy]
         named: list[tuple[Iterable[object], Iterable[object]]] = [
             ((policy for policies in desired.isolated.values() for policy in policies), desired.policies),
-            ((name for grant in grants for name in grant.peers), desired.addresses),
-            ((name for grant in grants for name in grant.port_sets), desired.port_sets),
+            ((name for rule in rules for name in rule.peers), desired.addresses),
+            ((name for rule in rules for name in rule.port_sets), desired.port_sets),
         ]
         for names, known in named:
             missing = set(names) - set(known)

@@ -1,8 +1,7 @@
-"""
-A broker in memory: topics, filters, last wills, and connections that tests can break.
+"""An in-memory MQTT broker for tests, with topic filters, last wills and connections that tests can break.
 
-As faithful as the session layer needs: messages of one broker arrive in order, each subscriber's
-in its own task; a broken connection drops what was under way and publishes the will.
+It models only what the session layer needs. Messages arrive in order, and each subscriber receives them in
+its own task. A broken connection loses the messages in flight and publishes the client's will.
 """
 
 import asyncio
@@ -16,27 +15,27 @@ from edgekube.transport.options import TransportOptions
 from edgekube.transport.topics import matches
 
 RECONNECT_SECONDS = 0.05
-"""Seconds between two tries to connect."""
+"""The delay between connection attempts."""
 
 
 @dataclass(slots=True)
 class MemoryBroker:
-    """Connects the transports opened with it. `taps` see every message published."""
+    """Routes messages between the MemoryTransports that were opened with it."""
 
     online: bool = True
     taps: list[Callable[[str, Message], None]] = field(default_factory=list)
-    """Called with the sender's client id."""
+    """Callbacks that receive the sender's client ID and the message for every published message."""
     drops: Callable[[Message], bool] = lambda _message: False
-    """Messages for which it says so get lost on the way, as in a broker whose queue is full."""
+    """A predicate for messages to drop silently, as a broker with a full queue does."""
     unacknowledged: Callable[[Message], bool] = lambda _message: False
-    """Messages for which it says so get lost, and their sender waits in vain, as with a broker that is too busy."""
+    """A predicate for messages to drop without an acknowledgment, as an overloaded broker does."""
     refused_clients: set[str] = field(default_factory=set)
-    """Client ids that may not connect now."""
+    """The client IDs that are currently not allowed to connect."""
     _clients: dict[str, "MemoryTransport"] = field(default_factory=dict)
     _retained: dict[str, Message] = field(default_factory=dict)
 
     def stop(self) -> None:
-        """Go away as a killed broker does: nobody's will is published, retained messages are lost."""
+        """Simulate a killed broker. No wills are published, and retained messages are lost."""
         self.online = False
         self._retained.clear()
         for client in tuple(self._clients.values()):
@@ -44,22 +43,25 @@ class MemoryBroker:
         self._clients.clear()
 
     def start(self) -> None:
-        """Come back."""
+        """Accept connections again after `stop`."""
         self.online = True
 
     def disconnect(self, client_id: str) -> None:
-        """Break one client's connection; its will is published."""
+        """Break a client's connection and publish its will."""
         client = self._clients.pop(client_id, None)
         if client is not None:
             client.connection_lost()
             self._publish_will(client)
 
     def is_connected(self, client_id: str) -> bool:
-        """Tell whether that client has a connection."""
+        """Return whether the client is connected."""
         return client_id in self._clients
 
     def attach(self, client: "MemoryTransport") -> bool:
-        """Connect `client`; a namesake loses its connection (MQTT 5.0, 3.1.4-3)."""
+        """Connect a client, and return whether the broker accepted it.
+
+        An existing client with the same ID is disconnected (MQTT 5.0, 3.1.4-3).
+        """
         if not self.online or client.client_id in self.refused_clients:
             return False
         self.disconnect(client.client_id)
@@ -73,7 +75,7 @@ class MemoryBroker:
             self._publish_will(client)
 
     def route(self, sender: str, message: Message) -> None:
-        """Hand `message` to every subscriber."""
+        """Deliver a message to every subscriber."""
         for tap in self.taps:
             tap(sender, message)
         if self.drops(message):
@@ -108,7 +110,7 @@ class MemoryTransport:
         self._disconnected.set()
 
     async def run(self) -> None:
-        """Connect, reconnect, deliver; until cancelled."""
+        """Connect, deliver messages and reconnect after failures until the task is canceled."""
         while True:
             if not self._broker.attach(self):
                 await asyncio.sleep(RECONNECT_SECONDS)
@@ -126,14 +128,15 @@ class MemoryTransport:
                 self._notify_state(ConnectionState.DISCONNECTED)
 
     async def publish(self, message: Message, *, qos: QoS = QoS.AT_LEAST_ONCE) -> None:
-        """Send; raises Disconnected."""
+        """Publish a message. Raise Disconnected if the broker does not accept it."""
         if self._disconnected.is_set():
             raise Disconnected(self.client_id)
         if self._broker.unacknowledged(message):
             raise Disconnected(f"{message.topic}: not acknowledged")
         self._broker.route(self.client_id, message)
         if qos is QoS.AT_LEAST_ONCE:
-            # A real client suspends here until the broker acknowledges, and the connection can break meanwhile.
+            # A real client waits here for the broker's acknowledgment, and the connection can break during
+            # that wait.
             await asyncio.sleep(0)
             if self._disconnected.is_set():
                 raise Disconnected(self.client_id)
@@ -143,27 +146,27 @@ class MemoryTransport:
         self._filters.append((topic_filter, handler))
         if not self._disconnected.is_set():
             for message in self._broker.retained(topic_filter):
-                self._delivery.hand_over(message, handler)
+                self._delivery.deliver(message, handler)
 
     def on_connection_change(self, handler: Callable[[ConnectionState], None]) -> None:
         """Call `handler` when the connection comes up or is lost."""
         self._state_handlers.append(handler)
 
     def reconnect(self) -> None:
-        """Connect anew at once."""
+        """Drop the connection and reconnect immediately."""
         if not self._disconnected.is_set():
             self._inbox_changed.set()
             self._disconnected.set()
 
     def connection_lost(self) -> None:
-        """For the broker: the connection broke."""
+        """Handle a broken connection. The broker calls this method."""
         self._disconnected.set()
         self._inbox_changed.set()
 
     def deliver(self, message: Message) -> None:
-        """For the broker: a message, if a filter wants it."""
+        """Queue a message if it matches a subscription. The broker calls this method."""
         if not self._disconnected.is_set() and any(
-            matches(wanted, message.topic) for wanted, _ in self._filters
+            matches(topic_filter, message.topic) for topic_filter, _ in self._filters
         ):
             self._inbox.append(message)
             self._inbox_changed.set()
@@ -174,7 +177,7 @@ class MemoryTransport:
                 message = self._inbox.popleft()
                 for topic_filter, handler in self._filters:
                     if matches(topic_filter, message.topic):
-                        self._delivery.hand_over(message, handler)
+                        self._delivery.deliver(message, handler)
             self._inbox_changed.clear()
             if not self._disconnected.is_set():
                 await self._inbox_changed.wait()
@@ -185,5 +188,5 @@ class MemoryTransport:
 
 
 def open_transport(options: TransportOptions, *, broker: MemoryBroker) -> MemoryTransport:
-    """Return a transport over `broker`; the URLs only matter to other adapters."""
+    """Return a transport that uses `broker`. The URLs in `options` are ignored."""
     return MemoryTransport(broker, client_id=options.client_id, will=options.will)

@@ -1,8 +1,7 @@
-"""
-The transport port: topics, messages, and streams between master and nodes.
+"""Defines the interfaces for messages and streams between the server and nodes.
 
-Delivery is at least once and may be reordered across a broker restart, so receivers must be
-indifferent to duplicates (the session layer in `transport.sequence` numbers messages).
+Messages are delivered at least once, and they may be reordered when the broker restarts. Receivers must
+therefore tolerate duplicates. `transport.sequence` numbers the messages for that purpose.
 """
 
 from collections.abc import Awaitable, Callable
@@ -16,15 +15,15 @@ from edgekube.lib.errors import EdgekubeError
 
 
 class TransportError(EdgekubeError):
-    """Root of the port's errors."""
+    """The base class of all transport errors."""
 
 
 class Disconnected(TransportError):
-    """There is no connection to a broker now; nothing was sent."""
+    """The message was not sent, because there is currently no connection to a broker."""
 
 
 class StreamClosed(TransportError):
-    """The other side ended the stream, or the node went away; `reason` is for people."""
+    """The peer ended the stream, or the node went offline. `reason` is a human-readable explanation."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -33,7 +32,7 @@ class StreamClosed(TransportError):
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One message; `payload` is opaque to the transport."""
+    """A message on an MQTT topic. The transport does not interpret `payload`."""
 
     topic: str
     payload: bytes
@@ -41,7 +40,7 @@ class Message:
 
 
 class ConnectionState(Enum):
-    """What a link tells its owner."""
+    """The state of a transport's connection to the broker."""
 
     CONNECTED = "up"
     DISCONNECTED = "down"
@@ -55,56 +54,76 @@ class QoS(Enum):
 
 
 class Transport(Protocol):
-    """One client's connection to the broker, kept up for ever by `run`."""
+    """One client's connection to the MQTT broker, which `run` keeps open."""
 
     async def run(self) -> None:
-        """Connect, reconnect with back-off, deliver; until cancelled."""
+        """Connect and deliver messages until canceled, and reconnect with backoff after failures."""
         ...
 
     async def publish(self, message: Message, *, qos: QoS = QoS.AT_LEAST_ONCE) -> None:
-        """
-        Send; returns when the broker has it (AT_LEAST_ONCE). Raises Disconnected.
+        """Publish a message. With AT_LEAST_ONCE, return when the broker has acknowledged it.
 
-        Messages go out in the order of the calls: the message is queued before the first suspension.
+        Messages are sent in the order of the calls, because each is queued before the call first suspends.
+
+        Raises:
+            Disconnected: There is no connection to a broker.
         """
         ...
 
     def subscribe(self, topic_filter: str, handler: Callable[[Message], None]) -> None:
-        """Call `handler` for matching messages, in order of arrival, now and after every reconnect."""
+        """Call `handler` for each matching message, in order of arrival.
+
+        The subscription is restored after every reconnection.
+        """
         ...
 
     def on_connection_change(self, handler: Callable[[ConnectionState], None]) -> None:
-        """Call `handler` whenever the connection comes up (subscriptions made) or is lost."""
+        """Call `handler` whenever the connection is established or lost.
+
+        The connection counts as established once all subscriptions are in place.
+        """
         ...
 
     def reconnect(self) -> None:
-        """Connect anew at once: this machine's address changed, so the connection is dead though nothing says so."""
+        """Close the connection and reconnect immediately.
+
+        Call this when the machine's IP address has changed, which breaks the connection without an error.
+        """
         ...
 
 
 # --- Streams: logs, exec, attach, port-forward ------------------------------------------------
 
 STDIN, STDOUT, STDERR, ERROR, RESIZE = range(5)
-"""Channels, numbered as in Kubernetes' v5.channel.k8s.io: ERROR carries a Status, RESIZE {"Width","Height"}."""
+"""The stream channels, numbered as in Kubernetes' v5.channel.k8s.io.
+
+ERROR carries a Status object, and RESIZE carries JSON with "Width" and "Height".
+"""
 
 
 NODE_LOGS = "nodelogs"
+"""The kind of stream that reads the node's own logs, like the kubelet's `/logs` endpoint."""
 NODE_CHECKS = "nodechecks"
 NODE_CONFIG = "nodeconfig"
 NODE_OBJECTS = "nodeobjects"
 RESTART = "restart"
-"""Kinds of streams that only the board's local API may open."""
+"""This kind of stream, like NODE_CHECKS, NODE_CONFIG and NODE_OBJECTS, can be opened only through the node's
+local API.
+"""
 
 
 class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a stream is for. `kind` is exec, attach, log or portforward; of the node itself, NODE_LOGS."""
+    """The parameters with which a stream is opened.
+
+    `kind` is "exec", "attach", "log" or "portforward" for a pod, or NODE_LOGS for the node itself.
+    """
 
     kind: str
     namespace: str = ""
     pod: str = ""
     uid: str = ""
     url: str = ""
-    """Of NODE_LOGS: what comes after the kubelet's `/logs`."""
+    """For NODE_LOGS, the part of the URL that follows the kubelet's `/logs`."""
     container: str = ""
     command: tuple[str, ...] = ()
     stdin: bool = False
@@ -122,28 +141,49 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class Stream(Protocol):
-    """A two-way, flow-controlled sequence of (channel, data) frames."""
+    """A bidirectional stream of (channel, data) frames with flow control."""
 
     async def send(self, channel: int, data: bytes) -> None:
-        """Send; waits while the other side has not consumed enough. Raises StreamClosed."""
+        """Send data on a channel, and wait if the peer has too much unread data.
+
+        Raises:
+            StreamClosed: The stream has ended.
+        """
         ...
 
     async def receive(self) -> tuple[int, bytes] | None:
-        """Return the next frame; data b"" is the end of that channel. None: closed cleanly. Raises StreamClosed."""
+        """Return the next (channel, data) frame, or None if the stream was closed normally.
+
+        Empty data marks the end of that channel.
+
+        Raises:
+            StreamClosed: The stream ended with an error.
+        """
         ...
 
     async def close(self, reason: str = "") -> None:
-        """End the stream; with a `reason` the other side's `receive` raises StreamClosed. Harmless twice."""
+        """Close the stream. Closing it again has no effect.
+
+        If `reason` is not empty, the peer's `receive` raises StreamClosed with that reason.
+        """
         ...
 
 
 StreamHandler = Callable[[StreamRequest, Stream], Awaitable[None]]
-"""The node's side: serves one stream and returns; what it raises reaches the other side as the reason."""
+"""A function on the node that serves one stream until it is finished.
+
+If it raises an exception, the peer receives the error as the reason for closing.
+"""
 
 
 class StreamGateway(Protocol):
-    """The master's side: how the API server asks a node."""
+    """The interface through which the API server opens streams to nodes."""
 
     async def open(self, node: str, request: StreamRequest) -> Stream:
-        """Open a stream to `node`; raises ServiceUnavailable when the node is away, Timeout if it does not answer."""
+        """Open a stream to a node.
+
+        Raises:
+            ServiceUnavailable: The node is offline.
+            Timeout: The node did not respond.
+        """
         ...

@@ -1,4 +1,4 @@
-"""Handing messages to handlers, so that one that cannot be handled harms no other and no connection."""
+"""Calls message handlers, so that a failing handler cannot affect other messages or the connection."""
 
 import logging
 from collections.abc import Callable
@@ -9,19 +9,24 @@ log = logging.getLogger(__name__)
 
 
 class MessageDelivery:
-    """Calls handlers; what they raise is logged, the 1st, 2nd, 4th, 8th… time, and their message is dropped."""
+    """Calls message handlers, and drops a message if its handler raises an exception.
+
+    Only the 1st, 2nd, 4th, 8th and so on failure is logged.
+    """
 
     def __init__(self) -> None:
         self.failed = 0
-        """Messages that a handler failed at."""
+        """The number of messages whose handler raised an exception."""
 
-    def hand_over(self, message: Message, handler: Callable[[Message], None]) -> None:
-        """Call one handler."""
+    def deliver(self, message: Message, handler: Callable[[Message], None]) -> None:
+        """Call a handler with a message, and catch any exception that it raises."""
         try:
             handler(message)
         except Exception:
             self.failed += 1
             if self.failed & (self.failed - 1) == 0:
                 log.exception(
-                    "message on %s dropped, %d so far: its handler failed", message.topic, self.failed
+                    "dropped a message on topic %s because its handler failed (%d dropped so far)",
+                    message.topic,
+                    self.failed,
                 )

@@ -1,11 +1,13 @@
-"""
-Many streams over one connection: logs, exec, attach, port-forward.
+"""Implements one end of a stream (logs, exec, attach or port-forward) on top of MQTT messages.
 
-Each stream has two topics, one a direction. Frames are msgpack arrays `[number, type, channel,
-data]`, numbered from 1 so that loss is noticed and ends the stream rather than corrupting it.
-Flow control is by credit: a side sends no more than WINDOW bytes that the other has not consumed,
-so a slow reader bounds the memory of sender, broker and reader, and streams cannot starve each
-other. Frames go at most once: a lost connection ends its streams, nothing is ever repeated.
+Each stream has two topics, one for each direction. A frame is the msgpack array `[number, type, channel,
+data]`. Frames are numbered from 1, so a lost frame is detected and ends the stream instead of corrupting it.
+
+Flow control is based on credit. A sender has at most WINDOW_BYTES outstanding that the receiver has not
+consumed. A slow reader therefore uses bounded memory in the sender, the broker and the receiver, and streams
+cannot starve each other.
+
+Frames are sent at most once and are never repeated. A lost connection ends all of its streams.
 """
 
 import asyncio
@@ -19,31 +21,31 @@ from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 from edgekube.transport.base import RESIZE, Message, StreamClosed
 
 WINDOW_BYTES = 256 << 10
-"""Bytes in one direction that may be under way or unread."""
+"""The maximum amount of data in one direction that is in transit or unread."""
 MAX_FRAME_BYTES = 32 << 10
-"""Bytes of one frame at most."""
+"""The maximum amount of data in one frame."""
 FRAME_OVERHEAD_BYTES = 64
-"""What a frame costs on top of its data, so that empty ones are bounded too."""
+"""The credit that a frame costs in addition to its data, which also limits the number of empty frames."""
 
 
 CHANNELS = range(RESIZE + 1)
 
 
 class FrameType(IntEnum):
-    """What a frame says; numbers are for ever."""
+    """The type of a frame. The numbers are part of the protocol and must never change."""
 
     OPEN = 1
-    """data: a StreamRequest."""
+    """Opens the stream. `data` contains a StreamRequest."""
     ACCEPT = 2
     DATA = 3
     CREDIT = 4
-    """channel: bytes consumed since the last CREDIT."""
+    """Grants credit. `channel` contains the number of bytes consumed since the last CREDIT."""
     CLOSE = 5
-    """data: the reason; empty when everything went well."""
+    """Closes the stream. `data` contains the reason, and is empty after a normal end."""
 
 
 class Frame(msgspec.Struct, array_like=True, frozen=True):
-    """One frame."""
+    """One frame of a stream. `number` counts the frames in one direction, starting at 1."""
 
     number: int
     type: int
@@ -52,7 +54,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True):
 
 
 def encode_reset(reason: str) -> bytes:
-    """Return the frame that ends a stream of which we do not know where it is."""
+    """Encode a CLOSE frame that ends a stream regardless of its current frame number."""
     return msgspec.msgpack.encode(Frame(0, int(FrameType.CLOSE), 0, reason.encode()))
 
 
@@ -60,19 +62,25 @@ Send = Callable[[str, bytes], Awaitable[None]]
 
 
 class FramedStream:
-    """One end of a stream; `finished` is called once, when neither side will say anything more."""
+    """One end of a stream, with frame numbering and flow control.
+
+    Args:
+        topic: The topic on which this end publishes its frames.
+        send: Publishes a payload on a topic.
+        on_finished: Called once when the stream has ended.
+    """
 
     def __init__(self, topic: str, send: Send, on_finished: Callable[[], None]) -> None:
         self.accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._topic = topic
         self._send = send
         self._on_finished = on_finished
-        self._out = self._in = 0
+        self._last_sent_number = self._last_received_number = 0
         self._credit = WINDOW_BYTES
         self._uncredited = 0
         self._inbox: deque[tuple[int, bytes]] = deque()
         self._inbox_bytes = 0
-        """What the inbox's frames cost."""
+        """The credit that the unread frames use, in bytes."""
         self._inbox_changed = asyncio.Event()
         self._credit_available = asyncio.Event()
         self._credit_available.set()
@@ -80,10 +88,14 @@ class FramedStream:
         self._end_reason: StreamClosed | None = None
         self._closed = self._peer_unaware = False
         self.ended = asyncio.Event()
-        """Set when the stream has ended, by whichever side."""
+        """Set when either side has ended the stream."""
 
     async def send(self, channel: int, data: bytes) -> None:
-        """Send; waits while the other side has not consumed enough. Raises StreamClosed."""
+        """Send data on a channel, and wait if the peer has too much unread data.
+
+        Raises:
+            StreamClosed: The stream has ended.
+        """
         async with self._send_lock:
             for start in range(0, max(len(data), 1), MAX_FRAME_BYTES):
                 chunk = data[start : start + MAX_FRAME_BYTES]
@@ -97,7 +109,11 @@ class FramedStream:
                 await self.send_frame(FrameType.DATA, channel, chunk)
 
     async def receive(self) -> tuple[int, bytes] | None:
-        """Return the next frame; None: closed cleanly. Raises StreamClosed."""
+        """Return the next (channel, data) frame, or None if the stream was closed normally.
+
+        Raises:
+            StreamClosed: The stream ended with an error.
+        """
         while not self._inbox:
             if self._end_reason is not None:
                 if self._end_reason.reason and not self._closed:
@@ -110,13 +126,13 @@ class FramedStream:
         self._inbox_bytes -= cost
         self._uncredited += cost
         if self._uncredited >= WINDOW_BYTES // 2 and self._end_reason is None:
-            owed = self._uncredited
+            credit = self._uncredited
             self._uncredited = 0
-            await self.send_frame(FrameType.CREDIT, owed)
+            await self.send_frame(FrameType.CREDIT, credit)
         return channel, data
 
     async def close(self, reason: str = "") -> None:
-        """End the stream. Harmless twice."""
+        """Close the stream and notify the peer. Closing it again has no effect."""
         if self._closed:
             return
         self._closed = True
@@ -128,20 +144,28 @@ class FramedStream:
         self._inbox.clear()
 
     async def send_frame(self, kind: FrameType, channel: int = 0, data: bytes = b"") -> None:
-        """Send one frame; without a connection the stream ends."""
-        self._out += 1
-        await self._send(self._topic, msgspec.msgpack.encode(Frame(self._out, int(kind), channel, data)))
+        """Number and send one frame. If there is no connection, the stream ends.
+
+        Args:
+            kind: The type of the frame.
+            channel: The channel of a DATA frame, or the number of bytes of a CREDIT frame.
+            data: The content, whose meaning depends on `kind`.
+        """
+        self._last_sent_number += 1
+        await self._send(
+            self._topic, msgspec.msgpack.encode(Frame(self._last_sent_number, int(kind), channel, data))
+        )
 
     def handle_frame(self, frame: Frame) -> None:
-        """For the multiplexer: a frame arrived."""
+        """Process an incoming frame. The stream multiplexer calls this method."""
         if frame.number == 0 and frame.type == FrameType.CLOSE:
             self.abort(frame.data.decode(errors="replace"))
-        if self._end_reason is not None or frame.number <= self._in:
+        if self._end_reason is not None or frame.number <= self._last_received_number:
             return
-        if frame.number != self._in + 1:
-            self._abort_both("frames were lost")
+        if frame.number != self._last_received_number + 1:
+            self._abort_both("frames of the stream were lost")
             return
-        self._in = frame.number
+        self._last_received_number = frame.number
         match frame.type:
             case FrameType.ACCEPT if not self.accepted.done():
                 self.accepted.set_result(None)
@@ -151,25 +175,27 @@ class FramedStream:
                 self._credit += frame.channel
                 self._credit_available.set()
             case FrameType.CREDIT:
-                self._abort_both(f"credit for {frame.channel} bytes that were not sent")
+                self._abort_both(
+                    f"the peer granted flow control credit for {frame.channel} bytes that were not sent"
+                )
             case FrameType.CLOSE:
                 self._end(frame.data.decode(errors="replace"))
 
     def _handle_data(self, frame: Frame) -> None:
         self._inbox_bytes += len(frame.data) + FRAME_OVERHEAD_BYTES
         if self._inbox_bytes > WINDOW_BYTES or frame.channel not in CHANNELS:
-            self._abort_both("the other side sends more than it may, or on no channel")
+            self._abort_both("the peer exceeded the flow control window or used an invalid channel")
             return
         self._inbox.append((frame.channel, frame.data))
         self._inbox_changed.set()
 
     def _abort_both(self, reason: str) -> None:
-        """End a stream whose frames are not as they must be; `close` tells the peer, which does not know."""
+        """End the stream after a protocol error. `close` later notifies the peer."""
         self._peer_unaware = True
         self.abort(reason)
 
     def abort(self, reason: str) -> None:
-        """For the multiplexer: the stream is broken, without the peer being told."""
+        """End a broken stream without notifying the peer. The stream multiplexer calls this method."""
         if self._end_reason is None:
             self._end(reason)
 
@@ -177,7 +203,7 @@ class FramedStream:
         self._end_reason = StreamClosed(reason)
         if not self.accepted.done():
             self.accepted.set_exception(self._end_reason)
-            self.accepted.exception()  # Nobody may be waiting.
+            self.accepted.exception()  # Mark it as retrieved, because there may be no waiter.
         self.ended.set()
         self._inbox_changed.set()
         self._credit_available.set()
@@ -185,7 +211,7 @@ class FramedStream:
 
 
 def decode_frame(message: Message) -> Frame | None:
-    """Return the frame in a message, None when it is malformed."""
+    """Decode the frame in a message. Return None if it is malformed."""
     try:
         return decode_msgpack(message.payload, Frame)
     except MalformedData:

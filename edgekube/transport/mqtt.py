@@ -1,9 +1,8 @@
-"""
-MQTT 5 through aiomqtt: the transport between real machines.
+"""Implements the transport with MQTT 5, using aiomqtt.
 
-Clean start every time: the broker keeps nothing for a client that is away, all state is re-derived
-by a resync. Messages are handed over inside paho's callback, without a task or queue between, so
-they keep the order of arrival.
+Every connection uses a clean start. The broker keeps nothing for an offline client, because a resync restores
+all state. Handlers are called directly from paho's callback, without a task or queue in between, so messages
+keep their order of arrival.
 """
 
 import asyncio
@@ -33,8 +32,8 @@ from edgekube.transport.base import (
     QoS,
     TransportError,
 )
-from edgekube.transport.broker_watch import Address, BrokerWatch
 from edgekube.transport.delivery import MessageDelivery
+from edgekube.transport.failover import Address, BrokerWatch
 from edgekube.transport.mqtt_client import MAX_PACKET_BYTES, MqttClient
 from edgekube.transport.options import TransportOptions
 from edgekube.transport.topics import matches
@@ -42,34 +41,48 @@ from edgekube.transport.topics import matches
 log = logging.getLogger(__name__)
 
 MAX_PAYLOAD_BYTES = 4 << 20
-"""What our broker passes on (`message_size_limit`)."""
+"""The largest payload that edgekube's broker accepts (`message_size_limit`)."""
 MAX_IN_FLIGHT = 100
 MAX_PENDING_PUBLISHES = 1000
-"""Publishes that may wait for their acknowledgement; more wait their turn before they are sent."""
+"""The maximum number of publishes that wait for an acknowledgment.
+
+Further publishes wait before they are sent.
+"""
 NO_DELAY = (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-"""Otherwise a message waits up to 40 ms for the acknowledgement of the one before it (RFC 896, RFC 1122 4.2.3.2)."""
+"""Disables Nagle's algorithm.
+
+Otherwise, a message can wait up to 40 ms for the acknowledgment of the previous one (RFC 896, RFC 1122
+4.2.3.2).
+"""
 TIMEOUT_SECONDS = 10.0
 STABLE_SECONDS = 30.0
-"""Seconds a connection must last for the back-off to start afresh."""
+"""The time that a connection must last before the reconnect backoff is reset."""
 METERED_KEEP_ALIVE_SECONDS = 74
+"""The MQTT keep-alive interval on a metered connection.
+
+The broker detects a dead client after 1.5 intervals, which is within two minutes.
+"""
 METERED_SILENCE_SECONDS = 110
-"""The broker misses such a client after one and a half of the first: within two minutes."""
+"""The time without a response after which TCP keep-alive closes a metered connection."""
 DEFAULT_PORTS = {"mqtts": 8883, "mqtt": 1883}
 
 Handler = Callable[[Message], None]
 
 
 class InvalidBrokerUrl(TransportError):
-    """The address is no broker URL."""
+    """A broker address is not a valid `mqtt://` or `mqtts://` URL."""
 
 
 class MqttTransport:
-    """A Transport over a real broker; `jitter` returns 0…1."""
+    """A Transport that connects to a real MQTT broker, and fails over between several brokers.
+
+    `jitter` returns a random number between 0 and 1, which varies the reconnect delay.
+    """
 
     def __init__(self, options: TransportOptions, *, jitter: Callable[[], float] = random.random) -> None:
         self._options = options
         self.keep_alive_seconds = options.keep_alive_seconds
-        """Of the next connection."""
+        """The MQTT keep-alive interval for the next connection."""
         self._is_metered = False
         self._addresses = list(dict.fromkeys(map(_parse_broker_url, options.brokers)))
         self._filters: dict[str, list[Handler]] = {}
@@ -77,28 +90,30 @@ class MqttTransport:
         self._client: aiomqtt.Client | None = None
         self._filters_changed = asyncio.Event()
         self._reconnect_requested = asyncio.Event()
-        """Set: the connection, or the wait for the next, is not worth keeping."""
+        """Set to abandon the current connection, or to skip the wait before the next one."""
         self._publish_timeouts: set[asyncio.Timeout] = set()
-        """Of the publishes under way."""
+        """The timeouts of the publishes in progress."""
         self._backoff = Backoff[str](first=0.1, limit=options.max_reconnect_seconds)
         self.last_error = ""
-        """Why the last connection failed or ended."""
+        """The reason why the last connection failed or ended, or "" while connected."""
         self._jitter = jitter
         self._delivery = MessageDelivery()
         self._watch = BrokerWatch()
 
     async def run(self) -> None:
-        """Connect to one broker after the other, deliver, reconnect with back-off; until cancelled."""
+        """Connect and deliver messages until canceled. After a failure, try the next broker."""
         loop = asyncio.get_running_loop()
         address = self._addresses[0]
-        for tried in count(1):
+        for attempt in count(1):
             started = loop.time()
             _raise_if_cancelled()
             self._reconnect_requested.clear()
             try:
-                if better := await self._connect(address):
-                    log.info("broker %s:%d is silent; turning to %s:%d", *address[1:], *better[1:])
-                    address = better
+                if alternative := await self._connect(address):
+                    log.info(
+                        "broker %s:%d is not responding; switching to %s:%d", *address[1:], *alternative[1:]
+                    )
+                    address = alternative
                     continue
             except (aiomqtt.MqttError, OSError) as error:
                 if str(error) != self.last_error:
@@ -106,27 +121,36 @@ class MqttTransport:
                 self.last_error = str(error)
             if loop.time() - started >= STABLE_SECONDS:
                 self._backoff.forget("connect")
-            if tried % len(self._addresses) == 0 or loop.time() - started >= STABLE_SECONDS:
+            if attempt % len(self._addresses) == 0 or loop.time() - started >= STABLE_SECONDS:
                 delay = self._backoff.next("connect")
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(delay * (0.5 + self._jitter())):
                         await self._reconnect_requested.wait()
-            known = self._addresses
-            address = known[(known.index(address) + 1) % len(known) if address in known else 0]
+            addresses = self._addresses
+            address = addresses[
+                (addresses.index(address) + 1) % len(addresses) if address in addresses else 0
+            ]
 
     async def publish(self, message: Message, *, qos: QoS = QoS.AT_LEAST_ONCE) -> None:
-        """Send; returns when the broker has it (AT_LEAST_ONCE). Raises Disconnected."""
+        """Publish a message. With AT_LEAST_ONCE, return when the broker has acknowledged it.
+
+        Raises:
+            Disconnected: There is no connection, the publish failed or timed out, or the payload is too
+                large.
+        """
         client = self._client
         if client is None:
             raise Disconnected(self._options.client_id)
         if len(message.payload) > MAX_PAYLOAD_BYTES:
-            # The broker would close the connection, each time that it is sent again.
-            raise Disconnected(f"{message.topic}: {len(message.payload)} bytes are too many for one message")
+            # The broker would close the connection every time this message is sent.
+            raise Disconnected(
+                f"{message.topic}: the payload of {len(message.payload)} bytes is too large for one message"
+            )
         if len(self._addresses) > 1 and not self._is_metered:
-            self._watch.note_sent()
+            self._watch.record_sent()
         try:
-            async with asyncio.timeout(TIMEOUT_SECONDS) as patience:
-                self._publish_timeouts.add(patience)
+            async with asyncio.timeout(TIMEOUT_SECONDS) as publish_timeout:
+                self._publish_timeouts.add(publish_timeout)
                 try:
                     await client.publish(
                         message.topic,
@@ -136,89 +160,105 @@ class MqttTransport:
                         timeout=math.inf,
                     )
                 finally:
-                    self._publish_timeouts.discard(patience)
+                    self._publish_timeouts.discard(publish_timeout)
         except (aiomqtt.MqttError, ValueError, OSError, TimeoutError) as error:
             raise Disconnected(f"{message.topic}: {error}") from error
         if qos is QoS.AT_LEAST_ONCE:
-            self._watch.note_heard()
+            self._watch.record_received()
 
     def subscribe(self, topic_filter: str, handler: Handler) -> None:
-        """Call `handler` for matching messages, now and after every reconnect."""
+        """Call `handler` for each matching message. The subscription survives reconnections."""
         self._filters.setdefault(topic_filter, []).append(handler)
         self._filters_changed.set()
 
     def on_connection_change(self, handler: Callable[[ConnectionState], None]) -> None:
-        """Call `handler` when the connection comes up (subscriptions made) or is lost."""
+        """Call `handler` whenever the connection is established (with all subscriptions) or lost."""
         self._state_handlers.append(handler)
 
     def set_brokers(self, brokers: Sequence[str]) -> None:
-        """Use these brokers from the next connection on; raises InvalidBrokerUrl."""
+        """Set the broker URLs for future connections.
+
+        Raises:
+            InvalidBrokerUrl: One of the URLs is not valid.
+        """
         self._addresses = list(dict.fromkeys(map(_parse_broker_url, brokers)))
         self._backoff.forget("connect")
 
     def set_metered(self, *, metered: bool) -> None:
-        """Spend few bytes on signs of life, or the usual again; a change costs the connection."""
+        """Switch between infrequent keep-alives for a metered connection and the normal interval.
+
+        A change causes a reconnection.
+        """
         if metered != self._is_metered:
             self._is_metered = metered
             self.reconnect()
 
     def hosts(self) -> frozenset[str]:
-        """Return the names or addresses of all brokers."""
+        """Return the host names or IP addresses of all brokers."""
         return frozenset(host for _scheme, host, _port in self._addresses)
 
     def reconnect(self) -> None:
-        """Connect anew at once."""
+        """Close the connection and reconnect immediately."""
         self._reconnect_requested.set()
 
     async def _connect(self, address: Address) -> Address | None:
         client = self._create_client(*address)
         async with client:
-            made: set[str] = set()
-            await self._subscribe(client, made)
+            subscribed: set[str] = set()
+            await self._subscribe(client, subscribed)
             _raise_if_cancelled()
             self._client = client
             self.last_error = ""
             self._notify_state(ConnectionState.CONNECTED)
-            keeper = asyncio.create_task(self._subscribe_new_filters(client, made), name="mqtt-filters")
+            subscriber = asyncio.create_task(
+                self._subscribe_new_filters(client, subscribed), name="mqtt-filters"
+            )
             try:
                 return await self._wait_closed(client, address)
             finally:
-                keeper.cancel()
+                subscriber.cancel()
                 self._client = None
                 self._cancel_publishes()
                 await self._publish_will(client)
                 self._notify_state(ConnectionState.DISCONNECTED)
 
     def _cancel_publishes(self) -> None:
-        """End every publish under way: its acknowledgement can no more come."""
+        """Time out all publishes in progress, because their acknowledgments can no longer arrive."""
         now = asyncio.get_running_loop().time()
-        for patience in self._publish_timeouts:
-            if not patience.expired():
-                patience.reschedule(now)
+        for publish_timeout in self._publish_timeouts:
+            if not publish_timeout.expired():
+                publish_timeout.reschedule(now)
 
     async def _wait_closed(self, client: aiomqtt.Client, address: Address) -> Address | None:
-        """Wait until the connection is lost, which raises, or not wanted any more; return the broker to turn to."""
+        """Wait until the connection must end, and raise an exception if it breaks.
+
+        Returns:
+            The broker to fail over to, or None if a reconnection was requested.
+        """
 
         async def lost() -> None:
-            async for _ in client.messages:  # Nothing is ever queued: this waits for the end.
+            # Nothing is ever queued, so this only waits for the disconnection.
+            async for _ in client.messages:
                 pass
 
-        async def unwanted() -> None:
+        async def reconnect_requested() -> None:
             await self._reconnect_requested.wait()
 
         async def ping() -> None:
-            # paho keeps PINGREQ to itself; this is answered, too, and changes nothing.
+            # paho does not expose PINGREQ. The broker also answers this UNSUBSCRIBE, which has no effect.
             await client.unsubscribe("-", timeout=math.inf)
 
         return await race(
-            lost(), unwanted(), self._watch.better_broker(address, lambda: self._addresses, ping=ping)
+            lost(),
+            reconnect_requested(),
+            self._watch.wait_for_failover(address, lambda: self._addresses, ping=ping),
         )
 
     def _create_client(self, scheme: str, host: str, port: int) -> aiomqtt.Client:
         dispatch = self._dispatch
 
         class Inbox(asyncio.Queue[aiomqtt.Message]):
-            """Where aiomqtt puts what arrives: passed on at once."""
+            """A replacement for aiomqtt's message queue that dispatches each message immediately."""
 
             def put_nowait(self, item: aiomqtt.Message) -> None:
                 dispatch(item)
@@ -250,7 +290,7 @@ class MqttTransport:
         return client
 
     def _tls(self) -> ssl.SSLContext:
-        # Made anew for every connection: certificates are renewed while we run.
+        # The context is created for each connection, because certificates are renewed while the process runs.
         context = ssl.create_default_context(
             cafile=str(self._options.ca_certificate) if self._options.ca_certificate else None,
             cadata=self._options.ca_data or None,
@@ -260,42 +300,42 @@ class MqttTransport:
             context.load_cert_chain(self._options.certificate, self._options.key)
         return context if self._options.check_dates else ignore_dates(context)
 
-    async def _subscribe(self, client: aiomqtt.Client, made: set[str]) -> None:
-        for topic_filter in [name for name in self._filters if name not in made]:
+    async def _subscribe(self, client: aiomqtt.Client, subscribed: set[str]) -> None:
+        for topic_filter in [name for name in self._filters if name not in subscribed]:
             codes = await client.subscribe(topic_filter, qos=1)
-            made.add(topic_filter)
+            subscribed.add(topic_filter)
             if any(getattr(code, "value", code) >= 0x80 for code in codes):
                 log.error("the broker rejected the subscription to %s", topic_filter)
 
-    async def _subscribe_new_filters(self, client: aiomqtt.Client, made: set[str]) -> None:
+    async def _subscribe_new_filters(self, client: aiomqtt.Client, subscribed: set[str]) -> None:
         while True:
             await self._filters_changed.wait()
             self._filters_changed.clear()
             try:
-                await self._subscribe(client, made)
+                await self._subscribe(client, subscribed)
             except aiomqtt.MqttError as error:
                 log.info("cannot subscribe: %s", error)
                 return
 
     async def _publish_will(self, client: aiomqtt.Client) -> None:
-        """Publish the will ourselves before an orderly disconnect, which makes the broker forget it."""
+        """Publish the will message explicitly, because the broker discards it on a clean disconnect."""
         will = self._options.will
         if will is None:
             return
         try:
             await client.publish(will.topic, will.payload, qos=0, retain=will.retain, timeout=1.0)
         except (aiomqtt.MqttError, ValueError, OSError):
-            return  # The connection is broken: then the broker does.
+            return  # The connection is broken, so the broker publishes the will.
 
     def _dispatch(self, incoming: aiomqtt.Message) -> None:
-        self._watch.note_heard()
+        self._watch.record_received()
         topic = incoming.topic.value
         payload = incoming.payload
         message = Message(topic, payload if isinstance(payload, bytes) else b"", retain=incoming.retain)
         for topic_filter, handlers in tuple(self._filters.items()):
             if matches(topic_filter, topic):
                 for handler in handlers:
-                    self._delivery.hand_over(message, handler)
+                    self._delivery.deliver(message, handler)
 
     def _notify_state(self, state: ConnectionState) -> None:
         for handler in self._state_handlers:
@@ -303,7 +343,8 @@ class MqttTransport:
 
 
 def _raise_if_cancelled() -> None:
-    # asyncio.wait_for, which aiomqtt waits with, loses one that comes as its result does (CPython issue 86296).
+    # aiomqtt uses asyncio.wait_for, which swallows a cancellation that arrives together with the result
+    # (CPython issue 86296).
     task = asyncio.current_task()
     if task is not None and task.cancelling():
         raise asyncio.CancelledError
@@ -312,10 +353,12 @@ def _raise_if_cancelled() -> None:
 def _parse_broker_url(url: str) -> tuple[str, str, int]:
     parts = urlsplit(url)
     if parts.scheme not in DEFAULT_PORTS or not parts.hostname:
-        raise InvalidBrokerUrl(f"{url}: not mqtts://host[:port] or mqtt://host[:port]")
+        raise InvalidBrokerUrl(
+            f"invalid broker URL {url}: expected mqtts://host[:port] or mqtt://host[:port]"
+        )
     return parts.scheme, parts.hostname, parts.port or DEFAULT_PORTS[parts.scheme]
 
 
 def open_transport(options: TransportOptions) -> MqttTransport:
-    """Return a transport to the brokers of `options`; call inside the event loop."""
+    """Create a transport for the brokers in `options`. Call this inside the event loop."""
     return MqttTransport(options)

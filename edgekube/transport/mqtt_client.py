@@ -1,10 +1,13 @@
-"""
-aiomqtt's client, without five faults.
+"""Provides an aiomqtt client with workarounds for five problems in aiomqtt, paho and uvloop.
 
-At a connection's end a closed socket is watched, and an error stays unread. And whoever may publish can end or stall
-the subscribers by a message's properties, which mosquitto passes on: paho raises for some, and takes quadratic time.
-And it reads one message in each turn of the event loop: a busy hub falls behind until the broker drops it.
-uvloop stops watching a socket that was reset after one more read, which may get a message and not the error.
+- When a connection ends, aiomqtt keeps watching the closed socket.
+- When a connection ends, aiomqtt also leaves an exception unretrieved.
+- Any publisher can crash or stall subscribers with message properties, which Mosquitto forwards. paho raises
+  an exception for some properties and takes quadratic time to parse them.
+- paho reads only one message per event loop iteration, so a busy hub falls behind until the broker
+  disconnects it.
+- After a connection reset, uvloop reads the socket once more and then stops watching it. That read may return
+  a message instead of the error.
 """
 
 import socket
@@ -19,25 +22,25 @@ from paho.mqtt.enums import MessageType, MQTTErrorCode
 from paho.mqtt.properties import VariableByteIntegers
 
 MAX_PACKET_BYTES = 9 << 20
-"""
-More than our broker takes from anybody (`max_packet_size`).
+"""The largest packet that the client accepts.
 
-mosquitto 2.0.11 counts a message that it drops for its size as in flight for ever: after a hundred we would hear nothing.
+It must exceed the broker's `max_packet_size`. Mosquitto 2.0.11 counts a message that it drops for its size as
+in flight forever, so the client would receive nothing after 100 such messages.
 """
 _MAX_CONTROL_BYTES = 4096
 _MAX_UNSENT_PACKETS = 20_000
 _QOS_BITS = 0b110
 _EXACTLY_ONCE = 0b100
 READ_SECONDS = 0.005
-"""CPU time for which messages are read in one turn."""
+"""The CPU time that may be spent reading messages in one event loop iteration."""
 _CORKED_PACKETS = 3
 _TCP_CLOSE = b"\x07"
 
 
 class _PropertylessClient(PahoClient):
-    """Reads what has arrived, and drops the properties of messages unread; nothing here uses them."""
+    """A paho client that reads messages in batches and skips their unused MQTT properties."""
 
-    def loop_read(self, max_packets: int = 1) -> MQTTErrorCode:  # noqa: ARG002 - paho ignores it, too
+    def loop_read(self, max_packets: int = 1) -> MQTTErrorCode:  # noqa: ARG002 - paho ignores this argument too
         until = time.thread_time() + READ_SECONDS
         result = MQTTErrorCode.MQTT_ERR_SUCCESS
         while (
@@ -47,7 +50,10 @@ class _PropertylessClient(PahoClient):
         return self._loop_rc_handle(result) if result > 0 else MQTTErrorCode.MQTT_ERR_SUCCESS
 
     def _sock_recv(self, bufsize: int) -> bytes:
-        """Read on, unless paho would keep too much: without TLS anybody can be the broker."""
+        """Read from the socket, and abort the connection if paho would buffer too much.
+
+        Without TLS, any host can impersonate the broker.
+        """
         command = self._in_packet["command"]
         is_message = command & 0xF0 == MessageType.PUBLISH
         if (
@@ -55,16 +61,18 @@ class _PropertylessClient(PahoClient):
             or (is_message and command & _EXACTLY_ONCE)
             or len(self._out_packet) > _MAX_UNSENT_PACKETS
         ):
-            raise ConnectionAbortedError("the broker sends more than was agreed")
+            raise ConnectionAbortedError(
+                "the MQTT broker exceeded the limits that were negotiated for the connection"
+            )
         return super()._sock_recv(bufsize)
 
     def _handle_publish(self) -> MQTTErrorCode:
-        # Topic, packet identifier, properties, payload (MQTT 5.0, section 3.3.2).
+        # The packet contains the topic, packet identifier, properties and payload (MQTT 5.0, section 3.3.2).
         packet = self._in_packet["packet"]
         start = 2 + int.from_bytes(packet[:2]) + (2 if self._in_packet["command"] & _QOS_BITS else 0)
         length, digits = VariableByteIntegers.decode(packet[start : start + 4])  # type: ignore[no-untyped-call]  # paho has no types here
         del packet[start : start + digits + length]
-        # What is left is a packet of MQTT 3.1.1, which paho reads in half the time.
+        # Without the properties, this is an MQTT 3.1.1 packet, which paho parses in half the time.
         self._protocol = MQTTv311
         try:
             return super()._handle_publish()
@@ -72,14 +80,15 @@ class _PropertylessClient(PahoClient):
             self._protocol = MQTTv5
 
     def _handle_pubackcomp(self, cmd: Literal["PUBACK", "PUBCOMP"]) -> MQTTErrorCode:
-        # aiomqtt reads neither reason nor properties, and making them takes paho longer than a publish.
+        # aiomqtt uses neither the reason code nor the properties, and paho takes longer to build them than to
+        # publish a message.
         number = int.from_bytes(self._in_packet["packet"][:2])
         if cmd != "PUBACK" or number not in self._out_messages:
             return super()._handle_pubackcomp(cmd)
         return self._do_on_publish(number, None, None)  # type: ignore[arg-type]  # see above
 
     def _packet_write(self) -> MQTTErrorCode:
-        """Send what waits in as few TCP segments as can be: each one wakes the broker."""
+        """Send the queued packets in as few TCP segments as possible, because each wakes the broker."""
         sock = self._sock
         if len(self._out_packet) < _CORKED_PACKETS or not isinstance(sock, socket.socket):
             return super()._packet_write()
@@ -91,7 +100,7 @@ class _PropertylessClient(PahoClient):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
 
     def loop_misc(self) -> MQTTErrorCode:
-        """Notice a reset connection, too; called every second."""
+        """Run paho's periodic checks, and also detect a reset connection. This runs every second."""
         sock = self._sock
         if (
             isinstance(sock, socket.socket)
@@ -102,11 +111,11 @@ class _PropertylessClient(PahoClient):
 
 
 class MqttClient(aiomqtt.Client):
-    """A connection to a broker by MQTT 5."""
+    """An MQTT 5 client for one connection to a broker, with the workarounds of this module."""
 
     async def __aenter__(self) -> Self:
-        """Connect."""
-        self._client.__class__ = _PropertylessClient  # aiomqtt makes it, and takes no other.
+        """Connect to the broker, and close the socket if that fails."""
+        self._client.__class__ = _PropertylessClient  # aiomqtt cannot be given another client class.
         try:
             return await super().__aenter__()
         except aiomqtt.MqttError:
@@ -116,24 +125,28 @@ class MqttClient(aiomqtt.Client):
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> None:
-        """Disconnect. Why the connection was lost before is marked as read: who waits for it has been told."""
+        """Disconnect from the broker and close the socket.
+
+        An earlier connection error is marked as retrieved, because its waiters have already received it.
+        """
         try:
             await super().__aexit__(exc_type, exc, tb)
         finally:
             self._close()
 
     def _close(self) -> None:
-        # After a missing or malformed answer aiomqtt would go on reading, for as long as the broker likes.
-        self._client._sock_close()  # noqa: SLF001 - paho has no other way
+        # After a missing or malformed response, aiomqtt would keep reading for as long as the broker sends
+        # data.
+        self._client._sock_close()  # noqa: SLF001 - paho has no public method for this
         if self._disconnected.done() and not self._disconnected.cancelled():
             self._disconnected.exception()
 
     def _on_socket_register_write(self, client: PahoClient, userdata: Any, sock: socket.socket) -> None:  # noqa: ARG002 - paho's callback
-        """
-        Write in the loop's next turn, and the rest when the socket takes more; called in any thread.
+        """Write in the next event loop iteration, and write the rest when the socket is writable.
 
-        The broker may have closed the connection by then: aiomqtt would watch a file descriptor that is closed,
-        or another connection's.
+        This method can be called from any thread. It checks the socket again before using it, because the
+        broker may have closed the connection by then. aiomqtt would watch a file descriptor that is closed or
+        belongs to another connection.
         """
 
         def register() -> None:
@@ -142,7 +155,7 @@ class MqttClient(aiomqtt.Client):
             if client.socket() is sock and client.want_write():
                 try:
                     self._loop.add_writer(sock.fileno(), self._flush, client)
-                except RuntimeError:  # uvloop has given the socket up.
+                except RuntimeError:  # uvloop has already released the socket.
                     self._flush(client)
 
         self._loop.call_soon_threadsafe(register)

@@ -1,7 +1,7 @@
-"""
-One Transport over the brokers of all servers, which are not bridged: a node is answered where it was last heard.
+"""Combines the brokers of all servers into one Transport.
 
-What goes to all nodes, or to one that has not been heard, is sent to every broker.
+The brokers are not bridged, so a message for a node is sent to the broker through which the node last sent a
+message. Broadcasts, and messages for a node whose broker is unknown, are sent to every broker.
 """
 
 import asyncio
@@ -19,17 +19,22 @@ Handler = Callable[[Message], None]
 
 @dataclass(slots=True)
 class NodeRoute:
-    """The broker at which a node was last heard, and the folders of the topics it used there, the oldest first."""
+    """The broker through which a node last sent a message."""
 
     broker: str
-    folders: dict[int, None] = field(default_factory=dict)
+    topic_prefixes: dict[int, None] = field(default_factory=dict)
+    """The hashes of the topic prefixes that the node has used on that broker, oldest first."""
 
 
 class MultiBrokerTransport:
-    """
-    Connected while any broker is; `connect` makes the transport to one URL.
+    """A Transport that uses several brokers, and counts as connected while any of them is.
 
-    A connection that only publishes shares the `routes` (by node) of one that listens. Nothing is sent unless `is_entitled`.
+    Args:
+        connect: Creates the transport for one broker URL.
+        topics: The MQTT topics of the cluster.
+        routes: The route to each node. A transport that only publishes shares the routes of one that
+            subscribes.
+        is_entitled: Returns whether this process may publish. Nothing is sent while it returns False.
     """
 
     def __init__(
@@ -44,9 +49,9 @@ class MultiBrokerTransport:
         self._connect = connect
         self._topics = topics
         self._is_entitled = is_entitled
-        self._wanted: dict[str, bool] = {}
+        self._desired_brokers: dict[str, bool] = {}
         self._changed = Signal()
-        self._links: dict[str, tuple[Transport, asyncio.Task[None]]] = {}
+        self._transports: dict[str, tuple[Transport, asyncio.Task[None]]] = {}
         self._connected: dict[str, Transport] = {}
         self._filters: list[tuple[str, Handler]] = []
         self._state_handlers: list[Callable[[ConnectionState], None]] = []
@@ -54,87 +59,99 @@ class MultiBrokerTransport:
         self._group: asyncio.TaskGroup | None = None
 
     def set_brokers(self, urls: Collection[str], *, alive: Collection[str]) -> None:
-        """Use these brokers. One whose server dies or returns is dialled anew, without waiting for a time-out."""
-        self._wanted = {url: url in alive for url in urls}
+        """Set the broker URLs. `alive` contains the URLs of those whose server is running.
+
+        When a server fails or returns, its broker is reconnected without waiting for a timeout.
+        """
+        self._desired_brokers = {url: url in alive for url in urls}
         self._changed.notify()
 
     async def run(self) -> None:
-        """Keep a connection to each broker until cancelled."""
-        before: dict[str, bool] = {}
+        """Maintain a connection to each broker until canceled."""
+        previous: dict[str, bool] = {}
         async with asyncio.TaskGroup() as self._group:
             try:
                 while True:
-                    for url, was_alive in before.items():
-                        is_alive = self._wanted.get(url)
+                    for url, was_alive in previous.items():
+                        is_alive = self._desired_brokers.get(url)
                         if is_alive != was_alive and not (is_alive and url in self._connected):
                             self._drop(url)
-                    for url in self._wanted.keys() - self._links.keys():
+                    for url in self._desired_brokers.keys() - self._transports.keys():
                         self._dial(url, self._group)
-                    before = self._wanted
-                    await self._changed.until_changed(lambda: self._wanted, before)
+                    previous = self._desired_brokers
+                    await self._changed.until_changed(lambda: self._desired_brokers, previous)
             finally:
-                self._links = {}
+                self._transports = {}
                 self._connected = {}
 
     async def publish(self, message: Message, *, qos: QoS = QoS.AT_LEAST_ONCE) -> None:
-        """Send; returns when the first broker has it, so that a dead one holds up nothing. Raises Disconnected."""
+        """Publish a message, and return as soon as one broker has accepted it.
+
+        An unresponsive broker therefore causes no delay.
+
+        Raises:
+            Disconnected: No broker accepted the message.
+        """
         route = self.routes.get(node_of(message.topic))
-        links = list(self._connected.values())
-        # A new stream is opened everywhere: the node may have moved since the last one.
-        if route and route.broker in self._connected and _folder(message) in route.folders:
-            links = [self._connected[route.broker]]
+        transports = list(self._connected.values())
+        # A new stream is opened on all brokers, because the node may have moved since the last one.
+        if route and route.broker in self._connected and _topic_prefix(message) in route.topic_prefixes:
+            transports = [self._connected[route.broker]]
         if self._group is not None and self._is_entitled():
             for sent in asyncio.as_completed(
-                [self._group.create_task(_send(link, message, qos)) for link in links]
+                [self._group.create_task(_send(transport, message, qos)) for transport in transports]
             ):
                 if await sent:
                     return
         raise Disconnected(message.topic)
 
     def subscribe(self, topic_filter: str, handler: Handler) -> None:
-        """Call `handler` for nodes' messages at any broker."""
+        """Call `handler` for the matching messages of nodes on all brokers."""
         self._filters.append((topic_filter, handler))
-        for url, (link, _task) in self._links.items():
-            link.subscribe(topic_filter, partial(self._receive, url, handler))
+        for url, (transport, _task) in self._transports.items():
+            transport.subscribe(topic_filter, partial(self._receive, url, handler))
 
     def on_connection_change(self, handler: Callable[[ConnectionState], None]) -> None:
-        """Call `handler` whenever a broker comes or goes; with CONNECTED while there is any."""
+        """Call `handler` whenever a broker connects or disconnects.
+
+        The state is CONNECTED as long as at least one broker is connected.
+        """
         self._state_handlers.append(handler)
 
     def on_node_unreachable(self, handler: Callable[[str], None]) -> None:
-        """Call `handler` with each node whose broker is lost."""
+        """Call `handler` with the name of each node whose broker has disconnected."""
         self._loss_handlers.append(handler)
 
     def reconnect(self) -> None:
-        """Connect anew to every broker."""
-        for link, _task in self._links.values():
-            link.reconnect()
+        """Reconnect to every broker immediately."""
+        for transport, _task in self._transports.values():
+            transport.reconnect()
 
     def _dial(self, url: str, group: asyncio.TaskGroup) -> None:
-        link = self._connect(url)
+        transport = self._connect(url)
         for topic_filter, handler in self._filters:
-            link.subscribe(topic_filter, partial(self._receive, url, handler))
-        link.on_connection_change(partial(self._link_changed, url, link))
-        self._links[url] = (link, group.create_task(link.run(), name=url))
+            transport.subscribe(topic_filter, partial(self._receive, url, handler))
+        transport.on_connection_change(partial(self._connection_changed, url, transport))
+        self._transports[url] = (transport, group.create_task(transport.run(), name=url))
 
     def _drop(self, url: str) -> None:
-        link, task = self._links[url]
-        self._link_changed(url, link, ConnectionState.DISCONNECTED)
-        del self._links[url]
+        transport, task = self._transports[url]
+        self._connection_changed(url, transport, ConnectionState.DISCONNECTED)
+        del self._transports[url]
         task.cancel()
 
-    def _link_changed(self, url: str, link: Transport, state: ConnectionState) -> None:
-        if url not in self._links or self._links[url][0] is not link:
+    def _connection_changed(self, url: str, transport: Transport, state: ConnectionState) -> None:
+        if url not in self._transports or self._transports[url][0] is not transport:
             return
         if state is ConnectionState.CONNECTED:
-            self._connected[url] = link
+            self._connected[url] = transport
         elif self._connected.pop(url, None) is None:
             return
         else:
             for node in [node for node, route in self.routes.items() if route.broker == url]:
                 del self.routes[node]
-                for lost in self._loss_handlers:
-                    lost(node)
+                for loss_handler in self._loss_handlers:
+                    loss_handler(node)
         for handler in self._state_handlers:
             handler(ConnectionState.CONNECTED if self._connected else ConnectionState.DISCONNECTED)
 
@@ -142,26 +159,29 @@ class MultiBrokerTransport:
         node = node_of(message.topic)
         route = self.routes.get(node)
         if message.topic == self._topics.node_will(node):
-            # The broker that a node has left notices that late.
+            # Ignore a will from the node's previous broker, which detects the disconnection late.
             if route is None or route.broker == url:
                 handler(message)
             return
         if route is None or route.broker != url:
             route = self.routes[node] = NodeRoute(url)
-        route.folders[_folder(message)] = None
-        if len(route.folders) > MAX_STREAMS_PER_NODE:
-            del route.folders[next(iter(route.folders))]
+        route.topic_prefixes[_topic_prefix(message)] = None
+        if len(route.topic_prefixes) > MAX_STREAMS_PER_NODE:
+            del route.topic_prefixes[next(iter(route.topic_prefixes))]
         handler(message)
 
 
-def _folder(message: Message) -> int:
-    """Return what the two directions of a session or stream share; a hash, since nodes choose its length."""
+def _topic_prefix(message: Message) -> int:
+    """Return a hash of the topic prefix that both directions of a session or stream share.
+
+    The prefix is hashed because nodes control its length.
+    """
     return hash(message.topic.rpartition("/")[0])
 
 
-async def _send(link: Transport, message: Message, qos: QoS) -> bool:
+async def _send(transport: Transport, message: Message, qos: QoS) -> bool:
     try:
-        await link.publish(message, qos=qos)
+        await transport.publish(message, qos=qos)
     except Disconnected:
         return False
     return True

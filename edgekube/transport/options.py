@@ -1,4 +1,4 @@
-"""How a client reaches the broker: what every adapter's `open_transport` takes."""
+"""Defines the settings with which a client connects to a broker."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -8,30 +8,36 @@ from edgekube.transport.base import Message
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransportOptions:
-    """What `open_transport` of every adapter takes. Times in seconds."""
+    """The connection settings that `open_transport` takes in every transport implementation."""
 
     brokers: tuple[str, ...]
-    """Brokers, tried in turn: `mqtts://host:port`, `mqtt://host:port` (no TLS), `memory://name`."""
+    """The broker URLs, which are tried in order: `mqtts://host:port`, `mqtt://host:port` (no TLS) or
+    `memory://name`.
+    """
     client_id: str
-    """Unique among the broker's clients; a second connection of the same name ends the first."""
+    """The MQTT client ID, which must be unique. A second connection with the same ID closes the first."""
     ca_certificate: Path | None = None
-    """CA certificate (PEM) that the broker's certificate must come from."""
+    """The PEM file of the CA that must have signed the broker's certificate."""
     ca_data: str = ""
-    """The same as text. Without either, the system's CAs count."""
+    """The CA certificate as PEM text.
+
+    If neither this nor `ca_certificate` is set, the system's CAs are trusted.
+    """
     username: str = ""
     password: str = field(default="", repr=False)
     max_reconnect_seconds: float = 20.0
-    """
-    The longest wait between two connection attempts. Jitter multiplies it by up to 1.5, and the result must stay below
-    the 40 seconds after which a restarted server marks a node and its pods as not ready.
+    """The longest wait between two connection attempts.
+
+    Jitter multiplies it by up to 1.5, and the result must stay below the 40 seconds after which a restarted
+    server marks a node and its pods as not ready.
     """
     certificate: Path | None = None
     key: Path | None = None
     will: Message | None = None
-    """Sent whenever the connection ends, orderly or not."""
+    """The MQTT will message. It is published whenever the connection ends, even after a clean disconnect."""
     keep_alive_seconds: int = 30
-    """A silent connection is given up by the broker after one and a half of these."""
+    """The MQTT keep-alive interval. The broker closes a connection that is idle for 1.5 intervals."""
     silence_seconds: int = 20
-    """A broker whose machine does not answer for so long is given up (TCP keepalive)."""
+    """The time after which TCP keep-alive closes the connection if the broker's machine does not respond."""
     check_dates: bool = True
-    """Whether the dates of the broker's certificate count; a board may not know the time yet."""
+    """Whether to check the validity period of the broker's certificate. A board may not know the time yet."""

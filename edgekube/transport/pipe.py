@@ -1,4 +1,7 @@
-"""Messages between two processes of one machine, over a connected socket: what one publishes, the other gets."""
+"""Implements a transport between two processes on one machine, over a connected socket.
+
+Each process receives the messages that the other one publishes.
+"""
 
 import asyncio
 import struct
@@ -9,11 +12,11 @@ from edgekube.transport.base import ConnectionState, Disconnected, Message, QoS
 from edgekube.transport.topics import matches
 
 LENGTHS = struct.Struct(">HI")
-"""Of topic and payload."""
+"""The header of each message, which contains the lengths of the topic and the payload."""
 
 
 class PipeTransport:
-    """A Transport for streams, without a broker; it connects once only."""
+    """A Transport for streams that uses a socket instead of a broker. It never reconnects."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -22,32 +25,36 @@ class PipeTransport:
         self._state_handlers: list[Callable[[ConnectionState], None]] = []
 
     async def run(self) -> None:
-        """Deliver until the other process ends."""
+        """Deliver incoming messages until the other process closes the connection."""
         with closing(self._writer), suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
-                topic, payload = LENGTHS.unpack(await self._reader.readexactly(LENGTHS.size))
-                data = await self._reader.readexactly(topic + payload)
-                message = Message(data[:topic].decode(), data[topic:])
+                topic_length, payload_length = LENGTHS.unpack(await self._reader.readexactly(LENGTHS.size))
+                data = await self._reader.readexactly(topic_length + payload_length)
+                message = Message(data[:topic_length].decode(), data[topic_length:])
                 for topic_filter, handler in self._filters:
                     if matches(topic_filter, message.topic):
                         handler(message)
         for notify in self._state_handlers:
             notify(ConnectionState.DISCONNECTED)
 
-    async def publish(self, message: Message, *, qos: QoS = QoS.AT_LEAST_ONCE) -> None:  # noqa: ARG002 - the port's
-        """Send; the streams' credit bounds what waits. Raises Disconnected."""
+    async def publish(self, message: Message, *, qos: QoS = QoS.AT_LEAST_ONCE) -> None:  # noqa: ARG002 - required by Transport
+        """Write a message to the socket without waiting. Stream flow control limits the buffered data.
+
+        Raises:
+            Disconnected: The other process has closed the connection.
+        """
         if self._writer.is_closing():
-            raise Disconnected("the other process has ended")
+            raise Disconnected("the process at the other end of the pipe has exited")
         topic = message.topic.encode()
         self._writer.write(LENGTHS.pack(len(topic), len(message.payload)) + topic + message.payload)
 
     def subscribe(self, topic_filter: str, handler: Callable[[Message], None]) -> None:
-        """Call `handler` for matching messages."""
+        """Call `handler` for each message whose topic matches `topic_filter`."""
         self._filters.append((topic_filter, handler))
 
     def on_connection_change(self, handler: Callable[[ConnectionState], None]) -> None:
-        """Call `handler` when the other process has ended."""
+        """Call `handler` when the other process closes the connection."""
         self._state_handlers.append(handler)
 
     def reconnect(self) -> None:
-        """Do nothing: no address is involved."""
+        """Do nothing, because a local socket is not affected by a change of IP address."""

@@ -1,9 +1,10 @@
-"""
-Numbered sequences over messages that may be lost, repeated or overtaken.
+"""Numbers, encodes and decodes messages, so that receivers can detect loss, duplicates and reordering.
 
-A sender numbers what it says on one topic from 1, under an epoch that names its run. A receiver
-decides per message; it keeps no copies: what is missing is made good by a resync, whose digest is
-compared with what is there. Pure: no clock, no I/O.
+A sender numbers its messages on one topic from 1. Each message also carries an epoch, which identifies the
+current run of the sender. Lost messages are not retransmitted here. Instead, the receiver requests a resync,
+in which the digests of both sides are compared.
+
+The code in this module does no I/O and does not read the clock.
 """
 
 import zlib
@@ -21,72 +22,77 @@ from edgekube.transport.wire import VERSION, Envelope, MessageKind
 B = TypeVar("B")
 
 COMPRESSION_THRESHOLD_BYTES = 1024
-"""Bytes of a body above which it is compressed."""
+"""A body that is larger than this is compressed."""
 MAX_BODY_BYTES = 16 << 20
-"""Bytes a body may have after decompression; a bomb is malformed."""
+"""The maximum size of a body after decompression, which protects against decompression bombs."""
 MAX_EPOCH_LENGTH = 64
 MAX_FORMER_EPOCHS = 8
-"""Former epochs remembered, so that a message left over from one is not taken for a new one."""
+"""The number of earlier epochs that a receiver remembers, so that a late message from one of them is not
+mistaken for a new epoch.
+"""
 
 
 class MalformedMessage(TransportError):
-    """The payload is no envelope, or its body is not what its kind says."""
+    """A payload is not a valid envelope, or its body does not match its kind."""
 
 
 class ReceiveResult(Enum):
-    """What a receiver makes of a message."""
+    """The relation of a received message to the earlier messages of its sequence."""
 
     ACCEPT = "accept"
     DUPLICATE = "duplicate"
-    """Seen, overtaken, or left over from an earlier epoch: drop it."""
+    """The message was already received, was overtaken, or is left over from an earlier epoch. Drop it."""
     GAP = "gap"
-    """Use it, and ask for a resync: something before it is missing."""
+    """An earlier message is missing. Use this one, and request a resync."""
     NEW_EPOCH = "new epoch"
-    """Use it, and ask for a resync: the sender started anew."""
+    """The sender has restarted. Use the message, and request a resync."""
 
 
 @dataclass(slots=True)
 class SequenceSender:
-    """Numbers and encodes one sequence."""
+    """Assigns consecutive sequence numbers to outgoing messages and encodes them."""
 
     epoch: str
     seq: int = 0
 
     def encode(self, kind: MessageKind, body: object = None) -> bytes:
-        """Return the next message of the sequence."""
+        """Encode a message with the next sequence number."""
         self.seq += 1
         return encode(self.epoch, self.seq, kind, body)
 
     def wrap(self, kind: int, raw: bytes) -> Envelope:
-        """Return the next message of the sequence, around a body that is encoded already."""
+        """Wrap an encoded body in an envelope with the next sequence number."""
         self.seq += 1
         return Envelope(VERSION, self.epoch, self.seq, kind, raw)
 
 
 @dataclass(slots=True)
 class SequenceReceiver:
-    """Follows one sequence."""
+    """Tracks the epoch and sequence number of incoming messages to detect gaps and duplicates."""
 
     epoch: str = ""
     seq: int = 0
     duplicates: int = 0
-    """Messages that were dropped as duplicates."""
+    """The number of messages that were dropped as duplicates."""
     _former: dict[str, int] = field(default_factory=dict)
-    """Epochs followed before, and how far."""
+    """The last sequence number of each earlier epoch."""
 
     def receive(self, envelope: Envelope) -> ReceiveResult:
-        """Return what to do with a message, and remember it."""
+        """Record a message, and return whether it is in order, a duplicate, after a gap or in a new epoch."""
         if envelope.epoch != self.epoch:
             return self._follow_epoch(envelope)
         if envelope.seq <= self.seq:
             self.duplicates += 1
             return ReceiveResult.DUPLICATE
-        verdict = ReceiveResult.ACCEPT if envelope.seq == self.seq + 1 else ReceiveResult.GAP
+        result = ReceiveResult.ACCEPT if envelope.seq == self.seq + 1 else ReceiveResult.GAP
         self.seq = envelope.seq
-        return verdict
+        return result
 
     def _follow_epoch(self, envelope: Envelope) -> ReceiveResult:
-        """Follow another epoch. One that was followed before may be a leftover, or the one that lives after all."""
+        """Switch to the message's epoch, unless the message is a leftover from an earlier one.
+
+        An earlier epoch is resumed if its sequence number has advanced, because its sender is still running.
+        """
         if envelope.seq <= self._former.get(envelope.epoch, 0):
             self.duplicates += 1
             return ReceiveResult.DUPLICATE
@@ -100,38 +106,49 @@ class SequenceReceiver:
         return ReceiveResult.NEW_EPOCH
 
     def reset(self) -> None:
-        """Take whatever comes next as the start: a resync is under way."""
+        """Treat the next message as the start of the sequence. Call this when a resync begins."""
         self.epoch = ""
         self.seq = 0
         self._former.clear()
 
 
 def encode(epoch: str, seq: int, kind: MessageKind, body: object = None) -> bytes:
-    """Return one message; `body` is a wire Struct, or None for an empty one."""
+    """Encode one message, and compress its body if it is large.
+
+    Args:
+        epoch: Identifies the current run of the sender.
+        seq: The sequence number within that epoch.
+        kind: The kind of message.
+        body: A Struct from `transport.wire`, or None for an empty body.
+    """
     raw = b"" if body is None else msgspec.msgpack.encode(body)
     return msgspec.msgpack.encode(Envelope(VERSION, epoch, seq, *compress(kind, raw)))
 
 
 def compress(kind: int, raw: bytes) -> tuple[int, bytes]:
-    """Return kind and body as they travel."""
+    """Return the kind and body to send. A large body is compressed, which negates the kind."""
     if len(raw) <= COMPRESSION_THRESHOLD_BYTES:
         return int(kind), raw
-    # Tables of the body's size: setting up the largest takes longer than packing a pod.
+    # Size zlib's tables to the body. Allocating the largest ones takes longer than compressing a pod.
     bits = min((len(raw) + 262).bit_length(), zlib.MAX_WBITS)
     packer = zlib.compressobj(6, wbits=bits, memLevel=bits - 7)
     return -kind, packer.compress(raw) + packer.flush()
 
 
 def decode(payload: bytes, *, limit: int = MAX_BODY_BYTES) -> Envelope:
-    """Return the envelope, its body decompressed, of `limit` bytes at most, and its kind positive; raises MalformedMessage."""
+    """Decode an envelope. A compressed body is decompressed, and the kind is made positive.
+
+    Raises:
+        MalformedMessage: The payload is invalid, or the body decompresses to more than `limit` bytes.
+    """
     try:
         envelope = decode_msgpack(payload, Envelope)
     except MalformedData as error:
-        raise MalformedMessage(f"no envelope: {error}") from error
+        raise MalformedMessage(f"invalid envelope: {error}") from error
     if envelope.version != VERSION:
-        raise MalformedMessage(f"version {envelope.version}, not {VERSION}")
+        raise MalformedMessage(f"unsupported protocol version {envelope.version}, expected {VERSION}")
     if len(envelope.epoch) > MAX_EPOCH_LENGTH:
-        raise MalformedMessage("the epoch is too long")
+        raise MalformedMessage("the epoch field of the message envelope is too long")
     if envelope.kind >= 0:
         return envelope
     try:
@@ -141,32 +158,41 @@ def decode(payload: bytes, *, limit: int = MAX_BODY_BYTES) -> Envelope:
     return Envelope(envelope.version, envelope.epoch, envelope.seq, -envelope.kind, body)
 
 
-def decode_body(envelope: Envelope, shape: type[B]) -> B:
-    """Return the decoded body; raises MalformedMessage."""
+def decode_body(envelope: Envelope, body_type: type[B]) -> B:
+    """Decode the body of an envelope as `body_type`. Raise MalformedMessage if it does not match."""
     try:
-        return decode_msgpack(envelope.body, shape)
+        return decode_msgpack(envelope.body, body_type)
     except MalformedData as error:
         raise MalformedMessage(f"kind {envelope.kind}: {error}") from error
 
 
 @dataclass(slots=True)
 class MessageDispatcher:
-    """Kind → handler; malformed bodies and unknown kinds are counted, never raised."""
+    """Passes each message to the handler that is registered for its kind.
+
+    Malformed messages and unknown kinds are counted and dropped without an exception.
+    """
 
     malformed: int = 0
     unknown_kinds: int = 0
     _handlers: dict[int, Callable[[Envelope], None]] = field(default_factory=dict)
 
-    def register(self, kind: MessageKind, shape: type[B], handler: Callable[[Envelope, B], None]) -> None:
-        """Call `handler(envelope, body)` for messages of `kind`."""
+    def register(self, kind: MessageKind, body_type: type[B], handler: Callable[[Envelope, B], None]) -> None:
+        """Register the handler for one kind of message.
+
+        Args:
+            kind: The kind of message.
+            body_type: The Struct type into which the body is decoded.
+            handler: Called with the envelope and the decoded body.
+        """
 
         def serve(envelope: Envelope) -> None:
-            handler(envelope, decode_body(envelope, shape))
+            handler(envelope, decode_body(envelope, body_type))
 
         self._handlers[int(kind)] = serve
 
     def decode(self, payload: bytes) -> Envelope | None:
-        """Return the envelope of a payload, None when it is malformed."""
+        """Decode the envelope of a payload. Count a malformed payload and return None for it."""
         try:
             return decode(payload)
         except MalformedMessage:
@@ -174,12 +200,12 @@ class MessageDispatcher:
             return None
 
     def dispatch(self, envelope: Envelope) -> None:
-        """Call the handler of the envelope's kind."""
-        row = self._handlers.get(envelope.kind)
-        if row is None:
+        """Call the handler that is registered for the envelope's kind."""
+        handler = self._handlers.get(envelope.kind)
+        if handler is None:
             self.unknown_kinds += 1
             return
         try:
-            row(envelope)
+            handler(envelope)
         except MalformedMessage:
             self.malformed += 1

@@ -1,7 +1,7 @@
-"""
-Statistics as differences: from one summary to the next, mostly nothing changes but numbers and times.
+"""Encodes a node's metrics summary as its difference from the previous summary.
 
-Works on the JSON text, so the hub gets back the very bytes. Ten idle pods cost some 100 bytes instead of 1,400.
+Usually only numbers and timestamps change between two summaries. The encoding works on the JSON text, so the
+hub restores exactly the same bytes. A summary of ten idle pods takes about 100 bytes instead of 1,400.
 """
 
 import re
@@ -16,62 +16,80 @@ from edgekube.transport.wire import StatsDelta
 MAX_VALUES = 8192
 MAX_VALUE_BYTES = 40
 MAX_SUMMARY_BYTES = 256 << 10
-"""Larger summaries travel whole: a small message must not cost the hub much."""
+"""A larger summary is always sent in full, so that a small delta cannot cause much work on the hub."""
 _VALUE = re.compile(rb'":(-?\d[\d.e+-]{0,30}|"\d{4}-\d\d-\d\dT[\d:.]{8,18}Z")')
 _INTEGER = re.compile(rb"0|-?[1-9]\d{0,17}")
 
 
-def encode_delta(before: bytes, summary: bytes) -> StatsDelta | None:
-    """Return what makes `summary` of `before`; None when they differ in more than numbers and times."""
-    old = _VALUE.split(before, MAX_VALUES)
+def encode_delta(previous: bytes, summary: bytes) -> StatsDelta | None:
+    """Return the delta from the previous summary to the new one.
+
+    Returns:
+        The delta, or None if the summaries are too large or differ in more than numbers and timestamps.
+    """
+    old = _VALUE.split(previous, MAX_VALUES)
     new = _VALUE.split(summary, MAX_VALUES)
-    if len(before) > MAX_SUMMARY_BYTES or old[::2] != new[::2]:
+    if len(previous) > MAX_SUMMARY_BYTES or old[::2] != new[::2]:
         return None
     changes = [
         0
-        if was == now
-        else int(now) - int(was)
-        if _INTEGER.fullmatch(was) and _INTEGER.fullmatch(now)
-        else now
-        for was, now in zip(old[1::2], new[1::2], strict=True)
+        if old_value == new_value
+        else int(new_value) - int(old_value)
+        if _INTEGER.fullmatch(old_value) and _INTEGER.fullmatch(new_value)
+        else new_value
+        for old_value, new_value in zip(old[1::2], new[1::2], strict=True)
     ]
-    return StatsDelta(zlib.crc32(before), zlib.compress(msgspec.msgpack.encode(changes), 9))
+    return StatsDelta(zlib.crc32(previous), zlib.compress(msgspec.msgpack.encode(changes), 9))
 
 
 class PackedSummary(msgspec.Struct, frozen=True, gc=False):
-    """A summary as a hub keeps it. From the first delta on its values are apart: the rest is searched and packed once."""
+    """A metrics summary in the compressed form in which the hub stores it.
+
+    After the first delta, the values are stored separately from the surrounding text. That text is then
+    parsed and compressed only once.
+    """
 
     text: bytes
-    """Compressed; if there are `values`, with `%b` in their places."""
+    """The compressed JSON. If `values` is not empty, it contains `%b` in place of each value."""
     values: bytes = b""
-    """A msgpack array."""
+    """The numbers and timestamps, as a msgpack array."""
 
     @classmethod
     def of(cls, text: bytes) -> Self:
-        """Pack a whole summary."""
+        """Compress the JSON of a complete summary."""
         packer = zlib.compressobj(1, wbits=12, memLevel=4)
         return cls(packer.compress(text) + packer.flush())
 
     def unpack(self) -> bytes:
-        """Return the JSON."""
+        """Return the summary as uncompressed JSON."""
         text = zlib.decompress(self.text)
         return text % tuple(msgspec.msgpack.decode(self.values)) if self.values else text
 
 
-def apply_delta(before: PackedSummary, delta: StatsDelta) -> PackedSummary:
-    """Return the summary that a delta stands for; raises MalformedData, also if it was made of another one."""
-    whole = before.unpack()
-    if len(whole) > MAX_SUMMARY_BYTES or zlib.crc32(whole) != delta.base:
-        raise MalformedData("the summary before it is not known")
-    text, values = (before.text, msgspec.msgpack.decode(before.values)) if before.values else _split(whole)
+def apply_delta(previous: PackedSummary, delta: StatsDelta) -> PackedSummary:
+    """Apply a delta to the previous summary, and return the new summary.
+
+    Raises:
+        MalformedData: The delta is malformed or is based on a different summary.
+    """
+    text_before = previous.unpack()
+    if len(text_before) > MAX_SUMMARY_BYTES or zlib.crc32(text_before) != delta.base:
+        raise MalformedData("the metrics delta is based on an unknown metrics summary")
+    text, values = (
+        (previous.text, msgspec.msgpack.decode(previous.values)) if previous.values else _split(text_before)
+    )
     changes = decode_msgpack(inflate(delta.changes, MAX_VALUES * MAX_VALUE_BYTES), list[int | bytes])
     try:
         values = [
-            change if isinstance(change, bytes) else b"%d" % (int(was) + change) if change else was
-            for was, change in zip(values, changes, strict=True)
+            change
+            if isinstance(change, bytes)
+            else b"%d" % (int(old_value) + change)
+            if change
+            else old_value
+            for old_value, change in zip(values, changes, strict=True)
         ]
     except ValueError as error:
-        raise MalformedData("the changes do not fit the summary before") from error
+        raise MalformedData("the metrics delta does not match the previous metrics summary") from error
     return PackedSummary(text, msgspec.msgpack.encode(values))
 
 

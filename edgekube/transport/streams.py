@@ -1,4 +1,7 @@
-"""The two ends of a connection that carry streams: the master's gateway, the node's acceptor."""
+"""Multiplexes streams (logs, exec, attach and port-forward) over a transport.
+
+The server opens streams with `NodeStreamGateway`, and the node serves them with `StreamServer`.
+"""
 
 import asyncio
 import secrets
@@ -23,33 +26,38 @@ from edgekube.transport.framed_stream import Frame, FramedStream, FrameType, dec
 from edgekube.transport.topics import Topics, node_of, stream_of
 
 OPEN_TIMEOUT_SECONDS = 10.0
-"""Seconds a node has to accept a stream."""
+"""The time within which a node must accept a stream."""
 REOPEN_SECONDS = 0.5
+"""The interval at which the OPEN frame of a log stream is repeated."""
 HANDLER_GRACE_SECONDS = 5.0
-"""Seconds a handler has to return after the other side ended the stream; then it is cancelled."""
+"""The time that a handler gets to return after the peer has ended the stream. It is then canceled."""
 MAX_RESETS = 256
-"""Unknown streams whose peers are being told at once; others are told at their next frame."""
+"""The maximum number of resets for unknown streams that are sent at once.
+
+Other unknown streams are reset when their next frame arrives.
+"""
 MAX_STREAMS = 256
+"""The maximum number of streams that a node serves at once."""
 MAX_NAMESPACE_STREAMS = 192
-"""Streams a node serves at once, and to the pods of one namespace."""
+"""The maximum number of streams that a node serves at once for the pods of one namespace."""
 
 
 class _StreamMultiplexer:
-    """Streams by (node, id), and the tasks that belong to them; run `run`."""
+    """The base class of both ends. It holds the open streams by node and ID, and `run` owns their tasks."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._streams: dict[tuple[str, str], FramedStream] = {}
         self._group: asyncio.TaskGroup | None = None
         self._resets: set[str] = set()
-        """Topics on which a peer is being told that its stream is unknown."""
+        """The topics on which a reset for an unknown stream is being sent."""
         transport.on_connection_change(self._connection_changed)
 
     def __len__(self) -> int:
         return len(self._streams)
 
     async def run(self) -> None:
-        """Own the tasks of streams until cancelled."""
+        """Run the task group for the streams' tasks until canceled."""
         async with asyncio.TaskGroup() as group:
             self._group = group
             try:
@@ -58,9 +66,9 @@ class _StreamMultiplexer:
                 self._group = None
 
     def _add_stream(self, key: tuple[str, str], topic: str) -> FramedStream:
-        line = FramedStream(topic, self._send, lambda: self._remove_stream(key))
-        self._streams[key] = line
-        return line
+        framed_stream = FramedStream(topic, self._send, lambda: self._remove_stream(key))
+        self._streams[key] = framed_stream
+        return framed_stream
 
     def _remove_stream(self, key: tuple[str, str]) -> None:
         self._streams.pop(key, None)
@@ -70,12 +78,12 @@ class _StreamMultiplexer:
             self._abort_streams("connection lost")
 
     def _abort_streams(self, reason: str, *, node: str = "", prefix: str = "") -> None:
-        for (name, stream), line in tuple(self._streams.items()):
-            if node in {"", name} and stream.startswith(prefix):
-                line.abort(reason)
+        for (name, stream_id), framed_stream in tuple(self._streams.items()):
+            if node in {"", name} and stream_id.startswith(prefix):
+                framed_stream.abort(reason)
 
     def _reset_unknown_stream(self, topic: str, frame: Frame) -> None:
-        """Tell a peer that sends into a stream we do not know: its end was lost on the way."""
+        """Reset a stream that is unknown here but on which the peer still sends, because CLOSE was lost."""
         has_room = topic not in self._resets and len(self._resets) < MAX_RESETS
         if frame.type == FrameType.DATA and self._group is not None and has_room:
             self._resets.add(topic)
@@ -91,12 +99,20 @@ class _StreamMultiplexer:
         try:
             await self._transport.publish(Message(topic, payload), qos=QoS.AT_MOST_ONCE)
         except Disconnected:
-            # The connection's end ends every stream; that is what its users hear.
+            # Losing the connection ends every stream. Callers learn about it from their stream.
             self._abort_streams("connection lost")
 
 
 class NodeStreamGateway(_StreamMultiplexer):
-    """The master's side: a StreamGateway. `present` tells whether a node has a connection."""
+    """Opens streams from the server to nodes. It implements StreamGateway.
+
+    Args:
+        transport: The connection to the broker.
+        topics: The MQTT topics of the cluster.
+        is_connected: Returns whether a node is connected. None treats all nodes as connected.
+        open_timeout: The seconds within which a node must accept a stream.
+        prefix: The prefix of this gateway's stream IDs, which distinguishes them from those of other servers.
+    """
 
     def __init__(
         self,
@@ -112,58 +128,67 @@ class NodeStreamGateway(_StreamMultiplexer):
         self._is_connected = is_connected or (lambda _node: True)
         self._open_timeout = open_timeout
         self._prefix = prefix
-        """What its streams' ids begin with, and its will says: other servers' streams are left alone."""
+        """The prefix of this gateway's stream IDs.
+
+        Its will message contains the prefix too, so that nodes keep the streams of other servers open.
+        """
         transport.subscribe(topics.stream_from_node("+", "+"), self._handle_message)
         transport.subscribe(
             topics.node_will("+"), lambda message: self.node_disconnected(node_of(message.topic))
         )
 
     async def open(self, node: str, request: StreamRequest) -> Stream:
-        """Open a stream; raises ServiceUnavailable when the node is away, Timeout if it does not answer."""
+        """Open a stream to a node.
+
+        Raises:
+            ServiceUnavailable: The node is offline or rejects the stream.
+            Timeout: The node did not respond.
+        """
         if not self._is_connected(node):
             raise ServiceUnavailable(f"node {node} is not connected")
-        stream = self._prefix + secrets.token_hex(8)
-        topic = self._topics.stream_to_node(node, stream)
-        line = self._add_stream((node, stream), topic)
+        stream_id = self._prefix + secrets.token_hex(8)
+        topic = self._topics.stream_to_node(node, stream_id)
+        framed_stream = self._add_stream((node, stream_id), topic)
         try:
-            await line.send_frame(FrameType.OPEN, data=(raw := msgspec.msgpack.encode(request)))
+            await framed_stream.send_frame(FrameType.OPEN, data=(raw := msgspec.msgpack.encode(request)))
             async with asyncio.timeout(self._open_timeout):
-                # The node may be between two brokers. Only a log is asked for again: a command could run twice.
+                # The node may be switching brokers. Only a log request is repeated, because a command could
+                # run twice.
                 while (
                     request.kind == "log"
-                    and not (await asyncio.wait((line.accepted,), timeout=REOPEN_SECONDS))[0]
+                    and not (await asyncio.wait((framed_stream.accepted,), timeout=REOPEN_SECONDS))[0]
                 ):
                     await self._send(topic, msgspec.msgpack.encode(Frame(1, FrameType.OPEN, 0, raw)))
-                await asyncio.shield(line.accepted)
+                await asyncio.shield(framed_stream.accepted)
         except StreamClosed as error:
             raise ServiceUnavailable(f"node {node}: {error.reason}") from error
         except TimeoutError as error:
-            await line.close("timed out")
+            await framed_stream.close("timed out")
             raise Timeout(f"node {node} did not answer within {self._open_timeout:g}s") from error
         except asyncio.CancelledError:
-            await line.close("cancelled")
+            await framed_stream.close("cancelled")
             raise
-        return line
+        return framed_stream
 
     def node_disconnected(self, node: str) -> None:
-        """End every stream of a node that went away."""
-        self._abort_streams("the node went away", node=node)
+        """Abort all streams of a node that has disconnected."""
+        self._abort_streams("the node disconnected", node=node)
 
     def _handle_message(self, message: Message) -> None:
         node = node_of(message.topic)
-        stream = stream_of(message.topic)
+        stream_id = stream_of(message.topic)
         frame = decode_frame(message)
-        line = self._streams.get((node, stream))
+        framed_stream = self._streams.get((node, stream_id))
         if frame is None:
             return
-        if line is not None:
-            line.handle_frame(frame)
-        elif stream.startswith(self._prefix):
-            self._reset_unknown_stream(self._topics.stream_to_node(node, stream), frame)
+        if framed_stream is not None:
+            framed_stream.handle_frame(frame)
+        elif stream_id.startswith(self._prefix):
+            self._reset_unknown_stream(self._topics.stream_to_node(node, stream_id), frame)
 
 
 class StreamServer(_StreamMultiplexer):
-    """The node's side: serves every stream that is opened with `handler`."""
+    """Accepts streams on a node, and serves each one by calling `handler`."""
 
     def __init__(self, transport: Transport, topics: Topics, node: str, handler: StreamHandler) -> None:
         super().__init__(transport)
@@ -174,54 +199,58 @@ class StreamServer(_StreamMultiplexer):
         transport.subscribe(topics.stream_to_node(node, "+"), self._handle_message)
         transport.subscribe(
             topics.hub_will,
-            lambda will: self._abort_streams("the master went away", prefix=will.payload.decode()),
+            lambda will: self._abort_streams("the server disconnected", prefix=will.payload.decode()),
         )
 
     def _handle_message(self, message: Message) -> None:
-        stream = stream_of(message.topic)
+        stream_id = stream_of(message.topic)
         frame = decode_frame(message)
-        line = self._streams.get((self._node, stream))
-        topic = self._topics.stream_from_node(self._node, stream)
+        framed_stream = self._streams.get((self._node, stream_id))
+        topic = self._topics.stream_from_node(self._node, stream_id)
         if frame is None:
             return
-        if line is not None:
-            line.handle_frame(frame)
+        if framed_stream is not None:
+            framed_stream.handle_frame(frame)
         elif frame.type == FrameType.OPEN and self._group is not None:
-            line = self._add_stream((self._node, stream), topic)
-            line.handle_frame(frame)
-            self._group.create_task(self._serve(line, frame.data), name=f"stream-{stream}")
+            framed_stream = self._add_stream((self._node, stream_id), topic)
+            framed_stream.handle_frame(frame)
+            self._group.create_task(self._serve(framed_stream, frame.data), name=f"stream-{stream_id}")
         else:
             self._reset_unknown_stream(topic, frame)
 
-    async def _serve(self, line: FramedStream, raw: bytes) -> None:
+    async def _serve(self, framed_stream: FramedStream, raw: bytes) -> None:
         reason = ""
         try:
             if len(self._streams) > MAX_STREAMS:
-                raise StreamClosed("too many streams")  # noqa: TRY301 - reported like the handler's own
+                raise StreamClosed(  # noqa: TRY301 - reported like a handler's error
+                    "too many streams (logs, exec, attach or port-forward) are open on this node"
+                )
             request = decode_msgpack(raw, StreamRequest)
-            self._admit(line, request.namespace)
-            await line.send_frame(FrameType.ACCEPT)
-            await self._handle(request, line)
+            self._admit(framed_stream, request.namespace)
+            await framed_stream.send_frame(FrameType.ACCEPT)
+            await self._handle(request, framed_stream)
         except asyncio.CancelledError:
-            reason = "the node's agent stops"
+            reason = "the node's agent is shutting down"
             raise
         except StreamClosed as error:
             reason = error.reason
-        except Exception as error:  # noqa: BLE001 - whatever a handler raises reaches the other side
+        except Exception as error:  # noqa: BLE001 - any handler error is sent to the peer
             reason = str(error) or type(error).__name__
         finally:
-            self._namespaces.pop(line, None)
-            await line.close(reason)
+            self._namespaces.pop(framed_stream, None)
+            await framed_stream.close(reason)
 
-    def _admit(self, line: FramedStream, namespace: str) -> None:
+    def _admit(self, framed_stream: FramedStream, namespace: str) -> None:
         if sum(each == namespace for each in self._namespaces.values()) >= MAX_NAMESPACE_STREAMS:
-            raise StreamClosed("too many streams of this namespace")
-        self._namespaces[line] = namespace
+            raise StreamClosed(
+                "too many streams (logs, exec, attach or port-forward) are open for this namespace"
+            )
+        self._namespaces[framed_stream] = namespace
 
-    async def _handle(self, request: StreamRequest, line: FramedStream) -> None:
-        """Call the handler; when the other side is gone and the handler does not notice, cancel it."""
-        serving = asyncio.ensure_future(self._handler(request, line))
-        ended = asyncio.ensure_future(line.ended.wait())
+    async def _handle(self, request: StreamRequest, framed_stream: FramedStream) -> None:
+        """Run the handler, and cancel it if it does not return soon after the stream has ended."""
+        serving = asyncio.ensure_future(self._handler(request, framed_stream))
+        ended = asyncio.ensure_future(framed_stream.ended.wait())
         try:
             await asyncio.wait((serving, ended), return_when=asyncio.FIRST_COMPLETED)
             if not serving.done():

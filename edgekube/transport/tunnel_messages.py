@@ -1,17 +1,18 @@
-"""What nodes and hub say to each other about the tunnel between sites."""
+"""Defines the messages with which nodes and the hub set up the WireGuard tunnel between sites."""
 
 from typing import Annotated
 
 import msgspec
 
 TUNNEL_REQUEST = "tunnel"
-"""Subject of a REQUEST with a TunnelRequest; answered with a TunnelGrant."""
+"""The subject of a REQUEST whose body is a TunnelRequest. The reply is a TunnelGrant."""
 MAX_WANTED = 1024
+"""The maximum number of peers in one TunnelRequest."""
 PublicKey = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 
 
 class TunnelRequest(msgspec.Struct, array_like=True, frozen=True):
-    """A node's WireGuard key, and all nodes that it has packets for."""
+    """A node's WireGuard public key, and the names of all nodes that it needs to send packets to."""
 
     public_key: PublicKey
     wanted: Annotated[
@@ -20,15 +21,18 @@ class TunnelRequest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class TunnelGrant(msgspec.Struct, array_like=True, frozen=True):
-    """The relay's UDP port and the node's secret for it; b"": nobody needs this node's tunnel."""
+    """The hub's reply to a TunnelRequest, with the relay's UDP port and the node's relay secret.
+
+    An empty secret means that the node has no peers and does not need its tunnel.
+    """
 
     port: int
     secret: bytes
     keys: dict[str, PublicKey]
-    """Of the nodes that it wants, or that want it."""
+    """The public keys of the nodes that this node requested, and of those that requested this node."""
     absent: tuple[str, ...]
-    """Wanted nodes that are not connected."""
+    """The requested nodes that are not connected."""
 
 
 class TunnelChanged(msgspec.Struct, array_like=True, frozen=True):
-    """Body of TUNNEL_CHANGED."""
+    """The empty body of TUNNEL_CHANGED, which makes a node repeat its TunnelRequest."""

@@ -1,9 +1,11 @@
-"""
-What master and nodes say to each other: msgpack arrays, `[version, epoch, seq, kind, body]`.
+"""Defines the messages between the hub and nodes.
 
-`epoch` names one run of a sender, `seq` counts its messages to one receiver from 1, so that a gap,
-a restart or a duplicate can be told. Bodies are msgpack too, zlib-compressed above 1 KiB (`kind`
-is then negative). A message of an unknown kind is counted and dropped.
+Each message is the msgpack array `[version, epoch, seq, kind, body]`. `epoch` identifies one run of the
+sender, and `seq` counts its messages to one receiver from 1. Together they reveal gaps, restarts and
+duplicates.
+
+The body is also msgpack. A body above 1 KiB is compressed with zlib, and `kind` is then negative. A message
+of an unknown kind is counted and dropped.
 """
 
 from enum import IntEnum
@@ -13,7 +15,9 @@ import msgspec
 
 VERSION = 1
 MAX_USED_SERVICES = 1024
+"""The maximum number of Services in one USED_SERVICES message."""
 MAX_BUNDLED = 64
+"""The maximum number of messages in one BUNDLE."""
 _Label = Annotated[str, msgspec.Meta(max_length=63)]
 
 
@@ -21,56 +25,56 @@ class MessageKind(IntEnum):
     """The kinds of messages, with the numbers that identify them on the wire."""
 
     OBJECTS = 1
-    """hub → node, hub → all: objects that changed or went away."""
+    """The hub sends changed or deleted objects to one node or to all nodes."""
     SNAPSHOT_END = 2
-    """hub → node: a resync is complete; keys not listed are gone."""
+    """The hub ends a resync. The node deletes the objects that the message does not list."""
     RESYNC = 3
-    """node → hub: here is what I have, send me the difference."""
+    """A node lists the objects that it has, and requests those that differ."""
     ACK = 4
-    """node → hub: received and on my disk, up to seq."""
+    """A node acknowledges that it has stored the hub's messages on disk, up to a sequence number."""
     POD_STATUS = 5
     NODE_STATUS = 6
     EVENT = 7
     STATS = 8
     DISCONNECT = 9
-    """node → hub: an orderly shutdown."""
+    """A node announces that its agent is shutting down cleanly."""
     HELLO = 10
-    """hub → all: a new epoch began."""
+    """The hub announces its current epoch to all nodes."""
     POD_TERMINATED = 11
-    """node → hub: the pod of that uid has ended and left nothing behind; delete it."""
+    """A node reports that a pod has terminated and been cleaned up, so the hub can delete it."""
     REQUEST = 12
-    """node → hub: a question (e.g. a ServiceAccount token), answered by REPLY."""
+    """A node sends a request, such as for a ServiceAccount token. The hub answers with REPLY."""
     REPLY = 13
     WRITTEN = 14
-    """hub → node: these messages of yours are written; do not repeat them."""
+    """The hub confirms that it has written a node's reports, so the node stops repeating them."""
     VOLUME_DELETED = 15
-    """node → hub: the data of a volume that is being deleted are removed."""
+    """A node reports that it has removed the data of a volume that is being deleted."""
     MIRROR_POD = 16
-    """node → hub: a static pod runs here; show it."""
+    """A node requests a mirror pod for one of its static pods."""
     STATS_DELTA = 20
-    """node → hub: how the summary differs from the one sent before."""
+    """A node sends the difference between its metrics summary and the previous one."""
     STATS_WANTED = 21
-    """hub → node: that one is not known here; send a whole one."""
+    """The hub requests a complete metrics summary, because it lacks the base of a delta."""
     POD_STATUS_WANTED = 22
-    """hub → node: send the status of these pods again, even if it has not changed."""
+    """The hub requests the status of some pods again, even if it has not changed."""
     DUPLICATE_AGENT = 30
-    """hub → node: two agents run with this node's key; the one of that epoch is refused."""
+    """The hub reports that two agents use this node's key, and names the epoch of the rejected one."""
     USED_SERVICES = 40
-    """node → hub: send me the endpoints of these Services, too."""
+    """A node lists the Services whose complete endpoints it needs."""
     BUNDLE = 41
-    """node → hub: several messages as one."""
+    """A node sends several messages in one."""
     TUNNEL_CHANGED = 70
-    """hub → node: a TunnelRequest would be answered differently now."""
+    """The hub notifies a node that the reply to its TunnelRequest has changed."""
 
 
 class DuplicateAgent(msgspec.Struct, array_like=True, frozen=True):
-    """Names the agent that came second."""
+    """The body of DUPLICATE_AGENT, with the epoch of the agent that started second."""
 
     epoch: str
 
 
 class Envelope(msgspec.Struct, array_like=True, frozen=True):
-    """The outermost form of every message."""
+    """The outer structure of every message, which wraps the encoded body."""
 
     version: int
     epoch: str
@@ -80,61 +84,79 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ObjectDelta(msgspec.Struct, array_like=True, frozen=True):
-    """An object as a node may see it. `raw` is its JSON, b"" when it is gone."""
+    """A changed or deleted object in a message to a node.
+
+    `raw` is the object as JSON, or empty if the object was deleted.
+    """
 
     path: str
-    """`v1/pods`, `discovery.k8s.io/v1/endpointslices`: apiVersion/plural."""
+    """The API version and plural name, such as `v1/pods` or `discovery.k8s.io/v1/endpointslices`."""
     namespace: str
     name: str
     version: str
-    """Names this content: equal versions of a key mean equal content. Opaque to the node."""
+    """Identifies the content. Equal versions of an object mean equal content. Nodes treat it as opaque."""
     raw: bytes
 
     @property
     def key(self) -> str:
-        """How digests name the object."""
+        """The object's key in a digest, in the form `path/namespace/name`."""
         return f"{self.path}/{self.namespace}/{self.name}"
 
 
 class Objects(msgspec.Struct, array_like=True, frozen=True):
-    """Body of OBJECTS."""
+    """The body of OBJECTS, which contains changed and deleted objects."""
 
     deltas: tuple[ObjectDelta, ...]
 
 
 class SnapshotEnd(msgspec.Struct, array_like=True, frozen=True):
-    """Body of SNAPSHOT_END: everything the node should have, `{path/namespace/name: version}`."""
+    """The body of SNAPSHOT_END, which lists the objects that the node should have.
+
+    `digest` maps `path/namespace/name` to the version of each object.
+    """
 
     digest: dict[str, str]
     equal_buckets: bytes
-    """Numbers of the buckets (`transport.digest`) whose objects are right as they are, and not in `digest`."""
+    """The numbers of the buckets whose checksums matched (see `transport.digest`).
+
+    Their objects are up to date and are omitted from `digest`.
+    """
     broadcast_seq: int
     """The sequence number of the last broadcast that the snapshot includes."""
 
 
 class UsedServices(msgspec.Struct, array_like=True, frozen=True):
-    """Body of USED_SERVICES: namespaces and names; None: all."""
+    """The body of USED_SERVICES, with the namespace and name of each Service. None means all Services."""
 
     services: Annotated[tuple[tuple[_Label, _Label], ...], msgspec.Meta(max_length=MAX_USED_SERVICES)] | None
 
 
 class Resync(msgspec.Struct, array_like=True, frozen=True):
-    """Body of RESYNC: everything the node has, `{path/namespace/name: version}`."""
+    """The body of RESYNC, which lists the objects that the node has.
+
+    `digest` maps `path/namespace/name` to the version of each object.
+    """
 
     digest: dict[str, str]
     checksums: bytes
-    """Of its buckets (`transport.digest`), whose objects are not in `digest` then."""
+    """The checksums of the node's buckets (see `transport.digest`).
+
+    If they are present, the objects in the buckets are omitted from `digest`.
+    """
     used: UsedServices
 
 
 class Bundle(msgspec.Struct, array_like=True, frozen=True):
-    """Body of BUNDLE, which has no number of its own: messages that are neither compressed nor bundles."""
+    """The body of BUNDLE, which contains several messages.
+
+    A bundle has no sequence number of its own. Its messages cannot be compressed or be bundles themselves.
+    """
 
     messages: Annotated[tuple[Envelope, ...], msgspec.Meta(max_length=MAX_BUNDLED)]
 
 
 class PodStatusReport(msgspec.Struct, array_like=True, frozen=True):
-    """Body of POD_STATUS: the pod's whole status as JSON."""
+    """The body of POD_STATUS, which contains a pod's complete status as JSON."""
 
     namespace: str
     name: str
@@ -143,7 +165,7 @@ class PodStatusReport(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PodTerminated(msgspec.Struct, array_like=True, frozen=True):
-    """Body of POD_GONE."""
+    """The body of POD_TERMINATED, which identifies a pod that has been stopped and cleaned up."""
 
     namespace: str
     name: str
@@ -151,26 +173,32 @@ class PodTerminated(msgspec.Struct, array_like=True, frozen=True):
 
 
 class VolumeDeleted(msgspec.Struct, array_like=True, frozen=True):
-    """Body of VOLUME_GONE."""
+    """The body of VOLUME_DELETED, which identifies a PersistentVolume whose data was removed."""
 
     name: str
     uid: str
 
 
 class MirrorPod(msgspec.Struct, array_like=True, frozen=True):
-    """Body of MIRROR_POD: the static pod as JSON."""
+    """The body of MIRROR_POD, which contains the static pod as JSON."""
 
     raw: bytes
 
 
 class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True):
-    """Body of NODE_STATUS: a Node object's JSON with the labels, annotations, taints and status the agent sees."""
+    """The body of NODE_STATUS, which contains a Node object as JSON.
+
+    The object has the labels, annotations, taints and status that the agent reports.
+    """
 
     raw: bytes
 
 
 class EventReport(msgspec.Struct, array_like=True, frozen=True):
-    """Body of EVENT: about an object of this node. `type` is Normal or Warning."""
+    """The body of EVENT, which describes an event about this node or one of its objects.
+
+    `type` is Normal or Warning.
+    """
 
     path: str
     namespace: str
@@ -184,24 +212,27 @@ class EventReport(msgspec.Struct, array_like=True, frozen=True):
     first: str
     last: str
     first_microseconds: int = 0
-    """Microseconds since the epoch when it first happened: what puts events of one second in order."""
+    """The Unix time of the first occurrence in microseconds, which orders events within one second."""
 
 
 class StatsReport(msgspec.Struct, array_like=True, frozen=True):
-    """Body of STATS: the kubelet's summary API shape as JSON."""
+    """The body of STATS, which contains JSON in the format of the kubelet's summary API."""
 
     summary: bytes
 
 
 class StatsDelta(msgspec.Struct, array_like=True, frozen=True):
-    """Body of STATS_DELTA (`transport.stats_delta`); `base` is the CRC-32 of the summary before."""
+    """The body of STATS_DELTA, which contains the changes since the previous metrics summary.
+
+    `base` is the CRC-32 of that summary. See `transport.stats_delta`.
+    """
 
     base: int
     changes: bytes
 
 
 class StatsWanted(msgspec.Struct, array_like=True, frozen=True):
-    """Body of STATS_WANTED."""
+    """The empty body of STATS_WANTED, with which the hub requests a complete metrics summary."""
 
 
 class PodStatusWanted(msgspec.Struct, array_like=True, frozen=True):
@@ -211,7 +242,10 @@ class PodStatusWanted(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Ack(msgspec.Struct, array_like=True, frozen=True):
-    """Body of ACK: the last sequence numbers on disk, of the node's own topic and of the broadcast."""
+    """The body of ACK, with the last sequence numbers that the node has stored on disk.
+
+    `node_seq` refers to the node's own topic, and `broadcast_seq` to the broadcast topic.
+    """
 
     epoch: str
     node_seq: int
@@ -219,14 +253,20 @@ class Ack(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Written(msgspec.Struct, array_like=True, frozen=True):
-    """Body of DONE: sequence numbers of the node's epoch."""
+    """The body of WRITTEN, with the sequence numbers of the reports that the hub confirms.
+
+    `epoch` is the epoch of the agent that sent the reports.
+    """
 
     epoch: str
     seqs: tuple[int, ...]
 
 
 class Request(msgspec.Struct, array_like=True, frozen=True):
-    """Body of REQUEST: `subject` says what `body` is; `id` is the node's own, unique in its epoch."""
+    """The body of REQUEST, with which a node requests something from the hub.
+
+    `subject` determines the format of `body`. The node chooses `id`, which is unique within its epoch.
+    """
 
     id: int
     subject: str
@@ -234,19 +274,22 @@ class Request(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Reply(msgspec.Struct, array_like=True, frozen=True):
-    """Body of REPLY: `error` is for people, "" when `body` is the answer."""
+    """The body of REPLY, which answers the request with the same `id`.
+
+    `error` is a human-readable message, or "" if the request succeeded and `body` contains the result.
+    """
 
     id: int
     error: str
     body: bytes
 
 
-TOKEN_REQUEST = "token"  # noqa: S105 - the subject of a request
-"""Subject of a REQUEST with a TokenRequest; answered with a Token."""
+TOKEN_REQUEST = "token"  # noqa: S105 - not a secret
+"""The subject of a REQUEST whose body is a TokenRequest. The reply is a Token."""
 
 
 class TokenRequest(msgspec.Struct, array_like=True, frozen=True):
-    """Ask for a token of ServiceAccount `namespace/name` bound to a pod of this node; `seconds` to live."""
+    """A request for a token of the ServiceAccount `namespace/name`, bound to a pod on this node."""
 
     namespace: str
     name: str
@@ -257,18 +300,24 @@ class TokenRequest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Token(msgspec.Struct, array_like=True, frozen=True):
-    """A token and when it ends (RFC 3339)."""
+    """A ServiceAccount token and its expiry in RFC 3339 format."""
 
     token: str
     expiration_timestamp: str
 
 
 POD_CERTIFICATE_REQUEST = "pod-certificate"
-"""Subject of a REQUEST with a PodCertificateOrder, repeated until it is answered with a PodCertificate."""
+"""The subject of a REQUEST whose body is a PodCertificateOrder.
+
+The node repeats it until the reply is a PodCertificate.
+"""
 
 
 class PodCertificateOrder(msgspec.Struct, array_like=True, frozen=True):
-    """Ask for the certificate of source number `source` of a pod's volume; `stub` is PKCS#10, DER in base64."""
+    """A request for the certificate of one source in a pod's projected volume.
+
+    `source` is the index of that source. `stub` is a PKCS#10 request as base64-encoded DER.
+    """
 
     namespace: str
     pod: str
@@ -279,22 +328,25 @@ class PodCertificateOrder(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PodCertificate(msgspec.Struct, array_like=True, frozen=True):
-    """A PEM chain, and the seconds after which to ask for the next."""
+    """A pod's certificate chain in PEM format, and the seconds until it should be renewed."""
 
     chain: str
     refresh_seconds: float
 
 
 CERTIFICATE_REQUEST = "certificate"
-"""Subject of a REQUEST with a PEM certificate request (PKCS#10) of the node's key; answered with the PEM certificate."""
+"""The subject of a REQUEST whose body is a PEM certificate signing request (PKCS#10) for the node's key.
+
+The reply is the PEM certificate.
+"""
 
 
 HISTORY_REQUEST = "history"
-"""Subject of a REQUEST with a list of PastUsage; the answer is empty."""
+"""The subject of a REQUEST whose body is a list of PastUsage. The reply is empty."""
 
 
 class PastUsage(msgspec.Struct, array_like=True, frozen=True):
-    """What a board measured some time ago, while it was cut off."""
+    """A sample of resource usage that a node recorded while it was offline."""
 
     age_seconds: int
     cpu_percent: int
@@ -304,15 +356,18 @@ class PastUsage(msgspec.Struct, array_like=True, frozen=True):
 
 
 POD_LEASE_REQUEST = "lease"
-"""Subject of a REQUEST without a body; answered with the uids of the node's `when-cut-off: stop` pods that may run."""
+"""The subject of a REQUEST without a body.
+
+The reply lists the UIDs of the node's `when-cut-off: stop` pods that may run.
+"""
 
 
 TIME_REQUEST = "time"
-"""Subject of a REQUEST without a body; answered with a ServerTime."""
+"""The subject of a REQUEST without a body. The reply is a ServerTime."""
 
 
 class ServerTime(msgspec.Struct, array_like=True, frozen=True):
-    """What the server's clock says (Unix seconds), whether NTP keeps it right, and how long the server has run."""
+    """The server's Unix time, whether NTP has synchronized it, and the server's uptime."""
 
     seconds: Annotated[float, msgspec.Meta(ge=0, le=1 << 33)]
     is_synchronized: bool

@@ -1,6 +1,8 @@
-"""CPU time of API requests over HTTP, all in this process: creates, GETs and LISTs of pods, and a scrape of /metrics.
+"""Measures the CPU time of API requests over HTTP, with the client and the server in one process.
 
-python tests/benchmarks/api_requests.py [pods]
+The benchmark creates, gets and lists pods, and scrapes /metrics.
+
+  python tests/benchmarks/api_requests.py [pods]
 """
 
 import asyncio
@@ -24,19 +26,22 @@ ADMIN = User("admin", ("system:masters", "system:authenticated"))
 
 
 class Connection:
-    """One keep-alive connection that does as little as possible."""
+    """A minimal HTTP client with one keep-alive connection."""
 
     def __init__(self, reader, writer):
         self.reader = reader
         self.writer = writer
 
     async def send(self, method, path, body=b""):
-        head = f"{method} {path} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer t\r\nContent-Length: {len(body)}\r\n\r\n"
+        head = (
+            f"{method} {path} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer t\r\nContent-Length: "
+            f"{len(body)}\r\n\r\n"
+        )
         self.writer.write(head.encode() + body)
-        answer = (await self.reader.readuntil(b"\r\n\r\n")).lower()
-        length = int(answer.partition(b"content-length: ")[2].partition(b"\r")[0])
+        response = (await self.reader.readuntil(b"\r\n\r\n")).lower()
+        length = int(response.partition(b"content-length: ")[2].partition(b"\r")[0])
         await self.reader.readexactly(length)
-        assert answer[9:10] == b"2", answer
+        assert response[9:10] == b"2", response
         return length
 
 
@@ -52,17 +57,20 @@ def pod(number):
     ).encode()
 
 
-async def timed(what, requests):
-    """Send and print microseconds of CPU a request, the best of five parts: other programs' work is not ours."""
+async def timed(label, requests):
+    """Send the requests and print the CPU time per request in microseconds.
+
+    The result is the fastest of five batches, which reduces the influence of other programs on the machine.
+    """
     size = max(1, len(requests) // 5)
     best = float("inf")
     for at in range(0, len(requests), size):
         part = requests[at : at + size]
-        begun = time.process_time()
+        start = time.process_time()
         for request in part:
             await request()
-        best = min(best, (time.process_time() - begun) / len(part))
-    print(f"{what:<22}{best * 1e6:10.0f} µs of CPU")
+        best = min(best, (time.process_time() - start) / len(part))
+    print(f"{label:<22}{best * 1e6:10.0f} µs of CPU")
 
 
 async def main(pods):

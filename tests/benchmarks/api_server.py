@@ -1,9 +1,14 @@
-"""What requests cost a whole server (TLS, SQLite, controllers) with 5,000 pods, and how long they hold its event loop.
+"""Measures the CPU time of API requests and how long they block the server's event loop.
 
-python tests/benchmarks/api_server.py [OTHER/bin/python ...]
+The benchmark runs a complete server (TLS, SQLite and controllers) with 5,000 pods. Run it as root.
 
-Run as root. Each other Python is that of another commit's environment; the servers take turns, a column for each.
-Figures are milliseconds of the server's CPU, which a busy machine changes least, unless they say "wall".
+  python tests/benchmarks/api_server.py [OTHER/bin/python ...]
+
+To compare commits, pass the Python interpreter of each other commit's environment. The servers are measured
+alternately, and each gets its own column.
+
+Results are milliseconds of server CPU time, which is least affected by other load. Rows labeled "wall" show
+wall clock time.
 """
 
 import asyncio
@@ -30,7 +35,7 @@ from edgekube.lib.formats.protobuf import write_bytes
 from edgekube.store.sqlite.store import SqliteStore
 
 PODS = "/api/v1/namespaces/default/pods"
-MAPS = "/api/v1/namespaces/default/configmaps"
+CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io"
 PROTOBUF = "application/vnd.kubernetes.protobuf"
 YAML = "application/yaml"
@@ -38,11 +43,15 @@ DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 GZIP = "application/json\r\nAccept-Encoding: gzip"
 FIXED = b"HTTP/1.1 200 OK\r\nContent-Length: 1700\r\n\r\n" + bytes(1700)
 PIECE = bytes(120 * 1024)
-TURNS = 5
+ROUNDS = 5
 
 
-class Floor(asyncio.Protocol):
-    """Answers with fixed bytes: as many as a pod has, or for `GET /NUMBER` that many pieces of a list; a POST once they are stored."""
+class BaselineProtocol(asyncio.Protocol):
+    """A server that responds with fixed bytes, as a lower bound for the cost of a request.
+
+    A GET of an API path returns as many bytes as a pod has. `GET /NUMBER` returns that many chunks of a list.
+    A POST is answered after the bytes have been stored.
+    """
 
     def __init__(self, store, tasks):
         self.store = store
@@ -79,13 +88,17 @@ class Floor(asyncio.Protocol):
 
 
 class Stopwatch:
-    """In the server: prints the longest turn of the loop between two SIGUSR1, and the longest collection so far."""
+    """Measures event loop stalls inside the server process.
+
+    It prints the longest event loop iteration between two SIGUSR1 signals, and the longest garbage collection
+    so far.
+    """
 
     def __init__(self):
         self.timer = None
         self.last = 0
-        self.turn = 0
-        self.begun = 0
+        self.longest_stall = 0
+        self.collection_start = 0
         self.collection = 0
 
     def toggle(self):
@@ -93,32 +106,33 @@ class Stopwatch:
             gc.callbacks.append(self.collecting)
         if self.timer is None:
             self.last = time.thread_time()
-            self.turn = 0
+            self.longest_stall = 0
             self.tick()
         else:
             self.timer.cancel()
             self.timer = None
-        print(max(self.turn, time.thread_time() - self.last), self.collection, flush=True)
+        print(max(self.longest_stall, time.thread_time() - self.last), self.collection, flush=True)
 
     def tick(self):
         now = time.thread_time()
-        self.last, self.turn = now, max(self.turn, now - self.last)
+        self.longest_stall = max(self.longest_stall, now - self.last)
+        self.last = now
         self.timer = asyncio.get_running_loop().call_later(0.001, self.tick)
 
     def collecting(self, phase, _info):
         if phase == "stop":
-            self.collection = max(self.collection, time.thread_time() - self.begun)
-        self.begun = time.thread_time()
+            self.collection = max(self.collection, time.thread_time() - self.collection_start)
+        self.collection_start = time.thread_time()
 
 
 def collect():
-    begun = time.thread_time()
+    start = time.thread_time()
     gc.collect()
-    print(time.thread_time() - begun, flush=True)
+    print(time.thread_time() - start, flush=True)
 
 
 def serve(folder, port):
-    compose = program._compose
+    compose = program._run_standalone
 
     async def measured(options, paths, *more):
         loop = asyncio.get_running_loop()
@@ -127,17 +141,17 @@ def serve(folder, port):
         store = SqliteStore(folder / "floor.db")
         tasks = asyncio.TaskGroup()
         floor = await loop.create_server(
-            lambda: Floor(store, tasks), "127.0.0.1", port + 3, ssl=tls_context(paths)
+            lambda: BaselineProtocol(store, tasks), "127.0.0.1", port + 3, ssl=tls_context(paths)
         )
         async with tasks, floor:
             await compose(options, paths, *more)
 
-    program._compose = measured
+    program._run_standalone = measured
     program.run(ServerOptions(data_dir=folder, port=port, broker_port=port + 2, discovery=False))
 
 
 class Connection:
-    """One keep-alive connection that does as little as possible."""
+    """A minimal HTTP client with one keep-alive connection."""
 
     def __init__(self, reader, writer):
         self.reader = reader
@@ -163,9 +177,9 @@ class Server:
         self.folder = folder
         self.port = port
         self.clock = ctypes.c_int()
-        self.made = 0
+        self.pod_count = 0
         self.clients = []
-        self.floor = []
+        self.baseline_clients = []
         self.watchers = []
         ctypes.CDLL(None).clock_getcpuclockid(process.pid, ctypes.byref(self.clock))
 
@@ -185,29 +199,29 @@ class Server:
 
     async def ready(self):
         async with asyncio.timeout(300):
-            while not self.floor:
+            while not self.baseline_clients:
                 await asyncio.sleep(1)
                 with suppress(OSError, AssertionError):
                     self.clients = self.clients or await self.connect(16)
                     await self.clients[0].send("GET", "/api/v1/namespaces/default/serviceaccounts/default")
-                    self.floor = await self.connect(16, offset=3)
-        await self.held(PODS, PROTOBUF)
+                    self.baseline_clients = await self.connect(16, offset=3)
+        await self.stall(PODS, PROTOBUF)
 
     async def cost(self, requests, clients):
         left = iter(requests)
-        begun = self.cpu()
+        start = self.cpu()
 
         async def work(client):
             for request in left:
                 await client.send(*request)
 
         await asyncio.gather(*map(work, clients))
-        return (self.cpu() - begun) / len(requests)
+        return (self.cpu() - start) / len(requests)
 
     async def create(self, clients=None):
-        self.made += 1000
+        self.pod_count += 1000
         return await self.cost(
-            [("POST", PODS, pod(self.made - 1 - n)) for n in range(1000)], clients or self.clients
+            [("POST", PODS, pod(self.pod_count - 1 - n)) for n in range(1000)], clients or self.clients
         )
 
     async def get(self, clients):
@@ -218,7 +232,7 @@ class Server:
 
     async def fixed_list(self):
         pieces = await self.clients[0].send("GET", PODS) // len(PIECE)
-        return await self.cost([("GET", f"/{pieces}")] * 3, self.floor[:1])
+        return await self.cost([("GET", f"/{pieces}")] * 3, self.baseline_clients[:1])
 
     async def full_collection(self):
         self.process.send_signal(signal.SIGUSR2)
@@ -228,12 +242,13 @@ class Server:
         self.process.send_signal(signal.SIGUSR1)
         return [float(word) for word in (await self.process.stdout.readline()).split()]
 
-    async def held(self, path, accept="application/json", *, method="GET", body=b""):
+    async def stall(self, path, accept="application/json", *, method="GET", body=b""):
+        """Send one request and return the longest event loop iteration that it caused, in CPU seconds."""
         await self.stopwatch()
         await self.clients[0].send(method, path, body, accept)
         return (await self.stopwatch())[0]
 
-    async def held_by_watch(self, query):
+    async def stall_from_watch(self, query):
         (watcher,) = await self.connect(1)
         await self.stopwatch()
         await watcher.send("GET", f"{PODS}?watch=1&{query}")
@@ -241,66 +256,72 @@ class Server:
         watcher.writer.transport.abort()
         return (await self.stopwatch())[0]
 
-    async def held_by_stricter_namespace(self):
+    async def stall_from_stricter_namespace(self):
         body = b'{"metadata":{"labels":{"pod-security.kubernetes.io/enforce":"restricted"}}}'
-        return await self.held("/api/v1/namespaces/default?dryRun=All", method="PUT", body=body)
+        return await self.stall("/api/v1/namespaces/default?dryRun=All", method="PUT", body=body)
 
-    async def held_by_handshakes(self):
+    async def stall_from_handshakes(self):
         await self.stopwatch()
         self.watchers += await asyncio.gather(*(self.connect(1) for _ in range(50)))
         return (await self.stopwatch())[0]
 
-    async def held_by_body(self, path, body, content_type="application/json"):
-        with suppress(AssertionError):  # What is refused costs, too.
+    async def stall_from_body(self, path, body, content_type="application/json"):
+        with suppress(AssertionError):  # A rejected request also uses CPU time.
             await self.stopwatch()
             await self.clients[0].send("POST", path, body, f"*/*\r\nContent-Type: {content_type}")
-        await asyncio.sleep(0.5)  # Caches and controllers follow.
+        await asyncio.sleep(0.5)  # Include the work of caches and controllers that react to the write.
         return (await self.stopwatch())[0]
 
-    async def answered_beside(self, work):
-        """Return the longest time by the clock that a GET takes meanwhile."""
+    async def slowest_get_during(self, work):
+        """Return the longest wall clock time that a GET request takes while `work` runs."""
         (client,) = await self.connect(1)
         task = asyncio.create_task(work)
         longest = 0
         while not task.done():
-            begun = time.perf_counter()
+            start = time.perf_counter()
             await client.send("GET", f"{PODS}/p0")
-            longest = max(longest, time.perf_counter() - begun)
+            longest = max(longest, time.perf_counter() - start)
             await asyncio.sleep(0.002)
         self.watchers.append(client)
         return longest
 
-    async def held_by_deployment(self):
+    async def stall_from_deployment(self):
         template = json.loads(pod(0)) | {"metadata": {"labels": {"app": "many"}}}
         spec = {"replicas": 500, "selector": {"matchLabels": {"app": "many"}}, "template": template}
         body = json.dumps({"metadata": {"name": "many"}, "spec": spec}).encode()
-        return await self.held_by_body("/apis/apps/v1/namespaces/default/deployments", body)
+        return await self.stall_from_body("/apis/apps/v1/namespaces/default/deployments", body)
 
-    async def held_by_conversion(self):
+    async def stall_from_conversion(self):
         event = (
             b'{"metadata":{"name":"e%d"},"involvedObject":{"kind":"Pod","namespace":"default","name":"p0"}}'
         )
         events = [("POST", "/api/v1/namespaces/default/events", event % n) for n in range(1000)]
         await self.cost(events, self.clients[:1])
-        return await self.held("/apis/events.k8s.io/v1/events")
+        return await self.stall("/apis/events.k8s.io/v1/events")
 
     async def fan_out(self, name, accept):
-        """Return CPU and wall time from a PUT to the last of 100 watchers, each as p50 and p99."""
-        await self.clients[0].send("POST", MAPS, b'{"metadata":{"name":"%b"}}' % name.encode())
+        """Measure the time from a PUT until the last of 100 watchers receives the event.
+
+        Returns:
+            The p50 and p99 of the CPU time, followed by the p50 and p99 of the wall clock time.
+        """
+        await self.clients[0].send("POST", CONFIG_MAPS, b'{"metadata":{"name":"%b"}}' % name.encode())
         watchers = await self.connect(100)
         taken = []
         for watcher in watchers:
-            await watcher.send("GET", f"{MAPS}?watch=1&fieldSelector=metadata.name%3D{name}", accept=accept)
+            await watcher.send(
+                "GET", f"{CONFIG_MAPS}?watch=1&fieldSelector=metadata.name%3D{name}", accept=accept
+            )
             await watcher.event()
         for number in range(200):
             await asyncio.sleep(0.02)
             cpu = self.cpu()
             wall = time.perf_counter()
-            await self.clients[0].send("PUT", f"{MAPS}/{name}", b'{"data":{"n":"%d"}}' % number)
+            await self.clients[0].send("PUT", f"{CONFIG_MAPS}/{name}", b'{"data":{"n":"%d"}}' % number)
             for watcher in watchers:
                 await watcher.event()
             taken.append((self.cpu() - cpu, time.perf_counter() - wall))
-        self.watchers += watchers  # Closing them would count for the next figure.
+        self.watchers += watchers  # Keep them open, because closing them would affect the next measurement.
         return [
             statistics.quantiles(times, n=100)[cut] for times in zip(*taken, strict=True) for cut in (49, 98)
         ]
@@ -366,68 +387,74 @@ async def running(python, port):
             await process.wait()
 
 
-FIGURES = {
+MEASUREMENTS = {
     "create a pod, 16 at once": Server.create,
-    "only storing its bytes, 16 at once": lambda server: server.create(server.floor),
+    "store pod bytes only, 16 at once": lambda server: server.create(server.baseline_clients),
     "GET a pod, 16 at once": lambda server: server.get(server.clients),
-    "a fixed answer, 16 at once": lambda server: server.get(server.floor),
+    "fixed response, 16 at once": lambda server: server.get(server.baseline_clients),
     "list": lambda server: server.list("", 3),
-    "a fixed answer of its size": Server.fixed_list,
+    "fixed response of the list's size": Server.fixed_list,
     "list with gzip": lambda server: server.cost([("GET", PODS, b"", GZIP)] * 3, server.clients[:1]),
-    "list by a label that none has": lambda server: server.list("?labelSelector=app%3Dnone", 10),
-    "list by a node that none has": lambda server: server.list("?fieldSelector=spec.nodeName%3Dnone", 10),
-    "longest turn: list": lambda server: server.held(PODS),
-    "longest turn: list by !=": lambda server: server.held(f"{PODS}?labelSelector=app!%3Da1"),
-    "longest turn: watch by !=": lambda server: server.held_by_watch("labelSelector=app!%3Da1"),
-    "longest turn: /metrics": lambda server: server.held("/metrics"),
-    "longest turn: Table of 500": lambda server: server.held(f"{PODS}?limit=500", TABLE),
+    "list by label, no match": lambda server: server.list("?labelSelector=app%3Dnone", 10),
+    "list by node, no match": lambda server: server.list("?fieldSelector=spec.nodeName%3Dnone", 10),
+    "longest stall: list": lambda server: server.stall(PODS),
+    "longest stall: list by !=": lambda server: server.stall(f"{PODS}?labelSelector=app!%3Da1"),
+    "longest stall: watch by !=": lambda server: server.stall_from_watch("labelSelector=app!%3Da1"),
+    "longest stall: /metrics": lambda server: server.stall("/metrics"),
+    "longest stall: Table of 500": lambda server: server.stall(f"{PODS}?limit=500", TABLE),
 }
-HELD_ONCE = {
-    "Table of all, once": lambda server: server.held(PODS, TABLE),
-    "all in protobuf, once": lambda server: server.held(PODS, PROTOBUF),
-    "/openapi/v3/api/v1": lambda server: server.held("/openapi/v3/api/v1"),
-    "/openapi/v2": lambda server: server.held("/openapi/v2"),
-    "a stricter Namespace": Server.held_by_stricter_namespace,
-    "Events, converted": Server.held_by_conversion,
-    "delete all, dry run": lambda server: server.held(f"{PODS}?dryRun=All", method="DELETE"),
-    "YAML of 100": lambda server: server.held(f"{PODS}?limit=100", YAML),
-    "50 handshakes": Server.held_by_handshakes,
-    "1 MB in one value": lambda server: server.held_by_body(MAPS, config_map(1, 1_000_000)),
-    "1 MB in 10,000": lambda server: server.held_by_body(MAPS, config_map(10_000, 80)),
-    "a body in YAML": lambda server: server.held_by_body(MAPS, b"---\n" + config_map(10_000, 8), YAML),
-    "huge protobuf": lambda server: server.held_by_body(PODS, huge_protobuf(), PROTOBUF),
-    "a CRD, 200 rules": lambda server: server.held_by_body(DEFINITIONS, definition()),
-    "500 replicas": Server.held_by_deployment,
+ONE_TIME_STALLS = {
+    "Table of all, once": lambda server: server.stall(PODS, TABLE),
+    "all in protobuf, once": lambda server: server.stall(PODS, PROTOBUF),
+    "/openapi/v3/api/v1": lambda server: server.stall("/openapi/v3/api/v1"),
+    "/openapi/v2": lambda server: server.stall("/openapi/v2"),
+    "a stricter Namespace": Server.stall_from_stricter_namespace,
+    "Events, converted": Server.stall_from_conversion,
+    "delete all, dry run": lambda server: server.stall(f"{PODS}?dryRun=All", method="DELETE"),
+    "YAML of 100": lambda server: server.stall(f"{PODS}?limit=100", YAML),
+    "50 handshakes": Server.stall_from_handshakes,
+    "1 MB in one value": lambda server: server.stall_from_body(CONFIG_MAPS, config_map(1, 1_000_000)),
+    "1 MB in 10,000": lambda server: server.stall_from_body(CONFIG_MAPS, config_map(10_000, 80)),
+    "a body in YAML": lambda server: server.stall_from_body(
+        CONFIG_MAPS, b"---\n" + config_map(10_000, 8), YAML
+    ),
+    "huge protobuf": lambda server: server.stall_from_body(PODS, huge_protobuf(), PROTOBUF),
+    "a CRD, 200 rules": lambda server: server.stall_from_body(DEFINITIONS, definition()),
+    "500 replicas": Server.stall_from_deployment,
 }
 
 
-def say(what, seconds):
+def print_row(what, seconds):
     print(f"{what:<36}" + "".join(f"{each * 1000:10.3f}" for each in seconds), flush=True)
 
 
 async def main(pythons):
-    print(f"columns: {', '.join(pythons)}; median of {TURNS} turns; load {os.getloadavg()[0]:.1f}")
+    print(f"columns: {', '.join(pythons)}; median of {ROUNDS} rounds; load {os.getloadavg()[0]:.1f}")
     async with AsyncExitStack() as stack:
         servers = [
             await stack.enter_async_context(running(python, 7000 + 10 * n))
             for n, python in enumerate(pythons)
         ]
-        for what, measure in FIGURES.items():
-            turns = [[await measure(server) for server in servers] for _ in range(TURNS)]
-            say(what, map(statistics.median, zip(*turns, strict=True)))
+        for what, measure in MEASUREMENTS.items():
+            rounds = [[await measure(server) for server in servers] for _ in range(ROUNDS)]
+            print_row(what, map(statistics.median, zip(*rounds, strict=True)))
         for name, accept in (("json", "application/json"), ("protobuf", PROTOBUF)):
             cuts = [await server.fan_out(name, accept) for server in servers]
             for cut, *seconds in zip(("p50", "p99", "wall p50", "wall p99"), *cuts, strict=True):
-                say(f"100 watchers, {name}, {cut}", seconds)
+                print_row(f"100 watchers, {name}, {cut}", seconds)
         in_protobuf = [("GET", PODS, b"", PROTOBUF)]
-        say("list in protobuf, once", [await server.cost(in_protobuf, server.clients) for server in servers])
-        for what, measure in HELD_ONCE.items():
-            say(f"longest turn: {what}", [await measure(server) for server in servers])
+        print_row(
+            "list in protobuf, once", [await server.cost(in_protobuf, server.clients) for server in servers]
+        )
+        for what, measure in ONE_TIME_STALLS.items():
+            print_row(f"longest stall: {what}", [await measure(server) for server in servers])
         yaml = [("GET", f"{PODS}?limit=100", b"", YAML)] * 5
-        beside = [await server.answered_beside(server.cost(yaml, server.clients[:1])) for server in servers]
-        say("longest GET beside YAML, wall", beside)
-        say("longest collection of cycles", [(await server.stopwatch())[1] for server in servers])
-        say("a full collection, forced", [await server.full_collection() for server in servers])
+        beside = [
+            await server.slowest_get_during(server.cost(yaml, server.clients[:1])) for server in servers
+        ]
+        print_row("slowest GET during YAML lists, wall", beside)
+        print_row("longest garbage collection", [(await server.stopwatch())[1] for server in servers])
+        print_row("forced full garbage collection", [await server.full_collection() for server in servers])
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""
-Measure a burst: pods posted at once, until the last one runs.
+"""Measures how long it takes until many pods that are created at once are all running.
 
-Run as root: `python tests/benchmarks/burst.py [pods]`. Nothing is asserted.
+Run it as root with `python tests/benchmarks/burst.py [pods]`. The benchmark only prints its results.
 """
 
 import asyncio
@@ -9,23 +8,31 @@ import sys
 import time
 
 from edgekube.api.kinds import core_v1 as core
-from tests.benchmarks.sandboxed_cluster import busy, cluster, connected, gone, percentiles, pod, prepared
+from tests.benchmarks.sandboxed_cluster import (
+    cluster,
+    connected,
+    delete_pods,
+    load_summary,
+    percentiles,
+    pod,
+    wait_for_service_account,
+)
 
 
 async def measure(options, pods):
     async with connected(options) as (client, watcher):
-        await prepared(client)
+        await wait_for_service_account(client)
         await client.create(core.PODS, pod("warm"))
         await watcher.when("warm", "Running")
         names = [f"burst-{number}" for number in range(pods)]
-        begun = time.perf_counter()
+        start = time.perf_counter()
         await asyncio.gather(*(client.create(core.PODS, pod(name)) for name in names))
-        running = [await watcher.when(name, "Running") - begun for name in names]
-        print(f"{pods} pods at once, {busy()}")
-        print(f"all Running after {max(running):.2f} s; one by one {percentiles(running)}")
-        begun = time.perf_counter()
-        await gone(client, watcher, names)
-        print(f"all gone after    {time.perf_counter() - begun:.2f} s")
+        running = [await watcher.when(name, "Running") - start for name in names]
+        print(f"{pods} pods at once, {load_summary()}")
+        print(f"all Running after {max(running):.2f} s; per pod {percentiles(running)}")
+        start = time.perf_counter()
+        await delete_pods(client, watcher, names)
+        print(f"all gone after    {time.perf_counter() - start:.2f} s")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
-"""
-Measure the node's DNS server: answers a second over UDP, its CPU for each, and its memory.
+"""Measures the UDP throughput, CPU time per query and memory use of the node's DNS server.
 
-`python tests/benchmarks/dns.py [services]`. The server is a process of its own on 127.0.0.53:5399; so is
-the client, with 32 questions on their way at a time. Nothing is asserted.
+Run it with `python tests/benchmarks/dns.py [services]`. The server runs in a separate process on
+127.0.0.53:5399, and the client keeps 32 queries in flight. The benchmark only prints its results.
 """
 
 import asyncio
@@ -16,14 +15,14 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.dns.server import DnsServer
 
-QUESTIONS = 20000
+QUERY_COUNT = 20000
 WINDOW = 32
 ADDRESS = ("127.0.0.53", 5399)
 TICKS = 100
 
 
 def serve(services: int) -> None:
-    """Serve until killed."""
+    """Run a DNS server with this many Services until the process is killed."""
     cache = ClusterCache()
     cache.services.replace(
         core_v1.Service(
@@ -40,8 +39,8 @@ def serve(services: int) -> None:
     asyncio.run(DnsServer(cache, addresses=[ADDRESS[0]], port=ADDRESS[1]).run())
 
 
-def ask(names: list[str], count: int) -> float:
-    """Return answers a second."""
+def send_queries(names: list[str], count: int) -> float:
+    """Send `count` queries for the names and return the number of responses per second."""
     queries = [
         struct.pack(">HHHHHH", number, 0x100, 1, 0, 0, 0)
         + b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
@@ -61,7 +60,7 @@ def ask(names: list[str], count: int) -> float:
 
 
 def usage(pid: int) -> tuple[float, float]:
-    """Return CPU seconds and megabytes resident of a process."""
+    """Return the CPU time of a process in seconds and its resident memory in MB."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return (int(fields[11]) + int(fields[12])) / TICKS, pages * 4096 / 1e6
@@ -73,20 +72,21 @@ async def measure(services: int) -> None:
         for _try in range(100):
             await asyncio.sleep(0.1)
             try:
-                ask(["svc-1.bench.svc.cluster.local"], 1)
+                send_queries(["svc-1.bench.svc.cluster.local"], 1)
                 break
             except OSError:
                 continue
-        for what, names in (
+        for label, names in (
             ("one name", ["svc-1.bench.svc.cluster.local"]),
             (f"{services} names", [f"svc-{number}.bench.svc.cluster.local" for number in range(services)]),
             ("no such name", ["svc-1.bench.svc.cluster.local.bench.svc.cluster.local"]),
         ):
             before, _size = usage(server.pid)
-            rate = ask(names, QUESTIONS)
+            rate = send_queries(names, QUERY_COUNT)
             after, size = usage(server.pid)
             print(
-                f"{what:12} {rate:7.0f} answers/s, {(after - before) / QUESTIONS * 1e6:4.0f} µs CPU each, RSS {size:.1f} MB"
+                f"{label:12} {rate:7.0f} answers/s, "
+                f"{(after - before) / QUERY_COUNT * 1e6:4.0f} µs CPU each, RSS {size:.1f} MB"
             )
     finally:
         server.kill()

@@ -1,8 +1,11 @@
-"""What a fleet costs its server: hollow boards with ten pods each on the real wire, in a network namespace of their own.
+"""Measures the load that a fleet of simulated nodes puts on its server.
 
-python tests/benchmarks/fleet.py [--boards 1000] [--seconds 60] [--program OTHER/bin/edgekube] [-- flags of the server]
+Each node has ten pods and uses the real MQTT protocol. Everything runs in a separate network namespace.
 
-docs/scale.md has the figures to compare with. On a busy machine, go by those in CPU time.
+  python tests/benchmarks/fleet.py [--boards 1000] [--seconds 60] [--program OTHER/bin/edgekube]
+      [-- server flags]
+
+docs/scale.md lists reference results. On a busy machine, compare the CPU times.
 """
 
 import argparse
@@ -22,7 +25,7 @@ from pathlib import Path
 import psutil
 import uvloop
 
-from edgekube.api.edge.boards import KEY_ANNOTATION
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
@@ -34,7 +37,7 @@ from edgekube.client.typed import Client
 from edgekube.controllers.nodes.health import is_node_ready
 from edgekube.lib.process import open_files
 from tests.benchmarks import simulated_nodes
-from tests.benchmarks.sandboxed_cluster import busy, cpu_seconds, prepared, resident
+from tests.benchmarks.sandboxed_cluster import cpu_seconds, load_summary, resident, wait_for_service_account
 from tests.support import waiting
 
 ADDRESS = "192.0.2.1"
@@ -95,25 +98,28 @@ class Fleet:
         self.server = server
         self.client = client
         self.boards = [
-            simulated_nodes.HollowBoard(number, server.folder / "tls", 8883)
+            simulated_nodes.SimulatedNode(number, server.folder / "tls", 8883)
             for number in range(options.boards)
         ]
         self.tasks = []
 
-    def say(self, what, line):
-        print(f"{what:<13}{line}; RSS {resident(self.server.process.pid) * 1.048576:.0f} MB", flush=True)
+    def report(self, label, line):
+        print(f"{label:<13}{line}; RSS {resident(self.server.process.pid) * 1.048576:.0f} MB", flush=True)
 
     def cost(self, used):
         return (
-            f"{used.seconds:.1f} s; CPU of server {used.cpu:.1f}, broker {used.broker:.1f}, boards {used.boards:.1f} s; "
+            f"{used.seconds:.1f} s; CPU of server {used.cpu:.1f}, broker {used.broker:.1f}, "
+            f"boards {used.boards:.1f} s; "
             f"{(used.up + used.down) / len(self.boards) / 1000:.1f} kB a board"
         )
 
     def rates(self, used):
         each = used.seconds * len(self.boards)
         return (
-            f"CPU of server {used.cpu / used.seconds:.1%}, broker {used.broker / used.seconds:.1%}; a board gets "
-            f"{used.down / each:.1f} and sends {used.up / each:.1f} B/s; disk {used.disk / used.seconds * 60e-6:.2f} MB/min"
+            f"CPU of server {used.cpu / used.seconds:.1%}, broker {used.broker / used.seconds:.1%}; "
+            "a board gets "
+            f"{used.down / each:.1f} and sends {used.up / each:.1f} B/s; "
+            f"disk {used.disk / used.seconds * 60e-6:.2f} MB/min"
         )
 
     async def settled(self):
@@ -138,11 +144,11 @@ class Fleet:
             return all(is_node_ready(node) and not node.spec.taints for node in await self.nodes())
 
         await until(are_admitted)
-        await asyncio.sleep(0.5)  # mosquitto reads its files.
+        await asyncio.sleep(0.5)  # Give Mosquitto time to reload its files.
         self.tasks = [asyncio.create_task(board.run()) for board in self.boards]
         await self.settled()
         await until(are_ready)
-        self.say("join", self.cost(self.server.since(before)))
+        self.report("join", self.cost(self.server.since(before)))
 
     async def roll_out(self, name, replicas):
         before = self.server.counters()
@@ -165,24 +171,24 @@ class Fleet:
         await self.settled()
         rest = self.server.since(before).cpu - used.cpu
         rate = f"{replicas / used.seconds:.0f} pods/s, {replicas / used.cpu:.0f} a CPU second"
-        self.say(f"{replicas} pods", f"{rate}; {self.cost(used)}; events {rest:.1f} s more")
+        self.report(f"{replicas} pods", f"{rate}; {self.cost(used)}; events {rest:.1f} s more")
 
     async def idle(self):
         before = self.server.counters()
         await asyncio.sleep(self.options.seconds)
-        self.say("idle", self.rates(self.server.since(before)))
+        self.report("idle", self.rates(self.server.since(before)))
 
     async def churn(self):
-        """Replace pods behind a Service that one board in a hundred uses."""
+        """Continuously replace the pods of a Service that one in every 100 nodes uses."""
         pods = [key_of(pod) for pod in (await self.client.list(core.PODS, labels="app=web")).items]
         before = self.server.counters()
         count = min(len(pods), self.options.seconds * REPLACED_PER_MINUTE // 60)
         for number, key in enumerate(random.sample(pods, count), 1):
             await self.client.delete(core.PODS, key)
             await asyncio.sleep(before["seconds"] + number * 60 / REPLACED_PER_MINUTE - time.monotonic())
-        self.say("churn", self.rates(self.server.since(before)))
+        self.report("churn", self.rates(self.server.since(before)))
 
-    async def kubectl(self, *words):
+    async def kubectl(self, *args):
         folder = self.server.folder
         results = []
         command = [
@@ -191,7 +197,7 @@ class Fleet:
             folder / "admin.kubeconfig",
             "--cache-dir",
             folder / "cache",
-            *words,
+            *args,
         ]
         for _ in range(2):
             before = self.server.counters()
@@ -199,9 +205,10 @@ class Fleet:
             lines = (await asyncio.to_thread(subprocess.check_output, command)).count(b"\n")
             used = self.server.since(before)
             results.append(
-                f"{used.seconds:.2f} s (CPU of server {used.cpu:.2f}, kubectl {sum(os.times()[2:4]) - own:.2f})"
+                f"{used.seconds:.2f} s (CPU of server {used.cpu:.2f}, "
+                f"kubectl {sum(os.times()[2:4]) - own:.2f})"
             )
-        self.say(" ".join(words), f"{lines} lines: {', again '.join(results)}")
+        self.report(" ".join(args), f"{lines} lines: {', again '.join(results)}")
 
     async def restart(self):
         versions = {node.metadata.resource_version for node in await self.nodes()}
@@ -213,7 +220,7 @@ class Fleet:
         used = self.server.since(before)
         await asyncio.sleep(self.options.seconds)
         written = sum(node.metadata.resource_version not in versions for node in await self.nodes())
-        self.say("restart", f"{self.cost(used)}; {written} Nodes changed")
+        self.report("restart", f"{self.cost(used)}; {written} Nodes changed")
 
     async def measure(self):
         await self.join()
@@ -235,16 +242,20 @@ async def main(options, server):
     config = server.folder / "admin.kubeconfig"
     await until(lambda: "serving" in (server.folder / "log").read_text() or server.process.poll() is not None)
     async with HttpsTransport(kubeconfig.load((config,))) as transport:
-        await prepared(client := Client(transport))
-        print(f"{options.boards} boards, server {server.process.pid}, {busy()}", flush=True)
+        await wait_for_service_account(client := Client(transport))
+        print(f"{options.boards} boards, server {server.process.pid}, {load_summary()}", flush=True)
         await Fleet(options, server, client).measure()
 
 
 def run():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--boards", type=int, default=1000)
-    parser.add_argument("--seconds", type=int, default=60, help="of each phase that lasts")
-    parser.add_argument("--program", default=Path(sys.executable).with_name("edgekube"), help="of the server")
+    parser.add_argument("--seconds", type=int, default=60, help="duration of each timed phase, in seconds")
+    parser.add_argument(
+        "--program",
+        default=Path(sys.executable).with_name("edgekube"),
+        help="path of the edgekube program that runs the server",
+    )
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("flags", nargs="*")
     options = parser.parse_args()
@@ -258,7 +269,7 @@ def run():
     server.start()
     open_files.raise_limit()
     gc.set_threshold(100_000, 50, 100)
-    simulated_nodes.hollow_out()
+    simulated_nodes.patch_node_link()
     try:
         uvloop.run(main(options, server))
     finally:

@@ -1,6 +1,8 @@
-"""What fleet.py's figures cannot fall below: a pod's writes with nobody else at work, and their syncs without a database.
+"""Measures lower bounds for the results of fleet.py.
 
-python tests/benchmarks/lower_bounds.py
+It measures the API writes for a pod without any controllers, and the disk syncs without a database.
+
+  python tests/benchmarks/lower_bounds.py
 """
 
 import asyncio
@@ -23,12 +25,16 @@ from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import Client
 from edgekube.store.sqlite.store import SqliteStore
-from tests.benchmarks.simulated_nodes import HollowBoard
+from tests.benchmarks.simulated_nodes import SimulatedNode
 
-AT_ONCE = 64
-TURNS = 20
+WORKERS = 64
+PODS_PER_WORKER = 20
 SYNCED_BYTES = {"50 bytes": (50, 50, 50, 100), "whole pods": (50, 2400, 2600, 4400 + 4480)}
-"""Of a replaced pod: removed, created, bound; its status goes with the next sync, which marks a pod as deleted."""
+"""The sizes of the synced writes when a pod is replaced.
+
+The first three writes remove, create and bind a pod. Its status is written with the fourth, which marks a pod
+as deleted.
+"""
 
 
 async def start_pods(client):
@@ -37,12 +43,12 @@ async def start_pods(client):
         metadata=meta_v1.ObjectMeta(generate_name="web-", namespace="default", labels={"app": "web"}),
         spec=core_v1.PodSpec(containers=(core_v1.Container(name="main", image="web:1"),)),
     )
-    for _ in range(TURNS):
+    for _ in range(PODS_PER_WORKER):
         key = key_of(await client.create(core.PODS, new))
         await client.post(
             core.PODS, key, "binding", {"metadata": {"name": key.name}, "target": {"name": "n"}}
         )
-        await client.patch(core.PODS, key, {"status": HollowBoard.status(board, new)}, subresource="status")
+        await client.patch(core.PODS, key, {"status": SimulatedNode.status(board, new)}, subresource="status")
 
 
 async def writes(folder):
@@ -56,9 +62,10 @@ async def writes(folder):
         await client.post(core.SERVICE_ACCOUNTS, Key("default", ""), "", {"metadata": {"name": "default"}})
         await start_pods(client)
         before = time.process_time()
-        await asyncio.gather(*(start_pods(client) for _ in range(AT_ONCE)))
+        await asyncio.gather(*(start_pods(client) for _ in range(WORKERS)))
         print(
-            f"create, bind, status: {(time.process_time() - before) / AT_ONCE / TURNS * 1000:.2f} ms of CPU a pod"
+            f"create, bind, status: {(time.process_time() - before) / WORKERS / PODS_PER_WORKER * 1000:.2f} "
+            "ms of CPU a pod"
         )
         serving.cancel()
     await store.close()

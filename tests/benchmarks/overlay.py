@@ -1,7 +1,10 @@
-"""
-Measure the ways between nodes: what they cost to keep, and what they carry beside a bare veth pair.
+"""Measures the pod network between nodes.
 
-Run as root: `python tests/benchmarks/overlay.py [peers] [seconds]`. Nothing is asserted; all in namespaces of their own.
+It reports the CPU time needed to maintain routes to peers, and compares throughput and latency with a plain
+veth pair.
+
+Run it as root with `python tests/benchmarks/overlay.py [peers] [seconds]`. The benchmark uses separate
+network namespaces and only prints its results.
 """
 
 import asyncio
@@ -28,24 +31,24 @@ SERVICE = "10.96.0.1"
 TAG = f"ekb{time.time_ns() & 0xFFFFFF:x}"
 
 
-def ip(where: Path, line: str) -> None:
-    netns.run_inside(where, lambda: subprocess.run(f"ip {line}".split(), check=True))
+def ip(namespace: Path, line: str) -> None:
+    netns.run_inside(namespace, lambda: subprocess.run(f"ip {line}".split(), check=True))
 
 
 @contextlib.contextmanager
 def namespaces(*names: str) -> Iterator[list[Path]]:
-    made = [Path(f"/run/netns/{TAG}{name}") for name in names]
-    for path in made:
+    paths = [Path(f"/run/netns/{TAG}{name}") for name in names]
+    for path in paths:
         netns.create(path)
     try:
-        yield made
+        yield paths
     finally:
-        for path in made:
+        for path in paths:
             netns.remove(path)
 
 
-def sink(where: Path, ready: "multiprocessing.synchronize.Event") -> None:
-    netns.enter(where)
+def sink(namespace: Path, ready: "multiprocessing.synchronize.Event") -> None:
+    netns.enter(namespace)
     with socket.create_server(("0.0.0.0", 9000)) as listener:
         ready.set()
         connection, _ = listener.accept()
@@ -54,8 +57,8 @@ def sink(where: Path, ready: "multiprocessing.synchronize.Event") -> None:
                 pass
 
 
-def carried(source: Path, target: Path, address: str, seconds: float) -> float:
-    """Return Gbit/s of one TCP connection."""
+def throughput(source: Path, target: Path, address: str, seconds: float) -> float:
+    """Return the throughput of one TCP connection in Gbit/s."""
     ready = multiprocessing.Event()
     process = multiprocessing.Process(target=sink, args=(target, ready))
     process.start()
@@ -76,8 +79,8 @@ def carried(source: Path, target: Path, address: str, seconds: float) -> float:
         process.join(10)
 
 
-def asked(source: Path, target: Path, address: str, seconds: float) -> float:
-    """Return the microseconds of a UDP question and its answer."""
+def round_trip_time(source: Path, target: Path, address: str, seconds: float) -> float:
+    """Return the mean UDP round-trip time in microseconds."""
     server = netns.run_inside(target, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     client = netns.run_inside(source, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     with server, client:
@@ -100,11 +103,11 @@ def addressing(number: int, mode: RoutingMode) -> NodeNetworkConfig:
     )
 
 
-async def keep(where: Path, state: Path, count: int) -> None:
-    """Print what a node of many pays for its ways."""
-    ip(where, "link add lan0 type bridge")
-    ip(where, "addr add 10.60.0.1/16 dev lan0")
-    ip(where, "link set lan0 up")
+async def measure_peer_updates(namespace: Path, state: Path, count: int) -> None:
+    """Print the CPU time that a node needs to maintain routes to `count` peers."""
+    ip(namespace, "link add lan0 type bridge")
+    ip(namespace, "addr add 10.60.0.1/16 dev lan0")
+    ip(namespace, "link set lan0 up")
     for mode in (RoutingMode.ROUTES, RoutingMode.VXLAN):
         network = LinuxPodNetwork(addressing(0, mode), state / mode)
         await network.prepare()
@@ -114,32 +117,38 @@ async def keep(where: Path, state: Path, count: int) -> None:
             )
             for number in range(count)
         }
-        said = []
-        for what in ("first", "nothing changed", "one moved"):
-            if what == "one moved":
+        results = []
+        for label in ("first", "nothing changed", "one moved"):
+            if label == "one moved":
                 peers["n7"] = Peer("10.60.99.99", peers["n7"].pod_cidr)
             start = time.process_time()
             await network.set_peers(peers, own="10.60.0.1")
-            said.append(f"{what} {(time.process_time() - start) * 1e3:.0f}")
-        print(f"{mode}, {count} peers, ms CPU: {', '.join(said)}")
+            results.append(f"{label} {(time.process_time() - start) * 1e3:.0f}")
+        print(f"{mode}, {count} peers, ms CPU: {', '.join(results)}")
         await network.clear()
 
 
-async def carry(one: Path, two: Path, state: Path, seconds: float) -> None:
-    """Print what the ways carry."""
+async def measure_traffic(one: Path, two: Path, state: Path, seconds: float) -> None:
+    """Print the throughput and latency of each routing mode."""
     ip(one, f"link add eth0 type veth peer name eth0 netns {two.name}")
-    for where, host in ((one, 1), (two, 2)):
-        ip(where, f"addr add 10.60.0.{host}/24 dev eth0")
-        ip(where, "link set eth0 up")
-    line = "{:<15} {:5.1f} Gbit/s {:6.1f} µs a question"
-    rows = [("bare veth", carried(one, two, "10.60.0.2", seconds), asked(one, two, "10.60.0.2", seconds))]
+    for namespace, host in ((one, 1), (two, 2)):
+        ip(namespace, f"addr add 10.60.0.{host}/24 dev eth0")
+        ip(namespace, "link set eth0 up")
+    line = "{:<15} {:5.1f} Gbit/s {:6.1f} µs round trip"
+    rows = [
+        (
+            "bare veth",
+            throughput(one, two, "10.60.0.2", seconds),
+            round_trip_time(one, two, "10.60.0.2", seconds),
+        )
+    ]
     for mode in (RoutingMode.ROUTES, RoutingMode.VXLAN):
         networks = []
-        for number, where in ((1, one), (2, two)):
+        for number, namespace in ((1, one), (2, two)):
             network = LinuxPodNetwork(
-                addressing(number, mode), state / f"{mode}{number}", prefix=f"{where.name}-"
+                addressing(number, mode), state / f"{mode}{number}", prefix=f"{namespace.name}-"
             )
-            with inside(where):
+            with inside(namespace):
                 await network.prepare()
             networks.append(network)
         pods = [await network.attach("pod", "pod", sysctls={}) for network in networks]
@@ -152,21 +161,28 @@ async def carry(one: Path, two: Path, state: Path, seconds: float) -> None:
         source = Path(pods[0].netns)
         target = Path(pods[1].netns)
         if mode is RoutingMode.ROUTES:
-            here = Path(near.netns)
+            same_node_target = Path(near.netns)
             rows.append(
                 (
                     "same node",
-                    carried(source, here, near.address, seconds),
-                    asked(source, here, near.address, seconds),
+                    throughput(source, same_node_target, near.address, seconds),
+                    round_trip_time(source, same_node_target, near.address, seconds),
                 )
             )
         address = pods[1].address
         rows.append(
-            (str(mode), carried(source, target, address, seconds), asked(source, target, address, seconds))
+            (
+                str(mode),
+                throughput(source, target, address, seconds),
+                round_trip_time(source, target, address, seconds),
+            )
         )
         async with services(one, address):
-            said = carried(source, target, SERVICE, seconds), asked(source, target, SERVICE, seconds)
-            rows.append((f"{mode} Service", *said))
+            results = (
+                throughput(source, target, SERVICE, seconds),
+                round_trip_time(source, target, SERVICE, seconds),
+            )
+            rows.append((f"{mode} Service", *results))
         for network in networks:
             await network.clear()
     for row in rows:
@@ -175,27 +191,27 @@ async def carry(one: Path, two: Path, state: Path, seconds: float) -> None:
 
 @contextlib.asynccontextmanager
 async def services(node: Path, backend: str) -> AsyncIterator[None]:
-    """Have that node forward a Service to the backend, among a thousand others."""
+    """Make the node forward a Service to `backend`, with 1,000 other Services configured."""
     ports = ((Transport.TCP, 9000), (Transport.UDP, 9001))
-    wish = {
+    desired = {
         Frontend(SERVICE, *port): ForwardingRule("bench/it", (Backend(backend, port[1]),)) for port in ports
     }
     for number in range(1000):
         other = Frontend(f"10.96.{number // 250 + 1}.{number % 250 + 1}", Transport.TCP, 80)
-        wish[other] = ForwardingRule(f"bench/svc-{number}", (Backend("10.244.9.9", 80),))
+        desired[other] = ForwardingRule(f"bench/svc-{number}", (Backend("10.244.9.9", 80),))
     with inside(node):
         rules = NftablesServiceRules(ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.240.0.0/12"))
-        await rules.replace(wish)
+        await rules.replace(desired)
     yield
     await rules.clear()
     rules.close()
 
 
 @contextlib.contextmanager
-def inside(where: Path) -> Iterator[None]:
-    """Let the network's thread start in that namespace."""
+def inside(namespace: Path) -> Iterator[None]:
+    """Enter a network namespace temporarily, so that the pod network's thread starts in it."""
     with Path("/proc/thread-self/ns/net").open("rb") as home:
-        netns.enter(where)
+        netns.enter(namespace)
         try:
             yield
         finally:
@@ -206,8 +222,8 @@ def main() -> None:
     peers = int((sys.argv[1:] or ["1000"])[0])
     seconds = float((sys.argv[2:] or ["2"])[0])
     with namespaces("many", "a", "b") as (many, one, two), tempfile.TemporaryDirectory() as state:
-        netns.run_inside(many, lambda: asyncio.run(keep(many, Path(state), peers)))
-        netns.in_thread(lambda: asyncio.run(carry(one, two, Path(state), seconds)))
+        netns.run_inside(many, lambda: asyncio.run(measure_peer_updates(many, Path(state), peers)))
+        netns.in_thread(lambda: asyncio.run(measure_traffic(one, two, Path(state), seconds)))
 
 
 if __name__ == "__main__":

@@ -1,10 +1,13 @@
-"""
-Measure how long a pod takes: from POST to Running as a watcher sees it, the image being there.
+"""Measures the time from creating a pod until a watcher sees it Running, with the image already present.
 
-Run as root: `python tests/benchmarks/pod_start.py [runs [OTHER/bin/python ...]]`. Nothing is asserted.
-Each other Python is that of another commit's environment. All have a cluster of their own and take turns, pod by pod,
-so that they meet the same load. So does the floor: podman alone, without our scripts around crun and conmon, creating and
-starting such a container on the machine's network.
+Run it as root with `python tests/benchmarks/pod_start.py [runs [OTHER/bin/python ...]]`. The benchmark only
+prints its results.
+
+To compare commits, pass the Python interpreter of each other commit's environment. Each commit gets its own
+cluster. The clusters start pods alternately, so that they run under the same load.
+
+The baseline runs in the same rotation. It creates and starts a similar container on the host network with
+Podman alone, without edgekube's wrapper scripts for crun and conmon.
 """
 
 import asyncio
@@ -27,13 +30,13 @@ from edgekube.runtime.podman.translate import create_body
 from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec
 from tests.benchmarks.sandboxed_cluster import (
     SCRIPT,
-    busy,
     cluster,
     connected,
-    gone,
+    delete_pods,
+    load_summary,
     percentiles,
     pod,
-    prepared,
+    wait_for_service_account,
 )
 from tests.support.runtime.machine import IMAGE, PodmanMachine, make_image
 
@@ -41,30 +44,30 @@ WARM_UP = 3
 
 
 async def one_pod(client, watcher, name):
-    """Start and delete a pod; return seconds by what they passed for."""
-    begun = time.perf_counter()
+    """Start and delete a pod, and return the duration of each phase in seconds."""
+    start = time.perf_counter()
     await client.create(core.PODS, pod(name))
     running = await watcher.when(name, "Running")
     bound = await watcher.when(name, "Scheduled")
     deleted = time.perf_counter()
-    await gone(client, watcher, [name])
+    await delete_pods(client, watcher, [name])
     return {
-        "POST to bound": bound - begun,
-        "POST to Running": running - begun,
+        "POST to bound": bound - start,
+        "POST to Running": running - start,
         "DELETE to gone": await watcher.when(name, "Gone") - deleted,
     }
 
 
 async def serve(options):
-    """Answer each name on stdin with a line of figures."""
+    """Start a pod for each name read from stdin, and print its timings as one line of JSON."""
     async with connected(options) as (client, watcher):
-        await prepared(client)
+        await wait_for_service_account(client)
         while name := (await asyncio.to_thread(sys.stdin.readline)).strip():
             print(json.dumps(await one_pod(client, watcher, name)), flush=True)
 
 
-async def serve_floor(machine):
-    """Do as `serve` with a container of podman's own."""
+async def serve_baseline(machine):
+    """Start a plain Podman container for each name read from stdin, and print its timing as JSON."""
     for script in (machine.paths.data / "conmon", *(machine.paths.data / "oci").iterdir()):
         script.unlink()
         script.symlink_to(shutil.which(script.name))
@@ -81,31 +84,34 @@ async def serve_floor(machine):
             cgroup_parent=f"{machine.cgroup}/{name}",
             security=ContainerSecurityContext(seccomp="unconfined"),
         )
-        begun = time.perf_counter()
+        start = time.perf_counter()
         await podman.send(ApiRequest("POST", "/containers/create", body=create_body(spec)))
         await podman.send(ApiRequest("POST", f"/containers/{name}/start"))
-        seconds = time.perf_counter() - begun
+        seconds = time.perf_counter() - start
         await runtime.containers.remove(name)
         print(json.dumps({"create and start": seconds}), flush=True)
 
 
 def compare(commands, runs):
-    """Let the programs take turns; `commands` are by the title of their figures."""
+    """Run the workers alternately and print their results.
+
+    `commands` maps the title of each result to the command that starts its worker.
+    """
     found = [{} for _ in commands]
     with ExitStack() as stack:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        # Elsewhere than here, or their programs would import this checkout.
+        # Run outside this directory. Otherwise every worker would import this checkout.
         workers = [
             stack.enter_context(subprocess.Popen(command, cwd="/", **pipes)) for command in commands.values()
         ]
         for number in range(-WARM_UP, runs):
-            for worker, figures in zip(workers, found, strict=True):
+            for worker, timings in zip(workers, found, strict=True):
                 print(f"start-{number + WARM_UP}", file=worker.stdin, flush=True)
                 for what, seconds in json.loads(worker.stdout.readline()).items():
-                    figures.setdefault(what, []).append(seconds)
-    for title, figures in zip(commands, found, strict=True):
-        print(f"{title}: {runs} one after another, {busy()}")
-        for what, seconds in figures.items():
+                    timings.setdefault(what, []).append(seconds)
+    for title, timings in zip(commands, found, strict=True):
+        print(f"{title}: {runs} sequential runs, {load_summary()}")
+        for what, seconds in timings.items():
             print(f"{what + ':':<24} {percentiles(seconds[WARM_UP:])}")
 
 
@@ -117,7 +123,7 @@ if __name__ == "__main__":
         with closing(PodmanMachine()) as machine:
             machine.cgroup = f"/ekb-{os.getpid()}"
             machine.start()
-            asyncio.run(serve_floor(machine))
+            asyncio.run(serve_baseline(machine))
     else:
         pythons = [sys.executable, *(Path(other).absolute() for other in sys.argv[2:])]
         commands = {python: [python, __file__, "--serve"] for python in pythons}

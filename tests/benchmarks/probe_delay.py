@@ -1,7 +1,7 @@
-"""
-Measure how late probes are while users keep the agent busy: logs, cp, exec, pulls and lists.
+"""Measures how much probes are delayed while the agent serves logs, cp, exec, pulls and lists.
 
-Run as root: `python tests/benchmarks/probe_delay.py [seconds for each]`. Nothing is asserted.
+Run it as root with `python tests/benchmarks/probe_delay.py [seconds per workload]`. The benchmark only prints
+its results.
 """
 
 import itertools
@@ -17,7 +17,7 @@ from pathlib import Path
 from edgekube.lab import demo
 from edgekube.machine import sandbox
 from edgekube.runtime.image_archive import write_archive
-from tests.benchmarks.sandboxed_cluster import busy, cluster, percentiles
+from tests.benchmarks.sandboxed_cluster import cluster, load_summary, percentiles
 
 PODS = f"""
 apiVersion: v1
@@ -32,7 +32,7 @@ spec:
     image: {demo.IMAGE}
     command: [sh, -c, 'exec httpd -f -v -p 8080 -h /etc']
     readinessProbe: {{httpGet: {{path: /hostname, port: 8080}}, periodSeconds: 1}}
-"""
+"""  # noqa: E501
 REGISTRY = "version: 0.1\nstorage: {inmemory: {}}\nhttp: {addr: '127.0.0.1:5000'}\n"
 
 
@@ -42,9 +42,9 @@ def measure(options, seconds):
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     env = os.environ | {"KUBECONFIG": str(folder / "server/admin.kubeconfig"), "PATH": path}
 
-    def sh(line, **more):
+    def sh(line, **kwargs):
         return subprocess.run(
-            line, shell=True, env=env, cwd=folder, check=True, stdout=subprocess.PIPE, text=True, **more
+            line, shell=True, env=env, cwd=folder, check=True, stdout=subprocess.PIPE, text=True, **kwargs
         ).stdout
 
     inside = " ".join(sandbox.enter(machine, ()))
@@ -62,21 +62,23 @@ def measure(options, seconds):
         "cp, 20 MB": "kubectl cp -c chatty web:big big",
         "exec": "kubectl exec web -c chatty -- true",
         "pull, 30 MB": f"{podman} rmi {image}; kubectl run big --image={image} --restart=Never -- true;"
-        " kubectl wait --for=jsonpath={.status.phase}=Succeeded pod/big --timeout=120s && kubectl delete pod big",
+        " kubectl wait --for=jsonpath={.status.phase}=Succeeded pod/big --timeout=120s && kubectl delete "
+        "pod big",
         "lists": "kubectl get --raw /api/v1/nodes/edge1/proxy/logs/containers/; kubectl get all -A",
     }
-    print(f"how far probes are from one a second ({busy()})")
+    print(f"deviation of the probe interval from one second ({load_summary()})")
     for name, line in loads.items():
-        begun = time.time()
+        start = time.time()
         runs = 0
-        while time.time() < begun + seconds:
+        while time.time() < start + seconds:
             sh(line)
             runs += 1
-        each = (time.time() - begun) / runs
+        each = (time.time() - start) / runs
         lines = sh("kubectl logs web -c probed --timestamps").splitlines()
-        times = [at for text in lines if (at := datetime.fromisoformat(text.split()[0]).timestamp()) > begun]
+        times = [at for text in lines if (at := datetime.fromisoformat(text.split()[0]).timestamp()) > start]
         print(
-            f"{name:<12} {each:5.2f} s each  {percentiles([abs(b - a - 1) for a, b in itertools.pairwise(times)])}"
+            f"{name:<12} {each:5.2f} s each  "
+            f"{percentiles([abs(b - a - 1) for a, b in itertools.pairwise(times)])}"
         )
 
 

@@ -1,7 +1,9 @@
-"""
-Measure pods' networks and the proxy: rules programmed into a namespace of its own, DNS answers on 127.0.0.1, memory.
+"""Measures pod network setup, Service rule programming, DNS throughput and memory use.
 
-Run as root: `python tests/benchmarks/proxy.py [services] [endpoints]`. Nothing is asserted.
+Rules are programmed in a separate network namespace. DNS queries use the loopback interface.
+
+Run it as root with `python tests/benchmarks/proxy.py [services] [endpoints]`. The benchmark only prints its
+results.
 """
 
 import asyncio
@@ -25,7 +27,7 @@ from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.dns.server import DnsServer
 from edgekube.proxy.services.proxy import ServiceProxy
 
-QUESTIONS = 20000
+QUERY_COUNT = 20000
 
 
 def resident() -> float:
@@ -44,7 +46,7 @@ def service(number: int) -> core_v1.Service:
 
 
 def endpoints(number: int, count: int, *, shift: int = 0) -> discovery_v1.EndpointSlice:
-    made = tuple(
+    addresses = tuple(
         discovery_v1.Endpoint(addresses=(f"10.244.{number % 250}.{index + shift + 1}",))
         for index in range(count)
     )
@@ -53,15 +55,17 @@ def endpoints(number: int, count: int, *, shift: int = 0) -> discovery_v1.Endpoi
             namespace="bench", name=f"svc-{number}-x", labels={"kubernetes.io/service-name": f"svc-{number}"}
         ),
         address_type="IPv4",
-        endpoints=made,
+        endpoints=addresses,
         ports=(discovery_v1.EndpointPort(name="http", port=8080),),
     )
 
 
 async def rules(services: int, count: int) -> None:
-    """Measure programming alone."""
-    made = NftablesServiceRules(ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16"))
-    wish = {
+    """Measure only the programming of nftables rules, without the rest of the proxy."""
+    service_rules = NftablesServiceRules(
+        ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16")
+    )
+    desired = {
         Frontend(f"10.96.{number // 250 + 1}.{number % 250 + 1}", Transport.TCP, 80): ForwardingRule(
             f"bench/svc-{number}",
             tuple(Backend(f"10.244.{number % 250}.{index + 1}", 8080) for index in range(count)),
@@ -69,26 +73,27 @@ async def rules(services: int, count: int) -> None:
         for number in range(services)
     }
     for _again in range(3):
-        sent = made.kernel.sent_bytes
+        sent = service_rules.kernel.sent_bytes
         start = time.perf_counter()
-        await made.replace(wish)
+        await service_rules.replace(desired)
         print(
-            f"full {services}x{count}: {(time.perf_counter() - start) * 1e3:.0f} ms, {made.kernel.sent_bytes - sent} bytes"
+            f"full {services}x{count}: {(time.perf_counter() - start) * 1e3:.0f} ms, "
+            f"{service_rules.kernel.sent_bytes - sent} bytes"
         )
-    frontend = next(iter(wish))
+    frontend = next(iter(desired))
     timings = []
-    for turn in range(50):
-        changed = ForwardingRule("bench/svc-0", (Backend("10.244.9.9", 8080 + turn),))
-        sent = made.kernel.sent_bytes
+    for step in range(50):
+        changed = ForwardingRule("bench/svc-0", (Backend("10.244.9.9", 8080 + step),))
+        sent = service_rules.kernel.sent_bytes
         start = time.perf_counter()
-        await made.change({frontend: changed}, [])
+        await service_rules.change({frontend: changed}, [])
         timings.append((time.perf_counter() - start) * 1e3)
-    print(f"one change: median {sorted(timings)[25]:.2f} ms, {made.kernel.sent_bytes - sent} bytes")
-    for what in ("first look", "next look"):
+    print(f"one change: median {sorted(timings)[25]:.2f} ms, {service_rules.kernel.sent_bytes - sent} bytes")
+    for label in ("first integrity check", "second integrity check"):
         start = time.perf_counter()
-        assert await made.intact()
-        print(f"{what}: {(time.perf_counter() - start) * 1e3:.2f} ms")
-    made.close()
+        assert await service_rules.intact()
+        print(f"{label}: {(time.perf_counter() - start) * 1e3:.2f} ms")
+    service_rules.close()
 
 
 async def pods(state: Path) -> None:
@@ -98,7 +103,7 @@ async def pods(state: Path) -> None:
     )
     network = LinuxPodNetwork(addressing, state, prefix=f"ekbench-{time.time_ns():x}-")
     await network.prepare()
-    for what, step in (
+    for label, step in (
         ("attach", lambda uid: network.attach(uid, "bench", sysctls={})),
         ("attach again", lambda uid: network.attach(uid, "bench", sysctls={})),
         ("traffic", network.traffic),
@@ -109,7 +114,7 @@ async def pods(state: Path) -> None:
             start = time.perf_counter()
             await step(f"pod-{number}")
             timings.append((time.perf_counter() - start) * 1e3)
-        print(f"{what}: median {sorted(timings)[10]:.2f} ms, worst {max(timings):.2f} ms")
+        print(f"{label}: median {sorted(timings)[10]:.2f} ms, worst {max(timings):.2f} ms")
     await network.clear()
 
 
@@ -119,31 +124,34 @@ async def loop(services: int, count: int) -> None:
     cache.services.replace(service(number) for number in range(services))
     cache.endpoint_slices.replace(endpoints(number, count) for number in range(services))
     cache.pods.replace(())
-    made = NftablesServiceRules(ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16"))
-    proxy = ServiceProxy(cache, made, "bench")
+    service_rules = NftablesServiceRules(
+        ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16")
+    )
+    proxy = ServiceProxy(cache, service_rules, "bench")
     start = time.perf_counter()
     task = asyncio.create_task(proxy.run())
-    while not made.kernel.sent_bytes:
+    while not service_rules.kernel.sent_bytes:
         await asyncio.sleep(0.001)
     print(f"proxy, plan and program {services}x{count}: {(time.perf_counter() - start) * 1e3:.0f} ms")
-    sent = made.kernel.sent_bytes
+    sent = service_rules.kernel.sent_bytes
     used = time.process_time()
-    for turn in range(1000):
-        cache.endpoint_slices.set(endpoints(turn % services, count, shift=turn % 7 + 1))
+    for step in range(1000):
+        cache.endpoint_slices.set(endpoints(step % services, count, shift=step % 7 + 1))
         await asyncio.sleep(0.002)
     await asyncio.sleep(0.3)
     print(
-        f"1000 changes: {time.process_time() - used:.2f} s CPU, {made.kernel.sent_bytes - sent} bytes, RSS {resident():.1f} MB"
+        f"1000 changes: {time.process_time() - used:.2f} s CPU, "
+        f"{service_rules.kernel.sent_bytes - sent} bytes, RSS {resident():.1f} MB"
     )
     task.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await task
-    await made.clear()
-    made.close()
+    await service_rules.clear()
+    service_rules.close()
 
 
-def ask(address: str, names: list[str]) -> None:
-    """Ask with 32 questions on the way."""
+def send_queries(address: str, names: list[str]) -> None:
+    """Send DNS queries, with 32 in flight, and print the number of responses per second."""
     queries = [
         struct.pack(">HHHHHH", number, 0x100, 1, 0, 0, 0)
         + b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
@@ -154,22 +162,22 @@ def ask(address: str, names: list[str]) -> None:
         client.settimeout(5)
         client.connect((address, 5399))
         start = time.perf_counter()
-        for number in range(QUESTIONS + 32):
+        for number in range(QUERY_COUNT + 32):
             if number >= 32:
                 client.recv(1500)
-            if number < QUESTIONS:
+            if number < QUERY_COUNT:
                 client.send(queries[number % len(queries)])
-        print(f"{QUESTIONS / (time.perf_counter() - start):.0f} answers/s")
+        print(f"{QUERY_COUNT / (time.perf_counter() - start):.0f} answers/s")
 
 
 async def dns(services: int) -> None:
-    """Measure answers a second."""
+    """Measure the DNS server's throughput and its CPU time per query."""
     cache = ClusterCache()
     cache.services.replace(service(number) for number in range(services))
     cache.endpoint_slices.replace(())
     task = asyncio.create_task(DnsServer(cache, addresses=["127.0.0.53"], port=5399).run())
     await asyncio.sleep(0.1)
-    for what, names in (
+    for label, names in (
         ("one name", ["svc-1.bench.svc.cluster.local"]),
         (f"{services} names", [f"svc-{number}.bench.svc.cluster.local" for number in range(services)]),
         ("no such name", ["svc-1.bench.svc.cluster.local.bench.svc.cluster.local"]),
@@ -178,7 +186,7 @@ async def dns(services: int) -> None:
         client = await asyncio.create_subprocess_exec(sys.executable, __file__, "ask", "127.0.0.53", *names)
         await client.wait()
         used = time.thread_time() - used
-        print(f"dns {what}: {used / QUESTIONS * 1e6:.1f} µs CPU each")
+        print(f"dns {label}: {used / QUERY_COUNT * 1e6:.1f} µs CPU each")
     task.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await task
@@ -186,7 +194,7 @@ async def dns(services: int) -> None:
 
 def main() -> None:
     if sys.argv[1:2] == ["ask"]:
-        ask(sys.argv[2], sys.argv[3:])
+        send_queries(sys.argv[2], sys.argv[3:])
         return
     services, count = (int(text) for text in (sys.argv[1:] or ["1000", "3"]))
     print(f"RSS after imports {resident():.1f} MB, {threading.active_count()} thread")

@@ -1,8 +1,12 @@
-"""
-Measure what a board's return costs against a full resend: bytes on its cable and to its disk, by the kernel's counters.
+"""Compares the cost of reconnecting an offline node with the cost of resending all of its state.
 
-Run as root: `python tests/benchmarks/reconnect.py [seconds away]`. Its ten pods tolerate 5 s, so the server does in 90 s all that
-it would in a day; one of their ConfigMaps and one of 50 Services change meanwhile. Nothing is asserted.
+It reads the network and disk bytes from the kernel's counters.
+
+The node's ten pods tolerate being offline for 5 seconds, so within 90 seconds the server does everything that
+it would do in a day. One of their ConfigMaps and one of 50 Services change while the node is offline.
+
+Run it as root with `python tests/benchmarks/reconnect.py [seconds offline]`. The benchmark only prints its
+results.
 """
 
 import os
@@ -16,25 +20,25 @@ from pathlib import Path
 import psutil
 
 from edgekube.lab import Lab, LabOptions, demo
-from tests.benchmarks.idle import HEADER_BYTES, link_counters, written
-from tests.benchmarks.sandboxed_cluster import SCRIPT, busy, pids, resident
+from tests.benchmarks.idle import HEADER_BYTES, bytes_written, link_counters
+from tests.benchmarks.sandboxed_cluster import SCRIPT, load_summary, pids, resident
 
-SPACE = "v1/namespaces/default"
+NAMESPACE_PATH = "v1/namespaces/default"
 SETTLE_SECONDS = 40
 
 
-def furnish(api):
+def create_workloads(api):
     for number in range(50):
         api.json(
             "POST",
-            f"/api/{SPACE}/services",
+            f"/api/{NAMESPACE_PATH}/services",
             {
                 "metadata": {"name": f"s{number}"},
                 "spec": {"selector": {"app": f"a{number}"}, "ports": [{"port": 80}]},
             },
         )
     for name in (f"a{number}" for number in range(10)):
-        api.json("POST", f"/api/{SPACE}/configmaps", settings(name))
+        api.json("POST", f"/api/{NAMESPACE_PATH}/configmaps", config_map(name))
         spec = {
             "containers": [{"name": "main", "image": demo.IMAGE, "command": ["sh", "-c", SCRIPT]}],
             "volumes": [{"name": "settings", "configMap": {"name": name}}],
@@ -44,7 +48,7 @@ def furnish(api):
         template = {"metadata": {"labels": {"app": name}}, "spec": spec}
         api.json(
             "POST",
-            f"/apis/apps/{SPACE}/deployments",
+            f"/apis/apps/{NAMESPACE_PATH}/deployments",
             {
                 "metadata": {"name": name},
                 "spec": {"selector": {"matchLabels": {"app": name}}, "template": template},
@@ -52,19 +56,19 @@ def furnish(api):
         )
 
 
-def settings(name):
+def config_map(name):
     return {"metadata": {"name": name}, "data": {"file": os.urandom(2000).hex()}}
 
 
 def settled(lab):
-    """Return the pods' containers, a while after all run."""
+    """Wait until all pods have been running for a while, and return their container IDs."""
     for _ in range(300):
-        pods = lab.api().json("GET", f"/api/{SPACE}/pods")["items"]
+        pods = lab.api().json("GET", f"/api/{NAMESPACE_PATH}/pods")["items"]
         if lab.ready("node1") and [pod["status"]["phase"] for pod in pods] == ["Running"] * 10:
             break
         time.sleep(1)
     time.sleep(SETTLE_SECONDS)
-    pods = lab.api().json("GET", f"/api/{SPACE}/pods")["items"]
+    pods = lab.api().json("GET", f"/api/{NAMESPACE_PATH}/pods")["items"]
     return {each.get("containerID") for pod in pods for each in pod["status"].get("containerStatuses", ())}
 
 
@@ -73,7 +77,9 @@ def report(lab, title, action, containers):
 
     def writes():
         return {
-            pid: written(pid) for words in ("main agent", "system service") for pid in pids(words, folder)
+            pid: bytes_written(pid)
+            for pattern in ("main agent", "system service")
+            for pid in pids(pattern, folder)
         }
 
     before = writes()
@@ -82,7 +88,8 @@ def report(lab, title, action, containers):
     payload, segments = link_counters(max(pids("main agent", folder), key=resident))
     flash = sum(count - before.get(pid, 0) for pid, count in writes().items())
     print(
-        f"{title:12} {payload:7} bytes of TCP payload, {payload + HEADER_BYTES * segments:7} with headers, {flash:8} written, {len(now - containers)} containers new",
+        f"{title:12} {payload:7} bytes of TCP payload, {payload + HEADER_BYTES * segments:7} with headers, "
+        f"{flash:8} written, {len(now - containers)} containers new",
         flush=True,
     )
     return now
@@ -94,13 +101,13 @@ def measure(lab, seconds):
         psutil.Process(max(pids("main agent", str(lab.options.directory / "node1")), key=resident)).kill()
         time.sleep(5)
 
-    furnish(lab.api())
+    create_workloads(lab.api())
     containers = settled(lab)
     lab.link("node1", "down")
-    lab.api().json("PUT", f"/api/{SPACE}/configmaps/a0", settings("a0"))
-    lab.api().call("DELETE", f"/api/{SPACE}/services/s49")
+    lab.api().json("PUT", f"/api/{NAMESPACE_PATH}/configmaps/a0", config_map("a0"))
+    lab.api().call("DELETE", f"/api/{NAMESPACE_PATH}/services/s49")
     time.sleep(seconds)
-    print(f"10 pods, {seconds:.0f} s away, {busy()}")
+    print(f"10 pods, {seconds:.0f} s offline, {load_summary()}")
     containers = report(lab, "return", lambda: lab.link("node1", "up"), containers)
     report(lab, "full resend", forget_everything, containers)
 

@@ -1,4 +1,4 @@
-"""A cluster of one machine for benchmarks, in a sandbox of its own: started, watched, removed."""
+"""Runs a single-node cluster in a sandbox for benchmarks, and provides measurement helpers."""
 
 import asyncio
 import os
@@ -24,14 +24,14 @@ from edgekube.lab import demo
 from edgekube.machine.up import down, up
 from tests.support.pods import build_pod
 
-SPACE = "default"
+NAMESPACE = "default"
 TICKS = os.sysconf("SC_CLK_TCK")
 SCRIPT = "trap 'exit 0' TERM; sleep 100000 & wait"
 
 
 @contextmanager
-def cluster(**more):
-    """Run server and agent in a sandbox under a temporary folder; give its options."""
+def cluster(**overrides):
+    """Run a server and an agent in a sandbox in a temporary folder, and yield the UpOptions."""
     folder = Path(tempfile.mkdtemp(prefix="ekb-"))
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -43,9 +43,9 @@ def cluster(**more):
         port=port,
         node_name="edge1",
         patience=90,
-        **more,
+        **overrides,
     )
-    # Ended by a signal, it tidies up all the same.
+    # Also clean up when the benchmark is terminated by a signal.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     demo.place_image(options.data_dir / "agent" / "images")
     try:
@@ -58,7 +58,7 @@ def cluster(**more):
 
 @asynccontextmanager
 async def connected(options):
-    """Give a client and a watcher of pods."""
+    """Yield an API client and a running pod Watcher."""
     access = kubeconfig.load((options.data_dir / "server" / "admin.kubeconfig",))
     async with HttpsTransport(access) as transport:
         client = Client(transport)
@@ -75,18 +75,18 @@ async def connected(options):
 
 
 class Watcher:
-    """When each pod was first seen to be what: by name, "Scheduled", "Running", "Ready", "Gone"."""
+    """Records when each pod was first observed as "Scheduled", "Running", "Ready" and "Gone"."""
 
     def __init__(self, client):
         self._client = client
         self.ready = asyncio.Event()
         self._times = {}
-        self._news = asyncio.Condition()
+        self._changed = asyncio.Condition()
 
     async def run(self):
-        listing = await self._client.list(core.PODS, namespace=SPACE)
+        listing = await self._client.list(core.PODS, namespace=NAMESPACE)
         self.ready.set()
-        async for event in self._client.watch(core.PODS, namespace=SPACE, since=listing.resource_version):
+        async for event in self._client.watch(core.PODS, namespace=NAMESPACE, since=listing.resource_version):
             await self._seen(event)
 
     async def _seen(self, event):
@@ -101,16 +101,20 @@ class Watcher:
             "Ready": any((c.type, c.status) == ("Ready", "True") for c in pod.status.conditions),
             "Gone": event.type == "DELETED",
         }
-        for name, true in states.items():
-            if true:
+        for name, is_reached in states.items():
+            if is_reached:
                 times.setdefault(name, now)
-        async with self._news:
-            self._news.notify_all()
+        async with self._changed:
+            self._changed.notify_all()
 
     async def when(self, pod, state, seconds=120):
-        """Return the time at which a pod was seen to be so; waits for it."""
-        async with asyncio.timeout(seconds), self._news:
-            await self._news.wait_for(lambda: state in self._times.get(pod, {}))
+        """Wait until a pod reaches `state`, and return the `perf_counter` time at which it first did.
+
+        Args:
+            seconds: The timeout.
+        """
+        async with asyncio.timeout(seconds), self._changed:
+            await self._changed.wait_for(lambda: state in self._times.get(pod, {}))
         return self._times[pod][state]
 
 
@@ -121,43 +125,43 @@ def pod(name, **container):
         "command": ("sh", "-c", SCRIPT),
         **container,
     }
-    return build_pod(name, {"terminationGracePeriodSeconds": 1}, container=main, namespace=SPACE)
+    return build_pod(name, {"terminationGracePeriodSeconds": 1}, container=main, namespace=NAMESPACE)
 
 
-async def prepared(client):
-    """Wait until pods may be made: their account is there."""
+async def wait_for_service_account(client):
+    """Wait until the default ServiceAccount exists, so that pods can be created."""
     async with asyncio.timeout(60):
         while True:
             with suppress(StatusError):
-                await client.get(core.SERVICE_ACCOUNTS, Key(SPACE, "default"))
+                await client.get(core.SERVICE_ACCOUNTS, Key(NAMESPACE, "default"))
                 return
             await asyncio.sleep(0.1)
 
 
-async def gone(client, watcher, names):
-    """Delete pods and wait for their end."""
+async def delete_pods(client, watcher, names):
+    """Delete pods and wait until they are gone."""
     for name in names:
-        await client.delete(core.PODS, Key(SPACE, name))
+        await client.delete(core.PODS, Key(NAMESPACE, name))
     for name in names:
         await watcher.when(name, "Gone")
 
 
 def percentiles(seconds):
-    """Return a line of milliseconds: p50, p90, p99, largest."""
+    """Format the p50, p90, p99 and maximum of durations in seconds as one line, in milliseconds."""
     ordered = sorted(value * 1000 for value in seconds)
     cut = statistics.quantiles(ordered, n=100, method="inclusive") if len(ordered) > 1 else ordered * 99
     return f"p50 {cut[49]:6.0f}  p90 {cut[89]:6.0f}  p99 {cut[98]:6.0f}  max {ordered[-1]:6.0f} ms"
 
 
-def pids(words, name):
-    """Return the pids (as we see them) of processes whose command line holds `words` and `name`."""
+def pids(pattern, name):
+    """Return the host PIDs of the processes whose command line contains both `pattern` and `name`."""
     found = []
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
             continue
         with suppress(OSError):
             line = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode()
-            if words in line and name in line:
+            if pattern in line and name in line:
                 found.append(int(entry.name))
     return found
 
@@ -173,6 +177,6 @@ def resident(pid):
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGESIZE") / 2**20
 
 
-def busy():
-    """Return how busy the machine is, to be told beside figures."""
+def load_summary():
+    """Describe the machine's current load, for printing next to results."""
     return f"load {os.getloadavg()[0]:.1f} on {os.cpu_count()} CPUs"

@@ -1,6 +1,8 @@
-"""How fast pods get their nodes: the decision alone, and bound through the API server in this process.
+"""Measures scheduling throughput, both for the decision alone and including the binding.
 
-python tests/benchmarks/scheduler.py [pods] [nodes]
+Pods are bound through an API server in this process.
+
+  python tests/benchmarks/scheduler.py [pods] [nodes]
 """
 
 import asyncio
@@ -45,7 +47,7 @@ def pod(number, uid=""):
     return build_pod(f"p{number}", container=container, namespace="default", uid=uid, labels={"app": "web"})
 
 
-def pure(pods, nodes):
+def measure_decisions(pods, nodes):
     cache = SchedulerCache()
     plugins = Plugins()
     memory = EquivalenceCache()
@@ -55,17 +57,17 @@ def pure(pods, nodes):
     start = time.perf_counter()
     first = 0
     for info in infos:
-        found = schedule_pod(info, cache.snapshot(), plugins, start=first, memory=memory)
+        found = schedule_pod(info, cache.snapshot(), plugins, start=first, cache=memory)
         cache.assume(info, found.node)
         first = (first + found.evaluated_nodes) % nodes
-    took = time.perf_counter() - start
+    elapsed = time.perf_counter() - start
     print(
-        f"decision alone: {pods / took:8.0f} pods/s, {took / pods * 1e6:6.0f} µs a pod, {nodes} nodes, "
+        f"decision alone: {pods / elapsed:8.0f} pods/s, {elapsed / pods * 1e6:6.0f} µs a pod, {nodes} nodes, "
         f"{memory.evaluations / pods:.2f} evaluations a pod"
     )
 
 
-async def bound(pods, nodes):
+async def measure_bindings(pods, nodes):
     server = ApiServer(MemoryStore(), Schemas.load(), ApiServerConfig())
     client = Client(server.local(User("system:kube-scheduler", ("system:masters",))))
     tasks = [asyncio.create_task(server.run())]
@@ -76,16 +78,16 @@ async def bound(pods, nodes):
         core_v1.ServiceAccount(metadata=meta_v1.ObjectMeta(name="default", namespace="default")),
     )
     for number in range(nodes):
-        made = await client.create(core.NODES, node(number))
-        await client.update(core.NODES, made, subresource="status")
+        created = await client.create(core.NODES, node(number))
+        await client.update(core.NODES, created, subresource="status")
         await client.patch(
             core.NODES,
-            core_key(number),
+            node_key(number),
             {"status": {"allocatable": dict(node(0).status.allocatable)}},
             subresource="status",
         )
-        # No controller runs here that would see that the node is ready.
-        await client.patch(core.NODES, core_key(number), {"spec": {"taints": None}})
+        # Remove the not-ready taint manually, because no node controller is running.
+        await client.patch(core.NODES, node_key(number), {"spec": {"taints": None}})
     for number in range(pods):
         await client.create(core.PODS, pod(number))
     informers = Informers(client)
@@ -109,27 +111,29 @@ async def bound(pods, nodes):
     cpu = time.process_time()
     tasks.append(asyncio.create_task(scheduler.run()))
     await done.wait()
-    took = time.perf_counter() - start
+    elapsed = time.perf_counter() - start
     used = time.process_time() - cpu
-    print(f"bound by API:   {pods / took:8.0f} pods/s, {used / pods * 1e6:6.0f} µs CPU a pod, {nodes} nodes")
-    begun = time.perf_counter()
+    print(
+        f"bound by API:   {pods / elapsed:8.0f} pods/s, {used / pods * 1e6:6.0f} µs CPU a pod, {nodes} nodes"
+    )
+    created_at = time.perf_counter()
     count = 0
     pods = 1
     done.clear()
     await client.create(core.PODS, pod("last"))
     await done.wait()
-    print(f"one pod:        {(time.perf_counter() - begun) * 1e3:8.2f} ms from POST to bound and seen")
+    print(f"one pod:        {(time.perf_counter() - created_at) * 1e3:8.2f} ms from POST to bound and seen")
     for task in tasks:
         task.cancel()
     with contextlib.suppress(BaseException):
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def core_key(number):
+def node_key(number):
     return Key("", f"n{number}")
 
 
 if __name__ == "__main__":
     pods, nodes = (int(text) for text in (sys.argv[1:] + ["2000", "10"][len(sys.argv) - 1 :]))
-    pure(pods, nodes)
-    uvloop.run(bound(pods, nodes))
+    measure_decisions(pods, nodes)
+    uvloop.run(measure_bindings(pods, nodes))

@@ -1,9 +1,11 @@
-"""
-Measure programming services beside nft(8) and iptables-restore(8), all in one run and a network namespace of its own.
+"""Compares the speed of programming Service rules with nft(8) and iptables-restore(8).
 
-Run as root: `python tests/benchmarks/services.py [services] [endpoints]`. Nothing is asserted. nft loads
-the very rules that we wrote, as it lists them; iptables-restore loads chains like kube-proxy's, and
-is left out where it is not installed (IPTABLES_RESTORE names another program).
+All measurements run in one separate network namespace. nft loads the rules that edgekube wrote, as `nft list`
+prints them. iptables-restore loads chains like kube-proxy's, and is skipped if it is not installed. Set
+IPTABLES_RESTORE to use another program.
+
+Run it as root with `python tests/benchmarks/services.py [services] [endpoints]`. The benchmark only prints
+its results.
 """
 
 import asyncio
@@ -27,7 +29,7 @@ FULL = 5
 CHANGES = 50
 
 
-def wish(services: int, count: int) -> dict[Frontend, ForwardingRule]:
+def build_rules(services: int, count: int) -> dict[Frontend, ForwardingRule]:
     return {
         Frontend(f"10.96.{number // 250 + 1}.{number % 250 + 1}", Transport.TCP, 80): ForwardingRule(
             f"bench/svc-{number}",
@@ -37,16 +39,16 @@ def wish(services: int, count: int) -> dict[Frontend, ForwardingRule]:
     }
 
 
-def changed(turn: int) -> ForwardingRule:
-    """Return the first service with its endpoints after another change."""
+def changed(step: int) -> ForwardingRule:
+    """Return a rule for the first Service, with different endpoints for each `step`."""
     return ForwardingRule(
-        "bench/svc-0", tuple(Backend("10.244.9.9", 8080 + turn + more) for more in (0, 100, 200))
+        "bench/svc-0", tuple(Backend("10.244.9.9", 8080 + step + offset) for offset in (0, 100, 200))
     )
 
 
-def say(what: str, full: list[float], change: list[float]) -> None:
+def print_result(label: str, full: list[float], change: list[float]) -> None:
     print(
-        f"{what:20} full: median {statistics.median(full):7.1f} ms, best {min(full):7.1f}"
+        f"{label:20} full: median {statistics.median(full):7.1f} ms, best {min(full):7.1f}"
         f"   one change: median {statistics.median(change):6.2f} ms, best {min(change):6.2f}"
     )
 
@@ -57,32 +59,34 @@ def timed(work: Callable[[], object]) -> float:
     return (time.perf_counter() - start) * 1e3
 
 
-async def ours(rules: Rules) -> str:
-    """Measure our own; return the rules as nft lists them."""
-    made = NftablesServiceRules(ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16"))
+async def measure_edgekube(rules: Rules) -> str:
+    """Measure edgekube's implementation, and return its rules as `nft list` prints them."""
+    service_rules = NftablesServiceRules(
+        ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16")
+    )
     full = []
     change = []
     for _again in range(FULL):
         start = time.perf_counter()
-        await made.replace(rules)
+        await service_rules.replace(rules)
         full.append((time.perf_counter() - start) * 1e3)
     listed = run(["nft", "list", "table", "ip", "edgekube"])
     first = next(iter(rules))
-    for turn in range(CHANGES):
+    for step in range(CHANGES):
         start = time.perf_counter()
-        await made.change({first: changed(turn)}, [])
+        await service_rules.change({first: changed(step)}, [])
         change.append((time.perf_counter() - start) * 1e3)
-    say("edgekube", full, change)
-    await made.clear()
-    made.close()
+    print_result("edgekube", full, change)
+    await service_rules.clear()
+    service_rules.close()
     return listed
 
 
-def run(command: list[str], given: str = "") -> str:
-    done = subprocess.run(command, input=given, capture_output=True, text=True, check=False, timeout=120)
-    if done.returncode:
-        sys.exit(f"{command[0]}: {done.stderr[:500]}")
-    return done.stdout
+def run(command: list[str], stdin: str = "") -> str:
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False, timeout=120)
+    if result.returncode:
+        sys.exit(f"{command[0]}: {result.stderr[:500]}")
+    return result.stdout
 
 
 def nft(rules: Rules, listed: str) -> None:
@@ -92,13 +96,13 @@ def nft(rules: Rules, listed: str) -> None:
     full = [timed(lambda: run(load, again)) for _again in range(FULL)]
     chain = chain_of(next(iter(rules)))
 
-    def text(turn: int) -> str:
-        backends = changed(turn).backends
+    def text(step: int) -> str:
+        backends = changed(step).backends
         slots = ", ".join(f"{n} : {b.address} . {b.port}" for n, b in enumerate(backends))
         rule = f"meta l4proto tcp counter dnat ip to numgen inc mod {len(backends)} map {{ {slots} }}"
         return f"flush chain ip edgekube {chain}\nadd rule ip edgekube {chain} {rule}\n"
 
-    say("nft -f", full, [timed(lambda turn=turn: run(load, text(turn))) for turn in range(CHANGES)])
+    print_result("nft -f", full, [timed(lambda turn=turn: run(load, text(turn))) for turn in range(CHANGES)])
     run(["nft", "delete", "table", "ip", "edgekube"])
 
 
@@ -108,23 +112,24 @@ def iptables(program: str, rules: Rules) -> None:
     lines = ["-A PREROUTING -j KUBE-SERVICES", "-A OUTPUT -j KUBE-SERVICES"]
     for number, (frontend, forwarding) in enumerate(rules.items()):
         lines.append(
-            f'-A KUBE-SERVICES -d {frontend.address}/32 -p tcp -m comment --comment "{forwarding.name} cluster IP"'
+            f'-A KUBE-SERVICES -d {frontend.address}/32 -p tcp -m comment --comment "{forwarding.name} '
+            'cluster IP"'
             f" -m tcp --dport {frontend.port} -j KUBE-SVC-{number}"
         )
-        made, more = of_service(number, forwarding)
-        chains += made
-        lines += more
+        service_chains, service_lines = iptables_rules(number, forwarding)
+        chains += service_chains
+        lines += service_lines
     text = table(chains, lines)
     full = [timed(lambda: run([program], text)) for _again in range(FULL)]
     change = []
-    for turn in range(CHANGES):
-        made, more = of_service(0, changed(turn))
-        delta = table(made, more)
+    for step in range(CHANGES):
+        service_chains, service_lines = iptables_rules(0, changed(step))
+        delta = table(service_chains, service_lines)
         change.append(timed(lambda delta=delta: run([program, "--noflush"], delta)))
-    say(Path(program).name, full, change)
+    print_result(Path(program).name, full, change)
 
 
-def of_service(number: int, forwarding: ForwardingRule) -> tuple[list[str], list[str]]:
+def iptables_rules(number: int, forwarding: ForwardingRule) -> tuple[list[str], list[str]]:
     """Return the chains and rules of one service."""
     chains = [f"KUBE-SVC-{number}"]
     lines = []
@@ -148,9 +153,9 @@ def table(chains: list[str], lines: list[str]) -> str:
 
 
 def measure(services: int, count: int) -> None:
-    rules = wish(services, count)
+    rules = build_rules(services, count)
     print(f"{services} services with {count} endpoints each")
-    nft(rules, asyncio.run(ours(rules)))
+    nft(rules, asyncio.run(measure_edgekube(rules)))
     named = os.environ.get(
         "IPTABLES_RESTORE", "iptables-nft-restore:iptables-legacy-restore:iptables-restore"
     )

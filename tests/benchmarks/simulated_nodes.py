@@ -1,6 +1,8 @@
-"""Hollow boards for fleet.py: the agent's own link, over a TLS connection and a certificate each, without kubelet and disk.
+"""Simulated nodes for fleet.py.
 
-Every pod is Running at once, with the events and statistics that an agent sends of it.
+Each node uses the agent's real NodeLink with its own TLS connection and certificate, but has no kubelet and
+writes nothing to disk. Every pod is reported as Running immediately, with the events and statistics that a
+real agent would send.
 """
 
 import asyncio
@@ -41,14 +43,14 @@ SUBSCRIBE = 8
 SUBACK = 9
 PINGREQ = 12
 traffic = Counter()
-"""Bytes of MQTT, "up" and "down", of all boards."""
+"""The MQTT bytes that all nodes have sent ("up") and received ("down")."""
 
 
-def hollow_out():
-    """Have links decode pods only, and write nothing: a thousand share one process."""
+def patch_node_link():
+    """Patch NodeLink to decode only pods and to skip disk writes, so that 1,000 fit in one process."""
 
     async def written(_self, _batch):
-        await asyncio.sleep(0.01)  # About what a card takes.
+        await asyncio.sleep(0.01)  # This is roughly how long a write to an SD card takes.
         return True
 
     desired_state_writer.DesiredStateWriter._write = written
@@ -59,12 +61,12 @@ def hollow_out():
         del desired_state.KINDS[path]
 
 
-def text(value):
+def mqtt_string(value):
     return struct.pack(">H", len(value)) + value.encode()
 
 
 class LightTransport(asyncio.Protocol):
-    """As little of MQTT 5 as a board uses, at a tenth of paho's cost."""
+    """A minimal MQTT 5 client that supports only what a node needs, at a tenth of paho's cost."""
 
     def __init__(self, name, port, context):
         self.name = name
@@ -98,7 +100,8 @@ class LightTransport(asyncio.Protocol):
             raise Disconnected(self.name)
         self.number = self.number % 65535 + 1
         self.write(
-            PUBLISH << 4 | 2, text(message.topic) + struct.pack(">HB", self.number, 0) + message.payload
+            PUBLISH << 4 | 2,
+            mqtt_string(message.topic) + struct.pack(">HB", self.number, 0) + message.payload,
         )
 
     def write(self, head, body):
@@ -111,10 +114,14 @@ class LightTransport(asyncio.Protocol):
         self.socket = transport
         self.buffer = bytearray()
         self.lost = asyncio.Future()
-        head = text("MQTT") + struct.pack(">BBHB", 5, 0b1110, AGENT.keep_alive_seconds, 0)
+        head = mqtt_string("MQTT") + struct.pack(">BBHB", 5, 0b1110, AGENT.keep_alive_seconds, 0)
         self.write(
             CONNECT << 4,
-            head + text(self.name) + b"\0" + text(Topics(CLUSTER).node_will(self.name)) + text(""),
+            head
+            + mqtt_string(self.name)
+            + b"\0"
+            + mqtt_string(Topics(CLUSTER).node_will(self.name))
+            + mqtt_string(""),
         )
 
     def connection_lost(self, _error):
@@ -138,9 +145,9 @@ class LightTransport(asyncio.Protocol):
             head = self.buffer[0]
             body = bytes(self.buffer[1 + digits : end])
             del self.buffer[:end]
-            self.take(head, body)
+            self.handle_packet(head, body)
 
-    def take(self, head, body):
+    def handle_packet(self, head, body):
         if head >> 4 == PUBLISH:
             end = 2 + int.from_bytes(body[:2])
             topic = body[2:end].decode()
@@ -149,14 +156,16 @@ class LightTransport(asyncio.Protocol):
                 end += 2
             self.handlers[topic](Message(topic, body[end + 1 + body[end] :]))
         elif head >> 4 == CONNACK:
-            self.write(SUBSCRIBE << 4 | 2, b"\0\1\0" + b"".join(text(each) + b"\1" for each in self.handlers))
+            self.write(
+                SUBSCRIBE << 4 | 2, b"\0\1\0" + b"".join(mqtt_string(each) + b"\1" for each in self.handlers)
+            )
         elif head >> 4 == SUBACK:
             for listener in self.listeners:
                 listener(ConnectionState.CONNECTED)
 
 
-class HollowBoard:
-    """One agent; its certificate is signed with the brokers' CA in the folder `tls`."""
+class SimulatedNode:
+    """One simulated agent, whose certificate is signed by the broker CA in the folder `tls`."""
 
     def __init__(self, number, tls, port):
         self.number = number
@@ -165,10 +174,10 @@ class HollowBoard:
         self.key = hashlib.sha256(self.name.encode()).hexdigest()
         authority = pki.KeyPair.load(tls / "broker-ca.crt", tls / "broker-ca.key")
         pair = pki.issue(authority, pki.Subject(name=self.key[:32]), datetime.now(UTC))
-        (tls / "hollow.pem").write_bytes(pair.key + pair.certificate)
+        (tls / "simulated.pem").write_bytes(pair.key + pair.certificate)
         context = ssl.create_default_context(cafile=tls / "broker-ca.crt")
-        context.load_cert_chain(tls / "hollow.pem")
-        self.link = NodeLink(LightTransport(self.name, port, context), CLUSTER, self.name, tls / "hollow")
+        context.load_cert_chain(tls / "simulated.pem")
+        self.link = NodeLink(LightTransport(self.name, port, context), CLUSTER, self.name, tls / "simulated")
         self.link.service_usage.used_services(())
         self.link.cache.pods.subscribe(self.pod_changed)
         self.pod_cidr = ""
@@ -177,7 +186,7 @@ class HollowBoard:
 
     @property
     def is_settled(self):
-        """Whether it has all it should have, and the server all that it reported."""
+        """True if the node has received its desired state and the server has confirmed all its reports."""
         return self.link.in_sync and not self.link.unconfirmed
 
     async def run(self):
@@ -248,7 +257,10 @@ class HollowBoard:
             ("MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable"), "False"
         )
         times = {"lastHeartbeatTime": self.since, "lastTransitionTime": self.since}
-        facts = "bootID machineID systemUUID kernelVersion osImage containerRuntimeVersion kubeletVersion kubeProxyVersion"
+        facts = (
+            "bootID machineID systemUUID kernelVersion osImage containerRuntimeVersion kubeletVersion "
+            "kubeProxyVersion"
+        )
         status = {
             "addresses": [
                 {"type": "InternalIP", "address": self.address},
@@ -257,7 +269,7 @@ class HollowBoard:
             "capacity": amounts,
             "allocatable": amounts,
             "conditions": [
-                {"type": kind, "status": verdict, "reason": "Hollow", "message": "a hollow board", **times}
+                {"type": kind, "status": verdict, "reason": "Simulated", "message": "simulated node", **times}
                 for kind, verdict in (verdicts | {"Ready": "True"}).items()
             ],
             "nodeInfo": dict.fromkeys(facts.split(), self.name)

@@ -1,10 +1,10 @@
-"""
-Puts per second and bytes written per put of the embedded store.
+"""Measures the SQLite store's puts per second and bytes written per put.
 
-    python tests/benchmarks/store.py [--dir DIR] [--puts N] [--size BYTES] [--keys N]
+  python tests/benchmarks/store.py [--dir DIR] [--puts N] [--size BYTES] [--keys N]
 
-Put DIR on the medium to be measured. Bytes are those handed to the kernel (write-ahead log and
-checkpoints); a file system adds its own, mostly one 4 KiB page and its journal per sync.
+DIR must be on the storage device that you want to measure. The byte count covers what SQLite passes to the
+kernel (the write-ahead log and checkpoints). The file system adds its own overhead, usually one 4 KiB page
+and a journal entry per sync.
 """
 
 import argparse
@@ -20,20 +20,20 @@ from edgekube.store.sqlite import SqliteStore
 
 
 @dataclass
-class Figures:
+class Measurement:
     seconds: float
     written: int
     commits: int
     synced: int
 
 
-def written() -> int:
+def bytes_written() -> int:
     lines = Path("/proc/self/io").read_text().splitlines()
     return int(dict(line.split(": ") for line in lines)["wchar"])
 
 
 def value(size: int) -> bytes:
-    """About as compressible as nothing, and not always of one length, like objects whose status changes."""
+    """Return incompressible bytes whose length varies slightly, like an object whose status changes."""
     return random.randbytes(size + random.randrange(-16, 17))
 
 
@@ -47,26 +47,29 @@ async def fill(store: SqliteStore, keys: int, size: int) -> dict[str, int]:
 
 
 async def measure(
-    store: SqliteStore, revisions: dict[str, int], writers: int, puts: int, size: int, sure: Durability
+    store: SqliteStore, revisions: dict[str, int], writers: int, puts: int, size: int, durability: Durability
 ):
     names = list(revisions)
     share = len(names) // writers
 
     async def write(index: int) -> None:
-        mine = names[index * share : (index + 1) * share]
+        own_keys = names[index * share : (index + 1) * share]
         for _ in range(puts // writers):
-            name = random.choice(mine)
-            record = await store.put(name, value(size), expected=revisions[name], durability=sure)
+            name = random.choice(own_keys)
+            record = await store.put(name, value(size), expected=revisions[name], durability=durability)
             revisions[name] = record.revision
 
-    bytes_before = written()
+    bytes_before = bytes_written()
     commits = store.counters.commits
     synced = store.counters.synced
     start = time.perf_counter()
     await asyncio.gather(*(write(index) for index in range(writers)))
     seconds = time.perf_counter() - start
-    return Figures(
-        seconds, written() - bytes_before, store.counters.commits - commits, store.counters.synced - synced
+    return Measurement(
+        seconds,
+        bytes_written() - bytes_before,
+        store.counters.commits - commits,
+        store.counters.synced - synced,
     )
 
 
@@ -85,12 +88,12 @@ async def main() -> None:
     with tempfile.TemporaryDirectory(dir=options.dir) as folder:
         store = SqliteStore(Path(folder) / "state.db")
         revisions = await fill(store, options.keys, options.size)
-        for sure in Durability:
+        for durability in Durability:
             for writers in (1, 64):
-                figures = await measure(store, revisions, writers, options.puts, options.size, sure)
+                result = await measure(store, revisions, writers, options.puts, options.size, durability)
                 print(
-                    f"{sure.value:10}{writers:8}{options.puts / figures.seconds:10.0f}"
-                    f"{figures.written / options.puts / 1000:9.2f}{figures.commits:9}{figures.synced:7}"
+                    f"{durability.value:10}{writers:8}{options.puts / result.seconds:10.0f}"
+                    f"{result.written / options.puts / 1000:9.2f}{result.commits:9}{result.synced:7}"
                 )
         await store.close()
 

@@ -1,4 +1,7 @@
-"""Speaking for addresses on a LAN: the same rules in memory and with real ARP and NDP between namespaces."""
+"""Tests how nodes announce load balancer addresses on a LAN.
+
+The same tests run in memory, and with real ARP and NDP packets between network namespaces.
+"""
 
 import asyncio
 import contextlib
@@ -23,29 +26,31 @@ ADDRESS = "192.0.2.200"
 ADDRESS6 = "2001:db8::200"
 
 
-class MemoryWorld:
+class MemoryTestbed:
+    """An in-memory LAN with the same methods as `ArpTestbed`."""
+
     address = ADDRESS
 
     def __init__(self):
         self.lan = MemoryLan()
-        self.lines = {}
+        self.sockets = {}
 
-    def line(self, name):
-        self.lines[name] = self.lan.line(name)
-        return self.lines[name]
+    def open_socket(self, name):
+        self.sockets[name] = self.lan.add_socket(name)
+        return self.sockets[name]
 
     async def owners(self, address):
         return self.lan.owners(address)
 
-    def plug(self, name, *, into):
-        self.lines[name].plug(into=into)
+    def set_connected(self, name, *, connected):
+        self.sockets[name].set_connected(connected=connected)
 
     def close(self):
-        """Nothing to take away."""
+        """Do nothing, because the in-memory LAN needs no cleanup."""
 
 
-class ArpWorld:
-    """A bridge, two machines and a client that asks, each in its namespace."""
+class ArpTestbed:
+    """A bridge, two nodes and a client that sends ARP requests, each in its own namespace."""
 
     address = ADDRESS
     prefix = "192.0.2.{}/24"
@@ -66,7 +71,7 @@ class ArpWorld:
             self.ip(name, "link set eth0 up")
             shown = self.ip(name, "-o link show eth0").split()
             self.macs[bytes.fromhex(shown[shown.index("link/ether") + 1].replace(":", ""))] = name
-        self.asker = netns.run_inside(self.path("client"), self._asker)
+        self.client_socket = netns.run_inside(self.path("client"), self._open_client_socket)
 
     def path(self, name):
         return Path(f"/run/netns/ekt-{self.tag}-{name}")
@@ -75,48 +80,53 @@ class ArpWorld:
         command = ["ip", "-n", self.path(name).name, *line.split()]
         return subprocess.run(command, check=True, capture_output=True, text=True, timeout=20).stdout
 
-    def _asker(self):
-        made = socket.socket(
+    def _open_client_socket(self):
+        sock = socket.socket(
             socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.htons(self.kind)
         )
-        made.bind(("eth0", self.kind))
-        return made
+        sock.bind(("eth0", self.kind))
+        return sock
 
-    def line(self, name):
+    def open_socket(self, name):
         return dual_stack_socket(self.path(name))
 
-    def question(self, mac, address):
+    def build_request(self, mac, address):
         return arp.build(arp.ArpPacket(arp.REQUEST, mac, "192.0.2.3", bytes(6), address), to=arp.BROADCAST)
 
-    def answer(self, frame, address):
+    def parse_reply(self, frame, address):
+        """Return the owner's MAC address if the frame is a reply for `address`, otherwise None."""
         packet = arp.parse(frame)
-        told = packet and packet.operation == arp.REPLY and packet.sender == address
-        return packet.sender_mac if told else None
+        is_reply = packet and packet.operation == arp.REPLY and packet.sender == address
+        return packet.sender_mac if is_reply else None
 
     async def owners(self, address):
+        """Send a request for the address and return the names of the nodes that reply."""
         loop = asyncio.get_running_loop()
         (mac,) = (mac for mac, name in self.macs.items() if name == "client")
-        await loop.sock_sendall(self.asker, self.question(mac, address))
-        found = []
+        await loop.sock_sendall(self.client_socket, self.build_request(mac, address))
+        owners = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(0.3):
                 while True:
-                    told = self.answer(await loop.sock_recv(self.asker, 2048), address)
-                    if told is not None:
-                        found.append(self.macs[told])
-        return found
+                    owner_mac = self.parse_reply(await loop.sock_recv(self.client_socket, 2048), address)
+                    if owner_mac is not None:
+                        owners.append(self.macs[owner_mac])
+        return owners
 
-    def plug(self, name, *, into):
-        self.ip("switch", f"link set {name} {'up' if into else 'down'}")
+    def set_connected(self, name, *, connected):
+        self.ip("switch", f"link set {name} {'up' if connected else 'down'}")
 
     def close(self):
-        self.asker.close()
+        self.client_socket.close()
         for name in ("one", "two", "client", "switch"):
             netns.remove(self.path(name))
 
 
-class NdpWorld(ArpWorld):
-    """The same with IPv6, where a switch that listens to MLD passes on only what was asked for."""
+class NdpTestbed(ArpTestbed):
+    """The IPv6 testbed.
+
+    The bridge uses MLD snooping, so it forwards multicast packets only to the members of the group.
+    """
 
     address = ADDRESS6
     prefix = "2001:db8::{}/64 nodad"
@@ -126,105 +136,107 @@ class NdpWorld(ArpWorld):
         super().__init__()
         self.ip("switch", "link set lan type bridge mcast_snooping 1 mcast_querier 1")
 
-    def question(self, mac, address):
+    def build_request(self, mac, address):
         group = ndp.group_of(address)
         return ndp.build(ndp.NdpPacket(ndp.SOLICITATION, mac, "2001:db8::3", group, address))
 
-    def answer(self, frame, address):
+    def parse_reply(self, frame, address):
         packet = ndp.parse(frame)
-        told = packet and packet.type == ndp.ADVERTISEMENT and packet.target == address
-        # Announcements are no answers.
-        return packet.mac if told and packet.flags & ndp.SOLICITED else None
+        is_advertisement = packet and packet.type == ndp.ADVERTISEMENT and packet.target == address
+        # Unsolicited advertisements do not count as replies.
+        return packet.mac if is_advertisement and packet.flags & ndp.SOLICITED else None
 
 
-WORLDS = {"memory": MemoryWorld, "arp": ArpWorld, "ndp": NdpWorld}
-REAL = [pytest.param(name, marks=pytest.mark.root) for name in ("arp", "ndp")]
+TESTBEDS = {"memory": MemoryTestbed, "arp": ArpTestbed, "ndp": NdpTestbed}
+KERNEL_TESTBEDS = [pytest.param(name, marks=pytest.mark.root) for name in ("arp", "ndp")]
 
 
-@pytest.fixture(params=["memory", *REAL])
-async def world(request):
-    made = WORLDS[request.param]()
-    made.announcers = {name: AddressAnnouncer(made.line(name)) for name in ("one", "two")}
-    tasks = [asyncio.ensure_future(announcer.run()) for announcer in made.announcers.values()]
+@pytest.fixture(params=["memory", *KERNEL_TESTBEDS])
+async def testbed(request):
+    instance = TESTBEDS[request.param]()
+    instance.announcers = {name: AddressAnnouncer(instance.open_socket(name)) for name in ("one", "two")}
+    tasks = [asyncio.ensure_future(announcer.run()) for announcer in instance.announcers.values()]
     await asyncio.sleep(0)
-    yield made
+    yield instance
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-    made.close()
+    instance.close()
 
 
-async def until(world, *names, seconds=20):
+async def until(testbed, *names, seconds=20):
+    """Wait until exactly the named nodes reply for the testbed's address."""
+
     async def has_owners():
-        return await world.owners(world.address) == list(names)
+        return await testbed.owners(testbed.address) == list(names)
 
     await waiting.until(has_owners, f"the owners are {names}", seconds=seconds, interval=0.05)
 
 
-async def throughout(world, *names, seconds):
-    """Ask again and again, for as long as a wrong owner would take to appear."""
+async def assert_owners_stay(testbed, *names, seconds):
+    """Assert that only the named nodes reply for `seconds`, then wait until they all reply."""
     loop = asyncio.get_running_loop()
     end = loop.time() + seconds
     while loop.time() < end:
-        assert set(await world.owners(world.address)) <= set(names)
+        assert set(await testbed.owners(testbed.address)) <= set(names)
         await asyncio.sleep(0.05)
-    await until(world, *names)
+    await until(testbed, *names)
 
 
-async def test_an_address_is_asked_for_first_and_then_answered(world):
-    world.announcers["one"].set_addresses({world.address})
-    assert await world.owners(world.address) == []
-    await until(world, "one")
-    world.announcers["one"].set_addresses(set())
-    assert await world.owners(world.address) == []
+async def test_node_probes_a_load_balancer_ip_first_and_answers_for_it_only_while_assigned(testbed):
+    testbed.announcers["one"].set_addresses({testbed.address})
+    assert await testbed.owners(testbed.address) == []
+    await until(testbed, "one")
+    testbed.announcers["one"].set_addresses(set())
+    assert await testbed.owners(testbed.address) == []
 
 
-async def test_one_that_starts_gives_way_to_the_owner(world):
-    world.announcers["one"].set_addresses({world.address})
-    await until(world, "one")
-    world.announcers["two"].set_addresses({world.address})
-    await throughout(world, "one", seconds=3)
+async def test_starting_node_does_not_take_over_a_load_balancer_ip_that_another_node_announces(testbed):
+    testbed.announcers["one"].set_addresses({testbed.address})
+    await until(testbed, "one")
+    testbed.announcers["two"].set_addresses({testbed.address})
+    await assert_owners_stay(testbed, "one", seconds=3)
 
 
-async def test_one_that_is_told_to_takes_over_at_once(world):
-    world.announcers["one"].set_addresses({world.address})
-    world.announcers["two"].set_addresses(set())
-    await until(world, "one")
-    world.announcers["two"].set_addresses({world.address})
-    # Sooner than it would be after asking whose the address is.
-    await until(world, "two", seconds=2)
+async def test_running_node_immediately_announces_a_newly_assigned_load_balancer_ip(testbed):
+    testbed.announcers["one"].set_addresses({testbed.address})
+    testbed.announcers["two"].set_addresses(set())
+    await until(testbed, "one")
+    testbed.announcers["two"].set_addresses({testbed.address})
+    # The timeout is shorter than the time that probing for the address would take.
+    await until(testbed, "two", seconds=2)
 
 
-async def test_of_two_owners_one_finds_out(world):
-    for announcer in world.announcers.values():
+async def test_only_one_node_keeps_a_load_balancer_ip_when_two_nodes_announce_it(testbed):
+    for announcer in testbed.announcers.values():
         announcer.set_addresses(set())
-    world.plug("one", into=False)
-    for announcer in world.announcers.values():
-        announcer.set_addresses({world.address})
+    testbed.set_connected("one", connected=False)
+    for announcer in testbed.announcers.values():
+        announcer.set_addresses({testbed.address})
     await asyncio.sleep(0.2)
-    world.plug("one", into=True)
+    testbed.set_connected("one", connected=True)
     async with asyncio.timeout(20):
-        while len(await world.owners(world.address)) != 1:
+        while len(await testbed.owners(testbed.address)) != 1:
             await asyncio.sleep(0.05)
 
 
-async def test_an_owner_that_was_cut_off_gives_way_when_it_is_back(world):
-    world.announcers["one"].set_addresses({world.address})
-    world.announcers["two"].set_addresses(set())
-    await until(world, "one")
-    world.plug("one", into=False)
-    world.announcers["two"].set_addresses({world.address})
-    await until(world, "two")
-    world.plug("one", into=True)
-    await until(world, "two")
-    await throughout(world, "two", seconds=1.5)
+async def test_reconnected_node_stops_announcing_a_load_balancer_ip_that_another_node_took_over(testbed):
+    testbed.announcers["one"].set_addresses({testbed.address})
+    testbed.announcers["two"].set_addresses(set())
+    await until(testbed, "one")
+    testbed.set_connected("one", connected=False)
+    testbed.announcers["two"].set_addresses({testbed.address})
+    await until(testbed, "two")
+    testbed.set_connected("one", connected=True)
+    await until(testbed, "two")
+    await assert_owners_stay(testbed, "two", seconds=1.5)
 
 
-@pytest.mark.parametrize("kind", REAL)
-async def test_a_client_learns_the_new_owner_and_its_packets_follow(kind):
-    """Seen by a real neighbour table: the announcement replaces the entry, no time-out is waited for."""
-    made = WORLDS[kind]()
-    announcers = {name: AddressAnnouncer(made.line(name)) for name in ("one", "two")}
+@pytest.mark.parametrize("kind", KERNEL_TESTBEDS)
+async def test_load_balancer_ip_announcement_points_client_neighbor_table_to_the_new_node(kind):
+    """The announcement replaces the entry in the kernel's table without waiting for a timeout."""
+    testbed = TESTBEDS[kind]()
+    announcers = {name: AddressAnnouncer(testbed.open_socket(name)) for name in ("one", "two")}
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(announcer.run()) for announcer in announcers.values()]
         try:
@@ -234,59 +246,60 @@ async def test_a_client_learns_the_new_owner_and_its_packets_follow(kind):
             await asyncio.sleep(0)
             for name in ("one", "two"):
                 for other, announcer in announcers.items():
-                    announcer.set_addresses({made.address} if other == name else set())
-                await asyncio.to_thread(ping, made)
-                assert made.macs[neighbour(made)] == name
+                    announcer.set_addresses({testbed.address} if other == name else set())
+                await asyncio.to_thread(ping, testbed)
+                assert testbed.macs[neighbor_mac(testbed)] == name
         finally:
             for task in tasks:
                 task.cancel()
-            made.close()
+            testbed.close()
 
 
-def ping(world):
-    """Make the client's kernel ask; nobody answers the packet itself."""
+def ping(testbed):
+    """Send a datagram so that the client's kernel resolves the address. No reply is expected."""
 
     def send():
-        family = socket.AF_INET6 if ":" in world.address else socket.AF_INET
-        with socket.socket(family, socket.SOCK_DGRAM) as made:
-            made.sendto(b"x", (world.address, 9))
+        family = socket.AF_INET6 if ":" in testbed.address else socket.AF_INET
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.sendto(b"x", (testbed.address, 9))
 
-    netns.run_inside(world.path("client"), send)
+    netns.run_inside(testbed.path("client"), send)
 
 
-def neighbour(world):
+def neighbor_mac(testbed):
+    """Return the MAC address that the client's neighbor table holds for the testbed's address."""
     for _ in range(100):
-        words = world.ip("client", f"neigh show {world.address}").split()
-        if "lladdr" in words:
-            return bytes.fromhex(words[words.index("lladdr") + 1].replace(":", ""))
+        fields = testbed.ip("client", f"neigh show {testbed.address}").split()
+        if "lladdr" in fields:
+            return bytes.fromhex(fields[fields.index("lladdr") + 1].replace(":", ""))
         subprocess.run(["sleep", "0.05"], check=True)
-    return pytest.fail("the client's kernel has no entry")
+    return pytest.fail("the client's neighbor table has no entry for the address")
 
 
 class TestNdp:
-    """Against the letter of RFC 4861, and the kernel's own view of it."""
+    """Checks NDP packets against RFC 4861 and against the Linux kernel."""
 
     MAC = bytes.fromhex("020000000001")
 
-    def test_a_probe_is_a_solicitation_without_a_source(self):
+    def test_ndp_probe_is_a_neighbor_solicitation_with_an_unspecified_source(self):
         frame = ndp.Ndp().broadcast(PacketKind.PROBE, ADDRESS6, self.MAC)
         assert frame[:6] == bytes.fromhex("3333ff000200")
         found = ndp.parse(frame)
         assert found == ndp.NdpPacket(
             ndp.SOLICITATION, self.MAC, ndp.UNSPECIFIED, "ff02::1:ff00:200", ADDRESS6
         )
-        # No source link-layer address where there is no source (4.3).
+        # A packet with an unspecified source has no source link-layer address option (section 4.3).
         assert len(frame) == 14 + 40 + 24
 
-    def test_a_claim_overrides(self):
+    def test_ndp_neighbor_advertisement_sets_the_override_flag(self):
         frame = ndp.Ndp().broadcast(PacketKind.ANNOUNCE, ADDRESS6, self.MAC)
         assert frame[:6] == bytes.fromhex("333300000001")
         assert ndp.parse(frame).flags == ndp.OVERRIDE
         assert frame[-8:] == bytes.fromhex("0201") + self.MAC
 
-    def test_what_is_damaged_or_from_afar_is_not_heard(self):
+    def test_ndp_parser_rejects_corrupted_truncated_and_routed_packets(self):
         frame = ndp.Ndp().broadcast(PacketKind.ANNOUNCE, ADDRESS6, self.MAC)
-        for place, value in (
+        for offset, value in (
             (21, 254),
             (20, 17),
             (12, 8),
@@ -296,69 +309,69 @@ class TestNdp:
             (62, 0xFF),
         ):
             broken = bytearray(frame)
-            broken[place] = value
-            assert ndp.parse(bytes(broken)) is None, place
+            broken[offset] = value
+            assert ndp.parse(bytes(broken)) is None, offset
         for size in range(len(frame)):
             assert ndp.parse(frame[:size]) is None
 
-    def test_who_probes_is_answered_by_telling_all(self):
+    def test_reply_to_an_ndp_probe_is_sent_to_the_all_nodes_group(self):
         probe = ndp.Ndp().broadcast(PacketKind.PROBE, ADDRESS6, self.MAC)
         other = bytes.fromhex("020000000002")
-        told = ndp.parse(ndp.Ndp().parse(probe).answer(other))
-        assert (told.destination, told.flags, told.mac) == (ndp.ALL_NODES, ndp.OVERRIDE, other)
+        reply = ndp.parse(ndp.Ndp().parse(probe).answer(other))
+        assert (reply.destination, reply.flags, reply.mac) == (ndp.ALL_NODES, ndp.OVERRIDE, other)
 
     @pytest.mark.root
-    async def test_the_kernels_duplicate_detection_finds_us(self):
-        """Another machine is given the address: it must learn that somebody has it."""
-        made = NdpWorld()
-        announcer = AddressAnnouncer(made.line("one"))
+    async def test_kernel_duplicate_address_detection_finds_an_announced_ipv6_address(self):
+        """Another machine that configures the same address must detect that it is in use."""
+        testbed = NdpTestbed()
+        announcer = AddressAnnouncer(testbed.open_socket("one"))
         task = asyncio.ensure_future(announcer.run())
         try:
             await asyncio.sleep(0)
             announcer.set_addresses({ADDRESS6})
-            await until(made, "one")
-            made.ip("two", f"addr add {ADDRESS6}/64 dev eth0")
+            await until(testbed, "one")
+            testbed.ip("two", f"addr add {ADDRESS6}/64 dev eth0")
             async with asyncio.timeout(20):
-                while "dadfailed" not in made.ip("two", "-6 addr show dev eth0"):
+                while "dadfailed" not in testbed.ip("two", "-6 addr show dev eth0"):
                     await asyncio.sleep(0.05)
-            assert await made.owners(ADDRESS6) == ["one"]
+            assert await testbed.owners(ADDRESS6) == ["one"]
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-            made.close()
+            testbed.close()
 
 
-async def test_ipv6_is_listened_to_only_for_an_address_of_it():
-    four = MemoryLan()
-    six = MemoryLan()
-    announcer = AddressAnnouncer(DualStackSocket(four.line("one"), six.line("one")))
+async def test_ipv4_and_ipv6_load_balancer_ips_are_each_announced_on_their_own_socket():
+    ipv4_lan = MemoryLan()
+    ipv6_lan = MemoryLan()
+    announcer = AddressAnnouncer(DualStackSocket(ipv4_lan.add_socket("one"), ipv6_lan.add_socket("one")))
     task = asyncio.ensure_future(announcer.run())
     try:
         await asyncio.sleep(0)
         announcer.set_addresses(set())
         announcer.set_addresses({ADDRESS})
-        while four.owners(ADDRESS) != ["one"]:
+        while ipv4_lan.owners(ADDRESS) != ["one"]:
             await asyncio.sleep(0.001)
-        assert six.owners(ADDRESS) == []
+        assert ipv6_lan.owners(ADDRESS) == []
         announcer.set_addresses({ADDRESS, ADDRESS6})
-        while six.owners(ADDRESS6) != ["one"]:
+        while ipv6_lan.owners(ADDRESS6) != ["one"]:
             await asyncio.sleep(0.001)
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-    assert six.owners(ADDRESS6) == []
+    assert ipv6_lan.owners(ADDRESS6) == []
 
 
-def test_the_addresses_of_both_families_are_the_announcers():
-    def service(*given, by="here", kind="LoadBalancer"):
-        ingress = tuple(core_v1.LoadBalancerIngress(ip=address) for address in given)
+def test_node_announces_its_assigned_ipv4_and_ipv6_load_balancer_ips():
+    def service(*addresses, announced_by="here", kind="LoadBalancer"):
+        ingress = tuple(core_v1.LoadBalancerIngress(ip=address) for address in addresses)
         return core_v1.Service(
-            metadata=meta_v1.ObjectMeta(annotations={ANNOUNCED_BY_ANNOTATION: by}),
+            metadata=meta_v1.ObjectMeta(annotations={ANNOUNCED_BY_ANNOTATION: announced_by}),
             spec=core_v1.ServiceSpec(type=kind),
             status=core_v1.ServiceStatus(load_balancer=core_v1.LoadBalancerStatus(ingress=ingress)),
         )
 
     both = ("192.0.2.7", "2001:DB8:0::7", "")
     assert announced_addresses(service(*both), "here") == ("192.0.2.7", "2001:db8::7")
-    assert announced_addresses(service(*both, by="there"), "here") == ()
+    assert announced_addresses(service(*both, announced_by="there"), "here") == ()
     assert announced_addresses(service(*both, kind="ClusterIP"), "here") == ()

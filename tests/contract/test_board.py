@@ -1,4 +1,8 @@
-"""What every board must tell, the fake one and Linux' (this machine's and a tree of files)."""
+"""Contract tests for the `Board` interface.
+
+They run against `FakeBoard`, and against `LinuxBoard` on this machine and on file trees that imitate a
+Raspberry Pi 4 and 5.
+"""
 
 import re
 
@@ -24,7 +28,7 @@ def board(request, tmp_path) -> Board:
     return make[request.param]()
 
 
-def test_facts(board: Board) -> None:
+def test_board_hardware_and_os_information_is_stable_and_plausible(board: Board) -> None:
     facts = board.facts()
     assert facts == board.facts()
     assert facts.architecture in {"arm64", "arm", "amd64", "386", "riscv64"}
@@ -41,7 +45,7 @@ def test_facts(board: Board) -> None:
         assert LABEL.fullmatch(value)
 
 
-def test_usage(board: Board) -> None:
+def test_board_stats_are_within_plausible_bounds(board: Board) -> None:
     usage = board.stats()
     facts = board.facts()
     assert usage.time > 0
@@ -55,21 +59,21 @@ def test_usage(board: Board) -> None:
     assert usage.temperature is None or -40 < usage.temperature < 120
 
 
-def test_usage_goes_on(board: Board) -> None:
+def test_board_cpu_counter_and_timestamp_never_decrease(board: Board) -> None:
     first = board.stats()
     second = board.stats()
     assert second.cpu_ns >= first.cpu_ns
     assert second.time >= first.time
 
 
-def test_preflight_failures_name_problem_and_fix(board: Board) -> None:
+def test_each_failed_board_check_describes_the_problem_and_a_fix(board: Board) -> None:
     for failure in board.preflight_failures():
         assert isinstance(failure, PreflightFailure)
         assert failure.problem
         assert failure.fix
 
 
-def test_the_fake_is_what_it_is_told() -> None:
+def test_fake_board_returns_the_configured_hardware_info_metrics_and_failed_checks() -> None:
     board = FakeBoard()
     board.set_facts(boot_id="other")
     board.set_stats(temperature=90.0)

@@ -1,4 +1,4 @@
-"""What every cloud provider must do."""
+"""Contract tests for cloud providers, run against the `fake` and `edge` providers."""
 
 import pytest
 
@@ -16,35 +16,35 @@ CONFIG = {"fake": {"size": "2"}, "edge": {"pool.default": "198.51.100.1-198.51.1
 NODES = (CloudNode(name="n1", addresses=("192.0.2.1",)), CloudNode(name="n2", addresses=("192.0.2.2",)))
 
 
-def balancer(number, *, port=80, wanted="", given=()):
+def balancer(number, *, port=80, requested_ip="", current_ips=()):
     return LoadBalancer(
         uid=f"u{number}",
         name=f"default/s{number}",
         ports=frozenset({("TCP", port)}),
-        requested_ip=wanted,
-        current_ips=given,
+        requested_ip=requested_ip,
+        current_ips=current_ips,
     )
 
 
-async def fill(cloud):
-    """Make balancers until there is nothing left; return what they got."""
-    held = []
+async def exhaust_addresses(cloud):
+    """Create load balancers until no address is left, and return their assignments."""
+    assignments = []
     for number in range(4):
         try:
-            held.append(await cloud.load_balancers.ensure(balancer(number), NODES))
+            assignments.append(await cloud.load_balancers.ensure(balancer(number), NODES))
         except AddressUnavailable:
-            return held
-    return pytest.fail("there is always more")
+            return assignments
+    return pytest.fail("the provider never ran out of addresses")
 
 
 @pytest.fixture(params=["fake", "edge", "edge-nodes"])
 def cloud(request):
-    made = open_cloud(f"{request.param.partition('-')[0]}://")
-    made.configure(CONFIG[request.param])
-    return made
+    provider = open_cloud(f"{request.param.partition('-')[0]}://")
+    provider.configure(CONFIG[request.param])
+    return provider
 
 
-async def test_addresses_are_given_once_and_kept(cloud):
+async def test_cloud_load_balancer_keeps_its_addresses_when_reconciled_repeatedly(cloud):
     balancers = cloud.load_balancers
     balancers.adopt(())
     first = await balancers.ensure(balancer(1), NODES)
@@ -56,48 +56,50 @@ async def test_addresses_are_given_once_and_kept(cloud):
         assert not set(first.addresses) & set(second.addresses)
 
 
-async def test_two_never_get_one_port_of_one_address(cloud):
-    held = [address for assigned in await fill(cloud) for address in assigned.addresses]
+async def test_load_balancers_with_the_same_port_never_share_an_address(cloud):
+    held = [address for assigned in await exhaust_addresses(cloud) for address in assigned.addresses]
     assert len(set(held)) == len(held) > 0
 
 
-async def test_what_is_deleted_is_free_again(cloud):
-    held = await fill(cloud)
+async def test_deleting_a_load_balancer_frees_its_address(cloud):
+    held = await exhaust_addresses(cloud)
     await cloud.load_balancers.delete("u0")
     await cloud.load_balancers.delete("u0")
     await cloud.load_balancers.delete("unknown")
     assert (await cloud.load_balancers.ensure(balancer(9), NODES)).addresses == held[0].addresses
 
 
-async def test_after_a_restart_all_keep_theirs(cloud, request):
+async def test_load_balancers_keep_their_addresses_after_a_provider_restart(cloud, request):
     first = await cloud.load_balancers.ensure(balancer(1), NODES)
-    again = open_cloud(f"{cloud.name}://")
-    again.configure(CONFIG[request.node.callspec.params["cloud"]])
-    again.load_balancers.adopt([balancer(1, given=first.addresses)])
+    restarted = open_cloud(f"{cloud.name}://")
+    restarted.configure(CONFIG[request.node.callspec.params["cloud"]])
+    restarted.load_balancers.adopt([balancer(1, current_ips=first.addresses)])
     try:
-        assert (await again.load_balancers.ensure(balancer(2), NODES)).addresses != first.addresses
+        assert (await restarted.load_balancers.ensure(balancer(2), NODES)).addresses != first.addresses
     except AddressUnavailable:
         assert not first.announced
-    assert await again.load_balancers.ensure(balancer(1, given=first.addresses), NODES) == first
+    assert await restarted.load_balancers.ensure(balancer(1, current_ips=first.addresses), NODES) == first
 
 
-async def test_an_address_asked_for(cloud):
+async def test_load_balancer_gets_its_requested_ip_unless_the_ip_is_in_use(cloud):
     first = await cloud.load_balancers.ensure(balancer(1), NODES)
-    wanted = first.addresses[-1]
+    requested_ip = first.addresses[-1]
     await cloud.load_balancers.delete("u1")
-    assert (await cloud.load_balancers.ensure(balancer(2, wanted=wanted), NODES)).addresses == (wanted,)
+    assert (await cloud.load_balancers.ensure(balancer(2, requested_ip=requested_ip), NODES)).addresses == (
+        requested_ip,
+    )
     with pytest.raises(AddressUnavailable):
-        await cloud.load_balancers.ensure(balancer(3, wanted=wanted), NODES)
+        await cloud.load_balancers.ensure(balancer(3, requested_ip=requested_ip), NODES)
 
 
-async def test_bad_configuration_is_named_and_the_old_one_kept(cloud):
+async def test_invalid_cloud_config_is_rejected_and_the_previous_config_stays_active(cloud):
     before = await cloud.load_balancers.ensure(balancer(1), NODES)
     with pytest.raises(BadCloudConfig, match=r"size|pool"):
         cloud.configure({"size": "many", "pool.default": "nonsense"})
     assert await cloud.load_balancers.ensure(balancer(1), NODES) == before
 
 
-async def test_machines(cloud):
+async def test_unknown_node_is_missing_in_fake_cloud_provider_but_running_in_edge_cloud_provider(cloud):
     if cloud.name == "fake":
         assert await cloud.instances.instance(NODES[0]) is None
     else:
@@ -106,11 +108,14 @@ async def test_machines(cloud):
 
 @pytest.fixture
 def disks():
-    """A provider's volumes, a zone, and the providerIDs of two machines there; libcloud's are in tests/system/adapters."""
+    """Return a provider's volumes interface, a zone, and the provider IDs of two machines in it.
+
+    tests/system/adapters overrides this fixture for the libcloud provider.
+    """
     return open_cloud("fake://").volumes, "a", ("fake://1", "fake://2")
 
 
-async def test_each_step_of_a_disks_life_may_be_repeated(disks):
+async def test_cloud_volume_create_attach_detach_and_delete_are_idempotent(disks):
     volumes, zone, (one, two) = disks
     request = VolumeRequest(name="pvc-1", gibibytes=2, zone=zone)
     disk = await volumes.create(request)
@@ -131,6 +136,6 @@ async def test_each_step_of_a_disks_life_may_be_repeated(disks):
         await volumes.attach(disk.id, two)
 
 
-def test_a_provider_nobody_installed():
-    with pytest.raises(CloudError, match="there is: edge, fake"):
+def test_opening_an_unknown_cloud_provider_fails_and_lists_the_available_ones():
+    with pytest.raises(CloudError, match="Available providers: edge, fake"):
         open_cloud("gce://")

@@ -1,4 +1,8 @@
-"""Other programs' packet filters, made with nft(8) and read from the kernel; what is certain about them is true of packets."""
+"""Tests the detection of other programs' firewall rules that block pod traffic.
+
+The rules are loaded with nft(8) and read back from the kernel. Real packets confirm that the traffic is
+blocked or allowed as reported.
+"""
 
 import socket
 import struct
@@ -58,7 +62,7 @@ table inet firewalld {
   }
 }
 """
-FRIENDLY = """
+PERMISSIVE = """
 table inet mine {
   set known { type ipv4_addr; flags interval; elements = { 10.244.0.0/16 } }
   chain forward {
@@ -71,13 +75,13 @@ table inet mine {
 }
 """
 WEB = Frontend("10.96.7.1", TCP, 80)
-RANGES = ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16")
-FOUR = sample_packets("10.244.1.2", "10.96.0.10")
-SIX = sample_packets("fd00:10:244:1::2", "fd96::a")
+CIDRS = ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16")
+IPV4_PACKETS = sample_packets("10.244.1.2", "10.96.0.10")
+IPV6_PACKETS = sample_packets("fd00:10:244:1::2", "fd96::a")
 
 
 async def packets():
-    return FOUR
+    return IPV4_PACKETS
 
 
 async def no_packets():
@@ -88,84 +92,85 @@ def load(rules: str) -> None:
     subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True, timeout=20)
 
 
-async def found(*packets):
+async def blocking_chains(*packets):
+    """Map each (table, chain) that blocks some of the packets to the traffic that it drops."""
     return {
-        (each.table, each.chain): each.stops
+        (each.table, each.chain): each.dropped
         for each in find_blocking_chains(await NftablesForeignRules().chains(), packets)
     }
 
 
-async def test_without_other_programs_there_is_nothing(node):
+async def test_firewall_scan_finds_no_chains_when_no_other_program_has_rules(node):
     assert list(await NftablesForeignRules().chains()) == []
 
 
-async def test_dockers_forward_policy(node):
+async def test_docker_forward_drop_policy_is_detected_as_blocking_pod_traffic(node):
     load(DOCKER)
-    stops = await found(*FOUR)
-    assert set(stops) == {("filter", "FORWARD")}
-    assert len(stops["filter", "FORWARD"]) == 3
-    assert await found(*SIX) == {}
-    # So it is: the node reaches its pods, pods do not reach each other.
+    blocked = await blocking_chains(*IPV4_PACKETS)
+    assert set(blocked) == {("filter", "FORWARD")}
+    assert len(blocked["filter", "FORWARD"]) == 3
+    assert await blocking_chains(*IPV6_PACKETS) == {}
+    # Real packets agree. The node reaches its pods, but pods cannot reach each other.
     target = Frontend(node.pods[1].address, TCP, 8080)
     assert names(node.ask(target)) == {"pod-1": 1}
     with pytest.raises(TimeoutError):
         node.ask(target, pod=0, timeout=0.5)
     before = node.nft("list", "ruleset")
-    assert await found(*FOUR) == stops
+    assert await blocking_chains(*IPV4_PACKETS) == blocked
     assert node.nft("list", "ruleset") == before
-    # What people are told to do about it.
+    # Apply the fix that is recommended to users.
     node.nft("insert", "rule", "ip", "filter", "DOCKER-USER", "oifname", "ek*", "accept")
     node.nft("insert", "rule", "ip", "filter", "DOCKER-USER", "iifname", "ek*", "accept")
-    assert await found(*FOUR) == {}
+    assert await blocking_chains(*IPV4_PACKETS) == {}
     assert names(node.ask(target, pod=0)) == {"pod-1": 1}
 
 
-async def test_firewallds_reject(node):
+async def test_firewalld_reject_rules_are_detected_as_blocking_pod_and_dns_traffic(node):
     load(FIREWALLD)
-    for packets in (FOUR, SIX):
-        stops = await found(*packets)
-        assert len(stops["firewalld", "filter_FORWARD"]) == 3
-        assert stops["firewalld", "filter_INPUT"] == ("what pods ask the node's DNS",)
+    for packets in (IPV4_PACKETS, IPV6_PACKETS):
+        blocked = await blocking_chains(*packets)
+        assert len(blocked["firewalld", "filter_FORWARD"]) == 3
+        assert blocked["firewalld", "filter_INPUT"] == ("DNS queries from pods",)
     with pytest.raises((TimeoutError, OSError)):
         node.ask(Frontend(node.pods[1].address, TCP, 8080), pod=0, timeout=0.5)
 
 
-async def test_rules_that_let_pods_through(node):
-    load(FRIENDLY)
-    assert await found(*FOUR) == {}
-    assert set(await found(*SIX)) == {("mine", "forward")}
+async def test_firewall_rules_of_other_programs_are_not_reported_if_they_accept_pod_traffic(node):
+    load(PERMISSIVE)
+    assert await blocking_chains(*IPV4_PACKETS) == {}
+    assert set(await blocking_chains(*IPV6_PACKETS)) == {("mine", "forward")}
     assert names(node.ask(Frontend(node.pods[1].address, TCP, 8080), pod=0)) == {"pod-1": 1}
 
 
-async def test_what_is_read(node):
+async def test_firewalld_chains_are_parsed_into_hooks_matches_and_verdicts(node):
     load(FIREWALLD)
     chains = {chain.name: chain for chain in await NftablesForeignRules().chains()}
     forward = chains["filter_FORWARD"]
-    entrance = chains["filter_INPUT"]
+    input_chain = chains["filter_INPUT"]
     assert (forward.family, forward.hook, forward.drops) == ("inet", Hook.FORWARD, False)
-    # A rule for each element of a set.
+    # A rule with a set is expanded into one rule for each element.
     states = {Rule((Match(Field.STATE, struct.pack("=I", bit)),), Verdict.ACCEPT) for bit in (2, 4)}
     assert set(forward.rules[:2]) == states
     assert forward.rules[-1] == Rule((), Verdict.DROP)
     assert chains["filter_FWD_public"].hook is Hook.NONE
-    assert Rule((Match(Field.STATE, struct.pack("=I", 1)),), Verdict.DROP) in entrance.rules
-    ports = {test.value for rule in entrance.rules for test in rule.matches if test.field is Field.PORT}
+    assert Rule((Match(Field.STATE, struct.pack("=I", 1)),), Verdict.DROP) in input_chain.rules
+    ports = {test.value for rule in input_chain.rules for test in rule.matches if test.field is Field.PORT}
     assert ports == {struct.pack(">H", 22), struct.pack(">H", 8080)}
 
 
-def test_connection_states_of_iptables_rules_are_understood():
+def test_iptables_conntrack_state_matches_are_parsed():
     info = bytearray(164)
     struct.pack_into("=HHHH", info, 146, 1, 0, 2 | 4, 0)
-    said = _match({1: b"conntrack\0", 3: bytes(info)})
-    assert said == [[Match(Field.STATE, bytes(4), struct.pack("=I", 6), equal=False)]]
+    matches = _match({1: b"conntrack\0", 3: bytes(info)})
+    assert matches == [[Match(Field.STATE, bytes(4), struct.pack("=I", 6), equal=False)]]
     struct.pack_into("=HHHH", info, 146, 1, 1, 2 | 4, 0)
     assert _match({1: b"conntrack\0", 3: bytes(info)})[0][0].equal
     assert _match({1: b"addrtype\0"}) == [[Match()]]
     assert _match({1: b"comment\0"}) == []
 
 
-class Heard:
-    """A Reporter's one verb that is used here."""
+class EventRecorder:
+    """Records events. It implements the only method of `Reporter` that these tests need."""
 
     def __init__(self):
         self.messages = []
@@ -174,48 +179,52 @@ class Heard:
         self.messages.append((event.reason, event.message))
 
 
-async def test_the_node_says_what_stops_its_pods_and_touches_nothing(node):
-    heard = Heard()
-    look = NetworkProblemDetector(heard, "here", node.rules, NftablesForeignRules(), sample_packets=packets)
-    await look.look()
-    assert heard.messages == []
+async def test_firewall_chain_that_blocks_pod_traffic_is_reported_once_and_not_modified(node):
+    recorder = EventRecorder()
+    detector = NetworkProblemDetector(
+        recorder, "here", node.rules, NftablesForeignRules(), sample_packets=packets
+    )
+    await detector.check_once()
+    assert recorder.messages == []
     load(DOCKER)
     before = node.nft("list", "ruleset")
-    await look.look()
-    await look.look()
-    ((reason, message),) = heard.messages
+    await detector.check_once()
+    await detector.check_once()
+    ((reason, message),) = recorder.messages
     assert reason == FOREIGN_RULES_DROP
-    assert "chain FORWARD of table ip filter drops what pods send" in message
+    assert "chain FORWARD of table ip filter drops traffic from pods" in message
     assert node.nft("list", "ruleset") == before
     assert await node.rules.intact()
 
 
-async def test_half_closed_connections_are_kept_for_an_hour(node):
+async def test_conntrack_timeout_for_half_closed_connections_is_one_hour(node):
     await node.rules.replace({WEB: ForwardingRule("a/web", node.backends(0))})
     assert (SYSCTLS / "nf_conntrack_tcp_timeout_close_wait").read_text() == "3600\n"
 
 
-async def test_a_full_table_of_connections_is_told_with_figures(node, tmp_path):
-    """The kernel counts for each namespace; the limit is the machine's, so a small one is said in its place."""
+async def test_full_conntrack_table_is_reported_once_with_the_entry_count_and_limit(node, tmp_path):
+    """The kernel counts entries per namespace but has one global limit, so the test fakes a low one."""
     await node.rules.replace({WEB: ForwardingRule("a/web", node.backends(0))})
     before = (await node.rules.conntrack_usage()).entries
-    with closing(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as made:
+    with closing(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as sock:
         for port in range(20000, 20050):
-            made.sendto(b"x", (node.pods[0].address, port))
-    known, most = await node.rules.conntrack_usage()
-    assert before + 40 <= known < most
+            sock.sendto(b"x", (node.pods[0].address, port))
+    entries, limit = await node.rules.conntrack_usage()
+    assert before + 40 <= entries < limit
     (tmp_path / "nf_conntrack_count").symlink_to(SYSCTLS / "nf_conntrack_count")
-    (tmp_path / "nf_conntrack_max").write_text(f"{known}\n")
-    rules = NftablesServiceRules(RANGES, settings=tmp_path)
-    heard = Heard()
-    look = NetworkProblemDetector(heard, "here", rules, NftablesForeignRules(), sample_packets=no_packets)
+    (tmp_path / "nf_conntrack_max").write_text(f"{entries}\n")
+    rules = NftablesServiceRules(CIDRS, settings=tmp_path)
+    recorder = EventRecorder()
+    detector = NetworkProblemDetector(
+        recorder, "here", rules, NftablesForeignRules(), sample_packets=no_packets
+    )
     try:
-        await look.look()
-        await look.look()
+        await detector.check_once()
+        await detector.check_once()
         (tmp_path / "nf_conntrack_max").unlink()
-        await look.look()
+        await detector.check_once()
     finally:
         rules.close()
-    ((reason, message),) = heard.messages
+    ((reason, message),) = recorder.messages
     assert reason == CONNTRACK_FULL
-    assert f"{known} of {known} entries" in message
+    assert f"{entries} of {entries} entries" in message

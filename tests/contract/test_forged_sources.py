@@ -1,4 +1,7 @@
-"""Who claims to be a pod, a Service or a router is found out by the interface they come in by."""
+"""Tests that a node drops packets that impersonate a pod, a Service or a router.
+
+The kernel recognizes a forged packet by the interface on which it arrives.
+"""
 
 import socket
 import struct
@@ -13,36 +16,39 @@ from edgekube.network import netns
 from edgekube.network.base import Frontend
 from tests.support.network.node_namespace import TCP, names
 
-pytestmark = pytest.mark.attack("LAN host", "forges a pod's address")
+pytestmark = pytest.mark.attack("LAN host", "spoofs the IP address of a pod")
 
 PORT = 8087
 SERVICE = "10.96.7.1"
 
 
-def run(where: Path, command: str) -> str:
+def run(namespace: Path, command: str) -> str:
     def work() -> str:
         return subprocess.run(command.split(), check=True, capture_output=True, text=True, timeout=10).stdout
 
-    return netns.run_inside(where, work)
+    return netns.run_inside(namespace, work)
 
 
 def address(node, pod: int) -> str:
     return node.dialect.at(node.pods[pod].address)
 
 
-def send(node, where: Path, source: str) -> None:
-    """Send a datagram to the first pod, with that source address."""
+def send(node, namespace: Path, source: str) -> None:
+    """Send a datagram from the given source address to the first pod."""
 
     def work() -> None:
-        with socket.socket(node.dialect.family, socket.SOCK_DGRAM) as made:
-            made.bind((source, 0))
-            made.sendto(b"!", (address(node, 0), PORT))
+        with socket.socket(node.dialect.family, socket.SOCK_DGRAM) as sock:
+            sock.bind((source, 0))
+            sock.sendto(b"!", (address(node, 0), PORT))
 
-    netns.run_inside(where, work)
+    netns.run_inside(namespace, work)
 
 
-def first_heard(node, where: Path, sources: list[str]) -> str:
-    """Send from each of the addresses, the last one honest; return whose datagram the pod gets first."""
+def first_received_source(node, namespace: Path, sources: list[str]) -> str:
+    """Send a datagram from each address, and return the source of the first one that arrives.
+
+    The last address in `sources` must be genuine, so that at least one datagram arrives.
+    """
     inbox = netns.run_inside(
         Path(node.pods[0].netns), lambda: socket.socket(node.dialect.family, socket.SOCK_DGRAM)
     )
@@ -50,34 +56,34 @@ def first_heard(node, where: Path, sources: list[str]) -> str:
         inbox.bind((node.dialect.at("0.0.0.0"), PORT))
         inbox.settimeout(20)
         for source in sources:
-            send(node, where, source)
+            send(node, namespace, source)
         return str(inbox.recvfrom(10)[1][0])
 
 
 @pytest.mark.root
-async def test_a_machine_on_the_lan_does_not_pass_for_a_pod(each_node):
+async def test_lan_host_cannot_spoof_a_pod_or_service_address(each_node):
     with each_node.outsider() as lan:
         forged = [address(each_node, 1), each_node.dialect.at(SERVICE)]
-        honest = each_node.dialect.at("10.50.0.2")
+        genuine = each_node.dialect.at("10.50.0.2")
         size = 128 if each_node.dialect.six else 32
         run(lan, f"ip route add {address(each_node, 0)} via {each_node.dialect.at('10.50.0.1')}")
         for claimed in forged:
             run(lan, f"ip addr add {claimed}/{size} dev lo")
-        assert first_heard(each_node, lan, [*forged, honest]) == honest
+        assert first_received_source(each_node, lan, [*forged, genuine]) == genuine
 
 
 @pytest.mark.root
-async def test_a_pod_does_not_pass_for_another(each_node):
-    """Though the kernel's own check is loose for all interfaces, as Ubuntu has it."""
+async def test_pod_cannot_spoof_the_address_of_another_pod(each_node):
+    """Spoofing fails even if `rp_filter` is in loose mode for all interfaces, as on Ubuntu."""
     Path("/proc/sys/net/ipv4/conf/all/rp_filter").write_text("2")
-    thief = Path(each_node.pods[2].netns)
-    (victim, honest) = (address(each_node, pod) for pod in (1, 2))
-    run(thief, f"ip addr add {victim}/{128 if each_node.dialect.six else 32} dev lo")
-    assert first_heard(each_node, thief, [victim, honest]) == honest
+    attacker = Path(each_node.pods[2].netns)
+    (victim, genuine) = (address(each_node, pod) for pod in (1, 2))
+    run(attacker, f"ip addr add {victim}/{128 if each_node.dialect.six else 32} dev lo")
+    assert first_received_source(each_node, attacker, [victim, genuine]) == genuine
 
 
 def router_advertisement(mac: bytes) -> bytes:
-    """Return a frame by which fe80::1 claims to be the default router (RFC 4861, 4.2)."""
+    """Build a router advertisement that makes fe80::1 the default router (RFC 4861, section 4.2)."""
     ends = IPv6Address("fe80::1").packed + IPv6Address("ff02::1").packed
     body = struct.pack("!BBHBBHII", 134, 0, 0, 64, 0, 1800, 0, 0)
     total = sum(
@@ -93,15 +99,15 @@ def router_advertisement(mac: bytes) -> bytes:
 
 
 @pytest.mark.root
-async def test_a_pod_does_not_become_the_nodes_router(each_node):
-    """It would get all the node sends by IPv6, in a cluster of IPv4 too."""
+async def test_node_ignores_ipv6_router_advertisements_from_pods(each_node):
+    """Otherwise a pod could receive all of the node's IPv6 traffic, even in an IPv4 cluster."""
 
     def claim() -> None:
-        with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as made:
-            made.bind(("eth0", 0))
-            made.send(router_advertisement(made.getsockname()[4]))
+        with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as sock:
+            sock.bind(("eth0", 0))
+            sock.send(router_advertisement(sock.getsockname()[4]))
 
     netns.run_inside(Path(each_node.pods[0].netns), claim)
-    # An answer by the same way comes after it.
+    # This reply uses the same interface, so it arrives after the advertisement.
     assert names(each_node.ask(Frontend(each_node.pods[0].address, TCP, 8080))) == {"pod-0": 1}
     assert "default" not in run(each_node.namespace, "ip -6 route show")

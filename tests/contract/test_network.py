@@ -1,4 +1,7 @@
-"""What every PodNetwork, PeerRoutes and ServiceRules must do; in the kernel with real traffic."""
+"""Contract tests for `PodNetwork`, `PeerRoutes` and `ServiceRules`.
+
+They run against the in-memory fakes, and against the Linux implementations with real traffic.
+"""
 
 import asyncio
 import fcntl
@@ -34,8 +37,8 @@ from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.testing.network import MemoryPodNetwork, MemoryServiceRules
 from tests.support.network.node_namespace import (
     ADDRESSING,
-    FOUR,
-    SIX,
+    IPV4,
+    IPV6,
     TCP,
     UDP,
     Servers,
@@ -56,33 +59,33 @@ async def network(request, tmp_path):
     if request.param == "memory":
         yield MemoryPodNetwork("10.244.1.0/28")
         return
-    made = linux(request.getfixturevalue("namespace"), tmp_path)
-    await made.prepare()
-    yield made
-    made.close()
+    pod_network = linux(request.getfixturevalue("namespace"), tmp_path)
+    await pod_network.prepare()
+    yield pod_network
+    pod_network.close()
 
 
 class TestPodNetwork:
-    async def test_gives_each_pod_an_address_of_the_node(self, network):
+    async def test_each_pod_gets_a_unique_address_from_the_node_cidr(self, network):
         pods = [await network.attach(f"uid-{number}", "web", sysctls={}) for number in range(3)]
         addresses = {pod.address for pod in pods}
         assert len(addresses) == 3
         assert addresses <= {f"10.244.1.{number}" for number in range(2, 15)}
         assert sorted(await network.list(), key=lambda pod: pod.uid) == pods
 
-    async def test_what_is_reserved_is_attached_or_given_back(self, network):
+    async def test_reserved_pod_ip_is_assigned_on_network_attach_and_released_on_detach(self, network):
         first = await network.reserve("a")
         _ = await network.reserve("b")
         assert await network.attach("a", "web", sysctls={}) == first
         await network.detach("b")
         assert list(await network.list()) == [first]
 
-    async def test_attaching_again_changes_nothing(self, network):
+    async def test_attaching_a_pod_to_the_network_is_idempotent(self, network):
         first = await network.attach("uid", "web", sysctls={})
         assert await network.attach("uid", "web", sysctls={}) == first
         assert list(await network.list()) == [first]
 
-    async def test_detaching_frees_the_address(self, network):
+    async def test_detaching_a_pod_from_the_network_frees_its_ip_address(self, network):
         for number in range(13):
             await network.attach(f"uid-{number}", "web", sysctls={})
         with pytest.raises(AddressesExhausted):
@@ -93,19 +96,19 @@ class TestPodNetwork:
         assert again.address == freed.address
         assert "uid-7" not in {pod.uid for pod in await network.list()}
 
-    async def test_a_freed_address_rests_while_others_are_free(self, network):
+    async def test_freed_pod_address_is_not_reused_while_other_addresses_are_free(self, network):
         first = await network.attach("a", "web", sysctls={})
         await network.detach("a")
         assert (await network.attach("b", "web", sysctls={})).address != first.address
 
-    async def test_detaching_what_is_not_there_is_fine(self, network):
+    async def test_detaching_an_unknown_or_already_detached_pod_succeeds(self, network):
         await network.detach("nobody")
         await network.attach("uid", "web", sysctls={})
         await network.detach("uid")
         await network.detach("uid")
         assert list(await network.list()) == []
 
-    async def test_traffic_starts_near_nothing_and_needs_a_pod(self, network):
+    async def test_pod_traffic_counters_start_near_zero_and_exist_only_for_known_pods(self, network):
         await network.attach("uid", "web", sysctls={})
         assert (await network.traffic("uid")).received_bytes < 10_000
         with pytest.raises(NetworkError):
@@ -119,7 +122,11 @@ PORT = Frontend(ANY_IPV4, TCP, 30080)
 
 @pytest.fixture(params=[*ADAPTERS, pytest.param("linux6", marks=pytest.mark.root)])
 async def service_rules(request, tmp_path):
-    """The rules, with a way to ask who would answer a new connection: a pod's number, or None if refused."""
+    """Provide the rules, three backends, a `connect` function and a `flush` function.
+
+    `connect` returns the index of the pod that answers a new connection, or None if the connection is
+    refused.
+    """
     backends = tuple(Backend(f"10.244.1.{number}", 8080, local=True) for number in (2, 3, 4))
     if request.param == "memory":
         memory = MemoryServiceRules()
@@ -131,24 +138,24 @@ async def service_rules(request, tmp_path):
         yield memory, backends, connect, memory.flush
         return
 
-    def over_the_wire(frontend: Frontend) -> int | None:
+    def connect_through_kernel(frontend: Frontend) -> int | None:
         try:
             return int(node.ask(frontend)[0].split()[0].removeprefix("pod-"))
         except ConnectionRefusedError:
             return None
 
-    dialect = SIX if request.param == "linux6" else FOUR
+    dialect = IPV6 if request.param == "linux6" else IPV4
     async with node_in(request.getfixturevalue("namespace"), tmp_path, dialect) as node:
-        yield node.rules, node.backends(0, 1, 2), over_the_wire, lambda: node.nft("flush", "ruleset")
+        yield node.rules, node.backends(0, 1, 2), connect_through_kernel, lambda: node.nft("flush", "ruleset")
 
 
 class TestServiceRules:
-    async def test_spreads_evenly(self, service_rules):
+    async def test_service_connections_are_spread_evenly_across_backends(self, service_rules):
         rules, backends, connect, _flush = service_rules
         await rules.replace({WEB: ForwardingRule("a/web:http", backends)})
         assert Counter(connect(WEB) for _ in range(30)) == {0: 10, 1: 10, 2: 10}
 
-    async def test_refuses_without_backends(self, service_rules):
+    async def test_service_without_backends_refuses_connections(self, service_rules):
         rules, backends, connect, _flush = service_rules
         await rules.replace({WEB: ForwardingRule("a/web", ())})
         assert connect(WEB) is None
@@ -160,7 +167,7 @@ class TestServiceRules:
         await rules.change({WEB: ForwardingRule("a/web", backends[1:2])}, [])
         assert connect(WEB) == 1
 
-    async def test_a_change_leaves_the_others(self, service_rules):
+    async def test_changing_one_service_rule_does_not_affect_other_services(self, service_rules):
         rules, backends, connect, _flush = service_rules
         other = Frontend("10.96.7.2", TCP, 80)
         await rules.replace(
@@ -171,7 +178,7 @@ class TestServiceRules:
         await rules.change({}, [WEB])
         assert connect(other) == 1
 
-    async def test_affinity_keeps_a_client_with_its_backend(self, service_rules):
+    async def test_session_affinity_keeps_a_client_on_the_same_backend(self, service_rules):
         rules, backends, connect, _flush = service_rules
         await rules.replace({WEB: ForwardingRule("a/web", backends, affinity_seconds=100)})
         first = connect(WEB)
@@ -181,38 +188,40 @@ class TestServiceRules:
         second = connect(WEB)
         assert second != first
         assert {connect(WEB) for _ in range(6)} == {second}
-        # The seconds change, then there is no affinity any more.
+        # Change the affinity timeout, then disable affinity.
         await rules.change({WEB: ForwardingRule("a/web", backends, affinity_seconds=50)}, [])
         assert len({connect(WEB) for _ in range(6)}) == 1
         await rules.change({WEB: ForwardingRule("a/web", backends)}, [])
         assert {connect(WEB) for _ in range(6)} == {0, 1, 2}
 
-    async def test_notices_a_flush_and_is_restored(self, service_rules):
+    async def test_flushed_service_rules_are_detected_and_can_be_reinstalled(self, service_rules):
         rules, backends, connect, flush = service_rules
-        wish = {WEB: ForwardingRule("a/web", backends[:1])}
-        await rules.replace(wish)
+        desired = {WEB: ForwardingRule("a/web", backends[:1])}
+        await rules.replace(desired)
         assert await rules.intact()
         flush()
         assert not await rules.intact()
         with pytest.raises(NetworkError):
             await rules.change({WEB: ForwardingRule("a/web", backends[1:2])}, [])
-        await rules.replace(wish)
+        await rules.replace(desired)
         assert await rules.intact()
         assert connect(WEB) == 0
 
-    async def test_dropping_what_is_not_there_is_an_error(self, service_rules):
+    async def test_removing_an_unknown_service_address_fails_and_leaves_the_rules_unchanged(
+        self, service_rules
+    ):
         rules, backends, connect, _flush = service_rules
         await rules.replace({WEB: ForwardingRule("a/web", backends[:1])})
         with pytest.raises(NetworkError):
             await rules.change({WEB: ForwardingRule("a/web", ())}, [PORT])
         assert connect(WEB) == 0
 
-    async def test_tells_how_many_connections_there_can_be(self, service_rules):
+    async def test_conntrack_usage_returns_an_entry_count_below_the_limit(self, service_rules):
         rules, _backends, _connect, _flush = service_rules
-        known, most = await rules.conntrack_usage()
-        assert 0 <= known < most
+        entries, limit = await rules.conntrack_usage()
+        assert 0 <= entries < limit
 
-    async def test_clear_removes_everything(self, service_rules):
+    async def test_clearing_service_rules_removes_them_and_is_idempotent(self, service_rules):
         rules, backends, _connect, _flush = service_rules
         await rules.replace({WEB: ForwardingRule("a/web", backends)})
         await rules.clear()
@@ -222,7 +231,7 @@ class TestServiceRules:
 
 @pytest.mark.root
 class TestTraffic:
-    async def test_pods_reach_each_other_and_the_node(self, each_node):
+    async def test_pod_is_reachable_from_pods_and_the_node_and_its_traffic_is_counted(self, each_node):
         target = Frontend(each_node.pods[1].address, TCP, 8080)
         assert each_node.ask(target, pod=0) == [f"pod-1 {each_node.pods[0].address}"]
         assert each_node.ask(target) == ["pod-1 10.244.1.1"]
@@ -232,14 +241,14 @@ class TestTraffic:
         assert after.received_packets >= before.received_packets + 60
         assert after.sent_bytes > before.sent_bytes
 
-    async def test_three_hundred_connections_over_three_backends(self, each_node):
+    async def test_tcp_and_udp_connections_are_spread_evenly_across_three_backends(self, each_node):
         forwarding = ForwardingRule("a/web:http", each_node.backends(0, 1, 2))
         await each_node.rules.replace({WEB: forwarding, WEB_UDP: forwarding})
         for frontend in (WEB, WEB_UDP):
             seen = names(each_node.ask(frontend, times=300))
             assert sorted(seen) == ["pod-0", "pod-1", "pod-2"]
             assert all(98 <= count <= 102 for count in seen.values()), seen
-        # From a pod, which is a backend itself.
+        # Connect from a pod that is itself a backend.
         assert len(names(each_node.ask(WEB, pod=0, times=30))) == 3
 
     async def test_a_pod_reaches_itself_through_a_service(self, each_node):
@@ -247,7 +256,7 @@ class TestTraffic:
         assert each_node.ask(WEB, pod=0) == ["pod-0 10.244.1.1"]
         assert each_node.ask(WEB, pod=1) == [f"pod-0 {each_node.pods[1].address}"]
 
-    async def test_node_ports_answer_on_the_nodes_addresses(self, each_node):
+    async def test_node_port_is_served_on_the_node_addresses(self, each_node):
         forwarding = ForwardingRule("a/web", each_node.backends(0, 1), masquerade=True)
         udp = PORT._replace(transport=UDP)
         await each_node.rules.replace({PORT: forwarding, udp: forwarding})
@@ -257,30 +266,32 @@ class TestTraffic:
         with pytest.raises(ConnectionRefusedError):
             each_node.ask(PORT, pod=2, address="10.244.1.1")
 
-    async def test_refuses_at_once_from_node_and_pod(self, each_node):
+    async def test_service_ip_without_backends_refuses_connections_from_node_and_pods_immediately(
+        self, each_node
+    ):
         await each_node.rules.replace(
             {WEB: ForwardingRule("a/web", ()), WEB_UDP: ForwardingRule("a/web", ())}
         )
-        nobody = Frontend("10.96.7.77", TCP, 80)
-        for frontend in (*[WEB] * 10, WEB_UDP, nobody):
+        unassigned = Frontend("10.96.7.77", TCP, 80)
+        for frontend in (*[WEB] * 10, WEB_UDP, unassigned):
             for pod in (None, 0):
-                # A datagram refused on its way out of the node itself is an error of send(2): EPERM.
+                # If the node rejects its own outgoing datagram, send(2) fails with EPERM.
                 with pytest.raises((ConnectionRefusedError, PermissionError)):
                     each_node.ask(frontend, pod=pod)
 
-    async def test_an_address_of_the_node_in_the_service_range_is_left_alone(self, each_node):
+    async def test_node_address_inside_the_service_cidr_stays_reachable(self, each_node):
         await each_node.rules.replace({})
         servers = Servers(each_node.dialect)
         servers.start(each_node.namespace, "dns", address="10.96.0.10", port=53)
         try:
-            here = Frontend("10.96.0.10", UDP, 53)
-            assert each_node.ask(here, pod=0) == [f"dns {each_node.pods[0].address}"]
-            assert names(each_node.ask(here)) == {"dns": 1}
-            assert names(each_node.ask(here._replace(transport=TCP))) == {"dns": 1}
+            local_dns = Frontend("10.96.0.10", UDP, 53)
+            assert each_node.ask(local_dns, pod=0) == [f"dns {each_node.pods[0].address}"]
+            assert names(each_node.ask(local_dns)) == {"dns": 1}
+            assert names(each_node.ask(local_dns._replace(transport=TCP))) == {"dns": 1}
         finally:
             servers.stop()
 
-    async def test_live_connections_survive_changes(self, each_node):
+    async def test_established_connections_survive_service_rule_changes(self, each_node):
         await each_node.rules.replace({WEB: ForwardingRule("a/web", each_node.backends(0))})
         target = (each_node.dialect.at(WEB.address), WEB.port)
         client = netns.run_inside(Path(each_node.pods[1].netns), lambda: connected(target, TCP))
@@ -294,7 +305,7 @@ class TestTraffic:
                     await each_node.rules.replace({WEB: ForwardingRule("a/web", each_node.backends(2))})
             assert names(each_node.ask(WEB)) == {"pod-2": 1}
 
-    async def test_a_datagram_client_moves_to_a_new_backend(self, each_node):
+    async def test_udp_client_moves_to_the_new_backend_after_a_service_rule_change(self, each_node):
         await each_node.rules.replace({WEB_UDP: ForwardingRule("a/dns", each_node.backends(0))})
         target = (each_node.dialect.at(WEB_UDP.address), WEB_UDP.port)
         client = netns.run_inside(Path(each_node.pods[2].netns), lambda: connected(target, UDP))
@@ -306,7 +317,7 @@ class TestTraffic:
                 client.send(b"?")
                 assert client.recv(100).decode().startswith(f"pod-{backend} ")
 
-    async def test_nft_can_read_what_was_written(self, each_node):
+    async def test_nft_command_can_list_and_parse_the_installed_service_rules(self, each_node):
         frontends = [Frontend("10.96.7.1", transport, 80) for transport in Transport]
         plain = ForwardingRule("a/web:http", each_node.backends(0, 1, 2))
         sticky = ForwardingRule("a/sticky", each_node.backends(0, 1), affinity_seconds=10800, masquerade=True)
@@ -314,30 +325,32 @@ class TestTraffic:
             dict.fromkeys(frontends, plain) | {PORT: sticky, WEB._replace(port=81): ForwardingRule("x", ())}
         )
         listed = each_node.nft("list", "ruleset")
-        said = each_node.dialect
-        frontend = each_node.dialect.front(frontends[2])
-        backend = said.at(each_node.pods[0].address)
+        dialect = each_node.dialect
+        frontend = each_node.dialect.translate_frontend(frontends[2])
+        backend = dialect.at(each_node.pods[0].address)
         assert 'comment "a/web:http"' in listed
         assert f"{frontend.address} . sctp . 80 : goto {chain_of(frontend)}" in listed
-        assert re.search(rf"dnat {said.name} to numgen inc mod 3 (offset \d+ )?map @endpoints", listed)
+        assert re.search(rf"dnat {dialect.name} to numgen inc mod 3 (offset \d+ )?map @endpoints", listed)
         assert f" : {backend} . 8080" in listed
-        assert f"ct original {said.name} daddr {said.at('10.96.0.0/16')}" in listed
+        assert f"ct original {dialect.name} daddr {dialect.at('10.96.0.0/16')}" in listed
         assert "reject with tcp reset" in listed
         assert "meta mark set meta mark | 0x00004000" in listed
-        # What it prints it can read again.
-        each_node.nft("-c", "-f", "-", given="flush ruleset\n" + listed)
+        # nft must be able to parse its own output.
+        each_node.nft("-c", "-f", "-", stdin="flush ruleset\n" + listed)
 
-    async def test_an_error_names_the_message(self, each_node):
-        wish = {WEB: ForwardingRule("a/web", each_node.backends(0))}
-        await each_node.rules.replace(wish)
-        said = each_node.dialect
-        element = f"{{ {said.at(WEB.address)} . tcp . 80 }}"
-        each_node.nft("delete", "element", said.name, "edgekube", "services", element)
+    async def test_error_for_failed_service_rule_change_names_the_netlink_operation(self, each_node):
+        desired = {WEB: ForwardingRule("a/web", each_node.backends(0))}
+        await each_node.rules.replace(desired)
+        dialect = each_node.dialect
+        element = f"{{ {dialect.at(WEB.address)} . tcp . 80 }}"
+        each_node.nft("delete", "element", dialect.name, "edgekube", "services", element)
         assert not await each_node.rules.intact()
         with pytest.raises(NetworkError, match=r"elements of services: No such file"):
             await each_node.rules.change({}, [WEB])
 
-    async def test_other_programs_changes_do_not_matter(self, each_node):
+    async def test_service_rule_integrity_check_ignores_other_tables_but_detects_a_flushed_chain(
+        self, each_node
+    ):
         await each_node.rules.replace(
             {WEB: ForwardingRule("a/web", each_node.backends(0, 1, 2), affinity_seconds=9)}
         )
@@ -350,14 +363,14 @@ class TestTraffic:
 
 @pytest.mark.root
 class TestLinuxPodNetwork:
-    async def test_a_restart_finds_everything(self, namespace, tmp_path):
+    async def test_pod_network_recovers_all_attached_pods_after_a_restart(self, namespace, tmp_path):
         first = linux(namespace, tmp_path)
         await first.prepare()
         pods = [await first.attach(f"uid-{number}", "web", sysctls={}) for number in range(3)]
         second = linux(namespace, tmp_path)
         await second.prepare()
         assert list(await second.list()) == pods
-        # The file is lost: the kernel still knows.
+        # If the state file is corrupted, the attachments are recovered from the kernel.
         (tmp_path / "addresses.json").write_text("{ damaged")
         third = linux(namespace, tmp_path)
         await third.prepare()
@@ -369,7 +382,9 @@ class TestLinuxPodNetwork:
         assert list(await third.list()) == []
         assert not Path(pods[0].netns).exists()
 
-    async def test_pods_have_ipv6_alone_where_there_is_nothing_else(self, namespace, tmp_path):
+    async def test_ipv6_only_cluster_gives_pods_one_ipv6_address_and_routes_to_peers(
+        self, namespace, tmp_path
+    ):
         for command in (
             "ip link add lan0 type bridge",
             "ip link set lan0 up",
@@ -398,12 +413,12 @@ class TestLinuxPodNetwork:
                 await network.set_peers({"far": Peer("fd61::2", "fd00:244:0:2::/64")}, own="fd60::1")
                 assert routes("-6")["fd00:244:0:2::/64"] == "fd00:244:0:2::1"
                 devices.add(socket.if_nametoindex("ekvx"))
-            # Made anew at every look, it would lose packets each time.
+            # Recreating the VXLAN device on every sync would lose packets.
             assert len(devices) == 1
         finally:
             await network.clear()
 
-    async def test_a_pod_has_its_address_again_after_a_power_cut(self, namespace, tmp_path):
+    async def test_pod_gets_the_same_address_after_a_power_cut(self, namespace, tmp_path):
         network = linux(namespace, tmp_path)
         await network.prepare()
         kept, *lost = [
@@ -422,11 +437,12 @@ class TestLinuxPodNetwork:
         await again.clear()
         network.close()
 
-    async def test_takes_up_a_half_made_pod(self, namespace, tmp_path):
+    async def test_attach_repairs_a_pod_whose_network_namespace_was_unmounted(self, namespace, tmp_path):
         network = linux(namespace, tmp_path)
         await network.prepare()
         pod = await network.attach("uid", "web", sysctls={})
-        # The namespace lost its name (a crash between umount and unlink) while the interface is still there.
+        # Simulate a crash between umount and unlink. The namespace has no name, but the interface still
+        # exists.
         with Path(pod.netns).open("rb") as held:
             netns.remove(Path(pod.netns))
             Path(pod.netns).touch()
@@ -436,7 +452,7 @@ class TestLinuxPodNetwork:
             assert held
         await network.clear()
 
-    async def test_sets_the_sysctls_of_the_namespace_only(self, namespace, tmp_path):
+    async def test_pod_sysctls_apply_only_to_the_pod_network_namespace(self, namespace, tmp_path):
         network = linux(namespace, tmp_path)
         await network.prepare()
         pod = await network.attach(
@@ -454,7 +470,7 @@ class TestLinuxPodNetwork:
                 await network.attach("other", "web", sysctls={bad: "1"})
         await network.clear()
 
-    async def test_interfaces_have_the_size_wished(self, namespace, tmp_path):
+    async def test_pod_interfaces_use_the_configured_mtu(self, namespace, tmp_path):
         addressing = NodeNetworkConfig(
             pod_cidr="10.244.1.0/28", cluster_cidr="10.244.0.0/16", service_cidr="10.96.0.0/16", mtu=1400
         )
@@ -463,15 +479,15 @@ class TestLinuxPodNetwork:
         pod = await network.attach("uid", "web", sysctls={})
 
         def size(interface: str) -> int:
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as made:
-                answer = fcntl.ioctl(made, 0x8921, struct.pack("16si12x", interface.encode(), 0))
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+                answer = fcntl.ioctl(sock, 0x8921, struct.pack("16si12x", interface.encode(), 0))
             return struct.unpack("16si12x", answer)[1]
 
         assert netns.run_inside(Path(pod.netns), lambda: size("eth0")) == 1400
         assert size(pod.interface) == 1400
         await network.clear()
 
-    async def test_limits_what_a_pod_receives_and_sends(self, namespace, tmp_path):
+    async def test_bandwidth_limits_configure_ingress_and_egress_queues_for_a_pod(self, namespace, tmp_path):
         network = linux(namespace, tmp_path)
         await network.prepare()
         limits = Bandwidth(ingress=8_000_000, egress=2_000_000)
@@ -484,7 +500,7 @@ class TestLinuxPodNetwork:
         assert "tbf" in queue(pod.interface)
         assert "rate 8Mbit burst 50000b" in queue(pod.interface)
         assert "rate 2Mbit burst 32Kb" in netns.run_inside(Path(pod.netns), lambda: queue("eth0"))
-        # As often as one likes, and another way the next time.
+        # Calling `attach` again applies the new limits.
         await network.attach("uid", "web", sysctls={}, bandwidth=Bandwidth(egress=100_000_000_000))
         assert "tbf" not in queue(pod.interface)
         assert "rate 100Gbit" in netns.run_inside(Path(pod.netns), lambda: queue("eth0"))
@@ -492,7 +508,7 @@ class TestLinuxPodNetwork:
         assert "tbf" not in netns.run_inside(Path(pod.netns), lambda: queue("eth0"))
         await network.clear()
 
-    async def test_the_limit_is_kept(self, namespace, tmp_path):
+    async def test_egress_bandwidth_limit_throttles_a_burst_from_a_pod(self, namespace, tmp_path):
         network = linux(namespace, tmp_path)
         await network.prepare()
         pod = await network.attach("uid", "web", sysctls={}, bandwidth=Bandwidth(egress=80_000))
@@ -501,7 +517,8 @@ class TestLinuxPodNetwork:
             with closing(
                 netns.run_inside(Path(pod.netns), lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
             ) as source:
-                # Four times what bucket and queue hold, at once: the rest has to go.
+                # Send four times the capacity of the bucket and the queue at once. The excess must be
+                # dropped.
                 source.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
                 source.setblocking(False)
                 for _ in range(280):
@@ -511,7 +528,9 @@ class TestLinuxPodNetwork:
         assert seen.sent_bytes < 140_000
         await network.clear()
 
-    async def test_takes_up_another_cidr(self, namespace, tmp_path):
+    async def test_changing_the_pod_cidr_affects_new_pods_and_keeps_existing_pods_reachable(
+        self, namespace, tmp_path
+    ):
         network = linux(namespace, tmp_path)
         await network.prepare()
         old = await network.attach("old", "web", sysctls={})
@@ -532,7 +551,7 @@ class TestLinuxPodNetwork:
 
         assert "ip saddr 10.244.9.0/24" in listed("nft", "list", "table", "ip", "edgekube-pods")
         assert "10.244.1.1/32" in listed("ip", "addr", "show", "ek0")
-        # With the last pod of it the former gateway goes.
+        # The old gateway address is removed with the last pod of the old CIDR.
         await network.detach("old")
         await network.prepare()
         shown = listed("ip", "addr", "show", "ek0")
@@ -558,11 +577,11 @@ class TestLinuxPodNetwork:
         again.close()
 
     @pytest.mark.parametrize("uid", ["", "../x", "a/b", ".."])
-    async def test_refuses_uids_unfit_for_a_file_name(self, namespace, tmp_path, uid):
-        with pytest.raises(NetworkError, match="not fit"):
+    async def test_attach_rejects_pod_uids_that_are_not_valid_file_names(self, namespace, tmp_path, uid):
+        with pytest.raises(NetworkError, match="cannot be used as a file name"):
             await linux(namespace, tmp_path).attach(uid, "web", sysctls={})
 
-    async def test_routes_to_peers_on_the_lan(self, namespace, tmp_path):
+    async def test_pod_network_adds_updates_and_removes_routes_to_nodes_on_the_lan(self, namespace, tmp_path):
         network = linux(namespace, tmp_path, mode=RoutingMode.ROUTES)
         await network.prepare()
         lan = ["ip", "link", "add", "lan0", "type", "bridge"]
@@ -576,7 +595,7 @@ class TestLinuxPodNetwork:
         await network.set_peers(near)
         assert routes() == {"10.244.2.0/24": "10.50.0.2", "10.244.3.0/24": "10.50.0.3"}
         moved = {"b": Peer("10.50.0.9", "10.244.2.0/24"), "far": Peer("10.60.0.1", "10.244.9.0/24")}
-        with pytest.raises(NetworkError, match=r"10\.244\.9\.0/24 by 10\.60\.0\.1"):
+        with pytest.raises(NetworkError, match=r"10\.244\.9\.0/24 via 10\.60\.0\.1"):
             await network.set_peers(moved)
         assert routes() == {"10.244.2.0/24": "10.50.0.9"}
         await network.clear()
@@ -591,21 +610,23 @@ def routes(family: str = "-4") -> dict[str, str]:
 
 
 @asynccontextmanager
-async def proxied(node, *, gather, check):
-    """The node's proxy with a Service at WEB that leads to pod 0."""
+async def running_proxy(node, *, batch_seconds, check_seconds):
+    """Run the node's service proxy with one Service at `WEB` whose backend is pod 0."""
     cache = ClusterCache()
-    said = node.dialect
+    dialect = node.dialect
     rules = nftables(node.dialect)
-    rules.dialect = FOUR  # The proxy says what it means.
-    address = said.at(WEB.address)
+    rules.dialect = IPV4  # The proxy passes real addresses, which need no translation.
+    address = dialect.at(WEB.address)
     port = core_v1.ServicePort(name="http", port=80)
     spec = core_v1.ServiceSpec(cluster_ip=address, cluster_ips=(address,), ports=(port,))
     cache.services.replace(
         [core_v1.Service(metadata=meta_v1.ObjectMeta(namespace="a", name="web"), spec=spec)]
     )
     cache.pods.replace(())
-    cache.endpoint_slices.replace([endpoint_slice(said.at(node.pods[0].address))])
-    proxy = asyncio.create_task(ServiceProxy(cache, rules, "here", gather=gather, check=check).run())
+    cache.endpoint_slices.replace([endpoint_slice(dialect.at(node.pods[0].address))])
+    proxy = asyncio.create_task(
+        ServiceProxy(cache, rules, "here", batch_seconds=batch_seconds, check_seconds=check_seconds).run()
+    )
     try:
         async with asyncio.timeout(40):
             yield cache, rules
@@ -616,8 +637,8 @@ async def proxied(node, *, gather, check):
         rules.close()
 
 
-async def answered(node, expected: int) -> None:
-    """Wait until the Service leads to that pod."""
+async def wait_for_backend(node, expected: int) -> None:
+    """Wait until the pod with the index `expected` answers for the Service."""
     while True:
         with suppress(ConnectionRefusedError):
             if names(await asyncio.to_thread(node.ask, WEB)) == {f"pod-{expected}": 1}:
@@ -626,33 +647,34 @@ async def answered(node, expected: int) -> None:
 
 
 @pytest.mark.root
-async def test_the_proxy_programs_the_kernel_and_keeps_it_so(each_node):
-    async with proxied(each_node, gather=0.01, check=0.05) as (cache, rules):
-        await answered(each_node, 0)
+async def test_service_proxy_applies_endpoint_changes_and_restores_flushed_rules(each_node):
+    async with running_proxy(each_node, batch_seconds=0.01, check_seconds=0.05) as (cache, rules):
+        await wait_for_backend(each_node, 0)
         cache.endpoint_slices.set(endpoint_slice(each_node.dialect.at(each_node.pods[1].address)))
-        await answered(each_node, 1)
+        await wait_for_backend(each_node, 1)
         each_node.nft("flush", "ruleset")
         while not await rules.intact():
             await asyncio.sleep(0.02)
-        await answered(each_node, 1)
+        await wait_for_backend(each_node, 1)
 
 
 @pytest.mark.root
-async def test_five_hundred_changes_a_second_are_a_few_batches(each_node):
-    gather = 0.1
+async def test_service_proxy_combines_500_rapid_endpoint_changes_into_a_few_batches(each_node):
+    batch_seconds = 0.1
     loop = asyncio.get_running_loop()
-    async with proxied(each_node, gather=gather, check=60) as (cache, rules):
-        await answered(each_node, 0)
-        # The rules answer a moment before the batch that brought them is counted: ask in its thread.
-        steps = await rules.kernel.do(lambda: rules.kernel.sent_steps)
+    async with running_proxy(each_node, batch_seconds=batch_seconds, check_seconds=60) as (cache, rules):
+        await wait_for_backend(each_node, 0)
+        # The rules take effect just before their batch is counted, so read the counter in the writer's
+        # thread.
+        steps = await rules.kernel.run_in_thread(lambda: rules.kernel.sent_steps)
         start = loop.time()
         for number in range(500):
             cache.endpoint_slices.set(endpoint_slice(each_node.dialect.at(f"10.244.9.{number % 250 + 1}")))
             await asyncio.sleep(0.002)
         cache.endpoint_slices.set(endpoint_slice(each_node.dialect.at(each_node.pods[2].address)))
-        await answered(each_node, 2)
-        batches = (loop.time() - start) / gather + 2
-        # An address that changes is an element that goes and one that comes.
+        await wait_for_backend(each_node, 2)
+        batches = (loop.time() - start) / batch_seconds + 2
+        # Changing an address takes two steps, which delete one element and add another.
         assert 2 <= rules.kernel.sent_steps - steps <= 2 * batches
 
 
@@ -669,7 +691,7 @@ def endpoint_slice(address: str) -> discovery_v1.EndpointSlice:
 
 @pytest.mark.root
 class TestTwoNodes:
-    """Two nodes on a LAN; the second's calls are made by a thread that lives in its namespace."""
+    """Two nodes on one LAN. A thread in the second node's namespace makes that node's calls."""
 
     async def test_pods_reach_pods_and_services_across_nodes(self, node, tmp_path):
         other = Path(f"{node.namespace}-b")
@@ -706,7 +728,7 @@ class TestTwoNodes:
             assert node.ask(Frontend(far.address, TCP, 8080), pod=0) == [f"far {near}"]
             assert node.ask(WEB, pod=0) == [f"far {near}"]
             assert node.ask(WEB) == ["far 10.244.1.1"]
-            # Off the cluster, a pod goes by its node's address.
+            # Traffic that leaves the cluster is masqueraded with the node's address.
             assert node.ask(Frontend("10.50.0.2", TCP, 9090), pod=0) == ["host 10.50.0.1"]
             await second.clear()
         finally:

@@ -1,4 +1,8 @@
-"""Service rules of both families in one namespace: one batch, each family's table for itself, no IPv6 where there is none."""
+"""Tests IPv4 and IPv6 Service rules together in one network namespace, with real nftables.
+
+Each address family has its own table, and both are written in one batch. An IPv4-only cluster has no IPv6
+table.
+"""
 
 import re
 import struct
@@ -23,13 +27,15 @@ pytestmark = pytest.mark.root
 
 TCP = Transport.TCP
 UDP = Transport.UDP
-FOUR = {Frontend("10.96.0.1", TCP, 80): ForwardingRule("a/web", (Backend("10.244.1.2", 8080, local=True),))}
-SIX = {
+IPV4_RULES = {
+    Frontend("10.96.0.1", TCP, 80): ForwardingRule("a/web", (Backend("10.244.1.2", 8080, local=True),))
+}
+IPV6_RULES = {
     Frontend("fd96::1", TCP, 80): ForwardingRule("a/web", (Backend("fd00:1::2", 8080, local=True),)),
     Frontend(ANY_IPV6, TCP, 30080): ForwardingRule("a/web", (Backend("fd00:1::2", 8080, local=True),)),
 }
-RANGES = ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16")
-DUAL = ClusterCidrs(
+IPV4_CIDRS = ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16")
+DUAL_STACK_CIDRS = ClusterCidrs(
     service_cidr="10.96.0.0/16",
     cluster_cidr="10.244.0.0/16",
     service_cidr6="fd96::/112",
@@ -39,13 +45,13 @@ DUAL = ClusterCidrs(
 
 @pytest.fixture
 def rules(namespace):
-    made = [NftablesServiceRules(RANGES), NftablesServiceRules(DUAL)]
-    yield made
-    for each in made:
+    instances = [NftablesServiceRules(IPV4_CIDRS), NftablesServiceRules(DUAL_STACK_CIDRS)]
+    yield instances
+    for each in instances:
         each.close()
 
 
-def listed(*arguments: str) -> str:
+def nft_list(*arguments: str) -> str:
     command = ["nft", "list", *(arguments or ("ruleset",))]
     done = subprocess.run(command, check=True, capture_output=True, text=True, timeout=20)
     return done.stdout
@@ -55,71 +61,73 @@ def nft(*arguments: str) -> None:
     subprocess.run(["nft", *arguments], check=True, timeout=20)
 
 
-async def test_a_cluster_of_ipv4_has_no_other_table(rules):
-    await rules[0].replace(FOUR)
+async def test_ipv4_only_cluster_creates_no_ip6_table(rules):
+    await rules[0].replace(IPV4_RULES)
     await rules[0].change({Frontend(ANY_IPV4, TCP, 30080): ForwardingRule("a/web", ())}, [])
-    assert "table ip6" not in listed()
+    assert "table ip6" not in nft_list()
     assert await rules[0].intact()
 
 
-async def test_what_another_process_left_goes(rules):
-    await rules[1].replace(FOUR | SIX)
-    assert "table ip6 edgekube" in listed()
-    await rules[0].replace(FOUR)
-    assert "table ip6" not in listed()
-    # A service's own IPv6 address makes the table, and it goes when all is written again without.
-    await rules[0].change(SIX, [])
-    assert listed("map", "ip6", "edgekube", "services").count("goto service-fd96__1/tcp/80") == 1
+async def test_replacing_service_rules_removes_a_stale_ip6_table(rules):
+    await rules[1].replace(IPV4_RULES | IPV6_RULES)
+    assert "table ip6 edgekube" in nft_list()
+    await rules[0].replace(IPV4_RULES)
+    assert "table ip6" not in nft_list()
+    # An IPv6 Service address creates the table. A full rewrite without such an address removes it.
+    await rules[0].change(IPV6_RULES, [])
+    assert nft_list("map", "ip6", "edgekube", "services").count("goto service-fd96__1/tcp/80") == 1
     assert await rules[0].intact()
-    await rules[0].change({}, list(SIX))
-    await rules[0].replace(FOUR)
-    assert "table ip6" not in listed()
+    await rules[0].change({}, list(IPV6_RULES))
+    await rules[0].replace(IPV4_RULES)
+    assert "table ip6" not in nft_list()
 
 
-async def test_a_flush_of_either_table_is_noticed(rules):
+async def test_deleting_the_ipv4_or_ipv6_nftables_table_for_services_is_detected(rules):
     dual = rules[1]
     for family in ("ip", "ip6"):
-        await dual.replace(FOUR | SIX)
+        await dual.replace(IPV4_RULES | IPV6_RULES)
         nft("delete", "table", family, "edgekube")
         assert not await dual.intact()
         with pytest.raises(NetworkError, match="No such file"):
-            await dual.change({frontend: ForwardingRule("b/other", ()) for frontend in (*FOUR, *SIX)}, [])
-    await dual.replace(FOUR | SIX)
+            await dual.change(
+                {frontend: ForwardingRule("b/other", ()) for frontend in (*IPV4_RULES, *IPV6_RULES)}, []
+            )
+    await dual.replace(IPV4_RULES | IPV6_RULES)
     nft("flush", "chain", "ip6", "edgekube", "node-port-tcp/30080")
     assert not await dual.intact()
 
 
-async def test_a_change_of_both_is_all_or_nothing(rules):
+async def test_service_rule_change_for_both_ip_families_is_atomic(rules):
     dual = rules[1]
-    await dual.replace(FOUR | SIX)
+    await dual.replace(IPV4_RULES | IPV6_RULES)
     nft("delete", "element", "ip6", "edgekube", "services", "{ fd96::1 . tcp . 80 }")
-    before = listed()
+    before = nft_list()
     with pytest.raises(NetworkError, match="elements of services"):
-        await dual.change({Frontend("10.96.0.9", TCP, 80): ForwardingRule("b/new", ())}, list(SIX))
-    assert listed() == before
+        await dual.change({Frontend("10.96.0.9", TCP, 80): ForwardingRule("b/new", ())}, list(IPV6_RULES))
+    assert nft_list() == before
 
 
-async def test_ipv4_goes_on_where_the_kernel_refuses_ipv6(rules, caplog):
-    """A table that another process owns (NFT_TABLE_F_OWNER) stands in for a kernel without that family."""
+async def test_ipv4_service_rules_still_work_when_the_kernel_rejects_ipv6_rules(rules, caplog):
+    """A table that another socket owns (NFT_TABLE_F_OWNER) simulates a kernel without IPv6."""
     dual = rules[1]
     with NetfilterSocket() as other:
-        own(other, "edgekube")
-        await dual.replace(FOUR | SIX)
-        assert "goto service-10.96.0.1/tcp/80" in listed("table", "ip", "edgekube")
-        assert caplog.text.count("no service rules for IPv6") == 1
+        create_owned_table(other, "edgekube")
+        await dual.replace(IPV4_RULES | IPV6_RULES)
+        assert "goto service-10.96.0.1/tcp/80" in nft_list("table", "ip", "edgekube")
+        assert caplog.text.count("cannot program the Service rules for IPv6") == 1
         assert await dual.intact()
-        # Nor do changes fail; IPv6 is tried again when all is written.
+        # Incremental changes also succeed. IPv6 is retried at the next full rewrite.
         await dual.change(
             {Frontend("fd96::2", TCP, 80): ForwardingRule("b/x", ())}, [Frontend("fd96::1", TCP, 80)]
         )
-        await dual.replace(FOUR | SIX)
-        assert caplog.text.count("no service rules for IPv6") == 1
-    await dual.replace(FOUR | SIX)
-    assert "goto service-fd96__1/tcp/80" in listed("table", "ip6", "edgekube")
+        await dual.replace(IPV4_RULES | IPV6_RULES)
+        assert caplog.text.count("cannot program the Service rules for IPv6") == 1
+    await dual.replace(IPV4_RULES | IPV6_RULES)
+    assert "goto service-fd96__1/tcp/80" in nft_list("table", "ip6", "edgekube")
 
 
-def own(netlink: NetfilterSocket, name: str) -> None:
-    """Add an ip6 table that goes with the socket."""
+def create_owned_table(netlink: NetfilterSocket, name: str) -> None:
+    """Create an ip6 table that the socket owns. The kernel deletes it when the socket closes."""
     subsystem = 10
     family = 10
     owner = 2
@@ -130,26 +138,28 @@ def own(netlink: NetfilterSocket, name: str) -> None:
     list(netlink.receive())
 
 
-async def test_pods_come_and_go_from_both_sets_of_hairpins(rules):
+async def test_pod_is_in_the_nftables_hairpin_set_only_while_it_is_a_service_backend(rules):
     dual = rules[1]
-    await dual.replace(FOUR | SIX)
+    await dual.replace(IPV4_RULES | IPV6_RULES)
     for family, address in (("ip", "10.244.1.2"), ("ip6", "fd00:1::2")):
-        assert f"{address} . {address}" in listed("set", family, "edgekube", "hairpin")
-    (port,) = (frontend for frontend in SIX if frontend.is_node_port)
+        assert f"{address} . {address}" in nft_list("set", family, "edgekube", "hairpin")
+    (port,) = (frontend for frontend in IPV6_RULES if frontend.is_node_port)
     await dual.change({}, [port])
-    assert "fd00:1::2" in listed("set", "ip6", "edgekube", "hairpin")
+    assert "fd00:1::2" in nft_list("set", "ip6", "edgekube", "hairpin")
     await dual.change({}, [Frontend("fd96::1", TCP, 80)])
-    assert "fd00:1::2" not in listed("set", "ip6", "edgekube", "hairpin")
+    assert "fd00:1::2" not in nft_list("set", "ip6", "edgekube", "hairpin")
     assert await dual.intact()
 
 
-async def test_maps_have_names_of_their_own(rules):
-    """Thousands of changes later too: the kernel refuses two of one name."""
+async def test_nftables_map_names_stay_unique_across_many_service_changes(rules):
+    """The kernel rejects duplicate names, so they must stay unique even after thousands of changes."""
     dual = rules[1]
     many = [Frontend(f"fd96::{n:x}", TCP, 80) for n in range(2, 40)]
-    await dual.replace(FOUR | SIX)
-    for turn in range(5):
-        backends = tuple(Backend(f"fd00:1::{n + turn}", 80) for n in (1, 2, 3))
-        await dual.change(dict.fromkeys(many, ForwardingRule(f"a/{turn}", backends, affinity_seconds=9)), [])
-    assert len(re.findall(r"numgen inc mod 3", listed("table", "ip6", "edgekube"))) == len(many)
+    await dual.replace(IPV4_RULES | IPV6_RULES)
+    for iteration in range(5):
+        backends = tuple(Backend(f"fd00:1::{n + iteration}", 80) for n in (1, 2, 3))
+        await dual.change(
+            dict.fromkeys(many, ForwardingRule(f"a/{iteration}", backends, affinity_seconds=9)), []
+        )
+    assert len(re.findall(r"numgen inc mod 3", nft_list("table", "ip6", "edgekube"))) == len(many)
     assert await dual.intact()

@@ -1,4 +1,7 @@
-"""Traffic policies, source ranges and choice by chance: what a Forwarding says, with real packets and in memory."""
+"""Tests the options of a `ForwardingRule`, in memory and with real packets.
+
+The options include traffic policies, source ranges, host ports and random backend selection.
+"""
 
 import asyncio
 import os
@@ -23,19 +26,19 @@ from edgekube.proxy.services.host_ports import plan_host_ports
 from edgekube.testing.network import MemoryServiceRules
 from tests.support.network.node_namespace import SCTP, TCP, UDP, connected, names, nftables
 
-BALANCED = Frontend("203.0.113.9", TCP, 80)
+LOAD_BALANCER = Frontend("203.0.113.9", TCP, 80)
 PORT = Frontend(ANY_IPV4, TCP, 30080)
 WEB = Frontend("10.96.7.1", TCP, 80)
-ABSENT = Backend("10.244.9.9", 8080)
-"""A backend on another node, where nobody answers."""
-SHORT = 0.5
-"""Seconds to wait for an answer that must not come."""
+UNREACHABLE = Backend("10.244.9.9", 8080)
+"""A backend on another node that never replies."""
+NO_REPLY_SECONDS = 0.5
+"""The timeout in seconds for a reply that must not arrive."""
 
 
 class TestInMemory:
-    """The shipped fake says the same as the kernel below."""
+    """Checks that `MemoryServiceRules` behaves like the kernel does in the tests below."""
 
-    async def test_pods_have_backends_of_their_own(self):
+    async def test_in_memory_service_proxy_routes_pod_clients_by_internal_traffic_policy(self):
         rules = MemoryServiceRules("10.244.0.0/16")
         far = Backend("10.244.2.2", 80)
         near = Backend("10.244.1.2", 80, local=True)
@@ -43,7 +46,7 @@ class TestInMemory:
         assert rules.connect(WEB, client="10.244.1.7") == far
         assert rules.connect(WEB, client="10.50.0.2") == near
 
-    async def test_drops_and_refuses(self):
+    async def test_in_memory_service_proxy_drops_or_refuses_connections_without_backends(self):
         rules = MemoryServiceRules("10.244.0.0/16")
         await rules.replace(
             {WEB: ForwardingRule("x", (), drop_without_backends=True), PORT: ForwardingRule("x", ())}
@@ -52,19 +55,21 @@ class TestInMemory:
             rules.connect(WEB)
         assert rules.connect(PORT) is None
 
-    async def test_lets_the_sources_in(self):
+    async def test_in_memory_service_proxy_accepts_only_clients_in_the_source_ranges(self):
         rules = MemoryServiceRules("10.244.0.0/16")
-        await rules.replace({WEB: ForwardingRule("x", (ABSENT,), source_ranges=("10.50.0.0/30",))})
-        assert rules.connect(WEB, client="10.50.0.2") == ABSENT
+        await rules.replace({WEB: ForwardingRule("x", (UNREACHABLE,), source_ranges=("10.50.0.0/30",))})
+        assert rules.connect(WEB, client="10.50.0.2") == UNREACHABLE
         with pytest.raises(TimeoutError):
             rules.connect(WEB, client="10.50.0.4")
 
 
 @pytest.mark.root
 class TestPolicyLocal:
-    async def test_outsiders_reach_this_nodes_pods_and_are_seen(self, each_node):
+    async def test_local_traffic_policy_sends_external_clients_to_local_pods_and_keeps_source_ip(
+        self, each_node
+    ):
         local = ForwardingRule("a/web", each_node.backends(0), internal_backends=each_node.backends(0, 1))
-        frontends = [f._replace(transport=t) for f in (BALANCED, PORT) for t in (TCP, UDP)]
+        frontends = [f._replace(transport=t) for f in (LOAD_BALANCER, PORT) for t in (TCP, UDP)]
         await each_node.rules.replace(dict.fromkeys(frontends, local))
         with each_node.outsider("203.0.113.9/32") as lan:
             for frontend in frontends:
@@ -72,52 +77,52 @@ class TestPolicyLocal:
                 assert set(each_node.ask(frontend, where=lan, times=4, address=address)) == {
                     "pod-0 10.50.0.2"
                 }
-                # Pods, a backend among them, and the node itself reach all endpoints.
+                # Pods, including the backend pod, and the node itself reach all endpoints.
                 for pod in (0, 2, None):
                     seen = names(each_node.ask(frontend, pod=pod, times=4, address=address))
                     assert seen == {"pod-0": 2, "pod-1": 2}
 
-    async def test_without_a_pod_here_outsiders_get_no_answer_and_pods_one_of_another_node(self, each_node):
-        away = ForwardingRule(
+    async def test_local_traffic_policy_without_local_pods_drops_only_external_clients(self, each_node):
+        remote_only = ForwardingRule(
             "a/web", (), internal_backends=each_node.backends(1), drop_without_backends=True
         )
-        await each_node.rules.replace({BALANCED: away, PORT: away})
+        await each_node.rules.replace({LOAD_BALANCER: remote_only, PORT: remote_only})
         with each_node.outsider("203.0.113.9/32") as lan:
-            for frontend in (BALANCED, PORT):
+            for frontend in (LOAD_BALANCER, PORT):
                 address = "10.50.0.1" if frontend.is_node_port else ""
                 with pytest.raises(TimeoutError):
-                    each_node.ask(frontend, where=lan, address=address, timeout=SHORT)
+                    each_node.ask(frontend, where=lan, address=address, timeout=NO_REPLY_SECONDS)
                 assert names(each_node.ask(frontend, pod=0, address=address)) == {"pod-1": 1}
                 assert names(each_node.ask(frontend, address=address)) == {"pod-1": 1}
-            # The first pod starts here, then the last anywhere ends.
-            await each_node.rules.change({BALANCED: ForwardingRule("a/web", each_node.backends(0))}, [])
-            assert each_node.ask(BALANCED, where=lan) == ["pod-0 10.50.0.2"]
-            await each_node.rules.change({BALANCED: ForwardingRule("a/web", ())}, [])
+            # The first local pod starts. Then the Service's last pod terminates.
+            await each_node.rules.change({LOAD_BALANCER: ForwardingRule("a/web", each_node.backends(0))}, [])
+            assert each_node.ask(LOAD_BALANCER, where=lan) == ["pod-0 10.50.0.2"]
+            await each_node.rules.change({LOAD_BALANCER: ForwardingRule("a/web", ())}, [])
             with pytest.raises(ConnectionRefusedError):
-                each_node.ask(BALANCED, where=lan)
+                each_node.ask(LOAD_BALANCER, where=lan)
 
-    async def test_a_cluster_address_without_a_pod_here_is_silent(self, each_node):
+    async def test_cluster_ip_with_local_traffic_policy_drops_packets_without_local_pods(self, each_node):
         await each_node.rules.replace({WEB: ForwardingRule("a/web", (), drop_without_backends=True)})
         for pod in (0, None):
             with pytest.raises((TimeoutError, PermissionError)):
-                each_node.ask(WEB, pod=pod, timeout=SHORT)
+                each_node.ask(WEB, pod=pod, timeout=NO_REPLY_SECONDS)
 
-    async def test_affinity_holds_inside_and_outside(self, each_node):
+    async def test_session_affinity_applies_to_internal_and_external_clients(self, each_node):
         sticky = ForwardingRule(
             "a/web",
             each_node.backends(0, 1),
             affinity_seconds=60,
             internal_backends=each_node.backends(0, 1, 2),
         )
-        await each_node.rules.replace({BALANCED: sticky})
+        await each_node.rules.replace({LOAD_BALANCER: sticky})
         with each_node.outsider("203.0.113.9/32") as lan:
-            assert len(names(each_node.ask(BALANCED, where=lan, times=6))) == 1
-            assert len(names(each_node.ask(BALANCED, pod=1, times=6))) == 1
+            assert len(names(each_node.ask(LOAD_BALANCER, where=lan, times=6))) == 1
+            assert len(names(each_node.ask(LOAD_BALANCER, pod=1, times=6))) == 1
 
 
 @pytest.mark.root
-async def test_a_host_port_is_reached_from_everywhere(each_node):
-    """Outsiders are seen as they are; the pod behind it reaches itself."""
+async def test_host_port_is_reachable_from_the_lan_the_node_and_pods(each_node):
+    """The client's source address is preserved, and the pod can reach its own host port."""
     pod = core_v1.Pod(
         metadata=meta_v1.ObjectMeta(namespace="a", name="web"),
         spec=core_v1.PodSpec(
@@ -141,7 +146,7 @@ async def test_a_host_port_is_reached_from_everywhere(each_node):
             assert names(each_node.ask(frontend, pod=0)) == {"pod-0": 1}
             assert names(each_node.ask(frontend)) == {"pod-0": 1}
         assert names(each_node.ask(Frontend("10.244.1.1", TCP, 8081), pod=1)) == {"pod-0": 1}
-        # Nobody listens on the node itself.
+        # Port 8082 is bound to another host IP, and no process on the node listens on it.
         with pytest.raises(ConnectionRefusedError):
             each_node.ask(Frontend("10.244.1.1", TCP, 8082), pod=1)
 
@@ -156,17 +161,20 @@ def with_host_port(container_port: int = 8080, **port) -> core_v1.Pod:
 
 @pytest.mark.root
 class TestHostPortsOnLoopback:
-    async def test_one_port_is_three_pods_by_address_and_protocol(self, node):
-        """As conformance has it: "no conflict between pods with same hostPort but different hostIP and protocol"."""
-        places = [("127.0.0.1", TCP), ("10.50.0.1", TCP), ("10.50.0.1", UDP)]
-        wish: dict[Frontend, ForwardingRule] = {}
-        for number, (address, transport) in enumerate(places):
+    async def test_three_pods_can_share_a_host_port_with_different_host_ips_or_protocols(self, node):
+        """Mirror a Kubernetes conformance test.
+
+        That test requires "no conflict between pods with same hostPort but different hostIP and protocol".
+        """
+        bindings = [("127.0.0.1", TCP), ("10.50.0.1", TCP), ("10.50.0.1", UDP)]
+        desired: dict[Frontend, ForwardingRule] = {}
+        for number, (address, transport) in enumerate(bindings):
             pod = with_host_port(host_port=54321, host_ip=address, protocol=transport.name)
-            wish |= plan_host_ports(pod, node.pods[number].address)
+            desired |= plan_host_ports(pod, node.pods[number].address)
         await node.network.attach("uid-0", "pod-0", sysctls={}, loopback=True)
-        await node.rules.replace(wish)
+        await node.rules.replace(desired)
         with node.outsider():
-            for number, (address, transport) in enumerate(places):
+            for number, (address, transport) in enumerate(bindings):
                 assert names(node.ask(Frontend(address, transport, 54321))) == {f"pod-{number}": 1}
             # `curl --interface 10.50.0.1 http://127.0.0.1:54321`
             with closing(socket.socket()) as client:
@@ -177,26 +185,28 @@ class TestHostPortsOnLoopback:
                 assert client.recv(100) == b"pod-0 10.50.0.1"
 
     @pytest.mark.parametrize("transport", [TCP, UDP])
-    async def test_a_port_without_host_ip_is_there_and_a_node_port_is_not(self, node, transport):
+    async def test_localhost_reaches_host_ports_that_have_no_host_ip_but_not_node_ports(
+        self, node, transport
+    ):
         await node.network.attach("uid-0", "pod-0", sysctls={}, loopback=True)
         pod = with_host_port(host_port=8081, protocol=transport.name)
         port = Frontend(ANY_IPV4, transport, 30080)
         rules = plan_host_ports(pod, node.pods[0].address)
         await node.rules.replace(rules | {port: ForwardingRule("a/web", node.backends(0), masquerade=True)})
-        # Debian has the machine's name at 127.0.1.1.
+        # Debian maps the hostname to 127.0.1.1.
         for address in ("127.0.0.1", "127.0.1.1", "10.244.1.1"):
             assert names(node.ask(Frontend(address, transport, 8081))) == {"pod-0": 1}
         with pytest.raises(ConnectionRefusedError):
             node.ask(port, address="127.0.0.1")
-        node.nft("-c", "-f", "-", given="flush ruleset\n" + node.nft("list", "ruleset"))
+        node.nft("-c", "-f", "-", stdin="flush ruleset\n" + node.nft("list", "ruleset"))
         node.nft("add", "table", "ip", "somebody")
         assert await node.rules.intact()
         await node.rules.change({}, list(rules))
         with pytest.raises(ConnectionRefusedError):
             node.ask(Frontend("127.0.0.1", transport, 8081))
 
-    async def test_the_nodes_own_servers_there_stay_out_of_pods_reach(self, node):
-        """CVE-2020-8558: a pod that may change its routes sends to the node's 127.0.0.1."""
+    async def test_pod_cannot_reach_servers_on_the_node_loopback_address(self, node):
+        """In CVE-2020-8558, a pod that can change its routes sends packets to the node's 127.0.0.1."""
         await node.network.attach("uid-0", "pod-0", sysctls={}, loopback=True)
         node.servers.start(node.namespace, "node", address="127.0.0.1", port=9000)
         inside = Path(node.pods[0].netns)
@@ -213,19 +223,19 @@ class TestHostPortsOnLoopback:
 
         def is_reached() -> bool:
             try:
-                return names(node.ask(server, pod=0, timeout=SHORT)) == {"node": 1}
+                return names(node.ask(server, pod=0, timeout=NO_REPLY_SECONDS)) == {"node": 1}
             except TimeoutError:
                 return False
 
         assert not is_reached()
-        # It is the guard that keeps it out; and it comes back.
+        # The guard rule is what blocks the pod, and `set_peers` restores the rule after a flush.
         node.nft("flush", "ruleset")
         assert is_reached()
         await node.network.set_peers({})
         assert not is_reached()
 
-    async def test_a_pod_does_not_pass_for_the_node_itself(self, node):
-        """Servers may trust who comes from 127.0.0.0/8."""
+    async def test_pod_cannot_send_packets_with_a_loopback_source_address_to_the_node(self, node):
+        """Servers on the node may trust clients from 127.0.0.0/8."""
         await node.network.attach("uid-0", "pod-0", sysctls={}, loopback=True)
         inside = Path(node.pods[0].netns)
         netns.run_inside(inside, lambda: sysctl.write("net/ipv4/conf/eth0/route_localnet", "1"))
@@ -235,13 +245,13 @@ class TestHostPortsOnLoopback:
 
         with closing(datagram()) as server, closing(netns.run_inside(inside, datagram)) as client:
             server.bind(("10.244.1.1", 9000))
-            server.settimeout(SHORT)
+            server.settimeout(NO_REPLY_SECONDS)
             client.bind(("127.0.0.5", 0))
             client.sendto(b"?", ("10.244.1.1", 9000))
             with pytest.raises(TimeoutError):
                 server.recv(100)
 
-    async def test_only_pods_that_ask_for_it_have_the_way_open(self, node):
+    async def test_route_localnet_is_enabled_only_for_pods_that_need_loopback_host_ports(self, node):
         def opened() -> set[str]:
             return {
                 item.parent.name
@@ -254,7 +264,7 @@ class TestHostPortsOnLoopback:
         await node.network.attach("uid-1", "pod-1", sysctls={}, loopback=True)
         assert opened() == {node.pods[1].interface}
         assert "guard" in node.nft("list", "ruleset")
-        # A restart keeps it; without the pod there is nothing to guard.
+        # The guard rule survives a restart and is removed with the last pod that needs it.
         await node.network.prepare()
         assert "guard" in node.nft("list", "ruleset")
         await node.network.detach("uid-1")
@@ -263,8 +273,8 @@ class TestHostPortsOnLoopback:
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("outer", [WEB, BALANCED, PORT], ids=["cluster", "balanced", "node-port"])
-async def test_datagram_clients_move_to_the_backends_there_are(each_node, outer):
+@pytest.mark.parametrize("outer", [WEB, LOAD_BALANCER, PORT], ids=["cluster", "balanced", "node-port"])
+async def test_udp_clients_move_to_the_current_backends_for_every_service_type(each_node, outer):
     frontend = outer._replace(transport=UDP)
     target = (
         each_node.dialect.at("10.244.1.1" if frontend.is_node_port else frontend.address),
@@ -274,11 +284,11 @@ async def test_datagram_clients_move_to_the_backends_there_are(each_node, outer)
     client = netns.run_inside(Path(each_node.pods[2].netns), lambda: connected(target, UDP))
     with closing(client):
         for backend in (0, 1):
-            wish = ForwardingRule("a/x", each_node.backends(backend), masquerade=True)
-            await each_node.rules.change({frontend: wish}, [])
+            desired = ForwardingRule("a/x", each_node.backends(backend), masquerade=True)
+            await each_node.rules.change({frontend: desired}, [])
             client.send(b"?")
             assert client.recv(100).decode().startswith(f"pod-{backend} ")
-        # All of them written anew, by a process that does not know what was.
+        # A new process, which does not know the previous rules, rewrites all of them.
         fresh = nftables(each_node.dialect)
         try:
             await fresh.replace({frontend: ForwardingRule("a/x", each_node.backends(0), masquerade=True)})
@@ -288,13 +298,13 @@ async def test_datagram_clients_move_to_the_backends_there_are(each_node, outer)
             fresh.close()
 
 
-KILLED = """
+WRITER_SCRIPT = """
 import asyncio, sys
-from tests.support.network.node_namespace import SIX, nftables
+from tests.support.network.node_namespace import IPV6, nftables
 from edgekube.network.base import Backend, ForwardingRule, Frontend, Transport
 
 async def main():
-    rules = nftables(SIX)
+    rules = nftables(IPV6)
     rules.dialect = type(rules).dialect
     fronts = [Frontend(f"10.96.{n // 250}.{1 + n % 250}", Transport.TCP, 80) for n in range(250)]
     fronts6 = [Frontend(f"fd64::{1 + n}", Transport.TCP, 80) for n in range(250)]
@@ -314,31 +324,31 @@ asyncio.run(main())
 
 
 @pytest.mark.root
-async def test_killed_in_the_middle_of_writing_leaves_all_or_nothing(node, tmp_path):
+async def test_process_killed_while_writing_service_rules_leaves_a_consistent_ruleset(node, tmp_path):
     script = tmp_path / "writer.py"
-    script.write_text(KILLED)
-    places = os.pathsep.join(sys.path)
+    script.write_text(WRITER_SCRIPT)
+    python_path = os.pathsep.join(sys.path)
     for number in range(4):
         with subprocess.Popen(
-            [sys.executable, script], stdout=subprocess.PIPE, env={**os.environ, "PYTHONPATH": places}
+            [sys.executable, script], stdout=subprocess.PIPE, env={**os.environ, "PYTHONPATH": python_path}
         ) as child:
             assert child.stdout is not None
             child.stdout.readline()
-            # Somewhere in the next batch, another place each time.
+            # Kill the process at a different point of the next batch each time.
             select.select([child.stdout], [], [], 0.03 * number)
             child.kill()
         listed = [node.nft("list", "table", family, "edgekube") for family in ("ip", "ip6")]
-        turns = [Counter(re.findall(r'comment "(turn-\d+)"', text)) for text in listed]
-        # One batch: the families are of the same turn.
-        assert list(turns[0].values()) == [250], turns
-        assert turns[0] == turns[1]
+        generations = [Counter(re.findall(r'comment "(turn-\d+)"', text)) for text in listed]
+        # Both address families are written in one batch, so they come from the same iteration.
+        assert list(generations[0].values()) == [250], generations
+        assert generations[0] == generations[1]
         assert len(re.findall(r": goto service-10\.96", listed[0])) == 250
         assert len(re.findall(r": goto service-fd64__", listed[1])) == 250
 
 
 @pytest.mark.root
 class TestSourceRanges:
-    async def test_others_get_no_answer(self, each_node):
+    async def test_load_balancer_drops_clients_outside_its_source_ranges(self, each_node):
         served = ForwardingRule("a/web", each_node.backends(0, 1), masquerade=True)
         with each_node.outsider("203.0.113.9/32") as lan:
             for ranges, reached in (
@@ -347,56 +357,56 @@ class TestSourceRanges:
                 (("10.50.0.3/32", "10.50.0.0/31"), False),
                 ((), True),
             ):
-                wish = ForwardingRule(served.name, served.backends, masquerade=True, source_ranges=ranges)
-                await each_node.rules.change({BALANCED: wish}, [])
+                desired = ForwardingRule(served.name, served.backends, masquerade=True, source_ranges=ranges)
+                await each_node.rules.change({LOAD_BALANCER: desired}, [])
                 if reached:
-                    assert len(names(each_node.ask(BALANCED, where=lan, times=2))) == 2
+                    assert len(names(each_node.ask(LOAD_BALANCER, where=lan, times=2))) == 2
                 else:
                     with pytest.raises(TimeoutError):
-                        each_node.ask(BALANCED, where=lan, timeout=SHORT)
+                        each_node.ask(LOAD_BALANCER, where=lan, timeout=NO_REPLY_SECONDS)
 
-    async def test_pods_need_to_be_in_the_ranges_too(self, each_node):
+    async def test_load_balancer_source_ranges_also_apply_to_pods(self, each_node):
         address = each_node.pods[0].address
-        wish = ForwardingRule(
+        desired = ForwardingRule(
             "a/web", each_node.backends(1), masquerade=True, source_ranges=(f"{address}/32",)
         )
-        await each_node.rules.replace({BALANCED: wish})
-        assert names(each_node.ask(BALANCED, pod=0)) == {"pod-1": 1}
+        await each_node.rules.replace({LOAD_BALANCER: desired})
+        assert names(each_node.ask(LOAD_BALANCER, pod=0)) == {"pod-1": 1}
         with pytest.raises(TimeoutError):
-            each_node.ask(BALANCED, pod=2, timeout=SHORT)
+            each_node.ask(LOAD_BALANCER, pod=2, timeout=NO_REPLY_SECONDS)
 
 
 @pytest.mark.root
-async def test_choice_by_chance_reaches_all(each_node):
+async def test_random_backend_selection_spreads_connections_across_all_backends(each_node):
     await each_node.rules.replace({WEB: ForwardingRule("a/web", each_node.backends(0, 1, 2), random=True)})
     seen = names(each_node.ask(WEB, pod=0, times=300))
-    # Six standard deviations: off once in 500 million runs.
+    # The bounds are six standard deviations, so this fails once in 500 million runs.
     assert all(51 <= seen[f"pod-{number}"] <= 149 for number in range(3)), seen
 
 
 @pytest.mark.root
-async def test_nft_reads_policies_ranges_and_chance(each_node):
-    wish = ForwardingRule(
+async def test_nft_can_parse_rules_with_traffic_policies_source_ranges_and_random_selection(each_node):
+    desired = ForwardingRule(
         "a/web",
         each_node.backends(0),
         internal_backends=each_node.backends(0, 1),
         source_ranges=("10.0.0.0/8", "192.0.2.0/24"),
         random=True,
     )
-    silent = ForwardingRule("a/none", (), internal_backends=(ABSENT,), drop_without_backends=True)
+    silent = ForwardingRule("a/none", (), internal_backends=(UNREACHABLE,), drop_without_backends=True)
     sticky = ForwardingRule(
         "a/sticky", each_node.backends(0), internal_backends=each_node.backends(1), affinity_seconds=10
     )
-    await each_node.rules.replace({BALANCED: wish, PORT: silent, WEB: sticky})
+    await each_node.rules.replace({LOAD_BALANCER: desired, PORT: silent, WEB: sticky})
     listed = each_node.nft("list", "ruleset")
     assert each_node.dialect.at("10.0.0.0/8") in listed
     assert "numgen random mod" in listed
-    each_node.nft("-c", "-f", "-", given="flush ruleset\n" + listed)
+    each_node.nft("-c", "-f", "-", stdin="flush ruleset\n" + listed)
     assert await each_node.rules.intact()
     each_node.nft("add", "table", "ip", "somebody")
-    # Rules are counted when somebody changed something: the count must be right for these too.
+    # After any ruleset change, `intact` counts the rules. The count must be right for these rules too.
     assert await each_node.rules.intact()
-    for gone in (BALANCED, PORT, WEB):
+    for gone in (LOAD_BALANCER, PORT, WEB):
         await each_node.rules.change({}, [gone])
     assert "web" not in each_node.nft("list", "table", each_node.dialect.name, "edgekube").replace(
         "edgekube", ""
@@ -408,37 +418,37 @@ _PORTS = struct.Struct(">HHII")
 
 
 @pytest.mark.root
-async def test_sctp_packets_are_translated_there_and_back(each_node):
-    """By raw packets: an INIT chunk to the service arrives at the backend; its answer comes from the service."""
+async def test_sctp_service_traffic_is_translated_in_both_directions(each_node):
+    """Send an INIT chunk on a raw socket. The backend's reply must come from the Service address."""
     frontend = WEB._replace(transport=SCTP)
     await each_node.rules.replace({frontend: ForwardingRule("a/sctp", each_node.backends(1))})
 
-    said = each_node.dialect
+    dialect = each_node.dialect
     pods = each_node.pods
-    # Raw IPv4 sockets are given the IP header too.
-    header = 0 if said.six else 20
+    # Raw IPv4 sockets also receive the IP header.
+    header = 0 if dialect.six else 20
 
     def raw() -> socket.socket:
-        made = socket.socket(said.family, socket.SOCK_RAW, 132)
-        made.settimeout(10)
-        return made
+        sock = socket.socket(dialect.family, socket.SOCK_RAW, 132)
+        sock.settimeout(10)
+        return sock
 
     with (
         closing(netns.run_inside(Path(pods[1].netns), raw)) as server,
         closing(netns.run_inside(Path(pods[0].netns), raw)) as client,
     ):
-        client.sendto(sctp(4000, 80, chunk=SCTP_INIT, tag=0), (said.at(WEB.address), 0))
+        client.sendto(sctp(4000, 80, chunk=SCTP_INIT, tag=0), (dialect.at(WEB.address), 0))
         data, source = server.recvfrom(2000)
-        assert said.back(source[0]) == pods[0].address
+        assert dialect.to_ipv4(source[0]) == pods[0].address
         assert data[header:][:4] == struct.pack(">HH", 4000, 8080)
         server.sendto(sctp(8080, 4000, chunk=2, tag=7), (source[0], 0))
         data, source = client.recvfrom(2000)
-        assert said.back(source[0]) == WEB.address
+        assert dialect.to_ipv4(source[0]) == WEB.address
         assert data[header:][:4] == struct.pack(">HH", 80, 4000)
 
 
 def sctp(source: int, target: int, *, chunk: int, tag: int) -> bytes:
-    """Return an SCTP packet of one INIT or INIT ACK chunk (RFC 9260)."""
+    """Build an SCTP packet with one INIT or INIT ACK chunk (RFC 9260)."""
     body = struct.pack(">BBHIIHHI", chunk, 0, 20, 7, 65536, 1, 1, 1)
     bare = struct.pack(">HHII", source, target, tag, 0) + body
     return bare[:8] + struct.pack("<I", crc32c(bare)) + bare[12:]
@@ -454,14 +464,14 @@ def crc32c(data: bytes) -> int:
 
 
 @pytest.mark.root
-async def test_a_connection_outlives_a_thousand_other_changes(each_node):
-    """Only the chains of what changes are written, and what is held goes on."""
+async def test_established_connection_survives_changes_to_1000_other_services(each_node):
+    """Only the chains of the changed Services are rewritten."""
     others = [Frontend(f"10.96.{8 + n // 250}.{1 + n % 250}", TCP, 80) for n in range(1000)]
     held = ForwardingRule("a/held", each_node.backends(0))
     await each_node.rules.replace(
         {WEB: held} | dict.fromkeys(others, ForwardingRule("a/other", each_node.backends(1)))
     )
-    chain = chain_of(each_node.dialect.front(WEB))
+    chain = chain_of(each_node.dialect.translate_frontend(WEB))
     before = handles_of(each_node, chain)
 
     def hold() -> socket.socket:
@@ -480,7 +490,7 @@ async def test_a_connection_outlives_a_thousand_other_changes(each_node):
 
 
 def handles_of(node, chain: str) -> list[str]:
-    """Return the kernel's numbers of a chain's rules: others when they were written anew."""
+    """Return the kernel's handles of a chain's rules. The handles change when rules are rewritten."""
     return re.findall(
         r"# handle (\d+)", node.nft("-a", "list", "chain", node.dialect.name, "edgekube", chain)
     )
@@ -488,44 +498,53 @@ def handles_of(node, chain: str) -> list[str]:
 
 @pytest.mark.root
 @pytest.mark.parametrize("affinity", [0, 10])
-async def test_who_meets_changing_rules_is_not_refused(each_node, affinity):
-    """A packet that finds no backend where there were some is dropped, so that it is sent again, never passed on."""
-    wish = ForwardingRule(
+async def test_packet_that_arrives_during_a_service_rule_change_is_dropped_not_refused(each_node, affinity):
+    """A packet that briefly finds no backend is dropped, so that the client retransmits it."""
+    desired = ForwardingRule(
         "a/web",
         each_node.backends(0),
         internal_backends=each_node.backends(0, 1),
         affinity_seconds=affinity,
         masquerade=True,
     )
-    await each_node.rules.replace({WEB: wish})
-    said = each_node.dialect
-    # What such a packet meets, for a moment, now stays so.
-    each_node.nft("flush", "chain", said.name, "edgekube", internal_chain_of(chain_of(said.front(WEB))))
+    await each_node.rules.replace({WEB: desired})
+    dialect = each_node.dialect
+    # Flush the chain to make the transient state during a change permanent.
+    each_node.nft(
+        "flush",
+        "chain",
+        dialect.name,
+        "edgekube",
+        internal_chain_of(chain_of(dialect.translate_frontend(WEB))),
+    )
     for pod in (0, None):
         with pytest.raises((TimeoutError, PermissionError)):
-            each_node.ask(WEB, pod=pod, timeout=SHORT)
+            each_node.ask(WEB, pod=pod, timeout=NO_REPLY_SECONDS)
     with pytest.raises(ConnectionRefusedError):
         each_node.ask(WEB._replace(port=81), pod=0)
 
 
 @pytest.mark.root
-async def test_another_address_costs_two_messages_however_many_services_there_are(each_node):
-    """No chain is touched, so the kernel need not look through them all."""
-    others = {Frontend(f"10.96.8.{n}", TCP, 80): ForwardingRule("a/b", (ABSENT,) * 3) for n in range(1, 100)}
+async def test_changing_a_service_backend_address_updates_only_nftables_elements_not_chains(each_node):
+    """No chain is modified, so the kernel does not need to scan all chains."""
+    others = {
+        Frontend(f"10.96.8.{n}", TCP, 80): ForwardingRule("a/b", (UNREACHABLE,) * 3) for n in range(1, 100)
+    }
     first = each_node.backends(0, 1, 2)
-    then = each_node.backends(0, 2, 2)
+    updated = each_node.backends(0, 2, 2)
     local = ForwardingRule("a/local", each_node.backends(0), internal_backends=first)
     await each_node.rules.replace(others | {WEB: ForwardingRule("a/web", first), PORT: local})
     kernel = each_node.rules.kernel
     sent = kernel.sent_steps
     await each_node.rules.change(
-        {WEB: ForwardingRule("a/web", then), PORT: replace(local, internal_backends=then)}, []
+        {WEB: ForwardingRule("a/web", updated), PORT: replace(local, internal_backends=updated)}, []
     )
-    # What went from the map and what came; pod 1 is behind no service any more, and so in no hairpin.
+    # One step deletes from the map and one adds to it. The third removes pod 1 from the hairpin set, because
+    # it is no longer a backend.
     assert kernel.sent_steps - sent == 3
     assert names(each_node.ask(WEB, pod=1, times=6)) == {"pod-0": 2, "pod-2": 4}
     assert names(each_node.ask(PORT, pod=1, times=6, address="10.244.1.1")) == {"pod-0": 2, "pod-2": 4}
-    # Fewer and more: the rule, too.
+    # Changing the number of backends also updates the rule.
     for count in (1, 3, 2):
         await each_node.rules.change({WEB: ForwardingRule("a/web", first[:count])}, [])
         assert len(names(each_node.ask(WEB, pod=1, times=6))) == count
@@ -534,21 +553,21 @@ async def test_another_address_costs_two_messages_however_many_services_there_ar
 
 
 @pytest.mark.root
-async def test_connections_to_watched_frontends_are_reported_and_go_on(each_node):
+async def test_connections_to_monitored_service_addresses_trigger_a_callback_and_are_forwarded(each_node):
     reported = asyncio.Queue()
     rule = ForwardingRule("a/web", each_node.backends(0), watched=True)
-    names_port = WEB._replace(transport=UDP, port=53)
+    dns_frontend = WEB._replace(transport=UDP, port=53)
     await each_node.rules.watch(reported.put_nowait)
-    await each_node.rules.replace({WEB: rule, names_port: rule, PORT: rule})
+    await each_node.rules.replace({WEB: rule, dns_frontend: rule, PORT: rule})
     await each_node.rules.change({WEB: replace(rule, watched=False)}, [])
     with each_node.outsider() as lan:
         answers = [
             *each_node.ask(WEB, pod=1),
-            *each_node.ask(names_port, pod=1),
+            *each_node.ask(dns_frontend, pod=1),
             *each_node.ask(PORT, where=lan, address="10.50.0.1"),
         ]
     assert names(answers) == {"pod-0": 3}
-    for frontend in (names_port, PORT._replace(address="10.50.0.1")):
-        assert await asyncio.wait_for(reported.get(), 10) == each_node.dialect.front(frontend)
+    for frontend in (dns_frontend, PORT._replace(address="10.50.0.1")):
+        assert await asyncio.wait_for(reported.get(), 10) == each_node.dialect.translate_frontend(frontend)
     each_node.nft("add", "table", "ip", "other")
     assert await each_node.rules.intact()

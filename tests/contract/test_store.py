@@ -1,4 +1,7 @@
-"""What every store promises."""
+"""Contract tests for the store interface.
+
+They run against the in-memory, SQLite and encrypted stores, and against a real etcd.
+"""
 
 import asyncio
 import os
@@ -52,7 +55,7 @@ ADAPTERS = {"memory": memory, "sqlite": sqlite, "encrypted": encrypted}
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory):
-    """One member; `make system-test SUITE=high_availability` asks for three."""
+    """Run a one-member etcd cluster. `make system-test SUITE=high_availability` uses three members."""
     with running_etcd(tmp_path_factory.mktemp("etcd"), int(os.environ.get("ETCD_MEMBERS", "1"))) as cluster:
         yield cluster
 
@@ -78,14 +81,14 @@ def durability(request):
 
 
 async def take(iterator, count):
-    """Read batches until `count` changes are there."""
+    """Read batches from a watch until at least `count` changes have arrived."""
     changes = []
     while len(changes) < count:
         changes += await anext(iterator)
     return changes
 
 
-async def test_put_then_get(store, durability):
+async def test_store_get_returns_the_record_that_was_put(store, durability):
     before = await store.revision()
     record = await store.put("/a/x", b"1", expected=0, durability=durability)
     assert record == Record("/a/x", b"1", record.revision, record.revision)
@@ -94,11 +97,11 @@ async def test_put_then_get(store, durability):
     assert await store.revision() == record.revision
 
 
-async def test_get_of_a_missing_key(store):
+async def test_store_get_returns_none_for_a_missing_key(store):
     assert await store.get("/nothing") is None
 
 
-async def test_update_keeps_created(store, durability):
+async def test_store_update_keeps_the_create_revision(store, durability):
     first = await store.put("/a/x", b"1", expected=0, durability=durability)
     second = await store.put("/a/x", b"2", expected=first.revision, durability=durability)
     assert second.create_revision == first.create_revision
@@ -106,7 +109,7 @@ async def test_update_keeps_created(store, durability):
     assert (await store.get("/a/x")).value == b"2"
 
 
-async def test_create_of_an_existing_key(store, durability):
+async def test_creating_an_existing_store_key_raises_key_exists(store, durability):
     first = await store.put("/a/x", b"1", expected=0, durability=durability)
     with pytest.raises(KeyExists) as caught:
         await store.put("/a/x", b"2", expected=0, durability=durability)
@@ -114,7 +117,7 @@ async def test_create_of_an_existing_key(store, durability):
     assert await store.revision() == first.revision
 
 
-async def test_update_with_a_stale_revision(store, durability):
+async def test_store_update_with_a_stale_revision_raises_revision_mismatch(store, durability):
     first = await store.put("/a/x", b"1", expected=0, durability=durability)
     second = await store.put("/a/x", b"2", expected=first.revision, durability=durability)
     with pytest.raises(RevisionMismatch) as caught:
@@ -122,26 +125,26 @@ async def test_update_with_a_stale_revision(store, durability):
     assert caught.value.current == second
 
 
-async def test_update_of_a_missing_key(store):
+async def test_updating_a_missing_store_key_raises_revision_mismatch(store):
     with pytest.raises(RevisionMismatch) as caught:
         await store.put("/a/x", b"1", expected=7)
     assert caught.value.current is None
 
 
-async def test_delete(store, durability):
+async def test_store_delete_requires_the_current_revision_and_returns_the_last_value(store, durability):
     first = await store.put("/a/x", b"1", expected=0, durability=durability)
     with pytest.raises(RevisionMismatch):
         await store.delete("/a/x", expected=first.revision + 1, durability=durability)
-    gone = await store.delete("/a/x", expected=first.revision, durability=durability)
-    assert (gone.value, gone.create_revision) == (b"1", first.create_revision)
-    assert gone.revision > first.revision
+    deleted = await store.delete("/a/x", expected=first.revision, durability=durability)
+    assert (deleted.value, deleted.create_revision) == (b"1", first.create_revision)
+    assert deleted.revision > first.revision
     assert await store.get("/a/x") is None
     with pytest.raises(RevisionMismatch) as caught:
-        await store.delete("/a/x", expected=gone.revision, durability=durability)
+        await store.delete("/a/x", expected=deleted.revision, durability=durability)
     assert caught.value.current is None
 
 
-async def test_create_again_after_delete(store, durability):
+async def test_recreated_store_key_gets_a_new_create_revision(store, durability):
     first = await store.put("/a/x", b"1", expected=0, durability=durability)
     await store.delete("/a/x", expected=first.revision, durability=durability)
     again = await store.put("/a/x", b"2", expected=0, durability=durability)
@@ -151,7 +154,9 @@ async def test_create_again_after_delete(store, durability):
 @pytest.mark.parametrize("first", Durability)
 @pytest.mark.parametrize("second", Durability)
 @pytest.mark.parametrize("third", Durability)
-async def test_a_key_may_change_its_class(store, first, second, third):
+async def test_store_key_can_be_written_with_a_different_durability_level_each_time(
+    store, first, second, third
+):
     one = await store.put("/a/x", b"1", expected=0, durability=first)
     two = await store.put("/a/x", b"2", expected=one.revision, durability=second)
     assert await store.get("/a/x") == two
@@ -162,7 +167,7 @@ async def test_a_key_may_change_its_class(store, first, second, third):
     assert not (await store.list("/a/")).records
 
 
-async def test_list_is_in_key_order_and_keeps_to_the_prefix(store):
+async def test_store_list_returns_only_keys_with_the_prefix_in_key_order(store):
     mixed = {"/a/c": Durability.DURABLE, "/a/a": Durability.VOLATILE, "/a/b": Durability.SOFT}
     for key, durability in {**mixed, "/b/a": Durability.DURABLE, "/a": Durability.DURABLE}.items():
         await store.put(key, key.encode(), expected=0, durability=durability)
@@ -172,7 +177,7 @@ async def test_list_is_in_key_order_and_keeps_to_the_prefix(store):
     assert (page.more, page.remaining) == (False, 0)
 
 
-async def test_list_in_pages(store):
+async def test_store_list_paginates_and_reports_the_remaining_count(store):
     for index in range(7):
         durability = Durability.VOLATILE if index % 3 else Durability.DURABLE
         await store.put(f"/a/{index}", b"", expected=0, durability=durability)
@@ -186,34 +191,34 @@ async def test_list_in_pages(store):
     assert not (await store.list("/a/", after="/a/6")).records
 
 
-async def test_list_at_an_earlier_revision(store):
+async def test_store_list_at_an_earlier_revision_returns_the_earlier_state(store):
     one = await store.put("/a/x", b"1", expected=0)
     kept = await store.put("/a/k", b"k", expected=0, durability=Durability.VOLATILE)
-    then = await store.revision()
+    past_revision = await store.revision()
     two = await store.put("/a/x", b"2", expected=one.revision)
     await store.put("/a/y", b"y", expected=0)
     await store.delete("/a/k", expected=kept.revision)
-    page = await store.list("/a/", revision=then)
+    page = await store.list("/a/", revision=past_revision)
     assert page.records == [kept, one]
-    assert page.revision == then
-    paged = await store.list("/a/", revision=then, limit=1)
+    assert page.revision == past_revision
+    paged = await store.list("/a/", revision=past_revision, limit=1)
     assert paged.records == [kept]
     assert (paged.more, paged.remaining) == (True, 1)
     assert (await store.list("/a/", revision=two.revision, after="/a/k")).records == [two]
 
 
-async def test_list_at_a_revision_that_is_too_old_or_yet_to_come(store):
+async def test_store_list_fails_for_a_compacted_or_future_revision(store):
     record = await store.put("/a/x", b"0", expected=0)
-    then = record.revision
+    past_revision = record.revision
     for _ in range(HISTORY + 1):
         record = await store.put("/a/x", b"1", expected=record.revision)
     with pytest.raises(Compacted):
-        await store.list("/a/", revision=then)
+        await store.list("/a/", revision=past_revision)
     with pytest.raises(FutureRevision):
         await store.list("/a/", revision=record.revision + 1)
 
 
-async def test_watch_from_the_past_goes_on_with_the_present(store, durability):
+async def test_store_watch_replays_history_and_continues_with_new_changes(store, durability):
     start = await store.revision()
     one = await store.put("/a/x", b"1", expected=0, durability=durability)
     await store.put("/b/x", b"other", expected=0, durability=durability)
@@ -228,26 +233,26 @@ async def test_watch_from_the_past_goes_on_with_the_present(store, durability):
     assert third.record.value == b"2"
 
 
-async def test_watch_starts_after_the_revision_given(store):
+async def test_store_watch_starts_after_the_given_revision(store):
     one = await store.put("/a/x", b"1", expected=0)
     two = await store.put("/a/x", b"2", expected=one.revision)
     async with aclosing(store.watch("/a/", after=one.revision)) as changes:
         assert [change.record for change in await take(changes, 1)] == [two]
 
 
-async def test_watch_tells_before_the_writer_is_answered(store):
+async def test_store_watcher_is_notified_by_the_time_a_write_returns(store):
     async with aclosing(store.watch("/a/", after=await store.revision())) as changes:
         waiting = asyncio.ensure_future(anext(changes))
         await asyncio.sleep(0)
         record = await store.put("/a/x", b"1", expected=0)
-        # Nothing more has to happen for the watcher than its turn.
+        # The change is already queued. The watcher only needs to be scheduled by the event loop.
         for _ in range(3):
             await asyncio.sleep(0)
         assert waiting.done()
         assert [change.record for change in waiting.result()] == [record]
 
 
-async def test_watch_from_before_the_history(store):
+async def test_store_watch_from_a_compacted_revision_raises_compacted(store):
     start = await store.revision()
     record = await store.put("/a/x", b"0", expected=0)
     for _ in range(HISTORY):
@@ -258,7 +263,7 @@ async def test_watch_from_before_the_history(store):
         assert len(await take(changes, HISTORY)) == HISTORY
 
 
-async def test_a_slow_watcher_is_told_to_list_again(store):
+async def test_store_watcher_that_falls_behind_the_history_gets_a_compacted_error(store):
     async with aclosing(store.watch("/a/", after=await store.revision())) as changes:
         record = await store.put("/a/x", b"0", expected=0)
         assert len(await take(changes, 1)) == 1
@@ -268,7 +273,7 @@ async def test_a_slow_watcher_is_told_to_list_again(store):
             await anext(changes)
 
 
-async def test_writes_elsewhere_do_not_tire_a_watcher(store):
+async def test_writes_to_other_prefixes_do_not_expire_a_store_watch(store):
     async with aclosing(store.watch("/a/", after=await store.revision())) as changes:
         waiting = asyncio.ensure_future(anext(changes))
         await asyncio.sleep(0)
@@ -279,7 +284,7 @@ async def test_writes_elsewhere_do_not_tire_a_watcher(store):
         assert [change.record for change in await waiting] == [mine]
 
 
-async def test_watch_can_be_cancelled(store):
+async def test_store_watch_can_be_canceled(store):
     waiting = asyncio.ensure_future(anext(store.watch("/a/", after=await store.revision())))
     await asyncio.sleep(0)
     waiting.cancel()
@@ -288,8 +293,8 @@ async def test_watch_can_be_cancelled(store):
     await store.put("/a/x", b"1", expected=0)
 
 
-async def test_concurrent_writers_are_told_in_order(store):
-    """Every change is seen once, in order of revision, and answers agree with the events."""
+async def test_store_watch_delivers_concurrent_writes_once_and_in_revision_order(store):
+    """The records that the writers get back must also match the watch events."""
     seen = []
     start = await store.revision()
 
@@ -319,7 +324,7 @@ async def test_concurrent_writers_are_told_in_order(store):
     assert sorted(answers, key=lambda record: record.revision) == [change.record for change in seen]
 
 
-async def test_one_of_many_creators_wins(store, durability):
+async def test_exactly_one_of_several_concurrent_creates_of_a_store_key_succeeds(store, durability):
     results = await asyncio.gather(
         *(store.put("/a/x", b"%d" % index, expected=0, durability=durability) for index in range(8)),
         return_exceptions=True,
@@ -334,7 +339,7 @@ async def test_one_of_many_creators_wins(store, durability):
     assert await store.get("/a/x") == winners[0]
 
 
-async def test_a_cancelled_writer_does_no_harm(store):
+async def test_store_stays_usable_after_a_write_is_canceled(store):
     writer = asyncio.ensure_future(store.put("/a/x", b"1", expected=0))
     await asyncio.sleep(0)
     writer.cancel()
@@ -343,7 +348,7 @@ async def test_a_cancelled_writer_does_no_harm(store):
     assert await store.get("/a/y") == record
 
 
-async def test_a_snapshot_opens_as_a_store(store, tmp_path):
+async def test_store_snapshot_can_be_opened_as_a_sqlite_store(store, tmp_path):
     one = await store.put("/a/x", b"1", expected=0)
     path = tmp_path / "backup.db"
     revision = await store.snapshot(path)
@@ -359,7 +364,7 @@ async def test_a_snapshot_opens_as_a_store(store, tmp_path):
         await copy.close()
 
 
-async def test_a_snapshot_replaces_an_older_one(store, tmp_path):
+async def test_store_snapshot_overwrites_an_older_snapshot_file(store, tmp_path):
     one = await store.put("/a/x", b"1", expected=0)
     await store.snapshot(tmp_path / "backup.db")
     await store.delete("/a/x", expected=one.revision)
@@ -371,14 +376,14 @@ async def test_a_snapshot_replaces_an_older_one(store, tmp_path):
         await copy.close()
 
 
-async def test_a_snapshot_that_cannot_be_written(store, tmp_path):
+async def test_snapshot_to_an_unwritable_path_fails_and_leaves_the_store_usable(store, tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(StoreUnavailable):
         await store.snapshot(tmp_path / "file" / "backup.db")
     await store.put("/a/x", b"1", expected=0)
 
 
-async def test_a_closed_store_says_so(store):
+async def test_closed_store_raises_store_unavailable_and_ends_its_watches(store):
     watch = store.watch("/", after=await store.revision())
     waiting = asyncio.ensure_future(anext(watch))
     await asyncio.sleep(0)
@@ -398,7 +403,7 @@ PREFIXES = st.sampled_from(["", "/", "/a", "/a/", "/b/", "/a/b", "/é", "/zzz"])
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """A store against a dict, a revision counter and a log."""
+    """Compares a store with a model that consists of a dict, a revision counter and a change log."""
 
     open_store = staticmethod(memory)
     keys = Bundle("keys")
@@ -442,7 +447,7 @@ class StoreMachine(RuleBasedStateMachine):
             key, value, record.revision, current.create_revision if current else record.revision
         )
         self.model[key] = record
-        self.note((record, current, False), durability)
+        self.record_change((record, current, False), durability)
 
     @rule(key=KEYS, durability=st.sampled_from(Durability))
     def delete(self, key, durability):
@@ -454,9 +459,9 @@ class StoreMachine(RuleBasedStateMachine):
         record = self.runner.run(self.store.delete(key, expected=current.revision, durability=durability))
         self.accept(record)
         del self.model[key]
-        self.note((record, current, True), durability)
+        self.record_change((record, current, True), durability)
 
-    def note(self, change, _durability):
+    def record_change(self, change, _durability):
         self.states[self.revision] = dict(self.model)
         self.log.append(change)
 
@@ -471,28 +476,30 @@ class StoreMachine(RuleBasedStateMachine):
         back=st.integers(0, HISTORY + 2),
     )
     def list(self, prefix, limit, after, back):
-        then = sorted(self.states)[-1 - min(back, len(self.states) - 1)]
-        asked = 0 if then == self.revision else then
+        past_revision = sorted(self.states)[-1 - min(back, len(self.states) - 1)]
+        requested_revision = 0 if past_revision == self.revision else past_revision
         try:
-            page = self.runner.run(self.store.list(prefix, limit=limit, after=after, revision=asked))
+            page = self.runner.run(
+                self.store.list(prefix, limit=limit, after=after, revision=requested_revision)
+            )
         except Compacted:
             assert back >= HISTORY
             return
-        state = self.states[then]
-        wanted = [state[key] for key in sorted(state) if key.startswith(prefix) and key > after]
-        cut = wanted[:limit] if limit else wanted
-        assert list(page.records) == cut
-        assert (page.revision, page.more) == (then, len(cut) < len(wanted))
-        assert page.remaining == len(wanted) - len(cut)
+        state = self.states[past_revision]
+        expected = [state[key] for key in sorted(state) if key.startswith(prefix) and key > after]
+        expected_page = expected[:limit] if limit else expected
+        assert list(page.records) == expected_page
+        assert (page.revision, page.more) == (past_revision, len(expected_page) < len(expected))
+        assert page.remaining == len(expected) - len(expected_page)
 
     @rule(prefix=PREFIXES, back=st.integers(0, HISTORY))
     def watch(self, prefix, back):
         floor = self.log[-1 - back][0].revision if back < len(self.log) else self.start
-        wanted = [
+        expected = [
             change for change in self.log if change[0].revision > floor and change[0].key.startswith(prefix)
         ]
-        seen = self.runner.run(self.collect(prefix, floor, len(wanted)))
-        assert [(change.record, change.previous, change.deleted) for change in seen] == wanted
+        seen = self.runner.run(self.collect(prefix, floor, len(expected)))
+        assert [(change.record, change.previous, change.deleted) for change in seen] == expected
 
     async def collect(self, prefix, after, count):
         if not count:
@@ -513,7 +520,7 @@ class StoreMachine(RuleBasedStateMachine):
 
 
 class SqliteMachine(StoreMachine):
-    """The same, with restarts: volatile values vanish, all others stay."""
+    """Adds restarts to the model. A restart loses volatile values and keeps all others."""
 
     open_store = staticmethod(sqlite)
 
@@ -521,8 +528,8 @@ class SqliteMachine(StoreMachine):
         super().__init__()
         self.stored = {}
 
-    def note(self, change, durability):
-        super().note(change, durability)
+    def record_change(self, change, durability):
+        super().record_change(change, durability)
         record, _, deleted = change
         if deleted:
             self.stored.pop(record.key, None)
@@ -555,7 +562,7 @@ TestSqliteStateful = SqliteMachine.TestCase
 TestSqliteStateful.settings = settings(CHECKS, max_examples=15)
 
 
-def test_etcd_against_the_model(etcd):
+def test_etcd_store_matches_the_reference_model_under_random_operations(etcd):
     class EtcdMachine(StoreMachine):
         open_store = staticmethod(lambda _folder: etcd.store(changes=HISTORY))
 

@@ -1,4 +1,8 @@
-"""What every transport must do; the MQTT one runs against a real mosquitto with TLS and ACLs."""
+"""Contract tests for message transports.
+
+They run against the in-memory transport, and against the MQTT transport with a real Mosquitto that uses TLS
+and ACLs.
+"""
 
 import asyncio
 import copy
@@ -44,13 +48,13 @@ class MemoryLab:
 
 @pytest.fixture(params=["memory", "mqtt"])
 async def lab(request, tmp_path):
-    made = MemoryLab() if request.param == "memory" else MqttLab(tmp_path)
-    await made.start_broker()
-    yield made
-    await made.kill_broker()
+    instance = MemoryLab() if request.param == "memory" else MqttLab(tmp_path)
+    await instance.start_broker()
+    yield instance
+    await instance.kill_broker()
 
 
-async def test_messages_arrive_in_order_at_every_subscriber_that_wants_them(lab):
+async def test_mqtt_messages_arrive_in_order_and_only_at_matching_subscribers(lab):
     hub = lab.open("hub")
     node = lab.open("n1")
     own = inbox(node, "ek/c/n/n1/down")
@@ -67,18 +71,18 @@ async def test_messages_arrive_in_order_at_every_subscriber_that_wants_them(lab)
         assert own.empty()
 
 
-async def test_a_busy_subscriber_reads_more_than_one_message_a_turn(tmp_path):
+async def test_slow_mqtt_subscriber_catches_up_by_reading_several_messages_at_once(tmp_path):
     lab = MqttLab(tmp_path)
-    this_turn = []
+    this_iteration = []
     caught_up = asyncio.Event()
 
     def take_slowly(message):
-        if this_turn:
+        if this_iteration:
             caught_up.set()
         elif not caught_up.is_set():
             time.sleep(0.05)
-        this_turn.append(message)
-        asyncio.get_running_loop().call_soon(this_turn.clear)
+        this_iteration.append(message)
+        asyncio.get_running_loop().call_soon(this_iteration.clear)
 
     await lab.start_broker()
     hub = lab.open("hub")
@@ -92,7 +96,7 @@ async def test_a_busy_subscriber_reads_more_than_one_message_a_turn(tmp_path):
         await lab.kill_broker()
 
 
-async def test_a_subscription_made_while_connected_works(lab):
+async def test_mqtt_subscription_added_while_connected_receives_messages(lab):
     hub = lab.open("hub")
     node = lab.open("n1")
     async with running(hub, node):
@@ -105,13 +109,13 @@ async def test_a_subscription_made_while_connected_works(lab):
         assert (await take(late))[0].payload == b"x"
 
 
-async def test_publishing_without_a_connection_says_so(lab):
+async def test_mqtt_publish_without_a_connection_raises_disconnected(lab):
     transport = lab.open("hub")
     with pytest.raises(Disconnected):
         await transport.publish(Message("ek/c/all/down", b""))
 
 
-async def test_the_will_is_sent_when_a_client_ends(lab):
+async def test_mqtt_last_will_message_is_published_when_a_client_stops(lab):
     hub = lab.open("hub")
     node = lab.open("n1", will=Message("ek/c/n/n1/gone", b"run-1"))
     wills = inbox(hub, "ek/c/n/+/gone")
@@ -121,7 +125,7 @@ async def test_the_will_is_sent_when_a_client_ends(lab):
         assert (await take(wills))[0].payload == b"run-1"
 
 
-async def test_a_second_connection_of_a_name_ends_the_first(lab):
+async def test_second_mqtt_connection_with_the_same_client_name_disconnects_the_first(lab):
     hub = lab.open("hub")
     old = lab.open("n1", will=Message("ek/c/n/n1/gone", b"old"))
     wills = inbox(hub, "ek/c/n/+/gone")
@@ -135,7 +139,7 @@ async def test_a_second_connection_of_a_name_ends_the_first(lab):
             assert (await take(wills))[0].payload == b"old"
 
 
-async def test_clients_come_back_after_the_broker_did(lab):
+async def test_clients_reconnect_and_resubscribe_after_a_broker_restart(lab):
     hub = lab.open("hub")
     node = lab.open("n1")
     own = inbox(node, "ek/c/n/n1/down")
@@ -153,7 +157,7 @@ async def test_clients_come_back_after_the_broker_did(lab):
         assert (await take(own))[0].payload == b"again"
 
 
-async def test_a_handler_that_fails_loses_its_message_and_no_other(lab, caplog):
+async def test_exception_in_a_message_handler_does_not_affect_other_messages(lab, caplog):
     hub = lab.open("hub")
     node = lab.open("n1")
     seen = inbox(hub, "ek/c/n/+/up")
@@ -171,10 +175,11 @@ async def test_a_handler_that_fails_loses_its_message_and_no_other(lab, caplog):
         assert [message.payload for message in await take(seen, 4)] == [b"bad", b"bad", b"bad", b"good"]
         await hub.publish(Message("ek/c/all/down", b"still connected"))
         assert states.empty()
-    assert caplog.text.count("its handler failed") == 2  # The first and the second: no log without end.
+    # Only the first two failures are logged, to limit the log size.
+    assert caplog.text.count("its handler failed") == 2
 
 
-async def test_large_messages_pass(lab):
+async def test_message_transport_delivers_a_2_mb_message(lab):
     hub = lab.open("hub")
     node = lab.open("n1")
     own = inbox(node, "ek/c/n/n1/down")
@@ -185,26 +190,26 @@ async def test_large_messages_pass(lab):
 
 
 @pytest.fixture
-async def real(tmp_path):
-    made = MqttLab(tmp_path)
-    await made.start_broker()
-    yield made
-    await made.kill_broker()
+async def mqtt_lab(tmp_path):
+    instance = MqttLab(tmp_path)
+    await instance.start_broker()
+    yield instance
+    await instance.kill_broker()
 
 
-@pytest.mark.attack("pod", "cuts its board off by a huge status")
-async def test_a_message_that_is_too_large_costs_no_connection(real):
-    node = real.open("n1")
+@pytest.mark.attack("pod", "disconnects its node with an oversized status")
+async def test_oversized_mqtt_message_is_rejected_without_closing_the_connection(mqtt_lab):
+    node = mqtt_lab.open("n1")
     async with running(node):
-        with pytest.raises(Disconnected, match="too many"):
+        with pytest.raises(Disconnected, match="too large for one message"):
             await node.publish(Message("ek/c/n/n1/up", bytes(9 << 20)))
         await node.publish(Message("ek/c/n/n1/up", b"on"))
 
 
-async def test_a_node_cannot_hear_or_say_what_is_another_nodes(real):
-    hub = real.open("hub")
-    one = real.open("n1")
-    two = real.open("n2")
+async def test_node_cannot_read_or_publish_on_the_topics_of_another_node(mqtt_lab):
+    hub = mqtt_lab.open("hub")
+    one = mqtt_lab.open("n1")
+    two = mqtt_lab.open("n2")
     spied = inbox(two, "ek/c/n/n1/#")
     everything = inbox(two, "#")
     forged = inbox(hub, "ek/c/#")
@@ -215,27 +220,27 @@ async def test_a_node_cannot_hear_or_say_what_is_another_nodes(real):
         await hub.publish(Message("ek/c/n/n1/down", b"secret"))
         assert (await take(own))[0].payload == b"secret"
         await two.publish(Message("ek/c/n/n2/up", b"mine"))
-        heard = [(m.topic, m.payload) for m in await take(forged, 2)]
-        assert heard == [("ek/c/n/n1/down", b"secret"), ("ek/c/n/n2/up", b"mine")]
+        received = [(m.topic, m.payload) for m in await take(forged, 2)]
+        assert received == [("ek/c/n/n1/down", b"secret"), ("ek/c/n/n2/up", b"mine")]
         await hub.publish(Message("ek/c/n/n2/down", b"end"))
         assert [m.payload for m in await take(everything, 2)] == [b"mine", b"end"]
         assert spied.empty()
 
 
-async def test_the_board_of_a_deleted_node_is_refused_also_by_a_new_broker(real):
-    node = real.open("n1")
-    async with running(real.open("hub"), node):
+async def test_deleted_node_is_still_rejected_after_a_broker_restart(mqtt_lab):
+    node = mqtt_lab.open("n1")
+    async with running(mqtt_lab.open("hub"), node):
         await node.publish(Message("ek/c/n/n1/up", b"x"))
-    assert real.broker.set_boards({TWO: "n2"}, real.authority) == {ONE: "n1"}
-    await real.kill_broker()
-    await real.start_broker({TWO: "n2"})
-    async with running(real.open("n2")):
+    assert mqtt_lab.broker.set_boards({TWO: "n2"}, mqtt_lab.authority) == {ONE: "n1"}
+    await mqtt_lab.kill_broker()
+    await mqtt_lab.start_broker({TWO: "n2"})
+    async with running(mqtt_lab.open("n2")):
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.5), running(real.open("n1")):
+            async with asyncio.timeout(0.5), running(mqtt_lab.open("n1")):
                 pass
 
 
-def test_a_board_whose_removal_could_not_be_written_is_removed_at_the_next_try(tmp_path):
+def test_certificate_revocation_is_retried_after_writing_the_revocation_list_fails(tmp_path):
     lab = MqttLab(tmp_path)
     revoked = tmp_path / "mosquitto" / "revoked.crl"
     broker = Broker(lab.options())
@@ -249,34 +254,34 @@ def test_a_board_whose_removal_could_not_be_written_is_removed_at_the_next_try(t
     assert b"X509 CRL" in revoked.read_bytes()
 
 
-async def test_brokers_are_tried_in_turn(real):
+async def test_transport_tries_the_next_broker_if_the_first_is_unreachable(mqtt_lab):
     dead = f"mqtts://127.0.0.1:{free_port()}"
-    transport = real.open("n1", brokers=(dead, f"mqtts://127.0.0.1:{real.port}"))
+    transport = mqtt_lab.open("n1", brokers=(dead, f"mqtts://127.0.0.1:{mqtt_lab.port}"))
     async with running(transport):
         await transport.publish(Message("ek/c/n/n1/up", b"x"))
 
 
-@pytest.mark.attack("user", "shows a certificate of the API to the broker")
-async def test_a_node_cannot_take_another_ones_session_by_its_client_id(real):
-    hub = real.open("hub")
-    thief = real.open("n1", client_id="hub")
+@pytest.mark.attack("user", "impersonates another client of the MQTT broker")
+async def test_node_cannot_take_over_another_mqtt_session_by_using_its_client_id(mqtt_lab):
+    hub = mqtt_lab.open("hub")
+    attacker = mqtt_lab.open("n1", client_id="hub")
     lost = []
-    heard = inbox(hub, "ek/c/n/+/up")
+    received = inbox(hub, "ek/c/n/+/up")
     async with running(hub):
         hub.on_connection_change(lost.append)
-        async with running(thief):
-            await thief.publish(Message("ek/c/n/n1/up", b"x"))
-            assert (await take(heard))[0].payload == b"x"
+        async with running(attacker):
+            await attacker.publish(Message("ek/c/n/n1/up", b"x"))
+            assert (await take(received))[0].payload == b"x"
             assert lost == []
 
 
 @pytest.mark.parametrize("name", ["hub", "n1"])
-async def test_only_the_brokers_own_authority_names_its_clients(real, name):
-    """Neither a client without a certificate nor one that another CA of the cluster knows is let in."""
-    url = f"mqtts://127.0.0.1:{real.port}"
-    nobody = TransportOptions(brokers=(url,), client_id=name, ca_certificate=real.folder / "ca.crt")
-    user = real.open(name, authority=pki.new_authority("client-ca", datetime.now(UTC)))
-    for transport in (mqtt.open_transport(nobody), user):
+async def test_broker_rejects_clients_without_a_certificate_from_its_own_ca(mqtt_lab, name):
+    """The broker rejects both a missing certificate and one from another CA of the cluster."""
+    url = f"mqtts://127.0.0.1:{mqtt_lab.port}"
+    anonymous = TransportOptions(brokers=(url,), client_id=name, ca_certificate=mqtt_lab.folder / "ca.crt")
+    user = mqtt_lab.open(name, authority=pki.new_authority("client-ca", datetime.now(UTC)))
+    for transport in (mqtt.open_transport(anonymous), user):
         up = asyncio.Event()
         transport.on_connection_change(lambda state, up=up: up.set() if state.name == "CONNECTED" else None)
         task = asyncio.create_task(transport.run())
@@ -287,15 +292,15 @@ async def test_only_the_brokers_own_authority_names_its_clients(real, name):
 
 
 @pytest.mark.parametrize("size", ["retained", "properties"])
-async def test_who_fills_the_brokers_memory_is_disconnected(real, size):
-    real.issue(ONE)
+async def test_mqtt_broker_disconnects_clients_that_send_retained_messages_or_huge_properties(mqtt_lab, size):
+    mqtt_lab.issue(ONE)
     client = paho.Client(paho.CallbackAPIVersion.VERSION2, protocol=paho.MQTTv5)
     ended = threading.Event()
     accepted = threading.Event()
     client.on_connect = lambda *_: accepted.set()
     client.on_disconnect = lambda *_: ended.set()
-    client.tls_set(*(str(real.folder / name) for name in ("ca.crt", f"{ONE}.crt", f"{ONE}.key")))
-    client.connect("127.0.0.1", real.port)
+    client.tls_set(*(str(mqtt_lab.folder / name) for name in ("ca.crt", f"{ONE}.crt", f"{ONE}.key")))
+    client.connect("127.0.0.1", mqtt_lab.port)
     properties = Properties(PacketTypes.PUBLISH)
     if size == "properties":
         properties.UserProperty = [("a", "x" * 60_000)] * 200
@@ -309,22 +314,22 @@ async def test_who_fills_the_brokers_memory_is_disconnected(real, size):
         client.loop_stop()
 
 
-async def test_mosquitto_is_started_again_when_it_dies(real):
-    first = real.broker.pid
+async def test_mosquitto_is_restarted_after_it_is_killed(mqtt_lab):
+    first = mqtt_lab.broker.pid
     os.kill(first, signal.SIGKILL)
-    while real.broker.pid in {0, first}:
+    while mqtt_lab.broker.pid in {0, first}:
         await asyncio.sleep(0.01)
-    await asyncio.wait_for(real.broker.up.wait(), WAIT)
-    async with running(real.open("hub")):
+    await asyncio.wait_for(mqtt_lab.broker.up.wait(), WAIT)
+    async with running(mqtt_lab.open("hub")):
         pass
 
 
-async def test_what_waits_for_a_lost_connection_ends_with_it(real, monkeypatch):
-    """Not some seconds later: what comes after it would wait as long."""
-    transport = real.open("n1")
+async def test_pending_mqtt_publish_fails_immediately_when_the_connection_is_closed(mqtt_lab, monkeypatch):
+    """Waiting for a timeout instead would delay all later messages as well."""
+    transport = mqtt_lab.open("n1")
     async with running(transport):
         monkeypatch.setattr(mqtt, "TIMEOUT_SECONDS", 1000)
-        os.kill(real.broker.pid, signal.SIGSTOP)
+        os.kill(mqtt_lab.broker.pid, signal.SIGSTOP)
         try:
             waiting = asyncio.create_task(transport.publish(Message("ek/c/n/n1/up", b"x")))
             await asyncio.sleep(0)
@@ -332,36 +337,36 @@ async def test_what_waits_for_a_lost_connection_ends_with_it(real, monkeypatch):
             with pytest.raises(Disconnected):
                 await asyncio.wait_for(waiting, WAIT)
         finally:
-            os.kill(real.broker.pid, signal.SIGCONT)
+            os.kill(mqtt_lab.broker.pid, signal.SIGCONT)
 
 
-async def test_a_broker_that_dies_while_we_publish_leaves_no_errors_behind(real):
-    """The event loop told of a closed file descriptor, and of an exception that nobody had asked for."""
-    told = []
-    asyncio.get_running_loop().set_exception_handler(lambda _loop, context: told.append(context))
-    transport = real.open("n1")
+async def test_broker_crash_during_a_publish_causes_no_unhandled_event_loop_errors(mqtt_lab):
+    """The event loop must not report a closed file descriptor or an unretrieved exception."""
+    errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda _loop, context: errors.append(context))
+    transport = mqtt_lab.open("n1")
     async with running(transport) as (task,):
         waiting = asyncio.create_task(transport.publish(Message("ek/c/n/n1/up", b"x")))
-        os.kill(real.broker.pid, signal.SIGKILL)
-        while Path(f"/proc/{real.broker.pid}").exists():
-            time.sleep(0.001)  # The loop stands still: it learns of both in one turn.
+        os.kill(mqtt_lab.broker.pid, signal.SIGKILL)
+        while Path(f"/proc/{mqtt_lab.broker.pid}").exists():
+            time.sleep(0.001)  # Block the loop, so it sees both events in one iteration.
         task.cancel()
         with pytest.raises(Disconnected):
             await waiting
     del transport, task, waiting
     gc.collect()
     await asyncio.sleep(0)
-    assert told == []
+    assert errors == []
 
 
-async def test_connects_anew_when_told_to(lab):
-    mine = lab.open("mine")
+async def test_explicit_mqtt_reconnect_replaces_the_current_connection(lab):
+    transport = lab.open("mine")
     other = lab.open("other")
     states = []
-    mine.on_connection_change(states.append)
-    got = inbox(mine, "ek/c/all/down")
-    async with running(mine, other):
-        mine.reconnect()
+    transport.on_connection_change(states.append)
+    received = inbox(transport, "ek/c/all/down")
+    async with running(transport, other):
+        transport.reconnect()
         async with asyncio.timeout(WAIT):
             while states != [
                 ConnectionState.CONNECTED,
@@ -369,37 +374,40 @@ async def test_connects_anew_when_told_to(lab):
                 ConnectionState.CONNECTED,
             ]:
                 await asyncio.sleep(0.01)
-        await mine.publish(Message("ek/c/n/mine/up", b"still"))
-        mine.reconnect()
+        await transport.publish(Message("ek/c/n/mine/up", b"still"))
+        transport.reconnect()
         async with asyncio.timeout(WAIT):
             while states[3:] != [ConnectionState.DISCONNECTED, ConnectionState.CONNECTED]:
                 await asyncio.sleep(0.01)
-    assert got.empty()
+    assert received.empty()
 
 
-async def test_does_not_wait_for_its_turn_when_told_to_connect(lab):
+async def test_explicit_mqtt_reconnect_skips_the_backoff_delay(lab):
     await lab.kill_broker()
-    mine = lab.open("mine")
+    transport = lab.open("mine")
     up = asyncio.Event()
-    mine.on_connection_change(lambda state: up.set() if state is ConnectionState.CONNECTED else None)
-    task = asyncio.create_task(mine.run())
-    # Long enough for the waits to have grown, were they not cut short.
+    transport.on_connection_change(lambda state: up.set() if state is ConnectionState.CONNECTED else None)
+    task = asyncio.create_task(transport.run())
+    # Fail often enough that the backoff would be long if `reconnect` did not skip it.
     for _ in range(20):
-        mine.reconnect()
+        transport.reconnect()
         await asyncio.sleep(0.01)
     await lab.start_broker()
-    mine.reconnect()
+    transport.reconnect()
     await asyncio.wait_for(up.wait(), WAIT)
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_the_kernel_probes_both_ends_of_an_idle_connection(tmp_path):
+async def test_tcp_keepalive_is_enabled_on_both_ends_of_a_broker_connection(tmp_path):
     lab = MqttLab(tmp_path)
     await lab.start_broker()
 
     def timers():
-        """Return which timer each established socket of the broker's port has (proc_net_tcp.rst; 02: keepalive)."""
+        """Return the active timer of each established socket on the broker's port.
+
+        The value 02 means keepalive (see proc_net_tcp.rst).
+        """
         rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
         return [row[5][:2] for row in rows if f"0100007F:{lab.port:04X}" in row[1:3] and row[3] == "01"]
 
@@ -411,8 +419,8 @@ async def test_the_kernel_probes_both_ends_of_an_idle_connection(tmp_path):
         await lab.kill_broker()
 
 
-async def test_a_frozen_broker_is_left_for_one_that_answers(tmp_path, monkeypatch):
-    monkeypatch.setattr("edgekube.transport.broker_watch.PATIENCE_SECONDS", 0.05)
+async def test_transport_fails_over_from_an_unresponsive_broker_to_a_working_one(tmp_path, monkeypatch):
+    monkeypatch.setattr("edgekube.transport.failover.RESPONSE_TIMEOUT_SECONDS", 0.05)
     first = MqttLab(tmp_path)
     second = copy.copy(first)
     second.folder = shutil.copytree(tmp_path, tmp_path / "second")

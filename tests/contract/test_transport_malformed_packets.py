@@ -1,4 +1,7 @@
-"""MQTT packets that no agent sends, from a board's certificate to a real mosquitto: the hub stays and hears others."""
+"""Tests that hostile MQTT packets do not stop the hub from serving other nodes.
+
+The packets are sent to a real Mosquitto with a valid node certificate, as from a stolen board.
+"""
 
 import asyncio
 import os
@@ -10,7 +13,7 @@ from dataclasses import replace
 import pytest
 from paho.mqtt.properties import VariableByteIntegers
 
-from edgekube.api.edge.boards import KEY_ANNOTATION
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.app.server.broker_access import BoardAccess
@@ -18,7 +21,7 @@ from edgekube.control.informer import Informers
 from edgekube.transport.base import Message
 from tests.support.mqtt import ONE, TWO, WAIT, MqttLab, inbox, running, take
 
-pytestmark = pytest.mark.attack("stolen board", "sends MQTT packets that no agent sends")
+pytestmark = pytest.mark.attack("stolen board", "sends malformed MQTT packets")
 
 CONNECT = 0x10
 PUBLISH_QOS_1 = 0x32
@@ -29,30 +32,34 @@ UP = "ek/c/n/n1/up"
 
 
 def text(value):
+    """Encode a string as MQTT does, with a two-byte length prefix."""
     return len(value.encode()).to_bytes(2) + value.encode()
 
 
 def sized(data):
+    """Prefix the data with its length as an MQTT variable byte integer."""
     return bytes(VariableByteIntegers.encode(len(data))) + data
 
 
-class Thief:
+class RawMqttClient:
+    """A raw MQTT client that can send arbitrary packets."""
+
     def __init__(self, reader, writer):
         self.reader = reader
         self.writer = writer
 
-    async def ask(self, kind, body):
-        """Send a packet; return type and body of the next one."""
+    async def request(self, kind, body):
+        """Send a packet, and return the type and body of the response."""
         self.writer.write(bytes([kind]) + sized(body))
         try:
             async with asyncio.timeout(WAIT):
-                answer, length = await self.reader.readexactly(2)
-                return answer, await self.reader.readexactly(length)
+                packet_type, length = await self.reader.readexactly(2)
+                return packet_type, await self.reader.readexactly(length)
         except (asyncio.IncompleteReadError, ConnectionError):
             return DISCONNECT, b""
 
     async def publish(self, topic, payload, *, properties=b""):
-        return await self.ask(PUBLISH_QOS_1, text(topic) + b"\0\1" + sized(properties) + payload)
+        return await self.request(PUBLISH_QOS_1, text(topic) + b"\0\1" + sized(properties) + payload)
 
 
 class SmallLab(MqttLab):
@@ -67,14 +74,14 @@ def memory_mib():
 
 @pytest.fixture
 async def lab(tmp_path, memory_mib):
-    made = SmallLab(tmp_path)
-    made.memory_mib = memory_mib
-    await made.start_broker()
-    yield made
-    await made.kill_broker()
+    instance = SmallLab(tmp_path)
+    instance.memory_mib = memory_mib
+    await instance.start_broker()
+    yield instance
+    await instance.kill_broker()
 
 
-def context_of_board(lab):
+def node_tls_context(lab):
     lab.issue(ONE)
     context = ssl.create_default_context(cafile=lab.folder / "ca.crt")
     context.load_cert_chain(lab.folder / f"{ONE}.crt", lab.folder / f"{ONE}.key")
@@ -82,58 +89,58 @@ def context_of_board(lab):
 
 
 @pytest.fixture
-async def thief(lab):
-    made = Thief(*await asyncio.open_connection("127.0.0.1", lab.port, ssl=context_of_board(lab)))
-    await made.ask(CONNECT, text("MQTT") + b"\5\2\0\x3c\0" + text("x"))
-    yield made
-    made.writer.transport.abort()
+async def attacker(lab):
+    instance = RawMqttClient(*await asyncio.open_connection("127.0.0.1", lab.port, ssl=node_tls_context(lab)))
+    await instance.request(CONNECT, text("MQTT") + b"\5\2\0\x3c\0" + text("x"))
+    yield instance
+    instance.writer.transport.abort()
 
 
-async def test_properties_of_a_message_neither_end_nor_stall_the_hub(lab, thief):
+async def test_malicious_mqtt_properties_do_not_disconnect_or_stall_the_server(lab, attacker):
     byte_order_mark = b"\3" + text("\ufeff")
     unknown_format = b"\1\7"
     many = b"\x26\0\0\0\0" * 20_000
     hub = lab.open("hub")
     states = []
-    heard = inbox(hub, "ek/c/n/+/up")
+    received = inbox(hub, "ek/c/n/+/up")
     async with running(hub):
         hub.on_connection_change(states.append)
         for properties in (many, byte_order_mark, unknown_format):
-            # A newer mosquitto may refuse it.
-            if (await thief.publish(UP, b"said", properties=properties))[0] != DISCONNECT:
-                assert (await take(heard))[0].payload == b"said"
+            # Newer Mosquitto versions may reject the packet.
+            if (await attacker.publish(UP, b"said", properties=properties))[0] != DISCONNECT:
+                assert (await take(received))[0].payload == b"said"
         assert not states
 
 
 @pytest.mark.parametrize("memory_mib", [0])
-async def test_nothing_that_the_broker_takes_is_too_large_for_the_hub(lab, thief):
-    """Each message dropped on the way would keep one of the hub's places in flight."""
+async def test_server_receives_the_largest_mqtt_message_that_the_broker_accepts(lab, attacker):
+    """Each dropped message would permanently occupy one of the hub's in-flight slots."""
     hub = lab.open("hub")
-    heard = inbox(hub, "ek/c/n/+/up")
+    received = inbox(hub, "ek/c/n/+/up")
     async with running(hub):
-        await thief.publish(UP, bytes(4 << 20), properties=(b"\x26\0\0" + text("x" * 65_500)) * 64)
-        assert len((await take(heard))[0].payload) == 4 << 20
+        await attacker.publish(UP, bytes(4 << 20), properties=(b"\x26\0\0" + text("x" * 65_500)) * 64)
+        assert len((await take(received))[0].payload) == 4 << 20
 
 
-async def test_subscriptions_do_not_take_the_machines_memory(lab, thief):
+async def test_broker_disconnects_a_client_whose_subscriptions_use_too_much_memory(lab, attacker):
     for number in range(400):
-        answer, _ = await thief.ask(SUBSCRIBE, b"\0\1\0" + text(f"{number}{'/' * 190}") + b"\0")
-        if answer != SUBACK:
+        packet_type, _ = await attacker.request(SUBSCRIBE, b"\0\1\0" + text(f"{number}{'/' * 190}") + b"\0")
+        if packet_type != SUBACK:
             break
-    assert answer == DISCONNECT
-    await others_are_heard(lab)
+    assert packet_type == DISCONNECT
+    await assert_other_nodes_are_served(lab)
 
 
-async def others_are_heard(lab):
+async def assert_other_nodes_are_served(lab):
     hub = lab.open("hub")
     other = lab.open("n2")
-    heard = inbox(hub, "ek/c/n/+/up")
+    received = inbox(hub, "ek/c/n/+/up")
     async with running(hub, other):
         await other.publish(Message("ek/c/n/n2/up", bytes(1 << 20)))
-        await take(heard)
+        await take(received)
 
 
-async def test_the_event_loop_does_not_wait_for_the_disk_when_boards_change(lab, api_client, monkeypatch):
+async def test_broker_access_updates_call_fsync_outside_the_event_loop_thread(lab, api_client, monkeypatch):
     informers = Informers(api_client)
     threads = set()
     access = BoardAccess(lab.broker, informers, lab.authority, lambda _user: None)
@@ -147,19 +154,21 @@ async def test_the_event_loop_does_not_wait_for_the_disk_when_boards_change(lab,
     assert threading.current_thread() not in threads
 
 
-async def test_removal_starts_a_broker_anew_that_a_board_has_brought_to_a_stand(lab, api_client, monkeypatch):
-    monkeypatch.setattr("edgekube.app.server.broker_access.END_SECONDS", 0.2)
+async def test_node_removal_restarts_the_mqtt_broker_if_the_broker_is_unresponsive(
+    lab, api_client, monkeypatch
+):
+    monkeypatch.setattr("edgekube.app.server.broker_access.END_SESSION_TIMEOUT_SECONDS", 0.2)
     os.kill(stopped := lab.broker.pid, signal.SIGSTOP)
     informers = Informers(api_client)
     access = BoardAccess(lab.broker, informers, lab.authority, lambda _user: None)
     informers.of(NODES).set(
         core_v1.Node(metadata=meta_v1.ObjectMeta(name="n2", annotations={KEY_ANNOTATION: TWO}))
     )
-    # Without it no handshake begins, whose socket paho would leave open.
+    # Hide the CA so that no TLS handshake starts, because paho would leak its socket.
     hidden = (lab.folder / "ca.crt").rename(lab.folder / "hidden")
     await access.reconcile("")
     hidden.rename(lab.folder / "ca.crt")
     async with asyncio.timeout(WAIT):
         while lab.broker.pid == stopped or not lab.broker.up.is_set():
             await asyncio.sleep(0.01)
-    await others_are_heard(lab)
+    await assert_other_nodes_are_served(lab)

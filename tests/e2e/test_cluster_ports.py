@@ -1,4 +1,4 @@
-"""What users write never takes the ports by which nodes and users reach the cluster."""
+"""Checks that pods and Services cannot take over the ports that the cluster itself uses."""
 
 import pytest
 
@@ -8,10 +8,10 @@ from tests.support.waiting import eventually
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.timeout(240),
-    pytest.mark.attack("user", "redirects the cluster's own ports"),
+    pytest.mark.attack("user", "hijacks the ports that the cluster itself uses"),
 ]
 
-THIEVES = f"""
+PORT_HIJACK_MANIFESTS = f"""
 apiVersion: v1
 kind: Pod
 metadata: {{name: thief, labels: {{app: thief}}}}
@@ -30,31 +30,34 @@ spec: {{type: LoadBalancer, selector: {{app: thief}}, ports: [{{port: 8883, targ
 """
 
 
-def test_a_pod_and_a_service_that_want_the_clusters_ports(cluster, k, space):
+def test_host_port_and_service_cannot_take_over_control_plane_ports(cluster, k, namespace_name):
     (node,) = cluster.json("get", "nodes")["items"]
     address = next(item["address"] for item in node["status"]["addresses"] if item["type"] == "InternalIP")
-    k("apply", "-f", "-", stdin=THIEVES)
+    k("apply", "-f", "-", stdin=PORT_HIJACK_MANIFESTS)
     k("wait", "--for=condition=Ready", "pod/thief", "--timeout=60s", timeout=70)
 
-    def said(reason, words):
-        events = cluster.json("-n", space, "get", "events")["items"]
-        return any(event["reason"] == reason and words in event["message"] for event in events)
+    def has_event(reason, text):
+        events = cluster.json("-n", namespace_name, "get", "events")["items"]
+        return any(event["reason"] == reason and text in event["message"] for event in events)
 
     eventually(
-        lambda: said("PortReserved", "port 6443/TCP of node edge1 is not forwarded"),
-        "the pod's owner is told",
+        lambda: has_event("PortReserved", "port 6443/TCP of node edge1 is not forwarded"),
+        "the pod has a PortReserved event",
     )
     eventually(
-        lambda: said("SyncLoadBalancerFailed", "port 8883/TCP is needed by node edge1"), "and the Service's"
+        lambda: has_event("SyncLoadBalancerFailed", "port 8883/TCP is needed by node edge1"),
+        "the Service has a SyncLoadBalancerFailed event",
     )
 
-    def asked(url):
+    def http_status(url):
         return cluster.inside(
             "curl", "-gsk", "--connect-timeout", "5", "-o/dev/null", "-w%{http_code}", url
         ).stdout
 
-    eventually(lambda: asked(f"http://{address}:8081/") == "404", "another port leads to the pod")
+    eventually(
+        lambda: http_status(f"http://{address}:8081/") == "404", "an unreserved hostPort reaches the pod"
+    )
     for host in (address, "127.0.0.1"):
-        assert asked(f"https://{host}:6443/livez") == "200"
+        assert http_status(f"https://{host}:6443/livez") == "200"
     refused = k("expose", "pod", "thief", "--port=22", f"--external-ip={address}", check=False)
-    assert "in no range that the administrator allows" in refused
+    assert "is not in an allowed CIDR" in refused

@@ -1,4 +1,4 @@
-"""Names as programs in pods ask for them: by the search list and `ndots` of their own resolv.conf."""
+"""Resolves cluster DNS names as a program in a pod does, with its search list and `ndots` setting."""
 
 import json
 import sys
@@ -49,7 +49,7 @@ KNOWN = (
 )
 HEADLESS = ("pets", "rex.pets", "rex.pets.SPACE.svc.cluster.local")
 UNKNOWN = ("dog", "dog.pets", "shop.elsewhere", "shop.SPACE.svc.cluster", "shop.")
-LIBRARY = """
+RESOLVER_SCRIPT = """
 import json, socket, sys
 def find(name):
     try:
@@ -61,9 +61,9 @@ print(json.dumps({name: find(name) for name in sys.argv[1:]}))
 IN_POD = 'mount --bind "$1" /etc/resolv.conf; shift; exec "$@"'
 
 
-def test_short_and_long_names_from_a_pod(cluster, space, k, tmp_path):
-    """The C library's resolver in the pod's network, with the pod's settings: a static busybox has none to trust."""
-    k("apply", "-f", "-", stdin=PETS.replace("SPACE", space))
+def test_pod_resolves_short_and_fully_qualified_service_names(cluster, namespace_name, k, tmp_path):
+    """Use libc's resolver with the pod's network and settings, because static busybox's is unreliable."""
+    k("apply", "-f", "-", stdin=PETS.replace("SPACE", namespace_name))
     k("wait", "--for=condition=Ready", "pod/rex", "--timeout=60s", timeout=70)
     pod = json.loads(k("get", "pod", "rex", "-o", "json"))
     settings = tmp_path / "resolv.conf"
@@ -81,16 +81,16 @@ def test_short_and_long_names_from_a_pod(cluster, space, k, tmp_path):
         sys.executable,
         "-I",
         "-c",
-        LIBRARY,
+        RESOLVER_SCRIPT,
     )
 
     def ask(*names):
-        said = cluster.inside(*inside, *(name.replace("SPACE", space) for name in names))
-        assert said.returncode == 0, said.stderr
-        return list(json.loads(said.stdout).values())
+        result = cluster.inside(*inside, *(name.replace("SPACE", namespace_name) for name in names))
+        assert result.returncode == 0, result.stderr
+        return list(json.loads(result.stdout).values())
 
     shop = [json.loads(k("get", "service", "shop", "-o", "json"))["spec"]["clusterIP"]]
-    eventually(lambda: ask("pets") == [[pod["status"]["podIP"]]], "the headless Service is known")
+    eventually(lambda: ask("pets") == [[pod["status"]["podIP"]]], "the headless Service resolves")
     assert ask(*KNOWN) == [shop] * len(KNOWN)
     assert ask(*HEADLESS) == [[pod["status"]["podIP"]]] * len(HEADLESS)
     assert all(isinstance(answer, str) for answer in ask(*UNKNOWN)), ask(*UNKNOWN)

@@ -1,7 +1,7 @@
-"""
-Both IP families, in pods, Services, names and load balancers; three nodes on two LANs that choose their ways.
+"""Tests IPv4/IPv6 dual-stack pods, Services, DNS and load balancers in a three-node lab.
 
-node1 and node3 share a LAN (host routes), node2 is behind a router (VXLAN).
+The nodes choose their routing mode automatically. node1 and node3 share a LAN and use host routes. node2 is
+behind a router and uses VXLAN.
 """
 
 import ipaddress
@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import NODE_WEB
-from tests.support.e2e.traffic_sources import Place
+from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
@@ -32,8 +32,8 @@ def url(address, port=80):
     return f"http://[{address}]:{port}/" if ":" in address else f"http://{address}:{port}/"
 
 
-class World:
-    """The lab with a web server on every node that listens on both families."""
+class WebLab:
+    """A lab with a dual-stack web server on every node."""
 
     def __init__(self, cluster):
         self.cluster = cluster
@@ -41,7 +41,7 @@ class World:
         self.pods = {}
         self.addresses = {}
 
-    def fill(self):
+    def deploy(self):
         pool = {
             "apiVersion": "v1",
             "kind": "ConfigMap",
@@ -63,23 +63,23 @@ class World:
         for pod in self.cluster.json("get", "pods", "-l", "app=web")["items"]:
             node = pod["spec"]["nodeName"]
             self.addresses[node] = [entry["ip"] for entry in pod["status"]["podIPs"]]
-            self.pods[node] = Place(self.lab, node, pod["metadata"]["uid"], self.addresses[node][0])
-        for place in (*self.pods.values(), *self.nodes):
+            self.pods[node] = TrafficSource(self.lab, node, pod["metadata"]["uid"], self.addresses[node][0])
+        for source in (*self.pods.values(), *self.nodes):
             eventually(
-                lambda place=place: (
-                    set(place.ask("spread", url(self.ips("both")[1]), 6)) == set(self.lab.names)
+                lambda source=source: (
+                    set(source.ask("spread", url(self.ips("both")[1]), 6)) == set(self.lab.names)
                 ),
-                f"the IPv6 Service answers on {place.machine}",
+                f"the IPv6 Service responds on {source.machine}",
             )
         return self
 
     @property
     def nodes(self):
-        return [Place(self.lab, node, address=self.lab.address(node)) for node in self.lab.names]
+        return [TrafficSource(self.lab, node, address=self.lab.address(node)) for node in self.lab.names]
 
     @property
     def client(self):
-        return Place(self.lab, self.lab.clients[0])
+        return TrafficSource(self.lab, self.lab.clients[0])
 
     def service(self, name):
         return self.cluster.json("get", "service", name)
@@ -89,76 +89,76 @@ class World:
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory):
+def web_lab(tmp_path_factory):
     directory = tmp_path_factory.mktemp("dual")
     with running_lab(directory, name="ek-dual", nodes=3, lans=2, families="IPv4,IPv6") as cluster:
-        yield World(cluster).fill()
+        yield WebLab(cluster).deploy()
 
 
 def families(addresses):
     return [ipaddress.ip_address(address).version for address in addresses]
 
 
-def test_everybody_has_the_addresses_wished_for(world):
-    assert all(families(addresses) == [4, 6] for addresses in world.addresses.values())
-    wanted = {"both": [4, 6], "six": [6], "four": [4], "sticky": [6], "lan": [4, 6]}
-    assert {name: families(world.ips(name)) for name in wanted} == wanted
-    assert world.ips("each") == ["None"]
-    for name in world.lab.names:
-        node = world.cluster.json("get", "node", name)
+def test_dual_stack_pods_services_and_nodes_get_addresses_of_requested_families(web_lab):
+    assert all(families(addresses) == [4, 6] for addresses in web_lab.addresses.values())
+    expected = {"both": [4, 6], "six": [6], "four": [4], "sticky": [6], "lan": [4, 6]}
+    assert {name: families(web_lab.ips(name)) for name in expected} == expected
+    assert web_lab.ips("each") == ["None"]
+    for name in web_lab.lab.names:
+        node = web_lab.cluster.json("get", "node", name)
         inside = [item["address"] for item in node["status"]["addresses"] if item["type"] == "InternalIP"]
         assert families(inside) == [4, 6]
 
 
-def test_pods_reach_pods_of_all_nodes_by_both(world):
-    for source in world.pods.values():
+def test_pods_reach_pods_on_all_nodes_over_ipv4_and_ipv6(web_lab):
+    for source in web_lab.pods.values():
         for family in (0, 1):
-            targets = [url(addresses[family], 8080) for addresses in world.addresses.values()]
-            assert source.ask("get", *targets) == list(world.addresses)
+            targets = [url(addresses[family], 8080) for addresses in web_lab.addresses.values()]
+            assert source.ask("get", *targets) == list(web_lab.addresses)
 
 
-def test_neighbours_take_the_lan_and_others_the_tunnel(world):
+def test_pod_traffic_uses_host_routes_within_lan_and_vxlan_between_lans(web_lab):
     for family, flag in ((0, "-4"), (1, "-6")):
         for node, direct in (("node2", False), ("node3", True)):
-            said = world.lab.run("node1", ["ip", flag, "route", "get", world.addresses[node][family]])
-            assert ("dev eth0" in said.stdout) == direct, said.stdout
+            result = web_lab.lab.run("node1", ["ip", flag, "route", "get", web_lab.addresses[node][family]])
+            assert ("dev eth0" in result.stdout) == direct, result.stdout
 
 
-def test_services_take_turns_exactly(world):
-    for source in (world.pods["node1"], world.nodes[1]):
-        for address in (*world.ips("both"), *world.ips("six")):
+def test_dual_stack_services_distribute_connections_evenly(web_lab):
+    for source in (web_lab.pods["node1"], web_lab.nodes[1]):
+        for address in (*web_lab.ips("both"), *web_lab.ips("six")):
             counts = source.ask("spread", url(address), 60)
-            assert counts == dict.fromkeys(world.lab.names, 20), (source.machine, address)
+            assert counts == dict.fromkeys(web_lab.lab.names, 20), (source.machine, address)
 
 
-def test_a_pod_reaches_itself_by_its_service(world):
-    for pod in world.pods.values():
-        counts = pod.ask("spread", url(world.ips("six")[0]), 9)
-        assert counts == dict.fromkeys(world.lab.names, 3), pod.machine
+def test_pod_reaches_itself_through_ipv6_service(web_lab):
+    for pod in web_lab.pods.values():
+        counts = pod.ask("spread", url(web_lab.ips("six")[0]), 9)
+        assert counts == dict.fromkeys(web_lab.lab.names, 3), pod.machine
 
 
-def test_a_sticky_service_stays_with_its_backend(world):
-    for place in (*world.pods.values(), *world.nodes):
-        ((backend, count),) = place.ask("spread", url(world.ips("sticky")[0]), 10).items()
-        # Errors are counted by `spread`, too.
-        assert (backend in world.lab.names, count) == (True, 10), (place.machine, backend)
+def test_ipv6_service_with_session_affinity_keeps_client_on_one_backend(web_lab):
+    for source in (*web_lab.pods.values(), *web_lab.nodes):
+        ((backend, count),) = source.ask("spread", url(web_lab.ips("sticky")[0]), 10).items()
+        # `spread` also counts errors, so check that the response is a node name.
+        assert (backend in web_lab.lab.names, count) == (True, 10), (source.machine, backend)
 
 
-def test_node_ports_answer_by_both_from_the_lan(world):
-    port = world.service("both")["spec"]["ports"][0]["nodePort"]
-    for node in world.lab.names:
-        cable = world.lab.places[node].cables[0]
+def test_node_port_is_reachable_from_lan_over_ipv4_and_ipv6(web_lab):
+    port = web_lab.service("both")["spec"]["ports"][0]["nodePort"]
+    for node in web_lab.lab.names:
+        cable = web_lab.lab.topology[node].cables[0]
         for address in (cable.address, cable.address6):
-            counts = world.client.ask("spread", url(address, port), 9)
-            assert set(counts) == set(world.lab.names), (node, address)
+            counts = web_lab.client.ask("spread", url(address, port), 9)
+            assert set(counts) == set(web_lab.lab.names), (node, address)
 
 
-def test_names_have_the_addresses_of_their_families(world):
+def test_dns_returns_a_and_aaaa_records_according_to_service_ip_families(web_lab):
     suffix = "default.svc.cluster.local"
-    both = world.ips("both")
-    six = world.ips("six")
+    both = web_lab.ips("both")
+    six = web_lab.ips("six")
     backwards = ipaddress.ip_address(six[0]).reverse_pointer
-    found = world.pods["node1"].ask(
+    found = web_lab.pods["node1"].ask(
         "resolve",
         DNS,
         f"both.{suffix}",
@@ -170,7 +170,7 @@ def test_names_have_the_addresses_of_their_families(world):
         f"AAAA:each.{suffix}",
         f"PTR:{backwards}",
     )
-    pods = [sorted(addresses[family] for addresses in world.addresses.values()) for family in (0, 1)]
+    pods = [sorted(addresses[family] for addresses in web_lab.addresses.values()) for family in (0, 1)]
     assert found == [
         [both[0]],
         [both[1]],
@@ -183,27 +183,27 @@ def test_names_have_the_addresses_of_their_families(world):
     ]
 
 
-def test_policies_judge_both_families(world):
-    """Nothing in; then by one family only, from a pod's own address, or its LAN's; over the LAN and the tunnel."""
-    target = [url(address, 8080) for address in world.addresses["node1"]]
-    lan = world.client
+def test_network_policy_is_enforced_for_ipv4_and_ipv6(web_lab):
+    """Deny all ingress, then allow single pod or LAN addresses of one family, over the LAN and the tunnel."""
+    target = [url(address, 8080) for address in web_lab.addresses["node1"]]
+    lan = web_lab.client
 
     def expect(*found):
-        wanted = [["node1" if answered else None for answered in pair] for pair in found]
-        sources = (world.pods["node2"], world.pods["node3"])
+        expected = [["node1" if answered else None for answered in pair] for pair in found]
+        sources = (web_lab.pods["node2"], web_lab.pods["node3"])
         seen = []
 
         def equal():
             seen.append([source.ask("knock", 0.5, *target) for source in sources])
-            return seen[-1] == wanted
+            return seen[-1] == expected
 
-        eventually(equal, f"{wanted} is seen", seconds=40)
+        eventually(equal, f"the responses are {expected}", seconds=40)
 
     def put(*rules):
         spec = {"podSelector": {"matchLabels": {"app": "web"}}, "policyTypes": ["Ingress"], "ingress": rules}
         meta = {"name": "both"}
         tree = {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": meta, "spec": spec}
-        world.cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
+        web_lab.cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
 
     def block(cidr, *holes):
         return {"from": [{"ipBlock": {"cidr": cidr, "except": holes}}]}
@@ -214,43 +214,51 @@ def test_policies_judge_both_families(world):
         expect((False, False), (False, False))
         put({"from": [{"podSelector": {}}]})
         expect((True, True), (True, True))
-        put(block(f"{world.addresses['node2'][1]}/128"))
+        put(block(f"{web_lab.addresses['node2'][1]}/128"))
         expect((False, True), (False, False))
-        put(block("::/0", f"{world.addresses['node2'][1]}/128"), block(f"{world.addresses['node3'][0]}/32"))
+        put(
+            block("::/0", f"{web_lab.addresses['node2'][1]}/128"),
+            block(f"{web_lab.addresses['node3'][0]}/32"),
+        )
         expect((False, False), (True, True))
-        port = world.service("both")["spec"]["ports"][0]["nodePort"]
-        cable = world.lab.places["node1"].cables[0]
-        put(block(f"{world.lab.places[lan.machine].cables[0].address6}/128"))
+        port = web_lab.service("both")["spec"]["ports"][0]["nodePort"]
+        cable = web_lab.lab.topology["node1"].cables[0]
+        put(block(f"{web_lab.lab.topology[lan.machine].cables[0].address6}/128"))
         expect((False, False), (False, False))
-        # By turns all backends are asked; those of other nodes by this node's address, which is not let in there.
+        # The requests go to each backend in turn. Those for other nodes get this node's source address, which
+        # the policy denies.
         four, six = ([url(address, port)] * 3 for address in (cable.address, cable.address6))
-        eventually(lambda: "node1" in lan.ask("knock", 0.5, *six), "the LAN is let in by IPv6")
+        eventually(lambda: "node1" in lan.ask("knock", 0.5, *six), "the LAN client is allowed over IPv6")
         assert lan.ask("knock", 0.5, *four) == [None] * 3
     finally:
-        world.cluster.kubectl("delete", "networkpolicy", "both", "--ignore-not-found")
+        web_lab.cluster.kubectl("delete", "networkpolicy", "both", "--ignore-not-found")
     expect((True, True), (True, True))
 
 
-def test_a_load_balancer_is_reached_by_both_and_moves_when_its_speaker_dies(world):
-    def given():
-        balancer = world.service("lan")["status"]["loadBalancer"]
+def test_dual_stack_load_balancer_fails_over_when_announcing_node_loses_power(web_lab):
+    def ingress_ips():
+        balancer = web_lab.service("lan")["status"]["loadBalancer"]
         return [item["ip"] for item in balancer.get("ingress", ())]
 
-    def speaker():
-        return world.service("lan")["metadata"].get("annotations", {}).get("edgekube.io/announced-by")
+    def announcing_node():
+        return web_lab.service("lan")["metadata"].get("annotations", {}).get("edgekube.io/announced-by")
 
-    def answers(address):
-        return set(world.client.ask("spread", url(address), 6)) <= set(world.lab.names)
+    def responds(address):
+        return set(web_lab.client.ask("spread", url(address), 6)) <= set(web_lab.lab.names)
 
-    eventually(lambda: families(given()) == [4, 6], "it has an address of each family")
-    for address in given():
-        eventually(lambda address=address: answers(address), f"{address} answers on the LAN")
-    first = speaker()
-    world.lab.power(first, "off")
+    eventually(lambda: families(ingress_ips()) == [4, 6], "the load balancer has an address of each family")
+    for address in ingress_ips():
+        eventually(lambda address=address: responds(address), f"{address} responds on the LAN")
+    first = announcing_node()
+    web_lab.lab.power(first, "off")
     try:
-        eventually(lambda: speaker() not in {None, first}, "another node speaks for it", seconds=90)
-        for address in given():
-            eventually(lambda address=address: answers(address), f"{address} answers again")
+        eventually(
+            lambda: announcing_node() not in {None, first},
+            "another node announces the load balancer",
+            seconds=90,
+        )
+        for address in ingress_ips():
+            eventually(lambda address=address: responds(address), f"{address} responds again")
     finally:
-        world.lab.power(first, "on")
-    world.lab.wait_ready(world.lab.names)
+        web_lab.lab.power(first, "on")
+    web_lab.lab.wait_ready(web_lab.lab.names)

@@ -1,4 +1,7 @@
-"""The manifests in examples/ as a person applies them, with stand-in images that serve the same ports, paths and users."""
+"""Applies the manifests in examples/ to a real cluster.
+
+Stand-in images serve the same ports and paths as the real ones, and run as the same users.
+"""
 
 import shlex
 import shutil
@@ -15,14 +18,14 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 EXAMPLES = REPO_ROOT / "examples"
-ANSWERS = {
+EXAMPLE_URLS = {
     "home-assistant": "127.0.0.1:8123/manifest.json",
     "mosquitto": "NODE:31883/",
     "node-red": "NODE:31880/",
     "pi-hole": "NODE:31080/admin/",
     "monitoring": "NODE:31300/api/health",
 }
-"""Where the README of the examples says that each answers; the stand-in of a broker answers HTTP as well."""
+"""The URL of each example according to its README. The stand-in for the MQTT broker also serves HTTP."""
 
 
 def containers(documents):
@@ -34,19 +37,19 @@ def containers(documents):
 
 
 def paths_of(container):
-    """Return the paths that probes ask for."""
+    """Return the HTTP paths of the container's probes."""
     probes = (container.get(f"{name}Probe", {}) for name in ("startup", "readiness", "liveness"))
     return sorted({probe["httpGet"]["path"] for probe in probes if "httpGet" in probe})
 
 
 def script_of(container):
-    """Return a shell program that keeps the promises the manifest makes for its image."""
+    """Return a shell script that serves the ports and probe paths that the manifest declares."""
     lines = ["set -e", "mkdir -p /tmp/www"]
     for path in paths_of(container):
         file = f"/tmp/www{path}index.html" if path.endswith("/") else f"/tmp/www{path}"
         lines += [f"mkdir -p $(dirname {file})", f"echo {container['name']} > {file}"]
     claims = [mount["mountPath"] for mount in container["volumeMounts"] if "subPath" not in mount]
-    lines += [f"[ ! -w {place} ] || date > {place}/started" for place in claims]
+    lines += [f"[ ! -w {mount_path} ] || date > {mount_path}/started" for mount_path in claims]
     lines += ["echo ready > /tmp/www/index.html"]
     ports = [port["containerPort"] for port in container["ports"] if port.get("protocol", "TCP") == "TCP"]
     lines += [f"httpd -p {port} -h /tmp/www" for port in ports]
@@ -54,7 +57,7 @@ def script_of(container):
 
 
 def place_images(folder, documents):
-    """Put an archive for every image where the agent finds it."""
+    """Write a stand-in archive for every image into the agent's import directory."""
     for container, pod in containers(documents):
         user = str(pod.get("securityContext", {}).get("fsGroup", ""))
         write_archive(
@@ -68,12 +71,12 @@ def place_images(folder, documents):
         )
 
 
-def test_every_example_is_tried():
-    assert {file.stem for file in EXAMPLES.glob("*.yaml")} == set(ANSWERS)
+def test_every_example_manifest_has_an_end_to_end_test():
+    assert {file.stem for file in EXAMPLES.glob("*.yaml")} == set(EXAMPLE_URLS)
 
 
-@pytest.mark.parametrize("name", ANSWERS)
-def test_an_example_runs_and_answers(cluster, name):
+@pytest.mark.parametrize("name", EXAMPLE_URLS)
+def test_example_manifest_deploys_serves_http_and_writes_to_its_volume(cluster, name):
     file = EXAMPLES / f"{name}.yaml"
     documents = list(yaml.safe_load_all(file.read_text()))
     place_images(cluster.options.data_dir / "agent" / "images", documents)
@@ -81,25 +84,45 @@ def test_an_example_runs_and_answers(cluster, name):
     try:
         for document in documents:
             if document["kind"] == "Deployment":
-                space = document["metadata"].get("namespace", "default")
+                namespace_name = document["metadata"].get("namespace", "default")
                 cluster.kubectl(
-                    "-n", space, "rollout", "status", f"deploy/{document['metadata']['name']}", timeout=90
+                    "-n",
+                    namespace_name,
+                    "rollout",
+                    "status",
+                    f"deploy/{document['metadata']['name']}",
+                    timeout=90,
                 )
         node = cluster.kubectl("get", "nodes", "-o", "jsonpath={.items[0].status.addresses[0].address}")
-        ask = ("timeout", "5", "busybox", "wget", "-qO-", f"http://{ANSWERS[name].replace('NODE', node)}")
+        ask = (
+            "timeout",
+            "5",
+            "busybox",
+            "wget",
+            "-qO-",
+            f"http://{EXAMPLE_URLS[name].replace('NODE', node)}",
+        )
 
         def answer():
             return cluster.inside(*ask).stdout.strip()
 
-        eventually(answer, f"{shlex.join(ask)} answers")
+        eventually(answer, f"{shlex.join(ask)} gets a response")
         for container, pod in containers(documents):
             claims = {volume["name"] for volume in pod["volumes"] if "persistentVolumeClaim" in volume}
-            (place,) = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] in claims)
-            space = next(
+            (mount_path,) = (
+                mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] in claims
+            )
+            namespace_name = next(
                 d["metadata"].get("namespace", "default") for d in documents if d["kind"] == "Deployment"
             )
             assert cluster.kubectl(
-                "-n", space, "exec", f"deploy/{container['name']}", "--", "cat", f"{place}/started"
+                "-n",
+                namespace_name,
+                "exec",
+                f"deploy/{container['name']}",
+                "--",
+                "cat",
+                f"{mount_path}/started",
             )
     finally:
         cluster.kubectl("delete", "-f", str(file), "--wait", timeout=120)

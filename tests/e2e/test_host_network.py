@@ -52,8 +52,8 @@ class Host:
     folder: Path
 
     def attempt(self, *command):
-        words = sandbox.enter(self.machine, list(map(str, command)))
-        return subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
+        args = sandbox.enter(self.machine, list(map(str, command)))
+        return subprocess.run(args, capture_output=True, text=True, timeout=120, check=False)
 
     def run(self, *command):
         result = self.attempt(*command)
@@ -64,8 +64,8 @@ class Host:
         """Return the page at a URL, or an empty string if the request fails."""
         return self.attempt("curl", "--silent", "--fail", "--max-time", "3", *options, url).stdout
 
-    def kubectl(self, *words):
-        return self.run(BIN / "kubectl", *self._kubectl_flags, *words)
+    def kubectl(self, *args):
+        return self.run(BIN / "kubectl", *self._kubectl_flags, *args)
 
     def in_pod(self, *command):
         return self.attempt(BIN / "kubectl", *self._kubectl_flags, "exec", "deployment/demo", "--", *command)
@@ -79,19 +79,19 @@ class Host:
 
     @contextlib.contextmanager
     def cluster(self, name, *flags):
-        """Run `edgekube up --demo`, and provide what it printed."""
+        """Run `edgekube up --demo`, and yield its output."""
         data_dir = self.folder / name
-        where = (
+        location_flags = (
             f"--data-dir={data_dir}",
             f"--run-dir={self.folder / 'run'}",
             f"--name=ek-{name}-{os.getpid()}",
         )
         try:
-            output = self.run(BIN / "edgekube", "up", "--sandbox", "--demo", *where, *flags)
+            output = self.run(BIN / "edgekube", "up", "--sandbox", "--demo", *location_flags, *flags)
             self.use_cluster(data_dir)
             yield output
         finally:
-            self.run(BIN / "edgekube", "down", *where)
+            self.run(BIN / "edgekube", "down", *location_flags)
 
 
 @pytest.fixture(scope="module")
@@ -151,7 +151,7 @@ def create_ingress(host):
     host.kubectl("create", "ingress", "demo", "--rule=demo.localhost/*=demo:80")
     address = "--output=jsonpath={.status.loadBalancer.ingress[*].ip}"
     assert (
-        eventually(lambda: host.kubectl("get", "ingress", "demo", address), "it has an address")
+        eventually(lambda: host.kubectl("get", "ingress", "demo", address), "the Ingress has an address")
         == "127.0.0.1"
     )
     assert "Hello from" in eventually(lambda: host.page("http://demo.localhost/"), "the Ingress responds")
@@ -183,27 +183,27 @@ class TestOnlineCluster:
             assert host.run("sh", "-c", HOST_NETWORK_STATE) == before
         assert host.attempt("pgrep", "-f", "slirp4netns|port_publisher").stdout == ""
 
-    def test_up_ends_with_the_url_of_the_demo(self, output):
+    def test_edgekube_up_prints_demo_url_as_last_line(self, output):
         assert output.endswith("The demo is running at http://127.0.0.1:30080/\n")
 
-    def test_pods_reach_what_the_host_reaches(self, host):
+    def test_pods_reach_the_internet_and_services_on_the_host(self, host):
         assert fetch_from_pod(host, INTERNET_URL).stdout == "the Internet"
         assert fetch_from_pod(host, "http://10.49.0.2:5000/v2/").stdout.strip() == "{}"
 
-    def test_the_node_pulls_from_a_registry_on_the_hosts_loopback_interface(self, host):
+    def test_node_pulls_images_from_registry_on_host_loopback(self, host):
         digest = (host.folder / "digest").read_text()
         images = {"by-name": "localhost:5000/app:1", "by-digest": f"127.0.0.1:5000/app@{digest}"}
         for name, image in images.items():
             host.kubectl("run", name, f"--image={image}", "--image-pull-policy=Always")
         host.kubectl("wait", "--for=condition=Ready", "--timeout=90s", "pod", *images)
 
-    def test_a_load_balancer_responds_at_its_address_until_it_is_deleted(self, host):
+    def test_load_balancer_port_is_published_on_host_until_service_is_deleted(self, host):
         url = f"http://{create_load_balancer(host, 'balanced', 8081)}:8081/"
         assert "Hello from" in eventually(lambda: host.page(url), "the load balancer responds")
         host.kubectl("delete", "service", "balanced")
         eventually(lambda: not host.run("ss", "-Htl", "sport = :8081"), "the port is closed")
 
-    def test_a_udp_load_balancer_relays_datagrams_and_replies(self, host):
+    def test_udp_load_balancer_relays_datagrams_and_replies(self, host):
         run_dir = host.folder / "run"
         name = f"ek-online-{os.getpid()}"
         supervisor = json.loads((run_dir / f"{name}.json").read_text())["pid"]
@@ -235,7 +235,7 @@ class TestOnlineCluster:
             == "PING\n"
         )
 
-    def test_a_port_that_the_host_uses_gets_an_event(self, host):
+    def test_load_balancer_port_already_used_on_host_produces_event(self, host):
         create_load_balancer(host, "conflict", 8000)
         events = (
             "get",
@@ -247,10 +247,10 @@ class TestOnlineCluster:
         assert "Port 8000/TCP cannot be opened on the host's 127.0.0.1: Address already in use" in message
         assert host.page("http://127.0.0.1:8000/") == "the Internet"
 
-    def test_an_ingress_responds_at_its_address(self, host):
+    def test_ingress_is_reachable_from_host(self, host):
         create_ingress(host)
 
-    def test_the_nodes_external_address_and_the_dashboard_link_are_reachable(self, host):
+    def test_node_external_ip_and_dashboard_link_are_reachable_from_host(self, host):
         external = '--output=jsonpath={..addresses[?(@.type=="ExternalIP")].address}'
         address = eventually(
             lambda: host.kubectl("get", "nodes", external), "the node has an external address"
@@ -262,7 +262,7 @@ class TestOnlineCluster:
         assert "<html" in host.page(link.strip(), "--insecure")
 
 
-def test_an_offline_cluster_publishes_ports_but_reaches_nothing(host):
+def test_cluster_with_offline_flag_publishes_ports_but_pods_cannot_reach_internet(host):
     with host.cluster("offline", "--offline", "--publish-address=127.0.0.2") as output:
         assert output.split()[-1] == "http://127.0.0.2:30080/"
         assert "Hello from demo-" in host.page("http://127.0.0.2:30080/")
@@ -270,11 +270,11 @@ def test_an_offline_cluster_publishes_ports_but_reaches_nothing(host):
         assert "Network is unreachable" in fetch_from_pod(host, f"http://{INTERNET_ADDRESS}:8000/").stderr
 
 
-def test_an_online_lab_has_the_same_connectivity(host):
+def test_simulated_cluster_with_online_flag_has_network_access_to_host_and_internet(host):
     directory = host.folder / "lab"
-    where = (f"--directory={directory}", f"--name=ek-online-lab-{os.getpid()}")
+    location_flags = (f"--directory={directory}", f"--name=ek-online-lab-{os.getpid()}")
     try:
-        output = host.run(BIN / "edgekube", "lab", "up", "--nodes=1", "--online", "--demo", *where)
+        output = host.run(BIN / "edgekube", "lab", "up", "--nodes=1", "--online", "--demo", *location_flags)
         host.use_cluster(directory / "master")
         assert "Hello from demo-" in host.page(output.split()[-1])
         assert fetch_from_pod(host, INTERNET_URL).stdout == "the Internet"
@@ -282,4 +282,4 @@ def test_an_online_lab_has_the_same_connectivity(host):
         create_ingress(host)
         host.kubectl("wait", "--for=condition=Ready", "--timeout=90s", "pod/pulled")
     finally:
-        host.run(BIN / "edgekube", "lab", "down", *where)
+        host.run(BIN / "edgekube", "lab", "down", *location_flags)

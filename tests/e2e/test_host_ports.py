@@ -1,4 +1,7 @@
-"""Pods of one hostPort at other addresses of the node, asked as conformance does it: from the node's network."""
+"""Tests pods that share one hostPort on different addresses of a node.
+
+Like the Kubernetes conformance test, it connects from the node's network.
+"""
 
 import pytest
 
@@ -29,14 +32,14 @@ spec:
 def test_pods_share_a_host_port_by_address_and_protocol(cluster, k):
     (node,) = cluster.json("get", "nodes")["items"]
     address = next(item["address"] for item in node["status"]["addresses"] if item["type"] == "InternalIP")
-    places = {"pod1": ("127.0.0.1", "TCP"), "pod2": (address, "TCP"), "pod3": (address, "UDP")}
-    k("apply", "-f", "-", stdin="---".join(server(name, *place) for name, place in places.items()))
+    bindings = {"pod1": ("127.0.0.1", "TCP"), "pod2": (address, "TCP"), "pod3": (address, "UDP")}
+    k("apply", "-f", "-", stdin="---".join(server(name, *binding) for name, binding in bindings.items()))
     k("wait", "--for=condition=Ready", "pod", "--all", "--timeout=60s", timeout=70)
 
     def answer(host: str, *flags: str) -> str:
         url = f"http://{host}:{PORT}/hostname"
         return cluster.inside("curl", "-gs", "--connect-timeout", "5", *flags, url).stdout.strip()
 
-    eventually(lambda: answer("127.0.0.1", "--interface", address) == "pod1", "127.0.0.1 answers")
+    eventually(lambda: answer("127.0.0.1", "--interface", address) == "pod1", "pod1 responds at 127.0.0.1")
     assert answer("127.0.0.1") == "pod1"
-    eventually(lambda: answer(address) == "pod2", "the node's address answers")
+    eventually(lambda: answer(address) == "pod2", "pod2 responds at the node's address")

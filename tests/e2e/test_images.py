@@ -1,4 +1,4 @@
-"""`edgekube image` on the host reaches the agent in the sandbox of `edgekube up`."""
+"""Tests that `edgekube image` on the host reaches the agent in the sandbox of `edgekube up`."""
 
 from pathlib import Path
 
@@ -11,9 +11,9 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]
 
 
-def test_waiting_pod_starts_after_import(cluster, k, tmp_path):
-    def image(*words):
-        return cluster.edgekube("image", *words, "--data-dir", str(cluster.options.data_dir))
+def test_pod_waiting_for_image_starts_after_image_import(cluster, k, tmp_path):
+    def image(*args):
+        return cluster.edgekube("image", *args, "--data-dir", str(cluster.options.data_dir))
 
     def waiting_reason():
         return k("get", "pod", "app", "-o", "jsonpath={.status.containerStatuses[0].state.waiting.reason}")

@@ -1,4 +1,4 @@
-"""`edgekube ingress` on a node of a real cluster: a site of pods, reached by its name, with and without TLS."""
+"""Runs `edgekube ingress` on a node of a real cluster, and requests a site with and without TLS."""
 
 import base64
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 from edgekube.lib import pki
 from edgekube.machine import sandbox
 from tests.support.e2e.harness import BIN
-from tests.support.e2e.manifests import IMAGE, STAY
+from tests.support.e2e.manifests import IDLE_COMMAND, IMAGE
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
@@ -31,7 +31,7 @@ spec:
 
 @pytest.fixture
 def controller(cluster, tmp_path_factory):
-    tmp_path = tmp_path_factory.mktemp("proxy")  # Short: HAProxy takes 97 characters for a socket.
+    tmp_path = tmp_path_factory.mktemp("proxy")  # HAProxy limits socket paths to 97 characters.
     handle = sandbox.find(cluster.options.run_dir, cluster.options.name)
     command = [
         str(BIN / "edgekube"),
@@ -50,16 +50,16 @@ def controller(cluster, tmp_path_factory):
     with (tmp_path / "log").open("wb") as log:
         process = subprocess.Popen(sandbox.enter(handle, command), stdout=log, stderr=log)
         yield process
-        # nsenter(1) waits for its child; what it started is known by its arguments.
+        # nsenter(1) waits for its child, so find that child by its arguments.
         cluster.inside("pkill", "-TERM", "-f", f"{tmp_path}/ingress")
         process.wait(20)
     assert not cluster.inside("pgrep", "-f", f"{tmp_path}/ingress").stdout, (
-        "the proxy ends with its controller"
+        "the proxy kept running after its controller exited"
     )
 
 
 def inside_kubeconfig(cluster, tmp_path):
-    """The administrator's kubeconfig, with the address the API has on the node."""
+    """Write a copy of the administrator's kubeconfig that uses the API address seen from the node."""
     path = tmp_path / "kubeconfig"
     text = cluster.paths.kubeconfig.read_text()
     (server,) = (line.split()[-1] for line in text.splitlines() if "server:" in line)
@@ -67,15 +67,15 @@ def inside_kubeconfig(cluster, tmp_path):
     return path
 
 
-def ask(cluster, url, *, insecure=True):
+def request_site(cluster, url, *, insecure=True):
     flags = ["--no-check-certificate"] if insecure else []
     return cluster.inside(
         "timeout", "5", "busybox", "wget", *flags, "-qO-", "--header", "Host: shop.example.com", url
     )
 
 
-def test_a_site_by_name_with_tls_and_status(cluster, space, k, controller):
-    script = "mkdir /w; echo hello > /w/index.html; httpd -p 8080 -h /w; " + STAY[2]
+def test_ingress_routes_by_host_name_serves_tls_and_reports_status(cluster, namespace_name, k, controller):
+    script = "mkdir /w; echo hello > /w/index.html; httpd -p 8080 -h /w; " + IDLE_COMMAND[2]
     k("create", "deployment", "shop", f"--image={IMAGE}", "--replicas=2", "--", "sh", "-c", script)
     k("expose", "deployment", "shop", "--port=80", "--target-port=8080")
     authority = pki.new_authority("test", datetime.now(UTC))
@@ -92,21 +92,28 @@ data: {{tls.crt: {data["crt"]}, tls.key: {data["key"]}}}
 """
     k("apply", "-f", "-", stdin=secret + "---" + SITE)
     k("rollout", "status", "deployment/shop", "--timeout=60s")
-    eventually(lambda: ask(cluster, "http://10.50.0.2:8088/").stdout == "hello\n", "the site answers")
     eventually(
-        lambda: ask(cluster, "http://10.50.0.2/").stdout == "hello\n", "the server's own ingress answers"
+        lambda: request_site(cluster, "http://10.50.0.2:8088/").stdout == "hello\n", "the site responds"
     )
-    eventually(lambda: "10.50.0.2" in k("get", "ingress", "shop"), "its address is shown")
-    assert "503" in ask(cluster, "http://10.50.0.2:8088/missing").stderr
     eventually(
-        lambda: "Service a-site-by-name-with-tls-and-status/missing does not exist" in k("get", "events"),
-        "it is told",
+        lambda: request_site(cluster, "http://10.50.0.2/").stdout == "hello\n",
+        "the server's built-in ingress responds",
+    )
+    eventually(lambda: "10.50.0.2" in k("get", "ingress", "shop"), "the Ingress has an address")
+    assert "503" in request_site(cluster, "http://10.50.0.2:8088/missing").stderr
+    eventually(
+        lambda: f"Service {namespace_name}/missing does not exist" in k("get", "events"),
+        "an event reports the missing Service",
     )
     code = (
         "import ssl, socket; c = ssl._create_unverified_context(); "
-        "s = c.wrap_socket(socket.create_connection(('10.50.0.2', 8443), 5), server_hostname='shop.example.com'); "
+        "s = c.wrap_socket(socket.create_connection(('10.50.0.2', 8443), 5), "
+        "server_hostname='shop.example.com'); "
         "s.send(b'GET / HTTP/1.0\\r\\nHost: shop.example.com\\r\\n\\r\\n'); print(s.recv(10000).decode())"
     )
-    eventually(lambda: "hello" in cluster.inside("python3", "-c", code).stdout, "it answers by TLS")
+    eventually(lambda: "hello" in cluster.inside("python3", "-c", code).stdout, "the site responds over TLS")
     k("delete", "ingress", "shop")
-    eventually(lambda: "404" in ask(cluster, "http://10.50.0.2:8088/").stderr, "it is gone")
+    eventually(
+        lambda: "404" in request_site(cluster, "http://10.50.0.2:8088/").stderr,
+        "the deleted Ingress returns 404",
+    )

@@ -1,4 +1,4 @@
-"""The real kubectl, unmodified, against the written kubeconfig."""
+"""Runs the real, unmodified kubectl against a cluster, with the kubeconfig that edgekube wrote."""
 
 import os
 import pty
@@ -18,20 +18,20 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
 @pytest.fixture
-def web(cluster, space):
-    cluster.kubectl("-n", space, "apply", "-f", "-", stdin=WEB)
-    cluster.kubectl("-n", space, "rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
-    return lambda *words, **kwargs: cluster.kubectl("-n", space, *words, **kwargs)
+def web(cluster, namespace_name):
+    cluster.kubectl("-n", namespace_name, "apply", "-f", "-", stdin=WEB)
+    cluster.kubectl("-n", namespace_name, "rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
+    return lambda *words, **kwargs: cluster.kubectl("-n", namespace_name, *words, **kwargs)
 
 
-def test_nodes_wide(cluster):
+def test_kubectl_get_nodes_wide_shows_status_address_and_runtime(cluster):
     out = cluster.kubectl("get", "nodes", "-o", "wide")
     header, row = out.splitlines()
     assert header.split()[:5] == ["NAME", "STATUS", "ROLES", "AGE", "VERSION"]
     assert "edge1" in row and "Ready" in row and "10.50.0.2" in row and "podman://" in row
 
 
-def test_component_statuses(cluster):
+def test_kubectl_get_componentstatuses_reports_healthy_components(cluster):
     header, *rows = cluster.kubectl("get", "cs").splitlines()
     assert header.split() == ["NAME", "STATUS", "MESSAGE", "ERROR"]
     assert sorted(row.split() for row in rows) == [
@@ -41,15 +41,15 @@ def test_component_statuses(cluster):
     ]
 
 
-def test_logs_of_the_node_itself(cluster):
-    place = "/api/v1/nodes/edge1/proxy/logs/"
+def test_node_proxy_serves_log_files_of_the_node(cluster):
+    logs_path = "/api/v1/nodes/edge1/proxy/logs/"
     name = "boot.log"
     cluster.inside("sh", "-c", f"echo booted > /var/log/{name}")
-    assert f">{name}</a>" in cluster.kubectl("get", "--raw", place)
-    assert cluster.kubectl("get", "--raw", place + name) == "booted\n"
+    assert f">{name}</a>" in cluster.kubectl("get", "--raw", logs_path)
+    assert cluster.kubectl("get", "--raw", logs_path + name) == "booted\n"
 
 
-def test_apply_get_describe(cluster, space, web):
+def test_kubectl_get_and_describe_show_applied_deployment(cluster, namespace_name, web):
     everything = web("get", "all")
     assert re.search(r"deployment.apps/web +2/2 +2 +2", everything)
     assert len(re.findall(r"pod/web-\w+-\w+ +1/1 +Running", everything)) == 2
@@ -60,37 +60,43 @@ def test_apply_get_describe(cluster, space, web):
     assert "ScalingReplicaSet" in text
     name = web("get", "pods", "-l", "app=web", "-o", "jsonpath={.items[0].metadata.name}")
     reasons = {"Scheduled", "Pulled", "Created", "Started"}
-    eventually(lambda: reasons <= set(web("describe", "pod", name).split()), "its events are shown")
+    eventually(
+        lambda: reasons <= set(web("describe", "pod", name).split()),
+        "kubectl describe shows the pod's events",
+    )
     assert "Namespace:" in web("describe", "service", "web")
     assert "Capacity:" in cluster.kubectl("describe", "node", "edge1")
 
 
-def test_service_answers_with_config_and_in_turn(cluster, space, web):
-    address = cluster.json("-n", space, "get", "service", "web")["spec"]["clusterIP"]
-    code = f"import urllib.request as u; print([u.urlopen('http://{address}/', timeout=5).read().decode() for _ in range(20)])"
+def test_service_balances_requests_evenly_across_two_pods(cluster, namespace_name, web):
+    address = cluster.json("-n", namespace_name, "get", "service", "web")["spec"]["clusterIP"]
+    code = (
+        "import urllib.request as u; "
+        f"print([u.urlopen('http://{address}/', timeout=5).read().decode() for _ in range(20)])"
+    )
 
     def answering():
         return re.findall(r"hello from (\S+?)\\n", cluster.inside("python3", "-c", code).stdout)
 
-    eventually(lambda: len(set(answering())) == 2, "both pods answer")
+    eventually(lambda: len(set(answering())) == 2, "both pods respond")
     hosts = answering()
     assert {hosts.count(host) for host in set(hosts)} == {10}
 
 
-def test_name_is_answered_inside_a_pod(cluster, space, web):
+def test_service_name_resolves_inside_pod(cluster, namespace_name, web):
     line = web("exec", "deploy/web", "-c", "web", "--", "cat", "/etc/resolv.conf")
-    assert f"search {space}.svc.cluster.local svc.cluster.local cluster.local" in line
+    assert f"search {namespace_name}.svc.cluster.local svc.cluster.local cluster.local" in line
     web("apply", "-f", "-", stdin=sleeper("client"))
     web("wait", "--for=condition=Ready", "pod/client", "--timeout=60s")
     out = eventually(
         lambda: "hello from" in web("exec", "client", "--", "wget", "-qO-", "http://web/", check=False),
-        "http://web answers",
+        "http://web responds",
     )
     assert out
 
 
-def test_logs(cluster, space, web):
-    # Each probe adds a line, so no tail is sure to have these.
+def test_kubectl_logs_supports_timestamps_tail_and_follow(cluster, namespace_name, web):
+    # Each probe adds a log line, so --tail might not include these lines.
     assert {"started", "oops"} <= set(web("logs", "deploy/web", "-c", "web").splitlines())
     stamped = web("logs", "deploy/web", "-c", "web", "--timestamps")
     assert re.search(r"^\d{4}-\d\d-\d\dT\S+ started$", stamped, re.MULTILINE)
@@ -102,44 +108,62 @@ def test_logs(cluster, space, web):
         stdin=sleeper("talker", command="i=0; while :; do echo line $i; i=$((i+1)); sleep 0.2; done"),
     )
     web("wait", "--for=condition=Ready", "pod/talker", "--timeout=60s")
-    with cluster.popen("-n", space, "logs", "-f", "talker", stdout=subprocess.PIPE) as follow:
+    with cluster.popen("-n", namespace_name, "logs", "-f", "talker", stdout=subprocess.PIPE) as follow:
         lines = [follow.stdout.readline().decode().strip() for _ in range(10)]
         follow.terminate()
     first = int(lines[0].split()[1])
     assert lines == [f"line {first + i}" for i in range(10)]
 
 
-def test_previous_log_and_back_off(cluster, space):
+def test_crashing_container_backs_off_and_keeps_previous_log(cluster, namespace_name):
     cluster.kubectl(
-        "-n", space, "apply", "-f", "-", stdin=sleeper("crash", command="date +%N; echo dying; exit 3")
+        "-n",
+        namespace_name,
+        "apply",
+        "-f",
+        "-",
+        stdin=sleeper("crash", command="date +%N; echo dying; exit 3"),
     )
     eventually(
-        lambda: "CrashLoopBackOff" in cluster.kubectl("-n", space, "get", "pod", "crash"), "it backs off"
+        lambda: "CrashLoopBackOff" in cluster.kubectl("-n", namespace_name, "get", "pod", "crash"),
+        "the pod is in CrashLoopBackOff",
     )
-    assert "dying" in cluster.kubectl("-n", space, "logs", "crash", "--previous")
-    state = cluster.json("-n", space, "get", "pod", "crash")["status"]["containerStatuses"][0]
+    assert "dying" in cluster.kubectl("-n", namespace_name, "logs", "crash", "--previous")
+    state = cluster.json("-n", namespace_name, "get", "pod", "crash")["status"]["containerStatuses"][0]
     assert state["lastState"]["terminated"]["exitCode"] == 3
     assert state["restartCount"] >= 1
 
 
-def test_exec(cluster, space, web):
+def test_kubectl_exec_passes_stdin_stdout_and_exit_code(cluster, namespace_name, web):
     assert (
         web("exec", "deploy/web", "-c", "web", "--", "sh", "-c", "echo $password; cat /etc/web/greeting")
         == "open-sesame\nhello"
     )
     assert web("exec", "-i", "deploy/web", "-c", "web", "--", "cat", stdin="to and fro") == "to and fro"
     result = cluster.run(
-        [str(BIN / "kubectl"), "-n", space, "exec", "deploy/web", "-c", "web", "--", "sh", "-c", "exit 7"]
+        [
+            str(BIN / "kubectl"),
+            "-n",
+            namespace_name,
+            "exec",
+            "deploy/web",
+            "-c",
+            "web",
+            "--",
+            "sh",
+            "-c",
+            "exit 7",
+        ]
     )
     assert result.returncode == 7
 
 
-def test_exec_with_a_terminal(cluster, space, web):
+def test_kubectl_exec_runs_interactive_shell_in_terminal(cluster, namespace_name, web):
     master, slave = pty.openpty()
     os.set_inheritable(slave, True)
     process = cluster.popen(
         "-n",
-        space,
+        namespace_name,
         "exec",
         "-it",
         "deploy/web",
@@ -169,7 +193,7 @@ def test_exec_with_a_terminal(cluster, space, web):
     os.close(master)
 
 
-def test_cp(cluster, space, web, tmp_path):
+def test_kubectl_cp_copies_file_to_and_from_pod_unchanged(cluster, namespace_name, web, tmp_path):
     name = web("get", "pods", "-l", "app=web", "-o", "jsonpath={.items[0].metadata.name}")
     blob = os.urandom(3_000_000)
     (tmp_path / "up.bin").write_bytes(blob)
@@ -178,11 +202,13 @@ def test_cp(cluster, space, web, tmp_path):
     assert (tmp_path / "down.bin").read_bytes() == blob
 
 
-def test_port_forward(cluster, space, web):
-    process = cluster.popen("-n", space, "port-forward", "service/web", ":80", stdout=subprocess.PIPE)
+def test_kubectl_port_forward_serves_concurrent_connections(cluster, namespace_name, web):
+    process = cluster.popen(
+        "-n", namespace_name, "port-forward", "service/web", ":80", stdout=subprocess.PIPE
+    )
     try:
         port = int(re.search(rb":(\d+) ->", process.stdout.readline()).group(1))
-        answers = []
+        responses = []
 
         def ask() -> None:
             with socket.create_connection(("127.0.0.1", port), timeout=20) as connection:
@@ -190,21 +216,21 @@ def test_port_forward(cluster, space, web):
                 data = b""
                 while chunk := connection.recv(4096):
                     data += chunk
-            answers.append(data)
+            responses.append(data)
 
         threads = [threading.Thread(target=ask) for _ in range(4)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-        assert len(answers) == 4
-        assert all(b"hello from" in answer for answer in answers)
+        assert len(responses) == 4
+        assert all(b"hello from" in answer for answer in responses)
     finally:
         process.terminate()
         process.communicate()
 
 
-def test_scale_and_label(cluster, space, web):
+def test_kubectl_scales_labels_and_annotates_deployment(cluster, namespace_name, web):
     web("scale", "deployment/web", "--replicas=3")
     web("wait", "--for=jsonpath={.status.readyReplicas}=3", "deployment/web", "--timeout=60s")
     web("scale", "deployment/web", "--replicas=1")
@@ -215,7 +241,7 @@ def test_scale_and_label(cluster, space, web):
     web("label", "deployment", "web", "tier-")
 
 
-def test_rollout(cluster, space, web):
+def test_kubectl_rollout_supports_status_history_undo_and_restart(cluster, namespace_name, web):
     web("set", "env", "deployment/web", "COLOR=blue", "-c", "web")
     web("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
     assert web("exec", "deploy/web", "-c", "web", "--", "sh", "-c", "echo $COLOR") == "blue\n"
@@ -227,7 +253,7 @@ def test_rollout(cluster, space, web):
     web("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
 
 
-def test_set_image_that_is_missing_keeps_the_old_pods(cluster, space, web):
+def test_rollout_to_missing_image_keeps_old_pods_available(cluster, namespace_name, web):
     web("set", "image", "deployment/web", "web=localhost/missing:1")
     web(
         "patch",
@@ -236,17 +262,17 @@ def test_set_image_that_is_missing_keeps_the_old_pods(cluster, space, web):
         "-p",
         '{"spec":{"template":{"spec":{"containers":[{"name":"web","imagePullPolicy":"Never"}]}}}}',
     )
-    eventually(lambda: "ErrImageNeverPull" in web("get", "pods"), "the new pod says why")
+    eventually(lambda: "ErrImageNeverPull" in web("get", "pods"), "the new pod reports ErrImageNeverPull")
     assert web("get", "deploy", "web", "-o", "jsonpath={.status.availableReplicas}") == "2"
     web("rollout", "undo", "deployment/web")
 
 
-def test_edit(cluster, space, web, tmp_path):
+def test_kubectl_edit_of_config_map_updates_mounted_volume(cluster, namespace_name, web, tmp_path):
     editor = tmp_path / "editor"
     editor.write_text("#!/bin/sh\nsed -i 's/greeting: hello/greeting: servus/' \"$1\"\n")
     editor.chmod(0o755)
     result = subprocess.run(
-        [str(BIN / "kubectl"), "-n", space, "edit", "configmap", "web"],
+        [str(BIN / "kubectl"), "-n", namespace_name, "edit", "configmap", "web"],
         env={**cluster.env, "KUBE_EDITOR": str(editor)},
         capture_output=True,
         text=True,
@@ -257,11 +283,11 @@ def test_edit(cluster, space, web, tmp_path):
     assert web("get", "cm", "web", "-o", "jsonpath={.data.greeting}") == "servus"
     eventually(
         lambda: web("exec", "deploy/web", "-c", "web", "--", "cat", "/etc/web/greeting") == "servus",
-        "the volume follows",
+        "the volume has the new value",
     )
 
 
-def test_explain_and_resources(cluster):
+def test_kubectl_explain_and_api_resources_describe_built_in_types(cluster):
     text = cluster.kubectl("explain", "deployment.spec.strategy")
     assert "rollingUpdate" in text and "DeploymentStrategy" in text
     resources = cluster.kubectl("api-resources")
@@ -269,20 +295,20 @@ def test_explain_and_resources(cluster):
         assert word in resources
 
 
-def test_events_and_wait_and_delete(cluster, space, web):
-    eventually(lambda: "Scheduled" in web("get", "events"), "the scheduler tells")
-    eventually(lambda: "Started" in web("events", "--types=Normal"), "the node tells")
+def test_kubectl_lists_pod_events_and_waits_for_deployment_deletion(cluster, namespace_name, web):
+    eventually(lambda: "Scheduled" in web("get", "events"), "there is a Scheduled event")
+    eventually(lambda: "Started" in web("events", "--types=Normal"), "there is a Started event")
     web("delete", "deployment", "web", timeout=90)
     web("wait", "--for=delete", "pod", "-l", "app=web", "--timeout=60s")
     assert web("get", "pods,rs", check=False).startswith("No resources found")
 
 
-def test_bad_manifests_are_named(cluster, space):
+def test_kubectl_reports_invalid_names_unknown_fields_and_missing_objects(cluster, namespace_name):
     bad = sleeper("Bad_Name")
-    out = cluster.kubectl("-n", space, "apply", "-f", "-", stdin=bad, check=False)
+    out = cluster.kubectl("-n", namespace_name, "apply", "-f", "-", stdin=bad, check=False)
     assert 'The Pod "Bad_Name" is invalid: metadata.name: Invalid value' in out
     unknown = sleeper("typo", extra="    imagePullPolice: Never")
-    out = cluster.kubectl("-n", space, "apply", "-f", "-", stdin=unknown, check=False)
+    out = cluster.kubectl("-n", namespace_name, "apply", "-f", "-", stdin=unknown, check=False)
     assert 'unknown field "spec.containers[0].imagePullPolice"' in out
-    missing = cluster.kubectl("-n", space, "get", "pod", "nobody", check=False)
-    assert missing.strip() == 'Error from server (NotFound): pods "nobody" not found'
+    missing = cluster.kubectl("-n", namespace_name, "get", "pod", "missing", check=False)
+    assert missing.strip() == 'Error from server (NotFound): pods "missing" not found'

@@ -1,4 +1,4 @@
-"""Two nodes on one LAN: joining over the network, pods that reach each other, a power cut, a partition."""
+"""Tests a lab of two nodes on one LAN, including pod traffic, a power cut and a network partition."""
 
 import json
 
@@ -14,8 +14,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("lab"), name="ek-lab", nodes=2) as made:
-        yield made.lab
+    with running_lab(tmp_path_factory.mktemp("lab"), name="ek-lab", nodes=2) as cluster:
+        yield cluster.lab
 
 
 def pods_of(lab):
@@ -30,7 +30,7 @@ def ready(pod):
 
 
 def spread():
-    """The demo, with one replica a node."""
+    """Return the demo Deployment with anti-affinity, so that each node runs one replica."""
     tree = demo.deployment()
     term = {"labelSelector": {"matchLabels": {"app": "demo"}}, "topologyKey": "kubernetes.io/hostname"}
     tree["spec"]["template"]["spec"]["affinity"] = {
@@ -39,7 +39,7 @@ def spread():
     return tree
 
 
-def test_pods_on_two_nodes_reach_each_other(lab):
+def test_service_balances_across_pods_on_two_nodes(lab):
     api = lab.api()
     api.json("POST", "/apis/apps/v1/namespaces/default/deployments", spread())
     api.json("POST", "/api/v1/namespaces/default/services", demo.service())
@@ -50,35 +50,37 @@ def test_pods_on_two_nodes_reach_each_other(lab):
     address = api.json("GET", "/api/v1/namespaces/default/services/demo")["spec"]["clusterIP"]
     code = (
         "import json, urllib.request as u;"
-        f"print(json.dumps([u.urlopen('http://{address}/', timeout=5).read().decode().split()[-1] for _ in range(10)]))"
+        f"print(json.dumps([u.urlopen('http://{address}/', timeout=5).read().decode().split()[-1] for _ "
+        "in range(10)]))"
     )
 
     def answering(node):
         return json.loads(lab.run(node, ["python3", "-c", code]).stdout or "[]")
 
     for node in lab.names:
-        eventually(lambda node=node: len(set(answering(node))) == 2, f"both pods answer on {node}")
+        eventually(lambda node=node: len(set(answering(node))) == 2, f"both pods respond on {node}")
         assert sorted(answering(node)) == ["node1"] * 5 + ["node2"] * 5
 
 
 @pytest.mark.long
-def test_a_partitioned_node_keeps_its_pods_and_comes_back(lab):
+def test_partitioned_node_keeps_its_containers_and_becomes_ready_again(lab):
     before = {
         node: pod["status"]["containerStatuses"][0]["containerID"] for node, pod in pods_of(lab).items()
     }
     lab.link("node1", "down")
-    eventually(lambda: not lab.api().node_ready("node1"), "the master notices", seconds=100)
+    eventually(lambda: not lab.api().node_ready("node1"), "node1 is NotReady", seconds=100)
     lab.link("node1", "up")
-    eventually(lambda: lab.api().node_ready("node1"), "the node is back", seconds=100)
+    eventually(lambda: lab.api().node_ready("node1"), "node1 is Ready again", seconds=100)
     after = {node: pod["status"]["containerStatuses"][0]["containerID"] for node, pod in pods_of(lab).items()}
     assert after == before
 
 
-def test_root_on_a_board_looks_at_its_pods_and_restarts_one(lab):
-    def on_board(*words, path=BIN):
-        """Run edgekube on the node. It runs kubectl if `path` is the folder that contains kubectl."""
-        command = ["env", "-u", "KUBECONFIG", "HOME=/run/home", f"PATH={path}", str(BIN / "edgekube"), *words]
-        # The lab shares this machine's files: after `make up` the board would take itself for a server.
+def test_root_on_node_can_inspect_and_restart_local_pods_but_not_label_them(lab):
+    def on_board(*args, path=BIN):
+        """Run edgekube on the node. It uses kubectl if `path` is the directory that contains kubectl."""
+        command = ["env", "-u", "KUBECONFIG", "HOME=/run/home", f"PATH={path}", str(BIN / "edgekube"), *args]
+        # The lab shares the host's files. After `make up`, the node would find the host's kubeconfig and act
+        # as a server.
         hidden = f'[ ! -d {LOCAL.parent} ] || mount -t tmpfs none {LOCAL.parent}; exec "$@"'
         done = lab.run("node1", ["unshare", "--mount", "sh", "-c", hidden, "sh", *command])
         return done.stdout + done.stderr
@@ -88,20 +90,22 @@ def test_root_on_a_board_looks_at_its_pods_and_restarts_one(lab):
     shown = on_board("get", "pods", path="")
     assert [row.split()[:3] for row in shown.splitlines()[1:]] == [[name, "1/1", "Running"]], shown
     assert on_board("exec", name, "--", "sh", "-c", "echo moo | tee /proc/1/fd/1") == "moo\n"
-    eventually(lambda: "moo" in on_board("logs", name), "the log has it")
+    eventually(lambda: "moo" in on_board("logs", name), "the log contains the line")
     assert "Forbidden" in on_board("label", "pod", name, "a=b")
     assert "deleted" in on_board("delete", "pod", name)
-    eventually(lambda: "Restarting the pod" in on_board("describe", "pod", name), "an event tells")
+    eventually(
+        lambda: "Restarting the pod" in on_board("describe", "pod", name), "an event reports the restart"
+    )
 
     def is_restarted():
         pod = pods_of(lab)["node1"]
         return ready(pod) and pod["status"]["containerStatuses"][0]["restartCount"] > restarts
 
-    eventually(is_restarted, "it runs again")
+    eventually(is_restarted, "the pod is running again")
 
 
-def test_a_slow_and_lossy_cable_is_good_enough(lab):
-    """A pod is replaced on the far node, and nobody calls the node unreachable."""
+def test_node_stays_ready_and_replaces_pod_despite_latency_and_packet_loss(lab):
+
     lab.latency("node1", 60)
     lab.loss("node1", 5)
     try:
@@ -113,7 +117,7 @@ def test_a_slow_and_lossy_cable_is_good_enough(lab):
                 and pods_of(lab)["node1"]["metadata"]["uid"] != before["uid"]
                 and ready(pods_of(lab)["node1"])
             ),
-            "another pod runs",
+            "a replacement pod is ready",
             seconds=100,
         )
         assert lab.api().node_ready("node1")
@@ -122,28 +126,28 @@ def test_a_slow_and_lossy_cable_is_good_enough(lab):
         lab.loss("node1", 0)
 
 
-def test_a_power_cut_node_starts_its_pods_again_and_tells_of_it(lab):
+def test_node_restarts_pods_and_reports_reboot_after_power_cut(lab):
     def restarts():
         pod = pods_of(lab).get("node2")
         return pod["status"]["containerStatuses"][0]["restartCount"] if pod and ready(pod) else -1
 
     before = eventually(lambda: restarts() + 1, "the pod on node2 is ready", seconds=100) - 1
     lab.cut_power("node2")
-    eventually(lambda: not lab.api().node_ready("node2"), "the node is missed")
+    eventually(lambda: not lab.api().node_ready("node2"), "node2 is NotReady")
     lab.start_node("node2")
-    eventually(lambda: restarts() == before + 1, "its pod runs again, one restart later", seconds=100)
+    eventually(lambda: restarts() == before + 1, "the pod is ready again after one restart", seconds=100)
 
-    def told():
+    def node_events():
         events = lab.api().json("GET", "/api/v1/namespaces/default/events")["items"]
         of_node = [event for event in events if event["involvedObject"]["name"] == "node2"]
         return {(event["source"]["component"], event["reason"]) for event in of_node}
 
-    said = {("node-controller", "NodeNotReady"), ("kubelet", "Rebooted")}
-    eventually(lambda: said <= told(), "events tell what happened")
+    expected = {("node-controller", "NodeNotReady"), ("kubelet", "Rebooted")}
+    eventually(lambda: expected <= node_events(), "there are NodeNotReady and Rebooted events")
 
 
-def test_a_node_boots_without_the_master_and_runs_its_pods(lab):
-    """Power returns, the network does not: the pods run from what the node's disk knows."""
+def test_node_starts_pods_from_disk_when_booting_without_server(lab):
+
     eventually(
         lambda: "node2" in pods_of(lab) and ready(pods_of(lab)["node2"]),
         "the pod on node2 is ready",
@@ -151,28 +155,28 @@ def test_a_node_boots_without_the_master_and_runs_its_pods(lab):
     )
     lab.cut_power("node2")
     lab.start_node("node2", plugged=False)
-    ask = ["podman", "--url", "unix:///run/edgekube-node/podman.sock", "ps", "-q", "--no-trunc"]
+    podman_ps = ["podman", "--url", "unix:///run/edgekube-node/podman.sock", "ps", "-q", "--no-trunc"]
 
     def containers():
-        return lab.run("node2", ask).stdout.split()
+        return lab.run("node2", podman_ps).stdout.split()
 
-    running = eventually(containers, "its container runs again")
+    running = eventually(containers, "the container is running again")
     assert len(running) == 1
     lab.plug("node2")
-    eventually(lambda: lab.api().node_ready("node2"), "the node is back", seconds=100)
+    eventually(lambda: lab.api().node_ready("node2"), "node2 is Ready again", seconds=100)
     eventually(
         lambda: (
             ready(pods_of(lab)["node2"])
             and pods_of(lab)["node2"]["status"]["containerStatuses"][0]["containerID"]
             == f"podman://{running[0]}"
         ),
-        "the master knows the very same container",
+        "the server reports the same container ID",
         seconds=100,
     )
     assert containers() == running
 
 
-def test_the_demo_answers_clients_outside_the_cluster(lab):
-    said = []
-    assert demo.run_in_lab(lab, said.append).url == "http://10.50.0.10:30080/"
-    assert said[-1].startswith("Service demo responds: Hello from demo-")
+def test_demo_service_is_reachable_from_outside_the_cluster(lab):
+    output = []
+    assert demo.run_in_lab(lab, output.append).url == "http://10.50.0.10:30080/"
+    assert output[-1].startswith("Service demo responds: Hello from demo-")

@@ -1,7 +1,6 @@
-"""
-Services of type LoadBalancer on a LAN: an address of a pool, reached from outside, and its owner's power cut.
+"""Tests LoadBalancer Services on a LAN, including address pools and failover after a power cut.
 
-Over host routes and over VXLAN, forced between neighbours.
+Every test runs with host routes, and again with VXLAN forced between nodes on the same LAN.
 """
 
 import json
@@ -40,8 +39,8 @@ spec:
 @pytest.fixture(scope="module", params=["routes", "vxlan"])
 def cluster(tmp_path_factory, request):
     directory = tmp_path_factory.mktemp("balanced")
-    with running_lab(directory, name="ek-balanced", nodes=2, network=request.param) as made:
-        yield made
+    with running_lab(directory, name="ek-balanced", nodes=2, network=request.param) as running:
+        yield running
 
 
 def service(cluster, name):
@@ -52,7 +51,7 @@ def service(cluster, name):
     )
 
 
-def asked(cluster, address, path="/"):
+def fetch_from_lan(cluster, address, path="/"):
     (client,) = cluster.lab.clients
     return cluster.lab.run(
         client, ["timeout", "3", "busybox", "wget", "-qO-", f"http://{address}{path}"]
@@ -60,55 +59,84 @@ def asked(cluster, address, path="/"):
 
 
 @pytest.mark.long
-def test_nodes_addresses_without_a_pool_then_the_pool_then_a_power_cut(cluster):
+def test_load_balancer_moves_from_node_ips_to_a_pool_ip_that_survives_node_failure(cluster):
     cluster.kubectl("apply", "-f", "-", stdin=WEB)
     cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
     nodes = sorted(cluster.lab.address(node) for node in cluster.lab.names)
-    eventually(lambda: sorted(service(cluster, "web")[0]) == nodes, "the nodes' own addresses")
+    eventually(lambda: sorted(service(cluster, "web")[0]) == nodes, "the Service has the nodes' addresses")
     for address in nodes:
-        eventually(lambda address=address: asked(cluster, address) in cluster.lab.names, f"{address} answers")
+        eventually(
+            lambda address=address: fetch_from_lan(cluster, address) in cluster.lab.names,
+            f"{address} responds",
+        )
 
     cluster.kubectl("apply", "-f", "-", stdin=POOL)
-    eventually(lambda: service(cluster, "web")[0] == ["10.50.0.200"], "an address of the pool", seconds=60)
-    eventually(lambda: service(cluster, "near")[0] == ["10.50.0.201"], "another one", seconds=60)
-    eventually(lambda: asked(cluster, "10.50.0.200") in cluster.lab.names, "the LAN reaches it")
-    # By turns: one of the two answers comes over the way between the nodes.
-    assert {asked(cluster, "10.50.0.200") for _ in range(6)} == set(cluster.lab.names)
+    eventually(
+        lambda: service(cluster, "web")[0] == ["10.50.0.200"],
+        "Service web has the first pool address",
+        seconds=60,
+    )
+    eventually(
+        lambda: service(cluster, "near")[0] == ["10.50.0.201"],
+        "Service near has the second pool address",
+        seconds=60,
+    )
+    eventually(
+        lambda: fetch_from_lan(cluster, "10.50.0.200") in cluster.lab.names,
+        "the LAN client reaches the pool address",
+    )
+    # The backends alternate, so every second response comes from the other node.
+    assert {fetch_from_lan(cluster, "10.50.0.200") for _ in range(6)} == set(cluster.lab.names)
     owner = service(cluster, "near")[1]
     eventually(
-        lambda: asked(cluster, "10.50.0.201") == owner, "traffic that must stay near stays on its owner"
+        lambda: fetch_from_lan(cluster, "10.50.0.201") == owner,
+        "the announcing node serves traffic with the Local policy",
     )
-    assert {asked(cluster, "10.50.0.201") for _ in range(4)} == {owner}
+    assert {fetch_from_lan(cluster, "10.50.0.201") for _ in range(4)} == {owner}
 
     cluster.lab.cut_power(owner)
     eventually(
-        lambda: service(cluster, "near")[1] not in {owner, None}, "another node speaks for it", seconds=120
+        lambda: service(cluster, "near")[1] not in {owner, None},
+        "another node announces the address",
+        seconds=120,
     )
-    heir = service(cluster, "near")[1]
-    eventually(lambda: asked(cluster, "10.50.0.201") == heir, "the LAN reaches the heir")
-    eventually(lambda: asked(cluster, "10.50.0.200") == heir, "and so does the other Service")
+    new_owner = service(cluster, "near")[1]
+    eventually(
+        lambda: fetch_from_lan(cluster, "10.50.0.201") == new_owner,
+        "the LAN client reaches the new announcing node",
+    )
+    eventually(
+        lambda: fetch_from_lan(cluster, "10.50.0.200") == new_owner,
+        "Service web also reaches the remaining node",
+    )
 
     cluster.lab.start_node(owner)
-    eventually(lambda: cluster.lab.ready(owner), "the node is back", seconds=100)
-    assert service(cluster, "near")[1] == heir
-    assert {asked(cluster, "10.50.0.201") for _ in range(4)} == {heir}
+    eventually(lambda: cluster.lab.ready(owner), "the node is Ready again", seconds=100)
+    assert service(cluster, "near")[1] == new_owner
+    assert {fetch_from_lan(cluster, "10.50.0.201") for _ in range(4)} == {new_owner}
 
 
-def test_what_is_deleted_is_given_back(cluster):
+def test_ip_of_deleted_load_balancer_returns_to_the_address_pool_and_is_reused(cluster):
     cluster.kubectl("delete", "service", "near", "--wait=true", timeout=60)
     spec = {"type": "LoadBalancer", "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}
     tree = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "next"}, "spec": spec}
     cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
-    eventually(lambda: service(cluster, "next")[0] == ["10.50.0.201"], "its address is used again")
-    eventually(lambda: asked(cluster, "10.50.0.201") in cluster.lab.names, "and answers")
+    eventually(
+        lambda: service(cluster, "next")[0] == ["10.50.0.201"], "the new Service has the released address"
+    )
+    eventually(
+        lambda: fetch_from_lan(cluster, "10.50.0.201") in cluster.lab.names, "the new Service responds"
+    )
 
 
-def test_a_node_that_is_about_to_go_wants_no_traffic(cluster):
+def test_node_health_check_fails_while_node_is_tainted_for_deletion(cluster):
     node = cluster.lab.names[0]
     page = (f"{cluster.lab.address(node)}:10256", "/healthz")
-    eventually(lambda: '"nodeEligible": true' in asked(cluster, *page), "the node wants traffic")
+    eventually(
+        lambda: '"nodeEligible": true' in fetch_from_lan(cluster, *page), "the node is eligible for traffic"
+    )
     taint = "ToBeDeletedByClusterAutoscaler"
     cluster.kubectl("taint", "node", node, f"{taint}=now:NoSchedule")
-    eventually(lambda: not asked(cluster, *page), "balancers are told to go elsewhere")
+    eventually(lambda: not fetch_from_lan(cluster, *page), "the node's health check fails")
     cluster.kubectl("taint", "node", node, f"{taint}-")
-    eventually(lambda: asked(cluster, *page), "it is back")
+    eventually(lambda: fetch_from_lan(cluster, *page), "the node's health check passes again")

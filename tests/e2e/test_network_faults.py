@@ -1,4 +1,8 @@
-"""Bad days of a network of three nodes: nobody answers for names outside, two nodes have one pod CIDR."""
+"""Tests network faults in a three-node lab.
+
+The faults are an unreachable upstream DNS server, flushed nftables rules, and two nodes with the same pod
+CIDR.
+"""
 
 import json
 
@@ -7,24 +11,24 @@ import pytest
 from edgekube.config.paths import AgentPaths
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IMAGE
-from tests.support.e2e.traffic_sources import Place
+from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 DNS = "10.96.0.10"
-ELSEWHERE = "203.0.113.7"
+EXTERNAL_ADDRESS = "203.0.113.7"
 CLUSTER = "kubernetes.default.svc.cluster.local"
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("bad"), name="ek-bad", nodes=3, network="routes") as made:
-        yield made
+    with running_lab(tmp_path_factory.mktemp("bad"), name="ek-bad", nodes=3, network="routes") as running:
+        yield running
 
 
 def web(cluster, name, node):
-    """Run a web server on a node and return it as a place."""
+    """Run a web server pod on a node, and return it as a traffic source."""
     tree = {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -50,43 +54,45 @@ def web(cluster, name, node):
     cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
     cluster.kubectl("wait", "--for=condition=Ready", f"pod/{name}", "--timeout=60s", timeout=70)
     pod = cluster.json("get", "pod", name)
-    return Place(cluster.lab, node, pod["metadata"]["uid"], pod["status"]["podIP"])
+    return TrafficSource(cluster.lab, node, pod["metadata"]["uid"], pod["status"]["podIP"])
 
 
-def test_a_silent_upstream_does_not_hold_up_the_clusters_names(cluster):
+def test_unresponsive_upstream_dns_does_not_delay_cluster_names(cluster):
     lab = cluster.lab
     (client,) = lab.clients
-    upstream = Place(lab, client)
+    upstream = TrafficSource(lab, client)
     tree = {
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": {"name": "edgekube-dns", "namespace": "kube-system"},
         "data": {"upstreamNameservers": json.dumps([lab.address(client)])},
     }
-    node = Place(lab, "node1")
-    with upstream.serving("serve_names", "53", ELSEWHERE):
+    node = TrafficSource(lab, "node1")
+    with upstream.serving("serve_names", "53", EXTERNAL_ADDRESS):
         cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
         eventually(
-            lambda: node.ask("resolve", DNS, "known.example.org") == [[ELSEWHERE]], "the upstream is asked"
+            lambda: node.ask("resolve", DNS, "known.example.org") == [[EXTERNAL_ADDRESS]],
+            "queries are forwarded to the upstream server",
         )
         (own,) = node.ask("resolve", DNS, CLUSTER)
-        # From here on nothing comes back, as from a server without power.
+        # From here on, the upstream server does not respond, as if it had lost power.
         lab.link(client, "down")
         try:
-            said = node.ask("overtake", DNS, "unknown.example.org", *[CLUSTER] * 20)
-            assert said == {"slow": "rcode 2", "before": [own] * 20}
-            # What is known from before is better than nothing, though its second is over (RFC 8767).
-            assert node.ask("resolve", DNS, "known.example.org") == [[ELSEWHERE]]
+            result = node.ask("overtake", DNS, "unknown.example.org", *[CLUSTER] * 20)
+            assert result == {"slow": "rcode 2", "before": [own] * 20}
+            # The cached answer is still served, although its one-second TTL has expired (RFC 8767).
+            assert node.ask("resolve", DNS, "known.example.org") == [[EXTERNAL_ADDRESS]]
             assert node.ask("resolve", DNS, "another.example.org", CLUSTER) == ["rcode 2", own]
         finally:
             lab.link(client, "up")
         eventually(
-            lambda: node.ask("resolve", DNS, "unknown.example.org") == [[ELSEWHERE]], "it is asked again"
+            lambda: node.ask("resolve", DNS, "unknown.example.org") == [[EXTERNAL_ADDRESS]],
+            "queries are forwarded to the upstream server again",
         )
 
 
-def join_anew(lab, node):
-    """Let a board whose Node was deleted join again, as its owner does."""
+def rejoin(lab, node):
+    """Rejoin a node whose Node object was deleted, as its owner would."""
     lab.cut_power(node)
     AgentPaths(lab.options.directory / node / "agent").membership.unlink()
     lab.start([node])
@@ -97,23 +103,23 @@ def cidr_of(cluster, node):
 
 
 def unavailable(cluster, node):
-    """What the node says of its network: the reason it is unavailable; "" when it is not."""
+    """Return the message of the node's NetworkUnavailable condition, or "" if the network is available."""
     conditions = cluster.json("get", "node", node).get("status", {}).get("conditions", [])
     return next(
         (c["message"] for c in conditions if (c["type"], c["status"]) == ("NetworkUnavailable", "True")), ""
     )
 
 
-def told(cluster, reason, node):
-    """Whether there is an event about the node for that reason."""
+def has_event(cluster, reason, node):
+    """Return whether the node has an event with this reason."""
     items = cluster.json("get", "events", "-A", "--field-selector", f"reason={reason}")["items"]
     return any(item["involvedObject"]["name"] == node for item in items)
 
 
-def test_all_rules_flushed_are_back_in_seconds(cluster):
-    """As `systemctl restart nftables` does it: Services, masquerading and policies, of a node that nothing else happens to."""
+def test_service_masquerade_and_policy_rules_are_restored_after_nftables_flush(cluster):
+    """Flush the rules of an otherwise idle node, as `systemctl restart nftables` does."""
     pod = web(cluster, "flushed", "node1")
-    node = Place(cluster.lab, "node1")
+    node = TrafficSource(cluster.lab, "node1")
     closed = {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
@@ -125,32 +131,32 @@ def test_all_rules_flushed_are_back_in_seconds(cluster):
     other = web(cluster, "asking", "node2")
     url = f"http://{pod.address}:8080/"
     try:
-        eventually(lambda: other.ask("knock", 0.5, url) == [None], "the policy is in force")
+        eventually(lambda: other.ask("knock", 0.5, url) == [None], "the policy is enforced")
         assert pod.ask("connect", api, 443)
 
         def open_when_flushed():
             cluster.lab.run("node1", ["nft", "flush", "ruleset"])
             return other.ask("knock", 0.5, url) == ["flushed"]
 
-        eventually(open_when_flushed, "the door is found open before the policy is back")
-        eventually(lambda: other.ask("knock", 0.5, url) == [None], "the policy is back", seconds=10)
-        eventually(lambda: node.ask("connect", api, 443), "Services are back", seconds=20)
+        eventually(open_when_flushed, "a request succeeds between the flush and the repair")
+        eventually(lambda: other.ask("knock", 0.5, url) == [None], "the policy is enforced again", seconds=10)
+        eventually(lambda: node.ask("connect", api, 443), "the Service rules are restored", seconds=20)
         assert pod.ask("connect", api, 443)
         eventually(
             lambda: "edgekube-pods" in cluster.lab.run("node1", ["nft", "list", "tables"]).stdout,
-            "masquerading is back",
+            "the masquerade rules are restored",
             seconds=20,
         )
     finally:
         cluster.kubectl("delete", "networkpolicy", "closed")
 
 
-def test_of_two_nodes_with_one_pod_cidr_the_older_keeps_it(cluster):
-    """As when Node objects come from two backups: one node goes on as if nothing were, the other says what is wrong."""
+def test_older_node_keeps_its_pod_cidr_when_two_nodes_have_the_same_cidr(cluster):
+    """This can happen when Node objects come from two backups. The newer node reports the conflict."""
     older = web(cluster, "older", "node1")
-    outside = Place(cluster.lab, "node2")
-    kept = cidr_of(cluster, "node1")
-    assert cidr_of(cluster, "node2") not in {"", kept}
+    outside = TrafficSource(cluster.lab, "node2")
+    shared_cidr = cidr_of(cluster, "node1")
+    assert cidr_of(cluster, "node2") not in {"", shared_cidr}
     again = {
         "apiVersion": "v1",
         "kind": "Node",
@@ -158,29 +164,29 @@ def test_of_two_nodes_with_one_pod_cidr_the_older_keeps_it(cluster):
             "name": "node2",
             "annotations": cluster.json("get", "node", "node2")["metadata"]["annotations"],
         },
-        "spec": {"podCIDR": kept, "podCIDRs": [kept]},
+        "spec": {"podCIDR": shared_cidr, "podCIDRs": [shared_cidr]},
     }
-    # Dates have whole seconds; between equal ones the name decides, for node1 too.
+    # Timestamps have a resolution of one second. The name breaks a tie, which also favors node1.
     cluster.kubectl("delete", "node", "node2")
     cluster.kubectl("create", "-f", "-", stdin=json.dumps(again))
-    said = eventually(lambda: unavailable(cluster, "node2"), "node2 says that its pod CIDR is taken")
-    assert all(word in said for word in (kept, "node1", "node2")), said
-    eventually(lambda: told(cluster, "PodCIDRConflict", "node2"), "there is an event about it")
-    assert cidr_of(cluster, "node1") == cidr_of(cluster, "node2") == kept
+    message = eventually(lambda: unavailable(cluster, "node2"), "node2 reports that its pod CIDR is in use")
+    assert all(word in message for word in (shared_cidr, "node1", "node2")), message
+    eventually(lambda: has_event(cluster, "PodCIDRConflict", "node2"), "there is a PodCIDRConflict event")
+    assert cidr_of(cluster, "node1") == cidr_of(cluster, "node2") == shared_cidr
     assert not unavailable(cluster, "node1")
     assert older.ask("get", f"http://{older.address}:8080/") == ["older"]
     for node in ("node1", "node3"):
-        assert Place(cluster.lab, node).ask("get", f"http://{older.address}:8080/") == ["older"]
+        assert TrafficSource(cluster.lab, node).ask("get", f"http://{older.address}:8080/") == ["older"]
     cluster.kubectl("delete", "node", "node2")
-    join_anew(cluster.lab, "node2")
-    eventually(lambda: ready_with_own(cluster, kept), "node2 has a pod CIDR of its own")
+    rejoin(cluster.lab, "node2")
+    eventually(lambda: ready_with_own(cluster, shared_cidr), "node2 has a pod CIDR of its own")
     newer = web(cluster, "newer", "node2")
-    for place, target, name in ((newer, older, "older"), (older, newer, "newer"), (outside, older, "older")):
+    for source, target, name in ((newer, older, "older"), (older, newer, "newer"), (outside, older, "older")):
         eventually(
-            lambda place=place, target=target, name=name: (
+            lambda place=source, target=target, name=name: (
                 place.ask("get", f"http://{target.address}:8080/") == [name]
             ),
-            f"{name} is reached",
+            f"pod {name} is reachable",
         )
 
 

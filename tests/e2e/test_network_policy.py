@@ -1,7 +1,6 @@
-"""
-What else is asked of NetworkPolicies on two nodes: pods that stay ready, what kubectl says, days without the master.
+"""Tests NetworkPolicies in a two-node lab, including probes, kubectl output and offline nodes.
 
-The recipes are in `test_policy_recipes`.
+The common policy recipes are tested in test_network_policy_recipes.py.
 """
 
 import json
@@ -17,15 +16,15 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 POLICIES = "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies"
 PODS = {
-    # namespace/name: node, labels
+    # The node and labels of each pod, by namespace/name.
     "shop/web": ("node1", {"app": "web"}),
     "shop/friend": ("node2", {"role": "friend"}),
-    "shop/stranger": ("node1", {"role": "stranger"}),
+    "shop/untrusted": ("node1", {"role": "untrusted"}),
     "other/visitor": ("node2", {"role": "friend"}),
 }
 SERVICE = "web's Service"
 OUTSIDE = "outside"
-ASK = """
+CONNECT_SCRIPT = """
 import json, socket, sys, threading
 answers = {}
 def ask(name, host, port):
@@ -42,7 +41,7 @@ print(json.dumps(answers))
 
 
 class Shop:
-    """The lab, and who reaches whom in it."""
+    """A lab with test pods, and helpers that check which of them can reach each other."""
 
     def __init__(self, lab):
         self.cluster = lab
@@ -57,7 +56,10 @@ class Shop:
             self.api.json("POST", "/api/v1/namespaces", tree)
         for name, (node, labels) in PODS.items():
             namespace, bare = name.split("/")
-            eventually(lambda ns=namespace: self._has_account(ns), f"{namespace} has its account")
+            eventually(
+                lambda ns=namespace: self._has_account(ns),
+                f"namespace {namespace} has its default ServiceAccount",
+            )
             self.api.json("POST", f"/api/v1/namespaces/{namespace}/pods", pod(bare, node, labels))
         spec = {"type": "NodePort", "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": "http"}]}
         self.api.json("POST", "/api/v1/namespaces/shop/services", {"metadata": {"name": "web"}, "spec": spec})
@@ -88,8 +90,11 @@ class Shop:
         for item in self.api.json("GET", POLICIES)["items"]:
             self.api.json("DELETE", f"{POLICIES}/{item['metadata']['name']}")
 
-    def reached_by(self, source, *, itself=False):
-        """Return what a pod reaches (OUTSIDE: a machine of the LAN, by the node port)."""
+    def reachable_from(self, source, *, itself=False):
+        """Return the targets that `source` can connect to.
+
+        The source OUTSIDE is a host on the LAN, which connects to the NodePort.
+        """
         if source == OUTSIDE:
             node = "master"
             command = []
@@ -98,16 +103,16 @@ class Shop:
             node = PODS[source][0]
             command = ["nsenter", f"--net=/run/netns/ek-{self.uids[source]}"]
             targets = {name: where for name, where in self.targets.items() if itself or name != source}
-        out = self.lab.run(node, [*command, "python3", "-c", ASK, json.dumps(targets)])
+        out = self.lab.run(node, [*command, "python3", "-c", CONNECT_SCRIPT, json.dumps(targets)])
         assert out.returncode == 0, out.stderr
         return {name for name, answered in json.loads(out.stdout).items() if answered}
 
     def expect(self, source, *names):
-        """Wait until the source reaches exactly these."""
+        """Wait until the source reaches exactly the named targets."""
         seen = []
 
         def equal():
-            seen.append(self.reached_by(source))
+            seen.append(self.reachable_from(source))
             return seen[-1] == set(names)
 
         try:
@@ -132,61 +137,61 @@ def pod(name, node, labels):
     return pod_manifest(name, spec, container=container, with_kind=False, labels=labels)
 
 
-WEB, FRIEND, STRANGER, VISITOR = PODS
+WEB, FRIEND, UNTRUSTED, VISITOR = PODS
 EVERYTHING = {*PODS, SERVICE, OUTSIDE}
 
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("lab"), name="ek-pol", nodes=2) as made:
-        yield made
+    with running_lab(tmp_path_factory.mktemp("lab"), name="ek-pol", nodes=2) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")
-def furnished(lab):
+def deployed_shop(lab):
     shop = Shop(lab)
     shop.open()
     return shop
 
 
 @pytest.fixture
-def shop(furnished):
-    yield furnished
-    furnished.clear()
+def shop(deployed_shop):
+    yield deployed_shop
+    deployed_shop.clear()
 
 
-def test_without_policies_everybody_reaches_everybody(shop):
+def test_all_pods_reach_each_other_without_network_policies(shop):
     for source in PODS:
         shop.expect(source, *(EVERYTHING - {source}))
     shop.expect(OUTSIDE, SERVICE)
 
 
-def test_default_deny_then_by_label_then_open_again(shop):
+def test_network_policy_denies_by_default_and_allows_pods_by_label(shop):
     shop.apply("deny")
     shop.expect(VISITOR, OUTSIDE)
-    shop.expect(STRANGER, VISITOR, OUTSIDE)
+    shop.expect(UNTRUSTED, VISITOR, OUTSIDE)
     shop.expect(OUTSIDE)
-    # A pod reaches itself, and its kubelet reaches it: it stays ready.
+    # A pod can still reach itself, and the kubelet can still probe it, so it stays ready.
     shop.expect(WEB, VISITOR, OUTSIDE, SERVICE)
-    eventually(lambda: shop.ready(WEB), "its probes get through")
+    eventually(lambda: shop.ready(WEB), "the pod's readiness probe succeeds")
     rule = {"from": [{"podSelector": {"matchLabels": {"role": "friend"}}}], "ports": [{"port": "http"}]}
     shop.apply("friends", podSelector={"matchLabels": {"app": "web"}}, ingress=[rule])
-    said = shop.cluster.kubectl("-n", "shop", "describe", "networkpolicy", "friends")
+    description = shop.cluster.kubectl("-n", "shop", "describe", "networkpolicy", "friends")
     for line in (
         "PodSelector:     app=web",
         "To Port: http/TCP",
         "PodSelector: role=friend",
         "Policy Types: Ingress",
     ):
-        assert line in said, said
+        assert line in description, description
     shop.expect(FRIEND, WEB, SERVICE, VISITOR, OUTSIDE)
-    shop.expect(STRANGER, VISITOR, OUTSIDE)
+    shop.expect(UNTRUSTED, VISITOR, OUTSIDE)
     shop.expect(VISITOR, OUTSIDE)
-    # A pod that changes its labels becomes a friend.
-    patch(shop, STRANGER, "friend")
-    shop.expect(STRANGER, WEB, SERVICE, VISITOR, OUTSIDE)
-    patch(shop, STRANGER, "stranger")
-    shop.expect(STRANGER, VISITOR, OUTSIDE)
+    # A pod gains and loses access when its labels change.
+    patch(shop, UNTRUSTED, "friend")
+    shop.expect(UNTRUSTED, WEB, SERVICE, VISITOR, OUTSIDE)
+    patch(shop, UNTRUSTED, "untrusted")
+    shop.expect(UNTRUSTED, VISITOR, OUTSIDE)
     shop.clear()
     shop.expect(VISITOR, *(EVERYTHING - {VISITOR}))
     shop.expect(OUTSIDE, SERVICE)
@@ -199,35 +204,36 @@ def patch(shop, name, role):
     shop.api.json("PATCH", where, change, content_type="application/merge-patch+json")
 
 
-def test_policies_hold_without_the_master_and_come_back_when_flushed(shop):
+def test_offline_node_restores_network_policy_after_nftables_flush(shop):
     shop.apply("deny", podSelector={"matchLabels": {"app": "web"}})
-    shop.expect(STRANGER, FRIEND, VISITOR, OUTSIDE)
+    shop.expect(UNTRUSTED, FRIEND, VISITOR, OUTSIDE)
     shop.lab.link("node1", "down")
     try:
         assert shop.lab.run("node1", ["nft", "flush", "ruleset"]).returncode == 0
         eventually(
-            lambda: "edgekube-policies" in shop.lab.run("node1", ["nft", "list", "tables"]).stdout, "rules"
+            lambda: "edgekube-policies" in shop.lab.run("node1", ["nft", "list", "tables"]).stdout,
+            "the policy rules are restored",
         )
-        assert WEB not in shop.reached_by(STRANGER)
+        assert WEB not in shop.reachable_from(UNTRUSTED)
     finally:
         shop.lab.link("node1", "up")
-    eventually(lambda: shop.api.node_ready("node1"), "the node is back", seconds=100)
+    eventually(lambda: shop.api.node_ready("node1"), "node1 is Ready again", seconds=100)
 
 
-def test_a_node_that_starts_without_the_master_enforces_what_it_knows(shop):
+def test_node_that_boots_offline_enforces_stored_network_policies(shop):
     shop.apply("deny", podSelector={"matchLabels": {"app": "web"}})
-    shop.expect(STRANGER, FRIEND, VISITOR, OUTSIDE)
+    shop.expect(UNTRUSTED, FRIEND, VISITOR, OUTSIDE)
     lab = shop.lab
     lab.cut_power("node1")
     lab.start_node("node1", plugged=False)
-    for name in (WEB, STRANGER):
-        # They may have other addresses now, and nobody can tell the master.
-        found = eventually(lambda name=name: address(shop, name), f"{name} is up again")
+    for name in (WEB, UNTRUSTED):
+        # The pods may have new addresses, which the offline node cannot report to the server.
+        found = eventually(lambda name=name: address(shop, name), f"{name} is running again")
         shop.targets[name] = (found, 8080)
-    eventually(lambda: WEB in shop.reached_by(WEB, itself=True), "the web server listens")
-    assert WEB not in shop.reached_by(STRANGER)
+    eventually(lambda: WEB in shop.reachable_from(WEB, itself=True), "the web server listens")
+    assert WEB not in shop.reachable_from(UNTRUSTED)
     lab.plug("node1")
-    eventually(lambda: shop.api.node_ready("node1"), "the node is back", seconds=100)
+    eventually(lambda: shop.api.node_ready("node1"), "node1 is Ready again", seconds=100)
 
 
 def address(shop, name):
@@ -242,5 +248,5 @@ def address(shop, name):
         "dev",
         "eth0",
     ]
-    words = shop.lab.run(PODS[name][0], command).stdout.split()
-    return words[words.index("inet") + 1].split("/")[0] if "inet" in words else ""
+    fields = shop.lab.run(PODS[name][0], command).stdout.split()
+    return fields[fields.index("inet") + 1].split("/")[0] if "inet" in fields else ""

@@ -1,4 +1,7 @@
-"""The recipes of `policy_recipes` by real traffic: between two nodes, by Services, from and to the LAN."""
+"""Tests the NetworkPolicy recipes of `policy_recipes` with real traffic.
+
+The traffic flows between two nodes, through Services, and to and from the LAN.
+"""
 
 import contextlib
 import json
@@ -10,7 +13,7 @@ import pytest
 
 from tests.support.e2e import netpeer
 from tests.support.e2e.harness import running_lab
-from tests.support.e2e.manifests import IMAGE, STAY
+from tests.support.e2e.manifests import IDLE_COMMAND, IMAGE
 from tests.support.e2e.policy_recipes import (
     CLIENT,
     CLOSED,
@@ -27,73 +30,78 @@ from tests.support.e2e.policy_recipes import (
     from_web,
     to_web,
 )
-from tests.support.e2e.traffic_sources import Place
+from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.pods import pod_manifest
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 OPEN = Step()
-SHORTEST = 0.15
-LONGEST = 3.0
-SURE = 0.3
-"""Seconds an answer may take: at first, after many rounds, and at least when all are asked for the last time."""
+INITIAL_TIMEOUT_SECONDS = 0.15
+"""The response timeout in the first round of connectivity checks."""
+MAX_TIMEOUT_SECONDS = 3.0
+"""The limit up to which the response timeout grows in later rounds."""
+CONFIRM_TIMEOUT_SECONDS = 0.3
+"""The minimum response timeout in the final round, which confirms the result."""
 MERGE = "application/merge-patch+json"
 PROBE = (sys.executable, "-I", "-S", str(Path(netpeer.__file__)))
 
 
-class Talker:
-    """A running `netpeer`."""
+class PeerProcess:
+    """A running netpeer.py process."""
 
     def __init__(self, lab, machine, name, *, uid="", ports):
         inside = ("nsenter", f"--net=/run/netns/ek-{uid}") if uid else ()
         line = lab.command(machine, [*inside, *PROBE, name, *ports])
         self._process = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
-    def tell(self, *order):
-        self._process.stdin.write(json.dumps(order) + "\n")
+    def send(self, *command):
+        self._process.stdin.write(json.dumps(command) + "\n")
         self._process.stdin.flush()
 
-    def hear(self):
+    def receive(self):
         line = self._process.stdout.readline()
-        assert line, "the peer ended"
+        assert line, "the peer process exited"
         return json.loads(line)
 
-    def ask(self, *order):
-        self.tell(*order)
-        return self.hear()
+    def ask(self, *command):
+        self.send(*command)
+        return self.receive()
 
     def close(self):
-        # It ends with its input.
+        # The peer exits when its stdin is closed.
         self._process.stdin.close()
         self._process.wait(10)
         self._process.stdout.close()
 
 
-class Village:
-    """The lab with the recipes' pods, in each a peer that asks and answers."""
+class PolicyLab:
+    """A lab with the pods of the recipes. Each pod runs a peer that makes and accepts connections."""
 
     def __init__(self, cluster):
         self.cluster = cluster
         self.lab = cluster.lab
         self.api = cluster.lab.api()
         self.uids = {}
-        self.talkers = {}
-        self.where = {}
-        self.doors = {}
+        self.peers = {}
+        self.endpoints = {}
+        self.node_ports = {}
 
     def open(self, stack):
         for name, labels in NAMESPACES.items():
             self.api.json("POST", "/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
         for name in NAMESPACES:
             path = f"/api/v1/namespaces/{name}/serviceaccounts"
-            eventually(lambda path=path: self.api.json("GET", path)["items"], f"{name} has its account")
+            eventually(
+                lambda path=path: self.api.json("GET", path)["items"],
+                f"namespace {name} has its default ServiceAccount",
+            )
         for name in PODS:
             self.api.json("POST", self.path(name).rpartition("/")[0], pod(name))
         for name in SERVED:
             self.api.json("POST", "/api/v1/namespaces/shop/services", service(name))
         for name, (_, node, _, _) in PODS.items():
-            found = eventually(lambda name=name: self.running(name), f"{name} runs")
+            found = eventually(lambda name=name: self.running(name), f"pod {name} is running")
             self.uids[name] = found["metadata"]["uid"]
             self.host(name, found["status"]["podIP"])
             self.start(stack, name, node, uid=self.uids[name])
@@ -101,23 +109,23 @@ class Village:
         assert self.lab.address(client) == CLIENT
         self.host(LAN, CLIENT)
         self.start(stack, LAN, client)
-        for talker in self.talkers.values():
-            assert talker.hear() == "listening"
+        for peer in self.peers.values():
+            assert peer.receive() == "listening"
         for name in SERVED:
             spec = self.api.json("GET", f"/api/v1/namespaces/shop/services/{name}")["spec"]
-            self.where[name, SERVICE] = ("tcp", spec["clusterIP"], 80)
+            self.endpoints[name, SERVICE] = ("tcp", spec["clusterIP"], 80)
             node = PODS[name][1]
-            self.doors[name, SERVICE] = ("tcp", self.lab.address(node), spec["ports"][0]["nodePort"])
+            self.node_ports[name, SERVICE] = ("tcp", self.lab.address(node), spec["ports"][0]["nodePort"])
         return self
 
     def host(self, name, address):
-        for port, place in PORTS.items():
-            protocol, number = place.split("/")
-            self.where[name, port] = (protocol, address, int(number))
+        for port, endpoint in PORTS.items():
+            protocol, number = endpoint.split("/")
+            self.endpoints[name, port] = (protocol, address, int(number))
 
     def start(self, stack, name, machine, *, uid=""):
-        self.talkers[name] = Talker(self.lab, machine, name, uid=uid, ports=PORTS.values())
-        stack.callback(self.talkers[name].close)
+        self.peers[name] = PeerProcess(self.lab, machine, name, uid=uid, ports=PORTS.values())
+        stack.callback(self.peers[name].close)
 
     def path(self, name):
         return f"/api/v1/namespaces/{PODS[name][0]}/pods/{name}"
@@ -127,58 +135,62 @@ class Village:
         return found if found.get("status", {}).get("phase") == "Running" else None
 
     def targets(self, source):
-        """Where `source` can try: the LAN knows no way to pods, but their Services' node ports."""
-        return self.doors if source == LAN else self.where
+        """Return the targets that `source` can try. The LAN has no route to pods, so it uses NodePorts."""
+        return self.node_ports if source == LAN else self.endpoints
 
-    def reached(self, patience):
-        """Return all (source, pod, port) that get the answer of whom they ask within so many seconds."""
-        for source, talker in self.talkers.items():
-            targets = {" ".join(target): place for target, place in self.targets(source).items()}
-            talker.tell("reach", targets, patience)
+    def reached(self, timeout):
+        """Return every (source, pod, port) whose connection succeeds within `timeout` seconds."""
+        for source, peer in self.peers.items():
+            targets = {" ".join(target): endpoint for target, endpoint in self.targets(source).items()}
+            peer.send("reach", targets, timeout)
         found = set()
-        for source, talker in self.talkers.items():
-            for target, answer in talker.hear().items():
+        for source, peer in self.peers.items():
+            for target, answer in peer.receive().items():
                 name, port = target.split()
-                assert answer in {None, name}, f"{source} asks {name} at {port} and {answer} answers"
+                assert answer in {None, name}, (
+                    f"{source} connected to {name} at port {port}, but {answer} responded"
+                )
                 if answer:
                     found.add((source, name, port))
         return found
 
-    def wanted(self, step):
+    def expected_traffic(self, step):
         return {
             (source, *target)
-            for source in self.talkers
+            for source in self.peers
             for target in self.targets(source)
-            if step.lets(source, *target)
+            if step.allows(source, *target)
         }
 
     def expect(self, step):
-        """Wait until all reach whom they are to reach after the step, and nobody else, and that is no moment's chance."""
-        wanted = self.wanted(step)
+        """Wait until the connectivity is exactly as the step expects, twice in a row."""
+        expected = self.expected_traffic(step)
         seen = set()
-        patience = SHORTEST
+        timeout = INITIAL_TIMEOUT_SECONDS
 
         def settled():
-            nonlocal seen, patience
-            seen = self.reached(patience)
-            if seen == wanted:
-                seen = self.reached(max(patience, SURE))
-            patience = min(patience * 1.3, LONGEST)
-            return seen == wanted
+            nonlocal seen, timeout
+            seen = self.reached(timeout)
+            if seen == expected:
+                seen = self.reached(max(timeout, CONFIRM_TIMEOUT_SECONDS))
+            timeout = min(timeout * 1.3, MAX_TIMEOUT_SECONDS)
+            return seen == expected
 
         with contextlib.suppress(pytest.fail.Exception):
             eventually(settled, "", seconds=45)
-        missing = sorted(wanted - seen)
-        wrong = sorted(seen - wanted)
-        assert not missing and not wrong, f"not reached: {missing}; reached: {wrong}"
+        missing = sorted(expected - seen)
+        unexpected = sorted(seen - expected)
+        assert not missing and not unexpected, (
+            f"unexpectedly blocked: {missing}, unexpectedly allowed: {unexpected}"
+        )
 
     def do(self, step):
         for policy in step.put:
             kind = f"/apis/networking.k8s.io/v1/namespaces/{policy.namespace}/networkpolicies"
-            held = [item["metadata"]["name"] for item in self.api.json("GET", kind)["items"]]
+            existing = [item["metadata"]["name"] for item in self.api.json("GET", kind)["items"]]
             tree = {"metadata": {"name": policy.name}, "spec": policy.spec}
-            way = ("PUT", f"{kind}/{policy.name}") if policy.name in held else ("POST", kind)
-            self.api.json(*way, tree)
+            request = ("PUT", f"{kind}/{policy.name}") if policy.name in existing else ("POST", kind)
+            self.api.json(*request, tree)
         for name in step.delete:
             self.api.json("DELETE", f"/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies/{name}")
         for name, labels in step.label.items():
@@ -189,7 +201,7 @@ class Village:
         self.api.json("PATCH", path, {"metadata": {"labels": labels}}, content_type=MERGE)
 
     def undo(self, steps=()):
-        """All as it was, and everybody reaches everybody."""
+        """Delete all policies, restore the labels, and wait until all traffic is allowed again."""
         for name in NAMESPACES:
             kind = f"/apis/networking.k8s.io/v1/namespaces/{name}/networkpolicies"
             for item in self.api.json("GET", kind)["items"]:
@@ -202,7 +214,7 @@ class Village:
 def pod(name):
     _, node, labels, http = PODS[name]
     ports = [{"name": "http", "containerPort": http}]
-    container = {"name": "main", "image": IMAGE, "command": STAY, "ports": ports}
+    container = {"name": "main", "image": IMAGE, "command": IDLE_COMMAND, "ports": ports}
     spec = {"nodeName": node, "terminationGracePeriodSeconds": 1}
     return pod_manifest(name, spec, container=container, with_kind=False, labels={**labels, "pod": name})
 
@@ -218,66 +230,73 @@ def service(name):
 
 
 @pytest.fixture(scope="module", params=["routes", "vxlan"])
-def village(tmp_path_factory, request):
+def policy_lab(tmp_path_factory, request):
     directory = tmp_path_factory.mktemp("recipes")
     with (
         running_lab(directory, name="ek-rec", nodes=2, network=request.param) as cluster,
         contextlib.ExitStack() as stack,
     ):
-        made = Village(cluster).open(stack)
-        made.undo()
-        yield made
+        policy_lab = PolicyLab(cluster).open(stack)
+        policy_lab.undo()
+        yield policy_lab
 
 
 @pytest.mark.parametrize("name", RECIPES)
-def test_recipe(village, name):
+def test_network_policy_recipe_allows_exactly_the_expected_traffic(policy_lab, name):
     steps = RECIPES[name]
-    before = village.wanted(OPEN)
+    before = policy_lab.expected_traffic(OPEN)
     try:
         for step in steps:
-            # Equal ones could be seen before anything came into force.
-            assert village.wanted(step) != before, "the step changes nothing"
-            village.do(step)
-            village.expect(step)
-            before = village.wanted(step)
+            # If a step changed nothing, its check could pass before the policy took effect.
+            assert policy_lab.expected_traffic(step) != before, (
+                "the step does not change the expected connectivity"
+            )
+            policy_lab.do(step)
+            policy_lab.expect(step)
+            before = policy_lab.expected_traffic(step)
     finally:
-        village.undo(steps)
+        policy_lab.undo(steps)
 
 
-def test_connections_that_live_outlive_a_policy(village):
-    kept = (("db", "web", "http"), ("api", "web", SERVICE), ("lan", "web", SERVICE), ("page", "api", "http"))
-    for source, *target in kept:
-        _, host, port = village.targets(source)[tuple(target)]
-        assert village.talkers[source].ask("open", target[0], host, port) == target[0]
+def test_established_connections_survive_new_deny_policy(policy_lab):
+    connections = (
+        ("db", "web", "http"),
+        ("api", "web", SERVICE),
+        ("lan", "web", SERVICE),
+        ("page", "api", "http"),
+    )
+    for source, *target in connections:
+        _, host, port = policy_lab.targets(source)[tuple(target)]
+        assert policy_lab.peers[source].ask("open", target[0], host, port) == target[0]
     try:
-        village.do(CLOSED)
-        village.expect(CLOSED)
-        for source, target, _ in kept:
-            assert village.talkers[source].ask("talk", 10) == {target: True}
+        policy_lab.do(CLOSED)
+        policy_lab.expect(CLOSED)
+        for source, target, _ in connections:
+            assert policy_lab.peers[source].ask("talk", 10) == {target: True}
     finally:
-        village.undo()
+        policy_lab.undo()
 
 
-def test_names_resolve_for_a_pod_that_may_send_nothing_but_dns(village):
-    place = Place(village.lab, PODS["web"][1], village.uids["web"])
-    wanted = [[village.where["web", SERVICE][1]], "NXDOMAIN"]
+def test_dns_resolves_for_pod_whose_egress_policy_allows_only_dns(policy_lab):
+    source = TrafficSource(policy_lab.lab, PODS["web"][1], policy_lab.uids["web"])
+    expected = [[policy_lab.endpoints["web", SERVICE][1]], "NXDOMAIN"]
     try:
-        village.do(Step(put=(from_web(OUT_DNS),)))
-        village.expect(RECIPES["deny egress but for DNS"][0])
-        names = ("web.shop.svc.cluster.local", "nobody.shop.svc.cluster.local")
-        assert place.ask("resolve", "10.96.0.10", *names) == wanted
+        policy_lab.do(Step(put=(from_web(OUT_DNS),)))
+        policy_lab.expect(RECIPES["deny egress but for DNS"][0])
+        names = ("web.shop.svc.cluster.local", "missing.shop.svc.cluster.local")
+        assert source.ask("resolve", "10.96.0.10", *names) == expected
     finally:
-        village.undo()
+        policy_lab.undo()
 
 
-def test_a_policy_is_in_force_where_the_pod_is_and_nowhere_else(village):
-    """Two policies of two nodes' pods, one deleted: the other one stays."""
+def test_replacing_namespace_wide_deny_policy_leaves_only_selected_pod_isolated(policy_lab):
+
     try:
         both = Step(put=(DENY,), reach=CLOSED.reach)
-        village.do(both)
-        village.expect(both)
+        policy_lab.do(both)
+        policy_lab.expect(both)
         one = Step(put=(to_web(),), delete=("deny",), reach={"web": ""})
-        village.do(one)
-        village.expect(one)
+        policy_lab.do(one)
+        policy_lab.expect(one)
     finally:
-        village.undo()
+        policy_lab.undo()

@@ -1,4 +1,7 @@
-"""`kubectl delete node` of a stolen board: it is out at once and for good; who may come back joins anew."""
+"""Tests that `kubectl delete node` revokes a stolen node's access immediately and permanently.
+
+A node that should come back must join again.
+"""
 
 import json
 import re
@@ -18,23 +21,23 @@ from tests.support.waiting import eventually
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.timeout(240),
-    pytest.mark.attack("stolen board", "comes back after its removal"),
+    pytest.mark.attack("stolen board", "regains access after its node is removed"),
 ]
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with running_cluster(tmp_path_factory.mktemp("removed"), name="ek-removed") as made:
-        yield made
+    with running_cluster(tmp_path_factory.mktemp("removed"), name="ek-removed") as running:
+        yield running
 
 
-def board(cluster):
+def agent_paths(cluster):
     return AgentPaths(cluster.options.data_dir / "agent")
 
 
-def at_the_api(cluster):
-    """Return the HTTP code that the board's certificate gets for its own Node."""
-    paths = board(cluster)
+def api_status_as_node(cluster):
+    """Return the HTTP status of a request for the node's own Node object with its certificate."""
+    paths = agent_paths(cluster)
     return cluster.inside(
         "curl",
         "-s",
@@ -52,9 +55,9 @@ def at_the_api(cluster):
     ).stdout
 
 
-def at_the_broker(cluster):
-    """Tell whether the broker takes something of the board."""
-    paths = board(cluster)
+def publish_as_node(cluster):
+    """Publish a message to the broker with the node's certificate, and return the finished process."""
+    paths = agent_paths(cluster)
     return cluster.inside(
         "mosquitto_pub",
         "-h",
@@ -78,40 +81,45 @@ def at_the_broker(cluster):
     )
 
 
-def test_a_removed_board_is_out_until_it_joins_anew(cluster):
-    assert at_the_api(cluster) == "200"
-    assert at_the_broker(cluster).returncode == 0
+def test_deleted_node_loses_api_and_broker_access_until_it_joins_again(cluster):
+    assert api_status_as_node(cluster) == "200"
+    assert publish_as_node(cluster).returncode == 0
     eventually(lambda: cluster.api.node_ready("edge1"), "the node is Ready")
-    eventually(lambda: established(cluster), "it has a session")
-    watch = watching(cluster)
+    eventually(lambda: broker_connections(cluster), "the agent is connected to the broker")
+    watch = start_watch(cluster)
     cluster.kubectl("delete", "node", "edge1")
     watch.communicate(timeout=20)
-    assert at_the_api(cluster) == "401"
-    eventually(lambda: at_the_broker(cluster).returncode != 0, "the broker refuses it")
-    eventually(lambda: established(cluster) == [], "its session has ended")
-    # The broker's alert may be lost in its reset; the board then asks its server.
-    advice = (f"rm {board(cluster).membership}", "To join anew, delete membership.json")
-    eventually(lambda: any(each in cluster.logs() for each in advice), "its log says what to do")
-    # The board has the token it joined with, too.
+    assert api_status_as_node(cluster) == "401"
+    eventually(lambda: publish_as_node(cluster).returncode != 0, "the broker refuses the node")
+    eventually(lambda: broker_connections(cluster) == [], "the agent's connection is closed")
+    # The broker's TLS alert may be lost when it resets the connection. The agent then checks with the server
+    # instead.
+    advice = (f"rm {agent_paths(cluster).membership}", "To join again, delete membership.json")
+    eventually(
+        lambda: any(each in cluster.logs() for each in advice), "the agent's log explains how to join again"
+    )
+    # The node also still has the token that it joined with.
     token = JoinToken.parse(cluster.paths.node_token.read_text())
     cluster.kubectl("-n", token.key.namespace, "delete", "secret", token.key.name)
     cluster.kill("edgekube.cli.main server")
-    eventually(cluster.api.ready, "the master is back")
+    eventually(cluster.api.ready, "the server is ready again")
     eventually(
-        lambda: "no route" not in (said := at_the_broker(cluster)).stderr and "refused" not in said.stderr,
-        "so is the broker",
+        lambda: (
+            "no route" not in (result := publish_as_node(cluster)).stderr and "refused" not in result.stderr
+        ),
+        "the broker accepts connections again",
     )
-    assert at_the_broker(cluster).returncode != 0
-    assert at_the_api(cluster) == "401"
+    assert publish_as_node(cluster).returncode != 0
+    assert api_status_as_node(cluster) == "401"
     assert json.loads(cluster.kubectl("get", "nodes", "-o", "json"))["items"] == []
     assert JoinToken.parse(cluster.paths.node_token.read_text()) != token
     assert token.key.name not in cluster.kubectl("-n", token.key.namespace, "get", "secrets")
-    board(cluster).membership.unlink()
+    agent_paths(cluster).membership.unlink()
     cluster.kill("edgekube.cli.main agent")
-    eventually(lambda: cluster.api.node_ready("edge1"), "it joined anew")
+    eventually(lambda: cluster.api.node_ready("edge1"), "the node has joined again")
 
 
-def test_up_lets_the_node_of_its_own_machine_join_again(cluster):
+def test_edgekube_up_rejoins_local_node_after_its_node_object_is_deleted(cluster):
     up(cluster.options, print)
     cluster.kubectl("delete", "node", "edge1")
     up(cluster.options, print)
@@ -122,9 +130,9 @@ def test_up_lets_the_node_of_its_own_machine_join_again(cluster):
     assert "edge1" in cluster.kubectl("get", "nodes", "-o", "name")
 
 
-def watching(cluster):
-    """Watch the pods of the board with its certificate, as a thief would; return when something came."""
-    paths = board(cluster)
+def start_watch(cluster):
+    """Watch the Node with the node's certificate, as a thief could. Return after the first event."""
+    paths = agent_paths(cluster)
     command = (
         "curl",
         "-sN",
@@ -142,13 +150,13 @@ def watching(cluster):
     return watch
 
 
-def established(cluster):
-    """Return the connections to the broker, except the master's own."""
+def broker_connections(cluster):
+    """Return the agent's connections to the broker."""
     lines = cluster.inside("ss", "-Htnp", "state", "established", "dport", "=", ":8883").stdout.splitlines()
     try:
         status = Path(f"/proc/{cluster.pid_of('edgekube.cli.main agent')}/status").read_text()
     except OSError:
-        return []  # No agent runs.
-    # ss names a process by its pid in the sandbox.
+        return []  # The agent is not running.
+    # ss identifies a process by its PID inside the sandbox.
     inner = re.search(r"NSpid:.*\t(\d+)", status)[1]
     return [line for line in lines if f"pid={inner}," in line]

@@ -1,8 +1,8 @@
-"""A CSI driver, a DRA driver and a device plug-in as pods, through the kubelet's sockets."""
+"""Runs a CSI driver, a DRA driver and a device plugin as pods that use the kubelet's sockets."""
 
 import pytest
 
-from tests.support.e2e.manifests import STAY, claimed_volume, plugin, sleeper, volume_user
+from tests.support.e2e.manifests import IDLE_COMMAND, claimed_volume, plugin, sleeper, volume_user
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
@@ -17,7 +17,7 @@ spec: {podInfoOnMount: true, volumeLifecycleModes: [Persistent, Ephemeral]}
 """
 
 
-def test_a_csi_volume_from_attachment_to_detachment(cluster, space, k):
+def test_csi_volume_is_attached_mounted_and_detached(cluster, namespace_name, k):
     def attachments():
         return cluster.api.json("GET", "/apis/storage.k8s.io/v1/volumeattachments")["items"]
 
@@ -27,16 +27,19 @@ def test_a_csi_volume_from_attachment_to_detachment(cluster, space, k):
         DRIVER,
         plugin("csi", "nas.example.com"),
         claimed_volume(
-            "nas", f"{csi}, volumeHandle: films, nodeStageSecretRef: {{name: login, namespace: {space}}}}}"
+            "nas",
+            f"{csi}, volumeHandle: films, nodeStageSecretRef: {{name: login, namespace: {namespace_name}}}}}",
         ),
         volume_user("claim", "persistentVolumeClaim: {claimName: nas}"),
         volume_user("inline", csi + "}"),
     )
     k("apply", "-f", "-", stdin="---".join(parts))
     k("wait", "--for=condition=Ready", "pod/inline", "--timeout=100s", timeout=110)
-    eventually(lambda: "ContainerCreating" in k("get", "pod", "claim"), "it waits for the attachment")
-    # What the external-attacher does.
-    (attachment,) = eventually(attachments, "it is to be attached")
+    eventually(
+        lambda: "ContainerCreating" in k("get", "pod", "claim"), "the pod is waiting for the attachment"
+    )
+    # Act as the external-attacher.
+    (attachment,) = eventually(attachments, "a VolumeAttachment exists")
     attached = '{"status": {"attached": true, "attachmentMetadata": {"lun": "7"}}}'
     k(
         "patch",
@@ -53,23 +56,25 @@ def test_a_csi_volume_from_attachment_to_detachment(cluster, space, k):
     assert (driver["nodeID"], driver["topologyKeys"]) == ("nas-client-1", ["nas.example.com/room"])
 
     k("delete", "pod/claim", "pod/inline")
-    eventually(lambda: not attachments(), "it is detached")
+    eventually(lambda: not attachments(), "the VolumeAttachment is deleted")
     calls = k("logs", "plugin")
-    for said in (
+    for expected in (
         "'password': 'sesame'",
         "'lun': '7'",
         "pod.name': 'claim'",
         "ephemeral': 'true'",
         "NodeUnstageVolume",
     ):
-        assert said in calls
+        assert expected in calls
     assert cluster.inside("sh", "-c", "ls /var/log/nas; ls /var/lib/kubelet/pods").stdout == "a\nb\n"
     k("delete", "pv/nas", "csidriver/nas.example.com", "--wait=false")
 
 
-def test_a_device_plugin_gives_a_pod_a_device(cluster, k):
-    wants = sleeper("zigbee", command=STAY[2], extra="    resources: {limits: {example.com/stick: 1}}\n")
-    k("apply", "-f", "-", stdin=f"{plugin('devices', 'example.com/stick')}---{wants}")
+def test_device_plugin_allocates_device_to_pod(cluster, k):
+    consumer = sleeper(
+        "zigbee", command=IDLE_COMMAND[2], extra="    resources: {limits: {example.com/stick: 1}}\n"
+    )
+    k("apply", "-f", "-", stdin=f"{plugin('devices', 'example.com/stick')}---{consumer}")
     k("wait", "--for=condition=Ready", "pod/zigbee", "--timeout=100s", timeout=110)
     assert k("exec", "zigbee", "--", "sh", "-c", "echo $STICK; head -c2 /dev/stick") == "zero\n\0\0"
     status = cluster.api.json("GET", "/api/v1/nodes/edge1")["status"]
@@ -85,15 +90,15 @@ NPU = """
 ---
 {apiVersion: resource.k8s.io/v1, kind: ResourceClaim, metadata: {name: mine},
  spec: {devices: {requests: [{name: a, firstAvailable: [{name: first, deviceClassName: npu}]}]}}}
-"""
+"""  # noqa: E501
 
 
-def test_a_dra_driver_prepares_a_claim_for_a_pod(cluster, k):
+def test_dra_driver_prepares_and_cleans_up_claim_for_pod(cluster, k):
     extra = """    resources: {claims: [{name: npu, request: a}]}
   resourceClaims: [{name: npu, resourceClaimName: mine}]
   securityContext: {runAsUser: 7, runAsGroup: 8, supplementalGroups: [9]}
 """
-    parts = (NPU, plugin("dra", "npu.example.com"), sleeper("vision", command=STAY[2], extra=extra))
+    parts = (NPU, plugin("dra", "npu.example.com"), sleeper("vision", command=IDLE_COMMAND[2], extra=extra))
     k("apply", "-f", "-", stdin="---".join(parts))
     k("wait", "--for=condition=Ready", "pod/vision", "--timeout=200s", timeout=210)
     assert k("exec", "vision", "--", "sh", "-c", "echo $CLAIM; ls /dev/npu") == "mine\n/dev/npu\n"

@@ -1,4 +1,7 @@
-"""A pod's life on real podman, seen through kubectl: visitors, resizes, and what only a kernel can show."""
+"""Tests pod features that need real podman and a real kernel, through kubectl.
+
+They include ephemeral containers, in-place resize, volumes and runtime classes.
+"""
 
 import json
 import os
@@ -29,14 +32,22 @@ def status_of(k, name):
     return json.loads(k("get", "pod", name, "-o", "json"))["status"]
 
 
-def test_debug_sees_the_processes_of_its_target(cluster, k, space):
+def test_kubectl_debug_container_sees_processes_of_its_target(cluster, k, namespace_name):
     k("apply", "-f", "-", stdin=pod("web", {}, command=["sh", "-c", "exec sleep 4242"]))
     ready(k, "web")
-    words = ["-n", space, "debug", "-i", "web", f"--image={IMAGE}", "--image-pull-policy=IfNotPresent"]
+    args = [
+        "-n",
+        namespace_name,
+        "debug",
+        "-i",
+        "web",
+        f"--image={IMAGE}",
+        "--image-pull-policy=IfNotPresent",
+    ]
     more = ["--target=main", "-c", "visitor", "--profile=general", "--", "sh", "-c"]
     script = "ps; read line; echo got $line; exit 3"
     with cluster.popen(
-        *words, *more, script, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        *args, *more, script, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     ) as shell:
         eventually(
             lambda: [
@@ -44,14 +55,14 @@ def test_debug_sees_the_processes_of_its_target(cluster, k, space):
                 for s in status_of(k, "web").get("ephemeralContainerStatuses", ())
                 if "running" in s["state"]
             ],
-            "the visitor runs",
+            "the debug container is running",
         )
         out, err = shell.communicate(b"hello\n", timeout=60)
     assert b"got hello" in out, err
     assert "sleep 4242" in k("logs", "web", "-c", "visitor")
     (visitor,) = eventually(
         lambda: [s for s in status_of(k, "web")["ephemeralContainerStatuses"] if "terminated" in s["state"]],
-        "its end is told",
+        "the debug container is reported as terminated",
     )
     assert (visitor["name"], visitor["state"]["terminated"]["exitCode"], visitor["restartCount"]) == (
         "visitor",
@@ -62,30 +73,30 @@ def test_debug_sees_the_processes_of_its_target(cluster, k, space):
     k("delete", "pod", "web", "--wait=true")
 
 
-def test_stdin_stays_open_for_the_next_visitor(cluster, space, k):
-    words = ("run", "cat", "-i", "--leave-stdin-open", f"--image={IMAGE}", "--image-pull-policy=IfNotPresent")
-    k(*words, "--restart=Never", "--", "sh", "-c", "cat; echo closed", stdin="one\n")
+def test_container_stdin_stays_open_for_next_kubectl_attach(cluster, namespace_name, k):
+    args = ("run", "cat", "-i", "--leave-stdin-open", f"--image={IMAGE}", "--image-pull-policy=IfNotPresent")
+    k(*args, "--restart=Never", "--", "sh", "-c", "cat; echo closed", stdin="one\n")
     with cluster.popen(
-        "-n", space, "attach", "-i", "cat", stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
+        "-n", namespace_name, "attach", "-i", "cat", stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
     ) as visitor:
         visitor.stdin.write(b"two\n")
         assert b"two\n" in visitor.stdout
-    eventually(lambda: k("logs", "cat") == "one\ntwo\n", "the log has both")
+    eventually(lambda: k("logs", "cat") == "one\ntwo\n", "the log contains both lines")
     assert status_of(k, "cat")["phase"] == "Running"
     k("delete", "pod", "cat", "--now")
 
 
-def cgroup_value(identity, controller, v1, v2):
-    """Return what the kernel says of a container's cgroup, wherever that is."""
+def cgroup_value(container_id, controller, v1, v2):
+    """Return the content of a container's cgroup file, named `v1` or `v2` by cgroup version."""
     root = Path("/sys/fs/cgroup")
     unified = (root / "cgroup.controllers").exists()
     base, name = (root, v2) if unified else (root / controller, v1)
-    # Not glob: other tests' cgroups vanish meanwhile.
-    (found,) = (path for path, _, _ in os.walk(base) if path.endswith(f"/libpod-{identity}"))
+    # glob is not used, because the cgroups of other tests can disappear during the search.
+    (found,) = (path for path, _, _ in os.walk(base) if path.endswith(f"/libpod-{container_id}"))
     return Path(found, name).read_text().strip()
 
 
-def test_a_resize_reaches_the_kernel_and_nobody_is_restarted(k):
+def test_pod_resize_updates_cgroup_limits_without_restart(k):
     small = {"requests": {"cpu": "100m", "memory": "32Mi"}, "limits": {"cpu": "200m", "memory": "64Mi"}}
     large = {"requests": {"cpu": "150m", "memory": "48Mi"}, "limits": {"cpu": "400m", "memory": "96Mi"}}
     k("apply", "-f", "-", stdin=pod("web", {}, resources=small))
@@ -96,12 +107,12 @@ def test_a_resize_reaches_the_kernel_and_nobody_is_restarted(k):
     k("patch", "pod", "web", "--subresource", "resize", "--patch", json.dumps(patch))
     after = eventually(
         lambda: (s := status_of(k, "web")["containerStatuses"][0]).get("resources") == large and s,
-        "it has more",
+        "the status shows the new resources",
     )
     assert (after["containerID"], after["restartCount"]) == (before["containerID"], 0)
-    identity = after["containerID"].partition("://")[2]
-    assert cgroup_value(identity, "memory", "memory.limit_in_bytes", "memory.max") == str(96 << 20)
-    assert cgroup_value(identity, "cpu", "cpu.cfs_quota_us", "cpu.max").split()[0] == "40000"
+    container_id = after["containerID"].partition("://")[2]
+    assert cgroup_value(container_id, "memory", "memory.limit_in_bytes", "memory.max") == str(96 << 20)
+    assert cgroup_value(container_id, "cpu", "cpu.cfs_quota_us", "cpu.max").split()[0] == "40000"
     huge = {
         "spec": {
             "containers": [
@@ -122,9 +133,10 @@ def test_a_resize_reaches_the_kernel_and_nobody_is_restarted(k):
     k("delete", "pod", "web", "--wait=true")
 
 
-def test_what_a_kernel_must_show(k):
+def test_pod_volumes_groups_capabilities_and_sidecar_take_effect_in_container(k):
     script = (
-        "echo $FROM_FILE; ls /files/bin/busybox /part/busybox; id -G; grep CapEff /proc/self/status; ls -ld /scratch; "
+        "echo $FROM_FILE; ls /files/bin/busybox /part/busybox; id -G; grep CapEff /proc/self/status; "
+        "ls -ld /scratch; "
         "cat /dev/shm/x /proc/self/oom_score_adj; touch /files/x || echo read only; "
         "cat /made; touch /new/here; ls /scratch/a/b"
     )
@@ -143,7 +155,10 @@ def test_what_a_kernel_must_show(k):
                 "command": [
                     "sh",
                     "-c",
-                    "echo \"FROM_FILE='made before'\" > /scratch/env; dd if=/dev/zero of=/tmp/x bs=1024 count=2000; true",
+                    (
+                        "echo \"FROM_FILE='made before'\" > /scratch/env; "
+                        "dd if=/dev/zero of=/tmp/x bs=1024 count=2000; true"
+                    ),
                 ],
                 "volumeMounts": [
                     {"name": "scratch", "mountPath": "/scratch"},
@@ -169,13 +184,15 @@ def test_what_a_kernel_must_show(k):
     ]
     main = {"volumeMounts": mounts, "env": env, "command": ["sh", "-c", script + "; ls -l /tmp/x"]}
     k("apply", "-f", "-", stdin=pod("probe", spec, **main))
-    eventually(lambda: status_of(k, "probe").get("phase") in ("Succeeded", "Failed"), "it has ended")
+    eventually(lambda: status_of(k, "probe").get("phase") in ("Succeeded", "Failed"), "the pod has finished")
     text = k("logs", "probe", "-c", "main")
     assert "made before" in text
     assert "/files/bin/busybox" in text
     assert "/part/busybox" in text
     assert "read only" in text
-    assert {"FROM_FILE='made before'", "here"} <= set(text.splitlines()), "parts of a volume are the volume's"
+    assert {"FROM_FILE='made before'", "here"} <= set(text.splitlines()), (
+        "the subPath mounts do not show the volume's content"
+    )
     groups = next(line for line in text.splitlines() if line.startswith("0") and "4242" in line).split()
     assert {"77", "4242"} <= set(groups)
     effective = int(next(line for line in text.splitlines() if line.startswith("CapEff")).split()[1], 16)
@@ -184,15 +201,15 @@ def test_what_a_kernel_must_show(k):
     assert effective & net_raw
     assert not effective & sys_admin
     size = int(next(line for line in text.splitlines() if line.endswith("/tmp/x")).split()[4])
-    assert size <= 1 << 20, "a memory-backed volume holds no more than it may"
+    assert size <= 1 << 20, "the memory-backed volume exceeded its size limit"
     assert "1000" in text.splitlines()
     status = status_of(k, "probe")
     sidecar = status["initContainerStatuses"][1]
-    assert "terminated" in sidecar["state"], "a sidecar ends with its pod"
+    assert "terminated" in sidecar["state"], "the sidecar is still running after the pod finished"
     k("delete", "pod", "probe", "--wait=true")
 
 
-def test_containers_share_memory(k):
+def test_containers_in_pod_share_dev_shm(k):
     other = {
         "name": "other",
         "image": IMAGE,
@@ -207,21 +224,21 @@ def test_containers_share_memory(k):
     k("apply", "-f", "-", stdin=json.dumps(tree))
     ready(k, "pair")
     read = ("exec", "pair", "-c", "other", "--", "cat", "/dev/shm/word")
-    eventually(lambda: k(*read, check=False) == "shared\n", "the other container reads it")
+    eventually(lambda: k(*read, check=False) == "shared\n", "the other container reads the file")
     k("delete", "pod", "pair", "--wait=true")
 
 
-def test_a_runtime_class_names_the_runtime(k, space):
+def test_runtime_class_selects_oci_runtime_and_unknown_handler_is_reported(k, namespace_name):
     for name, handler in (("good", "crun"), ("bad", "nosuch")):
         tree = {
             "apiVersion": "node.k8s.io/v1",
             "kind": "RuntimeClass",
-            "metadata": {"name": f"{space}-{name}"},
+            "metadata": {"name": f"{namespace_name}-{name}"},
             "handler": handler,
         }
         k("apply", "-f", "-", stdin=json.dumps(tree))
-    k("apply", "-f", "-", stdin=pod("good", {"runtimeClassName": f"{space}-good"}))
-    k("apply", "-f", "-", stdin=pod("bad", {"runtimeClassName": f"{space}-bad"}))
+    k("apply", "-f", "-", stdin=pod("good", {"runtimeClassName": f"{namespace_name}-good"}))
+    k("apply", "-f", "-", stdin=pod("bad", {"runtimeClassName": f"{namespace_name}-bad"}))
     ready(k, "good")
     waiting = eventually(
         lambda: (
@@ -229,9 +246,9 @@ def test_a_runtime_class_names_the_runtime(k, space):
             .get("waiting", {})
             .get("message")
         ),
-        "the other is refused",
+        "the pod with the unknown handler reports an error",
     )
     assert "nosuch" in waiting
     for name in ("good", "bad"):
         k("delete", "pod", name, "--wait=true")
-        k("delete", "runtimeclass", f"{space}-{name}")
+        k("delete", "runtimeclass", f"{namespace_name}-{name}")

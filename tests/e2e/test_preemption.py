@@ -1,4 +1,4 @@
-"""Preemption: the important take the room of others."""
+"""Tests pod preemption on a real cluster."""
 
 import pytest
 
@@ -8,23 +8,23 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
-def test_the_important_take_the_room_of_others(cluster, space, k):
+def test_high_priority_pod_preempts_low_priority_pod(cluster, namespace_name, k):
     node = cluster.json("get", "node", "edge1")
     cpus = node["status"]["allocatable"]["cpu"]
     half = f"{int(float(cpus.rstrip('m')) * (1 if cpus.endswith('m') else 1000) * 0.6)}m"
     for name, value in (("low", 1), ("high", 1000)):
-        cluster.kubectl("create", "priorityclass", f"{space}-{name}", f"--value={value}")
+        cluster.kubectl("create", "priorityclass", f"{namespace_name}-{name}", f"--value={value}")
 
-    def pod(name, importance):
+    def pod(name, priority):
         return f"""
 apiVersion: v1
 kind: Pod
 metadata: {{name: {name}}}
 spec:
-  priorityClassName: {space}-{importance}
+  priorityClassName: {namespace_name}-{priority}
   terminationGracePeriodSeconds: 1
   containers: [{{name: c, image: "{IMAGE}", command: [sleep, "3600"], resources: {{requests: {{cpu: {half}}}}}}}]
-"""
+"""  # noqa: E501
 
     try:
         k("apply", "-f", "-", stdin=pod("first", "low"))
@@ -32,6 +32,6 @@ spec:
         k("apply", "-f", "-", stdin=pod("second", "high"))
         k("wait", "--for=condition=Ready", "pod/second", "--timeout=60s")
         assert "first" not in k("get", "pods", "-o", "name")
-        eventually(lambda: "Preempted" in k("get", "events"), "an event tells")
+        eventually(lambda: "Preempted" in k("get", "events"), "there is a Preempted event")
     finally:
-        cluster.kubectl("delete", "priorityclass", f"{space}-low", f"{space}-high")
+        cluster.kubectl("delete", "priorityclass", f"{namespace_name}-low", f"{namespace_name}-high")

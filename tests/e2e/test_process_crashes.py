@@ -1,4 +1,7 @@
-"""kill -9 of every part while somebody writes: nothing acknowledged is lost, no container restarts."""
+"""Kills each cluster process with SIGKILL while a client is writing.
+
+No acknowledged write may be lost, and no container may restart.
+"""
 
 import os
 import signal
@@ -8,7 +11,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from edgekube.api.edge.boards import board_identity
+from edgekube.api.edge.board_annotations import board_identity
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
 from edgekube.machine.up import UpError
@@ -22,14 +25,14 @@ PARTS = ("edgekube.cli.main server", "edgekube.cli.main agent", "mosquitto -c")
 
 
 @pytest.fixture(scope="module")
-def victim(tmp_path_factory):
-    """A cluster of its own, since it is mistreated."""
+def crash_cluster(tmp_path_factory):
+    """Run a dedicated cluster, because these tests kill its processes."""
     with running_cluster(tmp_path_factory.mktemp("victim"), name="ek-victim") as running:
         yield running
 
 
 class Writer(threading.Thread):
-    """Creates ConfigMaps one after another and notes those the server acknowledged."""
+    """Creates ConfigMaps one after another, and records those that the server acknowledged."""
 
     def __init__(self, cluster) -> None:
         super().__init__()
@@ -60,7 +63,7 @@ class Writer(threading.Thread):
 
 
 def containers_of(cluster):
-    """Return {container id: start time} of all running containers, as the API shows them."""
+    """Return the restart count and start time of each running container by ID, according to the API."""
     found = {}
     for pod in cluster.json("get", "pods")["items"]:
         for status in pod["status"].get("containerStatuses", ()):
@@ -69,58 +72,64 @@ def containers_of(cluster):
 
 
 @pytest.mark.long
-def test_kill_each_part_while_writing(victim):
-    victim.kubectl("apply", "-f", "-", stdin=WEB)
-    victim.kubectl("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
-    before = containers_of(victim)
+def test_killing_server_agent_or_broker_loses_no_write_and_restarts_no_container(crash_cluster):
+    crash_cluster.kubectl("apply", "-f", "-", stdin=WEB)
+    crash_cluster.kubectl("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
+    before = containers_of(crash_cluster)
     assert len(before) == 2
-    writer = Writer(victim)
+    writer = Writer(crash_cluster)
     writer.start()
     try:
         for part in PARTS:
-            wanted = len(writer.acknowledged) + 20
-            eventually(lambda count=wanted: len(writer.acknowledged) > count, "the writer gets through")
-            pid = victim.pid_of(part)
-            assert pid, f"{part} is not running\n{victim.logs()}"
+            target_count = len(writer.acknowledged) + 20
+            eventually(
+                lambda count=target_count: len(writer.acknowledged) > count, "more writes are acknowledged"
+            )
+            pid = crash_cluster.pid_of(part)
+            assert pid, f"{part} is not running\n{crash_cluster.logs()}"
             os.kill(pid, signal.SIGKILL)
             eventually(
-                lambda old=pid, name=part: victim.pid_of(name) not in {0, old}, f"{part} is started again"
+                lambda old=pid, name=part: crash_cluster.pid_of(name) not in {0, old}, f"{part} is restarted"
             )
             eventually(
-                lambda: victim.api.ready() and victim.api.node_ready("edge1"), "the node is Ready again"
+                lambda: crash_cluster.api.ready() and crash_cluster.api.node_ready("edge1"),
+                "the node is Ready again",
             )
     finally:
         writer.ending.set()
         writer.join()
-    stored = {item["metadata"]["name"] for item in victim.json("get", "configmaps")["items"]}
+    stored = {item["metadata"]["name"] for item in crash_cluster.json("get", "configmaps")["items"]}
     assert set(writer.acknowledged) - stored == set()
     assert len(writer.acknowledged) > 60
-    # Everything works as before: a change reaches the node and comes back, in the same containers.
-    victim.kubectl("scale", "deployment/web", "--replicas=3")
-    victim.kubectl(
+    # The cluster still works. A change reaches the node, its status comes back, and the existing containers
+    # are unchanged.
+    crash_cluster.kubectl("scale", "deployment/web", "--replicas=3")
+    crash_cluster.kubectl(
         "wait", "--for=jsonpath={.status.readyReplicas}=3", "deployment/web", "--timeout=90s", timeout=100
     )
-    after = containers_of(victim)
+    after = containers_of(crash_cluster)
     assert {name: after.get(name) for name in before} == before
 
 
-def test_pods_run_on_while_the_master_is_away(victim):
-    server = victim.kill("edgekube.cli.main server", signal.SIGSTOP)
+def test_pods_keep_running_while_server_is_frozen(crash_cluster):
+    server = crash_cluster.kill("edgekube.cli.main server", signal.SIGSTOP)
     try:
-        shown = victim.inside(
+        shown = crash_cluster.inside(
             "podman", "--url", "unix:///run/edgekube-node/podman.sock", "ps", "-q"
         ).stdout.split()
         assert len(shown) == 3
     finally:
         os.kill(server, signal.SIGCONT)
-    eventually(lambda: victim.api.ready() and victim.api.node_ready("edge1"), "the node is Ready again")
+    eventually(
+        lambda: crash_cluster.api.ready() and crash_cluster.api.node_ready("edge1"), "the node is Ready again"
+    )
 
 
-def test_a_node_with_an_old_certificate_gets_a_new_one(victim):
-    tls = victim.paths.tls
-    node = AgentPaths(victim.options.data_dir / "agent")
+def test_agent_renews_certificate_that_is_close_to_expiry(crash_cluster):
+    tls = crash_cluster.paths.tls
+    node = AgentPaths(crash_cluster.options.data_dir / "agent")
     request = pki.request(node.key.read_bytes(), pki.Subject(name="node"))
-    identity = board_identity(victim.json("get", "node", "edge1")["metadata"]["annotations"])
+    identity = board_identity(crash_cluster.json("get", "node", "edge1")["metadata"]["annotations"])
     long_ago = datetime.now(UTC) - pki.LEAF_LIFETIME * 0.9
     old = pki.sign_request(
         pki.KeyPair.load(tls / "broker-ca.crt", tls / "broker-ca.key"),
@@ -129,24 +138,24 @@ def test_a_node_with_an_old_certificate_gets_a_new_one(victim):
         long_ago,
     )
     node.broker_certificate.write_bytes(old)
-    # Who runs looks once an hour.
-    victim.kill("edgekube.cli.main agent")
+    # A running agent checks its certificate only once an hour, so restart it.
+    crash_cluster.kill("edgekube.cli.main agent")
     eventually(lambda: node.broker_certificate.read_bytes() != old, "the certificate is renewed")
     assert pki.not_after(node.broker_certificate.read_bytes()) - datetime.now(UTC) > pki.LEAF_LIFETIME * 0.9
-    eventually(lambda: victim.api.node_ready("edge1"), "the node is Ready again")
+    eventually(lambda: crash_cluster.api.node_ready("edge1"), "the node is Ready again")
 
 
-def test_power_cut(victim):
-    from edgekube.machine import sandbox, up  # noqa: PLC0415 - this test only
+def test_objects_and_pods_return_after_power_cut_of_whole_cluster(crash_cluster):
+    from edgekube.machine import sandbox, up  # noqa: PLC0415 - only this test needs it
 
-    names = {item["metadata"]["name"] for item in victim.json("get", "configmaps")["items"]}
-    sandbox.cut_power(victim.options.run_dir, victim.options.name)
-    up.up(victim.options, print)
-    assert {item["metadata"]["name"] for item in victim.json("get", "configmaps")["items"]} >= names
-    victim.kubectl(
+    names = {item["metadata"]["name"] for item in crash_cluster.json("get", "configmaps")["items"]}
+    sandbox.cut_power(crash_cluster.options.run_dir, crash_cluster.options.name)
+    up.up(crash_cluster.options, print)
+    assert {item["metadata"]["name"] for item in crash_cluster.json("get", "configmaps")["items"]} >= names
+    crash_cluster.kubectl(
         "wait", "--for=jsonpath={.status.readyReplicas}=3", "deployment/web", "--timeout=120s", timeout=130
     )
-    eventually(lambda: len(containers_of_running(victim)) == 3, "all three containers run again")
+    eventually(lambda: len(containers_of_running(crash_cluster)) == 3, "all three containers run again")
 
 
 def containers_of_running(cluster):

@@ -1,4 +1,4 @@
-"""Somebody reads the card of a board that was emptied and had its Secrets replaced."""
+"""Checks that replaced and deleted Secret values cannot be read from a stolen SD card."""
 
 import base64
 import subprocess
@@ -11,7 +11,7 @@ from tests.support.waiting import eventually
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.timeout(240),
-    pytest.mark.attack("stolen board", "has old Secrets on its card"),
+    pytest.mark.attack("stolen board", "recovers old Secret values from its SD card"),
 ]
 
 POD = f"""
@@ -31,23 +31,27 @@ spec:
 """
 
 
-def holders(folder, values):
-    """Files in which one of the values is, as it is or in base64."""
+def files_containing(folder, values):
+    """Return the files that contain any of the values, in plain text or in base64."""
     forms = [form for value in values for form in (value, base64.b64encode(value.encode()).decode())]
-    words = [word for form in forms for word in ("-e", form)]
+    patterns = [word for form in forms for word in ("-e", form)]
     command = ["grep", "--recursive", "--files-with-matches", "--text", "--no-messages", "--fixed-strings"]
-    found = subprocess.run([*command, *words, str(folder)], capture_output=True, text=True, check=False)
+    found = subprocess.run([*command, *patterns, str(folder)], capture_output=True, text=True, check=False)
     return found.stdout.split()
 
 
-def test_neither_old_nor_deleted_values_are_left(cluster, space, k):
-    values = ["first-value-of-" + space, "second-value-of-" + space]
+def test_replaced_and_deleted_secret_values_are_erased_from_disk(cluster, namespace_name, k):
+    values = ["first-value-of-" + namespace_name, "second-value-of-" + namespace_name]
     k("create", "secret", "generic", "login", f"--from-literal=password={values[0]}")
     for value in values:
         k("patch", "secret", "login", "-p", f'{{"stringData": {{"password": "{value}"}}}}')
         k("apply", "-f", "-", stdin=POD)
         k("wait", "--for=condition=Ready", "pod/reader", "--timeout=60s")
-        assert holders(cluster.options.data_dir / "agent", [value]), "an offline start needs it"
+        assert files_containing(cluster.options.data_dir / "agent", [value]), (
+            "the agent must store the Secret to start the pod offline"
+        )
         k("delete", "pod", "reader")
     k("delete", "secret", "login")
-    eventually(lambda: not holders(cluster.options.data_dir, values), "no value is on the disk")
+    eventually(
+        lambda: not files_containing(cluster.options.data_dir, values), "no Secret value is left on disk"
+    )

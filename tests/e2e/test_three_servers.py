@@ -7,7 +7,7 @@ import pytest
 
 from edgekube.config.paths import SERVERS_PATH
 from tests.support.e2e.harness import running_lab
-from tests.support.e2e.servers import CORE, Masters
+from tests.support.e2e.servers import CORE, ControlPlane
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(400)]
@@ -17,12 +17,12 @@ NAMESPACES = "/api/v1/namespaces"
 @pytest.fixture
 def servers(tmp_path):
     with running_lab(tmp_path, name="three", masters=3, nodes=1) as cluster:
-        servers = Masters(cluster)
+        servers = ControlPlane(cluster)
         servers.wait_healthy()
         yield servers
 
 
-def test_writes_and_controllers_survive_the_loss_of_the_leader(servers):
+def test_writes_and_controllers_keep_working_after_the_leader_server_fails(servers):
     leader = servers.leader()
     first, second = (name for name in servers.names if name != leader)
     config_map = {"metadata": {"name": "before"}, "data": {"key": "value"}}

@@ -1,4 +1,4 @@
-"""`edgekube up` and `down`, and what they leave behind."""
+"""Tests `edgekube up` and `edgekube down`, and the security and CLI of the resulting cluster."""
 
 import contextlib
 import json
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.api.edge.boards import KEY_ANNOTATION
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.lib import pki
 from edgekube.machine import sandbox
 from edgekube.machine.up import UpError, down, listen, up
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
 def footprint(name):
-    """What a cluster could leave on the host."""
+    """Return the host resources that a cluster could leave behind, by kind."""
 
     def lines(*command):
         return sorted(
@@ -36,8 +36,8 @@ def footprint(name):
         except OSError:
             return ""
 
-    def ours(found):
-        """Leave out what other tests mount, and network namespaces with names that neither we nor podman give."""
+    def relevant(found):
+        """Drop other tests' mounts, and network namespaces that neither edgekube nor podman created."""
         return [line for line in found if not re.search(r"ekt-|/run/netns/(?!ek-|netns-)", line)]
 
     processes = [
@@ -46,12 +46,12 @@ def footprint(name):
         if entry.name.isdigit() and name in (line := command_line(entry))
     ]
     return {
-        "netns": ours(sorted(map(str, Path("/run/netns").glob("*")))),
+        "netns": relevant(sorted(map(str, Path("/run/netns").glob("*")))),
         "links": lines("ip", "-o", "link"),
-        "mounts": ours(sorted(Path("/proc/self/mounts").read_text().splitlines())),
+        "mounts": relevant(sorted(Path("/proc/self/mounts").read_text().splitlines())),
         "tables": lines("nft", "list", "tables"),
         "containers": lines("podman", "ps", "-a", "-q"),
-        # Not glob: other tests' cgroups vanish meanwhile.
+        # glob is not used, because the cgroups of other tests can disappear during the search.
         "cgroups": sorted(
             path for path, _, _ in os.walk("/sys/fs/cgroup") if Path(path).name.startswith(name)
         ),
@@ -60,7 +60,7 @@ def footprint(name):
 
 
 @pytest.mark.long
-def test_up_demo_up_again_and_down_without_a_trace(tmp_path):
+def test_edgekube_up_and_down_are_idempotent_and_leave_only_cluster_data_on_the_host(tmp_path):
     name = f"ek-trace-{os.getpid()}"
     before = footprint(name)
     with running_cluster(tmp_path, name="ek-trace") as cluster:
@@ -69,13 +69,13 @@ def test_up_demo_up_again_and_down_without_a_trace(tmp_path):
         pids = cluster.pid_of("edgekube.cli.main server"), cluster.pid_of("edgekube.cli.main agent")
         up(cluster.options, print)
         assert (cluster.pid_of("edgekube.cli.main server"), cluster.pid_of("edgekube.cli.main agent")) == pids
-        # Nothing but cgroups and processes shows outside even while it runs.
+        # Even while the cluster runs, only its cgroups and processes are visible on the host.
         during = footprint(name)
         for what in ("netns", "links", "mounts", "tables", "containers"):
             assert during[what] == before[what], what
     assert footprint(name) == before
     down(cluster.options, print)
-    # What was stored is there again after the next start.
+    # The stored objects are still there after the next start.
     up(cluster.options, print)
     try:
         assert "demo" in cluster.kubectl("get", "deployments", "-o", "name")
@@ -85,18 +85,18 @@ def test_up_demo_up_again_and_down_without_a_trace(tmp_path):
     assert footprint(name) == before
 
 
-def test_taken_port_is_named():
+def test_error_for_port_in_use_names_the_port_and_a_diagnostic_command():
     port = free_port()
     with (
         listen(port),
         pytest.raises(
-            UpError, match=rf"127\.0\.0\.1:{port}: Address already in use; see who has it: ss -ltnp"
+            UpError, match=rf"127\.0\.0\.1:{port}: Address already in use; to see .*, run: ss -ltnp"
         ),
     ):
         listen(port)
 
 
-def test_the_agent_holds_no_connection_but_the_brokers(cluster):
+def test_agent_opens_only_one_connection_and_it_goes_to_the_mqtt_broker(cluster):
     pid = cluster.pid_of("edgekube.cli.main agent")
     inner = next(
         line.split()[-1]
@@ -106,14 +106,14 @@ def test_the_agent_holds_no_connection_but_the_brokers(cluster):
     out = eventually(
         lambda: cluster.inside("ss", "-Htnp", "state", "established").stdout, "there are connections"
     )
-    mine = [line for line in out.splitlines() if f"pid={inner}," in line]
-    assert len(mine) == 1, out
-    assert mine[0].split()[3].endswith(":8883")
+    agent_connections = [line for line in out.splitlines() if f"pid={inner}," in line]
+    assert len(agent_connections) == 1, out
+    assert agent_connections[0].split()[3].endswith(":8883")
 
 
 @contextlib.contextmanager
-def as_board(cluster, name, folder):
-    """Add a Node; yield the arguments with which mosquitto's clients are its board."""
+def node_credentials(cluster, name, folder):
+    """Create a Node, and yield the flags that let a Mosquitto client authenticate as that node."""
     key_digest = sha256(name.encode()).hexdigest()
     meta = {"name": name, "annotations": {KEY_ANNOTATION: key_digest}}
     node = {"apiVersion": "v1", "kind": "Node", "metadata": meta, "spec": {"unschedulable": True}}
@@ -124,25 +124,25 @@ def as_board(cluster, name, folder):
     key = folder / f"{name}.key"
     pki.issue(authority, pki.Subject(name=key_digest[:32]), datetime.now(UTC)).save(certificate, key)
     acl = cluster.paths.broker / "acl"
-    eventually(lambda: f"/n/{name}/" in acl.read_text(), "the broker knows the board")
+    eventually(lambda: f"/n/{name}/" in acl.read_text(), "the broker's ACL includes the node")
     try:
         yield ("--cafile", str(tls / "broker-ca.crt"), "--cert", str(certificate), "--key", str(key))
     finally:
         cluster.kubectl("delete", "node", name)
 
 
-@pytest.mark.attack("user", "reads pods' files with an account on the board")
-def test_other_users_of_a_machine_enter_no_folder_with_secrets(cluster):
+@pytest.mark.attack("user", "reads pods' files from a local account on a node")
+def test_directories_with_secrets_are_inaccessible_to_other_local_users(cluster):
     data = cluster.options.data_dir
     folders = (data / "server", data / "agent", data / "logs", "/run/edgekube-node")
     assert cluster.inside("stat", "-c", "%a", *map(str, folders)).stdout.split() == ["700"] * 4
 
 
-def test_no_program_but_the_server_inherits_the_apis_listening_socket(cluster):
+def test_child_processes_do_not_inherit_api_server_listening_socket(cluster):
     port = f":{cluster.options.port:04X} 00000000:0000 0A "
 
     def inodes():
-        """The table repeats and skips lines while other sockets come and go."""
+        """Return a set, because /proc/net/tcp repeats and skips lines while other sockets change."""
         return {line.split()[9] for line in Path("/proc/net/tcp").read_text().splitlines() if port in line}
 
     (inode,) = eventually(inodes, "the socket is listed")
@@ -158,7 +158,7 @@ def test_no_program_but_the_server_inherits_the_apis_listening_socket(cluster):
     assert not others
 
 
-STRANGER = """
+IDLE_CONNECTIONS_SCRIPT = """
 import socket, sys
 idle = []
 for number in range(1100):
@@ -174,12 +174,12 @@ sys.stdin.read()
 """
 
 
-def test_a_thousand_idle_strangers_keep_no_board_and_no_user_out(cluster, tmp_path):
-    """They outnumber the open files a program may have by default."""
+def test_thousand_idle_connections_do_not_lock_out_nodes_or_users(cluster, tmp_path):
+    """The number of connections exceeds the default limit on open files."""
     handle = sandbox.find(cluster.options.run_dir, cluster.options.name)
-    strangers = [
+    attackers = [
         subprocess.Popen(
-            sandbox.enter(handle, [sys.executable, "-c", STRANGER, port]),
+            sandbox.enter(handle, [sys.executable, "-c", IDLE_CONNECTIONS_SCRIPT, port]),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -187,10 +187,10 @@ def test_a_thousand_idle_strangers_keep_no_board_and_no_user_out(cluster, tmp_pa
         for port in ("6443", "8883")
     ]
     try:
-        assert [stranger.stdout.readline() for stranger in strangers] == ["connected\n"] * 2
+        assert [attacker.stdout.readline() for attacker in attackers] == ["connected\n"] * 2
         assert cluster.kubectl("get", "--raw", "/readyz") == "ok"
-        # A new connection to the broker, as a board that comes back makes it.
-        with as_board(cluster, "back", tmp_path) as board:
+        # Open a new connection to the broker, as a reconnecting node does.
+        with node_credentials(cluster, "back", tmp_path) as board:
             command = (
                 "mosquitto_pub",
                 "-h",
@@ -210,13 +210,17 @@ def test_a_thousand_idle_strangers_keep_no_board_and_no_user_out(cluster, tmp_pa
                 "-m",
                 "x",
             )
-            eventually(lambda: cluster.inside(*command).returncode == 0, "a board is heard", seconds=10)
+            eventually(
+                lambda: cluster.inside(*command).returncode == 0,
+                "a node can publish to the broker",
+                seconds=10,
+            )
     finally:
-        for stranger in strangers:
-            stranger.communicate(timeout=30)
+        for attacker in attackers:
+            attacker.communicate(timeout=30)
 
 
-def test_the_wire_is_msgpack_and_a_node_reads_only_its_own(cluster, space, tmp_path):
+def test_node_receives_only_its_own_mqtt_topics_encoded_as_msgpack(cluster, namespace_name, tmp_path):
     command = [
         "mosquitto_sub",
         "-h",
@@ -237,13 +241,15 @@ def test_the_wire_is_msgpack_and_a_node_reads_only_its_own(cluster, space, tmp_p
         "8",
     ]
     handle = sandbox.find(cluster.options.run_dir, cluster.options.name)
-    with as_board(cluster, "spy", tmp_path) as board:
+    with node_credentials(cluster, "spy", tmp_path) as board:
         spy = subprocess.Popen(sandbox.enter(handle, [*command, *board]), stdout=subprocess.PIPE, text=True)
-        eventually(lambda: cluster.pid_of("mosquitto_sub"), "the spy listens")
+        eventually(lambda: cluster.pid_of("mosquitto_sub"), "mosquitto_sub is running")
         for number in range(20):
-            cluster.kubectl("-n", space, "create", "service", "clusterip", f"svc-{number}", "--tcp=80:80")
+            cluster.kubectl(
+                "-n", namespace_name, "create", "service", "clusterip", f"svc-{number}", "--tcp=80:80"
+            )
         lines = spy.communicate(timeout=30)[0].splitlines()
-    import msgspec  # noqa: PLC0415 - this test only
+    import msgspec  # noqa: PLC0415 - only this test needs it
 
     topics = {line.split()[0] for line in lines}
     assert topics
@@ -254,7 +260,7 @@ def test_the_wire_is_msgpack_and_a_node_reads_only_its_own(cluster, space, tmp_p
         assert version == 1
 
 
-def test_a_snapshot_brings_a_lost_state_back(tmp_path):
+def test_snapshot_restore_recovers_deleted_objects_after_key_rotation(tmp_path):
     with running_cluster(tmp_path, name="ek-snap") as cluster:
         options = cluster.options
         cluster.kubectl("create", "configmap", "kept", "--from-literal=a=1")
@@ -273,19 +279,19 @@ def test_a_snapshot_brings_a_lost_state_back(tmp_path):
 
 
 @pytest.mark.long
-def test_cli(cluster, space):
+def test_edgekube_cli_manages_workloads_and_tokens_without_kubectl(cluster, namespace_name):
     from tests.support.e2e.manifests import WEB, sleeper  # noqa: PLC0415
 
-    def edgekube(*words, stdin=""):
-        result = without_kubectl("-n", space, *words, stdin=stdin)
+    def edgekube(*args, stdin=""):
+        result = without_kubectl("-n", namespace_name, *args, stdin=stdin)
         assert result.returncode == 0, result.stdout + result.stderr
         return result.stdout
 
-    def without_kubectl(*words, stdin=""):
-        return cluster.run(["env", "PATH=", str(BIN / "edgekube"), *words], stdin=stdin)
+    def without_kubectl(*args, stdin=""):
+        return cluster.run(["env", "PATH=", str(BIN / "edgekube"), *args], stdin=stdin)
 
     assert "deployment.apps/web created" in edgekube("apply", "-f", "-", stdin=WEB)
-    cluster.kubectl("-n", space, "rollout", "status", "deployment/web")
+    cluster.kubectl("-n", namespace_name, "rollout", "status", "deployment/web")
     assert "deployment.apps/web unchanged" in edgekube("apply", "-f", "-", stdin=WEB)
     assert edgekube("get", "deploy").split()[:2] == ["NAME", "READY"]
     assert "edge1" in edgekube("get", "pods", "-o", "wide")
@@ -294,17 +300,19 @@ def test_cli(cluster, space):
     pod = edgekube("get", "pods", "-o", "name").split()[0]
     assert "started" in edgekube("logs", pod, "-c", "web")
     edgekube("apply", "-f", "-", stdin=sleeper("box"))
-    cluster.kubectl("-n", space, "wait", "--for=condition=Ready", "pod/box", "--timeout=60s")
-    code = without_kubectl("exec", "-n", space, "box", "--", "sh", "-c", "echo out; exit 4")
+    cluster.kubectl("-n", namespace_name, "wait", "--for=condition=Ready", "pod/box", "--timeout=60s")
+    code = without_kubectl("exec", "-n", namespace_name, "box", "--", "sh", "-c", "echo out; exit 4")
     assert (code.stdout, code.returncode) == ("out\n", 4)
     eventually(
-        lambda: "box" in cluster.kubectl("top", "pods", "-n", space, check=False).partition("NAME")[2],
+        lambda: (
+            "box" in cluster.kubectl("top", "pods", "-n", namespace_name, check=False).partition("NAME")[2]
+        ),
         "there are metrics",
     )
     assert "deleted" in edgekube("delete", "deployment/web", "pod/box")
     assert "Server Version: v1.37" in without_kubectl("version").stdout
-    wrong = without_kubectl("get", "gizmos")
-    assert (wrong.returncode, wrong.stderr) == (
+    unknown_type = without_kubectl("get", "gizmos")
+    assert (unknown_type.returncode, unknown_type.stderr) == (
         1,
         'error: the server doesn\'t have a resource type "gizmos"\n',
     )

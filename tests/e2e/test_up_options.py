@@ -1,4 +1,4 @@
-"""`edgekube up` with everything that is not the default: IPv6 alone, VXLAN, the kubelet's port."""
+"""Tests `edgekube up` with non-default options: IPv6 only, VXLAN, and the kubelet port."""
 
 import json
 
@@ -46,11 +46,11 @@ def cluster(tmp_path_factory):
         yield running
 
 
-def test_an_ingress_leads_to_pods_of_ipv6(cluster):
+def test_ingress_routes_to_pods_in_ipv6_only_cluster(cluster):
     assert "Hello from demo-" in cluster.run_demo()
     cluster.kubectl("apply", "-f", "-", stdin=json.dumps(SITE))
     address = cluster.options.node_addresses[0]
-    ask = (
+    wget = (
         "timeout",
         "5",
         "busybox",
@@ -60,26 +60,33 @@ def test_an_ingress_leads_to_pods_of_ipv6(cluster):
         "Host: demo.example.com",
         f"http://[{address}]/",
     )
-    eventually(lambda: "Hello from demo-" in cluster.inside(*ask).stdout, "the site answers")
-    eventually(lambda: address in cluster.kubectl("get", "ingress", "demo"), "its address is shown")
+    eventually(lambda: "Hello from demo-" in cluster.inside(*wget).stdout, "the site responds")
+    eventually(lambda: address in cluster.kubectl("get", "ingress", "demo"), "the Ingress has an address")
     assert "vxlan" in cluster.inside("ip", "-details", "link", "show", "ekvx").stdout
 
 
-def test_the_kubelets_port_answers_those_whom_the_api_server_allows(cluster, tmp_path):
-    def ask(path, *flags):
+def test_kubelet_port_serves_only_clients_that_api_server_authorizes(cluster, tmp_path):
+    def request(path, *flags):
         url = f"https://[{cluster.options.node_addresses[0]}]:10250/{path}"
         return cluster.inside("curl", "-gsk", "-w", "%{http_code}", *flags, url).stdout
 
-    eventually(lambda: ask("metrics") == "Unauthorized401", "it answers")
-    assert ask("metrics", "--oauth2-bearer", "guessed") == "Unauthorized401"
+    eventually(lambda: request("metrics") == "Unauthorized401", "the kubelet port responds")
+    assert request("metrics", "--oauth2-bearer", "guessed") == "Unauthorized401"
     cluster.kubectl("create", "clusterrole", "scrape", "--verb=get", "--resource=nodes/metrics")
     cluster.kubectl(
         "create", "clusterrolebinding", "scrape", "--clusterrole=scrape", "--serviceaccount=default:default"
     )
     token = ("--oauth2-bearer", cluster.kubectl("create", "token", "default").strip())
-    eventually(lambda: "node_memory_working_set_bytes" in ask("metrics/resource", *token), "it is scraped")
-    assert [ask(path, *token)[-3:] for path in ("metrics/cadvisor", "pods", "logs/")] == ["200", "403", "403"]
-    assert ask("configz", *token)[-3:] == "403"
+    eventually(
+        lambda: "node_memory_working_set_bytes" in request("metrics/resource", *token),
+        "the token can read resource metrics",
+    )
+    assert [request(path, *token)[-3:] for path in ("metrics/cadvisor", "pods", "logs/")] == [
+        "200",
+        "403",
+        "403",
+    ]
+    assert request("configz", *token)[-3:] == "403"
     settings = cluster.kubectl("get", "--raw", "/api/v1/nodes/edge1/proxy/configz")
     assert '"port":10250' in settings
     admin = kubeconfig.load((cluster.paths.kubeconfig,))
@@ -90,4 +97,4 @@ def test_the_kubelets_port_answers_those_whom_the_api_server_allows(cluster, tmp
         "logs/": "200",
         "configz": settings,
     }.items():
-        assert word in ask(path, "--cert", str(tmp_path / "admin.pem"))
+        assert word in request(path, "--cert", str(tmp_path / "admin.pem"))

@@ -1,4 +1,4 @@
-"""The wheel, installed into an environment of its own outside the checkout, is the whole program."""
+"""Checks that the wheel is complete, by installing it into a new environment outside the checkout."""
 
 import os
 import subprocess
@@ -19,8 +19,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
 def link_dependencies(folder):
-    """
-    Link the libraries of requirements/runtime.txt, and no others, from this environment into `folder`.
+    """Link exactly the libraries of requirements/runtime.txt from this environment into `folder`.
 
     Installing them again would need the package index and take most of a minute.
     """
@@ -36,16 +35,19 @@ def link_dependencies(folder):
 
 @pytest.fixture(scope="module")
 def program(tmp_path_factory):
-    """Run `edgekube` of a fresh virtual environment, in a folder from which the checkout cannot be imported."""
+    """Provide a function that runs `edgekube` from a new virtual environment.
+
+    It runs in a directory from which the checkout cannot be imported.
+    """
     folder = tmp_path_factory.mktemp("wheel")
     environment = {
         name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "KUBECONFIG")
     }
     environment["HOME"] = str(folder)
 
-    def run(*words, timeout=240):
+    def run(*args, timeout=240):
         done = subprocess.run(
-            [*map(str, words)],
+            [*map(str, args)],
             cwd=folder,
             env=environment,
             capture_output=True,
@@ -53,7 +55,7 @@ def program(tmp_path_factory):
             timeout=timeout,
             check=False,
         )
-        assert done.returncode == 0, f"{words}: {done.stdout[-2000:]}{done.stderr[-4000:]}"
+        assert done.returncode == 0, f"{args}: {done.stdout[-2000:]}{done.stderr[-4000:]}"
         return done.stdout
 
     run(
@@ -72,12 +74,12 @@ def program(tmp_path_factory):
     (wheel,) = folder.glob("edgekube-*.whl")
     pip = (sys.executable, "-m", "pip", "--python", folder / "venv")
     run(*pip, "install", "-q", "--no-compile", "--no-index", "--no-deps", wheel)
-    place = sysconfig.get_path("purelib", "venv", {"base": str(folder / "venv")})
-    link_dependencies(Path(place))
+    site_packages = sysconfig.get_path("purelib", "venv", {"base": str(folder / "venv")})
+    link_dependencies(Path(site_packages))
     return lambda *words: run(folder / "venv/bin/edgekube", *words)
 
 
-def test_it_starts_a_cluster_and_asks_it(program, tmp_path):
+def test_installed_wheel_starts_cluster_and_lists_ready_node(program, tmp_path):
     assert __version__ in program("version", "--client")
     options = (
         "--data-dir",

@@ -1,4 +1,7 @@
-"""`edgekube up` and `down` on a machine that is no sandbox, as on a board: here a machine of the lab."""
+"""Tests `edgekube up` and `down` without a sandbox, as on a real board.
+
+A lab machine stands in for the board.
+"""
 
 import json
 import os
@@ -10,7 +13,7 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(200)]
 
-LEFT = """
+LIST_LEFTOVERS_SCRIPT = """
 nft list tables
 ip -oneline link | grep ' ek' || true
 ip route | grep 'proto 69' || true
@@ -26,9 +29,9 @@ def lab(tmp_path_factory):
         yield cluster.lab
 
 
-def test_pods_reach_the_api_and_down_leaves_nothing(lab, tmp_path):
+def test_edgekube_up_and_down_work_directly_in_the_host_namespaces(lab, tmp_path):
     (machine,) = lab.clients
-    place = (
+    flags = (
         "--no-sandbox",
         "--name",
         f"ek-board-{os.getpid()}",
@@ -39,24 +42,27 @@ def test_pods_reach_the_api_and_down_leaves_nothing(lab, tmp_path):
     )
 
     def run(*command):
-        said = lab.run(machine, list(map(str, command)), timeout=120)
-        assert said.returncode == 0, said.stdout + said.stderr
-        return said.stdout
+        result = lab.run(machine, list(map(str, command)), timeout=120)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
-    def get(*words):
+    def get(*args):
         kubeconfig = tmp_path / "data" / "server" / "admin.kubeconfig"
-        return json.loads(run(BIN / "kubectl", f"--kubeconfig={kubeconfig}", "get", *words, "-o", "json"))
+        return json.loads(run(BIN / "kubectl", f"--kubeconfig={kubeconfig}", "get", *args, "-o", "json"))
 
-    before = run("sh", "-ec", LEFT, "sh", tmp_path)
-    assert "Hello from demo-" in run(BIN / "edgekube", "up", *place, "--port", "7443", "--demo")
+    before = run("sh", "-ec", LIST_LEFTOVERS_SCRIPT, "sh", tmp_path)
+    assert "Hello from demo-" in run(BIN / "edgekube", "up", *flags, "--port", "7443", "--demo")
     try:
-        # Another one, which was never up, is no reason to touch this one's pods.
-        run(BIN / "edgekube", "down", *place[:-1], tmp_path / "elsewhere")
+        # Stopping another cluster, which was never started, must not affect this cluster's pods.
+        run(BIN / "edgekube", "down", *flags[:-1], tmp_path / "elsewhere")
         addresses = get("node", "edge1")["status"]["addresses"]
         assert {"type": "InternalIP", "address": lab.address(machine)} in addresses
         pod = get("pods")["items"][0]["metadata"]["uid"]
         inside = ("nsenter", f"--net=/run/netns/ek-{pod}", "curl", "-ksS", "https://10.96.0.1/version")
         assert "edgekube" in run(*inside)
     finally:
-        run(BIN / "edgekube", "down", *place)
-    eventually(lambda: run("sh", "-ec", LEFT, "sh", tmp_path) == before, "nothing is left")
+        run(BIN / "edgekube", "down", *flags)
+    eventually(
+        lambda: run("sh", "-ec", LIST_LEFTOVERS_SCRIPT, "sh", tmp_path) == before,
+        "all resources are cleaned up",
+    )

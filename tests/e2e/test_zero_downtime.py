@@ -1,4 +1,4 @@
-"""Requests that never stop while what answers them changes: not one may fail."""
+"""Sends continuous requests to a Service while its pods change, and checks that none fails."""
 
 import contextlib
 import json
@@ -7,13 +7,13 @@ import pytest
 
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IMAGE
-from tests.support.e2e.traffic_sources import Place
+from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(200)]
 
-PAUSE = 0.01
-"""Seconds between two requests of one source."""
+REQUEST_INTERVAL_SECONDS = 0.01
+"""The time between two requests from one source."""
 WEB = f"""
 apiVersion: apps/v1
 kind: Deployment
@@ -64,53 +64,58 @@ spec:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("traffic"), name="ek-traf", nodes=3, lans=2) as made:
-        made.kubectl("apply", "-f", "-", stdin=WEB)
-        made.kubectl("rollout", "status", "deployment/web", "--timeout=60s", timeout=70)
-        made.kubectl("wait", "--for=condition=Ready", "pod/visitor", "--timeout=60s", timeout=70)
-        yield made
+    with running_lab(tmp_path_factory.mktemp("traffic"), name="ek-traf", nodes=3, lans=2) as running:
+        running.kubectl("apply", "-f", "-", stdin=WEB)
+        running.kubectl("rollout", "status", "deployment/web", "--timeout=60s", timeout=70)
+        running.kubectl("wait", "--for=condition=Ready", "pod/visitor", "--timeout=60s", timeout=70)
+        yield running
 
 
 @pytest.fixture
 def sources(cluster):
-    """Where requests come from, and the URL each uses."""
+    """Return the URL to request for each traffic source."""
     lab = cluster.lab
     spec = cluster.json("get", "service", "web")["spec"]
     pod = cluster.json("get", "pod", "visitor")
     inside = f"http://{spec['clusterIP']}/"
     port = spec["ports"][0]["nodePort"]
     found = {
-        Place(lab, pod["spec"]["nodeName"], pod["metadata"]["uid"]): inside,
-        Place(lab, "node2"): inside,
-        Place(lab, "client1"): f"http://{lab.address('node3')}:{port}/",
+        TrafficSource(lab, pod["spec"]["nodeName"], pod["metadata"]["uid"]): inside,
+        TrafficSource(lab, "node2"): inside,
+        TrafficSource(lab, "client1"): f"http://{lab.address('node3')}:{port}/",
     }
-    for place, url in found.items():
+    for source, url in found.items():
         eventually(
-            lambda place=place, url=url: not any(w.startswith("error") for w in place.ask("spread", url, 6)),
-            f"the Service answers {place.machine}",
+            lambda source=source, url=url: (
+                not any(w.startswith("error") for w in source.ask("spread", url, 6))
+            ),
+            f"the Service responds to {source.machine}",
         )
     return found
 
 
 @contextlib.contextmanager
 def requests(sources):
-    """Requests from everywhere while the body runs; none may fail. The list given has who answered, by source."""
-    answered = []
+    """Send requests from every source during the block, and assert that none fails.
+
+    After the block, the yielded list contains the response counts of each source.
+    """
+    response_counts = []
     with contextlib.ExitStack() as stack:
-        said = [
-            stack.enter_context(place.going_on("steady", url, PAUSE, first=True))
-            for place, url in sources.items()
+        outputs = [
+            stack.enter_context(source.in_background("steady", url, REQUEST_INTERVAL_SECONDS, first=True))
+            for source, url in sources.items()
         ]
-        yield answered
-    for place, (result,) in zip(sources, said, strict=True):
-        assert result["failed"] == [], f"{place.machine}: {result}"
+        yield response_counts
+    for source, (result,) in zip(sources, outputs, strict=True):
+        assert result["failed"] == [], f"{source.machine}: {result}"
         assert sum(result["answers"].values()) > 50
-        answered.append(result["answers"])
+        response_counts.append(result["answers"])
 
 
-def roll_out(cluster, *words, replicas=3):
-    """Do it and wait until it is done: also until the last of the old pods is gone."""
-    cluster.kubectl(*words)
+def roll_out(cluster, *args, replicas=3):
+    """Run a kubectl command, and wait until the rollout is complete and the old pods are gone."""
+    cluster.kubectl(*args)
     cluster.kubectl("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
     eventually(lambda: len(pods(cluster)) == replicas, "the old pods are gone")
 
@@ -119,7 +124,7 @@ def pods(cluster):
     return cluster.kubectl("get", "pods", "-l", "app=web", "-o", "name").split()
 
 
-def test_a_service_on_demand_answers_its_first_connection_by_address_and_by_node_port(cluster):
+def test_first_connection_succeeds_to_a_service_whose_endpoints_are_loaded_on_demand(cluster):
     lab = cluster.lab
     address = cluster.json("get", "pods", "-l", "app=web")["items"][0]["status"]["podIP"]
     unready = [{"addresses": [f"10.244.200.{n}"], "conditions": {"ready": False}} for n in range(1, 20)]
@@ -134,44 +139,47 @@ def test_a_service_on_demand_answers_its_first_connection_by_address_and_by_node
     cluster.kubectl("create", "-f", "-", stdin=json.dumps(endpoints))
     cluster.kubectl("create", "service", "nodeport", "large", "--tcp=80")
     spec = cluster.json("get", "service", "large")["spec"]
-    ways = {
-        "node2": (Place(lab, "node2"), f"http://{spec['clusterIP']}/"),
-        "node3": (Place(lab, "client1"), f"http://{lab.address('node3')}:{spec['ports'][0]['nodePort']}/"),
+    targets = {
+        "node2": (TrafficSource(lab, "node2"), f"http://{spec['clusterIP']}/"),
+        "node3": (
+            TrafficSource(lab, "client1"),
+            f"http://{lab.address('node3')}:{spec['ports'][0]['nodePort']}/",
+        ),
     }
 
-    def is_held(node):
+    def has_no_endpoints(node):
         return "default/large:80: none" in lab.run(node, ["nft", "list", "table", "ip", "edgekube"]).stdout
 
     for node in lab.names:
-        eventually(lambda node=node: is_held(node), f"{node} has the Service, and no endpoints")
-    for node, (place, url) in ways.items():
-        assert is_held(node)
-        assert place.ask("knock", 20, url) != [None]
-    assert is_held("node1")
+        eventually(lambda node=node: has_no_endpoints(node), f"{node} has the Service without its endpoints")
+    for node, (source, url) in targets.items():
+        assert has_no_endpoints(node)
+        assert source.ask("knock", 20, url) != [None]
+    assert has_no_endpoints("node1")
 
 
-def test_a_rolling_update_fails_no_request(cluster, sources):
-    with requests(sources) as answered:
+def test_no_request_to_a_service_fails_during_rolling_update(cluster, sources):
+    with requests(sources) as response_counts:
         roll_out(cluster, "set", "env", "deployment/web", "VERSION=two")
-    for answers in answered:
+    for answers in response_counts:
         assert set(answers) == {"one", "two"}
 
 
-def test_a_rollback_fails_no_request(cluster, sources):
-    with requests(sources) as answered:
+def test_no_request_to_a_service_fails_during_deployment_rollback(cluster, sources):
+    with requests(sources) as response_counts:
         roll_out(cluster, "rollout", "undo", "deployment/web")
-    for answers in answered:
+    for answers in response_counts:
         assert set(answers) == {"one", "two"}
 
 
-def test_more_and_fewer_replicas_fail_no_request(cluster, sources):
+def test_no_request_to_a_service_fails_while_its_deployment_scales_up_and_down(cluster, sources):
     with requests(sources):
         roll_out(cluster, "scale", "deployment/web", "--replicas=5", replicas=5)
         roll_out(cluster, "scale", "deployment/web", "--replicas=1", replicas=1)
         roll_out(cluster, "scale", "deployment/web", "--replicas=3", replicas=3)
 
 
-def test_deleted_pods_fail_no_request(cluster, sources):
+def test_no_request_to_a_service_fails_while_its_pods_are_deleted(cluster, sources):
     with requests(sources):
         for name in pods(cluster)[:2]:
             cluster.kubectl("delete", name, timeout=60)

@@ -9,8 +9,11 @@ from tests.support.served_api import controlled, serving
 
 
 @pytest.fixture(autouse=True)
-def _others_leftovers():
-    """Other people's clients leave some of their sockets to the collector: that fails no test of ours."""
+def _ignore_leaked_client_sockets():
+    """Ignore the sockets that third-party clients leave to the garbage collector.
+
+    Without this fixture, their ResourceWarnings would fail a test.
+    """
     yield
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
@@ -19,13 +22,13 @@ def _others_leftovers():
 
 @pytest.fixture
 async def cluster(schemas, tmp_path, summaries):
-    """The API over HTTPS, without controllers."""
-    async with serving(schemas, tmp_path, summaries=summaries.get) as found:
-        yield found
+    """Serve the API over HTTPS, without controllers."""
+    async with serving(schemas, tmp_path, summaries=summaries.get) as served:
+        yield served
 
 
 @pytest.fixture
-async def world(cluster):
-    """The same with every controller, the scheduler and one pretended node."""
-    async with controlled(cluster) as found:
-        yield found
+async def controlled_cluster(cluster):
+    """Serve the API over HTTPS, with every controller, the scheduler and one simulated node."""
+    async with controlled(cluster) as served:
+        yield served

@@ -22,7 +22,7 @@ from edgekube.config.listeners import listening_sockets
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.control.informer import Informers
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.clock import format_time
 from edgekube.security import credentials
 from tests.support import waiting
@@ -32,6 +32,7 @@ until = partial(waiting.until, seconds=60, interval=0.02)
 
 
 def summary(*, cpu=1.0, memory=1 << 29, disk=40, received=0, **sensors):
+    """Return a node's stats summary as JSON bytes. Extra arguments are board sensor readings."""
     node = {
         "cpu": {"usageNanoCores": int(cpu * 1e9)},
         "memory": {"workingSetBytes": memory},
@@ -44,6 +45,8 @@ def summary(*, cpu=1.0, memory=1 << 29, disk=40, received=0, **sensors):
 
 
 class Fleet:
+    """A running dashboard backend, with helpers that create Nodes and report their metrics."""
+
     def __init__(self, api, client, options):
         self.client = client
         self.informers = Informers(client)
@@ -66,14 +69,15 @@ class Fleet:
             DEPLOYMENTS, Key("default", ""), "", {"metadata": {"name": name}, "spec": spec}
         )
 
-    def measure(self, name, **figures):
-        self.dashboards.controller.observe_summary(name, summary(**figures))
+    def measure(self, name, **metrics):
+        self.dashboards.controller.observe_summary(name, summary(**metrics))
 
     @staticmethod
-    def _status(*, ready="True", reason="", boot="first", ago=0, **true):
+    def _status(*, ready="True", reason="", boot="first", ago=0, **true_conditions):
         since = {"lastTransitionTime": format_time(time.time() - ago)}
         conditions = [
-            {"type": kind, "status": "True", "message": text, **since} for kind, text in true.items()
+            {"type": kind, "status": "True", "message": text, **since}
+            for kind, text in true_conditions.items()
         ]
         return {
             "conditions": [{"type": "Ready", "status": ready, "reason": reason, **since}, *conditions],
@@ -84,7 +88,7 @@ class Fleet:
 
 @pytest.fixture
 async def background():
-    """Start a coroutine that runs until the test ends."""
+    """Provide a function that runs a coroutine in the background until the test ends."""
     tasks = []
 
     def start(coroutine):
@@ -92,7 +96,7 @@ async def background():
         return tasks[-1]
 
     yield start
-    await drop(*tasks)
+    await cancel_and_wait(*tasks)
 
 
 @pytest.fixture
@@ -117,27 +121,30 @@ def api_config():
 
 @pytest.fixture
 async def served(api_server, options, background):
-    """The API on loopback, with a real server's keys and kubeconfig."""
+    """Serve the API on the loopback interface, with the keys and kubeconfig of a real server."""
     paths = ServerPaths(options.data_dir)
     secret = replace(credentials.prepare(options, paths), admin_token="admin-token")
     task = background(api_server.serve(listening_sockets(options), tls_context(paths)))
 
-    async def edgekube(*words):
-        return await asyncio.to_thread(main.run, [*words, "--kubeconfig", str(paths.kubeconfig)])
+    async def edgekube(*args):
+        return await asyncio.to_thread(main.run, [*args, "--kubeconfig", str(paths.kubeconfig)])
 
     return SimpleNamespace(paths=paths, secret=secret, task=task, edgekube=edgekube)
 
 
 @pytest.fixture
 async def fleet(api_server, api_client, options, background):
-    made = Fleet(api_server, api_client, options)
-    background(made.informers.run())
-    background(made.dashboards.run())
-    await made.boards.synced.wait()
-    return made
+    fleet = Fleet(api_server, api_client, options)
+    background(fleet.informers.run())
+    background(fleet.dashboards.run())
+    await fleet.boards.synced.wait()
+    return fleet
 
 
 @pytest.fixture
 def isolated(namespace):
-    """A network of loopback alone, for programs that would look for updates or devices."""
+    """Run the test in a network namespace that has only a loopback interface.
+
+    This keeps third-party programs from checking for updates or discovering devices.
+    """
     subprocess.run(("ip", "link", "set", "lo", "up"), check=True)

@@ -1,4 +1,7 @@
-"""Real etcd members with mutual TLS on the loopback, started with the command line that servers use."""
+"""Runs a real etcd cluster with mutual TLS on the loopback interface.
+
+The members start with the same command line that an edgekube server uses.
+"""
 
 import contextlib
 import itertools
@@ -13,14 +16,14 @@ from edgekube.store.etcd import EtcdStore
 from edgekube.store.etcd.client import EtcdClient, TlsFiles
 
 PORT = 12379
-PATIENCE = 60.0
+CLIENT_TIMEOUT_SECONDS = 60.0
 
 
 class EtcdCluster:
     def __init__(self, folder, size, flags):
-        # Addresses that no other test has.
-        chance = random.SystemRandom()
-        network = f"127.{chance.randrange(1, 255)}.{chance.randrange(255)}"
+        # Use random loopback addresses, so that parallel tests do not collide.
+        rng = random.SystemRandom()
+        network = f"127.{rng.randrange(1, 255)}.{rng.randrange(255)}"
         addresses = [f"{network}.{number + 1}" for number in range(size)]
         self.tls = TlsFiles(
             authority=folder / "ca.crt", certificate=folder / "peer.crt", key=folder / "peer.key"
@@ -30,7 +33,7 @@ class EtcdCluster:
         authority.save(self.tls.authority, folder / "ca.key")
         subject = pki.Subject(name="peer", hosts=("127.0.0.1", *addresses), is_peer=True)
         pki.issue(authority, subject, now).save(self.tls.certificate, self.tls.key)
-        everybody = ",".join(f"{address}={peer_url(address, PORT)}" for address in addresses)
+        initial_cluster = ",".join(f"{address}={peer_url(address, PORT)}" for address in addresses)
         self.members = [
             EtcdOptions(
                 name=address,
@@ -38,7 +41,7 @@ class EtcdCluster:
                 port=PORT,
                 directory=folder / address,
                 tls=self.tls,
-                flags=(f"--initial-cluster={everybody}", *flags),
+                flags=(f"--initial-cluster={initial_cluster}", *flags),
             )
             for address in addresses
         ]
@@ -50,12 +53,12 @@ class EtcdCluster:
         hosts = ",".join(f"{member.address}:{PORT}" for member in self.members)
         return f"etcd://{hosts}?cacert={self.tls.authority}&cert={self.tls.certificate}&key={self.tls.key}"
 
-    def client(self, *numbers, timeout=PATIENCE):
+    def client(self, *numbers, timeout=CLIENT_TIMEOUT_SECONDS):
         members = [self.members[number] for number in numbers] or self.members
         return EtcdClient([(member.address, PORT) for member in members], self.tls, timeout=timeout)
 
     def store(self, prefix="", **options):
-        """Return a store; without a prefix an empty one."""
+        """Return a store for the key prefix. Without a prefix, return a new, empty store."""
         return EtcdStore(self.client(), prefix or f"/{next(self._prefixes)}", **options)
 
     def start(self, number):

@@ -4,6 +4,7 @@ import json
 
 
 def write_kubeconfig(path, server):
+    """Write a kubeconfig for the server URL, and return the `--kubeconfig` flag that selects it."""
     config = {
         "current-context": "c",
         "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],

@@ -18,6 +18,8 @@ TWO = "2" * 32
 
 
 class MqttLab:
+    """A Mosquitto broker and a CA that issues certificates for the broker and its clients."""
+
     def __init__(self, folder):
         self.folder = folder
         self.authority = pki.new_authority("test-ca", datetime.now(UTC))
@@ -52,7 +54,10 @@ class MqttLab:
         )
 
     def open(self, name, will=None, brokers=None, client_id="", authority=None):
-        """Return a client; "n1" is the board of the Node of that name."""
+        """Issue a certificate for the name, and return an MQTT transport that uses it.
+
+        The names "n1" and "n2" stand for the identities of the nodes with those names.
+        """
         name = {"n1": ONE, "n2": TWO}.get(name, name)
         self.issue(name, authority=authority)
         options = TransportOptions(
@@ -78,6 +83,7 @@ class MqttLab:
 
 @asynccontextmanager
 async def running(*transports):
+    """Run the transports, and enter the block once all of them are connected."""
     tasks = []
     for transport in transports:
         up = asyncio.Event()
@@ -95,6 +101,7 @@ async def running(*transports):
 
 
 def inbox(transport, topic_filter):
+    """Subscribe to a topic filter, and return a queue that receives the messages."""
     queue = asyncio.Queue()
     transport.subscribe(topic_filter, queue.put_nowait)
     return queue

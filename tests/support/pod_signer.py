@@ -1,4 +1,4 @@
-"""What a signer of pods' certificates writes."""
+"""Builds the statuses that a signer writes to a PodCertificateRequest."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -12,10 +12,12 @@ SIGNER = "a.io/b"
 
 
 def authority():
+    """Return the certificate of a new CA in PEM format."""
     return pki.new_authority("ca", datetime.now(UTC)).certificate.decode()
 
 
 def verdict(kind):
+    """Return a status with one true condition of the given type."""
     return {
         "conditions": [
             {
@@ -30,7 +32,10 @@ def verdict(kind):
 
 
 def issued(stub, hours=2):
-    """Return the status with a certificate for a request's key, to be refreshed at half of its life."""
+    """Return a status that contains a certificate for the key in the request.
+
+    The certificate is due for refresh after half of its lifetime.
+    """
     begin = datetime.now(UTC).replace(microsecond=0)
     life = timedelta(hours=hours)
     name = x509.Name.from_rfc4514_string("CN=pod")

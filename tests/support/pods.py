@@ -1,4 +1,4 @@
-"""The pod factory for tests. `pod_manifest` returns the JSON form, and `build_pod` returns it as an object."""
+"""Builds pods for tests. `pod_manifest` returns the JSON form, and `build_pod` returns an object."""
 
 import msgspec
 

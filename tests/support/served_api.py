@@ -1,4 +1,7 @@
-"""The API server on HTTPS with its controllers in this process; a kubelet that only says that pods run."""
+"""Serves the API over HTTPS in the test process, optionally with the controllers.
+
+A fake kubelet reports pods as running, but starts no containers.
+"""
 
 import asyncio
 import base64
@@ -39,7 +42,7 @@ KUBECTL = Path(sys.executable).parent / "kubectl"
 
 
 class Cluster:
-    """A served API: where it is, how to come in, and the commands that talk to it."""
+    """A running API server with its URL, its credentials, and helpers that run commands against it."""
 
     def __init__(self, server, url, ca, folder):
         self.server = server
@@ -66,7 +69,7 @@ class Cluster:
         }
 
     async def call(self, *command, stdin="", seconds=50, env=None):
-        """Run a command to its end; return its exit code and what it printed."""
+        """Run a command until it exits, and return its exit code and combined output."""
         process = await asyncio.create_subprocess_exec(
             *command, stdin=-1, stdout=-1, stderr=asyncio.subprocess.STDOUT, env=env
         )
@@ -79,9 +82,9 @@ class Cluster:
         return process.returncode, out.decode()
 
     async def run(self, *command, code=0, **more):
-        """Run a command that must end with `code`, and return what it printed."""
-        ended, text = await self.call(*command, **more)
-        assert ended == code, f"{command} ended {ended}: {text}"
+        """Run a command, assert that it exits with `code`, and return its output."""
+        returncode, text = await self.call(*command, **more)
+        assert returncode == code, f"{command} exited with code {returncode}: {text}"
         return text
 
     def kubectl_command(self, *arguments):
@@ -91,12 +94,13 @@ class Cluster:
         return await self.run(*self.kubectl_command(*arguments), **more)
 
     async def eventually(self, check, seconds=30):
-        """Wait until the async `check` returns something true, and return it."""
+        """Wait until the async function `check` returns a true value, and return that value."""
         return await waiting.until(check, seconds=seconds, interval=0.02)
 
 
 @contextlib.asynccontextmanager
 async def tasks_of(*coroutines):
+    """Run the coroutines as tasks during the block, and fail if any of them finishes early."""
     tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
     try:
         yield
@@ -110,7 +114,14 @@ async def tasks_of(*coroutines):
 
 @contextlib.asynccontextmanager
 async def serving(schemas, folder, *, store=None, gateway=None, summaries=lambda _node: None):
-    """Serve a cluster's API on 127.0.0.1 from `folder`, which keeps certificates and kubeconfig."""
+    """Serve the API on 127.0.0.1, and yield a `Cluster`.
+
+    Args:
+        folder: The directory in which to write the certificates and the kubeconfig.
+        store: The store. The default is a new in-memory store.
+        gateway: The gateway for log, exec and port-forward streams to nodes.
+        summaries: A function that returns the stats summary of a node, or None.
+    """
     now = datetime.now(UTC)
     ca = pki.new_authority("ca", now)
     pair = pki.issue(ca, pki.Subject(name="kube-apiserver", hosts=("127.0.0.1",)), now)
@@ -128,21 +139,22 @@ async def serving(schemas, folder, *, store=None, gateway=None, summaries=lambda
     sock = socket.create_server(("127.0.0.1", 0))
     url = f"https://127.0.0.1:{sock.getsockname()[1]}"
     with contextlib.closing(sock):
-        async with _answering(server, sock, context):
+        async with _run_server(server, sock, context):
             cluster = Cluster(server, url, ca, folder)
             await bootstrap(cluster.client, BootstrapConfig(address="127.0.0.1", service_cidr=CIDR))
             yield cluster
 
 
 @contextlib.asynccontextmanager
-async def _answering(server, sock, context):
+async def _run_server(server, sock, context):
     async with tasks_of(server.run(), server.serve([sock], context)):
         async with asyncio.timeout(10):
             await server.ready.wait()
         yield
-        open_ones = [connection.transport for connection in server.http.protocols.connections]
-    # A client that leaves without a word would keep its TLS connection half closed past the loop's end.
-    for transport in filter(None, open_ones):
+        open_transports = [connection.transport for connection in server.http.protocols.connections]
+    # If a client disconnected without a TLS shutdown, its connection would stay half closed after the event
+    # loop ends.
+    for transport in filter(None, open_transports):
         abort(transport)
     await asyncio.sleep(0)
     await asyncio.sleep(0)
@@ -150,10 +162,11 @@ async def _answering(server, sock, context):
 
 @contextlib.asynccontextmanager
 async def controlled(cluster):
-    """Run every controller and the scheduler, and one node whose pods run as soon as they are bound."""
+    """Run every controller, the scheduler, and one fake node whose pods run once they are bound."""
     client = cluster.client
     informers = Informers(client)
-    # The pretended kubelet renews no Lease: its node must not be lost, however long the tests take.
+    # The fake kubelet renews no Lease. The long grace period keeps its node Ready, however long the test
+    # takes.
     options = ControllerOptions(
         root_ca=cluster.ca.certificate.decode(), cluster_cidr="10.42.0.0/16", node_monitor_grace_seconds=86400
     )
@@ -172,17 +185,20 @@ async def add_node(client, name):
 
 
 async def kubelet(client, informers):
-    """Start what is bound, finish what never restarts, end what is deleted."""
+    """Act as a kubelet for all bound pods, without running containers.
+
+    Pending pods become Running, or Succeeded if their restart policy is Never. Terminating pods are deleted.
+    """
     addresses = count(1)
     while True:
         for pod in informers.of(core.PODS):
             if pod.spec.node_name:
                 with contextlib.suppress(Conflict, NotFound):
-                    await _look_after(client, pod, addresses)
+                    await _sync_pod(client, pod, addresses)
         await asyncio.sleep(0.01)
 
 
-async def _look_after(client, pod, addresses):
+async def _sync_pod(client, pod, addresses):
     if pod.metadata.deletion_timestamp:
         await client.delete(core.PODS, key_of(pod), grace=0, uid=pod.metadata.uid)
     elif pod.status.phase == "Pending":

@@ -1,4 +1,8 @@
-"""A whole cluster in one process and in virtual time: API server, controllers, scheduler, hub, and boards on fake runtimes."""
+"""Simulates a whole cluster in one process and in virtual time.
+
+The API server, controllers, scheduler, hub and kubelets are real. The broker, boards and container runtimes
+are fakes.
+"""
 
 import asyncio
 import time
@@ -23,12 +27,12 @@ from edgekube.controllers.context import ControllerOptions
 from edgekube.dashboards.boards import BoardController
 from edgekube.dashboards.history import UsageHistory
 from edgekube.hub.hub import Hub
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.kubelet import Kubelet, KubeletHooks
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.autonomy import Autonomy
-from edgekube.node.offline.fencing import FencePorts
+from edgekube.node.offline.fencing import FenceDependencies
 from edgekube.runtime.base import ContainerPhase
 from edgekube.scheduler.scheduler import Scheduler
 from edgekube.testing.board import FakeBoard
@@ -51,6 +55,12 @@ until = partial(waiting.until, seconds=60, interval=0.5)
 
 
 def template(name, *, cut_off="run", seconds=20, image="fake/sleep", **spec):
+    """Return a pod template with one container.
+
+    Args:
+        cut_off: The value of the annotation that sets the pod's behavior while its node is offline.
+        seconds: How long the pod tolerates an unreachable or not-ready node.
+    """
     tolerations = [
         {
             "key": f"node.kubernetes.io/{key}",
@@ -74,8 +84,10 @@ def template(name, *, cut_off="run", seconds=20, image="fake/sleep", **spec):
 
 @dataclass
 class RecordingMachine(FakeMachine):
+    """A fake machine that records every container start."""
+
     starts: list[str] = field(default_factory=list)
-    """The pod of each container that was started."""
+    """The pod name of each container that was started, in order."""
 
     def publish(self, container, action):
         if action == "started":
@@ -84,7 +96,7 @@ class RecordingMachine(FakeMachine):
 
 
 class Board:
-    """A machine, and the agent on it."""
+    """A simulated board and the agent that runs on it."""
 
     def __init__(self, cluster, name, cidr):
         self.cluster = cluster
@@ -118,7 +130,7 @@ class Board:
         )
         autonomy = Autonomy(link, config, facts=self.hardware.facts(), clock=clock)
         hooks = KubeletHooks(
-            fence=FencePorts(link.requests.renew_pod_leases, partial(asyncio.sleep, 0)),
+            fence=FenceDependencies(link.requests.renew_pod_leases, partial(asyncio.sleep, 0)),
             services_ready=self.services_ready,
             offline_run=autonomy.offline_run,
             on_summary=autonomy.backlog.record_usage,
@@ -142,7 +154,10 @@ class Board:
         await end(self.tasks)
 
     async def reboot(self):
-        """Cut the power: what the agent writes as it is cancelled does not count."""
+        """Simulate a power cut and boot again.
+
+        Anything that the agent writes to its backlog file while it is being canceled is discarded.
+        """
         file = self.folder / "backlog"
         before = file.read_bytes() if file.exists() else None
         await self.stop()
@@ -153,6 +168,7 @@ class Board:
         self.start()
 
     def cut_off(self):
+        """Disconnect the node from the broker, and refuse its connections until `reconnect`."""
         self.cluster.broker.refused_clients.add(self.name)
         self.cluster.broker.disconnect(self.name)
 
@@ -179,12 +195,15 @@ class Board:
 
 
 async def end(tasks):
+    """Cancel the tasks, and fail if any of them had already finished."""
     failed = [task.exception() for task in tasks if task.done() and not task.cancelled()]
-    await drop(*tasks)
+    await cancel_and_wait(*tasks)
     assert not failed
 
 
 class Cluster:
+    """A simulated control plane and its boards."""
+
     def __init__(self, api, folder, broker):
         self.api = api
         self.folder = folder
@@ -197,7 +216,8 @@ class Cluster:
         return self._epoch + now()
 
     def start(self):
-        # Just after the next midnight: later than the API server's time stamps, and a whole day before budgets begin anew.
+        # Start the clock just after the next midnight. That is later than the API server's timestamps, and
+        # leaves a whole day before the daily budgets reset.
         self._epoch = time.mktime((*time.localtime(time.time() + 86400)[:3], 0, 0, 20, 0, 0, -1)) - now()
         informers = self.informers = Informers(self.client)
         transport = MemoryTransport(self.broker, client_id="hub", will=Message(TOPICS.hub_will, b""))
@@ -228,7 +248,7 @@ class Cluster:
 
     async def add_board(self, name):
         if not self.tasks:
-            self.start()  # Not in a fixture, whose loop has another time.
+            self.start()  # A fixture cannot do this, because its loop has a different time.
         await self.client.create(core.NODES, msgspec.convert({"metadata": {"name": name}}, core.NODES.type))
         nodes = self.informers.of(core.NODES)
         key = Key("", name)
@@ -267,7 +287,7 @@ class Cluster:
         return [pod for pod in self.informers.of(core.PODS) if pod.metadata.name.startswith(prefix)]
 
     def ready(self, prefix=""):
-        """Return the node of each ready pod."""
+        """Return the node name of each ready pod whose name starts with `prefix`."""
         pods = self.pods(prefix)
         return [
             p.spec.node_name

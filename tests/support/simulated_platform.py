@@ -1,10 +1,12 @@
-"""Run edgekube's command lines in this process as macOS or Windows would: `python simulated_platform.py PLATFORM BARRED < LINES`.
+"""Runs edgekube commands in this process as if it were on macOS or Windows.
 
-What only Linux has cannot be imported: modules of the standard library, and packages that are not installed
-there. Lines and answers are JSON.
+Usage: `python simulated_platform.py PLATFORM BLOCKED_MODULES < COMMANDS`
+
+The blocked modules cannot be imported. They are the standard library modules and packages that exist only on
+Linux. The commands on stdin and the results on stdout are JSON.
 """
 
-import argparse  # noqa: F401 - what the standard library itself loads by platform is loaded before
+import argparse  # noqa: F401 - load platform-dependent standard modules before faking the platform
 import contextlib
 import http.client  # noqa: F401
 import io
@@ -38,28 +40,28 @@ class Output(io.TextIOWrapper):
         return self.buffer.getvalue().decode()
 
 
-def run(words):
-    from edgekube.cli.main import message_of, run  # noqa: PLC0415 - after the modules are barred
+def run(args):
+    from edgekube.cli.main import format_error, run  # noqa: PLC0415 - import only after blocking modules
     from edgekube.lib.errors import EdgekubeError  # noqa: PLC0415
 
     with contextlib.redirect_stdout(Output()) as out, contextlib.redirect_stderr(Output()) as err:
         try:
-            code = run(words)
+            code = run(args)
         except EdgekubeError as error:
-            code = message_of(error)
+            code = format_error(error)
     return code, out.text(), err.text()
 
 
 def main():
     platform = sys.argv[1]
-    barred = sys.argv[2].split(",")
-    sys.modules.update(dict.fromkeys(barred))
+    blocked_modules = sys.argv[2].split(",")
+    sys.modules.update(dict.fromkeys(blocked_modules))
     if platform == "win32":
         for name in UNIX_ONLY:
             delattr(os, name)
         del signal.SIGWINCH
     sys.platform = platform
-    print(json.dumps([run(words) for words in json.load(sys.stdin)]))
+    print(json.dumps([run(args) for args in json.load(sys.stdin)]))
 
 
 main()

@@ -1,4 +1,4 @@
-"""The event loop of async tests, whose clock shows the same on a busy machine as on an idle one."""
+"""The event loop for async tests. Its clock behaves the same on a busy machine as on an idle one."""
 
 import asyncio
 import math
@@ -6,24 +6,24 @@ import selectors
 import threading
 import time
 
-TURN_SECONDS = 0.001
-"""The most that one turn of the loop counts for, however long the process was kept from finishing it."""
+MAX_ITERATION_SECONDS = 0.001
+"""The most that one event loop iteration advances the clock, however long it really took."""
 CHECKS_PER_SLICE = 32
-"""The number of checks after which the slice of a `TimeBudget` is spent in tests."""
+"""The number of checks after which a `TimeBudget` has used up its time slice in tests."""
 
 
 class SteadyLoop(asyncio.SelectorEventLoop):
-    """
-    A loop whose time passes while it waits, and hardly while it has work: no timer overtakes what is ready to run.
+    """An event loop whose clock advances while it waits, but barely while it runs callbacks.
 
-    Virtual time (the mark `looptime`) does not pass while a thread works, either.
+    As a result, a timer never fires before work that is already ready to run. Virtual time (the `looptime`
+    marker) also stands still while a thread is working.
     """
 
     looptime_on = False
     """Overridden by the class that looptime mixes in."""
 
     def __init__(self):
-        self._seconds = self._turn_began = time.monotonic()
+        self._seconds = self._iteration_started_at = time.monotonic()
         self._older_threads = set(threading.enumerate())
         selector = selectors.DefaultSelector()
         self._select = selector.select
@@ -31,7 +31,7 @@ class SteadyLoop(asyncio.SelectorEventLoop):
         super().__init__(selector)
 
     def time(self):
-        return self._seconds + min(time.monotonic() - self._turn_began, TURN_SECONDS)
+        return self._seconds + min(time.monotonic() - self._iteration_started_at, MAX_ITERATION_SECONDS)
 
     def run_in_executor(self, executor, func, *args):
         if executor or not self.looptime_on:
@@ -49,12 +49,17 @@ class SteadyLoop(asyncio.SelectorEventLoop):
         before = self.time()
         began = time.monotonic()
         ready = self._select(timeout)
-        self._turn_began = time.monotonic()
-        self._seconds = before + min(self._turn_began - began, math.inf if timeout is None else timeout)
+        self._iteration_started_at = time.monotonic()
+        self._seconds = before + min(
+            self._iteration_started_at - began, math.inf if timeout is None else timeout
+        )
         return ready
 
     def _join_daemon_threads(self):
-        """Wait for the calls of `DaemonThreads`: looptime knows nothing of them, and would leap to their time-out."""
+        """Wait for the calls that `DaemonThreads` started.
+
+        looptime does not track these threads, so it would otherwise skip ahead to their timeout.
+        """
         for thread in threading.enumerate():
             if thread.name.startswith("call ") and thread not in self._older_threads:
                 thread.join()

@@ -1,4 +1,8 @@
-"""A node that plays one running pod: a log, a command that echoes, one that fails, ports that send back."""
+"""A fake node that serves log, exec, attach and port-forward streams for one running pod.
+
+The log has two lines. The command `cat` echoes its input, and `fail` exits with code 3. Forwarded ports echo
+what they receive.
+"""
 
 import asyncio
 import contextlib
@@ -21,8 +25,8 @@ spec: {nodeName: pi-1, containers: [{name: main, image: localhost/x, stdin: true
 """
 
 
-async def play(request, stream):
-    """Do what a runtime would for one stream."""
+async def serve_stream(request, stream):
+    """Serve one stream as a container runtime would."""
     await {"log": _log, "portforward": _echo}.get(request.kind, _run)(request, stream)
 
 
@@ -47,10 +51,10 @@ async def _run(request, stream):
         code = 3
     else:
         await stream.send(STDOUT, " ".join((program, *arguments)).encode() + b"\n")
-    await stream.send(ERROR, json.dumps(_ended(code)).encode())
+    await stream.send(ERROR, json.dumps(_exit_status(code)).encode())
 
 
-def _ended(code):
+def _exit_status(code):
     if not code:
         return {"metadata": {}, "status": "Success"}
     causes = [{"reason": "ExitCode", "message": str(code)}]
@@ -66,17 +70,19 @@ def _ended(code):
 
 @contextlib.asynccontextmanager
 async def connected():
-    """Yield the API server's gateway to the node `pi-1`."""
+    """Yield an API server stream gateway that is connected to the fake node `pi-1`."""
     broker = MemoryBroker()
     hub = MemoryTransport(broker, client_id="hub")
     node = MemoryTransport(broker, client_id="pi-1", will=Message(TOPICS.node_will("pi-1"), b""))
     gateway = NodeStreamGateway(hub, TOPICS)
-    async with tasks_of(hub.run(), node.run(), gateway.run(), StreamServer(node, TOPICS, "pi-1", play).run()):
+    async with tasks_of(
+        hub.run(), node.run(), gateway.run(), StreamServer(node, TOPICS, "pi-1", serve_stream).run()
+    ):
         yield gateway
 
 
 async def start_pod(cluster):
-    """Create the pod as running."""
+    """Create the pod and set its status to Running."""
     await cluster.kubectl("create", "serviceaccount", "default")
     await cluster.kubectl("create", "-f", "-", stdin=POD)
     status = {

@@ -39,10 +39,10 @@ async def until(condition, what="", *, seconds=20, interval=0.005):
 
 
 def eventually(condition, what="", seconds=60.0, *, interval=0.1):
-    """
-    Block until `condition` returns a true value, and return that value. Fail the test on timeout.
+    """Block until `condition` returns a true value, and return that value. Fail the test on timeout.
 
-    The arguments are those of `until`, except that the condition must not be async and the timeout cannot be None.
+    The arguments are those of `until`, except that the condition must not be async and the timeout cannot be
+    None.
     """
     deadline = time.monotonic() + seconds
     while not (result := condition()):

@@ -1,7 +1,8 @@
 """Marks the long suites, and skips them unless the command line selects them.
 
-Each folder here is one suite, and its tests get a marker with the folder's name. To run a suite, name its marker
-with `-m` or pass a path in this folder. `make system-test SUITE=NAME` also installs what the suite needs.
+Each folder here is one suite, and its tests get a marker with the folder's name. To run a suite, name its
+marker with `-m` or pass a path in this folder. `make system-test SUITE=NAME` also installs what the suite
+needs.
 """
 
 import re
@@ -30,7 +31,7 @@ def suite_of(item: pytest.Item) -> str:
 
 
 def is_requested(item: pytest.Item) -> bool:
-    """Return whether the command line names the test's suite, or a path in this folder that contains the test."""
+    """Return whether the command line selects the test by its suite's marker or by a path here."""
     config = item.config
     if {"system", suite_of(item)} & set(re.findall(r"\w+", config.getoption("markexpr"))):
         return True

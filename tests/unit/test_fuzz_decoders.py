@@ -1,4 +1,8 @@
-"""Whatever bytes strangers send, a decoder answers or refuses: no other exception, no work beyond their size."""
+"""Fuzzes the decoders of untrusted input.
+
+For any input, a decoder must either return a result or raise one of its expected errors. The work that it
+does must be bounded by the size of the input.
+"""
 
 import signal
 import tracemalloc
@@ -13,14 +17,14 @@ from tests.support.fuzz.decoders import DECODERS
 pytestmark = pytest.mark.timeout(900)
 
 EXAMPLES = max(30, settings.default.max_examples - 100)
-"""A brief look each time; `make system-test SUITE=fuzz` tries its thousand."""
-LONG = 40_000
-"""Bytes of input that memory is measured with."""
+"""The number of examples per decoder. `make system-test SUITE=fuzz` raises it to about 1,000."""
+LONG_INPUT_BYTES = 40_000
+"""The size of the input, in bytes, for measuring memory use."""
 MEMORY_PER_BYTE = 300
-"""Bytes of memory that a byte may take: a small object of Python each."""
+"""The bytes of memory allowed per input byte, which is enough for one small Python object."""
 SPARE_BYTES = 4 << 20
 HANG_SECONDS = 20
-"""CPU seconds after which a decoder hangs. No measure of speed: all take milliseconds."""
+"""The CPU time after which a decoder is considered hung. Decoders normally take milliseconds."""
 
 
 @contextmanager
@@ -37,8 +41,11 @@ def no_hang():
         signal.signal(signal.SIGVTALRM, before)
 
 
-def answered(decoder, sent):
-    """Whether a decoder answers rather than refuses; any other exception passes."""
+def accepts(decoder, sent):
+    """Return True if the decoder accepts the input and False if it raises an expected error.
+
+    Any other exception propagates.
+    """
     with no_hang():
         try:
             decoder.run(sent)
@@ -49,7 +56,7 @@ def answered(decoder, sent):
 
 @st.composite
 def inputs(draw, decoder):
-    """Valid input with pieces left out, repeated and put in; or anything at all."""
+    """Generate arbitrary bytes, or valid input with parts removed, repeated or inserted."""
     sent = bytearray(draw(st.sampled_from((b"", *decoder.seeds))))
     pieces = st.sampled_from(decoder.tokens or (b"\0",)) | st.binary(max_size=8)
     for _ in range(draw(st.integers(0, 4))):
@@ -62,28 +69,30 @@ def inputs(draw, decoder):
 
 
 @pytest.mark.parametrize("name", DECODERS)
-def test_valid_input_is_answered(name):
+def test_every_fuzzed_decoder_accepts_its_valid_sample_inputs(name):
     decoder = DECODERS[name]
-    assert decoder.seeds, "without valid input to start from, generated input ends at the first byte"
-    assert all(answered(decoder, seed) for seed in decoder.seeds)
+    assert decoder.seeds, (
+        "the decoder needs valid seeds, or it would reject generated input at the first byte"
+    )
+    assert all(accepts(decoder, seed) for seed in decoder.seeds)
 
 
 @pytest.mark.parametrize("name", DECODERS)
 @settings(max_examples=EXAMPLES)
 @given(data=st.data())
-def test_any_input_is_answered_or_refused(name, data):
-    answered(DECODERS[name], data.draw(inputs(DECODERS[name])))
+def test_decoders_never_hang_or_raise_unexpected_errors_on_fuzzed_input(name, data):
+    accepts(DECODERS[name], data.draw(inputs(DECODERS[name])))
 
 
 @pytest.mark.parametrize("name", DECODERS)
-def test_memory_is_bounded_by_the_size_of_the_input(name):
+def test_decoder_memory_use_is_bounded_by_the_input_size(name):
     decoder = DECODERS[name]
     for piece in (*decoder.tokens, *decoder.seeds[:2]):
-        answered(decoder, piece)  # Loads libraries and tables.
-        sent = piece * (LONG // len(piece) + 1)
+        accepts(decoder, piece)  # This first call loads libraries and tables before the measurement.
+        sent = piece * (LONG_INPUT_BYTES // len(piece) + 1)
         tracemalloc.start()
         try:
-            answered(decoder, sent)
+            accepts(decoder, sent)
             _, peak = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()

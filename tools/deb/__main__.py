@@ -1,4 +1,7 @@
-"""Build edgekube's Debian packages for any architecture on any machine: `python -m tools.deb --arch arm64`."""
+"""Build edgekube's Debian packages for any architecture on any machine.
+
+For example, run `python -m tools.deb --arch arm64`.
+"""
 
 import argparse
 import gzip
@@ -45,7 +48,14 @@ edgekube ({version}) unstable; urgency=medium
 
 
 def add_documents(root: Path, source: Path, *, version: str, date: int) -> None:
-    """Write the changelogs that Debian Policy 12.7 requires. `date` is in seconds since 1970."""
+    """Write the changelogs that Debian Policy 12.7 requires.
+
+    Args:
+        root: The directory in which the package's files are assembled.
+        source: The checkout that contains CHANGELOG.md.
+        version: The package's Debian version.
+        date: The date of the changelog entry, in seconds since 1970.
+    """
     entry = CHANGELOG.format(version=version, maintainer=MAINTAINER, date=formatdate(date))
     texts = {"changelog.Debian.gz": entry.encode(), "changelog.gz": (source / "CHANGELOG.md").read_bytes()}
     for name, text in texts.items():
@@ -53,7 +63,13 @@ def add_documents(root: Path, source: Path, *, version: str, date: int) -> None:
 
 
 def add_control_files(root: Path, *, architecture: str, version: str) -> None:
-    """Write DEBIAN/control and DEBIAN/md5sums for the files below `root`."""
+    """Write DEBIAN/control and DEBIAN/md5sums.
+
+    Args:
+        root: The directory in which the package's files are assembled.
+        architecture: The Debian architecture, such as "arm64".
+        version: The package's Debian version.
+    """
     files = sorted(path for path in (root / "usr").rglob("*") if path.is_file() and not path.is_symlink())
     # `dpkg --verify` uses these checksums to find files that an SD card has damaged.
     sums = (f"{hashlib.md5(path.read_bytes()).hexdigest()}  {path.relative_to(root)}\n" for path in files)
@@ -73,7 +89,14 @@ def add_control_files(root: Path, *, architecture: str, version: str) -> None:
 
 
 def build_package(wheel: Path, architecture: str, *, python: Path, options: argparse.Namespace) -> Path:
-    """Build one package from edgekube's wheel and return its path."""
+    """Build the Debian package for one architecture and return its path.
+
+    Args:
+        wheel: The edgekube wheel to install into the package.
+        architecture: The Debian architecture, such as "arm64".
+        python: The result of `native_python()`.
+        options: The parsed `--source`, `--output` and `--fast` options.
+    """
     debian = debian_files(architecture)
     project_version = wheel.name.split("-")[1]
     checkout = inspect_checkout(options.source, project_version)
@@ -117,7 +140,10 @@ def build_package(wheel: Path, architecture: str, *, python: Path, options: argp
 def main() -> None:
     parser = argparse.ArgumentParser(prog="tools.deb", description=__doc__)
     parser.add_argument(
-        "--arch", action="append", choices=ARCHITECTURES, help="may be repeated; default: all"
+        "--arch",
+        action="append",
+        choices=ARCHITECTURES,
+        help="an architecture to build for (can be repeated, default: all)",
     )
     parser.add_argument(
         "--source", type=Path, default=Path(__file__).parents[2], help="the checkout to package"

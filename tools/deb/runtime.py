@@ -1,7 +1,8 @@
-"""Assemble the package's own Python: Debian 12's interpreter and the libraries from the lock file.
+"""Assemble the Python runtime that the Debian package bundles.
 
-Debian 12's interpreter also runs on every later release. No program for the target architecture is executed,
-so any machine can build the package for any architecture.
+It consists of Debian 12's interpreter and the libraries from the lock file. That interpreter also runs on
+every later release. No program for the target architecture is executed, so any machine can build the package
+for any architecture.
 """
 
 import fcntl
@@ -33,7 +34,7 @@ HEADERS = (
     *(f"lib{PYTHON}-dev", "libc6", "libc6-dev", "libgcc-s1", "linux-libc-dev"),
     *("libffi8", "libffi-dev", "libyaml-dev"),
 )
-"""The packages that cross-compiling needs. They are not part of the result."""
+"""The packages that are needed for cross-compiling. They are not included in the package."""
 LIBRARIES = (
     f"libc6 (>= 2.{GLIBC_MINOR})",
     "libgcc-s1",
@@ -63,7 +64,10 @@ UNUSED = (
     ),
 )
 UNUSED_IN_LIBRARIES = ("bin", "*/tests", "**/*.c", "**/*.pyx", "**/*.pxd", "**/*.pxi", "*.dist-info/RECORD")
-"""RECORD is removed because stripping changes the files. dpkg keeps its own checksums."""
+"""Files to delete from the installed libraries.
+
+RECORD is deleted because stripping changes the files, and dpkg keeps its own checksums.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,7 +117,10 @@ class DebianPackage:
 
 @dataclass(frozen=True, kw_only=True)
 class DebianFiles:
-    """The directory `root` with the unpacked packages of one architecture, and those that are `bundled`."""
+    """The unpacked Debian packages of one architecture.
+
+    `root` is the directory with their files. `bundled` lists the packages that edgekube's package includes.
+    """
 
     root: Path
     bundled: tuple[DebianPackage, ...]
@@ -128,7 +135,13 @@ def _locked(name: str) -> Iterator[None]:
 
 
 def cached(name: str, recipe: object, build: Callable[[Path], None]) -> Path:
-    """Return the directory that `build` creates. It is built again when `recipe` changes."""
+    """Return a cached directory, building it first if necessary.
+
+    Args:
+        name: The name of the cache entry.
+        recipe: The inputs of the build. The directory is rebuilt when their repr changes.
+        build: A function that creates the directory at the given path.
+    """
     folder = CACHE / f"{name}-{hashlib.sha256(repr(recipe).encode()).hexdigest()[:12]}"
     with _locked(name):
         if not folder.exists():
@@ -171,12 +184,15 @@ def describe_package(file: Path) -> DebianPackage:
 
 
 def native_python() -> Path:
-    """Return Debian 12's interpreter for this machine. It selects wheels and writes bytecode for the package."""
+    """Return the path of Debian 12's Python interpreter for this machine's architecture.
+
+    It is used to select wheels and to compile the package's bytecode.
+    """
     return debian_files(output_of(("dpkg", "--print-architecture")).strip()).root / "usr/bin" / PYTHON
 
 
 def locked_libraries(source: Path, architecture: Architecture) -> list[Pin]:
-    """Return the entries of requirements/runtime.txt that apply to the package, without their markers."""
+    """Return the pins in requirements/runtime.txt for an architecture, without their markers."""
     environment = {
         "platform_machine": architecture.machine,
         "python_version": PYTHON.removeprefix("python"),
@@ -190,7 +206,13 @@ def locked_libraries(source: Path, architecture: Architecture) -> list[Pin]:
 
 
 def compile_bytecode(folder: Path, prefix: Path, *, python: Path) -> None:
-    """Compile the modules in `folder`, which is below `prefix`, so that a board never compiles or writes to /usr."""
+    """Compile modules to bytecode, so that a board never has to compile or write to /usr.
+
+    Args:
+        folder: The directory with the modules. It must be below `prefix`.
+        prefix: The build directory that becomes /usr/lib/edgekube.
+        python: The result of `native_python()`.
+    """
     options = ("-q", "--invalidation-mode", "unchecked-hash", "-s", prefix, "-p", PREFIX)
     output_of((python, "-I", "-m", "compileall", *options, folder))
 
@@ -259,7 +281,7 @@ def _install(
     options: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,
 ) -> None:
-    """Install exactly these libraries into `target`. pip rejects any file whose hash is not in the lock file."""
+    """Install exactly these libraries into `target`, verifying the hashes from the lock file."""
     pip = (sys.executable, "-m", "pip", "--python", python, "--quiet", "install", "--no-compile")
     with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:
         file.writelines(map(str, pins))
@@ -271,13 +293,14 @@ def _install(
 def _cross_compile(
     pins: Sequence[Pin], architecture: Architecture, *, tools: Sequence[Pin], sysroot: Path, python: Path
 ) -> Path:
-    """Return a cached directory with these libraries, compiled against Debian 12's headers in `sysroot`."""
+    """Return a cached directory with these libraries, compiled against `sysroot`'s headers."""
     triplet = architecture.triplet
     builtin_headers = output_of((f"{triplet}-gcc", "-print-file-name=include")).strip()
     headers = (builtin_headers, sysroot / "usr/include" / triplet, sysroot / "usr/include")
     # Debian 13's compiler defaults to a 64-bit time_t, but the bundled interpreter has a 32-bit one.
     compiler = f"{triplet}-gcc --sysroot={sysroot} -B{sysroot}/usr/lib/{triplet} -U_TIME_BITS"
-    # Even with --sysroot, the compiler prefers its own glibc's headers, which may use symbols that Debian 12 lacks.
+    # Even with --sysroot, the compiler prefers the headers of its own glibc, which may use symbols that
+    # Debian 12 lacks.
     compiler += f" -nostdinc -I{sysroot}/usr/include/{PYTHON}"
     compiler += "".join(f" -isystem {folder}" for folder in headers)
     compiler += f" -L{sysroot}/usr/lib/{triplet} -L{sysroot}/lib/{triplet}"

@@ -23,9 +23,12 @@ STATICALLY_LINKED = {
     "uvloop": ("libuv",),
     "zlib-ng": ("zlib-ng",),
 }
-"""Native libraries inside of Python libraries that publish no SBOM. Their versions are not recorded anywhere."""
+"""Native libraries inside Python libraries that publish no SBOM. Their versions are not recorded anywhere."""
 STATICALLY_LINKED_IN_WHEELS = {"cffi": ("libffi",), "pyyaml": ("libyaml",)}
-"""Like STATICALLY_LINKED, but the modules that we compile use Debian's shared libraries instead."""
+"""Native libraries that are linked statically only in wheels.
+
+Cross-compiled modules use Debian's shared libraries instead.
+"""
 WEB_LIBRARIES = "edgekube/dashboards/web/static/vendor"
 
 

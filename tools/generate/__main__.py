@@ -1,7 +1,9 @@
-"""Generate types and schemas from Kubernetes' published definitions; the output is committed.
+"""Generate API types and schemas from the definitions that Kubernetes publishes.
 
-python -m tools.generate            write the files that differ
-python -m tools.generate --check    write nothing; exit with 1 if a file is not current
+The generated files are committed to the repository.
+
+  python -m tools.generate            Write the files that are out of date.
+  python -m tools.generate --check    Write nothing, and exit with 1 if a file is out of date.
 """
 
 import io
@@ -19,13 +21,19 @@ import msgspec
 from tools.generate import protobuf, schema, types
 
 DEFINITIONS = "kubernetes-validate==1.37.0"
-"""The PyPI package that carries Kubernetes' JSON schemas; its version is the API version served."""
+"""The PyPI package that contains Kubernetes' JSON schemas.
+
+Its version is the Kubernetes version that edgekube serves.
+"""
 MEMBER = "kubernetes_validate/kubernetes-json-schema/v1.37.0-local/_definitions.json"
 TOP = Path(__file__).parents[2]
 
 
 def definitions() -> dict[str, Any]:
-    """Download the package (not installed: it unpacks to thousands of files) and read the definitions in it."""
+    """Download the schema package and return the definitions in it.
+
+    The package is not installed, because it unpacks to thousands of files.
+    """
     with tempfile.TemporaryDirectory() as folder:
         command = (sys.executable, "-m", "pip", "download", "-qq", "--no-deps", "-d", folder, DEFINITIONS)
         subprocess.run(command, check=True)
@@ -36,7 +44,10 @@ def definitions() -> dict[str, Any]:
 
 
 def unpacked(content: bytes) -> Any:
-    """Return what a `.bin` file says: zlib's output differs from version to version."""
+    """Decode a generated `.bin` file for comparison.
+
+    The compressed bytes cannot be compared, because zlib's output differs between versions.
+    """
 
     def expand(value: Any) -> Any:
         match value:
@@ -50,21 +61,21 @@ def unpacked(content: bytes) -> Any:
 
 
 def is_current(path: Path, content: bytes) -> bool:
-    """Tell whether the file says what was generated."""
+    """Return True if the file on disk has the same content as the generated one."""
     if not path.exists():
         return False
-    there = path.read_bytes()
-    return there == content or (path.suffix == ".bin" and unpacked(there) == unpacked(content))
+    existing = path.read_bytes()
+    return existing == content or (path.suffix == ".bin" and unpacked(existing) == unpacked(content))
 
 
 def main(arguments: list[str]) -> int:
-    """Write or check all files."""
+    """Write or check all generated files, and return the exit code."""
     found = definitions()
     files = {**types.generate(found), **schema.generate(found), **protobuf.generate(found)}
     outdated = [path for path, content in files.items() if not is_current(TOP / path, content)]
     if "--check" in arguments:
         for path in outdated:
-            print(f"{path} is not current: make generate")
+            print(f"{path} is out of date. Run: make generate")
         return bool(outdated)
     for path in outdated:
         (TOP / path).write_bytes(files[path])

@@ -1,8 +1,9 @@
-"""Generate `edgekube/api/protobuf/fields.bin`: the field numbers of Kubernetes' protobuf messages.
+"""Generate `edgekube/api/protobuf/fields.bin`, the table of protobuf field numbers.
 
-`protobuf_fields.json` beside this file: message -> number -> [JSON name, protobuf type, repeated, message type];
-messages of map entries have `"map": true`. The JSON definitions tell which fields JSON knows: a message field it
-does not know is an inlined Go struct. The form of the output is described in edgekube.api.protobuf.table.
+The input is `protobuf_fields.json` in this directory. It maps each message and field number to [JSON name,
+protobuf type, repeated, message type]. Messages for map entries have `"map": true`. A message field that is
+missing from the JSON definitions is an inlined Go struct. The output format is described in
+edgekube.api.protobuf.table.
 """
 
 import json
@@ -12,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.schema.zeros import is_pointer
+from edgekube.api.schema.zero_values import is_pointer
 
 FIELDS = Path(__file__).parent / "protobuf_fields.json"
 META = "k8s.io.apimachinery.pkg.apis.meta.v1"
@@ -40,7 +41,7 @@ class Builder:
         self.messages = messages
         self.definitions = definitions
         packages = {name.rpartition(".")[0] for name in definitions}
-        self.wanted = {
+        self.included_messages = {
             name
             for name in messages
             if any(definition_name(name).startswith(f"{package}.") for package in packages)
@@ -53,7 +54,7 @@ class Builder:
         for name, definition in self.definitions.items():
             message = name.replace("io.k8s.", "k8s.io.", 1).replace("-", "_")
             for gvk in definition.get("x-kubernetes-group-version-kind", ()):
-                if message in self.wanted:
+                if message in self.included_messages:
                     found["/".join(filter(None, (gvk["group"], gvk["version"], gvk["kind"])))] = message
         return found
 
@@ -97,7 +98,7 @@ class Builder:
                 [self.field(name, n, spec) for n, spec in fields.items() if n != "map"]
             )
             for name, fields in sorted(self.messages.items())
-            if name in self.wanted
+            if name in self.included_messages
         }
         return msgspec.msgpack.encode(
             {"kinds": self.kinds(), "messages": zlib.compress(msgspec.msgpack.encode(rows), 9)}
@@ -105,5 +106,5 @@ class Builder:
 
 
 def generate(definitions: dict[str, Any]) -> dict[str, bytes]:
-    """Return path -> content of the file."""
+    """Return the content of the generated file, keyed by its path."""
     return {"edgekube/api/protobuf/fields.bin": Builder(json.loads(FIELDS.read_text()), definitions).build()}

@@ -1,13 +1,15 @@
-"""Generate `edgekube/api/schema/{definitions,descriptions}.bin` from Kubernetes' definitions.
+"""Generate definitions.bin and descriptions.bin in `edgekube/api/schema/`.
 
-Each file is a msgpack map:
+Each file is a msgpack map with two keys:
 
-* `kinds`: "apps/v1/Deployment" -> definition name (definitions.bin only);
-* `packages`: package -> zlib-compressed msgpack map of short name -> msgpack bytes.
+- `kinds` maps a kind such as "apps/v1/Deployment" to its definition name. It is empty in descriptions.bin.
+- `packages` maps each package to a zlib-compressed msgpack map from short name to msgpack bytes.
 
-A definition's bytes are its JSON schema with three changes: descriptions are kept apart (so
-that only OpenAPI touches them), `"type": ["x", "null"]` is "x", and the enums of apiVersion and
-kind are gone. A description's bytes are a map of property -> text; the definition's own is at "".
+In definitions.bin, the bytes are the JSON schema with three changes. Descriptions are removed, so that only
+OpenAPI requests load them. `"type": ["x", "null"]` becomes "x". The enums of apiVersion and kind are removed.
+
+In descriptions.bin, the bytes are a map from property name to description. The key "" holds the description
+of the definition itself.
 """
 
 import zlib
@@ -17,8 +19,8 @@ from typing import Any
 import msgspec
 
 
-def lean(schema: dict[str, Any]) -> dict[str, Any]:
-    """Return a schema node without descriptions."""
+def strip_schema(schema: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of a schema without descriptions, enums and null types."""
     node: dict[str, Any] = {}
     for key, value in schema.items():
         if key == "$ref":
@@ -26,18 +28,18 @@ def lean(schema: dict[str, Any]) -> dict[str, Any]:
         elif key == "type":
             node[key] = next(k for k in value if k != "null") if isinstance(value, list) else value
         elif key == "properties":
-            node[key] = {name: lean(prop) for name, prop in sorted(value.items())}
+            node[key] = {name: strip_schema(prop) for name, prop in sorted(value.items())}
         elif key in ("items", "additionalProperties"):
-            node[key] = lean(value)
+            node[key] = strip_schema(value)
         elif key == "oneOf":
-            node[key] = [lean(choice) for choice in value]
+            node[key] = [strip_schema(choice) for choice in value]
         elif key not in ("description", "enum"):
             node[key] = value
     return node
 
 
-def texts(schema: dict[str, Any]) -> dict[str, str]:
-    """Return what a definition and its properties are for."""
+def descriptions_of(schema: dict[str, Any]) -> dict[str, str]:
+    """Return the description of each property, and that of the definition under the key ""."""
     found = {
         name: prop["description"]
         for name, prop in schema.get("properties", {}).items()
@@ -53,14 +55,14 @@ def packed(parts: dict[str, dict[str, bytes]]) -> dict[str, bytes]:
 
 
 def generate(definitions: dict[str, Any]) -> dict[str, bytes]:
-    """Return path -> content of both files."""
+    """Return the content of both generated files, keyed by path."""
     kinds: dict[str, str] = {}
     shapes: dict[str, dict[str, bytes]] = defaultdict(dict)
     descriptions: dict[str, dict[str, bytes]] = defaultdict(dict)
     for name, schema in sorted(definitions.items()):
         package, short = name.rsplit(".", 1)
-        shapes[package][short] = msgspec.msgpack.encode(lean(schema))
-        descriptions[package][short] = msgspec.msgpack.encode(texts(schema))
+        shapes[package][short] = msgspec.msgpack.encode(strip_schema(schema))
+        descriptions[package][short] = msgspec.msgpack.encode(descriptions_of(schema))
         for gvk in schema.get("x-kubernetes-group-version-kind", ()):
             parts = (gvk["group"], gvk["version"], gvk["kind"])
             kinds["/".join(part for part in parts if part)] = name

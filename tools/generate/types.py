@@ -1,10 +1,10 @@
-"""Generate `edgekube/api/types/*.py`: one frozen msgspec Struct per Kubernetes definition.
+"""Generate the modules in `edgekube/api/types/`, with one Struct per Kubernetes type.
 
-Shapes of the generated classes:
+The generated classes are frozen msgspec Structs that follow these rules:
 
-* attribute names are snake_case, JSON names are Kubernetes' own;
-* optional strings are "" and optional lists () when absent, other optional values None;
-* a kind's `metadata` and `status` are always there; `spec` too.
+- Attribute names use snake_case, and JSON names are the same as in Kubernetes.
+- A missing optional string is "", a missing list is (), and other missing values are None.
+- The `metadata`, `spec` and `status` of a kind are always present.
 """
 
 import keyword
@@ -12,7 +12,10 @@ import re
 from typing import Any
 
 OPTIONS = "frozen=True, kw_only=True, omit_defaults=True, gc=False"
-"""Of every class; objects are trees, so the cycle collector need never look at them."""
+"""The options of every Struct.
+
+Objects contain no reference cycles, so the garbage collector can skip them.
+"""
 GROUPS = {
     "io.k8s.apimachinery.pkg.apis.meta.v1": "meta_v1",
     "io.k8s.api.core.v1": "core_v1",
@@ -49,14 +52,19 @@ IMMUTABLE_POINTERS = {
     ("TypedLocalObjectReference", "apiGroup"),
     ("TypedObjectReference", "apiGroup"),
 }
-"""Strings whose "" is stored in volumes and claims: an update that left it out would change an immutable spec."""
+"""String fields of volumes and claims in which "" must be preserved.
+
+Omitting it in an update would change an immutable spec.
+"""
 REQUIRED = {
     ("ReplicaSetSpec", "template"),
     ("PodTemplateSpec", "spec"),
     ("ReplicationControllerSpec", "template"),
 }
 LEFT_OUT = {("ObjectMeta", "managedFields")}
-"""Most of an object's bytes, and nothing a part of ours reads: servers keep it when an update leaves it out."""
+"""Fields that the Structs omit. managedFields is most of an object's size, no edgekube component reads it,
+and servers keep it when an update omits it.
+"""
 SCALARS = {"string": "str", "integer": "int", "boolean": "bool", "number": "float"}
 SPECIAL = {
     "io.k8s.apimachinery.pkg.api.resource.Quantity": "str",
@@ -73,7 +81,7 @@ def snake(name: str) -> str:
     name = name.lstrip("$")
     name = re.sub(r"([a-z0-9])([A-Z])", r"\1_\2", name)
     name = re.sub(r"([A-Z]+)([A-Z][a-z]{2,})", r"\1_\2", name).lower()
-    # A field named like a type would hide it from the annotations of its class.
+    # A field with the name of a type would shadow that type in the annotations of its class.
     return name + "_" if keyword.iskeyword(name) or name in {"bool", "int"} else name
 
 
@@ -81,25 +89,27 @@ class Writer:
     def __init__(self, defs: dict[str, Any]) -> None:
         self.defs = defs
 
-    def type_of(self, prop: dict[str, Any], imports: set[str], home: str) -> str:
+    def type_of(self, prop: dict[str, Any], imports: set[str], current_package: str) -> str:
         if ref := prop.get("$ref"):
-            return self.ref(ref.rsplit("/", 1)[1], imports, home)
+            return self.ref(ref.rsplit("/", 1)[1], imports, current_package)
         kinds = prop.get("type", "object")
         kind = next(k for k in ([kinds] if isinstance(kinds, str) else kinds) if k != "null")
         if kind == "array":
-            return f"tuple[{self.type_of(prop['items'], imports, home)}, ...]"
+            return f"tuple[{self.type_of(prop['items'], imports, current_package)}, ...]"
         if kind == "object":
             extra = prop.get("additionalProperties")
-            return f"dict[str, {self.type_of(extra, imports, home)}]" if extra else "dict[str, Any]"
+            return (
+                f"dict[str, {self.type_of(extra, imports, current_package)}]" if extra else "dict[str, Any]"
+            )
         return SCALARS[kind]
 
-    def ref(self, name: str, imports: set[str], home: str) -> str:
+    def ref(self, name: str, imports: set[str], current_package: str) -> str:
         if name in SPECIAL:
             return SPECIAL[name]
         package, cls = name.rsplit(".", 1)
         if package not in GROUPS:
             return "dict[str, Any]"
-        if package == home:
+        if package == current_package:
             return cls
         imports.add(GROUPS[package])
         return f"{GROUPS[package]}.{cls}"
@@ -118,10 +128,10 @@ class Writer:
         prop: dict[str, Any],
         definition: dict[str, Any],
         imports: set[str],
-        home: str,
+        current_package: str,
     ) -> str:
         gvk = definition.get("x-kubernetes-group-version-kind")
-        typ = self.type_of(prop, imports, home)
+        typ = self.type_of(prop, imports, current_package)
         attr = snake(name)
         args = [] if attr == name else [f'name="{name}"']
         needed = name in definition.get("required", ()) or (cls, name) in REQUIRED
@@ -151,7 +161,7 @@ class Writer:
         return f"    {attr}: {typ}" + (f" = msgspec.field({', '.join(args)})" if args else "")
 
     def order(self, names: list[str]) -> list[str]:
-        """Definitions first, so that default instances can be made in the class body."""
+        """Sort the types so that those used as default values are defined first."""
         done: list[str] = []
         seen: set[str] = set()
 
@@ -195,12 +205,15 @@ class Writer:
         text = "\n".join(body)
         anyimport = "from typing import Any\n\n" if re.search(r"\bAny\b", text) else ""
         local = "".join(f"from edgekube.api.types import {m}\n" for m in sorted(imports))
-        head = f'"""Generated by `make generate` from the Kubernetes v1.37 definitions: {package}."""\n\nfrom __future__ import annotations\n\n'
+        head = (
+            f'"""Generated by `make generate` from the Kubernetes v1.37 definitions: {package}."""\n\n'
+            "from __future__ import annotations\n\n"
+        )
         return head + anyimport + "import msgspec\n\n" + local + text + "\n"
 
 
 def generate(definitions: dict[str, Any]) -> dict[str, bytes]:
-    """Return path -> content of the generated modules."""
+    """Return the source of each generated module, keyed by path."""
     writer = Writer(definitions)
     return {
         f"edgekube/api/types/{stem}.py": writer.module(package).encode() for package, stem in GROUPS.items()

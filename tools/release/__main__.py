@@ -1,4 +1,4 @@
-"""Build everything that a release consists of into one directory. Run it with `make release`.
+"""Build all files of a release into one directory. Run it with `make release`.
 
 See docs/releasing.md for the files, the signing key and the version numbers.
 """
@@ -23,7 +23,7 @@ TOP = Path(__file__).parents[2]
 
 
 def extract_sbom(package: Path) -> None:
-    """Copy the SBOM out of a package into a file next to it, and validate it against CycloneDX's schema."""
+    """Validate a package's SBOM against the CycloneDX schema, and copy it next to the package."""
     with tempfile.TemporaryDirectory() as work:
         output_of(("dpkg-deb", "--extract", package, work))
         text = Path(work, PREFIX.relative_to("/"), "sbom.cdx.json").read_text()
@@ -33,7 +33,13 @@ def extract_sbom(package: Path) -> None:
 
 
 def build(folder: Path, architectures: list[str], *, fingerprint: str) -> None:
-    """Fill the new directory `folder` with the release."""
+    """Build and sign all release files.
+
+    Args:
+        folder: The output directory, which must not exist yet.
+        architectures: The Debian architectures to build packages for.
+        fingerprint: The fingerprint of the GnuPG signing key.
+    """
     output_of(("env", "--chdir", TOP, sys.executable, "-m", "hatchling", "build", f"--directory={folder}"))
     shutil.copy(TOP / "requirements/runtime.txt", folder / "requirements.txt")
     for architecture in architectures:
@@ -49,9 +55,14 @@ def build(folder: Path, architectures: list[str], *, fingerprint: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="tools.release", description=__doc__)
     parser.add_argument(
-        "--arch", action="append", choices=ARCHITECTURES, help="may be repeated; default: all"
+        "--arch",
+        action="append",
+        choices=ARCHITECTURES,
+        help="an architecture to build for (can be repeated, default: all)",
     )
-    parser.add_argument("--key", default="", help="a key in your GnuPG keyring; default: a local build key")
+    parser.add_argument(
+        "--key", default="", help="the signing key in your GnuPG keyring (default: a local build key)"
+    )
     options = parser.parse_args()
     os.umask(0o022)
     data = Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share")

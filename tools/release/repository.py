@@ -1,6 +1,7 @@
-"""Turn a directory of Debian packages into a signed apt repository with an installer and checksums.
+"""Turn a directory of Debian packages into a signed apt repository.
 
-The repository is flat (see sources.list(5)), so any web server or download page can host it.
+An installer script and checksums are added too. The repository is flat (see sources.list(5)), so any web
+server or download page can host it.
 """
 
 import base64
@@ -40,7 +41,10 @@ def fingerprint_of(key: str) -> str:
 
 @contextmanager
 def local_key(home: Path) -> Iterator[str]:
-    """Make gpg use the keyring in `home`, and yield the fingerprint of its key, which is created on first use."""
+    """Make gpg use the keyring in `home`, and yield the fingerprint of the local build key.
+
+    The key is created on first use.
+    """
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     previous = os.environ.get("GNUPGHOME")
     os.environ["GNUPGHOME"] = str(home)
@@ -57,7 +61,7 @@ def local_key(home: Path) -> Iterator[str]:
 
 
 def publish(folder: Path, fingerprint: str) -> None:
-    """Add the index, the public key, the installer and the checksums to `folder`, and sign them."""
+    """Add the index, public key, installer and checksums to `folder`, and sign them."""
     bundle.write_index(folder)
     index = folder / "Packages"
     (folder / "Release").write_text(

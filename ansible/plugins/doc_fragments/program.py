@@ -7,7 +7,8 @@ class ModuleDocFragment:
     DOCUMENTATION = """
 options:
   program:
-    description: The edgekube executable. In check mode, M(edgekube.fleet.package) returns the path of a temporary copy.
+    description: The edgekube executable. In check mode, M(edgekube.fleet.package) returns the path of a
+      temporary copy.
     type: path
     default: /usr/bin/edgekube
 """

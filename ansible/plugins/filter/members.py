@@ -4,7 +4,8 @@ DOCUMENTATION = """
 name: members
 short_description: List the servers or the agents of an inventory
 description:
-  - Servers are in the group C(server) or C(master), and agents are in C(agent) or C(node). A host in both is a server.
+  - Servers are in the group C(server) or C(master), and agents are in C(agent) or C(node). A host in both is
+    a server.
 author: The edgekube authors
 positional: role
 options:

@@ -8,15 +8,18 @@ DOCUMENTATION = """
 name: settings
 short_description: Merge edgekube or k3s command lines and configurations into edgekube settings
 description:
-  - Later values override earlier ones, but repeatable flags accumulate. k3s flags are renamed to their edgekube equivalents.
-  - Flags for k3s components that edgekube does not have are ignored. All other flags are passed on, and edgekube validates them.
+  - Later values override earlier ones, but repeatable flags accumulate. k3s flags are renamed to their
+    edgekube equivalents.
+  - Flags for k3s components that edgekube does not have are ignored. All other flags are passed on, and
+    edgekube validates them.
 author: The edgekube authors
 options:
   _input: {description: Command lines and dictionaries., type: list, elements: raw, required: true}
 """
 EXAMPLES = """
 # {"settings": {"node-interface": "eth0", "max-pods": "20"}, "ignored": ["write-kubeconfig-mode=644"]}
-merged: "{{ ['--flannel-iface eth0 --write-kubeconfig-mode 644', {'kubelet-arg': ['max-pods=20']}] | edgekube.fleet.settings }}"
+merged: "{{ ['--flannel-iface eth0 --write-kubeconfig-mode 644', {'kubelet-arg': ['max-pods=20']}] |
+  edgekube.fleet.settings }}"
 """
 RETURN = """
 _value: {description: C(settings) and the list of C(ignored) flags., type: dict}

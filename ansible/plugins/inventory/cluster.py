@@ -14,14 +14,19 @@ DOCUMENTATION = """
 name: cluster
 short_description: The nodes of an edgekube cluster
 description:
-  - Reads a file whose name ends with C(edgekube.yml) or C(edgekube.yaml), and queries the cluster with C(edgekube get).
-  - Creates the groups C(server) and C(agent) as children of C(k3s_cluster), and the groups C(ready) and C(not_ready).
+  - Reads a file whose name ends with C(edgekube.yml) or C(edgekube.yaml), and queries the cluster with
+    C(edgekube get).
+  - Creates the groups C(server) and C(agent) as children of C(k3s_cluster), and the groups C(ready) and
+    C(not_ready).
   - Hosts have C(ansible_host), C(edgekube_labels), C(edgekube_conditions) and C(edgekube_node_info).
   - Skips a node with a warning if it reports another machine's address or has the name of a group.
 author: The edgekube authors
 extends_documentation_fragment: ansible.builtin.constructed
 options:
-  plugin: {description: Identifies the file as a source for this plugin., required: true, choices: [edgekube.fleet.cluster]}
+  plugin:
+    description: Identifies the file as a source for this plugin.
+    required: true
+    choices: [edgekube.fleet.cluster]
   kubeconfig: {description: The kubeconfig file. The default is the one that kubectl uses., type: path}
   context: {description: The kubeconfig context. The default is the current one., type: str}
   program: {description: The edgekube program., type: str, default: edgekube}

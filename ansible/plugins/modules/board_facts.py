@@ -29,7 +29,8 @@ EXAMPLES = """
 """
 RETURN = """
 ansible_facts:
-  description: The facts, under the key C(edgekube). A value that does not apply to the host is an empty string.
+  description: The facts, under the key C(edgekube). A value that does not apply to the host is an empty
+    string.
   returned: success
   type: dict
   contains:

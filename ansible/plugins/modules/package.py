@@ -13,10 +13,13 @@ DOCUMENTATION = """
 module: package
 short_description: Install the edgekube package from the control node, or remove it
 description:
-  - Uploads the files that a host needs from a bundle and installs them offline. Packages that are already installed are not uploaded.
-  - If the directory contains only the edgekube package, apt downloads the dependencies from the host's mirrors.
+  - Uploads the files that a host needs from a bundle and installs them offline. Packages that are already
+    installed are not uploaded.
+  - If the directory contains only the edgekube package, apt downloads the dependencies from the host's
+    mirrors.
   - This module does not start or restart services. Use M(edgekube.fleet.services) for that.
-  - In check mode the package is unpacked to a temporary directory, so that later tasks can run it to preview their changes.
+  - In check mode the package is unpacked to a temporary directory, so that later tasks can run it to preview
+    their changes.
 author: The edgekube authors
 options:
   state:

@@ -10,7 +10,8 @@ DOCUMENTATION = """
 module: services
 short_description: Install or remove the settings and systemd units of edgekube
 description:
-  - Runs C(edgekube install) or C(edgekube uninstall). Only a service whose settings or program changed is restarted.
+  - Runs C(edgekube install) or C(edgekube uninstall). Only a service whose settings or program changed is
+    restarted.
 author: The edgekube authors
 extends_documentation_fragment: edgekube.fleet.program
 options:
@@ -20,7 +21,8 @@ options:
     choices: [present, absent]
     default: present
   settings:
-    description: The complete contents of C(/etc/edgekube/config.yaml), which are C(role) and the server and agent flags.
+    description: The complete contents of C(/etc/edgekube/config.yaml), which are C(role) and the server and
+      agent flags.
     type: dict
   token:
     description: A join token. It is passed to edgekube on standard input.

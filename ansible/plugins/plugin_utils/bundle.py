@@ -26,8 +26,10 @@ def select(folder, architecture, *, release, version=""):
     ]
     if len(matching) != 1:
         raise ValueError(
-            f"{folder}: expected one edgekube_{version or '*'}_{architecture}.deb, found the versions {sorted(packages)}. "
-            "Set airgap_dir to the output of `edgekube bundle`. If it has several versions, set edgekube_version."
+            f"{folder}: expected one edgekube_{version or '*'}_{architecture}.deb, "
+            f"found the versions {sorted(packages)}. "
+            "Set airgap_dir to the output of `edgekube bundle`. "
+            "If it has several versions, set edgekube_version."
         )
     repository = f"debs/{release}-{architecture}" if (folder / "install.sh").exists() else ""
     if repository and not any(name.startswith(f"{repository}/") for name in checksums(folder)):

@@ -1,5 +1,4 @@
-"""
-CEL (Common Expression Language) with Kubernetes' extensions (Kubernetes docs, "CEL in Kubernetes").
+"""CEL (Common Expression Language) with Kubernetes' extensions (Kubernetes docs, "CEL in Kubernetes").
 
 `parser` turns an expression into a syntax tree. The static checks read that tree: `type_checker`,
 `undeclared_variables`, `cost` for validation rules, and `value_size` for device selectors. `rewrite`

@@ -1,4 +1,7 @@
-"""CEL functions of IP addresses, CIDRs and URLs (k8s.io/apiserver/pkg/cel/library); values are their canonical texts."""
+"""CEL functions for IP addresses, CIDRs and URLs (k8s.io/apiserver/pkg/cel/library).
+
+Each value is represented by its canonical string.
+"""
 
 from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
@@ -7,7 +10,11 @@ from urllib.parse import parse_qs, quote, urlsplit
 
 
 def parse_ip(text: str) -> IPv4Address | IPv6Address:
-    """Return an address; raises ValueError."""
+    """Parse an IPv4 or IPv6 address.
+
+    Raises:
+        ValueError: The address is malformed, has a zone, or is IPv4-mapped.
+    """
     address = ip_address(text)
     if isinstance(address, IPv6Address) and (address.scope_id or address.ipv4_mapped):
         raise ValueError(f"IP address {text} has a zone or is IPv4-mapped")
@@ -15,7 +22,11 @@ def parse_ip(text: str) -> IPv4Address | IPv6Address:
 
 
 def parse_cidr(text: str) -> str:
-    """Return a CIDR with the address that it is written with; raises ValueError."""
+    """Normalize a CIDR without clearing the host bits of its address.
+
+    Raises:
+        ValueError: The CIDR is malformed.
+    """
     address, _, length = text.partition("/")
     if length != str(_network(text).prefixlen):
         raise ValueError(f"network address parse error during conversion from string: {text}")
@@ -23,7 +34,11 @@ def parse_cidr(text: str) -> str:
 
 
 def parse_url(text: str) -> str:
-    """Return an absolute URL or path; raises ValueError."""
+    """Check that the text is an absolute URL or an absolute path, and return it unchanged.
+
+    Raises:
+        ValueError: The text is neither.
+    """
     parts = urlsplit(text)
     _, colon, port = _host(text).rpartition("]")[2].rpartition(":")
     if (
@@ -59,7 +74,8 @@ def _is_link_local_multicast(text: str) -> bool:
     address = ip_address(text)
     if isinstance(address, IPv4Address):
         return address in IPv4Network("224.0.0.0/24")
-    return address.is_multicast and address.packed[1] & 0x0F == 2  # The scope (RFC 4291, 2.7).
+    # The low 4 bits of the second byte are the scope (RFC 4291, 2.7).
+    return address.is_multicast and address.packed[1] & 0x0F == 2
 
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {

@@ -1,4 +1,7 @@
-"""Types of the variables that admission gives to expressions (apiserver admission/plugin/cel/compile.go)."""
+"""CEL types of the variables that admission expressions can use.
+
+The declarations follow admission/plugin/cel/compile.go in k8s.io/apiserver.
+"""
 
 from collections.abc import Mapping
 
@@ -15,10 +18,12 @@ from edgekube.api.cel.cel_types import (
     record,
 )
 
-_TEXTS = list_of(STRING)
+_STRING_LIST = list_of(STRING)
 _KIND = record("kubernetes.GroupVersionKind", group=STRING, version=STRING, kind=STRING)
 _RESOURCE = record("kubernetes.GroupVersionResource", group=STRING, version=STRING, resource=STRING)
-_USER = record("kubernetes.UserInfo", username=STRING, uid=STRING, groups=_TEXTS, extra=map_of(_TEXTS))
+_USER = record(
+    "kubernetes.UserInfo", username=STRING, uid=STRING, groups=_STRING_LIST, extra=map_of(_STRING_LIST)
+)
 _REQUEST = record(
     "kubernetes.AdmissionRequest",
     kind=_KIND,
@@ -55,12 +60,12 @@ _METADATA = record(
     deletionTimestamp=TIMESTAMP,
     generation=INT,
     resourceVersion=STRING,
-    finalizers=_TEXTS,
+    finalizers=_STRING_LIST,
 )
 _NAMESPACE = record(
     "kubernetes.Namespace",
     metadata=_METADATA,
-    spec=record("kubernetes.NamespaceSpec", finalizers=_TEXTS),
+    spec=record("kubernetes.NamespaceSpec", finalizers=_STRING_LIST),
     status=record("kubernetes.NamespaceStatus", conditions=list_of(_CONDITION), phase=STRING),
 )
 
@@ -76,12 +81,20 @@ SCOPE: Mapping[str, CelType] = {
 
 
 def with_variables(scope: Mapping[str, CelType], declared: Mapping[str, CelType]) -> Mapping[str, CelType]:
-    """Return a scope in which a policy's variables are declared so far."""
+    """Return a copy of a CEL scope with an entry for an admission policy's `variables` object.
+
+    Args:
+        scope: The CEL type of each name that an expression can use.
+        declared: The CEL type of each variable that the policy declares.
+    """
     return {**scope, "variables": record("kubernetes.variables", **declared)}
 
 
 def variable(kind: CelType) -> CelType:
-    """Return what a policy's variable counts as in other expressions: objects lose their types."""
+    """Return the CEL type that other expressions see for an admission policy variable.
+
+    Object types become `dyn`, including those inside lists and maps.
+    """
     if kind.read is not None:
         return DYN
     return CelType(kind.name, tuple(map(variable, kind.of)))

@@ -1,4 +1,4 @@
-"""CEL types of values, derived from OpenAPI schemas (apiserver pkg/cel/common/schemas.go)."""
+"""Derives CEL types from OpenAPI schemas (pkg/cel/common/schemas.go in k8s.io/apiserver)."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -10,10 +10,15 @@ from edgekube.lib.json_types import JsonObject
 
 @dataclass(frozen=True)
 class CelType:
-    """
-    A CEL type: `int`, `list` of something, `map` of keys and values, `optional`, or an object with fields.
+    """A CEL type, such as `int`, a list, a map, an optional, or an object with fields.
 
-    `dyn` may be anything, as Kubernetes sees it too; UNKNOWN is what we cannot tell.
+    Two types stand for any value. `dyn` is used where Kubernetes also treats the type as dynamic. `UNKNOWN`
+    is used where edgekube's type checker cannot infer the type.
+
+    Attributes:
+        name: The name of the type.
+        of: The type parameters, such as the item type of a list.
+        read: A function that computes the fields of an object type. None for other types.
     """
 
     name: str
@@ -22,17 +27,17 @@ class CelType:
 
     @cached_property
     def fields(self) -> "Mapping[str, CelType] | None":
-        """An object's fields; None for what is no object."""
+        """The fields of an object type, or None if the type is not an object."""
         return None if self.read is None else self.read()
 
     @property
     def open(self) -> bool:
-        """Whether it may turn out to be anything."""
+        """Whether the type is `dyn` or unknown, so that a value can have any type at run time."""
         return self.name in {"dyn", "?"}
 
     @property
     def certain(self) -> bool:
-        """Whether all of it is known."""
+        """Whether the type and all of its type parameters are known."""
         return self.name != "?" and all(part.certain for part in self.of)
 
     def __str__(self) -> str:
@@ -45,9 +50,15 @@ NULL = CelType("null")
 BOOL, INT, UINT, DOUBLE, STRING, BYTES = map(CelType, ("bool", "int", "uint", "double", "string", "bytes"))
 DURATION = CelType("duration")
 TIMESTAMP = CelType("timestamp")
-_PLAIN = {"boolean": BOOL, "number": DOUBLE, "integer": INT}
-_TEXTS = {"byte": BYTES, "duration": DURATION, "date": TIMESTAMP, "date-time": TIMESTAMP, "datetime": UNKNOWN}
-_IDENTITY: JsonObject = {
+_SCALAR_TYPES = {"boolean": BOOL, "number": DOUBLE, "integer": INT}
+_STRING_FORMAT_TYPES = {
+    "byte": BYTES,
+    "duration": DURATION,
+    "date": TIMESTAMP,
+    "date-time": TIMESTAMP,
+    "datetime": UNKNOWN,
+}
+_RESOURCE_FIELDS: JsonObject = {
     "apiVersion": {"type": "string"},
     "kind": {"type": "string"},
     "metadata": {
@@ -55,36 +66,47 @@ _IDENTITY: JsonObject = {
         "properties": {"name": {"type": "string"}, "generateName": {"type": "string"}},
     },
 }
-"""What a resource always has. A definition cannot say more of its metadata than this."""
+"""The fields that every resource has. A CRD cannot declare any other metadata fields."""
 
 
 def list_of(item: CelType) -> CelType:
-    """Return the type of a list."""
+    """Return the CEL type of a list with the given item type."""
     return CelType("list", (item,))
 
 
 def map_of(value: CelType, key: CelType = STRING) -> CelType:
-    """Return the type of a map."""
+    """Return the type of a map with the given value and key types."""
     return CelType("map", (key, value))
 
 
 def record(name: str, /, **fields: CelType) -> CelType:
-    """Return the type of an object with known fields."""
+    """Return an object type with the given name and fields."""
     return CelType(name, (), lambda: fields)
 
 
 Find = Callable[[str], JsonObject]
-"""Returns the definition that a `$ref` names."""
+"""A function that returns the schema that a `$ref` points to."""
 
 
-def _nowhere(_name: str) -> JsonObject:
+def _find_nothing(_name: str) -> JsonObject:
     return {}
 
 
 def type_of_schema(
-    schema: JsonObject, name: str, find: Find = _nowhere, *, root: bool = False
+    schema: JsonObject, name: str, find: Find = _find_nothing, *, root: bool = False
 ) -> CelType | None:
-    """Return the type of a schema; None when it is unspecified, and rules cannot access the field."""
+    """Convert an OpenAPI schema to a CEL type.
+
+    Args:
+        schema: The schema to convert.
+        name: The name for the type if it is an object. Nested types extend this name.
+        find: Resolves `$ref` references.
+        root: Whether the schema describes a whole resource, which always has `apiVersion`, `kind` and
+            `metadata`.
+
+    Returns:
+        The type, or None if the schema specifies none. Rules cannot access such a field.
+    """
     if "$ref" in schema:
         schema = find(schema["$ref"])
     if schema.get("x-kubernetes-int-or-string") or schema.get("format") == "int-or-string":
@@ -92,37 +114,37 @@ def type_of_schema(
     kind = schema.get("type")
     if kind == "array":
         items = schema.get("items")
-        inner = _inner(items, f"{name}.@idx", find) if isinstance(items, dict) else None
+        inner = _nested_type(items, f"{name}.@idx", find) if isinstance(items, dict) else None
         return list_of(inner) if inner else None
     if kind == "object" or root:
-        more = schema.get("additionalProperties")
-        if isinstance(more, dict) and not root:
-            inner = _inner(more, f"{name}.@elem", find)
+        additional = schema.get("additionalProperties")
+        if isinstance(additional, dict) and not root:
+            inner = _nested_type(additional, f"{name}.@elem", find)
             return map_of(inner) if inner else None
         return CelType(name, (), lambda: _fields(schema, name, find, root=root))
     if kind == "string":
-        return _TEXTS.get(schema.get("format", ""), STRING)
-    return UNKNOWN if not kind and "oneOf" in schema else _PLAIN.get(kind or "")
+        return _STRING_FORMAT_TYPES.get(schema.get("format", ""), STRING)
+    return UNKNOWN if not kind and "oneOf" in schema else _SCALAR_TYPES.get(kind or "")
 
 
-def _inner(schema: JsonObject, name: str, find: Find) -> CelType | None:
+def _nested_type(schema: JsonObject, name: str, find: Find) -> CelType | None:
     return type_of_schema(schema, name, find, root=bool(schema.get("x-kubernetes-embedded-resource")))
 
 
 def _fields(schema: JsonObject, name: str, find: Find, *, root: bool) -> Mapping[str, CelType]:
     properties = schema.get("properties") or {}
-    if root and not _identified(properties):
-        properties = {**properties, **_IDENTITY}
-    found = {key: _inner(inner, f"{name}.{key}", find) for key, inner in properties.items()}
+    if root and not _declares_resource_fields(properties):
+        properties = {**properties, **_RESOURCE_FIELDS}
+    found = {key: _nested_type(inner, f"{name}.{key}", find) for key, inner in properties.items()}
     known = {key: kind for key, kind in found.items() if kind is not None}
-    # Reserved words may be written as they are, too.
+    # A field whose name is a reserved word is also available without escaping.
     return {key: kind for key, kind in known.items() if key in RESERVED_WORDS} | {
         escape(key): kind for key, kind in known.items()
     }
 
 
-def _identified(properties: JsonObject) -> bool:
-    """Whether a schema specifies apiVersion, kind and metadata by itself."""
+def _declares_resource_fields(properties: JsonObject) -> bool:
+    """Return whether the properties already declare `apiVersion`, `kind` and `metadata`."""
     metadata = properties.get("metadata", {})
     named = "$ref" in metadata or {"name", "generateName"} <= (metadata.get("properties") or {}).keys()
     return named and {"apiVersion", "kind"} <= properties.keys()
@@ -155,7 +177,7 @@ _IDENTIFIER = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
 def escape(name: str) -> str:
-    """Return a property's name as rules write it."""
+    """Escape a property name so that it is a valid identifier in a CEL rule."""
     if name in RESERVED_WORDS:
         return f"__{name}__"
     if _IDENTIFIER.fullmatch(name) and "__" not in name:

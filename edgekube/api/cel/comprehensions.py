@@ -1,4 +1,7 @@
-"""Helper functions for two-variable comprehensions (cel-go ext). See `rewrite` for how they are called."""
+"""Helper functions for CEL comprehensions with two variables (cel-go ext).
+
+The `rewrite` module generates the calls to these functions.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -9,16 +12,16 @@ MERGE = "__merge__"
 
 
 def _pairs(value: Any) -> list[dict[str, Any]]:
-    found = value.items() if isinstance(value, dict) else enumerate(value)
-    return [{"k": place, "v": item} for place, item in found]
+    entries = value.items() if isinstance(value, dict) else enumerate(value)
+    return [{"k": key, "v": item} for key, item in entries]
 
 
 def _merge(maps: list[dict[Any, Any]]) -> dict[Any, Any]:
     merged: dict[Any, Any] = {}
-    for one in maps:
-        if merged.keys() & one.keys():
+    for mapping in maps:
+        if merged.keys() & mapping.keys():
             raise ValueError("insert failed: key already exists")
-        merged |= one
+        merged |= mapping
     return merged
 
 

@@ -1,4 +1,4 @@
-"""The CEL library that compiles and runs expressions (a Rust module)."""
+"""Loads the third-party Rust library that compiles and runs CEL expressions."""
 
 from functools import cache
 from importlib.machinery import PathFinder
@@ -8,10 +8,10 @@ from typing import Any
 
 @cache
 def engine() -> Any:
-    """
-    Load the library's compiled module alone, with the first expression.
+    """Return the native extension module of the `cel` package, loading it on first use.
 
-    Its package would bring its command line along (typer, rich, prompt_toolkit), 20 MB of it.
+    Importing the whole `cel` package would also load its command line interface (typer, rich and
+    prompt_toolkit), which takes 20 MB.
     """
     package = find_spec("cel")
     assert package is not None

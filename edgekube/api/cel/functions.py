@@ -1,8 +1,7 @@
-"""
-Kubernetes' CEL functions, besides the standard ones (k8s.io/apiserver/pkg/cel/library).
+"""The functions that Kubernetes adds to standard CEL (k8s.io/apiserver/pkg/cel/library).
 
-Receivers come first: `'a b'.split(' ')` calls `split('a b', ' ')`. Quantities are maps with their
-amount in nanos.
+The receiver of a method is the first argument, so `'a b'.split(' ')` calls `split('a b', ' ')`. A quantity is
+represented as a map that holds its amount in billionths.
 """
 
 import re
@@ -23,8 +22,8 @@ from edgekube.api.cel import (
 )
 
 NANO = 10**9
-PRECISION_LENGTH = 4
-"""Characters of a precision (`.999`)."""
+MAX_PRECISION_LENGTH = 4
+"""The maximum number of characters in the precision of a format specifier, as in `.999`."""
 _ESCAPES = {
     ord(plain): f"\\{letter}" for plain, letter in zip('\a\b\f\n\r\t\v\\"', 'abfnrtv\\"', strict=True)
 }
@@ -52,19 +51,19 @@ def _char_at(text: str, index: int) -> str:
     return text[index : index + 1]
 
 
-def _index_of(where: Any, what: Any, start: int = 0) -> int:
-    if isinstance(where, str):
-        return where.find(what, start)
-    return next((number for number, item in enumerate(where) if item == what), -1)
+def _index_of(container: Any, target: Any, start: int = 0) -> int:
+    if isinstance(container, str):
+        return container.find(target, start)
+    return next((number for number, item in enumerate(container) if item == target), -1)
 
 
-def _last_index_of(where: Any, what: Any, last: int | None = None) -> int:
-    if isinstance(where, str):
-        # rfind() may take quadratic time.
-        text = where if last is None else where[: last + len(what)]
-        found = text[::-1].find(what[::-1])
-        return found if found < 0 else len(text) - found - len(what)
-    return max((number for number, item in enumerate(where) if item == what), default=-1)
+def _last_index_of(container: Any, target: Any, last: int | None = None) -> int:
+    if isinstance(container, str):
+        # Search the reversed string, because rfind() can take quadratic time.
+        text = container if last is None else container[: last + len(target)]
+        found = text[::-1].find(target[::-1])
+        return found if found < 0 else len(text) - found - len(target)
+    return max((number for number, item in enumerate(container) if item == target), default=-1)
 
 
 def _replace(text: str, old: str, new: str, limit: int = -1) -> str:
@@ -72,23 +71,23 @@ def _replace(text: str, old: str, new: str, limit: int = -1) -> str:
 
 
 def _format(text: str, values: list[Any]) -> str:
-    left = iter(values)
+    remaining = iter(values)
 
-    def verb(match: re.Match[str]) -> str:
+    def format_specifier(match: re.Match[str]) -> str:
         if match[2] == "%":
             return "%"
-        if match[1] and len(match[1]) > PRECISION_LENGTH:
+        if match[1] and len(match[1]) > MAX_PRECISION_LENGTH:
             raise ValueError("format: precision is too large")
-        return _verbs[match[2]](next(left), int(match[1][1:]) if match[1] else 6)
+        return _FORMATTERS[match[2]](next(remaining), int(match[1][1:]) if match[1] else 6)
 
     try:
-        return re.sub(r"%(\.\d+)?([sdfebxXo%])", verb, text)
+        return re.sub(r"%(\.\d+)?([sdfebxXo%])", format_specifier, text)
     except StopIteration as error:
         raise ValueError("format: too few arguments") from error
 
 
-_verbs: Mapping[str, Callable[[Any, int], str]] = {
-    "s": lambda value, _: _text(value),
+_FORMATTERS: Mapping[str, Callable[[Any, int], str]] = {
+    "s": lambda value, _: _format_value(value),
     "d": lambda value, _: str(int(value)),
     "f": lambda value, digits: f"{float(value):.{digits}f}",
     "e": lambda value, digits: f"{float(value):.{digits}e}",
@@ -99,11 +98,11 @@ _verbs: Mapping[str, Callable[[Any, int], str]] = {
 }
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, (list, tuple)):
-        return "[" + ", ".join(map(_text, value)) + "]"
+        return "[" + ", ".join(map(_format_value, value)) + "]"
     return "null" if value is None else str(value)
 
 
@@ -121,11 +120,11 @@ def _sum(values: list[Any]) -> Any:
     return sum(values)
 
 
-def _least(*values: Any) -> Any:
+def _min(*values: Any) -> Any:
     return min(values[0] if len(values) == 1 and isinstance(values[0], list) else values)
 
 
-def _most(*values: Any) -> Any:
+def _max(*values: Any) -> Any:
     return max(values[0] if len(values) == 1 and isinstance(values[0], list) else values)
 
 
@@ -134,11 +133,13 @@ def _is_sorted(values: list[Any]) -> bool:
 
 
 def _quantity(text: str) -> dict[str, str]:
-    # Billionths, as text: 10Gi of them is more than CEL's integers hold.
+    # The amount in billionths is stored as a string, because 10Gi would overflow a CEL integer.
     return {"quantity": str(int(quantity.parse(text) * NANO))}
 
 
-def _tries(parse: Callable[[str], Any]) -> Callable[[str], bool]:
+def _validity_check(parse: Callable[[str], Any]) -> Callable[[str], bool]:
+    """Return a function that checks whether `parse` accepts a string."""
+
     def check(text: str) -> bool:
         try:
             parse(text)
@@ -150,13 +151,13 @@ def _tries(parse: Callable[[str], Any]) -> Callable[[str], bool]:
 
 
 def _amount(value: Any) -> Any:
-    """Return what a quantity or a version is compared by."""
+    """Return the comparison key of a CEL quantity or semantic version."""
     if not isinstance(value, dict):
         return value * NANO
     return int(value["quantity"]) if "quantity" in value else next(iter(value.values()))
 
 
-def _whole(value: dict[str, int]) -> int:
+def _as_integer(value: dict[str, int]) -> int:
     amount, rest = divmod(int(value["quantity"]), NANO)
     if rest:
         raise ValueError("cannot convert value to integer")
@@ -164,9 +165,9 @@ def _whole(value: dict[str, int]) -> int:
 
 
 def _compare(left: Any, right: Any) -> int:
-    one = _amount(left)
-    other = _amount(right)
-    return int(one > other) - int(one < other)
+    left_amount = _amount(left)
+    right_amount = _amount(right)
+    return int(left_amount > right_amount) - int(left_amount < right_amount)
 
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
@@ -192,12 +193,12 @@ FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "find": _find,
     "findAll": _find_all,
     "sum": _sum,
-    "min": _least,
-    "max": _most,
+    "min": _min,
+    "max": _max,
     "isSorted": _is_sorted,
     "quantity": _quantity,
-    "isQuantity": _tries(quantity.parse),
-    "asInteger": _whole,
+    "isQuantity": _validity_check(quantity.parse),
+    "asInteger": _as_integer,
     "asApproximateFloat": lambda value: int(value["quantity"]) / NANO,
     "isInteger": lambda value: int(value["quantity"]) % NANO == 0,
     "sign": lambda value: _compare(value, 0),
@@ -206,7 +207,7 @@ FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "compareTo": _compare,
     "isGreaterThan": lambda a, b: _compare(a, b) > 0,
     "isLessThan": lambda a, b: _compare(a, b) < 0,
-    "isURL": _tries(addresses.parse_url),
-    "isIP": _tries(addresses.parse_ip),
-    "isCIDR": _tries(addresses.parse_cidr),
+    "isURL": _validity_check(addresses.parse_url),
+    "isIP": _validity_check(addresses.parse_ip),
+    "isCIDR": _validity_check(addresses.parse_cidr),
 }

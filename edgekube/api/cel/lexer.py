@@ -25,8 +25,7 @@ LITERAL_KINDS = frozenset({"string", "bytes", "bool", "null", "double", "uint", 
 
 
 class Token(NamedTuple):
-    """
-    One token of an expression.
+    """One token of an expression.
 
     Attributes:
         kind: `name`, `symbol`, `end`, or the CEL type of a literal (see `LITERAL_KINDS`).

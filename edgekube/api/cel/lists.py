@@ -1,4 +1,7 @@
-"""CEL functions of lists and sets (cel-go ext). None takes quadratic time: a call cannot be interrupted."""
+"""CEL functions for lists and sets (cel-go ext).
+
+None of these functions takes quadratic time, because a running call cannot be interrupted.
+"""
 
 from collections.abc import Callable, Hashable, Mapping
 from operator import itemgetter
@@ -11,6 +14,7 @@ SORT_PAIRS = "__sort_pairs__"
 
 
 def _key(value: Any) -> Hashable:
+    """Convert a value to a hashable form, so that it can be put in a set."""
     if isinstance(value, dict):
         return frozenset((name, _key(item)) for name, item in value.items())
     return tuple(map(_key, value)) if isinstance(value, list) else value
@@ -22,7 +26,7 @@ def _set(values: list[Any]) -> set[Hashable]:
 
 def _range(count: int) -> list[int]:
     if count > MAX_RANGE:
-        raise ValueError(f"a range has at most {MAX_RANGE} numbers")
+        raise ValueError(f"lists.range() can create at most {MAX_RANGE} numbers")
     return list(range(count))
 
 
@@ -35,12 +39,12 @@ def _slice(values: list[Any], start: int, end: int) -> list[Any]:
 def _flatten(values: list[Any], depth: int = 1) -> list[Any]:
     if depth < 0:
         raise ValueError("level must be non-negative")
-    parts = (_flatten(one, depth - 1) if depth and isinstance(one, list) else [one] for one in values)
+    parts = (_flatten(value, depth - 1) if depth and isinstance(value, list) else [value] for value in values)
     return [item for part in parts for item in part]
 
 
 def _unwrap(values: list[Any]) -> list[Any]:
-    return [one.value() for one in values if one.has_value()]
+    return [value.value() for value in values if value.has_value()]
 
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {

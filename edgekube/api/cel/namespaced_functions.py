@@ -1,4 +1,7 @@
-"""Namespaced CEL functions: `sets.contains(a, b)`, `format.named('uri')`, `semver(…)`."""
+"""CEL functions that belong to a namespace, such as `sets.contains(a, b)` and `format.named('uri')`.
+
+This module also implements the `semver` functions.
+"""
 
 import re
 from collections.abc import Callable, Mapping
@@ -33,22 +36,22 @@ NAMESPACES: Mapping[str, frozenset[str]] = {
         }
     ),
 }
-"""Names of libraries, and what each has."""
+"""The function names in each namespace."""
 
 
-def qualified_name(space: str, name: str) -> str:
-    """Return what a function is called once it is rewritten."""
-    return f"{space}_{name}"
+def qualified_name(namespace: str, name: str) -> str:
+    """Return the name, such as `sets_contains`, that replaces `sets.contains` for the CEL library."""
+    return f"{namespace}_{name}"
 
 
 @cache
 def _formats() -> Mapping[str, Callable[[str], list[str]]]:
-    """Return Kubernetes' format library: what is wrong with a text."""
-    # What checks objects needs rules in CEL itself.
+    """Return the validators of Kubernetes' format library. Each returns a list of errors."""
+    # Import late, because the code that validates objects itself depends on the CEL package.
     from edgekube.api import names  # noqa: PLC0415
     from edgekube.api.structural.formats import CHECKS  # noqa: PLC0415
 
-    found = {
+    validators = {
         "dns1123Label": names.label,
         "dns1123Subdomain": names.subdomain,
         "dns1035Label": names.label_1035,
@@ -56,7 +59,7 @@ def _formats() -> Mapping[str, Callable[[str], list[str]]]:
         "labelValue": names.label_value,
     }
     for name in ("dns1123Label", "dns1123Subdomain", "dns1035Label"):
-        found[f"{name}Prefix"] = partial(names.as_prefix, found[name])
+        validators[f"{name}Prefix"] = partial(names.as_prefix, validators[name])
     for name, check in (
         ("uri", "uri"),
         ("uuid", "uuid"),
@@ -64,12 +67,12 @@ def _formats() -> Mapping[str, Callable[[str], list[str]]]:
         ("date", "date"),
         ("datetime", "date-time"),
     ):
-        found[name] = partial(_check, CHECKS[check], name)
-    return found
+        validators[name] = partial(_check, CHECKS[check], name)
+    return validators
 
 
-def _check(passes: Callable[[str], bool], name: str, text: str) -> list[str]:
-    return [] if passes(text) else [f"invalid {name}"]
+def _check(is_valid: Callable[[str], bool], name: str, text: str) -> list[str]:
+    return [] if is_valid(text) else [f"invalid {name}"]
 
 
 def _named(name: str) -> Any:
@@ -91,7 +94,10 @@ SEMVER = "semver"
 
 
 def _semver(text: str, normalize: Any = None) -> dict[str, Any]:
-    """Return a version of semver.org; `normalize` takes a `v` in front and what is left out as well."""
+    """Parse a semantic version (semver.org) into a list that sorts by precedence.
+
+    If `normalize` is true, a leading `v`, leading zeros and a missing minor or patch number are accepted.
+    """
     if normalize:
         core, mark, rest = re.sub(r"[-+]", r"\n\g<0>", text.removeprefix("v"), count=1).partition("\n")
         parts = [part.lstrip("0") or "0" for part in core.split(".")]
@@ -99,8 +105,8 @@ def _semver(text: str, normalize: Any = None) -> dict[str, Any]:
     match = _VERSION.fullmatch(text)
     if match is None:
         raise ValueError(f"Invalid Semantic Version: {text}")
-    before = [[0, int(p), ""] if p.isdecimal() else [1, 0, p] for p in (match[4] or "").split(".") if p]
-    return {SEMVER: [int(match[1]), int(match[2]), int(match[3]), 0 if before else 1, before]}
+    prerelease = [[0, int(p), ""] if p.isdecimal() else [1, 0, p] for p in (match[4] or "").split(".") if p]
+    return {SEMVER: [int(match[1]), int(match[2]), int(match[3]), 0 if prerelease else 1, prerelease]}
 
 
 def _is_semver(text: str, normalize: Any = None) -> bool:

@@ -1,4 +1,7 @@
-"""Helper functions for optional values (cel-go's OptionalTypes). See `rewrite` for how they are called."""
+"""Helper functions for CEL's optional values (cel-go's OptionalTypes).
+
+The `rewrite` module generates the calls to these functions.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -13,7 +16,7 @@ ENTRY = "__entry__"
 
 
 def optional(value: Any) -> Any:
-    """Return an optional value; None is `optional.none()`."""
+    """Wrap a value in a CEL optional. None becomes `optional.none()`."""
     kind = engine().OptionalValue
     return kind.none() if value is None else kind.of(value)
 
@@ -35,14 +38,18 @@ def _list(value: Any) -> list[Any]:
     return [value.value()] if value.has_value() else []
 
 
-def _first(found: list[Any]) -> Any:
-    return optional(found[0] if found else None)
+def _first(results: list[Any]) -> Any:
+    return optional(results[0] if results else None)
 
 
-def _flat(found: list[Any]) -> Any:
-    """Return the optional value in a list; the library takes what is in it out by itself."""
-    empty = found and isinstance(found[0], engine().OptionalValue)
-    return found[0] if empty else _first(found)
+def _flat(results: list[Any]) -> Any:
+    """Convert the list that an `optFlatMap` loop produces to a CEL optional.
+
+    The CEL library replaces a non-empty optional with its plain value. An item of `results` that is still an
+    optional is therefore always empty.
+    """
+    empty = results and isinstance(results[0], engine().OptionalValue)
+    return results[0] if empty else _first(results)
 
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {

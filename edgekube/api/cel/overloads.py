@@ -1,4 +1,4 @@
-"""Overloads of CEL's operators and functions: argument and result types (cel-go common/stdlib and ext)."""
+"""The argument and result types of CEL's operators and functions (cel-go common/stdlib and ext)."""
 
 from collections.abc import Callable, Mapping, Sequence
 
@@ -19,43 +19,47 @@ from edgekube.api.cel.cel_types import (
 _NUMBERS = ("int", "uint", "double")
 _ORDERED = ("bool", *_NUMBERS, "string", "bytes", "timestamp", "duration")
 _NULLABLE = frozenset({"timestamp", "duration", "optional"})
-Row = tuple[str, str, str]
-"""Left side, right side, result."""
+Overload = tuple[str, str, str]
+"""The type names of the left operand, the right operand and the result."""
 
 
-def _alike(*names: str) -> tuple[Row, ...]:
+def _same_type_overloads(*names: str) -> tuple[Overload, ...]:
+    """Return one binary operator overload for each named CEL type.
+
+    In each overload, both operands and the result have that same type.
+    """
     return tuple((name, name, name) for name in names)
 
 
-_COMPARED: tuple[Row, ...] = (
+_COMPARISONS: tuple[Overload, ...] = (
     *((name, name, "bool") for name in _ORDERED),
     *((one, other, "bool") for one in _NUMBERS for other in _NUMBERS if one != other),
 )
-_ROWS: Mapping[str, Sequence[Row]] = {
+_BINARY_OVERLOADS: Mapping[str, Sequence[Overload]] = {
     "_+_": (
-        *_alike(*_NUMBERS, "string", "bytes", "duration"),
+        *_same_type_overloads(*_NUMBERS, "string", "bytes", "duration"),
         ("timestamp", "duration", "timestamp"),
         ("duration", "timestamp", "timestamp"),
     ),
     "_-_": (
-        *_alike(*_NUMBERS, "duration"),
+        *_same_type_overloads(*_NUMBERS, "duration"),
         ("timestamp", "duration", "timestamp"),
         ("timestamp", "timestamp", "duration"),
     ),
-    "_*_": _alike(*_NUMBERS),
-    "_/_": _alike(*_NUMBERS),
-    "_%_": _alike("int", "uint"),
-    "_<_": _COMPARED,
-    "_<=_": _COMPARED,
-    "_>_": _COMPARED,
-    "_>=_": _COMPARED,
-    "_&&_": _alike("bool"),
-    "_||_": _alike("bool"),
+    "_*_": _same_type_overloads(*_NUMBERS),
+    "_/_": _same_type_overloads(*_NUMBERS),
+    "_%_": _same_type_overloads("int", "uint"),
+    "_<_": _COMPARISONS,
+    "_<=_": _COMPARISONS,
+    "_>_": _COMPARISONS,
+    "_>=_": _COMPARISONS,
+    "_&&_": _same_type_overloads("bool"),
+    "_||_": _same_type_overloads("bool"),
 }
 
 
 def is_assignable(one: CelType, other: CelType) -> bool:
-    """Whether two values may be of one type."""
+    """Return whether values of the two types can have the same type at run time."""
     if one.open or other.open:
         return True
     if "null" in {one.name, other.name}:
@@ -66,10 +70,11 @@ def is_assignable(one: CelType, other: CelType) -> bool:
     return one.name == other.name and all(map(is_assignable, one.of, other.of))
 
 
-def _rows(name: str, left: CelType, right: CelType) -> CelType | None:
+def _binary_result_type(name: str, left: CelType, right: CelType) -> CelType | None:
+    """Return the result type of a binary operator, or None if no overload matches."""
     results = {
         result
-        for one, other, result in _ROWS[name]
+        for one, other, result in _BINARY_OVERLOADS[name]
         if (left.open or left.name == one) and (right.open or right.name == other)
     }
     if name == "_+_" and all(side.open or side.name == "list" for side in (left, right)):
@@ -87,23 +92,23 @@ def _equal(left: CelType, right: CelType) -> CelType | None:
     return BOOL if is_assignable(left, right) else None
 
 
-def _contains(item: CelType, within: CelType) -> CelType | None:
-    if within.open:
+def _contains(item: CelType, container: CelType) -> CelType | None:
+    if container.open:
         return BOOL
-    return BOOL if within.name in {"list", "map"} and is_assignable(item, within.of[0]) else None
+    return BOOL if container.name in {"list", "map"} and is_assignable(item, container.of[0]) else None
 
 
-def _item(within: CelType, key: CelType) -> CelType | None:
-    if within.open:
-        return within
-    if within.name == "list":
-        return within.of[0] if is_assignable(key, INT) else None
-    if within.name == "map":
-        return within.of[1] if is_assignable(key, within.of[0]) else None
-    return UNKNOWN if within.name == "optional" else None
+def _item(container: CelType, key: CelType) -> CelType | None:
+    if container.open:
+        return container
+    if container.name == "list":
+        return container.of[0] if is_assignable(key, INT) else None
+    if container.name == "map":
+        return container.of[1] if is_assignable(key, container.of[0]) else None
+    return UNKNOWN if container.name == "optional" else None
 
 
-def _choice(condition: CelType, one: CelType, other: CelType) -> CelType | None:
+def _conditional(condition: CelType, one: CelType, other: CelType) -> CelType | None:
     if not (is_assignable(condition, BOOL) and is_assignable(one, other)):
         return None
     return one if one == other and one.read is None else UNKNOWN
@@ -117,22 +122,22 @@ def _minus(value: CelType) -> CelType | None:
     return value if value.open or value.name in {"int", "double"} else None
 
 
-_OTHERS: Mapping[str, Callable[..., CelType | None]] = {
+_OTHER_OPERATORS: Mapping[str, Callable[..., CelType | None]] = {
     "_==_": _equal,
     "_!=_": _equal,
     "@in": _contains,
     "_[_]": _item,
-    "_?_:_": _choice,
+    "_?_:_": _conditional,
     "!_": _not,
     "-_": _minus,
 }
 
 
-def operator_type(name: str, sides: Sequence[CelType]) -> CelType | None:
-    """Return what an operator gives; None when it does not take these."""
-    if name in _ROWS:
-        return _rows(name, *sides)
-    return _OTHERS[name](*sides) if name in _OTHERS else UNKNOWN
+def operator_type(name: str, operands: Sequence[CelType]) -> CelType | None:
+    """Return the result type of an operator, or None if it does not accept these operand types."""
+    if name in _BINARY_OVERLOADS:
+        return _binary_result_type(name, *operands)
+    return _OTHER_OPERATORS[name](*operands) if name in _OTHER_OPERATORS else UNKNOWN
 
 
 FUNCTIONS: Mapping[str, CelType] = {
@@ -150,7 +155,7 @@ FUNCTIONS: Mapping[str, CelType] = {
     "isIP": BOOL,
     "isCIDR": BOOL,
 }
-"""What functions give."""
+"""The result type of each function."""
 
 _TEXT = ("string",)
 _TIMES = ("timestamp", "duration")
@@ -171,4 +176,4 @@ METHODS: Mapping[str, tuple[Sequence[str], CelType]] = {
         (("timestamp",), INT),
     ),
 }
-"""What methods are called on, and what they give."""
+"""The receiver types that each method accepts, and its result type."""

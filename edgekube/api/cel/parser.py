@@ -1,5 +1,4 @@
-"""
-Parse a CEL expression into a syntax tree (CEL language definition, "Syntax").
+"""Parse a CEL expression into a syntax tree (CEL language definition, "Syntax").
 
 This is the only code that reads the syntax of an expression. The parser also recognizes macros and
 namespaced functions, so that all users of the tree agree on what is called and where variables are bound.
@@ -15,11 +14,14 @@ from edgekube.api.cel.lexer import LITERAL_KINDS, Token, tokenize
 from edgekube.api.cel.namespaced_functions import NAMESPACES
 
 MAX_LENGTH = 16 * 1024
-"""The limit for the characters in an expression. Evaluation cannot be interrupted, so its input is bounded."""
+"""The maximum number of characters in an expression.
+
+Evaluation cannot be interrupted, so its input must be bounded.
+"""
 MAX_NESTING = 100
-"""The limit for nested brackets and conditionals."""
+"""The maximum nesting depth of brackets and conditionals."""
 MAX_HEIGHT = 200
-"""The limit for the height of the tree, which also grows with chains such as `a + b + c` and `a.b.c`."""
+"""The maximum height of the tree, which also grows with chains such as `a + b + c` and `a.b.c`."""
 PRECEDENCE = {
     "||": 1,
     "&&": 2,
@@ -53,8 +55,7 @@ Kind = Literal[
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """
-    A node of the syntax tree.
+    """A node of the syntax tree.
 
     | Kind | Example | `name` | `parts` |
     |---|---|---|---|
@@ -90,7 +91,7 @@ class Node:
         object.__setattr__(self, "height", height)
 
     def walk(self) -> "Iterator[Node]":
-        """Yield this node and all nodes below it."""
+        """Yield this syntax tree node and all its descendants."""
         pending = [self]
         while pending:
             node = pending.pop()
@@ -104,8 +105,7 @@ class CelSyntaxError(Exception):
 
 @lru_cache(maxsize=16)
 def parse(text: str) -> Node:
-    """
-    Return the syntax tree of an expression.
+    """Return the syntax tree of an expression.
 
     The most recent trees are cached, so that the checks of an expression and its compilation share one.
 
@@ -121,7 +121,13 @@ def parse(text: str) -> Node:
 
 
 def format_error(text: str, at: int, *, message: str) -> str:
-    """Format an error as cel-go does, with the source line and a caret under the offset `at`."""
+    """Format an error as cel-go does, with the source line and a caret under the error.
+
+    Args:
+        text: The whole expression.
+        at: The offset of the error in `text`, in characters.
+        message: The description of the error.
+    """
     before = text[:at].split("\n")
     line = len(before)
     column = len(before[-1])
@@ -309,7 +315,10 @@ class _Parser:
 
 
 def _balanced(operators: Sequence[Token], operands: Sequence[Node]) -> Node:
-    """Join operands into a balanced tree, as cel-go does, so that a long chain of `||` or `&&` stays low."""
+    """Join operands into a balanced tree, as cel-go does.
+
+    This keeps the tree shallow for a long chain of `||` or `&&`.
+    """
     if not operators:
         return operands[0]
     middle = len(operators) // 2
@@ -320,7 +329,10 @@ def _balanced(operators: Sequence[Token], operands: Sequence[Node]) -> Node:
 
 
 def _field_name(token: Token) -> Node:
-    """Return the field name of a message literal as a string constant, without Kubernetes' escapes."""
+    """Convert a field name in a CEL message literal to a string constant node.
+
+    Kubernetes' escape sequences for property names are decoded.
+    """
     name = token.text
     for escaped, plain in ESCAPED.items():
         name = name.replace(escaped, plain)

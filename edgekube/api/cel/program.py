@@ -1,4 +1,7 @@
-"""Compiled CEL programs and their cost limits. The CEL library is loaded with the first expression."""
+"""Compiles CEL expressions and evaluates them within a cost limit.
+
+The CEL library is loaded when the first expression is compiled.
+"""
 
 import re
 import time
@@ -13,13 +16,13 @@ from edgekube.api.cel.functions import FUNCTIONS
 from edgekube.api.cel.parser import MAX_LENGTH, CelSyntaxError, Node, parse
 from edgekube.api.cel.quantifiers import UNDECIDED, lenient_functions
 from edgekube.api.cel.regex_match import COST_EXCEEDED, matches, matching_work
-from edgekube.api.cel.rewrite import MATCHES, RESERVED_PREFIX, TURN, rewrite
+from edgekube.api.cel.rewrite import CHARGE_FUNCTION, MATCHES, RESERVED_PREFIX, rewrite
 from edgekube.api.cel.undeclared_variables import free_variables
 from edgekube.lib.errors import EdgekubeError
 
-LONG_EXPRESSION = 1024
-"""Characters from which on fewer programs are kept."""
-STANDARD = frozenset(
+LONG_EXPRESSION_LENGTH = 1024
+"""Expressions with more characters than this use a separate, smaller cache."""
+STANDARD_FUNCTIONS = frozenset(
     {
         "size",
         "startsWith",
@@ -63,7 +66,7 @@ STANDARD = frozenset(
         "optional.of",
         "optional.none",
         "optional.ofNonZeroValue",
-        # Kubernetes' authorizer, given with the variables where there is one.
+        # The functions of Kubernetes' authorizer. The caller supplies them if it has an authorizer.
         "group",
         "resource",
         "subresource",
@@ -80,46 +83,62 @@ STANDARD = frozenset(
         "labelSelector",
     }
 )
-"""Functions of CEL itself and those that some expressions are given besides."""
+"""The names of CEL's built-in functions, and of those that callers supply for some expressions."""
 Functions = Mapping[str, Callable[..., Any]]
-LOOP_TURNS = 500_000
+MAX_LOOP_ITERATIONS = 500_000
+"""The default number of loop iterations that all expressions of one request may use together.
+
+Kubernetes counts the cost of operations instead. This limit and `CPU_SECONDS` allow about as much work.
+"""
 CPU_SECONDS = 1.0
-"""What the expressions of one request may do (Kubernetes counts costs of operations; these are about as much)."""
+"""The default CPU time that one expression may use, in seconds."""
 CLOCK_STEPS = 8
-"""Every so many turns and calls of an expression the clock is read."""
+"""The CPU clock is read once per this many loop iterations and function calls."""
 PATTERN_FUNCTIONS: Functions = {MATCHES: matches, **{name: FUNCTIONS[name] for name in ("find", "findAll")}}
-"""Functions of a text and a pattern, which cost more the longer both are."""
-EXTRA_FUNCTIONS = frozenset({TURN, *PATTERN_FUNCTIONS, *FUNCTIONS})
+"""The functions that take a string and a pattern. Their cost grows with the length of both."""
+EXTRA_FUNCTIONS = frozenset({CHARGE_FUNCTION, *PATTERN_FUNCTIONS, *FUNCTIONS})
 EVALUATION_ERRORS = (ValueError, TypeError, RuntimeError, ArithmeticError, LookupError, AttributeError)
 MATCHING_WORK_PER_STEP = 100
-"""How much `matching_work` of a pattern is worth a turn."""
+"""The amount of `matching_work` that costs as much as one loop iteration."""
 BUDGET_EXCEEDED = (
     "validation failed due to running out of cost budget, no further validation rules will be run"
 )
 
 
 class CelError(EdgekubeError):
-    """An expression that cannot be compiled or evaluated."""
+    """An expression cannot be compiled or evaluated."""
 
 
 class CostExceeded(CelError):
-    """An expression that exceeds its cost limit, or that of all expressions of one object."""
+    """A CEL expression exceeded a cost limit.
+
+    There is one limit for each expression, and another for all expressions that are evaluated for one object.
+    """
 
 
 class Budget:
-    """
-    The cost limit of expressions: `turns` of all loops together, and `seconds` of CPU time each.
+    """A cost limit that several CEL expressions share.
 
-    The library cannot be interrupted, but what a loop does in each turn can end it. Looking for a pattern
-    counts as many turns as it may take long.
+    The CEL library cannot be interrupted. Instead, every loop iteration calls `charge`, which aborts the
+    expression when the budget is used up. A regular expression search is charged in proportion to its
+    worst-case running time.
+
+    Attributes:
+        iterations: The number of loop iterations that remain for all expressions together.
+        seconds: The CPU time that each expression may use.
+        spent: Whether the current expression has exceeded the budget.
     """
 
-    __slots__ = ("_clock_steps", "_deadline", "_steps", "seconds", "spent", "turns")
+    __slots__ = ("_clock_steps", "_deadline", "_steps", "iterations", "seconds", "spent")
 
     def __init__(
-        self, turns: int = LOOP_TURNS, *, seconds: float = CPU_SECONDS, clock_steps: int = CLOCK_STEPS
+        self,
+        iterations: int = MAX_LOOP_ITERATIONS,
+        *,
+        seconds: float = CPU_SECONDS,
+        clock_steps: int = CLOCK_STEPS,
     ) -> None:
-        self.turns = turns
+        self.iterations = iterations
         self.seconds = seconds
         self._clock_steps = clock_steps
         self.spent = False
@@ -127,56 +146,68 @@ class Budget:
         self._steps = 0
 
     def begin(self) -> None:
-        """Begin one expression; raises CostExceeded when nothing is left."""
-        if self.turns <= 0:
+        """Prepare this CEL cost budget for the evaluation of one expression.
+
+        Raises:
+            CostExceeded: The budget is already used up.
+        """
+        if self.iterations <= 0:
             raise CostExceeded(BUDGET_EXCEEDED)
-        self.turns -= 1
+        self.iterations -= 1
         self.spent = False
         self._deadline = 0.0
         self._steps = 0
 
-    def turn(self, turns: int = 1) -> bool:
-        """Take turns; raises ValueError, which ends the expression."""
-        self.turns -= turns
+    def charge(self, iterations: int = 1) -> bool:
+        """Subtract loop iterations from this CEL cost budget. The result is always True.
+
+        Raises:
+            ValueError: The budget is used up. The exception aborts the running expression.
+        """
+        self.iterations -= iterations
         self._steps += 1
         if not self._steps % self._clock_steps:
             now = time.thread_time()
             if not self._deadline:
                 self._deadline = now + self.seconds
             elif now > self._deadline:
-                self.turns = 0
-        if self.turns <= 0:
+                self.iterations = 0
+        if self.iterations <= 0:
             self.spent = True
             raise ValueError(COST_EXCEEDED)
         return True
 
-    def paid(self, name: str) -> Callable[..., Any]:
-        """Return a function by its name. All keep to the time; one of a text and a pattern takes turns, too."""
-        if name == TURN:
-            return lambda: self.turn()  # noqa: PLW0108 - an expression must not name the number
+    def metered_function(self, name: str) -> Callable[..., Any]:
+        """Return the named CEL function, wrapped so that its calls count against this cost budget.
+
+        Every call counts as a step toward the next periodic check of the CPU time limit. A call to a regular
+        expression function also subtracts from the number of loop iterations that remain.
+        """
+        if name == CHARGE_FUNCTION:
+            return lambda: self.charge()  # noqa: PLW0108 - an expression must not set the amount
         function = PATTERN_FUNCTIONS.get(name) or FUNCTIONS[name]
 
-        def paid(*arguments: Any) -> Any:
-            self.turn(
+        def metered(*arguments: Any) -> Any:
+            self.charge(
                 1 + matching_work(*arguments[:2]) // MATCHING_WORK_PER_STEP
                 if name in PATTERN_FUNCTIONS
                 else 0
             )
             return function(*arguments)
 
-        return paid
+        return metered
 
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """A compiled expression."""
+    """A compiled CEL expression."""
 
     text: str
     variables: frozenset[str]
     """The variables that the expression requires from its caller."""
     _compiled: Any
     _calls: frozenset[str] = frozenset()
-    """What it calls of FUNCTIONS and of that which takes turns."""
+    """The helper functions that the expression calls, from `EXTRA_FUNCTIONS`."""
 
     def evaluate(
         self,
@@ -185,16 +216,26 @@ class Program:
         *,
         budget: Budget | None = None,
     ) -> Any:
-        """Return the value; raises CelError, and CostExceeded when it takes more than `budget`."""
+        """Evaluate the expression and return its value.
+
+        Args:
+            variables: The value of each variable, by name.
+            functions: Additional functions that the expression may call, by name.
+            budget: The cost limit to charge. None means a new default budget.
+
+        Raises:
+            CostExceeded: The expression exceeds the budget.
+            CelError: The evaluation fails for another reason.
+        """
         budget = budget or Budget()
         budget.begin()
         try:
             context = engine().Context(variables=dict(variables))
         except (ValueError, OverflowError) as error:
-            # Numbers of more than 64 bits, which JSON may have and CEL has not.
+            # JSON allows numbers of more than 64 bits, but CEL does not.
             raise CelError(str(error)) from error
         for name in self._calls:
-            context.add_function(name, budget.paid(name))
+            context.add_function(name, budget.metered_function(name))
         for name, function in (functions or {}).items():
             context.add_function(name, function)
         try:
@@ -209,10 +250,19 @@ class Program:
         return value
 
     def _execute(self, context: Any, budget: Budget) -> Any:
+        """Run the compiled CEL expression and return its value.
+
+        If an expression that uses `all` or `exists` fails, it runs again in a form in which these macros
+        continue after an error in one item.
+        """
         try:
             return self._compiled.execute(context)
         except EVALUATION_ERRORS:
-            if not budget.spent and TURN in self._calls and any(name in self.text for name in UNDECIDED):
+            if (
+                not budget.spent
+                and CHARGE_FUNCTION in self._calls
+                and any(name in self.text for name in UNDECIDED)
+            ):
                 for name, function in lenient_functions().items():
                     context.add_function(name, function)
                 with suppress(*EVALUATION_ERRORS):
@@ -226,23 +276,35 @@ class Program:
         *,
         budget: Budget | None = None,
     ) -> bool:
-        """Return the value, which must be a bool; raises CelError."""
+        """Evaluate a Boolean expression. The arguments are the same as for `evaluate`.
+
+        Raises:
+            CelError: The evaluation fails, or the result is not a bool.
+        """
         value = self.evaluate(variables, functions, budget=budget)
         if not isinstance(value, bool):
-            raise CelError(f"expression must evaluate to a bool, and not to {type(value).__name__}")
+            raise CelError(f"expression must evaluate to a bool, but got {type(value).__name__}")
         return value
 
 
 def compile_with(text: str, known: Collection[str]) -> Program:
-    """Compile an expression that is given no variables but these; raises CelError."""
+    """Compile an expression that may use only the variables in `known`.
+
+    Raises:
+        CelError: The expression is invalid or uses another variable.
+    """
     program = compile_expression(text)
     _reject_undeclared(program.variables.difference(known))
     return program
 
 
 def compile_expression(text: str) -> Program:
-    """Compile; raises CelError with the place of the mistake."""
-    return _compile_long(text) if len(text) > LONG_EXPRESSION else _compile_short(text)
+    """Compile an expression, or return its cached program.
+
+    Raises:
+        CelError: The expression is invalid. For a syntax error, the message shows the position.
+    """
+    return _compile_long(text) if len(text) > LONG_EXPRESSION_LENGTH else _compile_short(text)
 
 
 def _compile(text: str) -> Program:
@@ -265,8 +327,8 @@ def _compile(text: str) -> Program:
 
 
 def _calls_unknown_function(node: Node) -> bool:
-    # The parser has already recognized operators and namespaced functions, whose names are no identifiers.
-    if node.kind not in {"call", "method"} or not node.name.isidentifier() or node.name in STANDARD:
+    # The parser has already recognized operators and namespaced functions. Their names are not identifiers.
+    if node.kind not in {"call", "method"} or not node.name.isidentifier() or node.name in STANDARD_FUNCTIONS:
         return False
     # Only the translation may call the entries of FUNCTIONS that have an underscore in their names.
     return "_" in node.name or node.name not in FUNCTIONS

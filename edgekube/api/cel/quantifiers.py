@@ -1,29 +1,44 @@
-"""
-Errors in `all` and `exists`: an item that decides the result outweighs others' errors (CEL's language definition, "Macros").
+"""Implements CEL's error handling for the `all` and `exists` macros.
 
-The library stops at the first error, and only its `||` drops one. An expression that has failed is therefore evaluated
-again, in a form that hands each item's verdict past an `|| true`.
+If one list item decides the result, errors from other items must be ignored (CEL language definition,
+"Macros"). The CEL library that edgekube uses stops at the first error instead. Only the library's `||`
+operator can discard an error.
+
+An expression that has failed is therefore evaluated again in a lenient form. This form wraps each predicate
+in `|| true` and records the result of the predicate separately.
 """
 
 from collections.abc import Callable, Mapping
 from typing import Any
 
 UNDECIDED = {"all": "true", "exists": "false"}
-"""The verdict with which a loop goes on."""
+"""For each macro, the predicate result that lets the loop continue."""
 
 
 def lenient_predicate(macro: str, loop: int, *, predicate: str) -> str:
-    """Wrap the predicate of `all` or `exists` so that an error is recorded under the number `loop`."""
+    """Wrap the predicate of `all` or `exists` so that an error is recorded instead of raised.
+
+    Args:
+        macro: "all" or "exists".
+        loop: A number that identifies the loop within the expression.
+        predicate: The CEL source text of the predicate.
+    """
     return f"(__put__({loop}, {predicate}) || true) && __take__({loop}, {UNDECIDED[macro]})"
 
 
 def lenient_result(macro: str, loop: int) -> str:
-    """Return the suffix for a lenient loop that fails if an error was recorded and no item was decisive."""
+    """Return the CEL source text to append to an `all` or `exists` loop that defers its errors.
+
+    The appended text makes the loop fail if an item caused an error and no other item decided the result.
+    """
     return f".__result__({loop}, {UNDECIDED[macro]})[0]"
 
 
 def lenient_functions() -> Mapping[str, Callable[..., Any]]:
-    """Return what lenient loops call, for one evaluation."""
+    """Create the CEL helper functions that let `all` and `exists` continue after an error.
+
+    The functions keep state, so use them for one evaluation only.
+    """
     verdicts: dict[int, Any] = {}
     failed: set[int] = set()
 
@@ -37,7 +52,7 @@ def lenient_functions() -> Mapping[str, Callable[..., Any]]:
         return verdicts.pop(loop, undecided)
 
     def result(value: Any, loop: int, undecided: Any) -> list[Any]:
-        # Taking the item of an empty list is an error that the library does not log.
+        # The caller indexes this list. An empty list causes an error that the library does not log.
         unknown = loop in failed and value == undecided
         failed.discard(loop)
         return [] if unknown else [value]

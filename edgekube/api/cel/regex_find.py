@@ -1,8 +1,7 @@
-"""
-RE2 searches for CEL's `find` and `findAll`, in bounded time whatever the pattern.
+"""Searches for regular expressions in bounded time, for CEL's `find` and `findAll`.
 
-CEL's own engine tells whether a pattern matches, not what. RE2 does; on boards it is not built for,
-Python's engine does, for patterns that cannot take it long.
+The CEL library reports only whether a pattern matches, not the matched text, so this module uses RE2. On
+boards for which RE2 is not built, it uses Python's `re` module and rejects searches that could take too long.
 """
 
 import re
@@ -12,17 +11,24 @@ from importlib import import_module
 from typing import Any
 
 Find = Callable[[str], Iterator[str]]
-"""Yields the matches of a pattern in a text, leftmost first."""
+"""A function that yields the matches of a pattern in a string, from left to right."""
 
-PATTERN_BYTES = 1 << 20
-"""Bytes that one compiled pattern may take."""
+MAX_PATTERN_BYTES = 1 << 20
+"""The maximum memory for one compiled pattern, in bytes."""
 STEPS_LIMIT = 4_000_000
-"""Ways that Python's engine may have to try: a few tenths of a second on a small board."""
+"""The maximum number of backtracking steps for Python's `re` module.
+
+This many steps take a few tenths of a second on a small board.
+"""
 UNBOUNDED = 1 << 62
 
 
 def find_matches(text: str, pattern: str) -> Iterator[str]:
-    """Yield the matches, lazily; raises ValueError for an invalid pattern, or one that takes too long."""
+    """Return a lazy iterator over the matches of a pattern in a string.
+
+    Raises:
+        ValueError: The pattern is invalid, or the search could take too long.
+    """
     return _compiled(pattern)(text)
 
 
@@ -34,11 +40,11 @@ def _compiled(pattern: str) -> Find:
         return bounded_search(pattern)
     options = engine.Options()
     options.log_errors = False
-    options.max_mem = PATTERN_BYTES
+    options.max_mem = MAX_PATTERN_BYTES
     try:
         compiled = engine.compile(pattern, options)
     except engine.error as error:
-        raise ValueError(f"error parsing regexp: {_told(error)}") from error
+        raise ValueError(f"error parsing regexp: {_error_message(error)}") from error
 
     def find(text: str) -> Iterator[str]:
         return (match[0] for match in compiled.finditer(text))
@@ -46,13 +52,19 @@ def _compiled(pattern: str) -> Find:
     return find
 
 
-def _told(error: Exception) -> str:
-    told = error.args[0] if error.args else ""
-    return told.decode(errors="replace") if isinstance(told, bytes) else str(told)
+def _error_message(error: Exception) -> str:
+    message = error.args[0] if error.args else ""
+    return message.decode(errors="replace") if isinstance(message, bytes) else str(message)
 
 
 def bounded_search(pattern: str) -> Find:
-    """Return what finds a pattern with Python's engine; texts for which it may take long raise ValueError."""
+    """Return a search function for a pattern that uses Python's `re` module.
+
+    The returned function raises ValueError for a string on which the search could take too long.
+
+    Raises:
+        ValueError: The pattern is invalid, or RE2 does not support its syntax.
+    """
     try:
         compiled = re.compile(pattern, re.ASCII)
         parsed: Any = import_module("re._parser").parse(pattern, re.ASCII)
@@ -62,35 +74,43 @@ def bounded_search(pattern: str) -> Find:
 
     def find(text: str) -> Iterator[str]:
         if (len(text) + 1) ** 2 * count_steps(parsed, len(text)) > STEPS_LIMIT:
-            raise ValueError("the pattern may take too long for a text of this length")
+            raise ValueError("the regular expression may take too long to match a string of this length")
         return (match[0] for match in compiled.finditer(text))
 
     return find
 
 
 def count_steps(parsed: Any, length: int) -> int:
-    """Return the number of steps, at most, to match a part of a text; raises ValueError for syntax that RE2 does not have."""
-    ways = 1
+    """Return the worst-case number of backtracking steps for a match at one position.
+
+    Args:
+        parsed: The pattern, as parsed by `re._parser`.
+        length: The length of the string to search.
+
+    Raises:
+        ValueError: The pattern uses syntax that RE2 does not support.
+    """
+    steps = 1
     for operator, argument in parsed:
-        ways = min(ways * _ways(str(operator), argument, length), UNBOUNDED)
-    return ways
+        steps = min(steps * _operator_steps(str(operator), argument, length), UNBOUNDED)
+    return steps
 
 
 _SINGLE = frozenset({"LITERAL", "NOT_LITERAL", "ANY", "IN", "AT"})
 
 
-def _ways(operator: str, argument: Any, length: int) -> int:
+def _operator_steps(operator: str, argument: Any, length: int) -> int:
     if operator in _SINGLE:
         return 1
     if operator == "SUBPATTERN":
         return count_steps(argument[3], length)
     if operator == "BRANCH":
-        return sum(count_steps(one, length) for one in argument[1])
+        return sum(count_steps(branch, length) for branch in argument[1])
     if operator in {"MAX_REPEAT", "MIN_REPEAT"}:
-        least, most, inner = argument
-        most = min(int(most), max(length, int(least)))
-        once = count_steps(inner, length)
-        if once > 1 and most >= 62:
+        minimum, maximum, inner = argument
+        maximum = min(int(maximum), max(length, int(minimum)))
+        inner_steps = count_steps(inner, length)
+        if inner_steps > 1 and maximum >= 62:
             return UNBOUNDED
-        return int(min((most - least + 1) * once**most, UNBOUNDED))
+        return int(min((maximum - minimum + 1) * inner_steps**maximum, UNBOUNDED))
     raise ValueError("invalid or unsupported Perl syntax")

@@ -1,5 +1,4 @@
-"""
-Translate a syntax tree into source text for the CEL library.
+"""Translate a syntax tree into source text for the CEL library.
 
 The library accepts only text, and it lacks several features that Kubernetes has. The translation expresses
 them with helper functions. It also adds a call to every loop, which lets the cost budget stop the loop.
@@ -14,8 +13,8 @@ them with helper functions. It also adds a call to every loop, which lets the co
 | `Object.spec{replicas: 1}` | `{"replicas": 1}` |
 
 Every bound variable gets a new name, so an expression cannot rebind a variable of the translation. The
-caller must reject free variables and functions whose names start with `RESERVED_PREFIX`. Together, these rules
-ensure that a variable has the same value at run time as in the tree on which its size was estimated.
+caller must reject free variables and functions whose names start with `RESERVED_PREFIX`. Together, these
+rules ensure that a variable has the same value at run time as in the tree on which its size was estimated.
 """
 
 from collections.abc import Mapping, Sequence
@@ -29,7 +28,7 @@ from edgekube.api.cel.quantifiers import UNDECIDED, lenient_predicate, lenient_r
 from edgekube.api.cel.standard import IN_UTC, PRINTABLE, SIZE, TIME_PARTS
 
 RESERVED_PREFIX = "__"
-TURN = "__turn__"
+CHARGE_FUNCTION = "__turn__"
 MATCHES = "__matches__"
 
 Scope = Mapping[str, str]
@@ -54,8 +53,7 @@ _RESULT_CONVERSIONS = {
 
 
 def rewrite(tree: Node, *, lenient: bool = False) -> str:
-    """
-    Return source text that the CEL library can compile and that has the same value as the tree.
+    """Return source text that the CEL library can compile and that has the same value as the tree.
 
     Args:
         tree: The result of `parse`.
@@ -65,14 +63,17 @@ def rewrite(tree: Node, *, lenient: bool = False) -> str:
 
 
 class _Translator:
-    """Translates one syntax tree, and numbers its macros."""
+    """Translates one CEL syntax tree into source text, and gives each macro a unique number."""
 
     def __init__(self, *, lenient: bool) -> None:
         self._lenient = lenient
         self._macro_numbers = count(1)
 
     def translate(self, node: Node, scope: Scope, *, precedence: int = 0) -> str:
-        """Translate a node. Add parentheses only if it binds less tightly than `precedence`."""
+        """Translate a syntax tree node into CEL source text.
+
+        The text is put in parentheses only if the node's operator precedence is lower than `precedence`.
+        """
         match node.kind:
             case "constant":
                 text = node.literal
@@ -98,7 +99,7 @@ class _Translator:
         return ", ".join([self.translate(node, scope) for node in nodes])
 
     def _operator(self, node: Node, scope: Scope) -> str | None:
-        """Translate an operator. Return None if the node calls a function."""
+        """Translate an operator node into CEL source text. Return None for a function call node."""
         if node.name == CONDITIONAL:
             condition = self.translate(node.parts[0], scope, precedence=_LOGICAL_OR)
             if_true = self.translate(node.parts[1], scope, precedence=_LOGICAL_OR)
@@ -148,7 +149,7 @@ class _Translator:
                 suffix = lenient_result(node.name, number)
             return f"{items}.{node.name}({item}, {_metered(predicate)}){suffix}"
 
-        condition = f"{TURN}()"
+        condition = f"{CHARGE_FUNCTION}()"
         if len(node.parts) > 2:
             condition = _metered(self.translate(node.parts[1], inner, precedence=_LOGICAL_OR))
         result = self.translate(node.parts[-1], inner)
@@ -159,7 +160,7 @@ class _Translator:
         return f"{items}.map({item}, {condition}, {result}){_RESULT_CONVERSIONS.get(node.name, '')}"
 
     def _macro_items(self, node: Node, scope: Scope) -> str:
-        """Return the list or map over which the translation of a macro iterates."""
+        """Return the CEL source text of the list or map that a translated macro iterates over."""
         if node.name == "bind":
             return f"[{self.translate(node.parts[0], scope)}]"
         receiver = self.translate(node.parts[0], scope, precedence=_MEMBER)
@@ -193,12 +194,16 @@ class _Translator:
 
 
 def _metered(predicate: str) -> str:
-    """Charge the budget before a predicate. With `&&`, a false predicate would hide the budget's error."""
-    return f"{TURN}() ? {predicate} : false"
+    """Wrap a CEL predicate so that each evaluation is first charged to the cost budget.
+
+    The wrapper uses the `? :` operator instead of `&&`. With `&&`, CEL would ignore a budget error whenever
+    the predicate is false.
+    """
+    return f"{CHARGE_FUNCTION}() ? {predicate} : false"
 
 
 def _precedence(node: Node) -> int:
-    """Return how tightly the translation of a node binds."""
+    """Return the operator precedence of the source text that is generated for a syntax node."""
     if node.kind != "call":
         return _MEMBER
     if node.name == CONDITIONAL:

@@ -1,7 +1,7 @@
-"""
-Standard functions of CEL that the library lacks, or answers differently (CEL's language definition).
+"""Standard CEL functions that the third-party CEL library lacks or implements differently.
 
-The library calls a function of a standard name only when none of its own overloads fits.
+The behavior follows the CEL language definition. If a function here has the name of a built-in function, the
+library calls it only when no built-in overload matches the arguments.
 """
 
 from collections.abc import Callable, Mapping
@@ -39,7 +39,11 @@ def _in_zone(part: Callable[[datetime], int], time: datetime, zone: str) -> int:
 
 
 def _printable(value: Any) -> Any:
-    """Return the argument of `string()`: as text where the library has none, or another."""
+    """Prepare a value for CEL's `string()` function.
+
+    Booleans, durations and timestamps are formatted here, because the CEL library rejects them or formats
+    them differently from Kubernetes. Other values are returned unchanged.
+    """
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, timedelta):
@@ -51,9 +55,9 @@ def _printable(value: Any) -> Any:
 
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
-    SIZE: len,  # The library counts a string's bytes.
+    SIZE: len,  # The library counts the bytes of a string instead of its characters.
     PRINTABLE: _printable,
-    # The library reads a time in the offset that it was written with.
+    # The library reads the parts of a timestamp in its original UTC offset instead of in UTC.
     IN_UTC: lambda value: value.astimezone(UTC) if isinstance(value, datetime) else value,
     "bool": _BOOLS.__getitem__,
     "int": lambda time: int(time.timestamp()),

@@ -1,7 +1,7 @@
-"""
-The CEL type checker, with cel-go's error messages (cel-go checker/checker.go).
+"""A CEL type checker with the error messages of cel-go (checker/checker.go).
 
-Whatever is not known here may be anything: there are mistakes that are not found, and none that is not one.
+An unknown type is compatible with every type. The checker can therefore miss errors, but it never rejects a
+valid expression.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -16,25 +16,38 @@ Scope = Mapping[str, CelType]
 
 
 def check(text: str, scope: Scope) -> tuple[CelType, str]:
-    """Return an expression's type, and its mistakes as cel-go prints them ("" for none)."""
+    """Infer the type of a CEL expression.
+
+    Returns:
+        The type, and a string with the type errors in cel-go's format. The string is empty if there are no
+        errors.
+    """
     checker = _Checker()
     try:
         kind = checker.infer(parse(text), scope)
     except (CelSyntaxError, RecursionError):
         return UNKNOWN, ""
-    return kind, "\n".join(format_error(text, at, message=why) for at, why in sorted(set(checker.mistakes)))
+    return kind, "\n".join(
+        format_error(text, at, message=message) for at, message in sorted(set(checker.errors))
+    )
 
 
-def type_error(text: str, scope: Scope, *wanted: str) -> str:
-    """Return the error message for an expression whose type is not one of `wanted`; "" when valid."""
-    kind, found = check(text, scope)
-    if found:
-        return f"compilation failed: {found}"
-    if not wanted or not kind.certain or kind.name in wanted:
+def type_error(text: str, scope: Scope, *allowed: str) -> str:
+    """Check the types in an expression, and return an error message or "" if it is valid.
+
+    Args:
+        text: The expression.
+        scope: The type of each variable.
+        *allowed: The names of the allowed result types. If there are none, every result type is allowed.
+    """
+    kind, errors = check(text, scope)
+    if errors:
+        return f"compilation failed: {errors}"
+    if not allowed or not kind.certain or kind.name in allowed:
         return ""
-    names = [_NAMES.get(name, name) for name in wanted]
-    one = names[0] if len(names) == 1 else f"one of [{' '.join(names)}]"
-    return f"must evaluate to {one} but got {kind}"
+    names = [_NAMES.get(name, name) for name in allowed]
+    expected = names[0] if len(names) == 1 else f"one of [{' '.join(names)}]"
+    return f"must evaluate to {expected} but got {kind}"
 
 
 _NAMES = {"null": "null_type"}
@@ -44,25 +57,28 @@ class _Checker:
     """Infers the types of one expression."""
 
     def __init__(self) -> None:
-        self.mistakes: list[tuple[int, str]] = []
+        self.errors: list[tuple[int, str]] = []
 
     def infer(self, node: Node, scope: Scope) -> CelType:
-        """Return a part's type."""
+        """Infer the type of a syntax tree node, and record any type errors in the node."""
         if node.kind == "constant":
             return CelType(node.name)
-        return _PARTS[node.kind](self, node, scope)
+        return _HANDLERS[node.kind](self, node, scope)
 
-    def _each(self, nodes: Sequence[Node], scope: Scope) -> list[CelType]:
+    def _infer_all(self, nodes: Sequence[Node], scope: Scope) -> list[CelType]:
         return [self.infer(node, scope) for node in nodes]
 
     def message(self, node: Node, scope: Scope) -> CelType:
-        """Check the fields of an `Object` or `JSONPatch` literal, whose own type is not known."""
-        self._each(node.parts, scope)
+        """Type-check the field values of a CEL `Object` or `JSONPatch` literal.
+
+        The result is always `UNKNOWN`, because the type of the literal itself is not inferred.
+        """
+        self._infer_all(node.parts, scope)
         return UNKNOWN
 
     def items(self, node: Node, scope: Scope) -> CelType:
-        """A list or a map."""
-        parts = self._each(node.parts, scope)
+        """Return the CEL type of a list or map literal."""
+        parts = self._infer_all(node.parts, scope)
         if node.kind == "list":
             return list_of(_common(parts))
         return map_of(_common(parts[1::2]), _common(parts[::2]))
@@ -73,13 +89,13 @@ class _Checker:
         return kind.of[0] if kind.name == "optional" else UNKNOWN
 
     def variable(self, node: Node, scope: Scope) -> CelType:
-        """A name that stands alone."""
+        """Return the type of a variable, and record an error if it is not declared."""
         if node.name not in scope and node.name not in TYPES:
-            self.mistakes.append((node.at, f"undeclared reference to '{node.name}' (in container '')"))
+            self.errors.append((node.at, f"undeclared reference to '{node.name}' (in container '')"))
         return scope.get(node.name, UNKNOWN)
 
     def select(self, node: Node, scope: Scope) -> CelType:
-        """A field of something."""
+        """Return the type of a field selection such as `a.b`."""
         return self._select(node, self.infer(node.parts[0], scope), node.at)
 
     def _select(self, node: Node, of: CelType, at: int) -> CelType:
@@ -93,72 +109,79 @@ class _Checker:
         if of.name == "map":
             return of.of[1]
         if of.fields is None:
-            self.mistakes.append((at, f"type '{of}' does not support field selection"))
+            self.errors.append((at, f"type '{of}' does not support field selection"))
             return UNKNOWN
         if node.name not in of.fields:
-            self.mistakes.append((at, f"undefined field '{node.name}'"))
+            self.errors.append((at, f"undefined field '{node.name}'"))
             return UNKNOWN
         return of.fields[node.name]
 
     def call(self, node: Node, scope: Scope) -> CelType:
-        """A function or an operator."""
+        """Return the result type of a function call or an operator."""
         if node.name == "has":
             field = node.parts[0]
             self._select(field, self.infer(field.parts[0], scope), node.at)
             return BOOL
-        sides = self._each(node.parts, scope)
+        operands = self._infer_all(node.parts, scope)
         if node.name[0] not in "_@!-":
             return FUNCTIONS.get(node.name, UNKNOWN)
-        found = operator_type(node.name, sides)
+        found = operator_type(node.name, operands)
         if found is None:
-            self._no_overload(node, f"({', '.join(map(str, sides))})", sides)
+            self._no_overload(node, f"({', '.join(map(str, operands))})", operands)
         return found or UNKNOWN
 
-    def _no_overload(self, node: Node, called: str, sides: Sequence[CelType]) -> None:
-        if all(side.certain for side in sides):
-            why = f"found no matching overload for '{node.name}' applied to '{called}'"
-            self.mistakes.append((node.at, why))
+    def _no_overload(self, node: Node, called: str, operands: Sequence[CelType]) -> None:
+        if all(side.certain for side in operands):
+            message = f"found no matching overload for '{node.name}' applied to '{called}'"
+            self.errors.append((node.at, message))
 
     def method(self, node: Node, scope: Scope) -> CelType:
-        """Return the type of a method call."""
-        on, *given = self._each(node.parts, scope)
-        if on.name == "optional":
-            return _unwrapped(node.name, on.of[0])
-        if node.name not in METHODS or on.name == "?":
+        """Return the CEL result type of a method call."""
+        receiver, *arguments = self._infer_all(node.parts, scope)
+        if receiver.name == "optional":
+            return _unwrapped(node.name, receiver.of[0])
+        if node.name not in METHODS or receiver.name == "?":
             return UNKNOWN
-        takes, gives = METHODS[node.name]
-        if not on.open and on.name not in takes:
-            self._no_overload(node, f"{on}.({', '.join(map(str, given))})", [on, *given])
+        receiver_types, result_type = METHODS[node.name]
+        if not receiver.open and receiver.name not in receiver_types:
+            self._no_overload(node, f"{receiver}.({', '.join(map(str, arguments))})", [receiver, *arguments])
             return UNKNOWN
-        return gives
+        return result_type
 
     def macro(self, node: Node, scope: Scope) -> CelType:
-        """Return the type of a macro, and check its bodies with the variables that it binds."""
+        """Return the result type of a CEL macro such as `all` or `map`.
+
+        The expressions inside the macro are type-checked with the macro's variables in scope.
+        """
         target, *bodies = node.parts
-        over = self.infer(target, scope)
+        range_type = self.infer(target, scope)
         if node.name not in LOOP_MACROS:
-            self._each(bodies, {**scope, **dict.fromkeys(node.variables, UNKNOWN)})
+            self._infer_all(bodies, {**scope, **dict.fromkeys(node.variables, UNKNOWN)})
             return UNKNOWN
-        if not over.open and over.name not in {"list", "map", "optional"}:
-            why = "(must be list, map, or dynamic)"
-            self.mistakes.append(
-                (target.at, f"expression of type '{over}' cannot be range of a comprehension {why}")
+        if not range_type.open and range_type.name not in {"list", "map", "optional"}:
+            message = "(must be list, map, or dynamic)"
+            self.errors.append(
+                (target.at, f"expression of type '{range_type}' cannot be range of a comprehension {message}")
             )
-            over = UNKNOWN
-        key, value = over.of if over.name == "map" else (INT, over.of[0] if over.name == "list" else over)
-        if over.name == "optional":
+            range_type = UNKNOWN
+        key, value = (
+            range_type.of
+            if range_type.name == "map"
+            else (INT, range_type.of[0] if range_type.name == "list" else range_type)
+        )
+        if range_type.name == "optional":
             key = value = UNKNOWN
-        item = key if over.name == "map" else value
-        kinds = (item,) if len(node.variables) == 1 else (UNKNOWN if over.open else key, value)
-        found = self._each(bodies, {**scope, **dict(zip(node.variables, kinds, strict=True))})
+        item = key if range_type.name == "map" else value
+        kinds = (item,) if len(node.variables) == 1 else (UNKNOWN if range_type.open else key, value)
+        body_types = self._infer_all(bodies, {**scope, **dict(zip(node.variables, kinds, strict=True))})
         if node.name == "filter":
             return list_of(item)
         if node.name in {"map", "transformList"}:
-            return list_of(found[-1])
+            return list_of(body_types[-1])
         return UNKNOWN if node.name.startswith("transform") else BOOL
 
 
-_PARTS: Mapping[str, Callable[[_Checker, Node, Scope], CelType]] = {
+_HANDLERS: Mapping[str, Callable[[_Checker, Node, Scope], CelType]] = {
     "name": _Checker.variable,
     "select": _Checker.select,
     "call": _Checker.call,
@@ -172,7 +195,7 @@ _PARTS: Mapping[str, Callable[[_Checker, Node, Scope], CelType]] = {
 
 
 def _common(kinds: Sequence[CelType]) -> CelType:
-    """Return the type of all items, so far as they have one."""
+    """Return the CEL type that all of `kinds` share, or `UNKNOWN` if they have no common type."""
     return (
         reduce(lambda one, other: one if one == other and one.read is None else UNKNOWN, kinds)
         if kinds

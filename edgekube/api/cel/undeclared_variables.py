@@ -20,7 +20,7 @@ TYPES = frozenset(
         "uint",
     }
 )
-"""Names that every expression may use as values."""
+"""The type names that every expression may use as values."""
 
 
 def free_variables(node: Node) -> set[str]:

@@ -1,7 +1,8 @@
-"""
-Estimated worst-case size of the values that a device selector builds.
+"""Estimates the worst-case size of the values that a device selector's CEL expression builds.
 
-Users of one namespace write selectors, and Budget counts turns only: nine calls of `replace` fill a server's memory.
+Any user with access to a single namespace can write such a selector. The run-time cost limit (`Budget`)
+counts loop iterations but not memory. Without this estimate, nine calls of `replace` could exhaust the
+server's memory.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -12,12 +13,15 @@ from edgekube.api.cel.parser import INDEX_OPERATORS, CelSyntaxError, Node, parse
 from edgekube.api.cel.program import CelError, CostExceeded
 
 SIZE_LIMIT = 1_000_000
+"""The maximum size of a value, in characters."""
 DEVICE_SIZE = 2_000
+"""The assumed size of the `device` variable, in characters."""
 ATTRIBUTE_SIZE = 64
+"""The assumed size of a device attribute, in characters."""
 DOUBLE_SIZE = 320
-"""Characters, when written out."""
+"""The assumed size of a double when it is formatted, in characters."""
 ATTRIBUTE_DEPTH = 3
-"""Selections in `device.attributes[domain].name`."""
+"""The number of field selections and indexes in `device.attributes[domain].name`."""
 GROWTH: Mapping[str, Callable[[Sequence[int]], int]] = {
     **dict.fromkeys(("join", "map", "sortBy", "transformList", "transformMap", "transformMapEntry"), prod),
     "replace": lambda sizes: prod(sizes[::2]),
@@ -26,11 +30,18 @@ GROWTH: Mapping[str, Callable[[Sequence[int]], int]] = {
     "getEscapedPath": lambda sizes: 12 * sum(sizes),
     "lists.range": lambda _: 6 * MAX_RANGE,
 }
-"""Size of a result by those of receiver and arguments; their sum for all other functions."""
+"""Functions that compute the size of a result from the sizes of the receiver and the arguments.
+
+For all other CEL functions, the size of the result is the sum of those sizes.
+"""
 
 
 def check_selector_size(text: str) -> None:
-    """Raise CelError unless all values of a selector stay small."""
+    """Check that a device selector cannot build a value that is larger than `SIZE_LIMIT`.
+
+    Raises:
+        CelError: The selector could build such a value, or has a syntax error.
+    """
     try:
         tree = parse(text)
     except CelSyntaxError as error:

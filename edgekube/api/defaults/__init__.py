@@ -1,8 +1,11 @@
-"""
-Defaulting of objects (SetDefaults functions in Kubernetes).
+"""Sets the default values of API objects, like the SetDefaults functions in Kubernetes.
 
-Sources: the SetDefaults functions of pkg/apis/{core,apps,discovery}/v1 and the field
-descriptions of the API reference. Defaulting twice changes nothing.
+The API server calls `apply` after it normalizes an object and before it validates it. `apply` looks up the
+function for the kind, which modifies the JSON dictionary in place. Applying the defaults a second time
+changes nothing. Read `fill` first, because most modules use its helpers.
+
+The values come from the SetDefaults functions in pkg/apis/{core,apps,discovery}/v1 and from the field
+descriptions in the Kubernetes API reference.
 """
 
 from collections.abc import Callable
@@ -10,7 +13,7 @@ from typing import Any
 
 from edgekube.api.defaults import (
     admission,
-    apiservice,
+    api_service,
     autoscaling,
     batch,
     config,
@@ -18,13 +21,13 @@ from edgekube.api.defaults import (
     deployment,
     endpoints,
     flowcontrol,
+    limit_range,
     namespace,
     networking,
     node,
     pod,
-    quota,
     rbac,
-    replicaset,
+    replica_set,
     resource_claims,
     scheduling,
     service,
@@ -49,7 +52,7 @@ _BY_KIND: dict[tuple[str, str], Callable[[dict[str, Any]], None]] = {
     ("admissionregistration.k8s.io", "MutatingAdmissionPolicy"): admission.mutating_policy,
     ("admissionregistration.k8s.io", "MutatingAdmissionPolicyBinding"): admission.validating_policy_binding,
     ("apiextensions.k8s.io", "CustomResourceDefinition"): custom_definition.custom_definition,
-    ("apiregistration.k8s.io", "APIService"): apiservice.api_service,
+    ("apiregistration.k8s.io", "APIService"): api_service.api_service,
     ("flowcontrol.apiserver.k8s.io", "FlowSchema"): flowcontrol.flow_schema,
     ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration"): flowcontrol.priority_level,
     ("", "Pod"): pod.pod,
@@ -62,12 +65,12 @@ _BY_KIND: dict[tuple[str, str], Callable[[dict[str, Any]], None]] = {
     ("", "PersistentVolumeClaim"): volumes.persistent_volume_claim,
     ("certificates.k8s.io", "PodCertificateRequest"): volumes.pod_certificate_request,
     ("apps", "Deployment"): deployment.deployment,
-    ("apps", "ReplicaSet"): replicaset.replica_set,
+    ("apps", "ReplicaSet"): replica_set.replica_set,
     ("apps", "StatefulSet"): workloads.stateful_set,
     ("apps", "DaemonSet"): workloads.daemon_set,
     ("", "ReplicationController"): workloads.replication_controller,
     ("", "PodTemplate"): workloads.pod_template,
-    ("", "LimitRange"): quota.limit_range,
+    ("", "LimitRange"): limit_range.limit_range,
     ("autoscaling", "HorizontalPodAutoscaler"): autoscaling.horizontal_pod_autoscaler,
     ("batch", "Job"): batch.job,
     ("batch", "CronJob"): batch.cron_job,
@@ -78,7 +81,7 @@ _BY_KIND: dict[tuple[str, str], Callable[[dict[str, Any]], None]] = {
 
 
 def apply(resource: AnyResource, tree: dict[str, Any]) -> None:
-    """Set the defaults of a normalised object, in place."""
+    """Set the defaults of a normalized object in place."""
     if resource.custom is not None:
         resource.custom.fill(tree)
         return

@@ -1,4 +1,4 @@
-"""Defaults of webhook configurations and admission policies."""
+"""Sets the defaults of webhook configurations and admission policies."""
 
 from edgekube.api.defaults.fill import fill, fill_empty, items, present
 from edgekube.lib.json_types import JsonObject

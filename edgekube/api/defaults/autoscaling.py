@@ -1,4 +1,4 @@
-"""Defaults of HorizontalPodAutoscalers (pkg/apis/autoscaling/v2/defaults.go)."""
+"""Sets the defaults of HorizontalPodAutoscalers (pkg/apis/autoscaling/v2/defaults.go)."""
 
 from edgekube.api.defaults.fill import fill, fill_empty
 from edgekube.lib.json_types import JsonObject
@@ -9,7 +9,11 @@ def _policy(kind: str, value: int) -> JsonObject:
 
 
 def horizontal_pod_autoscaler(tree: JsonObject) -> None:
-    """Set the defaults of an autoscaler: 80 % of the CPU requested, and the gaps of a behavior that is given."""
+    """Set the defaults of a HorizontalPodAutoscaler.
+
+    The default metric targets 80% of the requested CPU. If the spec has a `behavior`, its missing fields are
+    filled in.
+    """
     spec = tree.setdefault("spec", {})
     fill(spec, {"minReplicas": 1})
     if not spec.get("metrics"):

@@ -1,4 +1,4 @@
-"""Defaults of Jobs and CronJobs (pkg/apis/batch/v1)."""
+"""Sets the defaults of Jobs and CronJobs (pkg/apis/batch/v1)."""
 
 from edgekube.api.defaults import pod
 from edgekube.api.defaults.fill import fill, fill_empty, items
@@ -16,12 +16,12 @@ _NO_BACKOFF_LIMIT = 2**31 - 1
 
 
 def job(tree: JsonObject) -> None:
-    """Set the defaults of a Job; one without labels gets its template's."""
+    """Set the defaults of a Job. A Job without labels gets the labels of its pod template."""
     spec = tree.setdefault("spec", {})
     if "completions" not in spec and "parallelism" not in spec:
         spec["completions"] = 1
     fill(spec, {"parallelism": 1, **_JOB})
-    # With a limit of its own for each index the whole Job has none.
+    # If each index has its own backoff limit, the Job as a whole has no limit by default.
     fill(spec, {"backoffLimit": _NO_BACKOFF_LIMIT if "backoffLimitPerIndex" in spec else _BACKOFF})
     _failure_policy(spec)
     template = spec.setdefault("template", {})
@@ -32,14 +32,14 @@ def job(tree: JsonObject) -> None:
 
 
 def cron_job(tree: JsonObject) -> None:
-    """Set the defaults of a CronJob and of its pods' spec."""
+    """Set the defaults of a CronJob and of its pod template."""
     spec = tree.setdefault("spec", {})
     fill_empty(spec, {"concurrencyPolicy": _CRON_JOB["concurrencyPolicy"]})
     fill(spec, _CRON_JOB)
-    made = spec.setdefault("jobTemplate", {})
-    made.setdefault("metadata", {})
-    pod.template(made.setdefault("spec", {}).setdefault("template", {}))
-    _on_conditions(made["spec"])
+    job_template = spec.setdefault("jobTemplate", {})
+    job_template.setdefault("metadata", {})
+    pod.template(job_template.setdefault("spec", {}).setdefault("template", {}))
+    _on_conditions(job_template["spec"])
 
 
 def _failure_policy(spec: JsonObject) -> None:

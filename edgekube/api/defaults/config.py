@@ -1,4 +1,4 @@
-"""Defaults of Secrets. ConfigMaps have none."""
+"""Sets the defaults of Secrets. ConfigMaps have no defaults."""
 
 from base64 import b64encode
 
@@ -7,7 +7,7 @@ from edgekube.lib.json_types import JsonObject
 
 
 def secret(tree: JsonObject) -> None:
-    """Set the defaults of a Secret; `stringData` is only for writing and becomes `data`."""
+    """Set the defaults of a Secret, and merge the write-only `stringData` field into `data`."""
     fill_empty(tree, {"type": "Opaque"})
     plain = tree.pop("stringData", {})
     if plain:

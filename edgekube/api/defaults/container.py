@@ -1,4 +1,4 @@
-"""Defaults of containers: image pull policy, probes, ports, environment."""
+"""Sets the defaults of containers, including their probes, ports and environment variables."""
 
 from edgekube.api.defaults.fill import fill, fill_empty, items, present
 from edgekube.api.helpers.pull_policy import default_pull_policy
@@ -27,7 +27,7 @@ def container(tree: JsonObject) -> None:
 
 
 def references(source: JsonObject) -> None:
-    """Set the defaults of a downward API source: of a variable or of a file in a volume."""
+    """Set the defaults of the downward API source of an environment variable or a volume file."""
     if "fieldRef" in source:
         fill_empty(source["fieldRef"], {"apiVersion": "v1"})
     if "resourceFieldRef" in source:
@@ -35,14 +35,14 @@ def references(source: JsonObject) -> None:
 
 
 def limits_as_requests(tree: JsonObject) -> None:
-    """Request what is limited, where nothing is requested."""
+    """Default each missing resource request of a container to its limit."""
     resources = tree.get("resources", {})
     if limits := resources.get("limits"):
         resources["requests"] = {**limits, **resources.get("requests", {})}
 
 
 def host_ports(tree: JsonObject) -> None:
-    """On the host's network a port of a container is a port of the host."""
+    """Default each hostPort to its containerPort, for a container that uses the host network."""
     for port in items(tree, "ports"):
         fill_empty(port, {"hostPort": port.get("containerPort", 0)})
 

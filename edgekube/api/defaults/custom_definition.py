@@ -1,11 +1,11 @@
-"""Defaults of CustomResourceDefinitions (apiextensions/v1/defaults.go)."""
+"""Sets the defaults of CustomResourceDefinitions (apiextensions/v1/defaults.go)."""
 
 from edgekube.api.defaults.fill import fill, fill_empty
 from edgekube.lib.json_types import JsonObject
 
 
 def custom_definition(tree: JsonObject) -> None:
-    """Set the defaults of a definition: names that follow from the kind, no conversion, the storage version."""
+    """Set the default names and conversion settings of a CustomResourceDefinition."""
     spec = tree.setdefault("spec", {})
     names = spec.setdefault("names", {})
     kind = names.get("kind", "")

@@ -1,4 +1,4 @@
-"""Defaults of Deployments."""
+"""Sets the defaults of Deployments."""
 
 from edgekube.api.defaults import pod
 from edgekube.api.defaults.fill import fill, fill_empty

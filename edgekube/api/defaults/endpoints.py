@@ -1,4 +1,4 @@
-"""Defaults of Endpoints and EndpointSlices."""
+"""Sets the defaults of Endpoints and EndpointSlices."""
 
 from edgekube.api.defaults.fill import fill, fill_empty, items
 from edgekube.lib.json_types import JsonObject

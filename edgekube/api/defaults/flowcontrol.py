@@ -1,4 +1,4 @@
-"""Defaults of flow schemas and priority levels."""
+"""Sets the defaults of FlowSchemas and PriorityLevelConfigurations."""
 
 from edgekube.api.defaults.fill import fill, fill_empty
 from edgekube.lib.json_types import JsonObject

@@ -1,4 +1,4 @@
-"""Defaults of Namespaces."""
+"""Sets the defaults of Namespaces."""
 
 from edgekube.api.defaults.fill import fill_empty
 from edgekube.lib.json_types import JsonObject
@@ -8,7 +8,10 @@ FINALIZER = "kubernetes"
 
 
 def namespace(tree: JsonObject) -> None:
-    """Set the defaults of a Namespace; one that is being deleted keeps the finalizers it has."""
+    """Set a Namespace's `kubernetes.io/metadata.name` label, `kubernetes` finalizer and phase.
+
+    The finalizer is not added to a Namespace that is being deleted.
+    """
     metadata = tree.setdefault("metadata", {})
     if name := metadata.get("name"):
         metadata.setdefault("labels", {})[NAME_LABEL] = name

@@ -1,18 +1,21 @@
-"""Defaults of ingress classes and network policies."""
+"""Sets the defaults of IngressClasses and NetworkPolicies."""
 
 from edgekube.api.defaults.fill import fill, fill_empty, items
 from edgekube.lib.json_types import JsonObject
 
 
 def ingress_class(tree: JsonObject) -> None:
-    """Set the defaults of an IngressClass: its parameters are cluster-scoped."""
+    """Default the scope of an IngressClass's parameters to Cluster."""
     parameters = tree.get("spec", {}).get("parameters")
     if parameters:
         fill(parameters, {"scope": "Cluster"})
 
 
 def network_policy(tree: JsonObject) -> None:
-    """Set the defaults of a NetworkPolicy: policyTypes has Ingress, and Egress when there are egress rules."""
+    """Set the defaults of a NetworkPolicy.
+
+    By default, `policyTypes` contains Ingress, and also Egress if the policy has egress rules.
+    """
     spec = tree.setdefault("spec", {})
     spec.setdefault("podSelector", {})
     for rule in items(spec, "ingress", "egress"):

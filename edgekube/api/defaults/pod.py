@@ -1,4 +1,4 @@
-"""Defaults of Pods and pod templates."""
+"""Sets the defaults of Pods and pod templates."""
 
 from edgekube.api import quantity
 from edgekube.api.defaults import container, volumes
@@ -11,35 +11,42 @@ _SPEC = {"dnsPolicy": "ClusterFirst", "restartPolicy": "Always", "schedulerName"
 
 
 def pod(tree: JsonObject) -> None:
-    """Set the defaults of a Pod: those of a template, and those that only pods have."""
+    """Set the defaults of a Pod, including those that do not apply to pod templates."""
     spec = tree.setdefault("spec", {})
     pod_spec(spec)
     fill(spec, {"enableServiceLinks": True})
     if spec["terminationGracePeriodSeconds"] < 0:
         spec["terminationGracePeriodSeconds"] = 1
-    for one in items(spec, *CONTAINERS):
-        container.limits_as_requests(one)
+    for entry in items(spec, *CONTAINERS):
+        container.limits_as_requests(entry)
         if spec.get("hostNetwork"):
-            container.host_ports(one)
+            container.host_ports(entry)
 
 
 def pod_level_resources(spec: JsonObject) -> None:
-    """
-    Complete the resources of a pod that has some of its own (KEP-2837).
+    """Fill in the missing pod-level resource requests and limits (KEP-2837).
 
-    Requests are those of its containers together, else its limits. It gets a limit where each container has one.
+    A pod that sets no pod-level request or limit is left unchanged. A request defaults to the total of the
+    containers' requests, or otherwise to the pod's limit. A limit gets a default only if every container has
+    a limit for that resource.
     """
-    own = spec.get("resources", {})
-    if not (own.get("requests") or own.get("limits")):
+    pod_resources = spec.get("resources", {})
+    if not (pod_resources.get("requests") or pod_resources.get("limits")):
         return
     containers = {name: spec.get(name) for name in CONTAINERS}
     summed = texts_of_pod(containers, "requests")
     summed = {name: summed[name] for name in ("cpu", "memory") if name in summed}
-    requests = own["requests"] = {**own.get("limits", {}), **summed, **own.get("requests", {})}
-    limited = [one.get("resources", {}).get("limits", {}) for one in items(spec, *CONTAINERS)]
+    requests = pod_resources["requests"] = {
+        **pod_resources.get("limits", {}),
+        **summed,
+        **pod_resources.get("requests", {}),
+    }
+    container_limits = [entry.get("resources", {}).get("limits", {}) for entry in items(spec, *CONTAINERS)]
     for name, amount in texts_of_pod(containers, "limits").items():
-        if name in requests and all(name in limits for limits in limited):
-            own.setdefault("limits", {}).setdefault(name, max(amount, requests[name], key=quantity.parse))
+        if name in requests and all(name in limits for limits in container_limits):
+            pod_resources.setdefault("limits", {}).setdefault(
+                name, max(amount, requests[name], key=quantity.parse)
+            )
 
 
 def template(tree: JsonObject) -> None:
@@ -54,9 +61,9 @@ def pod_spec(spec: JsonObject) -> None:
     spec.setdefault("securityContext", {})
     fill(spec, {"terminationGracePeriodSeconds": 30})
     account = spec.get("serviceAccountName") or spec.get("serviceAccount")
-    if account:  # The second is the first's old name.
+    if account:  # serviceAccount is the deprecated name of serviceAccountName.
         spec["serviceAccountName"] = spec["serviceAccount"] = account
-    for one in items(spec, *CONTAINERS, "ephemeralContainers"):
-        container.container(one)
+    for entry in items(spec, *CONTAINERS, "ephemeralContainers"):
+        container.container(entry)
     for volume in items(spec, "volumes"):
         volumes.volume(volume)

@@ -1,4 +1,4 @@
-"""Defaults of ResourceClaims and their templates (pkg/apis/resource/v1/defaults.go)."""
+"""Sets the defaults of ResourceClaims and their templates (pkg/apis/resource/v1/defaults.go)."""
 
 from edgekube.api.defaults.fill import fill_empty, items, present
 from edgekube.lib.json_types import JsonObject

@@ -1,4 +1,4 @@
-"""Defaults of priority classes."""
+"""Sets the defaults of PriorityClasses."""
 
 from edgekube.api.defaults.fill import fill
 from edgekube.lib.json_types import JsonObject

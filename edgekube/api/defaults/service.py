@@ -1,18 +1,18 @@
-"""Defaults of Services."""
+"""Sets the defaults of Services."""
 
 from edgekube.api.defaults.fill import fill, fill_empty, items
 from edgekube.lib.json_types import JsonObject
 
-STICKY_SECONDS = 10800
+SESSION_AFFINITY_SECONDS = 10800
 
 
 def service(tree: JsonObject) -> None:
-    """Set the defaults of a Service; admission allocates addresses and node ports."""
+    """Set the defaults of a Service. Admission allocates its IP addresses and node ports later."""
     spec = tree.setdefault("spec", {})
     fill_empty(spec, {"sessionAffinity": "None", "type": "ClusterIP"})
     if spec["sessionAffinity"] == "ClientIP":
         client_ip = spec.setdefault("sessionAffinityConfig", {}).setdefault("clientIP", {})
-        fill(client_ip, {"timeoutSeconds": STICKY_SECONDS})
+        fill(client_ip, {"timeoutSeconds": SESSION_AFFINITY_SECONDS})
     else:
         spec.pop("sessionAffinityConfig", None)
     for port in items(spec, "ports"):

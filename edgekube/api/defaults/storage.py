@@ -1,4 +1,4 @@
-"""Defaults of storage classes and CSI drivers."""
+"""Sets the defaults of StorageClasses and CSIDrivers."""
 
 from edgekube.api.defaults.fill import fill
 from edgekube.lib.json_types import JsonObject

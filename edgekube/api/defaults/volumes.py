@@ -1,4 +1,4 @@
-"""Defaults of volumes of pods, persistent volumes and claims."""
+"""Sets the defaults of pod volumes, PersistentVolumes and PersistentVolumeClaims."""
 
 from typing import Any
 
@@ -22,7 +22,7 @@ _BY_SOURCE: dict[str, dict[str, Any]] = {
 
 
 def volume(tree: JsonObject) -> None:
-    """Set the defaults of a pod's volume; one without a source is an emptyDir."""
+    """Set the defaults of a pod's volume. A volume without a source becomes an emptyDir."""
     if not tree.keys() - {"name"}:
         tree["emptyDir"] = {}
     _sources(tree)
@@ -53,7 +53,7 @@ def persistent_volume_claim(tree: JsonObject) -> None:
 
 
 def pod_certificate_request(tree: JsonObject) -> None:
-    """Set the defaults of the request that is made for a podCertificate volume."""
+    """Set the default maximum lifetime of a PodCertificateRequest."""
     fill(tree.setdefault("spec", {}), {"maxExpirationSeconds": 86400})
 
 

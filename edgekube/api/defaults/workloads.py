@@ -1,4 +1,7 @@
-"""Defaults of StatefulSets, DaemonSets, ReplicationControllers and PodTemplates (pkg/apis/{apps,core}/v1)."""
+"""Sets the defaults of StatefulSets, DaemonSets, ReplicationControllers and PodTemplates.
+
+The values follow pkg/apis/{apps,core}/v1 in Kubernetes.
+"""
 
 from edgekube.api.defaults import pod, volumes
 from edgekube.api.defaults.fill import fill, fill_empty, items
@@ -36,7 +39,10 @@ def daemon_set(tree: JsonObject) -> None:
 
 
 def replication_controller(tree: JsonObject) -> None:
-    """Set the defaults of a ReplicationController: its selector and labels are its template's."""
+    """Set the defaults of a ReplicationController.
+
+    Its selector and its labels default to the labels of its pod template.
+    """
     spec = tree.setdefault("spec", {})
     fill(spec, {"replicas": 1})
     template = spec.setdefault("template", {})

@@ -1,4 +1,7 @@
-"""Budgets of a board, as annotations of its Node. Days and hours are those of the board's time zone."""
+"""Parses the Node annotations that limit a node's daily network traffic and flash writes.
+
+Days and hours are in the node's time zone.
+"""
 
 import re
 from collections.abc import Callable, Mapping
@@ -11,35 +14,44 @@ DATA_BUDGET = "edgekube.io/data-budget"
 FLASH_BUDGET = "edgekube.io/flash-budget"
 METERED_HOURS = "edgekube.io/metered-hours"
 OVER_BUDGET = "OverBudget"
-"""The node condition."""
+"""The type of the node condition that reports an exceeded budget."""
 _TIME = r"([01]?\d|2[0-3]|24(?=:00)):([0-5]\d)"
 MAX_RANGES = 24
 
 
 class Budgets(NamedTuple):
-    """Bytes a day on the link and to the disk (None: no limit), and ranges of minutes since midnight."""
+    """The daily limits of a node.
+
+    Attributes:
+        data: The network traffic in bytes per day. None means no limit.
+        flash: The disk writes in bytes per day. None means no limit.
+        metered_hours: The start and end of each metered period, in minutes since midnight.
+    """
 
     data: int | None = None
     flash: int | None = None
     metered_hours: tuple[tuple[int, int], ...] = ()
 
     def is_metered_at(self, minute: int) -> bool:
-        """Tell whether a minute of the day is metered; a range may span midnight."""
+        """Return whether the node's network traffic is metered at this minute of the day.
+
+        A metered period may span midnight.
+        """
         return any(
             start <= minute < end if start < end else not end <= minute < start
             for start, end in self.metered_hours
         )
 
 
-def _bytes(text: str) -> int:
+def _parse_bytes(text: str) -> int:
     with suppress(quantity.InvalidQuantity):
-        # 50m are 0.05 bytes.
+        # The lower limit catches the typo `50m`, which means 0.05 bytes.
         if 1000 <= (amount := quantity.value(text)) <= 10**15:
             return amount
-    raise ValueError("must be bytes a day from 1k to 1P, e.g. 50M or 2Gi")
+    raise ValueError("must be a number of bytes per day from 1k to 1P, e.g. 50M or 2Gi")
 
 
-def _hours(text: str) -> tuple[tuple[int, int], ...]:
+def _parse_hours(text: str) -> tuple[tuple[int, int], ...]:
     ranges = []
     for part in text.split(",", MAX_RANGES - 1):
         if (found := re.fullmatch(f"{_TIME}-{_TIME}", part.strip())) is None:
@@ -49,17 +61,23 @@ def _hours(text: str) -> tuple[tuple[int, int], ...]:
 
 
 PARSERS: Mapping[str, Callable[[str], Any]] = {
-    DATA_BUDGET: _bytes,
-    FLASH_BUDGET: _bytes,
-    METERED_HOURS: _hours,
+    DATA_BUDGET: _parse_bytes,
+    FLASH_BUDGET: _parse_bytes,
+    METERED_HOURS: _parse_hours,
 }
-"""In the order of Budgets' fields; each raises ValueError."""
+"""The parser for each annotation, in the order of the fields of `Budgets`.
+
+Each parser raises ValueError for an invalid value.
+"""
 
 
 def read_budgets(annotations: Mapping[str, str]) -> Budgets:
-    """Return the budgets in a Node's annotations, which the API server has validated."""
-    found = {}
+    """Parse a Node's daily limits for network traffic and flash writes from its annotations.
+
+    The API server has already validated the annotations.
+    """
+    values = {}
     for field, (name, parse) in zip(Budgets._fields, PARSERS.items(), strict=True):
         if name in annotations:
-            found[field] = parse(annotations[name])
-    return Budgets(**found)
+            values[field] = parse(annotations[name])
+    return Budgets(**values)

@@ -1,25 +1,28 @@
-"""Pods of CronJobs that a node is given ahead, to run them by itself while it is cut off."""
+"""Types for the CronJob pods that a node receives in advance and runs while it is offline."""
 
 import msgspec
 
 from edgekube.api.types import core_v1
 
 CRON_PODS_PATH = "edgekube.io/v1/cronpods"
-"""On the wire: Pods as admission would make them, with their CronJob's name and uid."""
+"""The resource path under which the hub sends these pods to a node.
+
+Each pod has the form that admission would give it, and the name and UID of its CronJob.
+"""
 SCHEDULE_ANNOTATION = "edgekube.io/cron-schedule"
-"""Of such a pod: a CronSchedule as JSON."""
+"""The annotation of a CronJob pod that holds its `CronSchedule` as JSON."""
 OFFLINE_UID_PREFIX = "offline-"
-"""No uid that the API gives begins so."""
+"""The UID prefix of pods that a node creates while offline. The API server never assigns such a UID."""
 JOB_NAME_LABELS = ("batch.kubernetes.io/job-name", "job-name")
 
 
 class CronSchedule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a node needs of a CronJob's spec."""
+    """The fields of a CronJob's spec that a node needs to run the CronJob while offline."""
 
     schedule: str
     time_zone: str = ""
     utc_offset_seconds: int = 0
-    """The server's, for a CronJob without a zone."""
+    """The UTC offset of the server. It applies if the CronJob has no time zone."""
     suspend: bool = False
     concurrency_policy: str = "Allow"
     starting_deadline_seconds: int | None = None
@@ -27,5 +30,5 @@ class CronSchedule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 def is_offline_run(pod: core_v1.Pod) -> bool:
-    """Tell whether the node made this pod itself."""
+    """Return whether a node created this pod itself while it was offline."""
     return pod.metadata.uid.startswith(OFFLINE_UID_PREFIX)

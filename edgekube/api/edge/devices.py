@@ -1,32 +1,48 @@
-"""Devices of boards that pods can ask for: their kinds, and how a node lists them."""
+"""Names for the board devices that pods can request, such as GPIO, I2C and cameras."""
 
 DRIVER = "edgekube.io"
-"""Driver of their ResourceSlices, and domain of their attributes, node labels and extended resources."""
+"""The DRA driver name in the ResourceSlices of board devices.
+
+It is also the domain of their attributes, node labels and extended resources.
+"""
 INVENTORY_ANNOTATION = "edgekube.io/devices"
-"""Annotation of a Node, JSON: attributes (`kind` among them) by device name."""
+"""The Node annotation that lists the node's devices.
+
+The value is a JSON object that maps each device name to its attributes, including `kind`.
+"""
 GONE_DRIVERS_ANNOTATION = "edgekube.io/gone-dra-drivers"
-"""Annotation of a Node: DRA drivers that have left it, with commas between; their ResourceSlices are deleted."""
+"""The Node annotation with a comma-separated list of the DRA drivers that were removed from the node.
+
+The ResourceSlices of these drivers are deleted.
+"""
 CLASS_RESOURCE_PREFIX = "deviceclass.resource.kubernetes.io/"
-"""With the name of a DeviceClass, an extended resource that stands for its devices (KEP-5004)."""
+"""The prefix that turns the name of a DeviceClass into an extended resource name (KEP-5004)."""
 SHARED_KINDS = ("gpio", "i2c", "spi", "gpu", "sound", "video-codec")
-"""One device for all of a board's; pods share it, and the kernel arbitrates lines, addresses and time."""
+"""The device kinds that pods share.
+
+All hardware of such a kind on a board counts as one device. The kernel arbitrates access to lines, addresses
+and processing time.
+"""
 EXCLUSIVE_KINDS = ("camera", "serial", "coral", "hailo")
-"""Each device is one pod's."""
+"""The device kinds for which each device is allocated to only one pod."""
 KINDS = (*SHARED_KINDS, *EXCLUSIVE_KINDS)
 MAX_DEVICES = 64
 
 
 def resource_name(kind: str) -> str:
-    """Return the name of a kind's extended resource, and of its node label."""
+    """Return the extended resource name of a device kind, which is also its node label key."""
     return f"{DRIVER}/{kind}"
 
 
 def class_name(kind: str) -> str:
-    """Return the name of a kind's DeviceClass."""
+    """Return the name of the DeviceClass for a device kind."""
     return f"{kind}.{DRIVER}"
 
 
 CLASS_SELECTORS = {
     f'device.driver == "{DRIVER}" && device.attributes["{DRIVER}"].kind == "{kind}"': kind for kind in KINDS
 }
-"""Kinds by the CEL expression of their DeviceClass; these are understood without loading the CEL library."""
+"""Maps the CEL selector of each built-in DeviceClass to its device kind.
+
+This allows these selectors to be evaluated without loading the CEL library.
+"""

@@ -1,48 +1,71 @@
-"""
-Short codes and PINs that people read off a board's screen. Pure.
+"""Computes the short code and the PIN that a board shows on screen while it joins a cluster.
 
-The code shows the approver that a request is this board's. The PIN shows a board that the approver is its owner.
+The person who approves a join request uses the code to verify that the request comes from this board. The PIN
+proves to the board that this person is the board's owner. The functions in this module do no I/O.
 """
 
 import hashlib
 import hmac
 
 ALPHABET = "23456789ABCDEFGHJKLMNPQRSTUVWXYZ"
-"""Without 0, 1, I and O."""
+"""The characters of codes and PINs. The easily confused 0, 1, I and O are left out."""
 CODE_LENGTH = 8
 PIN_LENGTH = 12
-ROUNDS = 2048
-"""A false server draws the nonce itself: each of its 2**40 tries for a given code has to be expensive."""
+PBKDF2_ITERATIONS = 2048
+"""The number of PBKDF2 iterations.
+
+A rogue server chooses the nonce, so it could search for one that produces a given code. Each of the 2**40
+attempts must therefore be expensive.
+"""
 
 
 def short_code(key: str, nonce: str, *, authority: str) -> str:
-    """Return `ABCD-EFGH` for the digests of a board's key and of the cluster's CA, and the server's nonce."""
-    digest = hashlib.pbkdf2_hmac("sha256", f"{key} {authority}".encode(), nonce.encode(), ROUNDS)
+    """Compute the code that identifies a board's request to join, in the form `ABCD-EFGH`.
+
+    Args:
+        key: The hash of the board's public key.
+        nonce: The random value that the server chose.
+        authority: The hash that identifies the cluster's CA.
+    """
+    digest = hashlib.pbkdf2_hmac("sha256", f"{key} {authority}".encode(), nonce.encode(), PBKDF2_ITERATIONS)
     return _grouped(digest[:CODE_LENGTH])
 
 
 def pin_of(private_key: bytes) -> str:
-    """Return a board's PIN, `ABCD-EFGH-JKLM`; it is never sent."""
+    """Derive the PIN that a board shows while it joins a cluster, in the form `ABCD-EFGH-JKLM`.
+
+    The PIN is never sent over the network.
+    """
     return _grouped(hmac.digest(private_key, b"edgekube join pin", "sha256")[:PIN_LENGTH])
 
 
 def pin_proof(pin: str, authority: str) -> str:
-    """Return the proof of knowing a PIN; it is good only from the cluster whose CA has the digest `authority`."""
-    return hashlib.pbkdf2_hmac("sha256", normalized(pin).encode(), authority.encode(), ROUNDS).hex()
+    """Compute the value that proves knowledge of a joining board's PIN.
+
+    Args:
+        pin: The PIN that the board shows on its screen.
+        authority: The hash that identifies the cluster's CA. The proof is valid only for that cluster.
+    """
+    return hashlib.pbkdf2_hmac(
+        "sha256", normalized(pin).encode(), authority.encode(), PBKDF2_ITERATIONS
+    ).hex()
 
 
-def normalized(typed: str) -> str:
-    """Return a code or PIN in upper case, without hyphens and spaces."""
-    return typed.upper().replace("-", "").replace(" ", "")
+def normalized(text: str) -> str:
+    """Convert a code or PIN to upper case and remove hyphens and spaces."""
+    return text.upper().replace("-", "").replace(" ", "")
 
 
-def is_code(typed: str) -> bool:
-    """Tell whether a word may be a short code."""
-    return len(letters := normalized(typed)) == CODE_LENGTH and set(letters) <= set(ALPHABET)
+def is_code(text: str) -> bool:
+    """Return whether a string has the format of a join request's code, such as `ABCD-EFGH`."""
+    return len(letters := normalized(text)) == CODE_LENGTH and set(letters) <= set(ALPHABET)
 
 
 def printable(text: str, limit: int) -> str:
-    """Return a stranger's text cut to `limit` characters, without any that a terminal would obey."""
+    """Truncate untrusted text to `limit` characters and make it safe to print on a terminal.
+
+    Every character that is not printable ASCII becomes "?".
+    """
     return "".join(letter if " " <= letter <= "~" else "?" for letter in text[:limit])
 
 

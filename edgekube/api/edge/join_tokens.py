@@ -1,4 +1,7 @@
-"""Terms of a join token: its end, its uses and the boards it is for, as its bootstrap token Secret has them. Pure."""
+"""Reads the expiration time and the usage restrictions of a join token.
+
+A join token is stored as a Kubernetes bootstrap token Secret. This module does no I/O.
+"""
 
 import base64
 import hmac
@@ -10,36 +13,43 @@ from edgekube.lib.clock import parse_time
 
 NAMESPACE = "kube-system"
 SECRET_PREFIX = "bootstrap-token-"  # noqa: S105 - This is the prefix of a name, not a secret.
-SECRET_TYPE = "bootstrap.kubernetes.io/token"  # noqa: S105 - the type's name
+SECRET_TYPE = "bootstrap.kubernetes.io/token"  # noqa: S105 - a type name
 LABEL = "edgekube.io/join-token"
-"""Label of Secrets that are kept after their end, so that a late board can be told when that was."""
-KEPT_SECONDS = 90 * 86400.0
+"""The label of token Secrets that are retained after they expire.
+
+A board that joins too late can then get an error message with the expiration time.
+"""
+RETENTION_SECONDS = 90 * 86400.0
+"""The retention time for the Secret of an expired token, in seconds."""
 USES = "uses"
+"""The Secret key with the maximum number of boards that may join with the token."""
 USED_BY = "used-by"
+"""The Secret key with the comma-separated IDs of the join requests that used the token."""
 NODE_NAMES = "node-names"
+"""The Secret key with the comma-separated node names that may use the token."""
 SERIALS = "serials"
-"""Keys of the Secret besides Kubernetes' own; lists have commas between their items."""
+"""The Secret key with the comma-separated serial numbers of the boards that may use the token."""
 
 
 @dataclass(frozen=True, slots=True)
 class TokenTerms:
-    """The decoded data of a token's Secret."""
+    """The decoded data of a join token's Secret."""
 
     fields: Mapping[str, str]
 
     @classmethod
     def parse(cls, data: Mapping[str, str]) -> "TokenTerms":
-        """Read a Secret's `data`."""
+        """Decode the Base64 values in the `data` field of a join token's Secret."""
         return cls({name: base64.b64decode(value).decode(errors="replace") for name, value in data.items()})
 
     @property
     def id(self) -> str:
-        """The token's public part."""
+        """The ID of the join token, which is its public part."""
         return self.fields.get("token-id", "")
 
     @property
     def uses(self) -> int | None:
-        """How many boards may join with it; None: any number."""
+        """The maximum number of boards that may use this join token, or None for no limit."""
         text = self.fields.get(USES, "")
         if not text:
             return None
@@ -47,27 +57,38 @@ class TokenTerms:
 
     @property
     def is_used_up(self) -> bool:
-        """Whether as many boards have joined with it as may."""
+        """Whether the join token has been used the maximum number of times."""
         return self.uses is not None and len(self.listed(USED_BY)) >= self.uses
 
     @property
     def end(self) -> float | None:
-        """When it expires, Unix seconds; None for never, 0 if the time is invalid."""
+        """The time at which the join token expires, as a Unix time.
+
+        The value is None if the token never expires, and 0 if its expiration cannot be parsed.
+        """
         text = self.fields.get("expiration", "")
         return parse_time(text) if text else None
 
     def listed(self, key: str) -> tuple[str, ...]:
-        """Return the items of USED_BY (IDs of requests), NODE_NAMES or SERIALS."""
+        """Return the items of a comma-separated field in the join token's Secret.
+
+        Args:
+            key: The name of the field, which is `USED_BY`, `NODE_NAMES` or `SERIALS`.
+        """
         return tuple(filter(None, self.fields.get(key, "").split(",")))
 
     def matches(self, bearer: str) -> bool:
-        """Tell whether `<id>.<secret>` is this token, and the token is enabled."""
-        own = f"{self.id}.{self.fields.get('token-secret', '')}"
+        """Return whether this join token is enabled and equals the bearer token `<id>.<secret>`."""
+        expected = f"{self.id}.{self.fields.get('token-secret', '')}"
         enabled = self.fields.get("usage-bootstrap-authentication") == "true"
-        return hmac.compare_digest(own.encode(), bearer.encode()) and enabled
+        return hmac.compare_digest(expected.encode(), bearer.encode()) and enabled
 
-    def exhaustion(self, now: float) -> tuple[str, str] | None:
-        """Return reason and message if the token admits no board any more."""
+    def unusable_reason(self, now: float) -> tuple[str, str] | None:
+        """Return why the join token cannot be used, as a reason and a message.
+
+        A token cannot be used once it has expired or reached its maximum number of uses. The result is None
+        if the token can still be used.
+        """
         if self.end is not None and self.end <= now:
             when = datetime.fromtimestamp(self.end, UTC)
             return "TokenExpired", f"join token {self.id} expired on {when:%Y-%m-%d %H:%M} UTC"
@@ -75,9 +96,21 @@ class TokenTerms:
             return "TokenUsedUp", f"join token {self.id} is used up ({self.uses} of {self.uses} uses)"
         return None
 
-    def objection(self, name: str, serial: str, *, now: float) -> tuple[str, str] | None:
-        """Return reason and message if the token does not admit this board."""
-        for key, value, what in ((NODE_NAMES, name, "name"), (SERIALS, serial, "serial number")):
+    def rejection_reason(self, name: str, serial: str, *, now: float) -> tuple[str, str] | None:
+        """Check whether a board may join the cluster with this join token.
+
+        Args:
+            name: The node name that the board requests.
+            serial: The serial number of the board.
+            now: The current Unix time, in seconds.
+
+        Returns:
+            None if the board may join. Otherwise, the reason and the message for the rejection.
+        """
+        for key, value, description in ((NODE_NAMES, name, "name"), (SERIALS, serial, "serial number")):
             if self.listed(key) and value not in self.listed(key):
-                return "TokenNotForBoard", f"join token {self.id} is for boards of another {what}"
-        return self.exhaustion(now)
+                return (
+                    "TokenNotForBoard",
+                    f"join token {self.id} is restricted to boards with a different {description}",
+                )
+        return self.unusable_reason(now)

@@ -1,4 +1,4 @@
 """Node labels that edgekube detects itself and that more than one package reads."""
 
 BOARD_MODEL = "edgekube.io/model"
-"""The board's model, e.g. raspberry-pi-4-model-b-rev-1.5; a cloud provider's instance type."""
+"""The label with the board model, such as `raspberry-pi-4-model-b-rev-1.5`, or the cloud instance type."""

@@ -1,4 +1,7 @@
-"""Node conditions from a board's checks, which agent and scheduler share. They are False when all is well."""
+"""Node condition types, reasons and messages that the agent and the scheduler share.
+
+The conditions that come from a board's health checks are False when the board is healthy.
+"""
 
 from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.types import core_v1
@@ -6,23 +9,24 @@ from edgekube.api.types import core_v1
 MEMORY_CGROUP_MISSING = "MemoryCgroupMissing"
 CLOCK_UNSYNCHRONIZED = "ClockUnsynchronized"
 KUBELET_STOPPED = "KubeletStopped"
+"""The reason of the Ready condition after the agent has stopped."""
 LINK_FLAPPING = "LinkFlapping"
-"""Reasons of the Ready condition."""
+"""The reason of the Ready condition when the node's connection fails repeatedly."""
 SHUTTING_DOWN = "node is shutting down"
-"""In its message."""
+"""The text in the message of the Ready condition while the node is shutting down."""
 AGENT_STOPPED = "the node's agent was stopped"
 """The message of the Ready condition after the agent has exited while the machine keeps running."""
 NODE_NOT_READY = "NodeNotReady"
-"""The reason of a pod's Ready condition after the server has set it to False because the pod's node is NotReady."""
+"""The reason of a pod's Ready condition that the server set to False because the node is NotReady."""
 
 
 def lacks_memory_cgroup(node: core_v1.Node) -> bool:
-    """Tell whether a node cannot enforce memory limits."""
+    """Return whether a node has no memory cgroup and therefore cannot enforce memory limits."""
     return has_condition(node.status.conditions, MEMORY_CGROUP_MISSING)
 
 
 def has_memory_limit(spec: core_v1.PodSpec) -> bool:
-    """Tell whether a pod or any of its containers has a memory limit."""
+    """Return whether a pod or any of its containers has a memory limit."""
     parts = (
         spec.resources,
         *(container.resources for container in (*spec.init_containers, *spec.containers)),

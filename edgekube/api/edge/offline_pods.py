@@ -1,4 +1,7 @@
-"""Questions about pods whose board is, or may be, cut off from the server. Pure."""
+"""Helper functions for pods whose node is offline or may go offline.
+
+The functions in this module do no I/O.
+"""
 
 from edgekube.api.edge.offline_policy import CUT_OFF, STOP, WHEN_CUT_OFF
 from edgekube.api.helpers.node_affinity import required_node_affinity
@@ -6,27 +9,40 @@ from edgekube.api.helpers.node_labels import HOSTNAME
 from edgekube.api.helpers.taints import NO_EXECUTE, NOT_READY, UNREACHABLE, tolerates
 from edgekube.api.types import core_v1
 
-ABSENCE_TAINTS = (UNREACHABLE, NOT_READY)
+OFFLINE_TAINTS = (UNREACHABLE, NOT_READY)
 MIN_LEASE_SECONDS = 10
 DEFAULT_LEASE_SECONDS = 300
 MAX_LEASE_SECONDS = 365 * 86400
-PROMPT_BOARDS = 100
-SECONDS_PER_BOARD = 0.15
+NODES_WITHOUT_EXTRA_GRACE = 100
+"""The number of nodes that can reconnect at once without any extra time."""
+RECONNECT_SECONDS_PER_NODE = 0.15
 
 
-def reconnect_allowance(boards: int) -> float:
-    """Return the extra seconds that a fleet has to connect all at once: the broker does one handshake at a time."""
-    return max(0, boards - PROMPT_BOARDS) * SECONDS_PER_BOARD
+def reconnect_grace_seconds(node_count: int) -> float:
+    """Return the extra seconds that nodes get to reconnect when they all reconnect at once.
+
+    The MQTT broker performs one TLS handshake at a time, so a large fleet needs longer.
+    """
+    return max(0, node_count - NODES_WITHOUT_EXTRA_GRACE) * RECONNECT_SECONDS_PER_NODE
 
 
-def stops_when_cut_off(pod: core_v1.Pod) -> bool:
-    """Tell whether a pod may only run while the server renews its lease."""
+def stops_when_offline(pod: core_v1.Pod) -> bool:
+    """Return whether a pod is annotated to stop when its node goes offline.
+
+    Such a pod may run only while the server keeps renewing the pod's lease.
+    """
     return pod.metadata.annotations.get(WHEN_CUT_OFF) == STOP
 
 
 def lease_seconds(pod: core_v1.Pod) -> float:
-    """Return how long after its last renewal such a pod has certainly ended: its shortest tolerationSeconds."""
-    taints = [core_v1.Taint(key=key, effect=NO_EXECUTE) for key in ABSENCE_TAINTS]
+    """Return how many seconds a pod may keep running after its node goes offline.
+
+    This applies to pods that must stop when their node is offline. Such a pod runs under a lease that the
+    server renews. This many seconds after the last renewal, the pod is certain to have stopped.
+
+    The time is the pod's shortest `tolerationSeconds` for the unreachable and not-ready taints.
+    """
+    taints = [core_v1.Taint(key=key, effect=NO_EXECUTE) for key in OFFLINE_TAINTS]
     limits = [
         each.toleration_seconds
         for each in pod.spec.tolerations
@@ -36,7 +52,10 @@ def lease_seconds(pod: core_v1.Pod) -> float:
 
 
 def cut_off_reason(pod: core_v1.Pod) -> str:
-    """Return the reason of the pod's CutOff condition; "" if it has none."""
+    """Return the reason of the pod's CutOff condition, or "" if it has no such condition.
+
+    A pod gets this condition when it stays on an offline node for longer than its `tolerationSeconds`.
+    """
     for each in pod.status.conditions:
         if each.type == CUT_OFF:
             return each.reason
@@ -44,12 +63,18 @@ def cut_off_reason(pod: core_v1.Pod) -> str:
 
 
 def pinned_node(template: core_v1.PodSpec) -> str:
-    """Return the one node that pods of a template can run on; "" if it names none."""
+    """Return the name of the only node on which the pods of a template can run.
+
+    The result is "" if the template does not restrict its pods to one named node.
+    """
     return template.node_name or selected_node(template)
 
 
 def selected_node(spec: core_v1.PodSpec) -> str:
-    """Return the one node that nodeSelector or required node affinity name; else ""."""
+    """Return the name of the one node that a pod's node selector or required affinity selects.
+
+    The result is "" if they do not name exactly one node.
+    """
     if name := spec.node_selector.get(HOSTNAME):
         return name
     required = required_node_affinity(spec)

@@ -1,16 +1,28 @@
-"""What a pod does while its board cannot reach the server: the names that server and agent share."""
+"""Constants that describe how a pod behaves while its node cannot reach the server.
+
+The server and the agent both use them.
+"""
 
 WHEN_CUT_OFF = "edgekube.io/when-cut-off"
-"""Annotation of a pod: RUN (the default) or STOP."""
+"""The pod annotation that sets the behavior while offline. The value is `run` (the default) or `stop`."""
 RUN = "run"
 STOP = "stop"
 FENCING_LABEL = "edgekube.io/fencing"
-"""Label of a Node whose agent honours STOP. `watchdog`: systemd resets the board if that fails; else `process`."""
+"""The label of a Node whose agent enforces the `stop` policy.
+
+The value is `watchdog` if systemd resets the board when the agent fails to stop the pods, and `process`
+otherwise.
+"""
 CUT_OFF = "edgekube.io/CutOff"
-"""Condition of a pod that was left on its board beyond its tolerationSeconds; one of the reasons below."""
+"""The condition of a pod that stays on an offline node for longer than its `tolerationSeconds`.
+
+The condition has one of the reasons below.
+"""
 REPLACEABLE = "Replaceable"
+"""The node is offline, and a replacement pod could run on another node."""
 PINNED = "Pinned"
-"""The board is away; another copy could run elsewhere, or could not."""
+"""The node is offline, and the pod cannot run on any other node."""
 RETURNING = "Returning"
+"""The node is online again, but the pod has not yet been reported as ready."""
 RETURNED = "Returned"
-"""The board is back; the pod has yet to show that it is ready, or has."""
+"""The node is online again, and the pod has been reported as ready."""

@@ -1,10 +1,11 @@
-"""
-The rule that pods on a NotReady node are not Ready. All functions are pure.
+"""Marks the pods on a NotReady node as not Ready.
 
-The server only ever takes readiness away. It cannot give it back, because a pod may have failed, or its node may have
-rebooted, in the meantime. When the node is Ready again, the hub requests the status of these pods from the agent.
+The server only sets a pod's Ready condition to False. It never restores True, because the pod may have
+failed, or its node may have rebooted, in the meantime. When the node is Ready again, the server requests the
+current status of these pods from the node's agent.
 
-Source: MarkPodsNotReady in Kubernetes' pkg/controller/util/node/controller_utils.go.
+The functions in this module do no I/O. They follow MarkPodsNotReady in Kubernetes'
+pkg/controller/util/node/controller_utils.go.
 """
 
 from msgspec.structs import replace
@@ -15,11 +16,13 @@ from edgekube.api.types import core_v1
 
 
 def outage_of(node: core_v1.Node | None) -> core_v1.NodeCondition | None:
-    """
-    Return the node's Ready condition if it means that the node's pods are not Ready, and None otherwise.
+    """Return the node's Ready condition if the node's pods must be marked as not Ready.
 
-    An agent that was stopped leaves its containers running, and it is usually being restarted or upgraded. As with a
-    kubelet, its pods stay Ready until the node's Lease expires, which changes the condition from False to Unknown.
+    Otherwise, return None.
+
+    A node whose agent was stopped is a special case. Its containers keep running, and the agent is usually
+    just being restarted or upgraded. As with a stopped kubelet, the pods stay Ready until the node's Lease
+    expires. At that point, the node's Ready condition changes from False to Unknown.
     """
     if node is None:
         return None
@@ -30,7 +33,10 @@ def outage_of(node: core_v1.Node | None) -> core_v1.NodeCondition | None:
 
 
 def status_on_node(status: core_v1.PodStatus, node: core_v1.Node | None) -> core_v1.PodStatus:
-    """Return a pod's status with Ready set to False if its node is NotReady, and `status` itself if nothing changes."""
+    """Return a pod's status with Ready set to False if its node is NotReady.
+
+    If nothing changes, the result is the `status` object itself.
+    """
     outage = outage_of(node)
     ready = next((each for each in status.conditions if (each.type, each.status) == ("Ready", "True")), None)
     if outage is None or ready is None:
@@ -48,5 +54,5 @@ def status_on_node(status: core_v1.PodStatus, node: core_v1.Node | None) -> core
 
 
 def is_marked_not_ready(pod: core_v1.Pod) -> bool:
-    """Return whether the server has set the pod's Ready condition to False because of its node."""
+    """Return whether the server has marked the pod as not Ready because its node is not ready."""
     return any((each.type, each.reason) == ("Ready", NODE_NOT_READY) for each in pod.status.conditions)

@@ -1,4 +1,7 @@
-"""ResourceClaims of pods: their names, and what a node is told of one. Pure."""
+"""Derives the names of a pod's ResourceClaims, and defines the claim type sent to nodes.
+
+The functions in this module do no I/O.
+"""
 
 import msgspec
 
@@ -9,30 +12,45 @@ from edgekube.api.types import core_v1, meta_v1
 RESOURCE_CLAIMS_PATH = "resource.k8s.io/v1/resourceclaims"
 FINALIZER = "resource.kubernetes.io/delete-protection"
 EXTENDED = "extended.resources"
-"""Stands among a pod's claims for the one made of its limits (`edgekube.io/camera: 1`); no entry can have this name."""
+"""The pod-level name of the claim that is generated from limits such as `edgekube.io/camera: 1`.
+
+No entry in `spec.resourceClaims` can have this name.
+"""
 KIND_OF_RESOURCE = {resource_name(kind): kind for kind in KINDS}
 
 
 class ClaimedDevices(msgspec.Struct, frozen=True, kw_only=True):
-    """A ResourceClaim as a node gets it, which thus does without that group's types."""
+    """The parts of a ResourceClaim that the server sends to a node.
+
+    With this reduced form, the agent does not need to load the types of the resource.k8s.io group.
+    """
 
     metadata: meta_v1.ObjectMeta
     devices: tuple[tuple[str, str], ...] = ()
-    """Names of request and device; `driver/pool/device` unless it is a board's own."""
-    node: str = ""
-    """Of the boards' own devices."""
-    admin_access: tuple[str, ...] = ()
-    """Devices that others may have at the same time."""
-    reserved_for: tuple[str, ...] = ()
-    """UIDs of pods."""
+    """Pairs of a request name and a device name.
 
-    def of_request(self, wanted: str) -> list[str]:
-        """Return the devices of a request, whichever of its alternatives was taken; all without a name."""
-        return [name for request, name in self.devices if wanted in {"", request.partition("/")[0]}]
+    The device name has the form `driver/pool/device`, except for built-in board devices.
+    """
+    node: str = ""
+    """The node that has the allocated built-in board devices."""
+    admin_access: tuple[str, ...] = ()
+    """The devices that other claims may use at the same time."""
+    reserved_for: tuple[str, ...] = ()
+    """The UIDs of the pods for which the claim is reserved."""
+
+    def of_request(self, request_name: str) -> list[str]:
+        """Return the devices that were allocated for a request or any of its subrequests.
+
+        An empty request name selects all devices.
+        """
+        return [name for request, name in self.devices if request_name in {"", request.partition("/")[0]}]
 
 
 def pod_resource_claims(pod: core_v1.Pod) -> dict[str, Key]:
-    """Return a pod's claims by its own names for them; the names of generated ones follow from the pod's."""
+    """Return the key of each ResourceClaim of a pod, indexed by the claim's name within the pod.
+
+    If a ResourceClaim is generated for the pod, its object name is derived from the pod's name.
+    """
     names = {entry.name: entry.resource_claim_name for entry in pod.spec.resource_claims}
     for container in (*pod.spec.init_containers, *pod.spec.containers):
         if container.resources and not KIND_OF_RESOURCE.keys().isdisjoint(container.resources.limits):
@@ -46,27 +64,34 @@ def pod_resource_claims(pod: core_v1.Pod) -> dict[str, Key]:
 
 
 def generated_claim(pod: core_v1.Pod, entry: str) -> Key:
-    """Return the key of a claim that is made for a pod; never what its status says, which its node may write."""
+    """Return the namespace and name of a ResourceClaim that is generated for a pod.
+
+    The name is computed from the pod's name and UID. It is never read from the pod's status, because the
+    pod's node can write that status and could make it refer to another claim.
+    """
     meta = pod.metadata
     return Key(meta.namespace, f"{meta.name[:128].rstrip('.')}-{entry}-{meta.uid[-8:]}")
 
 
 def driver_resources(pod: core_v1.Pod) -> list[core_v1.ContainerExtendedResourceRequest]:
-    """Return those of a pod's limits that DRA drivers fulfil, and that no node counts."""
+    """Return a pod's requests for extended resources that come from DRA drivers.
+
+    DRA is Dynamic Resource Allocation. These resources are not counted against any node's capacity.
+    """
     status = pod.status.extended_resource_claim_status
     return (
-        [one for one in status.request_mappings if one.resource_name not in KIND_OF_RESOURCE]
+        [mapping for mapping in status.request_mappings if mapping.resource_name not in KIND_OF_RESOURCE]
         if status
         else []
     )
 
 
 def are_claims_generated(pod: core_v1.Pod) -> bool:
-    """Tell whether the pod's status names every claim that has to be made for it."""
+    """Return whether the pod's status lists every claim that must be generated for the pod."""
     claims = pod_resource_claims(pod)
     if not claims:
         return True
-    made = {each.name for each in pod.status.resource_claim_statuses}
+    generated = {each.name for each in pod.status.resource_claim_statuses}
     return (EXTENDED not in claims or pod.status.extended_resource_claim_status is not None) and all(
-        entry.resource_claim_name or entry.name in made for entry in pod.spec.resource_claims
+        entry.resource_claim_name or entry.name in generated for entry in pod.spec.resource_claims
     )

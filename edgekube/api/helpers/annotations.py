@@ -3,7 +3,7 @@
 MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 """Marks a mirror pod, which represents a static pod in the API. The value is the static pod's hash."""
 CONFIG_SOURCE_ANNOTATION = "kubernetes.io/config.source"
-"""Where the kubelet got a pod from. The value is "file" for a static pod, and a missing value means "api"."""
+"""The source of a pod. The value is "file" for a static pod, and a missing value means "api"."""
 CONFIG_HASH_ANNOTATION = "kubernetes.io/config.hash"
 """The hash of a static pod's manifest."""
 STORAGE_CLASS_ANNOTATION = "volume.beta.kubernetes.io/storage-class"

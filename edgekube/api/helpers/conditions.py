@@ -27,7 +27,13 @@ def find_condition(conditions: Iterable[C], condition_type: str) -> C | None:
 
 
 def has_condition(conditions: Iterable[Condition], condition_type: str, *, status: str = "True") -> bool:
-    """Return whether a condition of a type exists and has the given status."""
+    """Return whether a condition of a type exists and has the given status.
+
+    Args:
+        conditions: The `status.conditions` of an object.
+        condition_type: The type to find, such as "Ready".
+        status: "True", "False" or "Unknown".
+    """
     return any(each.type == condition_type and each.status == status for each in conditions)
 
 

@@ -1,4 +1,4 @@
-"""Names and records of CSI volumes that nodes and controllers share (pkg/volume/csi)."""
+"""CSI volume names and records that the agent and the controllers share (pkg/volume/csi)."""
 
 from hashlib import sha256
 
@@ -7,16 +7,21 @@ import msgspec
 from edgekube.api.types import core_v1
 
 DRIVERS_ANNOTATION = "edgekube.io/csi-drivers"
-"""Annotation of a Node: its RegisteredDrivers by name, as JSON."""
+"""The Node annotation that maps each CSI driver name to its `RegisteredDriver`, as JSON."""
 NODE_ID_ANNOTATION = "csi.volume.kubernetes.io/nodeid"
 CLOUD_DRIVER = "cloud.edgekube.io"
-"""Provisioner, attacher and driver of the cloud provider's disks."""
+"""The provisioner, attacher and driver name for the disks of the cloud provider."""
 DEVICE_PATHS = "devicePaths"
-"""In its attachmentMetadata: where the disk may appear on the node, with blanks between."""
+"""The `attachmentMetadata` key with the space-separated paths at which a cloud disk may appear on the node.
+"""
 
 
 class RegisteredDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"):
-    """A CSI driver on a node: what NodeGetInfo said, the driver's socket (`endpoint`) and its registrar's."""
+    """A CSI driver that is registered on a node.
+
+    `endpoint` is the socket of the CSI driver itself. `socket` is the plugin registration socket of the
+    driver's registrar. The other fields come from the driver's NodeGetInfo response.
+    """
 
     node_id: str
     topology: dict[str, str] = {}
@@ -26,10 +31,10 @@ class RegisteredDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
 
 def attachable(spec: core_v1.PersistentVolumeSpec) -> core_v1.CSIPersistentVolumeSource | None:
-    """
-    Return as what a volume gets VolumeAttachments; None if it needs none.
+    """Return the CSI source for a volume's VolumeAttachments, or None if it needs no attachment.
 
-    Nobody attaches an iSCSI disk: there the object is a node's permission to mount it. Two at once would destroy it.
+    An iSCSI disk gets a synthetic CSI source, although nothing is attached. Its VolumeAttachment serves as
+    permission for one node to mount the disk. Mounting the disk on two nodes at once would corrupt it.
     """
     if (disk := spec.iscsi) is None:
         return spec.csi
@@ -39,10 +44,10 @@ def attachable(spec: core_v1.PersistentVolumeSpec) -> core_v1.CSIPersistentVolum
 
 
 def attachment_name(source: core_v1.CSIPersistentVolumeSource, node: str) -> str:
-    """Return the name of a volume's VolumeAttachment to a node."""
+    """Return the name of the VolumeAttachment that attaches a volume to a node."""
     return "csi-" + sha256(f"{source.volume_handle}{source.driver}{node}".encode()).hexdigest()
 
 
 def unique_volume_name(driver: str, handle: str) -> str:
-    """Return a volume's name in a Node's status.volumesInUse."""
+    """Return the name under which a volume appears in a Node's `status.volumesInUse`."""
     return f"kubernetes.io/csi/{driver}^{handle}"

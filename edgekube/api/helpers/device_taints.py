@@ -1,4 +1,8 @@
-"""Allocated devices of claims, and taints of devices (KEP-5055) in the form of nodes' taints. Pure."""
+"""Reads the allocated devices of ResourceClaims and their device taints (KEP-5055).
+
+Device taints and tolerations are converted to the core types, so that the code for node taints can match
+them. The functions in this module do no I/O.
+"""
 
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -11,7 +15,7 @@ Results = tuple[resource_v1.DeviceRequestAllocationResult, ...]
 
 
 class DeviceID(NamedTuple):
-    """A device's name in the cluster."""
+    """The cluster-wide identifier of a device."""
 
     driver: str
     pool: str
@@ -27,25 +31,39 @@ def results_of(claim: resource_v1.ResourceClaim) -> Results:
 def device_id(
     result: resource_v1.DeviceRequestAllocationResult | resource_v1.AllocatedDeviceStatus,
 ) -> DeviceID:
-    """Return the name of an allocated device."""
+    """Return the identifier of an allocated device."""
     return DeviceID(result.driver, result.pool, result.device)
 
 
 def device_taints(
-    device: DeviceID, own: Iterable[resource_v1.DeviceTaint], *, rules: Iterable[resource_v1.DeviceTaintRule]
+    device: DeviceID,
+    driver_taints: Iterable[resource_v1.DeviceTaint],
+    *,
+    rules: Iterable[resource_v1.DeviceTaintRule],
 ) -> tuple[core_v1.Taint, ...]:
-    """Return the taints that its driver and DeviceTaintRules give a device."""
+    """Return all taints of a device, from both its driver and DeviceTaintRules.
+
+    Args:
+        device: The identifier of the device.
+        driver_taints: The taints that the driver published for the device.
+        rules: All DeviceTaintRules. Only those that select the device apply.
+    """
     added = (rule.spec.taint for rule in rules if selects(rule.spec.device_selector, device))
-    return tuple(core_v1.Taint(key=each.key, value=each.value, effect=each.effect) for each in (*own, *added))
+    return tuple(
+        core_v1.Taint(key=each.key, value=each.value, effect=each.effect) for each in (*driver_taints, *added)
+    )
 
 
 def device_tolerations(tolerations: Iterable[resource_v1.DeviceToleration]) -> tuple[core_v1.Toleration, ...]:
-    """Return a request's tolerations as those of a pod."""
+    """Convert the tolerations of a device request to pod tolerations."""
     return tuple(msgspec.convert(each, core_v1.Toleration, from_attributes=True) for each in tolerations)
 
 
 def selects(selector: resource_v1.DeviceTaintSelector | None, device: DeviceID) -> bool:
-    """Tell whether a rule's selector means a device; without one it means none."""
+    """Return whether the selector of a DeviceTaintRule matches a device.
+
+    If `selector` is None, no device matches.
+    """
     return selector is not None and all(
         getattr(selector, part) in {"", getattr(device, part)} for part in device._fields
     )

@@ -14,6 +14,9 @@ def service_key(endpoint_slice: discovery_v1.EndpointSlice) -> Key | None:
 
 
 def service_keys(endpoint_slice: discovery_v1.EndpointSlice) -> list[Key]:
-    """Return the result of `service_key` as a list of zero or one keys, for indexes and watches."""
+    """Return a list with the key of the Service that an EndpointSlice belongs to.
+
+    The list is empty if the slice belongs to no Service. Indexes and watches need the key in this form.
+    """
     key = service_key(endpoint_slice)
     return [key] if key else []

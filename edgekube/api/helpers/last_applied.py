@@ -1,7 +1,7 @@
-"""kubectl's last-applied annotation, which connects client-side apply with server-side apply.
+"""Handles kubectl's last-applied annotation, which connects client-side and server-side apply.
 
-See "Server-Side Apply" in the Kubernetes documentation, section "Migration between client-side and server-side
-apply". All functions are pure.
+See "Server-Side Apply" in the Kubernetes documentation, section "Migration between client-side and
+server-side apply". The functions in this module do no I/O.
 """
 
 import json
@@ -17,14 +17,18 @@ FIELD_MANAGER = "kubectl"
 """The field manager of `kubectl apply --server-side`."""
 _GO_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
 _KEY_DEFAULTS = {"protocol": "TCP"}
-"""Keys of list items that a manifest may omit. A port is identified by its number and its protocol."""
+"""Defaults for the list item keys that a manifest may omit.
+
+A port is identified by its number and its protocol.
+"""
 _MISSING = object()
 
 
 def with_last_applied(manifest: JsonObject) -> JsonObject:
-    """Return the manifest with a copy of itself in the annotation.
+    """Return the manifest with a copy of itself in the last-applied annotation.
 
-    The JSON is formatted as Go formats it, because kubectl compares the text to decide whether anything changed.
+    The JSON is formatted as Go formats it, because kubectl compares the text to decide whether anything
+    changed.
     """
     annotations = dict(manifest["metadata"].get("annotations") or {})
     annotations.pop(ANNOTATION, None)
@@ -35,11 +39,15 @@ def with_last_applied(manifest: JsonObject) -> JsonObject:
 
 
 def refresh_annotation(applied: JsonObject, manifest: JsonObject, *, max_bytes: int) -> JsonObject:
-    """Store the manifest of a server-side apply in the object's annotation, if the object has the annotation.
+    """Update an object's last-applied annotation after a server-side apply, if it has one.
 
-    Otherwise, a later client-side apply would compare with an outdated manifest and leave removed fields in place.
-    It is dropped if all annotations together would exceed `max_bytes`.
-    The source is `lastappliedupdater.go` in apimachinery.
+    Otherwise, a later client-side apply would compare with an outdated manifest and leave removed fields in
+    place. The source is `lastappliedupdater.go` in apimachinery.
+
+    Args:
+        applied: The object after the apply.
+        manifest: The manifest that was applied.
+        max_bytes: The size limit for all annotations together. The annotation is dropped if it does not fit.
     """
     annotations = applied["metadata"].get("annotations")
     if not isinstance(annotations, dict) or not annotations.get(ANNOTATION):
@@ -54,14 +62,17 @@ def refresh_annotation(applied: JsonObject, manifest: JsonObject, *, max_bytes: 
 
 
 def claim_removed_fields(live: JsonObject, manifest: JsonObject) -> list[JsonObject] | None:
-    """Plan the change of ownership that lets server-side apply remove what client-side apply would remove.
+    """Transfer field ownership so that a server-side apply deletes fields dropped from a manifest.
 
-    Those are the fields that the last applied manifest has and `manifest` lacks. They move to `FIELD_MANAGER`
-    from managers that wrote them with a create or an update, such as `kubectl apply`, `create` and `edit`.
-    Other appliers keep their fields, and so do writers of subresources, such as an autoscaler.
+    Client-side apply deletes the fields that are in the last applied manifest but not in `manifest`.
+    Server-side apply deletes them only if its field manager, `FIELD_MANAGER`, owns them.
+
+    This function therefore takes these fields from the managers that wrote them with a create or an update,
+    such as `kubectl apply`, `kubectl create` and `kubectl edit`. Managers that use server-side apply keep
+    their fields. So do managers that write subresources, such as an autoscaler.
 
     Returns:
-        The new `metadata.managedFields` of `live`, or None if no field has to move.
+        The new `metadata.managedFields` of `live`, or None if no field has to be transferred.
     """
     try:
         last = json.loads(live["metadata"]["annotations"][ANNOTATION])
@@ -107,7 +118,7 @@ def _switches_to_recreate(live: JsonObject, manifest: JsonObject) -> bool:
 
 
 def _removed_fields(fields: Fields, last: Any, *, new: Any) -> Fields:
-    """Return the part of a manager's `fields` that the `last` manifest has and the `new` one lacks."""
+    """Return the paths in `fields` that are in the manifest `last` but not in the manifest `new`."""
     removed = {}
     for element, children in fields.items():
         before = _child(last, element)
@@ -123,7 +134,10 @@ def _removed_fields(fields: Fields, last: Any, *, new: Any) -> Fields:
 
 
 def _is_shared_collection(element: str, children: Fields) -> bool:
-    """Return whether a field holds independent entries. Those that other managers added must stay."""
+    """Return whether a field is a map or list whose entries can have different field managers.
+
+    In such a field, the entries that other field managers added must be kept.
+    """
     return element in {"f:labels", "f:annotations"} or any(key.startswith(("k:", "v:")) for key in children)
 
 

@@ -1,7 +1,7 @@
-"""
-LimitRange defaults and bounds, as pure functions (plugin/pkg/admission/limitranger in Kubernetes).
+"""Applies the defaults and checks the bounds of LimitRanges.
 
-Objects and limit items are JSON trees; the messages are Kubernetes' own.
+Objects and limit items are JSON trees. The behavior and the messages are those of
+plugin/pkg/admission/limitranger in Kubernetes. The functions in this module do no I/O.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -15,7 +15,7 @@ _Check = Callable[[str, str, str, Mapping[str, str], Mapping[str, str]], str]
 
 
 def items_of(ranges: Iterable[JsonObject], kind: str) -> list[JsonObject]:
-    """Return the items of one type (Container, Pod, PersistentVolumeClaim)."""
+    """Return the LimitRange items of one type: Container, Pod or PersistentVolumeClaim."""
     return [i for r in ranges for i in (r.get("spec") or {}).get("limits") or () if i.get("type") == kind]
 
 
@@ -23,46 +23,51 @@ def items_of(ranges: Iterable[JsonObject], kind: str) -> list[JsonObject]:
 
 
 def apply_defaults(pod: JsonObject, ranges: Sequence[JsonObject]) -> None:
-    """Give every container of a pod the defaults it lacks, and note it in an annotation."""
+    """Set the missing requests and limits of a pod's containers to the LimitRange defaults.
+
+    The pod is modified in place. An annotation on the pod lists the requests and limits that were set.
+    """
     notes: list[str] = []
     for item in items_of(ranges, "Container"):
         defaults = {"limits": item.get("default") or {}, "requests": item.get("defaultRequest") or {}}
-        for field, called in (("containers", "container"), ("initContainers", "init container")):
+        for field, container_kind in (("containers", "container"), ("initContainers", "init container")):
             for container in pod["spec"].get(field) or ():
-                notes += _fill(container, defaults, called)
+                notes += _fill_defaults(container, defaults, container_kind)
     if notes:
         pod["metadata"].setdefault("annotations", {})[ANNOTATION] = "LimitRanger plugin set: " + "; ".join(
             notes
         )
 
 
-def _fill(container: JsonObject, defaults: Mapping[str, Mapping[str, str]], called: str) -> Iterable[str]:
-    for side, word in (("requests", "request"), ("limits", "limit")):
-        own = (container.get("resources") or {}).get(side) or {}
-        added = {name: value for name, value in defaults[side].items() if name not in own}
+def _fill_defaults(
+    container: JsonObject, defaults: Mapping[str, Mapping[str, str]], container_kind: str
+) -> Iterable[str]:
+    for side, noun in (("requests", "request"), ("limits", "limit")):
+        current = (container.get("resources") or {}).get(side) or {}
+        added = {name: value for name, value in defaults[side].items() if name not in current}
         if added:
-            container.setdefault("resources", {})[side] = {**own, **added}
-            yield f"{', '.join(sorted(added))} {word} for {called} {container['name']}"
+            container.setdefault("resources", {})[side] = {**current, **added}
+            yield f"{', '.join(sorted(added))} {noun} for {container_kind} {container['name']}"
 
 
 # --- bounds
 
 
 def pod_errors(pod: JsonObject, ranges: Sequence[JsonObject]) -> list[str]:
-    """Return what is outside the bounds of Container and Pod items."""
+    """Return a message for each Container or Pod limit that a pod violates."""
     spec = pod["spec"]
     problems: list[str] = []
     for item in items_of(ranges, "Container"):
         for container in (*(spec.get("containers") or ()), *(spec.get("initContainers") or ())):
             resources = container.get("resources") or {}
-            problems += _bounds(item, resources.get("requests") or {}, resources.get("limits") or {})
+            problems += _check_bounds(item, resources.get("requests") or {}, resources.get("limits") or {})
     for item in items_of(ranges, "Pod"):
-        problems += _bounds(item, texts_of_pod(spec, "requests"), texts_of_pod(spec, "limits"))
+        problems += _check_bounds(item, texts_of_pod(spec, "requests"), texts_of_pod(spec, "limits"))
     return problems
 
 
 def claim_errors(claim: JsonObject, ranges: Sequence[JsonObject]) -> list[str]:
-    """Return what is outside the bounds of PersistentVolumeClaim items."""
+    """Return a message for each PersistentVolumeClaim limit that a claim violates."""
     requests = ((claim.get("spec") or {}).get("resources") or {}).get("requests") or {}
     problems: list[str] = []
     for item in items_of(ranges, "PersistentVolumeClaim"):
@@ -73,12 +78,12 @@ def claim_errors(claim: JsonObject, ranges: Sequence[JsonObject]) -> list[str]:
 
 
 def join_errors(problems: Sequence[str]) -> str:
-    """Return several problems as one message (utilerrors.Aggregate)."""
+    """Join several error messages into one, as Kubernetes' utilerrors.Aggregate does."""
     distinct = list(dict.fromkeys(problems))
     return distinct[0] if len(distinct) == 1 else f"[{', '.join(distinct)}]"
 
 
-def _bounds(item: JsonObject, requests: Mapping[str, str], limits: Mapping[str, str]) -> list[str]:
+def _check_bounds(item: JsonObject, requests: Mapping[str, str], limits: Mapping[str, str]) -> list[str]:
     found = [
         check(item["type"], name, bound, requests, limits)
         for field, check in _CHECKS
@@ -130,8 +135,8 @@ def _ratio(kind: str, name: str, bound: str, requests: Mapping[str, str], limits
     return f"{start}, but provided ratio is {ratio:.6f}" if ratio > _amount(bound) else ""
 
 
-def _amount(written: str) -> Decimal:
-    return amounts({"": written})[""]
+def _amount(text: str) -> Decimal:
+    return amounts({"": text})[""]
 
 
 _CHECKS: tuple[tuple[str, _Check], ...] = (

@@ -1,4 +1,7 @@
-"""Declared features (KEP-5328): what a node's agent can do that older ones cannot, and which pods need it."""
+"""Node declared features (KEP-5328), and the checks for pods that require them.
+
+A node lists in its status the features that its version of the agent supports but older versions lack.
+"""
 
 from edgekube.api.types import core_v1
 
@@ -6,11 +9,11 @@ RESTART_ALL_CONTAINERS = "RestartAllContainersOnContainerExits"
 RESIZE_POD_LEVEL = "InPlacePodLevelResourcesVerticalScaling"
 RESIZE_INIT_CONTAINERS = "InPlacePodVerticalScalingInitContainers"
 DECLARED_FEATURES = (RESIZE_POD_LEVEL, RESIZE_INIT_CONTAINERS, RESTART_ALL_CONTAINERS)
-"""Of this version's agent, sorted."""
+"""The features that this version of the agent supports, in sorted order."""
 
 
 def restarts_all_containers(spec: core_v1.PodSpec) -> bool:
-    """Tell whether a pod has a rule RestartAllContainers (KEP-5532)."""
+    """Return whether any container has a RestartAllContainers restart rule (KEP-5532)."""
     return any(
         rule.action == "RestartAllContainers"
         for container in (*spec.init_containers, *spec.containers)

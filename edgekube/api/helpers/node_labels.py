@@ -1,10 +1,14 @@
-"""Labels that a node may set on itself (Kubernetes docs, "NodeRestriction"; pkg/kubelet/apis/well_known_labels.go). Pure."""
+"""Decides which labels a node may set on its own Node object.
+
+See "NodeRestriction" in the Kubernetes documentation, and pkg/kubelet/apis/well_known_labels.go. The
+functions in this module do no I/O.
+"""
 
 from collections.abc import Mapping
 
 HOSTNAME = "kubernetes.io/hostname"
 RESTRICTED_DOMAIN = "node-restriction.kubernetes.io"
-"""Labels of this domain are for administrators only."""
+"""Only administrators may set labels in this domain."""
 RESERVED_DOMAINS = ("kubernetes.io", "k8s.io")
 KUBELET_DOMAINS = ("kubelet.kubernetes.io", "node.kubernetes.io")
 KUBELET_LABELS = frozenset(
@@ -25,19 +29,19 @@ KUBELET_LABELS = frozenset(
 
 
 def forbidden_labels(new: Mapping[str, str], old: Mapping[str, str]) -> list[str]:
-    """Return the labels that were set, changed or taken away and that a node must leave alone, in order."""
+    """Return the sorted keys of the added, changed or removed labels that a node may not modify."""
     changed = (label for label in {*new, *old} if new.get(label) != old.get(label))
     return sorted(label for label in changed if not _allowed(label))
 
 
 def _allowed(label: str) -> bool:
     domain = label.rpartition("/")[0]
-    if _below(domain, RESTRICTED_DOMAIN):
+    if _is_in_domain(domain, RESTRICTED_DOMAIN):
         return False
-    if not any(_below(domain, root) for root in RESERVED_DOMAINS):
+    if not any(_is_in_domain(domain, root) for root in RESERVED_DOMAINS):
         return True
-    return label in KUBELET_LABELS or any(_below(domain, root) for root in KUBELET_DOMAINS)
+    return label in KUBELET_LABELS or any(_is_in_domain(domain, root) for root in KUBELET_DOMAINS)
 
 
-def _below(domain: str, root: str) -> bool:
+def _is_in_domain(domain: str, root: str) -> bool:
     return domain == root or domain.endswith(f".{root}")

@@ -1,4 +1,7 @@
-"""Match PersistentVolumeClaims with PersistentVolumes (component-helpers/storage/volume), for binder and scheduler."""
+"""Matches PersistentVolumeClaims with PersistentVolumes, for the volume binder and the scheduler.
+
+The rules follow component-helpers/storage/volume in Kubernetes.
+"""
 
 from collections.abc import Iterable, Mapping
 
@@ -16,35 +19,44 @@ NO_PROVISIONER = "kubernetes.io/no-provisioner"
 WAIT_FOR_FIRST_CONSUMER = "WaitForFirstConsumer"
 
 LOCAL_PATH = "edgekube.io/local-path"
-"""Name of the local-path provisioner, and the finalizer of its volumes, whose directory the node has to remove."""
+"""The name of the local-path provisioner, and the finalizer of its volumes.
+
+The finalizer keeps a volume until its node has removed the directory.
+"""
 
 Claim = core_v1.PersistentVolumeClaim
 Volume = core_v1.PersistentVolume
 
 
-def is_made_for(claim: Claim, pod: core_v1.Pod) -> bool:
-    """Tell whether an ephemeral volume's claim belongs to this very pod, not to one of the same name before it."""
+def is_owned_by_pod(claim: Claim, pod: core_v1.Pod) -> bool:
+    """Return whether the claim of an ephemeral volume is owned by this pod.
+
+    A claim that belongs to an earlier pod with the same name does not count.
+    """
     return any(ref.controller and ref.uid == pod.metadata.uid for ref in claim.metadata.owner_references)
 
 
 def storage_class_name(obj: Claim | Volume) -> str:
-    """Return the StorageClass a claim or volume names, "" for none."""
+    """Return the StorageClass name of a claim or volume, or "" if it has none."""
     return obj.metadata.annotations.get(STORAGE_CLASS_ANNOTATION) or obj.spec.storage_class_name or ""
 
 
 def is_fully_bound(claim: Claim) -> bool:
-    """Tell whether claim and volume point at each other, and both are marked as bound."""
+    """Return whether a claim names a volume and its binding is marked as complete."""
     return bool(claim.spec.volume_name) and BIND_COMPLETED in claim.metadata.annotations
 
 
 def waits_for_first_consumer(claim: Claim, classes: Mapping[str, storage_v1.StorageClass]) -> bool:
-    """Tell whether the claim's class binds only once a pod that uses it is scheduled (IsDelayBindingMode)."""
-    found = classes.get(storage_class_name(claim))
-    return found is not None and found.volume_binding_mode == WAIT_FOR_FIRST_CONSUMER
+    """Return whether a claim is bound only after a pod that uses it has been scheduled.
+
+    This corresponds to IsDelayBindingMode in Kubernetes.
+    """
+    storage_class = classes.get(storage_class_name(claim))
+    return storage_class is not None and storage_class.volume_binding_mode == WAIT_FOR_FIRST_CONSUMER
 
 
 def is_bound_to_claim(volume: Volume, claim: Claim) -> bool:
-    """Tell whether the volume's claimRef names this very claim (IsVolumeBoundToClaim)."""
+    """Return whether a volume's `claimRef` refers to this claim (IsVolumeBoundToClaim)."""
     ref = volume.spec.claim_ref
     return (
         ref is not None
@@ -54,7 +66,13 @@ def is_bound_to_claim(volume: Volume, claim: Claim) -> bool:
 
 
 def is_usable_on_node(volume: Volume, node: str, labels: Mapping[str, str]) -> bool:
-    """Tell whether the volume's node affinity allows the node (CheckNodeAffinity)."""
+    """Return whether a volume's node affinity allows a node (CheckNodeAffinity).
+
+    Args:
+        volume: The PersistentVolume.
+        node: The name of the node.
+        labels: The labels of the node.
+    """
     affinity = volume.spec.node_affinity
     return (
         affinity is None
@@ -70,15 +88,26 @@ def find_matching_volume(
     node: tuple[str, Mapping[str, str]] | None = None,
     taken: Iterable[str] = (),
 ) -> Volume | None:
-    """
-    Return the volume reserved for the claim, or else the smallest free one that satisfies it (FindMatchingVolume).
+    """Find the best PersistentVolume for a claim (FindMatchingVolume).
 
-    `node` is a name and labels: only volumes it can use. `taken` are names not to consider.
+    Args:
+        claim: The claim to satisfy.
+        volumes: The candidate volumes.
+        node: The name and labels of a node that must be able to use the volume. None means any node.
+        taken: The names of volumes to skip.
+
+    Returns:
+        The volume that is reserved for the claim, or else the smallest available volume that satisfies it.
+        None if there is no such volume.
     """
     taken = frozenset(taken)
-    found = None
+    best = None
     for volume in volumes:
-        if volume.metadata.name in taken or volume.metadata.deletion_timestamp or not _offers(volume, claim):
+        if (
+            volume.metadata.name in taken
+            or volume.metadata.deletion_timestamp
+            or not _satisfies(volume, claim)
+        ):
             continue
         if node is not None and not is_usable_on_node(volume, *node):
             continue
@@ -86,20 +115,20 @@ def find_matching_volume(
             return volume
         if (
             volume.spec.claim_ref is None
-            and _open(volume, claim)
-            and (found is None or _order(volume) < _order(found))
+            and _is_available_for(volume, claim)
+            and (best is None or _sort_key(volume) < _sort_key(best))
         ):
-            found = volume
-    return found
+            best = volume
+    return best
 
 
 def is_being_reclaimed(volume: Volume) -> bool:
-    """Tell whether a deleted volume only waits for its node to remove the data."""
+    """Return whether a deleted local-path volume is waiting for its node to remove the data."""
     return bool(volume.metadata.deletion_timestamp) and LOCAL_PATH in volume.metadata.finalizers
 
 
 def requested_bytes(claim: Claim) -> int:
-    """Return the bytes a claim requests."""
+    """Return the storage size that a claim requests, in bytes."""
     requests = claim.spec.resources.requests if claim.spec.resources else {}
     return quantity.value(requests.get("storage", "0"))
 
@@ -109,13 +138,13 @@ def capacity_bytes(volume: Volume) -> int:
     return quantity.value(volume.spec.capacity.get("storage", "0"))
 
 
-def can_provision(found: storage_v1.StorageClass | None, labels: Mapping[str, str]) -> bool:
-    """Tell whether a volume of that class can be made for a node with these labels."""
-    if found is None or found.provisioner == NO_PROVISIONER:
+def can_provision(storage_class: storage_v1.StorageClass | None, labels: Mapping[str, str]) -> bool:
+    """Return whether a StorageClass can provision a volume for a node with these labels."""
+    if storage_class is None or storage_class.provisioner == NO_PROVISIONER:
         return False
-    return not found.allowed_topologies or any(
-        all(labels.get(want.key) in want.values for want in term.match_label_expressions)
-        for term in found.allowed_topologies
+    return not storage_class.allowed_topologies or any(
+        all(labels.get(requirement.key) in requirement.values for requirement in term.match_label_expressions)
+        for term in storage_class.allowed_topologies
     )
 
 
@@ -132,8 +161,8 @@ def claim_reference(claim: Claim) -> core_v1.ObjectReference:
     )
 
 
-def _offers(volume: Volume, claim: Claim) -> bool:
-    """Tell whether size, volume mode and access modes satisfy the claim."""
+def _satisfies(volume: Volume, claim: Claim) -> bool:
+    """Return whether a volume's size, volume mode and access modes satisfy a claim."""
     return (
         capacity_bytes(volume) >= requested_bytes(claim)
         and (volume.spec.volume_mode or "Filesystem") == (claim.spec.volume_mode or "Filesystem")
@@ -141,8 +170,8 @@ def _offers(volume: Volume, claim: Claim) -> bool:
     )
 
 
-def _open(volume: Volume, claim: Claim) -> bool:
-    """Tell whether an unbound volume may serve the claim: phase, classes and selector."""
+def _is_available_for(volume: Volume, claim: Claim) -> bool:
+    """Return whether the phase, classes and labels of an unbound volume suit a claim."""
     if volume.status is not None and volume.status.phase not in {"", "Available", "Pending"}:
         return False
     if storage_class_name(volume) != storage_class_name(claim):
@@ -152,5 +181,5 @@ def _open(volume: Volume, claim: Claim) -> bool:
     return claim.spec.selector is None or matches(claim.spec.selector, volume.metadata.labels)
 
 
-def _order(volume: Volume) -> tuple[int, str]:
+def _sort_key(volume: Volume) -> tuple[int, str]:
     return capacity_bytes(volume), volume.metadata.name

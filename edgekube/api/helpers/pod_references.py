@@ -1,8 +1,8 @@
-"""
-The Secrets, ConfigMaps and PersistentVolumeClaims that a pod refers to.
+"""Lists the Secrets, ConfigMaps and PersistentVolumeClaims that a pod refers to.
 
-These functions decide what a node may read. The node authorizer grants access to these objects, the hub
-sends them to the pod's node, and the kubelet refreshes a pod's volumes when one of them changes.
+The result determines what the pod's node may read. The node authorizer grants access to these objects, and
+the hub (the server component that communicates with the agents) sends them to the node. The kubelet refreshes
+a pod's volumes when any of the objects changes.
 
 Sources: VisitPodSecretNames and VisitPodConfigmapNames in Kubernetes' pkg/api/v1/pod/util.go, and
 VisitPVSecretNames in pkg/api/v1/persistentvolume/util.go.
@@ -15,7 +15,10 @@ from edgekube.api.types import core_v1
 
 
 def pod_secret_names(pod: core_v1.Pod) -> set[str]:
-    """Return the Secrets in the pod's namespace that its image pulls, environments and volumes use."""
+    """Return the names of the Secrets that a pod uses in its own namespace.
+
+    These are its image pull Secrets and the Secrets that its environment variables and volumes refer to.
+    """
     names = {reference.name for reference in pod.spec.image_pull_secrets}
     for container in _containers(pod):
         names.update(source.secret_ref.name for source in container.env_from if source.secret_ref)
@@ -28,7 +31,7 @@ def pod_secret_names(pod: core_v1.Pod) -> set[str]:
 
 
 def pod_config_map_names(pod: core_v1.Pod) -> set[str]:
-    """Return the ConfigMaps in the pod's namespace that its environments and volumes use."""
+    """Return the names of the ConfigMaps that a pod's environment variables and volumes use."""
     names = {volume.config_map.name for volume in pod.spec.volumes if volume.config_map}
     for container in _containers(pod):
         names.update(source.config_map_ref.name for source in container.env_from if source.config_map_ref)
@@ -61,11 +64,10 @@ def projected_sources(pod: core_v1.Pod) -> Iterator[core_v1.VolumeProjection]:
 
 
 def persistent_volume_secrets(volume: core_v1.PersistentVolume) -> set[Key]:
-    """
-    Return the Secrets that a node needs to mount a PersistentVolume, or nothing if the volume is not bound.
+    """Return the Secrets that a node needs to mount a PersistentVolume.
 
-    The Secrets of a CSI driver's controller are not included. A reference without a namespace means the
-    namespace of the claim.
+    The result is empty if the volume is not bound. The Secrets of a CSI driver's controller are not included.
+    A reference without a namespace means the namespace of the claim.
     """
     spec = volume.spec
     if spec.claim_ref is None:

@@ -1,7 +1,7 @@
-"""
-Resource requests and limits of a whole Pod: containers, init containers, sidecars, overhead.
+"""Computes the total resource requests and limits of a pod.
 
-Pods are JSON trees, amounts Decimals (k8s.io/component-helpers/resource, KEP-753, KEP-2837).
+The total covers containers, init containers, sidecars and overhead. Pods are JSON trees, and amounts are
+Decimals. The sources are k8s.io/component-helpers/resource, KEP-753 and KEP-2837.
 """
 
 from collections.abc import Iterable, Mapping
@@ -16,19 +16,19 @@ Side = Literal["requests", "limits"]
 
 
 def amounts(texts: Mapping[str, str] | None) -> Amounts:
-    """Read a ResourceList."""
+    """Parse the quantities of a ResourceList into Decimals."""
     return {name: quantity.parse(str(text)) for name, text in (texts or {}).items()}
 
 
 def text(amount: Decimal, *like: str) -> str:
-    """Write an amount; in powers of 1024 when one of the quantities `like` is."""
+    """Format an amount as a quantity, with a binary suffix if any quantity in `like` has one."""
     if amount == amount.to_integral_value() and any("i" in other for other in like):
         return quantity.format_binary(int(amount))
     return quantity.canonical(format(amount.normalize(), "f"))
 
 
 def plus(left: Mapping[str, Decimal], right: Mapping[str, Decimal]) -> Amounts:
-    """Return the sum by name."""
+    """Add two sets of amounts, resource by resource."""
     total = dict(left)
     for name, amount in right.items():
         total[name] = total.get(name, Decimal(0)) + amount
@@ -36,7 +36,7 @@ def plus(left: Mapping[str, Decimal], right: Mapping[str, Decimal]) -> Amounts:
 
 
 def largest(left: Mapping[str, Decimal], right: Mapping[str, Decimal]) -> Amounts:
-    """Return the larger amount by name."""
+    """Return the larger of two amounts for each resource."""
     return {
         n: max(left.get(n, right.get(n, Decimal(0))), right.get(n, left.get(n, Decimal(0))))
         for n in {**left, **right}
@@ -44,12 +44,12 @@ def largest(left: Mapping[str, Decimal], right: Mapping[str, Decimal]) -> Amount
 
 
 def of_container(container: JsonMapping, side: Side) -> Amounts:
-    """Return the resources that one container requests."""
+    """Return the requests or the limits of one container, depending on `side`."""
     return amounts((container.get("resources") or {}).get(side))
 
 
 def of_pod(spec: JsonMapping, side: Side) -> Amounts:
-    """Return the resources that a whole pod requests, overhead included."""
+    """Return the total requests or limits of a pod, including its overhead."""
     total: Amounts = {}
     for container in spec.get("containers") or ():
         total = plus(total, of_container(container, side))
@@ -57,29 +57,32 @@ def of_pod(spec: JsonMapping, side: Side) -> Amounts:
     total.update(amounts((spec.get("resources") or {}).get(side)))
     overhead = amounts(spec.get("overhead"))
     if side == "limits":
-        # A resource without a limit stays without one.
+        # Overhead is not added to a resource that has no limit.
         overhead = {name: amount for name, amount in overhead.items() if total.get(name)}
     return plus(total, overhead)
 
 
 def texts_of_pod(spec: JsonMapping, side: Side) -> dict[str, str]:
-    """Return the resources that a whole pod requests as quantities, in the units of its containers."""
-    written: dict[str, list[str]] = {}
-    for one in (*(spec.get("containers") or ()), *(spec.get("initContainers") or ()), spec):
-        for name, value in ((one.get("resources") or {}).get(side) or {}).items():
-            written.setdefault(name, []).append(str(value))
-    return {name: text(amount, *written.get(name, ())) for name, amount in of_pod(spec, side).items()}
+    """Return the total requests or limits of a pod as quantity strings.
+
+    The quantities use the same kind of suffix, binary or decimal, as the pod's containers.
+    """
+    quantities: dict[str, list[str]] = {}
+    for holder in (*(spec.get("containers") or ()), *(spec.get("initContainers") or ()), spec):
+        for name, value in ((holder.get("resources") or {}).get(side) or {}).items():
+            quantities.setdefault(name, []).append(str(value))
+    return {name: text(amount, *quantities.get(name, ())) for name, amount in of_pod(spec, side).items()}
 
 
 def _with_init(total: Amounts, containers: Iterable[JsonMapping], side: Side) -> Amounts:
     sidecars: Amounts = {}
     peak: Amounts = {}
     for container in containers:
-        own = of_container(container, side)
+        required = of_container(container, side)
         if container.get("restartPolicy") == "Always":
-            sidecars = plus(sidecars, own)
-            own = sidecars
+            sidecars = plus(sidecars, required)
+            required = sidecars
         else:
-            own = plus(sidecars, own)
-        peak = largest(peak, own)
+            required = plus(sidecars, required)
+        peak = largest(peak, required)
     return largest(plus(total, sidecars), peak)

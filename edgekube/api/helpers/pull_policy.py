@@ -1,4 +1,7 @@
-"""The default of `imagePullPolicy`. The agent imports this without the rest of `api.defaults`."""
+"""Computes the default `imagePullPolicy` of a container.
+
+This module is separate from `api.defaults` so that the agent does not have to import that package.
+"""
 
 
 def default_pull_policy(image: str) -> str:

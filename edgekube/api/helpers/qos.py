@@ -1,4 +1,4 @@
-"""Quality of service class of a Pod."""
+"""Computes the quality of service (QoS) class of a pod."""
 
 from typing import Any
 
@@ -6,12 +6,17 @@ from edgekube.api.quantity import parse
 
 
 def qos_class(spec: dict[str, Any]) -> str:
-    """Return Guaranteed, Burstable or BestEffort (pkg/apis/core/helper/qos; KEP-753 counts init containers)."""
+    """Return the QoS class of a pod spec: Guaranteed, Burstable or BestEffort.
+
+    The rules follow pkg/apis/core/helper/qos in Kubernetes. Init containers count too (KEP-753).
+    """
     guaranteed = True
     any_set = False
-    # Resources of the pod itself decide alone (KEP-2837).
-    own = any(spec.get("resources", {}).values())
-    for holder in (spec,) if own else (*spec.get("containers", ()), *spec.get("initContainers", ())):
+    # If the pod has pod-level resources, only these determine the class (KEP-2837).
+    has_pod_resources = any(spec.get("resources", {}).values())
+    for holder in (
+        (spec,) if has_pod_resources else (*spec.get("containers", ()), *spec.get("initContainers", ()))
+    ):
         resources = holder.get("resources") or {}
         requests = resources.get("requests") or {}
         limits = resources.get("limits") or {}

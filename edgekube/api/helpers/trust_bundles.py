@@ -1,4 +1,7 @@
-"""ClusterTrustBundles that pods mount (KEP-3257), and what a node is told of one. Pure."""
+"""ClusterTrustBundles that pods mount (KEP-3257), and the form in which nodes receive them.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Iterator
 
@@ -11,14 +14,17 @@ TRUST_BUNDLES_PATH = "certificates.k8s.io/v1/clustertrustbundles"
 
 
 class TrustBundle(msgspec.Struct, frozen=True, kw_only=True):
-    """A ClusterTrustBundle as a node gets it, which thus does without that group's types, and reads no certificates."""
+    """The parts of a ClusterTrustBundle that the server sends to a node.
+
+    With this reduced form, the agent needs neither the certificates.k8s.io types nor a certificate parser.
+    """
 
     metadata: meta_v1.ObjectMeta
     signer_name: str = ""
     anchors: tuple[str, ...] = ()
-    """PEM."""
+    """The trust anchor certificates, in PEM format."""
 
 
 def bundle_projections(pod: core_v1.Pod) -> Iterator[core_v1.ClusterTrustBundleProjection]:
-    """Yield the sources of a pod's volumes that are bundles."""
+    """Yield the ClusterTrustBundle sources of a pod's projected volumes."""
     return (source.cluster_trust_bundle for source in projected_sources(pod) if source.cluster_trust_bundle)

@@ -1,4 +1,7 @@
-"""Rows of the admissionregistration.k8s.io group. Only the API server reads them, as trees."""
+"""Defines the resources of the admissionregistration.k8s.io API group.
+
+Only the API server reads these objects, so they are plain JSON dictionaries instead of typed structs.
+"""
 
 from edgekube.api.resource import Resource, Scope
 from edgekube.lib.json_types import JsonObject
@@ -6,7 +9,7 @@ from edgekube.lib.json_types import JsonObject
 GROUP = "admissionregistration.k8s.io"
 
 
-def _row(kind: str, plural: str, subresources: tuple[str, ...] = ()) -> Resource[JsonObject]:
+def _resource(kind: str, plural: str, subresources: tuple[str, ...] = ()) -> Resource[JsonObject]:
     return Resource(
         GROUP,
         "v1",
@@ -19,12 +22,14 @@ def _row(kind: str, plural: str, subresources: tuple[str, ...] = ()) -> Resource
     )
 
 
-VALIDATING_WEBHOOKS = _row("ValidatingWebhookConfiguration", "validatingwebhookconfigurations")
-MUTATING_WEBHOOKS = _row("MutatingWebhookConfiguration", "mutatingwebhookconfigurations")
-VALIDATING_POLICIES = _row("ValidatingAdmissionPolicy", "validatingadmissionpolicies", ("status",))
-VALIDATING_POLICY_BINDINGS = _row("ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings")
-MUTATING_POLICIES = _row("MutatingAdmissionPolicy", "mutatingadmissionpolicies")
-MUTATING_POLICY_BINDINGS = _row("MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings")
+VALIDATING_WEBHOOKS = _resource("ValidatingWebhookConfiguration", "validatingwebhookconfigurations")
+MUTATING_WEBHOOKS = _resource("MutatingWebhookConfiguration", "mutatingwebhookconfigurations")
+VALIDATING_POLICIES = _resource("ValidatingAdmissionPolicy", "validatingadmissionpolicies", ("status",))
+VALIDATING_POLICY_BINDINGS = _resource(
+    "ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings"
+)
+MUTATING_POLICIES = _resource("MutatingAdmissionPolicy", "mutatingadmissionpolicies")
+MUTATING_POLICY_BINDINGS = _resource("MutatingAdmissionPolicyBinding", "mutatingadmissionpolicybindings")
 
 RESOURCES = (
     VALIDATING_WEBHOOKS,

@@ -1,4 +1,7 @@
-"""Rows of the apiregistration.k8s.io group. Only the API server reads them, as trees."""
+"""Defines the resources of the apiregistration.k8s.io API group.
+
+Only the API server reads these objects, so they are plain JSON dictionaries instead of typed structs.
+"""
 
 from edgekube.api.resource import Resource, Scope
 from edgekube.lib.json_types import JsonObject

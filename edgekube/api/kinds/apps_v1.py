@@ -1,4 +1,4 @@
-"""Rows of the apps group."""
+"""Defines the resources of the apps API group."""
 
 from edgekube.api.resource import Resource
 from edgekube.api.types import apps_v1 as t

@@ -1,4 +1,7 @@
-"""Rows of autoscaling/v1: the autoscalers of autoscaling/v2 in another version, stored once."""
+"""Defines the resources of autoscaling/v1, which serves the same objects as autoscaling/v2.
+
+Each autoscaler is stored once and served in both versions.
+"""
 
 from edgekube.api.resource import Resource
 from edgekube.api.types import autoscaling_v1 as t

@@ -1,4 +1,4 @@
-"""Rows of the autoscaling group."""
+"""Defines the resources of the autoscaling API group."""
 
 from edgekube.api.resource import Resource
 from edgekube.api.types import autoscaling_v2 as t

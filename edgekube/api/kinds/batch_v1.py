@@ -1,4 +1,4 @@
-"""Rows of the batch group."""
+"""Defines the resources of the batch API group."""
 
 from edgekube.api.resource import Resource
 from edgekube.api.types import batch_v1 as t

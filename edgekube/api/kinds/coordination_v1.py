@@ -1,4 +1,4 @@
-"""Rows of the coordination.k8s.io group."""
+"""Defines the resources of the coordination.k8s.io API group."""
 
 from edgekube.api.resource import Durability, Resource
 from edgekube.api.types import coordination_v1 as t

@@ -1,4 +1,4 @@
-"""Rows of the core group."""
+"""Defines the resources of the core API group."""
 
 from edgekube.api.resource import Durability, Resource, Scope
 from edgekube.api.types import core_v1 as t

@@ -1,4 +1,4 @@
-"""Rows of the discovery.k8s.io group."""
+"""Defines the resources of the discovery.k8s.io API group."""
 
 from edgekube.api.resource import Resource
 from edgekube.api.types import discovery_v1 as t

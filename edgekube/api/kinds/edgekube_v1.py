@@ -1,5 +1,4 @@
-"""
-The resources and types of the edgekube.io group, which describe the health of nodes and workloads.
+"""The resources and types of the edgekube.io group, which describe the health of nodes and workloads.
 
 All kinds are read-only and kept in memory. The server derives them from other objects and from metrics.
 """
@@ -13,7 +12,11 @@ from edgekube.api.types import meta_v1
 
 BoardStatus = Literal["Ready", "NotReady", "Offline", "Stopped", "Joining"]
 Health = Literal["Critical", "Warning", "Autonomous", "Healthy"]
-"""Worst first. Critical: something does not work. Warning: it will not. Autonomous: no link, which is no fault."""
+"""The health levels, from worst to best.
+
+Critical means that something does not work. Warning means that something is going to fail. Autonomous means
+that the node is offline, and that this is not a fault.
+"""
 
 
 class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
@@ -21,30 +24,30 @@ class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
 
 
 class BoardProblem(_Value, frozen=True, kw_only=True):
-    """Something that is wrong with a board, and what to do about it."""
+    """A problem of a board, and its remedy."""
 
     type: str
-    """A Node condition, a BoardStatus, NoLink or CutOff."""
+    """The type of a Node condition, a BoardStatus value, "NoLink" or "CutOff"."""
     severity: Health
     since: str
     summary: str
-    """As a label: "Too hot"."""
+    """A short label for the problem, such as "Too hot"."""
     singular: str
-    """After the board's name: "is too hot"."""
+    """The words that follow the name of one board, such as "is too hot"."""
     plural: str
-    """After a number: "boards are too hot"."""
+    """The words that follow a number of boards, such as "boards are too hot"."""
     part: str = ""
-    """Where on the board to look: power, chip, card or net."""
+    """The affected part of the board, which is "power", "chip", "card" or "net"."""
     message: str = ""
     remedy: str = ""
     command: str = ""
 
 
 class BoardUsage(_Value, frozen=True, kw_only=True):
-    """A board's newest figures; None where it has no sensor."""
+    """The latest metrics of a board. A field is None if the board has no sensor for it."""
 
     time: str
-    """When the server received them."""
+    """The time at which the server received the metrics."""
     cpu_percent: int
     memory_percent: int
     disk_percent: int
@@ -53,29 +56,35 @@ class BoardUsage(_Value, frozen=True, kw_only=True):
     flash_wear_percent: int | None = None
     wifi_signal_dbm: int | None = None
     under_voltage_count: int | None = None
-    """Since boot, as are the next two."""
+    """The number of under-voltage events since boot."""
     network_megabytes: int | None = None
+    """The network traffic since boot."""
     flash_written_megabytes: int | None = None
+    """The amount of data written to flash since boot."""
     data_today_bytes: int | None = None
-    """Since the board's midnight, as is the next: what its budgets are compared with."""
+    """The network traffic since midnight on the board. It is compared with the data budget."""
     flash_today_bytes: int | None = None
+    """The amount of data written to flash since midnight on the board.
+
+    It is compared with the flash budget.
+    """
 
 
 class BoardWorkload(_Value, frozen=True, kw_only=True):
-    """The pods of one controller on a board, or a pod without one."""
+    """The pods of one controller on a board, or a single pod that has no controller."""
 
     namespace: str
     kind: str
     name: str
     restarts: int = 0
     reason: str = ""
-    """Why a pod is not ready, e.g. CrashLoopBackOff; "" when all are."""
+    """The reason why a pod is not ready, such as CrashLoopBackOff, or "" if all pods are ready."""
     pod: str = ""
     since: str = ""
 
 
 class Board(_Value, frozen=True, kw_only=True):
-    """One row a Node, with its name, uid and labels."""
+    """A summary of one Node's health and hardware. It has the name, UID and labels of the Node."""
 
     metadata: meta_v1.ObjectMeta
     status: BoardStatus
@@ -97,29 +106,36 @@ class Board(_Value, frozen=True, kw_only=True):
     workloads: tuple[BoardWorkload, ...] = ()
     usage: BoardUsage | None = None
     problems: tuple[BoardProblem, ...] = ()
-    """Worst first."""
+    """The current problems, with the most severe first."""
 
     @property
     def is_online(self) -> bool:
-        """Whether the board reports, so that its figures are of now."""
+        """Whether the node is reporting to the server, which means that its metrics are current."""
         return self.status in {"Ready", "NotReady"}
 
 
 class Interruption(_Value, frozen=True, kw_only=True):
-    """A time during which a board had a problem."""
+    """A period during which a board had a problem."""
 
     metadata: meta_v1.ObjectMeta
     board: str
     place: str = ""
     type: str
-    """The problem's; once a silent board is back, what it was: PowerLoss, LinkLoss, Reboot or Stopped."""
+    """The type of the problem.
+
+    After an offline node reconnects, this becomes the cause of the outage, which is PowerLoss, LinkLoss,
+    Reboot or Stopped.
+    """
     summary: str
     start: str
     end: str = ""
 
 
 class WorkloadProblem(_Value, frozen=True, kw_only=True):
-    """The most specific cause of a workload's failure, and its remedy. A healthy workload has no such object."""
+    """The most specific cause of a workload's failure, and its remedy.
+
+    No WorkloadProblem object exists for a healthy workload.
+    """
 
     metadata: meta_v1.ObjectMeta
     workload_kind: str
@@ -127,7 +143,9 @@ class WorkloadProblem(_Value, frozen=True, kw_only=True):
     type: str
     """The cause in CamelCase, for example ImagePullFailed."""
     severity: Health
-    """Critical if no pod is ready, Autonomous if its nodes are expected to be offline, and otherwise Warning."""
+    """Critical if no pod is ready, Autonomous if the workload's nodes are expected to be offline, and
+    otherwise Warning.
+    """
     since: str
     ready: int
     desired: int

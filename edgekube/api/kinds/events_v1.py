@@ -1,4 +1,7 @@
-"""Rows of the events.k8s.io group: core events in another version, stored once."""
+"""Defines the resources of the events.k8s.io API group, another version of the core Events.
+
+Each Event is stored once and served in both groups.
+"""
 
 from edgekube.api.resource import Durability, Resource
 from edgekube.api.types import events_v1 as t

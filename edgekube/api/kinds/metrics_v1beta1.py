@@ -1,7 +1,7 @@
-"""
-Rows of the metrics.k8s.io group: current usage of nodes and pods.
+"""Defines the resources of the metrics.k8s.io API group, which report node and pod usage.
 
-None is stored: they are made from nodes' summaries when somebody reads them.
+These objects are not stored. On each read, the server builds them from the usage statistics that the nodes
+report.
 """
 
 from edgekube.api.resource import Durability, Resource, Scope

@@ -1,4 +1,4 @@
-"""Rows of the node.k8s.io group."""
+"""Defines the resources of the node.k8s.io API group."""
 
 from edgekube.api.resource import Resource, Scope
 from edgekube.api.types import node_v1 as t

@@ -1,4 +1,4 @@
-"""Rows of the policy group."""
+"""Defines the resources of the policy API group."""
 
 from edgekube.api.resource import Resource
 from edgekube.api.types import policy_v1 as t

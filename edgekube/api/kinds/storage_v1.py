@@ -1,4 +1,4 @@
-"""Rows of the storage.k8s.io group."""
+"""Defines the resources of the storage.k8s.io API group."""
 
 from edgekube.api.resource import Resource, Scope
 from edgekube.api.types import storage_v1 as t

@@ -1,7 +1,13 @@
-"""Managed fields and server-side apply (KEP-555; sigs.k8s.io/structured-merge-diff)."""
+"""Field ownership tracking and server-side apply (KEP-555, sigs.k8s.io/structured-merge-diff).
+
+`field_schema` describes which parts of an object can be owned separately. `compare` uses it to turn objects
+into sets of field paths (`field_sets`), and `merge` uses it to apply a configuration. `entries` combines
+these steps into the new `metadata.managedFields`, so read it first. `versioned_entries` does the same for
+kinds with several API versions.
+"""
 
 from edgekube.api.managed_fields import versioned_entries
-from edgekube.api.managed_fields.compare import SchemaMismatch, fields_of, unchanged
+from edgekube.api.managed_fields.compare import SchemaMismatch, fields_of, unchanged_paths
 from edgekube.api.managed_fields.entries import (
     APPLY,
     UPDATE,
@@ -41,7 +47,7 @@ __all__ = [
     "manager",
     "of_schema",
     "text",
-    "unchanged",
+    "unchanged_paths",
     "updated",
     "versioned_entries",
 ]

@@ -1,4 +1,7 @@
-"""Comparison of objects field by field, as managed fields need it (structured-merge-diff typed)."""
+"""Compares objects field by field for managed fields tracking.
+
+This corresponds to the `typed` package of structured-merge-diff.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -11,19 +14,28 @@ from edgekube.lib.errors import EdgekubeError
 
 
 class SchemaMismatch(EdgekubeError):
-    """An object does not match its schema; the message names the field."""
+    """An object does not match its schema. The message names the field."""
 
 
 def fields_of(tree: dict[str, Any], field_schema: FieldSchema, *, strict: bool = False) -> Fields:
-    """Return the set of fields an object has; `strict`: raises SchemaMismatch for fields the schema does not know."""
-    return _inside(tree, field_schema, strict=strict)
+    """Return the set of fields that an object has.
+
+    Args:
+        tree: The object as JSON.
+        field_schema: The ownership schema of the object.
+        strict: Whether undeclared fields and invalid list items are errors. If False, they are skipped.
+
+    Raises:
+        SchemaMismatch: `strict` is set and the object does not match the schema.
+    """
+    return _nested_fields(tree, field_schema, strict=strict)
 
 
-def _inside(value: Any, field_schema: FieldSchema, *, strict: bool, path: str = "") -> Fields:
-    """Return what is below a value, {} for one that is a leaf."""
-    found: Fields = {}
+def _nested_fields(value: Any, field_schema: FieldSchema, *, strict: bool, path: str = "") -> Fields:
+    """Return the set of fields nested in a value. The set is empty if the value has no children."""
+    fields: Fields = {}
     if isinstance(value, dict) and field_schema.maps:
-        whose_keys = field_schema.form is Ownership.MAP
+        is_map = field_schema.form is Ownership.MAP
         children = field_schema.children
         for name, item in value.items():
             child = children[name]
@@ -32,25 +44,38 @@ def _inside(value: Any, field_schema: FieldSchema, *, strict: bool, path: str = 
                     raise SchemaMismatch(f"{path}.{name}: field not declared in schema")
                 continue
             if child.form is Ownership.WHOLE:
-                # Most fields are leaves, and every write comes by here.
-                found["f:" + name] = {}
+                # Handle leaves without recursion, because most fields are leaves and every write runs this
+                # code.
+                fields["f:" + name] = {}
                 continue
-            inner = _inside(item, child, strict=strict, path=f"{path}.{name}" if strict else "")
-            # Keys of maps are owned themselves, named fields only by what is in them.
-            found["f:" + name] = {SELF: {}, **inner} if inner and whose_keys else inner
+            inner = _nested_fields(item, child, strict=strict, path=f"{path}.{name}" if strict else "")
+            # A map key is itself a member of the set. A struct field is present only through its children.
+            fields["f:" + name] = {SELF: {}, **inner} if inner and is_map else inner
     elif isinstance(value, list) and field_schema.lists:
         for element, item, child in items_of(value, field_schema, path=path, strict=strict):
             inner = {}
             if child is not None:
-                inner = _inside(item, child, strict=strict, path=f"{path}[{element}]" if strict else "")
-            found[element] = {SELF: {}, **inner} if inner else {}
-    return found
+                inner = _nested_fields(
+                    item, child, strict=strict, path=f"{path}[{element}]" if strict else ""
+                )
+            fields[element] = {SELF: {}, **inner} if inner else {}
+    return fields
 
 
 def items_of(
     value: list[Any], field_schema: FieldSchema, *, path: str = "", strict: bool = False
 ) -> Iterator[tuple[str, Any, FieldSchema | None]]:
-    """Yield a list's items by path element; of equals only the first."""
+    """Yield the path element, the value and the schema of each item of a list.
+
+    Args:
+        value: A list of the type `map` or `set`.
+        field_schema: The ownership schema of the list.
+        path: The field path of the list, for error messages.
+        strict: Whether duplicate items and items without a key are errors. If False, they are skipped.
+
+    Raises:
+        SchemaMismatch: `strict` is set and the list has such an item.
+    """
     child = field_schema.item() if field_schema.item is not None else None
     seen = set()
     for item in value:
@@ -66,7 +91,7 @@ def items_of(
 
 
 class FieldChanges(msgspec.Struct):
-    """Fields that were added or `changed`, and fields that were `removed`."""
+    """The difference between two versions of an object. `changed` includes added fields."""
 
     changed: Fields = msgspec.field(default_factory=dict)
     removed: Fields = msgspec.field(default_factory=dict)
@@ -76,50 +101,72 @@ class FieldChanges(msgspec.Struct):
 
 
 def compare(old: dict[str, Any], new: dict[str, Any], field_schema: FieldSchema) -> FieldChanges:
-    """Return what changed between two forms of an object."""
+    """Return the fields that were added, changed or removed between two versions of an object.
+
+    Args:
+        old: The object before the write.
+        new: The object after the write.
+        field_schema: The ownership schema of the object.
+    """
     return _compare(old, new, field_schema)
 
 
-def unchanged(said: dict[str, Any], live: dict[str, Any], field_schema: FieldSchema) -> set[Path]:
-    """Return the paths of `said` that `live` has with the same value."""
-    fields = fields_of(said, field_schema)
-    differ = set(paths(compare(live, said, field_schema).changed))
-    return {path for path in paths(fields) if path not in differ}
+def unchanged_paths(config: dict[str, Any], live: dict[str, Any], field_schema: FieldSchema) -> set[Path]:
+    """Return the paths in a configuration that have the same value in the live object.
+
+    Args:
+        config: A partial object, such as an applied manifest.
+        live: The stored object.
+        field_schema: The ownership schema of the object.
+    """
+    fields = fields_of(config, field_schema)
+    different = set(paths(compare(live, config, field_schema).changed))
+    return {path for path in paths(fields) if path not in different}
 
 
 def _compare(old: Any, new: Any, field_schema: FieldSchema) -> FieldChanges:
-    """Compare two different values that are both maps, or both lists with items of their own."""
+    """Compare two different values that are both maps, or both lists with separately owned items."""
     change = FieldChanges()
     before = _children(old, field_schema, other=new)
     after = _children(new, field_schema, other=old)
     for element, (item, child) in after.items():
         if element not in before:
-            change.changed[element] = added(item, child, field_schema)
-        elif item != (was := before[element][0]):
-            if not _walkable(was, child) or not _walkable(item, child):
-                change.changed[element] = added(item, child, field_schema) if _walkable(item, child) else {}
+            change.changed[element] = added_fields(item, child, field_schema)
+        elif item != (previous := before[element][0]):
+            if not _walkable(previous, child) or not _walkable(item, child):
+                change.changed[element] = (
+                    added_fields(item, child, field_schema) if _walkable(item, child) else {}
+                )
                 continue
-            inner = _compare(was, item, child) if child is not None else FieldChanges()
+            inner = _compare(previous, item, child) if child is not None else FieldChanges()
             if inner.changed:
                 change.changed[element] = inner.changed
             if inner.removed:
                 change.removed[element] = inner.removed
     for element, (item, child) in before.items():
         if element not in after:
-            inner_fields = _inside(item, child, strict=False) if child is not None else {}
+            inner_fields = _nested_fields(item, child, strict=False) if child is not None else {}
             change.removed[element] = {SELF: {}, **inner_fields} if inner_fields else {}
     return change
 
 
-def added(item: Any, child: FieldSchema | None, parent: FieldSchema) -> Fields:
-    """Return what is below a value that is new; its own path too, where that is owned apart."""
-    inner = _inside(item, child, strict=False) if child is not None else {}
-    own = parent.form is not Ownership.STRUCT or (child is not None and child.form is Ownership.MAP)
-    return {SELF: {}, **inner} if inner and own else inner
+def added_fields(item: Any, child: FieldSchema | None, parent: FieldSchema) -> Fields:
+    """Return the set of fields of a newly added value.
+
+    The set includes the value's own path if that path is owned separately from its children.
+
+    Args:
+        item: The new value.
+        child: The ownership schema of the value, or None if it has no owned parts.
+        parent: The ownership schema of the map, struct or list that contains the value.
+    """
+    inner = _nested_fields(item, child, strict=False) if child is not None else {}
+    includes_self = parent.form is not Ownership.STRUCT or (child is not None and child.form is Ownership.MAP)
+    return {SELF: {}, **inner} if inner and includes_self else inner
 
 
 def _walkable(value: Any, field_schema: FieldSchema | None) -> bool:
-    """Whether parts of a value are owned separately."""
+    """Return whether separate field managers can own the parts of a value."""
     if field_schema is None:
         return False
     return (isinstance(value, dict) and field_schema.maps) or (isinstance(value, list) and field_schema.lists)
@@ -128,7 +175,10 @@ def _walkable(value: Any, field_schema: FieldSchema | None) -> bool:
 def _children(
     value: Any, field_schema: FieldSchema, *, other: Any
 ) -> dict[str, tuple[Any, FieldSchema | None]]:
-    """Return what is in a value by path element; of a map only what `other` does not have alike."""
+    """Map the FieldsV1 path element of each child of a map or list to its value and schema.
+
+    A map entry is skipped if `other` has the same value for that key.
+    """
     if isinstance(value, dict):
         children = field_schema.children
         return {

@@ -1,4 +1,7 @@
-"""Entries of metadata.managedFields, and how updates and applies change them (KEP-555). Pure."""
+"""Computes how updates and applies change `metadata.managedFields` (KEP-555).
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,11 +19,12 @@ from edgekube.lib.json_types import JsonObject
 
 APPLY = "Apply"
 UPDATE = "Update"
-MOST_UPDATES = 10
-ANCIENT = "ancient-changes"
-BEFORE = "before-first-apply"
+MAX_UPDATE_MANAGERS = 10
+"""The maximum number of Update entries. Older entries are merged into one."""
+ANCIENT_CHANGES = "ancient-changes"
+BEFORE_FIRST_APPLY = "before-first-apply"
 FORMAT = "FieldsV1"
-SYSTEM: Fields = {
+SERVER_FIELDS: Fields = {
     "f:apiVersion": {},
     "f:kind": {},
     "f:metadata": {
@@ -35,25 +39,25 @@ SYSTEM: Fields = {
         "f:resourceVersion": {},
     },
 }
-"""What the server itself sets, and nobody owns."""
+"""The fields that the server sets. No manager owns them."""
 
 
 class InvalidManagedFields(EdgekubeError):
-    """metadata.managedFields that cannot be decoded."""
+    """An entry of `metadata.managedFields` cannot be decoded."""
 
 
 class Manager(msgspec.Struct, frozen=True, order=True):
-    """A field manager: name, operation, API version (of updates) and subresource."""
+    """The identity of a field manager: its operation, name, API version and subresource."""
 
     operation: str
     name: str
     api_version: str = ""
-    """"" for those that apply: they are the same through every version."""
+    """Empty for the Apply operation, because an applier has the same identity in every API version."""
     subresource: str = ""
 
 
 class OwnedFields(msgspec.Struct, frozen=True):
-    """The fields of a manager, and when they last changed (RFC 3339)."""
+    """The fields that a manager owns, and the time of their last change (RFC 3339)."""
 
     fields: Fields
     time: str
@@ -65,14 +69,14 @@ Managers = Mapping[Manager, OwnedFields]
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """A field that an apply would take from another manager."""
+    """A field that an apply would change although another manager owns it."""
 
     manager: Manager
     path: field_sets.Path
 
 
 class Conflicts(EdgekubeError):
-    """An apply without `force` conflicts with other managers."""
+    """A server-side apply without `force` would change fields that other field managers own."""
 
     def __init__(self, found: Sequence[Conflict]) -> None:
         super().__init__(f"{len(found)} conflicts")
@@ -80,22 +84,36 @@ class Conflicts(EdgekubeError):
 
 
 def decode(entries: Sequence[JsonObject], *, known: bool = False) -> dict[Manager, OwnedFields]:
-    """Read metadata.managedFields; raises InvalidManagedFields. `known`: the sets of fields are well formed."""
-    found: dict[Manager, OwnedFields] = {}
+    """Decode `metadata.managedFields` into the fields that each field manager owns.
+
+    Args:
+        known: Whether the field sets are already known to be well formed. If True, they are not validated.
+
+    Raises:
+        InvalidManagedFields: An entry is malformed.
+    """
+    managers: dict[Manager, OwnedFields] = {}
     for entry in entries:
         operation = entry.get("operation")
         version = entry.get("apiVersion")
         fields = entry.get("fieldsV1", {})
-        good = operation in {APPLY, UPDATE} and version and entry.get("fieldsType") == FORMAT
-        if not good or not (known or _well_formed(fields)):
+        is_valid = operation in {APPLY, UPDATE} and version and entry.get("fieldsType") == FORMAT
+        if not is_valid or not (known or _well_formed(fields)):
             raise InvalidManagedFields(f"invalid managedFields entry of {entry.get('manager')!r}")
-        who = manager(str(operation), entry.get("manager", ""), str(version), entry.get("subresource", ""))
-        found[who] = OwnedFields(fields, entry.get("time") or "", str(version))
-    return found
+        owner = manager(str(operation), entry.get("manager", ""), str(version), entry.get("subresource", ""))
+        managers[owner] = OwnedFields(fields, entry.get("time") or "", str(version))
+    return managers
 
 
 def manager(operation: str, name: str, api_version: str, subresource: str = "") -> Manager:
-    """Return who writes through `api_version`."""
+    """Build the identity of a field manager.
+
+    Args:
+        operation: "Apply" or "Update".
+        name: The name of the field manager.
+        api_version: The API version of the request. It is part of the identity only for updates.
+        subresource: The subresource of the request, or "" for the main resource.
+    """
     return Manager(operation, name, "" if operation == APPLY else api_version, subresource)
 
 
@@ -107,15 +125,18 @@ def _well_formed(fields: Any) -> bool:
 
 
 def encode(managers: Managers) -> list[JsonObject]:
-    """Return the entries, those that apply first, then by age."""
+    """Encode field managers as the list in `metadata.managedFields`.
+
+    Apply entries come before Update entries. Within each group, the oldest entry comes first.
+    """
     entries = []
-    for who in sorted(
+    for owner in sorted(
         managers, key=lambda m: (m.operation, managers[m].time, m.name, m.api_version, m.subresource)
     ):
-        owned = managers[who]
+        owned = managers[owner]
         entry: JsonObject = {
-            "manager": who.name,
-            "operation": who.operation,
+            "manager": owner.name,
+            "operation": owner.operation,
             "apiVersion": owned.api_version,
             "time": owned.time,
             "fieldsType": FORMAT,
@@ -123,13 +144,10 @@ def encode(managers: Managers) -> list[JsonObject]:
         }
         if not owned.time:
             del entry["time"]
-        if who.subresource:
-            entry["subresource"] = who.subresource
+        if owner.subresource:
+            entry["subresource"] = owner.subresource
         entries.append(entry)
     return entries
-
-
-# `ignored` are top-level elements (`f:status`) that a write of this kind leaves alone.
 
 
 def updated(
@@ -138,76 +156,111 @@ def updated(
     new: JsonObject,
     *,
     field_schema: FieldSchema,
-    who: Manager,
+    writer: Manager,
     now: str,
     ignored: Container[str] = (),
 ) -> dict[Manager, OwnedFields]:
-    """Return the owners after an ordinary write: what it changed is the writer's alone."""
+    """Return the fields that each field manager owns after a create, update or patch.
+
+    This function does not handle server-side apply. The manager that makes the request becomes the only owner
+    of the fields that it changed.
+
+    Args:
+        managers: The field managers and their fields before the write.
+        old: The object before the write. It is empty for a create.
+        new: The object after the write.
+        field_schema: The ownership schema of the object.
+        writer: The manager that makes the request.
+        now: The current time in RFC 3339 format.
+        ignored: Top-level path elements, such as `f:status`, that this kind of write does not affect.
+    """
     if not managers and old.get("metadata", {}).get("uid"):
-        # Nobody kept track so far, or a client reset them: the first apply begins.
+        # The object was never tracked, or a client reset its managers. Tracking starts with the first apply.
         return {}
     change = compare(old, new, field_schema)
-    return written(
-        managers, dict.fromkeys(versions_of(managers), change), change, who=who, now=now, ignored=ignored
+    return record_changes(
+        managers,
+        dict.fromkeys(versions_of(managers), change),
+        change,
+        writer=writer,
+        now=now,
+        ignored=ignored,
     )
 
 
 def versions_of(managers: Managers) -> set[str]:
-    """Return the versions that owners' fields are kept in."""
+    """Return the API versions in which the managers' field sets are recorded."""
     return {owned.api_version for owned in managers.values()}
 
 
-def written(
+def record_changes(
     managers: Managers,
     changes: Mapping[str, FieldChanges],
     change: FieldChanges,
     *,
-    who: Manager,
+    writer: Manager,
     now: str,
     ignored: Container[str] = (),
 ) -> dict[Manager, OwnedFields]:
-    """Return the owners after an ordinary write that is `change`, or `changes` in the version of each owner."""
+    """Return the fields that each field manager owns after a write other than server-side apply.
+
+    Args:
+        managers: The field managers and their fields before the write.
+        changes: The changed fields in each API version that a manager uses.
+        change: The changed fields in the API version of the request.
+        writer: The manager that makes the request.
+        now: The current time in RFC 3339 format.
+        ignored: Top-level path elements, such as `f:status`, that this kind of write does not affect.
+    """
     changed = without_server_fields(change.changed, ignored)
     if not changed and not change.removed and not any(changes.values()):
         return dict(managers)
-    found: dict[Manager, OwnedFields] = {}
+    result: dict[Manager, OwnedFields] = {}
     for other, owned in managers.items():
-        theirs = changes[owned.api_version]
-        left = field_sets.difference(owned.fields, theirs.removed)
-        if other != who:
-            taken = changed if theirs is change else without_server_fields(theirs.changed, ignored)
-            left = field_sets.difference(left, taken)
-        if left:
-            found[other] = owned if left == owned.fields else OwnedFields(left, owned.time, owned.api_version)
-    before = found.get(who)
-    mine = field_sets.union(before.fields, changed) if before else changed
-    if mine and (before is None or mine != before.fields or change):
-        found[who] = OwnedFields(field_sets.ordered(mine), now, who.api_version)
-    return _capped(found)
+        version_change = changes[owned.api_version]
+        remaining = field_sets.difference(owned.fields, version_change.removed)
+        if other != writer:
+            taken = (
+                changed
+                if version_change is change
+                else without_server_fields(version_change.changed, ignored)
+            )
+            remaining = field_sets.difference(remaining, taken)
+        if remaining:
+            result[other] = (
+                owned if remaining == owned.fields else OwnedFields(remaining, owned.time, owned.api_version)
+            )
+    previous = result.get(writer)
+    writer_fields = field_sets.union(previous.fields, changed) if previous else changed
+    if writer_fields and (previous is None or writer_fields != previous.fields or change):
+        result[writer] = OwnedFields(field_sets.ordered(writer_fields), now, writer.api_version)
+    return _capped(result)
 
 
 def without_server_fields(fields: Fields, ignored: Container[str]) -> Fields:
-    """Leave out what the server sets, and whole top-level fields that this kind of write does not touch."""
-    return field_sets.difference({k: v for k, v in fields.items() if k not in ignored}, SYSTEM)
+    """Remove the fields that the server sets, and the top-level fields in `ignored`."""
+    return field_sets.difference({k: v for k, v in fields.items() if k not in ignored}, SERVER_FIELDS)
 
 
 def _capped(managers: dict[Manager, OwnedFields]) -> dict[Manager, OwnedFields]:
-    """Keep the newest updaters; merge the oldest ones into one entry."""
+    """Limit the number of Update entries in `managedFields` by merging the oldest entries."""
     updaters = sorted(
         (m for m in managers if m.operation == UPDATE), key=lambda m: (managers[m].time, m.name)
     )
-    surplus = len(updaters) - MOST_UPDATES
+    surplus = len(updaters) - MAX_UPDATE_MANAGERS
     if surplus <= 0:
         return managers
-    found = dict(managers)
-    known = any(m.name == ANCIENT for m in updaters)
-    for old in [m for m in updaters if m.name != ANCIENT][: surplus + (not known)]:
-        ancient = Manager(UPDATE, ANCIENT, old.api_version)
-        owned = found.pop(old)
-        kept = found.get(ancient)
-        fields = field_sets.union(kept.fields, owned.fields) if kept else owned.fields
-        found[ancient] = OwnedFields(fields, max(owned.time, kept.time if kept else ""), owned.api_version)
-    return found
+    result = dict(managers)
+    has_ancient = any(m.name == ANCIENT_CHANGES for m in updaters)
+    for old in [m for m in updaters if m.name != ANCIENT_CHANGES][: surplus + (not has_ancient)]:
+        ancient = Manager(UPDATE, ANCIENT_CHANGES, old.api_version)
+        owned = result.pop(old)
+        existing = result.get(ancient)
+        fields = field_sets.union(existing.fields, owned.fields) if existing else owned.fields
+        result[ancient] = OwnedFields(
+            fields, max(owned.time, existing.time if existing else ""), owned.api_version
+        )
+    return result
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,56 +277,94 @@ def applied(
     config: JsonObject,
     *,
     field_schema: FieldSchema,
-    who: Manager,
+    writer: Manager,
     version: str,
     now: str,
     force: bool,
     ignored: Container[str] = (),
 ) -> ApplyResult:
-    """Apply a configuration; raises Conflicts, and SchemaMismatch for unknown fields."""
+    """Merge an applied configuration into an object and update its managers.
+
+    Args:
+        managers: The managers before the apply.
+        live: The stored object.
+        config: The configuration that the client applies.
+        field_schema: The ownership schema of the object.
+        writer: The manager that makes the request.
+        version: The API version of the configuration.
+        now: The current time in RFC 3339 format.
+        force: Whether to take ownership of conflicting fields instead of failing.
+        ignored: Top-level path elements, such as `f:status`, that this kind of write does not affect.
+
+    Raises:
+        Conflicts: The apply changes fields that other managers own, and `force` is not set.
+        SchemaMismatch: The configuration has a field that the schema does not declare.
+    """
     configured = without_server_fields(fields_of(config, field_schema, strict=True), ignored)
     config = {name: value for name, value in config.items() if f"f:{name}" not in ignored}
-    found = dict(managers)
-    if not found and live.get("metadata", {}).get("uid"):
-        # Somebody made it before anybody kept track: what is there is not up for grabs.
+    result = dict(managers)
+    if not result and live.get("metadata", {}).get("uid"):
+        # The object predates field tracking. Give its fields an owner, so that changing them is a conflict.
         before = without_server_fields(fields_of(live, field_schema), ignored)
-        found[Manager(UPDATE, BEFORE, version)] = OwnedFields(before, now, version)
-    last = found.pop(who, None)
+        result[Manager(UPDATE, BEFORE_FIRST_APPLY, version)] = OwnedFields(before, now, version)
+    last = result.pop(writer, None)
     merged = merge(live, config, field_schema)
     if last is not None:
         owned: Fields = configured
-        for rest in found.values():
-            owned = field_sets.union(owned, rest.fields)
-        merged = remove(merged, last.fields, field_sets.union(owned, SYSTEM), field_schema)
+        for other in result.values():
+            owned = field_sets.union(owned, other.fields)
+        merged = remove(merged, last.fields, field_sets.union(owned, SERVER_FIELDS), field_schema)
     change = compare(live, merged, field_schema)
-    take_over(found, dict.fromkeys(versions_of(found), change), force=force)
+    take_over(result, dict.fromkeys(versions_of(result), change), force=force)
     if configured:
-        found[who] = applied_entry(last, configured, version, now)
-    return ApplyResult(merged, found)
+        result[writer] = applied_entry(last, configured, version, now)
+    return ApplyResult(merged, result)
 
 
 def applied_entry(last: OwnedFields | None, configured: Fields, version: str, now: str) -> OwnedFields:
-    """Return what an applier owns now; the same as before when nothing is different."""
+    """Return the `managedFields` entry for a field manager that performs a server-side apply.
+
+    An unchanged entry keeps its timestamp.
+
+    Args:
+        last: The field manager's previous entry, or None if it has none.
+        configured: The fields in the applied configuration.
+        version: The API version of the configuration.
+        now: The current time in RFC 3339 format.
+    """
     if last is not None and last.fields == configured and last.api_version == version:
         return last
     return OwnedFields(field_sets.ordered(configured), now, version)
 
 
-def take_over(found: dict[Manager, OwnedFields], changes: Mapping[str, FieldChanges], *, force: bool) -> None:
-    """Take what an apply changed, in the version of each owner, from the owners; raises Conflicts."""
-    new = {version: field_sets.difference(change.changed, SYSTEM) for version, change in changes.items()}
+def take_over(
+    managers: dict[Manager, OwnedFields], changes: Mapping[str, FieldChanges], *, force: bool
+) -> None:
+    """Remove the fields that an apply changed from the other managers.
+
+    Args:
+        managers: The other managers. The dict is modified in place.
+        changes: The changed fields in each API version that a manager uses.
+        force: Whether to take ownership of conflicting fields instead of failing.
+
+    Raises:
+        Conflicts: Another manager owns a changed field, and `force` is not set.
+    """
+    new = {
+        version: field_sets.difference(change.changed, SERVER_FIELDS) for version, change in changes.items()
+    }
     conflicts = [
         Conflict(other, path)
-        for other, mine in sorted(found.items())
-        for path in field_sets.paths(field_sets.intersection(mine.fields, new[mine.api_version]))
+        for other, owned in sorted(managers.items())
+        for path in field_sets.paths(field_sets.intersection(owned.fields, new[owned.api_version]))
     ]
     if conflicts and not force:
         raise Conflicts(conflicts)
-    for loser, mine in list(found.items()):
-        left = field_sets.difference(
-            field_sets.difference(mine.fields, new[mine.api_version]), changes[mine.api_version].removed
+    for owner, owned in list(managers.items()):
+        remaining = field_sets.difference(
+            field_sets.difference(owned.fields, new[owned.api_version]), changes[owned.api_version].removed
         )
-        if not left:
-            del found[loser]
-        elif left != mine.fields:
-            found[loser] = OwnedFields(left, mine.time, mine.api_version)
+        if not remaining:
+            del managers[owner]
+        elif remaining != owned.fields:
+            managers[owner] = OwnedFields(remaining, owned.time, owned.api_version)

@@ -1,4 +1,8 @@
-"""Schemas of field ownership: atomic values, structs, maps, lists by key, sets (listType, mapType)."""
+"""Ownership schemas, which describe how server-side apply divides a value among managers.
+
+A value is atomic, a struct, a map, a list with keys, or a set. The `listType` and `mapType` extensions of its
+OpenAPI schema determine which.
+"""
 
 from collections.abc import Callable, Container, Mapping
 from enum import Enum
@@ -10,23 +14,26 @@ from edgekube.lib.json_types import JsonObject
 
 
 class Ownership(Enum):
-    """How a value is owned: as a whole, by field, by item."""
+    """The granularity at which a value is owned: as a whole, by field, or by item."""
 
     WHOLE = "atomic"
     STRUCT = "named fields"
     MAP = "any keys"
-    KEYED = "list of structs, told apart by keys"
-    SET = "list of scalars, told apart by value"
-    DEDUCED = "nobody says: maps are maps, all else is whole"
+    KEYED = "list of structs, identified by keys"
+    SET = "list of scalars, identified by value"
+    DEDUCED = "no schema: objects are maps, all other values are atomic"
 
 
 class FieldSchema:
-    """
-    The ownership schema of one value.
+    """Describes which parts of a value can be owned by separate field managers.
 
-    `children` has the schema of every field or map key, None for a field that does not exist; `item`
-    returns that of a list's items (or of a map's values). Every write walks whole objects by these,
-    so what a form implies is worked out once.
+    Every write traverses a whole object with these schemas, so derived attributes are computed once, in the
+    constructor.
+
+    Attributes:
+        children: The schema of each field or map key, or None for a field that does not exist.
+        item: A function that returns the schema of a list's items or of a map's values.
+        keys: The fields that identify an item of a list.
     """
 
     __slots__ = ("children", "defaults", "form", "item", "keys", "lists", "maps")
@@ -44,11 +51,11 @@ class FieldSchema:
         self.item = item
         self.keys = keys
         self.defaults = defaults or {}
-        """What a key of a list's items is when an item does not say."""
+        """The default value of each key field, for list items that omit it."""
         self.maps = form in {Ownership.STRUCT, Ownership.MAP, Ownership.DEDUCED}
-        """Whether a dict of this schema has fields that are owned apart from it."""
+        """Whether the fields of a dict with this schema are owned separately."""
         self.lists = form in {Ownership.KEYED, Ownership.SET}
-        """Whether a list of this schema has items that are owned apart from it."""
+        """Whether the items of a list with this schema are owned separately."""
         if children is None:
             children = Children(self._implied)
         self.children = children
@@ -59,7 +66,7 @@ class FieldSchema:
         return self if self.form is Ownership.DEDUCED else None
 
     def element(self, item: Any) -> str | None:
-        """Return the path element of a list's item; None when it has no key."""
+        """Return the path element that identifies a list item, or None if the item has no key."""
         if self.form is Ownership.SET:
             return field_sets.value_of(item)
         if not isinstance(item, dict):
@@ -71,7 +78,11 @@ class FieldSchema:
 
 
 class Children(dict[str, "FieldSchema | None"]):
-    """Schemas by field name, created on first access; with `fixed` only those names exist."""
+    """A dict that maps each field name of an object to its schema for field ownership.
+
+    A schema is created when it is accessed. It is cached only if the field name is in the constructor
+    argument `fixed`.
+    """
 
     def __init__(self, read: Callable[[str], FieldSchema | None], fixed: Container[str] = ()) -> None:
         super().__init__()
@@ -88,18 +99,18 @@ class Children(dict[str, "FieldSchema | None"]):
 WHOLE = FieldSchema(Ownership.WHOLE)
 DEDUCED = FieldSchema(Ownership.DEDUCED)
 KEY_DEFAULTS = {"protocol": "TCP"}
-"""Defaults of keys of built-in lists (ports)."""
+"""The default values of the key fields in built-in lists, which applies to ports."""
 
 
 class BuiltInSchemas:
-    """Ownership schemas of built-in kinds, created on first access."""
+    """For each built-in kind, the schema that describes field ownership, created on first access."""
 
     def __init__(self, definition: Callable[[str], JsonObject]) -> None:
         self._definition = definition
         self._schemas: dict[str, FieldSchema] = {}
 
     def of(self, name: str) -> FieldSchema:
-        """Return the ownership schema of a definition."""
+        """Return the ownership schema of the OpenAPI definition with this name."""
         known = self._schemas.get(name)
         if known is None:
             known = self._schemas[name] = self._read(self._definition(name))
@@ -113,9 +124,9 @@ class BuiltInSchemas:
             return self._list(spec)
         if spec.get("x-kubernetes-map-type") == "atomic":
             return WHOLE
-        more = spec.get("additionalProperties")
-        if isinstance(more, dict):
-            return FieldSchema(Ownership.MAP, item=_once(lambda: self._read(more)))
+        additional = spec.get("additionalProperties")
+        if isinstance(additional, dict):
+            return FieldSchema(Ownership.MAP, item=_once(lambda: self._read(additional)))
         properties = spec.get("properties")
         if not properties:
             return WHOLE
@@ -139,20 +150,23 @@ class BuiltInSchemas:
 
 
 def of_schema(schema: JsonObject, metadata: FieldSchema | None = None) -> FieldSchema:
-    """Return the ownership schema of a structural schema; `metadata` is that of the root's metadata."""
+    """Build the ownership schema for the structural schema of a custom resource.
+
+    `metadata` is the ownership schema of ObjectMeta. Pass it only for the root of a resource.
+    """
     if schema.get(structural.INT_OR_STRING) or schema.get(structural.MAP_TYPE) == "atomic":
         return WHOLE
     if schema.get("type") == "array":
         return _schema_list(schema)
     if schema.get("type") != "object":
         return DEDUCED if schema.get(structural.PRESERVE) else WHOLE
-    given: dict[str, FieldSchema] = {"metadata": metadata} if metadata else {}
+    implicit_fields: dict[str, FieldSchema] = {"metadata": metadata} if metadata else {}
     if metadata or schema.get(structural.EMBEDDED):
-        given |= {"apiVersion": WHOLE, "kind": WHOLE}
-    more = schema.get("additionalProperties")
+        implicit_fields |= {"apiVersion": WHOLE, "kind": WHOLE}
+    additional = schema.get("additionalProperties")
     properties = schema.get("properties") or {}
-    if isinstance(more, dict) and not properties:
-        return FieldSchema(Ownership.MAP, item=_once(lambda: of_schema(more)))
+    if isinstance(additional, dict) and not properties:
+        return FieldSchema(Ownership.MAP, item=_once(lambda: of_schema(additional)))
     if not properties and not metadata:
         return DEDUCED
 
@@ -163,7 +177,7 @@ def of_schema(schema: JsonObject, metadata: FieldSchema | None = None) -> FieldS
         return DEDUCED if schema.get(structural.PRESERVE) else None
 
     children = Children(read, properties)
-    children.update(given)
+    children.update(implicit_fields)
     return FieldSchema(Ownership.STRUCT, children)
 
 

@@ -1,9 +1,8 @@
-"""
-Sets of field paths (FieldsV1, KEP-555).
+"""Set operations on field paths in the FieldsV1 format (KEP-555).
 
-A set is a nested dict: keys are path elements (`f:name`, `k:{"name":"a"}`, `v:"x"`), `{}` is a path
-that is in the set, and a path that is in it together with paths below it has the key ".". A whole
-set begins below the root, which is never a member itself.
+A set is a nested dict whose keys are path elements, such as `f:name`, `k:{"name":"a"}` and `v:"x"`. An empty
+dict means that its path is in the set. If both a path and paths below it are in the set, its dict has the key
+".". The root itself is never a member.
 """
 
 from collections.abc import Iterator
@@ -17,44 +16,46 @@ Path = tuple[str, ...]
 
 
 def ordered(fields: Fields) -> Fields:
-    """Return the set in serialization order: the path itself first, then by name, key and value."""
-    found: Fields = msgspec.json.decode(msgspec.json.encode(fields, order="sorted"))
-    return found
+    """Return a field set with its keys sorted in serialization order, starting with "."."""
+    result: Fields = msgspec.json.decode(msgspec.json.encode(fields, order="sorted"))
+    return result
 
 
 def member(node: Fields) -> bool:
-    """Whether the path of `node` itself is in the set."""
+    """Return whether a FieldsV1 set contains the path of `node` itself, not just paths below it."""
     return not node or SELF in node
 
 
 def union(left: Fields, right: Fields) -> Fields:
-    """Return what is in either of two sets."""
+    """Return the paths that are in either of two field sets."""
     if not left or not right:
         return left or right
-    found = dict(left)
-    for key, below in right.items():
-        found[key] = _union(found[key], below) if key in found else below
-    return found
+    result = dict(left)
+    for key, children in right.items():
+        result[key] = _union(result[key], children) if key in result else children
+    return result
 
 
 def _union(left: Fields, right: Fields) -> Fields:
     if left == right:
         return left
-    found = union({k: v for k, v in left.items() if k != SELF}, {k: v for k, v in right.items() if k != SELF})
-    return {SELF: {}, **found} if found and (member(left) or member(right)) else found
+    result = union(
+        {k: v for k, v in left.items() if k != SELF}, {k: v for k, v in right.items() if k != SELF}
+    )
+    return {SELF: {}, **result} if result and (member(left) or member(right)) else result
 
 
 def difference(left: Fields, right: Fields) -> Fields:
-    """Return what is in `left` but not in `right`."""
+    """Return the paths that are in `left` but not in `right`."""
     if not right:
         return left
-    found = {}
-    for key, below in left.items():
+    result = {}
+    for key, children in left.items():
         if key not in right:
-            found[key] = below
-        elif (rest := _difference(below, right[key])) is not None:
-            found[key] = rest
-    return found
+            result[key] = children
+        elif (rest := _difference(children, right[key])) is not None:
+            result[key] = rest
+    return result
 
 
 def _difference(left: Fields, right: Fields) -> Fields | None:
@@ -63,43 +64,51 @@ def _difference(left: Fields, right: Fields) -> Fields | None:
     stays = member(left) and not member(right)
     inner = {k: v for k, v in left.items() if k != SELF}
     rest = difference(inner, {k: v for k, v in right.items() if k != SELF})
-    return _joined(rest, itself=stays)
+    return _make_node(rest, is_member=stays)
 
 
 def intersection(left: Fields, right: Fields) -> Fields:
-    """Return what is in both sets."""
-    found = {}
-    for key, below in left.items():
-        if key != SELF and key in right and (both := _intersection(below, right[key])) is not None:
-            found[key] = both
-    return found
+    """Return the paths that are in both field sets."""
+    result = {}
+    for key, children in left.items():
+        if key != SELF and key in right and (both := _intersection(children, right[key])) is not None:
+            result[key] = both
+    return result
 
 
 def _intersection(left: Fields, right: Fields) -> Fields | None:
-    return _joined(intersection(left, right), itself=member(left) and member(right))
+    return _make_node(intersection(left, right), is_member=member(left) and member(right))
 
 
-def _joined(below: Fields, *, itself: bool) -> Fields | None:
-    """Return a node of a set: what is below it, and itself or not; None when neither."""
-    if not below:
-        return {} if itself else None
-    return {SELF: {}, **below} if itself else below
+def _make_node(children: Fields, *, is_member: bool) -> Fields | None:
+    """Build one nested dict of a FieldsV1 set.
+
+    Args:
+        children: The dicts for the paths below this path.
+        is_member: Whether this path itself is in the set.
+
+    Returns:
+        The dict, or None if neither this path nor any path below it is in the set.
+    """
+    if not children:
+        return {} if is_member else None
+    return {SELF: {}, **children} if is_member else children
 
 
-def paths(fields: Fields, before: Path = ()) -> Iterator[Path]:
-    """Yield every path of a set, in order."""
+def paths(fields: Fields, prefix: Path = ()) -> Iterator[Path]:
+    """Yield every path of a field set in sorted order."""
     for key in sorted(fields):
         if key == SELF:
             continue
         node = fields[key]
-        path = (*before, key)
+        path = (*prefix, key)
         if member(node):
             yield path
         yield from paths(node, path)
 
 
 def text(path: Path) -> str:
-    """Return a path as people read it: `.spec.containers[name="a"].image`."""
+    """Format a path for messages, for example `.spec.containers[name="a"].image`."""
     return "".join(_element(element) for element in path)
 
 
@@ -120,10 +129,10 @@ def _element(element: str) -> str:
 
 
 def key_of(keys: dict[str, Any]) -> str:
-    """Return the element of an item of a list that is a map."""
+    """Return the path element for an item of a list with `listType: map`."""
     return "k:" + msgspec.json.encode(keys, order="sorted").decode()
 
 
 def value_of(value: Any) -> str:
-    """Return the element of an item of a list that is a set."""
+    """Return the path element for an item of a list with `listType: set`."""
     return "v:" + msgspec.json.encode(value).decode()

@@ -1,4 +1,4 @@
-"""Merging of an applied configuration into an object, and removal of fields no longer applied."""
+"""Merges an applied configuration into an object, and removes fields that are no longer applied."""
 
 from collections import OrderedDict
 from typing import Any
@@ -11,7 +11,13 @@ _MAPS = frozenset({Ownership.STRUCT, Ownership.MAP, Ownership.DEDUCED})
 
 
 def merge(live: Any, config: Any, field_schema: FieldSchema | None) -> Any:
-    """Return `live` with the values of `config`; neither is changed."""
+    """Merge an applied configuration into a live value, without modifying either.
+
+    Args:
+        live: The stored value.
+        config: The applied value, which takes precedence.
+        field_schema: The ownership schema of the value. With None, `config` replaces `live`.
+    """
     if field_schema is None or config is None:
         return config
     if field_schema.form in _MAPS and isinstance(config, dict) and isinstance(live, dict):
@@ -30,56 +36,64 @@ def merge(live: Any, config: Any, field_schema: FieldSchema | None) -> Any:
 
 
 def _merge_list(live: list[Any], config: list[Any], field_schema: FieldSchema) -> list[Any]:
-    """Items keep the order of the live list; those that are new come where the configuration has them."""
-    here = {element: item for element, item, _ in items_of(live, field_schema)}
+    """Merge two lists. Existing items keep their order, and new items follow the order in `config`."""
+    existing = {element: item for element, item, _ in items_of(live, field_schema)}
     configured = {element: item for element, item, _ in items_of(config, field_schema)}
     child = field_schema.item() if field_schema.item is not None else None
     merged: list[Any] = []
     queue = OrderedDict(configured)
-    for element, item in here.items():
+    for element, item in existing.items():
         if element not in configured:
             merged.append(item)
             continue
-        while queue and next(iter(queue)) not in here:
+        while queue and next(iter(queue)) not in existing:
             merged.append(queue.popitem(last=False)[1])
         del queue[element]
         merged.append(merge(item, configured[element], child))
     return merged + list(queue.values())
 
 
-def remove(tree: Any, gone: Fields, owned: Fields, field_schema: FieldSchema) -> Any:
-    """
-    Return `tree` without those fields of `gone` that have no other owner.
+def remove(tree: Any, candidates: Fields, owned: Fields, field_schema: FieldSchema) -> Any:
+    """Return a copy of a value without the fields that are no longer applied and have no owner.
 
-    A parent is removed with its defaults when no manager owns anything below it. As in Kubernetes, a list item is
-    removed unless another manager owns the item itself. Owning only one of its fields does not keep it.
+    If no field manager owns anything inside a parent field, the whole parent is removed, including its
+    defaulted fields. As in Kubernetes, a list item that is no longer applied is kept only if another manager
+    owns the item itself. Ownership of a field inside the item is not enough.
+
+    Args:
+        tree: A dict or a list.
+        candidates: The fields to remove unless they are owned, such as those of the previous apply.
+        owned: The fields that any manager still owns.
+        field_schema: The ownership schema of `tree`.
     """
     if isinstance(tree, dict):
-        return _remove_fields(tree, gone, owned, field_schema)
-    left = []
+        return _remove_fields(tree, candidates, owned, field_schema)
+    remaining = []
     for element, item, child in items_of(tree, field_schema):
-        if element not in gone:
-            left.append(item)
-        elif element in owned and (member(owned[element]) or not member(gone[element])):
-            left.append(_below(item, gone[element], owned[element], child))
-    return left
+        if element not in candidates:
+            remaining.append(item)
+        elif element in owned and (member(owned[element]) or not member(candidates[element])):
+            remaining.append(_remove_nested(item, candidates[element], owned[element], child))
+    return remaining
 
 
 def _remove_fields(
-    tree: dict[str, Any], gone: Fields, owned: Fields, field_schema: FieldSchema
+    tree: dict[str, Any], candidates: Fields, owned: Fields, field_schema: FieldSchema
 ) -> dict[str, Any]:
-    left = {}
+    remaining = {}
     for name, item in tree.items():
         element = f"f:{name}"
-        if element not in gone:
-            left[name] = item
+        if element not in candidates:
+            remaining[name] = item
         elif element in owned:
-            left[name] = _below(item, gone[element], owned[element], field_schema.children[name])
-    return left
+            remaining[name] = _remove_nested(
+                item, candidates[element], owned[element], field_schema.children[name]
+            )
+    return remaining
 
 
-def _below(item: Any, gone: Fields, owned: Fields, field_schema: FieldSchema | None) -> Any:
-    inner = {key: value for key, value in gone.items() if key != SELF}
+def _remove_nested(item: Any, candidates: Fields, owned: Fields, field_schema: FieldSchema | None) -> Any:
+    inner = {key: value for key, value in candidates.items() if key != SELF}
     if field_schema is None or not inner or not isinstance(item, (dict, list)):
         return item
     if field_schema.form not in {*_MAPS, Ownership.KEYED, Ownership.SET}:

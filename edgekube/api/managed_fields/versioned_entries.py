@@ -1,8 +1,8 @@
-"""
-Managed fields kept in several API versions of a kind (KEP-555, "Versioning").
+"""Tracks managed fields for a kind that has several API versions (KEP-555, "Versioning").
 
-Each owner's set stays in the version it wrote through: to compare, objects are converted to that version,
-never sets. Owners of a version that there is no more are forgotten, as structured-merge-diff does it.
+Each manager's field set stays in the API version of its request. To find changes, the objects are converted
+to that version. Field sets are never converted. Managers whose version no longer exists are dropped, as in
+structured-merge-diff.
 """
 
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
@@ -11,18 +11,18 @@ from dataclasses import dataclass
 from edgekube.api.managed_fields import field_sets
 from edgekube.api.managed_fields.compare import FieldChanges, compare, fields_of
 from edgekube.api.managed_fields.entries import (
-    BEFORE,
-    SYSTEM,
+    BEFORE_FIRST_APPLY,
+    SERVER_FIELDS,
     UPDATE,
     ApplyResult,
     Manager,
     Managers,
     OwnedFields,
     applied_entry,
+    record_changes,
     take_over,
     versions_of,
     without_server_fields,
-    written,
 )
 from edgekube.api.managed_fields.field_schema import FieldSchema
 from edgekube.api.managed_fields.merge import merge, remove
@@ -31,14 +31,14 @@ from edgekube.lib.json_types import JsonObject
 
 @dataclass(frozen=True, slots=True)
 class VersionedSchema:
-    """The ownership schema of one API version; `convert` converts objects to it."""
+    """The ownership schema of one API version, and a function that converts objects to it."""
 
     field_schema: FieldSchema
     convert: Callable[[JsonObject], Awaitable[JsonObject]]
 
 
 Forms = Mapping[str, VersionedSchema]
-"""By apiVersion."""
+"""The schema and converter for each `apiVersion`."""
 
 
 async def updated(
@@ -47,16 +47,22 @@ async def updated(
     new: JsonObject,
     *,
     forms: Forms,
-    who: Manager,
+    writer: Manager,
     now: str,
     ignored: Container[str] = (),
 ) -> dict[Manager, OwnedFields]:
-    """Return the owners after an ordinary write through the version of `who`; see `entries.updated`."""
+    """Return the fields that each field manager owns after a write other than server-side apply.
+
+    The managers may use different API versions. `forms` has the schema and converter for each API version.
+    See `entries.updated` for the other arguments.
+    """
     if not managers and old.get("metadata", {}).get("uid"):
         return {}
-    known = _known(managers, forms)
-    changes = await _changes(old, new, {*versions_of(known), who.api_version}, forms)
-    return written(known, changes, changes[who.api_version], who=who, now=now, ignored=ignored)
+    known = _in_known_versions(managers, forms)
+    changes = await _changes(old, new, {*versions_of(known), writer.api_version}, forms)
+    return record_changes(
+        known, changes, changes[writer.api_version], writer=writer, now=now, ignored=ignored
+    )
 
 
 async def applied(
@@ -65,73 +71,85 @@ async def applied(
     config: JsonObject,
     *,
     forms: Forms,
-    who: Manager,
+    writer: Manager,
     version: str,
     now: str,
     force: bool,
     ignored: Container[str] = (),
 ) -> ApplyResult:
-    """Apply a configuration of `version`, which `live` is of too; see `entries.applied`."""
+    """Perform a server-side apply on an object whose field managers use several API versions.
+
+    The stored object `live` and the applied configuration `config` must both be in the API version `version`.
+    `forms` has the schema and converter for each API version. See `entries.applied` for the other arguments
+    and the exceptions.
+    """
     field_schema = forms[version].field_schema
     configured = without_server_fields(fields_of(config, field_schema, strict=True), ignored)
     config = {name: value for name, value in config.items() if f"f:{name}" not in ignored}
-    found = _known(managers, forms)
+    result = _in_known_versions(managers, forms)
     if not managers and live.get("metadata", {}).get("uid"):
         before = without_server_fields(fields_of(live, field_schema), ignored)
-        found[Manager(UPDATE, BEFORE, version)] = OwnedFields(before, now, version)
-    last = found.pop(who, None)
+        result[Manager(UPDATE, BEFORE_FIRST_APPLY, version)] = OwnedFields(before, now, version)
+    last = result.pop(writer, None)
     merged = merge(live, config, field_schema)
     if last is not None:
-        owners = [*found.values(), OwnedFields(configured, now, version)]
+        owners = [*result.values(), OwnedFields(configured, now, version)]
         merged = await _pruned(merged, last, owners, version, forms)
-    take_over(found, await _changes(live, merged, versions_of(found), forms, here=version), force=force)
+    take_over(
+        result, await _changes(live, merged, versions_of(result), forms, source_version=version), force=force
+    )
     if configured:
-        found[who] = applied_entry(last, configured, version, now)
-    return ApplyResult(merged, found)
+        result[writer] = applied_entry(last, configured, version, now)
+    return ApplyResult(merged, result)
 
 
 async def _pruned(
     merged: JsonObject, last: OwnedFields, owners: Iterable[OwnedFields], version: str, forms: Forms
 ) -> JsonObject:
-    """Return `merged` without the fields that were applied last time and have no owner now."""
+    """Return `merged` without the fields of the previous apply that no field manager owns now."""
     owned: dict[str, field_sets.Fields] = {}
-    for one in owners:
-        owned[one.api_version] = field_sets.union(owned.get(one.api_version, {}), one.fields)
-    at = last.api_version
-    whole = await _in(merged, version, at, forms)
-    kept = field_sets.union(owned.pop(at, {}), SYSTEM)
-    pruned = remove(whole, last.fields, kept, forms[at].field_schema)
+    for owner in owners:
+        owned[owner.api_version] = field_sets.union(owned.get(owner.api_version, {}), owner.fields)
+    last_version = last.api_version
+    whole = await _convert(merged, version, last_version, forms)
+    still_owned = field_sets.union(owned.pop(last_version, {}), SERVER_FIELDS)
+    pruned = remove(whole, last.fields, still_owned, forms[last_version].field_schema)
     for other in sorted(owned):
-        # What somebody owns in another version comes back.
+        # Restore the fields that a manager owns in another API version.
         field_schema = forms[other].field_schema
-        full = await _in(whole, at, other, forms)
-        rest = await _in(pruned, at, other, forms)
-        there = fields_of(rest, field_schema)
-        gone = field_sets.difference(fields_of(full, field_schema), there)
-        if not gone:
+        full = await _convert(whole, last_version, other, forms)
+        rest = await _convert(pruned, last_version, other, forms)
+        remaining = fields_of(rest, field_schema)
+        removed = field_sets.difference(fields_of(full, field_schema), remaining)
+        if not removed:
             continue
-        back = remove(
-            full, gone, field_sets.union(field_sets.union(there, owned[other]), SYSTEM), field_schema
+        restored = remove(
+            full,
+            removed,
+            field_sets.union(field_sets.union(remaining, owned[other]), SERVER_FIELDS),
+            field_schema,
         )
-        if back != rest:
-            pruned = await _in(back, other, at, forms)
-    return await _in(pruned, at, version, forms)
+        if restored != rest:
+            pruned = await _convert(restored, other, last_version, forms)
+    return await _convert(pruned, last_version, version, forms)
 
 
-def _known(managers: Managers, forms: Forms) -> dict[Manager, OwnedFields]:
-    return {who: owned for who, owned in managers.items() if owned.api_version in forms}
+def _in_known_versions(managers: Managers, forms: Forms) -> dict[Manager, OwnedFields]:
+    return {owner: owned for owner, owned in managers.items() if owned.api_version in forms}
 
 
 async def _changes(
-    old: JsonObject, new: JsonObject, versions: Iterable[str], forms: Forms, *, here: str = ""
+    old: JsonObject, new: JsonObject, versions: Iterable[str], forms: Forms, *, source_version: str = ""
 ) -> Mapping[str, FieldChanges]:
-    """Return what changed, as each version sees it."""
+    """Return the changed fields in each of the API versions."""
     found = {}
     for version in versions:
-        before = await _in(old, here, version, forms) if old else {}
-        found[version] = compare(before, await _in(new, here, version, forms), forms[version].field_schema)
+        before = await _convert(old, source_version, version, forms) if old else {}
+        found[version] = compare(
+            before, await _convert(new, source_version, version, forms), forms[version].field_schema
+        )
     return found
 
 
-async def _in(tree: JsonObject, here: str, version: str, forms: Forms) -> JsonObject:
-    return tree if here == version else await forms[version].convert(tree)
+async def _convert(tree: JsonObject, source_version: str, version: str, forms: Forms) -> JsonObject:
+    return tree if source_version == version else await forms[version].convert(tree)

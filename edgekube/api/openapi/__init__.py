@@ -1,7 +1,10 @@
-"""
-OpenAPI v3 documents: an index and one document for each group version (kubectl explain, apply; helm).
+"""Builds the OpenAPI documents that clients such as kubectl and Helm download.
 
-Documents are built on demand and not kept: cache their compressed bytes.
+Start with this module, which builds the v3 index and one document for each group version. `paths` supplies
+the operations, and `components` and `custom` supply the schemas. `v2` converts them for older clients, and
+`gnostic` encodes a v2 document as protobuf.
+
+Documents are built on every call, so callers should cache the compressed bytes.
 """
 
 from collections.abc import Iterable
@@ -18,13 +21,16 @@ VERSION = "v1.37.0"
 
 
 def group_path(group: str, version: str) -> str:
-    """Return the key of a group version in the index: `api/v1`, `apis/apps/v1`."""
+    """Return the key of a group version in the OpenAPI index, such as `api/v1` or `apis/apps/v1`."""
     return f"apis/{group}/{version}" if group else f"api/{version}"
 
 
 def index(scheme: Iterable[AnyResource], digest: str) -> dict[str, Any]:
-    """Return the answer to GET /openapi/v3; clients cache documents by `digest`."""
-    keys = sorted({group_path(row.group, row.version) for row in scheme})
+    """Build the response to `GET /openapi/v3`, which lists the URL of each OpenAPI document.
+
+    `digest` becomes the `hash` query parameter of each URL. Clients use it as a cache key.
+    """
+    keys = sorted({group_path(resource.group, resource.version) for resource in scheme})
     return {"paths": {key: {"serverRelativeURL": f"/openapi/v3/{key}?hash={digest}"} for key in keys}}
 
 
@@ -32,28 +38,38 @@ def document(
     schemas: Schemas,
     group: str,
     version: str,
-    rows: Iterable[AnyResource],
+    resources: Iterable[AnyResource],
     *,
     schema_of: SchemaOf | None = None,
 ) -> dict[str, Any]:
-    """
-    Return the answer to GET /openapi/v3/<group path>, describing `rows` of that group version.
+    """Build the OpenAPI v3 document of one group version.
 
-    `schema_of` returns the schemas of custom resources.
+    Args:
+        schemas: The schemas of the built-in kinds.
+        group: The API group, or "" for the core group.
+        version: The API version within the group.
+        resources: The served resources. Those of other group versions are skipped.
+        schema_of: Returns the schema of a custom resource. If None, `resource.custom.schema` is used.
     """
-    here = [row for row in rows if (row.group, row.version) == (group, version) and _described(schemas, row)]
-    described, roots = paths(schemas, here)
-    own: dict[str, Any] = {}
-    for row in here:
-        if row.custom is not None:
-            own |= custom.schemas(row, schema_of(row) if schema_of else row.custom.schema)
-            roots = (roots - own.keys()) | set(custom.ROOTS)
+    selected = [
+        resource
+        for resource in resources
+        if (resource.group, resource.version) == (group, version) and _has_schema(schemas, resource)
+    ]
+    path_items, roots = paths(schemas, selected)
+    custom_schemas: dict[str, Any] = {}
+    for resource in selected:
+        if resource.custom is not None:
+            custom_schemas |= custom.schemas(
+                resource, schema_of(resource) if schema_of else resource.custom.schema
+            )
+            roots = (roots - custom_schemas.keys()) | set(custom.ROOTS)
     return {
         "openapi": "3.0.0",
         "info": {"title": "Kubernetes", "version": VERSION},
-        "paths": described,
+        "paths": path_items,
         "components": {
-            "schemas": components(schemas, roots) | own,
+            "schemas": components(schemas, roots) | custom_schemas,
             "securitySchemes": {
                 "BearerToken": {
                     "description": "Bearer Token authentication",
@@ -66,5 +82,7 @@ def document(
     }
 
 
-def _described(schemas: Schemas, row: AnyResource) -> bool:
-    return row.custom is not None or schemas.definition_of(row.api_version, row.kind) is not None
+def _has_schema(schemas: Schemas, resource: AnyResource) -> bool:
+    return (
+        resource.custom is not None or schemas.definition_of(resource.api_version, resource.kind) is not None
+    )

@@ -1,12 +1,12 @@
-"""Schemas of an OpenAPI document: all definitions reachable from the served kinds."""
+"""Builds the schemas of an OpenAPI document from the definitions that the served kinds use."""
 
 from collections.abc import Iterable, Iterator
 
 from edgekube.api.schema import Schemas
 from edgekube.lib.json_types import JsonObject
 
-_EMPTY: JsonObject = {"string": "", "integer": 0, "boolean": False, "number": 0}
-_WRITTEN_ANEW: dict[str, JsonObject] = {
+_ZERO_VALUES: JsonObject = {"string": "", "integer": 0, "boolean": False, "number": 0}
+_OVERRIDES: dict[str, JsonObject] = {
     "io.k8s.apimachinery.pkg.util.intstr.IntOrString": {
         "format": "int-or-string",
         "oneOf": [{"type": "integer"}, {"type": "string"}],
@@ -15,26 +15,26 @@ _WRITTEN_ANEW: dict[str, JsonObject] = {
 
 
 def reference(name: str) -> JsonObject:
-    """Return a reference to a definition."""
+    """Return an OpenAPI v3 `$ref` object for the definition with this name."""
     return {"$ref": f"#/components/schemas/{name}"}
 
 
 def components(schemas: Schemas, roots: Iterable[str]) -> JsonObject:
-    """Return the schemas of `roots` and all they refer to, by name."""
-    texts: dict[str, dict[str, dict[str, str]]] = {}
-    found: JsonObject = {}
-    waiting = sorted(roots)
-    while waiting:
-        name = waiting.pop()
-        if name in found:
+    """Return the schemas of the `roots` definitions and of all that they refer to, by name."""
+    descriptions: dict[str, dict[str, dict[str, str]]] = {}
+    result: JsonObject = {}
+    pending = sorted(roots)
+    while pending:
+        name = pending.pop()
+        if name in result:
             continue
         definition = schemas.definition(name)
         package, _, short = name.rpartition(".")
-        if package not in texts:
-            texts[package] = schemas.descriptions(package)
-        found[name] = _schema(name, definition, texts[package].get(short, {}))
-        waiting.extend(_references(definition))
-    return dict(sorted(found.items()))
+        if package not in descriptions:
+            descriptions[package] = schemas.descriptions(package)
+        result[name] = _schema(name, definition, descriptions[package].get(short, {}))
+        pending.extend(_references(definition))
+    return dict(sorted(result.items()))
 
 
 def _references(node: JsonObject) -> Iterator[str]:
@@ -45,34 +45,34 @@ def _references(node: JsonObject) -> Iterator[str]:
             yield from _references(inner)
 
 
-def _schema(name: str, definition: JsonObject, texts: dict[str, str]) -> JsonObject:
-    schema = {**definition, **_WRITTEN_ANEW.get(name, {})}
-    if texts.get(""):
-        schema["description"] = texts[""]
+def _schema(name: str, definition: JsonObject, descriptions: dict[str, str]) -> JsonObject:
+    schema = {**definition, **_OVERRIDES.get(name, {})}
+    if descriptions.get(""):
+        schema["description"] = descriptions[""]
     if "properties" in definition:
         required = definition.get("required", ())
         schema["properties"] = {
-            key: _property(spec, texts.get(key, ""), needed=key in required)
+            key: _property(spec, descriptions.get(key, ""), is_required=key in required)
             for key, spec in definition["properties"].items()
         }
     return schema
 
 
-def _property(spec: JsonObject, text: str, *, needed: bool) -> JsonObject:
-    node = _node(spec, needed=needed)
+def _property(spec: JsonObject, text: str, *, is_required: bool) -> JsonObject:
+    node = _node(spec, is_required=is_required)
     if text:
         node["description"] = text
     return node
 
 
-def _node(spec: JsonObject, *, needed: bool) -> JsonObject:
-    # A reference cannot stand beside a description in OpenAPI 3.0, so it is wrapped.
+def _node(spec: JsonObject, *, is_required: bool) -> JsonObject:
+    # OpenAPI 3.0 does not allow a description next to `$ref`, so the reference is wrapped in `allOf`.
     node = {key: value for key, value in spec.items() if key != "$ref"}
     if "$ref" in spec:
         node["allOf"] = [reference(spec["$ref"])]
-    if needed and spec.get("type") in _EMPTY and "default" not in node:
-        node["default"] = _EMPTY[spec["type"]]
+    if is_required and spec.get("type") in _ZERO_VALUES and "default" not in node:
+        node["default"] = _ZERO_VALUES[spec["type"]]
     for key in ("items", "additionalProperties"):
         if key in spec:
-            node[key] = _node(spec[key], needed=True)
+            node[key] = _node(spec[key], is_required=True)
     return node

@@ -1,4 +1,4 @@
-"""OpenAPI schemas of custom resources (apiextensions controller/openapi/builder)."""
+"""Builds the OpenAPI schemas of custom resources (apiextensions controller/openapi/builder)."""
 
 from collections.abc import Callable
 
@@ -7,45 +7,49 @@ from edgekube.api.resource import AnyResource
 from edgekube.lib.json_types import JsonObject
 
 SchemaOf = Callable[[AnyResource], JsonObject]
-"""Returns the schema of a custom resource as its definition has it, texts included."""
+"""A function that returns the schema of a custom resource from its CRD, including descriptions."""
 _META = "io.k8s.apimachinery.pkg.apis.meta.v1"
 ROOTS = (f"{_META}.ObjectMeta", f"{_META}.ListMeta")
-_TEXTS = {
+_DESCRIPTIONS = {
     "apiVersion": "APIVersion defines the versioned schema of this representation of an object.",
     "kind": "Kind is a string value representing the REST resource this object represents.",
 }
 
 
-def name_of(row: AnyResource) -> str:
-    """Return the definition's name: `com.example.v1.Widget`."""
-    domain = ".".join(reversed(row.group.split(".")))
-    return f"{domain}.{row.version}.{row.kind}"
+def name_of(resource: AnyResource) -> str:
+    """Return the OpenAPI definition name of a custom resource, such as `com.example.v1.Widget`."""
+    domain = ".".join(reversed(resource.group.split(".")))
+    return f"{domain}.{resource.version}.{resource.kind}"
 
 
-def schemas(row: AnyResource, schema: JsonObject) -> JsonObject:
-    """Return the schemas of a custom resource and of a list of them."""
-    name = name_of(row)
+def schemas(resource: AnyResource, schema: JsonObject) -> JsonObject:
+    """Return the OpenAPI schemas of a custom resource and of its list kind, by name."""
+    name = name_of(resource)
     return {
-        name: _whole(row, schema, row.kind, {"metadata": _metadata("ObjectMeta")}),
-        f"{name}List": _whole(
-            row,
+        name: _root_schema(resource, schema, resource.kind, {"metadata": _metadata("ObjectMeta")}),
+        f"{name}List": _root_schema(
+            resource,
             {
                 "type": "object",
                 "required": ["items"],
-                "description": f"{row.list_kind} is a list of {row.kind}",
+                "description": f"{resource.list_kind} is a list of {resource.kind}",
             },
-            row.list_kind,
+            resource.list_kind,
             {"metadata": _metadata("ListMeta"), "items": {"type": "array", "items": reference(name)}},
         ),
     }
 
 
-def _whole(row: AnyResource, schema: JsonObject, kind: str, more: JsonObject) -> JsonObject:
-    identity = {field: {"type": "string", "description": text} for field, text in _TEXTS.items()}
+def _root_schema(
+    resource: AnyResource, schema: JsonObject, kind: str, extra_properties: JsonObject
+) -> JsonObject:
+    identity = {field: {"type": "string", "description": text} for field, text in _DESCRIPTIONS.items()}
     return {
         **schema,
-        "properties": {**schema.get("properties", {}), **identity, **more},
-        "x-kubernetes-group-version-kind": [{"group": row.group, "version": row.version, "kind": kind}],
+        "properties": {**schema.get("properties", {}), **identity, **extra_properties},
+        "x-kubernetes-group-version-kind": [
+            {"group": resource.group, "version": resource.version, "kind": kind}
+        ],
     }
 
 

@@ -1,5 +1,4 @@
-"""
-The protobuf encoding of OpenAPI v2 documents, which kubectl and client-go request.
+"""The protobuf encoding of OpenAPI v2 documents, which kubectl and client-go request.
 
 The messages come from gnostic's `openapiv2/OpenAPIv2.proto`, limited to the fields that edgekube publishes.
 """
@@ -50,7 +49,10 @@ class _Schema(Message, frozen=True):
 
 
 class _SchemaItem(Message, frozen=True):
-    """Represents AdditionalPropertiesItem, ItemsItem and SchemaItem. Only the first can hold a boolean."""
+    """The `AdditionalPropertiesItem`, `ItemsItem` and `SchemaItem` protobuf messages.
+
+    Each wraps a schema. Only `AdditionalPropertiesItem` can hold a boolean instead.
+    """
 
     schema: Annotated[_Schema | None, 1] = None
     boolean: Annotated[bool | None, 2] = None
@@ -62,7 +64,7 @@ class _NamedSchema(Message, frozen=True):
 
 
 class _NamedSchemas(Message, frozen=True):
-    """Represents Definitions and Properties."""
+    """The `Definitions` and `Properties` protobuf messages, which both list named schemas."""
 
     entries: Annotated[tuple[_NamedSchema, ...], 1] = ()
 

@@ -1,4 +1,4 @@
-"""Paths and operations of an OpenAPI document."""
+"""Builds the paths and operations of an OpenAPI v3 document."""
 
 import re
 from collections.abc import Iterable
@@ -12,11 +12,11 @@ from edgekube.api.schema import Schemas
 from edgekube.lib.json_types import JsonObject
 
 _META = "io.k8s.apimachinery.pkg.apis.meta.v1"
-_EVERYWHERE = "ForAllNamespaces"
+_ALL_NAMESPACES = "ForAllNamespaces"
 _STATUS = f"{_META}.Status"
 _DELETE_OPTIONS = f"{_META}.DeleteOptions"
 _PATCH = f"{_META}.Patch"
-_ALWAYS = (_STATUS, _DELETE_OPTIONS, _PATCH, f"{_META}.WatchEvent", f"{_META}.APIResourceList")
+_COMMON_DEFINITIONS = (_STATUS, _DELETE_OPTIONS, _PATCH, f"{_META}.WatchEvent", f"{_META}.APIResourceList")
 _JSON = ("application/json", "application/yaml", "application/vnd.kubernetes.protobuf")
 _PATCHES = (
     "application/json-patch+json",
@@ -25,7 +25,10 @@ _PATCHES = (
     "application/apply-patch+yaml",
 )
 _CUSTOM_PATCHES = tuple(name for name in _PATCHES if "strategic" not in name)
-"""kubectl apply sends a strategic patch wherever one is offered; custom resources take none."""
+"""The patch types of custom resources, which do not support strategic merge patch.
+
+That type must not be listed, because `kubectl apply` uses it whenever it is offered.
+"""
 
 
 class _Kind(NamedTuple):
@@ -40,11 +43,12 @@ class _Kind(NamedTuple):
 class _Subresource:
     methods: tuple[str, ...]
     kind: tuple[str, str, str] | None = None
-    """Group, version and kind of its objects; None for the resource's own."""
+    """The group, version and kind of the subresource. None means those of the parent resource."""
     options: str = ""
-    """What its answer is, text or a stream, no object: the kind of the options it takes.
+    """The options kind of a subresource that returns text or a stream instead of an object.
 
-    Never the resource's own: kubectl asks the first PATCH it finds of a kind what the server validates.
+    Such a subresource must not be published under its parent's kind, because kubectl reads the first PATCH
+    operation of a kind to find out whether the server validates fields.
     """
 
 
@@ -118,57 +122,56 @@ _QUERIES: dict[str, tuple[tuple[str, str], ...]] = {
 _QUERIES["deletecollection"] = (*_QUERIES["delete"], *_QUERIES["list"])
 
 
-def paths(schemas: Schemas, rows: Iterable[AnyResource]) -> tuple[JsonObject, set[str]]:
-    """Return the paths of `rows` and the definitions they refer to."""
-    found: JsonObject = {}
-    roots = set(_ALWAYS)
-    for row in rows:
-        own, listed = _kinds(schemas, row)
-        if own is None:
+def paths(schemas: Schemas, resources: Iterable[AnyResource]) -> tuple[JsonObject, set[str]]:
+    """Return the OpenAPI paths of the resources, and the names of the definitions that they use."""
+    result: JsonObject = {}
+    roots = set(_COMMON_DEFINITIONS)
+    for resource in resources:
+        main_kind, list_kind = _kinds(schemas, resource)
+        if main_kind is None:
             continue
-        roots |= {own.definition} | ({listed.definition} if listed else set())
-        found |= _collection(row, own, listed)
-        if set(row.verbs) & _ITEM.keys():
-            found[_path(row, "{name}")] = _identified(_item(row, own), row)
-        for name in row.subresources:
+        roots |= {main_kind.definition} | ({list_kind.definition} if list_kind else set())
+        result |= _collection(resource, main_kind, list_kind)
+        if set(resource.verbs) & _ITEM_METHODS.keys():
+            result[_path(resource, "{name}")] = _with_operation_ids(_item(resource, main_kind), resource)
+        for name in resource.subresources:
             sub = _SUBRESOURCES.get(name)
             if sub:
-                kind = _kind(schemas, *sub.kind[:2], kind=sub.kind[2]) if sub.kind else own
-                shown = (kind or own)._replace(patches=own.patches)
-                found[_path(row, "{name}", name)] = _identified(
-                    _subresource(row, sub, shown), row, name.capitalize()
+                kind = _kind(schemas, *sub.kind[:2], kind=sub.kind[2]) if sub.kind else main_kind
+                published_kind = (kind or main_kind)._replace(patches=main_kind.patches)
+                result[_path(resource, "{name}", name)] = _with_operation_ids(
+                    _subresource(resource, sub, published_kind), resource, name.capitalize()
                 )
-                roots.add((kind or own).definition)
-    return dict(sorted(found.items())), roots
+                roots.add((kind or main_kind).definition)
+    return dict(sorted(result.items())), roots
 
 
 _ID_VERBS = {"get": "read", "post": "create", "put": "replace", "deletecollection": "delete"}
 
 
-def _identified(item: JsonObject, row: AnyResource, suffix: str = "") -> JsonObject:
-    """Give the operations of a path the names and tags that generated clients make methods and classes of."""
-    words = re.split(r"[.-]", row.group.removesuffix(".k8s.io") or "core")
-    group = "".join(word.capitalize() for word in words)
-    scope = "Namespaced" if row.namespaced and suffix != _EVERYWHERE else ""
+def _with_operation_ids(item: JsonObject, resource: AnyResource, suffix: str = "") -> JsonObject:
+    """Add the operation IDs and tags from which generated clients derive method and class names."""
+    group_parts = re.split(r"[.-]", resource.group.removesuffix(".k8s.io") or "core")
+    group = "".join(word.capitalize() for word in group_parts)
+    scope = "Namespaced" if resource.namespaced and suffix != _ALL_NAMESPACES else ""
     for method in item.keys() - {"parameters"}:
         action = item[method]["x-kubernetes-action"]
-        how = {"deletecollection": "Collection", "connect": method.capitalize()}.get(action, "")
-        name = (
-            f"{_ID_VERBS.get(action, action)}{group}{row.version.capitalize()}{how}{scope}{row.kind}{suffix}"
-        )
-        item[method] |= {"operationId": name, "tags": [f"{group[0].lower()}{group[1:]}_{row.version}"]}
+        qualifier = {"deletecollection": "Collection", "connect": method.capitalize()}.get(action, "")
+        verb = _ID_VERBS.get(action, action)
+        name = f"{verb}{group}{resource.version.capitalize()}{qualifier}{scope}{resource.kind}{suffix}"
+        item[method] |= {"operationId": name, "tags": [f"{group[0].lower()}{group[1:]}_{resource.version}"]}
     return item
 
 
-def _kinds(schemas: Schemas, row: AnyResource) -> tuple[_Kind | None, _Kind | None]:
-    """Return a row's kind and that of its lists."""
-    if row.custom is not None:
-        name = custom.name_of(row)
-        own = _Kind(row.group, row.version, row.kind, name, _CUSTOM_PATCHES)
-        return own, own._replace(kind=row.list_kind, definition=f"{name}List")
-    kinds = (row.kind, row.list_kind)
-    one, many = (_kind(schemas, row.group, row.version, kind=kind) for kind in kinds)
-    return one, many
+def _kinds(schemas: Schemas, resource: AnyResource) -> tuple[_Kind | None, _Kind | None]:
+    """Return the kind of a resource and the kind of its list."""
+    if resource.custom is not None:
+        name = custom.name_of(resource)
+        main_kind = _Kind(resource.group, resource.version, resource.kind, name, _CUSTOM_PATCHES)
+        return main_kind, main_kind._replace(kind=resource.list_kind, definition=f"{name}List")
+    kinds = (resource.kind, resource.list_kind)
+    item_kind, list_kind = (_kind(schemas, resource.group, resource.version, kind=kind) for kind in kinds)
+    return item_kind, list_kind
 
 
 def _kind(schemas: Schemas, group: str, version: str, *, kind: str) -> _Kind | None:
@@ -176,60 +179,65 @@ def _kind(schemas: Schemas, group: str, version: str, *, kind: str) -> _Kind | N
     return _Kind(group, version, kind, definition) if definition else None
 
 
-def _path(row: AnyResource, *rest: str) -> str:
-    return row.path("{namespace}", *rest)
+def _path(resource: AnyResource, *rest: str) -> str:
+    return resource.path("{namespace}", *rest)
 
 
-def _collection(row: AnyResource, own: _Kind, listed: _Kind | None) -> JsonObject:
-    answer = listed.definition if listed else own.definition
+def _collection(resource: AnyResource, main_kind: _Kind, list_kind: _Kind | None) -> JsonObject:
+    response = list_kind.definition if list_kind else main_kind.definition
     item: JsonObject = {}
-    if "list" in row.verbs:
-        item["get"] = _operation("list", own, answer=answer)
-    if "create" in row.verbs:
-        item["post"] = _operation("post", own, answer=own.definition, body=own.definition)
-    if "deletecollection" in row.verbs:
-        item["delete"] = _operation("deletecollection", own, answer=_STATUS, body=_DELETE_OPTIONS)
-    found = {_path(row): _identified(_with_parameters(item, row, named=False), row)}
-    if row.namespaced and "list" in row.verbs:
-        found[row.path()] = _identified({"get": _operation("list", own, answer=answer)}, row, _EVERYWHERE)
-    return found
+    if "list" in resource.verbs:
+        item["get"] = _operation("list", main_kind, response=response)
+    if "create" in resource.verbs:
+        item["post"] = _operation("post", main_kind, response=main_kind.definition, body=main_kind.definition)
+    if "deletecollection" in resource.verbs:
+        item["delete"] = _operation("deletecollection", main_kind, response=_STATUS, body=_DELETE_OPTIONS)
+    result = {_path(resource): _with_operation_ids(_with_parameters(item, resource, named=False), resource)}
+    if resource.namespaced and "list" in resource.verbs:
+        result[resource.path()] = _with_operation_ids(
+            {"get": _operation("list", main_kind, response=response)}, resource, _ALL_NAMESPACES
+        )
+    return result
 
 
-_ITEM = {"get": "get", "update": "put", "patch": "patch", "delete": "delete"}
-"""Verbs of one object, and HTTP's names of them."""
+_ITEM_METHODS = {"get": "get", "update": "put", "patch": "patch", "delete": "delete"}
+"""The HTTP method for each API verb that acts on a single object."""
 
 
-def _item(row: AnyResource, own: _Kind) -> JsonObject:
+def _item(resource: AnyResource, main_kind: _Kind) -> JsonObject:
     item: JsonObject = {}
-    for verb, method in _ITEM.items():
-        if verb not in row.verbs:
+    for verb, method in _ITEM_METHODS.items():
+        if verb not in resource.verbs:
             continue
-        body = {"put": own.definition, "patch": _PATCH, "delete": _DELETE_OPTIONS}.get(method, "")
-        answer = _STATUS if method == "delete" else own.definition
-        item[method] = _operation(method, own, answer=answer, body=body)
-    return _with_parameters(item, row, named=True)
+        body = {"put": main_kind.definition, "patch": _PATCH, "delete": _DELETE_OPTIONS}.get(method, "")
+        response = _STATUS if method == "delete" else main_kind.definition
+        item[method] = _operation(method, main_kind, response=response, body=body)
+    return _with_parameters(item, resource, named=True)
 
 
-def _subresource(row: AnyResource, sub: _Subresource, kind: _Kind) -> JsonObject:
+def _subresource(resource: AnyResource, sub: _Subresource, kind: _Kind) -> JsonObject:
     item: JsonObject = {}
     for method in sub.methods:
         if sub.options:
-            options = kind._replace(kind=sub.options.format(row.kind))
-            item[method] = {**_operation(options.kind, options, answer=""), "x-kubernetes-action": "connect"}
+            options = kind._replace(kind=sub.options.format(resource.kind))
+            item[method] = {
+                **_operation(options.kind, options, response=""),
+                "x-kubernetes-action": "connect",
+            }
         else:
             body = {"get": "", "patch": _PATCH}.get(method, kind.definition)
-            item[method] = _operation(method, kind, answer=kind.definition, body=body)
-    return _with_parameters(item, row, named=True)
+            item[method] = _operation(method, kind, response=kind.definition, body=body)
+    return _with_parameters(item, resource, named=True)
 
 
-def _operation(action: str, kind: _Kind, *, answer: str, body: str = "") -> JsonObject:
+def _operation(action: str, kind: _Kind, *, response: str, body: str = "") -> JsonObject:
     operation: JsonObject = {
         "parameters": [
             {"in": "query", "name": name, "schema": {"type": of, "uniqueItems": True}}
             for name, of in _QUERIES.get(action, ())
         ],
         "responses": {
-            "200": {"description": "OK", **({"content": _content(answer, _JSON)} if answer else {})}
+            "200": {"description": "OK", **({"content": _content(response, _JSON)} if response else {})}
         },
         "x-kubernetes-action": action,
         "x-kubernetes-group-version-kind": {"group": kind.group, "version": kind.version, "kind": kind.kind},
@@ -240,7 +248,10 @@ def _operation(action: str, kind: _Kind, *, answer: str, body: str = "") -> Json
 
 
 def without_empty(tree: JsonObject) -> JsonObject:
-    """Return a path or an operation without empty lists, which do not survive Go's parser and encoder."""
+    """Remove the empty lists from an OpenAPI path item or operation.
+
+    This matches Go clients, which drop empty lists when they parse a document and encode it again.
+    """
     return {name: value for name, value in tree.items() if value != []}
 
 
@@ -248,8 +259,8 @@ def _content(definition: str, media: tuple[str, ...]) -> JsonObject:
     return {name: {"schema": reference(definition)} for name in media}
 
 
-def _with_parameters(item: JsonObject, row: AnyResource, *, named: bool) -> JsonObject:
-    names = (["name"] if named else []) + (["namespace"] if row.namespaced else [])
+def _with_parameters(item: JsonObject, resource: AnyResource, *, named: bool) -> JsonObject:
+    names = (["name"] if named else []) + (["namespace"] if resource.namespaced else [])
     item["parameters"] = [
         {"in": "path", "name": name, "required": True, "schema": {"type": "string", "uniqueItems": True}}
         for name in names

@@ -1,4 +1,4 @@
-"""OpenAPI v2 documents for older clients, and conversions between v2 and v3."""
+"""Builds the OpenAPI v2 document for older clients, and converts schemas between v2 and v3."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -13,27 +13,34 @@ from edgekube.lib.json_types import JsonObject
 
 V3 = "#/components/schemas/"
 V2 = "#/definitions/"
-_KEPT = frozenset({"oneOf", "anyOf", "not", "nullable"})
-"""Words v2 does not have."""
+_V3_ONLY_KEYWORDS = frozenset({"oneOf", "anyOf", "not", "nullable"})
+"""The schema keywords that OpenAPI v2 does not support."""
 _PRESERVE = "x-kubernetes-preserve-unknown-fields"
 _KINDS = "x-kubernetes-group-version-kind"
 
 
 def document(
-    schemas: Schemas, rows: Iterable[AnyResource], version: str, *, schema_of: SchemaOf
+    schemas: Schemas, resources: Iterable[AnyResource], version: str, *, schema_of: SchemaOf
 ) -> JsonObject:
-    """Return the whole document."""
-    rows = tuple(rows)
-    described, roots = paths(schemas, [row for row in rows if row.custom is None])
-    more, _ = paths(schemas, [row for row in rows if row.custom is not None])
+    """Build the OpenAPI v2 document for all served resources.
+
+    Args:
+        schemas: The schemas of the built-in kinds.
+        resources: The built-in and custom resources to describe.
+        version: The server version for the document's `info` section.
+        schema_of: Returns the schema of a custom resource.
+    """
+    resources = tuple(resources)
+    builtin_paths, roots = paths(schemas, [resource for resource in resources if resource.custom is None])
+    custom_paths, _ = paths(schemas, [resource for resource in resources if resource.custom is not None])
     definitions = components(schemas, roots | set(custom.ROOTS))
-    for row in rows:
-        if row.custom is not None:
-            definitions |= custom.schemas(row, schema_of(row))
+    for resource in resources:
+        if resource.custom is not None:
+            definitions |= custom.schemas(resource, schema_of(resource))
     return {
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": version},
-        "paths": {path: _v2_path(item) for path, item in (described | more).items()},
+        "paths": {path: _v2_path(item) for path, item in (builtin_paths | custom_paths).items()},
         "definitions": {name: _definition(schema) for name, schema in sorted(definitions.items())},
     }
 
@@ -50,14 +57,14 @@ def _v2_parameters(parameters: Iterable[JsonObject]) -> list[JsonObject]:
 
 
 def _v2_operation(operation: JsonObject) -> JsonObject:
-    found = {**operation, "parameters": _v2_parameters(operation.get("parameters", ()))}
-    body = found.pop("requestBody", {}).get("content", {})
-    answer = operation["responses"]["200"].get("content", {})
+    result = {**operation, "parameters": _v2_parameters(operation.get("parameters", ()))}
+    body = result.pop("requestBody", {}).get("content", {})
+    response = operation["responses"]["200"].get("content", {})
     if body:
         required = not operation["x-kubernetes-action"].startswith("delete")
-        found["parameters"].insert(0, {"in": "body", "name": "body", "required": required, **_content(body)})
-    found["responses"] = {"200": {"description": "OK", **_content(answer)}}
-    return without_empty(found) | {"consumes": list(body) or ["*/*"], "produces": list(answer) or ["*/*"]}
+        result["parameters"].insert(0, {"in": "body", "name": "body", "required": required, **_content(body)})
+    result["responses"] = {"200": {"description": "OK", **_content(response)}}
+    return without_empty(result) | {"consumes": list(body) or ["*/*"], "produces": list(response) or ["*/*"]}
 
 
 def _content(by_media_type: JsonObject) -> JsonObject:
@@ -65,25 +72,24 @@ def _content(by_media_type: JsonObject) -> JsonObject:
 
 
 def merge_definitions(definitions: JsonObject, others: Iterable[JsonObject]) -> JsonObject:
-    """
-    Return definitions with those of extension servers.
+    """Merge the OpenAPI definitions of extension API servers into the local definitions.
 
-    Ours hold for names of Kubernetes' own; of others the second with the same name and another content
-    gets a number, as Kubernetes does it (`…_v2`).
+    The local definition takes precedence for names that start with `io.k8s.`. If any other name is already
+    used for a different schema, the new definition gets a suffix such as "_v2", as in Kubernetes.
     """
-    found = dict(definitions)
-    for more in others:
+    result = dict(definitions)
+    for extension_definitions in others:
         names: dict[str, str] = {}
-        for name, schema in more.items():
-            free = name
+        for name, schema in extension_definitions.items():
+            unique_name = name
             number = 2
-            while free in found and found[free] != schema and not name.startswith("io.k8s."):
-                free = f"{name}_v{number}"
+            while unique_name in result and result[unique_name] != schema and not name.startswith("io.k8s."):
+                unique_name = f"{name}_v{number}"
                 number = number + 1
-            names[name] = free
-        for name, schema in more.items():
-            found.setdefault(names[name], _renamed(schema, names))
-    return dict(sorted(found.items()))
+            names[name] = unique_name
+        for name, schema in extension_definitions.items():
+            result.setdefault(names[name], _renamed(schema, names))
+    return dict(sorted(result.items()))
 
 
 def _renamed(value: Any, names: Mapping[str, str], old: str = V2, new: str = V2) -> Any:
@@ -100,38 +106,52 @@ def _renamed(value: Any, names: Mapping[str, str], old: str = V2, new: str = V2)
 
 
 def closure(definitions: JsonObject, group: str, version: str) -> JsonObject:
-    """Return the definitions of a group version's kinds, and what they refer to; raises KeyError, TypeError."""
-    waiting = [
+    """Return the definitions of a group version's kinds, and all definitions that they refer to.
+
+    Args:
+        definitions: The definitions of an OpenAPI v2 document, by name.
+        group: The API group.
+        version: The API version within the group.
+
+    Raises:
+        KeyError: A referenced definition or a required key is missing.
+        TypeError: A definition is malformed.
+    """
+    pending = [
         name
         for name, schema in definitions.items()
         if any(kind["group"] == group and kind["version"] == version for kind in schema.get(_KINDS, ()))
     ]
-    found: JsonObject = {}
-    while waiting:
-        name = waiting.pop()
-        if name not in found:
-            found[name] = definitions[name]
-            waiting += _references(found[name])
-    return found
+    result: JsonObject = {}
+    while pending:
+        name = pending.pop()
+        if name not in result:
+            result[name] = definitions[name]
+            pending += _references(result[name])
+    return result
 
 
 def _references(value: Any) -> list[str]:
     if isinstance(value, dict):
-        here = [value["$ref"].removeprefix(V2)] if isinstance(value.get("$ref"), str) else []
-        return here + [name for inner in value.values() for name in _references(inner)]
+        direct = [value["$ref"].removeprefix(V2)] if isinstance(value.get("$ref"), str) else []
+        return direct + [name for inner in value.values() for name in _references(inner)]
     return [name for inner in value for name in _references(inner)] if isinstance(value, list) else []
 
 
 def to_v2(schema: Any) -> JsonObject:
-    """Return a v3 schema in v2's words."""
+    """Convert an OpenAPI v3 schema to OpenAPI v2."""
     return _schema(schema)
 
 
 def to_v3(definitions: JsonObject, paths: JsonObject, title: str) -> JsonObject:
-    """
-    Return definitions and paths as a v3 document.
+    """Convert the definitions and paths of an OpenAPI v2 document to a v3 document.
 
-    Of operations what clients look for is kept: the kind they are about, and query parameters.
+    Operations keep only the parts that clients need, such as their kind and their query parameters.
+
+    Args:
+        definitions: The v2 definitions, by name.
+        paths: The v2 paths.
+        title: The title of the new document.
     """
     schemas = {name: _renamed(schema, {}, V2, V3) for name, schema in definitions.items()}
     info = {"title": title, "version": "unversioned"}
@@ -170,10 +190,10 @@ def _operation(operation: JsonObject) -> JsonObject:
 
 
 def _parameters(parameters: list[JsonObject]) -> list[JsonObject]:
-    beside = ("name", "in", "description", "required")
+    common_keys = ("name", "in", "description", "required")
     return [
         {
-            **{name: one[name] for name in beside if name in one},
+            **{name: one[name] for name in common_keys if name in one},
             "schema": {name: one[name] for name in ("type", "uniqueItems") if name in one},
         }
         for one in parameters
@@ -182,11 +202,10 @@ def _parameters(parameters: list[JsonObject]) -> list[JsonObject]:
 
 
 def _definition(schema: Any) -> JsonObject:
-    """
-    Return a kind's v3 schema in v2's words.
+    """Convert the OpenAPI v3 schema of a kind to OpenAPI v2.
 
-    Of one that takes any field nothing is told: who reads v2 takes the fields it names for all there are
-    (apiextensions-apiserver, pkg/controller/openapi/builder).
+    If the kind preserves unknown fields, no fields are published, because v2 clients assume that the listed
+    fields are the only valid ones (apiextensions-apiserver, pkg/controller/openapi/builder).
     """
     if not schema.get(_PRESERVE) or _KINDS not in schema:
         return _schema(schema)
@@ -194,26 +213,26 @@ def _definition(schema: Any) -> JsonObject:
 
 
 def _schema(schema: Any) -> JsonObject:
-    """Return a v3 schema in v2's words."""
-    found: JsonObject = {}
+    """Convert an OpenAPI v3 schema to OpenAPI v2."""
+    result: JsonObject = {}
     for name, value in schema.items():
-        if name in _KEPT:
+        if name in _V3_ONLY_KEYWORDS:
             continue
         if name == "$ref":
-            found[name] = value.replace(V3, V2)
+            result[name] = value.replace(V3, V2)
         elif name == "properties":
-            found[name] = {key: _schema(inner) for key, inner in value.items()}
+            result[name] = {key: _schema(inner) for key, inner in value.items()}
         elif name in {"items", "additionalProperties"} and isinstance(value, dict):
-            found[name] = _schema(value)
+            result[name] = _schema(value)
         elif name == "allOf":
-            found |= _merged(value)
+            result |= _merged(value)
         else:
-            found[name] = value
+            result[name] = value
     if schema.get(_PRESERVE) or schema.get("format") == "int-or-string":
-        found.setdefault("type", "object" if "format" not in schema else "string")
-    return found
+        result.setdefault("type", "object" if "format" not in schema else "string")
+    return result
 
 
 def _merged(parts: list[JsonObject]) -> JsonObject:
-    """Return a reference that v3 wraps to put a text beside it; other compositions are left out."""
+    """Unwrap an `allOf` that holds a single `$ref`. Any other `allOf` is dropped."""
     return _schema(parts[0]) if len(parts) == 1 and "$ref" in parts[0] else {}

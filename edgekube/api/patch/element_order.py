@@ -1,8 +1,7 @@
-"""
-The order of a merged list (KEP-334, strategic merge patch's `$setElementOrder`).
+"""Orders the items of a list after a strategic merge patch (`$setElementOrder`, KEP-334).
 
-Items that the patch knows come in the patch's order; those only the server knows keep their
-place relative to the others as they were.
+Items that are listed in the patch get the order that they have in the patch. Items that exist only in the
+stored object keep their previous position relative to the other items.
 """
 
 from collections import deque
@@ -16,29 +15,54 @@ from edgekube.api.patch.tree import json_key
 def sort_elements(
     merged: Sequence[Any], desired: Sequence[Any], before: Sequence[Any], key: str
 ) -> list[Any]:
-    """Return `merged` in the order of `desired`, mixed with the rest in the order of `before`."""
-    wanted = positions(desired, key)
-    had = positions(before, key)
+    """Sort a merged list into the order that a patch requests.
+
+    Args:
+        merged: The items after the merge.
+        desired: The items that the patch names, in the requested order.
+        before: The list before the patch. It determines the position of all other items.
+        key: The merge key, or "" for a list of scalars.
+    """
+    desired_positions = positions(desired, key)
+    previous_positions = positions(before, key)
     named = [(identity(item, key), item) for item in merged]
-    known = deque(sorted((each for each in named if each[0] in wanted), key=lambda each: wanted[each[0]]))
+    known = deque(
+        sorted(
+            (each for each in named if each[0] in desired_positions),
+            key=lambda each: desired_positions[each[0]],
+        )
+    )
     others = deque(
-        sorted((each for each in named if each[0] not in wanted), key=lambda each: had.get(each[0], -1))
+        sorted(
+            (each for each in named if each[0] not in desired_positions),
+            key=lambda each: previous_positions.get(each[0], -1),
+        )
     )
     result = []
     while known and others:
-        left = had.get(others[0][0])
-        right = had.get(known[0][0])
+        left = previous_positions.get(others[0][0])
+        right = previous_positions.get(known[0][0])
         first = others if left is not None and right is not None and left < right else known
         result.append(first.popleft())
     return [item for _, item in (*result, *known, *others)]
 
 
 def check_order(patch: Sequence[Any], order: Sequence[Any], key: str, name: str) -> None:
-    """Raise BadRequest unless the items of `patch` occur in `order`, in that order."""
+    """Check that the items of a patch appear in the same order in its `$setElementOrder` list.
+
+    Args:
+        patch: The list items in the patch.
+        order: The value of the `$setElementOrder` directive.
+        key: The merge key, or "" for a list of scalars.
+        name: The name of the list field, for the error message.
+
+    Raises:
+        BadRequest: An item is missing from `order` or is out of order.
+    """
     at = 0
     for item in patch:
-        wanted = identity(item, key)
-        while at < len(order) and identity(order[at], key) != wanted:
+        item_identity = identity(item, key)
+        while at < len(order) and identity(order[at], key) != item_identity:
             at += 1
         if at == len(order):
             raise BadRequest(f"the order in patch list {name} doesn't match its $setElementOrder list")
@@ -46,12 +70,19 @@ def check_order(patch: Sequence[Any], order: Sequence[Any], key: str, name: str)
 
 
 def positions(items: Sequence[Any], key: str) -> dict[Hashable, int]:
-    """Return where each identity is first."""
+    """Map the identity of each list item to the index of its first occurrence.
+
+    Args:
+        key: The merge key that identifies an item, or "" for a list of scalars.
+    """
     return {identity(items[at], key): at for at in reversed(range(len(items)))}
 
 
 def identity(item: Any, key: str) -> Hashable:
-    """Return what makes two items the same; an object without the merge key is like no other."""
+    """Return a hashable value that identifies a list item during a merge.
+
+    An object that lacks the merge key is different from every other item.
+    """
     if key and isinstance(item, dict):
         return (None, json_key(item[key])) if key in item else object()
     return json_key(item)

@@ -1,9 +1,11 @@
-"""
-JSON patch (RFC 6902) over JSON trees.
+"""Applies JSON patches (RFC 6902) to JSON trees.
 
-Errors follow kube-apiserver: what is not a patch at all is 400, a patch that does not apply 422; and a value
-that is left out is null, as Go's clients send it. As there (evanphx/json-patch v4), `replace` sets a member
-that is missing, and a negative index counts from the end.
+The behavior follows kube-apiserver, which uses evanphx/json-patch v4:
+
+- A malformed patch is a 400 error, and a patch that cannot be applied is a 422 error.
+- A missing `value` means null, because Go clients send null that way.
+- `replace` also sets a member that does not exist.
+- A negative index counts from the end of the list.
 """
 
 import re
@@ -16,27 +18,32 @@ from edgekube.api.errors import BadRequest, Cause, Invalid, RequestEntityTooLarg
 from edgekube.api.patch.tree import clone, json_equal, limit_depth
 
 MAX_OPERATIONS = 10_000
-"""As in kube-apiserver, so that one request cannot keep the server busy."""
+"""The same limit as in kube-apiserver. It prevents one request from keeping the server busy."""
 MAX_COPIED_BYTES = 3 * 1024 * 1024
-"""Bytes that all copy operations of a patch may add (evanphx/json-patch: AccumulatedCopySizeLimit)."""
+"""The total number of bytes that the copy operations of a patch may add.
+
+This is AccumulatedCopySizeLimit in evanphx/json-patch.
+"""
 _INDEX = re.compile(r"[-+]?[0-9]{1,9}")
 COPIED = "copied"
-"""The root's member that counts them."""
+"""The key under which the internal root object counts the copied bytes."""
 
 
 class _DoesNotApply(Exception):
-    """An operation that cannot be applied, with the reason."""
+    """An operation cannot be applied. The message gives the reason."""
 
 
 @limit_depth
 def json_patch(tree: Any, operations: Any) -> Any:
-    """
-    Return `tree` after `operations`; the result shares nothing with the arguments.
+    """Apply a JSON patch and return a new tree that shares no data with the arguments.
 
-    Raises BadRequest (not a list of objects), RequestEntityTooLarge, or Invalid (does not apply).
+    Raises:
+        BadRequest: `operations` is not a list of objects.
+        RequestEntityTooLarge: The patch has too many operations or copies too much data.
+        Invalid: An operation cannot be applied.
     """
     if not isinstance(operations, list) or not all(isinstance(operation, dict) for operation in operations):
-        raise BadRequest("error decoding patch: a JSON patch is an array of operations")
+        raise BadRequest("error decoding patch: a JSON patch must be an array of operations")
     if len(operations) > MAX_OPERATIONS:
         raise RequestEntityTooLarge(
             f"The allowed maximum operations in a JSON patch is {MAX_OPERATIONS}, got {len(operations)}"
@@ -56,10 +63,10 @@ def json_patch(tree: Any, operations: Any) -> Any:
 
 def _apply(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
     name = operation.get("op")
-    verb = VERBS.get(name) if isinstance(name, str) else None
-    if verb is None:
+    handler = OPERATION_HANDLERS.get(name) if isinstance(name, str) else None
+    if handler is None:
         raise _DoesNotApply(f"Unexpected kind: {name}")
-    verb(root, operation)
+    handler(root, operation)
 
 
 def _add(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
@@ -84,7 +91,9 @@ def _move(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
     source = _pointer(operation, "from")
     target = _pointer(operation, "path")
     if target != source and target[: len(source)] == source:
-        raise _DoesNotApply(f"move operation does not apply: {_text(source)} cannot move into itself")
+        raise _DoesNotApply(
+            f"move operation does not apply: {_format_pointer(source)} cannot move into itself"
+        )
     _insert(root, target, _take(root, source, "move"), "move")
 
 
@@ -92,7 +101,9 @@ def _copy(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
     found = _get(root, _pointer(operation, "from"), "copy")
     root[COPIED] += len(msgspec.json.encode(found))
     if root[COPIED] > MAX_COPIED_BYTES:
-        raise RequestEntityTooLarge(f"the copy operations of a JSON patch may add {MAX_COPIED_BYTES} bytes")
+        raise RequestEntityTooLarge(
+            f"the copy operations of a JSON patch may add at most {MAX_COPIED_BYTES} bytes"
+        )
     value = clone(found)
     _insert(root, _pointer(operation, "path"), value, "copy")
 
@@ -103,13 +114,13 @@ def _test(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
     try:
         found = _get(root, path, "test")
     except _DoesNotApply:
-        # A missing member equals null, as clients of Kubernetes rely on.
+        # A missing member equals null. Kubernetes clients rely on this.
         found = None
     if not json_equal(found, expected):
-        raise _DoesNotApply(f"testing value {_text(path)} failed: test failed")
+        raise _DoesNotApply(f"testing value {_format_pointer(path)} failed: test failed")
 
 
-VERBS: Mapping[str, Callable[[dict[str, Any], Mapping[str, Any]], None]] = {
+OPERATION_HANDLERS: Mapping[str, Callable[[dict[str, Any], Mapping[str, Any]], None]] = {
     "add": _add,
     "remove": _remove,
     "replace": _replace,
@@ -120,7 +131,10 @@ VERBS: Mapping[str, Callable[[dict[str, Any], Mapping[str, Any]], None]] = {
 
 
 def _pointer(operation: Mapping[str, Any], member: str) -> tuple[str, ...]:
-    """Read a JSON pointer (RFC 6901); the document itself is the member "" of a root."""
+    """Split the JSON pointer (RFC 6901) in `operation[member]` into tokens.
+
+    The first token is always "" and stands for the whole document.
+    """
     text = operation.get(member)
     if not isinstance(text, str) or (text and not text.startswith("/")):
         raise _DoesNotApply(
@@ -129,13 +143,13 @@ def _pointer(operation: Mapping[str, Any], member: str) -> tuple[str, ...]:
     return tuple(token.replace("~1", "/").replace("~0", "~") for token in text.split("/"))
 
 
-def _text(path: tuple[str, ...]) -> str:
+def _format_pointer(path: tuple[str, ...]) -> str:
     return "/".join(token.replace("~", "~0").replace("/", "~1") for token in path)
 
 
 def _missing(operation: str, path: tuple[str, ...]) -> _DoesNotApply:
     return _DoesNotApply(
-        f"{operation} operation does not apply: doc is missing path: {_text(path)}: missing value"
+        f"{operation} operation does not apply: doc is missing path: {_format_pointer(path)}: missing value"
     )
 
 
@@ -153,7 +167,7 @@ def _parent(
 
 
 def _walk(root: dict[str, Any], tokens: tuple[str, ...], path: tuple[str, ...], operation: str) -> Any:
-    """Follow the first `tokens` of `path`."""
+    """Return the value at `tokens`, which is a prefix of `path`. Errors report the whole path."""
     node: Any = root
     for token in tokens:
         if isinstance(node, list):
@@ -166,9 +180,11 @@ def _walk(root: dict[str, Any], tokens: tuple[str, ...], path: tuple[str, ...], 
 
 
 def _index(items: list[Any], token: str, path: tuple[str, ...], last: int) -> int:
-    """Return a list index from 0 to `last`; -1 is `last`."""
+    """Parse a list index in the range from 0 to `last`. The index -1 means `last`."""
     if not _INDEX.fullmatch(token) or not -last - 1 <= int(token) <= last:
-        raise _DoesNotApply(f"Unable to access invalid index: {token} at {_text(path)} of {len(items)} items")
+        raise _DoesNotApply(
+            f"Unable to access invalid index: {token} at {_format_pointer(path)} of {len(items)} items"
+        )
     return int(token) % (last + 1)
 
 

@@ -1,4 +1,4 @@
-"""JSON merge patch (RFC 7386) over JSON trees."""
+"""Applies JSON merge patches (RFC 7386) to JSON trees."""
 
 from typing import Any
 
@@ -7,10 +7,10 @@ from edgekube.api.patch.tree import clone, limit_depth
 
 @limit_depth
 def merge_patch(tree: Any, patch: Any) -> Any:
-    """
-    Return `tree` with `patch` merged in: null removes, objects merge, the rest replaces.
+    """Apply a JSON merge patch and return the new tree.
 
-    The result shares with `tree` what the patch leaves alone, and nothing with the patch.
+    A null removes a field, objects are merged, and any other value replaces the old one. The result shares
+    its unchanged parts with `tree`, and shares nothing with `patch`.
     """
     return _merge(tree, patch)
 

@@ -1,14 +1,14 @@
-"""Patch metadata of fields: merge strategies and keys (strategicpatch.LookupPatchMeta)."""
+"""Describes how fields are merged in a strategic merge patch (strategicpatch.LookupPatchMeta)."""
 
 from dataclasses import dataclass
 from typing import Protocol
 
 
 class PatchMetaLookup(Protocol):
-    """Patch metadata of a struct's fields."""
+    """Provides the patch metadata of the fields of one struct."""
 
     def field(self, name: str) -> "PatchMeta | None":
-        """Return how a field merges; None if the struct has no such field."""
+        """Return the patch metadata of a field, or None if the struct has no such field."""
         ...
 
 
@@ -17,8 +17,11 @@ class PatchMeta:
     """Patch strategies and merge key of one field."""
 
     strategies: tuple[str, ...]
-    """Of `merge`, `replace` and `retainKeys`; empty for the default (maps merge, the rest is replaced)."""
+    """Any of `merge`, `replace` and `retainKeys`.
+
+    If it is empty, maps are merged and all other values are replaced.
+    """
     merge_key: str
-    """The field that names the items of a merged list; "" for lists of plain values."""
+    """The field that identifies the items of a merged list, or "" for a list of scalars."""
     lookup: PatchMetaLookup | None
-    """Of the sub-object, or of the list's items or the map's values."""
+    """The patch metadata of the nested object, the list items or the map values."""

@@ -1,13 +1,13 @@
-"""
-Strategic merge patch (Kubernetes docs, "Strategic Merge Patch"; apimachinery strategicpatch).
+"""Applies strategic merge patches, as the `strategicpatch` package of apimachinery does.
 
-Objects merge field by field. A list is replaced unless its field says `merge`: then plain values
-are united, and objects are paired by the merge key. Directives:
+Objects are merged field by field. A list is replaced unless its field has the `merge` strategy. With that
+strategy, lists of scalars are combined as sets, and objects are paired by their merge key. See "Strategic
+Merge Patch" in the Kubernetes documentation. A patch can contain these directives:
 
-* `$patch: replace | delete | merge` in an object or, but for merge, as an item in a list;
-* `$deleteFromPrimitiveList/<field>`: plain values to take out;
-* `$setElementOrder/<field>`: the desired order, by value or by merge key;
-* `$retainKeys`: the only members an object may keep.
+- `$patch` is `replace`, `delete` or `merge` in an object. The first two can also appear in a list item.
+- `$deleteFromPrimitiveList/<field>` lists the scalars to remove.
+- `$setElementOrder/<field>` gives the desired order, by value or by merge key.
+- `$retainKeys` lists the only fields that an object may keep.
 """
 
 from collections import Counter
@@ -25,28 +25,35 @@ RETAIN = "$retainKeys"
 DELETE_FROM = "$deleteFromPrimitiveList/"
 SET_ORDER = "$setElementOrder/"
 MAX_REPEATS = 8
-"""Items with lists of their own that a patch merges into one and the same: each costs as much as that is large."""
+"""The maximum number of patch items with nested values that may have the same merge key.
+
+Each of them is merged into the same item, at a cost that grows with the size of that item.
+"""
 ATOMIC = PatchMeta((), "", None)
 
 
 @limit_depth
 def strategic_patch(tree: Any, patch: Any, lookup: PatchMetaLookup | None) -> JsonObject:
-    """
-    Return `tree` after `patch`; the result shares nothing with the arguments. Nulls in the patch remove.
+    """Apply a strategic merge patch and return a new tree that shares no data with the arguments.
 
-    `lookup` None means that nothing is known of the fields: objects merge and lists are replaced.
-    Raises BadRequest for malformed patches.
+    Args:
+        tree: The object to patch.
+        patch: The patch. A null removes a field.
+        lookup: The patch metadata of the object's kind. With None, objects are merged and lists are replaced.
+
+    Raises:
+        BadRequest: The patch is malformed.
     """
     if not isinstance(patch, dict):
-        raise BadRequest("error decoding patch: a strategic merge patch is an object")
+        raise BadRequest("error decoding patch: a strategic merge patch must be a JSON object")
     return _merge(clone(tree) if isinstance(tree, dict) else {}, clone(patch), lookup)
 
 
 def _merge(tree: JsonObject, patch: JsonObject, lookup: PatchMetaLookup | None) -> JsonObject:
-    """Merge `patch` into `tree`; both are modified."""
+    """Merge `patch` into `tree`. Both are modified in place."""
     directive = patch.pop(DIRECTIVE, None)
     if directive is not None:
-        handler = ON_OBJECT.get(directive) if isinstance(directive, str) else None
+        handler = OBJECT_DIRECTIVES.get(directive) if isinstance(directive, str) else None
         if handler is None:
             raise _unknown(directive)
         replaced = handler(patch)
@@ -54,10 +61,10 @@ def _merge(tree: JsonObject, patch: JsonObject, lookup: PatchMetaLookup | None) 
             return replaced
     _retain(tree, patch)
     for name in [name for name in patch if name.startswith(SET_ORDER)]:
-        _ordered(tree, patch, name, lookup)
+        _merge_in_order(tree, patch, name, lookup)
     for name, value in patch.items():
         if name.startswith(DELETE_FROM):
-            _take_out(tree, name.removeprefix(DELETE_FROM), value)
+            _delete_from_list(tree, name.removeprefix(DELETE_FROM), value)
         elif value is None:
             tree.pop(name, None)
         else:
@@ -71,7 +78,7 @@ def _field(before: Any, value: Any, field: PatchMeta) -> Any:
         return _merge(before, value, field.lookup)
     if isinstance(before, list) and isinstance(value, list) and "merge" in field.strategies:
         return _merge_lists(before, value, field)
-    return _plain(value)
+    return _strip_directives(value)
 
 
 def _merge_lists(before: list[Any], patch: list[Any], field: PatchMeta) -> list[Any]:
@@ -81,7 +88,7 @@ def _merge_lists(before: list[Any], patch: list[Any], field: PatchMeta) -> list[
     if not any(isinstance(item, dict) for item in items):
         return sort_elements(_distinct([*before, *patch]), patch, before, "")
     if not all(isinstance(item, dict) for item in items):
-        raise BadRequest("invalid patch: a list holds objects and plain values")
+        raise BadRequest("invalid patch: a list mixes objects and scalar values")
     if not field.merge_key:
         raise BadRequest("cannot merge lists without merge key")
     return _merge_objects(before, patch, field)
@@ -89,13 +96,13 @@ def _merge_lists(before: list[Any], patch: list[Any], field: PatchMeta) -> list[
 
 def _merge_objects(before: list[JsonObject], patch: list[JsonObject], field: PatchMeta) -> list[JsonObject]:
     key = field.merge_key
-    gone = set()
+    deleted = set()
     patched = []
     replace = False
     for item in patch:
         directive = item.get(DIRECTIVE)
         if directive == "delete":
-            gone.add(_key_of(item, key))
+            deleted.add(_key_of(item, key))
         elif directive == "replace":
             replace = True
         elif directive is None:
@@ -103,38 +110,40 @@ def _merge_objects(before: list[JsonObject], patch: list[JsonObject], field: Pat
         else:
             raise _unknown(directive)
     if replace:
-        return [_plain(item) for item in patched]
-    return _paired([old for old in before if identity(old, key) not in gone], patched, before, field)
+        return [_strip_directives(item) for item in patched]
+    return _merge_by_key([old for old in before if identity(old, key) not in deleted], patched, before, field)
 
 
-def _paired(
-    kept: list[JsonObject], patched: list[JsonObject], before: list[JsonObject], field: PatchMeta
+def _merge_by_key(
+    remaining: list[JsonObject], patched: list[JsonObject], before: list[JsonObject], field: PatchMeta
 ) -> list[JsonObject]:
-    """Merge every item of the patch into the one with the same key, or add it."""
+    """Merge each item of the patch into the item with the same merge key, or append it."""
     key = field.merge_key
-    merged = list(kept)
-    places = positions(merged, key)
+    merged = list(remaining)
+    indexes = positions(merged, key)
     repeats = Counter[int]()
     for item in patched:
-        at = places.setdefault(_key_of(item, key), len(merged))
+        at = indexes.setdefault(_key_of(item, key), len(merged))
         repeats[at] += any(isinstance(value, dict | list) for value in item.values())
         if repeats[at] > MAX_REPEATS:
             raise BadRequest(f"invalid patch: more than {MAX_REPEATS} items have the {key} {item[key]}")
         if at == len(merged):
-            merged.append(_plain(item))
+            merged.append(_strip_directives(item))
         else:
             merged[at] = _merge(merged[at], dict(item), field.lookup)
     return sort_elements(merged, patched, before, key)
 
 
-def _ordered(tree: JsonObject, patch: JsonObject, directive: str, lookup: PatchMetaLookup | None) -> None:
-    """Merge the list of a `$setElementOrder` together with its patch, in the desired order."""
+def _merge_in_order(
+    tree: JsonObject, patch: JsonObject, directive: str, lookup: PatchMetaLookup | None
+) -> None:
+    """Apply the patch for a list that has a `$setElementOrder` directive, and sort the result."""
     name = directive.removeprefix(SET_ORDER)
     order = patch.pop(directive)
     if not isinstance(order, list):
         raise BadRequest(f"invalid patch: {directive} is not a list")
     if name in patch and not isinstance(patch[name], list):
-        return  # the list goes, or becomes something else: there is nothing to order
+        return  # The list is deleted or replaced by another type, so there is nothing to sort.
     field = _patch_meta(lookup, name)
     before = tree.get(name)
     changes = patch.pop(name, None)
@@ -144,7 +153,7 @@ def _ordered(tree: JsonObject, patch: JsonObject, directive: str, lookup: PatchM
     if not isinstance(before, list):
         if changes is None:
             return
-        tree[name] = _plain(changes)
+        tree[name] = _strip_directives(changes)
         before = []
     elif changes is not None:
         tree[name] = _field(clone(before), changes, field)
@@ -158,45 +167,49 @@ def _retain(tree: JsonObject, patch: JsonObject) -> None:
     if not isinstance(keep, list):
         raise BadRequest(f"invalid patch: {RETAIN} is not a list")
     keep = set(map(json_key, keep))
-    stray = [name for name, value in patch.items() if value is not None and _bare(name) not in keep]
-    if stray:
-        raise BadRequest(f"invalid patch: {stray[0]} is set but not in {RETAIN}")
+    unlisted = [
+        name for name, value in patch.items() if value is not None and _strip_prefix(name) not in keep
+    ]
+    if unlisted:
+        raise BadRequest(f"invalid patch: {unlisted[0]} is set but not in {RETAIN}")
     for name in [name for name in tree if name not in keep]:
         del tree[name]
 
 
-def _take_out(tree: JsonObject, name: str, values: Any) -> None:
+def _delete_from_list(tree: JsonObject, name: str, values: Any) -> None:
     if not isinstance(values, list):
         raise BadRequest(f"invalid patch: {DELETE_FROM}{name} is not a list")
     before = tree.get(name)
     if isinstance(before, list):
-        gone = set(map(json_key, values))
-        tree[name] = [item for item in before if json_key(item) not in gone]
+        deleted = set(map(json_key, values))
+        tree[name] = [item for item in before if json_key(item) not in deleted]
 
 
-def _plain(value: Any) -> Any:
-    """Return a value that meets nothing to merge with: directives and nulls fall away."""
+def _strip_directives(value: Any) -> Any:
+    """Remove directives and nulls from a patch value that has no existing value to merge with."""
     if isinstance(value, list):
-        return [_plain(item) for item in value if not _only_says(item)]
+        return [_strip_directives(item) for item in value if not _is_directive_item(item)]
     if not isinstance(value, dict):
         return value
     if value.get(DIRECTIVE) == "delete":
         return {}
     return {
-        name: _plain(member) for name, member in value.items() if member is not None and not _directs(name)
+        name: _strip_directives(member)
+        for name, member in value.items()
+        if member is not None and not _is_directive_key(name)
     }
 
 
-def _only_says(item: Any) -> bool:
-    """Whether an item of a list is only a directive."""
+def _is_directive_item(item: Any) -> bool:
+    """Return whether a list item is only a directive and must not appear in the result."""
     return isinstance(item, dict) and (item.get(DIRECTIVE) == "delete" or item.keys() == {DIRECTIVE})
 
 
-def _directs(name: str) -> bool:
+def _is_directive_key(name: str) -> bool:
     return name in {DIRECTIVE, RETAIN} or name.startswith((DELETE_FROM, SET_ORDER))
 
 
-def _bare(name: str) -> str:
+def _strip_prefix(name: str) -> str:
     return name.removeprefix(DELETE_FROM).removeprefix(SET_ORDER)
 
 
@@ -218,9 +231,12 @@ def _unknown(directive: Any) -> BadRequest:
     return BadRequest(f"unknown patch type found: {directive}")
 
 
-ON_OBJECT: Mapping[str, Callable[[JsonObject], JsonObject | None]] = {
-    "replace": _plain,
+OBJECT_DIRECTIVES: Mapping[str, Callable[[JsonObject], JsonObject | None]] = {
+    "replace": _strip_directives,
     "delete": lambda _patch: {},
     "merge": lambda _patch: None,
 }
-"""What `$patch` in an object makes of it; None: go on merging."""
+"""The handler for each `$patch` directive in an object.
+
+A handler returns the new object, or None to continue merging.
+"""

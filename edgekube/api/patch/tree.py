@@ -1,4 +1,4 @@
-"""Copying and comparing JSON trees."""
+"""Copies and compares JSON trees."""
 
 import functools
 from collections.abc import Callable, Hashable
@@ -11,7 +11,7 @@ R = TypeVar("R")
 
 
 def limit_depth(function: Callable[P, R]) -> Callable[P, R]:
-    """Make trees nested too deep for the interpreter's stack a BadRequest."""
+    """Decorate a function so that it raises BadRequest instead of RecursionError on deep input."""
 
     @functools.wraps(function)
     def checked(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -24,7 +24,10 @@ def limit_depth(function: Callable[P, R]) -> Callable[P, R]:
 
 
 def clone(tree: Any) -> Any:
-    """Return a deep copy; several times faster than `copy.deepcopy`, for trees have no cycles and few types."""
+    """Return a deep copy of a JSON tree.
+
+    This is several times faster than `copy.deepcopy`, because JSON trees have no cycles and few types.
+    """
     if isinstance(tree, dict):
         return {
             name: clone(value) if isinstance(value, dict | list) else value for name, value in tree.items()
@@ -35,7 +38,7 @@ def clone(tree: Any) -> Any:
 
 
 def json_equal(left: Any, right: Any) -> bool:
-    """Whether two trees are equal as JSON: true is not 1, but 1 is 1.0."""
+    """Return whether two trees are equal as JSON, where 1 equals 1.0 but does not equal true."""
     if isinstance(left, dict) and isinstance(right, dict):
         return left.keys() == right.keys() and all(
             json_equal(value, right[name]) for name, value in left.items()
@@ -48,12 +51,12 @@ def json_equal(left: Any, right: Any) -> bool:
 
 
 def json_key(tree: Any) -> Hashable:
-    """Return a key for dicts and sets that is the same for trees that are `json_equal`."""
+    """Return a hashable key for a JSON tree. Trees that are `json_equal` have the same key."""
     if isinstance(tree, str):
         return tree
     if isinstance(tree, dict):
         return frozenset((name, json_key(value)) for name, value in tree.items())
     if isinstance(tree, list):
         return tuple(map(json_key, tree))
-    # Not the number itself: anybody can choose numbers of one hash.
+    # Use the number's text, because an attacker could choose many numbers that have the same hash.
     return repr(int(tree) if isinstance(tree, float) and tree.is_integer() else tree).encode()

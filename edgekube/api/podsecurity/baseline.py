@@ -1,4 +1,7 @@
-"""Checks of Pod Security level baseline: no known privilege escalations."""
+"""Implements the checks of the baseline Pod Security level, which blocks known privilege escalations.
+
+Each check returns a Violation, or None if the pod passes.
+"""
 
 from edgekube.api.podsecurity.checks import Pod, Violation, containers, names_of_setters, pluralize, quoted
 from edgekube.api.validation.pods.pod_fields import APPARMOR
@@ -47,14 +50,14 @@ SYSCTLS = (
     ),
     (32, frozenset({"net.ipv4.tcp_rmem", "net.ipv4.tcp_wmem"})),
 )
-"""Since which minor version which kernel parameters are harmless."""
+"""The safe sysctls, grouped by the Kubernetes minor version that first allowed them."""
 SELINUX = ((0, {"", "container_t", "container_init_t", "container_kvm_t"}), (31, {"container_engine_t"}))
 PROBES = ("livenessProbe", "readinessProbe", "startupProbe")
 HOST_FIELDS = ("hostNetwork", "hostPID", "hostIPC")
 
 
 def apparmor(pod: Pod) -> Violation | None:
-    """Profiles may be the runtime's or local ones."""
+    """Check that the pod uses only the runtime's default AppArmor profile or a localhost profile."""
     found = []
     annotations = pod.metadata.get("annotations") or {}
     pod_sets = (pod.security.get("appArmorProfile") or {}).get("type") == "Unconfined"
@@ -63,20 +66,20 @@ def apparmor(pod: Pod) -> Violation | None:
         found.append('pod must not set AppArmor profile type to "Unconfined"')
     if bad:
         found.append(f'{containers(bad)} must not set AppArmor profile type to "Unconfined"')
-    wrong = sorted(
+    forbidden = sorted(
         f'"{name}"="{value}"'
         for name, value in annotations.items()
         if name.startswith(APPARMOR)
         and value not in {"", "runtime/default"}
         and not value.startswith("localhost/")
     )
-    if wrong:
-        found.append(f"{pluralize('annotation', wrong)} {', '.join(wrong)}")
+    if forbidden:
+        found.append(f"{pluralize('annotation', forbidden)} {', '.join(forbidden)}")
     return Violation(pluralize("forbidden AppArmor profile", found), ", ".join(found)) if found else None
 
 
 def capabilities(pod: Pod) -> Violation | None:
-    """Only those that containers have anyway."""
+    """Check that containers add only capabilities from the default set."""
     names, added = disallowed_capabilities(pod, CAPABILITIES)
     if not names:
         return None
@@ -85,7 +88,11 @@ def capabilities(pod: Pod) -> Violation | None:
 
 
 def disallowed_capabilities(pod: Pod, allowed: frozenset[str]) -> tuple[list[str], list[str]]:
-    """Return which containers add capabilities that are not allowed, and which."""
+    """Find the containers that add capabilities outside of `allowed`.
+
+    Returns:
+        The names of these containers, and the sorted names of the disallowed capabilities.
+    """
     names = []
     added = set()
     for container, security in pod.containers():
@@ -97,19 +104,19 @@ def disallowed_capabilities(pod: Pod, allowed: frozenset[str]) -> tuple[list[str
 
 
 def host_namespaces(pod: Pod) -> Violation | None:
-    """None of the node's."""
+    """Check that the pod does not use the host's network, PID or IPC namespace."""
     used = [f"{field}=true" for field in HOST_FIELDS if pod.spec.get(field)]
     return Violation("host namespaces", ", ".join(used)) if used else None
 
 
 def host_paths(pod: Pod) -> Violation | None:
-    """No directories of the node."""
+    """Check that the pod has no hostPath volumes."""
     names = [volume["name"] for volume in pod.spec.get("volumes") or () if volume.get("hostPath") is not None]
     return Violation("hostPath volumes", f"{pluralize('volume', names)} {quoted(names)}") if names else None
 
 
 def host_ports(pod: Pod) -> Violation | None:
-    """No ports of the node."""
+    """Check that no container uses a host port."""
     names = []
     numbers = set()
     for container, _ in pod.containers():
@@ -127,7 +134,7 @@ def host_ports(pod: Pod) -> Violation | None:
 
 
 def probe_hosts(pod: Pod) -> Violation | None:
-    """Probes and lifecycle hooks go to the pod itself."""
+    """Check that no probe or lifecycle hook sets `host`, so that they reach only the pod itself."""
     names = []
     hosts = set()
     for container, _ in pod.containers():
@@ -141,13 +148,16 @@ def probe_hosts(pod: Pod) -> Violation | None:
     if not names:
         return None
     verb = "uses" if len(names) == 1 else "use"
-    said = sorted(hosts)
-    detail = f"{containers(names)} {verb} probe or lifecycle {pluralize('host', said)} {quoted(said)}"
+    sorted_hosts = sorted(hosts)
+    detail = (
+        f"{containers(names)} {verb} probe or lifecycle {pluralize('host', sorted_hosts)} "
+        f"{quoted(sorted_hosts)}"
+    )
     return Violation("probe or lifecycle host", detail)
 
 
 def host_process(pod: Pod) -> Violation | None:
-    """No Windows host processes."""
+    """Check that the pod has no Windows HostProcess containers."""
     bad = pod.named(lambda s: (s.get("windowsOptions") or {}).get("hostProcess") is True)
     pod_sets = (pod.security.get("windowsOptions") or {}).get("hostProcess") is True
     if not (bad or pod_sets):
@@ -157,7 +167,7 @@ def host_process(pod: Pod) -> Violation | None:
 
 
 def privileged(pod: Pod) -> Violation | None:
-    """No privileged containers."""
+    """Check that no container is privileged."""
     bad = pod.named(lambda s: s.get("privileged") is True)
     return (
         Violation("privileged", f"{containers(bad)} must not set securityContext.privileged=true")
@@ -167,7 +177,7 @@ def privileged(pod: Pod) -> Violation | None:
 
 
 def proc_mount(pod: Pod) -> Violation | None:
-    """Only the default /proc."""
+    """Check that all containers use the default /proc mount type."""
     found = [
         (c["name"], s["procMount"]) for c, s in pod.containers() if s.get("procMount", "Default") != "Default"
     ]
@@ -181,19 +191,19 @@ def proc_mount(pod: Pod) -> Violation | None:
 
 
 def selinux(pod: Pod) -> Violation | None:
-    """Only container types; no users or roles."""
+    """Check that SELinux options use only container types and set no user or role."""
     allowed = set().union(*(types for since, types in SELINUX if pod.minor >= since))
     types = set()
     fields = set()
 
     def bad(security: object) -> bool:
         options = (security.get("seLinuxOptions") if isinstance(security, dict) else None) or {}
-        wrong = {field for field in ("user", "role") if options.get(field)}
+        forbidden = {field for field in ("user", "role") if options.get(field)}
         kind = options.get("type", "")
         if kind not in allowed:
             types.add(kind)
-        fields.update(wrong)
-        return bool(wrong) or kind not in allowed
+        fields.update(forbidden)
+        return bool(forbidden) or kind not in allowed
 
     pod_sets = bad(pod.security)
     names = pod.named(bad)
@@ -203,12 +213,15 @@ def selinux(pod: Pod) -> Violation | None:
     data += [f"{field} may not be set" for field in ("user", "role") if field in fields]
     return Violation(
         "seLinuxOptions",
-        f"{names_of_setters(pod_sets, names)} set forbidden securityContext.seLinuxOptions: {'; '.join(data)}",
+        (
+            f"{names_of_setters(pod_sets, names)} set forbidden securityContext.seLinuxOptions: "
+            f"{'; '.join(data)}"
+        ),
     )
 
 
 def seccomp(pod: Pod) -> Violation | None:
-    """Not switched off."""
+    """Check that neither the pod nor a container sets the seccomp profile to Unconfined."""
     bad = pod.named(lambda s: (s.get("seccompProfile") or {}).get("type") == "Unconfined")
     pod_sets = (pod.security.get("seccompProfile") or {}).get("type") == "Unconfined"
     if not (bad or pod_sets):
@@ -220,7 +233,7 @@ def seccomp(pod: Pod) -> Violation | None:
 
 
 def sysctls(pod: Pod) -> Violation | None:
-    """Only those that concern the pod alone."""
+    """Check that the pod sets only safe sysctls, which affect nothing outside the pod."""
     allowed = frozenset().union(*(names for since, names in SYSCTLS if pod.minor >= since))
-    wrong = [s["name"] for s in pod.security.get("sysctls") or () if s["name"] not in allowed]
-    return Violation("forbidden sysctls", ", ".join(wrong)) if wrong else None
+    forbidden = [s["name"] for s in pod.security.get("sysctls") or () if s["name"] not in allowed]
+    return Violation("forbidden sysctls", ", ".join(forbidden)) if forbidden else None

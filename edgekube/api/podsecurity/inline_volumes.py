@@ -1,7 +1,8 @@
-"""
-Which `nfs` and `iscsi` volumes the pods of a Namespace may name themselves. Not of the Pod Security Standards.
+"""Restricts the inline `nfs` and `iscsi` volumes that the pods of a Namespace may use.
 
-The node mounts them in its own name and past NetworkPolicies, and of an iSCSI disk its kernel reads the file system.
+This check is not part of the Pod Security Standards. It is needed because the node, not the pod, connects to
+the storage server. The connection uses the node's identity, and NetworkPolicies do not apply to it. For an
+iSCSI disk, the node's kernel also parses the file system on that disk.
 """
 
 from collections.abc import Mapping
@@ -9,12 +10,23 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 ANNOTATION = "edgekube.io/inline-volumes"
-"""Of a Namespace: patterns with commas between, as `nfs://nas/media, iscsi://nas:3260/iqn.*`; empty for none."""
+"""The Namespace annotation that lists the allowed volumes as comma-separated patterns, such as
+`nfs://nas/media, iscsi://nas:3260/iqn.*`. An empty value allows none.
+"""
 FIELDS = {"nfs": ("server", "path"), "iscsi": ("targetPortal", "iqn")}
 
 
 def inline_volume_refusal(spec: Mapping[str, Any], annotations: Mapping[str, str], *, level: str) -> str:
-    """Return why a pod may not have a volume in a Namespace with these annotations and enforced level; "" if it may."""
+    """Check whether the inline volumes of a pod are allowed in its Namespace.
+
+    Args:
+        spec: The PodSpec.
+        annotations: The annotations of the Namespace.
+        level: The Pod Security level that the Namespace enforces.
+
+    Returns:
+        The error message for the first volume that is not allowed, or "" if all are allowed.
+    """
     if level == "privileged" and ANNOTATION not in annotations:
         return ""
     patterns = [pattern.strip() for pattern in annotations.get(ANNOTATION, "nfs://*").split(",")]
@@ -27,12 +39,16 @@ def inline_volume_refusal(spec: Mapping[str, Any], annotations: Mapping[str, str
             is_plain = "/" not in server and ".." not in path.split("/")
             if not (is_plain and any(_matches(url, pattern) for pattern in patterns)):
                 return (
-                    f'volume "{volume.get("name")}": {url} is not allowed in this namespace: use a PersistentVolume, '
-                    f"or add it to the namespace's annotation {ANNOTATION}"
+                    f'volume "{volume.get("name")}": {url} is not allowed in this namespace: use '
+                    f"a PersistentVolume, or add it to the namespace's annotation {ANNOTATION}"
                 )
     return ""
 
 
 def _matches(url: str, pattern: str) -> bool:
-    """Compare kind, server and path each by itself; a pattern that ends early allows all that follows."""
+    """Return whether a volume URL matches a glob pattern such as `nfs://*`.
+
+    The scheme, the server and the path are matched separately. If the pattern has no path, it matches any
+    path.
+    """
     return all(map(fnmatchcase, url.split("/", 3), pattern.split("/", 3)))

@@ -1,4 +1,4 @@
-"""Pod Security policy of a Namespace: levels and versions from its labels."""
+"""Reads the Pod Security policy of a Namespace from its labels, and checks pods against it."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -12,7 +12,7 @@ PREFIX = "pod-security.kubernetes.io/"
 LEVELS = ("privileged", "baseline", "restricted")
 LATEST = "latest"
 NEWEST = 37
-"""The minor version whose checks `latest` means."""
+"""The Kubernetes minor version that the version `latest` refers to."""
 _VERSION = re.compile(r"v1\.(0|[1-9][0-9]{0,4})")
 
 BASELINE: Sequence[tuple[str, int, Check]] = (
@@ -29,7 +29,10 @@ BASELINE: Sequence[tuple[str, int, Check]] = (
     ("sysctls", 0, baseline.sysctls),
     ("windowsHostProcess", 0, baseline.host_process),
 )
-"""Name, first minor version, check."""
+"""The baseline checks.
+
+Each entry has a name, the first minor version in which it applies, and the function.
+"""
 RESTRICTED: Sequence[tuple[str, int, Check, str]] = (
     ("allowPrivilegeEscalation", 8, restricted.escalation, ""),
     ("capabilities", 22, restricted.capabilities, "capabilities"),
@@ -38,7 +41,11 @@ RESTRICTED: Sequence[tuple[str, int, Check, str]] = (
     ("runAsUser", 23, restricted.run_as_user, ""),
     ("seccompProfile", 19, restricted.seccomp, "seccompProfile"),
 )
-"""The same, and which baseline check it makes superfluous."""
+"""The restricted checks.
+
+Each entry has a name, the first minor version in which it applies, the function, and the name of the baseline
+check that it replaces ("" for none).
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +57,7 @@ class Standard:
 
     @property
     def minor(self) -> int:
-        """The minor version whose checks apply."""
+        """The Kubernetes minor version whose Pod Security checks apply, such as 30 for v1.30."""
         match = _VERSION.fullmatch(self.version)
         return min(int(match[1]), NEWEST) if match else NEWEST
 
@@ -60,7 +67,7 @@ class Standard:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """The standards a Namespace enforces, audits and warns of."""
+    """The Pod Security standards that a Namespace uses in the enforce, audit and warn modes."""
 
     enforce: Standard = Standard()
     audit: Standard = Standard()
@@ -68,12 +75,16 @@ class Policy:
 
     @property
     def idle(self) -> bool:
-        """Whether all levels are privileged."""
+        """Whether enforce, audit and warn all use the privileged level, so that no check applies."""
         return all(s.level == "privileged" for s in (self.enforce, self.audit, self.warn))
 
 
 def policy_of(labels: Mapping[str, str], default: Policy = Policy()) -> Policy:
-    """Read a Namespace's labels; what cannot be read is taken for the strictest."""
+    """Return the Pod Security policy that the labels of a Namespace define.
+
+    An invalid level is treated as `restricted`, and an invalid version as `latest`. A mode without labels
+    uses its standard from `default`.
+    """
     if PREFIX not in "".join(labels):
         return default
 
@@ -83,14 +94,14 @@ def policy_of(labels: Mapping[str, str], default: Policy = Policy()) -> Policy:
         if level is None and version is None:
             return fallback
         chosen = fallback.level if level is None else level if level in LEVELS else LEVELS[-1]
-        readable = version is not None and (version == LATEST or _VERSION.fullmatch(version))
-        return Standard(chosen, version if version and readable else LATEST)
+        is_valid = version is not None and (version == LATEST or _VERSION.fullmatch(version))
+        return Standard(chosen, version if version and is_valid else LATEST)
 
     return Policy(read("enforce", default.enforce), read("audit", default.audit), read("warn", default.warn))
 
 
 def label_errors(labels: Mapping[str, str]) -> list[tuple[str, str, str]]:
-    """Return (label, value, message) of the labels that cannot be read."""
+    """Return the label, its value and an error message for each invalid Pod Security label."""
     found = []
     for mode in ("enforce", "audit", "warn"):
         level = labels.get(PREFIX + mode)
@@ -103,7 +114,12 @@ def label_errors(labels: Mapping[str, str]) -> list[tuple[str, str, str]]:
 
 
 def violations(standard: Standard, metadata: JsonMapping, spec: JsonMapping) -> list[Violation]:
-    """Return what a pod (or a template) does that the standard does not allow."""
+    """Return the violations of a Pod Security standard by a pod or pod template.
+
+    Args:
+        metadata: The metadata of the pod or template.
+        spec: Its PodSpec.
+    """
     if standard.level == "privileged":
         return []
     pod = Pod(metadata=metadata, spec=spec, minor=standard.minor)
@@ -115,5 +131,5 @@ def violations(standard: Standard, metadata: JsonMapping, spec: JsonMapping) -> 
 
 
 def violation_message(standard: Standard, found: Sequence[Violation]) -> str:
-    """Return `violates PodSecurity "restricted:latest": …`."""
+    """Format violations as a message such as `violate PodSecurity "restricted:latest": ...`."""
     return f'violate PodSecurity "{standard}": {", ".join(map(str, found))}'

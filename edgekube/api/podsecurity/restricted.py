@@ -1,4 +1,7 @@
-"""Checks of Pod Security level restricted: hardened pods."""
+"""Implements the checks of the restricted Pod Security level, which requires hardened pods.
+
+Each check returns a Violation, or None if the pod passes.
+"""
 
 from edgekube.api.podsecurity.baseline import disallowed_capabilities
 from edgekube.api.podsecurity.checks import Pod, Violation, containers, names_of_setters, pluralize, quoted
@@ -18,16 +21,16 @@ VOLUMES = frozenset(
 )
 ADDED = frozenset({"NET_BIND_SERVICE"})
 WINDOWS_SINCE = 25
-"""Since this minor version, what Windows does not have is not asked of its pods."""
+"""Starting with this minor version, Windows pods are exempt from the checks of Linux-only fields."""
 
 
-def _spared(pod: Pod) -> bool:
+def _is_exempt(pod: Pod) -> bool:
     return pod.windows and pod.minor >= WINDOWS_SINCE
 
 
 def escalation(pod: Pod) -> Violation | None:
-    """No gaining of privileges."""
-    bad = [] if _spared(pod) else pod.named(lambda s: s.get("allowPrivilegeEscalation") is not False)
+    """Check that every container sets allowPrivilegeEscalation to false."""
+    bad = [] if _is_exempt(pod) else pod.named(lambda s: s.get("allowPrivilegeEscalation") is not False)
     if not bad:
         return None
     detail = f"{containers(bad)} must set securityContext.allowPrivilegeEscalation=false"
@@ -35,12 +38,16 @@ def escalation(pod: Pod) -> Violation | None:
 
 
 def capabilities(pod: Pod) -> Violation | None:
-    """All capabilities dropped; only NET_BIND_SERVICE may be added."""
-    if _spared(pod):
+    """Check that every container drops all capabilities and adds at most NET_BIND_SERVICE."""
+    if _is_exempt(pod):
         return None
-    kept = pod.named(lambda s: "ALL" not in ((s.get("capabilities") or {}).get("drop") or ()))
+    not_dropping = pod.named(lambda s: "ALL" not in ((s.get("capabilities") or {}).get("drop") or ()))
     names, added = disallowed_capabilities(pod, ADDED)
-    found = [f'{containers(kept)} must set securityContext.capabilities.drop=["ALL"]'] if kept else []
+    found = (
+        [f'{containers(not_dropping)} must set securityContext.capabilities.drop=["ALL"]']
+        if not_dropping
+        else []
+    )
     if names:
         found.append(
             f"{containers(names)} must not include {quoted(added)} in securityContext.capabilities.add"
@@ -49,7 +56,7 @@ def capabilities(pod: Pod) -> Violation | None:
 
 
 def volumes(pod: Pod) -> Violation | None:
-    """Only volumes that show nothing of the node."""
+    """Check that the pod uses only volume types that give no access to the node."""
     names = []
     types = set()
     for volume in pod.spec.get("volumes") or ():
@@ -60,26 +67,28 @@ def volumes(pod: Pod) -> Violation | None:
     if not names:
         return None
     verb = "uses" if len(names) == 1 else "use"
-    said = f"{verb} restricted volume {pluralize('type', list(types))} {quoted(sorted(types))}"
-    return Violation("restricted volume types", f"{pluralize('volume', names)} {quoted(names)} {said}")
+    detail = f"{verb} restricted volume {pluralize('type', list(types))} {quoted(sorted(types))}"
+    return Violation("restricted volume types", f"{pluralize('volume', names)} {quoted(names)} {detail}")
 
 
 def run_as_non_root(pod: Pod) -> Violation | None:
-    """Field runAsNonRoot is set for the pod or for every container."""
-    whole = pod.security.get("runAsNonRoot")
+    """Check that runAsNonRoot is true for every container, either directly or through the pod."""
+    pod_value = pod.security.get("runAsNonRoot")
     denied = pod.named(lambda s: s.get("runAsNonRoot") is False)
-    silent = [] if whole else pod.named(lambda s: s.get("runAsNonRoot") is None)
-    if whole is False or denied:
-        detail = f"{names_of_setters(whole is False, denied)} must not set securityContext.runAsNonRoot=false"
-    elif silent:
-        detail = f"pod or {containers(silent)} must set securityContext.runAsNonRoot=true"
+    unset = [] if pod_value else pod.named(lambda s: s.get("runAsNonRoot") is None)
+    if pod_value is False or denied:
+        detail = (
+            f"{names_of_setters(pod_value is False, denied)} must not set securityContext.runAsNonRoot=false"
+        )
+    elif unset:
+        detail = f"pod or {containers(unset)} must set securityContext.runAsNonRoot=true"
     else:
         return None
     return Violation("runAsNonRoot != true", detail)
 
 
 def run_as_user(pod: Pod) -> Violation | None:
-    """Not root by number."""
+    """Check that neither the pod nor a container sets runAsUser to 0."""
     bad = pod.named(lambda s: s.get("runAsUser") == 0)
     pod_sets = pod.security.get("runAsUser") == 0
     if not (bad or pod_sets):
@@ -88,20 +97,20 @@ def run_as_user(pod: Pod) -> Violation | None:
 
 
 def seccomp(pod: Pod) -> Violation | None:
-    """A profile, the pod's or every container's own."""
-    if _spared(pod):
+    """Check that every container has a seccomp profile, either directly or through the pod."""
+    if _is_exempt(pod):
         return None
-    whole = (pod.security.get("seccompProfile") or {}).get("type")
-    own = [(c["name"], (s.get("seccompProfile") or {}).get("type")) for c, s in pod.containers()]
-    wrong = [(name, kind) for name, kind in own if kind == "Unconfined"]
-    if whole == "Unconfined" or wrong:
-        who = names_of_setters(whole == "Unconfined", [name for name, _ in wrong])
+    pod_value = (pod.security.get("seccompProfile") or {}).get("type")
+    container_types = [(c["name"], (s.get("seccompProfile") or {}).get("type")) for c, s in pod.containers()]
+    unconfined = [(name, kind) for name, kind in container_types if kind == "Unconfined"]
+    if pod_value == "Unconfined" or unconfined:
+        setters = names_of_setters(pod_value == "Unconfined", [name for name, _ in unconfined])
         return Violation(
-            "seccompProfile", f'{who} must not set securityContext.seccompProfile.type to "Unconfined"'
+            "seccompProfile", f'{setters} must not set securityContext.seccompProfile.type to "Unconfined"'
         )
-    silent = [] if whole else [name for name, kind in own if not kind]
-    if not silent:
+    unset = [] if pod_value else [name for name, kind in container_types if not kind]
+    if not unset:
         return None
     profiles = '"RuntimeDefault" or "Localhost"'
-    detail = f"pod or {containers(silent)} must set securityContext.seccompProfile.type to {profiles}"
+    detail = f"pod or {containers(unset)} must set securityContext.seccompProfile.type to {profiles}"
     return Violation("seccompProfile", detail)

@@ -1,8 +1,7 @@
-"""
-Kubernetes' protobuf encoding (`application/vnd.kubernetes.protobuf`) of JSON trees.
+"""Converts JSON trees to and from Kubernetes protobuf (`application/vnd.kubernetes.protobuf`).
 
-client-go sends these for built-in kinds. Nothing here needs a protobuf library: a shipped table
-of field numbers drives both directions.
+client-go uses this encoding for built-in kinds. No protobuf library is needed, because a table of field
+numbers drives both `decode` and `encode`. Read `table` first.
 """
 
 from edgekube.api.protobuf.decode import decode

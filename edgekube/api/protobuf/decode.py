@@ -1,4 +1,4 @@
-"""Decoding of protobuf bodies to JSON trees."""
+"""Decodes Kubernetes protobuf request bodies to JSON trees."""
 
 import math
 import struct
@@ -17,13 +17,20 @@ from edgekube.lib.formats.protobuf import BYTES, FIXED64, MAX_DEPTH, VARINT, rec
 
 MAGIC = b"k8s\x00"
 MAX_FIELDS = 450_000
-"""Three for each value that JSON may have: Go sends empty fields, too."""
+"""The maximum number of fields in a body.
+
+It is three times the limit for JSON values, because Go clients also send empty fields.
+"""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _ABSENT: Any = object()
 
 
 class _Reader:
-    """Counts the fields of one body while they are read: unknown and repeated ones leave no trace in its tree."""
+    """Reads the fields of one protobuf request body, and limits how many fields it may have.
+
+    Fields are counted while they are read, because unknown and duplicate fields do not appear in the decoded
+    object.
+    """
 
     def __init__(self, table: FieldTable, max_fields: int) -> None:
         self.table = table
@@ -41,10 +48,19 @@ class _Reader:
 
 
 def decode(body: bytes, *, table: FieldTable, max_fields: int = MAX_FIELDS) -> dict[str, Any]:
-    """Return the JSON tree of a body, with apiVersion and kind; raise BadRequest if it is malformed.
+    """Decode a protobuf body to a JSON tree that includes `apiVersion` and `kind`.
 
-    A body is "k8s", a zero byte, and a runtime.Unknown: type meta (1), the object's bytes (2), the content
-    encoding (3) and content type (4). Raises RequestEntityTooLarge after `max_fields`.
+    A body consists of "k8s", a zero byte and a `runtime.Unknown` message. The fields of that message are the
+    type metadata (1), the encoded object (2), the content encoding (3) and the content type (4).
+
+    Args:
+        body: The request body.
+        table: The field numbers of the built-in kinds.
+        max_fields: The maximum number of protobuf fields in the body, including nested ones.
+
+    Raises:
+        BadRequest: The body is malformed.
+        RequestEntityTooLarge: The body has more than `max_fields` fields.
     """
     try:
         return _envelope(body, _Reader(table, max_fields), 0)
@@ -69,7 +85,7 @@ def _envelope(body: bytes | memoryview, reader: _Reader, depth: int) -> dict[str
     kind = meta.get("kind", "")
     raw = parts.get(2, memoryview(b""))
     if parts.get(3):
-        raise BadRequest("proto: the content encoding of the object is not understood")
+        raise BadRequest("proto: the content encoding of the object is not supported")
     if bytes(parts.get(4, b"")) == b"application/json":
         tree = _json(raw, reader, depth)
     else:
@@ -78,7 +94,7 @@ def _envelope(body: bytes | memoryview, reader: _Reader, depth: int) -> dict[str
             raise BadRequest(f'no kind "{kind}" is registered for version "{api_version}"')
         tree = _message(raw, message, reader, depth)
     if not isinstance(tree, dict):
-        raise BadRequest("proto: the object is no struct")
+        raise BadRequest("proto: the embedded value is not a JSON object")
     return {"kind": kind, "apiVersion": api_version, **tree}
 
 
@@ -173,7 +189,7 @@ def _double(value: int | memoryview, wire: int) -> float:
         raise BadRequest(f"proto: wrong wireType = {wire} for a double")
     number: float = struct.unpack("<d", value)[0]
     if not math.isfinite(number):
-        raise BadRequest(f"proto: JSON has no number {number}")
+        raise BadRequest(f"proto: the number {number} cannot be represented in JSON")
     return int(number) if number.is_integer() and abs(number) < 2**63 else number
 
 
@@ -233,7 +249,7 @@ def _strings(data: memoryview, reader: _Reader) -> list[str]:
     return [_text(_bytes(value, wire)) for number, wire, value in reader.records(data) if number == 1]
 
 
-def _moment(data: memoryview, reader: _Reader) -> datetime | None:
+def _datetime(data: memoryview, reader: _Reader) -> datetime | None:
     found = {1: 0, 2: 0}
     for number, wire, value in reader.records(data):
         if wire != VARINT or not isinstance(value, int):
@@ -248,13 +264,13 @@ def _moment(data: memoryview, reader: _Reader) -> datetime | None:
 
 
 def _time(data: memoryview, reader: _Reader) -> Any:
-    moment = _moment(data, reader)
-    return format_time(moment) if moment else _ABSENT
+    timestamp = _datetime(data, reader)
+    return format_time(timestamp) if timestamp else _ABSENT
 
 
 def _micro_time(data: memoryview, reader: _Reader) -> Any:
-    moment = _moment(data, reader)
-    return format_micro_time(moment) if moment else _ABSENT
+    timestamp = _datetime(data, reader)
+    return format_micro_time(timestamp) if timestamp else _ABSENT
 
 
 _READERS: dict[str, Callable[[memoryview, _Reader], Any]] = {

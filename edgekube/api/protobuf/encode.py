@@ -1,4 +1,4 @@
-"""Encoding of JSON trees as protobuf bodies."""
+"""Encodes JSON trees as Kubernetes protobuf response bodies."""
 
 import struct
 from base64 import b64decode
@@ -15,31 +15,46 @@ from edgekube.api.protobuf.table import Field, FieldTable
 from edgekube.lib.clock import parse_datetime
 from edgekube.lib.formats.protobuf import BYTES, FIXED64, VARINT, write_bytes, write_number, write_varint
 
-KEPT_BYTES = 4096
-"""Bytes of JSON up to which a field's last value is kept."""
+MAX_CACHED_BYTES = 4096
+"""The largest JSON size, in bytes, of a field value whose encoding is cached."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
 
 
 Write = Callable[[Any], bytes]
-"""Encodes the value of one field, with its tag."""
+"""A function that encodes the value of one field, including its tag."""
 
 
 def encode(tree: dict[str, Any], *, table: FieldTable) -> bytes:
-    """Return the body of a normalised object; raise NotAcceptable if its kind has no protobuf form."""
+    """Encode a normalized object as a protobuf body.
+
+    Raises:
+        NotAcceptable: The object's kind has no protobuf form.
+    """
     return b"".join(encode_parts(tree, (), table=table))
 
 
-def encode_parts(tree: dict[str, Any], more: Sequence[bytes], *, table: FieldTable) -> Sequence[bytes]:
-    """Return a body in parts; `more` are further items of a list, from `encode_fields`: a repeated field simply goes on."""
-    raw = (encode_fields(tree, table=table), *more)
+def encode_parts(tree: dict[str, Any], extra_items: Sequence[bytes], *, table: FieldTable) -> Sequence[bytes]:
+    """Encode an object as a sequence of byte strings that together form a protobuf body.
+
+    Args:
+        tree: The normalized object.
+        extra_items: Further items of a list object, already encoded by `encode_fields`. They are appended to
+            the encoded object, so a protobuf decoder adds them to the items in `tree`.
+        table: The protobuf field numbers of the built-in kinds.
+    """
+    raw = (encode_fields(tree, table=table), *extra_items)
     meta = write_bytes(1, tree["apiVersion"].encode()) + write_bytes(2, tree["kind"].encode())
     head = MAGIC + write_bytes(1, meta) + write_varint(2 << 3 | BYTES) + write_varint(sum(map(len, raw)))
     return (head, *raw, write_bytes(3, b"") + write_bytes(4, b""))
 
 
 def encode_fields(tree: dict[str, Any], *, table: FieldTable) -> bytes:
-    """Return an object's message without the envelope; raises NotAcceptable."""
+    """Encode an object as a protobuf message, without the `runtime.Unknown` envelope.
+
+    Raises:
+        NotAcceptable: The object's kind has no protobuf form.
+    """
     api_version = tree.get("apiVersion", "")
     kind = tree.get("kind", "")
     message = table.message_of(api_version, kind)
@@ -49,7 +64,7 @@ def encode_fields(tree: dict[str, Any], *, table: FieldTable) -> bytes:
 
 
 class _MessageEncoder:
-    """The encoder of one message, compiled with its first value: messages may hold themselves."""
+    """Encodes one message type. It is compiled on first use, because messages can be recursive."""
 
     def __init__(self, message: str, table: FieldTable) -> None:
         self._fields = table.fields(message).values()
@@ -78,29 +93,36 @@ _encoder = cache(_MessageEncoder)
 
 
 def _field_writer(field: Field, table: FieldTable) -> tuple[bytes, Write]:
-    """Return the tag of a single length-delimited field and what encodes its content; of others b"" and their writer."""
+    """Return a protobuf tag and a function that together encode a field.
+
+    For a length-delimited field that is not repeated, the function encodes only the content, without the tag
+    and the length. For any other field, the returned tag is b"" and the function encodes the whole field.
+    """
     if field.repeated or field.kind == "map":
-        return b"", _keeping_last(_writer(field, table))
+        return b"", _cache_last(_writer(field, table))
     content = _encoder(field.message, table).encode if field.kind == "message" else _WRITERS.get(field.kind)
     return (write_varint(field.number << 3 | BYTES), content) if content else (b"", _writer(field, table))
 
 
-def _keeping_last(write: Write) -> Write:
-    """Reuse a field's last encoding: neighbours in a list, and one event and the next, have most of them alike."""
+def _cache_last(write: Write) -> Write:
+    """Wrap a protobuf field encoder so that it reuses its last result for an equal value.
+
+    Consecutive list items and watch events usually have the same value in most fields.
+    """
     last = (b"", b"")
 
-    def kept(value: Any) -> bytes:
+    def cached_write(value: Any) -> bytes:
         nonlocal last
-        # Compared as JSON: to Python 1 equals True, and the value may be changed later.
+        # Compare the JSON text, because 1 equals True in Python and the value may be modified later.
         text = msgspec.json.encode(value)
-        (known, encoded) = last
-        if text != known:
+        (last_text, encoded) = last
+        if text != last_text:
             encoded = write(value)
-            if len(text) <= KEPT_BYTES:
+            if len(text) <= MAX_CACHED_BYTES:
                 last = (text, encoded)
         return encoded
 
-    return kept
+    return cached_write
 
 
 def _writer(field: Field, table: FieldTable) -> Write:
@@ -109,7 +131,9 @@ def _writer(field: Field, table: FieldTable) -> Write:
         inline = _encoder(field.message, table).encode
         return lambda tree: write_bytes(number, inner) if (inner := inline(tree)) else b""
     if field.kind == "map":
-        key, item = (_element_writer(table.fields(field.message)[place], table) for place in (1, 2))
+        key, item = (
+            _element_writer(table.fields(field.message)[entry_field], table) for entry_field in (1, 2)
+        )
         entry = _delimited(number, lambda pair: key(pair[0]) + item(pair[1]))
         return lambda entries: b"".join(map(entry, entries.items()))
     element = _element_writer(field, table)
@@ -135,7 +159,7 @@ def _element_writer(field: Field, table: FieldTable) -> Write:
 
 
 def _delimited(number: int, content: Callable[[Any], bytes]) -> Write:
-    """Return the writer of a length-delimited field."""
+    """Return a function that encodes a length-delimited protobuf field."""
     tag = write_varint(number << 3 | BYTES)
 
     def write(value: Any) -> bytes:

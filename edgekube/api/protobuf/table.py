@@ -1,4 +1,4 @@
-"""Field numbers of Kubernetes' protobuf messages, from the table shipped with the package."""
+"""Loads the field numbers of Kubernetes' protobuf messages from a table in this package."""
 
 import zlib
 from importlib.resources import files
@@ -12,20 +12,30 @@ TYPE_META = "k8s.io.apimachinery.pkg.runtime.TypeMeta"
 
 
 class Field(NamedTuple):
-    """One field of a message."""
+    """One field of a protobuf message."""
 
     number: int
     name: str
-    """In JSON."""
+    """The name of the field in JSON."""
     kind: str
-    """int32, int64, double, bool, string, bytes, message, map, inline (a struct whose fields JSON has one
-    level up), strings (a message that is a list of strings in JSON), time, microtime, quantity,
-    intstr, json (a message holding JSON bytes) or union (in JSON its `schema`, else its other field)."""
+    """The encoding of the field.
+
+    The simple kinds are int32, int64, double, bool, string, bytes, message, map, time, microtime, quantity
+    and intstr. The others are:
+
+    - `inline` is a struct whose fields appear in the parent object in JSON.
+    - `strings` is a message that is a list of strings in JSON.
+    - `json` is a message that holds JSON bytes.
+    - `union` is represented in JSON by its `schema` field if that is set, and otherwise by its other field.
+    """
     repeated: bool
     message: str
-    """Of message, union, inline and map (there: of the entries, key = 1 and value = 2)."""
+    """The message name for the kinds message, union, inline and map.
+
+    For a map, it names the entry message, in which the key is field 1 and the value is field 2.
+    """
     keeps_zero: bool
-    """Whether an empty value says something; where not, Go always sends it and JSON never has it."""
+    """Whether a zero value is meaningful. If not, Go always sends it in protobuf and omits it in JSON."""
 
 
 class _File(msgspec.Struct, frozen=True):
@@ -34,24 +44,27 @@ class _File(msgspec.Struct, frozen=True):
 
 
 class FieldTable:
-    """Fields by message, decoded on first access."""
+    """The fields of each protobuf message type, loaded on first access."""
 
     def __init__(self, data: bytes) -> None:
         file = msgspec.msgpack.decode(data, type=_File)
         self._kinds = file.kinds
         self._packed = file.messages
-        self._rows: dict[str, bytes] | None = None
+        self._encoded_messages: dict[str, bytes] | None = None
         self._by_number: dict[str, dict[int, Field]] = {}
 
     @classmethod
     def load(cls) -> "FieldTable":
-        """Open the table shipped with the package."""
+        """Load the field table that is shipped with the package."""
         return cls((files("edgekube.api.protobuf") / "fields.bin").read_bytes())
 
     def message_of(self, api_version: str, kind: str) -> str | None:
-        """Return the message of a kind; None if it has none (custom resources).
+        """Return the name of the protobuf message for a kind.
 
-        Options such as DeleteOptions come with any group's apiVersion.
+        Option kinds such as DeleteOptions are accepted with the `apiVersion` of any group.
+
+        Returns:
+            The name, or None if the kind has no protobuf message, as is the case for custom resources.
         """
         known = self._kinds.get(f"{api_version}/{kind}")
         if known is None:
@@ -66,14 +79,20 @@ class FieldTable:
         return known
 
     def fields(self, message: str) -> dict[int, Field]:
-        """Return a message's fields by number; KeyError if there is no such message."""
-        found = self._by_number.get(message)
-        if found is None:
-            rows = msgspec.msgpack.decode(self._messages()[message], type=list[Field])
-            found = self._by_number[message] = {row.number: row for row in rows}
-        return found
+        """Return the fields of a protobuf message, by field number.
+
+        Raises:
+            KeyError: The message does not exist.
+        """
+        by_number = self._by_number.get(message)
+        if by_number is None:
+            fields = msgspec.msgpack.decode(self._messages()[message], type=list[Field])
+            by_number = self._by_number[message] = {field.number: field for field in fields}
+        return by_number
 
     def _messages(self) -> dict[str, bytes]:
-        if self._rows is None:
-            self._rows = msgspec.msgpack.decode(zlib.decompress(self._packed), type=dict[str, bytes])
-        return self._rows
+        if self._encoded_messages is None:
+            self._encoded_messages = msgspec.msgpack.decode(
+                zlib.decompress(self._packed), type=dict[str, bytes]
+            )
+        return self._encoded_messages

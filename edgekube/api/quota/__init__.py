@@ -1,1 +1,6 @@
-"""ResourceQuota: evaluators of what objects count, and the arithmetic of quotas (pkg/quota/v1 in Kubernetes)."""
+"""Computes ResourceQuota usage and decides whether writes fit (pkg/quota/v1 in Kubernetes).
+
+Read `evaluation` first. It selects the evaluator for a resource, computes the additional usage of a write,
+and compares it with the quotas of the namespace. `pods`, `claims` and `devices` compute the usage of
+individual kinds.
+"""

@@ -1,4 +1,4 @@
-"""Quota usage of PersistentVolumeClaims (pkg/quota/v1/evaluator/core in Kubernetes)."""
+"""Computes the quota usage of PersistentVolumeClaims (pkg/quota/v1/evaluator/core in Kubernetes)."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -13,12 +13,15 @@ _OF_CLASS = tuple(CLASS_SUFFIX + name for name in ("persistentvolumeclaims", "re
 
 
 def claim_names(name: str) -> bool:
-    """Whether a quota name is about claims."""
+    """Return whether a resource name in a quota applies to PersistentVolumeClaims."""
     return name in _NAMES or name.endswith(_OF_CLASS)
 
 
 def claim_usage(claim: Mapping[str, Any], _now: float) -> dict[str, str]:
-    """Return what one claim uses: its number and its size, also of its class."""
+    """Return the quota usage of a claim.
+
+    The claim's count and size are charged both to the overall totals and to those of its storage class.
+    """
     spec = claim.get("spec") or {}
     usage = {"persistentvolumeclaims": "1", "count/persistentvolumeclaims": "1"}
     annotations = claim["metadata"].get("annotations") or {}
@@ -38,7 +41,10 @@ def claim_usage(claim: Mapping[str, Any], _now: float) -> dict[str, str]:
 
 
 def claim_in_scope(scope: Mapping[str, Any], claim: Mapping[str, Any]) -> bool:
-    """Whether a claim is within a scope: while it changes its VolumeAttributesClass it counts for each."""
+    """Return whether a claim matches a quota scope.
+
+    While its VolumeAttributesClass is changing, a claim matches both the old and the new class.
+    """
     status = claim.get("status") or {}
     names = (
         (claim.get("spec") or {}).get("volumeAttributesClassName"),

@@ -1,4 +1,4 @@
-"""Quota usage of ResourceClaims: their number, and the devices they may get of each class."""
+"""Computes the quota usage of ResourceClaims, including the devices requested from each class."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -7,21 +7,24 @@ from typing import Any
 CLAIMS = "count/resourceclaims.resource.k8s.io"
 DEVICES = ".deviceclass.resource.k8s.io/devices"
 ALL_DEVICES = 32
-"""What allocationMode All counts as: the most that a claim can have."""
+"""The number of devices that is charged for allocationMode All. It is the maximum that a claim can have."""
 
 
 def device_names(name: str) -> bool:
-    """Whether a quota name is about ResourceClaims."""
+    """Return whether a resource name in a quota applies to ResourceClaims."""
     return name == CLAIMS or name.endswith(DEVICES)
 
 
 def device_usage(claim: Mapping[str, Any], _now: float) -> dict[str, str]:
-    """Return a claim's usage; of alternatives the largest counts for each class."""
+    """Return the quota usage of a ResourceClaim.
+
+    If a request lists alternatives, the largest count for each device class is charged.
+    """
     total = Counter({CLAIMS: 1})
     for request in claim.get("spec", {}).get("devices", {}).get("requests", ()):
         largest = Counter[str]()
-        for one in request.get("firstAvailable") or (request["exactly"],):
-            count = ALL_DEVICES if one.get("allocationMode") == "All" else one.get("count", 1)
-            largest |= Counter({one["deviceClassName"] + DEVICES: count})
+        for alternative in request.get("firstAvailable") or (request["exactly"],):
+            count = ALL_DEVICES if alternative.get("allocationMode") == "All" else alternative.get("count", 1)
+            largest |= Counter({alternative["deviceClassName"] + DEVICES: count})
         total += largest
     return {name: str(count) for name, count in total.items()}

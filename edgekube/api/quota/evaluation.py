@@ -1,8 +1,7 @@
-"""
-ResourceQuota evaluation: usage of objects, scopes, and decisions on writes (pkg/quota/v1 in Kubernetes).
+"""Computes the quota usage of objects and decides whether a write fits within the quotas.
 
-Objects and quotas are JSON trees; usage maps quota names (`requests.cpu`, `count/jobs.batch`) to
-quantities. The messages are Kubernetes' own.
+Objects and quotas are JSON dictionaries. A usage maps the resource names of a quota, such as `requests.cpu`
+or `count/jobs.batch`, to quantities. The logic and the messages follow pkg/quota/v1 in Kubernetes.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -20,7 +19,7 @@ from edgekube.lib.json_types import JsonMapping
 Usage = dict[str, str]
 COUNT = "count/"
 PLAIN_COUNTS = frozenset({"configmaps", "replicationcontrollers", "resourcequotas", "secrets"})
-"""Resources whose bare name is a quota name too."""
+"""The resources whose object count a quota can also limit without the `count/` prefix."""
 
 
 def _no_scope(_scope: JsonMapping, _obj: JsonMapping) -> bool:
@@ -33,16 +32,16 @@ def _nothing_missing(_names: Iterable[str], _obj: JsonMapping) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluator:
-    """The quota usage of one resource's objects."""
+    """The functions that compute the quota usage for the objects of one API resource."""
 
     usage: Callable[[JsonMapping, float], Usage]
-    """Of one object at a time (Unix seconds)."""
+    """Returns the usage of an object at a given time, in Unix seconds."""
     names: Callable[[str], bool]
-    """Whether it answers for a quota name."""
+    """Returns whether this evaluator handles a resource name in a quota."""
     in_scope: Callable[[JsonMapping, JsonMapping], bool] = _no_scope
-    """Whether an object is within a scope (a ScopedResourceSelectorRequirement)."""
+    """Returns whether an object matches a scope (a ScopedResourceSelectorRequirement)."""
     missing: Callable[[Iterable[str], JsonMapping], str] = _nothing_missing
-    """What the object must specify and does not; "" when nothing."""
+    """Describes the limited resources that an object fails to specify, or returns "" if there are none."""
 
 
 # --- services
@@ -52,20 +51,20 @@ def _service_usage(service: JsonMapping, _now: float) -> Usage:
     spec = service.get("spec") or {}
     ports = spec.get("ports") or ()
     kind = spec.get("type", "ClusterIP")
-    asked = len(ports)
+    node_ports = len(ports)
     if kind == "LoadBalancer" and spec.get("allocateLoadBalancerNodePorts") is False:
-        asked = sum(1 for port in ports if port.get("nodePort"))
+        node_ports = sum(1 for port in ports if port.get("nodePort"))
     return {
         "services": "1",
         "count/services": "1",
-        "services.nodeports": str(asked if kind in {"NodePort", "LoadBalancer"} else 0),
+        "services.nodeports": str(node_ports if kind in {"NodePort", "LoadBalancer"} else 0),
         "services.loadbalancers": str(int(kind == "LoadBalancer")),
     }
 
 
 _SERVICE_NAMES = frozenset({"services", "count/services", "services.nodeports", "services.loadbalancers"})
 
-# Of these an update may cost more, too.
+# The resources with their own evaluator. For these, an update can also increase the usage.
 EVALUATORS: Mapping[str, Evaluator] = {
     "pods": Evaluator(usage=pod_usage, names=pod_names, in_scope=pod_in_scope, missing=missing_in_pod),
     "services": Evaluator(usage=_service_usage, names=_SERVICE_NAMES.__contains__),
@@ -75,7 +74,10 @@ EVALUATORS: Mapping[str, Evaluator] = {
 
 
 def evaluator_of(resource: str) -> Evaluator:
-    """Return how a group resource (`pods`, `jobs.batch`) counts; those not in the table by number only."""
+    """Return the evaluator for a group resource, such as `pods` or `jobs.batch`.
+
+    A resource that is not in EVALUATORS gets an evaluator that only counts objects.
+    """
     return EVALUATORS.get(resource) or _counting(resource)
 
 
@@ -85,10 +87,10 @@ def _counting(resource: str) -> Evaluator:
 
 
 def resources_of(names: Iterable[str]) -> set[str]:
-    """Return the group resources that quota names are about."""
+    """Return the group resources, such as `pods`, to which the resource names in a quota apply."""
     found = set()
     for name in names:
-        owner = next((resource for resource, one in EVALUATORS.items() if one.names(name)), None)
+        owner = next((resource for resource, evaluator in EVALUATORS.items() if evaluator.names(name)), None)
         if owner:
             found.add(owner)
         elif name.startswith(COUNT):
@@ -109,7 +111,12 @@ def scopes_of(quota: JsonMapping) -> list[JsonMapping]:
 
 
 def matches_quota(quota: JsonMapping, evaluator: Evaluator, obj: JsonMapping, hard: Iterable[str]) -> bool:
-    """Whether a quota counts an object."""
+    """Return whether a quota applies to an object.
+
+    Args:
+        evaluator: The evaluator for the object's resource.
+        hard: The resource names that the quota limits.
+    """
     return any(map(evaluator.names, hard)) and all(evaluator.in_scope(s, obj) for s in scopes_of(quota))
 
 
@@ -117,7 +124,7 @@ def matches_quota(quota: JsonMapping, evaluator: Evaluator, obj: JsonMapping, ha
 
 
 def total(usages: Iterable[Mapping[str, str]], names: Iterable[str]) -> Usage:
-    """Return the sum for `names`, each at least 0."""
+    """Sum the usages for each of `names`. A name that appears in no usage gets "0"."""
     result = dict.fromkeys(names, "0")
     for usage in usages:
         for name in result.keys() & usage.keys():
@@ -126,40 +133,60 @@ def total(usages: Iterable[Mapping[str, str]], names: Iterable[str]) -> Usage:
 
 
 def plus(left: str, right: str) -> str:
-    """Add two quantities, in the form of the first that is not zero."""
+    """Add two resource quantities.
+
+    The result has the format of `left`, or the format of `right` if `left` is zero.
+    """
     first = quantity.parse(left)
     return text(first + quantity.parse(right), left if first else right)
 
 
 def minus(left: str, right: str) -> str:
-    """Subtract; never below zero."""
+    """Subtract the quantity `right` from `left`. A negative result becomes zero."""
     return text(max(quantity.parse(left) - quantity.parse(right), Decimal(0)), left)
 
 
 def delta(evaluator: Evaluator, obj: JsonMapping, old: JsonMapping | None) -> Usage:
-    """Return what a write costs more than before, without zeros."""
+    """Return the additional quota usage that a write causes.
+
+    Args:
+        obj: The object after the write.
+        old: The object before the write, or None to charge the full usage.
+
+    Returns:
+        The increase for each resource name. Names whose usage does not increase are omitted.
+    """
     new = evaluator.usage(obj, 0)
     before = evaluator.usage(old, 0) if old is not None else {}
     found = {n: minus(amount, before[n]) if n in before else amount for n, amount in new.items()}
     return {name: amount for name, amount in found.items() if quantity.parse(amount) > 0}
 
 
-# --- the verdict
+# --- admission decisions
 
 
 @dataclass(frozen=True, slots=True)
 class QuotaDecision:
-    """The reason of a `refusal`, or else the amounts to charge to each quota."""
+    """The result of checking a write against the quotas of its namespace."""
 
     refusal: str = ""
+    """The reason why the write is rejected, or "" if it is allowed."""
     charges: tuple[tuple[str, Mapping[str, str]], ...] = ()
+    """Pairs of a quota's name and the usage to add to that quota."""
 
 
 def decide(
     quotas: Sequence[JsonMapping], evaluator: Evaluator, obj: JsonMapping, old: JsonMapping | None
 ) -> QuotaDecision:
-    """Decide on a write by the status of a namespace's quotas."""
-    interesting = []
+    """Decide whether a write fits within the quotas, based on the status of each quota.
+
+    Args:
+        quotas: The ResourceQuotas of the object's namespace.
+        evaluator: The evaluator for the object's resource.
+        obj: The object after the write.
+        old: The stored object, or None if the write creates it.
+    """
+    matching = []
     for quota in quotas:
         status = quota.get("status") or {}
         hard = status.get("hard") or {}
@@ -172,23 +199,25 @@ def decide(
             return QuotaDecision(f"failed quota: {name}: must specify {missing}")
         if unknown := [n for n in limited if n not in used]:
             return QuotaDecision(f"status unknown for quota: {name}, resources: {','.join(unknown)}")
-        # An object that enters a scope is new to that quota.
+        # If an update moves an object into the scope of a quota, its full usage is charged.
         is_counted = old is not None and matches_quota(quota, evaluator, old, hard)
-        interesting.append((name, hard, used, is_counted))
+        matching.append((name, hard, used, is_counted))
     costs = {
-        known: delta(evaluator, obj, old if known else None) for known in {row[-1] for row in interesting}
+        known: delta(evaluator, obj, old if known else None) for known in {entry[-1] for entry in matching}
     }
     charges = []
-    for name, hard, used, is_counted in interesting:
-        asked = {n: amount for n, amount in costs[is_counted].items() if n in hard}
-        exceeded = [n for n in asked if quantity.parse(plus(used[n], asked[n])) > quantity.parse(hard[n])]
+    for name, hard, used, is_counted in matching:
+        requested = {n: amount for n, amount in costs[is_counted].items() if n in hard}
+        exceeded = [
+            n for n in requested if quantity.parse(plus(used[n], requested[n])) > quantity.parse(hard[n])
+        ]
         if exceeded:
             return QuotaDecision(
-                f"exceeded quota: {name}, requested: {_pretty(asked, exceeded)}, "
+                f"exceeded quota: {name}, requested: {_pretty(requested, exceeded)}, "
                 f"used: {_pretty(used, exceeded)}, limited: {_pretty(hard, exceeded)}"
             )
-        if asked:
-            charges.append((name, asked))
+        if requested:
+            charges.append((name, requested))
     return QuotaDecision(charges=tuple(charges))
 
 
@@ -197,12 +226,12 @@ def _pretty(amounts: Mapping[str, str], names: Iterable[str]) -> str:
 
 
 def charged(quota: JsonMapping, cost: Mapping[str, str]) -> dict[str, Any]:
-    """Return the quota with `cost` added to what is used."""
+    """Return a copy of the quota with `cost` added to `status.used`."""
     return _with_used(quota, {n: plus(quota["status"]["used"].get(n, "0"), c) for n, c in cost.items()})
 
 
 def refunded(quota: JsonMapping, cost: Mapping[str, str]) -> dict[str, Any]:
-    """Return the quota with `cost` taken from what is used."""
+    """Return a copy of the quota with `cost` subtracted from `status.used`."""
     used = (quota.get("status") or {}).get("used") or {}
     return _with_used(quota, {n: minus(used[n], c) for n, c in cost.items() if n in used})
 

@@ -1,4 +1,4 @@
-"""Quota usage of Pods (pkg/quota/v1/evaluator/core/pods.go in Kubernetes)."""
+"""Computes the quota usage of Pods (pkg/quota/v1/evaluator/core/pods.go in Kubernetes)."""
 
 from collections.abc import Callable, Iterable, Mapping
 
@@ -18,17 +18,17 @@ _NAMES = frozenset(
     }
 )
 _REQUIRED = frozenset({"cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"})
-"""What every container must say when a quota limits it."""
+"""The resources that every container must specify if a quota limits them."""
 _HUGE = ("hugepages-", "requests.hugepages-")
 
 
 def pod_names(name: str) -> bool:
-    """Whether a quota name is about pods."""
+    """Return whether a resource name in a quota applies to pods."""
     return name in _NAMES or name.startswith(_HUGE) or _extended(name)
 
 
 def _extended(name: str) -> bool:
-    """`requests.<domain>/<name>`, but nothing of kubernetes.io."""
+    """Return whether a name has the form `requests.<domain>/<name>` with a non-Kubernetes domain."""
     domain, slash, _ = name.partition("/")
     return (
         bool(slash)
@@ -39,7 +39,7 @@ def _extended(name: str) -> bool:
 
 
 def pod_usage(pod: JsonMapping, now: float) -> dict[str, str]:
-    """Return what one pod uses: ended ones only count as objects."""
+    """Return the quota usage of a pod. A pod that has terminated counts only toward `count/pods`."""
     usage = {"count/pods": "1"}
     if not uses_resources(pod, now):
         return usage
@@ -56,7 +56,10 @@ def pod_usage(pod: JsonMapping, now: float) -> dict[str, str]:
 
 
 def uses_resources(pod: JsonMapping, now: float) -> bool:
-    """Whether a pod still uses resources: not when it has ended, or should have been deleted long ago."""
+    """Return whether a pod still uses resources at `now`, in Unix seconds.
+
+    A pod uses no resources once it has terminated, or once its deletion grace period has expired.
+    """
     if (pod.get("status") or {}).get("phase") in TERMINAL_PHASES:
         return False
     since = pod["metadata"].get("deletionTimestamp")
@@ -67,18 +70,23 @@ def uses_resources(pod: JsonMapping, now: float) -> bool:
 
 
 def missing_in_pod(names: Iterable[str], pod: JsonMapping) -> str:
-    """Return the limited resources that containers do not specify, and which containers."""
+    """Describe the resources that a quota limits but the pod's containers do not specify.
+
+    Returns:
+        A text such as "cpu for: app,sidecar", or "" if nothing is missing.
+    """
     spec = pod["spec"]
     required = _REQUIRED.intersection(names)
-    whole = _said(spec)
+    pod_level = _specified_resources(spec)
     lacking: dict[str, set[str]] = {}
     for container in (*(spec.get("containers") or ()), *(spec.get("initContainers") or ())):
-        for name in required - whole - _said(container):
+        for name in required - pod_level - _specified_resources(container):
             lacking.setdefault(name, set()).add(container["name"])
     return "; ".join(f"{name} for: {','.join(sorted(lacking[name]))}" for name in sorted(lacking))
 
 
-def _said(container: JsonMapping) -> set[str]:
+def _specified_resources(container: JsonMapping) -> set[str]:
+    """Return the quota resource names that a container or PodSpec specifies."""
     resources = container.get("resources") or {}
     requests = resources.get("requests") or {}
     limits = resources.get("limits") or {}
@@ -94,12 +102,12 @@ def _terminating(pod: JsonMapping) -> bool:
 
 def _best_effort(pod: JsonMapping) -> bool:
     spec = pod["spec"]
-    everybody = [*(spec.get("containers") or ()), *(spec.get("initContainers") or ()), spec]
+    resource_holders = [*(spec.get("containers") or ()), *(spec.get("initContainers") or ()), spec]
     return not any(
         quantity.parse(str(amount)) > 0
-        for one in everybody
+        for entry in resource_holders
         for side in ("requests", "limits")
-        for name, amount in ((one.get("resources") or {}).get(side) or {}).items()
+        for name, amount in ((entry.get("resources") or {}).get(side) or {}).items()
         if name in {"cpu", "memory"}
     )
 
@@ -107,11 +115,11 @@ def _best_effort(pod: JsonMapping) -> bool:
 def _across_namespaces(pod: JsonMapping) -> bool:
     affinity = pod["spec"].get("affinity") or {}
     for kind in ("podAffinity", "podAntiAffinity"):
-        one = affinity.get(kind) or {}
-        terms = list(one.get("requiredDuringSchedulingIgnoredDuringExecution") or ())
+        entry = affinity.get(kind) or {}
+        terms = list(entry.get("requiredDuringSchedulingIgnoredDuringExecution") or ())
         terms += [
             weighted.get("podAffinityTerm") or {}
-            for weighted in one.get("preferredDuringSchedulingIgnoredDuringExecution") or ()
+            for weighted in entry.get("preferredDuringSchedulingIgnoredDuringExecution") or ()
         ]
         if any(term.get("namespaces") or term.get("namespaceSelector") is not None for term in terms):
             return True
@@ -134,12 +142,12 @@ _OPERATORS: Mapping[str, Callable[[str, Iterable[str]], bool]] = {
 
 
 def selects_class(scope: JsonMapping, name: str) -> bool:
-    """Whether a scope's expression holds for the name of a class; "" is none."""
+    """Return whether a scope selector expression matches a class name ("" means no class)."""
     return _OPERATORS[scope.get("operator", "Exists")](name, scope.get("values") or ())
 
 
 def pod_in_scope(scope: JsonMapping, pod: JsonMapping) -> bool:
-    """Whether a pod is within a scope."""
+    """Return whether a pod matches a quota scope."""
     name = scope.get("scopeName", "")
     if name == "PriorityClass":
         return selects_class(scope, pod["spec"].get("priorityClassName", ""))

@@ -1,4 +1,4 @@
-"""Errors of decoding an object tree, worded as Kubernetes words them."""
+"""Collects the errors found while decoding an object, with the same messages as Kubernetes."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -10,30 +10,34 @@ from edgekube.api.errors import Cause
 TYPE_INVALID = "FieldValueTypeInvalid"
 REQUIRED = "FieldValueRequired"
 
-# The way from the root to a value, last step first: (rest, step). A step is a field name, a list
-# index, or a one-tuple holding a map key. Built for every value, so it must be cheap.
+# The path from the root to a value, as a linked list of (parent path, last step). A step is a field name, a
+# list index, or a one-tuple with a map key. A path is built for every value, so it must be cheap.
 Path = tuple[Any, Any] | None
 
 
-class Normalised(msgspec.Struct, frozen=True):
-    """A normalised tree, with unknown fields and errors of the given one."""
+class Normalized(msgspec.Struct, frozen=True):
+    """A normalized object, with the unknown fields and the errors that were found in the input."""
 
     tree: dict[str, Any]
     unknown: tuple[str, ...] = ()
-    """Paths of fields Kubernetes does not know, such as `spec.containers[0].bar`; gone from the tree."""
+    """The paths of the unknown fields that were removed, such as `spec.containers[0].bar`."""
     causes: tuple[Cause, ...] = ()
-    """`malformed` and `missing` together."""
+    """All errors, which includes both `malformed` and `missing`."""
 
     @property
     def malformed(self) -> tuple[Cause, ...]:
-        """Values that cannot be decoded: a 400 BadRequest. `tree` is of no use then."""
+        """The errors for values that cannot be decoded, which lead to a 400 BadRequest response.
+
+        If there are any such errors, the normalized object in `tree` must not be used.
+        """
         return tuple(cause for cause in self.causes if cause.reason == TYPE_INVALID)
 
     @property
     def missing(self) -> tuple[Cause, ...]:
-        """Required values that are absent: a 422 Invalid, together with what validation finds.
+        """The errors for missing required values, which lead to a 422 Invalid response.
 
-        The tree holds their zero values ("", 0, false, [], {}), as decoding in Go leaves them.
+        They are reported together with the validation errors. In the normalized object (`tree`), each missing
+        value is replaced by its zero value ("", 0, false, [] or {}), as in Go.
         """
         return tuple(cause for cause in self.causes if cause.reason == REQUIRED)
 
@@ -44,30 +48,37 @@ class DecodeErrors(msgspec.Struct):
     unknown: list[str] = msgspec.field(default_factory=list)
     causes: list[Cause] = msgspec.field(default_factory=list)
 
-    def mismatch(self, value: Any, path: Path, owner: str, wanted: str) -> None:
-        """Record a value of another JSON type than the Go type `wanted`."""
+    def mismatch(self, value: Any, path: Path, owner: str, expected: str) -> None:
+        """Record that a value has the wrong JSON type.
+
+        Args:
+            value: The invalid value.
+            path: The path of the value.
+            owner: The name of the Go struct that has the field.
+            expected: The name of the expected Go type.
+        """
         where = f"struct field {owner}.{go_path(path)}" if path else "value"
-        message = f"json: cannot unmarshal {json_type(value)} into Go {where} of type {wanted}"
+        message = f"json: cannot unmarshal {json_type(value)} into Go {where} of type {expected}"
         self.malformed(path, message)
 
     def malformed(self, path: Path, message: str) -> None:
-        """Note that a value cannot be decoded."""
+        """Record that a value cannot be decoded."""
         self.causes.append(Cause(TYPE_INVALID, message, dotted(path)))
 
     def absent(self, path: Path) -> None:
-        """Note that a required value is not there."""
+        """Record that a required value is missing."""
         self.causes.append(Cause(REQUIRED, "Required value", dotted(path)))
 
 
 def steps(path: Path) -> Iterator[Any]:
-    """Return the steps, last first."""
+    """Yield the field names and indexes that make up a field path, from the last to the first."""
     while path is not None:
         path, step = path
         yield step
 
 
 def dotted(path: Path) -> str:
-    """Return `spec.containers[0].name`, `metadata.labels[app]`."""
+    """Format a path as in `spec.containers[0].name` or `metadata.labels[app]`."""
     text = ""
     for step in reversed(list(steps(path))):
         if isinstance(step, str):
@@ -78,17 +89,17 @@ def dotted(path: Path) -> str:
 
 
 def go_path(path: Path) -> str:
-    """Return the struct fields on the way, as encoding/json names them: `spec.containers.name`."""
+    """Format a path as Go's encoding/json does, without indexes, as in `spec.containers.name`."""
     return ".".join(reversed([step for step in steps(path) if isinstance(step, str)]))
 
 
 def in_status(path: Path) -> bool:
-    """Whether a value is part of an object's status, which is not validated by schema."""
+    """Return whether a path is inside an object's status, which is not validated by the schema."""
     return next(reversed(list(steps(path))), None) == "status"
 
 
 def json_type(value: Any) -> str:
-    """Return how encoding/json names a value's type."""
+    """Return the name that Go's encoding/json uses for the type of a value in error messages."""
     if isinstance(value, bool):
         return "bool"
     if isinstance(value, (int, float)):

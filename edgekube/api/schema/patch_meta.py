@@ -3,12 +3,12 @@
 from collections.abc import Callable
 
 from edgekube.api.patch.patch_meta import PatchMeta, PatchMetaLookup
+from edgekube.api.schema.decoders import FREE_FORM, Definition
 from edgekube.api.schema.scalars import SPECIAL
-from edgekube.api.schema.walker import FREE_FORM, Definition
 
 
 class DefinitionPatchMeta:
-    """Patch metadata of one definition, read on first access."""
+    """The patch metadata of one OpenAPI definition, read on first access."""
 
     def __init__(
         self, name: str, definition: Callable[[str], Definition], patch_meta: Callable[[str], PatchMetaLookup]
@@ -19,7 +19,7 @@ class DefinitionPatchMeta:
         self._fields: dict[str, PatchMeta] | None = None
 
     def field(self, name: str) -> PatchMeta | None:
-        """Return the rules of a field; None if there is no such field."""
+        """Return the patch metadata of a field, or None if there is no such field."""
         if self._fields is None:
             specs = self._definition(self._name).get("properties", {})
             self._fields = {key: self._read(spec) for key, spec in specs.items()}
@@ -30,10 +30,10 @@ class DefinitionPatchMeta:
         return PatchMeta(
             strategies=tuple(strategies.split(",")) if strategies else (),
             merge_key=spec.get("x-kubernetes-patch-merge-key", ""),
-            lookup=self._below(spec),
+            lookup=self._nested_lookup(spec),
         )
 
-    def _below(self, spec: Definition) -> PatchMetaLookup | None:
+    def _nested_lookup(self, spec: Definition) -> PatchMetaLookup | None:
         inner = spec.get("items") or spec.get("additionalProperties") or spec
         ref = inner.get("$ref")
         if ref is None or ref in SPECIAL or ref in FREE_FORM:

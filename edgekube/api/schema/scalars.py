@@ -1,4 +1,8 @@
-"""Decoders of single values, which check and return them as Go's encoding/json would."""
+"""Decoders that check and normalize scalar values as Go's encoding/json does.
+
+Each decoder, also called a walker, takes a value, its path and an error collector. It returns the normalized
+value, and records problems in the collector instead of raising exceptions.
+"""
 
 import re
 import sys
@@ -23,56 +27,62 @@ _CANONICAL_TIME = re.compile(r"\d{4}-\d\d-\d\dT(?!24)\d\d:\d\d:\d\dZ", re.ASCII)
 _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?", re.ASCII)
 
 
-def any_value(value: Any, _path: Path, _found: DecodeErrors) -> Any:
-    """Leave a free-form value alone."""
+def any_value(value: Any, _path: Path, _errors: DecodeErrors) -> Any:
+    """Accept a free-form value and return it unchanged."""
     return value
 
 
 def of_type(owner: str, cls: type, go_type: str) -> Walk:
-    """Return a walker that accepts one Python type."""
+    """Return a decoder that accepts only values of one Python type.
 
-    def walk(value: Any, path: Path, found: DecodeErrors) -> Any:
+    Args:
+        owner: The name of the Go struct that has the field, for error messages.
+        cls: The accepted Python type.
+        go_type: The name of the corresponding Go type, for error messages.
+    """
+
+    def walk(value: Any, path: Path, errors: DecodeErrors) -> Any:
         if type(value) is not cls:
-            found.mismatch(value, path, owner, go_type)
+            errors.mismatch(value, path, owner, go_type)
         return value
 
     return walk
 
 
 def integer(owner: str, bits: int) -> Walk:
-    """Return a walker of int32 or int64."""
+    """Return a decoder for a Go int32 or int64 field."""
     low = -(2 ** (bits - 1))
     high = 2 ** (bits - 1) - 1
 
-    def walk(value: Any, path: Path, found: DecodeErrors) -> Any:
+    def walk(value: Any, path: Path, errors: DecodeErrors) -> Any:
         if type(value) is not int or not low <= value <= high:
-            found.mismatch(value, path, owner, f"int{bits}")
+            errors.mismatch(value, path, owner, f"int{bits}")
         return value
 
     return walk
 
 
 def number(owner: str) -> Walk:
-    """Return a walker of float64."""
+    """Return a decoder for a Go float64 field."""
 
-    def walk(value: Any, path: Path, found: DecodeErrors) -> Any:
+    def walk(value: Any, path: Path, errors: DecodeErrors) -> Any:
         if type(value) not in (int, float) or abs(value) > sys.float_info.max:
-            found.mismatch(value, path, owner, "float64")
+            errors.mismatch(value, path, owner, "float64")
         return value
 
     return walk
 
 
 def base64(owner: str) -> Walk:
-    """Return a walker of []byte: base64 text (line breaks are skipped, as in Go)."""
+    """Return a decoder for a Go []byte field, which is Base64 text that may have line breaks."""
 
-    def walk(value: Any, path: Path, found: DecodeErrors) -> Any:
+    def walk(value: Any, path: Path, errors: DecodeErrors) -> Any:
         if type(value) is not str:
-            found.mismatch(value, path, owner, "[]uint8")
+            errors.mismatch(value, path, owner, "[]uint8")
             return value
         text = value.replace("\n", "").replace("\r", "") if "\n" in value or "\r" in value else value
         if len(text) % 4 or not _is_base64(text):
-            found.malformed(path, f"illegal base64 data at input byte {_first_bad(text)}")
+            errors.malformed(path, f"illegal base64 data at input byte {_first_invalid_offset(text)}")
         return text
 
     return walk
@@ -86,39 +96,39 @@ def _is_base64(text: str) -> bool:
     return True
 
 
-def _first_bad(text: str) -> int:
+def _first_invalid_offset(text: str) -> int:
     match = _BASE64.match(text)
     return match.end() if match else 0
 
 
-def quantity_value(value: Any, path: Path, found: DecodeErrors) -> Any:
-    """Make a quantity canonical."""
+def quantity_value(value: Any, path: Path, errors: DecodeErrors) -> Any:
+    """Decode a quantity and return its canonical form. Errors are recorded in `errors`."""
     try:
         if type(value) is str:
             return quantity.canonical(value.strip())
         if type(value) in (int, float):
             return quantity.canonical(value)
     except quantity.InvalidQuantity as error:
-        found.malformed(path, str(error))
+        errors.malformed(path, str(error))
         return value
-    found.malformed(path, f"quantities must match the regular expression '{quantity.PATTERN}'")
+    errors.malformed(path, f"quantities must match the regular expression '{quantity.PATTERN}'")
     return value
 
 
-def int_or_string(value: Any, path: Path, found: DecodeErrors) -> Any:
-    """Accept an int32 or a string."""
+def int_or_string(value: Any, path: Path, errors: DecodeErrors) -> Any:
+    """Decode an IntOrString, which is an int32 or a string. Errors are recorded in `errors`."""
     if type(value) is str or (type(value) is int and -(2**31) <= value < 2**31):
         return value
-    found.malformed(path, f"json: cannot unmarshal {json_type(value)} into Go value of type int32")
+    errors.malformed(path, f"json: cannot unmarshal {json_type(value)} into Go value of type int32")
     return value
 
 
-def time(value: Any, path: Path, found: DecodeErrors) -> Any:
-    """Make a time UTC in whole seconds."""
+def time(value: Any, path: Path, errors: DecodeErrors) -> Any:
+    """Decode an RFC 3339 time to UTC in whole seconds. Errors are recorded in `errors`."""
     if _is_canonical_time(value):
         return value
-    moment = _moment(value, path, found)
-    return value if moment is None else format_time(moment)
+    timestamp = _parse_time(value, path, errors)
+    return value if timestamp is None else format_time(timestamp)
 
 
 def _is_canonical_time(value: Any) -> bool:
@@ -128,13 +138,13 @@ def _is_canonical_time(value: Any) -> bool:
         return False
 
 
-def micro_time(value: Any, path: Path, found: DecodeErrors) -> Any:
-    """Make a time UTC in microseconds."""
-    moment = _moment(value, path, found)
-    return value if moment is None else format_micro_time(moment)
+def micro_time(value: Any, path: Path, errors: DecodeErrors) -> Any:
+    """Decode an RFC 3339 time to UTC with microseconds. Errors are recorded in `errors`."""
+    timestamp = _parse_time(value, path, errors)
+    return value if timestamp is None else format_micro_time(timestamp)
 
 
-def _moment(value: Any, path: Path, found: DecodeErrors) -> datetime | None:
+def _parse_time(value: Any, path: Path, errors: DecodeErrors) -> datetime | None:
     match = _RFC3339.fullmatch(value) if type(value) is str else None
     try:
         if match:
@@ -143,7 +153,7 @@ def _moment(value: Any, path: Path, found: DecodeErrors) -> datetime | None:
     except (ValueError, OverflowError):
         pass
     quoted = f'"{value}"' if type(value) is str else json_type(value)
-    found.malformed(path, f'parsing time {quoted} as "2006-01-02T15:04:05Z07:00": cannot parse {quoted}')
+    errors.malformed(path, f'parsing time {quoted} as "2006-01-02T15:04:05Z07:00": cannot parse {quoted}')
     return None
 
 
@@ -153,7 +163,7 @@ SPECIAL: dict[str, Walk] = {
     TIME: time,
     MICRO_TIME: micro_time,
 }
-"""Definitions whose values are written otherwise than their schema says."""
+"""The decoders for the definitions whose JSON form is not fully described by their schema."""
 
 ZEROS: dict[str, Any] = {
     QUANTITY: "0",
@@ -165,4 +175,4 @@ ZEROS: dict[str, Any] = {
     "number": 0,
     "boolean": False,
 }
-"""What Go's decoding leaves of a null or absent value, by definition or JSON type."""
+"""The zero value that Go uses for a null or missing value, by definition name or JSON type."""

@@ -1,18 +1,21 @@
-"""Schemas of all built-in kinds, from the tables shipped with the package."""
+"""Provides the schemas of all built-in kinds, from the tables that are shipped with the package."""
 
 from typing import Any
 
 from edgekube.api.patch.patch_meta import PatchMeta, PatchMetaLookup
-from edgekube.api.schema.decode_errors import DecodeErrors, Normalised
+from edgekube.api.schema.decode_errors import DecodeErrors, Normalized
+from edgekube.api.schema.decoders import Compiler, Definition
 from edgekube.api.schema.patch_meta import DefinitionPatchMeta
 from edgekube.api.schema.table import Table
-from edgekube.api.schema.walker import Compiler, Definition
 
 __all__ = ["PatchMeta", "PatchMetaLookup", "Schemas"]
 
 
 class Schemas:
-    """Definitions by name (`io.k8s.api.apps.v1.Deployment`), decoded when first needed."""
+    """The OpenAPI definitions of the built-in kinds, decoded on first use.
+
+    Definitions have names such as `io.k8s.api.apps.v1.Deployment`.
+    """
 
     def __init__(self, definitions: Table, descriptions: Table | None = None) -> None:
         self._definitions = definitions
@@ -22,46 +25,50 @@ class Schemas:
 
     @classmethod
     def load(cls) -> "Schemas":
-        """Open the tables shipped with the package."""
+        """Load the schema tables that are shipped with the package."""
         return cls(Table.shipped("definitions.bin"))
 
     def definition_of(self, api_version: str, kind: str) -> str | None:
-        """Return the definition of a kind; None if it is not a built-in one."""
+        """Return the name of a kind's OpenAPI definition, or None if the kind is not built in."""
         return self._definitions.kinds.get(f"{api_version}/{kind}")
 
     def definition(self, name: str) -> Definition:
-        """Return a definition's JSON schema without descriptions, freshly decoded; KeyError if unknown.
+        """Return a new copy of a definition's JSON schema, without descriptions.
 
-        `$ref` holds a plain definition name.
+        Each `$ref` in the schema is a plain definition name.
+
+        Raises:
+            KeyError: The definition does not exist.
         """
-        tree: Definition = self._definitions.keep(name)
+        tree: Definition = self._definitions.get_cached(name)
         return tree
 
     def descriptions(self, package: str) -> dict[str, dict[str, str]]:
-        """Return the texts of a Go package's definitions: short name -> property -> text.
+        """Return the descriptions in a Go package, by short definition name and property name.
 
-        The definition's own text is at "". Not kept: hold on to it only while writing OpenAPI.
+        The description of a definition itself has the key "". The result is not cached, and callers should
+        keep it only while they build an OpenAPI document.
         """
         table = self._descriptions or Table.shipped("descriptions.bin")
         return table.package(package)
 
-    def normalise(self, definition: str, tree: dict[str, Any]) -> Normalised:
-        """Check a tree and return a cleaned copy, as decoding and encoding in Go would leave it.
+    def normalize(self, definition: str, tree: dict[str, Any]) -> Normalized:
+        """Check an object against an OpenAPI definition and return a normalized copy.
 
-        Nulls, unknown fields and zero values that say nothing go, quantities and times become
-        canonical, required values that are absent become zero values. Nothing else is coerced;
-        `tree` stays as it is.
+        The result is what decoding and encoding the object in Go would produce. Nulls, unknown fields and the
+        zero values that Go omits are removed. Quantities and times get their canonical form, and missing
+        required fields get zero values. No other value is converted, and `tree` is not modified.
         """
-        found = DecodeErrors()
+        errors = DecodeErrors()
         try:
-            cleaned = self._compiler.walker(definition)(tree, None, found)
+            cleaned = self._compiler.walker(definition)(tree, None, errors)
         except RecursionError:
-            found.malformed(None, "json: exceeded max depth")
+            errors.malformed(None, "json: exceeded max depth")
             cleaned = {}
-        return Normalised(cleaned, tuple(found.unknown), tuple(found.causes))
+        return Normalized(cleaned, tuple(errors.unknown), tuple(errors.causes))
 
     def patch_meta(self, definition: str) -> PatchMetaLookup:
-        """Return how a definition's fields merge in a strategic merge patch."""
+        """Return the strategic merge patch metadata for the fields of a definition."""
         patch_meta = self._patch_metas.get(definition)
         if patch_meta is None:
             patch_meta = self._patch_metas[definition] = DefinitionPatchMeta(

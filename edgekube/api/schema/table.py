@@ -1,4 +1,7 @@
-"""The tables of definitions and descriptions shipped with the package, unpacked on demand."""
+"""Reads the OpenAPI definitions and descriptions that are shipped with this package.
+
+The files are compressed, and their contents are decompressed on demand.
+"""
 
 import zlib
 from importlib.resources import files
@@ -13,7 +16,10 @@ class _File(msgspec.Struct, frozen=True):
 
 
 class Table:
-    """A shipped `.bin` file: definition name -> msgpack bytes, one compressed block a Go package."""
+    """A packaged `.bin` file that maps definition names to msgpack data.
+
+    The file has one compressed block for each Go package.
+    """
 
     def __init__(self, data: bytes) -> None:
         self._file = msgspec.msgpack.decode(data, type=_File)
@@ -21,16 +27,23 @@ class Table:
 
     @classmethod
     def shipped(cls, name: str) -> "Table":
-        """Read a file of this package."""
+        """Load a file of OpenAPI definitions or descriptions that is shipped in this package."""
         return cls((files("edgekube.api.schema") / name).read_bytes())
 
     @property
     def kinds(self) -> dict[str, str]:
-        """`apps/v1/Deployment` -> definition name."""
+        """A map from each kind, such as `apps/v1/Deployment`, to the name of its OpenAPI definition."""
         return self._file.kinds
 
-    def keep(self, name: str) -> Any:
-        """Return a definition's tree, keeping its package unpacked; KeyError if there is none."""
+    def get_cached(self, name: str) -> Any:
+        """Return an OpenAPI definition by name.
+
+        Definitions are compressed in one block for each Go package. The decompressed block is cached for
+        later calls.
+
+        Raises:
+            KeyError: The definition does not exist.
+        """
         package, _, short = name.rpartition(".")
         block = self._blocks.get(package)
         if block is None:
@@ -38,7 +51,10 @@ class Table:
         return msgspec.msgpack.decode(block[short])
 
     def package(self, name: str) -> dict[str, Any]:
-        """Return every tree of a package by short name, keeping nothing; {} if there is none."""
+        """Return the table entries for all types of a Go package, keyed by unqualified type name.
+
+        The result is empty if the package is unknown. The result is not cached.
+        """
         if name not in self._file.packages:
             return {}
         return {short: msgspec.msgpack.decode(data) for short, data in self._unpack(name).items()}

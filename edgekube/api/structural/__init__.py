@@ -1,4 +1,9 @@
-"""Structural schemas of custom resources (Kubernetes docs, "Extend the API with CustomResourceDefinitions")."""
+"""Prunes, defaults and validates custom resources with their structural schemas.
+
+`schema_validation` checks the schema when a CustomResourceDefinition is written. Each custom resource then
+passes through `pruning`, `defaulting` and `value_validation`. Read `schema` first. See "Extend the Kubernetes
+API with CustomResourceDefinitions" in the Kubernetes documentation.
+"""
 
 from edgekube.api.structural.defaulting import fill
 from edgekube.api.structural.pruning import prune

@@ -1,4 +1,4 @@
-"""Defaults of a structural schema, filled into objects; idempotent."""
+"""Applies the default values of a structural schema to custom resources. This is idempotent."""
 
 from copy import deepcopy
 from typing import Any
@@ -7,9 +7,12 @@ from edgekube.api.structural.schema import Schema, field_schema
 
 
 def fill(value: Any, schema: Schema) -> None:
-    """Set absent fields that have a default, in place; nulls that may not be null count as absent."""
+    """Set each missing field that has a default value, in place.
+
+    A null counts as missing unless the field is nullable.
+    """
     if isinstance(value, dict):
-        _nulls(value, schema)
+        _drop_invalid_nulls(value, schema)
         for name, inner in (schema.get("properties") or {}).items():
             if name not in value and "default" in inner:
                 value[name] = deepcopy(inner["default"])
@@ -24,7 +27,7 @@ def fill(value: Any, schema: Schema) -> None:
                 fill(item, items)
 
 
-def _nulls(value: dict[str, Any], schema: Schema) -> None:
+def _drop_invalid_nulls(value: dict[str, Any], schema: Schema) -> None:
     for name in [name for name, item in value.items() if item is None]:
         inner = (schema.get("properties") or {}).get(name)
         if inner is not None and not inner.get("nullable"):

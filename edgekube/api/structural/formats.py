@@ -20,7 +20,9 @@ _HOST = re.compile(
 _EMAIL = re.compile(r"[^@\s]+@[^@\s]+")
 
 
-def _tries(parse: Callable[[str], object]) -> Callable[[str], bool]:
+def _validity_check(parse: Callable[[str], object]) -> Callable[[str], bool]:
+    """Return a function that checks whether `parse` accepts a string."""
+
     def check(text: str) -> bool:
         try:
             parse(text)
@@ -43,17 +45,19 @@ def _uri(text: str) -> None:
 
 
 CHECKS: Mapping[str, Callable[[str], bool]] = {
-    "date-time": _tries(_date_time),
-    "datetime": _tries(_date_time),
-    "date": _tries(date.fromisoformat),
-    "duration": _tries(parse_openapi_duration),
-    "ipv4": _tries(ipaddress.IPv4Address),
-    "ipv6": _tries(ipaddress.IPv6Address),
-    "cidr": lambda text: "/" in text and _tries(lambda t: ipaddress.ip_network(t, strict=False))(text),
+    "date-time": _validity_check(_date_time),
+    "datetime": _validity_check(_date_time),
+    "date": _validity_check(date.fromisoformat),
+    "duration": _validity_check(parse_openapi_duration),
+    "ipv4": _validity_check(ipaddress.IPv4Address),
+    "ipv6": _validity_check(ipaddress.IPv6Address),
+    "cidr": lambda text: (
+        "/" in text and _validity_check(lambda t: ipaddress.ip_network(t, strict=False))(text)
+    ),
     "mac": lambda text: _MAC.fullmatch(text) is not None,
     "uuid": lambda text: _UUID.fullmatch(text) is not None,
     "hostname": lambda text: len(text) <= 253 and _HOST.fullmatch(text) is not None,
     "email": lambda text: _EMAIL.fullmatch(text) is not None,
-    "uri": _tries(_uri),
-    "byte": _tries(lambda text: base64.b64decode(text, validate=True)),
+    "uri": _validity_check(_uri),
+    "byte": _validity_check(lambda text: base64.b64decode(text, validate=True)),
 }

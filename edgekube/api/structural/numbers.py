@@ -1,4 +1,7 @@
-"""Numbers of custom resources as Go keeps them: int64 where that fits, else float64 (k8s.io/apimachinery/pkg/util/json)."""
+"""Normalizes the numbers in custom resources as Go does (k8s.io/apimachinery/pkg/util/json).
+
+A number is an int64 if it fits, and a float64 otherwise.
+"""
 
 from typing import Any
 
@@ -7,8 +10,14 @@ from edgekube.api.errors import BadRequest
 INT64_END = 2**63
 
 
-def normalise_numbers(tree: dict[str, Any]) -> None:
-    """Make `2.0` an integer and what int64 cannot hold a float, in place; raises BadRequest for what no Go client could read."""
+def normalize_numbers(tree: dict[str, Any]) -> None:
+    """Convert whole floats such as `2.0` to integers, and integers beyond int64 to floats.
+
+    The tree is modified in place.
+
+    Raises:
+        BadRequest: A number is too large for a float64, so no Go client could read it.
+    """
     nodes: list[Any] = [tree]
     for node in nodes:
         for key, value in node.items() if isinstance(node, dict) else enumerate(node):
@@ -21,7 +30,7 @@ def normalise_numbers(tree: dict[str, Any]) -> None:
 
 
 def is_int64(number: float) -> bool:
-    """Whether a number is whole, and within the range of int64."""
+    """Return whether a number is whole and within the range of int64."""
     return -INT64_END <= number < INT64_END and number == int(number)
 
 

@@ -1,4 +1,8 @@
-"""Validation ratcheting (KEP-4008): what an update leaves unchanged need not pass a schema that became stricter."""
+"""Helper functions for validation ratcheting (KEP-4008).
+
+With ratcheting, an update may keep a value that has become invalid under a stricter schema, as long as the
+update does not change that value.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -8,21 +12,27 @@ import msgspec
 from edgekube.api.structural.schema import LIST_TYPE, MAP_KEYS, Schema, field_schema
 
 NEW: Any = object()
-"""The old form of a value that has none."""
+"""The placeholder for the old value if there is none."""
 
 
 def is_unchanged(value: Any, old: Any) -> bool:
-    """Tell whether two values are the same JSON; to Python, true equals 1."""
+    """Return whether two values are equal as JSON. Unlike in Python, true does not equal 1."""
     return bool(value == old) and _canonical(value) == _canonical(old)
 
 
 def old_field(old: Any, name: str) -> Any:
-    """Return the old form of an object's field."""
+    """Return the value that a field had before the update, or the sentinel `NEW` if it had none."""
     return old.get(name, NEW) if isinstance(old, dict) else NEW
 
 
 def with_old_items(items: list[Any], old: Any, *, schema: Schema) -> Iterator[tuple[Any, Any]]:
-    """Yield each item with its old form, which only the keys of a map list can find."""
+    """Yield each list item together with its old value, or with `NEW` if there is none.
+
+    Args:
+        items: The new list.
+        old: The old list, or `NEW`.
+        schema: The schema of the list. Items can be matched only if its list type is `map`.
+    """
     if schema.get(LIST_TYPE) != "map" or not isinstance(old, list):
         return ((item, NEW) for item in items)
 
@@ -31,8 +41,8 @@ def with_old_items(items: list[Any], old: Any, *, schema: Schema) -> Iterator[tu
             [item.get(key) for key in schema.get(MAP_KEYS, ())] if isinstance(item, dict) else item
         )
 
-    known = {key_of(item): item for item in old}
-    return ((item, known.get(key_of(item), NEW)) for item in items)
+    old_by_key = {key_of(item): item for item in old}
+    return ((item, old_by_key.get(key_of(item), NEW)) for item in items)
 
 
 def _canonical(value: Any) -> bytes:
@@ -40,7 +50,16 @@ def _canonical(value: Any) -> bytes:
 
 
 def in_order_of(new: Any, old: Any, schema: Schema | None) -> Any:
-    """Return `old` with its lists of type set and map in the order of `new`'s, where they have the same items or keys."""
+    """Return `old` with its lists sorted into the order that they have in `new`.
+
+    This applies only to lists whose `x-kubernetes-list-type` is `set` or `map`. A list is reordered only if
+    both versions have the same items or keys.
+
+    Args:
+        new: The new value.
+        old: The old value.
+        schema: The schema of both values. With None, `old` is returned unchanged.
+    """
     if schema is None or new == old:
         return old
     if isinstance(new, dict) and isinstance(old, dict):

@@ -1,4 +1,4 @@
-"""Structural schemas (JSONSchemaProps): access to fields, map values and items."""
+"""Constants and accessors for structural schemas (JSONSchemaProps)."""
 
 from typing import Any
 
@@ -11,46 +11,47 @@ MAP_KEYS = "x-kubernetes-list-map-keys"
 MAP_TYPE = "x-kubernetes-map-type"
 RULES = "x-kubernetes-validations"
 IDENTITY = ("apiVersion", "kind", "metadata")
-_WORDS = frozenset({"description", "example", "externalDocs", "title"})
-_NAMES = frozenset({"properties", "patternProperties", "definitions"})
-"""Fields whose keys are names of other things, so that a property may be called `description`."""
-_VALUES = frozenset({"default", "enum"})
+_DOCUMENTATION_KEYWORDS = frozenset({"description", "example", "externalDocs", "title"})
+_NAME_MAP_KEYWORDS = frozenset({"properties", "patternProperties", "definitions"})
+"""The keywords whose keys are user-defined names. A property may be named `description`, for example."""
+_VALUE_KEYWORDS = frozenset({"default", "enum"})
 
 
 def without_descriptions(schema: Schema) -> Schema:
-    """Return a schema without texts for people, which are most of a large one."""
-    found: Schema = {}
+    """Return a copy of a schema without its documentation text.
+
+    In a large schema, this text accounts for most of the size.
+    """
+    result: Schema = {}
     for name, value in schema.items():
-        if name in _WORDS:
+        if name in _DOCUMENTATION_KEYWORDS:
             continue
-        if name in _VALUES:
-            found[name] = value
-        elif name in _NAMES and isinstance(value, dict):
-            found[name] = {key: without_descriptions(field_schema) for key, field_schema in value.items()}
+        if name in _VALUE_KEYWORDS:
+            result[name] = value
+        elif name in _NAME_MAP_KEYWORDS and isinstance(value, dict):
+            result[name] = {key: without_descriptions(field_schema) for key, field_schema in value.items()}
         elif isinstance(value, dict):
-            found[name] = without_descriptions(value)
+            result[name] = without_descriptions(value)
         elif isinstance(value, list):
-            found[name] = [
+            result[name] = [
                 without_descriptions(item) if isinstance(item, dict) and name != RULES else item
                 for item in value
             ]
         else:
-            found[name] = value
-    return found
+            result[name] = value
+    return result
 
 
 def field_schema(schema: Schema, name: str) -> Schema | None:
-    """Return the schema of a field or map key; None when it is not specified, {} when any value is allowed."""
+    """Return the schema of an object's field or map key, or None if the schema does not declare it.
+
+    With `additionalProperties: true`, the result is a schema that allows any value.
+    """
     properties = schema.get("properties") or {}
     if name in properties:
         found: Schema = properties[name]
         return found
-    more = schema.get("additionalProperties")
-    if isinstance(more, dict):
-        return more
-    return {PRESERVE: True} if more is True else None
-
-
-def field_path(path: str, name: str) -> str:
-    """Return the path of a field."""
-    return f"{path}.{name}" if path else name
+    additional = schema.get("additionalProperties")
+    if isinstance(additional, dict):
+        return additional
+    return {PRESERVE: True} if additional is True else None

@@ -1,9 +1,9 @@
-"""Validation that a schema is structural (apiextensions apiserver/schema/validation.go)."""
+"""Checks that the schema of a CRD is structural (apiextensions apiserver/schema/validation.go)."""
 
 from typing import Any
 
 from edgekube.api.cel.regex_match import matches
-from edgekube.api.field_errors import FieldErrors
+from edgekube.api.field_errors import FieldErrors, join
 from edgekube.api.structural.pruning import prune
 from edgekube.api.structural.schema import (
     EMBEDDED,
@@ -13,13 +13,12 @@ from edgekube.api.structural.schema import (
     MAP_TYPE,
     PRESERVE,
     Schema,
-    field_path,
 )
 from edgekube.api.structural.value_validation import validate
 
 TYPES = ("array", "boolean", "integer", "number", "object", "string")
 STRUCTURAL = "must be empty to be structural"
-_OUTSIDE = (
+_FORBIDDEN_IN_JUNCTORS = (
     "type",
     "default",
     "additionalProperties",
@@ -33,14 +32,28 @@ _OUTSIDE = (
     MAP_KEYS,
     MAP_TYPE,
 )
-_NEVER = ("$ref", "definitions", "dependencies", "patternProperties", "additionalItems", "id", "$schema")
+_UNSUPPORTED_KEYWORDS = (
+    "$ref",
+    "definitions",
+    "dependencies",
+    "patternProperties",
+    "additionalItems",
+    "id",
+    "$schema",
+)
 
 _NAMES = frozenset({"name", "generateName"})
 _METADATA = "must not specify anything other than name and generateName, but metadata is implicitly specified"
 
 
 def check(schema: Schema, path: str, errors: FieldErrors) -> None:
-    """Check the root of a version's schema."""
+    """Add an error for each way in which the schema of a CRD version is not structural.
+
+    Args:
+        schema: The `openAPIV3Schema` of the version.
+        path: The field path of the schema, for error messages.
+        errors: Collects the errors.
+    """
     if schema.get("type") != "object":
         if schema.get("type"):
             errors.invalid(f"{path}.type", schema["type"], "must be object at the root")
@@ -52,9 +65,9 @@ def check(schema: Schema, path: str, errors: FieldErrors) -> None:
 
 
 def _node(schema: Schema, path: str, errors: FieldErrors, *, root: bool = False) -> None:
-    for word in _NEVER:
-        if schema.get(word):
-            errors.forbidden(f"{path}.{word}", f"{word} is not supported")
+    for keyword in _UNSUPPORTED_KEYWORDS:
+        if schema.get(keyword):
+            errors.forbidden(f"{path}.{keyword}", f"{keyword} is not supported")
     if schema.get("uniqueItems"):
         errors.forbidden(
             f"{path}.uniqueItems",
@@ -66,15 +79,15 @@ def _node(schema: Schema, path: str, errors: FieldErrors, *, root: bool = False)
     _pattern(schema, path, errors)
     if "default" in schema:
         _default(schema, path, errors)
-    _below(schema, path, errors, root=root)
-    for word in ("allOf", "anyOf", "oneOf"):
-        for number, inner in enumerate(schema.get(word) or ()):
-            _value_only(inner, schema, f"{path}.{word}[{number}]", errors)
+    _check_children(schema, path, errors, root=root)
+    for keyword in ("allOf", "anyOf", "oneOf"):
+        for number, inner in enumerate(schema.get(keyword) or ()):
+            _value_only(inner, schema, f"{path}.{keyword}[{number}]", errors)
     if schema.get("not"):
         _value_only(schema["not"], schema, f"{path}.not", errors)
 
 
-def _below(schema: Schema, path: str, errors: FieldErrors, *, root: bool) -> None:
+def _check_children(schema: Schema, path: str, errors: FieldErrors, *, root: bool) -> None:
     if root or schema.get(EMBEDDED):
         metadata = (schema.get("properties") or {}).get("metadata") or {}
         if metadata.get("additionalProperties") or (metadata.get("properties") or {}).keys() - _NAMES:
@@ -82,9 +95,9 @@ def _below(schema: Schema, path: str, errors: FieldErrors, *, root: bool) -> Non
     for name, inner in (schema.get("properties") or {}).items():
         if not (root and name in {"metadata", "apiVersion", "kind"}):
             _node(inner, f"{path}.properties[{name}]", errors)
-    for word in ("additionalProperties", "items"):
-        if isinstance(schema.get(word), dict):
-            _node(schema[word], f"{path}.{word}", errors)
+    for keyword in ("additionalProperties", "items"):
+        if isinstance(schema.get(keyword), dict):
+            _node(schema[keyword], f"{path}.{keyword}", errors)
 
 
 def _type(schema: Schema, path: str, errors: FieldErrors, *, root: bool) -> None:
@@ -134,13 +147,16 @@ def _map_keys(items: Schema, keys: Any, path: str, *, errors: FieldErrors) -> No
     known = items.get("properties") or {}
     required = items.get("required") or ()
     for number, key in enumerate(keys):
-        where = f"{path}.{MAP_KEYS}[{number}]"
+        key_path = f"{path}.{MAP_KEYS}[{number}]"
         if key not in known:
-            errors.invalid(where, key, "entries must all be names of item properties")
+            errors.invalid(key_path, key, "entries must all be names of item properties")
         elif key not in required and "default" not in known[key]:
             errors.required(
                 f"{path}.items.properties[{key}].default",
-                "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property",
+                (
+                    "this property is in x-kubernetes-list-map-keys, so it must have a default or "
+                    "be a required property"
+                ),
             )
 
 
@@ -156,30 +172,33 @@ def _pattern(schema: Schema, path: str, errors: FieldErrors) -> None:
 
 def _default(schema: Schema, path: str, errors: FieldErrors) -> None:
     value = schema["default"]
-    trial = FieldErrors()
+    default_errors = FieldErrors()
     if isinstance(value, dict):
-        from copy import deepcopy  # noqa: PLC0415 - seldom
+        from copy import deepcopy  # noqa: PLC0415 - rarely needed
 
         for unknown in prune(deepcopy(value), schema):
             errors.invalid(f"{path}.default", value, f"must not have unknown fields: {unknown}")
-    validate(value, schema, field_path(path, "default"), trial)
-    errors.causes += trial.causes
+    validate(value, schema, join(path, "default"), default_errors)
+    errors.causes += default_errors.causes
 
 
 def _value_only(inner: Schema, outer: Schema, path: str, errors: FieldErrors) -> None:
-    """Check a schema inside of allOf, anyOf, oneOf or not: it may only restrict values."""
+    """Check a subschema of `allOf`, `anyOf`, `oneOf` or `not`.
+
+    Such a subschema may only restrict values. It may not define the structure of the object.
+    """
     simple = outer.get(INT_OR_STRING) and set(inner) == {"type"}
-    for word in _OUTSIDE:
-        if word in inner and not simple:
-            errors.forbidden(f"{path}.{word}", STRUCTURAL)
-    for name, below in (inner.get("properties") or {}).items():
+    for keyword in _FORBIDDEN_IN_JUNCTORS:
+        if keyword in inner and not simple:
+            errors.forbidden(f"{path}.{keyword}", STRUCTURAL)
+    for name, nested in (inner.get("properties") or {}).items():
         known = (outer.get("properties") or {}).get(name)
         if known is None and not outer.get(PRESERVE) and not outer.get("additionalProperties"):
             errors.required(
                 f"{path.rsplit('.', 1)[0]}.properties[{name}]",
                 f"because it is defined in {path}.properties[{name}]",
             )
-        _value_only(below, known or {}, f"{path}.properties[{name}]", errors)
-    for word in ("allOf", "anyOf", "oneOf"):
-        for number, below in enumerate(inner.get(word) or ()):
-            _value_only(below, outer, f"{path}.{word}[{number}]", errors)
+        _value_only(nested, known or {}, f"{path}.properties[{name}]", errors)
+    for keyword in ("allOf", "anyOf", "oneOf"):
+        for number, nested in enumerate(inner.get(keyword) or ()):
+            _value_only(nested, outer, f"{path}.{keyword}[{number}]", errors)

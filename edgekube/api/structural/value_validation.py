@@ -1,4 +1,4 @@
-"""Validation of values against a structural schema (kube-openapi validation, apiextensions)."""
+"""Validates values against a structural schema (kube-openapi validation, apiextensions)."""
 
 import math
 from collections.abc import Mapping
@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.cel.regex_match import matches
-from edgekube.api.field_errors import FieldErrors
+from edgekube.api.field_errors import FieldErrors, join
 from edgekube.api.structural.formats import CHECKS
 from edgekube.api.structural.numbers import is_int64
 from edgekube.api.structural.ratcheting import NEW, is_unchanged, old_field, with_old_items
@@ -17,9 +17,7 @@ from edgekube.api.structural.schema import (
     INT_OR_STRING,
     LIST_TYPE,
     MAP_KEYS,
-    PRESERVE,
     Schema,
-    field_path,
     field_schema,
 )
 
@@ -34,7 +32,15 @@ _TYPES: Mapping[str, type | tuple[type, ...]] = {
 
 
 def validate(value: Any, schema: Schema, path: str, errors: FieldErrors, *, old: Any = NEW) -> None:
-    """Note what is wrong with the parts of `value` that differ from `old`; the root's path is ""."""
+    """Add an error for each part of a value that violates its schema.
+
+    Args:
+        value: The JSON value to validate.
+        schema: The structural schema of the value.
+        path: The field path of the value, or "" for the root.
+        errors: Collects the errors.
+        old: The value before an update. Parts that have not changed are not validated.
+    """
     if old is not NEW and is_unchanged(value, old):
         return
     if value is None:
@@ -70,27 +76,27 @@ def _type_fits(value: Any, schema: Schema, path: str, errors: FieldErrors) -> bo
             return True
         _mistyped(value, "integer,string", path, errors)
         return False
-    wanted = schema.get("type")
-    if not wanted:
+    expected_type = schema.get("type")
+    if not expected_type:
         return True
-    # A type there is not is refused elsewhere, while its default comes here.
-    fits = isinstance(value, _TYPES.get(wanted, object)) and (
-        wanted == "boolean" or not isinstance(value, bool)
+    # An unknown type is rejected by the schema check, which still validates its default value here.
+    fits = isinstance(value, _TYPES.get(expected_type, object)) and (
+        expected_type == "boolean" or not isinstance(value, bool)
     )
-    if wanted == "integer" and isinstance(value, float):
+    if expected_type == "integer" and isinstance(value, float):
         fits = is_int64(value)
     if not fits:
-        _mistyped(value, wanted, path, errors)
+        _mistyped(value, expected_type, path, errors)
     return fits
 
 
-def _mistyped(value: Any, wanted: str, path: str, errors: FieldErrors) -> None:
+def _mistyped(value: Any, expected_type: str, path: str, errors: FieldErrors) -> None:
     name = type_name(value)
-    errors.mistyped(path, name, f'{path} in body must be of type {wanted}: "{name}"')
+    errors.mistyped(path, name, f'{path} in body must be of type {expected_type}: "{name}"')
 
 
 def type_name(value: Any) -> str:
-    """Return a value's JSON type."""
+    """Return the OpenAPI name of a value's JSON type."""
     if value is None:
         return "null"
     if isinstance(value, bool):
@@ -127,35 +133,35 @@ def _string(value: str, schema: Schema, path: str, errors: FieldErrors) -> None:
 
 
 def _number(value: float, schema: Schema, path: str, errors: FieldErrors) -> None:
-    most = schema.get("maximum")
-    least = schema.get("minimum")
+    maximum = schema.get("maximum")
+    minimum = schema.get("minimum")
     step = schema.get("multipleOf")
-    if most is not None:
+    if maximum is not None:
         strict = bool(schema.get("exclusiveMaximum"))
-        if value > most or (strict and value == most):
-            how = "less than" if strict else "less than or equal to"
-            errors.invalid(path, value, f"{path} in body should be {how} {_text(most)}")
-    if least is not None:
+        if value > maximum or (strict and value == maximum):
+            comparison = "less than" if strict else "less than or equal to"
+            errors.invalid(path, value, f"{path} in body should be {comparison} {_format_number(maximum)}")
+    if minimum is not None:
         strict = bool(schema.get("exclusiveMinimum"))
-        if value < least or (strict and value == least):
-            how = "greater than" if strict else "greater than or equal to"
-            errors.invalid(path, value, f"{path} in body should be {how} {_text(least)}")
+        if value < minimum or (strict and value == minimum):
+            comparison = "greater than" if strict else "greater than or equal to"
+            errors.invalid(path, value, f"{path} in body should be {comparison} {_format_number(minimum)}")
     if step and not _multiple(value, step):
-        errors.invalid(path, value, f"{path} in body should be a multiple of {_text(step)}")
+        errors.invalid(path, value, f"{path} in body should be a multiple of {_format_number(step)}")
 
 
 def _multiple(value: float, step: float) -> bool:
-    """Whether a value is a multiple of `step`; infinite ones are not."""
+    """Return whether a value is a multiple of `step`. An infinite value never is."""
     if isinstance(value, int) and isinstance(step, int):
         return value % step == 0
     try:
-        share = value / step
+        quotient = value / step
     except OverflowError:
         return False
-    return math.isfinite(share) and abs(share - round(share)) <= 1e-9
+    return math.isfinite(quotient) and abs(quotient - round(quotient)) <= 1e-9
 
 
-def _text(number: float) -> str:
+def _format_number(number: float) -> str:
     return str(int(number)) if isinstance(number, float) and number.is_integer() else str(number)
 
 
@@ -186,21 +192,21 @@ def _unique(value: list[Any], schema: Schema, path: str, errors: FieldErrors) ->
         if "default" in p
     }
     for number, item in enumerate(value):
-        mark = item
+        identity = item
         if kind == "map":
             if not isinstance(item, dict):
                 continue
-            mark = {key: item.get(key, defaults.get(key)) for key in schema.get(MAP_KEYS, ())}
-        key = msgspec.json.encode(mark, order="sorted")
+            identity = {key: item.get(key, defaults.get(key)) for key in schema.get(MAP_KEYS, ())}
+        key = msgspec.json.encode(identity, order="sorted")
         if key in seen:
-            errors.duplicate(f"{path}[{number}]", mark)
+            errors.duplicate(f"{path}[{number}]", identity)
         seen.add(key)
 
 
 def _object(value: dict[str, Any], schema: Schema, path: str, errors: FieldErrors, *, old: Any) -> None:
     for name in schema.get("required") or ():
         if name not in value:
-            errors.required(field_path(path, name))
+            errors.required(join(path, name))
     if len(value) > schema.get("maxProperties", len(value)):
         errors.too_many(path, len(value), schema["maxProperties"])
         return
@@ -210,31 +216,31 @@ def _object(value: dict[str, Any], schema: Schema, path: str, errors: FieldError
     if schema.get(EMBEDDED):
         for name in ("apiVersion", "kind"):
             if not value.get(name):
-                errors.required(field_path(path, name), "must not be empty")
+                errors.required(join(path, name), "must not be empty")
     known = schema.get("properties") or {}
     for name, item in value.items():
         inner = field_schema(schema, name)
         if inner is None or (name in IDENTITY and not path):
             continue
-        where = field_path(path, name) if name in known else f"{path}.{name}"
+        where = join(path, name) if name in known else f"{path}.{name}"
         validate(item, inner, where, errors, old=old_field(old, name))
 
 
 def _composed(value: Any, schema: Schema, path: str, errors: FieldErrors) -> None:
-    if not any(word in schema for word in ("allOf", "anyOf", "oneOf", "not")):
+    if not any(keyword in schema for keyword in ("allOf", "anyOf", "oneOf", "not")):
         return
     for inner in schema.get("allOf") or ():
         validate(value, inner, path, errors)
     if schema.get("anyOf") and not any(_passes(value, inner) for inner in schema["anyOf"]):
-        errors.invalid(path, _shown(value), f'"{path}" must validate at least one schema (anyOf)')
+        errors.invalid(path, _value_for_message(value), f'"{path}" must validate at least one schema (anyOf)')
     if schema.get("oneOf"):
-        good = sum(_passes(value, inner) for inner in schema["oneOf"])
-        if good != 1:
-            found = f"Found {good} valid alternatives" if good else "Found none valid"
+        valid_count = sum(_passes(value, inner) for inner in schema["oneOf"])
+        if valid_count != 1:
+            found = f"Found {valid_count} valid alternatives" if valid_count else "Found none valid"
             text = f'"{path}" must validate one and only one schema (oneOf). {found}'
-            errors.invalid(path, _shown(value), text)
+            errors.invalid(path, _value_for_message(value), text)
     if schema.get("not") and _passes(value, schema["not"]):
-        errors.invalid(path, _shown(value), f'"{path}" must not validate the schema (not)')
+        errors.invalid(path, _value_for_message(value), f'"{path}" must not validate the schema (not)')
 
 
 def _passes(value: Any, schema: Schema) -> bool:
@@ -243,8 +249,5 @@ def _passes(value: Any, schema: Schema) -> bool:
     return not trial.causes
 
 
-def _shown(value: Any) -> Any:
+def _value_for_message(value: Any) -> Any:
     return "" if isinstance(value, (dict, list)) else value
-
-
-__all__ = ["PRESERVE", "type_name", "validate"]

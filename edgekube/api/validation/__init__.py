@@ -1,8 +1,14 @@
-"""
-Validation of objects, with Kubernetes' messages (pkg/apis/*/validation, apimachinery).
+"""Validates API objects with the same rules and messages as Kubernetes.
 
-Trees are normalised and defaulted before they come here. Kinds without rules of their own get
-the rules of metadata.
+The API server normalizes an object and applies its defaults, and then passes it to `create`, `update` or
+`validate_subresource` in this module. These functions look up the rules for the kind and return a list of
+causes, which is empty if the object is valid. If a kind has no rules of its own, only its metadata is
+validated.
+
+The rules are in the subpackages, grouped by topic. Each rule takes the object as a JSON dictionary (`tree`)
+and adds the problems that it finds to a `FieldErrors`. Read this module first, and then `common.metadata`.
+
+The rules follow pkg/apis/*/validation and apimachinery in Kubernetes.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,8 +33,7 @@ from edgekube.api.validation.common import conditions, metadata, size_limits
 from edgekube.api.validation.devices import claims as devices
 from edgekube.api.validation.devices import resource_slice
 from edgekube.api.validation.extensions import admission_policy, api_service, custom_definition, webhooks
-from edgekube.api.validation.networking import endpoints, ingress, network_policy, service
-from edgekube.api.validation.networking import service_cidrs as service_ranges
+from edgekube.api.validation.networking import endpoints, ingress, network_policy, service, service_cidrs
 from edgekube.api.validation.pods import persistent_volumes, pod, pod_resize, pod_status, pod_update
 from edgekube.api.validation.storage import claims, csi
 from edgekube.api.validation.storage import classes as storage
@@ -40,7 +45,7 @@ from edgekube.api.validation.workloads import (
     disruption_budget,
     job,
     job_status,
-    replicaset,
+    replica_set,
     replication_controller,
     stateful_set,
     workload,
@@ -54,8 +59,8 @@ _CREATE: dict[tuple[str, str], _Create] = {
     ("networking.k8s.io", "Ingress"): ingress.ingress,
     ("networking.k8s.io", "IngressClass"): ingress.ingress_class,
     ("networking.k8s.io", "NetworkPolicy"): network_policy.network_policy,
-    ("networking.k8s.io", "ServiceCIDR"): service_ranges.service_cidr,
-    ("networking.k8s.io", "IPAddress"): service_ranges.ip_address,
+    ("networking.k8s.io", "ServiceCIDR"): service_cidrs.service_cidr,
+    ("networking.k8s.io", "IPAddress"): service_cidrs.ip_address,
     ("storage.k8s.io", "StorageClass"): storage.storage_class,
     ("storage.k8s.io", "VolumeAttributesClass"): storage.volume_attributes_class,
     ("storage.k8s.io", "VolumeAttachment"): storage.volume_attachment,
@@ -93,7 +98,7 @@ _CREATE: dict[tuple[str, str], _Create] = {
     ("", "PersistentVolume"): persistent_volumes.volume,
     ("", "PersistentVolumeClaim"): claims.claim,
     ("apps", "Deployment"): deployment.deployment,
-    ("apps", "ReplicaSet"): replicaset.replica_set,
+    ("apps", "ReplicaSet"): replica_set.replica_set,
     ("apps", "StatefulSet"): stateful_set.stateful_set,
     ("apps", "DaemonSet"): daemon_set.daemon_set,
     ("apps", "ControllerRevision"): controller_revision.controller_revision,
@@ -114,8 +119,8 @@ _CREATE: dict[tuple[str, str], _Create] = {
 }
 _UPDATE: dict[tuple[str, str], _Update] = {
     ("networking.k8s.io", "IngressClass"): ingress.ingress_class_update,
-    ("networking.k8s.io", "ServiceCIDR"): service_ranges.service_cidr_update,
-    ("networking.k8s.io", "IPAddress"): service_ranges.ip_address_update,
+    ("networking.k8s.io", "ServiceCIDR"): service_cidrs.service_cidr_update,
+    ("networking.k8s.io", "IPAddress"): service_cidrs.ip_address_update,
     ("storage.k8s.io", "StorageClass"): storage.storage_class_update,
     ("storage.k8s.io", "VolumeAttributesClass"): storage.volume_attributes_class_update,
     ("storage.k8s.io", "VolumeAttachment"): storage.volume_attachment_update,
@@ -139,7 +144,7 @@ _UPDATE: dict[tuple[str, str], _Update] = {
     ("", "PersistentVolume"): persistent_volumes.volume_update,
     ("", "PersistentVolumeClaim"): claims.update,
     ("apps", "Deployment"): deployment.update,
-    ("apps", "ReplicaSet"): replicaset.update,
+    ("apps", "ReplicaSet"): replica_set.update,
     ("apps", "StatefulSet"): stateful_set.update,
     ("apps", "DaemonSet"): daemon_set.update,
     ("apps", "ControllerRevision"): controller_revision.update,
@@ -149,7 +154,7 @@ _UPDATE: dict[tuple[str, str], _Update] = {
     ("rbac.authorization.k8s.io", "RoleBinding"): rbac.binding_update,
     ("rbac.authorization.k8s.io", "ClusterRoleBinding"): rbac.binding_update,
 }
-_COUNTING = (
+_KINDS_WITH_REPLICA_COUNTS = (
     ("apps", "Deployment"),
     ("apps", "ReplicaSet"),
     ("apps", "StatefulSet"),
@@ -177,17 +182,17 @@ _UPDATE_OF_SUBRESOURCE: dict[tuple[str, str, str], _Update] = {
     ("", "Pod", "ephemeralcontainers"): pod_update.ephemeral_containers,
     ("", "Pod", "resize"): pod_resize.resize,
     ("", "Pod", "status"): pod_status.pod_status,
-    **{(group, kind, "status"): workload.counts for group, kind in _COUNTING},
+    **{(group, kind, "status"): workload.counts for group, kind in _KINDS_WITH_REPLICA_COUNTS},
 }
 
 
 _WRITABLE_METADATA = ("namespace", "labels", "annotations", "finalizers", "ownerReferences")
 _CREATE_IN_VERSION: dict[tuple[str, str], _Create] = {("events.k8s.io/v1", "Event"): events.new_event}
-"""Rules of one version, for what comes in its words."""
+"""Rules that apply only to objects that are created through a specific API version."""
 
 
 def create_as(resource: AnyResource, tree: JsonObject) -> list[Cause]:
-    """Return what is wrong with a new object, as this version of its kind has it."""
+    """Validate a new object with the rules that are specific to the request's API version."""
     errors = FieldErrors()
     rules = _CREATE_IN_VERSION.get((resource.api_version, resource.kind))
     if rules:
@@ -196,7 +201,13 @@ def create_as(resource: AnyResource, tree: JsonObject) -> list[Cause]:
 
 
 def update_as(api_version: str, tree: JsonObject, old: JsonObject) -> list[Cause]:
-    """Return what an update through this version may not change; the trees are of the stored version."""
+    """Validate an update with the rules that are specific to the request's API version.
+
+    Args:
+        api_version: The API version of the request, such as "events.k8s.io/v1".
+        tree: The updated object, converted to the storage version.
+        old: The stored object, in the storage version.
+    """
     errors = FieldErrors()
     if api_version == "events.k8s.io/v1":
         events.update(tree, old, errors)
@@ -204,7 +215,7 @@ def update_as(api_version: str, tree: JsonObject, old: JsonObject) -> list[Cause
 
 
 def create(resource: AnyResource, tree: JsonObject) -> list[Cause]:
-    """Return what is wrong with a new object."""
+    """Validate a new object and return its errors."""
     errors = FieldErrors()
     metadata.create(resource, tree.get("metadata", {}), errors)
     if resource.custom is not None:
@@ -217,22 +228,35 @@ def create(resource: AnyResource, tree: JsonObject) -> list[Cause]:
     return errors.causes
 
 
-def part(resource: AnyResource, tree: JsonObject, old: JsonObject, subresource: str) -> Sequence[Cause]:
-    """Return what is wrong with a write to a subresource; most have no rules and cost nothing."""
+def validate_subresource(
+    resource: AnyResource, tree: JsonObject, old: JsonObject, subresource: str
+) -> Sequence[Cause]:
+    """Validate a write to a subresource and return its errors.
+
+    Most subresources have no rules, so this is cheap unless the write also changes the metadata.
+
+    Args:
+        tree: The whole object after the write.
+        old: The stored object.
+        subresource: The name of the subresource, such as "status".
+    """
     meta = tree.get("metadata", {})
     before = old.get("metadata", {})
-    # Invalid metadata would fail all later updates; another namespace would be another key in every cache.
+    # Changed metadata must be validated. Invalid metadata would make all later updates fail, and a different
+    # namespace would change the object's key in every cache.
     if any(meta.get(field) != before.get(field) for field in _WRITABLE_METADATA):
-        # Admission, which limits sizes, does not see a status.
+        # Admission normally enforces the size limits, but it does not run for status updates.
         large = resource.custom is None and size_limits.oversized(resource.kind, tree, old=old)
         return [large] if large else update(resource, tree, old, subresource=subresource)
     if resource.custom is not None:
         return resource.custom.check(tree, old, subresource=subresource)
-    return _new_in_part(resource, tree, old, subresource)
+    return _new_subresource_errors(resource, tree, old, subresource)
 
 
-def _new_in_part(resource: AnyResource, tree: JsonObject, old: JsonObject, subresource: str) -> list[Cause]:
-    """Return what the rules of a subresource find, and did not in what was stored before they were there."""
+def _new_subresource_errors(
+    resource: AnyResource, tree: JsonObject, old: JsonObject, subresource: str
+) -> list[Cause]:
+    """Run the rules of a subresource, and ignore the errors that the stored object already has."""
     errors = FieldErrors()
     if rules := _UPDATE_OF_SUBRESOURCE.get((resource.group, resource.kind, subresource)):
         rules(tree, old, errors)
@@ -244,10 +268,14 @@ def _new_in_part(resource: AnyResource, tree: JsonObject, old: JsonObject, subre
 
 
 def update(resource: AnyResource, tree: JsonObject, old: JsonObject, *, subresource: str = "") -> list[Cause]:
-    """Return what is wrong with `tree` as the successor of `old`.
+    """Validate an update and return its errors.
 
-    A subresource (status, scale, binding …) writes its own part, so the rules of the rest
-    do not run; `ephemeralcontainers` of a Pod has rules of its own.
+    Args:
+        tree: The updated object.
+        old: The stored object.
+        subresource: The subresource that is written, such as "status", or "" for the main resource. A
+            subresource changes only a part of the object, so its own rules run instead of those of the main
+            resource. For example, `ephemeralcontainers` of a Pod has its own rules.
     """
     errors = FieldErrors()
     metadata.update(resource, tree.get("metadata", {}), old.get("metadata", {}), errors=errors)
@@ -256,14 +284,15 @@ def update(resource: AnyResource, tree: JsonObject, old: JsonObject, *, subresou
     if resource.kind == "Pod":
         pod.mirror_unchanged(tree, old, errors)
     if subresource:
-        return errors.causes + _new_in_part(resource, tree, old, subresource)
+        return errors.causes + _new_subresource_errors(resource, tree, old, subresource)
     key = (resource.group, resource.kind)
     if key in _UPDATE:
         _UPDATE[key](tree, old, errors)
     if key in _CREATE and not errors.causes:
         _CREATE[key](tree, errors)
         if errors.causes:
-            # Ratcheting (KEP-5073): what was stored before a rule was there must not block updates and deletion.
+            # Validation ratcheting (KEP-5073): an object that was stored before a rule was added must still
+            # be able to be updated and deleted.
             known = set(create(resource, old))
             return [cause for cause in errors.causes if cause not in known]
     return errors.causes

@@ -1,7 +1,8 @@
-"""
-API warnings: deprecated fields, and values that are valid but most likely mistakes.
+"""Generates API warnings for deprecated fields and for valid values that are probably mistakes.
 
-Each function yields texts for the `Warning` header; whole objects by kind, as strategies have them there.
+The API server calls `created` or `updated` with the whole object and returns each message in a `Warning`
+header. These two functions look up the warning rule for the object's kind. Each rule corresponds to the
+warnings in Kubernetes' registry strategy for that kind. Read this module first, and then `pods`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -13,8 +14,8 @@ from edgekube.lib.json_types import JsonObject
 
 Rule = Callable[[JsonObject], Iterator[str]]
 
-ONCE = frozenset({"Pod"})
-"""Kinds that only their creation is warned of: updates are not by people."""
+WARN_ON_CREATE_ONLY = frozenset({"Pod"})
+"""The kinds that get warnings only on creation, because their updates do not come from people."""
 _RULES: Mapping[tuple[str, str], Rule] = {
     ("", "Pod"): pods.pod,
     ("", "PodTemplate"): pods.template_at("template"),
@@ -40,18 +41,25 @@ DEPRECATED = {
     ("", "endpoints"): "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice",
     ("", "componentstatuses"): "v1 ComponentStatus is deprecated in v1.19+",
 }
-"""What requests for a resource are answered with, whatever they ask."""
+"""The warning that is returned for every request to a deprecated resource."""
 
 
-def created(row: AnyResource, tree: JsonObject) -> Iterator[str]:
-    """Yield the warnings of a new object."""
-    rule = _RULES.get((row.group, row.kind))
+def created(resource: AnyResource, tree: JsonObject) -> Iterator[str]:
+    """Yield the warnings for a new object."""
+    rule = _RULES.get((resource.group, resource.kind))
     return rule(tree) if rule is not None else iter(())
 
 
-def updated(row: AnyResource, tree: JsonObject, old: JsonObject) -> Iterator[str]:
-    """Yield the warnings of a changed object; none when its spec is unchanged."""
+def updated(resource: AnyResource, tree: JsonObject, old: JsonObject) -> Iterator[str]:
+    """Yield the warnings for an updated object.
+
+    There are no warnings if only the metadata or the status changed.
+
+    Args:
+        tree: The updated object.
+        old: The stored object.
+    """
     same = all(
         tree.get(name) == old.get(name) for name in chain(("spec",), tree.keys() - {"metadata", "status"})
     )
-    return iter(()) if same or row.kind in ONCE else created(row, tree)
+    return iter(()) if same or resource.kind in WARN_ON_CREATE_ONLY else created(resource, tree)

@@ -1,4 +1,4 @@
-"""Warnings of fractional byte values (`100m` where `100M` was meant)."""
+"""Warns about fractional byte values, such as `100m` written instead of `100M`."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -9,17 +9,29 @@ BYTES = ("memory", "ephemeral-storage")
 
 
 def fractions(resources: dict[str, Any] | None, path: str, names: Sequence[str] = BYTES) -> Iterator[str]:
-    """Yield requests and limits with fractional bytes."""
+    """Yield a warning for each request or limit that is not a whole number of bytes.
+
+    Args:
+        resources: A ResourceRequirements object, or None if there is none.
+        path: The field path of `resources`.
+        names: The names of the resources that are measured in bytes.
+    """
     for part in ("limits", "requests"):
         if resources and part in resources:
             yield from fraction(resources[part], f"{path}.{part}", names)
 
 
 def fraction(amounts: dict[str, Any] | None, path: str, names: Sequence[str] = BYTES) -> Iterator[str]:
-    """Yield the resources whose amount is fractional."""
+    """Yield a warning for each quantity that is not a whole number of bytes.
+
+    Args:
+        amounts: The quantities by resource name, or None if there are none.
+        path: The field path of `amounts`.
+        names: The names of the resources that are measured in bytes.
+    """
     for name in names:
         amount = (amounts or {}).get(name)
-        # Only a milli, micro or nano suffix, or a decimal point, makes a fraction.
+        # Skip parsing where possible. Only a milli, micro or nano suffix or a decimal point makes a fraction.
         if (
             amount is not None
             and not str(amount).rstrip("kKMGTi").isdecimal()

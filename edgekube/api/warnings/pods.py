@@ -1,4 +1,4 @@
-"""Warnings of Pods and pod templates."""
+"""Generates warnings for Pods and pod templates."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -13,10 +13,14 @@ from edgekube.api.warnings.volume_paths import overlapping_paths
 from edgekube.lib.json_types import JsonObject
 
 CONTAINERS = ("initContainers", "containers", "ephemeralContainers")
-NOTES = {
-    "scheduler.alpha.kubernetes.io/critical-pod": 'non-functional in v1.16+; use the "priorityClassName" field instead',
+OBSOLETE_ANNOTATIONS = {
+    "scheduler.alpha.kubernetes.io/critical-pod": (
+        'non-functional in v1.16+; use the "priorityClassName" field instead'
+    ),
     "security.alpha.kubernetes.io/sysctls": 'non-functional in v1.11+; use the "sysctls" field instead',
-    "security.alpha.kubernetes.io/unsafe-sysctls": 'non-functional in v1.11+; use the "sysctls" field instead',
+    "security.alpha.kubernetes.io/unsafe-sysctls": (
+        'non-functional in v1.11+; use the "sysctls" field instead'
+    ),
 }
 SECCOMP = "seccomp.security.alpha.kubernetes.io/pod"
 CONTAINER_SECCOMP = "container.seccomp.security.alpha.kubernetes.io/"
@@ -33,84 +37,93 @@ PLUGINS = {
     "cephfs": "deprecated in v1.28, non-functional in v1.31+",
     "rbd": "deprecated in v1.28, non-functional in v1.31+",
 }
-"""Kinds of volumes that no kubelet mounts any more."""
+"""The volume types that the kubelet no longer mounts, each with its warning."""
 RECOMMENDED = "which can result in surprising behavior; a DNS label is recommended"
-NOTHING = "a null labelSelector results in matching no pod"
+NULL_SELECTOR_WARNING = "a null labelSelector results in matching no pod"
 
 
 def pod(tree: JsonObject) -> Iterator[str]:
-    """Yield the warnings of a Pod."""
-    yield from _named(tree, "the Pod's hostname")
-    yield from _whole(tree, "")
+    """Yield the warnings for a Pod."""
+    yield from _name_warnings(tree, "the Pod's hostname")
+    yield from _pod_warnings(tree, "")
 
 
 def template_at(*fields: str) -> Callable[[JsonObject], Iterator[str]]:
-    """Return what yields the warnings of the template at a place of an object."""
+    """Return a function that yields the warnings for the pod template at the path `fields`."""
 
     def rule(tree: JsonObject) -> Iterator[str]:
         found: Any = tree
         for name in fields:
             found = (found or {}).get(name)
-        return _whole(found or {}, ".".join(fields) + ".")
+        return _pod_warnings(found or {}, ".".join(fields) + ".")
 
     return rule
 
 
 def named_template_at(*fields: str) -> Callable[[JsonObject], Iterator[str]]:
-    """Return the same, for objects after which pods are named."""
+    """Return a function that yields warnings for an object's name and its pod template.
+
+    Use it for kinds whose pods are named after the object. The name of such an object should be a DNS label.
+
+    Args:
+        fields: The path of the pod template in the object.
+    """
     template = template_at(*fields)
 
     def rule(tree: JsonObject) -> Iterator[str]:
-        yield from _named(tree, "Pod names and hostnames")
+        yield from _name_warnings(tree, "Pod names and hostnames")
         yield from template(tree)
 
     return rule
 
 
-def _named(tree: JsonObject, where: str) -> Iterator[str]:
-    if wrong := names.label(tree["metadata"].get("name", "")):
-        yield f"metadata.name: this is used in {where}, {RECOMMENDED}: [{' '.join(wrong)}]"
+def _name_warnings(tree: JsonObject, usage: str) -> Iterator[str]:
+    if problems := names.label(tree["metadata"].get("name", "")):
+        yield f"metadata.name: this is used in {usage}, {RECOMMENDED}: [{' '.join(problems)}]"
 
 
 def removed_volume_types(volume: JsonObject, path: str) -> Iterator[str]:
-    """Yield the kinds of a volume that are none any more."""
+    """Yield a warning if a volume has a type that Kubernetes no longer supports."""
     for name in () if PLUGINS.keys().isdisjoint(volume) else PLUGINS.keys() & volume.keys():
         yield f"{path}.{name}: {PLUGINS[name]}"
 
 
-def _whole(tree: JsonObject, at: str) -> Iterator[str]:
-    """Yield the warnings of a PodSpec; only fields that are present are checked, since every create passes here."""
+def _pod_warnings(tree: JsonObject, prefix: str) -> Iterator[str]:
+    """Yield the warnings for a Pod or pod template.
+
+    This runs for every create request, so it checks only the fields that are present.
+    """
     spec = tree.get("spec") or {}
-    notes = (tree.get("metadata") or {}).get("annotations")
+    annotations = (tree.get("metadata") or {}).get("annotations")
     if not PLACEMENT.isdisjoint(spec):
-        yield from _placement(spec, f"{at}spec")
-    if notes:
-        yield from _notes(spec, notes, at)
+        yield from _placement(spec, f"{prefix}spec")
+    if annotations:
+        yield from _annotations(spec, annotations, prefix)
     if volumes := spec.get("volumes"):
-        yield from _volumes(volumes, f"{at}spec")
-    if not SELDOM.isdisjoint(spec):
-        yield from _seldom(spec, f"{at}spec")
+        yield from _volumes(volumes, f"{prefix}spec")
+    if not RARE_FIELDS.isdisjoint(spec):
+        yield from _rare_fields(spec, f"{prefix}spec")
     if spec.get("terminationGracePeriodSeconds", 0) < 0:
-        yield f"{at}spec.terminationGracePeriodSeconds: {GRACE}"
+        yield f"{prefix}spec.terminationGracePeriodSeconds: {GRACE}"
     found = [
-        (container, f"{at}spec.{sort}[{index}]")
-        for sort in CONTAINERS
-        for index, container in enumerate(spec.get(sort) or ())
+        (container, f"{prefix}spec.{field_name}[{index}]")
+        for field_name in CONTAINERS
+        for index, container in enumerate(spec.get(field_name) or ())
     ]
     for container, path in found:
         if resources := container.get("resources"):
             yield from fractions(resources, f"{path}.resources")
         if variables := container.get("env"):
-            yield from _hidden(variables, path)
+            yield from _shadowed_variables(variables, path)
     yield from ports(found)
 
 
 PLACEMENT = frozenset({"nodeSelector", "topologySpreadConstraints", "affinity"})
-SELDOM = frozenset({"hostAliases", "imagePullSecrets", "overhead", "dnsConfig"})
+RARE_FIELDS = frozenset({"hostAliases", "imagePullSecrets", "overhead", "dnsConfig"})
 GRACE = "must be >= 0; negative values are invalid and will be treated as 1"
 
 
-def _seldom(spec: JsonObject, path: str) -> Iterator[str]:
+def _rare_fields(spec: JsonObject, path: str) -> Iterator[str]:
     yield from _repeated(spec.get("hostAliases"), "ip", f"{path}.hostAliases")
     yield from _repeated(spec.get("imagePullSecrets"), "name", f"{path}.imagePullSecrets")
     for index, secret in enumerate(spec.get("imagePullSecrets") or ()):
@@ -128,12 +141,12 @@ def _placement(spec: JsonObject, path: str) -> Iterator[str]:
         if key in LABELS:
             yield f"{path}.nodeSelector[{key}]: {LABELS[key]}"
     for index, spread in enumerate(spec.get("topologySpreadConstraints") or ()):
-        where = f"{path}.topologySpreadConstraints[{index}]"
+        field_path = f"{path}.topologySpreadConstraints[{index}]"
         key = spread.get("topologyKey")
         if key in LABELS:
-            yield f"{where}.topologyKey: {key} is {LABELS[key]}"
+            yield f"{field_path}.topologyKey: {key} is {LABELS[key]}"
         if spread.get("labelSelector") is None:
-            yield f"{where}.labelSelector: {NOTHING}"
+            yield f"{field_path}.labelSelector: {NULL_SELECTOR_WARNING}"
     affinity = spec.get("affinity")
     if affinity:
         yield from _affinity(affinity, f"{path}.affinity")
@@ -147,31 +160,34 @@ def _affinity(affinity: JsonObject, path: str) -> Iterator[str]:
     nodes = affinity.get("nodeAffinity") or {}
     terms = (nodes.get(REQUIRED) or {}).get("nodeSelectorTerms") or ()
     yield from in_terms(terms, f"{path}.nodeAffinity.{REQUIRED}.nodeSelectorTerms[{{}}]")
-    preferences = [one.get("preference") or {} for one in nodes.get(PREFERRED) or ()]
+    preferences = [entry.get("preference") or {} for entry in nodes.get(PREFERRED) or ()]
     yield from in_terms(preferences, f"{path}.nodeAffinity.{PREFERRED}[{{}}].preference")
-    for sort in ("podAffinity", "podAntiAffinity"):
-        found = affinity.get(sort) or {}
+    for field_name in ("podAffinity", "podAntiAffinity"):
+        found = affinity.get(field_name) or {}
         for index, term in enumerate(found.get(REQUIRED) or ()):
             if term.get("labelSelector") is None:
-                yield f"{path}.{sort}.{REQUIRED}[{index}].labelSelector: {NOTHING}"
-        for index, one in enumerate(found.get(PREFERRED) or ()):
-            if (one.get("podAffinityTerm") or {}).get("labelSelector") is None:
-                yield f"{path}.{sort}.{PREFERRED}[{index}].podAffinityTerm.labelSelector: {NOTHING}"
+                yield f"{path}.{field_name}.{REQUIRED}[{index}].labelSelector: {NULL_SELECTOR_WARNING}"
+        for index, entry in enumerate(found.get(PREFERRED) or ()):
+            if (entry.get("podAffinityTerm") or {}).get("labelSelector") is None:
+                yield (
+                    f"{path}.{field_name}.{PREFERRED}[{index}].podAffinityTerm.labelSelector: "
+                    f"{NULL_SELECTOR_WARNING}"
+                )
 
 
-def _notes(spec: JsonObject, notes: JsonObject, at: str) -> Iterator[str]:
-    where = f"{at}metadata.annotations"
-    for name in NOTES.keys() & notes.keys():
-        yield f"{where}[{name}]: {NOTES[name]}"
-    if SECCOMP in notes and not (spec.get("securityContext") or {}).get("seccompProfile"):
-        yield f"{where}[{SECCOMP}]: {SECCOMP_FIELD}"
-    for container in (one for sort in CONTAINERS for one in spec.get(sort) or ()):
+def _annotations(spec: JsonObject, annotations: JsonObject, prefix: str) -> Iterator[str]:
+    field_path = f"{prefix}metadata.annotations"
+    for name in OBSOLETE_ANNOTATIONS.keys() & annotations.keys():
+        yield f"{field_path}[{name}]: {OBSOLETE_ANNOTATIONS[name]}"
+    if SECCOMP in annotations and not (spec.get("securityContext") or {}).get("seccompProfile"):
+        yield f"{field_path}[{SECCOMP}]: {SECCOMP_FIELD}"
+    for container in (entry for field_name in CONTAINERS for entry in spec.get(field_name) or ()):
         context = container.get("securityContext") or {}
         name = container.get("name", "")
-        if CONTAINER_SECCOMP + name in notes and not context.get("seccompProfile"):
-            yield f"{where}[{CONTAINER_SECCOMP}{name}]: {SECCOMP_FIELD}"
-        if at and APPARMOR + name in notes and not context.get("appArmorProfile"):
-            yield f"{where}[{APPARMOR}{name}]: {APPARMOR_FIELD}"
+        if CONTAINER_SECCOMP + name in annotations and not context.get("seccompProfile"):
+            yield f"{field_path}[{CONTAINER_SECCOMP}{name}]: {SECCOMP_FIELD}"
+        if prefix and APPARMOR + name in annotations and not context.get("appArmorProfile"):
+            yield f"{field_path}[{APPARMOR}{name}]: {APPARMOR_FIELD}"
 
 
 def _volumes(volumes: Sequence[JsonObject], path: str) -> Iterator[str]:
@@ -179,8 +195,8 @@ def _volumes(volumes: Sequence[JsonObject], path: str) -> Iterator[str]:
         yield from removed_volume_types(volume, f"{path}.volumes[{index}]")
         template = ((volume.get("ephemeral") or {}).get("volumeClaimTemplate") or {}).get("spec")
         if template:
-            where = f"{path}.volumes[{index}].ephemeral.volumeClaimTemplate.spec.resources"
-            yield from fractions(template.get("resources"), where, ("storage",))
+            field_path = f"{path}.volumes[{index}].ephemeral.volumeClaimTemplate.spec.resources"
+            yield from fractions(template.get("resources"), field_path, ("storage",))
     yield from overlapping_paths(volumes)
 
 
@@ -193,13 +209,16 @@ def _repeated(items: Iterable[JsonObject] | None, field: str, path: str) -> Iter
         seen.add(value)
 
 
-def _hidden(variables: Iterable[JsonObject], path: str) -> Iterator[str]:
-    """Yield variables that hide an earlier one of their name without using it."""
+def _shadowed_variables(variables: Iterable[JsonObject], path: str) -> Iterator[str]:
+    """Yield a warning for each variable that overrides an earlier one without referencing it."""
     seen = set()
     for index, variable in enumerate(variables):
         name = variable.get("name", "")
         value = variable.get("value", "")
         used = f"$({name})"
         if name in seen and (variable.get("valueFrom") or value == used or used not in value):
-            yield f'{path}.env[{index}]: hides previous definition of "{name}", which may be dropped when using apply'
+            yield (
+                f'{path}.env[{index}]: hides previous definition of "{name}", which may be dropped '
+                "when using apply"
+            )
         seen.add(name)

@@ -1,4 +1,4 @@
-"""Warnings of volumes, claims, nodes, ServiceAccounts, storage and runtime classes."""
+"""Generates warnings for storage kinds, StatefulSets, Nodes, ServiceAccounts and RuntimeClasses."""
 
 from collections.abc import Iterator
 
@@ -9,28 +9,30 @@ from edgekube.api.warnings.fractional_bytes import fractions
 from edgekube.api.warnings.node_labels import LABELS, in_terms
 from edgekube.lib.json_types import JsonObject
 
-VOLUME_NOTES = {
-    "volume.beta.kubernetes.io/storage-class": 'deprecated since v1.8; use "storageClassName" attribute instead',
+DEPRECATED_VOLUME_ANNOTATIONS = {
+    "volume.beta.kubernetes.io/storage-class": (
+        'deprecated since v1.8; use "storageClassName" attribute instead'
+    ),
     "volume.beta.kubernetes.io/mount-options": 'deprecated since v1.31; use "mountOptions" attribute instead',
 }
 
 
-def _notes(tree: JsonObject) -> JsonObject:
+def _annotations(tree: JsonObject) -> JsonObject:
     found: JsonObject = tree.get("metadata", {}).get("annotations") or {}
     return found
 
 
 def volume(tree: JsonObject) -> Iterator[str]:
-    """Yield the warnings of a PersistentVolume."""
+    """Yield the warnings for a PersistentVolume."""
     spec = tree.get("spec", {})
-    notes = _notes(tree)
-    for name, why in VOLUME_NOTES.items():
-        if name in notes:
-            yield f"metadata.annotations[{name}]: {why}"
+    annotations = _annotations(tree)
+    for name, message in DEPRECATED_VOLUME_ANNOTATIONS.items():
+        if name in annotations:
+            yield f"metadata.annotations[{name}]: {message}"
     if spec.get("persistentVolumeReclaimPolicy") == "Recycle":
         yield (
-            "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. Instead, the recommended "
-            "approach is to use dynamic provisioning."
+            "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. "
+            "Instead, the recommended approach is to use dynamic provisioning."
         )
     required = (spec.get("nodeAffinity") or {}).get("required") or {}
     yield from in_terms(
@@ -40,50 +42,53 @@ def volume(tree: JsonObject) -> Iterator[str]:
 
 
 def claim(tree: JsonObject) -> Iterator[str]:
-    """Yield the warnings of a PersistentVolumeClaim."""
+    """Yield the warnings for a PersistentVolumeClaim."""
     return fractions(tree.get("spec", {}).get("resources"), "spec.resources", ("storage",))
 
 
 def stateful_set(tree: JsonObject) -> Iterator[str]:
-    """Yield the warnings of a StatefulSet."""
+    """Yield the warnings for a StatefulSet."""
     spec = tree.get("spec", {})
     yield from pods.template_at("spec", "template")(tree)
     for index, template in enumerate(spec.get("volumeClaimTemplates") or ()):
         path = f"spec.volumeClaimTemplates[{index}].spec.resources"
         yield from fractions(template.get("spec", {}).get("resources"), path, ("storage",))
     if (spec.get("revisionHistoryLimit") or 0) < 0:
-        yield "spec.revisionHistoryLimit: a negative value retains all historical revisions; a value >= 0 is recommended"
+        yield (
+            "spec.revisionHistoryLimit: a negative value retains all historical revisions; a value "
+            ">= 0 is recommended"
+        )
 
 
 def account(tree: JsonObject) -> Iterator[str]:
-    """Yield the warnings of a ServiceAccount."""
-    if MOUNTABLE_SECRETS_ANNOTATION in _notes(tree):
+    """Yield the warnings for a ServiceAccount."""
+    if MOUNTABLE_SECRETS_ANNOTATION in _annotations(tree):
         yield (
-            f"metadata.annotations[{MOUNTABLE_SECRETS_ANNOTATION}]: deprecated in v1.32+; prefer separate namespaces to isolate access to "
-            "mounted secrets"
+            f"metadata.annotations[{MOUNTABLE_SECRETS_ANNOTATION}]: deprecated in v1.32+; prefer "
+            "separate namespaces to isolate access to mounted secrets"
         )
 
 
 def node(tree: JsonObject) -> Iterator[str]:
-    """Yield the warnings of a Node."""
+    """Yield the warnings for a Node."""
     spec = tree.get("spec", {})
     if spec.get("externalID"):
         yield "spec.externalID: this field is deprecated, and is unused by Kubernetes"
-    for index, one in enumerate(spec.get("podCIDRs") or ()):
-        yield from network(f"spec.podCIDRs[{index}]", one)
+    for index, entry in enumerate(spec.get("podCIDRs") or ()):
+        yield from network(f"spec.podCIDRs[{index}]", entry)
 
 
 def storage_class(tree: JsonObject) -> Iterator[str]:
-    """Yield the warnings of a StorageClass."""
+    """Yield the warnings for a StorageClass."""
     for number, term in enumerate(tree.get("allowedTopologies") or ()):
-        for index, one in enumerate(term.get("matchLabelExpressions") or ()):
-            if one.get("key") in LABELS:
+        for index, entry in enumerate(term.get("matchLabelExpressions") or ()):
+            if entry.get("key") in LABELS:
                 path = f"allowedTopologies[{number}].matchLabelExpressions[{index}].key"
-                yield f"{path}: {one['key']} is {LABELS[one['key']]}"
+                yield f"{path}: {entry['key']} is {LABELS[entry['key']]}"
 
 
 def runtime_class(tree: JsonObject) -> Iterator[str]:
-    """Yield the warnings of a RuntimeClass."""
+    """Yield the warnings for a RuntimeClass."""
     for key in (tree.get("scheduling") or {}).get("nodeSelector") or ():
         if key in LABELS:
             yield f"scheduling.nodeSelector: {LABELS[key]}"

@@ -1,7 +1,7 @@
-"""
-ServiceAddressAnnouncer: which node answers for a load balancer's addresses is the service controller's decision.
+"""Protects the annotation that selects the node that announces a load balancer's IP addresses.
 
-Nodes believe the annotation: by it a user could have a node answer ARP for the addresses of all others.
+The service controller chooses that node, and agents trust the annotation. A user who could set it could make
+one node answer ARP requests for the addresses of all other nodes.
 """
 
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
@@ -10,31 +10,42 @@ from edgekube.apiserver.base.user import MASTERS
 
 
 class ServiceAddressAnnouncer:
-    """Keeps the annotation as it was when anybody but the cluster itself or an administrator writes a Service."""
+    """Protects the `edgekube.io/announced-by` annotation of Services.
+
+    The annotation names the node that announces the Service's load balancer address on the LAN. Only cluster
+    components and administrators can change it.
+    """
 
     verbs = frozenset({"create", "update"})
     resources = frozenset({"services"})
 
     async def admit(self, attributes: Attributes) -> None:
-        """Restore the annotation, with a warning if another value was asked for."""
+        """Undo a user's change to the Service's `edgekube.io/announced-by` annotation.
+
+        If the request set a different value, the client gets a warning.
+        """
         if MASTERS in attributes.user.groups:
             return
         metadata = attributes.obj["metadata"]
-        before = ((attributes.old or {}).get("metadata", {}).get("annotations") or {}).get(
+        previous = ((attributes.old or {}).get("metadata", {}).get("annotations") or {}).get(
             ANNOUNCED_BY_ANNOTATION
         )
         annotations = dict(metadata.get("annotations") or {})
-        asked = annotations.pop(ANNOUNCED_BY_ANNOTATION, None)
-        if asked == before:
+        requested = annotations.pop(ANNOUNCED_BY_ANNOTATION, None)
+        if requested == previous:
             return
-        if before is not None:
-            annotations[ANNOUNCED_BY_ANNOTATION] = before
+        if previous is not None:
+            annotations[ANNOUNCED_BY_ANNOTATION] = previous
         metadata["annotations"] = annotations
-        if asked is not None:
+        if requested is not None:
             attributes.warnings.append(
-                f"metadata.annotations[{ANNOUNCED_BY_ANNOTATION}]: set by the cluster; ignored"
+                f"metadata.annotations[{ANNOUNCED_BY_ANNOTATION}]: ignored because only the "
+                "cluster can set it"
             )
 
     async def readmit(self, attributes: Attributes) -> None:
-        """Do it again, after webhooks and policies."""
+        """Restore the Service's `edgekube.io/announced-by` annotation a second time.
+
+        A webhook or policy may have changed the annotation after `admit` restored it.
+        """
         await self.admit(attributes)

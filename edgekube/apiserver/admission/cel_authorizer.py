@@ -1,4 +1,7 @@
-"""CEL's `authorizer` variable: permission checks in expressions (k8s.io/apiserver/pkg/cel/library/authz.go)."""
+"""Implements the CEL variable `authorizer`, which lets expressions check permissions.
+
+It follows k8s.io/apiserver/pkg/cel/library/authz.go.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -11,21 +14,29 @@ from edgekube.apiserver.base.user import SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNT
 PermissionQuery = dict[str, Any]
 
 
-def authorizer_of(attributes: Attributes) -> PermissionQuery:
-    """Return the variable, with the question whether the user may do what is under admission."""
+def authorizer_variable(attributes: Attributes) -> PermissionQuery:
+    """Return the value of the `authorizer` variable for a request.
+
+    Its `requestResource` field is a permission query for the resource that is being admitted.
+    """
     target = attributes.target
-    asked = {
-        "group": target.row.group,
-        "resource": target.row.plural,
+    query = {
+        "group": target.resource.group,
+        "resource": target.resource.plural,
         "subresource": target.subresource,
         "namespace": target.namespace,
         "name": target.name,
     }
-    return {"requestResource": asked}
+    return {"requestResource": query}
 
 
-def functions_of(authorization: AuthorizerChain, user: User) -> Mapping[str, Callable[..., Any]]:
-    """Return the functions; each takes and returns the question so far, `check` answers it."""
+def authorizer_functions(authorization: AuthorizerChain, user: User) -> Mapping[str, Callable[..., Any]]:
+    """Return the CEL functions of the authorizer library, by name.
+
+    An expression builds a permission query by chaining functions such as `group` and `resource`. Each of them
+    returns a copy of the query with one more field. The function `check` then tests whether `user` has that
+    permission. If the query names a service account, that account is tested instead.
+    """
 
     def put(field: str) -> Callable[[PermissionQuery, str], PermissionQuery]:
         return lambda query, value: {**query, field: value}
@@ -34,11 +45,11 @@ def functions_of(authorization: AuthorizerChain, user: User) -> Mapping[str, Cal
         return {**query, "account": [namespace, name]}
 
     def check(query: PermissionQuery, verb: str) -> PermissionQuery:
-        who = user
+        subject = user
         if "account" in query:
             namespace, name = query["account"]
             groups = (SERVICE_ACCOUNTS, f"{SERVICE_ACCOUNTS}:{namespace}", "system:authenticated")
-            who = User(f"{SERVICE_ACCOUNT_PREFIX}{namespace}:{name}", groups)
+            subject = User(f"{SERVICE_ACCOUNT_PREFIX}{namespace}:{name}", groups)
         access = AccessRequest(
             verb=verb,
             group=query.get("group", ""),
@@ -49,8 +60,8 @@ def functions_of(authorization: AuthorizerChain, user: User) -> Mapping[str, Cal
             path=query.get("path", ""),
             fields=query.get("fieldSelector", ""),
         )
-        allowed = authorization.allows(who, access)
-        return {"allowed": allowed, "reason": "" if allowed else forbidden_error(who, access).message}
+        allowed = authorization.allows(subject, access)
+        return {"allowed": allowed, "reason": "" if allowed else forbidden_error(subject, access).message}
 
     fields = (
         "group",
@@ -73,7 +84,11 @@ def functions_of(authorization: AuthorizerChain, user: User) -> Mapping[str, Cal
     }
 
 
-def offload_of(expressions: object, attributes: Attributes) -> Offload:
-    """Return where the expressions in a tree run: the authorizer reads what the event loop changes."""
+def offload_for_expressions(expressions: object, attributes: Attributes) -> Offload:
+    """Return the `Offload` that decides whether the expressions run outside the event loop.
+
+    Expressions that mention `authorizer` always run on the event loop, because the authorizer reads data that
+    the event loop modifies.
+    """
     offload = attributes.offload
     return Offload() if offload.is_large and "authorizer" in str(expressions) else offload

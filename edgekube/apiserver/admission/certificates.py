@@ -1,4 +1,7 @@
-"""Admission of certificates: who may approve, sign and attest (Kubernetes docs, "Certificates and CSRs")."""
+"""Admission plugins that check the permission to approve, sign and attest certificates.
+
+See "Certificates and CSRs" in the Kubernetes documentation.
+"""
 
 from collections.abc import Callable, Mapping
 
@@ -11,24 +14,27 @@ from edgekube.lib.json_types import JsonObject
 GROUP = "certificates.k8s.io"
 REQUESTS = frozenset({f"certificatesigningrequests.{GROUP}"})
 CLIENT_SIGNER = "kubernetes.io/kube-apiserver-client"
-IDENTITY = {"username": "username", "uid": "uid", "groups": "groups", "extra": "extra"}
-"""Fields of spec by the fields of UserInfo that the server itself writes into them."""
-STATEMENTS: Mapping[str, tuple[str, Callable[[JsonObject], object]]] = {
-    # Labels decide which pods trust a bundle.
+IDENTITY_FIELDS = {"username": "username", "uid": "uid", "groups": "groups", "extra": "extra"}
+"""Maps each UserInfo field to the field of the request's spec that the server copies it to."""
+SIGNER_PROTECTED_FIELDS: Mapping[str, tuple[str, Callable[[JsonObject], object]]] = {
+    # A bundle's labels are protected too, because they decide which pods trust it.
     f"clustertrustbundles.{GROUP}": (
         "attest",
         lambda tree: (tree.get("spec"), tree.get("metadata", {}).get("labels")),
     ),
     f"podcertificaterequests.{GROUP}": ("sign", lambda tree: tree.get("status", {})),
 }
-"""By resource: the verb on the signer, and what of an object is the signer's word."""
+"""Maps a resource to the verb that a writer needs on the signer, and to a function that extracts the
+protected fields.
+"""
 
 
 class CertificateRequests:
-    """
-    The plug-ins CertificateApproval, CertificateSigning and CertificateSubjectRestriction in one.
+    """Checks the permission to create, approve and sign CertificateSigningRequests.
 
-    It also writes into a new request who made it: signers rely on that, so no client may say it.
+    It combines the Kubernetes plugins CertificateApproval, CertificateSigning and
+    CertificateSubjectRestriction. It also records the requester's identity in each new request. Signers rely
+    on that identity, so clients must not be able to set it.
     """
 
     verbs = frozenset({"create", "update"})
@@ -38,46 +44,63 @@ class CertificateRequests:
         self._authorization = authorization
 
     async def admit(self, attributes: Attributes) -> None:
-        """Check the writer's permissions on the signer; raises Forbidden."""
+        """Check a write to a CertificateSigningRequest, and record the requester of a new one.
+
+        Raises:
+            Forbidden: The user approves or signs the request without that permission for its `signerName`.
+        """
         if attributes.verb == "create":
-            _identify(attributes.obj.setdefault("spec", {}), attributes.user)
+            _record_requester(attributes.obj.setdefault("spec", {}), attributes.user)
             _check_subject(attributes)
             return
         old = attributes.old or {}
         signer = attributes.obj["spec"].get("signerName", "")
-        part = attributes.target.subresource
-        if part == "approval" and not _may(self._authorization, attributes, verb="approve"):
+        subresource = attributes.target.subresource
+        if subresource == "approval" and not _allowed_on_signer(
+            self._authorization, attributes, verb="approve"
+        ):
             raise attributes.forbid(f'user not permitted to approve requests with signerName "{signer}"')
         if (
-            part == "status"
-            and _signs(attributes.obj, old)
-            and not _may(self._authorization, attributes, verb="sign")
+            subresource == "status"
+            and _is_signing(attributes.obj, old)
+            and not _allowed_on_signer(self._authorization, attributes, verb="sign")
         ):
             raise attributes.forbid(f'user not permitted to sign requests with signerName "{signer}"')
 
 
-class SignerStatements:
-    """Only who has the right on a signer writes its ClusterTrustBundles, or answers PodCertificateRequests to it."""
+class SignerAuthorization:
+    """Requires a permission on the signer to write ClusterTrustBundles or issue pod certificates."""
 
     verbs = frozenset({"create", "update"})
-    resources = frozenset(STATEMENTS)
-    everywhere = True
+    resources = frozenset(SIGNER_PROTECTED_FIELDS)
+    handles_subresources = True
 
     def __init__(self, authorization: AuthorizerChain) -> None:
         self._authorization = authorization
 
     async def validate(self, attributes: Attributes) -> None:
-        """Raise Forbidden."""
-        verb, said = STATEMENTS[attributes.target.row.group_resource]
+        """Raise Forbidden if the user lacks the required permission for the object's `signerName`.
+
+        Changing the spec or labels of a ClusterTrustBundle requires the verb `attest`. Changing the status of
+        a PodCertificateRequest requires the verb `sign`.
+        """
+        verb, protected_fields = SIGNER_PROTECTED_FIELDS[attributes.target.resource.group_resource]
         signer = attributes.obj["spec"].get("signerName")
-        if attributes.deleted or not signer or said(attributes.obj) == said(attributes.old or {}):
+        if (
+            attributes.deleted
+            or not signer
+            or protected_fields(attributes.obj) == protected_fields(attributes.old or {})
+        ):
             return
-        if not _may(self._authorization, attributes, verb=verb):
+        if not _allowed_on_signer(self._authorization, attributes, verb=verb):
             raise attributes.forbid(f'user not permitted to {verb} for signerName "{signer}"')
 
 
-def _may(authorization: AuthorizerChain, attributes: Attributes, *, verb: str) -> bool:
-    """Whether the writer has a right on the object's signer, or on all of its domain."""
+def _allowed_on_signer(authorization: AuthorizerChain, attributes: Attributes, *, verb: str) -> bool:
+    """Return whether the user has the permission `verb` for the object's `signerName`.
+
+    A permission for all signers of the same domain, such as `example.com/*`, also counts.
+    """
     signer = attributes.obj["spec"].get("signerName", "")
     return any(
         authorization.allows(
@@ -87,16 +110,19 @@ def _may(authorization: AuthorizerChain, attributes: Attributes, *, verb: str) -
     )
 
 
-def _identify(spec: JsonObject, user: User) -> None:
+def _record_requester(spec: JsonObject, user: User) -> None:
     info = user.tree()
-    for theirs, ours in IDENTITY.items():
-        spec.pop(ours, None)
-        if theirs in info:
-            spec[ours] = info[theirs]
+    for user_field, spec_field in IDENTITY_FIELDS.items():
+        spec.pop(spec_field, None)
+        if user_field in info:
+            spec[spec_field] = info[user_field]
 
 
-def _signs(new: JsonObject, old: JsonObject) -> bool:
-    """Whether a write to status is what only a signer does: a certificate, or the word that it failed."""
+def _is_signing(new: JsonObject, old: JsonObject) -> bool:
+    """Return whether a status update changes the certificate or the Failed condition.
+
+    Only a signer may make these changes.
+    """
     after = new.get("status") or {}
     before = old.get("status") or {}
     return after.get("certificate") != before.get("certificate") or _failed(after) != _failed(before)
@@ -107,19 +133,22 @@ def _failed(status: JsonObject) -> bool:
 
 
 def _check_subject(attributes: Attributes) -> None:
-    """Refuse client certificates that would make their holder a master."""
+    """Reject a request for a client certificate in the `system:masters` group."""
     spec = attributes.obj["spec"]
     if spec.get("signerName") == CLIENT_SIGNER and MASTERS in _organizations(spec.get("request") or ""):
-        raise _masters(attributes)
+        raise _masters_group_error(attributes)
 
 
-def _masters(attributes: Attributes) -> Forbidden:
+def _masters_group_error(attributes: Attributes) -> Forbidden:
     return attributes.forbid(f"use of {CLIENT_SIGNER} signer with {MASTERS} group is not allowed")
 
 
 def _organizations(request: str) -> set[str]:
-    """Return the groups a request's subject names; none for a request that cannot be read, which is invalid anyway."""
-    from edgekube.lib import pki  # noqa: PLC0415 - loads a large library, rarely needed
+    """Return the groups in the subject of a certificate request.
 
-    asked = pki.parse_request(request)
-    return set(asked.organizations) if asked else set()
+    The set is empty if the request cannot be parsed. Validation rejects such a request anyway.
+    """
+    from edgekube.lib import pki  # noqa: PLC0415 - slow to load and rarely needed
+
+    parsed = pki.parse_request(request)
+    return set(parsed.organizations) if parsed else set()

@@ -1,8 +1,8 @@
-"""
-ServiceExternalIps: external IPs of Services only in ranges that an administrator allows.
+"""Restricts the external IPs of Services to the CIDRs that an administrator allows.
 
-Every node redirects connections to such an address, whoever has it (CVE-2020-8554): kube-apiserver's
-DenyServiceExternalIPs, with exceptions. What a Service had before it may keep.
+Every node redirects connections to an external IP, regardless of which host owns the address (CVE-2020-8554).
+This plugin works like kube-apiserver's DenyServiceExternalIPs, with an allowlist. A Service may keep the
+addresses that it already has.
 """
 
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from edgekube.apiserver.base.admission import Attributes
 
 
 class ServiceExternalIps:
-    """Refuses new external IPs outside of `allowed`; without any range all."""
+    """Rejects new external IPs outside the `allowed` CIDRs, or all of them if `allowed` is empty."""
 
     verbs = frozenset({"create", "update"})
     resources = frozenset({"services"})
@@ -21,21 +21,22 @@ class ServiceExternalIps:
         self._allowed = tuple(allowed)
 
     async def validate(self, attributes: Attributes) -> None:
-        """Raise Forbidden for the first address that is not allowed."""
+        """Raise Forbidden if the Service has a new external IP outside the allowed CIDRs."""
         before = attributes.old["spec"].get("externalIPs") or () if attributes.old else ()
         for index, text in enumerate(attributes.obj["spec"].get("externalIPs") or ()):
             if text not in before and not self._allows(text):
-                ranges = ", ".join(map(str, self._allowed)) or "none"
+                cidrs = ", ".join(map(str, self._allowed)) or "none"
                 raise attributes.forbid(
                     "Use of external IPs is denied by admission control: "
-                    f"spec.externalIPs[{index}]: {text} is in no range that the administrator allows ({ranges}); use a"
-                    " Service of type LoadBalancer, or ask for the range: edgekube server --external-ip-cidr"
+                    f"spec.externalIPs[{index}]: {text} is not in an allowed CIDR ({cidrs}). Use "
+                    "a Service of type LoadBalancer, or ask an administrator to allow the CIDR "
+                    "with edgekube server --external-ip-cidr"
                 )
 
     def _allows(self, text: str) -> bool:
         try:
             address = ip_address(text)
         except ValueError:
-            # The validation of the object names it.
+            # Object validation reports the malformed address.
             return True
         return any(address in network for network in self._allowed)

@@ -1,4 +1,4 @@
-"""NamespaceLifecycle: no new objects in namespaces that do not exist or are terminating."""
+"""Admission plugins that enforce the namespace lifecycle and protect system objects from deletion."""
 
 from edgekube.api.errors import Cause, Forbidden, NotFound
 from edgekube.api.kinds.core_v1 import NAMESPACES
@@ -10,7 +10,7 @@ DELETE = frozenset({"delete"})
 
 
 class NamespaceLifecycle:
-    """Rejects creates in missing and terminating namespaces."""
+    """Rejects new objects in a namespace that does not exist or is terminating."""
 
     verbs = frozenset({"create"})
     resources: frozenset[str] = frozenset()
@@ -19,9 +19,9 @@ class NamespaceLifecycle:
         self._storage = objects
 
     async def admit(self, attributes: Attributes) -> None:
-        """Look the namespace up."""
+        """Raise NotFound if the namespace does not exist, or Forbidden if it is terminating."""
         target = attributes.target
-        if not target.row.namespaced:
+        if not target.resource.namespaced:
             return
         namespace = await self._storage.find_shared(NAMESPACES, Key("", target.namespace))
         if namespace is None:
@@ -45,9 +45,9 @@ class ProtectedNames:
     resources = frozenset({"namespaces", "priorityclasses.scheduling.k8s.io"})
 
     async def admit(self, attributes: Attributes) -> None:
-        """Compare with the strategy's list."""
-        if attributes.obj["metadata"]["name"] in strategy_of(attributes.target.row).protected:
-            raise attributes.forbid(PROTECTED_REASONS[attributes.target.row.plural])
+        """Raise Forbidden if the resource's strategy lists the object's name as protected."""
+        if attributes.obj["metadata"]["name"] in strategy_of(attributes.target.resource).protected:
+            raise attributes.forbid(PROTECTED_REASONS[attributes.target.resource.plural])
 
 
 def _terminating(attributes: Attributes) -> Forbidden:

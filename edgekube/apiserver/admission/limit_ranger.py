@@ -1,4 +1,4 @@
-"""LimitRanger: applies the defaults and bounds of a Namespace's LimitRanges."""
+"""The LimitRanger admission plugin, which applies the defaults and bounds of LimitRanges."""
 
 from edgekube.api.helpers import limit_range
 from edgekube.api.kinds.core_v1 import LIMIT_RANGES
@@ -8,7 +8,7 @@ CHECKS = {"pods": limit_range.pod_errors, "persistentvolumeclaims": limit_range.
 
 
 class LimitRanger:
-    """Sets default requests and limits of containers, then rejects what is outside the bounds."""
+    """Sets default resource requests and limits, then rejects values outside a LimitRange."""
 
     verbs = frozenset({"create", "update"})
     resources = frozenset(CHECKS)
@@ -17,25 +17,25 @@ class LimitRanger:
         self._storage = objects
 
     def idle(self) -> bool:
-        """Whether no namespace has a LimitRange."""
+        """Return whether the plugin can be skipped because the cluster has no LimitRange."""
         return self._storage.is_empty(LIMIT_RANGES)
 
     async def admit(self, attributes: Attributes) -> None:
-        """Raise Forbidden with every bound that is violated."""
+        """Apply the defaults to a new pod, and raise Forbidden if the object violates any bound."""
         target = attributes.target
         obj = attributes.obj
-        plural = target.row.plural
-        # A pod's resources change only by resizing it.
+        plural = target.resource.plural
+        # The resources of an existing pod can change only through the resize subresource.
         if plural == "pods" and attributes.verb == "update" and target.subresource != "resize":
             return
         if "deletionTimestamp" in obj["metadata"]:
             return
-        ranges = await self._storage.list(LIMIT_RANGES, target.namespace)
-        if not ranges:
+        limit_ranges = await self._storage.list(LIMIT_RANGES, target.namespace)
+        if not limit_ranges:
             return
         if plural == "pods" and attributes.verb == "create":
-            limit_range.apply_defaults(obj, ranges)
-        if problems := CHECKS[plural](obj, ranges):
+            limit_range.apply_defaults(obj, limit_ranges)
+        if problems := CHECKS[plural](obj, limit_ranges):
             raise attributes.forbid(limit_range.join_errors(problems))
 
     readmit = admit

@@ -1,4 +1,7 @@
-"""Matching of writes against rules, selectors and conditions of webhooks and policies (admissionregistration/v1). Pure."""
+"""Decides whether a request matches the rules and selectors of an admission webhook or policy.
+
+The rules are those of admissionregistration/v1. The functions in this module do no I/O.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -21,13 +24,17 @@ EXEMPT_RESOURCES = frozenset(
         "mutatingadmissionpolicybindings",
     }
 )
-"""Their own configuration passes always, or a broken one could never be mended."""
+"""Resources that bypass webhooks and policies, so that a broken configuration can always be fixed."""
 GROUP = "admissionregistration.k8s.io"
 
 
 def is_exempt(attributes: Attributes) -> bool:
-    """Whether webhooks and policies never see a write: those to their own configuration."""
-    row = attributes.target.row
+    """Return whether a request bypasses admission webhooks and policies.
+
+    Requests for webhook configurations, admission policies and their bindings are exempt. So are requests to
+    the authentication and authorization API groups.
+    """
+    row = attributes.target.resource
     return (row.group == GROUP and row.plural in EXEMPT_RESOURCES) or row.group in {
         "authentication.k8s.io",
         "authorization.k8s.io",
@@ -35,12 +42,19 @@ def is_exempt(attributes: Attributes) -> bool:
 
 
 def rules_match(rules: Iterable[JsonObject], attributes: Attributes, versions: frozenset[str]) -> bool:
-    """Whether any rule matches this write; `versions` are all served versions of the resource (matchPolicy Equivalent)."""
+    """Return whether any of the rules matches the request.
+
+    Args:
+        rules: The `rules` of a webhook or the `resourceRules` of a policy.
+        attributes: The request that is being admitted.
+        versions: The API versions that count as a match. For matchPolicy Equivalent, these are all served
+            versions of the resource.
+    """
     return any(_rule_matches(rule, attributes, versions) for rule in rules)
 
 
 def _rule_matches(rule: JsonObject, attributes: Attributes, versions: frozenset[str]) -> bool:
-    row = attributes.target.row
+    row = attributes.target.resource
     scope = rule.get("scope", "*")
     if scope != "*" and (scope == "Namespaced") != row.namespaced:
         return False
@@ -74,18 +88,23 @@ class Selectors:
 
     @classmethod
     def of(cls, tree: JsonObject) -> "Selectors":
-        """Read `namespaceSelector` and `objectSelector`; absent ones match everything."""
+        """Parse `namespaceSelector` and `objectSelector`. A missing selector matches everything."""
         found = [
             label_matcher(msgspec.convert(tree.get(name) or {}, meta_v1.LabelSelector))
             for name in ("namespaceSelector", "objectSelector")
         ]
         return cls(*found)
 
-    def choose(self, attributes: Attributes, namespace: Mapping[str, str] | None) -> bool:
-        """Whether both selectors match; `namespace` are the namespace's labels, None for cluster-scoped objects."""
+    def matches(self, attributes: Attributes, namespace: Mapping[str, str] | None) -> bool:
+        """Return whether the request matches both selectors.
+
+        Args:
+            attributes: The request. Either its new or its old object must match the object selector.
+            namespace: The labels of the object's namespace, or None for a cluster-scoped object.
+        """
         if namespace is not None and not self.namespace.matches(namespace):
             return False
-        forms = [attributes.obj, *([attributes.old] if attributes.old else [])]
+        objects = [attributes.obj, *([attributes.old] if attributes.old else [])]
         return self.object.empty or any(
-            self.object.matches((form.get("metadata") or {}).get("labels") or {}) for form in forms
+            self.object.matches((obj.get("metadata") or {}).get("labels") or {}) for obj in objects
         )

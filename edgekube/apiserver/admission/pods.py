@@ -1,4 +1,4 @@
-"""Admission of new Pods: ServiceAccount with its token volume, default tolerations."""
+"""Admission plugins that give Pods a service account, a token volume and default tolerations."""
 
 import asyncio
 from collections.abc import Iterator, Mapping
@@ -19,10 +19,11 @@ CREATE = frozenset({"create"})
 PODS = frozenset({"pods"})
 TOKEN_PATH = "/var/run/secrets/kubernetes.io/serviceaccount"  # noqa: S105 - a mount path
 TOKEN_SECONDS = 3607
-"""One hour and seven seconds: recognisable as the default (serviceaccount admission in Kubernetes)."""
+"""The token lifetime. As in Kubernetes, the extra seven seconds make it recognizable as the default."""
 ACCOUNT_ATTEMPTS = 50
+"""The number of times to look up the default service account of a new namespace."""
 ACCOUNT_RETRY_SECONDS = 0.1
-"""How often, and after how many seconds, the default account of a new namespace is looked for."""
+"""The delay between two lookups of the default service account."""
 TOLERATION_SECONDS = 300
 TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 
@@ -37,14 +38,18 @@ class ServiceAccount:
         self._storage = objects
 
     async def admit(self, attributes: Attributes) -> None:
-        """Set account and token; raises Forbidden when the account does not exist, or restricts mountable Secrets."""
+        """Set the pod's service account and mount its token.
+
+        Raises:
+            Forbidden: The service account does not exist, or it does not allow a Secret that the pod uses.
+        """
         spec = attributes.obj["spec"]
         if MIRROR_ANNOTATION in (attributes.obj["metadata"].get("annotations") or {}):
             _check_mirror(attributes)
             return
         name = spec.get("serviceAccountName") or spec.get("serviceAccount") or "default"
         spec["serviceAccountName"] = spec["serviceAccount"] = name
-        account = await self._account(attributes.target.namespace, name)
+        account = await self._find_account(attributes.target.namespace, name)
         if account is None:
             raise attributes.forbid(
                 f"error looking up service account {attributes.target.namespace}/{name}: "
@@ -59,8 +64,11 @@ class ServiceAccount:
 
     readmit = admit
 
-    async def _account(self, namespace: str, name: str) -> Mapping[str, Any] | None:
-        """Find it; a new namespace's default account is given a moment to appear."""
+    async def _find_account(self, namespace: str, name: str) -> Mapping[str, Any] | None:
+        """Return the service account, or None if it does not exist.
+
+        The lookup of `default` is retried, because a new namespace may not have that account yet.
+        """
         for attempt in range(ACCOUNT_ATTEMPTS if name == "default" else 1):
             if attempt:
                 await asyncio.sleep(ACCOUNT_RETRY_SECONDS)
@@ -71,8 +79,7 @@ class ServiceAccount:
 
 
 def _mountable_secrets(spec: JsonObject) -> Iterator[tuple[str, str]]:
-    """
-    Yield the location and name of each Secret that `enforce-mountable-secrets` restricts.
+    """Yield the location and name of each Secret that `enforce-mountable-secrets` restricts.
 
     As in Kubernetes, these are only the Secrets that a container can read. For all Secrets of a pod, use
     `pod_secret_names`.
@@ -81,16 +88,23 @@ def _mountable_secrets(spec: JsonObject) -> Iterator[tuple[str, str]]:
         projected = [
             source.get("secret") or {} for source in (volume.get("projected") or {}).get("sources") or ()
         ]
-        for name in ((volume.get("secret") or {}).get("secretName"), *(one.get("name") for one in projected)):
+        for name in (
+            (volume.get("secret") or {}).get("secretName"),
+            *(secret.get("name") for secret in projected),
+        ):
             if name:
                 yield "volume with secret.secretName", name
-    for field, called in (("initContainers", "init container"), ("containers", "container")):
+    for field, container_type in (("initContainers", "init container"), ("containers", "container")):
         for container in spec.get(field) or ():
-            for where, name in _variables(container):
-                yield f"{called} {container['name']} with {where} referencing secret.secretName", name
+            for location, name in _env_secrets(container):
+                yield (
+                    f"{container_type} {container['name']} with {location} referencing secret.secretName",
+                    name,
+                )
 
 
-def _variables(container: JsonObject) -> Iterator[tuple[str, str]]:
+def _env_secrets(container: JsonObject) -> Iterator[tuple[str, str]]:
+    """Yield the location and name of each Secret that a container's environment refers to."""
     for variable in container.get("env") or ():
         if name := ((variable.get("valueFrom") or {}).get("secretKeyRef") or {}).get("name"):
             yield f"envVar {variable['name']}", name
@@ -110,41 +124,53 @@ def _check_mirror(attributes: Attributes) -> None:
 
 
 def _check_secrets(attributes: Attributes, account: Mapping[str, Any]) -> None:
-    """Enforce `kubernetes.io/enforce-mountable-secrets`: pods may only use the Secrets the account lists."""
+    """Enforce `kubernetes.io/enforce-mountable-secrets`.
+
+    A pod may then use only the Secrets that its service account lists.
+    """
     spec = attributes.obj["spec"]
     name = account["metadata"]["name"]
     mountable = {reference.get("name") for reference in account.get("secrets") or ()}
-    for where, secret in _mountable_secrets(spec):
+    for location, secret in _mountable_secrets(spec):
         if secret not in mountable:
-            why = f"is not allowed because service account {name} does not reference that secret"
-            raise attributes.forbid(f'{where}="{secret}" {why}')
+            reason = f"is not allowed because service account {name} does not reference that secret"
+            raise attributes.forbid(f'{location}="{secret}" {reason}')
     pullable = {reference.get("name") for reference in account.get("imagePullSecrets") or ()}
-    for number, reference in enumerate(spec.get("imagePullSecrets") or ()):
+    for index, reference in enumerate(spec.get("imagePullSecrets") or ()):
         if reference.get("name") not in pullable:
-            why = f"is not allowed because service account {name} does not reference that imagePullSecret"
-            raise attributes.forbid(f'imagePullSecrets[{number}].name="{reference.get("name")}" {why}')
+            reason = f"is not allowed because service account {name} does not reference that imagePullSecret"
+            raise attributes.forbid(f'imagePullSecrets[{index}].name="{reference.get("name")}" {reason}')
 
 
-def mount_token(spec: JsonObject, account: str) -> None:
-    """Add the projected volume `kube-api-access-…` and mount it wherever its path is free; `account` is a UID."""
+def mount_token(spec: JsonObject, account_uid: str) -> None:
+    """Mount the service account token in each container that has no mount at the token path.
+
+    Args:
+        spec: The pod spec. It is modified in place and gains the projected volume `kube-api-access-*`.
+        account_uid: The UID of the service account, from which the volume name is derived.
+    """
     containers = [*spec.get("initContainers", ()), *spec.get("containers", ())]
-    bare = [
+    unmounted = [
         c for c in containers if all(m.get("mountPath") != TOKEN_PATH for m in c.get("volumeMounts") or ())
     ]
-    if not bare:
+    if not unmounted:
         return
     volume = next((v for v in spec.get("volumes") or () if v["name"].startswith("kube-api-access-")), None)
     if volume is None:
-        # Pods of one template and account stay the same: what is found out of one is known of all.
-        volume = token_volume(derived_name("kube-api-access-", account))
+        # A derived name keeps pods with the same template and service account identical, so that a result
+        # computed for one of them can be reused for the others.
+        volume = token_volume(derived_name("kube-api-access-", account_uid))
         spec["volumes"] = [*(spec.get("volumes") or ()), volume]
-    for container in bare:
+    for container in unmounted:
         mount = {"name": volume["name"], "readOnly": True, "mountPath": TOKEN_PATH}
         container["volumeMounts"] = [*(container.get("volumeMounts") or ()), mount]
 
 
 def token_volume(name: str) -> JsonObject:
-    """Return the volume in-cluster clients expect: token, ca.crt, namespace."""
+    """Return the projected volume with the `token`, `ca.crt` and `namespace` files.
+
+    In-cluster clients expect these three files.
+    """
     downward = {
         "items": [{"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}}]
     }
@@ -164,9 +190,9 @@ class DefaultTolerationSeconds:
     resources = PODS
 
     async def admit(self, attributes: Attributes) -> None:
-        """Add a toleration for each taint that none of the pod's own covers."""
+        """Add tolerations for the not-ready and unreachable taints, unless the pod has them."""
         spec = attributes.obj["spec"]
-        own = spec.get("tolerations") or []
+        existing = spec.get("tolerations") or []
         added = [
             {
                 "key": taint,
@@ -175,11 +201,11 @@ class DefaultTolerationSeconds:
                 "tolerationSeconds": TOLERATION_SECONDS,
             }
             for taint in TAINTS
-            if not own
+            if not existing
             or not any(
                 item.get("key", "") in {"", taint} and item.get("effect", "") in {"", "NoExecute"}
-                for item in own
+                for item in existing
             )
         ]
         if added:
-            spec["tolerations"] = [*own, *added]
+            spec["tolerations"] = [*existing, *added]

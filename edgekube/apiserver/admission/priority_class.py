@@ -1,4 +1,8 @@
-"""Pod priority: resolves priorityClassName to a number and a preemption policy (KEP-268)."""
+"""Admission plugins for pod priority (KEP-268).
+
+They resolve a pod's priorityClassName to a priority value and a preemption policy, and allow only one default
+class.
+"""
 
 from edgekube.api.kinds.scheduling_v1 import PRIORITY_CLASSES
 from edgekube.api.resource import Key
@@ -18,33 +22,39 @@ class Priority:
 
     def __init__(self, storage: ObjectStorage) -> None:
         self._storage = storage
-        self._known: tuple[int, ReadOnlyTree | None] = (-1, None)
-        """The default class, as of a revision of all classes."""
+        self._cached_default: tuple[int, ReadOnlyTree | None] = (-1, None)
+        """A cache that holds the revision of the PriorityClasses and the default class at that revision."""
 
     async def admit(self, attributes: Attributes) -> None:
-        """Raise Forbidden for an unknown class, or for a number that is not the class's."""
+        """Set the pod's priority and preemption policy from its PriorityClass.
+
+        Raises:
+            Forbidden: The class does not exist, or the pod sets values that differ from those of the class.
+        """
         spec = attributes.obj["spec"]
-        found = await self._class(spec.get("priorityClassName", ""), attributes)
+        found = await self._find_class(spec.get("priorityClassName", ""), attributes)
         if found is not None:
             spec["priorityClassName"] = found["metadata"]["name"]
         value = found.get("value", 0) if found is not None else 0
         if spec.get("priority", value) != value:
             raise attributes.forbid(
-                f"the integer value of priority ({spec['priority']}) must not be provided in pod spec; priority "
-                f"admission controller computed {value} from the given PriorityClass name"
+                f"the integer value of priority ({spec['priority']}) must not be provided in pod "
+                f"spec; priority admission controller computed {value} from the given "
+                "PriorityClass name"
             )
         spec["priority"] = value
         policy = (found or {}).get("preemptionPolicy") or DEFAULT_POLICY
         if spec.get("preemptionPolicy", policy) != policy:
             raise attributes.forbid(
-                f"the string value of PreemptionPolicy ({spec['preemptionPolicy']}) must not be provided in pod spec; "
-                f"priority admission controller computed {policy} from the given PriorityClass name"
+                f"the string value of PreemptionPolicy ({spec['preemptionPolicy']}) must not be "
+                f"provided in pod spec; priority admission controller computed {policy} from the "
+                "given PriorityClass name"
             )
         spec["preemptionPolicy"] = policy
 
-    async def _class(self, name: str, attributes: Attributes) -> ReadOnlyTree | None:
+    async def _find_class(self, name: str, attributes: Attributes) -> ReadOnlyTree | None:
         if not name:
-            return await self._default()
+            return await self._default_class()
         if name in SYSTEM_CLASSES:
             return {"metadata": {"name": name}, "value": SYSTEM_CLASSES[name]}
         found = await self._storage.find_shared(PRIORITY_CLASSES, Key("", name))
@@ -52,17 +62,17 @@ class Priority:
             raise attributes.forbid(f"no PriorityClass with name {name} was found")
         return found
 
-    async def _default(self) -> ReadOnlyTree | None:
-        """Return the default class; of several the one of least value."""
+    async def _default_class(self) -> ReadOnlyTree | None:
+        """Return the default PriorityClass, or None. If there are several, the lowest value wins."""
         revision = await self._storage.revision(PRIORITY_CLASSES)
-        if self._known[0] != revision:
+        if self._cached_default[0] != revision:
             classes = await self._storage.list_shared(PRIORITY_CLASSES, "")
             found = [tree for tree in classes if tree.get("globalDefault")]
             first = min(
                 found, key=lambda tree: (tree.get("value", 0), tree["metadata"]["name"]), default=None
             )
-            self._known = (revision, first)
-        return self._known[1]
+            self._cached_default = (revision, first)
+        return self._cached_default[1]
 
 
 class OneDefaultPriority:
@@ -75,7 +85,7 @@ class OneDefaultPriority:
         self._storage = objects
 
     async def validate(self, attributes: Attributes) -> None:
-        """Raise Forbidden when another class has globalDefault."""
+        """Raise Forbidden if both this PriorityClass and another one set `globalDefault`."""
         if not attributes.obj.get("globalDefault"):
             return
         for tree in await self._storage.list(PRIORITY_CLASSES, ""):

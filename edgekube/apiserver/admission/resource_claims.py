@@ -1,4 +1,8 @@
-"""Who may ask for admin access to devices (KEP-5018), and who may write which part of a claim's status (KEP-4817)."""
+"""Authorizes the privileged fields of ResourceClaims.
+
+These are requests for admin access to devices (KEP-5018) and the individual parts of a claim's status
+(KEP-4817).
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -15,84 +19,94 @@ ADMIN_LABEL = "resource.kubernetes.io/admin-access"
 
 
 class ResourceClaimAccess:
-    """Checks ResourceClaims and their templates."""
+    """Checks admin access requests and status updates of ResourceClaims and their templates."""
 
     verbs = frozenset({"create", "update"})
     resources = frozenset({"resourceclaims.resource.k8s.io", "resourceclaimtemplates.resource.k8s.io"})
-    everywhere = True
+    handles_subresources = True
 
     def __init__(self, objects: ObjectReader, authorization: AuthorizerChain) -> None:
         self._objects = objects
         self._authorization = authorization
 
     async def validate(self, attributes: Attributes) -> None:
-        """Raise Invalid."""
+        """Raise Invalid if the request sets admin access or a status field without permission."""
         if field := next(_admin_fields(attributes), ""):
-            space = await self._objects.find(NAMESPACES, Key("", attributes.target.namespace))
-            if not space or space["metadata"].get("labels", {}).get(ADMIN_LABEL) != "true":
-                why = f"admin access to devices requires the `{ADMIN_LABEL}: true` label on the containing namespace"
-                raise _refusal(attributes, field, why=why)
+            namespace = await self._objects.find(NAMESPACES, Key("", attributes.target.namespace))
+            if not namespace or namespace["metadata"].get("labels", {}).get(ADMIN_LABEL) != "true":
+                reason = (
+                    f"admin access to devices requires the `{ADMIN_LABEL}: true` label on the "
+                    "containing namespace"
+                )
+                raise _forbidden_field_error(attributes, field, reason=reason)
         if attributes.subresource != "status" or attributes.old is None:
             return
         status = attributes.obj.get("status", {})
-        before = attributes.old.get("status", {})
+        old_status = attributes.old.get("status", {})
         for name in ("allocation", "reservedFor"):
-            if status.get(name) != before.get(name):
+            if status.get(name) != old_status.get(name):
                 self._require(attributes, name, prefixes=("",))
         if "allocation" in status:
-            now = status.get("devices", [])
-            had = before.get("devices", [])
+            devices = status.get("devices", [])
+            old_devices = old_status.get("devices", [])
             local = _node_of(status["allocation"]) in attributes.user.extra.get(NODE_NAME_EXTRA, ())
             prefixes = ("associated-node:", "arbitrary-node:") if local else ("arbitrary-node:",)
-            for driver in {one["driver"] for one in (*now, *had) if (one in now) != (one in had)}:
+            for driver in {
+                device["driver"]
+                for device in (*devices, *old_devices)
+                if (device in devices) != (device in old_devices)
+            }:
                 self._require(attributes, "devices", prefixes=prefixes, driver=driver)
 
     def _require(
         self, attributes: Attributes, field: str, *, prefixes: Sequence[str], driver: str = ""
     ) -> None:
-        part = "driver" if driver else "binding"
+        """Raise Invalid unless the user may update or patch a status field."""
+        subresource = "driver" if driver else "binding"
         verbs = [prefix + verb for prefix in prefixes for verb in ("update", "patch")]
         for verb in verbs:
-            # Devices belong to no namespace: to give them out takes a right in the whole cluster.
+            # Devices are not namespaced, so allocating them requires a cluster-wide permission.
             access = AccessRequest(
                 verb=verb,
                 group="resource.k8s.io",
                 plural="resourceclaims",
-                subresource=part,
+                subresource=subresource,
                 name=driver,
                 namespace=attributes.target.namespace if driver else "",
             )
             if self._authorization.allows(attributes.user, access):
                 return
-        why = (
-            f'changing status.{field} requires resource="resourceclaims/{part}", verb="{verbs[0]}" permission'
+        reason = (
+            f'changing status.{field} requires resource="resourceclaims/{subresource}", '
+            f'verb="{verbs[0]}" permission'
         )
-        raise _refusal(attributes, f"status.{field}", why=why)
+        raise _forbidden_field_error(attributes, f"status.{field}", reason=reason)
 
 
 def _admin_fields(attributes: Attributes) -> Iterator[str]:
-    """Yield the fields by which a write newly asks for admin access."""
+    """Yield the paths of the fields in which the request newly enables admin access."""
     if attributes.old is None:
         spec = attributes.obj["spec"]
-        for at, request in enumerate(spec.get("spec", spec).get("devices", {}).get("requests", ())):
+        for index, request in enumerate(spec.get("spec", spec).get("devices", {}).get("requests", ())):
             if request.get("exactly", {}).get("adminAccess"):
-                yield f"spec.devices.requests[{at}].adminAccess"
+                yield f"spec.devices.requests[{index}].adminAccess"
     elif "allocation" not in attributes.old.get("status", {}):
         allocation = attributes.obj.get("status", {}).get("allocation", {})
-        for at, result in enumerate(allocation.get("devices", {}).get("results", ())):
+        for index, result in enumerate(allocation.get("devices", {}).get("results", ())):
             if result.get("adminAccess"):
-                yield f"status.allocation.devices.results[{at}].adminAccess"
+                yield f"status.allocation.devices.results[{index}].adminAccess"
 
 
 def _node_of(allocation: JsonObject) -> str | None:
+    """Return the name of the single node that an allocation is bound to, or None."""
     match allocation.get("nodeSelector"):
         case {"nodeSelectorTerms": [{"matchFields": [{"operator": "In", "values": [str(name)]}]}]}:
             return name
     return None
 
 
-def _refusal(attributes: Attributes, field: str, *, why: str) -> Exception:
-    row = attributes.target.row
+def _forbidden_field_error(attributes: Attributes, field: str, *, reason: str) -> Exception:
+    row = attributes.target.resource
     return errors.invalid(
-        row.kind, row.group, attributes.name, [Cause("FieldValueForbidden", f"Forbidden: {why}", field)]
+        row.kind, row.group, attributes.name, [Cause("FieldValueForbidden", f"Forbidden: {reason}", field)]
     )

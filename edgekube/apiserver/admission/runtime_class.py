@@ -1,4 +1,4 @@
-"""RuntimeClass: copies a class's overhead and scheduling constraints into Pods (KEP-688, KEP-894)."""
+"""Copies the overhead and scheduling constraints of a RuntimeClass into Pods (KEP-688, KEP-894)."""
 
 from collections.abc import Sequence
 
@@ -10,7 +10,7 @@ from edgekube.lib.json_types import JsonObject
 
 
 class RuntimeClass:
-    """Sets the overhead, and merges node selector and tolerations."""
+    """Sets a pod's overhead, node selector and tolerations from its RuntimeClass."""
 
     verbs = frozenset({"create"})
     resources = frozenset({"pods"})
@@ -19,7 +19,7 @@ class RuntimeClass:
         self._storage = objects
 
     async def admit(self, attributes: Attributes) -> None:
-        """Raise Forbidden for an unknown class, or for a Pod that contradicts it."""
+        """Apply the pod's RuntimeClass. Raise Forbidden if it is missing or conflicts with the pod."""
         spec = attributes.obj["spec"]
         name = spec.get("runtimeClassName")
         if not name:
@@ -31,13 +31,13 @@ class RuntimeClass:
         found = await self._storage.find(RUNTIME_CLASSES, Key("", name))
         if found is None:
             raise attributes.forbid(f'pod rejected: RuntimeClass "{name}" not found')
-        self._overhead(attributes, spec, found)
-        _schedule(attributes, spec, found.get("scheduling") or {})
+        self._apply_overhead(attributes, spec, found)
+        _apply_scheduling(attributes, spec, found.get("scheduling") or {})
 
     @staticmethod
-    def _overhead(attributes: Attributes, spec: JsonObject, found: JsonObject) -> None:
+    def _apply_overhead(attributes: Attributes, spec: JsonObject, found: JsonObject) -> None:
         fixed = (found.get("overhead") or {}).get("podFixed") or {}
-        if spec.get("overhead") and not _same(spec["overhead"], fixed):
+        if spec.get("overhead") and not _quantities_equal(spec["overhead"], fixed):
             raise attributes.forbid(
                 "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead"
                 if fixed
@@ -47,28 +47,29 @@ class RuntimeClass:
             spec["overhead"] = dict(fixed)
 
 
-def _same(one: JsonObject, other: JsonObject) -> bool:
-    return {name: quantity.parse(value) for name, value in one.items()} == {
-        name: quantity.parse(value) for name, value in other.items()
+def _quantities_equal(left: JsonObject, right: JsonObject) -> bool:
+    return {name: quantity.parse(value) for name, value in left.items()} == {
+        name: quantity.parse(value) for name, value in right.items()
     }
 
 
-def _schedule(attributes: Attributes, spec: JsonObject, scheduling: JsonObject) -> None:
-    wanted = scheduling.get("nodeSelector") or {}
-    own = spec.get("nodeSelector") or {}
-    for key, value in wanted.items():
-        if own.get(key, value) != value:
+def _apply_scheduling(attributes: Attributes, spec: JsonObject, scheduling: JsonObject) -> None:
+    class_selector = scheduling.get("nodeSelector") or {}
+    pod_selector = spec.get("nodeSelector") or {}
+    for key, value in class_selector.items():
+        if pod_selector.get(key, value) != value:
             raise attributes.forbid(
-                f"conflict: runtimeClass.scheduling.nodeSelector[{key}] = {value}; pod.spec.nodeSelector[{key}] = {own[key]}"
+                f"conflict: runtimeClass.scheduling.nodeSelector[{key}] = {value}; "
+                f"pod.spec.nodeSelector[{key}] = {pod_selector[key]}"
             )
-    if wanted:
-        spec["nodeSelector"] = {**own, **wanted}
+    if class_selector:
+        spec["nodeSelector"] = {**pod_selector, **class_selector}
     if tolerations := scheduling.get("tolerations"):
-        spec["tolerations"] = merged(spec.get("tolerations") or (), tolerations)
+        spec["tolerations"] = merge_tolerations(spec.get("tolerations") or (), tolerations)
 
 
-def merged(own: Sequence[JsonObject], more: Sequence[JsonObject]) -> list[JsonObject]:
-    """Return all tolerations, each once."""
-    found = list(own)
-    found += [toleration for toleration in more if toleration not in found]
-    return found
+def merge_tolerations(existing: Sequence[JsonObject], additional: Sequence[JsonObject]) -> list[JsonObject]:
+    """Return the existing tolerations, followed by the additional ones that are not duplicates."""
+    result = list(existing)
+    result += [toleration for toleration in additional if toleration not in result]
+    return result

@@ -1,9 +1,8 @@
-"""
-Allocation of cluster IPs and node ports to Services, released only after the Service is gone.
+"""Allocates cluster IPs and node ports to Services, and releases them after deletion.
 
-What is taken is known in memory, from the stored Services on; taking is one step without waiting, so
-concurrent creates cannot get the same. IPAddress objects are written when nothing can refuse the
-Service any more, and removed after it.
+The allocations are held in memory and are loaded from the stored Services. Allocating a value never awaits,
+so concurrent requests cannot get the same value. IPAddress objects are created after the Service has passed
+admission, and are deleted after the Service.
 """
 
 import asyncio
@@ -38,8 +37,9 @@ from edgekube.lib.json_types import JsonObject
 log = logging.getLogger(__name__)
 
 REPAIR_SECONDS = 180.0
+"""The interval between two searches for leaked addresses and ports."""
 LEAK_GRACE_SECONDS = 120.0
-"""How long a write may take, and so what it was given be without a Service."""
+"""The time that an allocation may exist without a Service, because the write may still be in progress."""
 WRITES = frozenset({"create", "update", "delete"})
 SERVICES = frozenset({"services"})
 
@@ -52,12 +52,21 @@ class ServiceAddressAllocation:
 
     def __init__(
         self,
-        ranges: ClusterIpAllocator,
+        cluster_ips: ClusterIpAllocator,
         address_registry: AddressRegistry,
         node_ports: tuple[int, int] = (30000, 32767),
         reserved_ports: Collection[int] = (),
     ) -> None:
-        self.ranges = ranges
+        """Create the plugin.
+
+        Args:
+            cluster_ips: The allocator for cluster IPs.
+            address_registry: Manages the IPAddress objects.
+            node_ports: The first and last port of the node port range.
+            reserved_ports: Ports that are never allocated, because the API server or the MQTT broker uses
+                them.
+        """
+        self.ranges = cluster_ips
         self.address_registry = address_registry
         self.allocated_ports = AllocationMap()
         self._reserved_ports = frozenset(reserved_ports)
@@ -75,80 +84,86 @@ class ServiceAddressAllocation:
                 self.ranges.allocate(address)
             for port in ports_of(service):
                 self.allocated_ports.allocate(port)
-        # Nothing is under way yet.
+        # No write is in progress yet, so the repair needs no grace period.
         await self.address_registry.repair(services, utcnow(), timedelta())
 
     def forget(self) -> None:
-        """Take nothing for allocated: another server allocates now."""
+        """Drop all in-memory allocations, for example when another server takes over allocation."""
         self.ranges.retain((), math.inf)
         self.allocated_ports.retain((), math.inf)
 
     async def repair(self, services: Callable[[], Awaitable[Iterable[JsonObject]]]) -> None:
-        """Release leaked addresses every few minutes, until cancelled."""
+        """Periodically release cluster IPs and node ports that no Service uses, until cancelled."""
         while True:
             await asyncio.sleep(REPAIR_SECONDS)
-            before = time.monotonic() - LEAK_GRACE_SECONDS
-            found = tuple(await services())
-            await self.address_registry.repair(found, utcnow(), timedelta(seconds=LEAK_GRACE_SECONDS))
-            addresses = [address for service in found for address in addresses_of(service)]
-            leaked = self.ranges.retain(addresses, before)
+            cutoff = time.monotonic() - LEAK_GRACE_SECONDS
+            current = tuple(await services())
+            await self.address_registry.repair(current, utcnow(), timedelta(seconds=LEAK_GRACE_SECONDS))
+            addresses = [address for service in current for address in addresses_of(service)]
+            leaked = self.ranges.retain(addresses, cutoff)
             ports = self.allocated_ports.retain(
-                (port for service in found for port in ports_of(service)), before
+                (port for service in current for port in ports_of(service)), cutoff
             )
             if leaked or ports:
                 shown = [*leaked, *map(str, ports)]
                 log.warning("released leaked Service addresses and ports: %s", ", ".join(shown))
 
     async def admit(self, attributes: Attributes) -> None:
-        """Set addresses and ports; those no longer used are released when the write is done."""
+        """Allocate the Service's cluster IPs and node ports.
+
+        Addresses and ports that the Service no longer uses are released after the write succeeds.
+        """
         if attributes.verb == "delete":
-            gone = addresses_of(attributes.obj)
+            unused_addresses = addresses_of(attributes.obj)
             ports = ports_of(attributes.obj)
-            attributes.on_success.append(partial(self._give, attributes, gone, ports))
+            attributes.on_success.append(partial(self._release, attributes, unused_addresses, ports))
             return
         old = attributes.old or {"spec": {}}
-        await self._address(attributes, old)
-        self._node_ports(attributes, old)
-        self._health_port(attributes, old)
-        gone = sorted(set(addresses_of(old)) - set(addresses_of(attributes.obj)))
+        await self._assign_cluster_ips(attributes, old)
+        self._assign_node_ports(attributes, old)
+        self._assign_health_port(attributes, old)
+        unused_addresses = sorted(set(addresses_of(old)) - set(addresses_of(attributes.obj)))
         ports = sorted(set(ports_of(old)) - set(ports_of(attributes.obj)))
-        if gone or ports:
-            attributes.on_success.append(partial(self._give, attributes, gone, ports))
+        if unused_addresses or ports:
+            attributes.on_success.append(partial(self._release, attributes, unused_addresses, ports))
 
-    async def _address(self, attributes: Attributes, old: JsonObject) -> None:
+    async def _assign_cluster_ips(self, attributes: Attributes, old: JsonObject) -> None:
         spec = attributes.obj["spec"]
         if spec.get("type", "ClusterIP") == "ExternalName":
             return
-        self._settle(attributes, old["spec"] if attributes.old is not None else None)
-        asked = list(spec.get("clusterIPs") or ())
-        if asked[:1] == [HEADLESS]:
+        self._default_families(attributes, old["spec"] if attributes.old is not None else None)
+        requested = list(spec.get("clusterIPs") or ())
+        if requested[:1] == [HEADLESS]:
             return
-        if old["spec"].get("clusterIP") and asked[:1] != [old["spec"]["clusterIP"]]:
-            # It stays; a different one is refused by the validation that follows.
+        if old["spec"].get("clusterIP") and requested[:1] != [old["spec"]["clusterIP"]]:
+            # The cluster IP is immutable. Validation rejects the change later.
             return
-        had = addresses_of(old)
+        previous = addresses_of(old)
         for index, family in enumerate(spec["ipFamilies"]):
             if family not in self.ranges.names:
-                # Nor is it one that the validation which follows lets pass.
+                # Validation rejects an unknown IP family later.
                 break
-            if index >= len(asked):
-                asked.append(await self._allocate(attributes, family))
-            elif canonical(asked[index]) not in had:
-                self._take(attributes, asked[index], index)
-        if asked:
-            spec["clusterIP"] = asked[0]
-            spec["clusterIPs"] = asked
+            if index >= len(requested):
+                requested.append(await self._allocate(attributes, family))
+            elif canonical(requested[index]) not in previous:
+                self._allocate_requested(attributes, requested[index], index)
+        if requested:
+            spec["clusterIP"] = requested[0]
+            spec["clusterIPs"] = requested
 
-    def _settle(self, attributes: Attributes, before: JsonObject | None) -> None:
-        """Find out which families it has; raises Invalid before any address is drawn."""
+    def _default_families(self, attributes: Attributes, old_spec: JsonObject | None) -> None:
+        """Set the defaults for the Service's IP families.
+
+        If the IP settings are invalid, this raises Invalid, so that no address is allocated for the Service.
+        """
         spec = attributes.obj["spec"]
-        ip_families.default_cluster_ips(spec, before)
+        ip_families.default_cluster_ips(spec, old_spec)
         problems = FieldErrors()
         addressing(spec, problems)
         if problems.causes:
             raise invalid("Service", "", attributes.obj["metadata"].get("name", ""), problems.causes)
-        if wrong := ip_families.default_ip_families(spec, self.ranges.names):
-            raise _invalid(attributes, wrong.field, wrong.message)
+        if problem := ip_families.default_ip_families(spec, self.ranges.names):
+            raise _invalid(attributes, problem.field, problem.message)
 
     async def _allocate(self, attributes: Attributes, family: str) -> str:
         ranges = self.ranges.of(family)
@@ -157,73 +172,85 @@ class ServiceAddressAllocation:
             if not await self.address_registry.has(address):
                 attributes.on_failure.append(partial(self.ranges.release, address))
                 return address
-            # Somebody else's IPAddress: it stays taken until the next repair finds it free.
+            # An IPAddress object already claims this address. It stays allocated until a repair finds it
+            # free.
         raise InternalError("Internal error occurred: failed to allocate a serviceIP: range is full")
 
-    def _take(self, attributes: Attributes, asked: str, index: int) -> None:
-        failed = f'Invalid value: ["{asked}"]: failed to allocate IP {asked}: '
+    def _allocate_requested(self, attributes: Attributes, requested: str, index: int) -> None:
+        """Allocate the specific address that the user requested in `spec.clusterIPs[index]`."""
+        prefix = f'Invalid value: ["{requested}"]: failed to allocate IP {requested}: '
         try:
-            number = number_of(asked)
+            number = number_of(requested)
         except ValueError:
             message = (
-                f'Invalid value: "{asked}": must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)'
+                f'Invalid value: "{requested}": must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)'
             )
             raise _invalid(attributes, f"spec.clusterIPs[{index}]", message) from None
         try:
-            ranges = self.ranges.of(family_of(asked))
+            ranges = self.ranges.of(family_of(requested))
         except KeyError:
-            message = f'Invalid value: "{family_of(asked)}": not configured on this cluster'
+            message = f'Invalid value: "{family_of(requested)}": not configured on this cluster'
             raise _invalid(attributes, f"spec.ipFamilies[{index}]", message) from None
         if number not in ranges:
-            why = f"the provided IP ({asked}) is not in the valid range. The range of valid IPs is {ranges}"
-            raise _invalid(attributes, "spec.clusterIPs", failed + why)
+            reason = (
+                f"the provided IP ({requested}) is not in the valid range. The range of valid IPs is {ranges}"
+            )
+            raise _invalid(attributes, "spec.clusterIPs", prefix + reason)
         if not ranges.allocations.allocate(number):
-            raise _invalid(attributes, "spec.clusterIPs", failed + "provided IP is already allocated")
-        attributes.on_failure.append(partial(self.ranges.release, asked))
+            raise _invalid(attributes, "spec.clusterIPs", prefix + "provided IP is already allocated")
+        attributes.on_failure.append(partial(self.ranges.release, requested))
 
-    def _node_ports(self, attributes: Attributes, old: JsonObject) -> None:
+    def _assign_node_ports(self, attributes: Attributes, old: JsonObject) -> None:
         spec = attributes.obj["spec"]
-        before = old["spec"]
+        old_spec = old["spec"]
         if spec.get("type") not in {"NodePort", "LoadBalancer"}:
             return
-        every = needs_node_ports(spec)
-        had = set(ports_of(old))
-        mine = set[int]()
-        kept = {(p.get("protocol"), p.get("port")): p.get("nodePort") for p in before.get("ports") or ()}
+        allocate_all = needs_node_ports(spec)
+        previous = set(ports_of(old))
+        assigned = set[int]()
+        old_node_ports = {
+            (p.get("protocol"), p.get("port")): p.get("nodePort") for p in old_spec.get("ports") or ()
+        }
         for index, port in enumerate(spec.get("ports") or ()):
             number = port.get("nodePort")
-            if not number and not every:
+            if not number and not allocate_all:
                 continue
-            number = number or kept.get((port.get("protocol"), port.get("port")))
-            # One port of a Service may serve TCP and UDP alike.
-            if number not in had and number not in mine:
-                number = self._port(attributes, f"spec.ports[{index}].nodePort", number)
-            mine.add(number)
+            number = number or old_node_ports.get((port.get("protocol"), port.get("port")))
+            # A Service may use the same node port for TCP and UDP.
+            if number not in previous and number not in assigned:
+                number = self._allocate_port(attributes, f"spec.ports[{index}].nodePort", number)
+            assigned.add(number)
             port["nodePort"] = number
 
-    def _health_port(self, attributes: Attributes, old: JsonObject) -> None:
+    def _assign_health_port(self, attributes: Attributes, old: JsonObject) -> None:
         spec = attributes.obj["spec"]
-        before = old["spec"]
-        if not needs_health_port(spec) or (needs_health_port(before) and before.get("healthCheckNodePort")):
+        old_spec = old["spec"]
+        if not needs_health_port(spec) or (
+            needs_health_port(old_spec) and old_spec.get("healthCheckNodePort")
+        ):
             return
-        asked = spec.get("healthCheckNodePort")
-        spec["healthCheckNodePort"] = self._port(attributes, "spec.healthCheckNodePort", asked)
+        requested = spec.get("healthCheckNodePort")
+        spec["healthCheckNodePort"] = self._allocate_port(attributes, "spec.healthCheckNodePort", requested)
 
-    def _port(self, attributes: Attributes, field: str, asked: int | None) -> int:
-        if not asked:
-            # One that is reserved stays allocated until the next repair.
+    def _allocate_port(self, attributes: Attributes, field: str, requested: int | None) -> int:
+        """Allocate the requested node port, or any free one if `requested` is None or 0."""
+        if not requested:
+            # Skip reserved ports. They stay marked as allocated until the next repair.
             while (number := self.ports.allocate_next()) in self._reserved_ports:
                 pass
             if number is None:
                 raise InternalError("Internal error occurred: failed to allocate a nodePort: range is full")
         else:
-            number = asked
+            number = requested
             if number not in self.ports:
-                why = f"provided port is not in the valid range. The range of valid ports is {self.ports.first}-{self.ports.last}"
-                raise _invalid(attributes, field, f"Invalid value: {number}: {why}")
+                reason = (
+                    "provided port is not in the valid range. The range of valid ports is "
+                    f"{self.ports.first}-{self.ports.last}"
+                )
+                raise _invalid(attributes, field, f"Invalid value: {number}: {reason}")
             if number in self._reserved_ports:
-                why = "provided port is needed by the API server or the broker"
-                raise _invalid(attributes, field, f"Invalid value: {number}: {why}")
+                reason = "provided port is needed by the API server or the MQTT broker"
+                raise _invalid(attributes, field, f"Invalid value: {number}: {reason}")
             if not self.allocated_ports.allocate(number):
                 raise _invalid(
                     attributes, field, f"Invalid value: {number}: provided port is already allocated"
@@ -231,16 +258,16 @@ class ServiceAddressAllocation:
         attributes.on_failure.append(partial(self.allocated_ports.release, number))
         return number
 
-    async def _give(self, attributes: Attributes, addresses: Sequence[str], ports: Sequence[int]) -> None:
+    async def _release(self, attributes: Attributes, addresses: Sequence[str], ports: Sequence[int]) -> None:
         for address in addresses:
-            await self.address_registry.release(address, owner(attributes))
+            await self.address_registry.release(address, service_key(attributes))
             self.ranges.release(address)
         for port in ports:
             self.allocated_ports.release(port)
 
 
 class ServiceAddressRegistration:
-    """Writes the IPAddress object of a Service that passed admission."""
+    """Creates the IPAddress objects of a Service that has passed admission."""
 
     verbs = frozenset({"create", "update"})
     resources = SERVICES
@@ -249,21 +276,30 @@ class ServiceAddressRegistration:
         self.address_registry = address_registry
 
     async def validate(self, attributes: Attributes) -> None:
-        """Create the IPAddress objects; raises Invalid when another Service has one of them."""
+        """Create an IPAddress object for each new cluster IP of the Service.
+
+        Raises:
+            Invalid: One of the addresses is already allocated.
+        """
         if attributes.dry_run:
             return
         before = addresses_of(attributes.old) if attributes.old else ()
         for address in addresses_of(attributes.obj):
             if address in before:
                 continue
-            if not await self.address_registry.claim(address, owner(attributes), utcnow()):
-                message = f'Invalid value: ["{address}"]: failed to allocate IP {address}: provided IP is already allocated'
+            if not await self.address_registry.claim(address, service_key(attributes), utcnow()):
+                message = (
+                    f'Invalid value: ["{address}"]: failed to allocate IP {address}: provided IP is '
+                    "already allocated"
+                )
                 raise _invalid(attributes, "spec.clusterIPs", message)
-            attributes.on_failure.append(partial(self.address_registry.release, address, owner(attributes)))
+            attributes.on_failure.append(
+                partial(self.address_registry.release, address, service_key(attributes))
+            )
 
 
-def owner(attributes: Attributes) -> Key:
-    """Return the Service written."""
+def service_key(attributes: Attributes) -> Key:
+    """Return the key of the Service that is being written."""
     return Key(attributes.target.namespace, attributes.obj["metadata"].get("name", ""))
 
 

@@ -1,4 +1,4 @@
-"""Refuses oversized fields before other plug-ins and validation work on them."""
+"""Rejects oversized fields before other admission plugins and validation process them."""
 
 from edgekube.api.validation.common.size_limits import oversized
 from edgekube.apiserver.base.admission import Attributes
@@ -6,14 +6,14 @@ from edgekube.apiserver.registry import errors
 
 
 class SizeLimits:
-    """Checks the built-in kinds that users of one namespace write."""
+    """Enforces field size limits on built-in namespaced kinds, which ordinary users can write."""
 
     verbs = frozenset({"create", "update"})
     resources: frozenset[str] = frozenset()
 
     async def admit(self, attributes: Attributes) -> None:
-        """Raise Invalid."""
-        row = attributes.target.row
+        """Raise Invalid if a field of the object exceeds its size limit."""
+        row = attributes.target.resource
         if (
             row.namespaced
             and row.custom is None

@@ -1,4 +1,7 @@
-"""Admission of storage and Ingresses: protection finalizers, default classes, volume expansion."""
+"""Admission plugins for storage objects and Ingresses.
+
+They add protection finalizers, set default classes and restrict volume expansion.
+"""
 
 from collections.abc import Sequence
 
@@ -26,21 +29,28 @@ DEFAULT_INGRESS_CLASS_ANNOTATIONS = ("ingressclass.kubernetes.io/is-default-clas
 
 
 class StorageProtection:
-    """Adds the finalizer that protects claims, volumes and their attribute classes in use (StorageObjectInUseProtection)."""
+    """Adds the finalizer that protects storage objects from deletion while they are in use.
+
+    It covers PersistentVolumeClaims, PersistentVolumes and VolumeAttributesClasses. Kubernetes calls this
+    plugin StorageObjectInUseProtection.
+    """
 
     verbs = CREATE
     resources = frozenset(FINALIZERS)
 
     async def admit(self, attributes: Attributes) -> None:
-        """Add the finalizer."""
-        name = FINALIZERS[attributes.target.row.group_resource]
+        """Add the protection finalizer if the object does not have it."""
+        name = FINALIZERS[attributes.target.resource.group_resource]
         finalizers = attributes.obj["metadata"].setdefault("finalizers", [])
         if name not in finalizers:
             finalizers.append(name)
 
 
 class ClaimResize:
-    """Allows a claim to grow only if its class has allowVolumeExpansion (PersistentVolumeClaimResize)."""
+    """Allows a claim to grow only if its StorageClass sets allowVolumeExpansion.
+
+    Kubernetes calls this plugin PersistentVolumeClaimResize.
+    """
 
     verbs = frozenset({"update"})
     resources = CLAIMS
@@ -49,12 +59,12 @@ class ClaimResize:
         self._storage = objects
 
     async def validate(self, attributes: Attributes) -> None:
-        """Raise Forbidden when the volume cannot grow."""
+        """Raise Forbidden if the claim requests more storage and its class does not allow expansion."""
         if attributes.old is None or attributes.subresource:
             return
-        wanted = _asked(attributes.obj)
-        had = _asked(attributes.old)
-        if not wanted or not had or quantity.parse(wanted) <= quantity.parse(had):
+        requested = _requested_storage(attributes.obj)
+        previous = _requested_storage(attributes.old)
+        if not requested or not previous or quantity.parse(requested) <= quantity.parse(previous):
             return
         name = attributes.obj["spec"].get("storageClassName") or (
             attributes.obj["metadata"].get("annotations") or {}
@@ -62,18 +72,21 @@ class ClaimResize:
         found = await self._storage.find(STORAGE_CLASSES, Key("", name)) if name else None
         if not (found or {}).get("allowVolumeExpansion"):
             raise attributes.forbid(
-                "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must "
-                "support resize"
+                "only dynamically provisioned pvc can be resized and the storageclass that "
+                "provisions the pvc must support resize"
             )
 
 
-def _asked(claim: JsonObject) -> str:
+def _requested_storage(claim: JsonObject) -> str:
     requests = ((claim.get("spec") or {}).get("resources") or {}).get("requests") or {}
     return str(requests.get("storage", ""))
 
 
 class DefaultStorageClass:
-    """Sets the default StorageClass of claims that name none; of several the newest."""
+    """Sets the default StorageClass on claims that do not specify a class.
+
+    If several classes are marked as default, the newest one is used.
+    """
 
     verbs = CREATE
     resources = CLAIMS
@@ -82,19 +95,19 @@ class DefaultStorageClass:
         self._storage = storage
 
     async def admit(self, attributes: Attributes) -> None:
-        """Set spec.storageClassName when absent; "" means no class."""
+        """Set `spec.storageClassName` if it is absent. An empty string means no class and is kept."""
         obj = attributes.obj
         if "storageClassName" in obj.get("spec", {}) or STORAGE_CLASS_ANNOTATION in (
             obj["metadata"].get("annotations") or {}
         ):
             return
-        found = await _defaults(self._storage, STORAGE_CLASSES, DEFAULT_CLASS_ANNOTATIONS)
+        found = await _default_classes(self._storage, STORAGE_CLASSES, DEFAULT_CLASS_ANNOTATIONS)
         if found:
             obj.setdefault("spec", {})["storageClassName"] = found[0]["metadata"]["name"]
 
 
 class DefaultIngressClass:
-    """Sets the default IngressClass of Ingresses that name none."""
+    """Sets the default IngressClass on Ingresses that do not specify a class."""
 
     verbs = CREATE
     resources = frozenset({"ingresses.networking.k8s.io"})
@@ -103,25 +116,27 @@ class DefaultIngressClass:
         self._storage = storage
 
     async def admit(self, attributes: Attributes) -> None:
-        """Fill in spec.ingressClassName; raises Forbidden when several are the default."""
+        """Set `spec.ingressClassName`. Raise Forbidden if several classes are marked as default."""
         obj = attributes.obj
         if obj.get("spec", {}).get("ingressClassName") or INGRESS_CLASS_ANNOTATION in (
             obj["metadata"].get("annotations") or {}
         ):
             return
-        found = await _defaults(self._storage, INGRESS_CLASSES, DEFAULT_INGRESS_CLASS_ANNOTATIONS)
+        found = await _default_classes(self._storage, INGRESS_CLASSES, DEFAULT_INGRESS_CLASS_ANNOTATIONS)
         if len(found) > 1:
             raise attributes.forbid(f"{len(found)} default IngressClasses were found, only 1 allowed")
         if found:
             obj.setdefault("spec", {})["ingressClassName"] = found[0]["metadata"]["name"]
 
 
-async def _defaults(storage: ObjectStorage, row: AnyResource, marks: Sequence[str]) -> list[JsonObject]:
-    """Return the classes marked as default, the newest first."""
+async def _default_classes(
+    storage: ObjectStorage, resource: AnyResource, annotation_keys: Sequence[str]
+) -> list[JsonObject]:
+    """Return the StorageClasses or IngressClasses that are marked as default, newest first."""
     found = [
         tree
-        for tree in await storage.all(row)
-        if any((tree["metadata"].get("annotations") or {}).get(mark) == "true" for mark in marks)
+        for tree in await storage.all(resource)
+        if any((tree["metadata"].get("annotations") or {}).get(key) == "true" for key in annotation_keys)
     ]
     found.sort(key=lambda tree: str(tree["metadata"]["name"]))
     found.sort(key=lambda tree: str(tree["metadata"].get("creationTimestamp", "")), reverse=True)

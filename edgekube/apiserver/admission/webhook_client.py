@@ -1,4 +1,7 @@
-"""The webhook client: HTTPS POST of a review, by URL or Service (admissionregistration WebhookClientConfig)."""
+"""An HTTPS client that posts reviews to webhooks.
+
+A WebhookClientConfig (admissionregistration/v1) locates the webhook by URL or by Service.
+"""
 
 import asyncio
 import base64
@@ -21,22 +24,31 @@ from edgekube.lib.net.hosts import url_host
 if TYPE_CHECKING:
     import aiohttp
 
-RESPONSE_LIMIT = 8 << 20
-"""Bytes of an answer."""
+MAX_RESPONSE_BYTES = 8 << 20
+"""The maximum size of a response body, in bytes."""
 
 
 class WebhookError(EdgekubeError):
-    """A webhook that could not be reached, or whose answer is invalid."""
+    """A webhook could not be reached, or its response is invalid."""
 
 
 class WebhookClient:
-    """Calls webhooks."""
+    """Posts JSON requests to admission and conversion webhooks."""
 
     def __init__(self, dialer: ServiceDialer) -> None:
         self._dialer = dialer
 
     async def post(self, config: JsonObject, body: JsonObject, *, seconds: float) -> JsonObject:
-        """Return the answer to `body`; raises WebhookError."""
+        """Post a JSON body to a webhook and return the decoded response.
+
+        Args:
+            config: The webhook's `clientConfig`.
+            body: The review object to send.
+            seconds: The timeout for the whole call.
+
+        Raises:
+            WebhookError: The call failed or timed out, or the response is not a JSON object.
+        """
         url = _url(config, seconds)
         try:
             async with asyncio.timeout(seconds), AsyncExitStack() as stack:
@@ -48,27 +60,36 @@ class WebhookClient:
             raise WebhookError(f'Post "{url.geturl()}": {error}') from error
 
     async def _address(self, config: JsonObject, url: SplitResult, stack: AsyncExitStack) -> str:
-        """Return the URL with an address at which the Service is reachable from here."""
+        """Return the webhook's URL with a host that this API server can reach.
+
+        If the webhook runs behind a Service, the Service's DNS name is replaced by an address that leads to
+        one of its pods.
+        """
         service = config.get("service")
         if config.get("url") or not service:
             return url.geturl()
-        reach = self._dialer.service(service.get("namespace", ""), service.get("name", ""), url.port or 443)
-        host, port = await stack.enter_async_context(reach)
-        shown = url_host(host)
-        return url._replace(netloc=f"{shown}:{port}").geturl()
+        connection = self._dialer.service(
+            service.get("namespace", ""), service.get("name", ""), url.port or 443
+        )
+        host, port = await stack.enter_async_context(connection)
+        formatted_host = url_host(host)
+        return url._replace(netloc=f"{formatted_host}:{port}").geturl()
 
 
 def _url(config: JsonObject, seconds: float) -> SplitResult:
-    """Return the URL with the timeout as a parameter; its host is the name in the server's certificate."""
+    """Return the webhook's URL with a `timeout` parameter.
+
+    The host of this URL is the name that the webhook's certificate must contain.
+    """
     service = config.get("service") or {}
     host = f"{service.get('name', '')}.{service.get('namespace', '')}.svc:{service.get('port', 443)}"
-    asked = urlsplit(config.get("url") or f"https://{host}/{service.get('path', '').lstrip('/')}")
-    query = f"{asked.query}&" if asked.query else ""
-    return asked._replace(query=f"{query}timeout={seconds:g}s")
+    url = urlsplit(config.get("url") or f"https://{host}/{service.get('path', '').lstrip('/')}")
+    query = f"{url.query}&" if url.query else ""
+    return url._replace(query=f"{query}timeout={seconds:g}s")
 
 
 async def _post(url: str, name: str, body: JsonObject, bundle: str, seconds: float) -> JsonObject:
-    import aiohttp  # noqa: PLC0415 - the client is only for those who have webhooks
+    import aiohttp  # noqa: PLC0415 - only needed for webhooks
 
     timeout = aiohttp.ClientTimeout(total=seconds)
     headers = {"Content-Type": "application/json", "Accept": "application/json", "Host": name}
@@ -79,34 +100,35 @@ async def _post(url: str, name: str, body: JsonObject, bundle: str, seconds: flo
                 url,
                 data=msgspec.json.encode(body),
                 headers=headers,
-                ssl=_context(bundle),
-                # Whoever answers must be who was asked.
+                ssl=_ssl_context(bundle),
+                # Only the configured server may respond, so redirects are not followed.
                 allow_redirects=False,
                 server_hostname=name,
-            ) as answer,
+            ) as response,
         ):
-            raw = await _bounded(answer.content)
-            if answer.status != 200:
+            raw = await _read_limited(response.content)
+            if response.status != 200:
                 raise WebhookError(
-                    f"an error on the server ({raw[:200].decode(errors='replace')!r}) has prevented the request from succeeding: {answer.status}"
+                    f"an error on the server ({raw[:200].decode(errors='replace')!r}) has "
+                    f"prevented the request from succeeding: {response.status}"
                 )
     except aiohttp.ClientError as error:
         raise WebhookError(str(error) or type(error).__name__) from error
-    return _decoded(raw)
+    return _decode_response(raw)
 
 
-async def _bounded(content: "aiohttp.StreamReader") -> bytes:
-    """Return all of a body; one that is too large is read no further."""
+async def _read_limited(content: "aiohttp.StreamReader") -> bytes:
+    """Read a response body, and stop as soon as it exceeds the size limit."""
     raw = bytearray()
     async for chunk in content.iter_any():
         raw += chunk
-        if len(raw) > RESPONSE_LIMIT:
+        if len(raw) > MAX_RESPONSE_BYTES:
             break
     return bytes(raw)
 
 
-def _decoded(raw: bytes) -> JsonObject:
-    if len(raw) > RESPONSE_LIMIT:
+def _decode_response(raw: bytes) -> JsonObject:
+    if len(raw) > MAX_RESPONSE_BYTES:
         raise WebhookError("the response is too large")
     try:
         tree = decode_json(raw)
@@ -118,7 +140,7 @@ def _decoded(raw: bytes) -> JsonObject:
 
 
 @lru_cache(maxsize=64)
-def _context(bundle: str) -> ssl.SSLContext:
+def _ssl_context(bundle: str) -> ssl.SSLContext:
     try:
         authority = base64.b64decode(bundle).decode() if bundle else None
         return ssl.create_default_context(cadata=authority)

@@ -1,8 +1,8 @@
-"""
-Registration of APIServices for the group versions that this server serves itself (kube-aggregator's autoregister).
+"""Registers an APIService for each group version that this server serves itself.
 
-Built-in ones are made at the start; those of custom resources come and go with their definitions.
-What somebody made by hand, or pointed at a Service, stays as it is.
+It follows kube-aggregator's autoregister controller. APIServices for built-in groups are created at startup.
+Those for custom resources are created and deleted with their CustomResourceDefinitions. An APIService that a
+user created, or that points to a Service, is left unchanged.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.base.user import User
-from edgekube.apiserver.endpoints import reviews
+from edgekube.apiserver.endpoints import virtual_resources
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.write_request import WriteRequest
@@ -31,7 +31,7 @@ SERVER_USER = User("system:apiserver", ("system:masters",))
 AUTOMANAGED_LABEL = "kube-aggregator.kubernetes.io/automanaged"
 RETRY_SECONDS = 5.0
 Priority = tuple[int, int]
-"""groupPriorityMinimum and versionPriority."""
+"""The groupPriorityMinimum and versionPriority of an APIService."""
 PRIORITIES: Mapping[str, Priority] = {
     "v1.": (18000, 1),
     "v1.apps": (17800, 15),
@@ -56,8 +56,8 @@ PRIORITIES: Mapping[str, Priority] = {
     "v1.flowcontrol.apiserver.k8s.io": (16100, 21),
     "v1beta1.metrics.k8s.io": (100, 100),
 }
-BUILT_IN = (15000, 15)
-CUSTOM = (1000, 100)
+BUILT_IN_PRIORITY = (15000, 15)
+CUSTOM_PRIORITY = (1000, 100)
 
 
 def name_of(group: str, version: str) -> str:
@@ -65,26 +65,30 @@ def name_of(group: str, version: str) -> str:
     return f"{version}.{group}"
 
 
-def desired_api_services(rows: Iterable[AnyResource]) -> dict[str, JsonObject]:
-    """Return the APIServices of everything served, by name."""
+def desired_api_services(resources: Iterable[AnyResource]) -> dict[str, JsonObject]:
+    """Return the APIService objects for the given resources, by name."""
     found: dict[str, JsonObject] = {}
-    for row in rows:
-        name = name_of(row.group, row.version)
+    for resource in resources:
+        name = name_of(resource.group, resource.version)
         if name in found:
             continue
-        usual = BUILT_IN if row.custom is None else CUSTOM
-        group, version = PRIORITIES.get(name, usual)
-        spec: JsonObject = {"version": row.version, "groupPriorityMinimum": group, "versionPriority": version}
-        if row.group:
-            spec["group"] = row.group
-        labels = {AUTOMANAGED_LABEL: "onstart" if row.custom is None else "true"}
+        default_priority = BUILT_IN_PRIORITY if resource.custom is None else CUSTOM_PRIORITY
+        group, version = PRIORITIES.get(name, default_priority)
+        spec: JsonObject = {
+            "version": resource.version,
+            "groupPriorityMinimum": group,
+            "versionPriority": version,
+        }
+        if resource.group:
+            spec["group"] = resource.group
+        labels = {AUTOMANAGED_LABEL: "onstart" if resource.custom is None else "true"}
         found[name] = {"metadata": {"name": name, "labels": labels}, "spec": spec}
     return found
 
 
 @dataclass(frozen=True, slots=True)
 class RegistrationPlan:
-    """APIServices to create, replace and delete."""
+    """The APIServices to create, replace and delete."""
 
     create: Sequence[JsonObject]
     replace: Sequence[JsonObject]
@@ -92,62 +96,64 @@ class RegistrationPlan:
 
 
 def plan(desired: Mapping[str, JsonObject], stored: Iterable[JsonObject]) -> RegistrationPlan:
-    """Compare what should be there with what is."""
-    there = {tree["metadata"]["name"]: tree for tree in stored}
-    ours = {
+    """Compare the desired APIServices with the stored ones, and return the required changes."""
+    existing = {tree["metadata"]["name"]: tree for tree in stored}
+    managed = {
         name: tree
-        for name, tree in there.items()
+        for name, tree in existing.items()
         if AUTOMANAGED_LABEL in (tree["metadata"].get("labels") or {}) and "service" not in tree["spec"]
     }
     return RegistrationPlan(
-        [tree for name, tree in desired.items() if name not in there],
-        [tree for name, tree in desired.items() if name in ours and ours[name]["spec"] != tree["spec"]],
-        [name for name in ours if name not in desired],
+        [tree for name, tree in desired.items() if name not in existing],
+        [tree for name, tree in desired.items() if name in managed and managed[name]["spec"] != tree["spec"]],
+        [name for name in managed if name not in desired],
     )
 
 
 class AutoRegistrationController:
-    """Keeps one local APIService for each group version of the scheme."""
+    """Maintains one local APIService for each group version in the scheme."""
 
     def __init__(self, scheme: Scheme, registry: Registry) -> None:
         self._scheme = scheme
         self._registry = registry
         self._changed = asyncio.Event()
 
-    def look(self) -> None:
-        """Reconcile soon: an APIService was deleted."""
+    def request_reconcile(self) -> None:
+        """Schedule a reconciliation, for example because an APIService was deleted."""
         self._changed.set()
 
     async def run(self) -> None:
-        """Follow changes of the scheme until cancelled."""
-        self._scheme.listen(self.look)
+        """Reconcile the APIServices whenever the scheme changes, until cancelled."""
+        self._scheme.listen(self.request_reconcile)
         while True:
             self._changed.clear()
             try:
-                await self._settle()
+                await self._reconcile()
             except (StatusError, StoreUnavailable) as error:
-                log.warning("APIServices: %s; retrying in %g s", error, RETRY_SECONDS)
+                log.warning(
+                    "cannot register the local APIServices: %s; retrying in %g s", error, RETRY_SECONDS
+                )
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             await self._changed.wait()
 
-    async def _settle(self) -> None:
-        rows = (*self._scheme, *(entry.row for entry in reviews.NOT_STORED))
-        found = plan(desired_api_services(rows), await self._registry.storage.all(API_SERVICES))
-        for tree in found.create:
+    async def _reconcile(self) -> None:
+        resources = (*self._scheme, *(entry.resource for entry in virtual_resources.NOT_STORED))
+        changes = plan(desired_api_services(resources), await self._registry.storage.all(API_SERVICES))
+        for tree in changes.create:
             with suppress(AlreadyExists):
-                await self._registry.create(_action(tree["metadata"]["name"]), tree)
-        for tree in found.replace:
+                await self._registry.create(_write_request(tree["metadata"]["name"]), tree)
+        for tree in changes.replace:
             with suppress(Conflict, NotFound):
                 await self._registry.guaranteed_update(
-                    _action(tree["metadata"]["name"]), partial(_with_spec, tree["spec"])
+                    _write_request(tree["metadata"]["name"]), partial(_with_spec, tree["spec"])
                 )
-        for name in found.delete:
+        for name in changes.delete:
             with suppress(NotFound):
-                await self._registry.delete(_action(name), DeleteOptions())
+                await self._registry.delete(_write_request(name), DeleteOptions())
 
 
-def _action(name: str) -> WriteRequest:
+def _write_request(name: str) -> WriteRequest:
     return WriteRequest(target=RequestTarget(API_SERVICES, "", name), user=SERVER_USER)
 
 

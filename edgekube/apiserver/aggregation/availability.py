@@ -1,4 +1,7 @@
-"""Availability of extension API servers, and the resources they serve (kube-aggregator's availability controller)."""
+"""Probes extension API servers for their availability and the resources that they serve.
+
+It follows kube-aggregator's availability controller.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -27,16 +30,25 @@ if TYPE_CHECKING:
     import aiohttp
 
 PROBE_TIMEOUT_SECONDS = 5.0
-"""How long an extension server may take to say what it serves."""
+"""The time that an extension API server has to return its discovery document."""
 PROBE_ATTEMPTS = 3
-"""Probes in a row that must fail: one lost answer does not take the whole API away."""
-DOCUMENT_LIMIT = 16 << 20
+"""The number of consecutive failed probes that make a server unavailable.
+
+One lost response must not take its whole API offline.
+"""
+MAX_DOCUMENT_BYTES = 16 << 20
 AGGREGATOR = User("system:kube-aggregator", ("system:masters",))
 
 
 @dataclass(frozen=True, slots=True)
 class Availability:
-    """The result of a probe: condition Available, and the resources served; None when nobody answered."""
+    """The result of probing an extension API server.
+
+    Attributes:
+        reason: The reason for the APIService's Available condition.
+        message: The message for that condition.
+        resources: The resources that the server serves, or None if the probe failed.
+    """
 
     reason: str
     message: str
@@ -44,11 +56,11 @@ class Availability:
 
     @property
     def available(self) -> bool:
-        """Whether requests may be proxied there."""
+        """Whether requests may be proxied to the server."""
         return self.resources is not None
 
     def condition(self, old: JsonObject | None, now: str) -> JsonObject:
-        """Return the condition Available."""
+        """Build the Available condition, and keep the old transition time if the status is unchanged."""
         status = "True" if self.available else "False"
         since = old["lastTransitionTime"] if old and old["status"] == status else now
         return {
@@ -67,13 +79,14 @@ class ExtensionResponse:
     code: int
     body: bytes
     tag: str
+    """The ETag header, or "" if there is none."""
 
 
 LOCAL = Availability("Local", "Local APIServices are always available", ())
 
 
 class AvailabilityProber:
-    """Probes extension API servers."""
+    """Checks whether extension API servers are reachable, and downloads documents from them."""
 
     def __init__(self, storage: ObjectStorage, dialer: ServiceDialer, proxy: FrontProxy | None) -> None:
         self._storage = storage
@@ -81,36 +94,50 @@ class AvailabilityProber:
         self._proxy = proxy
 
     async def probe(self, remote: ExtensionServer) -> Availability:
-        """Check the Service, its endpoints, and the discovery document."""
-        space = remote.namespace
+        """Check whether an extension API server is available.
+
+        Its Service must exist and have endpoints, and the server must return its discovery document.
+        """
+        namespace = remote.namespace
         name = remote.service
         port = remote.port
-        where = f'service/{name} in "{space}"'
-        service = await self._storage.find(SERVICES, Key(space, name))
+        description = f'service/{name} in "{namespace}"'
+        service = await self._storage.find(SERVICES, Key(namespace, name))
         if service is None:
-            return Availability("ServiceNotFound", f"{where} is not present")
-        if all(port != one["port"] for one in service["spec"].get("ports") or ()):
-            return Availability("ServicePortError", f"{where} is not listening on port {port}")
+            return Availability("ServiceNotFound", f"{description} is not present")
+        if all(port != service_port["port"] for service_port in service["spec"].get("ports") or ()):
+            return Availability("ServicePortError", f"{description} is not listening on port {port}")
         try:
             for _ in range(PROBE_ATTEMPTS):
-                found = await self._try(remote, await self._dialer.find(space, name, port))
-                if found.available:
+                result = await self._probe_endpoint(remote, await self._dialer.find(namespace, name, port))
+                if result.available:
                     break
         except (NotFound, ServiceUnavailable):
-            return Availability("MissingEndpoints", f"endpoints for {where} have no addresses")
-        return found
+            return Availability("MissingEndpoints", f"endpoints for {description} have no addresses")
+        return result
 
-    async def _try(self, remote: ExtensionServer, endpoint: Endpoint) -> Availability:
+    async def _probe_endpoint(self, remote: ExtensionServer, endpoint: Endpoint) -> Availability:
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_SECONDS), AsyncExitStack() as stack:
-                host, number = await stack.enter_async_context(self._dialer.endpoint(endpoint))
-                return await self._ask(remote, host, number)
+                host, port = await stack.enter_async_context(self._dialer.endpoint(endpoint))
+                return await self._check_discovery(remote, host, port)
         except (TimeoutError, OSError) as error:
             return _failed(remote, str(error) or "context deadline exceeded")
 
     async def get(self, remote: ExtensionServer, path: str, *, tag: str = "") -> ExtensionResponse:
-        """GET a document, with If-None-Match for a known ETag; raises OSError, TimeoutError, StatusError."""
-        import aiohttp  # noqa: PLC0415 - as below
+        """Download a document from an extension API server.
+
+        Args:
+            remote: The server to send the GET request to.
+            path: The URL path of the document.
+            tag: The ETag of a cached copy, which is sent as If-None-Match. Use "" if there is none.
+
+        Raises:
+            OSError: The connection failed.
+            TimeoutError: The server did not respond in time.
+            StatusError: The Service does not exist or has no endpoints.
+        """
+        import aiohttp  # noqa: PLC0415 - only needed for extension API servers
 
         endpoint = await self._dialer.find(remote.namespace, remote.service, remote.port)
         headers = [*headers_of(AGGREGATOR), ("Host", remote.host), ("Accept", "application/json")]
@@ -128,51 +155,51 @@ class AvailabilityProber:
                     ssl=context,
                     server_hostname=remote.host,
                     allow_redirects=False,
-                ) as answer,
+                ) as response,
             ):
                 return ExtensionResponse(
-                    answer.status, await _body(answer.content), answer.headers.get("ETag", "")
+                    response.status, await _read_limited(response.content), response.headers.get("ETag", "")
                 )
         except (aiohttp.ClientError, InvalidCaBundle) as error:
             raise OSError(str(error) or type(error).__name__) from error
 
-    async def _ask(self, remote: ExtensionServer, host: str, port: int) -> Availability:
-        import aiohttp  # noqa: PLC0415 - the client is only for those who have extension servers
+    async def _check_discovery(self, remote: ExtensionServer, host: str, port: int) -> Availability:
+        import aiohttp  # noqa: PLC0415 - only needed for extension API servers
 
-        shown = url_host(host)
+        formatted_host = url_host(host)
         headers = [*headers_of(AGGREGATOR), ("Host", remote.host), ("Accept", "application/json")]
         try:
             context = tls_context(remote.bundle, self._proxy, insecure=remote.insecure)
             async with (
                 aiohttp.ClientSession() as session,
                 session.get(
-                    f"https://{shown}:{port}{remote.root}",
+                    f"https://{formatted_host}:{port}{remote.root}",
                     headers=headers,
                     ssl=context,
                     server_hostname=remote.host,
                     allow_redirects=False,
-                ) as answer,
+                ) as response,
             ):
-                body = await _body(answer.content)
-                if not 200 <= answer.status < 300:
-                    return _failed(remote, f"bad status {answer.status}")
+                body = await _read_limited(response.content)
+                if not 200 <= response.status < 300:
+                    return _failed(remote, f"bad status {response.status}")
         except (aiohttp.ClientError, InvalidCaBundle) as error:
             return _failed(remote, str(error) or type(error).__name__)
         return Availability("Passed", "all checks passed", resources_of(body))
 
 
-async def _body(content: "aiohttp.StreamReader") -> bytes:
-    """Return all of a body; what is too large is cut, and then no JSON."""
-    found = bytearray()
+async def _read_limited(content: "aiohttp.StreamReader") -> bytes:
+    """Read a response body up to the size limit. A truncated body later fails to parse as JSON."""
+    body = bytearray()
     async for chunk in content.iter_any():
-        found += chunk
-        if len(found) > DOCUMENT_LIMIT:
+        body += chunk
+        if len(body) > MAX_DOCUMENT_BYTES:
             break
-    return bytes(found[:DOCUMENT_LIMIT])
+    return bytes(body[:MAX_DOCUMENT_BYTES])
 
 
 def resources_of(body: bytes) -> Sequence[dict[str, Any]]:
-    """Return the entries of an APIResourceList; none of what is no such list."""
+    """Return the entries of an APIResourceList, or no entries if the body is malformed."""
     try:
         tree = decode_json(body)
         entries = [entry for entry in tree["resources"] if entry["name"] and entry["kind"]]
@@ -181,6 +208,6 @@ def resources_of(body: bytes) -> Sequence[dict[str, Any]]:
     return entries
 
 
-def _failed(remote: ExtensionServer, why: str) -> Availability:
+def _failed(remote: ExtensionServer, reason: str) -> Availability:
     url = f"https://{remote.host}:{remote.port}{remote.root}"
-    return Availability("FailedDiscoveryCheck", f"failing or missing response from {url}: {why}")
+    return Availability("FailedDiscoveryCheck", f"failing or missing response from {url}: {reason}")

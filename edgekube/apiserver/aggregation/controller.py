@@ -1,4 +1,4 @@
-"""The APIService controller: routes group versions to extension API servers and reports their availability."""
+"""Tracks which extension API server serves each group version, and reports its availability."""
 
 import asyncio
 import logging
@@ -28,28 +28,29 @@ log = logging.getLogger(__name__)
 
 SERVER_USER = User("system:apiserver", ("system:masters",))
 PROBE_SECONDS = 20.0
+"""The interval between probes of an available extension API server."""
 UNAVAILABLE_PROBE_SECONDS = 1.0
-"""Seconds between probes of an available and of an unavailable extension API server."""
-DOCUMENT_SECONDS = 60.0
-"""Until its OpenAPI is read again, while what it serves does not change."""
+"""The interval between probes of an unavailable extension API server."""
+OPENAPI_REFRESH_SECONDS = 60.0
+"""The interval between downloads of a server's OpenAPI document while its resources do not change."""
 OPENAPI_PATH = "/openapi/v3"
 
 
 @dataclass(slots=True)
 class TrackedExtension:
-    """An extension API server with the result of the last probe."""
+    """An extension API server and the result of its most recent probe."""
 
     remote: ExtensionServer
-    finding: Availability | None = None
+    availability: Availability | None = None
     resources: Sequence[JsonObject] = ()
     document: OpenApiDocument | None = None
-    """Its OpenAPI document, as last downloaded."""
-    looked: float = 0.0
-    """When that was (the loop's clock); 0: never."""
+    """The most recently downloaded OpenAPI document."""
+    document_fetched_at: float = 0.0
+    """The event loop time of the last download, in seconds. It is 0 before the first download."""
 
 
 class ApiServiceController:
-    """Follows APIServices and finds the extension API server of each group version."""
+    """Watches APIServices and maps each group version to its extension API server."""
 
     def __init__(
         self,
@@ -64,27 +65,37 @@ class ApiServiceController:
         self._prober = prober
         self._documents = OpenApiDownloader(prober)
         self._deleted = deleted
-        self._extended: dict[tuple[str, str], TrackedExtension] = {}
+        self._extensions: dict[tuple[str, str], TrackedExtension] = {}
         self._probing: dict[str, asyncio.Task[None]] = {}
         self.generation = 0
-        """Counts changes of what is served."""
+        """A counter that increases whenever the set of aggregated APIs changes."""
 
     def find(self, path: str) -> TrackedExtension | None:
-        """Return the extension API server of `/apis/<group>/<version>…` or of its OpenAPI document; None: this server."""
-        if not self._extended:
+        """Return the extension API server for a URL path, or None if this server handles it.
+
+        The path is below `/apis/<group>/<version>` or names that group version's OpenAPI document.
+        """
+        if not self._extensions:
             return None
         parts = path.removeprefix(OPENAPI_PATH).split("/", 4)
         if len(parts) < 4 or parts[1] != "apis":
             return None
-        found = self._extended.get((parts[2], parts[3]))
-        if found is not None and found.document and found.document.whole and path.startswith(OPENAPI_PATH):
-            # It has none of its own: ours is made of the older one it has.
+        found = self._extensions.get((parts[2], parts[3]))
+        if (
+            found is not None
+            and found.document
+            and found.document.converted_v3
+            and path.startswith(OPENAPI_PATH)
+        ):
+            # The extension has no OpenAPI v3 document, so this server serves one converted from v2.
             return None
         return found
 
     def documents(self) -> Sequence[OpenApiDocument]:
         """Return the OpenAPI documents of extension API servers."""
-        return [extended.document for extended in self._extended.values() if extended.document is not None]
+        return [
+            extension.document for extension in self._extensions.values() if extension.document is not None
+        ]
 
     def extensions(self) -> Sequence[ExtensionGroupVersion]:
         """Return the group versions of extension API servers for discovery."""
@@ -92,120 +103,126 @@ class ApiServiceController:
             ExtensionGroupVersion(
                 group=group,
                 version=version,
-                resources=tuple(extended.resources),
-                fresh=extended.finding is not None and extended.finding.available,
+                resources=tuple(extension.resources),
+                fresh=extension.availability is not None and extension.availability.available,
             )
-            for (group, version), extended in self._extended.items()
+            for (group, version), extension in self._extensions.items()
         ]
 
     async def load(self) -> None:
-        """Read the APIServices before the first request."""
+        """Load the stored APIServices. Call this before serving the first request."""
         for api_service in await self._registry.storage.all(API_SERVICES):
-            self._note(api_service)
+            self._track(api_service)
 
     async def run(self) -> None:
-        """Follow the APIServices until cancelled."""
+        """Watch the APIServices and probe their servers until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
                 with suppress(Expired, Timeout):
-                    await self._follow(group)
+                    await self._watch(group)
 
-    async def _follow(self, group: asyncio.TaskGroup) -> None:
+    async def _watch(self, group: asyncio.TaskGroup) -> None:
         cache = await self._caches.fresh(API_SERVICES)
         with cache.watch(None) as watcher:
-            for key, extended in tuple(self._extended.items()):
-                # It went while nobody watched.
-                if cache.get("", extended.remote.name) is None:
-                    self._lose(key, extended.remote.name)
+            for key, extension in tuple(self._extensions.items()):
+                # The APIService was deleted while no watch was running.
+                if cache.get("", extension.remote.name) is None:
+                    self._untrack(key, extension.remote.name)
             async for event in watcher:
                 api_service = msgspec.json.decode(event.entry.raw)
                 if event.type.value == "DELETED":
                     self._forget(api_service)
                     self._deleted()
                     continue
-                if not self._note(api_service):
-                    await self._local(api_service)
+                if not self._track(api_service):
+                    await self._mark_local_available(api_service)
                     continue
                 task = self._probing.get(event.entry.name)
                 if task is None or task.done():
                     name = event.entry.name
-                    self._probing[name] = group.create_task(self._watch_over(name), name=f"probe-{name}")
+                    self._probing[name] = group.create_task(
+                        self._probe_periodically(name), name=f"probe-{name}"
+                    )
 
-    def _note(self, api_service: JsonObject) -> bool:
-        """Record which server serves a group version; False when it is this one."""
+    def _track(self, api_service: JsonObject) -> bool:
+        """Record the extension API server of an APIService. Return False if the APIService is local."""
         remote = extension_server_of(api_service)
         if remote is None:
             self._forget(api_service)
             return False
         key = (remote.group, remote.version)
-        before = self._extended.get(key)
+        before = self._extensions.get(key)
         if before is None or before.remote != remote:
-            self._extended[key] = TrackedExtension(
+            self._extensions[key] = TrackedExtension(
                 remote,
                 None,
                 before.resources if before else (),
                 before.document if before else None,
             )
             self.generation += 1
-            self._stop(remote.name)
+            self._stop_probing(remote.name)
         return True
 
     def _forget(self, api_service: JsonObject) -> None:
         spec = api_service["spec"]
-        self._lose((spec.get("group", ""), spec["version"]), api_service["metadata"]["name"])
+        self._untrack((spec.get("group", ""), spec["version"]), api_service["metadata"]["name"])
 
-    def _lose(self, key: tuple[str, str], name: str) -> None:
-        self._stop(name)
-        if self._extended.pop(key, None) is not None:
+    def _untrack(self, key: tuple[str, str], name: str) -> None:
+        self._stop_probing(name)
+        if self._extensions.pop(key, None) is not None:
             self.generation += 1
 
-    def _stop(self, name: str) -> None:
+    def _stop_probing(self, name: str) -> None:
         if task := self._probing.pop(name, None):
             task.cancel()
 
-    async def _watch_over(self, name: str) -> None:
-        """Probe an extension API server until its APIService is gone."""
-        while extended := next((one for one in self._extended.values() if one.remote.name == name), None):
+    async def _probe_periodically(self, name: str) -> None:
+        """Probe an extension API server periodically until its APIService is deleted."""
+        while extension := next(
+            (tracked for tracked in self._extensions.values() if tracked.remote.name == name), None
+        ):
             try:
-                await self._probe(extended)
+                await self._probe(extension)
             except NotFound:
                 return
             except (StatusError, StoreUnavailable) as error:
-                log.warning("APIService %s: %s", name, error)
+                log.warning("cannot check the availability of APIService %s: %s", name, error)
             except Exception:
-                # One extension server that breaks us must not stop the others.
-                log.exception("APIService %s", name)
-            good = extended.finding is not None and extended.finding.available
-            await asyncio.sleep(PROBE_SECONDS if good else UNAVAILABLE_PROBE_SECONDS)
+                # An unexpected error for one extension API server must not stop the other probes.
+                log.exception("unexpected error while probing APIService %s", name)
+            available = extension.availability is not None and extension.availability.available
+            await asyncio.sleep(PROBE_SECONDS if available else UNAVAILABLE_PROBE_SECONDS)
 
-    async def _probe(self, extended: TrackedExtension) -> None:
-        finding = await self._prober.probe(extended.remote)
-        before = extended.finding
-        extended.finding = finding
-        if finding.resources is not None:
-            extended.resources = finding.resources
-        if before != finding:
+    async def _probe(self, extension: TrackedExtension) -> None:
+        availability = await self._prober.probe(extension.remote)
+        before = extension.availability
+        extension.availability = availability
+        if availability.resources is not None:
+            extension.resources = availability.resources
+        if before != availability:
             self.generation += 1
-        await self._tell(extended.remote.name, finding)
+        await self._write_condition(extension.remote.name, availability)
         now = asyncio.get_running_loop().time()
-        if finding.available and (before != finding or now - extended.looked >= DOCUMENT_SECONDS):
-            extended.document = await self._documents.fetch(extended.remote, extended.document)
-            extended.looked = now
+        if availability.available and (
+            before != availability or now - extension.document_fetched_at >= OPENAPI_REFRESH_SECONDS
+        ):
+            extension.document = await self._documents.fetch(extension.remote, extension.document)
+            extension.document_fetched_at = now
 
-    async def _local(self, api_service: JsonObject) -> None:
+    async def _mark_local_available(self, api_service: JsonObject) -> None:
         try:
-            await self._tell(api_service["metadata"]["name"], LOCAL)
+            await self._write_condition(api_service["metadata"]["name"], LOCAL)
         except (StatusError, StoreUnavailable) as error:
-            log.warning("APIService %s: %s", api_service["metadata"]["name"], error)
+            log.warning("cannot mark APIService %s as available: %s", api_service["metadata"]["name"], error)
 
-    async def _tell(self, name: str, finding: Availability) -> None:
-        """Write the condition, if it is another one."""
+    async def _write_condition(self, name: str, availability: Availability) -> None:
+        """Update the APIService's Available condition if it has changed."""
         target = RequestTarget(API_SERVICES, "", name, "status")
         stored = await self._registry.storage.find(API_SERVICES, target.key)
         if stored is None:
             return
         old = _available(stored)
-        desired = finding.condition(old, format_time(utcnow()))
+        desired = availability.condition(old, format_time(utcnow()))
         if old == desired:
             return
 
@@ -216,7 +233,7 @@ class ApiServiceController:
             return {**tree, "status": {**(tree.get("status") or {}), "conditions": [*others, desired]}}
 
         await self._registry.guaranteed_update(
-            WriteRequest(target=target, user=SERVER_USER), update, part=STATUS
+            WriteRequest(target=target, user=SERVER_USER), update, strategy=STATUS
         )
 
 

@@ -1,4 +1,4 @@
-"""Extension API servers: address, CA and client certificate, as an APIService describes them."""
+"""Describes how to connect to the extension API server that an APIService points to."""
 
 import base64
 import binascii
@@ -14,16 +14,19 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.json_types import JsonObject
 
 REMOTE_HEADER_PREFIX = "x-remote-"
-"""Headers that only a front proxy may send: what a client sends of them is dropped."""
+"""The prefix of the headers that only a front proxy may send. They are removed from client requests."""
 
 
 class InvalidCaBundle(EdgekubeError):
-    """A caBundle without certificates."""
+    """The caBundle of an APIService contains no valid certificate."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FrontProxy:
-    """The front proxy's client certificate (PEM files), by which extension API servers trust the user named in headers."""
+    """The PEM files of the front proxy's client certificate and key.
+
+    Extension API servers trust the X-Remote-* user headers only from a client with this certificate.
+    """
 
     certificate: Path
     key: Path
@@ -31,7 +34,7 @@ class FrontProxy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExtensionServer:
-    """An extension API server: a group version served by a Service."""
+    """An extension API server, which serves one API group version behind a Service."""
 
     name: str
     group: str
@@ -40,22 +43,22 @@ class ExtensionServer:
     service: str
     port: int
     bundle: str = ""
-    """PEM in base64."""
+    """The CA bundle, as base64-encoded PEM."""
     insecure: bool = False
 
     @property
     def host(self) -> str:
-        """The DNS name in its certificate."""
+        """The DNS name that the server's certificate must contain."""
         return f"{self.service}.{self.namespace}.svc"
 
     @property
     def root(self) -> str:
-        """The path of its discovery document."""
+        """The URL path of the server's discovery document."""
         return f"/apis/{self.group}/{self.version}"
 
 
 def extension_server_of(api_service: JsonObject) -> ExtensionServer | None:
-    """Return the extension server of an APIService; None when this server serves it itself."""
+    """Return the extension API server of an APIService, or None if the APIService is local."""
     spec = api_service["spec"]
     service = spec.get("service")
     if service is None:
@@ -74,7 +77,16 @@ def extension_server_of(api_service: JsonObject) -> ExtensionServer | None:
 
 @lru_cache(maxsize=64)
 def tls_context(bundle: str, proxy: FrontProxy | None, *, insecure: bool) -> ssl.SSLContext:
-    """Return how to connect; raises InvalidCaBundle."""
+    """Return the TLS context for connections to an extension API server.
+
+    Args:
+        bundle: The CA bundle as base64-encoded PEM, or "" to use the system's CAs.
+        proxy: The client certificate to present, if any.
+        insecure: Whether to skip verification of the server's certificate.
+
+    Raises:
+        InvalidCaBundle: The bundle cannot be parsed.
+    """
     try:
         context = ssl.create_default_context(cadata=base64.b64decode(bundle).decode() if bundle else None)
     except (ValueError, binascii.Error, ssl.SSLError) as error:
@@ -88,7 +100,10 @@ def tls_context(bundle: str, proxy: FrontProxy | None, *, insecure: bool) -> ssl
 
 
 def headers_of(user: User) -> Iterable[tuple[str, str]]:
-    """Return the X-Remote-* headers that name the user (Kubernetes docs, "Authenticating Proxy")."""
+    """Yield the X-Remote-* headers that identify a user to an extension API server.
+
+    See "Authenticating Proxy" in the Kubernetes documentation.
+    """
     yield "X-Remote-User", user.name
     if user.uid:
         yield "X-Remote-Uid", user.uid

@@ -1,8 +1,8 @@
-"""
-OpenAPI documents of extension API servers, merged into this server's (kube-aggregator's OpenAPI controllers).
+"""Downloads the OpenAPI documents of extension API servers, for merging into this server's.
 
-Whatever an extension server sends, ours stay whole: what cannot be read is left out, and what was read
-last stays while it does not answer.
+It follows kube-aggregator's OpenAPI controllers. An extension cannot corrupt this server's documents, because
+a document that cannot be parsed is ignored. The last valid document stays in use while the extension is
+unavailable.
 """
 
 import asyncio
@@ -28,52 +28,65 @@ COMPRESSION_LEVEL = 6
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenApiDocument:
-    """The OpenAPI document of an extension API server; bytes are compressed JSON."""
+    """The OpenAPI document of an extension API server, held as gzip-compressed JSON."""
 
     path: str
-    """`apis/<group>/<version>`."""
+    """The group version's path, in the form `apis/<group>/<version>`."""
     hash: str
-    """Another one for every other content."""
+    """A hash of the downloaded content."""
     definitions: bytes
-    """v2 definitions by name: those of its kinds, and what they refer to."""
-    whole: bytes = b""
-    """A v3 document, where the extension server has none of its own; else requests go there."""
+    """The OpenAPI v2 definitions of the group version's kinds and of the types that they refer to, by name.
+    """
+    converted_v3: bytes = b""
+    """An OpenAPI v3 document converted from v2.
+
+    It is empty if the extension serves v3 itself, in which case requests are proxied to it.
+    """
     tag: str = ""
 
 
 class InvalidDocument(ValueError):
-    """A response that is not an OpenAPI document."""
+    """An extension API server's response is not a valid OpenAPI document."""
 
 
 class OpenApiDownloader:
-    """Downloads OpenAPI documents, v3 or else v2."""
+    """Downloads an extension's OpenAPI v3 document, or its v2 document if it has no v3."""
 
     def __init__(self, prober: AvailabilityProber) -> None:
         self._prober = prober
 
     async def fetch(self, remote: ExtensionServer, known: OpenApiDocument | None) -> OpenApiDocument | None:
-        """Return the newest document; `known` when it did not change."""
+        """Download the OpenAPI document of an extension API server.
+
+        `known` is the previously downloaded document, if any. It is returned if the document is unchanged or
+        the download fails.
+        """
         try:
             return await self._fetch(remote, known)
         except (OSError, TimeoutError, StatusError, InvalidDocument) as error:
-            log.info("APIService %s: OpenAPI: %s", remote.name, error)
+            log.info("cannot download the OpenAPI document of APIService %s: %s", remote.name, error)
             return known
 
     async def _fetch(self, remote: ExtensionServer, known: OpenApiDocument | None) -> OpenApiDocument | None:
         path = remote.root.lstrip("/")
-        got = await self._prober.get(remote, V3_PATH)
-        url = _listed(got.body, path) if got.code == 200 else ""
+        response = await self._prober.get(remote, V3_PATH)
+        url = _document_url(response.body, path) if response.code == 200 else ""
         tag = known.tag if known is not None else ""
-        got = await self._prober.get(remote, url or V2_PATH, tag=tag)
-        if got.code == 304:
+        response = await self._prober.get(remote, url or V2_PATH, tag=tag)
+        if response.code == 304:
             return known
-        if got.code != 200:
-            raise InvalidDocument(f"{url or V2_PATH}: HTTP status {got.code}")
-        return await asyncio.to_thread(_read, got.body, remote, tag=got.tag, newer=bool(url))
+        if response.code != 200:
+            raise InvalidDocument(f"{url or V2_PATH}: HTTP status {response.code}")
+        return await asyncio.to_thread(
+            _parse_document, response.body, remote, tag=response.tag, is_v3=bool(url)
+        )
 
 
-def _listed(body: bytes, path: str) -> str:
-    """Return the URL of a group version's document in an index; "" when it is missing, or not below /openapi/v3."""
+def _document_url(body: bytes, path: str) -> str:
+    """Return the URL of a group version's document from an OpenAPI v3 index.
+
+    The result is "" if the index has no such entry or the URL is not below /openapi/v3.
+    """
     try:
         url = msgspec.json.decode(body)["paths"][path]["serverRelativeURL"]
     except (msgspec.DecodeError, KeyError, TypeError):
@@ -81,46 +94,46 @@ def _listed(body: bytes, path: str) -> str:
     return url if isinstance(url, str) and url.startswith(f"{V3_PATH}/") else ""
 
 
-def _read(body: bytes, remote: ExtensionServer, *, tag: str, newer: bool) -> OpenApiDocument:
-    """Read a document; raises InvalidDocument."""
-    from edgekube.api.openapi import gnostic, v2  # noqa: PLC0415 - only for those who have extension servers
+def _parse_document(body: bytes, remote: ExtensionServer, *, tag: str, is_v3: bool) -> OpenApiDocument:
+    """Parse an OpenAPI v2 or v3 document. Raise InvalidDocument if it is malformed."""
+    from edgekube.api.openapi import gnostic, v2  # noqa: PLC0415 - only needed for extension API servers
 
     try:
         tree = msgspec.json.decode(body)
-        whole = b""
-        if newer:
+        converted_v3 = b""
+        if is_v3:
             found = {name: v2.to_v2(schema) for name, schema in tree["components"]["schemas"].items()}
         else:
             found = tree["definitions"]
-        kept = v2.closure(found, remote.group, remote.version)
-        # What cannot be written may not come into ours.
+        definitions = v2.closure(found, remote.group, remote.version)
+        # Check that the definitions can be encoded, so that they cannot break the merged document.
         gnostic.encode(
-            {"paths": {}, "swagger": "2.0", "info": {"title": "", "version": ""}, "definitions": kept}
+            {"paths": {}, "swagger": "2.0", "info": {"title": "", "version": ""}, "definitions": definitions}
         )
-        if not newer:
+        if not is_v3:
             paths = {
                 path: entry
                 for path, entry in (tree.get("paths") or {}).items()
                 if path == remote.root or path.startswith(f"{remote.root}/")
             }
-            whole = _packed(v2.to_v3(kept, paths, remote.name))
+            converted_v3 = _compress_json(v2.to_v3(definitions, paths, remote.name))
     except (msgspec.DecodeError, KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
         raise InvalidDocument(f"invalid OpenAPI document: {error!r}") from error
     digest = hashlib.sha256(body).hexdigest()[:32].upper()
     return OpenApiDocument(
         path=remote.root.lstrip("/"),
         hash=digest,
-        definitions=_packed(kept),
-        whole=whole,
+        definitions=_compress_json(definitions),
+        converted_v3=converted_v3,
         tag=tag,
     )
 
 
-def _packed(tree: JsonObject) -> bytes:
+def _compress_json(tree: JsonObject) -> bytes:
     return gzip.compress(msgspec.json.encode(tree), COMPRESSION_LEVEL)
 
 
-def unpacked(data: bytes) -> dict[str, Any]:
-    """Return what was packed."""
+def decompress_json(data: bytes) -> dict[str, Any]:
+    """Decode gzip-compressed JSON."""
     found: dict[str, Any] = msgspec.json.decode(gzip.decompress(data))
     return found

@@ -1,4 +1,4 @@
-"""The aggregator's proxy: authorizes requests for extension API servers and forwards them."""
+"""Authorizes requests for aggregated APIs and forwards them to extension API servers."""
 
 from contextlib import AsyncExitStack
 
@@ -27,7 +27,7 @@ UNAVAILABLE = "service unavailable"
 
 
 class AggregatedProxy:
-    """Forwards requests to extension API servers; returns None for requests of this server's own."""
+    """Forwards requests for aggregated APIs to their extension API servers."""
 
     def __init__(
         self,
@@ -42,9 +42,16 @@ class AggregatedProxy:
         self._proxy = proxy
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
-        """Return the finished response; raises StatusError before it has begun."""
-        extended = self._aggregation.find(request.path)
-        if extended is None:
+        """Proxy a request and return the completed response.
+
+        Returns:
+            The response, or None if the path does not belong to an extension API server.
+
+        Raises:
+            StatusError: The request is not allowed, or the extension API server is unavailable.
+        """
+        extension = self._aggregation.find(request.path)
+        if extension is None:
             return None
         access = access_of(request, parse_path(request.path))
         response_started = False
@@ -53,29 +60,30 @@ class AggregatedProxy:
                 request, access, upgrade=bool(requested_protocol(raw))
             ) as in_flight:
                 try:
-                    return await self._pass(raw, request, extended, in_flight)
+                    return await self._forward(raw, request, extension, in_flight)
                 finally:
                     response_started = in_flight.code != 0
         except StatusError:
             if response_started and raw.transport is not None:
-                # Too late to say so: the client sees an answer that is cut off.
+                # The response has already started, so abort the connection to signal the error.
                 raw.transport.abort()
             raise
 
-    async def _pass(
-        self, raw: web.BaseRequest, request: Request, extended: TrackedExtension, in_flight: InFlightRequest
+    async def _forward(
+        self, raw: web.BaseRequest, request: Request, extension: TrackedExtension, in_flight: InFlightRequest
     ) -> web.StreamResponse:
-        # The HTTP client resolves them: the extension would be asked for another path than was authorized.
+        # The HTTP client resolves dot segments, so the extension would receive a different path than the one
+        # that was authorized.
         if not {".", ".."}.isdisjoint(request.path.split("/")):
-            raise BadRequest('the path may not have the segments "." and ".."')
-        remote = extended.remote
-        if extended.finding is not None and not extended.finding.available:
+            raise BadRequest('the path must not contain "." or ".." segments')
+        remote = extension.remote
+        if extension.availability is not None and not extension.availability.available:
             raise ServiceUnavailable(UNAVAILABLE, retry_after=1)
         async with AsyncExitStack() as stack:
             try:
                 context = tls_context(remote.bundle, self._proxy, insecure=remote.insecure)
-                reach = self._dialer.service(remote.namespace, remote.service, remote.port)
-                host, port = await stack.enter_async_context(reach)
+                connection = self._dialer.service(remote.namespace, remote.service, remote.port)
+                host, port = await stack.enter_async_context(connection)
                 connector = TCPConnector(ssl=context)
                 session = await stack.enter_async_context(
                     ClientSession(
@@ -84,8 +92,8 @@ class AggregatedProxy:
                         auto_decompress=False,
                     )
                 )
-                shown = url_host(host)
-                url = f"https://{shown}:{port}{raw.raw_path}"
+                formatted_host = url_host(host)
+                url = f"https://{formatted_host}:{port}{raw.raw_path}"
                 headers = _headers(raw, request, remote.host)
                 return await relay(
                     raw,
@@ -101,12 +109,16 @@ class AggregatedProxy:
 
 
 def _headers(raw: web.BaseRequest, request: Request, host: str) -> list[tuple[str, str]]:
-    """Return the headers to forward: without credentials, impersonation and X-Remote-* headers."""
+    """Return the headers to forward.
+
+    The client's credentials, impersonation headers and X-Remote-* headers are replaced by headers that
+    identify the authenticated user.
+    """
     passed = [
         (name, value)
         for name, value in raw.headers.items()
-        if (small := name.lower()) not in HOP_BY_HOP_HEADERS
-        and not small.startswith((REMOTE_HEADER_PREFIX, IMPERSONATE))
+        if (lowercase := name.lower()) not in HOP_BY_HOP_HEADERS
+        and not lowercase.startswith((REMOTE_HEADER_PREFIX, IMPERSONATE))
     ]
     forwarded = ("X-Forwarded-For", raw.remote or "")
     return [*passed, *headers_of(request.user), ("Host", host), forwarded]

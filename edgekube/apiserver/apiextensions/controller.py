@@ -1,4 +1,8 @@
-"""The CustomResourceDefinition controller: accepts names, serves established kinds, deletes the objects of deleted ones."""
+"""The controller for CustomResourceDefinitions.
+
+It accepts a definition's names and starts serving its resources. When a definition is deleted, it deletes the
+custom resources first.
+"""
 
 import asyncio
 import logging
@@ -16,7 +20,7 @@ from edgekube.api.resource import AnyResource, Key
 from edgekube.api.scheme import Scheme
 from edgekube.api.structural import without_descriptions
 from edgekube.apiserver.apiextensions import crd_status
-from edgekube.apiserver.apiextensions.resources import fingerprint, rows_of, storage_version
+from edgekube.apiserver.apiextensions.resources import fingerprint, served_resources, storage_version
 from edgekube.apiserver.base.offload import Offload
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.base.user import User
@@ -42,14 +46,14 @@ log = logging.getLogger(__name__)
 SERVER_USER = User("system:apiserver", ("system:masters",))
 RETRY_SECONDS = 1.0
 CLEANUP_SECONDS = 1.0
-"""Until a definition that still has objects is looked at again."""
+"""The interval between checks of a deleted definition that still has objects."""
 
 Compile = Callable[[JsonObject], Mapping[str, Rules]]
-"""Returns the CEL rules of a definition's versions."""
+"""A function that compiles a definition's CEL rules and returns them by version name."""
 
 
 def compile_rules(definition: JsonObject) -> Mapping[str, Rules]:
-    """Compile the rules of every version that has any."""
+    """Compile a definition's CEL validation rules, and return them by version name."""
     found = {}
     for version in definition["spec"]["versions"]:
         schema = (version.get("schema") or {}).get("openAPIV3Schema")
@@ -59,19 +63,19 @@ def compile_rules(definition: JsonObject) -> Mapping[str, Rules]:
 
 
 Converter = Callable[[JsonObject], Convert]
-"""Returns the conversion of a definition with strategy Webhook."""
+"""A function that returns the converter for a definition with conversion strategy Webhook."""
 
 
 @dataclass(frozen=True, slots=True)
 class _ServedDefinition:
-    """The scheme's rows of one definition."""
+    """The resources that are registered in the scheme for one definition."""
 
-    rows: Sequence[AnyResource]
-    print: bytes
+    resources: Sequence[AnyResource]
+    fingerprint: bytes
 
 
 class CrdController:
-    """Keeps the scheme, the watch caches and the served versions in line with the definitions."""
+    """Keeps the scheme, watch caches and served versions in sync with CustomResourceDefinitions."""
 
     def __init__(
         self,
@@ -95,38 +99,40 @@ class CrdController:
         self._cleaning: set[str] = set()
 
     async def load(self) -> None:
-        """Serve the established definitions before the first request."""
+        """Start serving all established definitions. Call this before serving the first request."""
         for definition in await self._registry.storage.all(DEFINITIONS):
             if crd_status.is_established(definition):
                 await self._serve(definition)
 
-    def schema_of(self, row: AnyResource) -> JsonObject:
-        """Return a version's schema with its descriptions."""
-        entry = self._caches.of(DEFINITIONS).get("", f"{row.plural}.{row.group}")
+    def schema_of(self, resource: AnyResource) -> JsonObject:
+        """Return the OpenAPI schema of a custom resource version, including its descriptions."""
+        entry = self._caches.of(DEFINITIONS).get("", f"{resource.plural}.{resource.group}")
         versions = msgspec.json.decode(entry.raw)["spec"]["versions"] if entry else ()
         for version in versions:
-            if version["name"] == row.version:
+            if version["name"] == resource.version:
                 schema: JsonObject = (version.get("schema") or {}).get("openAPIV3Schema") or ANY_OBJECT
                 return schema
         return ANY_OBJECT
 
     async def run(self) -> None:
-        """Follow the definitions until cancelled."""
+        """Watch and reconcile the definitions until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
                 try:
-                    await self._follow(group)
+                    await self._watch(group)
                 except Expired:
                     continue
                 except (StoreUnavailable, Timeout) as error:
-                    log.warning("CustomResourceDefinitions: %s; retrying in %g s", error, RETRY_SECONDS)
+                    log.warning(
+                        "cannot watch CustomResourceDefinitions: %s; retrying in %g s", error, RETRY_SECONDS
+                    )
                     await asyncio.sleep(RETRY_SECONDS)
 
-    async def _follow(self, group: asyncio.TaskGroup) -> None:
+    async def _watch(self, group: asyncio.TaskGroup) -> None:
         cache = await self._caches.fresh(DEFINITIONS)
         with cache.watch(None) as watcher:
             for name in [name for name in self._served if cache.get("", name) is None]:
-                # It went while nobody watched.
+                # The definition was deleted while no watch was running.
                 self._drop(name)
             async for event in watcher:
                 name = event.entry.name
@@ -134,17 +140,17 @@ class CrdController:
                     self._drop(name)
                     continue
                 try:
-                    await self._changed(msgspec.json.decode(event.entry.raw), group)
+                    await self._reconcile(msgspec.json.decode(event.entry.raw), group)
                 except StoreUnavailable:
                     raise
                 except StatusError as error:
-                    # Somebody was faster: the next change or start sees to it.
-                    log.warning("CustomResourceDefinition %s: %s", name, error)
+                    # Another writer changed the definition first. The next event or restart reconciles it.
+                    log.warning("cannot reconcile CustomResourceDefinition %s: %s", name, error)
                 except Exception:
-                    # One definition that breaks us must not stop the others.
-                    log.exception("CustomResourceDefinition %s", name)
+                    # An unexpected error for one definition must not stop the others.
+                    log.exception("unexpected error while reconciling CustomResourceDefinition %s", name)
 
-    async def _changed(self, definition: JsonObject, group: asyncio.TaskGroup) -> None:
+    async def _reconcile(self, definition: JsonObject, group: asyncio.TaskGroup) -> None:
         meta = definition["metadata"]
         if "deletionTimestamp" in meta:
             if crd_status.FINALIZER in (meta.get("finalizers") or ()) and meta["name"] not in self._cleaning:
@@ -152,117 +158,132 @@ class CrdController:
                 group.create_task(self._clean(meta["name"]), name=f"cleanup-{meta['name']}")
             return
         status = definition.get("status") or {}
-        desired = crd_status.naming_status(definition, self._others(meta["name"]), format_time(utcnow()))
+        desired = crd_status.naming_status(
+            definition, self._other_resources(meta["name"]), format_time(utcnow())
+        )
         definition = {**definition, "status": {**status, **desired}}
         if crd_status.is_established(definition):
-            # Served before anybody is told so.
+            # Serve the resources before the status reports them as established.
             await self._serve(definition)
         if definition["status"] != status:
-            # A server that is behind must not write over a newer status; its event follows.
+            # A server with a stale cache must not overwrite a newer status. It receives the event for that
+            # status later.
             await self._write_status(meta["name"], definition["status"], version=meta["resourceVersion"])
 
-    def _others(self, name: str) -> Sequence[AnyResource]:
-        own = {id(row) for row in (self._served[name].rows if name in self._served else ())}
-        return [row for row in self._scheme if id(row) not in own]
+    def _other_resources(self, name: str) -> Sequence[AnyResource]:
+        own = {id(resource) for resource in (self._served[name].resources if name in self._served else ())}
+        return [resource for resource in self._scheme if id(resource) not in own]
 
     async def _serve(self, definition: JsonObject) -> None:
         name = definition["metadata"]["name"]
-        mark = fingerprint(definition)
-        before = self._served.get(name)
-        if before is not None and before.print == mark:
+        new_fingerprint = fingerprint(definition)
+        previous = self._served.get(name)
+        if previous is not None and previous.fingerprint == new_fingerprint:
             return
         offload = Offload(self._workers, SERVER_USER.name)
         offload.note_stored(msgspec.json.encode(definition))
         rules = await offload.run(self._compile, definition)
-        rows = await offload.run(rows_of, definition, rules=rules)
+        resources = await offload.run(served_resources, definition, rules=rules)
         if "deletionTimestamp" in definition["metadata"]:
-            rows = [replace(row, verbs=tuple(verb for verb in row.verbs if verb != "create")) for row in rows]
-        storage = await offload.run(self._storage_row, definition, rules)
+            resources = [
+                replace(resource, verbs=tuple(verb for verb in resource.verbs if verb != "create"))
+                for resource in resources
+            ]
+        storage = await offload.run(self._storage_resource, definition, rules)
         await self._caches.serve(storage)
-        for row in before.rows if before else ():
-            if all((row.group, row.version, row.plural) != (r.group, r.version, r.plural) for r in rows):
-                self._scheme.remove(row)
-                self._versions.drop(row)
-        self._view(definition, rows, storage)
-        for row in rows:
-            self._scheme.replace(row)
-        self._served[name] = _ServedDefinition(rows, mark)
+        for resource in previous.resources if previous else ():
+            if all(
+                (resource.group, resource.version, resource.plural) != (r.group, r.version, r.plural)
+                for r in resources
+            ):
+                self._scheme.remove(resource)
+                self._versions.drop(resource)
+        self._register_versions(definition, resources, storage)
+        for resource in resources:
+            self._scheme.replace(resource)
+        self._served[name] = _ServedDefinition(resources, new_fingerprint)
 
     @staticmethod
-    def _storage_row(definition: JsonObject, rules: Mapping[str, Rules]) -> AnyResource:
-        """Return the row objects are kept by, whether that version is served or not."""
+    def _storage_resource(definition: JsonObject, rules: Mapping[str, Rules]) -> AnyResource:
+        """Return the resource of the storage version, even if that version is not served."""
         stored = storage_version(definition)
-        every = [{**version, "served": True} for version in definition["spec"]["versions"]]
-        rows = rows_of({**definition, "spec": {**definition["spec"], "versions": every}}, rules=rules)
-        return next(row for row in rows if row.version == stored)
+        all_served = [{**version, "served": True} for version in definition["spec"]["versions"]]
+        resources = served_resources(
+            {**definition, "spec": {**definition["spec"], "versions": all_served}}, rules=rules
+        )
+        return next(resource for resource in resources if resource.version == stored)
 
-    def _view(self, definition: JsonObject, rows: Sequence[AnyResource], storage: AnyResource) -> None:
+    def _register_versions(
+        self, definition: JsonObject, resources: Sequence[AnyResource], storage: AnyResource
+    ) -> None:
+        """Register the conversions between the served versions and the storage version."""
         single = len(definition["spec"]["versions"]) == 1
         stored = (definition.get("status") or {}).get("storedVersions") or ()
         if single and set(stored) <= {storage.version}:
-            for row in rows:
-                self._versions.drop(row)
+            for resource in resources:
+                self._versions.drop(resource)
             return
         convert: Convert = change_api_version
         if definition["spec"].get("conversion", {}).get("strategy") == "Webhook":
             convert = self._converter(definition) if self._converter else refuse_conversion
-        for row in rows:
-            self._versions.put(ServedVersion(row, storage, convert))
+        for resource in resources:
+            self._versions.put(ServedVersion(resource, storage, convert))
 
     def _drop(self, name: str) -> None:
         served = self._served.pop(name, None)
-        for row in served.rows if served else ():
-            self._scheme.remove(row)
-            self._versions.drop(row)
-            self._caches.drop(row)
+        for resource in served.resources if served else ():
+            self._scheme.remove(resource)
+            self._versions.drop(resource)
+            self._caches.drop(resource)
 
     async def _clean(self, name: str) -> None:
-        """Delete every object of a deleted definition, then remove its finalizer."""
+        """Delete all objects of a deleted definition, then remove its finalizer."""
         try:
             while True:
-                if await self._cleaned(name):
+                if await self._try_clean(name):
                     break
                 await asyncio.sleep(CLEANUP_SECONDS)
         finally:
             self._cleaning.discard(name)
 
-    async def _cleaned(self, name: str) -> bool:
+    async def _try_clean(self, name: str) -> bool:
+        """Try once to delete the custom resources of a deleted CRD, and return whether it is done."""
         try:
             definition = await self._registry.storage.find(DEFINITIONS, Key("", name))
             if definition is None or "deletionTimestamp" not in definition["metadata"]:
                 return True
-            left = await self._delete_objects(definition)
+            remaining = await self._delete_objects(definition)
             now = format_time(utcnow())
             status = definition.get("status") or {}
-            if left:
-                text = f"CustomResource deletion is in progress: {left} left"
+            if remaining:
+                text = f"CustomResource deletion is in progress: {remaining} left"
                 desired = crd_status.terminating_status(status, "InstanceDeletionInProgress", text, now)
                 if desired != status:
                     await self._write_status(name, desired)
                 return False
-            await self._release(name)
+            await self._remove_finalizer(name)
         except NotFound:
             return True
         except (StatusError, StoreUnavailable) as error:
-            log.warning("CustomResourceDefinition %s: deleting its objects: %s", name, error)
+            log.warning("cannot delete the objects of CustomResourceDefinition %s: %s", name, error)
             return False
         return True
 
     async def _delete_objects(self, definition: JsonObject) -> int:
-        """Return how many are left, those with finalizers."""
+        """Delete a definition's objects, and return how many remain because of finalizers."""
         name = definition["metadata"]["name"]
         if name not in self._served and not crd_status.is_established(definition):
             return 0
         await self._serve(definition)
-        row = self._storage_row(definition, {})
-        async for obj in self._registry.storage.iterate(row, ""):
+        resource = self._storage_resource(definition, {})
+        async for obj in self._registry.storage.iterate(resource, ""):
             meta = obj["metadata"]
-            target = RequestTarget(row, meta.get("namespace", ""), meta["name"])
+            target = RequestTarget(resource, meta.get("namespace", ""), meta["name"])
             with suppress(NotFound):
                 await self._registry.delete(WriteRequest(target=target, user=SERVER_USER), DeleteOptions())
-        return len(await self._registry.storage.list_stored(row, ""))
+        return len(await self._registry.storage.list_stored(resource, ""))
 
-    async def _release(self, name: str) -> None:
+    async def _remove_finalizer(self, name: str) -> None:
         def released(tree: JsonObject) -> JsonObject:
             meta = tree["metadata"]
             meta["finalizers"] = [f for f in meta.get("finalizers") or () if f != crd_status.FINALIZER]
@@ -282,5 +303,5 @@ class CrdController:
         await self._registry.guaranteed_update(
             WriteRequest(target=target, user=SERVER_USER, offload=Offload(self._workers, SERVER_USER.name)),
             update,
-            part=STATUS,
+            strategy=STATUS,
         )

@@ -1,4 +1,4 @@
-"""Conversion webhooks of custom resources (ConversionReview v1)."""
+"""Converts custom resources between versions by calling a webhook (ConversionReview v1)."""
 
 import uuid
 from collections.abc import Callable
@@ -15,7 +15,7 @@ MUTABLE_METADATA = frozenset({"labels", "annotations"})
 
 
 def webhook_converter(client: WebhookClient) -> Callable[[JsonObject], Convert]:
-    """Return what makes the conversion of a definition with strategy Webhook."""
+    """Return a factory that builds the converter for a definition with strategy Webhook."""
 
     def of(definition: JsonObject) -> Convert:
         config = definition["spec"]["conversion"]["webhook"]["clientConfig"]
@@ -24,7 +24,7 @@ def webhook_converter(client: WebhookClient) -> Callable[[JsonObject], Convert]:
             others = [tree for tree in trees if tree.get("apiVersion") != api_version]
             if not others:
                 return trees
-            converted = iter(await _ask(client, config, others, api_version))
+            converted = iter(await _call_webhook(client, config, others, api_version))
             return [tree if tree.get("apiVersion") == api_version else next(converted) for tree in trees]
 
         return convert
@@ -32,37 +32,43 @@ def webhook_converter(client: WebhookClient) -> Callable[[JsonObject], Convert]:
     return of
 
 
-async def _ask(
+async def _call_webhook(
     client: WebhookClient, config: JsonObject, trees: list[JsonObject], api_version: str
 ) -> list[JsonObject]:
     uid = str(uuid.uuid4())
     request = {"uid": uid, "desiredAPIVersion": api_version, "objects": trees}
     body = {"kind": "ConversionReview", "apiVersion": "apiextensions.k8s.io/v1", "request": request}
-    head = f"conversion webhook for {trees[0].get('apiVersion')}, Kind={trees[0].get('kind')} failed"
+    prefix = f"conversion webhook for {trees[0].get('apiVersion')}, Kind={trees[0].get('kind')} failed"
     try:
-        answer = await client.post(config, body, seconds=TIMEOUT_SECONDS)
+        review = await client.post(config, body, seconds=TIMEOUT_SECONDS)
     except WebhookError as error:
-        raise InternalError(f"{head}: {error}") from error
-    response = answer.get("response")
+        raise InternalError(f"{prefix}: {error}") from error
+    response = review.get("response")
     if not isinstance(response, dict) or response.get("uid") != uid:
-        raise InternalError(f"{head}: expected response with the uid of the request")
+        raise InternalError(f"{prefix}: expected response with the uid of the request")
     result = response.get("result") or {}
     if result.get("status") != "Success":
-        raise InternalError(f"{head}: {result.get('message') or 'no reason given'}")
+        raise InternalError(f"{prefix}: {result.get('message') or 'no reason given'}")
     found = response.get("convertedObjects") or []
     if len(found) != len(trees):
-        raise InternalError(f"{head}: expected {len(trees)} converted objects, got {len(found)}")
-    return [_kept(old, new, api_version, head) for old, new in zip(trees, found, strict=True)]
+        raise InternalError(f"{prefix}: expected {len(trees)} converted objects, got {len(found)}")
+    return [_validate_converted(old, new, api_version, prefix) for old, new in zip(trees, found, strict=True)]
 
 
-def _kept(old: JsonObject, new: object, api_version: str, head: str) -> JsonObject:
-    """Return the converted object; of the metadata a webhook may change labels and annotations only."""
+def _validate_converted(old: JsonObject, new: object, api_version: str, prefix: str) -> JsonObject:
+    """Validate a converted object and restore its metadata.
+
+    A conversion webhook may change only the labels and annotations of the metadata.
+    """
     if (
         not isinstance(new, dict)
         or new.get("apiVersion") != api_version
         or new.get("kind") != old.get("kind")
     ):
-        raise InternalError(f"{head}: a converted object is not of {api_version}, Kind={old.get('kind')}")
+        raise InternalError(
+            f"{prefix}: a converted object does not have the expected type {api_version}, "
+            f"Kind={old.get('kind')}"
+        )
     before = old.get("metadata") or {}
     after = new.get("metadata") or {}
     meta = {name: value for name, value in before.items() if name not in MUTABLE_METADATA}

@@ -1,4 +1,8 @@
-"""The status of a CustomResourceDefinition: conditions NamesAccepted, Established and Terminating. Pure."""
+"""Computes the status of a CustomResourceDefinition.
+
+The status has the conditions NamesAccepted, Established and Terminating. The functions in this module do no
+I/O.
+"""
 
 from collections.abc import Iterable
 
@@ -15,61 +19,90 @@ FINALIZER = CRD_FINALIZER
 
 
 def naming_status(definition: JsonObject, others: Iterable[AnyResource], now: str) -> JsonObject:
-    """Return the status with conditions NamesAccepted and Established; names are unique within a group."""
+    """Return a definition's status after checking that its names are unique in its group.
+
+    Args:
+        definition: The CustomResourceDefinition.
+        others: The resources in the scheme that do not belong to this definition.
+        now: The current time as an RFC 3339 string, for conditions that change.
+
+    Returns:
+        The status with the NamesAccepted and Established conditions, the accepted names and the stored
+        versions.
+    """
     spec = definition["spec"]
     status = definition.get("status") or {}
     desired = spec["names"]
     group = spec["group"]
-    rows = [row for row in others if row.group == group and row.plural != desired["plural"]]
-    taken = _taken(desired, rows)
+    resources = [
+        resource for resource in others if resource.group == group and resource.plural != desired["plural"]
+    ]
+    conflict = _find_conflict(desired, resources)
     accepted = dict(status.get("acceptedNames") or {})
-    if taken is None:
+    if conflict is None:
         accepted = dict(desired)
-        verdict = ("True", "NoConflicts", "no conflicts found")
+        state = ("True", "NoConflicts", "no conflicts found")
     else:
-        verdict = ("False", taken[0], f"{taken[1]} is already in use")
+        state = ("False", conflict[0], f"{conflict[1]} is already in use")
     conditions = list(status.get("conditions") or ())
-    _say(conditions, ACCEPTED, verdict, now)
+    _set_condition(conditions, ACCEPTED, state, now)
     before = next((c for c in conditions if c["type"] == ESTABLISHED), None)
-    if taken is None:
-        _say(
+    if conflict is None:
+        _set_condition(
             conditions,
             ESTABLISHED,
             ("True", "InitialNamesAccepted", "the initial names have been accepted"),
             now,
         )
     elif before is None:
-        _say(conditions, ESTABLISHED, ("False", "NotAccepted", "not all names are accepted"), now)
+        _set_condition(conditions, ESTABLISHED, ("False", "NotAccepted", "not all names are accepted"), now)
     stored = list(status.get("storedVersions") or ())
     current = storage_version(definition)
     if current not in stored:
         stored.append(current)
-    seen = {"observedGeneration": definition["metadata"].get("generation", 1)}
-    conditions = [one | seen if one["type"] in {ACCEPTED, ESTABLISHED} else one for one in conditions]
-    return {"conditions": conditions, "acceptedNames": accepted, "storedVersions": stored, **seen}
+    observed = {"observedGeneration": definition["metadata"].get("generation", 1)}
+    conditions = [
+        condition | observed if condition["type"] in {ACCEPTED, ESTABLISHED} else condition
+        for condition in conditions
+    ]
+    return {"conditions": conditions, "acceptedNames": accepted, "storedVersions": stored, **observed}
 
 
 def is_established(definition: JsonObject) -> bool:
-    """Whether the definition's resources are served."""
+    """Return whether the definition's Established condition is true."""
     return is_condition_true(definition, ESTABLISHED)
 
 
 def terminating_status(
     status: JsonObject, reason: str, message: str, now: str, *, done: bool = False
 ) -> JsonObject:
-    """Return the status while its objects are deleted, or after."""
+    """Return a copy of a definition's status with the Terminating condition set.
+
+    Args:
+        status: The current status.
+        reason: The condition's reason.
+        message: The condition's message.
+        now: The current time as an RFC 3339 string.
+        done: Whether all objects are deleted, which sets the condition to False.
+    """
     conditions = list(status.get("conditions") or ())
-    _say(conditions, TERMINATING, ("False" if done else "True", reason, message), now)
+    _set_condition(conditions, TERMINATING, ("False" if done else "True", reason, message), now)
     return {**status, "conditions": conditions}
 
 
-def _taken(desired: JsonObject, rows: Iterable[AnyResource]) -> tuple[str, str] | None:
-    """Return the reason and name of the first conflict, None without one."""
-    rows = tuple(rows)
+def _find_conflict(desired: JsonObject, resources: Iterable[AnyResource]) -> tuple[str, str] | None:
+    """Find the first name of a CustomResourceDefinition that another resource already uses.
+
+    Returns:
+        The reason for the NamesAccepted condition and the quoted name, or None if there is no conflict.
+    """
+    resources = tuple(resources)
     plurals = {
-        name for row in rows for name in (row.plural, row.singular or row.kind.lower(), *row.short_names)
+        name
+        for resource in resources
+        for name in (resource.plural, resource.singular or resource.kind.lower(), *resource.short_names)
     }
-    kinds = {name for row in rows for name in (row.kind, row.list_kind)}
+    kinds = {name for resource in resources for name in (resource.kind, resource.list_kind)}
     for field, reason in (("plural", "PluralConflict"), ("singular", "SingularConflict")):
         if desired.get(field) in plurals:
             return reason, f'"{desired[field]}"'
@@ -82,16 +115,16 @@ def _taken(desired: JsonObject, rows: Iterable[AnyResource]) -> tuple[str, str] 
     return None
 
 
-def _say(conditions: list[JsonObject], kind: str, verdict: tuple[str, str, str], now: str) -> None:
-    status, reason, message = verdict
-    for number, old in enumerate(conditions):
+def _set_condition(conditions: list[JsonObject], kind: str, state: tuple[str, str, str], now: str) -> None:
+    status, reason, message = state
+    for index, old in enumerate(conditions):
         if old["type"] == kind:
             since = old["lastTransitionTime"] if old["status"] == status else now
-            conditions[number] = _condition(kind, verdict, since)
+            conditions[index] = _condition(kind, state, since)
             return
     conditions.append(_condition(kind, (status, reason, message), now))
 
 
-def _condition(kind: str, verdict: tuple[str, str, str], since: str) -> JsonObject:
-    status, reason, message = verdict
+def _condition(kind: str, state: tuple[str, str, str], since: str) -> JsonObject:
+    status, reason, message = state
     return {"type": kind, "status": status, "lastTransitionTime": since, "reason": reason, "message": message}

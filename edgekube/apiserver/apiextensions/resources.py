@@ -1,4 +1,7 @@
-"""The scheme's rows of a CustomResourceDefinition, one for each served version. Pure."""
+"""Builds a `Resource` for each served version of a CustomResourceDefinition.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -10,21 +13,28 @@ from edgekube.api.resource import AnyResource, Resource, Scope
 from edgekube.lib.json_types import JsonObject
 
 
-def rows_of(definition: JsonObject, *, rules: Mapping[str, Rules] | None = None) -> Sequence[AnyResource]:
-    """Return a row for every served version, the preferred one first; `rules` are CEL rules by version."""
+def served_resources(
+    definition: JsonObject, *, rules: Mapping[str, Rules] | None = None
+) -> Sequence[AnyResource]:
+    """Return a resource for each served version, with the preferred version first.
+
+    Args:
+        definition: The CustomResourceDefinition.
+        rules: The compiled CEL rules, by version name.
+    """
     spec = definition["spec"]
     served = [version for version in spec["versions"] if version.get("served")]
     served.sort(key=lambda version: priority(version["name"]))
-    return [_row(definition, version, (rules or {}).get(version["name"])) for version in served]
+    return [_build_resource(definition, version, (rules or {}).get(version["name"])) for version in served]
 
 
 def storage_version(definition: JsonObject) -> str:
-    """Return the version objects are stored in."""
+    """Return the name of the version in which the definition's objects are stored."""
     name: str = next(version["name"] for version in definition["spec"]["versions"] if version.get("storage"))
     return name
 
 
-def _row(definition: JsonObject, version: JsonObject, rules: Rules | None) -> AnyResource:
+def _build_resource(definition: JsonObject, version: JsonObject, rules: Rules | None) -> AnyResource:
     spec = definition["spec"]
     accepted = accepted_names(definition)
     subresources = version.get("subresources") or {}
@@ -44,7 +54,7 @@ def _row(definition: JsonObject, version: JsonObject, rules: Rules | None) -> An
 
 
 def accepted_names(definition: JsonObject) -> JsonObject:
-    """Return the accepted names, or those of the spec while none are accepted."""
+    """Return the accepted names, or the names in the spec if none have been accepted yet."""
     accepted: JsonObject = (definition.get("status") or {}).get("acceptedNames") or {}
     return accepted if accepted.get("plural") else definition["spec"]["names"]
 
@@ -52,12 +62,12 @@ def accepted_names(definition: JsonObject) -> JsonObject:
 def _kind(definition: JsonObject, version: JsonObject, rules: Rules | None) -> CustomKind:
     schema = (version.get("schema") or {}).get("openAPIV3Schema") or ANY_OBJECT
     scale = (version.get("subresources") or {}).get("scale")
-    chosen = [field["jsonPath"] for field in version.get("selectableFields") or ()]
+    selectable = [field["jsonPath"] for field in version.get("selectableFields") or ()]
     return CustomKind(
         schema=structural.without_descriptions(schema),
         preserve=bool(definition["spec"].get("preserveUnknownFields")),
         columns=tuple(_column(column) for column in version.get("additionalPrinterColumns") or ()),
-        fields={path.removeprefix("."): jsonpath.fields(path) or () for path in chosen},
+        fields={path.removeprefix("."): jsonpath.fields(path) or () for path in selectable},
         scale=_scale(scale) if scale else None,
         rules=rules,
         list_kind=accepted_names(definition).get("listKind", ""),
@@ -69,11 +79,13 @@ def _kind(definition: JsonObject, version: JsonObject, rules: Rules | None) -> C
 def _deprecation(spec: JsonObject, version: JsonObject) -> str:
     group = spec["group"]
     kind = spec["names"]["kind"]
-    own = version["name"]
-    current = (one["name"] for one in spec["versions"] if one.get("served") and not one.get("deprecated"))
-    best = min((own, *current), key=priority)
-    advice = "" if best == own else f"; use {group}/{best} {kind}"
-    return str(version.get("deprecationWarning", f"{group}/{own} {kind} is deprecated{advice}"))
+    name = version["name"]
+    current = (
+        other["name"] for other in spec["versions"] if other.get("served") and not other.get("deprecated")
+    )
+    best = min((name, *current), key=priority)
+    advice = "" if best == name else f"; use {group}/{best} {kind}"
+    return str(version.get("deprecationWarning", f"{group}/{name} {kind} is deprecated{advice}"))
 
 
 def _column(column: JsonObject) -> PrinterColumn:
@@ -96,7 +108,10 @@ def _scale(scale: JsonObject) -> ScalePaths:
 
 
 def priority(version: str) -> tuple[int, int, int, str]:
-    """Order versions as Kubernetes prefers them: v10, v2, v1, v2beta1, v1alpha3, then all others by name."""
+    """Return the sort key that orders API versions by Kubernetes' priority rules.
+
+    For example, the order is v10, v2, v1, v2beta1, v1alpha3, and then all other names alphabetically.
+    """
     body = version.removeprefix("v")
     for word, stage in (("alpha", 2), ("beta", 1)):
         major, found, minor = body.partition(word)
@@ -108,7 +123,7 @@ def priority(version: str) -> tuple[int, int, int, str]:
 
 
 def fingerprint(definition: JsonObject) -> bytes:
-    """Return a digest of all that the rows are made from."""
+    """Encode the fields that determine a definition's resources, so that changes can be detected."""
     return msgspec.json.encode(
         [
             definition["spec"],

@@ -1,4 +1,4 @@
-"""Audit events (audit.k8s.io/v1 Event) of requests and their responses."""
+"""Builds the audit events (audit.k8s.io/v1 Event) for requests and their responses."""
 
 import re
 import uuid
@@ -17,63 +17,66 @@ from edgekube.lib.json_types import JsonObject
 
 BODIES_OF_LEVEL = {"Request": ("request",), "RequestResponse": ("request", "response")}
 AUDIT_ID = re.compile(r"[ -~]{1,64}")
-"""What a client may choose: it goes back as a header."""
+"""The audit IDs that a client may supply. The format is restricted because the ID is returned in a header."""
 MAX_TEXT_LENGTH = 1024
-"""Of a user agent, as in Kubernetes, and of every text in a stranger's event."""
+"""The maximum length of a user agent, as in Kubernetes.
+
+It also limits the strings in the events of unauthenticated requests.
+"""
 
 
 class AuditContext:
-    """The audit events of one request, stage by stage."""
+    """Writes the audit events of one request, one for each stage."""
 
     def __init__(self, sink: LogBackend, rule: Rule, request: Request, access: AccessRequest) -> None:
         self._sink = sink
         self._rule = rule
         self._request = request
-        self._event = _first(rule, request, access)
+        self._event = _base_event(rule, request, access)
         self.stage("RequestReceived")
 
     @property
     def id(self) -> str:
-        """The audit ID, which clients get as header Audit-ID."""
+        """The audit ID, which the client receives in the Audit-ID header."""
         return str(self._event["auditID"])
 
     def stage(self, name: str, response: Response | None = None) -> None:
-        """Write the event of a stage, unless the policy omits it."""
+        """Write the event for a stage, unless the policy omits that stage."""
         if name in self._rule.omitted:
             return
         event = {**self._event, "stage": name, "stageTimestamp": format_micro_time(utcnow())}
         if response is not None:
-            event.update(_answer(self._rule, self._request, response))
+            event.update(_response_fields(self._rule, self._request, response))
         if self._request.audit_annotations:
             event["annotations"] = self._request.audit_annotations
         if self._request.user.name in {"", ANONYMOUS.name}:
             event.pop("requestObject", None)
-            self._sink.put_anonymous(msgspec.json.encode(_shortened(event)))
+            self._sink.put_anonymous(msgspec.json.encode(_truncate_strings(event)))
         else:
             self._sink.put(msgspec.json.encode(event))
 
 
 class Auditor:
-    """Begins audit events for the requests that the policy selects."""
+    """Starts auditing the requests that the audit policy selects."""
 
     def __init__(self, policy: Policy, sink: LogBackend) -> None:
         self._policy = policy
         self.sink = sink
 
     def begin(self, request: Request, access: AccessRequest) -> AuditContext | None:
-        """Return the audit context of a request; None when the policy omits it."""
+        """Start auditing a request. Return None if the policy's level for it is `None`."""
         rule = self._policy.of(request.user, access)
         return None if rule.level == "None" else AuditContext(self.sink, rule, request, access)
 
 
-def _first(rule: Rule, request: Request, access: AccessRequest) -> JsonObject:
+def _base_event(rule: Rule, request: Request, access: AccessRequest) -> JsonObject:
     query = "&".join(f"{name}={value}" for name, value in request.query.items())
-    chosen = request.headers.get("audit-id", "")
+    client_id = request.headers.get("audit-id", "")
     event: JsonObject = {
         "kind": "Event",
         "apiVersion": "audit.k8s.io/v1",
         "level": rule.level,
-        "auditID": chosen if AUDIT_ID.fullmatch(chosen) else str(uuid.uuid4()),
+        "auditID": client_id if AUDIT_ID.fullmatch(client_id) else str(uuid.uuid4()),
         "requestURI": f"{request.path}?{query}" if query else request.path,
         "verb": access.verb,
         "user": request.user.tree(),
@@ -94,23 +97,23 @@ def _first(rule: Rule, request: Request, access: AccessRequest) -> JsonObject:
     return event
 
 
-def _answer(rule: Rule, request: Request, response: Response) -> JsonObject:
+def _response_fields(rule: Rule, request: Request, response: Response) -> JsonObject:
     found: JsonObject = {"responseStatus": {"metadata": {}, "code": response.code}}
-    if response.code >= 400 and (tree := _tree(response.body)):
+    if response.code >= 400 and (tree := _decode_object(response.body)):
         found["responseStatus"] |= {
             name: tree[name] for name in ("status", "message", "reason") if name in tree
         }
     bodies = {"request": request.body, "response": response.body if response.events is None else b""}
     for name in BODIES_OF_LEVEL.get(rule.level, ()):
-        if tree := _tree(bodies[name]):
-            if rule.bare:
-                _strip(tree)
+        if tree := _decode_object(bodies[name]):
+            if rule.omit_managed_fields:
+                _remove_managed_fields(tree)
             found[f"{name}Object"] = tree
     return found
 
 
-def _tree(body: bytes) -> JsonObject:
-    """Return a JSON object; {} for anything else."""
+def _decode_object(body: bytes) -> JsonObject:
+    """Decode a body as a JSON object. Return an empty dict if it is anything else."""
     try:
         tree = decode_json(body) if body else None
     except MalformedData:
@@ -118,14 +121,14 @@ def _tree(body: bytes) -> JsonObject:
     return tree if isinstance(tree, dict) else {}
 
 
-def _strip(tree: JsonObject) -> None:
+def _remove_managed_fields(tree: JsonObject) -> None:
     items = tree.get("items")
-    for each in (tree, *(items if isinstance(items, list) else ())):
-        if isinstance(each, dict) and isinstance(each.get("metadata"), dict):
-            each["metadata"].pop("managedFields", None)
+    for item in (tree, *(items if isinstance(items, list) else ())):
+        if isinstance(item, dict) and isinstance(item.get("metadata"), dict):
+            item["metadata"].pop("managedFields", None)
 
 
-def _shortened(value: Any) -> Any:
+def _truncate_strings(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _shortened(each) for name, each in value.items()}
+        return {name: _truncate_strings(item) for name, item in value.items()}
     return value[:MAX_TEXT_LENGTH] if isinstance(value, str) else value

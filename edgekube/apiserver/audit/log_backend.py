@@ -1,4 +1,7 @@
-"""The audit log's backend: a file of JSON lines, rotated by size, written in batches by a thread."""
+"""Writes audit events to a file of JSON lines.
+
+A worker thread writes the events in batches, and the file is rotated by size.
+"""
 
 import asyncio
 import logging
@@ -11,75 +14,84 @@ from edgekube.lib.rate_limit import TokenBucket
 
 log = logging.getLogger(__name__)
 
-QUEUE_LIMIT = 10_000
-"""Events that may wait to be written; what comes then is lost, and counted."""
+MAX_QUEUED_EVENTS = 10_000
+"""The maximum number of events that wait to be written. Further events are dropped and counted."""
 BATCH_SECONDS = 0.2
-"""Seconds in which events gather to be written together."""
+"""The time during which events are collected into one batch."""
 ANONYMOUS_SHARE = 10
-"""One in so many bytes of the log may be about requests without valid credentials."""
+"""Unauthenticated requests may use one part in this many of the log's bytes."""
 ANONYMOUS_EVENTS_PER_SECOND = 2.0
+"""The rate limit for events of unauthenticated requests, which protects the SD card from wear.
+
+Excess events are dropped and counted.
+"""
 ANONYMOUS_BURST = 500
-"""More would wear a card out; they are lost, and counted."""
+"""The burst size of the rate limit for events of unauthenticated requests."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogFile:
-    """The log file and its rotated predecessors, `path.1` being the youngest."""
+    """A log file that is rotated by size. The most recent rotated file is `<path>.1`."""
 
     path: Path
     size: int = 100 << 20
-    """Bytes after which it is turned over."""
-    kept: int = 10
+    """The size in bytes at which the file is rotated."""
+    max_backups: int = 10
+    """The number of rotated files to keep."""
 
     def append(self, data: bytes) -> None:
-        """Write; raises OSError."""
+        """Append data, and rotate the file first if it would grow too large. Raise OSError on failure."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         if self.path.exists() and self.path.stat().st_size + len(data) > self.size:
-            self._turn()
+            self._rotate()
         with self.path.open("ab") as file:
             if file.tell() == 0:
                 self.path.chmod(0o600)
             file.write(data)
 
-    def _turn(self) -> None:
-        for number in range(self.kept, 0, -1):
-            younger = self._old(number - 1) if number > 1 else self.path
-            if younger.exists():
-                younger.replace(self._old(number))
-        if self.kept == 0:
+    def _rotate(self) -> None:
+        for number in range(self.max_backups, 0, -1):
+            newer = self._backup_path(number - 1) if number > 1 else self.path
+            if newer.exists():
+                newer.replace(self._backup_path(number))
+        if self.max_backups == 0:
             self.path.unlink()
 
-    def _old(self, number: int) -> Path:
+    def _backup_path(self, number: int) -> Path:
         return self.path.with_name(f"{self.path.name}.{number}")
 
 
 class LogBackend:
-    """
-    Buffers lines and writes them off the event loop.
+    """Buffers audit events and writes them outside the event loop.
 
-    Strangers cannot turn the log over: beyond their share, their lines go to `<path>.anonymous`, which turns by itself.
+    An unauthenticated client must not be able to erase older events by flooding the log until it is rotated.
+    Events of unauthenticated requests may therefore use only a tenth of the log. Any excess is written to
+    `<path>.anonymous`, which is rotated separately.
     """
 
     def __init__(self, file: LogFile) -> None:
         self._file = file
         self._lines: deque[bytes] = deque()
         self._overflow_file = replace(
-            file, path=Path(f"{file.path}.anonymous"), size=file.size // ANONYMOUS_SHARE, kept=1
+            file, path=Path(f"{file.path}.anonymous"), size=file.size // ANONYMOUS_SHARE, max_backups=1
         )
         self._overflow: deque[bytes] = deque(maxlen=ANONYMOUS_BURST)
         self._anonymous_rate = TokenBucket(ANONYMOUS_EVENTS_PER_SECOND, ANONYMOUS_BURST)
         self._anonymous_bytes = 0
-        """Written to the log, and not yet made up for by users' lines."""
-        self._some = asyncio.Event()
+        """The bytes that unauthenticated requests have used of their share.
+
+        Authenticated events reduce this number.
+        """
+        self._has_events = asyncio.Event()
         self.lost = 0
 
     def put(self, line: bytes) -> None:
-        """Buffer a line; never waits."""
+        """Queue an event for writing, without blocking."""
         self._anonymous_bytes = max(0, self._anonymous_bytes - len(line) // ANONYMOUS_SHARE)
         self._queue(line)
 
     def put_anonymous(self, line: bytes) -> None:
-        """Buffer a line about a request without valid credentials; never waits."""
+        """Queue the event of an unauthenticated request for writing, without blocking."""
         if not self._anonymous_rate.take(time.monotonic()):
             self.lost += 1
         elif self._anonymous_bytes + len(line) <= self._file.size // ANONYMOUS_SHARE:
@@ -87,28 +99,28 @@ class LogBackend:
             self._queue(line)
         else:
             self._overflow.append(line)
-            self._some.set()
+            self._has_events.set()
 
     def _queue(self, line: bytes) -> None:
-        if len(self._lines) >= QUEUE_LIMIT:
+        if len(self._lines) >= MAX_QUEUED_EVENTS:
             self.lost += 1
             return
         self._lines.append(line)
-        self._some.set()
+        self._has_events.set()
 
     async def run(self) -> None:
-        """Write until cancelled; what is buffered then is written first."""
+        """Write queued events until cancelled, and flush the remaining events on cancellation."""
         try:
             while True:
-                await self._some.wait()
+                await self._has_events.wait()
                 await asyncio.sleep(BATCH_SECONDS)
                 await asyncio.to_thread(self._write)
         finally:
             self._write()
 
     def _write(self) -> None:
-        """Write what waits; a full disk loses lines, never requests."""
-        self._some.clear()
+        """Write the queued events. If the disk is full, events are dropped but requests still succeed."""
+        self._has_events.clear()
         self._flush(self._lines, self._file)
         self._flush(self._overflow, self._overflow_file)
 

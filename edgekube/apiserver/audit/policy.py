@@ -1,4 +1,7 @@
-"""The audit policy: the level of detail for each request (audit.k8s.io/v1 Policy). Pure."""
+"""Parses and evaluates the audit policy (audit.k8s.io/v1 Policy).
+
+The policy sets the level of detail that is logged for each request. The functions in this module do no I/O.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -21,13 +24,13 @@ class InvalidAuditPolicy(EdgekubeError):
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One rule of a policy; the first that matches decides."""
+    """One rule of an audit policy. The first rule that matches a request applies."""
 
     level: str
     tree: JsonObject
     omitted: frozenset[str]
-    bare: bool
-    """Whether managedFields are left out."""
+    omit_managed_fields: bool
+    """Whether managedFields are omitted from logged objects."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,50 +40,63 @@ class Policy:
     rules: Sequence[Rule]
 
     def of(self, user: User, access: AccessRequest) -> Rule:
-        """Return the rule that matches a request; without one nothing is logged."""
-        return next((rule for rule in self.rules if _matches(rule.tree, user, access)), NOTHING)
+        """Return the first rule that matches a request, or a rule with level `None` if none does."""
+        return next((rule for rule in self.rules if _matches(rule.tree, user, access)), NO_AUDIT_RULE)
 
 
-NOTHING = Rule("None", {}, frozenset(), bare=False)
-EVERYTHING = Policy((Rule("Metadata", {}, frozenset({"RequestReceived"}), bare=False),))
-"""The policy when there is a log but no policy: what kube-apiserver's documentation begins with."""
+NO_AUDIT_RULE = Rule("None", {}, frozenset(), omit_managed_fields=False)
+DEFAULT_POLICY = Policy((Rule("Metadata", {}, frozenset({"RequestReceived"}), omit_managed_fields=False),))
+"""The policy that applies if an audit log is configured without a policy file.
+
+It is the minimal example from the Kubernetes documentation.
+"""
 
 
 def policy_of(tree: Any) -> Policy:
-    """Read a Policy; raises InvalidAuditPolicy."""
+    """Parse an audit Policy object. Raise InvalidAuditPolicy if it is invalid."""
     if not isinstance(tree, dict) or (tree.get("apiVersion"), tree.get("kind")) != (
         "audit.k8s.io/v1",
         "Policy",
     ):
-        raise InvalidAuditPolicy("audit policy: must be kind Policy of audit.k8s.io/v1")
+        raise InvalidAuditPolicy(
+            "audit policy: the file must have kind Policy and apiVersion audit.k8s.io/v1"
+        )
     rules = tree.get("rules")
     if not isinstance(rules, list) or not rules:
-        raise InvalidAuditPolicy("audit policy: rules: Required value: at least one")
+        raise InvalidAuditPolicy("audit policy: rules: Required value: at least one rule is required")
     omitted = _stages(tree.get("omitStages"), "omitStages")
-    bare = bool(tree.get("omitManagedFields"))
+    omit_managed_fields = bool(tree.get("omitManagedFields"))
     return Policy(
-        tuple(_rule(rule, f"rules[{index}]", omitted, bare=bare) for index, rule in enumerate(rules))
+        tuple(
+            _rule(rule, f"rules[{index}]", omitted, omit_managed_fields=omit_managed_fields)
+            for index, rule in enumerate(rules)
+        )
     )
 
 
-def _rule(tree: Any, where: str, omitted: frozenset[str], *, bare: bool) -> Rule:
+def _rule(tree: Any, field_path: str, omitted: frozenset[str], *, omit_managed_fields: bool) -> Rule:
     if not isinstance(tree, dict) or tree.get("level") not in LEVELS:
         raise InvalidAuditPolicy(
-            f"audit policy: {where}.level: Unsupported value: supported values: {', '.join(LEVELS)}"
+            f"audit policy: {field_path}.level: Unsupported value: supported values: {', '.join(LEVELS)}"
         )
     if tree.get("nonResourceURLs") and (tree.get("resources") or tree.get("namespaces")):
         raise InvalidAuditPolicy(
-            f"audit policy: {where}: rules cannot apply to both regular resources and non-resource URLs"
+            f"audit policy: {field_path}: rules cannot apply to both regular resources and non-resource URLs"
         )
-    own = _stages(tree.get("omitStages"), f"{where}.omitStages")
-    return Rule(tree["level"], tree, omitted | own, bare=bool(tree.get("omitManagedFields", bare)))
+    rule_stages = _stages(tree.get("omitStages"), f"{field_path}.omitStages")
+    return Rule(
+        tree["level"],
+        tree,
+        omitted | rule_stages,
+        omit_managed_fields=bool(tree.get("omitManagedFields", omit_managed_fields)),
+    )
 
 
-def _stages(value: Any, where: str) -> frozenset[str]:
+def _stages(value: Any, field_path: str) -> frozenset[str]:
     stages = frozenset(value or ())
     if not stages <= set(STAGES):
         raise InvalidAuditPolicy(
-            f"audit policy: {where}: Unsupported value: supported values: {', '.join(STAGES)}"
+            f"audit policy: {field_path}: Unsupported value: supported values: {', '.join(STAGES)}"
         )
     return stages
 
@@ -93,28 +109,28 @@ def _matches(rule: JsonObject, user: User, access: AccessRequest) -> bool:
     if (verbs := rule.get("verbs")) and access.verb not in verbs:
         return False
     if rule.get("namespaces") or rule.get("resources"):
-        return bool(access.plural) and _resource(rule, access)
+        return bool(access.plural) and _matches_resource(rule, access)
     if urls := rule.get("nonResourceURLs"):
         return not access.plural and any(matches_url(url, access.path) for url in urls)
     return True
 
 
-def _resource(rule: JsonObject, access: AccessRequest) -> bool:
+def _matches_resource(rule: JsonObject, access: AccessRequest) -> bool:
     if (namespaces := rule.get("namespaces")) and access.namespace not in namespaces:
         return False
-    return not rule.get("resources") or any(_group(each, access) for each in rule["resources"])
+    return not rule.get("resources") or any(_matches_group(each, access) for each in rule["resources"])
 
 
-def _group(tree: JsonObject, access: AccessRequest) -> bool:
+def _matches_group(tree: JsonObject, access: AccessRequest) -> bool:
     if tree.get("group", "") != access.group:
         return False
     if (names := tree.get("resourceNames")) and access.name not in names:
         return False
-    wanted = tree.get("resources")
-    if not wanted:
+    rule_resources = tree.get("resources")
+    if not rule_resources:
         return True
     full = f"{access.plural}/{access.subresource}" if access.subresource else access.plural
-    others = (
+    matching_patterns = (
         {ALL, full, f"{access.plural}/*", f"*/{access.subresource}"} if access.subresource else {ALL, full}
     )
-    return bool(others & set(wanted))
+    return bool(matching_patterns & set(rule_resources))

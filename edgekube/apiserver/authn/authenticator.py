@@ -1,4 +1,4 @@
-"""Authentication: the chain of authenticators that turns credentials into a user."""
+"""Extracts a request's credentials and passes them through a chain of authenticators."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
@@ -15,24 +15,31 @@ TOKEN_SUBPROTOCOL = "base64url.bearer.authorization.k8s.io."  # noqa: S105 - a p
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
-    """A request's credentials: bearer token, and client certificate as ssl's getpeercert returns it."""
+    """The bearer token and client certificate of a request.
+
+    The certificate has the format that `ssl.SSLSocket.getpeercert` returns.
+    """
 
     token: str = ""
     certificate: Mapping[str, Any] = msgspec.field(default_factory=dict)
     may_have_expired: bool = False
-    """Of a request under way: a pod's `exec` may last longer than the token it began with."""
+    """Whether an expired token is accepted.
+
+    This is set when a running request is checked again, because an `exec` session may outlive the token that
+    started it.
+    """
 
 
 class Authenticator(Protocol):
-    """One method of authentication (authenticator.Request)."""
+    """The interface of one authentication method, like `authenticator.Request` in Kubernetes."""
 
     async def authenticate(self, credentials: Credentials) -> User | None:
-        """Return the user; None when these credentials are not of this authenticator's kind."""
+        """Return the user, or None if this authenticator does not recognize the credentials."""
         ...
 
 
 def credentials_of(headers: Mapping[str, str], certificate: Mapping[str, Any] | None) -> Credentials:
-    """Collect a request's credentials (header names in lower case)."""
+    """Extract the credentials of a request. The header names must be in lowercase."""
     header = headers.get("authorization", "")
     token = header[len(BEARER) :].strip() if header[: len(BEARER)].lower() == BEARER else ""
     if not token and PROTOCOLS_HEADER in headers:
@@ -41,7 +48,10 @@ def credentials_of(headers: Mapping[str, str], certificate: Mapping[str, Any] | 
 
 
 def _websocket_token(header: str) -> str:
-    """Return the token a browser sends as a subprotocol, since it cannot set headers; "" without one."""
+    """Return the bearer token from a WebSocket subprotocol, or "" if there is none.
+
+    Browsers send the token this way because they cannot set headers on a WebSocket.
+    """
     for name in header.replace("\n", ",").split(","):
         if (text := name.strip()).startswith(TOKEN_SUBPROTOCOL):
             encoded = text.removeprefix(TOKEN_SUBPROTOCOL)
@@ -53,14 +63,20 @@ def _websocket_token(header: str) -> str:
 
 
 class AuthenticatorChain:
-    """The authenticators in order; the first that returns a user wins."""
+    """Tries several authenticators in order until one returns a user."""
 
     def __init__(self, authenticators: Sequence[Authenticator], *, anonymous: bool = True) -> None:
         self._anonymous = anonymous
         self._authenticators = tuple(authenticators)
 
     async def user_of(self, credentials: Credentials) -> User:
-        """Return the user; without credentials the anonymous one, if that is allowed. Raises Unauthorized."""
+        """Authenticate the credentials and return the user.
+
+        A request without credentials gets the anonymous user.
+
+        Raises:
+            Unauthorized: The credentials are invalid, or there are none and anonymous access is disabled.
+        """
         for authenticator in self._authenticators:
             user = await authenticator.authenticate(credentials)
             if user is not None:

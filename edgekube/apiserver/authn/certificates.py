@@ -1,4 +1,7 @@
-"""X.509 client certificates: the common name is the user, organizations are the groups."""
+"""Authenticates X.509 client certificates.
+
+The subject's common name is the user name, and its organizations are the groups.
+"""
 
 from functools import lru_cache
 
@@ -6,19 +9,19 @@ from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.base.user import User, with_authenticated_group
 
 USER_UID = "1.3.6.1.4.1.57683.2"
-"""The attribute with the user's UID."""
+"""The OID of the subject attribute that holds the user's UID."""
 
 
 class CertificateAuthenticator:
-    """Reads the user from the subject of a client certificate, whose chain TLS has verified."""
+    """Authenticates a client certificate whose chain was already verified by TLS."""
 
     async def authenticate(self, credentials: Credentials) -> User | None:
-        """Return the subject as a user."""
+        """Return the user in the certificate's subject, or None if there is no certificate."""
         return certified_user(credentials)
 
 
 def certified_user(credentials: Credentials) -> User | None:
-    """Return the subject of the client certificate as a user; None without one."""
+    """Return the user in the client certificate's subject, or None if there is no certificate."""
     subject = credentials.certificate.get("subject")
     return _user_of(subject) if subject else None
 

@@ -1,4 +1,7 @@
-"""User impersonation: the Impersonate-* headers and the permissions they need (Kubernetes docs, "User impersonation")."""
+"""Handles the Impersonate-* headers and checks the permissions that they require.
+
+See "User impersonation" in the Kubernetes documentation.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from urllib.parse import unquote
@@ -28,18 +31,26 @@ VERB = "impersonate"
 
 
 def is_impersonating(headers: Mapping[str, str]) -> bool:
-    """Whether a request has Impersonate-* headers; their names are in lower case."""
+    """Return whether a request has an Impersonate-* header. Header names must be in lowercase."""
     return "\nimpersonate-" in "\n" + "\n".join(headers)
 
 
 def impersonated_user(
     user: User, headers: Mapping[str, str], authorization: AuthorizerChain, *, action: AccessRequest
 ) -> User:
-    """
-    Return the user who is impersonated for `action`. Repeated headers have their values as lines.
+    """Return the user that a request acts as, after checking the permission to impersonate.
 
-    Raises Forbidden for what `user` may not be, and InternalError, as Kubernetes does, when
-    groups, a uid or extras come without a user.
+    Args:
+        user: The authenticated user.
+        headers: The request headers with lowercase names. The values of a repeated header are joined by
+            newlines.
+        authorization: The authorizers that check the permissions.
+        action: The operation that the request performs, which constrained impersonation checks.
+
+    Raises:
+        Forbidden: `user` may not impersonate the requested identity.
+        InternalError: The request sets groups, a UID or extras but no user. Kubernetes returns the same
+            error.
     """
     name = headers.get(USER, "")
     uid = headers.get(UID, "")
@@ -61,35 +72,38 @@ def impersonated_user(
             for access in identity
         ):
             return node_user(name.removeprefix(PREFIX)) if name.startswith(PREFIX) else acting
-    for access in _needed(requested):
+    for access in _required_permissions(requested):
         authorization.require(user, access)
     return acting
 
 
 def _constrained_modes(user: User, requested: User) -> Iterator[tuple[str, Iterable[AccessRequest]]]:
-    """Yield the modes that can allow an identity for certain actions only, with the rights to it (KEP-5284)."""
+    """Yield each applicable constrained impersonation mode with its required permissions.
+
+    With constrained impersonation (KEP-5284), a user may impersonate another user only for specific actions.
+    """
     name = requested.name
     if not name.startswith((PREFIX, SERVICE_ACCOUNT_PREFIX)):
         if MASTERS not in requested.groups:
-            yield "user-info", _needed(requested)
+            yield "user-info", _required_permissions(requested)
     elif requested != User(name):
-        return  # Groups, uid and extras of nodes and ServiceAccounts are the server's to say.
-    elif all(_account(name)):
-        yield "serviceaccount", _needed(requested)
+        return  # Only the server sets the groups, UID and extras of nodes and ServiceAccounts.
+    elif all(_parse_service_account(name)):
+        yield "serviceaccount", _required_permissions(requested)
     elif name.startswith(PREFIX) and (node := name.removeprefix(PREFIX)):
-        if all(_account(user.name)) and tuple(user.extra.get(NODE_NAME_EXTRA, ())) == (node,):
+        if all(_parse_service_account(user.name)) and tuple(user.extra.get(NODE_NAME_EXTRA, ())) == (node,):
             yield "associated-node", [AccessRequest(verb=VERB, plural="nodes", name="*")]
         yield "arbitrary-node", [AccessRequest(verb=VERB, plural="nodes", name=node)]
 
 
-def _account(name: str) -> tuple[str, str]:
-    """Return namespace and name if a user's name is a ServiceAccount's, else two empty strings."""
+def _parse_service_account(name: str) -> tuple[str, str]:
+    """Return the namespace and name in a ServiceAccount's user name, or two empty strings."""
     namespace, colon, account = name.removeprefix(SERVICE_ACCOUNT_PREFIX).partition(":")
     return (namespace, account) if name.startswith(SERVICE_ACCOUNT_PREFIX) and colon else ("", "")
 
 
-def _needed(requested: User) -> Iterator[AccessRequest]:
-    namespace, account = _account(requested.name)
+def _required_permissions(requested: User) -> Iterator[AccessRequest]:
+    namespace, account = _parse_service_account(requested.name)
     if account:
         yield AccessRequest(verb=VERB, plural="serviceaccounts", namespace=namespace, name=account)
     else:
@@ -106,8 +120,8 @@ def _needed(requested: User) -> Iterator[AccessRequest]:
 
 
 def _groups(requested: User) -> tuple[str, ...]:
-    """Return the impersonated groups, with those that every user of that kind has."""
-    namespace, account = _account(requested.name)
+    """Return the impersonated groups, including the implicit groups for that kind of user."""
+    namespace, account = _parse_service_account(requested.name)
     groups = requested.groups
     if account and not groups:
         groups = (SERVICE_ACCOUNTS, f"{SERVICE_ACCOUNTS}:{namespace}")

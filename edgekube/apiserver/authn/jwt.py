@@ -1,4 +1,4 @@
-"""JSON Web Tokens signed with ECDSA P-256 (RFC 7519, RFC 7518 §3.4: ES256)."""
+"""Signs and verifies JSON Web Tokens with ES256, which is ECDSA P-256 (RFC 7519, RFC 7518 §3.4)."""
 
 import hashlib
 from typing import Any
@@ -10,15 +10,18 @@ from edgekube.lib.formats.base64url import decode_base64url, encode_base64url
 from edgekube.lib.formats.decoding import decode_json
 
 COORDINATE_BYTES = 32
-"""Bytes of each of the signature's two numbers."""
+"""The size of each of the signature's two integers, r and s."""
 
 
 class InvalidToken(EdgekubeError):
-    """The token is malformed, or not signed with our key."""
+    """The token is malformed or was not signed with this cluster's key."""
 
 
 class TokenSigner:
-    """Signs and verifies tokens with one key, PEM. `cryptography` is loaded at first use."""
+    """Signs and verifies tokens with one PEM-encoded private key.
+
+    The `cryptography` library is imported on first use.
+    """
 
     def __init__(self, key: bytes) -> None:
         self._pem = key
@@ -33,7 +36,7 @@ class TokenSigner:
         return self._loaded
 
     def sign(self, claims: dict[str, Any]) -> str:
-        """Return a signed token."""
+        """Return a signed token that contains the claims."""
         from cryptography.hazmat.primitives import hashes  # noqa: PLC0415
         from cryptography.hazmat.primitives.asymmetric import ec, utils  # noqa: PLC0415
 
@@ -46,7 +49,11 @@ class TokenSigner:
         return f"{signed}.{encode_base64url(signature)}"
 
     def verify(self, token: str) -> dict[str, Any]:
-        """Return the claims of a token signed with our key; raises InvalidToken. Times are checked by the caller."""
+        """Verify a token's signature and return its claims. The caller must check the expiration.
+
+        Raises:
+            InvalidToken: The token is malformed or was signed with another key.
+        """
         from cryptography.exceptions import InvalidSignature  # noqa: PLC0415
         from cryptography.hazmat.primitives import hashes  # noqa: PLC0415
         from cryptography.hazmat.primitives.asymmetric import ec, utils  # noqa: PLC0415
@@ -58,7 +65,7 @@ class TokenSigner:
             )
             raw = decode_base64url(signature)
             if header.get("alg") != "ES256" or len(raw) != 2 * COORDINATE_BYTES:
-                raise InvalidToken("not an ES256 token")
+                raise InvalidToken("the token is not a JSON Web Token signed with ES256")
             numbers = (
                 int.from_bytes(raw[:COORDINATE_BYTES], "big"),
                 int.from_bytes(raw[COORDINATE_BYTES:], "big"),
@@ -91,6 +98,6 @@ class TokenSigner:
         return encode_base64url(hashlib.sha256(public).digest())
 
 
-def looks_like(token: str) -> bool:
-    """Whether a bearer token has a JWT's three parts."""
+def looks_like_jwt(token: str) -> bool:
+    """Return whether a bearer token has the three-part format of a JWT."""
     return token.startswith("ey") and token.count(".") == 2

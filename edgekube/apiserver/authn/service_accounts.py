@@ -1,4 +1,7 @@
-"""ServiceAccount tokens: issued by TokenRequest, bound to an account and often to a pod (KEP-1205)."""
+"""Issues and authenticates ServiceAccount tokens (KEP-1205).
+
+Tokens are issued through the TokenRequest API. Each is bound to a ServiceAccount, and often also to a pod.
+"""
 
 import hashlib
 import time
@@ -21,19 +24,23 @@ from edgekube.lib.clock import Clock, parse_datetime
 
 KUBERNETES_CLAIM = "kubernetes.io"
 BOUND_OBJECTS: Mapping[str, AnyResource] = {"pod": PODS, "secret": SECRETS, "node": NODES}
-"""Objects besides the account whose end is the token's end, by their claim."""
+"""The resources that a token can be bound to, by claim name. Deleting the object invalidates the token."""
 BOUND_IN_EXTRA = frozenset({"pod", "node"})
-"""Bound objects that the user's extra names."""
-VERIFIED_LIMIT = 4096
-VERIFIED_LENGTH = 2048
-"""Tokens whose claims are kept, and their characters: users choose the audiences."""
+"""The kinds of bound objects that are listed in the user's `extra` field."""
+MAX_CACHED_TOKENS = 4096
+"""The maximum number of verified tokens whose claims are cached."""
+MAX_CACHED_TOKEN_LENGTH = 2048
+"""The maximum length of a cached token. Users choose the audiences, so they can make a token very long."""
 DELETION_LEEWAY = timedelta(seconds=60)
-"""How long after its deletionTimestamp an object that a finalizer keeps still has tokens, as in Kubernetes."""
+"""The time a token stays valid after the deletionTimestamp of its bound object, as in Kubernetes.
+
+This matters when a finalizer keeps the object.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceAccountTokenConfig:
-    """Signing key (PEM, P-256), issuer and audiences of ServiceAccount tokens."""
+    """The signing key (P-256, as PEM), issuer and audiences of ServiceAccount tokens."""
 
     key: bytes
     issuer: str
@@ -46,13 +53,13 @@ class _Lifetime(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class _BoundObject(msgspec.Struct, frozen=True):
-    """What every request with a token reads of its account and its pod."""
+    """The few fields of a ServiceAccount or pod that are decoded to check each token."""
 
     metadata: _Lifetime
 
 
 class ServiceAccountTokens:
-    """Issues and authenticates ServiceAccount tokens; verified signatures are cached by digest."""
+    """Issues and authenticates ServiceAccount tokens, and caches verified tokens by digest."""
 
     def __init__(
         self,
@@ -78,7 +85,15 @@ class ServiceAccountTokens:
         audiences: Sequence[str] = (),
         bound: Mapping[str, Mapping[str, str]] | None = None,
     ) -> str:
-        """Return a token of `account` (name, uid), valid for `seconds`; `bound` is e.g. {"pod": {name, uid}}."""
+        """Issue a signed token for a ServiceAccount.
+
+        Args:
+            namespace: The ServiceAccount's namespace.
+            account: The ServiceAccount's `name` and `uid`.
+            seconds: The token's lifetime.
+            audiences: The token's audiences. If empty, the configured audiences are used.
+            bound: The objects that the token is bound to, such as `{"pod": {"name": ..., "uid": ...}}`.
+        """
         now = int(self._times.now())
         claims = {
             "aud": list(audiences or self.config.audiences),
@@ -93,12 +108,12 @@ class ServiceAccountTokens:
         return self._signer.sign(claims)
 
     def expiry(self, seconds: int) -> datetime:
-        """Return the expiration time of a token issued now for so many seconds."""
+        """Return the expiration time of a token that is issued now with a lifetime of `seconds`."""
         return self._now() + timedelta(seconds=seconds)
 
     async def authenticate(self, credentials: Credentials) -> User | None:
-        """Return the ServiceAccount as a user."""
-        if not jwt.looks_like(credentials.token):
+        """Return the user of a valid ServiceAccount token, or None for any other credentials."""
+        if not jwt.looks_like_jwt(credentials.token):
             return None
         return await self.user_of(
             credentials.token, self.config.audiences, may_have_expired=credentials.may_have_expired
@@ -107,26 +122,34 @@ class ServiceAccountTokens:
     async def user_of(
         self, token: str, audiences: Sequence[str], *, may_have_expired: bool = False
     ) -> User | None:
-        """Return the ServiceAccount if the token is valid now and for one of `audiences`."""
+        """Return the ServiceAccount user of a token, or None if the token is not valid.
+
+        Args:
+            token: The bearer token.
+            audiences: The accepted audiences. The token must have at least one of them.
+            may_have_expired: Whether to skip the expiration check, for a request that is already running.
+        """
         claims = self._claims(token)
-        if claims is None or not _is_for(claims, self.config.issuer, audiences):
+        if claims is None or not _matches_issuer_and_audience(claims, self.config.issuer, audiences):
             return None
         if not may_have_expired and self._has_expired(claims):
             return None
         private = claims[KUBERNETES_CLAIM]
         namespace = private["namespace"]
         account = private["serviceaccount"]
-        if not await self._lives(SERVICE_ACCOUNTS, namespace, account):
+        if not await self._exists(SERVICE_ACCOUNTS, namespace, account):
             return None
         extra: dict[str, Sequence[str]] = {}
         if "jti" in claims:
             extra["authentication.kubernetes.io/credential-id"] = (f"JTI={claims['jti']}",)
-        for kind, row in BOUND_OBJECTS.items():
+        for kind, resource in BOUND_OBJECTS.items():
             if (reference := private.get(kind)) is None:
                 continue
-            # A pod's token names its node, but lives as long as the pod (KEP-4193).
+            # A pod's token also names the node, but it is bound only to the pod (KEP-4193).
             binds = kind != "node" or "pod" not in private
-            if binds and not await self._lives(row, namespace if row.namespaced else "", reference):
+            if binds and not await self._exists(
+                resource, namespace if resource.namespaced else "", reference
+            ):
                 return None
             if kind in BOUND_IN_EXTRA:
                 extra |= {
@@ -134,26 +157,31 @@ class ServiceAccountTokens:
                 }
         return service_account(namespace, account["name"], account["uid"], extra)
 
-    def audiences(self, token: str, wanted: Sequence[str]) -> list[str]:
-        """Return those of `wanted` that a token is valid for."""
+    def audiences(self, token: str, requested: Sequence[str]) -> list[str]:
+        """Return the requested audiences that the token is valid for."""
         claims = self._claims(token) or {}
-        return [audience for audience in wanted if audience in claims.get("aud", ())]
+        return [audience for audience in requested if audience in claims.get("aud", ())]
 
     def public_keys(self) -> list[dict[str, str]]:
-        """Return the keys that verify our tokens, as JSON Web Keys."""
+        """Return the public keys that verify this cluster's tokens, as JSON Web Keys."""
         return [self._signer.public()]
 
     def _has_expired(self, claims: Mapping[str, Any]) -> bool:
-        """
-        Tell whether a token has lived its time; a clock that is set meanwhile neither shortens nor lengthens that.
+        """Return whether a token's lifetime has elapsed, regardless of changes to the system clock.
 
-        `nbf` is for other verifiers: our own signature proves that the token was issued, whatever the clock says.
+        The `nbf` (not before) claim is not checked here, because a valid signature already proves that this
+        cluster issued the token in the past. Tokens contain that claim only for other verifiers.
         """
         issued: int = claims.get("iat", 0)
         return bool(self._times.now() - self._times.past(issued) >= claims.get("exp", 0) - issued)
 
-    async def _lives(self, row: AnyResource, namespace: str, reference: Mapping[str, str]) -> bool:
-        found = await self._objects.find_as(row, Key(namespace, reference["name"]), shape=_BoundObject)
+    async def _exists(self, resource: AnyResource, namespace: str, reference: Mapping[str, str]) -> bool:
+        """Return whether the object that a token is bound to still exists with the same UID.
+
+        An object that is being deleted counts as existing until `DELETION_LEEWAY` has passed since its
+        deletionTimestamp.
+        """
+        found = await self._objects.find_as(resource, Key(namespace, reference["name"]), shape=_BoundObject)
         if found is None or found.metadata.uid != reference["uid"]:
             return False
         deleted = found.metadata.deletion_timestamp
@@ -167,14 +195,14 @@ class ServiceAccountTokens:
                 claims = self._signer.verify(token)
             except jwt.InvalidToken:
                 return None
-            if len(self._verified) >= VERIFIED_LIMIT:
+            if len(self._verified) >= MAX_CACHED_TOKENS:
                 self._verified.clear()
-            if len(token) <= VERIFIED_LENGTH:
+            if len(token) <= MAX_CACHED_TOKEN_LENGTH:
                 self._verified[digest] = claims
         return claims
 
 
-def _is_for(claims: Mapping[str, Any], issuer: str, audiences: Sequence[str]) -> bool:
+def _matches_issuer_and_audience(claims: Mapping[str, Any], issuer: str, audiences: Sequence[str]) -> bool:
     return (
         claims.get("iss") == issuer
         and bool(set(claims.get("aud", ())) & set(audiences))

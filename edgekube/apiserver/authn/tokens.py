@@ -1,4 +1,4 @@
-"""Opaque bearer tokens: static ones from the configuration, and bootstrap tokens."""
+"""Authenticates opaque bearer tokens, which are static tokens and bootstrap tokens."""
 
 import hashlib
 import hmac
@@ -18,17 +18,20 @@ BOOTSTRAP_TOKEN = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")
 BOOTSTRAP_TYPE = "bootstrap.kubernetes.io/token"
 BOOTSTRAPPERS_GROUP = "system:bootstrappers"
 EXTRA_GROUP = re.compile(r"system:bootstrappers:[a-z0-9:-]{0,255}[a-z0-9]")
-"""The only groups a token may bring: who writes Secrets in kube-system names no others (bootstrapapi.BootstrapGroupPattern)."""
+"""The pattern for a bootstrap token's extra groups (bootstrapapi.BootstrapGroupPattern).
+
+It prevents a user who can write Secrets in kube-system from joining arbitrary groups.
+"""
 
 
 class StaticTokenAuthenticator:
-    """Authenticates configured tokens; compared by digest, so that timing tells nothing."""
+    """Authenticates a fixed set of tokens. It compares digests to prevent timing attacks."""
 
     def __init__(self, users: Mapping[str, User]) -> None:
         self._users = {_digest(token): with_authenticated_group(user) for token, user in users.items()}
 
     async def authenticate(self, credentials: Credentials) -> User | None:
-        """Return the token's user."""
+        """Return the token's user, or None if the token is unknown."""
         return self._users.get(_digest(credentials.token)) if credentials.token else None
 
 
@@ -37,14 +40,21 @@ def _digest(token: str) -> bytes:
 
 
 class BootstrapTokenAuthenticator:
-    """Authenticates bootstrap tokens `<id>.<secret>`, kept in Secrets of kube-system (Kubernetes docs, "Bootstrap Tokens")."""
+    """Authenticates bootstrap tokens, which are stored in Secrets in kube-system.
+
+    A token has the form `<id>.<secret>`. See "Bootstrap Tokens" in the Kubernetes documentation.
+    """
 
     def __init__(self, objects: ObjectReader, now: Callable[[], datetime]) -> None:
         self._objects = objects
         self._now = now
 
     async def authenticate(self, credentials: Credentials) -> User | None:
-        """Return `system:bootstrap:<id>` for a token that is enabled, not expired and not used up."""
+        """Return the user `system:bootstrap:<id>` for a valid bootstrap token, or else None.
+
+        A valid token is enabled for authentication, has not expired and has not reached its maximum number of
+        uses.
+        """
         match = BOOTSTRAP_TOKEN.fullmatch(credentials.token)
         if match is None:
             return None

@@ -1,4 +1,4 @@
-"""Admission control: the chain of plug-ins that every write passes between defaulting and validation."""
+"""Admission control: the chain of plugins that runs on every write, between defaulting and validation."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -18,119 +18,147 @@ from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import Histogram
 
 Completion = Callable[[], Awaitable[None] | None]
-"""What a plug-in does when a write is over."""
+"""A callback that a plugin registers to run when a write has succeeded or failed."""
 
 
 class Attributes(msgspec.Struct, kw_only=True):
-    """The write under admission (admission.Attributes); plug-ins change `obj` in place and may add warnings."""
+    """The write request that admission plugins inspect (admission.Attributes in Kubernetes).
+
+    Plugins change `obj` in place and may add warnings.
+    """
 
     verb: str
-    """create, update, delete or connect."""
+    """One of "create", "update", "delete" or "connect"."""
     target: RequestTarget
     obj: JsonObject
     user: User
     old: JsonObject | None = None
     dry_run: bool = False
     deleted: bool = False
-    """Whether an update removed the object's last finalizer: it is deleted and cannot be rejected any more."""
+    """Whether an update removed the last finalizer.
+
+    The object is then deleted, and plugins cannot reject that.
+    """
     reviewed: bool = False
-    """Whether webhooks and policies have seen this write in another form already (Eviction, Scale)."""
+    """Whether webhooks and policies have already reviewed this write as an Eviction or a Scale."""
     kind: tuple[str, str] | None = None
-    """apiVersion and kind of `obj` when it is not the resource's own: a Scale, an Eviction, the options of a stream."""
+    """The apiVersion and kind of `obj`, if they differ from those of the resource.
+
+    This applies to a Scale, an Eviction and the options of a stream.
+    """
     warnings: list[str] = msgspec.field(default_factory=list)
     audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
-    """Annotations of the request's audit event."""
+    """The annotations to add to the audit event of the request."""
     offload: Offload = msgspec.field(default_factory=Offload)
     missing: Sequence[Cause] | None = None
-    """Required fields that a changed object lacks; None: a webhook changed nothing."""
+    """The required fields that are missing after a webhook changed the object.
+
+    None if no webhook changed it.
+    """
     changed: bool = False
-    """Whether a webhook or a policy made another object of it."""
+    """Whether a webhook or a policy changed the object."""
     reinvocations: dict[str, ReinvocationContext] = msgspec.field(default_factory=dict)
-    """What webhooks and policies did so far, by sort."""
+    """The reinvocation state, with one entry for mutating webhooks and one for mutating policies."""
     on_failure: list[Completion] = msgspec.field(default_factory=list)
-    """Called when the write did not happen (refused, lost a race, dry run)."""
+    """Callbacks that run if nothing was written, because of a rejection, a conflict or a dry run."""
     on_success: list[Completion] = msgspec.field(default_factory=list)
-    """Called when the write is acknowledged."""
+    """Callbacks that run when the write is acknowledged."""
 
     @property
     def name(self) -> str:
-        """The object's name; "" while it has none."""
+        """The name of the object, or "" if it has no name yet."""
         return (self.obj.get("metadata") or {}).get("name") or self.target.name
 
     @property
     def operation(self) -> str:
-        """CREATE, UPDATE, DELETE or CONNECT, as reviews name it."""
+        """The operation as it appears in an AdmissionReview: CREATE, UPDATE, DELETE or CONNECT."""
         return self.verb.upper()
 
     @property
     def subresource(self) -> str:
-        """The part written, "" for the object."""
+        """The subresource that is written, or "" for the main resource."""
         return self.target.subresource
 
-    def forbid(self, why: str) -> Forbidden:
-        """Return the error that refuses this write."""
-        row = self.target.row
+    def forbid(self, reason: str) -> Forbidden:
+        """Return the Forbidden error that rejects this write for the given reason."""
+        resource = self.target.resource
         name = self.name
         return Forbidden(
-            f'{row.group_resource} "{name}" is forbidden: {why}', group=row.group, kind=row.plural, name=name
+            f'{resource.group_resource} "{name}" is forbidden: {reason}',
+            group=resource.group,
+            kind=resource.plural,
+            name=name,
         )
 
-    async def settle(self, *, written: bool) -> None:
-        """Run the plug-ins' callbacks for a write that happened, or for one that did not."""
+    async def run_callbacks(self, *, written: bool) -> None:
+        """Run the success callbacks if the object was written, or else the failure callbacks."""
         for callback in self.on_success if written else reversed(self.on_failure):
-            if (more := callback()) is not None:
-                await more
+            if (awaitable := callback()) is not None:
+                await awaitable
 
 
 T = TypeVar("T")
 
 
 class ObjectReader(Protocol):
-    """Read access to stored objects, as admission plug-ins have it."""
+    """The interface through which admission plugins read stored objects."""
 
-    async def find(self, row: AnyResource, key: Key) -> JsonObject | None:
-        """Return an object's current form."""
+    async def find(self, resource: AnyResource, key: Key) -> JsonObject | None:
+        """Return the current version of an object, or None if it does not exist."""
         ...
 
-    async def list(self, row: AnyResource, namespace: str) -> Sequence[JsonObject]:
-        """Return a namespace's objects of one resource; next to free when there are none."""
+    async def list(self, resource: AnyResource, namespace: str) -> Sequence[JsonObject]:
+        """Return the objects of one resource in a namespace. This is very cheap if there are none."""
         ...
 
-    def iterate(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[JsonObject]:
-        """Yield what `list` returns, and let others be answered meanwhile: for what there may be thousands of."""
+    def iterate(self, resource: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[JsonObject]:
+        """Yield the objects of one resource in a namespace, without blocking the event loop.
+
+        Use this instead of `list` for resources that may have thousands of objects.
+        """
         ...
 
-    def is_empty(self, row: AnyResource) -> bool:
-        """Whether the resource has no objects, as far as is known without waiting."""
+    def is_empty(self, resource: AnyResource) -> bool:
+        """Return True if the resource is known to have no objects. This call never waits."""
         ...
 
-    async def find_as(self, row: AnyResource, key: Key, *, shape: type[T]) -> T | None:
-        """Return those parts of an object that a Struct names."""
+    async def find_as(self, resource: AnyResource, key: Key, *, shape: type[T]) -> T | None:
+        """Decode only selected fields of an object. Return None if it does not exist.
+
+        Args:
+            shape: A msgspec Struct that declares the fields to decode.
+        """
         ...
 
-    async def find_shared(self, row: AnyResource, key: Key) -> Mapping[str, Any] | None:
-        """Return an object, decoded and read-only; cheaper than `find`, for what every write needs."""
+    async def find_shared(self, resource: AnyResource, key: Key) -> Mapping[str, Any] | None:
+        """Return a shared decoded object that the caller must not modify, or None if it is missing.
+
+        This is cheaper than `find`. Use it for objects that are read on every write.
+        """
         ...
 
-    async def list_shared(self, row: AnyResource, namespace: str) -> Sequence[Mapping[str, Any]]:
-        """Return what `within` does, to be read only."""
+    async def list_shared(self, resource: AnyResource, namespace: str) -> Sequence[Mapping[str, Any]]:
+        """Return the same objects as `list`, as shared copies that the caller must not modify."""
         ...
 
 
 class Plugin(Protocol):
-    """
-    One admission plug-in: it has some of `admit`, `readmit` and `validate`, each an async function of Attributes.
+    """An admission plugin.
 
-    `admit` may change the object or refuse the write (raise a StatusError); it runs before the kind's own
-    validation. `readmit` is the same once more, after webhooks and policies have changed the object.
-    `validate` only refuses; it runs when nothing changes the object any more.
+    A plugin defines one or more of these async methods, each of which takes `Attributes`:
 
-    One that works by objects may have `idle`: whether there are none, so that it need not be asked.
+    - `admit` may change the object, or reject the write by raising a StatusError. It runs before the
+      validation of the kind.
+    - `readmit` does the same again after a webhook or a policy has changed the object.
+    - `validate` may only reject the write. It runs after all changes to the object.
+
+    A plugin that is configured by API objects may also define `idle`. If that method returns True, no such
+    objects exist and the plugin is skipped.
     """
 
     verbs: frozenset[str]
     resources: frozenset[str]
-    """Group resources (`pods`, `deployments.apps`) it wants to see; empty: all."""
+    """The resources that the plugin handles, such as `pods` or `deployments.apps`. Empty means all."""
 
 
 Call = Callable[[Attributes], Awaitable[None]]
@@ -139,43 +167,59 @@ Idle = Callable[[], bool]
 
 @dataclass(frozen=True, slots=True)
 class PhaseSteps:
-    """The plug-ins that one kind of write passes in one phase, with the histograms of their durations."""
+    """The admission plugins that run in one phase, such as `validate`, for one type of write.
+
+    Each plugin is stored with its latency histogram.
+    """
 
     calls: Sequence[tuple[Plugin, Call, Idle, Histogram]]
-    whole: Histogram
+    phase_latency: Histogram
 
 
 class AdmissionChain:
-    """
-    The admission plug-ins in order, looked up once per verb, resource and phase.
+    """Runs the admission plugins in order.
 
-    Those with `everywhere = True` also see writes to parts that are not admitted otherwise (status …).
+    The list of plugins is cached for each verb, resource and phase. Writes to subresources such as `status`
+    only go through plugins that set `handles_subresources = True`.
     """
 
-    def __init__(self, plugins: Sequence[Plugin] = (), meter: AdmissionMetrics | None = None) -> None:
+    def __init__(self, plugins: Sequence[Plugin] = (), metrics: AdmissionMetrics | None = None) -> None:
         self.plugins = tuple(plugins)
-        self._meter = meter or AdmissionMetrics()
-        self._chosen: dict[tuple[str, str, bool, str], PhaseSteps] = {}
+        self._metrics = metrics or AdmissionMetrics()
+        self._steps_cache: dict[tuple[str, str, bool, str], PhaseSteps] = {}
 
-    async def admit(self, attributes: Attributes, *, whole: bool = True) -> None:
-        """Run the mutating plug-ins for this write; `whole` tells that it is not just a part of the object."""
-        await self._run(attributes, "admit", whole=whole)
+    async def admit(self, attributes: Attributes, *, run_all_plugins: bool = True) -> None:
+        """Run the mutating plugins for a write.
+
+        Args:
+            run_all_plugins: If False, only plugins with `handles_subresources = True` run. Pass False for a
+                write to a subresource.
+        """
+        await self._run(attributes, "admit", run_all_plugins=run_all_plugins)
         if attributes.changed:
-            # A webhook or a policy changed it: what was added is nobody's exception.
-            await self._run(attributes, "readmit", whole=whole)
+            # A webhook or a policy changed the object. The built-in plugins also apply to what it added.
+            await self._run(attributes, "readmit", run_all_plugins=run_all_plugins)
 
     async def review(self, attributes: Attributes) -> None:
-        """Run webhooks and policies for a request to a subresource; they may change its body."""
-        await self.admit(attributes, whole=False)
-        await self.validate(attributes, whole=False)
+        """Run admission webhooks and policies for a request to a subresource.
 
-    async def validate(self, attributes: Attributes, *, whole: bool = True) -> None:
-        """Run the validating plug-ins for this write."""
-        await self._run(attributes, "validate", whole=whole)
+        They may change the request body.
+        """
+        await self.admit(attributes, run_all_plugins=False)
+        await self.validate(attributes, run_all_plugins=False)
 
-    async def _run(self, attributes: Attributes, phase: str, *, whole: bool) -> None:
-        steps = self._steps(attributes, phase, whole=whole)
-        begun = last = perf_counter()
+    async def validate(self, attributes: Attributes, *, run_all_plugins: bool = True) -> None:
+        """Run the validating plugins for a write.
+
+        Args:
+            run_all_plugins: If False, only plugins with `handles_subresources = True` run. Pass False for a
+                write to a subresource.
+        """
+        await self._run(attributes, "validate", run_all_plugins=run_all_plugins)
+
+    async def _run(self, attributes: Attributes, phase: str, *, run_all_plugins: bool) -> None:
+        steps = self._steps(attributes, phase, run_all_plugins=run_all_plugins)
+        started_at = last = perf_counter()
         for plugin, call, idle, durations in steps.calls:
             if idle():
                 continue
@@ -184,18 +228,18 @@ class AdmissionChain:
             except Exception:
                 now = perf_counter()
                 verb = attributes.verb
-                self._meter.controller(plugin, verb, phase, rejected=True).observe(now - last)
-                self._meter.step(verb, phase, rejected=True).observe(now - begun)
+                self._metrics.controller(plugin, verb, phase, rejected=True).observe(now - last)
+                self._metrics.step(verb, phase, rejected=True).observe(now - started_at)
                 raise
             now = perf_counter()
             durations.observe(now - last)
             last = now
-        steps.whole.observe(last - begun)
+        steps.phase_latency.observe(last - started_at)
 
-    def _steps(self, attributes: Attributes, phase: str, *, whole: bool) -> PhaseSteps:
-        key = (attributes.verb, attributes.target.row.group_resource, whole, phase)
-        chosen = self._chosen.get(key)
-        if chosen is None:
+    def _steps(self, attributes: Attributes, phase: str, *, run_all_plugins: bool) -> PhaseSteps:
+        key = (attributes.verb, attributes.target.resource.group_resource, run_all_plugins, phase)
+        cached = self._steps_cache.get(key)
+        if cached is None:
             calls = [
                 (
                     plugin,
@@ -205,20 +249,20 @@ class AdmissionChain:
                 )
                 for plugin in self.plugins
                 if hasattr(plugin, phase)
-                and _wants(plugin, attributes.verb, key[1])
-                and (whole or getattr(plugin, "everywhere", False))
+                and _handles(plugin, attributes.verb, key[1])
+                and (run_all_plugins or getattr(plugin, "handles_subresources", False))
             ]
-            steps = PhaseSteps(calls, self._meter.step(attributes.verb, phase, rejected=False))
-            chosen = self._chosen[key] = steps
-        return chosen
+            steps = PhaseSteps(calls, self._metrics.step(attributes.verb, phase, rejected=False))
+            cached = self._steps_cache[key] = steps
+        return cached
 
     def _durations(self, plugin: Plugin, verb: str, phase: str) -> Histogram:
-        return self._meter.controller(plugin, verb, phase, rejected=False)
+        return self._metrics.controller(plugin, verb, phase, rejected=False)
 
 
 def _never() -> bool:
     return False
 
 
-def _wants(plugin: Plugin, verb: str, resource: str) -> bool:
+def _handles(plugin: Plugin, verb: str, resource: str) -> bool:
     return verb in plugin.verbs and (not plugin.resources or resource in plugin.resources)

@@ -1,4 +1,4 @@
-"""Metrics of admission: durations and rejections under kube-apiserver's names (apiserver_admission_*)."""
+"""Records the latency and rejections of admission, under kube-apiserver's `apiserver_admission_*` names."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -7,8 +7,9 @@ from typing import Literal
 from edgekube.lib.metrics import Histogram, MetricFamily, Sample
 
 CONTROLLER_BUCKETS = (0.005, 0.025, 0.1, 0.5, 1.0, 2.5)
+"""The upper bounds of the plugin latency buckets, in seconds."""
 WEBHOOK_BUCKETS = (0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0)
-"""Upper bounds, seconds."""
+"""The upper bounds of the webhook latency buckets, in seconds."""
 PLUGIN_NAMES = {
     "ClaimResize": "PersistentVolumeClaimResize",
     "StorageProtection": "StorageObjectInUseProtection",
@@ -17,15 +18,15 @@ PLUGIN_NAMES = {
     "ValidatingAdmissionPolicies": "ValidatingAdmissionPolicy",
     "ValidatingWebhooks": "ValidatingAdmissionWebhook",
 }
-"""What Kubernetes calls plug-ins that have other names here."""
+"""The Kubernetes names of the plugins whose classes have a different name."""
 PHASES = {"readmit": "admit"}
 
 Labels = tuple[tuple[str, str], ...]
 PREFIX = "apiserver_admission"
 HELP = {
-    "controller_admission_duration_seconds": "Latency of admission plug-ins.",
-    "step_admission_duration_seconds": "Latency of admission phases.",
-    "webhook_admission_duration_seconds": "Latency of admission webhooks.",
+    "controller_admission_duration_seconds": "Latency of admission plugins, in seconds.",
+    "step_admission_duration_seconds": "Latency of admission phases, in seconds.",
+    "webhook_admission_duration_seconds": "Latency of admission webhooks, in seconds.",
     "webhook_request_total": "Requests to admission webhooks by response code.",
     "webhook_rejection_count": "Writes rejected by admission webhooks.",
     "webhook_fail_open_count": "Failed webhook calls that were ignored (failurePolicy Ignore).",
@@ -37,17 +38,24 @@ def _flag(*, rejected: bool) -> str:
 
 
 class AdmissionMetrics:
-    """Histograms and counters of plug-ins, of whole phases and of webhooks."""
+    """The histograms and counters for admission plugins, admission phases and webhooks."""
 
     def __init__(self) -> None:
         self._histograms: dict[str, dict[Labels, Histogram]] = {}
         self._counters: dict[str, Counter[Labels]] = {}
 
     def controller(self, plugin: object, operation: str, phase: str, *, rejected: bool) -> Histogram:
-        """Return the histogram of one plug-in's durations."""
-        own = type(plugin).__name__
+        """Return the latency histogram of one admission plugin.
+
+        Kubernetes calls admission plugins "admission controllers", which explains the name of this method.
+
+        Args:
+            operation: The API verb, such as "create".
+            phase: "admit", "readmit" or "validate".
+        """
+        class_name = type(plugin).__name__
         labels = (
-            ("name", PLUGIN_NAMES.get(own, own)),
+            ("name", PLUGIN_NAMES.get(class_name, class_name)),
             ("operation", operation.upper()),
             ("rejected", _flag(rejected=rejected)),
             ("type", PHASES.get(phase, phase)),
@@ -55,7 +63,12 @@ class AdmissionMetrics:
         return self._histogram("controller_admission_duration_seconds", labels, CONTROLLER_BUCKETS)
 
     def step(self, operation: str, phase: str, *, rejected: bool) -> Histogram:
-        """Return the histogram of a whole phase's durations."""
+        """Return the histogram for the total latency of all plugins in one admission phase.
+
+        Args:
+            operation: The API verb, such as "create".
+            phase: "admit", "readmit" or "validate".
+        """
         labels = (
             ("operation", operation.upper()),
             ("rejected", _flag(rejected=rejected)),
@@ -66,7 +79,15 @@ class AdmissionMetrics:
     def webhook(
         self, name: str, operation: str, phase: str, seconds: float, *, code: int, rejected: bool
     ) -> None:
-        """Count a webhook call that was answered with `code`."""
+        """Record a webhook call that returned a response.
+
+        Args:
+            name: The name of the webhook.
+            operation: The admission operation, such as "CREATE".
+            phase: "admit" for a mutating webhook, or "validating". It becomes the metric's `type` label.
+            seconds: The duration of the call.
+            code: The status code of the response.
+        """
         labels = (
             ("name", name),
             ("operation", operation),
@@ -77,7 +98,16 @@ class AdmissionMetrics:
         self._count("webhook_request_total", (("code", str(code)), *labels))
 
     def refused(self, name: str, operation: str, phase: str, *, error: str, code: int) -> None:
-        """Count a write that a webhook's answer, or an `error` of calling it, rejected."""
+        """Count a write that was rejected because a webhook denied it or could not be called.
+
+        Args:
+            name: The name of the webhook.
+            operation: The admission operation, such as "CREATE".
+            phase: "admit" for a mutating webhook, or "validating". It becomes the metric's `type` label.
+            error: "no_error" for a denial, or "calling_webhook_error" for a failed call. It becomes the
+                `error_type` label.
+            code: The status code of the rejection.
+        """
         labels = (
             ("error_type", error),
             ("name", name),
@@ -92,16 +122,20 @@ class AdmissionMetrics:
         self._count("webhook_fail_open_count", (("name", name), ("type", phase)))
 
     def collect(self) -> Iterator[MetricFamily]:
-        """Yield everything that was counted; plug-ins that never ran are left out."""
+        """Yield all admission metrics. Plugins that never ran are omitted."""
         for name, histograms in sorted(self._histograms.items()):
-            used = [(labels, one) for labels, one in sorted(histograms.items()) if any(one.counts)]
-            yield _family(name, "histogram", [(labels, one.copy()) for labels, one in used])
+            used = [
+                (labels, histogram)
+                for labels, histogram in sorted(histograms.items())
+                if any(histogram.counts)
+            ]
+            yield _family(name, "histogram", [(labels, histogram.copy()) for labels, histogram in used])
         for name, counter in sorted(self._counters.items()):
             yield _family(name, "counter", sorted(counter.items()))
 
     def _histogram(self, name: str, labels: Labels, bounds: tuple[float, ...]) -> Histogram:
-        found = self._histograms.setdefault(name, {})
-        return found.get(labels) or found.setdefault(labels, Histogram(bounds))
+        by_labels = self._histograms.setdefault(name, {})
+        return by_labels.get(labels) or by_labels.setdefault(labels, Histogram(bounds))
 
     def _count(self, name: str, labels: Labels) -> None:
         self._counters.setdefault(name, Counter())[labels] += 1
@@ -111,5 +145,5 @@ def _family(
     name: str, kind: Literal["counter", "histogram"], samples: Sequence[tuple[Labels, float | Histogram]]
 ) -> MetricFamily:
     names = tuple(label for label, _ in samples[0][0]) if samples else ()
-    found = [Sample([value for _, value in labels], value) for labels, value in samples]
-    return MetricFamily(f"{PREFIX}_{name}", kind, HELP[name], names, found)
+    series = [Sample([value for _, value in labels], value) for labels, value in samples]
+    return MetricFamily(f"{PREFIX}_{name}", kind, HELP[name], names, series)

@@ -1,7 +1,7 @@
-"""
-Authorization: authorizers, the rights everybody has, and the chain that is asked.
+"""Defines the authorizer interface, the built-in permissions and the chain of authorizers.
 
-A chain of authorizers; the first with an opinion wins, and nobody's opinion is a no.
+The first authorizer in the chain that allows or denies a request decides. If no authorizer has an opinion,
+the request is denied.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -14,7 +14,10 @@ from edgekube.apiserver.base.user import AUTHENTICATED, MASTERS, User
 
 
 class AccessRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Attributes of an authorization decision (authorizer.Attributes): a verb on a resource, or, when `plural` is "", on a path."""
+    """The action to authorize (authorizer.Attributes in Kubernetes).
+
+    It is a verb on a resource or, if `plural` is "", a verb on a non-resource path.
+    """
 
     verb: str
     group: str = ""
@@ -24,10 +27,10 @@ class AccessRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     name: str = ""
     path: str = ""
     fields: str = ""
-    """The field selector of a list, watch or deletecollection."""
+    """The field selector of a list, watch or deletecollection request."""
 
     def selected(self, label: str) -> str:
-        """Return the one value that the field selector allows for a field; "" when it allows others."""
+        """Return the exact value that the field selector requires for a field, or "" if none."""
         for term in self.fields.split(","):
             name, equals, value = term.partition("=")
             if equals and name.strip() == label:
@@ -43,10 +46,10 @@ class AccessRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Authorizer(Protocol):
-    """One source of permissions: RBAC, Node, a webhook."""
+    """A source of permissions, such as RBAC, the Node authorizer or a webhook."""
 
     def allows(self, user: User, access: AccessRequest) -> bool | None:
-        """Return True for allowed, False for denied, None for no opinion."""
+        """Return True to allow the request, False to deny it, or None for no opinion."""
         ...
 
 
@@ -58,44 +61,54 @@ SELF_REVIEWS: Mapping[str, frozenset[str]] = {
 }
 
 
-def _under(path: str, roots: Sequence[str]) -> bool:
+def _is_under(path: str, roots: Sequence[str]) -> bool:
     return any(path == root or path.startswith(f"{root}/") for root in roots)
 
 
-def _public(_user: User, access: AccessRequest) -> bool:
-    return access.verb == "get" and not access.plural and _under(access.path, PUBLIC_PATHS)
+def _is_public_path(_user: User, access: AccessRequest) -> bool:
+    return access.verb == "get" and not access.plural and _is_under(access.path, PUBLIC_PATHS)
 
 
-def _discovery(user: User, access: AccessRequest) -> bool:
-    known = AUTHENTICATED in user.groups
-    return known and access.verb == "get" and not access.plural and _under(access.path, DISCOVERY_PATHS)
+def _is_discovery(user: User, access: AccessRequest) -> bool:
+    is_authenticated = AUTHENTICATED in user.groups
+    return (
+        is_authenticated
+        and access.verb == "get"
+        and not access.plural
+        and _is_under(access.path, DISCOVERY_PATHS)
+    )
 
 
-def _about_oneself(user: User, access: AccessRequest) -> bool:
-    known = AUTHENTICATED in user.groups
-    return known and access.verb == "create" and access.plural in SELF_REVIEWS.get(access.group, ())
+def _is_self_review(user: User, access: AccessRequest) -> bool:
+    is_authenticated = AUTHENTICATED in user.groups
+    return (
+        is_authenticated and access.verb == "create" and access.plural in SELF_REVIEWS.get(access.group, ())
+    )
 
 
-def _master(user: User, _access: AccessRequest) -> bool:
+def _is_superuser(user: User, _access: AccessRequest) -> bool:
     return MASTERS in user.groups
 
 
 BUILT_IN_RULES: tuple[Callable[[User, AccessRequest], bool], ...] = (
-    _master,
-    _public,
-    _discovery,
-    _about_oneself,
+    _is_superuser,
+    _is_public_path,
+    _is_discovery,
+    _is_self_review,
 )
 
 
 class BuiltInAuthorizer:
-    """Permissions that need no role, as a table; `trusted` are the control plane's own users."""
+    """Grants the permissions that require no RBAC role.
+
+    `trusted` holds the names of the control plane's own users, which may do everything.
+    """
 
     def __init__(self, trusted: frozenset[str] = frozenset()) -> None:
         self._trusted = trusted
 
     def allows(self, user: User, access: AccessRequest) -> bool | None:
-        """Return True or None."""
+        """Return True if a built-in rule allows the request, or None otherwise."""
         if user.name in self._trusted:
             return True
         for rule in BUILT_IN_RULES:
@@ -108,15 +121,15 @@ AUDIT_ANNOTATION_PREFIX = "authorization.k8s.io"
 
 
 class AuthorizerChain:
-    """The authorizers in order; the first with an opinion decides."""
+    """A list of authorizers in which the first one with an opinion decides."""
 
     def __init__(self, authorizers: Sequence[Authorizer]) -> None:
         self._authorizers = tuple(authorizers)
         self.attempts = {"allowed": 0, "denied": 0}
-        """What `require` was asked, by its answer."""
+        """The number of calls to `require`, by result."""
 
     def allows(self, user: User, access: AccessRequest) -> bool:
-        """Whether the user has the permission."""
+        """Return True if the user has the permission."""
         for authorizer in self._authorizers:
             opinion = authorizer.allows(user, access)
             if opinion is not None:
@@ -124,15 +137,15 @@ class AuthorizerChain:
         return False
 
     def reason(self, user: User, access: AccessRequest) -> str:
-        """Return the reason for the decision, such as the RoleBinding; "" when no authorizer gives one."""
+        """Return the reason for the decision, such as a RoleBinding, or "" if there is none."""
         for authorizer in self._authorizers:
             if authorizer.allows(user, access) is not None:
-                tell = getattr(authorizer, "reason", None)
-                return tell(user, access) if tell is not None else ""
+                get_reason = getattr(authorizer, "reason", None)
+                return get_reason(user, access) if get_reason is not None else ""
         return ""
 
     def audit_annotations(self, user: User, access: AccessRequest) -> Mapping[str, str]:
-        """Return the annotations of audit events (authorization.k8s.io/…)."""
+        """Return the `authorization.k8s.io/*` annotations for the audit event of a request."""
         decision = "allow" if self.allows(user, access) else "forbid"
         return {
             f"{AUDIT_ANNOTATION_PREFIX}/decision": decision,
@@ -148,12 +161,16 @@ class AuthorizerChain:
 
 
 def forbidden_error(user: User, access: AccessRequest, *, reason: str = "") -> Forbidden:
-    """Return the refusal as Kubernetes words it."""
+    """Return the Forbidden error for a denied request, with the same message as Kubernetes.
+
+    Args:
+        reason: An optional explanation from the authorizer, which is appended to the message.
+    """
     resource = f"{access.plural}.{access.group}" if access.group else access.plural
     subject = f'{resource} "{access.name}" is forbidden' if access.name else f"{resource} is forbidden"
-    why = f'User "{user.name}" cannot {access}' + (f": {reason}" if reason else "")
+    detail = f'User "{user.name}" cannot {access}' + (f": {reason}" if reason else "")
     return Forbidden(
-        f"{subject if access.plural else 'forbidden'}: {why}",
+        f"{subject if access.plural else 'forbidden'}: {detail}",
         group=access.group,
         kind=access.plural,
         name=access.name,

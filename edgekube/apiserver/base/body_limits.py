@@ -1,4 +1,8 @@
-"""What a request's body may come to once it is decoded: three megabytes can be a million objects, each with its errors."""
+"""Limits the size of a request body after decoding.
+
+A limit in bytes is not enough. A body of 3 MB can hold a million objects, and each of them can produce its
+own errors.
+"""
 
 from typing import Any
 
@@ -7,20 +11,23 @@ from edgekube.lib.formats.decoding import has_more_values
 
 MAX_VALUES = 150_000
 MAX_PATH_CHARACTERS = 32 << 20
-"""Of the paths to all values together: errors, warnings and managed fields write them out."""
+"""The limit on the total length of all field paths. Errors, warnings and managed fields spell them out."""
 SMALL_BYTES = 8 << 10
-"""JSON and protobuf of this size reach neither limit."""
-TOO_MANY = f"the body has more than {MAX_VALUES} values"
+"""A JSON or protobuf body up to this size cannot exceed either limit."""
+TOO_MANY_VALUES_MESSAGE = f"the body has more than {MAX_VALUES} values"
 
 
 def check_json(body: bytes) -> None:
-    """Raise RequestEntityTooLarge before too many values are decoded."""
+    """Raise RequestEntityTooLarge if a JSON body has too many values, without decoding it."""
     if has_more_values(body, MAX_VALUES):
-        raise RequestEntityTooLarge(TOO_MANY)
+        raise RequestEntityTooLarge(TOO_MANY_VALUES_MESSAGE)
 
 
 def check_tree(tree: Any) -> None:
-    """Raise RequestEntityTooLarge for too many values, or too long paths to them."""
+    """Raise RequestEntityTooLarge if a decoded request body is too complex.
+
+    Both the number of values and the total length of all field paths are limited.
+    """
     values = characters = 0
     pending = [(tree, 0)]
     while pending:
@@ -30,9 +37,9 @@ def check_tree(tree: Any) -> None:
         values += len(node)
         characters += path * len(node)
         if values > MAX_VALUES:
-            raise RequestEntityTooLarge(TOO_MANY)
+            raise RequestEntityTooLarge(TOO_MANY_VALUES_MESSAGE)
         if characters > MAX_PATH_CHARACTERS:
-            raise RequestEntityTooLarge("the body has too many values below long keys")
+            raise RequestEntityTooLarge("the total length of the field paths in the body is too large")
         if isinstance(node, dict):
             pending += [(value, path + len(key) + 1) for key, value in node.items() if type(value) is not str]
         else:

@@ -1,9 +1,8 @@
-"""
-Decoding of request bodies (JSON, YAML, protobuf) and encoding of stored objects.
+"""Decodes request bodies and encodes objects for storage.
 
-Requests come as JSON, YAML or Kubernetes protobuf; what is stored and sent is JSON whose first
-members are kind, apiVersion and metadata, so that the resource version can be put in without
-decoding (it is known only after the write).
+Requests arrive as JSON, YAML or Kubernetes protobuf. Objects are stored and sent as JSON that starts with
+kind, apiVersion and metadata. The resourceVersion is known only after the write, and this order allows
+inserting it without decoding the object.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -16,8 +15,8 @@ import msgspec
 from edgekube.api.custom_resources import CustomKind
 from edgekube.api.errors import BadRequest, UnsupportedMediaType
 from edgekube.api.resource import AnyResource
-from edgekube.api.schema import Normalised, Schemas
-from edgekube.api.structural.numbers import normalise_numbers
+from edgekube.api.schema import Normalized, Schemas
+from edgekube.api.structural.numbers import normalize_numbers
 from edgekube.apiserver.base.body_limits import SMALL_BYTES, check_json, check_tree
 from edgekube.lib.formats import yaml
 from edgekube.lib.formats.decoding import has_more_values
@@ -25,15 +24,19 @@ from edgekube.lib.json_types import JsonObject
 
 OBJECT_META = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"
 ACCEPTED_TYPES = "application/json, application/yaml, application/vnd.kubernetes.protobuf"
-MAX_FAULTS = 100
-MAX_SHOWN_PATH = 2048
-"""Duplicate and unknown fields that are named (as by sigs.k8s.io/json), and characters of the way to each."""
+MAX_FIELD_ERRORS = 100
+"""The maximum number of duplicate and unknown fields to report, as in sigs.k8s.io/json."""
+MAX_REPORTED_PATH_LENGTH = 2048
+"""The maximum length of the path of a reported field, in characters."""
 MAX_YAML_VALUES = 20_000
-"""Of an answer in block style, which costs a hundred times as much as JSON."""
+"""The maximum number of values in a response in YAML block style, which costs 100 times as much as JSON."""
 
 
 class DecodingError(BadRequest):
-    """Values of the wrong type, or unknown or duplicate fields with fieldValidation=Strict; `why` names them."""
+    """A body has values of the wrong type, or violates fieldValidation=Strict.
+
+    Strict validation rejects unknown and duplicate fields. The attribute `why` names the affected fields.
+    """
 
     def __init__(self, message: str, why: str) -> None:
         super().__init__(message)
@@ -41,20 +44,25 @@ class DecodingError(BadRequest):
 
 
 class DuplicateFieldBody(JsonObject):
-    """A decoded body with duplicate fields; the last value counts."""
+    """A decoded body that had duplicate fields. The last value of each field is used."""
 
     duplicates: Sequence[str] = ()
     """One message for each duplicate."""
     yaml: bool = False
     members: "_Members | None" = None
-    """A JSON body as it was written."""
+    """The members of a JSON body in their original order, including duplicates."""
 
     def with_unknown(self, paths: Iterable[str]) -> Sequence[str]:
-        """Return the messages of duplicate and of unknown fields, in the order of a JSON body (sigs.k8s.io/json)."""
-        return list(dict.fromkeys(islice(_faults(self.members, "", frozenset(paths)), MAX_FAULTS)))
+        """Return the messages for duplicate fields and for the unknown fields in `paths`.
 
-    def strictly(self) -> Sequence[str]:
-        """Return the duplicates as strict decoding words them."""
+        The messages are in the order of the JSON body, as in sigs.k8s.io/json.
+        """
+        return list(
+            dict.fromkeys(islice(_field_errors(self.members, "", frozenset(paths)), MAX_FIELD_ERRORS))
+        )
+
+    def strict_messages(self) -> Sequence[str]:
+        """Return the messages for duplicate fields in the format of a strict decoding error."""
         if self.yaml and self.duplicates:
             return ["yaml: unmarshal errors:\n  " + "\n  ".join(self.duplicates)]
         return self.duplicates
@@ -64,75 +72,84 @@ NO_DUPLICATES = DuplicateFieldBody()
 
 
 def from_json(body: bytes) -> Any:
-    """Decode JSON; raises BadRequest or RequestEntityTooLarge."""
+    """Decode a JSON request body.
+
+    Raises:
+        BadRequest: The body is not valid JSON.
+        RequestEntityTooLarge: The body exceeds the limits in `body_limits`.
+    """
     check_json(body)
     try:
         tree = msgspec.json.decode(body)
         if len(body) > SMALL_BYTES:
             check_tree(tree)
-        # What says each field once is, without its blanks, as long as what it says: that spares the search.
-        if not isinstance(tree, dict) or (said := len(msgspec.json.encode(tree))) == len(body):
+        # If encoding the result gives the length of the body without whitespace, no field was duplicated.
+        # This check avoids the slow search for duplicates.
+        if not isinstance(tree, dict) or (encoded_length := len(msgspec.json.encode(tree))) == len(body):
             return tree
-        if said == len(msgspec.json.format(body, indent=-1)):
+        if encoded_length == len(msgspec.json.format(body, indent=-1)):
             return tree
         return _with_duplicates(tree, body)
     except (msgspec.DecodeError, RecursionError) as error:
         raise BadRequest(f"error decoding: json parse error: {error}") from error
 
 
-def _sent(tree: JsonObject, duplicates: Sequence[str], *, yaml: bool = False) -> JsonObject:
+def _attach_duplicates(tree: JsonObject, duplicates: Sequence[str], *, yaml: bool = False) -> JsonObject:
     if not duplicates:
         return tree
-    sent = DuplicateFieldBody(tree)
-    sent.duplicates = duplicates
-    sent.yaml = yaml
-    return sent
+    body = DuplicateFieldBody(tree)
+    body.duplicates = duplicates
+    body.yaml = yaml
+    return body
 
 
 class _Members(tuple[tuple[str, Any], ...]):
-    """Names and values of a JSON object, repeated names included."""
+    """The names and values of a JSON object, including repeated names."""
 
     __slots__ = ()
 
 
 def _with_duplicates(tree: JsonObject, body: bytes) -> JsonObject:
-    import json  # noqa: PLC0415 - the quick decoder cannot tell
+    import json  # noqa: PLC0415 - msgspec cannot detect duplicates
 
-    repeats = False
+    has_duplicates = False
 
-    def pairs(found: list[tuple[str, Any]]) -> _Members:
-        nonlocal repeats
-        repeats = repeats or len(dict(found)) < len(found)
-        return _Members(found)
+    def pairs(items: list[tuple[str, Any]]) -> _Members:
+        nonlocal has_duplicates
+        has_duplicates = has_duplicates or len(dict(items)) < len(items)
+        return _Members(items)
 
     members = json.loads(body, object_pairs_hook=pairs)
-    if not repeats:
+    if not has_duplicates:
         return tree
-    sent = DuplicateFieldBody(tree)
-    sent.members = members
-    sent.duplicates = sent.with_unknown(())
-    return sent
+    result = DuplicateFieldBody(tree)
+    result.members = members
+    result.duplicates = result.with_unknown(())
+    return result
 
 
-def _faults(node: Any, path: str, unknown: frozenset[str]) -> Iterator[str]:
+def _field_errors(node: Any, path: str, unknown: frozenset[str]) -> Iterator[str]:
     if isinstance(node, _Members):
         seen = set()
         for name, value in node:
-            here = f"{path}.{name}" if path else name
-            if here in unknown:
-                yield f'unknown field "{here}"'
+            field_path = f"{path}.{name}" if path else name
+            if field_path in unknown:
+                yield f'unknown field "{field_path}"'
                 continue
             if name in seen:
-                yield f'duplicate field "{here}"'
+                yield f'duplicate field "{field_path}"'
             seen.add(name)
-            yield from _faults(value, here[:MAX_SHOWN_PATH], unknown)
+            yield from _field_errors(value, field_path[:MAX_REPORTED_PATH_LENGTH], unknown)
     elif isinstance(node, list):
         for number, item in enumerate(node):
-            yield from _faults(item, f"{path}[{number}]", unknown)
+            yield from _field_errors(item, f"{path}[{number}]", unknown)
 
 
 def plain_json(body: bytes) -> JsonObject | None:
-    """Return the object if a body is one in JSON without duplicate fields, as most that is sent as YAML is."""
+    """Decode a body that is a JSON object without duplicate fields, or else return None.
+
+    Most bodies that are sent with a YAML content type are such JSON objects.
+    """
     try:
         tree = from_json(body) if body.startswith(b"{") else None
     except (BadRequest, UnicodeDecodeError):
@@ -141,7 +158,7 @@ def plain_json(body: bytes) -> JsonObject | None:
 
 
 def from_yaml(body: bytes) -> Any:
-    """Decode one YAML document, with JSON's types only; raises BadRequest."""
+    """Decode one YAML document into JSON types. Raise BadRequest if it is malformed."""
     if (tree := plain_json(body)) is not None:
         return tree
     try:
@@ -149,13 +166,16 @@ def from_yaml(body: bytes) -> Any:
     except yaml.YamlError as error:
         raise BadRequest(f"error decoding: yaml: {error}") from error
     check_tree(tree)
-    told = [f'line {line}: key "{key}" already set in map' for line, key in duplicates[:MAX_FAULTS]]
-    return _sent(tree, told, yaml=True) if isinstance(tree, dict) else tree
+    messages = [f'line {line}: key "{key}" already set in map' for line, key in duplicates[:MAX_FIELD_ERRORS]]
+    return _attach_duplicates(tree, messages, yaml=True) if isinstance(tree, dict) else tree
 
 
 def from_protobuf(body: bytes) -> Any:
-    """Decode an envelope that starts with `k8s` and a zero byte; raises BadRequest."""
-    from edgekube.api import protobuf  # noqa: PLC0415 - its tables are only needed for a few commands
+    """Decode a Kubernetes protobuf envelope. Raise BadRequest if it is malformed.
+
+    The envelope starts with `k8s` and a zero byte.
+    """
+    from edgekube.api import protobuf  # noqa: PLC0415 - only a few commands need its tables
 
     tree = protobuf.decode(body, table=field_table())
     if len(body) > SMALL_BYTES:
@@ -165,7 +185,7 @@ def from_protobuf(body: bytes) -> Any:
 
 @cache
 def field_table() -> Any:
-    """Return the protobuf field numbers, loaded on first use."""
+    """Return the table of protobuf field numbers, which is loaded on first use."""
     from edgekube.api.protobuf import FieldTable  # noqa: PLC0415
 
     return FieldTable.load()
@@ -180,11 +200,17 @@ DECODERS: Mapping[str, Callable[[bytes], Any]] = {
 
 
 def decode(body: bytes, content_type: str) -> JsonObject:
-    """Return the object in `body`; raises BadRequest or UnsupportedMediaType."""
+    """Decode a request body according to its content type.
+
+    Raises:
+        BadRequest: The body is malformed or is not an object.
+        UnsupportedMediaType: The content type is not JSON, YAML or protobuf.
+    """
     decoder = DECODERS.get(content_type.partition(";")[0].strip().lower())
     if decoder is None:
         raise UnsupportedMediaType(
-            f"the body of the request was in an unknown format - accepted media types include: {ACCEPTED_TYPES}"
+            "the body of the request was in an unknown format - "
+            f"accepted media types include: {ACCEPTED_TYPES}"
         )
     tree = decoder(body)
     if not isinstance(tree, dict):
@@ -192,108 +218,150 @@ def decode(body: bytes, content_type: str) -> JsonObject:
     return tree
 
 
-def yaml_of(body: bytes) -> bytes:
-    """Return JSON as YAML; much of it stays as it is, which is YAML in flow style."""
+def json_to_yaml(body: bytes) -> bytes:
+    """Convert a JSON document to YAML.
+
+    A large document is returned unchanged, because JSON is valid YAML in flow style.
+    """
     if has_more_values(body, MAX_YAML_VALUES):
         return body
     return yaml.dump(msgspec.json.decode(body)).encode()
 
 
 class Codec:
-    """Validates and normalises trees by their kind's schema."""
+    """Validates and normalizes decoded objects against the schema of their kind."""
 
     def __init__(self, schemas: Schemas) -> None:
         self.schemas = schemas
         self._definitions: dict[tuple[str, str], str | None] = {}
 
     def definition(self, api_version: str, kind: str) -> str | None:
-        """Return the name of a kind's schema."""
-        wanted = (api_version, kind)
-        if wanted not in self._definitions:
-            self._definitions[wanted] = self.schemas.definition_of(api_version, kind)
-        return self._definitions[wanted]
+        """Return the name of the schema for a kind, or None if there is no schema."""
+        key = (api_version, kind)
+        if key not in self._definitions:
+            self._definitions[key] = self.schemas.definition_of(api_version, kind)
+        return self._definitions[key]
 
-    def normalise(
-        self, tree: JsonObject, row: AnyResource, validation: str, warnings: list[str]
-    ) -> Normalised:
+    def normalize(
+        self, tree: JsonObject, resource: AnyResource, validation: str, warnings: list[str]
+    ) -> Normalized:
+        """Check a decoded object against the schema of its resource and drop unknown fields.
+
+        Args:
+            tree: The decoded object. A missing kind or apiVersion is taken from the resource.
+            validation: The fieldValidation parameter of the request.
+            warnings: The list to which warnings are appended.
+
+        Raises:
+            BadRequest: The object has the wrong kind or does not match the schema.
         """
-        Return the tree with the fields of its schema; it must be of the row's kind (absent: assumed).
+        check_kind(tree, resource.api_version, resource.kind)
+        if resource.custom is not None:
+            return self._normalize_custom(tree, resource.custom, validation, warnings)
+        return self.check(tree, resource.api_version, resource.kind, validation, warnings)
 
-        `validation` is the request's fieldValidation. Raises BadRequest.
+    def _normalize_custom(
+        self, tree: JsonObject, kind: CustomKind, validation: str, warnings: list[str]
+    ) -> Normalized:
+        """Remove the unknown fields from a custom resource.
+
+        The metadata is checked against the ObjectMeta schema, and all other fields against the schema in the
+        CRD.
         """
-        check_kind(tree, row.api_version, row.kind)
-        if row.custom is not None:
-            return self._custom(tree, row.custom, validation, warnings)
-        return self.check(tree, row.api_version, row.kind, validation, warnings)
-
-    def _custom(self, tree: JsonObject, kind: CustomKind, validation: str, warnings: list[str]) -> Normalised:
-        """Clean a custom resource: its metadata as everybody's, the rest by its own schema."""
 
         def prune_metadata(obj: JsonObject) -> list[str]:
-            found = self.schemas.normalise(OBJECT_META, obj.get("metadata") or {})
+            found = self.schemas.normalize(OBJECT_META, obj.get("metadata") or {})
             if found.malformed:
-                raise BadRequest(_cannot(tree["apiVersion"], tree["kind"], found.malformed[0].message))
+                raise BadRequest(
+                    _cannot_handle_message(tree["apiVersion"], tree["kind"], found.malformed[0].message)
+                )
             obj["metadata"] = found.tree
             return [f"metadata.{path}" for path in found.unknown]
 
-        sent = tree
+        original = tree
         tree = dict(tree)
         unknown = [*prune_metadata(tree), *kind.prune(tree, prune_metadata)]
-        normalise_numbers(tree)
-        self._report(sent, unknown, validation, warnings)
-        return Normalised(tree, tuple(unknown))
+        normalize_numbers(tree)
+        self._report(original, unknown, validation, warnings)
+        return Normalized(tree, tuple(unknown))
 
     def report(self, tree: JsonObject, validation: str, warnings: list[str]) -> None:
-        """Reject duplicate fields, warn of them, or ignore them, as fieldValidation says; raises BadRequest."""
+        """Reject, warn about or ignore duplicate fields, according to fieldValidation.
+
+        Args:
+            validation: The fieldValidation parameter of the request.
+            warnings: The list to which warnings are appended.
+
+        Raises:
+            BadRequest: There are duplicate fields and `validation` is "Strict".
+        """
         if isinstance(tree, DuplicateFieldBody):
             self._report(tree, (), validation, warnings)
 
     def _report(self, tree: JsonObject, paths: Iterable[str], validation: str, warnings: list[str]) -> None:
-        """Reject unknown and duplicate fields, warn of them, or ignore them, as fieldValidation says; raises BadRequest."""
+        """Reject, warn about or ignore unknown and duplicate fields, according to fieldValidation."""
         unknown = [f'unknown field "{path}"' for path in paths]
-        twice = tree if isinstance(tree, DuplicateFieldBody) else NO_DUPLICATES
-        if validation == "Strict" and (wrong := [*twice.strictly(), *unknown]):
-            why = f"strict decoding error: {', '.join(wrong)}"
-            raise DecodingError(_cannot(tree.get("apiVersion", ""), tree.get("kind", ""), why), why)
+        with_duplicates = tree if isinstance(tree, DuplicateFieldBody) else NO_DUPLICATES
+        if validation == "Strict" and (problems := [*with_duplicates.strict_messages(), *unknown]):
+            why = f"strict decoding error: {', '.join(problems)}"
+            raise DecodingError(
+                _cannot_handle_message(tree.get("apiVersion", ""), tree.get("kind", ""), why), why
+            )
         if validation != "Ignore":
-            warnings.extend((*twice.duplicates, *unknown))
+            warnings.extend((*with_duplicates.duplicates, *unknown))
 
     def check(
         self, tree: JsonObject, api_version: str, kind: str, validation: str, warnings: list[str]
-    ) -> Normalised:
-        """Normalise a tree of any kind in the schemas, e.g. that of a subresource."""
+    ) -> Normalized:
+        """Normalize a decoded object of any built-in kind, such as the body of a subresource.
+
+        Args:
+            validation: The fieldValidation parameter of the request.
+            warnings: The list to which warnings are appended.
+
+        Raises:
+            DecodingError: The object does not match the schema.
+        """
         name = self.definition(api_version, kind)
         if name is None:
-            return Normalised(tree)
-        found = self.schemas.normalise(name, dict(tree) if isinstance(tree, DuplicateFieldBody) else tree)
-        if found.malformed:
-            why = found.malformed[0].message
-            raise DecodingError(_cannot(api_version, kind, why), why)
+            return Normalized(tree)
+        result = self.schemas.normalize(name, dict(tree) if isinstance(tree, DuplicateFieldBody) else tree)
+        if result.malformed:
+            why = result.malformed[0].message
+            raise DecodingError(_cannot_handle_message(api_version, kind, why), why)
         if isinstance(tree, DuplicateFieldBody) and tree.members is not None:
-            self._report(_sent(tree, tree.with_unknown(found.unknown)), (), validation, warnings)
-        elif found.unknown or isinstance(tree, DuplicateFieldBody):
-            self._report(tree, found.unknown, validation, warnings)
-        return found
+            self._report(
+                _attach_duplicates(tree, tree.with_unknown(result.unknown)), (), validation, warnings
+            )
+        elif result.unknown or isinstance(tree, DuplicateFieldBody):
+            self._report(tree, result.unknown, validation, warnings)
+        return result
 
 
 def check_kind(tree: JsonObject, api_version: str, kind: str) -> None:
-    """Set kind and apiVersion when absent; raises BadRequest when they differ."""
-    sent = tree.setdefault("apiVersion", api_version), tree.setdefault("kind", kind)
-    if sent[0] != api_version:
+    """Set kind and apiVersion if they are missing. Raise BadRequest if they have other values."""
+    actual = tree.setdefault("apiVersion", api_version), tree.setdefault("kind", kind)
+    if actual[0] != api_version:
         raise BadRequest(
-            f"the API version in the data ({sent[0]}) does not match the expected API version ({api_version})"
+            f"the API version in the data ({actual[0]}) "
+            f"does not match the expected API version ({api_version})"
         )
-    if sent[1] != kind:
-        raise BadRequest(_cannot(api_version, str(sent[1]), f"this resource holds {kind}", into=kind))
+    if actual[1] != kind:
+        raise BadRequest(
+            _cannot_handle_message(api_version, str(actual[1]), f"this resource holds {kind}", into=kind)
+        )
 
 
-def _cannot(api_version: str, kind: str, why: str, *, into: str = "") -> str:
+def _cannot_handle_message(api_version: str, kind: str, why: str, *, into: str = "") -> str:
     version = api_version.rpartition("/")[2]
     return f'{kind} in version "{version}" cannot be handled as a {into or kind}: {why}'
 
 
 def encode(tree: JsonObject) -> bytes:
-    """Return the stored form: JSON without resourceVersion, identity first."""
+    """Encode an object for storage, as JSON without a resourceVersion.
+
+    The fields kind, apiVersion and metadata come first.
+    """
     metadata = tree["metadata"]
     if "resourceVersion" in metadata:
         metadata = {name: value for name, value in metadata.items() if name != "resourceVersion"}
@@ -303,8 +371,8 @@ def encode(tree: JsonObject) -> bytes:
 
 
 def encode_status(status: JsonObject) -> bytes:
-    """Return a `Status` as Go's json.Encoder writes it: HTML's signs escaped, and a line feed at the end."""
+    """Encode a `Status` like Go's json.Encoder, with `<`, `>` and `&` escaped and a final newline."""
     body = msgspec.json.encode(status)
-    for sign in b"<>&":
-        body = body.replace(bytes((sign,)), b"\\u%04x" % sign)
+    for character in b"<>&":
+        body = body.replace(bytes((character,)), b"\\u%04x" % character)
     return body + b"\n"

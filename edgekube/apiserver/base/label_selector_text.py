@@ -1,4 +1,4 @@
-"""LabelSelectors as text for query strings (labels.Selector.String)."""
+"""Formats a LabelSelector as text for a query string, like labels.Selector.String in Go."""
 
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,4 +1,4 @@
-"""Metrics of requests under kube-apiserver's names: counts, durations, in-flight requests and watches."""
+"""Records request counts, latencies, in-flight requests and watches under kube-apiserver's metric names."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -32,24 +32,24 @@ BUCKETS = (
     45.0,
     60.0,
 )
-"""Upper bounds, seconds (a part of those of kube-apiserver)."""
+"""The upper bounds of the latency buckets, in seconds. They are a subset of kube-apiserver's buckets."""
 SERIES_LIMIT = 1024
-"""Kinds of requests counted apart; what comes after that is counted together, so that no client can fill the memory."""
+"""The maximum number of label combinations. Further ones share a series, so clients cannot exhaust memory."""
 FIRST_ERROR_CODE = 400
 METHOD_NAMES = {"create": "POST", "update": "PUT"}
-"""Verbs that are counted under the name of their method."""
+"""The API verbs that are reported under the name of their HTTP method."""
 KNOWN_VERBS = frozenset({"GET", "LIST", "WATCH", "POST", "PUT", "PATCH", "DELETE", "DELETECOLLECTION"})
 MUTATING_VERBS = frozenset({"create", "update", "patch", "delete", "deletecollection"})
 
 Labels = tuple[str, str, str, str, str]
-"""Values of `LABELS`."""
+"""The values of the labels in `LABELS`."""
 LABELS = ("verb", "group", "resource", "subresource", "scope")
 OTHER_REQUESTS: Labels = ("other", "", "", "", "")
 
 
 @dataclass(slots=True)
 class RequestSeries:
-    """Response codes and durations of one kind of request."""
+    """The response codes and latencies for one combination of labels."""
 
     codes: Counter[int] = field(default_factory=Counter)
     durations: Histogram = field(default_factory=lambda: Histogram(BUCKETS))
@@ -61,36 +61,48 @@ class RequestSeries:
 
 
 class RequestMetrics:
-    """Counts requests and their durations; plain dictionaries, since every request passes here."""
+    """Counts requests and records their latency.
+
+    It uses plain dictionaries for speed, because every request updates it.
+    """
 
     def __init__(self) -> None:
         self._series: dict[Labels, RequestSeries] = {}
         self.watchers = 0
         self.inflight = {"readOnly": 0, "mutating": 0}
         self.attempts = {"success": 0, "failure": 0}
-        """Requests from outside by whether it was known who asks."""
+        """The number of external requests, by whether authentication succeeded."""
 
     def begin(self, verb: str) -> str:
-        """Count a request as in flight; pass the result to `end`."""
+        """Count a request as in flight. Pass the return value to `end`."""
         kind = "mutating" if verb in MUTATING_VERBS else "readOnly"
         self.inflight[kind] += 1
         return kind
 
     def end(self, kind: str) -> None:
-        """Count it no longer as in flight."""
+        """Stop counting a request as in flight. `kind` is the value that `begin` returned."""
         self.inflight[kind] -= 1
 
     def count(self, access: AccessRequest | None, code: int, seconds: float) -> None:
-        """Count a finished request."""
+        """Count a finished request.
+
+        Args:
+            access: The action that was requested, or None to count the request as "other".
+            code: The HTTP status code.
+            seconds: The duration of the request.
+        """
         labels = OTHER_REQUESTS if access is None else _labels(access)
         series = self._series.get(labels)
         if series is None:
-            labels = self._new(labels, access, code)
+            labels = self._labels_for_new_series(labels, access, code)
             series = self._series.setdefault(labels, RequestSeries())
         series.count(code, seconds)
 
-    def _new(self, labels: Labels, access: AccessRequest | None, code: int) -> Labels:
-        """Return the labels to count a new kind of request under: failed ones may name resources that do not exist."""
+    def _labels_for_new_series(self, labels: Labels, access: AccessRequest | None, code: int) -> Labels:
+        """Return the metric labels for a request whose label combination has no time series yet.
+
+        A failed request is counted under generic labels, because it may name a resource that does not exist.
+        """
         if code < FIRST_ERROR_CODE and len(self._series) < SERIES_LIMIT:
             return labels
         return (
@@ -98,8 +110,8 @@ class RequestMetrics:
         )
 
     def collect(self) -> Iterator[MetricFamily]:
-        """Yield everything that was counted."""
-        every = sorted(self._series.items())
+        """Yield all request metrics."""
+        all_series = sorted(self._series.items())
         yield MetricFamily(
             "apiserver_request_total",
             "counter",
@@ -107,8 +119,8 @@ class RequestMetrics:
             (*LABELS, "code"),
             [
                 Sample((*labels, str(code)), n)
-                for labels, one in every
-                for code, n in sorted(one.codes.items())
+                for labels, series in all_series
+                for code, n in sorted(series.codes.items())
             ],
         )
         yield MetricFamily(
@@ -116,7 +128,7 @@ class RequestMetrics:
             "histogram",
             "Response latency by verb and resource.",
             LABELS,
-            [Sample(labels, one.durations.copy()) for labels, one in every],
+            [Sample(labels, series.durations.copy()) for labels, series in all_series],
         )
         yield MetricFamily(
             "apiserver_longrunning_requests",
@@ -135,7 +147,7 @@ class RequestMetrics:
         yield MetricFamily(
             "authentication_attempts",
             "counter",
-            "Authenticated requests by result.",
+            "Authentication attempts by result.",
             ("result",),
             [Sample((result,), n) for result, n in self.attempts.items()],
         )

@@ -1,7 +1,7 @@
-"""
-Content negotiation: the Accept header's media types and `as=Table` transforms (RFC 9110).
+"""Selects the media type of a response from the Accept header (RFC 9110).
 
-`application/json;as=Table;v=v1;g=meta.k8s.io` asks for a transformed JSON answer.
+A client can also request a transformed response. For example, `application/json;as=Table;v=v1;g=meta.k8s.io`
+requests a Table in JSON.
 """
 
 from dataclasses import dataclass
@@ -12,8 +12,8 @@ from edgekube.apiserver.base.request import JSON
 
 YAML = "application/yaml"
 PROTOBUF = "application/vnd.kubernetes.protobuf"
-MAX_ACCEPT = 4096
-"""Characters of the header, which a cache keeps."""
+MAX_ACCEPT_LENGTH = 4096
+"""The maximum length of the Accept header, in characters. It is limited because the header is a cache key."""
 ALIASES = {
     "application/json": JSON,
     "*/*": JSON,
@@ -26,14 +26,18 @@ TRANSFORMS = frozenset({"", "Table", "PartialObjectMetadata", "PartialObjectMeta
 
 @dataclass(frozen=True, slots=True)
 class MediaType:
-    """The negotiated media type; `transform` is "" for the object itself."""
+    """The media type that was negotiated for a response.
+
+    `transform` names the representation that the client requested, such as Table. If it is "", the object is
+    sent unchanged.
+    """
 
     type: str = JSON
     transform: str = ""
     fallback: bool = False
-    """Whether JSON will do where this type cannot be had (custom resources have no protobuf form)."""
+    """Whether the client accepts JSON if this type is unavailable. Custom resources have no protobuf form."""
     version: str = "v1"
-    """Of meta.k8s.io, for a transform."""
+    """The version of the meta.k8s.io API to use for a transformed response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +48,8 @@ class _Offer:
 
 
 def offers(accept: str) -> list[_Offer]:
-    """Take an Accept header apart, best first."""
-    found = []
+    """Parse an Accept header into its media types, with the most preferred one first."""
+    parsed = []
     for clause in accept.split(","):
         name, *rest = (part.strip() for part in clause.split(";"))
         parameters = dict(part.split("=", 1) for part in rest if "=" in part)
@@ -54,14 +58,14 @@ def offers(accept: str) -> list[_Offer]:
         except ValueError:
             quality = 0.0
         if name:
-            found.append(_Offer(name.lower(), parameters, quality))
-    return sorted(found, key=lambda offer: -offer.quality)
+            parsed.append(_Offer(name.lower(), parameters, quality))
+    return sorted(parsed, key=lambda offer: -offer.quality)
 
 
 @lru_cache(maxsize=256)
 def choose(accept: str) -> MediaType:
-    """Return what to answer with; raises NotAcceptable."""
-    if len(accept) > MAX_ACCEPT:
+    """Select the media type for a response. Raise NotAcceptable if no supported type is accepted."""
+    if len(accept) > MAX_ACCEPT_LENGTH:
         raise not_acceptable()
     for offer in offers(accept or "*/*"):
         media = ALIASES.get(offer.type)
@@ -71,15 +75,15 @@ def choose(accept: str) -> MediaType:
         if media == PROTOBUF and transform == "Table":
             continue
         if media and known:
-            return MediaType(media, transform, media == PROTOBUF and _takes_json(accept), version)
+            return MediaType(media, transform, media == PROTOBUF and _accepts_json(accept), version)
     raise not_acceptable()
 
 
-def _takes_json(accept: str) -> bool:
+def _accepts_json(accept: str) -> bool:
     return any(ALIASES.get(offer.type) == JSON and "as" not in offer.parameters for offer in offers(accept))
 
 
 def not_acceptable() -> NotAcceptable:
-    """Return the error for a client that accepts none of our media types."""
+    """Return the error for a client that accepts none of the supported media types."""
     kinds = "application/json, application/yaml, application/vnd.kubernetes.protobuf"
     return NotAcceptable(f"only the following media types are accepted: {kinds}")

@@ -1,4 +1,4 @@
-"""Requests and responses, independent of HTTP."""
+"""Defines API requests and responses independently of the HTTP server."""
 
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Protocol
@@ -43,7 +43,10 @@ Events = AsyncIterator[Sequence[Event]]
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """One request of an authenticated user. Header names are in lower case; the first value of a query parameter counts."""
+    """An API request from an authenticated user.
+
+    Header names are lowercase. If a query parameter is repeated, the first value is used.
+    """
 
     method: str
     path: str
@@ -52,15 +55,15 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     body: bytes = b""
     audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
-    """Annotations of its audit event."""
+    """The annotations to add to the audit event of the request."""
     ignores_warnings: bool = False
     """Whether the client ignores warnings."""
     is_in_process: bool = False
-    """Whether a part of this server makes it."""
+    """Whether the request comes from a component in this server process."""
 
 
 class Response:
-    """One response: a body, or the events of a watch."""
+    """An API response, which holds either a body or the events of a watch."""
 
     __slots__ = ("code", "content_type", "events", "headers", "parts", "separator")
 
@@ -76,7 +79,10 @@ class Response:
     ) -> None:
         self.code = code
         self.parts: Sequence[bytes] = (body,) if isinstance(body, bytes) else body
-        """What the body is made of: a long list need never be in memory as a whole."""
+        """The parts of the body.
+
+        They are joined while sending, so a long list is never in memory as one string.
+        """
         self.separator = separator
         self.content_type = content_type
         self.headers = headers or []
@@ -84,7 +90,7 @@ class Response:
 
     @property
     def body(self) -> bytes:
-        """The whole body."""
+        """The complete body, with all parts joined."""
         return self.separator.join(self.parts)
 
     @body.setter
@@ -94,25 +100,28 @@ class Response:
 
     @property
     def length(self) -> int:
-        """Content-Length of the body."""
+        """The length of the body in bytes, for the Content-Length header."""
         parts = self.parts
         if len(parts) == 1:
             return len(parts[0])
         return sum(map(len, parts)) + (len(parts) - 1) * len(self.separator)
 
     def slices(self, count: int) -> Iterator[bytes | memoryview]:
-        """Yield the body in about so many slices, each joined just before it is sent."""
+        """Yield the response body in about `count` chunks.
+
+        The parts of each chunk are joined only when that chunk is requested.
+        """
         if len(self.parts) == 1:
-            whole = memoryview(self.parts[0])
-            step = max(-(-len(whole) // count), 1)
-            yield from (whole[start : start + step] for start in range(0, len(whole), step))
+            view = memoryview(self.parts[0])
+            step = max(-(-len(view) // count), 1)
+            yield from (view[start : start + step] for start in range(0, len(view), step))
             return
         step = -(-len(self.parts) // count)
         for start in range(0, len(self.parts), step):
-            some = self.parts[start : start + step]
-            yield self.separator.join([b"", *some] if start else some)
+            batch = self.parts[start : start + step]
+            yield self.separator.join([b"", *batch] if start else batch)
 
 
 def truthy(value: str | None) -> bool:
-    """Read a boolean query parameter as apimachinery's conversion does ("", "0" and "false" are false)."""
+    """Parse a boolean query parameter like apimachinery. None, "", "0" and "false" are false."""
     return value is not None and value.lower() not in {"", "0", "false"}

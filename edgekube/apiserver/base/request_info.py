@@ -1,7 +1,7 @@
-"""
-RequestInfo: group, version, resource, name and verb of a request (k8s.io/apiserver/pkg/endpoints/request).
+"""Extracts the group, version, resource, name and verb from a request.
 
-`/api/v1/namespaces/<ns>/<plural>/<name>/<subresource>`, `/apis/<group>/<version>/…` alike.
+Resource paths have the form `/api/v1/namespaces/<ns>/<plural>/<name>/<subresource>`. Outside the core group,
+they start with `/apis/<group>/<version>`. The module follows k8s.io/apiserver/pkg/endpoints/request.
 """
 
 from collections.abc import Mapping
@@ -13,8 +13,8 @@ from edgekube.api.resource import AnyResource, Key
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.base.request import truthy
 
-ON_COLLECTION = {"GET": "list", "HEAD": "list", "POST": "create", "DELETE": "deletecollection"}
-ON_OBJECT = {
+COLLECTION_VERBS = {"GET": "list", "HEAD": "list", "POST": "create", "DELETE": "deletecollection"}
+OBJECT_VERBS = {
     "GET": "get",
     "HEAD": "get",
     "PUT": "update",
@@ -36,7 +36,7 @@ NAMESPACE_SUBRESOURCES = frozenset({"status", "finalize"})
 
 
 class RequestInfo(msgspec.Struct, frozen=True, gc=False):
-    """A parsed resource path; the resource may not exist."""
+    """A parsed resource path. The resource that it names may not exist."""
 
     group: str
     version: str
@@ -46,25 +46,25 @@ class RequestInfo(msgspec.Struct, frozen=True, gc=False):
     subresource: str = ""
     rest: str = ""
     watching: bool = False
-    """Whether the path itself asks for a watch (`/api/v1/watch/…`, deprecated)."""
+    """Whether the path has the deprecated watch prefix, as in `/api/v1/watch/pods`."""
 
 
 class RequestTarget(msgspec.Struct, frozen=True):
-    """The object, subresource or collection of a request, with its row of the scheme."""
+    """The collection, object or subresource that a request addresses."""
 
-    row: AnyResource
+    resource: AnyResource
     namespace: str = ""
     name: str = ""
     subresource: str = ""
 
     @property
     def key(self) -> Key:
-        """The object's key."""
+        """The namespace and name of the object."""
         return Key(self.namespace, self.name)
 
 
 def parse_path(path: str) -> RequestInfo | None:
-    """Parse a resource path; None for non-resource paths (discovery, health, …)."""
+    """Parse a resource path. Return None for other paths, such as discovery and health checks."""
     parts = list(filter(None, path.split("/")))
     if len(parts) >= 3 and parts[0] == "api":
         group = ""
@@ -82,11 +82,13 @@ def parse_path(path: str) -> RequestInfo | None:
         if not rest:
             return None
     if rest[0] == "namespaces" and len(rest) >= 3 and rest[2] not in NAMESPACE_SUBRESOURCES:
-        return _address(group, version, rest[2:], rest[1], watching=watching)
-    return _address(group, version, rest, "", watching=watching)
+        return _request_info(group, version, rest[2:], rest[1], watching=watching)
+    return _request_info(group, version, rest, "", watching=watching)
 
 
-def _address(group: str, version: str, rest: list[str], namespace: str, *, watching: bool) -> RequestInfo:
+def _request_info(
+    group: str, version: str, rest: list[str], namespace: str, *, watching: bool
+) -> RequestInfo:
     padded = [*rest[:3], "", "", ""]
     return RequestInfo(
         group, version, padded[0], namespace, padded[1], padded[2], "/".join(rest[3:]), watching
@@ -94,22 +96,30 @@ def _address(group: str, version: str, rest: list[str], namespace: str, *, watch
 
 
 def resolve(scheme: Scheme, address: RequestInfo) -> RequestTarget:
-    """Return what `address` names; raises NotFound as Kubernetes words it."""
-    row = scheme.by_path(address.group, address.version, address.plural)
-    if row is None or (address.namespace and not row.namespaced):
+    """Look up the resource that a parsed path names. Raise NotFound if it is not served."""
+    resource = scheme.by_path(address.group, address.version, address.plural)
+    if resource is None or (address.namespace and not resource.namespaced):
         raise not_served()
-    return RequestTarget(row, address.namespace, address.name, address.subresource)
+    return RequestTarget(resource, address.namespace, address.name, address.subresource)
 
 
 def not_served() -> NotFound:
-    """Return the answer to a path that nothing serves."""
+    """Return the NotFound error for a path that the server does not serve."""
     return NotFound("the server could not find the requested resource")
 
 
 def verb_of(method: str, address: RequestInfo, query: Mapping[str, str]) -> str:
-    """Return the API verb; raises MethodNotAllowed."""
-    table = ON_OBJECT if address.name else ON_COLLECTION
-    # Browsers ask the server behind a proxy for its OPTIONS (CORS), which only reads.
+    """Return the API verb of a request, such as "list" or "watch".
+
+    Args:
+        method: The HTTP method.
+        address: The parsed request path.
+
+    Raises:
+        MethodNotAllowed: The HTTP method is not valid for this path.
+    """
+    table = OBJECT_VERBS if address.name else COLLECTION_VERBS
+    # Browsers send OPTIONS (CORS) to the server behind a proxy. It is a read-only request.
     verb = "get" if method == "OPTIONS" and address.subresource == "proxy" else table.get(method)
     if verb is None:
         raise MethodNotAllowed("the server does not allow this method on the requested resource")

@@ -1,4 +1,4 @@
-"""The authenticated user of a request (authentication.k8s.io/v1 UserInfo)."""
+"""Defines the authenticated user of a request (UserInfo in authentication.k8s.io/v1)."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -14,7 +14,7 @@ NODE_NAME_EXTRA = "authentication.kubernetes.io/node-name"
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """Name, groups, UID and extra fields of a user."""
+    """The name, groups, UID and extra fields of a user."""
 
     name: str
     groups: tuple[str, ...] = ()
@@ -22,7 +22,7 @@ class User:
     extra: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     def tree(self) -> dict[str, Any]:
-        """Return the JSON form."""
+        """Return the user as a UserInfo JSON object, without empty fields."""
         values = {
             "username": self.name,
             "uid": self.uid,
@@ -36,13 +36,17 @@ ANONYMOUS = User("system:anonymous", (UNAUTHENTICATED,))
 
 
 def with_authenticated_group(user: User) -> User:
-    """Return `user` with the group every known user is in."""
+    """Return the user with the group `system:authenticated` added."""
     if AUTHENTICATED in user.groups:
         return user
     return User(user.name, (*user.groups, AUTHENTICATED), user.uid, user.extra)
 
 
 def service_account(namespace: str, name: str, uid: str, extra: Mapping[str, Sequence[str]]) -> User:
-    """Return the user that a ServiceAccount is."""
+    """Return the user that represents a ServiceAccount.
+
+    Args:
+        extra: Additional user attributes, such as the name of the node that the token is bound to.
+    """
     groups = (SERVICE_ACCOUNTS, f"{SERVICE_ACCOUNTS}:{namespace}", AUTHENTICATED)
     return User(f"{SERVICE_ACCOUNT_PREFIX}{namespace}:{name}", groups, uid, extra)

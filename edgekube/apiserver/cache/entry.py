@@ -1,8 +1,7 @@
-"""
-Entries of the watch cache: an object's JSON, and the few fields that selectors need.
+"""Defines watch cache entries, which hold an object's JSON and its selectable fields.
 
-Objects are stored without resourceVersion, for it is known only after the write; the cached bytes
-have it as the first member of metadata, put there without decoding the object.
+Objects are stored without a resourceVersion, because that value is known only after the write. The cache
+inserts the resourceVersion as the first field of `metadata`, without decoding the object.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -21,21 +20,21 @@ _NO_OBJECT = str | int | float | bool | list[Any] | None
 
 
 class CacheEntry(msgspec.Struct, frozen=True, gc=False):
-    """One object at `revision`."""
+    """One cached object, as it was at `revision`."""
 
     namespace: str
     name: str
     uid: str
     labels: Mapping[str, str]
     fields: Mapping[str, str]
-    """The selectable fields of the kind; always with metadata.name and metadata.namespace."""
+    """The values of the selectable fields. They always include metadata.name and metadata.namespace."""
     revision: int
     created: int
-    """The revision at which it was created."""
+    """The revision at which the object was created."""
     type_meta: bytes
-    """The beginning of its JSON, up to metadata: kind and apiVersion, which items of lists do not have."""
+    """The JSON before metadata, which holds kind and apiVersion. List items omit this part."""
     members: bytes
-    """The rest of it."""
+    """The rest of the JSON, starting with metadata."""
 
     @property
     def raw(self) -> bytes:
@@ -43,33 +42,36 @@ class CacheEntry(msgspec.Struct, frozen=True, gc=False):
         return self.type_meta + self.members
 
     def at(self, revision: int) -> "CacheEntry":
-        """Return the same object with another resourceVersion."""
+        """Return a copy of this entry with a different resourceVersion."""
         members = with_revision(self.raw, revision)[len(self.type_meta) :]
         return msgspec.structs.replace(self, revision=revision, members=members)
 
     @property
     def key(self) -> Key:
-        """The object's name within its resource."""
+        """The namespace and name of the object."""
         return Key(self.namespace, self.name)
 
     @property
     def path(self) -> str:
-        """`namespace/name`, or `name`: the key after the resource's prefix; entries are listed in its order."""
+        """The store key without the resource prefix: `namespace/name` or `name`. Lists are sorted by it."""
         return f"{self.namespace}/{self.name}" if self.namespace else self.name
 
 
 Decode = Callable[[Record], CacheEntry]
-"""Makes an entry of a stored record; raises msgspec.MsgspecError when it is not such an object."""
+"""A function that converts a stored record to an entry. It raises msgspec.MsgspecError for an invalid one."""
 
 
 @dataclass(frozen=True, slots=True)
 class SelectableField:
-    """A field selector's path (`spec.nodeName`), and the value it matches when the field is absent."""
+    """A field that field selectors can match, such as `spec.nodeName`.
+
+    `absent` is the value to use if the object does not have the field.
+    """
 
     path: str
     absent: str = ""
-    instead: str = ""
-    """The place of another field, whose value counts when this one is not there."""
+    fallback_path: str = ""
+    """The path of another field whose value is used if this field is missing."""
 
 
 class _Metadata(msgspec.Struct, frozen=True):
@@ -80,31 +82,35 @@ class _Metadata(msgspec.Struct, frozen=True):
 
 
 def entry_decoder(selectable: Mapping[str, SelectableField] | None = None) -> Decode:
-    """
-    Return a decoder that reads metadata and the selectable fields and skips the rest of the object.
+    """Return a decoder that reads only the metadata and the selectable fields of an object.
 
-    `selectable` maps field labels to their places; metadata.name and metadata.namespace need not be
-    told. Booleans read as `true` and `false`.
+    Args:
+        selectable: Maps field selector labels to fields. metadata.name and metadata.namespace are always
+            included. Boolean values become `true` and `false`.
     """
     selectable = selectable or {}
-    places = {
-        label: (_attributes(field.path), field.absent, _attributes(field.instead))
+    field_paths = {
+        label: (_attributes(field.path), field.absent, _attributes(field.fallback_path))
         for label, field in selectable.items()
     }
-    paths = [path.split(".") for field in selectable.values() for path in (field.path, field.instead) if path]
-    decoder = msgspec.json.Decoder(_partial(tuple(tuple(path) for path in paths if path[0] != "metadata")))
+    paths = [
+        path.split(".") for field in selectable.values() for path in (field.path, field.fallback_path) if path
+    ]
+    decoder = msgspec.json.Decoder(
+        _partial_struct(tuple(tuple(path) for path in paths if path[0] != "metadata"))
+    )
 
-    shared = lru_cache(256)(lambda value: value)
-    """Most values are those of many other objects."""
+    intern = lru_cache(256)(lambda value: value)
+    """Interns values to save memory, because most of them occur in many objects."""
     last_labels: Mapping[str, str] = {}
 
     def decode(record: Record) -> CacheEntry:
         nonlocal last_labels
         head = decoder.decode(record.value)
         meta = head.metadata
-        fields = {"metadata.name": meta.name, "metadata.namespace": shared(meta.namespace)}
-        for label, (path, absent, instead) in places.items():
-            fields[label] = shared(_text(head, path) or absent or _text(head, instead))
+        fields = {"metadata.name": meta.name, "metadata.namespace": intern(meta.namespace)}
+        for label, (path, absent, fallback_path) in field_paths.items():
+            fields[label] = intern(_field_value(head, path) or absent or _field_value(head, fallback_path))
         if (meta.labels or {}) != last_labels:
             last_labels = meta.labels or {}
         raw = with_revision(record.value, record.revision)
@@ -117,7 +123,7 @@ def entry_decoder(selectable: Mapping[str, SelectableField] | None = None) -> De
             fields=fields,
             revision=record.revision,
             created=record.create_revision,
-            type_meta=shared(raw[:start]),
+            type_meta=intern(raw[:start]),
             members=raw[start:],
         )
 
@@ -125,18 +131,25 @@ def entry_decoder(selectable: Mapping[str, SelectableField] | None = None) -> De
 
 
 @lru_cache(maxsize=128)
-def _partial(paths: tuple[tuple[str, ...], ...]) -> Any:
-    """Return a Struct type that has metadata and the members named by `paths`; most kinds share a few."""
+def _partial_struct(paths: tuple[tuple[str, ...], ...]) -> Any:
+    """Return a msgspec Struct type that decodes only metadata and the fields in `paths`.
+
+    Most kinds have the same paths, so only a few such types are needed.
+    """
     return msgspec.defstruct("Partial", [("metadata", _Metadata), *_members(paths)], frozen=True)
 
 
 def _members(paths: Iterable[Sequence[str]]) -> list[tuple[str, Any, Any]]:
-    """Return fields that take any value: an object may be older than its schema, and must not vanish for that."""
-    below: dict[str, list[Sequence[str]]] = {}
+    """Return msgspec Struct field definitions for the given field paths.
+
+    The fields accept values of any type. An object may have been stored before its schema changed, and a type
+    error must not make that object disappear from the cache.
+    """
+    children: dict[str, list[Sequence[str]]] = {}
     for path in paths:
-        below.setdefault(path[0], []).append(path[1:])
+        children.setdefault(path[0], []).append(path[1:])
     members: list[tuple[str, Any, Any]] = []
-    for name, rest in below.items():
+    for name, rest in children.items():
         inner = [path for path in rest if path]
         kind = msgspec.defstruct("Part", _members(inner), frozen=True) | _NO_OBJECT if inner else Any
         members.append((_attribute(name), kind, msgspec.field(default=None, name=name)))
@@ -144,7 +157,7 @@ def _members(paths: Iterable[Sequence[str]]) -> list[tuple[str, Any, Any]]:
 
 
 def _attribute(name: str) -> str:
-    """Return an identifier for a member, whose own name may be anything."""
+    """Return a valid Python identifier for a JSON member name, which may contain any character."""
     return f"member_{name.encode().hex()}"
 
 
@@ -152,7 +165,8 @@ def _attributes(path: str) -> Sequence[str]:
     return [_attribute(name) for name in path.split(".")]
 
 
-def _text(node: Any, attributes: Sequence[str]) -> str:
+def _field_value(node: Any, attributes: Sequence[str]) -> str:
+    """Return the value at an attribute path as a field selector string, or "" if it is missing."""
     for name in attributes:
         node = getattr(node, name, None)
         if node is None:
@@ -165,16 +179,15 @@ def _text(node: Any, attributes: Sequence[str]) -> str:
 
 
 def with_revision(value: bytes, revision: int) -> bytes:
-    """
-    Return an object's JSON with `metadata.resourceVersion` set to `revision`.
+    """Return an object's JSON with `metadata.resourceVersion` set to `revision`.
 
-    When metadata is the first member that is an object, as in everything that we encode, this costs
-    a copy of the bytes; a resourceVersion put there by this function before is replaced. Any other
-    order or spacing is decoded one level deep.
+    In JSON that the API server has encoded, `metadata` is the first nested object. In that case, the
+    resourceVersion is inserted without decoding, and it replaces any value that this function inserted
+    earlier. For JSON with a different field order or spacing, the top-level fields are decoded first.
     """
     inner = value.find(b"{", 1) + 1
     if value[inner - len(METADATA) - 1 : inner - 1] != METADATA:
-        return _decoded(value, revision)
+        return _with_revision_by_decoding(value, revision)
     rest = inner
     if value.startswith(VERSION, inner):
         rest = value.index(b'"', inner + len(VERSION)) + 1
@@ -184,7 +197,7 @@ def with_revision(value: bytes, revision: int) -> bytes:
     return b"".join((value[:inner], VERSION, b"%d" % revision, b'"', comma, value[rest:]))
 
 
-def _decoded(value: bytes, revision: int) -> bytes:
+def _with_revision_by_decoding(value: bytes, revision: int) -> bytes:
     members = msgspec.json.decode(value, type=dict[str, msgspec.Raw])
     metadata = msgspec.json.decode(members.get("metadata", b"{}"), type=dict[str, msgspec.Raw])
     metadata.pop("resourceVersion", None)

@@ -1,4 +1,7 @@
-"""Events of the watch cache; each is encoded once for all watchers, and only if there are any."""
+"""Defines the events of the watch cache.
+
+An event is encoded when the first watcher needs it, and all watchers share the result.
+"""
 
 from collections.abc import Callable
 from enum import Enum
@@ -7,7 +10,7 @@ from edgekube.apiserver.cache.entry import CacheEntry
 
 
 class EventType(Enum):
-    """The types of watch events that stand for changes (meta/v1 WatchEvent)."""
+    """The types of watch events that report a change (WatchEvent in meta/v1)."""
 
     ADDED = "ADDED"
     MODIFIED = "MODIFIED"
@@ -15,47 +18,54 @@ class EventType(Enum):
 
 
 Framing = Callable[[str, bytes], bytes]
-"""Encodes an event, given as type and JSON of the object, otherwise than as a line of JSON."""
+"""A function that encodes an event in a format other than JSON lines, given its type and the object's JSON.
+"""
 LINE_PREFIXES = {kind: b'{"type":"%s","object":' % kind.value.encode() for kind in EventType}
 
 
 class WatchEvent:
-    """One watch event, shared by all watchers that get it."""
+    """A watch event that is shared by all watchers that receive it."""
 
-    __slots__ = ("_frame", "_other", "_raw", "entry", "previous", "type")
+    __slots__ = ("_custom_frame", "_frame", "_raw", "entry", "previous", "type")
 
     def __init__(self, kind: EventType, entry: CacheEntry, *, previous: CacheEntry | None = None) -> None:
         self.type = kind
         self.previous = previous
-        """What a MODIFIED object was before."""
+        """The previous state of the object, for a MODIFIED event."""
         self.entry = entry
-        """The object to show; `entry.revision` is the event's."""
+        """The object to send. `entry.revision` is the revision of the event."""
         self._raw = b""
         self._frame: bytes | None = None
-        self._other: tuple[Framing, bytes] | None = None
+        self._custom_frame: tuple[Framing, bytes] | None = None
 
     @property
     def raw(self) -> bytes:
-        """The object's JSON: one copy, however many slow watchers hold it."""
+        """The object as JSON. All watchers share one copy, so slow watchers use no extra memory."""
         self._raw = self._raw or self.entry.raw
         return self._raw
 
     def framed(self, framing: Framing) -> bytes:
-        """Return the event in another encoding, which its watchers share as well."""
-        if self._other is None or self._other[0] is not framing:
-            self._other = (framing, framing(self.type.value, self.entry.raw))
-        return self._other[1]
+        """Return the event as encoded by the function `framing`, for example in protobuf.
+
+        The result is cached, so other watchers that use the same function do not encode the event again.
+        """
+        if self._custom_frame is None or self._custom_frame[0] is not framing:
+            self._custom_frame = (framing, framing(self.type.value, self.entry.raw))
+        return self._custom_frame[1]
 
     @property
     def frame(self) -> bytes:
-        """The encoded line: `{"type":…,"object":…}` and a line feed."""
+        """The event as a line of JSON: `{"type":…,"object":…}` and a newline."""
         if self._frame is None:
             self._frame = b"".join((LINE_PREFIXES[self.type], self.entry.raw, b"}\n"))
         return self._frame
 
 
 class CacheEvent:
-    """A change of one object: `entry` is the new state (of a deletion the last one, at the deletion's revision)."""
+    """A change to one object.
+
+    `entry` is the new state. For a deletion, it is the last state with the revision of the deletion.
+    """
 
     __slots__ = ("_shared", "deleted", "entry", "previous", "revision")
 
@@ -68,15 +78,23 @@ class CacheEvent:
 
     @property
     def weight(self) -> int:
-        """Bytes of memory that the event keeps."""
+        """The approximate memory that the event uses, in bytes."""
         return len(self.entry.members) + (len(self.previous.members) if self.previous else 0)
 
     def drop_encoded(self) -> None:
-        """Drop the encoded events: only a watch that begins in the past needs them again."""
+        """Free the cached encodings of this event to save memory.
+
+        They are needed again only if a client starts a watch at a revision before this event.
+        """
         self._shared.clear()
 
     def watch_event(self, *, before: bool, now: bool) -> WatchEvent | None:
-        """Return the event for a watcher whose selector matched the old state (`before`) and the new one (`now`)."""
+        """Return the event to send to a watcher, or None if the change does not affect it.
+
+        Args:
+            before: Whether the watcher's selector matched the old state.
+            now: Whether the watcher's selector matches the new state.
+        """
         if self.deleted:
             return self._event(EventType.DELETED) if before else None
         if now:
@@ -87,11 +105,15 @@ class CacheEvent:
         event = self._shared.get(kind)
         if event is None:
             previous = self.previous if kind is EventType.MODIFIED else None
-            event = self._shared[kind] = WatchEvent(kind, self._shown(kind), previous=previous)
+            event = self._shared[kind] = WatchEvent(kind, self._entry_to_send(kind), previous=previous)
         return event
 
-    def _shown(self, kind: EventType) -> CacheEntry:
-        """Who selects an object no longer is shown its last selected form, at the new revision."""
+    def _entry_to_send(self, kind: EventType) -> CacheEntry:
+        """Return the object to send in an event of the given type.
+
+        If an object stops matching a selector, the watcher gets its last matching state with the new
+        revision.
+        """
         if kind is not EventType.DELETED or self.deleted or self.previous is None:
             return self.entry
         return self.previous.at(self.revision)

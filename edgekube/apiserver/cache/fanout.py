@@ -1,9 +1,8 @@
-"""
-Fan-out of events to many watchers, a few in each turn of the event loop, so that requests are not held up.
+"""Delivers events to many watchers without delaying API requests.
 
-They are served a few in each turn of the event loop. After the last one there is a rest, twice as long as
-the serving took: two thirds of the time are left for requests, and what those change meanwhile goes to each
-watcher in one piece.
+Each event loop iteration serves a few watchers. When all watchers have been served, delivery pauses for twice
+the time that serving them took. This leaves two thirds of the time for API requests. Each watcher then
+receives the changes made during the pause as one batch.
 """
 
 import asyncio
@@ -14,9 +13,9 @@ from time import monotonic
 from edgekube.lib.time_budget import TimeBudget
 
 PAUSE_FACTOR = 2.0
-"""How long the rest is, as a multiple of what the serving took."""
+"""The length of the pause, as a multiple of the time spent on delivery."""
 MAX_PAUSE_SECONDS = 0.25
-"""Seconds of rest at most: a machine may have been stopped in the middle."""
+"""The longest pause. Without it, suspending the machine during a delivery would cause a very long pause."""
 
 
 class WatcherQueue:
@@ -24,44 +23,44 @@ class WatcherQueue:
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self._clock = clock
-        self._due: deque[Callable[[], None]] = deque()
-        self._going = False
-        self._spent = 0.0
-        """Seconds spent on serving since the last rest."""
-        self._rested = 0.0
-        """When the last rest is over."""
+        self._pending: deque[Callable[[], None]] = deque()
+        self._running = False
+        self._spent_seconds = 0.0
+        """The time spent on delivery since the last pause."""
+        self._paused_until = 0.0
+        """The time at which the current pause ends."""
 
     def add(self, serve: Callable[[], None]) -> None:
-        """Queue a callback."""
-        self._due.append(serve)
+        """Queue a callback that delivers events to one watcher."""
+        self._pending.append(serve)
 
     def start(self) -> None:
-        """Run what is queued: the first ones now, unless there is a pause."""
-        if not self._due or self._going:
+        """Start running the queued callbacks, either immediately or when the current pause ends."""
+        if not self._pending or self._running:
             return
-        self._going = True
-        rest = self._rested - self._clock()
-        if rest > 0:
-            asyncio.get_running_loop().call_later(rest, self._turn)
+        self._running = True
+        remaining_pause = self._paused_until - self._clock()
+        if remaining_pause > 0:
+            asyncio.get_running_loop().call_later(remaining_pause, self._run_batch)
         else:
-            self._turn()
+            self._run_batch()
 
-    def _turn(self) -> None:
-        began = self._clock()
+    def _run_batch(self) -> None:
+        started_at = self._clock()
         budget = TimeBudget()
         try:
-            while self._due and not budget.is_spent():
-                self._due.popleft()()
+            while self._pending and not budget.is_spent():
+                self._pending.popleft()()
         finally:
-            # Who cannot be served does not stop the others.
-            self._after(began)
+            # A failure for one watcher must not stop delivery to the others.
+            self._continue_or_pause(started_at)
 
-    def _after(self, began: float) -> None:
+    def _continue_or_pause(self, started_at: float) -> None:
         now = self._clock()
-        self._spent += now - began
-        if self._due:
-            asyncio.get_running_loop().call_soon(self._turn)
+        self._spent_seconds += now - started_at
+        if self._pending:
+            asyncio.get_running_loop().call_soon(self._run_batch)
             return
-        self._rested = now + min(PAUSE_FACTOR * self._spent, MAX_PAUSE_SECONDS)
-        self._spent = 0.0
-        self._going = False
+        self._paused_until = now + min(PAUSE_FACTOR * self._spent_seconds, MAX_PAUSE_SECONDS)
+        self._spent_seconds = 0.0
+        self._running = False

@@ -1,4 +1,7 @@
-"""Field selectors: the selectable fields of each kind and their paths (the API server's conversion functions)."""
+"""Lists the selectable fields of each kind and parses field selectors.
+
+The tables correspond to the field label conversion functions of kube-apiserver.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -56,7 +59,7 @@ FIELDS: Mapping[str, Paths] = {
     "podcertificaterequests.certificates.k8s.io": _paths("spec.signerName", "spec.podName", "spec.nodeName"),
 }
 FALLBACK_FIELDS: Mapping[tuple[str, str], str] = {("events", "source"): "reportingComponent"}
-"""The field that a label selects by where its own is not there (pkg/registry/core/event)."""
+"""The field to use instead if a selected field is missing (pkg/registry/core/event)."""
 CONVERTED_LABELS: Mapping[str, Mapping[str, str]] = {
     "events.events.k8s.io": {
         **{label: label for label in ("metadata.name", "metadata.namespace", "reason", "type")},
@@ -67,29 +70,33 @@ CONVERTED_LABELS: Mapping[str, Mapping[str, str]] = {
         "reportingController": "reportingComponent",
     },
 }
-"""What labels are called in the version that is stored, of kinds served in another whose fields have other names."""
+"""Maps field labels to their names in the storage version, for served versions that name them differently."""
 BOOLEANS = frozenset({"spec.unschedulable", "spec.hostNetwork"})
 NUMBERS = frozenset({"status.replicas", "status.successful"})
 
 
-def paths_of(row: AnyResource) -> Paths:
-    """Return the fields a resource may be selected by."""
-    common = {**COMMON_FIELDS, **NAMESPACED} if row.namespaced else COMMON_FIELDS
-    if row.custom is not None:
-        return {**common, **row.custom.fields}
-    return {**common, **FIELDS.get(row.group_resource, {})}
+def paths_of(resource: AnyResource) -> Paths:
+    """Return the path of each field that a field selector may use for a resource."""
+    common = {**COMMON_FIELDS, **NAMESPACED} if resource.namespaced else COMMON_FIELDS
+    if resource.custom is not None:
+        return {**common, **resource.custom.fields}
+    return {**common, **FIELDS.get(resource.group_resource, {})}
 
 
 def value_if_absent(label: str) -> str:
-    """Return the value that a missing field is compared as."""
+    """Return the value that a field selector matches if the field is missing."""
     if label in BOOLEANS:
         return "false"
     return "0" if label in NUMBERS else ""
 
 
-def convert_selector(row: AnyResource, text: str) -> str:
-    """Return a field selector of a version as the stored one has it; raises BadRequest."""
-    labels = CONVERTED_LABELS.get(row.group_resource)
+def convert_selector(resource: AnyResource, text: str) -> str:
+    """Translate a field selector from the served version to the storage version.
+
+    Raises:
+        BadRequest: The selector uses an unsupported field.
+    """
+    labels = CONVERTED_LABELS.get(resource.group_resource)
     if not text or labels is None:
         return text
     terms = []
@@ -100,14 +107,22 @@ def convert_selector(row: AnyResource, text: str) -> str:
     return str(FieldMatcher(tuple(terms)))
 
 
-def matcher(row: AnyResource, text: str, name: str = "") -> FieldMatcher:
-    """Parse a request's field selector; raises BadRequest for fields the kind is not selected by."""
+def matcher(resource: AnyResource, text: str, name: str = "") -> FieldMatcher:
+    """Parse the field selector of a request.
+
+    Args:
+        text: The selector, or "" to match all objects.
+        name: If not empty, only the object with this name matches.
+
+    Raises:
+        BadRequest: The resource cannot be selected by one of the fields.
+    """
     if name:
         text = f"{text},metadata.name={name}" if text else f"metadata.name={name}"
     if not text:
         return ANY_FIELDS
     parsed = parse_fields(text)
-    allowed = paths_of(row)
+    allowed = paths_of(resource)
     for key in sorted(parsed.keys):
         if key not in allowed:
             raise BadRequest(f"field label not supported: {key}")

@@ -1,7 +1,10 @@
-"""
-Bodies of lists: a part for each item, so that a long one is never copied or decoded as a whole.
+"""Builds list responses as a sequence of byte strings, with one string for each item.
 
-Kind and apiVersion, with which all items begin, are in the separator between the parts: leaving them out costs nothing.
+A long list is therefore never copied or decoded as a whole.
+
+The JSON of every item starts with the same kind and apiVersion. This prefix is stored only once, in the
+separator that joins the byte strings. To remove the prefix from all items, it is enough to change the
+separator.
 """
 
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -18,46 +21,71 @@ ITEMS = b'"items":['
 END = b"]}"
 MAX_BATCH_ITEMS = 64
 MAX_BATCH_BYTES = 256 << 10
-"""The size of a batch bounds the memory for decoded items, and the size of a request to a conversion webhook."""
+"""The batch size limit.
+
+It bounds the memory for decoded items and the size of a conversion webhook request.
+"""
 
 
-def list_of(row: AnyResource, items: Iterable[bytes], *, metadata: JsonObject | None = None) -> Response:
-    """Return a `…List` of encoded objects."""
-    return _list(row, list(items), metadata=metadata or {})
+def list_of(resource: AnyResource, items: Iterable[bytes], *, metadata: JsonObject | None = None) -> Response:
+    """Return a list response, such as a PodList, that contains the given encoded objects.
+
+    Args:
+        items: The objects as JSON.
+        metadata: The metadata of the list, such as its resourceVersion.
+    """
+    return _list(resource, list(items), metadata=metadata or {})
 
 
 def list_of_entries(
-    row: AnyResource, entries: Sequence[CacheEntry], *, cache: WatchCache, metadata: JsonObject
+    resource: AnyResource, entries: Sequence[CacheEntry], *, cache: WatchCache, metadata: JsonObject
 ) -> Response:
-    """Return a `…List` of objects from `cache`; those of a custom resource may be stored in several versions."""
-    type_meta = _type_meta(row)
+    """Return a list response that contains the given cache entries.
+
+    Args:
+        entries: The objects to list. If they are custom resources, their stored API versions may differ.
+        cache: The watch cache that the entries come from.
+        metadata: The metadata of the list, such as its resourceVersion.
+    """
+    type_meta = _type_meta(resource)
     parts = cache.members_of(entries) if entries and entries[0].type_meta == type_meta else None
     if parts is None:
-        return list_of(row, [entry.raw for entry in entries], metadata=metadata)
-    return _list(row, parts, metadata=metadata, type_meta=type_meta)
+        return list_of(resource, [entry.raw for entry in entries], metadata=metadata)
+    return _list(resource, parts, metadata=metadata, type_meta=type_meta)
 
 
-def _list(row: AnyResource, parts: list[bytes], *, metadata: JsonObject, type_meta: bytes = b"") -> Response:
-    empty = {"kind": row.list_kind, "apiVersion": row.api_version, "metadata": metadata, "items": ()}
+def _list(
+    resource: AnyResource, parts: list[bytes], *, metadata: JsonObject, type_meta: bytes = b""
+) -> Response:
+    empty = {
+        "kind": resource.list_kind,
+        "apiVersion": resource.api_version,
+        "metadata": metadata,
+        "items": (),
+    }
     parts[:1] = [b"".join((msgspec.json.encode(empty).removesuffix(END), type_meta, *parts[:1]))]
     parts[-1] += END
     return Response(body=parts, separator=b"," + type_meta)
 
 
-def _type_meta(row: AnyResource) -> bytes:
-    return msgspec.json.encode({"kind": row.kind, "apiVersion": row.api_version})[:-1] + b","
+def _type_meta(resource: AnyResource) -> bytes:
+    return msgspec.json.encode({"kind": resource.kind, "apiVersion": resource.api_version})[:-1] + b","
 
 
-def without_items(listed: Response) -> JsonObject:
-    """Return kind, apiVersion and metadata of a list."""
-    tree: JsonObject = msgspec.json.decode(listed.parts[0].partition(ITEMS)[0] + ITEMS + END)
+def without_items(response: Response) -> JsonObject:
+    """Decode the kind, apiVersion and metadata of a list response, without its items."""
+    tree: JsonObject = msgspec.json.decode(response.parts[0].partition(ITEMS)[0] + ITEMS + END)
     return tree
 
 
-async def item_batches(listed: Response) -> AsyncIterator[Sequence[bytes]]:
-    """Yield the encoded items of a list in batches. The caller's work on them counts against a time budget."""
-    parts = list(listed.parts)
-    type_meta = listed.separator[1:]
+async def item_batches(response: Response) -> AsyncIterator[Sequence[bytes]]:
+    """Yield the JSON-encoded items of a list response in batches.
+
+    The generator regularly lets other tasks run, so that the caller's work on the batches does not block the
+    event loop.
+    """
+    parts = list(response.parts)
+    type_meta = response.separator[1:]
     parts[0] = parts[0].partition(ITEMS + type_meta)[2]
     parts[-1] = parts[-1].removesuffix(END)
     budget = TimeBudget()
@@ -75,17 +103,17 @@ async def item_batches(listed: Response) -> AsyncIterator[Sequence[bytes]]:
         yield batch
 
 
-async def without_item_types(listed: Response, row: AnyResource) -> Response:
-    """Return a list whose items have no kind and apiVersion, as Kubernetes writes those of built-in kinds."""
-    if type_meta := listed.separator[1:]:
-        assert isinstance(listed.parts, list)
-        listed.parts[0] = listed.parts[0].replace(ITEMS + type_meta, ITEMS + b"{", 1)
-        return Response(body=listed.parts, separator=b",{")
-    items = [_untyped(item) async for some in item_batches(listed) for item in some]
-    return list_of(row, items, metadata=without_items(listed)["metadata"])
+async def without_item_types(response: Response, resource: AnyResource) -> Response:
+    """Remove kind and apiVersion from the items of a list, as Kubernetes does for built-in kinds."""
+    if type_meta := response.separator[1:]:
+        assert isinstance(response.parts, list)
+        response.parts[0] = response.parts[0].replace(ITEMS + type_meta, ITEMS + b"{", 1)
+        return Response(body=response.parts, separator=b",{")
+    items = [_without_type_meta(item) async for batch in item_batches(response) for item in batch]
+    return list_of(resource, items, metadata=without_items(response)["metadata"])
 
 
-def _untyped(item: bytes) -> bytes:
+def _without_type_meta(item: bytes) -> bytes:
     members = msgspec.json.decode(item, type=dict[str, msgspec.Raw])
     return msgspec.json.encode(
         {name: members[name] for name in members if name not in {"kind", "apiVersion"}}

@@ -1,4 +1,8 @@
-"""An index for selectors: of each label or field that lists ask for, a one-byte fingerprint for each object."""
+"""An index that speeds up list requests with label or field selectors.
+
+For each label or field that recent requests selected by, the index keeps a one-byte fingerprint of every
+object's value.
+"""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -10,63 +14,78 @@ from edgekube.apiserver.cache.entry import CacheEntry
 from edgekube.apiserver.cache.watcher import WatchFilter
 
 MAX_COLUMNS = 16
-"""Labels and fields that are indexed, the last ones asked for: clients choose them, and every write pays for each."""
+"""The number of recently used labels and fields to index. Clients choose them, and each slows every write."""
 MAX_TERMS = 3
-"""Terms of one selector that are looked up."""
+"""The maximum number of terms of one selector that are looked up in the index."""
 MIN_ENTRIES = 64
-"""Fewer entries are matched one by one."""
+"""Below this number of entries, the index is not used."""
 Column = tuple[Literal["labels", "fields"], str]
 
 
 class SelectorIndex:
-    """Columns of fingerprints beside `entries`, a list whose owner reports every change by `splice`."""
+    """Indexes a list of cache entries by label and field values.
+
+    For each indexed label or field, it keeps a byte array in the same order as the list `entries`. Each byte
+    is a fingerprint, which is a one-byte hash of that entry's value. The owner of the list must call `splice`
+    after every change to the list.
+    """
 
     def __init__(self, entries: Sequence[CacheEntry]) -> None:
         self._entries = entries
         self._columns: dict[Column, bytearray] = {}
 
-    def splice(self, places: slice, entries: Sequence[CacheEntry]) -> None:
-        """Follow the assignment of `entries` to a slice of the list."""
+    def splice(self, span: slice, entries: Sequence[CacheEntry]) -> None:
+        """Update the index after the slice `span` of the indexed list was replaced by `entries`."""
         for column, fingerprints in self._columns.items():
-            fingerprints[places] = _fingerprints(column, entries)
+            fingerprints[span] = _fingerprints(column, entries)
 
-    def candidates(self, chosen: WatchFilter, places: slice) -> Sequence[CacheEntry]:
-        """Return, in order, all entries of a slice that a filter selects, and some that it does not."""
-        if places.stop - places.start < MIN_ENTRIES:
-            return self._entries[places]
+    def candidates(self, watch_filter: WatchFilter, span: slice) -> Sequence[CacheEntry]:
+        """Return the cache entries in the slice `span` that may match a filter, in list order.
+
+        The result contains every match, and may also contain entries that do not match.
+        """
+        if span.stop - span.start < MIN_ENTRIES:
+            return self._entries[span]
         hits = [
-            self._column(column)[places].translate(_marking(wanted))
-            for column, wanted in islice(_terms(chosen), MAX_TERMS)
+            self._column(column)[span].translate(_match_table(fingerprints))
+            for column, fingerprints in islice(_terms(watch_filter), MAX_TERMS)
         ]
         if not hits:
-            return self._entries[places]
+            return self._entries[span]
         fewest = min(hits, key=lambda each: each.count(1))
-        return [self._entries[places.start + hit.start()] for hit in re.finditer(b"\1", fewest)]
+        return [self._entries[span.start + hit.start()] for hit in re.finditer(b"\1", fewest)]
 
     def _column(self, column: Column) -> bytearray:
-        found = self._columns.pop(column, None) or _fingerprints(column, self._entries)
+        fingerprints = self._columns.pop(column, None) or _fingerprints(column, self._entries)
         if len(self._columns) >= MAX_COLUMNS:
             del self._columns[next(iter(self._columns))]
-        self._columns[column] = found
-        return found
+        self._columns[column] = fingerprints
+        return fingerprints
 
 
-def _terms(chosen: WatchFilter) -> Iterator[tuple[Column, Iterable[int]]]:
-    """Yield the fingerprints that a selected object can have."""
-    for term in chosen.fields.terms:
+def _terms(watch_filter: WatchFilter) -> Iterator[tuple[Column, Iterable[int]]]:
+    """Yield a pair for each selector term that the index can evaluate.
+
+    The pair consists of the label or field that the term tests, and the fingerprints (one-byte hashes) of the
+    values that can match.
+    """
+    for term in watch_filter.fields.terms:
         if term.value and not term.negated:
             yield ("fields", term.key), {_fingerprint(term.value)}
-    for needed in chosen.labels.requirements:
-        if needed.operator in {"=", "in"}:
-            yield ("labels", needed.key), set(map(_fingerprint, needed.values))
-        elif needed.operator not in ABSENT:
-            yield ("labels", needed.key), range(1, 256)
+    for requirement in watch_filter.labels.requirements:
+        if requirement.operator in {"=", "in"}:
+            yield ("labels", requirement.key), set(map(_fingerprint, requirement.values))
+        elif requirement.operator not in ABSENT:
+            yield ("labels", requirement.key), range(1, 256)
 
 
-def _marking(wanted: Iterable[int]) -> bytearray:
-    """Return the table that translates wanted fingerprints to 1, and all others to 0."""
+def _match_table(fingerprints: Iterable[int]) -> bytearray:
+    """Return a table for `bytes.translate` that maps the given bytes to 1 and all others to 0.
+
+    Each given byte is a fingerprint, which is a one-byte hash of a label or field value.
+    """
     table = bytearray(256)
-    for fingerprint in wanted:
+    for fingerprint in fingerprints:
         table[fingerprint] = 1
     return table
 

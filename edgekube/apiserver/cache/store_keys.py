@@ -1,15 +1,15 @@
-"""Keys of objects in the store: `/registry/<group>/<plural>/[<namespace>/]<name>`."""
+"""Builds the store keys of objects, which have the form `/registry/<group>/<plural>/[<namespace>/]<name>`."""
 
 from edgekube.api.resource import AnyResource, Key
 
 ROOT = "/registry/"
 
 
-def prefix_of(row: AnyResource) -> str:
+def prefix_of(resource: AnyResource) -> str:
     """Return the key prefix of a resource."""
-    return f"{ROOT}{row.group or 'core'}/{row.plural}/"
+    return f"{ROOT}{resource.group or 'core'}/{resource.plural}/"
 
 
-def path_of(row: AnyResource, key: Key) -> str:
-    """Return the store's key of an object."""
-    return prefix_of(row) + (f"{key.namespace}/{key.name}" if row.namespaced else key.name)
+def path_of(resource: AnyResource, key: Key) -> str:
+    """Return the store key of an object."""
+    return prefix_of(resource) + (f"{key.namespace}/{key.name}" if resource.namespaced else key.name)

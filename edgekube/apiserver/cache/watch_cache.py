@@ -1,8 +1,10 @@
-"""
-The watch cache of one resource: current objects and recent events, from which every read is served.
+"""The watch cache of one resource, which serves all reads from memory.
 
-One task (`run`) lists and watches the store; all else is plain calls on the event loop. Revisions
-are the store's, but `revision` moves only with this resource's own changes.
+The cache holds the current objects and the recent events. One task, `run`, lists and watches the store. All
+other methods are called directly on the event loop.
+
+Revision numbers come from the store. The cache's `revision` attribute advances only when an object of this
+resource changes.
 """
 
 import asyncio
@@ -18,8 +20,8 @@ from edgekube.api.selectors import ANY_FIELDS, EVERYTHING, FieldMatcher, LabelMa
 from edgekube.apiserver.cache.entry import CacheEntry, Decode
 from edgekube.apiserver.cache.event import CacheEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
+from edgekube.apiserver.cache.pagination import ListPage, roll_back, select_page, select_page_cooperatively
 from edgekube.apiserver.cache.selector_index import SelectorIndex
-from edgekube.apiserver.cache.snapshot import ListPage, roll_back, select_page, select_page_cooperatively
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
 from edgekube.apiserver.cache.watcher_index import WatcherIndex
 from edgekube.lib.time_budget import TimeBudget
@@ -28,19 +30,19 @@ from edgekube.store.base import Compacted, Record, Store, StoreEvent, StoreUnava
 log = logging.getLogger(__name__)
 
 HISTORY_EVENTS = 1024
-"""How many changes are kept for watches that start in the past."""
+"""The number of changes to keep for watches that start at an older revision."""
 HISTORY_BYTES = 4 << 20
 WATCHER_QUEUE_LIMIT = 4096
-"""How many events may wait for one watcher before it is cut off."""
+"""The maximum number of queued events for one watcher. A watch that exceeds it is terminated."""
 RETRY_SECONDS = 1.0
-"""Seconds before the store is tried again after an error."""
+"""The delay before retrying after a store error."""
 
 
 class WatchCache:
-    """
-    The objects under `prefix` (which ends in `/`), current and of the recent past (cacher.Cacher).
+    """Caches the objects under a key prefix and their recent changes (cacher.Cacher in Kubernetes).
 
-    `ready` is set once the first list is in. Before that nothing may be read.
+    The prefix ends with `/`. The `ready` event is set when the initial list is loaded. Do not read from the
+    cache before that.
     """
 
     def __init__(
@@ -57,11 +59,14 @@ class WatchCache:
         self.ready = asyncio.Event()
         self.revision = 0
         self.progress = 0
-        """A revision of the store that the cache is known to show, where there are several servers."""
+        """A store revision up to which the cache is known to be current.
+
+        Used when there are several servers.
+        """
         self.floor = 0
-        """The oldest revision a watch may start after."""
-        self.told = 0
-        """How many events watchers were given."""
+        """The oldest revision after which a watch can start."""
+        self.events_sent = 0
+        """The total number of events given to watchers."""
         self._store = store
         self._decode = decode
         self._window = window
@@ -69,16 +74,16 @@ class WatchCache:
         self._buffer = buffer
         self._entries: dict[str, CacheEntry] = {}
         self._paths: list[str] = []
-        self._listed: list[CacheEntry] = []
-        """The entries in the order of their paths: a long list need not look each one up."""
+        self._sorted_entries: list[CacheEntry] = []
+        """The entries sorted by path, so that a long list needs no dictionary lookup per item."""
         self._type_metas: set[bytes] = set()
-        """All that entries have had since the store was listed."""
-        self._index = SelectorIndex(self._listed)
+        """Every `type_meta` value that an entry has had since the store was last listed."""
+        self._index = SelectorIndex(self._sorted_entries)
         self._history: deque[CacheEvent] = deque()
-        self._weight = 0
+        self._history_bytes = 0
         self._watchers = WatcherIndex()
         self._fanout = WatcherQueue()
-        self._waiting: list[tuple[int, asyncio.Future[None]]] = []
+        self._revision_waiters: list[tuple[int, asyncio.Future[None]]] = []
 
     # ---- reading ----
 
@@ -86,7 +91,7 @@ class WatchCache:
         return len(self._entries)
 
     def get(self, namespace: str, name: str) -> CacheEntry | None:
-        """Return one object; `namespace` is "" for cluster-scoped resources."""
+        """Return one object, or None if it is missing. `namespace` is "" if it is cluster-scoped."""
         return self._entries.get(f"{namespace}/{name}" if namespace else name)
 
     def page(
@@ -99,41 +104,60 @@ class WatchCache:
         after: str = "",
         at: int = 0,
     ) -> ListPage:
-        """
-        Return objects in order from the path after `after`, at most `limit` (0: all).
+        """Return one page of matching objects, sorted by their `namespace/name` path.
 
-        `at` asks for the state as of an earlier revision, so that the pages of one list fit together.
-        Raises Expired when that is no longer known.
-        """
-        chosen = WatchFilter(namespace, "", labels, fields)
-        return select_page(self.candidates(chosen, after=after, at=at), chosen, limit=limit)
+        Args:
+            namespace: The namespace to list, or "" for all namespaces.
+            limit: The maximum number of objects, or 0 for no limit.
+            after: The page starts after the object with this path.
+            at: An earlier revision to read, or 0 for the current state. Reading all pages of a list at the
+                same revision keeps them consistent.
 
-    def candidates(self, chosen: WatchFilter, *, after: str = "", at: int = 0) -> ListPage:
-        """Return what `page` selects from: a copy, which later changes leave alone."""
-        start, end = self._range(chosen)
+        Raises:
+            Expired: Revision `at` is older than the changes that the cache still holds.
+        """
+        watch_filter = WatchFilter(namespace, "", labels, fields)
+        return select_page(self.candidates(watch_filter, after=after, at=at), watch_filter, limit=limit)
+
+    def candidates(self, watch_filter: WatchFilter, *, after: str = "", at: int = 0) -> ListPage:
+        """Return the cached objects that may match a filter.
+
+        The result is a copy, so later changes to the cache do not affect it.
+
+        Args:
+            after: The result starts after the object with this `namespace/name` path.
+            at: An earlier revision to read, or 0 for the current state.
+        """
+        start, end = self._range(watch_filter)
         if after:
             start = max(start, bisect_right(self._paths, after))
         newest = max(self.revision, self.progress)
         at = min(at, newest)
-        if at and (past := self._past(at)):
-            prefix = f"{chosen.namespace}/" if chosen.namespace else ""
+        if at and (past := self._state_at(at)):
+            prefix = f"{watch_filter.namespace}/" if watch_filter.namespace else ""
             within = {path: past[path] for path in past if path > after and path.startswith(prefix)}
-            former = self._listed[start:end]
-            roll_back(former, self._paths[start:end], within)
-            return ListPage(former, at)
-        entries = self._index.candidates(chosen, slice(start, end))
+            earlier = self._sorted_entries[start:end]
+            roll_back(earlier, self._paths[start:end], within)
+            return ListPage(earlier, at)
+        entries = self._index.candidates(watch_filter, slice(start, end))
         return ListPage(entries, at or newest)
 
     def members_of(self, entries: Sequence[CacheEntry]) -> list[bytes] | None:
-        """Return the `members` of entries, as a new list; None unless they have one `type_meta`."""
+        """Return the JSON of each entry without its leading kind and apiVersion fields.
+
+        The result is a new list. It is None if the entries differ in kind or apiVersion.
+        """
         if len(self._type_metas) > 1 and len({entry.type_meta for entry in entries}) > 1:
             return None
         return [entry.members for entry in entries]
 
-    def _range(self, chosen: WatchFilter) -> tuple[int, int]:
-        """Return the part of the paths that a filter can match."""
-        namespace = chosen.namespace
-        name = chosen.exact("metadata.name")
+    def _range(self, watch_filter: WatchFilter) -> tuple[int, int]:
+        """Return the start and end index of the objects that a filter can match.
+
+        The indexes refer to the cache's sorted list of `namespace/name` paths.
+        """
+        namespace = watch_filter.namespace
+        name = watch_filter.exact("metadata.name")
         path = f"{namespace}/{name}" if namespace else name or ""
         if name is not None and (namespace or path in self._entries):
             start = bisect_left(self._paths, path)
@@ -142,9 +166,13 @@ class WatchCache:
             return 0, len(self._paths)
         return bisect_left(self._paths, f"{namespace}/"), bisect_left(self._paths, f"{namespace}0")
 
-    def _past(self, at: int) -> dict[str, CacheEntry | None]:
-        """Return what was otherwise at revision `at`: older forms, and None for what was not there."""
-        self._check(at)
+    def _state_at(self, at: int) -> dict[str, CacheEntry | None]:
+        """Return the earlier cache entry of each object that has changed since revision `at`.
+
+        The result is keyed by `namespace/name` path. A value of None means that the object did not exist at
+        that revision.
+        """
+        self._check_not_expired(at)
         past: dict[str, CacheEntry | None] = {}
         for cache_event in reversed(self._history):
             if cache_event.revision <= at:
@@ -153,14 +181,14 @@ class WatchCache:
         return past
 
     async def wait_for(self, revision: int) -> None:
-        """
-        Wait until the cache has reached `revision`, so that clients read their own writes.
+        """Wait until the cache has reached `revision`, so that clients read their own writes.
 
-        `revision` must be that of a change under the prefix, or it may take for ever.
+        `revision` must be the revision of a change to an object of this cache's resource. Otherwise the call
+        may never return.
         """
         if revision > self.revision:
             future = asyncio.get_running_loop().create_future()
-            self._waiting.append((revision, future))
+            self._revision_waiters.append((revision, future))
             await future
 
     # ---- watching ----
@@ -174,20 +202,26 @@ class WatchCache:
         labels: LabelMatcher = EVERYTHING,
         fields: FieldMatcher = ANY_FIELDS,
     ) -> Watcher:
-        """
-        Watch changes with revision > `after`; None begins with an ADDED event for every object.
+        """Start a watch. The caller must close the returned watcher.
 
-        Close the watcher in the end. Raises Expired when `after` is older than the window.
+        Args:
+            after: Only changes after this revision are sent. With None, the watch starts with an ADDED event
+                for every existing object.
+            namespace: The namespace to watch, or "" for all namespaces.
+            name: The name of the object to watch, or "" for all objects.
+
+        Raises:
+            Expired: Revision `after` is older than the changes that the cache still holds.
         """
-        chosen = WatchFilter(namespace, name, labels, fields)
+        watch_filter = WatchFilter(namespace, name, labels, fields)
         initial: Sequence[CacheEntry] = ()
         if after is None:
-            initial = self._selected(chosen)
-            self.told += len(initial)
+            initial = self._selected(watch_filter)
+            self.events_sent += len(initial)
         else:
-            self._check(after)
+            self._check_not_expired(after)
         watcher = Watcher(
-            chosen,
+            watch_filter,
             initial=initial,
             limit=self._buffer,
             fanout=self._fanout,
@@ -196,7 +230,7 @@ class WatchCache:
         )
         if after is not None:
             for cache_event in self._history:
-                if cache_event.revision > after and (event := chosen.event(cache_event)) is not None:
+                if cache_event.revision > after and (event := watch_filter.event(cache_event)) is not None:
                     watcher.offer(event)
         self._watchers.add(watcher)
         return watcher
@@ -204,7 +238,11 @@ class WatchCache:
     async def watch_with_initial_events(
         self, namespace: str, *, labels: LabelMatcher, fields: FieldMatcher
     ) -> Watcher:
-        """Return the same watcher as `watch(None)`, but yield to the event loop while selecting its initial events."""
+        """Start a watch that begins with an ADDED event for every existing object that matches.
+
+        Unlike `watch(None)`, this method does not block the event loop while it filters a large number of
+        objects.
+        """
         watcher = self.watch(self.revision, namespace=namespace, labels=labels, fields=fields)
         try:
             page = await select_page_cooperatively(self.candidates(watcher.filter), watcher.filter, limit=0)
@@ -212,30 +250,29 @@ class WatchCache:
             watcher.close()
             raise
         watcher.begin_with(page.entries)
-        self.told += len(page.entries)
+        self.events_sent += len(page.entries)
         return watcher
 
-    def _selected(self, chosen: WatchFilter) -> Sequence[CacheEntry]:
-        entries = self.candidates(chosen).entries
-        return list(filter(chosen.matches, entries)) if chosen.has_selectors else entries
+    def _selected(self, watch_filter: WatchFilter) -> Sequence[CacheEntry]:
+        entries = self.candidates(watch_filter).entries
+        return list(filter(watch_filter.matches, entries)) if watch_filter.has_selectors else entries
 
-    def _check(self, revision: int) -> None:
+    def _check_not_expired(self, revision: int) -> None:
         if revision < self.floor:
             raise Expired(f"too old resource version: {revision} ({self.floor})")
 
     def close(self) -> None:
-        """End every watch: the resource is no longer served."""
+        """Close all watches, because the resource is no longer served."""
         for watcher in self._watchers.all():
             watcher.close()
 
-    # ---- following the store ----
+    # ---- synchronizing with the store ----
 
     async def run(self) -> None:
-        """
-        Follow the store's watch until cancelled; list again after a compaction.
+        """List and watch the store until canceled.
 
-        After an outage it goes on where it was. Only when the store no longer has what was missed is
-        it listed again.
+        After an outage, the watch resumes at the last revision. The store is listed again only if it has
+        compacted the missed changes.
         """
         listed = False
         while True:
@@ -243,7 +280,7 @@ class WatchCache:
                 if not listed:
                     await self._list()
                     listed = True
-                await self._follow()
+                await self._watch_store()
             except Compacted:
                 log.info("%s: watch expired (revision compacted); listing again", self.prefix)
                 self.ready.clear()
@@ -252,16 +289,16 @@ class WatchCache:
                 log.warning("%s: watch failed: %s; retrying in %g s", self.prefix, error, RETRY_SECONDS)
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def _follow(self) -> None:
+    async def _watch_store(self) -> None:
         async for changes in self._store.watch(self.prefix, after=self.revision):
             self._publish(filter(None, map(self._cache_event, changes)), changes[-1].record.revision)
-        raise StoreUnavailable("the watch ended")
+        raise StoreUnavailable("the watch on the store ended unexpectedly")
 
     def _entry(self, record: Record) -> CacheEntry | None:
         try:
             return self._decode(record)
         except msgspec.MsgspecError:
-            # One object that nobody can read must not hide all the others.
+            # One undecodable object must not make all other objects unavailable.
             log.exception("%s cannot be decoded and is not served", record.key)
             return None
 
@@ -269,14 +306,14 @@ class WatchCache:
         path = change.record.key.removeprefix(self.prefix)
         previous = self._entries.get(path)
         if change.deleted:
-            return self._gone(previous, change.record.revision) if previous else None
+            return self._deletion_event(previous, change.record.revision) if previous else None
         entry = self._entry(change.record)
         if entry is None:
-            return self._gone(previous, change.record.revision) if previous else None
+            return self._deletion_event(previous, change.record.revision) if previous else None
         return CacheEvent(entry, previous)
 
     @staticmethod
-    def _gone(last: CacheEntry, revision: int) -> CacheEvent:
+    def _deletion_event(last: CacheEntry, revision: int) -> CacheEvent:
         return CacheEvent(last.at(revision), last, deleted=True)
 
     async def _list(self) -> None:
@@ -287,23 +324,21 @@ class WatchCache:
             await budget.checkpoint()
             if (entry := self._entry(record)) is not None:
                 entries[entry.path] = entry
-        self._take(entries, page.revision)
+        self._replace_contents(entries, page.revision)
 
-    def _take(self, entries: dict[str, CacheEntry], revision: int) -> None:
-        """
-        Begin anew with a list.
+    def _replace_contents(self, entries: dict[str, CacheEntry], revision: int) -> None:
+        """Replace the contents of the cache with a fresh list from the store.
 
-        What happened since the last change we know of cannot be told any more: not which objects came
-        and went meanwhile, nor when. So there is no history before this list, and every watch ends as
-        one that starts too early does: its client lists again (410 Gone).
+        The changes between the last known revision and this list cannot be reconstructed. The history is
+        therefore cleared and every watch ends with 410 Gone, which makes its client list again.
         """
         self._entries = entries
         self._paths = sorted(self._entries)
-        self._listed = [self._entries[path] for path in self._paths]
-        self._type_metas = {entry.type_meta for entry in self._listed}
-        self._index = SelectorIndex(self._listed)
+        self._sorted_entries = [self._entries[path] for path in self._paths]
+        self._type_metas = {entry.type_meta for entry in self._sorted_entries}
+        self._index = SelectorIndex(self._sorted_entries)
         self._history.clear()
-        self._weight = 0
+        self._history_bytes = 0
         self.floor = revision
         for watcher in self._watchers.all():
             watcher.expire()
@@ -314,43 +349,43 @@ class WatchCache:
         for cache_event in cache_events:
             self._store_entry(cache_event)
             self._history.append(cache_event)
-            self._weight += cache_event.weight
-            for chosen, watchers in self._watchers.candidates(cache_event.entry, cache_event.previous):
-                if (event := chosen.event(cache_event)) is not None:
-                    self.told += len(watchers)
+            self._history_bytes += cache_event.weight
+            for watch_filter, watchers in self._watchers.candidates(cache_event.entry, cache_event.previous):
+                if (event := watch_filter.event(cache_event)) is not None:
+                    self.events_sent += len(watchers)
                     for watcher in watchers:
                         watcher.offer(event)
             cache_event.drop_encoded()
         self._fanout.start()
         self._trim()
         self.revision = revision
-        still = []
-        for wanted, future in self._waiting:
-            if wanted > revision:
-                still.append((wanted, future))
+        still_waiting = []
+        for awaited_revision, future in self._revision_waiters:
+            if awaited_revision > revision:
+                still_waiting.append((awaited_revision, future))
             elif not future.done():
                 future.set_result(None)
-        self._waiting = still
+        self._revision_waiters = still_waiting
 
     def _store_entry(self, cache_event: CacheEvent) -> None:
         entry = cache_event.entry
         path = cache_event.entry.path
-        place = bisect_left(self._paths, path)
-        replaced = slice(place, place + (path in self._entries))
+        index = bisect_left(self._paths, path)
+        replaced = slice(index, index + (path in self._entries))
         if cache_event.deleted:
             self._index.splice(replaced, ())
-            del self._entries[path], self._paths[place], self._listed[place]
+            del self._entries[path], self._paths[index], self._sorted_entries[index]
             return
         self._index.splice(replaced, (entry,))
         self._paths[replaced] = (path,)
-        self._listed[replaced] = (entry,)
+        self._sorted_entries[replaced] = (entry,)
         self._entries[path] = entry
         self._type_metas.add(entry.type_meta)
 
     def _trim(self) -> None:
         while len(self._history) > self._window or (
-            self._weight > self._window_bytes and len(self._history) > 1
+            self._history_bytes > self._window_bytes and len(self._history) > 1
         ):
-            gone = self._history.popleft()
-            self._weight -= gone.weight
-            self.floor = gone.revision
+            dropped = self._history.popleft()
+            self._history_bytes -= dropped.weight
+            self.floor = dropped.revision

@@ -1,4 +1,4 @@
-"""The watch caches of all resources, with read-your-writes consistency."""
+"""Manages the watch caches of all resources and provides read-your-writes consistency."""
 
 import asyncio
 from collections.abc import Awaitable, Iterable, Iterator, Mapping
@@ -23,58 +23,67 @@ from edgekube.store.base import Record, Store
 
 Path = tuple[str, str]
 FRESH_TIMEOUT_SECONDS = 10.0
-"""Seconds a request waits for the cache to catch up with the store."""
+"""The longest time that a request waits for the cache to catch up with the store."""
 
 
-async def _patiently(wait: Awaitable[object]) -> None:
+async def _wait_with_timeout(wait: Awaitable[object]) -> None:
     try:
         async with asyncio.timeout(FRESH_TIMEOUT_SECONDS):
             await wait
     except TimeoutError as error:
-        raise Timeout("the server's cache does not keep up with its store", retry_after=1) from error
+        raise Timeout(
+            "timed out waiting for the watch cache to catch up with the store", retry_after=1
+        ) from error
 
 
-def _selectable(row: AnyResource) -> dict[str, SelectableField]:
+def _selectable(resource: AnyResource) -> dict[str, SelectableField]:
     return {
         label: SelectableField(
             ".".join(path),
             field_selectors.value_if_absent(label),
-            field_selectors.FALLBACK_FIELDS.get((row.group_resource, label), ""),
+            field_selectors.FALLBACK_FIELDS.get((resource.group_resource, label), ""),
         )
-        for label, path in field_selectors.paths_of(row).items()
+        for label, path in field_selectors.paths_of(resource).items()
         if path[0] != "metadata"
     }
 
 
 def _defaults(schema: JsonObject) -> JsonObject:
-    """Return the part of a schema that has defaults; {} when it has none."""
-    found: JsonObject = {"default": schema["default"]} if "default" in schema else {}
-    below = {
-        name: left for name, inner in (schema.get("properties") or {}).items() if (left := _defaults(inner))
+    """Return only the parts of a schema that lead to default values, or {} if there are none."""
+    result: JsonObject = {"default": schema["default"]} if "default" in schema else {}
+    properties = {
+        name: nested
+        for name, inner in (schema.get("properties") or {}).items()
+        if (nested := _defaults(inner))
     }
-    if below:
-        found["properties"] = below
-    for word in ("items", "additionalProperties"):
-        if isinstance(schema.get(word), dict) and (left := _defaults(schema[word])):
-            found[word] = left
-    return found
+    if properties:
+        result["properties"] = properties
+    for keyword in ("items", "additionalProperties"):
+        if isinstance(schema.get(keyword), dict) and (nested := _defaults(schema[keyword])):
+            result[keyword] = nested
+    return result
 
 
 @dataclass(frozen=True, slots=True)
 class _EntryDecoders:
-    """Selectable fields and schema defaults by which a resource's entries are decoded."""
+    """The selectable fields and schema defaults that are used to decode a resource's entries."""
 
     selectable: Mapping[str, SelectableField]
     defaults: JsonObject
 
     @classmethod
-    def of(cls, row: AnyResource) -> "_EntryDecoders":
-        return cls(_selectable(row), _defaults(row.custom.schema) if row.custom is not None else {})
+    def of(cls, resource: AnyResource) -> "_EntryDecoders":
+        return cls(
+            _selectable(resource), _defaults(resource.custom.schema) if resource.custom is not None else {}
+        )
 
-    def decoder(self, row: AnyResource) -> Decode:
-        """Return what makes entries; custom resources from before a default was there get it now."""
+    def decoder(self, resource: AnyResource) -> Decode:
+        """Return a function that decodes a store record into a cache entry.
+
+        For a custom resource, the function also applies the schema defaults that the stored object lacks.
+        """
         decode = entry_decoder(self.selectable)
-        custom = row.custom
+        custom = resource.custom
         if not self.defaults or custom is None:
             return decode
 
@@ -87,45 +96,48 @@ class _EntryDecoders:
 
 
 class WatchCaches:
-    """The watch caches of all resources of the scheme."""
+    """Holds one watch cache for each resource in the scheme."""
 
-    def __init__(self, store: Store, rows: Iterable[AnyResource]) -> None:
+    def __init__(self, store: Store, resources: Iterable[AnyResource]) -> None:
         self.store = store
         self._caches: dict[Path, WatchCache] = {}
-        self._written: dict[Path, int] = {}
+        self._last_written: dict[Path, int] = {}
         self._group: asyncio.TaskGroup | None = None
         self._tasks: dict[Path, asyncio.Task[None]] = {}
-        self._looks: dict[Path, _EntryDecoders] = {}
-        for row in rows:
-            self._add(row)
+        self._decoders: dict[Path, _EntryDecoders] = {}
+        for resource in resources:
+            self._add(resource)
 
-    def _add(self, row: AnyResource) -> WatchCache:
-        path = (row.group, row.plural)
-        looks = _EntryDecoders.of(row)
-        self._looks[path] = looks
-        cache = self._caches[path] = WatchCache(self.store, prefix_of(row), looks.decoder(row))
+    def _add(self, resource: AnyResource) -> WatchCache:
+        path = (resource.group, resource.plural)
+        decoders = _EntryDecoders.of(resource)
+        self._decoders[path] = decoders
+        cache = self._caches[path] = WatchCache(self.store, prefix_of(resource), decoders.decoder(resource))
         return cache
 
-    async def serve(self, row: AnyResource) -> None:
-        """Add the cache of a custom resource and wait until it is filled; replace it if its fields changed."""
-        path = (row.group, row.plural)
-        if path in self._caches and self._looks[path] == _EntryDecoders.of(row):
+    async def serve(self, resource: AnyResource) -> None:
+        """Add the cache for a custom resource and wait for its initial list.
+
+        An existing cache is replaced if the selectable fields or defaults have changed.
+        """
+        path = (resource.group, resource.plural)
+        if path in self._caches and self._decoders[path] == _EntryDecoders.of(resource):
             return
-        self.drop(row)
-        cache = self._add(row)
+        self.drop(resource)
+        cache = self._add(resource)
         if self._group is not None:
             self._start(path, cache, self._group)
             await cache.ready.wait()
 
-    def drop(self, row: AnyResource) -> None:
-        """Remove a cache; its watches end."""
-        path = (row.group, row.plural)
+    def drop(self, resource: AnyResource) -> None:
+        """Remove the cache of a resource and close its watches."""
+        path = (resource.group, resource.plural)
         if task := self._tasks.pop(path, None):
             task.cancel()
         cache = self._caches.pop(path, None)
         if cache is not None:
             cache.close()
-        self._looks.pop(path, None)
+        self._decoders.pop(path, None)
 
     def _start(self, path: Path, cache: WatchCache, group: asyncio.TaskGroup) -> None:
         self._tasks[path] = group.create_task(cache.run(), name=f"cache-{path[1]}.{path[0]}")
@@ -134,58 +146,66 @@ class WatchCaches:
         for (group, plural), cache in tuple(self._caches.items()):
             yield (f"{plural}.{group}" if group else plural), cache
 
-    def of(self, row: AnyResource) -> WatchCache:
-        """Return a resource's cache without waiting."""
-        return self._caches[row.group, row.plural]
+    def of(self, resource: AnyResource) -> WatchCache:
+        """Return the cache of a resource, without waiting for it to catch up with the store."""
+        return self._caches[resource.group, resource.plural]
 
-    def record_write(self, row: AnyResource, revision: int) -> None:
-        """Record the revision of a write, which later reads must show."""
-        path = (row.group, row.plural)
-        if revision > self._written.get(path, 0):
-            self._written[path] = revision
+    def record_write(self, resource: AnyResource, revision: int) -> None:
+        """Record the revision of a write, so that later reads wait for it."""
+        path = (resource.group, resource.plural)
+        if revision > self._last_written.get(path, 0):
+            self._last_written[path] = revision
 
-    def record_progress(self, row: AnyResource, revision: int) -> None:
-        """Record that a cache has had all changes up to `revision`: another server can be watched from its lists then."""
-        cache = self._caches.get((row.group, row.plural))
+    def record_progress(self, resource: AnyResource, revision: int) -> None:
+        """Record that a resource's watch cache has received all changes up to `revision`.
+
+        This lets a client list objects on this API server, and then use the list's resourceVersion to start a
+        watch on another API server.
+        """
+        cache = self._caches.get((resource.group, resource.plural))
         if cache is not None and cache.ready.is_set():
             cache.progress = max(cache.progress, revision)
 
-    async def fresh(self, row: AnyResource) -> WatchCache:
-        """Return a resource's cache once it shows every write acknowledged so far."""
-        path = (row.group, row.plural)
+    async def fresh(self, resource: AnyResource) -> WatchCache:
+        """Wait until a resource's cache contains every acknowledged write, and return the cache."""
+        path = (resource.group, resource.plural)
         cache = self._caches.get(path)
         if cache is None:
             raise NotFound("the server could not find the requested resource")
-        written = self._written.get(path, 0)
+        written = self._last_written.get(path, 0)
         if written > cache.revision:
-            await _patiently(cache.wait_for(written))
+            await _wait_with_timeout(cache.wait_for(written))
         if not cache.ready.is_set():
-            await _patiently(cache.ready.wait())
+            await _wait_with_timeout(cache.ready.wait())
         return cache
 
-    def is_empty(self, row: AnyResource) -> bool:
-        """Whether it is certain, without waiting, that a resource has no objects."""
-        path = (row.group, row.plural)
+    def is_empty(self, resource: AnyResource) -> bool:
+        """Return True if the cache of a resource is up to date and has no objects. Never wait."""
+        path = (resource.group, resource.plural)
         cache = self._caches.get(path)
         return (
             cache is not None
             and not len(cache)
             and cache.ready.is_set()
-            and self._written.get(path, 0) <= cache.revision
+            and self._last_written.get(path, 0) <= cache.revision
         )
 
     @property
     def ready(self) -> bool:
-        """Whether every cache has its first list."""
+        """Whether every watch cache has loaded its initial list of objects from the store."""
         return all(cache.ready.is_set() for cache in self._caches.values())
 
     @property
     def is_following(self) -> bool:
-        """Whether the caches get the store's changes: not before `run`, nor after it."""
+        """Whether `run` is active, so that the caches receive changes from the store."""
         return self._group is not None
 
-    def collect_metrics(self, rows: Iterable[AnyResource]) -> Iterable[MetricFamily]:
-        """Yield the numbers of objects and of watch events; `rows` name the versions."""
+    def collect_metrics(self, resources: Iterable[AnyResource]) -> Iterable[MetricFamily]:
+        """Yield metrics that count the stored objects and the watch events of each resource.
+
+        Args:
+            resources: The served resources. Their API versions become the `version` label of the metrics.
+        """
         yield MetricFamily(
             "apiserver_storage_objects",
             "gauge",
@@ -193,32 +213,32 @@ class WatchCaches:
             ("resource",),
             [Sample((name,), len(cache)) for name, cache in self],
         )
-        versions = {(row.group, row.plural): row.version for row in rows}
+        versions = {(resource.group, resource.plural): resource.version for resource in resources}
         yield MetricFamily(
             "apiserver_watch_events_total",
             "counter",
             "Events sent to watches.",
             ("group", "version", "resource"),
             [
-                Sample((group, versions.get((group, plural), ""), plural), cache.told)
+                Sample((group, versions.get((group, plural), ""), plural), cache.events_sent)
                 for name, cache in self
                 for plural, _, group in (name.partition("."),)
-                if cache.told
+                if cache.events_sent
             ],
         )
 
     async def filled(self) -> None:
-        """Wait until every cache has its first list."""
+        """Wait until every watch cache has loaded its initial list of objects from the store."""
         for cache in self._caches.values():
             await cache.ready.wait()
 
     async def run(self) -> None:
-        """Follow the store until cancelled."""
+        """Keep all caches synchronized with the store until canceled."""
         async with asyncio.TaskGroup() as group:
             self._group = group
             for path, cache in tuple(self._caches.items()):
                 self._start(path, cache, group)
-            # The group ends with us, not with its last task: others may come.
+            # Keep the task group open even if it has no tasks, because caches can be added later.
             try:
                 await asyncio.Event().wait()
             finally:

@@ -1,4 +1,7 @@
-"""Watch streams: events of the watch cache with bookmarks and a timeout (Kubernetes docs, "API Concepts")."""
+"""Turns a watcher into a stream of events with bookmarks and a timeout.
+
+See "API Concepts" in the Kubernetes documentation.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -19,48 +22,66 @@ INITIAL_EVENTS_END = {"k8s.io/initial-events-end": "true"}
 
 
 def event(kind: str, raw: bytes) -> Event:
-    """Return an event that is not shared with other watchers."""
+    """Return a watch event for one watcher, given the event type and the object's JSON."""
     return Event(kind, raw)
 
 
-def bookmark(row: AnyResource, revision: int, *, initial: bool = False) -> Event:
-    """Return a bookmark; `initial` marks the end of the initial events (KEP-3157)."""
+def bookmark(resource: AnyResource, revision: int, *, initial: bool = False) -> Event:
+    """Return a BOOKMARK event for a revision.
+
+    Args:
+        initial: Whether the bookmark marks the end of the initial events (KEP-3157).
+    """
     metadata: dict[str, object] = {"resourceVersion": str(revision), "creationTimestamp": None}
     if initial:
         metadata["annotations"] = INITIAL_EVENTS_END
-    tree = {"kind": row.kind, "apiVersion": row.api_version, "metadata": metadata}
+    tree = {"kind": resource.kind, "apiVersion": resource.api_version, "metadata": metadata}
     return event("BOOKMARK", msgspec.json.encode(tree))
 
 
 def error_event(error: StatusError) -> Event:
-    """Return an error as the last event of a watch."""
+    """Return the ERROR event that ends a watch."""
     return event("ERROR", msgspec.json.encode(error.tree()))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchOptions:
-    """Options of a watch: seconds it lasts, bookmarks, and the bookmark that ends the initial events."""
+    """The options of a watch.
+
+    `seconds` is its timeout, and `bookmarks` enables periodic bookmarks. `mark_initial_events_end` sends a
+    bookmark after the initial events.
+    """
 
     seconds: float
     bookmarks: bool = False
-    marked: bool = False
+    mark_initial_events_end: bool = False
 
 
 class WatchStream:
-    """The unchanged events of a watch cache, which may be written without a task for each."""
+    """A stream that passes events from the watch cache to a client without converting them.
 
-    def __init__(self, row: AnyResource, watcher: Watcher, terms: WatchOptions) -> None:
-        self._events = follow(row, watcher, terms)
+    The events can be written directly to the client's connection, without waking an asyncio task for each
+    event.
+    """
+
+    def __init__(self, resource: AnyResource, watcher: Watcher, options: WatchOptions) -> None:
+        self._events = follow(resource, watcher, options)
         self._watcher = watcher
         self._framing: Framing | None = None
 
     def reframe(self, framing: Framing) -> None:
-        """Encode the events otherwise than as lines of JSON; before the first is read."""
+        """Encode the events with the function `framing` instead of as JSON lines.
+
+        Call this before reading the first event.
+        """
         self._events = reframed(self._events, framing)
         self._framing = framing
 
     def deliver_to(self, write: Callable[[Sequence[bytes]], None]) -> None:
-        """Have the frames of later events written at once; only the rest is iterated over then."""
+        """Encode future watch events and pass their bytes directly to the callback `write`.
+
+        Iterating over this stream then yields only the events that could not be delivered to the callback.
+        """
         framing = self._framing
 
         def deliver(batch: Sequence[Shared]) -> Sequence[Shared]:
@@ -72,10 +93,10 @@ class WatchStream:
             try:
                 for item in batch:
                     if budget.is_spent():
-                        # The watch's own task sends the batch. The events keep the frames made so far.
+                        # Leave the batch to the watch's own task. The events cache the frames encoded so far.
                         return batch
                     frames.append(item.framed(framing))
-            except Exception:  # noqa: BLE001 - it is raised again in the watch's own task, not in the cache's
+            except Exception:  # noqa: BLE001 - raised again in the watch's own task, instead of in the cache's task
                 return batch
             write(frames)
             return ()
@@ -89,12 +110,12 @@ class WatchStream:
         return self._events.__anext__()
 
     async def aclose(self) -> None:
-        """End the watch."""
+        """Close the watch."""
         await close(self._events)
 
 
 async def reframed(events: Events, framing: Framing) -> Events:
-    """Yield events in another encoding."""
+    """Yield the given watch events, encoded by the function `framing`, for example in protobuf."""
 
     def frame(item: Event) -> bytes:
         return item.line.framed(framing) if isinstance(item.line, Shared) else framing(item.type, item.raw)
@@ -111,26 +132,29 @@ async def reframed(events: Events, framing: Framing) -> Events:
         await close(events)
 
 
-async def follow(row: AnyResource, watcher: Watcher, terms: WatchOptions) -> Events:
-    """Yield batches of events until the time is over or the watcher lost track."""
+async def follow(resource: AnyResource, watcher: Watcher, options: WatchOptions) -> Events:
+    """Yield batches of events and bookmarks until the watch times out, is closed or expires.
+
+    An expired watch ends with an ERROR event. The watcher is always closed at the end.
+    """
     loop = asyncio.get_running_loop()
-    end = loop.time() + terms.seconds
-    pause = BOOKMARK_SECONDS if terms.bookmarks else terms.seconds
-    timer = loop.call_at(min(end, loop.time() + pause), watcher.wake)
-    marked = not terms.marked
+    deadline = loop.time() + options.seconds
+    interval = BOOKMARK_SECONDS if options.bookmarks else options.seconds
+    timer = loop.call_at(min(deadline, loop.time() + interval), watcher.wake)
+    initial_end_sent = not options.mark_initial_events_end
     try:
         while True:
-            if not marked and watcher.synced:
-                marked = True
-                yield (bookmark(row, watcher.revision, initial=True),)
+            if not initial_end_sent and watcher.synced:
+                initial_end_sent = True
+                yield (bookmark(resource, watcher.revision, initial=True),)
             batch = await watcher.batch()
             if batch:
                 yield [Event(item.type.value, item.raw, item) for item in batch]
                 continue
-            if watcher.closed or loop.time() >= end:
+            if watcher.closed or loop.time() >= deadline:
                 return
-            timer = loop.call_at(min(end, loop.time() + pause), watcher.wake)
-            yield (bookmark(row, watcher.revision),)
+            timer = loop.call_at(min(deadline, loop.time() + interval), watcher.wake)
+            yield (bookmark(resource, watcher.revision),)
     except Expired as error:
         yield (error_event(error),)
     finally:
@@ -139,12 +163,12 @@ async def follow(row: AnyResource, watcher: Watcher, terms: WatchOptions) -> Eve
 
 
 async def error_stream(error: StatusError) -> Events:
-    """Yield nothing but an error."""
+    """Yield a single ERROR event."""
     yield (error_event(error),)
 
 
 async def close(events: Events) -> None:
-    """End a watch before its time."""
-    end = getattr(events, "aclose", None)
-    if end is not None:
-        await end()
+    """Close a stream of watch events early."""
+    aclose = getattr(events, "aclose", None)
+    if aclose is not None:
+        await aclose()

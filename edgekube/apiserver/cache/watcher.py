@@ -1,4 +1,7 @@
-"""One client's watch: a filter and a bounded queue, filled by the cache and emptied by the client's task."""
+"""Implements one client's watch as a filter and a bounded queue.
+
+The cache fills the queue, and the client's task empties it.
+"""
 
 import asyncio
 from collections import deque
@@ -13,19 +16,20 @@ from edgekube.apiserver.cache.event import CacheEvent, EventType, WatchEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
 
 INITIAL_BATCH = 64
+"""The maximum number of initial objects per batch, so that a large list is not encoded at once."""
 INITIAL_BATCH_BYTES = 128 * 1024
-"""How many initial objects are handed out at once, so that a large list is not encoded in one go."""
+"""The maximum size of a batch of initial objects."""
 PENDING_BYTES = 32 << 20
-"""Bytes of objects that may wait for one watcher before it is cut off."""
+"""The maximum size of the objects queued for one watcher. A watch that exceeds it is terminated."""
 
 
 Sink = Callable[[Sequence[WatchEvent]], Sequence[WatchEvent] | None]
-"""Takes events; those that it returns are left to the watcher's task."""
+"""A callback that delivers events. It returns the events that the watcher's task must deliver instead."""
 
 
 @dataclass(frozen=True, slots=True)
 class WatchFilter:
-    """Namespace, name, and label and field selectors of a watch; "" is every namespace or name."""
+    """The namespace, name and selectors of a watch. An empty namespace or name matches all."""
 
     namespace: str = ""
     name: str = ""
@@ -34,11 +38,11 @@ class WatchFilter:
 
     @property
     def has_selectors(self) -> bool:
-        """Whether it asks for more than a namespace."""
+        """Whether the filter restricts more than the namespace."""
         return bool(self.name) or not (self.labels.empty and self.fields.empty)
 
     def matches(self, entry: CacheEntry | None) -> bool:
-        """Whether an entry is selected."""
+        """Return True if the entry matches the filter. None never matches."""
         return (
             entry is not None
             and (not self.namespace or entry.namespace == self.namespace)
@@ -48,13 +52,13 @@ class WatchFilter:
         )
 
     def event(self, cache_event: CacheEvent) -> WatchEvent | None:
-        """Return the event that the client gets for a change."""
+        """Return the event that the client receives for a change, or None if it receives none."""
         return cache_event.watch_event(
             before=self.matches(cache_event.previous), now=self.matches(cache_event.entry)
         )
 
     def exact(self, key: str) -> str | None:
-        """Return the one value that the field selector allows for a field."""
+        """Return the exact value that the filter requires for a field, or None if there is none."""
         if key == "metadata.name" and self.name:
             return self.name
         if key == "metadata.namespace" and self.namespace:
@@ -63,34 +67,36 @@ class WatchFilter:
 
 
 class Watcher:
-    """
-    A stream of watch events for one client. Iterate, or call `batch`; a context manager, which closes it.
+    """A stream of watch events for one client.
 
-    Events that were there at the start (`initial`) come first and never share a batch with later
-    ones: after the batch that makes `synced` true, a client that asked for initial events gets its
-    `initial-events-end` bookmark, at `revision`.
+    To read the events, iterate over the watcher or call `batch`. When used as a context manager, the watcher
+    closes the watch on exit.
+
+    The initial events, which describe the existing objects, come first and never share a batch with later
+    events. When all of them have been delivered, `synced` becomes true. A client that requested initial
+    events then gets an `initial-events-end` bookmark whose resourceVersion is `revision`.
     """
 
     __slots__ = (
         "_close",
         "_closed",
         "_current",
+        "_expired",
         "_fanout",
         "_idle",
         "_initial",
         "_limit",
-        "_lost",
-        "_nudged",
         "_pending",
         "_pending_bytes",
         "_sink",
         "_wake",
+        "_wake_requested",
         "filter",
     )
 
     def __init__(
         self,
-        chosen: WatchFilter,
+        watch_filter: WatchFilter,
         *,
         initial: Sequence[CacheEntry],
         limit: int,
@@ -98,7 +104,7 @@ class Watcher:
         current: Callable[[], int],
         close: Callable[["Watcher"], None],
     ) -> None:
-        self.filter = chosen
+        self.filter = watch_filter
         self._initial = deque(initial)
         self._pending: list[WatchEvent] = []
         self._pending_bytes = 0
@@ -108,10 +114,10 @@ class Watcher:
         self._close = close
         self._wake = asyncio.Event()
         self._closed = False
-        self._lost = False
-        self._nudged = False
+        self._expired = False
+        self._wake_requested = False
         self._idle = False
-        """Whether somebody waits in `batch`: then everything before was handed out."""
+        """Whether a task is waiting in `batch`, which means that all earlier events were delivered."""
         self._sink: Sink | None = None
 
     @property
@@ -121,16 +127,19 @@ class Watcher:
 
     @property
     def revision(self) -> int:
-        """The revision up to which everything was delivered: a bookmark's resourceVersion (once `synced`)."""
+        """The revision up to which all events were delivered.
+
+        After the initial events have been delivered, bookmark events report this revision.
+        """
         return self._pending[0].entry.revision - 1 if self._pending else self._current()
 
     def begin_with(self, initial: Sequence[CacheEntry]) -> None:
-        """Set the initial events, before the first batch is read."""
+        """Set the initial events. Call this before reading the first batch."""
         self._initial = deque(initial)
 
     def offer(self, event: WatchEvent) -> None:
-        """Queue an event that the client selects; only the cache calls this."""
-        if self._lost:
+        """Queue an event that matches the client's filter. Only the cache calls this."""
+        if self._expired:
             return
         self._pending_bytes = self._pending_bytes + len(event.entry.members) if self._pending else 0
         if len(self._pending) >= self._limit or self._pending_bytes > PENDING_BYTES:
@@ -140,49 +149,56 @@ class Watcher:
         if self._sink is None:
             self._wake.set()
         elif len(self._pending) == 1:
-            self._fanout.add(self._serve)
+            self._fanout.add(self._deliver_pending)
 
     def deliver_to(self, sink: Sink) -> None:
-        """Deliver to the callback `sink` instead of waking a task in `batch` for each event."""
+        """Pass future events directly to the callback `sink`.
+
+        This avoids waking the task that waits in `batch` for every event.
+        """
         self._sink = sink
 
-    def _serve(self) -> None:
-        # Whoever is awake takes what is pending, after what it still has.
+    def _deliver_pending(self) -> None:
+        # If the task is busy, it takes the pending events itself after its current batch.
         if self._idle and self._pending and self._sink is not None:
             events = self._pending
             self._pending = []
-            if left := self._sink(events):
-                self._pending[:0] = left
+            if undelivered := self._sink(events):
+                self._pending[:0] = undelivered
                 self._wake.set()
 
     def expire(self) -> None:
-        """End the watch with Expired: the client missed events."""
-        self._lost = True
+        """End the watch with an Expired error, because the client has missed events."""
+        self._expired = True
         self._pending.clear()
         self._wake.set()
 
     async def batch(self) -> Sequence[WatchEvent]:
-        """
-        Return the queued events; wait if there are none. An empty batch: the watch has ended, or `wake` was called.
+        """Return the queued events, or wait for some if there are none.
 
-        May be cancelled without loss. Raises Expired when the client was too slow, or the cache itself
-        missed something.
+        Canceling the call loses no events.
+
+        Returns:
+            The next batch. It is empty if the watch has ended or `wake` was called.
+
+        Raises:
+            Expired: The client was too slow, or the cache itself missed changes.
         """
-        while not (self._initial or self._pending or self._closed or self._lost or self._nudged):
+        while not (self._initial or self._pending or self._closed or self._expired or self._wake_requested):
             self._wake.clear()
             self._idle = True
             try:
                 await self._wake.wait()
             finally:
                 self._idle = False
-        if self._lost:
+        if self._expired:
             raise Expired("too old resource version: the watch fell too far behind")
         if self._initial:
             return self._initial_batch()
         events = self._pending
         self._pending = []
         if not events:
-            self._nudged = False
+            self._wake_requested = False
         return events
 
     def _initial_batch(self) -> Sequence[WatchEvent]:
@@ -194,13 +210,16 @@ class Watcher:
         return events
 
     def wake(self) -> None:
-        """Wake the task in `batch` with an empty batch: cheaper than a timeout around every wait."""
-        self._nudged = True
+        """Make a waiting call to the method `batch` return with no events.
+
+        This is cheaper than setting a timeout on every call.
+        """
+        self._wake_requested = True
         self._wake.set()
 
     @property
     def closed(self) -> bool:
-        """Whether the watch is over."""
+        """Whether the watch is closed."""
         return self._closed
 
     async def __aiter__(self) -> AsyncIterator[WatchEvent]:
@@ -212,7 +231,7 @@ class Watcher:
                 yield event
 
     def close(self) -> None:
-        """End the watch; queued events are still delivered."""
+        """Close the watch. Events that are already queued are still delivered."""
         if not self._closed:
             self._closed = True
             self._close(self)

@@ -1,4 +1,7 @@
-"""An index of watchers by exact field values, so that a thousand watchers of one node each cost little."""
+"""Indexes watchers by the exact field values that they select.
+
+With this index, an event stays cheap even if a thousand watchers each select a different node.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -6,7 +9,7 @@ from edgekube.apiserver.cache.entry import CacheEntry
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
 
 INDEXED = ("metadata.name", "spec.nodeName", "metadata.namespace")
-"""Indexed fields, the most selective first."""
+"""The indexed fields, with the most selective one first."""
 Bucket = tuple[str, str]
 ALL: Bucket = ("", "")
 
@@ -15,29 +18,29 @@ Group = dict[Watcher, None]
 
 
 class WatcherIndex:
-    """
-    Watchers in buckets: each in that of the first indexed field it selects by an exact value.
+    """Groups watchers so that the watchers of a changed object can be found quickly.
 
-    In a bucket, watchers that select the same are one group, for which an event is decided once.
+    Each watcher is filed under the first indexed field for which its selector requires an exact value.
+    Watchers with equal filters form a group, so each filter is evaluated only once per event.
     """
 
     def __init__(self) -> None:
         self._buckets: dict[Bucket, dict[WatchFilter, Group]] = {}
 
     def add(self, watcher: Watcher) -> None:
-        """Remember a watcher."""
+        """Add a watcher to the index."""
         groups = self._buckets.setdefault(_bucket(watcher.filter), {})
         groups.setdefault(watcher.filter, {})[watcher] = None
 
     def remove(self, watcher: Watcher) -> None:
-        """Forget a watcher."""
+        """Remove a watcher from the index."""
         bucket = _bucket(watcher.filter)
-        chosen = watcher.filter
+        watch_filter = watcher.filter
         groups = self._buckets.get(bucket, {})
-        group = groups.get(chosen, {})
+        group = groups.get(watch_filter, {})
         group.pop(watcher, None)
         if not group:
-            groups.pop(chosen, None)
+            groups.pop(watch_filter, None)
         if not groups:
             self._buckets.pop(bucket, None)
 
@@ -48,7 +51,7 @@ class WatcherIndex:
     def candidates(
         self, entry: CacheEntry, previous: CacheEntry | None
     ) -> Iterator[tuple[WatchFilter, Group]]:
-        """Return the groups of watchers that may select the old or the new state of an object, each once."""
+        """Yield each group of watchers that may match the old or the new state of an object."""
         yield from self._groups(ALL)
         for field in INDEXED:
             now = entry.fields.get(field, "")
@@ -61,9 +64,9 @@ class WatcherIndex:
         return groups.items() if groups else ()
 
 
-def _bucket(chosen: WatchFilter) -> Bucket:
+def _bucket(watch_filter: WatchFilter) -> Bucket:
     for field in INDEXED:
-        value = chosen.exact(field)
+        value = watch_filter.exact(field)
         if value is not None:
             return (field, value)
     return ALL

@@ -1,8 +1,8 @@
-"""
-Resolution of hosts that users name, to addresses the API server may connect to (apimachinery: proxy.IsProxyableHostname).
+"""Resolves user-provided hosts to addresses that the API server is allowed to connect to.
 
-Services, endpoints and pods' statuses are written by users and nodes. What listens on this machine's own loopback, or on
-its link, is none of theirs: a name is resolved once, and the address that was checked is the one connected to.
+Users and nodes write Services, endpoints and pod statuses. They must not be able to use them to reach the
+server's loopback or link-local addresses. A name is resolved only once, and the connection goes to the
+address that was checked. The check corresponds to proxy.IsProxyableHostname in Kubernetes.
 """
 
 import asyncio
@@ -13,20 +13,27 @@ from edgekube.api.errors import ServiceUnavailable
 
 
 def is_allowed(address: str) -> bool:
-    """Whether an IP address (any spelling that `ipaddress` reads) is neither loopback, link-local, multicast nor unspecified."""
-    found = ip_address(address.partition("%")[0])
-    if isinstance(found, IPv6Address) and (inner := found.ipv4_mapped or found.sixtofour) is not None:
-        found = inner
-    return not (found.is_loopback or found.is_link_local or found.is_multicast or found.is_unspecified)
+    """Return True unless an IP address is loopback, link-local, multicast or unspecified.
+
+    An IPv4 address that is embedded in an IPv6 address is checked as IPv4.
+    """
+    parsed = ip_address(address.partition("%")[0])
+    if isinstance(parsed, IPv6Address) and (inner := parsed.ipv4_mapped or parsed.sixtofour) is not None:
+        parsed = inner
+    return not (parsed.is_loopback or parsed.is_link_local or parsed.is_multicast or parsed.is_unspecified)
 
 
 async def resolve_allowed(host: str, port: int) -> str:
-    """Return the first address of `host`; raises ServiceUnavailable if it has none, or if one of them is not allowed."""
+    """Resolve a host and return its first address.
+
+    Raises:
+        ServiceUnavailable: The host has no address, or one of its addresses is not allowed.
+    """
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        results = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
-        raise ServiceUnavailable(f"no address for {host!r}: {error}") from error
-    addresses = [str(item[4][0]) for item in found]
+        raise ServiceUnavailable(f"cannot resolve {host!r}: {error}") from error
+    addresses = [str(item[4][0]) for item in results]
     if not addresses or not all(map(is_allowed, addresses)):
         raise ServiceUnavailable(f"address not allowed: {host}")
     return addresses[0]

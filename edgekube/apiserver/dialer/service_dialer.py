@@ -1,9 +1,11 @@
-"""
-Connections from the API server to a Service's pods: direct, or through the node's stream when there is no route.
+"""Connects the API server to the pods of a Service, directly or through their node.
 
-A server on the cluster's network (one machine, a LAN with routes) connects to the pod. One that is
-not opens a port-forward stream to the pod's node and offers it on a loopback port. So it does where a
-node says of its pod that it has an address outside the node's own range: the stream ends in that pod.
+If the server has a route to the pod network, it connects to the pod directly. Otherwise it opens a
+port-forward stream to the pod's node and exposes that stream on a loopback port.
+
+The server also uses port forwarding if a node reports a pod address outside the node's own pod CIDRs. A
+direct connection to such an address could reach another host, but a port-forward stream can only reach the
+pod.
 """
 
 import asyncio
@@ -26,9 +28,9 @@ from edgekube.lib.json_types import JsonObject
 from edgekube.transport.base import STDIN, STDOUT, Stream, StreamClosed, StreamGateway, StreamRequest
 
 CONNECT_TIMEOUT_SECONDS = 0.5
-MAX_TRIED = 3
-"""Pods of one Service that are tried at once: one that is silent says nothing of the others."""
-CHUNK = 64 * 1024
+MAX_PROBED_ENDPOINTS = 3
+"""The number of a Service's pods that are probed at once. If one does not respond, the others still may."""
+CHUNK_BYTES = 64 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,75 +54,98 @@ class ServiceDialer:
 
     @asynccontextmanager
     async def service(self, namespace: str, name: str, port: int | str) -> AsyncIterator[tuple[str, int]]:
-        """Provide host and port of a ready pod of a Service; raises NotFound, ServiceUnavailable."""
-        found = await self.find(namespace, name, port)
-        async with self.endpoint(found) as address:
+        """Yield the host and port at which a ready pod of a Service can be reached.
+
+        Args:
+            port: The number or name of the Service port, or "" for the first port.
+
+        Raises:
+            NotFound: The Service does not exist.
+            ServiceUnavailable: The Service has no such port or no ready endpoint.
+        """
+        endpoint = await self.find(namespace, name, port)
+        async with self.endpoint(endpoint) as address:
             yield address
 
     @asynccontextmanager
     async def endpoint(self, endpoint: Endpoint) -> AsyncIterator[tuple[str, int]]:
-        """Provide host and port by which a pod is reached."""
+        """Yield the host and port at which a pod can be reached.
+
+        This is either the pod's own address or a loopback port that is tunneled to the pod through its node.
+        """
         if self._gateway is None or endpoint.pod is None:
             yield await resolve_allowed(endpoint.address, endpoint.port), endpoint.port
             return
-        if await self._is_in_pod_range(endpoint) and await _answers(endpoint.address, endpoint.port):
+        if await self._is_in_pod_range(endpoint) and await _accepts_connections(
+            endpoint.address, endpoint.port
+        ):
             yield endpoint.address, endpoint.port
             return
-        bridge = await asyncio.start_server(lambda r, w: self._carry(endpoint, r, w), "127.0.0.1", 0)
+        bridge = await asyncio.start_server(lambda r, w: self._tunnel(endpoint, r, w), "127.0.0.1", 0)
         async with bridge:
             host, port = bridge.sockets[0].getsockname()
             yield host, port
 
     async def _is_in_pod_range(self, endpoint: Endpoint) -> bool:
-        """Whether the address is one that the endpoint's node may give to pods."""
+        """Return True if the address of an endpoint is in the pod CIDRs of its node."""
         node = await self._storage.find(NODES, Key("", endpoint.node))
-        ranges = (node or {}).get("spec", {}).get("podCIDRs") or ()
-        return any(ip_address(endpoint.address) in ip_network(one) for one in ranges)
+        cidrs = (node or {}).get("spec", {}).get("podCIDRs") or ()
+        return any(ip_address(endpoint.address) in ip_network(one) for one in cidrs)
 
     async def stream(self, node: str, request: StreamRequest) -> Stream:
-        """Open a stream to a node; raises ServiceUnavailable, Timeout."""
+        """Open a stream to a node. Raise ServiceUnavailable or Timeout if that fails."""
         if self._gateway is None:
-            raise ServiceUnavailable("this server has no way to nodes")
+            raise ServiceUnavailable("this server cannot open streams to nodes")
         return await self._gateway.open(node, request)
 
     async def find(self, namespace: str, name: str, port: int | str) -> Endpoint:
-        """Return a ready pod of a Service; `port` by number or name, "" is the first one."""
+        """Select a ready endpoint of a Service.
+
+        Args:
+            port: The number or name of the Service port, or "" for the first port.
+
+        Raises:
+            NotFound: The Service does not exist.
+            ServiceUnavailable: The Service has no such port or no ready endpoint.
+        """
         service = await self._storage.find(SERVICES, Key(namespace, name))
         if service is None:
             raise NotFound(f'services "{name}" not found', kind="services", name=name)
         ports = service["spec"].get("ports") or ()
         desired = {str(port)} if port else {str(p["port"]) for p in ports[:1]}
-        wanted = next((p for p in ports if desired & {str(p["port"]), p.get("name", "")}), None)
-        if wanted is None:
+        service_port = next((p for p in ports if desired & {str(p["port"]), p.get("name", "")}), None)
+        if service_port is None:
             raise ServiceUnavailable(f'service "{name}" has no port {port}')
         if service["spec"].get("type") == "ExternalName":
-            return Endpoint(service["spec"]["externalName"], wanted["port"], is_external_name=True)
-        found = [
+            return Endpoint(service["spec"]["externalName"], service_port["port"], is_external_name=True)
+        endpoints = [
             endpoint
-            for piece in await self._storage.list(ENDPOINT_SLICES, namespace)
-            if (piece["metadata"].get("labels") or {}).get(SERVICE_NAME_LABEL) == name
-            for endpoint in _ready(piece, wanted.get("name", ""), namespace)
+            for endpoint_slice in await self._storage.list(ENDPOINT_SLICES, namespace)
+            if (endpoint_slice["metadata"].get("labels") or {}).get(SERVICE_NAME_LABEL) == name
+            for endpoint in _ready(endpoint_slice, service_port.get("name", ""), namespace)
         ]
-        if not found:
+        if not endpoints:
             raise ServiceUnavailable(f'no endpoints available for service "{name}"', retry_after=1)
-        return found[0] if len(found) == 1 else await self._choose(found)
+        return endpoints[0] if len(endpoints) == 1 else await self._choose(endpoints)
 
     async def _choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
-        """Return one that answers; where none does so directly, any: the next caller gets another."""
-        tried = random.sample(endpoints, min(len(endpoints), MAX_TRIED))
-        answers = await asyncio.gather(*map(self._is_reachable, tried))
-        return next((one for one, answered in zip(tried, answers, strict=True) if answered), tried[0])
+        """Return an endpoint that accepts direct connections, or a random one if none does."""
+        tried = random.sample(endpoints, min(len(endpoints), MAX_PROBED_ENDPOINTS))
+        reachable = await asyncio.gather(*map(self._is_reachable, tried))
+        return next((one for one, answered in zip(tried, reachable, strict=True) if answered), tried[0])
 
     async def _is_reachable(self, endpoint: Endpoint) -> bool:
         if self._gateway is not None and endpoint.pod is not None:
-            return await self._is_in_pod_range(endpoint) and await _answers(endpoint.address, endpoint.port)
+            return await self._is_in_pod_range(endpoint) and await _accepts_connections(
+                endpoint.address, endpoint.port
+            )
         try:
             address = await resolve_allowed(endpoint.address, endpoint.port)
         except ServiceUnavailable:
             return False
-        return await _answers(address, endpoint.port)
+        return await _accepts_connections(address, endpoint.port)
 
-    async def _carry(
+    async def _tunnel(
         self, endpoint: Endpoint, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         assert self._gateway is not None
@@ -139,26 +164,32 @@ class ServiceDialer:
             finally:
                 await stream.close()
         except (EdgekubeError, OSError):
-            # Whoever connected sees the connection end, and says what that means to it.
+            # The client sees the connection close and reports the error itself.
             pass
         finally:
             writer.close()
 
 
-def _ready(piece: JsonObject, port_name: str, namespace: str) -> Iterator[Endpoint]:
-    """Yield the ready endpoints of a slice."""
+def _ready(endpoint_slice: JsonObject, port_name: str, namespace: str) -> Iterator[Endpoint]:
+    """Yield the ready endpoints of an EndpointSlice."""
     number = next(
-        (p.get("port") for p in piece.get("ports") or () if (p.get("name") or "") == port_name), None
+        (p.get("port") for p in endpoint_slice.get("ports") or () if (p.get("name") or "") == port_name), None
     )
-    for one in piece.get("endpoints") or ():
-        if number is None or (one.get("conditions") or {}).get("ready") is False or not one.get("addresses"):
+    for endpoint in endpoint_slice.get("endpoints") or ():
+        if (
+            number is None
+            or (endpoint.get("conditions") or {}).get("ready") is False
+            or not endpoint.get("addresses")
+        ):
             continue
-        target = one.get("targetRef") or {}
+        target = endpoint.get("targetRef") or {}
         pod = Key(namespace, target["name"]) if target.get("kind") == "Pod" else None
-        yield Endpoint(one["addresses"][0], number, one.get("nodeName", ""), pod, target.get("uid", ""))
+        yield Endpoint(
+            endpoint["addresses"][0], number, endpoint.get("nodeName", ""), pod, target.get("uid", "")
+        )
 
 
-async def _answers(address: str, port: int) -> bool:
+async def _accepts_connections(address: str, port: int) -> bool:
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
             _, writer = await asyncio.open_connection(address, port)
@@ -170,7 +201,7 @@ async def _answers(address: str, port: int) -> bool:
 
 async def _pump(stream: Stream, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     async def send() -> None:
-        while data := await reader.read(CHUNK):
+        while data := await reader.read(CHUNK_BYTES):
             await stream.send(STDIN, data)
         await stream.send(STDIN, b"")
 

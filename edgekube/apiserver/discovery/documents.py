@@ -1,8 +1,8 @@
-"""
-API discovery: groups, versions and resources, aggregated or not (Kubernetes docs, "API discovery").
+"""Builds the API discovery documents, which list the served groups, versions and resources.
 
-Both the aggregated form (apidiscovery.k8s.io/v2) and the plain lists are made from the scheme's
-rows; the answers are encoded once per change of the scheme.
+Both the aggregated form (apidiscovery.k8s.io/v2) and the legacy lists are generated from the scheme. Each
+document is encoded once after every change to the scheme. See "API discovery" in the Kubernetes
+documentation.
 """
 
 from base64 import b64encode
@@ -26,7 +26,7 @@ READ_WRITE_VERBS = ("get", "patch", "update")
 
 @dataclass(frozen=True, slots=True)
 class Subresource:
-    """A subresource in discovery: verbs and kind; "" is the parent's kind."""
+    """The verbs and kind of a subresource. An empty kind means the kind of the parent resource."""
 
     verbs: tuple[str, ...]
     group: str = ""
@@ -54,7 +54,7 @@ OTHER_SUBRESOURCE = Subresource(READ_WRITE_VERBS)
 
 @dataclass(frozen=True, slots=True)
 class ExtensionGroupVersion:
-    """A group version of an extension API server: its APIResources, and whether it is available."""
+    """A group version of an extension API server, with its APIResources and its availability."""
 
     group: str
     version: str
@@ -63,37 +63,42 @@ class ExtensionGroupVersion:
 
     @property
     def api_version(self) -> str:
-        """`group/version`."""
+        """The API version in the form `group/version`."""
         return f"{self.group}/{self.version}"
 
 
 Part = AnyResource | ExtensionGroupVersion
-"""What a group version is made of; extensions come instead of rows."""
+"""An entry in discovery, which is either a local resource or a group version of an extension server."""
 
 
 class Discovery:
-    """Answers requests below /api and /apis; group versions of extension API servers replace our own."""
+    """Serves the discovery documents under /api and /apis.
+
+    A group version of an extension API server takes precedence over a local one with the same name.
+    """
 
     def __init__(
         self,
-        rows: Iterable[AnyResource],
+        resources: Iterable[AnyResource],
         extensions: Sequence[ExtensionGroupVersion] = (),
         *,
-        stored: Callable[[AnyResource], AnyResource] = lambda row: row,
+        stored: Callable[[AnyResource], AnyResource] = lambda resource: resource,
     ) -> None:
-        """`stored` returns the row that a kind's objects are stored as."""
+        """Set up discovery. `stored` returns the storage version of a resource."""
         self._stored = stored
-        taken = {(extension.group, extension.version) for extension in extensions}
-        mine = (row for row in rows if (row.group, row.version) not in taken)
-        self._rows: tuple[Part, ...] = (*mine, *extensions)
+        extension_versions = {(extension.group, extension.version) for extension in extensions}
+        local = (
+            resource for resource in resources if (resource.group, resource.version) not in extension_versions
+        )
+        self._resources_and_extensions: tuple[Part, ...] = (*local, *extensions)
         self._encoded: dict[str, bytes] = {}
 
     def answer(self, path: str, accept: str) -> Response:
-        """Return the document at `path`; raises NotFound."""
+        """Return the discovery document at a path. Raise NotFound if there is none."""
         parts = [part for part in path.split("/") if part]
         if len(parts) == 1:
             for version in AGGREGATED_VERSIONS:
-                if _wants_aggregated(accept, version):
+                if _accepts_aggregated(accept, version):
                     return self._aggregated(parts[0], version)
         key = "/".join(parts)
         body = self._encoded.get(key)
@@ -105,7 +110,9 @@ class Discovery:
         key = f"{root}#{version}"
         body = self._encoded.get(key)
         if body is None:
-            items = [_group_item(group, rows) for group, rows in self._groups(core=root == "api").items()]
+            items = [
+                _group_item(group, resources) for group, resources in self._groups(core=root == "api").items()
+            ]
             tree = {
                 "kind": "APIGroupDiscoveryList",
                 "apiVersion": f"apidiscovery.k8s.io/{version}",
@@ -122,46 +129,52 @@ class Discovery:
             case ["api"]:
                 return {"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": []}
             case ["apis"]:
-                groups = [_group(group, rows) for group, rows in self._groups(core=False).items()]
+                groups = [_group(group, resources) for group, resources in self._groups(core=False).items()]
                 return {"kind": "APIGroupList", "apiVersion": "v1", "groups": groups}
             case ["api", version]:
                 return self._resources("", version)
             case ["apis", group]:
-                rows = self._groups(core=False).get(group)
-                if rows is None:
+                resources = self._groups(core=False).get(group)
+                if resources is None:
                     raise not_served()
-                return {"kind": "APIGroup", "apiVersion": "v1", **_group(group, rows)}
+                return {"kind": "APIGroup", "apiVersion": "v1", **_group(group, resources)}
             case ["apis", group, version]:
                 return self._resources(group, version)
         raise not_served()
 
     def _resources(self, group: str, version: str) -> JsonObject:
-        rows = [row for row in self._rows if (row.group, row.version) == (group, version)]
-        if not rows:
+        resources = [
+            resource
+            for resource in self._resources_and_extensions
+            if (resource.group, resource.version) == (group, version)
+        ]
+        if not resources:
             raise not_served()
         entries = [
             entry
-            for row in rows
+            for resource in resources
             for entry in (
-                row.resources if isinstance(row, ExtensionGroupVersion) else _entries(row, self._stored(row))
+                resource.resources
+                if isinstance(resource, ExtensionGroupVersion)
+                else _entries(resource, self._stored(resource))
             )
         ]
         return {
             "kind": "APIResourceList",
             "apiVersion": "v1",
-            "groupVersion": rows[0].api_version,
+            "groupVersion": resources[0].api_version,
             "resources": entries,
         }
 
     def _groups(self, *, core: bool) -> dict[str, list[Part]]:
         groups: dict[str, list[Part]] = {}
-        for row in self._rows:
-            if (not row.group) == core:
-                groups.setdefault(row.group, []).append(row)
+        for resource in self._resources_and_extensions:
+            if (not resource.group) == core:
+                groups.setdefault(resource.group, []).append(resource)
         return groups
 
 
-def _wants_aggregated(accept: str, version: str) -> bool:
+def _accepts_aggregated(accept: str, version: str) -> bool:
     return any(
         offer.type == JSON
         and offer.parameters.get("as") == "APIGroupDiscoveryList"
@@ -170,46 +183,49 @@ def _wants_aggregated(accept: str, version: str) -> bool:
     )
 
 
-def _versions(rows: Iterable[Part]) -> list[str]:
-    return list(dict.fromkeys(row.version for row in rows))
+def _versions(resources: Iterable[Part]) -> list[str]:
+    return list(dict.fromkeys(resource.version for resource in resources))
 
 
-def _group(group: str, rows: Sequence[Part]) -> JsonObject:
-    versions = [{"groupVersion": f"{group}/{version}", "version": version} for version in _versions(rows)]
+def _group(group: str, resources: Sequence[Part]) -> JsonObject:
+    versions = [
+        {"groupVersion": f"{group}/{version}", "version": version} for version in _versions(resources)
+    ]
     return {"name": group, "versions": versions, "preferredVersion": versions[0]}
 
 
-def _group_item(group: str, rows: Sequence[Part]) -> JsonObject:
+def _group_item(group: str, resources: Sequence[Part]) -> JsonObject:
     versions = [
-        _version_item(version, [row for row in rows if row.version == version]) for version in _versions(rows)
+        _version_item(version, [resource for resource in resources if resource.version == version])
+        for version in _versions(resources)
     ]
     return {"metadata": {"name": group, "creationTimestamp": None}, "versions": versions}
 
 
-def _version_item(version: str, rows: Sequence[Part]) -> JsonObject:
+def _version_item(version: str, resources: Sequence[Part]) -> JsonObject:
     items: list[JsonObject] = []
     fresh = True
-    for row in rows:
-        if isinstance(row, ExtensionGroupVersion):
-            items += _extension_items(row)
-            fresh = fresh and row.fresh
+    for resource in resources:
+        if isinstance(resource, ExtensionGroupVersion):
+            items += _extension_items(resource)
+            fresh = fresh and resource.fresh
         else:
-            items.append(_resource_item(row))
+            items.append(_resource_item(resource))
     return {"version": version, "resources": items, "freshness": "Current" if fresh else "Stale"}
 
 
 def _extension_items(extension: ExtensionGroupVersion) -> Iterable[JsonObject]:
-    """Return an extension server's resources as the aggregated form has them."""
+    """Convert the resources of an extension server to the aggregated discovery format."""
     items: dict[str, JsonObject] = {}
     for entry in sorted(extension.resources, key=lambda one: "/" in one["name"]):
-        name, _, below = entry["name"].partition("/")
+        name, _, subresource = entry["name"].partition("/")
         kind = _kind(
             entry.get("group") or extension.group, entry.get("version") or extension.version, entry["kind"]
         )
         verbs = list(entry.get("verbs") or ())
-        if below:
+        if subresource:
             if name in items:
-                sub = {"subresource": below, "responseKind": kind, "verbs": verbs}
+                sub = {"subresource": subresource, "responseKind": kind, "verbs": verbs}
                 items[name].setdefault("subresources", []).append(sub)
             continue
         item = items[name] = {
@@ -227,57 +243,61 @@ def _kind(group: str, version: str, kind: str) -> dict[str, str]:
     return {"group": group, "version": version, "kind": kind}
 
 
-def _resource_item(row: AnyResource) -> JsonObject:
+def _resource_item(resource: AnyResource) -> JsonObject:
     item: JsonObject = {
-        "resource": row.plural,
-        "responseKind": _kind(row.group, row.version, row.kind),
-        "scope": row.scope.value,
-        "singularResource": row.singular or row.kind.lower(),
-        "verbs": list(row.verbs),
+        "resource": resource.plural,
+        "responseKind": _kind(resource.group, resource.version, resource.kind),
+        "scope": resource.scope.value,
+        "singularResource": resource.singular or resource.kind.lower(),
+        "verbs": list(resource.verbs),
     }
-    for name, values in (("shortNames", row.short_names), ("categories", row.categories)):
+    for name, values in (("shortNames", resource.short_names), ("categories", resource.categories)):
         if values:
             item[name] = list(values)
-    if row.subresources:
-        item["subresources"] = [_sub_item(row, name) for name in row.subresources]
+    if resource.subresources:
+        item["subresources"] = [_sub_item(resource, name) for name in resource.subresources]
     return item
 
 
-def _sub_item(row: AnyResource, name: str) -> JsonObject:
+def _sub_item(resource: AnyResource, name: str) -> JsonObject:
     sub = SUBRESOURCES.get(name, OTHER_SUBRESOURCE)
-    kind = _kind(sub.group, sub.version, sub.kind) if sub.kind else _kind(row.group, row.version, row.kind)
+    kind = (
+        _kind(sub.group, sub.version, sub.kind)
+        if sub.kind
+        else _kind(resource.group, resource.version, resource.kind)
+    )
     return {"subresource": name, "responseKind": kind, "verbs": list(sub.verbs)}
 
 
 def _storage_hash(stored: AnyResource) -> str:
-    """Return what migrators of stored objects compare (apiserver's StorageVersionHash)."""
+    """Return the StorageVersionHash of a resource, which storage migration tools compare."""
     text = f"{stored.group}/{stored.version}/{stored.kind}"
     return b64encode(sha256(text.encode()).digest()[:8]).decode()
 
 
-def _entries(row: AnyResource, stored: AnyResource) -> Iterable[dict[str, Any]]:
+def _entries(resource: AnyResource, stored: AnyResource) -> Iterable[dict[str, Any]]:
     entry: dict[str, Any] = {
-        "name": row.plural,
-        "singularName": row.singular or row.kind.lower(),
-        "namespaced": row.namespaced,
-        "kind": row.kind,
-        "verbs": list(row.verbs),
+        "name": resource.plural,
+        "singularName": resource.singular or resource.kind.lower(),
+        "namespaced": resource.namespaced,
+        "kind": resource.kind,
+        "verbs": list(resource.verbs),
     }
-    for name, values in (("shortNames", row.short_names), ("categories", row.categories)):
+    for name, values in (("shortNames", resource.short_names), ("categories", resource.categories)):
         if values:
             entry[name] = list(values)
-    if "create" in row.verbs and "get" in row.verbs:
+    if "create" in resource.verbs and "get" in resource.verbs:
         entry["storageVersionHash"] = _storage_hash(stored)
     yield entry
-    for name in row.subresources:
+    for name in resource.subresources:
         sub = SUBRESOURCES.get(name, OTHER_SUBRESOURCE)
-        below: dict[str, Any] = {
-            "name": f"{row.plural}/{name}",
+        subresource: dict[str, Any] = {
+            "name": f"{resource.plural}/{name}",
             "singularName": "",
-            "namespaced": row.namespaced,
-            "kind": sub.kind or row.kind,
+            "namespaced": resource.namespaced,
+            "kind": sub.kind or resource.kind,
             "verbs": list(sub.verbs),
         }
-        if sub.kind and (sub.group, sub.version) != (row.group, row.version):
-            below |= {"group": sub.group, "version": sub.version}
-        yield below
+        if sub.kind and (sub.group, sub.version) != (resource.group, resource.version):
+            subresource |= {"group": sub.group, "version": sub.version}
+        yield subresource

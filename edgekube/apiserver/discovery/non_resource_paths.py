@@ -1,4 +1,4 @@
-"""Handlers of non-resource paths: /api, /version, /healthz, /metrics, OpenID configuration."""
+"""Serves non-resource paths such as /api, /version, /healthz, /metrics and the OpenID configuration."""
 
 import asyncio
 import platform
@@ -19,7 +19,7 @@ Checks = Mapping[str, Callable[[], bool]]
 
 
 def version_page(version: str) -> PathHandler:
-    """Serve /version; `version` is like v1.37.0+edgekube0.1.0."""
+    """Return the handler for /version. `version` has the form v1.37.0+edgekube0.1.0."""
     major, minor = version.removeprefix("v").split(".")[:2]
     info = {
         "major": major,
@@ -41,23 +41,26 @@ def version_page(version: str) -> PathHandler:
 
 
 def health_page(name: str, checks: Checks) -> PathHandler:
-    """
-    Serve /healthz and its like: `ok`, or 500 with the checks that fail; `?verbose` lists them all.
+    """Return the handler for a health endpoint such as /healthz.
 
-    Each `exclude=<check>` leaves one out, and `/<name>/<check>` asks for one alone (404 if there is none).
+    The response is `ok`, or status 500 with the results of the checks. `?verbose` always lists the checks,
+    and each `exclude=<check>` skips one. `/<name>/<check>` runs a single check, or returns 404 if it does not
+    exist.
     """
 
     async def page(request: Request) -> Response:
-        alone = request.path.strip("/").partition("/")[2]
-        if alone:
-            return _one_check(alone, checks)
-        left_out = {name for name in request.query.get(REPEATABLE_PARAMETER, "").split(",") if name}
-        results = {check: check in left_out or probe() for check, probe in checks.items()}
+        single_check = request.path.strip("/").partition("/")[2]
+        if single_check:
+            return _one_check(single_check, checks)
+        excluded = {name for name in request.query.get(REPEATABLE_PARAMETER, "").split(",") if name}
+        results = {check: check in excluded or probe() for check, probe in checks.items()}
         healthy = all(results.values())
         if healthy and "verbose" not in request.query:
             return Response(body=b"ok", content_type=TEXT)
-        lines = [_check_line(check, good=good, left_out=check in left_out) for check, good in results.items()]
-        if unknown := ",".join(f'"{name}"' for name in sorted(left_out - checks.keys())):
+        lines = [
+            _check_line(check, passed=passed, excluded=check in excluded) for check, passed in results.items()
+        ]
+        if unknown := ",".join(f'"{name}"' for name in sorted(excluded - checks.keys())):
             lines.append(f"warn: some health checks cannot be excluded: no matches for {unknown}")
         lines.append(f"{name} check {'passed' if healthy else 'failed'}")
         body = "\n".join(lines).encode() + b"\n"
@@ -75,14 +78,14 @@ def _one_check(check: str, checks: Checks) -> Response:
     return Response(code=500, body=f"internal server error: {check} failed\n".encode(), content_type=TEXT)
 
 
-def _check_line(check: str, *, good: bool, left_out: bool) -> str:
-    if left_out:
+def _check_line(check: str, *, passed: bool, excluded: bool) -> str:
+    if excluded:
         return f"[+]{check} excluded: ok"
-    return f"[+]{check} ok" if good else f"[-]{check} failed: reason withheld"
+    return f"[+]{check} ok" if passed else f"[-]{check} failed: reason withheld"
 
 
 def slis_page(pages: Mapping[str, Checks]) -> PathHandler:
-    """Serve /metrics/slis: the checks of each health page as a gauge (KEP-3466)."""
+    """Return the handler for /metrics/slis, which exports health checks as gauges (KEP-3466)."""
 
     async def page(_request: Request) -> Response:
         samples = [
@@ -99,7 +102,7 @@ def slis_page(pages: Mapping[str, Checks]) -> PathHandler:
 
 
 def discovery_page(discovery: Callable[[], Discovery]) -> PathHandler:
-    """Serve /api and /apis."""
+    """Return the handler for /api and /apis."""
 
     async def page(request: Request) -> Response:
         return discovery().answer(request.path, request.headers.get("accept", ""))
@@ -108,7 +111,7 @@ def discovery_page(discovery: Callable[[], Discovery]) -> PathHandler:
 
 
 def metrics_page(collect: Collector) -> PathHandler:
-    """Serve /metrics, with the process' own metrics."""
+    """Return the handler for /metrics, which also includes the metrics of the process."""
 
     async def page(_request: Request) -> Response:
         return await metrics_response(collect(), process=True)
@@ -117,7 +120,10 @@ def metrics_page(collect: Collector) -> PathHandler:
 
 
 async def metrics_response(families: Iterable[MetricFamily], *, process: bool = False) -> Response:
-    """Return metrics in Prometheus' text format, which a thread writes: there may be thousands of samples."""
+    """Return a response with metrics in the Prometheus text format.
+
+    The text is generated in a thread, because there may be thousands of samples.
+    """
     body = await asyncio.to_thread(exposition, list(families), process=process)
     return Response(body=body, content_type=CONTENT_TYPE)
 
@@ -127,7 +133,10 @@ KEYS_PATH = "/openid/v1/jwks"
 
 
 def issuer_pages(tokens: ServiceAccountTokens | None) -> dict[str, PathHandler]:
-    """Serve the OpenID configuration and keys that verify ServiceAccount tokens (OpenID Connect Discovery 1.0, KEP-1393)."""
+    """Return the handlers for the OpenID configuration and the ServiceAccount public keys.
+
+    The result is empty if `tokens` is None. See OpenID Connect Discovery 1.0 and KEP-1393.
+    """
     if tokens is None:
         return {}
     issuer = tokens.config.issuer
@@ -152,7 +161,7 @@ def issuer_pages(tokens: ServiceAccountTokens | None) -> dict[str, PathHandler]:
 
 
 async def root_page(_request: Request) -> Response:
-    """Serve /: where to go."""
+    """Serve `/` with a list of the top-level paths."""
     paths = [
         "/.well-known/openid-configuration",
         "/api",

@@ -1,4 +1,4 @@
-"""Server-side apply: PATCH with application/apply-patch+yaml (KEP-555)."""
+"""Implements server-side apply, a PATCH with the content type application/apply-patch+yaml (KEP-555)."""
 
 from collections.abc import Awaitable, Callable
 
@@ -19,29 +19,41 @@ from edgekube.lib.json_types import JsonObject
 APPLY_PATCH = "application/apply-patch+yaml"
 
 
-async def apply(context: RequestContext, *, part: SubresourceStrategy = WHOLE_OBJECT) -> Response:
-    """Merge a configuration into the object, or create it; raises Conflict without `force`."""
-    row = context.view.row if context.view else context.target.row
-    update = apply_update(context, config := await configuration(context, row.api_version, row.kind))
-    action = context.action()
-    action.applied = True
+async def apply(context: RequestContext, *, strategy: SubresourceStrategy = WHOLE_OBJECT) -> Response:
+    """Merge the configuration in the request into the object, or create the object.
+
+    Raises:
+        Conflict: Another manager owns a changed field, and the request does not set `force`.
+    """
+    resource = context.view.resource if context.view else context.target.resource
+    update = apply_update(
+        context, config := await configuration(context, resource.api_version, resource.kind)
+    )
+    write = context.action()
+    write.applied = True
     try:
-        return answer(await context.services.registry.guaranteed_update(action, update, part=part))
+        return answer(await context.services.registry.guaranteed_update(write, update, strategy=strategy))
     except NotFound:
-        if part is not WHOLE_OBJECT:
+        if strategy is not WHOLE_OBJECT:
             raise
     if config["metadata"].get("uid"):
         raise errors.conflict(
-            context.target.row, context.target.name, "uid mismatch: the object is not there"
+            context.target.resource,
+            context.target.name,
+            "uid mismatch: the applied configuration has a UID, but the object does not exist",
         )
     context.authorize_creation()
-    return answer(await context.services.registry.create(action, await update({})))
+    return answer(await context.services.registry.create(write, await update({})))
 
 
 def apply_update(
     context: RequestContext, config: JsonObject
 ) -> Callable[[JsonObject], Awaitable[JsonObject]]:
-    """Return what makes of a live object the one with `config` applied; raises Invalid."""
+    """Return a function that applies `config` to a live object and returns the result.
+
+    Raises:
+        Invalid: The request has no fieldManager.
+    """
     manager = context.query.get("fieldManager", "")
     query = context.query
     if not manager:
@@ -51,7 +63,11 @@ def apply_update(
 
 
 async def configuration(context: RequestContext, api_version: str, kind: str) -> JsonObject:
-    """Read the request's configuration, which must be of that kind; raises BadRequest."""
+    """Decode the configuration in the body of an apply request.
+
+    Raises:
+        BadRequest: The body is malformed, or does not have the given apiVersion and kind.
+    """
     target = context.target
     config = await context.offload.run(from_yaml, context.request.body)
     if not isinstance(config, dict):
@@ -71,7 +87,7 @@ async def configuration(context: RequestContext, api_version: str, kind: str) ->
 
 
 class _ApplyPatch:
-    """The change of a live object that applies a configuration."""
+    """Merges the configuration of one server-side apply request into the current object."""
 
     def __init__(self, context: RequestContext, config: JsonObject, *, manager: str, force: bool) -> None:
         self._context = context
@@ -80,108 +96,128 @@ class _ApplyPatch:
         self._force = force
 
     async def of(self, live: JsonObject) -> JsonObject:
-        """Return the object to store."""
+        """Return the object to store after merging the server-side apply configuration into `live`.
+
+        `live` is the current object, or {} if the object does not exist yet.
+        """
         view = self._context.view
         if view is None:
             return await self._applied(live)
-        return await view.stored(await self._applied(await view.shown(live) if live else live))
+        return await view.to_storage(await self._applied(await view.to_served(live) if live else live))
 
     async def _applied(self, live: JsonObject) -> JsonObject:
         context = self._context
-        row = context.view.row if context.view else context.target.row
+        resource = context.view.resource if context.view else context.target.resource
         run = context.offload.run
         before = await run(decode_managers, (live.get("metadata") or {}).get("managedFields") or [])
-        bare = (
+        unmanaged = (
             {**live, "metadata": {k: v for k, v in live["metadata"].items() if k != "managedFields"}}
             if live
             else {}
         )
-        untracked = row.durability is Durability.VOLATILE
+        untracked = resource.durability is Durability.VOLATILE
         try:
-            found = await self._merged(row, before, bare, force=self._force or untracked)
+            result = await self._merged(resource, before, unmanaged, force=self._force or untracked)
         except managed_fields.Conflicts as error:
             if self._manager != last_applied.FIELD_MANAGER or not await run(
-                self._wrote_before, row, bare, error
+                self._is_client_side_upgrade, resource, unmanaged, error
             ):
                 raise await run(_conflict, error) from error
-            found = await self._merged(row, before, bare, force=True)
-        tree = {**found.tree, "metadata": dict(found.tree["metadata"])}
+            result = await self._merged(resource, before, unmanaged, force=True)
+        tree = {**result.tree, "metadata": dict(result.tree["metadata"])}
         if self._manager == last_applied.FIELD_MANAGER:
             tree = await run(last_applied.refresh_annotation, tree, self._config, max_bytes=ANNOTATIONS_LIMIT)
-        await run(set_managed_fields, tree, {} if untracked else found.managers)
+        await run(set_managed_fields, tree, {} if untracked else result.managers)
         return tree
 
     async def _merged(
-        self, row: AnyResource, before: managed_fields.Managers, bare: JsonObject, *, force: bool
+        self, resource: AnyResource, before: managed_fields.Managers, unmanaged: JsonObject, *, force: bool
     ) -> managed_fields.ApplyResult:
         registry = self._context.services.registry
         target = self._context.target
-        who = managed_fields.manager(managed_fields.APPLY, self._manager, row.api_version, target.subresource)
+        applier = managed_fields.manager(
+            managed_fields.APPLY, self._manager, resource.api_version, target.subresource
+        )
         now = format_time(registry.now())
-        untouched = reset_fields(row, target.subresource)
+        ignored_fields = reset_fields(resource, target.subresource)
         try:
-            if any(owned.api_version != row.api_version for owned in before.values()) and (
-                forms := registry.fields.forms(target.row)
+            if any(owned.api_version != resource.api_version for owned in before.values()) and (
+                forms := registry.fields.forms(target.resource)
             ):
                 return await managed_fields.versioned_entries.applied(
                     before,
-                    bare,
+                    unmanaged,
                     self._config,
                     forms=forms,
-                    who=who,
-                    version=row.api_version,
+                    writer=applier,
+                    version=resource.api_version,
                     now=now,
                     force=force,
-                    ignored=untouched,
+                    ignored=ignored_fields,
                 )
             return await self._context.offload.run(
                 managed_fields.applied,
                 before,
-                bare,
+                unmanaged,
                 self._config,
-                field_schema=registry.fields.field_schema_of(row),
-                who=who,
-                version=row.api_version,
+                field_schema=registry.fields.field_schema_of(resource),
+                writer=applier,
+                version=resource.api_version,
                 now=now,
                 force=force,
-                ignored=untouched,
+                ignored=ignored_fields,
             )
         except managed_fields.SchemaMismatch as error:
-            name = f"{target.namespace}/{target.name}; {row.api_version}, Kind={row.kind}"
+            name = f"{target.namespace}/{target.name}; {resource.api_version}, Kind={resource.kind}"
             raise BadRequest(f"failed to create typed patch object ({name}): {error}") from error
 
-    def _wrote_before(self, row: AnyResource, bare: JsonObject, error: managed_fields.Conflicts) -> bool:
-        """Whether all conflicts are with kubectl's earlier client-side apply of the same values."""
-        text = (bare["metadata"].get("annotations") or {}).get(last_applied.ANNOTATION)
+    def _is_client_side_upgrade(
+        self, resource: AnyResource, unmanaged: JsonObject, error: managed_fields.Conflicts
+    ) -> bool:
+        """Return True if all conflicts are with values from kubectl's last client-side apply."""
+        text = (unmanaged["metadata"].get("annotations") or {}).get(last_applied.ANNOTATION)
         if not text:
             return False
         try:
             last = from_json(text.encode())
         except BadRequest:
             return False
-        field_schema = self._context.services.registry.fields.field_schema_of(row)
-        same = managed_fields.unchanged(last, bare, field_schema) if isinstance(last, dict) else set()
+        field_schema = self._context.services.registry.fields.field_schema_of(resource)
+        same = (
+            managed_fields.unchanged_paths(last, unmanaged, field_schema) if isinstance(last, dict) else set()
+        )
         return all(conflict.path in same for conflict in error.found)
 
 
 def _conflict(error: managed_fields.Conflicts) -> Conflict:
     causes = [
-        Cause("FieldManagerConflict", f"conflict with {_who(one)}", managed_fields.text(one.path))
-        for one in error.found
+        Cause(
+            "FieldManagerConflict",
+            f"conflict with {_describe_manager(conflict)}",
+            managed_fields.text(conflict.path),
+        )
+        for conflict in error.found
     ]
     if len(error.found) == 1:
-        one = error.found[0]
-        text = f"Apply failed with 1 conflict: conflict with {_who(one)}: {managed_fields.text(one.path)}"
+        conflict = error.found[0]
+        text = (
+            f"Apply failed with 1 conflict: conflict with {_describe_manager(conflict)}: "
+            f"{managed_fields.text(conflict.path)}"
+        )
     else:
         by_manager: dict[str, list[str]] = {}
-        for one in error.found:
-            by_manager.setdefault(_who(one), []).append(f"- {managed_fields.text(one.path)}")
-        told = [f"conflicts with {who}:\n" + "\n".join(paths) for who, paths in sorted(by_manager.items())]
-        text = f"Apply failed with {len(error.found)} conflicts: " + "\n".join(told)
+        for conflict in error.found:
+            by_manager.setdefault(_describe_manager(conflict), []).append(
+                f"- {managed_fields.text(conflict.path)}"
+            )
+        sections = [
+            f"conflicts with {who}:\n" + "\n".join(paths) for who, paths in sorted(by_manager.items())
+        ]
+        text = f"Apply failed with {len(error.found)} conflicts: " + "\n".join(sections)
     return Conflict(text, causes=causes)
 
 
-def _who(conflict: managed_fields.Conflict) -> str:
+def _describe_manager(conflict: managed_fields.Conflict) -> str:
     manager = conflict.manager
     text = f'"{manager.name}"'
     if manager.subresource:

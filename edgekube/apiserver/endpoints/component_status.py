@@ -1,7 +1,6 @@
-"""
-ComponentStatuses: the health of store, scheduler and controllers, asked when somebody reads them.
+"""Serves ComponentStatuses, which report the health of the store, the scheduler and the controllers.
 
-Kubernetes calls them deprecated since v1.19 and serves them still.
+The health checks run on each request. Kubernetes deprecated this API in v1.19 but still serves it.
 """
 
 import asyncio
@@ -18,9 +17,9 @@ from edgekube.apiserver.endpoints.list_watch import selection_of
 from edgekube.apiserver.endpoints.request_context import RequestContext
 
 Component = Callable[[], Awaitable[str]]
-"""Returns what is wrong with a part, "" for nothing."""
+"""A health check. It returns a description of the problem, or "" if the component is healthy."""
 CHECK_TIMEOUT_SECONDS = 5.0
-"""Seconds a part may take to answer."""
+"""The timeout for one health check."""
 COMPONENT_STATUSES: AnyResource = Resource(
     "",
     "v1",
@@ -34,7 +33,7 @@ COMPONENT_STATUSES: AnyResource = Resource(
 
 
 async def get(context: RequestContext) -> Response:
-    """Ask one part."""
+    """Check one component and return its ComponentStatus."""
     name = context.target.name
     component = context.services.components.get(name)
     if component is None:
@@ -43,24 +42,24 @@ async def get(context: RequestContext) -> Response:
 
 
 async def list_(context: RequestContext) -> Response:
-    """Ask all of them at once."""
-    choice = selection_of(context.target, context.query)
-    chosen = [
+    """Check the selected components concurrently and return a ComponentStatusList."""
+    selection = selection_of(context.target, context.query)
+    checks = [
         _status(name, component)
         for name, component in context.services.components.items()
-        if choice.labels.matches({}) and choice.fields.matches({"metadata.name": name})
+        if selection.labels.matches({}) and selection.fields.matches({"metadata.name": name})
     ]
-    return list_of(COMPONENT_STATUSES, await asyncio.gather(*chosen))
+    return list_of(COMPONENT_STATUSES, await asyncio.gather(*checks))
 
 
 async def _status(name: str, component: Component) -> bytes:
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_SECONDS):
-            wrong = await component()
+            problem = await component()
     except TimeoutError:
-        wrong = f"no answer within {CHECK_TIMEOUT_SECONDS:.0f} s"
+        problem = f"the health check timed out after {CHECK_TIMEOUT_SECONDS:.0f} s"
     condition = core_v1.ComponentCondition(
-        type="Healthy", status="False" if wrong else "True", message=wrong or "ok"
+        type="Healthy", status="False" if problem else "True", message=problem or "ok"
     )
     status = core_v1.ComponentStatus(metadata=meta_v1.ObjectMeta(name=name), conditions=(condition,))
     return msgspec.json.encode(status)

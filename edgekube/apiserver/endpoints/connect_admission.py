@@ -1,7 +1,7 @@
-"""
-CONNECT admission: exec, attach, port-forward and proxy requests as webhooks and policies see them.
+"""Runs admission webhooks and policies for exec, attach, port-forward and proxy requests (CONNECT).
 
-The object is the options of the stream (core/v1 PodExecOptions and its like), made of the query.
+The object under review holds the options of the stream, such as core/v1 PodExecOptions. It is built from the
+query string.
 """
 
 from collections.abc import Mapping, Sequence
@@ -25,10 +25,15 @@ TEXT_OPTIONS = ("container", "path")
 
 
 async def connect(context: RequestContext, raw_query: str, *, path: str = "") -> None:
-    """Ask whether a stream may be opened; raises what they refuse it with."""
+    """Run admission for a streaming request, and raise the error if it is rejected.
+
+    Args:
+        raw_query: The unparsed query string, in which parameters may repeat.
+        path: The target path of a proxy request.
+    """
     target = context.target
-    kind = OPTION_KINDS.get((target.row.plural, target.subresource))
-    if kind is None or target.row.group:
+    kind = OPTION_KINDS.get((target.resource.plural, target.subresource))
+    if kind is None or target.resource.group:
         return
     pairs = parse_qsl(raw_query, keep_blank_values=True)
     attributes = Attributes(
@@ -44,7 +49,7 @@ async def connect(context: RequestContext, raw_query: str, *, path: str = "") ->
 
 
 def options_of(kind: str, pairs: Sequence[tuple[str, str]]) -> JsonObject:
-    """Parse the options of a CONNECT request's query."""
+    """Build an options object, such as PodExecOptions, from the query of a CONNECT request."""
     tree: JsonObject = {"kind": kind, "apiVersion": "v1"}
     for name, value in pairs:
         if name in BOOLEAN_OPTIONS and truthy(value):

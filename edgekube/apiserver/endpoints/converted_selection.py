@@ -1,7 +1,6 @@
-"""
-Field selectors of a custom resource in a version that is not the stored one (KEP-4358).
+"""Applies field selectors to custom resources in versions other than the storage version (KEP-4358).
 
-The watch cache knows the stored version's fields only, so these objects are selected after their conversion.
+The watch cache knows only the fields of the storage version, so these objects are filtered after conversion.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,12 +22,20 @@ from edgekube.apiserver.registry.versions import ServedVersion
 from edgekube.lib.json_types import JsonObject
 
 
-def selecting(view: ServedVersion, verb: str, *, selector: str) -> VerbHandler | None:
-    """Return the handler for a selector that names fields of this version, else None; raises BadRequest."""
-    if view.row.custom is None or verb not in {"list", "watch", "deletecollection"}:
+def selection_handler(view: ServedVersion, verb: str, *, selector: str) -> VerbHandler | None:
+    """Return a handler that filters objects after conversion, or None if that is not needed.
+
+    Args:
+        view: The version that the request uses.
+        selector: The field selector of the request.
+
+    Raises:
+        BadRequest: The selector uses an unsupported field.
+    """
+    if view.resource.custom is None or verb not in {"list", "watch", "deletecollection"}:
         return None
-    matcher = field_selectors.matcher(view.row, selector)
-    if matcher.keys.isdisjoint(view.row.custom.fields):
+    matcher = field_selectors.matcher(view.resource, selector)
+    if matcher.keys.isdisjoint(view.resource.custom.fields):
         return None
     selection = ConvertedSelection(view, matcher)
     return {"list": selection.list_, "watch": selection.watch, "deletecollection": selection.delete}[verb]
@@ -36,18 +43,21 @@ def selecting(view: ServedVersion, verb: str, *, selector: str) -> VerbHandler |
 
 @dataclass(frozen=True, slots=True)
 class ConvertedSelection:
-    """Verbs on the stored objects whose converted form matches. They answer in the stored version, as all verbs do."""
+    """Handles list, watch and deletecollection for the objects that match after conversion.
+
+    Like all verb handlers, the methods return objects in the storage version.
+    """
 
     view: ServedVersion
     matcher: FieldMatcher
 
     async def list_(self, context: RequestContext) -> Response:
-        """List; a page may have fewer items than its limit, as the API allows."""
+        """List the matching objects. A page may have fewer items than its limit, as the API allows."""
         items, metadata = await self._page(context)
-        return list_of(context.target.row, items, metadata=metadata)
+        return list_of(context.target.resource, items, metadata=metadata)
 
     async def delete(self, context: RequestContext) -> Response:
-        """Delete the collection."""
+        """Delete the custom resources that match the field selector after version conversion."""
         items, _ = await self._page(context)
         metas = (msgspec.json.decode(item)["metadata"] for item in items)
         return await verbs.delete_each(
@@ -55,23 +65,30 @@ class ConvertedSelection:
         )
 
     async def watch(self, context: RequestContext) -> Response:
-        """Watch; an object that begins or ceases to match is added or deleted."""
-        events = await context.services.list_watch.watch(context.target, _unselected(context))
+        """Watch the custom resources that match the field selector after version conversion.
+
+        An object that starts to match is sent as ADDED. An object that stops matching is sent as DELETED.
+        """
+        events = await context.services.list_watch.watch(
+            context.target, _query_without_field_selector(context)
+        )
         return Response(events=self._events(events))
 
     async def _page(self, context: RequestContext) -> tuple[Sequence[bytes], JsonObject]:
-        listed = await context.services.list_watch.list(context.target, _unselected(context))
+        response = await context.services.list_watch.list(
+            context.target, _query_without_field_selector(context)
+        )
         items = list[bytes]()
-        metadata = without_items(listed)["metadata"]
+        metadata = without_items(response)["metadata"]
         metadata.pop("remainingItemCount", None)
-        async for some in item_batches(listed):
-            items += compress(some, await self._matches(list(map(msgspec.json.decode, some))))
+        async for batch in item_batches(response):
+            items += compress(batch, await self._matches(list(map(msgspec.json.decode, batch))))
         return items, metadata
 
     async def _events(self, events: Events) -> Events:
         try:
             async for batch in events:
-                if selected := [found for item in batch if (found := await self._event(item))]:
+                if selected := [matching for item in batch if (matching := await self._event(item))]:
                     yield selected
         finally:
             await close(events)
@@ -79,21 +96,21 @@ class ConvertedSelection:
     async def _event(self, item: Event) -> Event | None:
         if not isinstance(item.line, WatchEvent):
             return item
-        forms = [entry.raw for entry in (item.line.previous, item.line.entry) if entry is not None]
-        matches = await self._matches([msgspec.json.decode(form) for form in forms])
+        states = [entry.raw for entry in (item.line.previous, item.line.entry) if entry is not None]
+        matches = await self._matches([msgspec.json.decode(form) for form in states])
         if not any(matches):
             return None
         return item if all(matches) else event("ADDED" if matches[-1] else "DELETED", item.raw)
 
     async def _matches(self, stored: list[JsonObject]) -> Sequence[bool]:
-        paths = field_selectors.paths_of(self.view.row)
+        paths = field_selectors.paths_of(self.view.resource)
         return [
             self.matcher.matches({label: _text(tree, paths[label]) for label in self.matcher.keys})
-            for tree in await self.view.convert(stored, self.view.row.api_version)
+            for tree in await self.view.convert(stored, self.view.resource.api_version)
         ]
 
 
-def _unselected(context: RequestContext) -> Mapping[str, str]:
+def _query_without_field_selector(context: RequestContext) -> Mapping[str, str]:
     return {**context.query, "fieldSelector": ""}
 
 

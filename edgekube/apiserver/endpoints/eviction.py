@@ -1,8 +1,8 @@
-"""
-The eviction subresource (policy/v1): deletes a pod if its PodDisruptionBudget allows a disruption.
+"""Implements the eviction subresource, which deletes a pod if its PodDisruptionBudget allows it.
 
-Source: pkg/registry/core/pod/storage/eviction.go. The budget is spent by an optimistic update of its
-status, so two evictions never share one disruption; its controller fills it up again.
+An eviction decrements the budget's status with optimistic locking, so two evictions never use the same
+disruption. The disruption controller later recalculates the budget. The module follows
+pkg/registry/core/pod/storage/eviction.go.
 """
 
 from dataclasses import replace
@@ -27,10 +27,10 @@ from edgekube.lib.json_types import JsonObject
 POLICY = "policy/v1"
 BUDGET = "PodDisruptionBudget"
 DISRUPTED_PODS_LIMIT = 2000
-"""Evictions that a budget's controller has not seen yet."""
+"""The maximum number of evictions that the disruption controller has not yet confirmed."""
 RETRY_SECONDS = 10
 UPDATE_ATTEMPTS = 20
-"""How often a pod that needs no budget may change while it is evicted (EvictionsRetry in Kubernetes)."""
+"""The number of attempts to evict a pod that needs no budget but keeps changing (EvictionsRetry)."""
 CAUSE = "DisruptionBudget"
 BUDGET_EXCEEDED = "Cannot evict pod as it would violate the pod's disruption budget."
 SEVERAL_BUDGETS = (
@@ -46,32 +46,36 @@ DISRUPTION_TARGET = {
 
 
 async def evict(context: RequestContext) -> Response:
-    """Delete a pod on behalf of a drain; raises TooManyRequests when its budget does not allow it now."""
+    """Evict a pod, as `kubectl drain` requests.
+
+    Raises:
+        TooManyRequests: The pod's disruption budget does not allow an eviction now.
+    """
     target = context.target
-    action = context.action()
-    sent = context.tree()
-    if sent.get("apiVersion") == "policy/v1beta1":  # Gone as a version, but still taken here.
-        sent["apiVersion"] = POLICY
-    eviction = await context.offload.run(check_body, context, sent, POLICY, "Eviction")
+    write = context.action()
+    body = context.tree()
+    if body.get("apiVersion") == "policy/v1beta1":  # Removed, but still accepted here.
+        body["apiVersion"] = POLICY
+    eviction = await context.offload.run(check_body, context, body, POLICY, "Eviction")
     if (eviction.get("metadata") or {}).get("name", target.name) != target.name:
         raise BadRequest("name in URL does not match name in Eviction object")
     eviction = await context.review(eviction, (POLICY, "Eviction"))
-    action.reviewed = True
+    write.reviewed = True
     options = options_from(eviction.get("deleteOptions") or {}, context.query)
-    action.dry_run = action.dry_run or options.dry_run
+    write.dry_run = write.dry_run or options.dry_run
     for attempt in range(UPDATE_ATTEMPTS):
         stored = await context.services.registry.stored(target)
         pod = stored.tree()
         _check_uid(target, options, pod)
-        spent = await _permitted(context, action, pod)
-        asked = options
-        if not spent and not options.resource_version:
-            # Nothing was spent because of how the pod is now; if it changes meanwhile that is void.
-            asked = replace(options, resource_version=str(stored.revision))
+        used_disruption = await _use_disruption(context, write, pod)
+        delete_options = options
+        if not used_disruption and not options.resource_version:
+            # No disruption was used because of the pod's current state, so require that it does not change.
+            delete_options = replace(options, resource_version=str(stored.revision))
         try:
-            await _remove(context, action, asked)
+            await _remove(context, write, delete_options)
         except Conflict:
-            if spent or options.resource_version or attempt == UPDATE_ATTEMPTS - 1:
+            if used_disruption or options.resource_version or attempt == UPDATE_ATTEMPTS - 1:
                 raise
             continue
         break
@@ -79,18 +83,21 @@ async def evict(context: RequestContext) -> Response:
 
 
 def needs_budget(pod: JsonObject) -> bool:
-    """Whether a disruption budget applies: not to pods that are pending, finished or terminating."""
+    """Return True if PodDisruptionBudgets apply to a pod.
+
+    They do not apply to pods that are pending, finished or terminating.
+    """
     phase = (pod.get("status") or {}).get("phase", "")
     return phase in GUARDED_PHASES and "deletionTimestamp" not in pod["metadata"]
 
 
 def is_ready(pod: JsonObject) -> bool:
-    """Whether a pod is healthy, as budgets count."""
+    """Return True if a pod is Ready, which is how disruption budgets define healthy."""
     return is_condition_true(pod, "Ready")
 
 
 def may_evict_unhealthy(budget: JsonObject, pod: JsonObject) -> bool:
-    """Whether the pod is not ready and may go for that reason (KEP-3017)."""
+    """Return True if a pod is not ready and its budget allows evicting such pods (KEP-3017)."""
     if is_ready(pod):
         return False
     if budget["spec"].get("unhealthyPodEvictionPolicy") == "AlwaysAllow":
@@ -101,7 +108,13 @@ def may_evict_unhealthy(budget: JsonObject, pod: JsonObject) -> bool:
 
 
 def take_disruption(budget: JsonObject, pod_name: str, now: datetime) -> None:
-    """Take one disruption from a budget's status; raises TooManyRequests or Forbidden."""
+    """Record an eviction in the status of a PodDisruptionBudget, which is changed in place.
+
+    Raises:
+        TooManyRequests: The budget allows no disruption, or its status is outdated.
+        Forbidden: `disruptionsAllowed` is negative, or too many earlier evictions still await confirmation by
+            the disruption controller.
+    """
     fields = budget["metadata"]
     state = budget.setdefault("status", {})
     name = fields["name"]
@@ -116,83 +129,87 @@ def take_disruption(budget: JsonObject, pod_name: str, now: datetime) -> None:
             name, "DisruptedPods map too big - too many evictions not confirmed by PDB controller"
         )
     if allowed == 0:
-        raise _too_many(_why_none(name, state))
+        raise _too_many(_denial_reason(name, state))
     state["disruptionsAllowed"] = allowed - 1
     state["disruptedPods"] = {**(state.get("disruptedPods") or {}), pod_name: format_time(now)}
     if allowed == 1:
-        _exhausted(budget, now)
+        _mark_exhausted(budget, now)
 
 
-async def _permitted(context: RequestContext, action: WriteRequest, pod: JsonObject) -> bool:
-    """Return whether a disruption was spent on the pod; False: it needs none."""
-    # A mirror pod counts for no budget, and its node chose its labels.
+async def _use_disruption(context: RequestContext, write: WriteRequest, pod: JsonObject) -> bool:
+    """Decrement `disruptionsAllowed` in the PodDisruptionBudget that covers a pod.
+
+    Returns:
+        False if the pod can be evicted without changing a budget.
+    """
+    # A mirror pod does not count toward any budget, and its labels are chosen by its node.
     if not needs_budget(pod) or is_mirror(pod):
         return False
     registry = context.services.registry
-    row = context.services.scheme.by_kind(POLICY, BUDGET)
-    if row is None:
+    resource = context.services.scheme.by_kind(POLICY, BUDGET)
+    if resource is None:
         return False
     labels = pod["metadata"].get("labels") or {}
-    found = [
+    budgets = [
         budget
-        for budget in await registry.storage.list(row, context.target.namespace)
+        for budget in await registry.storage.list(resource, context.target.namespace)
         if (selector := budget["spec"].get("selector")) is not None and matches(selector, labels)
     ]
-    if len(found) > 1:
+    if len(budgets) > 1:
         raise InternalError(SEVERAL_BUDGETS)
-    if not found or may_evict_unhealthy(found[0], pod):
+    if not budgets or may_evict_unhealthy(budgets[0], pod):
         return False
 
     def update(budget: JsonObject) -> JsonObject:
         take_disruption(budget, pod["metadata"]["name"], registry.now())
         return budget
 
-    name = found[0]["metadata"]["name"]
-    mine = WriteRequest(
-        target=RequestTarget(row, context.target.namespace, name), user=action.user, dry_run=action.dry_run
+    name = budgets[0]["metadata"]["name"]
+    budget_write = WriteRequest(
+        target=RequestTarget(resource, context.target.namespace, name), user=write.user, dry_run=write.dry_run
     )
-    await registry.guaranteed_update(mine, update, part=STATUS)
+    await registry.guaranteed_update(budget_write, update, strategy=STATUS)
     return True
 
 
-async def _remove(context: RequestContext, action: WriteRequest, options: DeleteOptions) -> None:
-    """Set the pod's condition DisruptionTarget, then delete it."""
+async def _remove(context: RequestContext, write: WriteRequest, options: DeleteOptions) -> None:
+    """Set the DisruptionTarget condition on the pod, then delete the pod."""
     registry = context.services.registry
     target = context.target
 
-    def condemned(pod: JsonObject) -> JsonObject:
+    def mark_disrupted(pod: JsonObject) -> JsonObject:
         version = pod["metadata"]["resourceVersion"]
         _check_uid(target, options, pod)
         if options.resource_version and options.resource_version != version:
-            raise errors.conflict(target.row, target.name)
+            raise errors.conflict(target.resource, target.name)
         if needs_budget(pod):
             seen = {"observedGeneration": pod["metadata"].get("generation", 1)}
-            _condition(pod, DISRUPTION_TARGET | seen, registry.now())
+            _set_condition(pod, DISRUPTION_TARGET | seen, registry.now())
         return pod
 
-    outcome = await registry.guaranteed_update(action, condemned, part=STATUS)
-    if options.resource_version and not action.dry_run:
+    outcome = await registry.guaranteed_update(write, mark_disrupted, strategy=STATUS)
+    if options.resource_version and not write.dry_run:
         version = msgspec.json.decode(outcome.body)["metadata"]["resourceVersion"]
         options = replace(options, resource_version=version)
-    await registry.delete(action, options)
+    await registry.delete(write, options)
 
 
 def _check_uid(target: RequestTarget, options: DeleteOptions, pod: JsonObject) -> None:
     uid = pod["metadata"]["uid"]
     if options.uid and options.uid != uid:
-        raise errors.precondition(target.row, target.name, options.uid, uid)
+        raise errors.precondition(target.resource, target.name, options.uid, uid)
 
 
-def _condition(obj: JsonObject, condition: JsonObject, now: datetime) -> None:
-    """Set a condition; it changes its time only when its status changes."""
+def _set_condition(obj: JsonObject, condition: JsonObject, now: datetime) -> None:
+    """Set a condition. Its lastTransitionTime changes only if its status changes."""
     state = obj.setdefault("status", {})
     others = []
     before = None
-    for one in state.get("conditions") or ():
-        if one.get("type") == condition["type"]:
-            before = one
+    for existing in state.get("conditions") or ():
+        if existing.get("type") == condition["type"]:
+            before = existing
         else:
-            others.append(one)
+            others.append(existing)
     same = before is not None and before.get("status") == condition["status"]
     since = (
         before["lastTransitionTime"]
@@ -202,8 +219,8 @@ def _condition(obj: JsonObject, condition: JsonObject, now: datetime) -> None:
     state["conditions"] = [*others, {**condition, "lastTransitionTime": since}]
 
 
-def _exhausted(budget: JsonObject, now: datetime) -> None:
-    _condition(
+def _mark_exhausted(budget: JsonObject, now: datetime) -> None:
+    _set_condition(
         budget,
         {
             "type": "DisruptionAllowed",
@@ -216,23 +233,26 @@ def _exhausted(budget: JsonObject, now: datetime) -> None:
     )
 
 
-def _why_none(name: str, state: JsonObject) -> str:
+def _denial_reason(name: str, state: JsonObject) -> str:
     for condition in state.get("conditions") or ():
         if condition.get("type") == "DisruptionAllowed" and condition.get("reason") == "SyncFailed":
             message = condition.get("message", "")
-            return f"The disruption budget {name} does not allow evicting pods currently because it failed sync: {message}"
-    needs = state.get("desiredHealthy", 0)
-    has = state.get("currentHealthy", 0)
-    return f"The disruption budget {name} needs {needs} healthy pods and has {has} currently"
+            return (
+                f"The disruption budget {name} does not allow evicting pods currently "
+                f"because it failed sync: {message}"
+            )
+    desired = state.get("desiredHealthy", 0)
+    current = state.get("currentHealthy", 0)
+    return f"The disruption budget {name} needs {desired} healthy pods and has {current} currently"
 
 
-def _too_many(why: str, *, retry_after: int = 0) -> TooManyRequests:
-    return TooManyRequests(BUDGET_EXCEEDED, causes=[Cause(CAUSE, why)], retry_after=retry_after)
+def _too_many(reason: str, *, retry_after: int = 0) -> TooManyRequests:
+    return TooManyRequests(BUDGET_EXCEEDED, causes=[Cause(CAUSE, reason)], retry_after=retry_after)
 
 
-def _forbidden(name: str, why: str) -> Forbidden:
+def _forbidden(name: str, reason: str) -> Forbidden:
     return Forbidden(
-        f'poddisruptionbudgets.policy "{name}" is forbidden: {why}',
+        f'poddisruptionbudgets.policy "{name}" is forbidden: {reason}',
         group="policy",
         kind="poddisruptionbudgets",
         name=name,

@@ -1,4 +1,4 @@
-"""The request handler: from an authenticated request to its response, the same for HTTP and in-process clients."""
+"""Turns an authenticated request into a response, for both HTTP clients and in-process clients."""
 
 import logging
 import time
@@ -22,7 +22,7 @@ from edgekube.api.kinds.metrics_v1beta1 import POD_METRICS
 from edgekube.api.warnings import DEPRECATED
 from edgekube.apiserver.audit.auditor import AuditContext, Auditor
 from edgekube.apiserver.base.authorization import AccessRequest
-from edgekube.apiserver.base.codec import encode_status, yaml_of
+from edgekube.apiserver.base.codec import encode_status, json_to_yaml
 from edgekube.apiserver.base.metrics import RequestMetrics
 from edgekube.apiserver.base.negotiation import PROTOBUF, YAML, choose, not_acceptable
 from edgekube.apiserver.base.offload import Offload, is_large, owner_of
@@ -38,8 +38,8 @@ from edgekube.apiserver.base.request_info import (
 from edgekube.apiserver.cache.field_selectors import convert_selector
 from edgekube.apiserver.cache.lists import without_item_types
 from edgekube.apiserver.cache.watch_stream import close
-from edgekube.apiserver.endpoints import resource_metrics, reviews
-from edgekube.apiserver.endpoints.converted_selection import selecting
+from edgekube.apiserver.endpoints import resource_metrics, virtual_resources
+from edgekube.apiserver.endpoints.converted_selection import selection_handler
 from edgekube.apiserver.endpoints.representation import LISTS, ResponseTransformer
 from edgekube.apiserver.endpoints.request_context import (
     WHOLE_OBJECT_SUBRESOURCES,
@@ -58,10 +58,10 @@ from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
 
-WITH_OBJECT = frozenset({"create", "update", "delete", "deletecollection"})
-"""Verbs whose body is an object."""
+VERBS_WITH_OBJECT = frozenset({"create", "update", "delete", "deletecollection"})
+"""The verbs whose request body is an API object."""
 PathHandler = Callable[[Request], Awaitable[Response]]
-"""Serves a path that is no resource."""
+"""A handler for a non-resource path."""
 Serve = Callable[[Request, RequestInfo | None, AccessRequest], Awaitable[Response]]
 """Authorizes and serves a parsed request. Raises StatusError."""
 Middleware = Callable[[Serve, Request, RequestInfo | None, AccessRequest], Awaitable[Response]]
@@ -70,25 +70,28 @@ Middleware = Callable[[Serve, Request, RequestInfo | None, AccessRequest], Await
 
 @dataclass(frozen=True, slots=True)
 class NonResourcePaths:
-    """Handlers of paths that are not resources: exact ones first, then by first element (`/openapi/…`)."""
+    """The handlers of non-resource paths.
+
+    `exact` matches a whole path and takes precedence. `below` matches the first segment, as in `/openapi/…`.
+    """
 
     exact: Mapping[str, PathHandler] = field(default_factory=dict)
     below: Mapping[str, PathHandler] = field(default_factory=dict)
 
     def find(self, path: str) -> PathHandler | None:
-        """Return the handler of `path`."""
+        """Return the handler for a path, or None if there is none."""
         trimmed = path.rstrip("/") or "/"
         return self.exact.get(trimmed) or self.below.get(path.split("/", 2)[1] if "/" in path else "")
 
 
 class ApiHandler:
-    """Authorizes a request, calls the handler of its verb, and encodes the response in the accepted media type."""
+    """Authorizes a request, calls the handler for its verb and encodes the response."""
 
     def __init__(
         self,
         services: ApiServices,
         transformer: ResponseTransformer,
-        pages: NonResourcePaths,
+        paths: NonResourcePaths,
         metrics: RequestMetrics,
         dispatcher: FlowDispatcher,
         *,
@@ -99,16 +102,16 @@ class ApiHandler:
         self._auditor = auditor
         self.services = services
         self._transformer = transformer
-        self._pages = pages
+        self._paths = paths
         self._metrics = metrics
         self.serve: Serve = (
             self.serve_locally if middleware is None else partial(middleware, self.serve_locally)
         )
         self.filters = RequestFilters(dispatcher, metrics, services.authorization, auditor, failure)
-        """For requests that somebody else answers."""
+        """The filters for requests that are proxied to another server."""
 
     async def answer(self, request: Request) -> Response:
-        """Return the response; errors become a `Status`."""
+        """Serve a request with auditing, flow control and metrics. Errors are returned as a `Status`."""
         started = time.perf_counter()
         seat = record = access = None
         try:
@@ -134,7 +137,7 @@ class ApiHandler:
         except RecursionError:
             response = failure(BadRequest("the request is nested too deeply"))
         except Exception:
-            # One broken request must not end the connection without an answer.
+            # Send an error response, so that an unexpected exception does not close the connection.
             log.exception("%s %s", request.method, request.path)
             response = failure(InternalError("Internal error occurred: see the server's log"))
         if seat is not None:
@@ -143,111 +146,144 @@ class ApiHandler:
             response.headers.append(("Audit-Id", record.id))
             record.stage("ResponseComplete" if response.events is None else "ResponseStarted", response)
             if response.events is not None:
-                response.events = _noted(response.events, record)
+                response.events = _audited_events(response.events, record)
         self._metrics.count(access, response.code, time.perf_counter() - started)
         return response
 
     def begin_audit(self, request: Request, address: RequestInfo | None) -> AuditContext | None:
-        """Begin the audit events of a request that is not served by `answer`; raises MethodNotAllowed."""
+        """Start auditing a request that is not served by the method `answer` of this class.
+
+        Returns:
+            The audit context, or None if the request is not audited.
+
+        Raises:
+            MethodNotAllowed: The HTTP method is not valid for the request path.
+        """
         return None if self._auditor is None else self._auditor.begin(request, access_of(request, address))
 
     def audit_unauthenticated(self, request: Request, error: StatusError) -> None:
-        """Audit a request that failed to authenticate."""
+        """Write an audit event for a request that failed authentication."""
         with suppress(MethodNotAllowed):
             record = self.begin_audit(request, parse_path(request.path))
             if record is not None:
                 record.stage("ResponseStarted", failure(error))
 
     async def dispatch(self, request: Request) -> Response:
-        """Return the response of a successful request; raises StatusError."""
+        """Serve a request without auditing, flow control or metrics. Raise StatusError on failure."""
         address = parse_path(request.path)
         return await self.serve(request, address, access_of(request, address))
 
     async def serve_locally(
         self, request: Request, address: RequestInfo | None, access: AccessRequest
     ) -> Response:
-        """Authorize and answer a request from this server's caches; raises StatusError."""
+        """Authorize a request and serve it on this server.
+
+        Args:
+            address: The parsed resource path, or None for a non-resource path.
+            access: The action to authorize.
+
+        Raises:
+            StatusError: The request failed.
+        """
         if address is None:
-            return await self._page(request, access)
+            return await self._serve_non_resource(request, access)
         context = self.context_of(request, address, access)
-        serve = self._server_of(context, address)
+        serve = self._handler_for(context, address)
         if request.body:
             large = is_large(request.body, request.headers.get("content-type", ""))
             context.offload = Offload(self.services.workers, owner_of(request.user), large)
-            if large and context.verb in WITH_OBJECT:
+            if large and context.verb in VERBS_WITH_OBJECT:
                 context.sent = await context.offload.run(context.tree)
         try:
-            view = self.services.versions.of(context.target.row)
-            response = await (serve(context) if view is None else _viewed(context, view, serve))
+            view = self.services.versions.of(context.target.resource)
+            response = await (serve(context) if view is None else _serve_converted(context, view, serve))
         except StoreUnavailable as error:
-            raise ServiceUnavailable(f"the store does not answer: {error}", retry_after=1) from error
+            raise ServiceUnavailable(f"the store is unavailable: {error}", retry_after=1) from error
         if context.media.transform:
             response = await self._transformer.present(context, response)
-        elif context.verb in LISTS and not (context.target.row.custom or request.is_in_process):
-            response = await without_item_types(response, context.target.row)
+        elif context.verb in LISTS and not (context.target.resource.custom or request.is_in_process):
+            response = await without_item_types(response, context.target.resource)
         if context.media.type == YAML and response.events is None:
-            text = await self.services.workers.run(owner_of(request.user), lambda: yaml_of(response.body))
+            text = await self.services.workers.run(
+                owner_of(request.user), lambda: json_to_yaml(response.body)
+            )
             response.body = text
             response.content_type = YAML
         elif context.media.type == PROTOBUF:
             response = await _in_protobuf(context, response)
         if context.warnings:
-            response.headers += [("Warning", f"299 - {_quoted(text)}") for text in _cut(context.warnings)]
+            response.headers += [
+                ("Warning", f"299 - {_quoted(text)}") for text in _truncate_warnings(context.warnings)
+            ]
         return response
 
     def context_of(
         self, request: Request, address: RequestInfo, access: AccessRequest | None = None
     ) -> RequestContext:
-        """Resolve and authorize a request; raises Forbidden, NotFound, NotAcceptable."""
+        """Authorize a request and look up its resource.
+
+        Args:
+            address: The parsed resource path.
+            access: The action to authorize. By default, it is derived from the request.
+
+        Raises:
+            Forbidden: The user lacks the permission.
+            NotFound: The resource is not served.
+            NotAcceptable: The client accepts no supported media type.
+        """
         access = access or access_of(request, address)
         verb = access.verb
         self.services.authorization.require(request.user, access)
         media = choose(request.headers.get("accept", ""))
-        entry = reviews.by_path(address.group, address.version, address.plural)
+        entry = virtual_resources.by_path(address.group, address.version, address.plural)
         if entry is not None and media.transform and "create" in entry.verbs:
-            # What is only asked has no metadata that could be shown instead.
+            # Reviews are not stored, so they have no metadata to build a transformed response from.
             raise not_acceptable()
-        if entry is not None and address.namespace and not entry.row.namespaced:
+        if entry is not None and address.namespace and not entry.resource.namespaced:
             raise not_served()
         if entry is not None:
-            target = RequestTarget(entry.row, address.namespace, address.name, address.subresource)
+            target = RequestTarget(entry.resource, address.namespace, address.name, address.subresource)
         else:
             target = resolve(self.services.scheme, address)
-        custom = target.row.custom
-        told = custom.deprecation if custom else DEPRECATED.get((address.group, address.plural))
-        return RequestContext(self.services, request, verb, target, media, [told] if told else [])
+        custom = target.resource.custom
+        deprecation = custom.deprecation if custom else DEPRECATED.get((address.group, address.plural))
+        return RequestContext(
+            self.services, request, verb, target, media, [deprecation] if deprecation else []
+        )
 
-    def _server_of(self, context: RequestContext, address: RequestInfo) -> VerbHandler:
+    def _handler_for(self, context: RequestContext, address: RequestInfo) -> VerbHandler:
         target = context.target
-        everywhere = target.row.namespaced and not target.namespace
-        if address.rest or (everywhere and target.name):
+        all_namespaces = target.resource.namespaced and not target.namespace
+        if address.rest or (all_namespaces and target.name):
             raise not_served()
         serve = (
-            None if everywhere and context.verb in NEED_NAMESPACE else _table_of(context).get(context.verb)
+            None
+            if all_namespaces and context.verb in NEED_NAMESPACE
+            else _verb_handlers(context).get(context.verb)
         )
         if serve is None:
             raise MethodNotAllowed("the server does not allow this method on the requested resource")
         return serve
 
-    async def _page(self, request: Request, access: AccessRequest) -> Response:
+    async def _serve_non_resource(self, request: Request, access: AccessRequest) -> Response:
         self.services.authorization.require(request.user, access)
-        page = self._pages.find(request.path)
-        if page is None:
+        handler = self._paths.find(request.path)
+        if handler is None:
             raise NotFound("the server could not find the requested resource")
-        return await page(request)
+        return await handler(request)
 
 
 def _check_timeout(text: str) -> None:
-    """Raise BadRequest unless `?timeout=` is one of Go's durations."""
+    """Raise BadRequest unless the `timeout` parameter is a valid Go duration."""
     try:
         parse_duration(text.lstrip("+-")[:64] if text else "0")
     except ValueError as error:
-        why = f'invalid timeout specified in the request URL - time: invalid duration "{text}"'
-        raise BadRequest(why) from error
+        message = f'invalid timeout specified in the request URL - time: invalid duration "{text}"'
+        raise BadRequest(message) from error
 
 
-async def _noted(events: Events, record: AuditContext) -> Events:
-    """Yield a watch's events; its end is noted as well."""
+async def _audited_events(events: Events, record: AuditContext) -> Events:
+    """Yield the events of a watch, and write the final audit event when the watch ends."""
     try:
         async for batch in events:
             yield batch
@@ -257,10 +293,13 @@ async def _noted(events: Events, record: AuditContext) -> Events:
 
 
 def access_of(request: Request, address: RequestInfo | None) -> AccessRequest:
-    """
-    Return the authorization attributes of a request; raises MethodNotAllowed.
+    """Return the authorization attributes of a request.
 
-    A list or watch that can only find one name counts as a request for that name, so that `resourceNames` allow it.
+    A list or watch whose field selector requires one name counts as a request for that name. This lets RBAC
+    rules with `resourceNames` allow it.
+
+    Raises:
+        MethodNotAllowed: The method has no meaning for the path.
     """
     if address is None:
         return AccessRequest(verb=request.method.lower(), path=request.path)
@@ -279,19 +318,20 @@ def access_of(request: Request, address: RequestInfo | None) -> AccessRequest:
 
 
 WARNINGS_LIMIT = 4096
+"""The maximum total length of the warnings in a response, in characters."""
 WARNING_LIMIT = 256
-"""Characters of all warnings of an answer, and of one of them when those are too many."""
+"""The length in characters to which each warning is truncated if the total limit is exceeded."""
 
 
 async def _in_protobuf(context: RequestContext, response: Response) -> Response:
     await context.services.workers.import_module("edgekube.apiserver.endpoints.protobuf")
-    from edgekube.apiserver.endpoints import protobuf  # noqa: PLC0415 - its tables are only for those who ask
+    from edgekube.apiserver.endpoints import protobuf  # noqa: PLC0415 - load only when needed
 
     fallback = context.media.fallback
     if response.events is None:
         return await protobuf.answer(response, fallback=fallback)
-    row = context.target.row
-    if context.media.transform or protobuf.encodable(row.api_version, row.kind):
+    resource = context.target.resource
+    if context.media.transform or protobuf.encodable(resource.api_version, resource.kind):
         response.events = protobuf.events(response.events)
         response.content_type = protobuf.STREAM
     elif not fallback:
@@ -299,36 +339,40 @@ async def _in_protobuf(context: RequestContext, response: Response) -> Response:
     return response
 
 
-async def _viewed(context: RequestContext, view: ServedVersion, serve: VerbHandler) -> Response:
-    """Serve a version through the one that is stored."""
-    shown = context.target
+async def _serve_converted(context: RequestContext, view: ServedVersion, serve: VerbHandler) -> Response:
+    """Serve a request for another API version by converting to and from the storage version."""
+    requested_target = context.target
     context.view = view
-    whole = shown.subresource in WHOLE_OBJECT_SUBRESOURCES
-    if whole and context.verb in {"create", "update"}:
+    is_whole_object = requested_target.subresource in WHOLE_OBJECT_SUBRESOURCES
+    if is_whole_object and context.verb in {"create", "update"}:
         tree = context.tree()
         strictness = context.query.get("fieldValidation", "")
-        normalise = context.services.codec.normalise
+        normalize = context.services.codec.normalize
         run = context.offload.run
-        found = await run(normalise, tree, view.row, strictness, context.warnings)
-        causes = await run(validation.create_as, view.row, found.tree) if context.verb == "create" else ()
-        if wrong := (*found.missing, *causes):
-            name = shown.name or (found.tree.get("metadata") or {}).get("name", "")
-            raise errors.invalid(view.row.kind, view.row.group, name, wrong)
-        context.sent = await view.stored(found.tree)
-    context.target = msgspec.structs.replace(shown, row=view.storage)
-    if chosen := context.query.get("fieldSelector"):
-        serve = selecting(view, context.verb, selector=chosen) or serve
-        query = {**context.query, "fieldSelector": convert_selector(view.row, chosen)}
+        normalized = await run(normalize, tree, view.resource, strictness, context.warnings)
+        causes = (
+            await run(validation.create_as, view.resource, normalized.tree)
+            if context.verb == "create"
+            else ()
+        )
+        if all_causes := (*normalized.missing, *causes):
+            name = requested_target.name or (normalized.tree.get("metadata") or {}).get("name", "")
+            raise errors.invalid(view.resource.kind, view.resource.group, name, all_causes)
+        context.sent = await view.to_storage(normalized.tree)
+    context.target = msgspec.structs.replace(requested_target, resource=view.storage)
+    if selector := context.query.get("fieldSelector"):
+        serve = selection_handler(view, context.verb, selector=selector) or serve
+        query = {**context.query, "fieldSelector": convert_selector(view.resource, selector)}
         context.request = msgspec.structs.replace(context.request, query=query)
     try:
         response = await serve(context)
     finally:
-        context.target = shown
+        context.target = requested_target
     if response.events is not None:
         response.events = view.events(response.events)
     elif context.verb in LISTS:
-        response = await view.listed(response)
-    elif whole:
+        response = await view.convert_list(response)
+    elif is_whole_object:
         response.body = await view.body(response.body)
     return response
 
@@ -336,10 +380,10 @@ async def _viewed(context: RequestContext, view: ServedVersion, serve: VerbHandl
 NEED_NAMESPACE = frozenset({"create", "deletecollection"})
 
 
-def _table_of(context: RequestContext) -> Mapping[str, VerbHandler]:
-    """Return what serves the verbs of the exchange's target."""
+def _verb_handlers(context: RequestContext) -> Mapping[str, VerbHandler]:
+    """Return the handlers for the target of a request, by verb."""
     target = context.target
-    entry = reviews.by_path(target.row.group, target.row.version, target.row.plural)
+    entry = virtual_resources.by_path(target.resource.group, target.resource.version, target.resource.plural)
     if entry is not None:
         return entry.verbs
     if target.subresource:
@@ -347,26 +391,26 @@ def _table_of(context: RequestContext) -> Mapping[str, VerbHandler]:
         if table is None:
             raise not_served()
         return table
-    if target.row.group == POD_METRICS.group and target.row.custom is None:
+    if target.resource.group == POD_METRICS.group and target.resource.custom is None:
         return resource_metrics.VERBS
-    return VERBS if context.verb in target.row.verbs else {}
+    return VERBS if context.verb in target.resource.verbs else {}
 
 
 def failure(error: StatusError) -> Response:
-    """Return an error as its `Status`."""
+    """Return the `Status` response for an error."""
     headers = [("Retry-After", str(error.retry_after))] if error.retry_after else []
     return Response(code=error.code, body=encode_status(error.tree()), headers=headers)
 
 
-def _cut(warnings: Iterable[str]) -> Sequence[str]:
-    """Return warnings once each, cut as Kubernetes cuts them: clients refuse answers of endless headers."""
-    found = list(dict.fromkeys(warnings))
-    if sum(map(len, found)) > WARNINGS_LIMIT:
-        found = [text[:WARNING_LIMIT] for text in found[: WARNINGS_LIMIT // WARNING_LIMIT]]
-    return found
+def _truncate_warnings(warnings: Iterable[str]) -> Sequence[str]:
+    """Deduplicate and truncate warnings like Kubernetes, because clients reject oversized headers."""
+    unique = list(dict.fromkeys(warnings))
+    if sum(map(len, unique)) > WARNINGS_LIMIT:
+        unique = [text[:WARNING_LIMIT] for text in unique[: WARNINGS_LIMIT // WARNING_LIMIT]]
+    return unique
 
 
 def _quoted(text: str) -> str:
-    # Names of unknown fields are the client's own text: no line may end within a header.
+    # Warnings can quote field names from the client, so remove line breaks to keep the header intact.
     text = "".join(letter if letter.isprintable() else " " for letter in text)
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'

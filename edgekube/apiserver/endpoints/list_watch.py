@@ -1,4 +1,7 @@
-"""List and watch: resource versions, pages and bookmarks (Kubernetes docs, "API Concepts")."""
+"""Serves list and watch requests, including resource versions, pagination and bookmarks.
+
+See "API Concepts" in the Kubernetes documentation.
+"""
 
 import asyncio
 import random
@@ -15,7 +18,7 @@ from edgekube.apiserver.base.request import Events, Response, truthy
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.cache import CacheEntry, ListPage, WatchCache, field_selectors
 from edgekube.apiserver.cache.lists import list_of_entries
-from edgekube.apiserver.cache.snapshot import select_page_cooperatively
+from edgekube.apiserver.cache.pagination import select_page_cooperatively
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.cache.watch_stream import WatchOptions, WatchStream, error_stream
 from edgekube.apiserver.cache.watcher import WatchFilter
@@ -26,38 +29,45 @@ from edgekube.lib.json_types import JsonObject
 
 VERSION_MATCHES = ("", "NotOlderThan", "Exact")
 DEFAULT_WATCH_SECONDS = (1800, 3600)
-"""A watch without timeoutSeconds ends after a random time in between."""
+"""The range from which the timeout is chosen at random if a watch has no timeoutSeconds."""
 EXPIRED_CONTINUE = (
-    "The provided continue parameter is too old to display a consistent list result. You can start a new list without "
-    "the continue parameter, or use the continue token in this response to retrieve the remainder of the results. "
-    "Continuing with the provided token results in an inconsistent list - objects that were created, modified, or "
-    "deleted between the time the first chunk was returned and now may show up in the list."
+    "The provided continue parameter is too old to display a consistent list result. You can start a new "
+    "list without the continue parameter, or use the continue token in this response to retrieve the "
+    "remainder of the results. Continuing with the provided token results in an inconsistent list - objects "
+    "that were created, modified, or deleted between the time the first chunk was returned and now may show "
+    "up in the list."
 )
 CONTINUE_SECONDS = 300
-"""How long the pages of one list can be had (kube-apiserver's --etcd-compaction-interval)."""
+"""The lifetime of a continue token (--etcd-compaction-interval in kube-apiserver)."""
 INCONSISTENT = -1
-"""The revision in a token that goes on with whatever there is now."""
+"""The revision in a continue token that resumes the list at the current state."""
 
 
 class ContinueToken(msgspec.Struct, frozen=True):
-    """A continue token: the list goes on after path `after`, at revision `rv`."""
+    """The `continue` token of a paginated list.
+
+    The next page is read at revision `rv`. It starts after the object whose `namespace/name` path is `after`.
+    """
 
     rv: int
     after: str
     issuer: str = ""
-    """The server process that answered the first page: only its clock can tell the token's age."""
+    """The ID of the server process that served the first page.
+
+    Only that process can check the token's age.
+    """
     since: int = 0
-    """Seconds of that clock."""
+    """The time at which the first page was served, in seconds on the issuer's monotonic clock."""
     shown: int = 0
-    """The resourceVersion that the pages of an inconsistent list carry."""
+    """The resourceVersion to report in the pages of an inconsistent list."""
 
     def text(self) -> str:
-        """Encode the token."""
+        """Return the continue token as the base64url string that is sent to the client."""
         return encode_base64url(msgspec.json.encode(self))
 
     @classmethod
     def parse(cls, text: str) -> "ContinueToken":
-        """Decode a token; raises BadRequest."""
+        """Decode a continue token. Raise BadRequest if it is malformed."""
         try:
             raw = decode_base64url(text)
             return decode_json(raw, cls)
@@ -67,7 +77,7 @@ class ContinueToken(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class ObjectSelection:
-    """The objects a request selects: target, and label and field selectors."""
+    """The target and the label and field selectors of a request."""
 
     target: RequestTarget
     labels: LabelMatcher
@@ -76,9 +86,9 @@ class ObjectSelection:
 
 @dataclass(frozen=True, slots=True)
 class _ListOptions:
-    """ListOptions of a request (meta/v1): selection, limit, continue token and resource version."""
+    """The parsed meta/v1 ListOptions of a request."""
 
-    choice: ObjectSelection
+    selection: ObjectSelection
     limit: int
     token: ContinueToken | None
     version: int | None
@@ -93,9 +103,9 @@ class ListWatch:
         self._issuer = secrets.token_hex(4)
 
     async def list(self, target: RequestTarget, query: Mapping[str, str]) -> Response:
-        """Return the `…List`."""
+        """Return the response to a list request."""
         options = _list_options(target, query)
-        cache = await self._fresh(target.row, options.version or 0)
+        cache = await self._fresh(target.resource, options.version or 0)
         page = await self._page(cache, options)
         token = options.token
         if token is None or token.rv == INCONSISTENT:
@@ -106,59 +116,72 @@ class ListWatch:
             metadata["continue"] = msgspec.structs.replace(token, after=page.next).text()
             if page.remaining is not None:
                 metadata["remainingItemCount"] = page.remaining
-        return list_of_entries(target.row, page.entries, cache=cache, metadata=metadata)
+        return list_of_entries(target.resource, page.entries, cache=cache, metadata=metadata)
 
     async def keys(self, target: RequestTarget, query: Mapping[str, str]) -> Sequence[Key]:
-        """Return the keys of the selected objects."""
+        """Return the keys of the objects that a list request with this query would return."""
         options = _list_options(target, query)
-        cache = await self._fresh(target.row, options.version or 0)
+        cache = await self._fresh(target.resource, options.version or 0)
         return [entry.key for entry in (await self._page(cache, options)).entries]
 
-    async def entries(self, choice: ObjectSelection) -> Sequence[CacheEntry]:
-        """Return all selected objects as they are cached."""
-        cache = await self._caches.fresh(choice.target.row)
-        return cache.page(choice.target.namespace, labels=choice.labels, fields=choice.fields).entries
+    async def entries(self, selection: ObjectSelection) -> Sequence[CacheEntry]:
+        """Return the cache entries of all selected objects."""
+        cache = await self._caches.fresh(selection.target.resource)
+        return cache.page(
+            selection.target.namespace, labels=selection.labels, fields=selection.fields
+        ).entries
 
     async def _page(self, cache: WatchCache, options: _ListOptions) -> ListPage:
-        target = options.choice.target
+        target = options.selection.target
         token = options.token
         if token and token.issuer == self._issuer and _now() - token.since > CONTINUE_SECONDS:
             raise _expired(token)
         at = max(options.token.rv, 0) if options.token else (options.version or 0) if options.exact else 0
-        chosen = WatchFilter(target.namespace, "", options.choice.labels, options.choice.fields)
+        watch_filter = WatchFilter(target.namespace, "", options.selection.labels, options.selection.fields)
         try:
-            candidates = cache.candidates(chosen, after=token.after if token else "", at=at)
+            candidates = cache.candidates(watch_filter, after=token.after if token else "", at=at)
         except Expired as error:
             if options.token is None:
                 raise Expired(f"The resourceVersion for the provided list is too old: {at}") from error
             raise _expired(options.token) from error
-        return await select_page_cooperatively(candidates, chosen, limit=options.limit)
+        return await select_page_cooperatively(candidates, watch_filter, limit=options.limit)
 
-    async def _fresh(self, row: AnyResource, version: int) -> WatchCache:
-        """Return the cache once it shows all acknowledged writes; raises Timeout for a version in the future."""
-        cache = await self._caches.fresh(row)
+    async def _fresh(self, resource: AnyResource, version: int) -> WatchCache:
+        """Wait until the resource's watch cache is up to date, and return the cache.
+
+        Raises:
+            Timeout: The resource version `version` is newer than the store's current revision.
+        """
+        cache = await self._caches.fresh(resource)
         if version > max(cache.revision, cache.progress) and version > await self._caches.store.revision():
             raise too_large(version)
         return cache
 
     async def check_version(self, target: RequestTarget, query: Mapping[str, str]) -> None:
-        """Check the resourceVersion asked for; raises BadRequest, or Timeout for one in the future."""
-        await self._fresh(target.row, _version(query) or 0)
+        """Check the resourceVersion parameter of a request.
+
+        Raises:
+            BadRequest: The value is not a valid resource version.
+            Timeout: The resource version is in the future.
+        """
+        await self._fresh(target.resource, _version(query) or 0)
 
     async def watch(self, target: RequestTarget, query: Mapping[str, str]) -> Events:
-        """Return the events after the resourceVersion asked for; they end after timeoutSeconds."""
-        choice = selection_of(target, query)
+        """Return the events after the requested resourceVersion, until timeoutSeconds has passed."""
+        selection = selection_of(target, query)
         version = _version(query)
         initial = truthy(query.get("sendInitialEvents"))
         _check_initial(query, initial=initial)
-        seconds = _number(query, "timeoutSeconds") or random.randint(*DEFAULT_WATCH_SECONDS)  # noqa: S311 - spreading
-        terms = WatchOptions(
-            seconds=float(seconds), bookmarks=truthy(query.get("allowWatchBookmarks")), marked=initial
+        seconds = _number(query, "timeoutSeconds") or random.randint(*DEFAULT_WATCH_SECONDS)  # noqa: S311 - jitter only
+        options = WatchOptions(
+            seconds=float(seconds),
+            bookmarks=truthy(query.get("allowWatchBookmarks")),
+            mark_initial_events_end=initial,
         )
         try:
-            cache = await self._fresh(target.row, version or 0)
-            labels = choice.labels
-            fields = choice.fields
+            cache = await self._fresh(target.resource, version or 0)
+            labels = selection.labels
+            fields = selection.fields
             if initial or not version:
                 watcher = await cache.watch_with_initial_events(
                     target.namespace, labels=labels, fields=fields
@@ -167,7 +190,7 @@ class ListWatch:
                 watcher = cache.watch(version, namespace=target.namespace, labels=labels, fields=fields)
         except (Expired, Timeout) as error:
             return error_stream(error)
-        return WatchStream(target.row, watcher, terms)
+        return WatchStream(target.resource, watcher, options)
 
 
 def _now() -> int:
@@ -181,10 +204,12 @@ def _expired(token: ContinueToken) -> Expired:
 
 
 def selection_of(target: RequestTarget, query: Mapping[str, str]) -> ObjectSelection:
-    """Return what the selectors choose; raises BadRequest."""
+    """Parse the label and field selectors of a request. Raise BadRequest if one is invalid."""
     labels: LabelMatcher = parse_labels(query.get("labelSelector", ""))
-    chosen: FieldMatcher = field_selectors.matcher(target.row, query.get("fieldSelector", ""), target.name)
-    return ObjectSelection(target, labels, chosen)
+    fields: FieldMatcher = field_selectors.matcher(
+        target.resource, query.get("fieldSelector", ""), target.name
+    )
+    return ObjectSelection(target, labels, fields)
 
 
 def _list_options(target: RequestTarget, query: Mapping[str, str]) -> _ListOptions:
@@ -194,35 +219,38 @@ def _list_options(target: RequestTarget, query: Mapping[str, str]) -> _ListOptio
     token = ContinueToken.parse(query["continue"]) if query.get("continue") else None
     if token and version:
         raise BadRequest("specifying resource version is not allowed when using continue")
-    exact = match == "Exact" or (not match and _implied(query, version))
+    exact = match == "Exact" or (not match and _implies_exact(query, version))
     return _ListOptions(selection_of(target, query), _number(query, "limit"), token, version, exact)
 
 
-def _implied(query: Mapping[str, str], version: int | None) -> bool:
-    """A version with a limit and no match means exactly that version (API concepts, legacy rule)."""
+def _implies_exact(query: Mapping[str, str], version: int | None) -> bool:
+    """Return True if a list request sets both a nonzero resourceVersion and a limit.
+
+    By a legacy Kubernetes rule, such a request must be served at exactly that resourceVersion.
+    """
     return bool(version) and query.get("limit") not in {None, "", "0"}
 
 
 def _check_match(query: Mapping[str, str], match: str) -> None:
-    """Raise Invalid for combinations that a list cannot have."""
+    """Raise Invalid if a list request has an invalid combination of options."""
     text = query.get("resourceVersion", "")
-    why = ""
+    message = ""
     if match not in VERSION_MATCHES:
-        why = f'Unsupported value: "{match}": supported values: "Exact", "NotOlderThan", ""'
+        message = f'Unsupported value: "{match}": supported values: "Exact", "NotOlderThan", ""'
     elif match and query.get("continue"):
-        why = "Forbidden: resourceVersionMatch is forbidden when continue is provided"
+        message = "Forbidden: resourceVersionMatch is forbidden when continue is provided"
     elif match and not text:
-        why = "Forbidden: resourceVersionMatch is forbidden unless resourceVersion is provided"
+        message = "Forbidden: resourceVersionMatch is forbidden unless resourceVersion is provided"
     elif match == "Exact" and text == "0":
-        why = 'Forbidden: resourceVersionMatch "exact" is forbidden for resourceVersion "0"'
+        message = 'Forbidden: resourceVersionMatch "exact" is forbidden for resourceVersion "0"'
     elif "sendInitialEvents" in query:
         raise _list_invalid("sendInitialEvents", "Forbidden: sendInitialEvents is forbidden for list")
-    if why:
-        raise _list_invalid("resourceVersionMatch", why)
+    if message:
+        raise _list_invalid("resourceVersionMatch", message)
 
 
 def _version(query: Mapping[str, str]) -> int | None:
-    """Return the resourceVersion of the query, None without one; raises BadRequest."""
+    """Return the resourceVersion parameter, or None if absent. Raise BadRequest if it is invalid."""
     text = query.get("resourceVersion", "")
     if not text:
         return None

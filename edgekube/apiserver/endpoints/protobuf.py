@@ -1,4 +1,4 @@
-"""Responses in Kubernetes' protobuf encoding: objects, lists and watches of built-in kinds."""
+"""Encodes objects, lists and watch events of built-in kinds in the Kubernetes protobuf format."""
 
 import struct
 from collections.abc import Iterator, Sequence
@@ -20,18 +20,27 @@ STREAM = f"{PROTOBUF};stream=watch"
 
 
 def encodable(api_version: str, kind: str) -> bool:
-    """Whether a kind has a protobuf encoding."""
+    """Return True if a kind has a protobuf encoding."""
     return field_table().message_of(api_version, kind) is not None
 
 
 async def answer(response: Response, *, fallback: bool) -> Response:
-    """Return the response in protobuf; in JSON for kinds without it, if the client accepts that."""
+    """Convert a JSON response to protobuf.
+
+    Args:
+        fallback: Whether to keep the response as JSON if its kind has no protobuf encoding.
+
+    Raises:
+        NotAcceptable: The kind has no protobuf encoding and `fallback` is false.
+    """
     count = len(response.parts)
     slices = map(bytes, response.slices(count or 1))
     tree = msgspec.json.decode(next(slices, b"{}") + (b"]}" if count > 1 else b""))
     if encodable(str(tree.get("apiVersion", "")), str(tree.get("kind", ""))):
-        more = await _further_items(slices, {"apiVersion": tree["apiVersion"], "kind": tree["kind"]})
-        response.parts = encode_parts(tree, more, table=field_table())
+        remaining_items = await _further_items(
+            slices, {"apiVersion": tree["apiVersion"], "kind": tree["kind"]}
+        )
+        response.parts = encode_parts(tree, remaining_items, table=field_table())
         response.separator = b""
         response.content_type = PROTOBUF
     elif not fallback and response.content_type == JSON:
@@ -40,23 +49,29 @@ async def answer(response: Response, *, fallback: bool) -> Response:
 
 
 async def _further_items(slices: Iterator[bytes], identity: JsonObject) -> Sequence[bytes]:
-    """Encode the slices of a list after its first: each begins with a comma, and the last one closes the list."""
-    found = []
+    """Encode the remaining items of a JSON list response as protobuf.
+
+    Args:
+        slices: The chunks of the JSON body that follow the first chunk. Each starts with a comma, and the
+            last chunk ends with the closing brackets of the list.
+        identity: The apiVersion and kind of the list.
+    """
+    parts = []
     budget = TimeBudget()
-    for some, following in pairwise(chain(slices, [b""])):
+    for chunk, following in pairwise(chain(slices, [b""])):
         await budget.checkpoint()
-        items = msgspec.json.decode(b'{"items":[' + some[1:] + (b"]}" if following else b""))
-        found.append(encode_fields(identity | items, table=field_table()))
-    return found
+        items = msgspec.json.decode(b'{"items":[' + chunk[1:] + (b"]}" if following else b""))
+        parts.append(encode_fields(identity | items, table=field_table()))
+    return parts
 
 
 def encoded(tree: JsonObject) -> bytes:
-    """Return an object in its envelope."""
+    """Encode an object in the Kubernetes protobuf envelope."""
     return protobuf.encode(tree, table=field_table())
 
 
 def events(plain: Events) -> Events:
-    """Return a watch with protobuf frames."""
+    """Return the events of a watch, encoded as protobuf frames."""
     if isinstance(plain, WatchStream):
         plain.reframe(_frame)
         return plain
@@ -64,7 +79,7 @@ def events(plain: Events) -> Events:
 
 
 def _frame(kind: str, raw: bytes) -> bytes:
-    """Return four bytes of length, then a WatchEvent that holds the object's envelope."""
+    """Encode a watch event as a four-byte length followed by a WatchEvent message."""
     extension = write_bytes(1, encoded(msgspec.json.decode(raw)))
     message = write_bytes(1, kind.encode()) + write_bytes(2, extension)
     return struct.pack(">I", len(message)) + message

@@ -1,4 +1,4 @@
-"""Alternate representations: Table, PartialObjectMetadata and their lists (meta.k8s.io/v1)."""
+"""Converts responses to a Table, PartialObjectMetadata or PartialObjectMetadataList (meta.k8s.io/v1)."""
 
 from collections.abc import Callable
 from datetime import datetime
@@ -20,32 +20,34 @@ LISTS = frozenset({"list", "deletecollection"})
 
 
 class ResponseTransformer:
-    """Transforms responses as the Accept header's `as=…` asks for."""
+    """Transforms responses according to the `as` parameter of the Accept header."""
 
     def __init__(self, now: Callable[[], datetime]) -> None:
         self._now = now
 
     async def present(self, context: RequestContext, response: Response) -> Response:
-        """Return the transformed response; a Status stays as it is."""
+        """Return the response in the requested representation. A Status is returned unchanged."""
         transform = context.media.transform
         include = context.query.get("includeObject", "")
         if include not in INCLUDES:
             raise BadRequest(f'unrecognized includeObject value: "{include}"')
-        row = context.target.row
+        resource = context.target.resource
         version = f"meta.k8s.io/{context.media.version}"
         if response.events is not None:
-            response.events = self._events(row, response.events, transform, include, version=version)
+            response.events = self._events(resource, response.events, transform, include, version=version)
             return response
 
         def shape(tree: JsonObject) -> JsonObject:
             return _in_version(
-                self._shape(row, tree, transform, include, listed=context.verb in LISTS), version
+                self._shape(resource, tree, transform, include, is_list=context.verb in LISTS), version
             )
 
         is_long = len(response.parts) > MAX_BATCH_ITEMS
         if is_long or (len(response.parts) > 1 and response.length > MAX_BATCH_BYTES):
             needed = (
-                printer_of(row).shape if is_long and (transform, include) == ("Table", "") else JsonObject
+                printer_of(resource).shape
+                if is_long and (transform, include) == ("Table", "")
+                else JsonObject
             )
             return await _shape_in_batches(response, shape, decode=msgspec.json.Decoder(needed).decode)
         if (tree := msgspec.json.decode(response.body)).get("kind") != "Status":
@@ -53,14 +55,14 @@ class ResponseTransformer:
         return response
 
     def _shape(
-        self, row: AnyResource, tree: JsonObject, transform: str, include: str, *, listed: bool
+        self, resource: AnyResource, tree: JsonObject, transform: str, include: str, *, is_list: bool
     ) -> JsonObject:
-        items = tree["items"] if listed else [tree]
+        items = tree["items"] if is_list else [tree]
         if transform == "Table":
             fields = tree["metadata"]
-            meta = fields if listed else {"resourceVersion": fields.get("resourceVersion", "")}
-            return self.table(row, items, meta, include)
-        if not listed:
+            meta = fields if is_list else {"resourceVersion": fields.get("resourceVersion", "")}
+            return self.table(resource, items, meta, include)
+        if not is_list:
             return partial_of(tree)
         kind = "PartialObjectMetadataList"
         return {
@@ -72,24 +74,30 @@ class ResponseTransformer:
 
     def table(
         self,
-        row: AnyResource,
+        resource: AnyResource,
         items: list[JsonObject],
         metadata: JsonObject,
         include: str,
         *,
         headers: bool = True,
     ) -> JsonObject:
-        """Return a Table of objects."""
-        printer = printer_of(row)
+        """Return a Table with one row for each object.
+
+        Args:
+            metadata: The list metadata of the table.
+            include: The includeObject parameter, which selects how much of the object each row contains.
+            headers: Whether to include the column definitions.
+        """
+        printer = printer_of(resource)
         now = self._now()
         table: JsonObject = {"kind": "Table", "apiVersion": META, "metadata": metadata}
         table["columnDefinitions"] = [column.tree() for column in printer.columns] if headers else None
-        shown = INCLUDE[include]
-        table["rows"] = [{"cells": printer.cells(item, now), "object": shown(item)} for item in items]
+        row_object = INCLUDE[include]
+        table["rows"] = [{"cells": printer.cells(item, now), "object": row_object(item)} for item in items]
         return table
 
     async def _events(
-        self, row: AnyResource, events: Events, transform: str, include: str, *, version: str
+        self, resource: AnyResource, events: Events, transform: str, include: str, *, version: str
     ) -> Events:
         headers = True
         try:
@@ -101,7 +109,7 @@ class ResponseTransformer:
                         continue
                     tree = msgspec.json.decode(item.raw)
                     if transform == "Table":
-                        tree = self._table_event(row, item, tree, include, headers=headers)
+                        tree = self._table_event(resource, item, tree, include, headers=headers)
                         headers = headers and item.type == "BOOKMARK"
                     else:
                         tree = partial_of(tree)
@@ -111,13 +119,16 @@ class ResponseTransformer:
             await close(events)
 
     def _table_event(
-        self, row: AnyResource, happened: Event, tree: JsonObject, include: str, *, headers: bool
+        self, resource: AnyResource, item: Event, tree: JsonObject, include: str, *, headers: bool
     ) -> JsonObject:
-        """Return one event's Table; a bookmark's has one row without cells that carries the metadata."""
+        """Return the Table object for a watch event.
+
+        The Table for a BOOKMARK event has one row, which holds the object's metadata and only empty cells.
+        """
         meta = {"resourceVersion": tree["metadata"].get("resourceVersion", "")}
-        if happened.type != "BOOKMARK":
-            return self.table(row, [tree], meta, include, headers=headers)
-        rows = [{"cells": [None] * len(printer_of(row).columns), "object": partial_of(tree)}]
+        if item.type != "BOOKMARK":
+            return self.table(resource, [tree], meta, include, headers=headers)
+        rows = [{"cells": [None] * len(printer_of(resource).columns), "object": partial_of(tree)}]
         return {
             "kind": "Table",
             "apiVersion": META,
@@ -128,21 +139,24 @@ class ResponseTransformer:
 
 
 async def _shape_in_batches(
-    listed: Response, shape: Callable[[JsonObject], JsonObject], *, decode: Callable[[bytes], JsonObject]
+    response: Response, shape: Callable[[JsonObject], JsonObject], *, decode: Callable[[bytes], JsonObject]
 ) -> Response:
-    """Transform a long list, of which only a few items are decoded at a time."""
-    empty = without_items(listed)
+    """Transform a long list, decoding only a few items at a time."""
+    empty = without_items(response)
     parts = []
-    async for items in item_batches(listed):
-        some = shape({**empty, "items": list(map(decode, items))})
-        parts.append(msgspec.json.encode(some.get("rows") or some["items"])[1:-1])
+    async for items in item_batches(response):
+        batch = shape({**empty, "items": list(map(decode, items))})
+        parts.append(msgspec.json.encode(batch.get("rows") or batch["items"])[1:-1])
     parts[0] = msgspec.json.encode(shape(empty)).removesuffix(END) + parts[0]
     parts[-1] += END
     return Response(body=parts)
 
 
 def _in_version(shaped: JsonObject, version: str) -> JsonObject:
-    """Return a representation in a version of meta.k8s.io; v1beta1 differs from v1 in its name only."""
+    """Set the apiVersion of a Table or PartialObjectMetadata response to `version`.
+
+    No other conversion is needed, because meta.k8s.io/v1beta1 and v1 have the same fields.
+    """
     if version != META:
         for tree in (shaped, *shaped.get("items", ()), *(row["object"] for row in shaped.get("rows", ()))):
             if tree and tree.get("apiVersion") == META:
@@ -156,22 +170,25 @@ def partial_of(tree: JsonObject) -> JsonObject:
 
 
 def _row_metadata(tree: JsonObject) -> JsonObject | None:
-    """Without managedFields, which no column shows: reading them takes kubectl most of its time."""
+    """Return the metadata for a table row, without managedFields.
+
+    No column shows them, and kubectl would spend most of its time parsing them.
+    """
     tree["metadata"].pop("managedFields", None)
     return partial_of(tree)
 
 
-def _nothing(_tree: JsonObject) -> JsonObject | None:
+def _no_object(_tree: JsonObject) -> JsonObject | None:
     return None
 
 
-def _whole(tree: JsonObject) -> JsonObject | None:
+def _whole_object(tree: JsonObject) -> JsonObject | None:
     return tree
 
 
 INCLUDE: dict[str, Callable[[JsonObject], JsonObject | None]] = {
     "": _row_metadata,
     "Metadata": partial_of,
-    "Object": _whole,
-    "None": _nothing,
+    "Object": _whole_object,
+    "None": _no_object,
 }

@@ -1,4 +1,4 @@
-"""The context of a resolved request, and the services that verbs use."""
+"""Defines the context of an authorized request and the services that verb handlers use."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -28,12 +28,12 @@ from edgekube.lib.json_types import JsonObject
 from edgekube.lib.workers import WorkerThreads
 
 WHOLE_OBJECT_SUBRESOURCES = frozenset({"", "status"})
-"""Subresources that show the object itself."""
+"""The subresources whose requests and responses contain the whole object. "" is the main resource."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiServices:
-    """The API server's services: scheme, codec, registry, authorization."""
+    """The components that verb handlers use, such as the scheme, codec, registry and authorizers."""
 
     scheme: Scheme
     codec: Codec
@@ -46,11 +46,14 @@ class ApiServices:
     workers: WorkerThreads = field(default_factory=WorkerThreads)
     tokens: ServiceAccountTokens | None = None
     components: dict[str, Callable[[], Awaitable[str]]] = field(default_factory=dict)
-    """Health checks of ComponentStatuses; each returns what is wrong, "" when healthy."""
+    """The health checks for ComponentStatuses. Each returns a problem description, or "" if healthy."""
     summaries: Callable[[str], bytes | Awaitable[bytes | None] | None] = field(default=lambda _node: None)
-    """Returns the newest summary of a node (kubelet summary API, JSON)."""
+    """Returns the latest statistics of a node, as JSON in the format of the kubelet summary API."""
     histories: dict[AnyResource, Callable[[str], bytes | None]] = field(default_factory=dict)
-    """Sources of the subresource `history`: JSON by an object's name, None for an unknown one."""
+    """The sources of the `history` subresource.
+
+    Each returns JSON for an object name, or None if it is unknown.
+    """
 
 
 class RequestContext(msgspec.Struct):
@@ -63,9 +66,9 @@ class RequestContext(msgspec.Struct):
     media: MediaType
     warnings: list[str] = msgspec.field(default_factory=list)
     view: ServedVersion | None = None
-    """The served version, when it is not the storage version."""
+    """The served version, or None if the request uses the storage version."""
     sent: JsonObject | None = None
-    """The body, if it was decoded in a thread; as it is stored, once it was converted."""
+    """The decoded body, if it was already decoded in a thread or converted to the storage version."""
     offload: Offload = msgspec.field(default_factory=Offload)
 
     @property
@@ -74,18 +77,18 @@ class RequestContext(msgspec.Struct):
         return self.request.query
 
     def _manager(self) -> str:
-        """Return the field manager: `fieldManager`, or else the program's name in User-Agent."""
+        """Return the `fieldManager` parameter, or else the program name from the User-Agent header."""
         agent = self.request.headers.get("user-agent", "").partition("/")[0]
         return self.query.get("fieldManager", "") or agent[:FIELD_MANAGER_LENGTH] or "unknown"
 
     def tree(self) -> JsonObject:
-        """Decode the body; raises BadRequest or UnsupportedMediaType."""
+        """Decode the request body. Raise BadRequest or UnsupportedMediaType if that fails."""
         if self.sent is not None:
             return self.sent
         return decode(self.request.body, self.request.headers.get("content-type", ""))
 
     def action(self) -> WriteRequest:
-        """Return the write that the request describes; raises Invalid for unknown options."""
+        """Build the `WriteRequest` for this request. Raise Invalid if its options are invalid."""
         if self.query:
             write_options.check(self.verb, self.query)
         return WriteRequest(
@@ -94,10 +97,10 @@ class RequestContext(msgspec.Struct):
             dry_run=bool(self.query.get("dryRun")),
             validation=self.query.get("fieldValidation", ""),
             manager=self._manager(),
-            version=self.view.row.api_version
+            version=self.view.resource.api_version
             if self.view and self.target.subresource in WHOLE_OBJECT_SUBRESOURCES
             else "",
-            view=self.view if self.view and self.view.row.custom else None,
+            view=self.view if self.view and self.view.resource.custom else None,
             offload=self.offload,
             warns=not self.request.ignores_warnings,
             warnings=self.warnings,
@@ -105,28 +108,39 @@ class RequestContext(msgspec.Struct):
         )
 
     def authorize_creation(self) -> None:
-        """Raise Forbidden unless the user may create the object that an update or apply has not found."""
+        """Raise Forbidden unless the user may create the target of an update or apply request."""
         target = self.target
-        row = self.view.row if self.view else target.row
+        resource = self.view.resource if self.view else target.resource
         access = AccessRequest(
-            verb="create", group=row.group, plural=row.plural, namespace=target.namespace, name=target.name
+            verb="create",
+            group=resource.group,
+            plural=resource.plural,
+            namespace=target.namespace,
+            name=target.name,
         )
         self.services.authorization.require(self.request.user, access)
 
     async def review(
         self,
-        asked: JsonObject,
+        body: JsonObject,
         kind: tuple[str, str],
         *,
         verb: str = "create",
         old: JsonObject | None = None,
         target: RequestTarget | None = None,
     ) -> JsonObject:
-        """Run webhooks and policies for a subresource's request; return the body as they left it."""
+        """Run webhooks and policies for a subresource request, and return the resulting body.
+
+        Args:
+            body: The object to review, such as a Scale or an Eviction.
+            kind: The apiVersion and kind of `body`.
+            old: The previous object, for an update.
+            target: The target to report to admission, if it differs from that of the request.
+        """
         attributes = Attributes(
             verb=verb,
             target=target or self.target,
-            obj=asked,
+            obj=body,
             old=old,
             user=self.request.user,
             dry_run=bool(self.query.get("dryRun")),
@@ -140,28 +154,43 @@ class RequestContext(msgspec.Struct):
 
 
 def check_body(context: RequestContext, tree: JsonObject, api_version: str, kind: str) -> JsonObject:
-    """Return a body of `kind`, normalised by its schema; raises BadRequest or Invalid."""
+    """Check a request body against the schema of a kind, and return it normalized.
+
+    Raises:
+        BadRequest: The body has another kind or does not match the schema.
+        Invalid: A required field is missing.
+    """
     check_kind(tree, api_version, kind)
     validation = context.query.get("fieldValidation", "")
-    found = context.services.codec.check(tree, api_version, kind, validation, context.warnings)
-    if found.missing:
+    normalized = context.services.codec.check(tree, api_version, kind, validation, context.warnings)
+    if normalized.missing:
         group = api_version.rpartition("/")[0]
-        raise errors.invalid(kind, group, context.target.name, found.missing)
-    return found.tree
+        raise errors.invalid(kind, group, context.target.name, normalized.missing)
+    return normalized.tree
 
 
 VerbHandler = Callable[[RequestContext], Awaitable[Response]]
 
 
 def answer(outcome: WriteResult) -> Response:
-    """Return the response to a write."""
+    """Return the response for a successful write, with status 201 if it created the object."""
     return Response(code=201 if outcome.created else 200, body=outcome.body)
 
 
 def success(context: RequestContext, *, code: int = 200, uid: str = "") -> Response:
-    """Return a `Status` with status Success."""
+    """Return a `Status` response that reports success.
+
+    Args:
+        code: The HTTP status code. Only a response with 200 includes details of the target.
+        uid: The UID of the object, for the details.
+    """
     target = context.target
-    details = {"name": target.name, "group": target.row.group, "kind": target.row.plural, "uid": uid}
+    details = {
+        "name": target.name,
+        "group": target.resource.group,
+        "kind": target.resource.plural,
+        "uid": uid,
+    }
     status: JsonObject = {"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"}
     if code == 200:
         status["details"] = {name: value for name, value in details.items() if value}

@@ -1,7 +1,6 @@
-"""
-Filters of proxied requests: audit, priority and fairness, authorization and metrics.
+"""Applies auditing, priority and fairness, authorization and metrics to proxied requests.
 
-They are noted in the audit log, wait for a seat, are authorized and counted as those are that this server answers.
+Proxied requests therefore get the same treatment as requests that this server serves itself.
 """
 
 import asyncio
@@ -18,33 +17,37 @@ from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.flowcontrol.dispatcher import FlowDispatcher, RequestSeat
 
 LONG_RUNNING = frozenset({"attach", "exec", "log", "portforward", "proxy"})
-"""Subresources whose requests last as long as they like, and need no seat (kube-apiserver's long-running ones)."""
+"""The long-running subresources, as in kube-apiserver. They have no timeout and need no flow control seat."""
 REQUEST_TIMEOUT_SECONDS = 60.0
-"""How long any other request may take (kube-apiserver's --request-timeout)."""
+"""The timeout for all other requests (--request-timeout in kube-apiserver)."""
 CLIENT_CLOSED = 499
-"""Counted when the client went away before there was an answer."""
+"""The status code that is recorded if the client disconnects before the response starts."""
 
 
 @dataclass(slots=True)
 class InFlightRequest:
-    """A proxied request in flight; `release` releases its seat."""
+    """A proxied request in progress.
 
-    endless: bool
-    """Whether it may go on for ever: then it needs its seat until the answer begins only."""
+    The callback `release` frees the request's seat, which is its concurrency slot in API Priority and
+    Fairness.
+    """
+
+    is_long_running: bool
+    """Whether the request has no timeout. It then holds its seat only until the response starts."""
     headers: Sequence[tuple[str, str]] = ()
     release: Callable[[], None] | None = None
     code: int = 0
-    """The response's status code; 0: it has not begun."""
+    """The status code of the response, or 0 if the response has not started."""
 
     def response_started(self, code: int) -> Sequence[tuple[str, str]]:
-        """Record the response's status code; return the headers to add."""
+        """Record the status code of the response, and return the headers to add to it."""
         self.code = code
-        if self.endless:
+        if self.is_long_running:
             self.release_seat()
         return self.headers
 
     def release_seat(self) -> None:
-        """Release the seat, once."""
+        """Release the flow control seat. Later calls do nothing."""
         release = self.release
         self.release = None
         if release is not None:
@@ -53,7 +56,7 @@ class InFlightRequest:
 
 @dataclass(frozen=True, slots=True)
 class RequestFilters:
-    """The filters that every request passes before it is proxied."""
+    """Applies auditing, flow control, authorization and metrics to each proxied request."""
 
     dispatcher: FlowDispatcher
     metrics: RequestMetrics
@@ -65,30 +68,40 @@ class RequestFilters:
     async def of(
         self, request: Request, access: AccessRequest, *, upgrade: bool
     ) -> AsyncIterator[InFlightRequest]:
-        """Run the filters around a request; raises Forbidden, TooManyRequests, Timeout, or what the body raises."""
+        """Return a context manager that applies the filters around a proxied request.
+
+        Args:
+            access: The action to authorize.
+            upgrade: Whether the request upgrades the connection, which disables the timeout.
+
+        Raises:
+            Forbidden: The user lacks the permission.
+            TooManyRequests: Flow control rejected the request.
+            Timeout: The request took longer than `REQUEST_TIMEOUT_SECONDS`.
+        """
         started = time.perf_counter()
         record = None if self.auditor is None else self.auditor.begin(request, access)
         if record is not None:
             request.audit_annotations.update(self.authorization.audit_annotations(request.user, access))
         in_flight = InFlightRequest(
-            endless=upgrade or access.verb == "watch" or access.subresource in LONG_RUNNING
+            is_long_running=upgrade or access.verb == "watch" or access.subresource in LONG_RUNNING
         )
         try:
             async with self._with_seat(request, access, in_flight):
                 self.authorization.require(request.user, access)
-                async with asyncio.timeout(None if in_flight.endless else REQUEST_TIMEOUT_SECONDS):
+                async with asyncio.timeout(None if in_flight.is_long_running else REQUEST_TIMEOUT_SECONDS):
                     yield in_flight
         except TimeoutError as error:
-            late = Timeout("Timeout: request did not complete within the allotted timeout")
-            self._ended(record, access, self.failure(late), started)
-            raise late from error
+            timeout = Timeout("Timeout: request did not complete within the allotted timeout")
+            self._record_completion(record, access, self.failure(timeout), started)
+            raise timeout from error
         except StatusError as error:
-            self._ended(record, access, self.failure(error), started)
+            self._record_completion(record, access, self.failure(error), started)
             raise
         except BaseException:
-            self._ended(record, access, Response(code=in_flight.code or CLIENT_CLOSED), started)
+            self._record_completion(record, access, Response(code=in_flight.code or CLIENT_CLOSED), started)
             raise
-        self._ended(record, access, Response(code=in_flight.code), started)
+        self._record_completion(record, access, Response(code=in_flight.code), started)
 
     @asynccontextmanager
     async def _with_seat(
@@ -106,7 +119,7 @@ class RequestFilters:
             self.metrics.end(kind)
             in_flight.release_seat()
 
-    def _ended(
+    def _record_completion(
         self, record: AuditContext | None, access: AccessRequest, response: Response, started: float
     ) -> None:
         if record is not None:

@@ -1,4 +1,4 @@
-"""The metrics.k8s.io API: NodeMetrics and PodMetrics, made from nodes' summaries when they are read."""
+"""Serves the metrics.k8s.io API by building NodeMetrics and PodMetrics from node summaries on each read."""
 
 import asyncio
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
@@ -22,11 +22,11 @@ from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
 
 WINDOW = "15s"
-"""The period rates are taken over, as agents report."""
+"""The period over which agents measure rates."""
 NODES_AT_ONCE = 32
 
 _Amount = Annotated[int, msgspec.Meta(ge=0, le=1 << 50)]
-"""One value that clients cannot read would spoil the lists of all nodes and pods."""
+"""A bounded value. A single value that clients cannot parse would break the list of all nodes or pods."""
 
 
 class _Cpu(msgspec.Struct, rename="camel"):
@@ -67,72 +67,81 @@ class _Summary(msgspec.Struct):
 
 
 def metrics_of(
-    row: AnyResource, summary: bytes, *, entries: Sequence[CacheEntry]
+    resource: AnyResource, summary: bytes, *, entries: Sequence[CacheEntry]
 ) -> Iterator[tuple[str, bytes]]:
-    """Yield path and metrics of a node, or of those of its own pods that it measured; none if it sent nonsense."""
+    """Yield the NodeMetrics of a node, or the PodMetrics of each of its pods.
+
+    Each result is a pair of the object's path (`namespace/name` or `name`) and its metrics as JSON. Nothing
+    is yielded if the summary is malformed. Pods that are not in the summary are skipped.
+
+    Args:
+        resource: NodeMetrics or PodMetrics.
+        summary: The node's statistics, in the format of the kubelet summary API.
+        entries: The cache entry of the node, or the cache entries of the pods that are bound to the node.
+    """
     try:
         stats = decode_json(summary, _Summary)
     except MalformedData:
         return
     pods = {(pod.pod_ref.namespace, pod.pod_ref.name): pod for pod in stats.pods}
     for entry in entries:
-        if row is not POD_METRICS:
-            figures: JsonObject = {
+        if resource is not POD_METRICS:
+            metrics: JsonObject = {
                 "timestamp": stats.node.cpu.time,
                 "window": WINDOW,
                 "usage": stats.node.tree(),
             }
         elif pod := pods.get((entry.namespace, entry.name)):
             containers = [{"name": each.name, "usage": each.tree()} for each in pod.containers]
-            figures = {"timestamp": pod.cpu.time, "window": WINDOW, "containers": containers}
+            metrics = {"timestamp": pod.cpu.time, "window": WINDOW, "containers": containers}
         else:
             continue
         meta = {
             "name": entry.name,
             "namespace": entry.namespace,
-            "creationTimestamp": figures["timestamp"],
+            "creationTimestamp": metrics["timestamp"],
             "labels": entry.labels,
         }
         head = {
-            "kind": row.kind,
-            "apiVersion": row.api_version,
+            "kind": resource.kind,
+            "apiVersion": resource.api_version,
             "metadata": {k: v for k, v in meta.items() if v},
         }
-        yield entry.path, msgspec.json.encode(head | figures)
+        yield entry.path, msgspec.json.encode(head | metrics)
 
 
 async def _selected(context: RequestContext) -> list[bytes]:
-    """Return the metrics of the pods or nodes that the request would select."""
+    """Return the metrics of the pods or nodes that the request selects."""
     target = context.target
     services = context.services
-    measured = RequestTarget(PODS if target.row is POD_METRICS else NODES, target.namespace, target.name)
-    chosen = selection_of(target, context.query)
+    measured = RequestTarget(PODS if target.resource is POD_METRICS else NODES, target.namespace, target.name)
+    selection = selection_of(target, context.query)
     by_node: dict[str, list[CacheEntry]] = {}
-    for entry in await services.list_watch.entries(replace(chosen, target=measured)):
+    for entry in await services.list_watch.entries(replace(selection, target=measured)):
         by_node.setdefault(entry.fields.get("spec.nodeName", entry.name), []).append(entry)
 
     async def read(node: str) -> list[tuple[str, bytes]]:
         summary = services.summaries(node)
         if isinstance(summary, Awaitable):
             summary = await summary
-        return list(metrics_of(target.row, summary or b"", entries=by_node[node]))
+        return list(metrics_of(target.resource, summary or b"", entries=by_node[node]))
 
     nodes = list(by_node)
-    found = list[tuple[str, bytes]]()
+    results = list[tuple[str, bytes]]()
     for start in range(0, len(nodes), NODES_AT_ONCE):
-        for some in await asyncio.gather(*map(read, nodes[start : start + NODES_AT_ONCE])):
-            found += some
-    return [raw for _path, raw in sorted(found)]
+        for node_results in await asyncio.gather(*map(read, nodes[start : start + NODES_AT_ONCE])):
+            results += node_results
+    return [raw for _path, raw in sorted(results)]
 
 
 async def _get(context: RequestContext) -> Response:
     for raw in await _selected(context):
         return Response(body=raw)
-    raise errors.not_found(context.target.row, context.target.name)
+    raise errors.not_found(context.target.resource, context.target.name)
 
 
 async def _list(context: RequestContext) -> Response:
-    return list_of(context.target.row, await _selected(context))
+    return list_of(context.target.resource, await _selected(context))
 
 
 VERBS: Mapping[str, VerbHandler] = {"get": _get, "list": _list}

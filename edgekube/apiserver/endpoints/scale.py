@@ -1,4 +1,4 @@
-"""The scale subresource: `autoscaling/v1 Scale` of anything that has replicas."""
+"""Implements the scale subresource (autoscaling/v1 Scale) for every resource that has replicas."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -19,87 +19,94 @@ WORKLOAD_PATHS = ScalePaths(("spec", "replicas"), ("status", "replicas"), ("spec
 NAMES = ("name", "namespace", "uid", "creationTimestamp")
 
 
-def scale_paths_of(row: AnyResource) -> ScalePaths:
-    """Return where a kind's numbers are."""
-    return row.custom.scale if row.custom is not None and row.custom.scale else WORKLOAD_PATHS
+def scale_paths_of(resource: AnyResource) -> ScalePaths:
+    """Return the paths of the desired replicas, current replicas and selector of a resource."""
+    return resource.custom.scale if resource.custom is not None and resource.custom.scale else WORKLOAD_PATHS
 
 
-def scale_of(row: AnyResource, obj: JsonObject, version: str) -> JsonObject:
-    """Return an object's scale."""
-    places = scale_paths_of(row)
+def scale_of(resource: AnyResource, obj: JsonObject, version: str) -> JsonObject:
+    """Build the Scale for an object.
+
+    Args:
+        version: The resourceVersion of the object.
+    """
+    paths = scale_paths_of(resource)
     fields = obj["metadata"]
-    wanted = _at(obj, places.spec)
-    selector = _selector(_at(obj, places.selector))
+    desired = _get_path(obj, paths.spec)
+    selector = _selector(_get_path(obj, paths.selector))
     return {
         "kind": SCALE_KIND[1],
         "apiVersion": SCALE_KIND[0],
         "metadata": {**{name: fields[name] for name in NAMES if name in fields}, "resourceVersion": version},
-        "spec": {"replicas": wanted} if wanted else {},
-        "status": {"replicas": _at(obj, places.status) or 0, **({"selector": selector} if selector else {})},
+        "spec": {"replicas": desired} if desired else {},
+        "status": {
+            "replicas": _get_path(obj, paths.status) or 0,
+            **({"selector": selector} if selector else {}),
+        },
     }
 
 
-def _selector(found: Any) -> str:
-    """Return a selector as text: a LabelSelector, the plain map of a ReplicationController, or text already."""
-    if not isinstance(found, dict):
-        return found or ""
-    plain = not found.keys() & {"matchLabels", "matchExpressions"}
-    return selector_text({"matchLabels": found} if plain else found)
+def _selector(selector: Any) -> str:
+    """Format a selector as text. It may be a LabelSelector, a plain label map or already text."""
+    if not isinstance(selector, dict):
+        return selector or ""
+    plain = not selector.keys() & {"matchLabels", "matchExpressions"}
+    return selector_text({"matchLabels": selector} if plain else selector)
 
 
-def _at(tree: Any, path: tuple[str, ...]) -> Any:
+def _get_path(tree: Any, path: tuple[str, ...]) -> Any:
     for step in path:
         tree = tree.get(step) if isinstance(tree, dict) else None
     return tree if path else None
 
 
 async def get(context: RequestContext) -> Response:
-    """Read the scale."""
+    """Return the Scale of the target object."""
     stored = await context.services.registry.stored(context.target)
-    scale = scale_of(context.target.row, stored.tree(), str(stored.revision))
+    scale = scale_of(context.target.resource, stored.tree(), str(stored.revision))
     return Response(body=msgspec.json.encode(scale))
 
 
-async def _set(context: RequestContext, update: Callable[[JsonObject], JsonObject]) -> Response:
-    row = context.target.row
+async def _update_scale(context: RequestContext, update: Callable[[JsonObject], JsonObject]) -> Response:
+    resource = context.target.resource
 
     async def scaled(tree: JsonObject) -> JsonObject:
         version = tree["metadata"]["resourceVersion"]
         scale = await context.offload.run(
-            lambda: check_body(context, update(scale_of(row, tree, version)), *SCALE_KIND)
+            lambda: check_body(context, update(scale_of(resource, tree, version)), *SCALE_KIND)
         )
         name = (scale.get("metadata") or {}).get("name") or context.target.name
         if name != context.target.name:
             raise wrong_name(name, context.target.name)
-        scale = await context.review(scale, SCALE_KIND, verb="update", old=scale_of(row, tree, version))
+        scale = await context.review(scale, SCALE_KIND, verb="update", old=scale_of(resource, tree, version))
         tree["metadata"]["resourceVersion"] = (scale.get("metadata") or {}).get("resourceVersion", version)
         tree["metadata"]["uid"] = (scale.get("metadata") or {}).get("uid", tree["metadata"]["uid"])
-        _put(tree, scale_paths_of(row).spec, (scale.get("spec") or {}).get("replicas", 0))
+        _set_path(tree, scale_paths_of(resource).spec, (scale.get("spec") or {}).get("replicas", 0))
         return tree
 
-    action = context.action()
-    action.reviewed = True
-    outcome = await context.services.registry.guaranteed_update(action, scaled)
+    write = context.action()
+    write.reviewed = True
+    outcome = await context.services.registry.guaranteed_update(write, scaled)
     obj = msgspec.json.decode(outcome.body)
-    return Response(body=msgspec.json.encode(scale_of(row, obj, obj["metadata"]["resourceVersion"])))
+    return Response(body=msgspec.json.encode(scale_of(resource, obj, obj["metadata"]["resourceVersion"])))
 
 
 async def update(context: RequestContext) -> Response:
-    """Replace the scale."""
-    sent = context.tree()
-    return await _set(context, lambda _scale: sent)
+    """Set the replicas of the target object from the Scale in the request."""
+    body = context.tree()
+    return await _update_scale(context, lambda _scale: body)
 
 
 async def patch(context: RequestContext) -> Response:
-    """Patch the scale, or apply one."""
+    """Patch the Scale of the target object, including with server-side apply."""
     if context.request.headers.get("content-type", "").partition(";")[0].strip() == apply.APPLY_PATCH:
         return await _apply(context)
-    return await _set(context, lambda scale: verbs.apply_patch(context, scale, *SCALE_KIND))
+    return await _update_scale(context, lambda scale: verbs.apply_patch(context, scale, *SCALE_KIND))
 
 
 async def _apply(context: RequestContext) -> Response:
-    """Apply a Scale: its replicas are applied to the scaled object (KEP-555, subresources)."""
-    row = context.target.row
+    """Apply the replicas of a Scale to the scaled object with server-side apply (KEP-555)."""
+    resource = context.target.resource
     config = await apply.configuration(context, *SCALE_KIND)
     await context.offload.run(check_body, context, dict(config), *SCALE_KIND)
     meta = {
@@ -107,30 +114,30 @@ async def _apply(context: RequestContext) -> Response:
         for name, value in config["metadata"].items()
         if name in {"name", "resourceVersion", "uid"}
     }
-    parent: JsonObject = {"apiVersion": row.api_version, "kind": row.kind, "metadata": meta}
+    parent: JsonObject = {"apiVersion": resource.api_version, "kind": resource.kind, "metadata": meta}
     if "replicas" in (config.get("spec") or {}):
-        _put(parent, scale_paths_of(row).spec, config["spec"]["replicas"])
+        _set_path(parent, scale_paths_of(resource).spec, config["spec"]["replicas"])
     update = apply.apply_update(context, parent)
 
     async def scaled(tree: JsonObject) -> JsonObject:
         version = tree["metadata"]["resourceVersion"]
         new = await update(tree)
         scale = await context.review(
-            scale_of(row, new, version), SCALE_KIND, verb="update", old=scale_of(row, tree, version)
+            scale_of(resource, new, version), SCALE_KIND, verb="update", old=scale_of(resource, tree, version)
         )
-        _put(new, scale_paths_of(row).spec, (scale.get("spec") or {}).get("replicas", 0))
+        _set_path(new, scale_paths_of(resource).spec, (scale.get("spec") or {}).get("replicas", 0))
         return new
 
-    action = context.action()
-    action.applied = action.reviewed = True
-    outcome = await context.services.registry.guaranteed_update(action, scaled)
+    write = context.action()
+    write.applied = write.reviewed = True
+    outcome = await context.services.registry.guaranteed_update(write, scaled)
     obj = msgspec.json.decode(outcome.body)
-    return Response(body=msgspec.json.encode(scale_of(row, obj, obj["metadata"]["resourceVersion"])))
+    return Response(body=msgspec.json.encode(scale_of(resource, obj, obj["metadata"]["resourceVersion"])))
 
 
-def _put(tree: JsonObject, path: tuple[str, ...], value: Any) -> None:
-    *way, last = path
-    for step in way:
+def _set_path(tree: JsonObject, path: tuple[str, ...], value: Any) -> None:
+    *parents, last = path
+    for step in parents:
         tree[step] = dict(tree.get(step) or {})
         tree = tree[step]
     tree[last] = value

@@ -1,4 +1,8 @@
-"""Handlers of subresources, as a table: (group resource, subresource) → verb → function."""
+"""Maps each subresource to its verb handlers.
+
+The module also implements pod binding, ServiceAccount token requests and the subresource that returns a
+node's recent hardware metrics.
+"""
 
 from collections.abc import Mapping
 
@@ -33,7 +37,7 @@ MAX_TOKEN_SECONDS = 1 << 32
 
 
 async def bind(context: RequestContext) -> Response:
-    """Assign a pod to a node (`pods/<name>/binding`, and `bindings` with the pod's name inside)."""
+    """Handle `pods/<name>/binding` by assigning the pod to a node."""
     binding = await context.offload.run(check_body, context, context.tree(), "v1", "Binding")
     if binding.get("metadata", {}).get("name", context.target.name) != context.target.name:
         raise BadRequest("name in URL does not match name in Binding object")
@@ -41,7 +45,12 @@ async def bind(context: RequestContext) -> Response:
 
 
 async def bind_pod(context: RequestContext, target: RequestTarget, binding: JsonObject) -> Response:
-    """Set spec.nodeName and the PodScheduled condition."""
+    """Assign a pod to a node by setting spec.nodeName and the PodScheduled condition.
+
+    Args:
+        target: The pod to assign.
+        binding: The Binding object from the request.
+    """
     binding = await context.review(
         binding, ("v1", "Binding"), target=msgspec.structs.replace(target, subresource="binding")
     )
@@ -56,13 +65,13 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Json
         if meta.get("uid"):
             pod_uid = pod["metadata"]["uid"]
             if meta["uid"] != pod_uid:
-                raise errors.precondition(target.row, name, meta["uid"], pod_uid)
+                raise errors.precondition(target.resource, name, meta["uid"], pod_uid)
         if "deletionTimestamp" in pod["metadata"]:
-            raise _unbindable(target, f"pod {name} is being deleted, cannot be assigned to a host")
+            raise _binding_conflict(target, f"pod {name} is being deleted, cannot be assigned to a host")
         if spec.get("nodeName"):
-            raise _unbindable(target, f'pod {name} is already assigned to node "{spec["nodeName"]}"')
+            raise _binding_conflict(target, f'pod {name} is already assigned to node "{spec["nodeName"]}"')
         if spec.get("schedulingGates"):
-            raise _unbindable(target, f"pod {name} has non-empty .spec.schedulingGates")
+            raise _binding_conflict(target, f"pod {name} has non-empty .spec.schedulingGates")
         spec["nodeName"] = node
         for field in ("annotations", "labels"):
             if meta.get(field):
@@ -76,9 +85,9 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Json
             {**condition, "observedGeneration": pod["metadata"].get("generation", 1)},
         ]
 
-    action = context.action()
-    action.target = target
-    await context.services.registry.update_internally(action, bound)
+    write = context.action()
+    write.target = target
+    await context.services.registry.update_internally(write, bound)
     return success(context, code=201)
 
 
@@ -91,9 +100,9 @@ def _node_of(binding: JsonObject) -> str:
     return str(node["name"])
 
 
-def _unbindable(target: RequestTarget, why: str) -> Conflict:
+def _binding_conflict(target: RequestTarget, reason: str) -> Conflict:
     return Conflict(
-        f'Operation cannot be fulfilled on pods/binding "{target.name}": {why}',
+        f'Operation cannot be fulfilled on pods/binding "{target.name}": {reason}',
         kind="pods/binding",
         name=target.name,
     )
@@ -103,48 +112,48 @@ def _unbindable(target: RequestTarget, why: str) -> Conflict:
 
 
 async def request_token(context: RequestContext) -> Response:
-    """Make a token for an account (authentication.k8s.io/v1 TokenRequest)."""
-    parts = context.services
+    """Issue a token for a ServiceAccount (TokenRequest in authentication.k8s.io/v1)."""
+    services = context.services
     target = context.target
-    if parts.tokens is None:
-        raise NotFound("the server issues no ServiceAccount tokens")
-    wanted = await context.offload.run(
+    if services.tokens is None:
+        raise NotFound("this server does not issue ServiceAccount tokens")
+    token_request = await context.offload.run(
         check_body, context, context.tree(), "authentication.k8s.io/v1", "TokenRequest"
     )
-    wanted = await context.review(wanted, ("authentication.k8s.io/v1", "TokenRequest"))
-    spec = wanted.get("spec") or {}
+    token_request = await context.review(token_request, ("authentication.k8s.io/v1", "TokenRequest"))
+    spec = token_request.get("spec") or {}
     bound = spec.get("boundObjectRef") or {}
-    await check_token(parts.registry.storage, context.request.user, namespace=target.namespace, spec=spec)
-    account = (await parts.registry.stored(target)).tree()["metadata"]
+    await check_token(services.registry.storage, context.request.user, namespace=target.namespace, spec=spec)
+    account = (await services.registry.stored(target)).tree()["metadata"]
     seconds = _lifetime(spec.get("expirationSeconds") or DEFAULT_TOKEN_SECONDS)
-    audiences = spec.get("audiences") or list(parts.tokens.config.audiences)
-    token = parts.tokens.issue(
+    audiences = spec.get("audiences") or list(services.tokens.config.audiences)
+    token = services.tokens.issue(
         target.namespace,
         {"name": account["name"], "uid": account["uid"]},
         seconds=seconds,
         audiences=audiences,
-        bound=await _bound(context, bound),
+        bound=await _bound_object_claims(context, bound),
     )
-    expires = format_time(parts.tokens.expiry(seconds))
-    wanted["metadata"] = {
+    expires = format_time(services.tokens.expiry(seconds))
+    token_request["metadata"] = {
         "name": target.name,
         "namespace": target.namespace,
         "creationTimestamp": format_time(utcnow()),
     }
-    wanted["spec"] = {**spec, "audiences": audiences, "expirationSeconds": seconds}
-    wanted["status"] = {"token": token, "expirationTimestamp": expires}
-    return Response(code=201, body=msgspec.json.encode(wanted))
+    token_request["spec"] = {**spec, "audiences": audiences, "expirationSeconds": seconds}
+    token_request["status"] = {"token": token, "expirationTimestamp": expires}
+    return Response(code=201, body=msgspec.json.encode(token_request))
 
 
 def _lifetime(seconds: int) -> int:
-    """Return a token's life; raises Invalid for too short or too long ones."""
+    """Return the lifetime of a token in seconds. Raise Invalid if it is too short or too long."""
     rules = {
         "may not specify a duration less than 10 minutes": seconds < MIN_TOKEN_SECONDS,
         "may not specify a duration larger than 2^32 seconds": seconds > MAX_TOKEN_SECONDS,
     }
     causes = [
-        Cause("FieldValueInvalid", f"Invalid value: {seconds}: {why}", "spec.expirationSeconds")
-        for why, broken in rules.items()
+        Cause("FieldValueInvalid", f"Invalid value: {seconds}: {reason}", "spec.expirationSeconds")
+        for reason, broken in rules.items()
         if broken
     ]
     if causes:
@@ -152,32 +161,39 @@ def _lifetime(seconds: int) -> int:
     return seconds
 
 
-async def _bound(context: RequestContext, reference: Mapping[str, str]) -> dict[str, dict[str, str]]:
-    """Return the claim for a bound object; raises NotFound or Conflict."""
+async def _bound_object_claims(
+    context: RequestContext, reference: Mapping[str, str]
+) -> dict[str, dict[str, str]]:
+    """Return the JWT claims that bind a ServiceAccount token to an object, such as a pod.
+
+    Raises:
+        NotFound: The object does not exist.
+        Conflict: The object's UID differs from the UID in `reference`.
+    """
     if not reference:
         return {}
     kind = reference.get("kind", "")
     name = reference.get("name", "")
-    row = context.services.scheme.by_kind(reference.get("apiVersion", "v1"), kind)
+    resource = context.services.scheme.by_kind(reference.get("apiVersion", "v1"), kind)
     claim = kind.lower()
-    if row is None or row is not BOUND_OBJECTS.get(claim):
+    if resource is None or resource is not BOUND_OBJECTS.get(claim):
         raise BadRequest(f"cannot bind token for serviceaccount to object type {kind}")
-    namespace = context.target.namespace if row.namespaced else ""
-    found = (await context.services.registry.stored(RequestTarget(row, namespace, name))).tree()
-    uid = found["metadata"]["uid"]
+    namespace = context.target.namespace if resource.namespaced else ""
+    obj = (await context.services.registry.stored(RequestTarget(resource, namespace, name))).tree()
+    uid = obj["metadata"]["uid"]
     if reference.get("uid") and reference["uid"] != uid:
         raise errors.conflict(
-            row, name, f"the UID in the bound object reference ({reference['uid']}) does not match"
+            resource, name, f"the UID in the bound object reference ({reference['uid']}) does not match"
         )
     if claim != "pod":
         return {claim: {"name": name, "uid": uid}}
-    if (account := found["spec"].get("serviceAccountName")) != context.target.name:
+    if (account := obj["spec"].get("serviceAccountName")) != context.target.name:
         raise BadRequest(
             f"cannot bind token for serviceaccount {context.target.name!r} to pod running with different "
             f"serviceaccount name {account!r}"
         )
     claims = {"pod": {"name": name, "uid": uid}}
-    if node_name := found["spec"].get("nodeName"):
+    if node_name := obj["spec"].get("nodeName"):
         node = await context.services.registry.storage.find(BOUND_OBJECTS["node"], Key("", node_name))
         claims["node"] = {"name": node_name} | ({"uid": node["metadata"]["uid"]} if node else {})
     return claims
@@ -187,12 +203,12 @@ async def _bound(context: RequestContext, reference: Mapping[str, str]) -> dict[
 
 
 async def get_history(context: RequestContext) -> Response:
-    """Return a board's figures of the last day."""
+    """Return the last day of metrics for a Board object, which describes a node's hardware."""
     target = context.target
-    source = context.services.histories.get(target.row)
+    source = context.services.histories.get(target.resource)
     body = source(target.name) if source else None
     if body is None:
-        raise errors.not_found(target.row, target.name)
+        raise errors.not_found(target.resource, target.name)
     return Response(body=body)
 
 
@@ -214,9 +230,9 @@ SUBRESOURCES: Mapping[tuple[str, str], Mapping[str, VerbHandler]] = {
 
 
 def subresource_of(target: RequestTarget) -> Mapping[str, VerbHandler] | None:
-    """Return what serves a target's subresource; None if nothing does."""
-    if target.subresource not in target.row.subresources:
+    """Return the verb handlers for the subresource of a target, or None if it is not served."""
+    if target.subresource not in target.resource.subresources:
         return None
-    return SUBRESOURCES.get((target.row.group_resource, target.subresource)) or SUBRESOURCES.get(
+    return SUBRESOURCES.get((target.resource.group_resource, target.subresource)) or SUBRESOURCES.get(
         ("*", target.subresource)
     )

@@ -1,4 +1,4 @@
-"""Handlers of the verbs that every resource has, as a table."""
+"""Implements the standard API verbs that all resources share."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -8,7 +8,7 @@ import msgspec
 
 from edgekube.api import patch
 from edgekube.api.errors import BadRequest, Cause, MethodNotAllowed, UnsupportedMediaType
-from edgekube.api.field_errors import shown
+from edgekube.api.field_errors import format_value
 from edgekube.api.resource import Key
 from edgekube.apiserver.base.body_limits import check_tree
 from edgekube.apiserver.base.codec import DecodingError, from_json
@@ -33,19 +33,19 @@ PATCH_TYPES = (
 
 
 async def get(context: RequestContext) -> Response:
-    """Read one object, at least as new as the resourceVersion asked for."""
+    """Return one object, at least as recent as the requested resourceVersion."""
     if "resourceVersion" in context.query:
         await context.services.list_watch.check_version(context.target, context.query)
     return Response(body=await context.services.registry.get(context.target))
 
 
 async def list_(context: RequestContext) -> Response:
-    """Read a collection."""
+    """List the objects of a collection."""
     return await context.services.list_watch.list(context.target, context.query)
 
 
 async def watch(context: RequestContext) -> Response:
-    """Follow a collection."""
+    """Watch the objects of a collection."""
     events = await context.services.list_watch.watch(context.target, context.query)
     return Response(events=events)
 
@@ -57,137 +57,154 @@ async def create(context: RequestContext) -> Response:
     return answer(await context.services.registry.create(context.action(), context.tree()))
 
 
-async def update(context: RequestContext, *, part: SubresourceStrategy = WHOLE_OBJECT) -> Response:
-    """Replace an object, or a part of it."""
+async def update(context: RequestContext, *, strategy: SubresourceStrategy = WHOLE_OBJECT) -> Response:
+    """Replace an object or one of its subresources."""
     return answer(
         await context.services.registry.update(
-            context.action(), context.tree(), part=part, before_create=context.authorize_creation
+            context.action(), context.tree(), strategy=strategy, before_create=context.authorize_creation
         )
     )
 
 
-async def patch_(context: RequestContext, *, part: SubresourceStrategy = WHOLE_OBJECT) -> Response:
-    """Change an object, or a part of it."""
+async def patch_(context: RequestContext, *, strategy: SubresourceStrategy = WHOLE_OBJECT) -> Response:
+    """Patch an object or one of its subresources."""
     if context.request.headers.get("content-type", "").partition(";")[0].strip() == apply.APPLY_PATCH:
-        return await apply.apply(context, part=part)
+        return await apply.apply(context, strategy=strategy)
     if "force" in context.query:
         cause = Cause("FieldValueForbidden", "Forbidden: may not be specified for non-apply patch", "force")
         raise errors.invalid("PatchOptions", "meta.k8s.io", "", [cause])
 
     run = context.offload.run
-    row = context.target.row
+    resource = context.target.resource
 
-    async def plain(tree: JsonObject) -> JsonObject:
-        return await run(apply_patch, context, tree, row.api_version, row.kind)
+    async def patch_stored(tree: JsonObject) -> JsonObject:
+        return await run(apply_patch, context, tree, resource.api_version, resource.kind)
 
-    async def viewed(tree: JsonObject) -> JsonObject:
+    async def patch_converted(tree: JsonObject) -> JsonObject:
         view = context.view
         assert view is not None
-        form = await run(apply_patch, context, await view.shown(tree), view.row.api_version, view.row.kind)
-        # Only what is a whole object of this version can be converted.
+        patched = await run(
+            apply_patch, context, await view.to_served(tree), view.resource.api_version, view.resource.kind
+        )
+        # Only a complete object of this version can be converted.
         validation = context.query.get("fieldValidation", "")
-        found = await run(context.services.codec.normalise, form, view.row, validation, context.warnings)
-        if found.missing:
-            raise errors.invalid(view.row.kind, view.row.group, context.target.name, found.missing)
-        return await view.stored(found.tree)
+        normalized = await run(
+            context.services.codec.normalize, patched, view.resource, validation, context.warnings
+        )
+        if normalized.missing:
+            raise errors.invalid(
+                view.resource.kind, view.resource.group, context.target.name, normalized.missing
+            )
+        return await view.to_storage(normalized.tree)
 
-    update = plain if context.view is None else viewed
+    update = patch_stored if context.view is None else patch_converted
     try:
-        return answer(await context.services.registry.guaranteed_update(context.action(), update, part=part))
+        return answer(
+            await context.services.registry.guaranteed_update(context.action(), update, strategy=strategy)
+        )
     except DecodingError as error:
-        sent = context.request.body.decode(errors="replace")
-        cause = Cause("FieldValueInvalid", f"Invalid value: {shown(sent)}: {error.why}", "patch")
+        body = context.request.body.decode(errors="replace")
+        cause = Cause("FieldValueInvalid", f"Invalid value: {format_value(body)}: {error.why}", "patch")
         raise errors.invalid("", "", "", [cause]) from error
 
 
 def apply_patch(context: RequestContext, tree: JsonObject, api_version: str, kind: str) -> JsonObject:
-    """Return `tree`, an object of that kind, with the request's patch applied."""
+    """Apply the patch in the request to an object, and return the result.
+
+    Args:
+        tree: The object to patch, which has the given apiVersion and kind.
+
+    Raises:
+        BadRequest: The patch is malformed.
+        UnsupportedMediaType: The patch type is unknown, or is not supported for this kind.
+    """
     media = context.request.headers.get("content-type", "").partition(";")[0].strip()
     if media not in PATCH_TYPES or media == apply.APPLY_PATCH:
-        raise _unaccepted(PATCH_TYPES)
+        raise _unsupported_patch_type(PATCH_TYPES)
     change = from_json(context.request.body)
     if media == PATCH_TYPES[0]:
-        result = _object(patch.json_patch(tree, change))
-        # Operations copy values, and put them below long keys.
+        result = _require_object(patch.json_patch(tree, change))
+        # JSON Patch operations can copy values and move them below long keys, so check the limits again.
         if any(each["op"] not in {"remove", "test"} for each in change):
             check_tree(result)
         return result
     if not isinstance(change, dict):
-        raise BadRequest("error decoding patch: a patch of this type is an object")
+        raise BadRequest("error decoding patch: a merge patch must be a JSON object")
     if media == PATCH_TYPES[1]:
-        return _object(patch.merge_patch(tree, change))
+        return _require_object(patch.merge_patch(tree, change))
     definition = context.services.codec.definition(api_version, kind)
     if definition is None:
-        raise _unaccepted([one for one in PATCH_TYPES if one != media])
+        raise _unsupported_patch_type([one for one in PATCH_TYPES if one != media])
     patched = patch.strategic_patch(tree, change, context.services.codec.schemas.patch_meta(definition))
-    # Kubernetes reads the result into the resource's Go type, whatever kind it names.
-    return {**_object(patched), "apiVersion": api_version, "kind": kind}
+    # Kubernetes decodes the result into the Go type of the resource, regardless of its kind field.
+    return {**_require_object(patched), "apiVersion": api_version, "kind": kind}
 
 
-def _unaccepted(accepted: Sequence[str]) -> UnsupportedMediaType:
+def _unsupported_patch_type(accepted: Sequence[str]) -> UnsupportedMediaType:
     return UnsupportedMediaType(
-        f"the body of the request was in an unknown format - accepted media types include: {', '.join(accepted)}"
+        "the body of the request was in an unknown format - "
+        f"accepted media types include: {', '.join(accepted)}"
     )
 
 
-def _object(tree: object) -> JsonObject:
+def _require_object(tree: object) -> JsonObject:
     if not isinstance(tree, dict):
         raise BadRequest("error decoding patch: the result is not an object")
     return tree
 
 
-KEPT_PODS = (
-    "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them "
-    "or set propagationPolicy=Orphan to suppress this warning"
+ORPHANED_PODS_WARNING = (
+    "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background "
+    "to remove them or set propagationPolicy=Orphan to suppress this warning"
 )
 
 
 async def delete(context: RequestContext) -> Response:
     """Delete an object."""
     outcome = await context.services.registry.delete(context.action(), delete_options(context))
-    if outcome.gone and not strategy_of(context.target.row).returns_deleted:
+    if outcome.gone and not strategy_of(context.target.resource).returns_deleted:
         uid = msgspec.json.decode(outcome.body)["metadata"]["uid"]
         return success(context, uid=uid)
     return answer(outcome)
 
 
 def delete_options(context: RequestContext) -> DeleteOptions:
-    """Read the request's options from body and query."""
+    """Parse the DeleteOptions of a request, and apply the kind's default propagation policy."""
     tree: JsonObject = {}
     if context.request.body:
         sent = context.tree()
         if sent.get("kind", "DeleteOptions") != "DeleteOptions":
-            raise BadRequest(f"the body of a deletion holds DeleteOptions, not a {sent['kind']}")
+            raise BadRequest(f"the body of a delete request must be DeleteOptions, got {sent['kind']}")
         tree = context.services.codec.check(sent, "v1", "DeleteOptions", "Ignore", []).tree
     options = options_from(tree, context.query)
-    row = context.target.row
-    if options.propagation or not strategy_of(row).orphans:
+    resource = context.target.resource
+    if options.propagation or not strategy_of(resource).orphans:
         return options
-    if row.group_resource == "jobs.batch":
-        context.warnings.append(KEPT_PODS)
+    if resource.group_resource == "jobs.batch":
+        context.warnings.append(ORPHANED_PODS_WARNING)
     return replace(options, propagation="Orphan")
 
 
 async def delete_collection(context: RequestContext) -> Response:
-    """Delete what the selectors choose; answers with what was deleted."""
+    """Delete the objects that match the selectors, and return them as a list."""
     return await delete_each(context, await context.services.list_watch.keys(context.target, context.query))
 
 
 async def delete_each(context: RequestContext, keys: Sequence[Key]) -> Response:
-    """Delete objects of the request's resource; answers with what was deleted."""
+    """Delete the objects with the given keys, and return them as a list."""
     target = context.target
     options = delete_options(context)
-    action = context.action()
-    gone = []
+    write = context.action()
+    deleted = []
     budget = TimeBudget()
     for key in keys:
         # Deleting an object that is already terminating writes nothing, so it does not suspend.
         await budget.checkpoint()
-        one = RequestTarget(target.row, key.namespace, key.name)
-        outcome = await context.services.registry.delete_if_exists(action, one, options)
+        item_target = RequestTarget(target.resource, key.namespace, key.name)
+        outcome = await context.services.registry.delete_if_exists(write, item_target, options)
         if outcome is not None:
-            gone.append(outcome.body)
-    return list_of(target.row, gone)
+            deleted.append(outcome.body)
+    return list_of(target.resource, deleted)
 
 
 VERBS: Mapping[str, VerbHandler] = {
@@ -202,6 +219,13 @@ VERBS: Mapping[str, VerbHandler] = {
 }
 
 
-def subresource_verbs(part: SubresourceStrategy) -> Mapping[str, VerbHandler]:
-    """Return the verbs of a subresource that shows the whole object and changes one part."""
-    return {"get": get, "update": partial(update, part=part), "patch": partial(patch_, part=part)}
+def subresource_verbs(strategy: SubresourceStrategy) -> Mapping[str, VerbHandler]:
+    """Return the verb handlers for a subresource such as `status`.
+
+    Such a subresource returns the whole object, but a write to it changes only some of the fields.
+    """
+    return {
+        "get": get,
+        "update": partial(update, strategy=strategy),
+        "patch": partial(patch_, strategy=strategy),
+    }

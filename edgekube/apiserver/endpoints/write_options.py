@@ -1,4 +1,4 @@
-"""CreateOptions, UpdateOptions and PatchOptions in the query of a write (meta/v1)."""
+"""Validates the CreateOptions, UpdateOptions and PatchOptions (meta/v1) in the query of a write."""
 
 from collections.abc import Mapping
 
@@ -12,18 +12,18 @@ FIELD_VALIDATIONS = ("", "Ignore", "Strict", "Warn")
 
 
 def check(verb: str, query: Mapping[str, str]) -> None:
-    """Raise Invalid for values that do not exist."""
-    found = FieldErrors()
+    """Raise Invalid if dryRun, fieldValidation or fieldManager has an unsupported value."""
+    field_errors = FieldErrors()
     if (dry_run := query.get("dryRun", DRY_RUN)) != DRY_RUN:
-        found.unsupported("dryRun", [dry_run], (DRY_RUN,))
+        field_errors.unsupported("dryRun", [dry_run], (DRY_RUN,))
     if (validation := query.get("fieldValidation", "")) not in FIELD_VALIDATIONS:
-        found.unsupported("fieldValidation", validation, FIELD_VALIDATIONS)
+        field_errors.unsupported("fieldValidation", validation, FIELD_VALIDATIONS)
     manager = query.get("fieldManager", "")
     if len(manager.encode(errors="replace")) > FIELD_MANAGER_LENGTH:
-        found.too_long("fieldManager", FIELD_MANAGER_LENGTH)
+        field_errors.too_long("fieldManager", FIELD_MANAGER_LENGTH)
     if not manager.isprintable():
-        place, letter = next((at, one) for at, one in enumerate(manager) if not one.isprintable())
-        detail = f"invalid character U+{ord(letter):04X} (at position {place})"
-        found.invalid("fieldManager", manager.encode(errors="replace").decode(), detail)
-    if found.causes:
-        raise errors.invalid(KINDS.get(verb, "DeleteOptions"), "meta.k8s.io", "", found.causes)
+        position, character = next((at, one) for at, one in enumerate(manager) if not one.isprintable())
+        detail = f"invalid character U+{ord(character):04X} (at position {position})"
+        field_errors.invalid("fieldManager", manager.encode(errors="replace").decode(), detail)
+    if field_errors.causes:
+        raise errors.invalid(KINDS.get(verb, "DeleteOptions"), "meta.k8s.io", "", field_errors.causes)

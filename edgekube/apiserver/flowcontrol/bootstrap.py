@@ -1,4 +1,7 @@
-"""The default FlowSchemas and PriorityLevelConfigurations (apis/flowcontrol/bootstrap in Kubernetes)."""
+"""Defines the default FlowSchemas and PriorityLevelConfigurations.
+
+They follow apis/flowcontrol/bootstrap in Kubernetes.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -16,14 +19,18 @@ _LEVELS: dict[str, tuple[int, int, tuple[int, int, int] | None]] = {
     "global-default": (20, 50, (128, 6, 50)),
     "catch-all": (5, 0, None),
 }
-"""Shares, percent lendable, and queues, hand size and queue length; None: no queues."""
-_ANYBODY = ("Group system:unauthenticated", "Group system:authenticated")
+"""Maps a priority level to its concurrency shares, lendable percentage and queue settings.
+
+The queue settings are the number of queues, the hand size and the queue length, or None for a level without
+queues.
+"""
+_ALL_USERS = ("Group system:unauthenticated", "Group system:authenticated")
 _MANAGER = "User system:kube-controller-manager"
 _SCHEDULER = "User system:kube-scheduler"
 _LEASES = ("get,create,update", "coordination.k8s.io", "leases")
 _SCHEMAS: Sequence[tuple[str, str, int, str, tuple[str, ...], Sequence[tuple[str, str, str]] | str]] = (
     ("exempt", "exempt", 1, "", ("Group system:masters",), ()),
-    ("probes", "exempt", 2, "", _ANYBODY, "/healthz,/readyz,/livez"),
+    ("probes", "exempt", 2, "", _ALL_USERS, "/healthz,/readyz,/livez"),
     (
         "system-leader-election",
         "leader-election",
@@ -72,14 +79,17 @@ _SCHEMAS: Sequence[tuple[str, str, int, str, tuple[str, ...], Sequence[tuple[str
         (),
     ),
     ("service-accounts", "workload-low", 9000, "ByUser", ("Group system:serviceaccounts",), ()),
-    ("global-default", "global-default", 9900, "ByUser", _ANYBODY, ()),
-    ("catch-all", "catch-all", 10000, "ByUser", _ANYBODY, ()),
+    ("global-default", "global-default", 9900, "ByUser", _ALL_USERS, ()),
+    ("catch-all", "catch-all", 10000, "ByUser", _ALL_USERS, ()),
 )
-"""Name, priority level, precedence, distinguisher, subjects, and resource rules or paths; (): everything."""
+"""The name, priority level, precedence, distinguisher, subjects and rules of each FlowSchema.
+
+The rules are either resource rules or a string of URL paths. An empty tuple matches every request.
+"""
 
 
 def levels() -> Iterator[JsonObject]:
-    """Yield the PriorityLevelConfigurations."""
+    """Yield the default PriorityLevelConfigurations."""
     exempt = {"type": "Exempt", "exempt": {"nominalConcurrencyShares": 0, "lendablePercent": 0}}
     yield _object("PriorityLevelConfiguration", "exempt", exempt)
     for name, (shares, lendable, queuing) in _LEVELS.items():
@@ -96,21 +106,21 @@ def levels() -> Iterator[JsonObject]:
 
 
 def schemas() -> Iterator[JsonObject]:
-    """Yield the FlowSchemas."""
-    for name, level, precedence, by, subjects, what in _SCHEMAS:
+    """Yield the default FlowSchemas."""
+    for name, level, precedence, distinguisher, subjects, targets in _SCHEMAS:
         rule: JsonObject = {"subjects": [_subject(subject) for subject in subjects]}
-        if not isinstance(what, str):
-            rule["resourceRules"] = [_resources(*each) for each in what or (("*", "*", "*"),)]
-        if not what or isinstance(what, str):
-            urls = what.split(",") if isinstance(what, str) else ["*"]
-            rule["nonResourceRules"] = [{"verbs": ["get"] if what else ["*"], "nonResourceURLs": urls}]
+        if not isinstance(targets, str):
+            rule["resourceRules"] = [_resources(*target) for target in targets or (("*", "*", "*"),)]
+        if not targets or isinstance(targets, str):
+            urls = targets.split(",") if isinstance(targets, str) else ["*"]
+            rule["nonResourceRules"] = [{"verbs": ["get"] if targets else ["*"], "nonResourceURLs": urls}]
         spec: JsonObject = {
             "matchingPrecedence": precedence,
             "priorityLevelConfiguration": {"name": level},
             "rules": [rule],
         }
-        if by:
-            spec["distinguisherMethod"] = {"type": by}
+        if distinguisher:
+            spec["distinguisherMethod"] = {"type": distinguisher}
         yield _object("FlowSchema", name, spec)
 
 

@@ -1,4 +1,8 @@
-"""Dispatching of requests by priority and fairness: a request gets a seat of its priority level, waits, or is rejected."""
+"""Limits concurrent requests with API Priority and Fairness.
+
+Each priority level has a number of seats, and a running request occupies one. If no seat is free, the request
+waits in a queue or is rejected.
+"""
 
 import asyncio
 from collections import Counter
@@ -25,64 +29,81 @@ from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
 
 TOTAL_SEATS = 300
-"""Requests under way at most, all limited levels together."""
+"""The maximum number of concurrent requests across all limited priority levels."""
 QUEUE_TIMEOUT_SECONDS = 15.0
-"""Seconds a request waits for a seat."""
-CLASSIFIED_LIMIT = 4096
-CLASSIFIED_LENGTH = 512
-"""Kinds of requests that are remembered, and the characters of one: anybody chooses them."""
+"""The maximum time that a request waits for a seat."""
+MAX_CACHED_CLASSIFICATIONS = 4096
+"""The maximum number of cached request classifications."""
+MAX_CACHE_KEY_LENGTH = 512
+"""The maximum length of a classification's cache key.
+
+Any client can choose the key, so its size must be limited.
+"""
 HEADERS = ("X-Kubernetes-PF-FlowSchema-UID", "X-Kubernetes-PF-PriorityLevel-UID")
 MANDATORY = frozenset({"exempt", "catch-all"})
-"""What always holds, whatever objects there are."""
+"""The flow schemas and priority levels that apply even if their objects do not exist."""
 
 Waiter = asyncio.Future[None]
 _GAUGES: Mapping[str, tuple[str, Callable[[QueueSet[Waiter]], int]]] = {
-    "nominal_limit_seats": ("Seats of a priority level.", lambda level: level.queuing.seats),
-    "current_executing_requests": ("Requests that have a seat.", lambda level: level.running),
-    "current_inqueue_requests": ("Requests that wait for a seat.", lambda level: level.waiting),
+    "nominal_limit_seats": (
+        "Number of concurrency seats of the priority level.",
+        lambda level: level.queuing.seats,
+    ),
+    "current_executing_requests": (
+        "Number of requests that are currently executing.",
+        lambda level: level.running,
+    ),
+    "current_inqueue_requests": (
+        "Number of requests that are waiting in a queue.",
+        lambda level: level.waiting,
+    ),
 }
 Flow = tuple[str, tuple[str, ...], str, str, str, str, str, str]
 
 
 @dataclass(frozen=True, slots=True)
 class RequestSeat:
-    """A request's flow schema, priority level and flow; `level` None: it is exempt."""
+    """The flow schema, priority level and flow of a request. `level` is None if it is exempt."""
 
     schema: FlowSchema
     priority: PriorityLevel
     level: QueueSet[Waiter] | None
     flow: str
     headers: tuple[tuple[str, str], ...]
-    """Response headers that name flow schema and priority level."""
+    """The response headers that identify the flow schema and the priority level."""
 
 
 class FlowDispatcher:
-    """
-    Classifies requests and dispatches them to the queues of their priority level.
+    """Classifies requests and dispatches them to the queues of their priority level.
 
-    A seat is given back at the end of the event loop's turn, not at once: a request that never waits would
-    otherwise never be seen to hold one, and whoever has most connections would be served most.
+    A seat is released at the end of the event loop iteration instead of immediately. Otherwise a request that
+    never awaits would never appear to hold a seat, and the client with the most connections would get the
+    most service.
     """
 
     def __init__(
-        self, caches: WatchCaches, *, seats: int = TOTAL_SEATS, patience: float = QUEUE_TIMEOUT_SECONDS
+        self,
+        caches: WatchCaches,
+        *,
+        seats: int = TOTAL_SEATS,
+        queue_timeout_seconds: float = QUEUE_TIMEOUT_SECONDS,
     ) -> None:
         self._caches = caches
         self._seats = seats
-        self._patience = patience
-        self._seen: tuple[int, int] | None = None
+        self._queue_timeout_seconds = queue_timeout_seconds
+        self._loaded_revisions: tuple[int, int] | None = None
         self._schemas: list[FlowSchema] = []
         self._priorities: dict[str, tuple[PriorityLevel, QueueSet[Waiter] | None]] = {}
-        self._known: dict[Flow, RequestSeat] = {}
+        self._classifications: dict[Flow, RequestSeat] = {}
         self._refused: Counter[tuple[str, str]] = Counter()
-        self._ending: dict[int, tuple[QueueSet[Waiter], int]] = {}
+        self._pending_releases: dict[int, tuple[QueueSet[Waiter], int]] = {}
 
     def classify(self, user: User, access: AccessRequest) -> RequestSeat:
-        """Classify a request by the flow schemas."""
-        seen = (self._caches.of(FLOW_SCHEMAS).revision, self._caches.of(PRIORITY_LEVELS).revision)
-        if seen != self._seen:
+        """Return the flow schema, priority level and flow that apply to a request."""
+        revisions = (self._caches.of(FLOW_SCHEMAS).revision, self._caches.of(PRIORITY_LEVELS).revision)
+        if revisions != self._loaded_revisions:
             self._load()
-            self._seen = seen
+            self._loaded_revisions = revisions
         key = (
             user.name,
             user.groups,
@@ -93,17 +114,21 @@ class FlowDispatcher:
             access.namespace,
             access.path,
         )
-        found = self._known.get(key)
+        found = self._classifications.get(key)
         if found is None:
-            if len(self._known) >= CLASSIFIED_LIMIT:
-                self._known.clear()
+            if len(self._classifications) >= MAX_CACHED_CLASSIFICATIONS:
+                self._classifications.clear()
             found = self._seat(user, access)
-            if sum(len(part) for part in key) <= CLASSIFIED_LENGTH:
-                self._known[key] = found
+            if sum(len(part) for part in key) <= MAX_CACHE_KEY_LENGTH:
+                self._classifications[key] = found
         return found
 
     async def acquire(self, seat: RequestSeat) -> None:
-        """Take a seat, waiting in a queue if need be; raises TooManyRequests."""
+        """Acquire a seat, and wait in a queue if none is free.
+
+        Raises:
+            TooManyRequests: The queue is full, the level has no queues, or the wait timed out.
+        """
         level = seat.level
         if level is None or level.try_start():
             return
@@ -114,35 +139,37 @@ class FlowDispatcher:
             ] += 1
             raise _refused()
         try:
-            async with asyncio.timeout(self._patience):
+            async with asyncio.timeout(self._queue_timeout_seconds):
                 await waiter
         except BaseException as error:
-            self._give_up(level, waiter)
+            self._abandon_wait(level, waiter)
             if isinstance(error, TimeoutError):
                 self._refused[seat.priority.name, "time-out"] += 1
                 raise _refused() from error
             raise
 
     def release(self, seat: RequestSeat) -> None:
-        """Release the seat at the end of this turn of the event loop."""
+        """Release a request's seat (concurrency slot) at the end of this event loop iteration."""
         level = seat.level
         if level is None:
             return
-        if not self._ending:
-            asyncio.get_running_loop().call_soon(self._end)
-        _, count = self._ending.get(id(level), (level, 0))
-        self._ending[id(level)] = (level, count + 1)
+        if not self._pending_releases:
+            asyncio.get_running_loop().call_soon(self._flush_releases)
+        _, count = self._pending_releases.get(id(level), (level, 0))
+        self._pending_releases[id(level)] = (level, count + 1)
 
     def collect(self) -> Iterator[MetricFamily]:
-        """Yield the metrics of priority levels: seats, executing, waiting and rejected requests."""
-        every = [(name, level) for name, (_, level) in sorted(self._priorities.items()) if level is not None]
+        """Yield metrics for the seats and the executing, queued and rejected requests of each level."""
+        limited_levels = [
+            (name, level) for name, (_, level) in sorted(self._priorities.items()) if level is not None
+        ]
         for metric, (text, value) in _GAUGES.items():
             yield MetricFamily(
                 f"apiserver_flowcontrol_{metric}",
                 "gauge",
                 text,
                 ("priority_level",),
-                [Sample((name,), value(level)) for name, level in every],
+                [Sample((name,), value(level)) for name, level in limited_levels],
             )
         yield MetricFamily(
             "apiserver_flowcontrol_rejected_requests_total",
@@ -152,28 +179,30 @@ class FlowDispatcher:
             [Sample(labels, n) for labels, n in sorted(self._refused.items())],
         )
 
-    def _end(self) -> None:
-        ending = self._ending
-        self._ending = {}
+    def _flush_releases(self) -> None:
+        ending = self._pending_releases
+        self._pending_releases = {}
         for level, count in ending.values():
-            _start(level, count)
+            _dispatch_waiters(level, count)
 
-    def _give_up(self, level: QueueSet[Waiter], waiter: Waiter) -> None:
+    def _abandon_wait(self, level: QueueSet[Waiter], waiter: Waiter) -> None:
         if waiter.done() and not waiter.cancelled():
-            _start(level, 1)
+            _dispatch_waiters(level, 1)
         else:
-            level.leave(waiter)
+            level.remove(waiter)
 
     def _seat(self, user: User, access: AccessRequest) -> RequestSeat:
-        schema = next((each for each in self._schemas if each.matches(user, access)), self._schemas[-1])
+        schema = next(
+            (candidate for candidate in self._schemas if candidate.matches(user, access)), self._schemas[-1]
+        )
         priority, level = self._priorities.get(schema.level) or self._priorities["catch-all"]
         uids = (schema.uid, priority.uid)
         headers = tuple(zip(HEADERS, uids, strict=True)) if all(uids) else ()
         return RequestSeat(schema, priority, level, f"{schema.name}/{schema.flow(user, access)}", headers)
 
     def _load(self) -> None:
-        levels = _merged(self._trees(PRIORITY_LEVELS), list(bootstrap.levels()))
-        schemas = _merged(self._trees(FLOW_SCHEMAS), list(bootstrap.schemas()))
+        levels = _with_mandatory(self._trees(PRIORITY_LEVELS), list(bootstrap.levels()))
+        schemas = _with_mandatory(self._trees(FLOW_SCHEMAS), list(bootstrap.schemas()))
         old = self._priorities
         self._priorities = {}
         for priority in priority_levels_of(levels, self._seats):
@@ -184,20 +213,26 @@ class FlowDispatcher:
                 level = None if priority.queuing is None else QueueSet[Waiter](priority.queuing)
             self._priorities[priority.name] = (priority, level)
         self._schemas = sorted(map(schema_of, schemas), key=lambda each: (each.precedence, each.name))
-        self._known.clear()
+        self._classifications.clear()
 
-    def _trees(self, row: AnyResource) -> list[JsonObject]:
-        return [msgspec.json.decode(entry.raw) for entry in self._caches.of(row).page().entries]
+    def _trees(self, resource: AnyResource) -> list[JsonObject]:
+        return [msgspec.json.decode(entry.raw) for entry in self._caches.of(resource).page().entries]
 
 
-def _merged(found: list[JsonObject], desired: list[JsonObject]) -> list[JsonObject]:
+def _with_mandatory(found: list[JsonObject], desired: list[JsonObject]) -> list[JsonObject]:
+    """Add the mandatory `exempt` and `catch-all` objects to a list if they are missing.
+
+    Args:
+        found: The stored FlowSchemas or PriorityLevelConfigurations.
+        desired: The default objects of the same kind, from which the missing objects are taken.
+    """
     names = {tree["metadata"]["name"] for tree in found}
     missing = MANDATORY - names
     return [*found, *(tree for tree in desired if tree["metadata"]["name"] in missing)]
 
 
-def _start(level: QueueSet[Waiter], seats: int) -> None:
-    """Give released seats to waiting requests; cancelled ones pass theirs on."""
+def _dispatch_waiters(level: QueueSet[Waiter], seats: int) -> None:
+    """Give released seats (concurrency slots) to waiting requests that were not cancelled."""
     while seats:
         started = level.finished(seats)
         seats = 0

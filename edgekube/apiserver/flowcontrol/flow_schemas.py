@@ -1,4 +1,7 @@
-"""FlowSchemas and priority levels: which requests belong to which flow and level (flowcontrol.apiserver.k8s.io/v1). Pure."""
+"""Parses FlowSchemas and PriorityLevelConfigurations (flowcontrol.apiserver.k8s.io/v1).
+
+They assign each request to a flow and a priority level. The functions in this module do no I/O.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,35 +15,39 @@ from edgekube.lib.json_types import JsonObject
 
 ALL = "*"
 MAX_QUEUES = 1024
-"""Queues of a priority level that are made, whatever its object says: each takes memory, and 64 are usual."""
+"""The maximum number of queues per priority level, regardless of its configuration.
+
+Each queue uses memory, and 64 is typical.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class FlowSchema:
-    """A parsed FlowSchema."""
+    """A parsed FlowSchema, which assigns matching requests to a priority level."""
 
     name: str
     uid: str
     level: str
     precedence: int
-    by: str
+    distinguisher: str
     rules: Sequence[JsonObject]
 
     def matches(self, user: User, access: AccessRequest) -> bool:
-        """Whether one of the rules matches user and request."""
+        """Return whether any rule of this schema matches the user and the request."""
         return any(
-            any(_subject(subject, user) for subject in rule.get("subjects") or ()) and _request(rule, access)
+            any(_matches_subject(subject, user) for subject in rule.get("subjects") or ())
+            and _matches_request(rule, access)
             for rule in self.rules
         )
 
     def flow(self, user: User, access: AccessRequest) -> str:
-        """Return the flow distinguisher: user or namespace."""
-        return {"ByUser": user.name, "ByNamespace": access.namespace}.get(self.by, "")
+        """Return the flow distinguisher, which is the user name, the namespace or "" for none."""
+        return {"ByUser": user.name, "ByNamespace": access.namespace}.get(self.distinguisher, "")
 
 
 @dataclass(frozen=True, slots=True)
 class PriorityLevel:
-    """A parsed PriorityLevelConfiguration; `queuing` None: exempt."""
+    """A parsed PriorityLevelConfiguration. `queuing` is None if the level is exempt from limits."""
 
     name: str
     uid: str
@@ -48,7 +55,7 @@ class PriorityLevel:
 
 
 def schema_of(tree: JsonObject) -> FlowSchema:
-    """Read a FlowSchema."""
+    """Parse a FlowSchema object."""
     spec = tree["spec"]
     meta = tree["metadata"]
     return FlowSchema(
@@ -62,17 +69,19 @@ def schema_of(tree: JsonObject) -> FlowSchema:
 
 
 def priority_levels_of(trees: Sequence[JsonObject], seats: int) -> list[PriorityLevel]:
-    """Read PriorityLevelConfigurations, and divide `seats` among them by their shares."""
+    """Parse PriorityLevelConfigurations, and divide `seats` among them according to their shares."""
     limited = {tree["metadata"]["name"]: tree["spec"].get("limited") or {} for tree in trees}
     shares = {name: spec.get("nominalConcurrencyShares", 30) for name, spec in limited.items()}
-    whole = sum(shares[tree["metadata"]["name"]] for tree in trees if tree["spec"]["type"] == "Limited") or 1
+    total_shares = (
+        sum(shares[tree["metadata"]["name"]] for tree in trees if tree["spec"]["type"] == "Limited") or 1
+    )
     found = []
     for tree in trees:
         meta = tree["metadata"]
         name = tree["metadata"]["name"]
         queuing = None
         if tree["spec"]["type"] == "Limited":
-            queuing = _queuing_config(limited[name], ceil(seats * shares[name] / whole))
+            queuing = _queuing_config(limited[name], ceil(seats * shares[name] / total_shares))
         found.append(PriorityLevel(name, meta.get("uid", ""), queuing))
     return found
 
@@ -90,7 +99,7 @@ def _queuing_config(limited: JsonObject, seats: int) -> QueuingConfig:
     )
 
 
-def _subject(subject: JsonObject, user: User) -> bool:
+def _matches_subject(subject: JsonObject, user: User) -> bool:
     match subject.get("kind"):
         case "User":
             return subject["user"]["name"] in {ALL, user.name}
@@ -103,22 +112,22 @@ def _subject(subject: JsonObject, user: User) -> bool:
     return False
 
 
-def _request(rule: JsonObject, access: AccessRequest) -> bool:
+def _matches_request(rule: JsonObject, access: AccessRequest) -> bool:
     if not access.plural:
         return any(
-            matches_value(each["verbs"], access.verb)
-            and any(matches_url(url, access.path) for url in each["nonResourceURLs"])
-            for each in rule.get("nonResourceRules") or ()
+            matches_value(entry["verbs"], access.verb)
+            and any(matches_url(url, access.path) for url in entry["nonResourceURLs"])
+            for entry in rule.get("nonResourceRules") or ()
         )
     resource = f"{access.plural}/{access.subresource}" if access.subresource else access.plural
     return any(
-        matches_value(each["verbs"], access.verb)
-        and matches_value(each["apiGroups"], access.group)
-        and matches_value(each["resources"], resource)
+        matches_value(entry["verbs"], access.verb)
+        and matches_value(entry["apiGroups"], access.group)
+        and matches_value(entry["resources"], resource)
         and (
-            matches_value(each.get("namespaces") or (), access.namespace)
+            matches_value(entry.get("namespaces") or (), access.namespace)
             if access.namespace
-            else each.get("clusterScope")
+            else entry.get("clusterScope")
         )
-        for each in rule.get("resourceRules") or ()
+        for entry in rule.get("resourceRules") or ()
     )

@@ -1,9 +1,10 @@
-"""
-The queues of one priority level: seats, shuffle sharding, and start-time fair queueing. Pure.
+"""Implements the queues of one priority level, with shuffle sharding and fair queuing.
 
-A flow may wait in a few of many queues (its hand, drawn by a hash), and takes the shortest: so a flow
-that fills its hand leaves every other flow a queue that is free. Whoever waited in the queue that was
-served least comes next, whatever the number of requests behind it (Goyal, Vin, Chen: "Start-time Fair Queueing").
+A hash assigns each flow a small subset of the queues, called its hand. A request joins the shortest queue in
+its flow's hand. A flow that fills its own queues therefore leaves other queues free for other flows.
+
+The next request comes from the queue that has received the least service, regardless of the queue's length
+(Goyal, Vin and Chen, "Start-time Fair Queueing"). The code in this module does no I/O.
 """
 
 from collections import deque
@@ -17,7 +18,14 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class QueuingConfig:
-    """Seats, number of queues, hand size and queue length; without queues requests are rejected at once."""
+    """The concurrency limit and queue settings of a priority level.
+
+    Attributes:
+        seats: The maximum number of concurrent requests.
+        queues: The number of queues. If it is 0, a request that finds no free seat is rejected.
+        hand: The number of queues that one flow may use.
+        length: The maximum number of requests in one queue.
+    """
 
     seats: int
     queues: int = 0
@@ -32,61 +40,68 @@ class _Queue(Generic[T]):
 
 
 def deal_queues(flow: str, queuing: QueuingConfig) -> tuple[int, ...]:
-    """Return the distinct queues that a flow may use."""
+    """Return the indexes of the queues that a flow may use, based on a hash of its name."""
     value = int.from_bytes(blake2b(flow.encode(), digest_size=16).digest())
-    left = list(range(queuing.queues))
-    drawn = []
+    available = list(range(queuing.queues))
+    hand = []
     for _ in range(min(queuing.hand, queuing.queues)):
-        value, index = divmod(value, len(left))
-        drawn.append(left.pop(index))
-    return tuple(drawn)
+        value, index = divmod(value, len(available))
+        hand.append(available.pop(index))
+    return tuple(hand)
 
 
 class QueueSet(Generic[T]):
-    """Counts executing requests and orders the waiting ones."""
+    """Counts the executing requests of a priority level and queues the waiting ones."""
 
     def __init__(self, queuing: QueuingConfig) -> None:
         self.queuing = queuing
         self.running = 0
         self.waiting = 0
         self._queues: list[_Queue[T]] = [_Queue() for _ in range(queuing.queues)]
-        self._now = 0.0
+        self._virtual_time = 0.0
         self._hands: dict[str, tuple[int, ...]] = {}
 
     def try_start(self) -> bool:
-        """Take a seat, unless all are taken or requests are queued."""
+        """Take a seat (concurrency slot) for a request, and return whether that succeeded.
+
+        It fails if all seats are taken or other requests are waiting.
+        """
         if self.waiting or self.running >= self.queuing.seats:
             return False
         self.running += 1
         return True
 
     def enqueue(self, flow: str, item: T) -> bool:
-        """Queue in the shortest queue of the flow's hand; False when that is full."""
+        """Add a request to the flow's shortest queue. Return False if that queue is full."""
         if not self._queues:
             return False
         queue = min((self._queues[index] for index in self._hand(flow)), key=lambda each: len(each.waiting))
         if len(queue.waiting) >= self.queuing.length:
             return False
-        start = max(self._now, queue.finish)
+        start = max(self._virtual_time, queue.finish)
         queue.finish = start + 1.0
         queue.waiting.append((start, item))
         self.waiting += 1
         return True
 
-    def leave(self, item: T) -> None:
-        """Remove a request that does not wait any longer."""
+    def remove(self, item: T) -> None:
+        """Remove a request that is no longer waiting from its queue."""
         for queue in self._queues:
-            kept = deque(each for each in queue.waiting if each[1] is not item)
-            self.waiting -= len(queue.waiting) - len(kept)
-            queue.waiting = kept
+            remaining = deque(entry for entry in queue.waiting if entry[1] is not item)
+            self.waiting -= len(queue.waiting) - len(remaining)
+            queue.waiting = remaining
 
     def finished(self, seats: int = 1) -> Sequence[T]:
-        """Release seats; return the requests that start now."""
+        """Release the seats (concurrency slots) of finished requests.
+
+        Returns:
+            The waiting requests that can start now.
+        """
         self.running -= seats
         started: list[T] = []
         while self.waiting and self.running < self.queuing.seats:
             queue = min((each for each in self._queues if each.waiting), key=lambda each: each.waiting[0][0])
-            self._now, item = queue.waiting.popleft()
+            self._virtual_time, item = queue.waiting.popleft()
             self.waiting -= 1
             self.running += 1
             started.append(item)

@@ -1,4 +1,7 @@
-"""Allocation of numbers (addresses, ports) from a range; atomic, since nothing is awaited."""
+"""Allocates numbers, such as IP addresses and ports, from a range.
+
+No operation awaits, so each one is atomic on the event loop.
+"""
 
 import random
 import time
@@ -7,31 +10,36 @@ from itertools import chain
 
 
 class AllocationMap:
-    """The allocated numbers, each with the time of its allocation."""
+    """The set of allocated numbers, with the time at which each was allocated."""
 
     def __init__(self) -> None:
         self._since: dict[int, float] = {}
-        """Monotonic seconds."""
+        """Maps each allocated number to its allocation time on the monotonic clock, in seconds."""
 
     def __contains__(self, number: int) -> bool:
         return number in self._since
 
     def allocate(self, number: int) -> bool:
-        """Allocate this number; False when it is allocated already."""
+        """Allocate a specific number. Return False if it is already allocated."""
         if number in self._since:
             return False
         self._since[number] = time.monotonic()
         return True
 
     def release(self, number: int) -> None:
-        """Release a number."""
+        """Release a number. Do nothing if it is not allocated."""
         self._since.pop(number, None)
 
     def __iter__(self) -> Iterator[int]:
         return iter(tuple(self._since))
 
     def retain(self, used: Iterable[int], before: float) -> set[int]:
-        """Keep what is `used`, and what was allocated since `before`; return the leaked ones."""
+        """Synchronize the allocations with the numbers in use, and return the leaked numbers.
+
+        Args:
+            used: The numbers that are in use. They are marked as allocated.
+            before: A time on the monotonic clock. Unused numbers that were allocated before it are released.
+        """
         used = set(used)
         leaked = {n for n, since in self._since.items() if n not in used and since < before}
         for number in leaked:
@@ -42,10 +50,10 @@ class AllocationMap:
 
 
 class RangeAllocator:
-    """
-    Allocates from `first` to `last`; the low `band` is for those who name a number (KEP-3070).
+    """Allocates numbers from `first` to `last`, inclusive.
 
-    New ones are drawn from above the band first (KEP-3070, KEP-3668), and never from those `reserved`.
+    The lowest `band` numbers are meant for explicit requests, so automatic allocation uses them only when the
+    rest is full (KEP-3070, KEP-3668). Numbers in `reserved` are never allocated automatically.
     """
 
     def __init__(
@@ -54,29 +62,32 @@ class RangeAllocator:
         self.first = first
         self.last = last
         self._reserved = frozenset(reserved)
-        self._ledger = allocations
+        self._allocations = allocations
         self._band = first + min(band, last - first)
 
     def __contains__(self, number: int) -> bool:
         return self.first <= number <= self.last
 
     def allocate_next(self) -> int | None:
-        """Allocate any number; None when the range is full."""
+        """Allocate a random free number, or return None if the range is full."""
         for low, high in ((self._band, self.last), (self.first, self._band - 1)):
             if low > high:
                 continue
-            start = random.randint(low, high)  # noqa: S311 - spreading, no secret
+            start = random.randint(low, high)  # noqa: S311 - not used for security
             for number in chain(range(start, high + 1), range(low, start)):
-                if number not in self._reserved and self._ledger.allocate(number):
+                if number not in self._reserved and self._allocations.allocate(number):
                     return number
         return None
 
 
 def static_address_band(size: int) -> int:
-    """Return how many addresses are reserved for static assignment (KEP-3070)."""
+    """Return how many addresses of a CIDR are reserved for static assignment (KEP-3070)."""
     return min(max(16, size // 16), 256)
 
 
 def static_port_band(size: int) -> int:
-    """Return how many node ports are reserved for static assignment (KEP-3668): none of a very small range."""
+    """Return how many node ports are reserved for static assignment (KEP-3668).
+
+    A range of 16 ports or fewer has no reserved ports.
+    """
     return min(max(16, size // 32), 128) if size > 16 else 0

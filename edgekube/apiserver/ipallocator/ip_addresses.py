@@ -1,8 +1,9 @@
-"""
-IPAddress objects: which Service has which address (KEP-1880).
+"""Manages IPAddress objects, which record the Service that owns each cluster IP (KEP-1880).
 
-One is written before its Service, and removed after it. A crash in between leaves one too many,
-which `plan` finds; one that somebody else wrote keeps its address from being given to a Service.
+An IPAddress is created before its Service and deleted after the Service. A crash between the two writes
+leaves a stale IPAddress. The function `plan` finds such objects so that they can be deleted.
+
+If another controller has created an IPAddress, that address is not allocated to a Service.
 """
 
 import logging
@@ -28,7 +29,13 @@ MANAGER = "ipallocator.k8s.io"
 
 
 def new_ip_address(address: str, owner: Key, now: datetime) -> JsonObject:
-    """Return the IPAddress of a Service."""
+    """Build the IPAddress object that assigns an address to a Service.
+
+    Args:
+        address: The IP address, which becomes the object's name.
+        owner: The namespace and name of the Service.
+        now: The creation time.
+    """
     family = "IPv6" if ":" in address else "IPv4"
     return {
         "kind": "IPAddress",
@@ -51,7 +58,7 @@ def new_ip_address(address: str, owner: Key, now: datetime) -> JsonObject:
 
 
 def owner_of(address: JsonObject) -> Key | None:
-    """Return the Service of an IPAddress; None when another controller manages it."""
+    """Return the key of the Service that owns an IPAddress, or None if another controller does."""
     if (address["metadata"].get("labels") or {}).get(MANAGED_BY_LABEL) != MANAGER:
         return None
     parent = address["spec"]["parentRef"]
@@ -60,25 +67,32 @@ def owner_of(address: JsonObject) -> Key | None:
 
 @dataclass(frozen=True, slots=True)
 class RepairPlan:
-    """Addresses without an IPAddress object, and objects without a Service."""
+    """The addresses that lack an IPAddress object, and the IPAddress objects that lack a Service."""
 
     missing: Mapping[str, Key]
     stale: Sequence[str]
 
 
 def plan(services: Iterable[JsonObject], addresses: Iterable[JsonObject], before: datetime) -> RepairPlan:
-    """Compare; objects made since `before` may be those of writes under way."""
-    wanted = {
+    """Compare Services with IPAddress objects, and return the required repairs.
+
+    Args:
+        services: All Services.
+        addresses: All IPAddress objects.
+        before: Only objects created before this time can be stale. Newer ones may belong to a write in
+            progress.
+    """
+    desired = {
         address: Key(service["metadata"]["namespace"], service["metadata"]["name"])
         for service in services
         for address in addresses_of(service)
     }
-    missing = dict(wanted)
+    missing = dict(desired)
     stale = []
-    for found in addresses:
-        meta = found["metadata"]
-        owner = owner_of(found)
-        if owner is None or wanted.get(meta["name"]) == owner:
+    for ip_address in addresses:
+        meta = ip_address["metadata"]
+        owner = owner_of(ip_address)
+        if owner is None or desired.get(meta["name"]) == owner:
             missing.pop(meta["name"], None)
         elif parse_datetime(meta["creationTimestamp"]) < before:
             stale.append(meta["name"])
@@ -94,43 +108,60 @@ class AddressRegistry:
         self._storage = storage
 
     async def all(self) -> Iterable[JsonObject]:
-        """Return every IPAddress."""
+        """Return all IPAddress objects."""
         return await self._storage.all(IP_ADDRESSES)
 
     async def has(self, address: str) -> bool:
-        """Whether an IPAddress object exists for this address."""
+        """Return whether an IPAddress object exists for an address."""
         return await self._storage.read(IP_ADDRESSES, Key("", address)) is not None
 
     async def claim(self, address: str, owner: Key, now: datetime) -> bool:
-        """Create the IPAddress of a Service; False when it exists."""
+        """Create the IPAddress object for a Service's address.
+
+        Args:
+            address: The IP address.
+            owner: The namespace and name of the Service.
+            now: The creation time.
+
+        Returns:
+            True if the object was created, or False if it already exists.
+        """
         value = encode(new_ip_address(address, owner, now))
         key = Key("", address)
         try:
-            # What a power cut takes is made again from the Services.
+            # Soft durability is enough, because objects lost in a power cut are recreated from the Services.
             await self._storage.write(IP_ADDRESSES, key, value, expected=0, durability=Durability.SOFT)
         except KeyExists:
             return False
         return True
 
     async def release(self, address: str, owner: Key) -> None:
-        """Delete the IPAddress that a Service no longer has."""
+        """Delete the IPAddress object for an address, if the given Service still owns it."""
         key = Key("", address)
         try:
             stored = await self._storage.read(IP_ADDRESSES, key)
             if stored is not None and owner_of(stored.tree()) == owner:
                 await self._storage.remove(IP_ADDRESSES, key, expected=stored.revision)
         except RevisionMismatch:
-            log.info("IPAddress %s changed while its Service was deleted", address)
+            log.info(
+                "IPAddress %s was not deleted because it changed while its Service was being deleted", address
+            )
         except StoreUnavailable as error:
-            log.warning("IPAddress %s: %s; deleting it later", address, error)
+            log.warning("cannot delete IPAddress %s: %s; the next repair will delete it", address, error)
 
     async def repair(self, services: Sequence[JsonObject], now: datetime, grace: timedelta) -> None:
-        """Make IPAddress objects agree with the Services."""
+        """Create missing IPAddress objects and delete stale ones.
+
+        Args:
+            services: All Services.
+            now: The current time.
+            grace: The minimum age of an IPAddress object before it can be deleted as stale.
+        """
         addresses = tuple(await self.all())
         owners = {address["metadata"]["name"]: owner_of(address) for address in addresses}
-        found = plan(services, addresses, now - grace)
-        for address in found.stale:
+        repairs = plan(services, addresses, now - grace)
+        for address in repairs.stale:
             if (owner := owners[address]) is not None:
                 await self.release(address, owner)
-        for address, service in found.missing.items():
+        for address, service in repairs.missing.items():
             await self.claim(address, service, now)

@@ -1,8 +1,7 @@
-"""
-IP families of dual-stack Services: defaults of ipFamilies and ipFamilyPolicy (KEP-563).
+"""Sets the defaults of `ipFamilies` and `ipFamilyPolicy` for dual-stack Services (KEP-563).
 
-What the client leaves open follows from what it says: families from addresses, the policy from how
-many there are; the rest is the cluster's primary family, and the other one where the policy wants two.
+Omitted families are derived from the cluster IPs, and an omitted policy from the number of families.
+Otherwise a Service gets the cluster's primary family, plus the other family if its policy calls for two.
 """
 
 from collections.abc import Sequence
@@ -13,23 +12,28 @@ from edgekube.apiserver.registry.service_fields import HEADLESS
 from edgekube.lib.json_types import JsonObject
 
 DUAL_STACK = ("IPv4", "IPv6")
-SINGLE = "SingleStack"
-REQUIRE = "RequireDualStack"
+SINGLE_STACK = "SingleStack"
+REQUIRE_DUAL_STACK = "RequireDualStack"
 
 
 @dataclass(frozen=True, slots=True)
 class AllocationError:
-    """An address or IP family that the cluster cannot provide; `field` names where it was asked for."""
+    """An address or IP family that the cluster cannot provide, and the field that requests it."""
 
     field: str
     message: str
 
 
 def default_cluster_ips(spec: JsonObject, before: JsonObject | None) -> None:
-    """Set clusterIPs from clusterIP, and what an update leaves out from the old spec `before`."""
+    """Fill in `clusterIP` and `clusterIPs` from each other and from the old spec.
+
+    Args:
+        spec: The Service's spec, which is modified in place.
+        before: The old spec in an update, or None for a new Service.
+    """
     addresses = list(spec.get("clusterIPs") or ([spec["clusterIP"]] if spec.get("clusterIP") else ()))
     if before is not None and before.get("type") != "ExternalName":
-        addresses = _carried(spec, before, addresses)
+        addresses = _inherit_from_old_spec(spec, before, addresses)
         if addresses:
             spec.setdefault("clusterIP", addresses[0])
     if addresses:
@@ -37,16 +41,28 @@ def default_cluster_ips(spec: JsonObject, before: JsonObject | None) -> None:
 
 
 def default_ip_families(spec: JsonObject, cluster: Sequence[str]) -> AllocationError | None:
-    """Set ipFamilies and ipFamilyPolicy; `cluster` has its families, the primary first."""
+    """Fill in `ipFamilies` and `ipFamilyPolicy`.
+
+    Args:
+        spec: The Service's spec, which is modified in place.
+        cluster: The cluster's IP families, with the primary family first.
+
+    Returns:
+        An error if the cluster cannot provide the requested families, or None on success.
+    """
     addresses = list(spec.get("clusterIPs") or ())
     families = list(spec.get("ipFamilies") or ())
     families += [family_of(address) for address in addresses[len(families) :] if address != HEADLESS]
     if addresses[:1] == [HEADLESS] and not spec.get("selector"):
-        # Whoever fills its endpoints may have addresses of either family, also where the cluster has one.
-        _finish(spec, families or [cluster[0]], spec.get("ipFamilyPolicy") or REQUIRE, DUAL_STACK)
+        # Manually managed endpoints may use either family, even in a single-stack cluster.
+        _set_families(
+            spec, families or [cluster[0]], spec.get("ipFamilyPolicy") or REQUIRE_DUAL_STACK, DUAL_STACK
+        )
         return None
-    policy = spec.get("ipFamilyPolicy") or (REQUIRE if max(len(families), len(addresses)) > 1 else SINGLE)
-    if policy == REQUIRE and len(cluster) == 1:
+    policy = spec.get("ipFamilyPolicy") or (
+        REQUIRE_DUAL_STACK if max(len(families), len(addresses)) > 1 else SINGLE_STACK
+    )
+    if policy == REQUIRE_DUAL_STACK and len(cluster) == 1:
         message = f'Invalid value: "{policy}": this cluster is not configured for dual-stack services'
         return AllocationError("spec.ipFamilyPolicy", message)
     for index, family in enumerate(families):
@@ -54,31 +70,35 @@ def default_ip_families(spec: JsonObject, cluster: Sequence[str]) -> AllocationE
             return AllocationError(
                 f"spec.ipFamilies[{index}]", f'Invalid value: "{family}": not configured on this cluster'
             )
-    _finish(spec, families or [cluster[0]], policy, cluster)
+    _set_families(spec, families or [cluster[0]], policy, cluster)
     return None
 
 
-def _finish(spec: JsonObject, families: list[str], policy: str, possible: Sequence[str]) -> None:
-    if policy != SINGLE and len(families) == 1:
+def _set_families(spec: JsonObject, families: list[str], policy: str, possible: Sequence[str]) -> None:
+    if policy != SINGLE_STACK and len(families) == 1:
         families = [*families, *(family for family in possible if family not in families)]
     spec["ipFamilies"] = families
     spec["ipFamilyPolicy"] = policy
 
 
-def _carried(spec: JsonObject, before: JsonObject, addresses: list[str]) -> list[str]:
-    """Keep what an update leaves out; return its addresses. A change to SingleStack drops the second address."""
-    had = list(before.get("clusterIPs") or ())
+def _inherit_from_old_spec(spec: JsonObject, before: JsonObject, addresses: list[str]) -> list[str]:
+    """Copy the IP family fields that a Service update omits from the old spec.
+
+    Returns:
+        The Service's cluster IPs. If the policy changes to SingleStack, the second address is dropped.
+    """
+    previous = list(before.get("clusterIPs") or ())
     for field in ("ipFamilyPolicy", "ipFamilies"):
         if not spec.get(field) and before.get(field):
             spec[field] = before[field]
-    if spec.get("ipFamilyPolicy") == SINGLE:
-        if before.get("ipFamilyPolicy") != SINGLE:
-            # What the client changed itself, too, is for the validation to judge.
-            if addresses == had:
+    if spec.get("ipFamilyPolicy") == SINGLE_STACK:
+        if before.get("ipFamilyPolicy") != SINGLE_STACK:
+            # Trim only the fields that the client left unchanged. Validation checks the others.
+            if addresses == previous:
                 addresses = addresses[:1]
             if spec.get("ipFamilies") == before.get("ipFamilies"):
                 spec["ipFamilies"] = (spec.get("ipFamilies") or [])[:1]
             spec["clusterIPs"] = addresses
-    elif addresses and addresses == had[:1]:
-        addresses = had
+    elif addresses and addresses == previous[:1]:
+        addresses = previous
     return addresses

@@ -1,8 +1,8 @@
-"""
-The ServiceCIDR controller: offers the addresses of ready ranges, protects those in use (KEP-1880).
+"""The ServiceCIDR controller (KEP-1880).
 
-A ServiceCIDR that is deleted gives no more addresses; it goes when every address it had is free, or
-in another's range as well.
+It makes the addresses of each ServiceCIDR available for allocation. A deleted ServiceCIDR provides no new
+addresses. Its finalizer is removed when each of its addresses is either free or covered by another
+ServiceCIDR.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 SERVER_USER = User("system:apiserver", ("system:masters",))
 FINALIZER = "networking.k8s.io/service-cidr-finalizer"
 RELEASE_CHECK_SECONDS = 1.0
-"""Until a range that is in use is looked at again."""
+"""The interval between checks of a deleted ServiceCIDR that is still in use."""
 READY = ("True", "", "Kubernetes Service CIDR is ready")
 IN_USE = (
     "False",
@@ -46,7 +46,13 @@ def networks_of(cidr: JsonObject) -> Sequence[Network]:
 
 
 def ready_conditions(cidr: JsonObject, desired: tuple[str, str, str], now: str) -> list[JsonObject]:
-    """Return its conditions with `desired` as Ready (status, reason, message)."""
+    """Return a ServiceCIDR's conditions with the Ready condition updated.
+
+    Args:
+        cidr: The ServiceCIDR object.
+        desired: The status, reason and message of the Ready condition.
+        now: The current time as an RFC 3339 string, which is used if the status changes.
+    """
     status, reason, message = desired
     before = (cidr.get("status") or {}).get("conditions") or []
     old: JsonObject = next((condition for condition in before if condition["type"] == "Ready"), {})
@@ -61,122 +67,136 @@ def ready_conditions(cidr: JsonObject, desired: tuple[str, str, str], now: str) 
     return [*(condition for condition in before if condition["type"] != "Ready"), ready]
 
 
-def in_use(mine: Iterable[Network], others: Iterable[Network], taken: Iterable[str]) -> bool:
-    """Whether an allocated address is in one of these networks and in none of the others."""
-    mine = tuple(mine)
+def in_use(networks: Iterable[Network], others: Iterable[Network], allocated: Iterable[str]) -> bool:
+    """Return whether an allocated address depends on a ServiceCIDR.
+
+    Args:
+        networks: The networks of that ServiceCIDR.
+        others: The networks of all other ServiceCIDRs. Addresses that they also cover do not count.
+        allocated: All allocated addresses.
+    """
+    networks = tuple(networks)
     others = tuple(others)
-    for text in taken:
+    for text in allocated:
         address = ipaddress.ip_address(text)
-        if any(address in network for network in mine) and not any(address in network for network in others):
+        if any(address in network for network in networks) and not any(
+            address in network for network in others
+        ):
             return True
     return False
 
 
 class ServiceCidrController:
-    """Keeps the allocator's ranges and the ServiceCIDRs' conditions up to date."""
+    """Keeps the allocator's CIDRs and the conditions of ServiceCIDR objects up to date."""
 
-    def __init__(self, caches: WatchCaches, registry: Registry, ranges: ClusterIpAllocator) -> None:
+    def __init__(self, caches: WatchCaches, registry: Registry, allocator: ClusterIpAllocator) -> None:
         self._caches = caches
         self._registry = registry
-        self._ranges = ranges
-        self._leaving: set[str] = set()
+        self._allocator = allocator
+        self._finalizing: set[str] = set()
 
     async def load(self) -> None:
-        """Read the ServiceCIDRs before the first request."""
+        """Load the stored ServiceCIDRs. Call this before serving the first request."""
         for cidr in await self._registry.storage.all(SERVICE_CIDRS):
-            self._range(cidr)
+            self._update_allocator(cidr)
 
     async def run(self) -> None:
-        """Follow the ServiceCIDRs until cancelled."""
+        """Watch and reconcile the ServiceCIDRs until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
                 with suppress(Expired):
-                    await self._follow(group)
+                    await self._watch(group)
 
-    async def _follow(self, group: asyncio.TaskGroup) -> None:
+    async def _watch(self, group: asyncio.TaskGroup) -> None:
         cache = await self._caches.fresh(SERVICE_CIDRS)
         with cache.watch(None) as watcher:
-            for name in self._ranges.cidrs():
-                # It went while nobody watched.
+            for name in self._allocator.cidrs():
+                # The ServiceCIDR was deleted while no watch was running.
                 if name != DEFAULT_CIDR and cache.get("", name) is None:
-                    self._ranges.remove_cidr(name)
+                    self._allocator.remove_cidr(name)
             if cache.get("", DEFAULT_CIDR) is None:
-                await self._provide()
+                await self._create_default()
             async for event in watcher:
                 try:
                     if event.type.value == "DELETED":
-                        self._ranges.remove_cidr(event.entry.name)
+                        self._allocator.remove_cidr(event.entry.name)
                         if event.entry.name == DEFAULT_CIDR:
-                            await self._provide()
+                            await self._create_default()
                         continue
-                    await self._changed(msgspec.json.decode(event.entry.raw), group)
+                    await self._reconcile(msgspec.json.decode(event.entry.raw), group)
                 except (StatusError, StoreUnavailable) as error:
-                    # Somebody was faster, or the store is away: the next change or start sees to it.
-                    log.warning("ServiceCIDR %s: %s", event.entry.name, error)
+                    # Another writer was faster, or the store is unavailable. The next event or restart
+                    # reconciles the object.
+                    log.warning("cannot reconcile ServiceCIDR %s: %s", event.entry.name, error)
                 except Exception:
-                    # One that breaks us must neither stop the others nor end the server.
-                    log.exception("ServiceCIDR %s", event.entry.name)
+                    # An unexpected error for one ServiceCIDR must not stop the others or the server.
+                    log.exception("unexpected error while reconciling ServiceCIDR %s", event.entry.name)
 
-    async def _provide(self) -> None:
-        """Make the ServiceCIDR of the configured range."""
+    async def _create_default(self) -> None:
+        """Create the default ServiceCIDR object from the configured service CIDRs."""
         tree = {
             "metadata": {"name": DEFAULT_CIDR},
-            "spec": {"cidrs": [str(network) for network in self._ranges.networks]},
+            "spec": {"cidrs": [str(network) for network in self._allocator.networks]},
         }
         target = RequestTarget(SERVICE_CIDRS, "", DEFAULT_CIDR)
         with suppress(AlreadyExists):
             await self._registry.create(WriteRequest(target=target, user=SERVER_USER), tree)
 
-    def _range(self, cidr: JsonObject) -> None:
+    def _update_allocator(self, cidr: JsonObject) -> None:
         meta = cidr["metadata"]
         if "deletionTimestamp" in meta:
-            self._ranges.remove_cidr(meta["name"])
+            self._allocator.remove_cidr(meta["name"])
         else:
-            self._ranges.add_cidr(meta["name"], networks_of(cidr))
+            self._allocator.add_cidr(meta["name"], networks_of(cidr))
 
-    async def _changed(self, cidr: JsonObject, group: asyncio.TaskGroup) -> None:
+    async def _reconcile(self, cidr: JsonObject, group: asyncio.TaskGroup) -> None:
         meta = cidr["metadata"]
         name = meta["name"]
-        ours = FINALIZER in (meta.get("finalizers") or ())
-        self._range(cidr)
+        has_finalizer = FINALIZER in (meta.get("finalizers") or ())
+        self._update_allocator(cidr)
         if "deletionTimestamp" in meta:
-            if ours and name not in self._leaving:
-                self._leaving.add(name)
-                group.create_task(self._leave(name), name=f"service-cidr-{name}")
+            if has_finalizer and name not in self._finalizing:
+                self._finalizing.add(name)
+                group.create_task(self._finalize(name), name=f"service-cidr-{name}")
             return
-        if not ours:
-            await self._finalizers(name, add=True)
-        await self._tell(cidr, READY)
+        if not has_finalizer:
+            await self._update_finalizer(name, add=True)
+        await self._write_condition(cidr, READY)
 
-    async def _leave(self, name: str) -> None:
+    async def _finalize(self, name: str) -> None:
         """Remove the finalizer of a deleted ServiceCIDR once its addresses are released."""
         try:
             while True:
-                if await self._left(name):
+                if await self._try_finalize(name):
                     break
                 await asyncio.sleep(RELEASE_CHECK_SECONDS)
         finally:
-            self._leaving.discard(name)
+            self._finalizing.discard(name)
 
-    async def _left(self, name: str) -> bool:
+    async def _try_finalize(self, name: str) -> bool:
+        """Remove the finalizer if the ServiceCIDR is unused, and return whether finalizing is done."""
         try:
             target = RequestTarget(SERVICE_CIDRS, "", name)
             cidr = await self._registry.storage.find(SERVICE_CIDRS, target.key)
             if cidr is None or "deletionTimestamp" not in cidr["metadata"]:
                 return True
-            taken = [found["metadata"]["name"] for found in await self._registry.storage.all(IP_ADDRESSES)]
-            if in_use(networks_of(cidr), self._ranges.others(name), (*taken, *self._ranges.allocated())):
-                await self._tell(cidr, IN_USE)
+            allocated = [
+                found["metadata"]["name"] for found in await self._registry.storage.all(IP_ADDRESSES)
+            ]
+            if in_use(
+                networks_of(cidr), self._allocator.others(name), (*allocated, *self._allocator.allocated())
+            ):
+                await self._write_condition(cidr, IN_USE)
                 return False
-            await self._finalizers(name, add=False)
+            await self._update_finalizer(name, add=False)
         except NotFound:
             return True
         except (StatusError, StoreUnavailable) as error:
-            log.warning("ServiceCIDR %s: %s", name, error)
+            log.warning("cannot finalize ServiceCIDR %s: %s", name, error)
             return False
         return True
 
-    async def _finalizers(self, name: str, *, add: bool) -> None:
+    async def _update_finalizer(self, name: str, *, add: bool) -> None:
         def update(tree: JsonObject) -> JsonObject:
             meta = tree["metadata"]
             others = [finalizer for finalizer in meta.get("finalizers") or () if finalizer != FINALIZER]
@@ -186,7 +206,7 @@ class ServiceCidrController:
         target = RequestTarget(SERVICE_CIDRS, "", name)
         await self._registry.guaranteed_update(WriteRequest(target=target, user=SERVER_USER), update)
 
-    async def _tell(self, cidr: JsonObject, ready: tuple[str, str, str]) -> None:
+    async def _write_condition(self, cidr: JsonObject, ready: tuple[str, str, str]) -> None:
         desired = ready_conditions(cidr, ready, format_time(utcnow()))
         if desired == (cidr.get("status") or {}).get("conditions"):
             return
@@ -196,5 +216,5 @@ class ServiceCidrController:
 
         target = RequestTarget(SERVICE_CIDRS, "", cidr["metadata"]["name"], "status")
         await self._registry.guaranteed_update(
-            WriteRequest(target=target, user=SERVER_USER), update, part=STATUS
+            WriteRequest(target=target, user=SERVER_USER), update, strategy=STATUS
         )

@@ -1,4 +1,7 @@
-"""The kubelet's endpoints below `nodes/<name>/proxy`, made of the node's reports and its pods."""
+"""Serves the kubelet endpoints below `nodes/<name>/proxy` on behalf of the nodes.
+
+The responses are built from the statistics that each node has reported and from the stored Pod objects.
+"""
 
 from collections.abc import Awaitable, Callable, Mapping
 
@@ -18,14 +21,17 @@ SERVER_USER = User("system:apiserver", (MASTERS,))
 
 
 class KubeletEndpoints:
-    """Answers /pods, /stats/summary, /metrics and /healthz for every node; needs `get nodes/proxy`."""
+    """Serves /pods, /stats/summary, /metrics and /healthz on behalf of every node.
+
+    A client needs the `get` permission on `nodes/proxy`.
+    """
 
     def __init__(
         self, handler: ApiHandler, summaries: Callable[[str], bytes | Awaitable[bytes | None] | None]
     ) -> None:
         self._handler = handler
         self._summaries = summaries
-        self._pages: Mapping[str, Callable[[str], Awaitable[Response]]] = {
+        self._endpoints: Mapping[str, Callable[[str], Awaitable[Response]]] = {
             "healthz": self._health,
             "metrics": self._resources,
             "metrics/cadvisor": self._cadvisor,
@@ -34,21 +40,27 @@ class KubeletEndpoints:
             "stats/summary": self._summary,
         }
 
-    async def answer(self, node: str, path: str) -> Response:
-        """Return the response; raises NotFound for an unknown node or endpoint."""
-        await self.known(node)
-        page = self._pages.get(path.strip("/"))
-        if page is None:
+    async def respond(self, node: str, path: str) -> Response:
+        """Return the response of a node's kubelet endpoint.
+
+        Raises:
+            NotFound: The node or the endpoint does not exist.
+            ServiceUnavailable: The node is not ready, or its statistics are missing or malformed.
+        """
+        await self.require_node(node)
+        endpoint = self._endpoints.get(path.strip("/"))
+        if endpoint is None:
             raise NotFound(
-                f"a kubelet's page {path!r} is not served; there are: {', '.join(self._pages)}, configz, logs/"
+                f"kubelet endpoint {path!r} is not supported; supported endpoints: "
+                f"{', '.join(self._endpoints)}, configz, logs/"
             )
         try:
-            return await page(node)
+            return await endpoint(node)
         except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError) as error:
             raise ServiceUnavailable(f"node {node} has reported malformed statistics") from error
 
-    async def known(self, node: str) -> None:
-        """Raise NotFound for a node that does not exist."""
+    async def require_node(self, node: str) -> None:
+        """Raise NotFound if the node does not exist."""
         await self._get(f"/api/v1/nodes/{node}")
 
     async def _health(self, node: str) -> Response:
@@ -73,15 +85,20 @@ class KubeletEndpoints:
         return await metrics_response(metrics.cadvisor(summary, metrics.container_statuses(pods)))
 
     async def _summary_and_pods(self, node: str) -> tuple[JsonObject, list[JsonObject]]:
-        """Return a node's summary, without what it says of others' pods, and its own pods."""
-        pods = msgspec.json.decode((await self._pods(node)).body)["items"]
-        own = {(pod["metadata"]["namespace"], pod["metadata"]["name"]) for pod in pods}
-        summary = decode_json(await self._newest(node))
-        said = {(pod["podRef"]["namespace"], pod["podRef"]["name"]): pod for pod in summary.get("pods", ())}
-        kept = [pod for key, pod in said.items() if key in own]
-        return {"node": {**summary["node"], "nodeName": node}, "pods": kept}, pods
+        """Return a node's statistics summary and its pods.
 
-    async def _newest(self, node: str) -> bytes:
+        Statistics for pods that are not bound to the node are removed from the summary.
+        """
+        pods = msgspec.json.decode((await self._pods(node)).body)["items"]
+        pod_keys = {(pod["metadata"]["namespace"], pod["metadata"]["name"]) for pod in pods}
+        summary = decode_json(await self._latest_summary(node))
+        reported = {
+            (pod["podRef"]["namespace"], pod["podRef"]["name"]): pod for pod in summary.get("pods", ())
+        }
+        pod_stats = [pod for key, pod in reported.items() if key in pod_keys]
+        return {"node": {**summary["node"], "nodeName": node}, "pods": pod_stats}, pods
+
+    async def _latest_summary(self, node: str) -> bytes:
         summary = self._summaries(node)
         if isinstance(summary, Awaitable):
             summary = await summary

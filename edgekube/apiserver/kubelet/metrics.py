@@ -1,7 +1,6 @@
-"""
-Metrics of a node's summary: cAdvisor's names and those of the kubelet's resource metrics (KEP-2371).
+"""Converts a node's statistics summary into cAdvisor and kubelet resource metrics (KEP-2371).
 
-Each sample has the time the node took it at, since a summary may be some reports old.
+Each sample carries the time at which the node measured it, because a summary may be several reports old.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -18,23 +17,27 @@ Labels = Mapping[str, str]
 
 @dataclass(frozen=True, slots=True)
 class SummaryMetric:
-    """One metric: its name, and where the summary has its value."""
+    """Defines a metric and where to find its value in a statistics summary."""
 
     name: str
     kind: Literal["counter", "gauge"]
     help: str
     part: str
-    """The member that holds the value, and its time."""
+    """The section of the statistics that holds the value and its timestamp, such as `cpu`."""
     value: Read
 
-    def family(self, holders: Sequence[tuple[Labels, JsonMapping]]) -> MetricFamily:
-        """Return the samples of all holders that have a value."""
+    def family(self, sources: Sequence[tuple[Labels, JsonMapping]]) -> MetricFamily:
+        """Return this metric with one sample for each node, pod or container that reports a value.
+
+        Args:
+            sources: The metric labels and the statistics of each node, pod or container.
+        """
         samples = [
             Sample([*labels.values()], self.value(part), parse_time(part["time"]))
-            for labels, holder in holders
-            if (part := holder.get(self.part)) is not None
+            for labels, stats in sources
+            if (part := stats.get(self.part)) is not None
         ]
-        names = tuple(holders[0][0]) if holders else ()
+        names = tuple(sources[0][0]) if sources else ()
         return MetricFamily(self.name, self.kind, self.help, names, samples)
 
 
@@ -86,7 +89,7 @@ POD_TOTALS = (
 
 
 def container_statuses(pods: Sequence[JsonMapping]) -> dict[tuple[str, str, str], JsonMapping]:
-    """Return the statuses of pods' containers by namespace, pod and container."""
+    """Return the container statuses of pods, keyed by namespace, pod name and container name."""
     return {
         (pod["metadata"]["namespace"], pod["metadata"]["name"], status["name"]): status
         for pod in pods
@@ -98,36 +101,43 @@ def container_statuses(pods: Sequence[JsonMapping]) -> dict[tuple[str, str, str]
 def cadvisor(
     summary: JsonMapping, images: Mapping[tuple[str, str, str], JsonMapping]
 ) -> Sequence[MetricFamily]:
-    """Return /metrics/cadvisor; `images` has container statuses by namespace, pod and container."""
+    """Return the metrics for /metrics/cadvisor.
+
+    Args:
+        summary: The node's statistics summary.
+        images: The result of `container_statuses`, which provides the image and ID labels.
+    """
     containers: list[tuple[Labels, JsonMapping]] = []
     pods: list[tuple[Labels, JsonMapping]] = []
     for pod in summary.get("pods", ()):
-        where = {"namespace": pod["podRef"]["namespace"], "pod": pod["podRef"]["name"]}
+        pod_labels = {"namespace": pod["podRef"]["namespace"], "pod": pod["podRef"]["name"]}
         pods.append(
-            ({"container": "", "id": f"/pod{pod['podRef']['uid']}", "interface": "eth0", **where}, pod)
+            ({"container": "", "id": f"/pod{pod['podRef']['uid']}", "interface": "eth0", **pod_labels}, pod)
         )
-        for own in pod["containers"]:
-            status = images.get((where["namespace"], where["pod"], own["name"]), {})
+        for container in pod["containers"]:
+            status = images.get((pod_labels["namespace"], pod_labels["pod"], container["name"]), {})
             identity = status.get("containerID", "").rpartition("/")[2]
             labels = {
-                "container": own["name"],
+                "container": container["name"],
                 "id": f"/pod{pod['podRef']['uid']}/{identity}",
                 "image": status.get("image", ""),
                 "name": identity,
-                **where,
+                **pod_labels,
             }
-            containers.append((labels, own))
+            containers.append((labels, container))
     return [*_families(CONTAINERS, containers), *_families(PODS, pods)]
 
 
 def resources(summary: JsonMapping) -> Sequence[MetricFamily]:
-    """Return /metrics/resource."""
+    """Return the metrics for /metrics/resource."""
     containers: list[tuple[Labels, JsonMapping]] = []
     pods: list[tuple[Labels, JsonMapping]] = []
     for pod in summary.get("pods", ()):
-        where = {"namespace": pod["podRef"]["namespace"], "pod": pod["podRef"]["name"]}
-        pods.append((where, pod))
-        containers += [({"container": own["name"], **where}, own) for own in pod["containers"]]
+        pod_labels = {"namespace": pod["podRef"]["namespace"], "pod": pod["podRef"]["name"]}
+        pods.append((pod_labels, pod))
+        containers += [
+            ({"container": container["name"], **pod_labels}, container) for container in pod["containers"]
+        ]
     return [
         *_families(NODE, [({}, summary["node"])]),
         *_families(POD_TOTALS, pods),
@@ -139,6 +149,6 @@ def resources(summary: JsonMapping) -> Sequence[MetricFamily]:
 
 
 def _families(
-    table: Sequence[SummaryMetric], holders: Sequence[tuple[Labels, JsonMapping]]
+    table: Sequence[SummaryMetric], sources: Sequence[tuple[Labels, JsonMapping]]
 ) -> Sequence[MetricFamily]:
-    return [metric.family(holders) for metric in table]
+    return [metric.family(sources) for metric in table]

@@ -1,4 +1,7 @@
-"""Requests for logs, exec, attach and port-forward: authorization and admission before `apiserver.streams` serves them."""
+"""Authorizes and admits requests for pod logs, exec, attach and port-forward.
+
+The package `apiserver.streams` then serves the accepted requests.
+"""
 
 import msgspec
 from aiohttp import web
@@ -30,48 +33,58 @@ class PodStreamHandler:
         self._gateway = gateway
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
-        """Return the finished response, or None for other requests."""
+        """Serve a pod stream request and return its response. Return None for any other request."""
         if request.path.rpartition("/")[2] not in KINDS:
             return None
-        address = parse_path(request.path)
-        if address is None or address.subresource not in KINDS or address.plural != "pods" or address.group:
+        request_info = parse_path(request.path)
+        if (
+            request_info is None
+            or request_info.subresource not in KINDS
+            or request_info.plural != "pods"
+            or request_info.group
+        ):
             return None
-        access = access_of(request, address)
+        access = access_of(request, request_info)
         async with self._handler.filters.of(request, access, upgrade=True) as in_flight:
-            stream = await self._stream(raw, request, address)
+            stream = await self._stream(raw, request, request_info)
             in_flight.response_started(stream.status)
             return stream
 
     async def _stream(
-        self, raw: web.BaseRequest, request: Request, address: RequestInfo
+        self, raw: web.BaseRequest, request: Request, request_info: RequestInfo
     ) -> web.StreamResponse:
-        from edgekube.apiserver.streams import serve_stream  # noqa: PLC0415 - WebSockets only when somebody streams
+        from edgekube.apiserver.streams import serve_stream  # noqa: PLC0415 - loads WebSocket code only on demand
 
-        context = self._context(request, address)
-        if address.subresource != "log":
-            # A WebSocket begins with GET; who may only read is given no shell by that (KEP-4006, since v1.35).
-            access = msgspec.structs.replace(access_of(request, address), verb="create")
+        context = self._context(request, request_info)
+        if request_info.subresource != "log":
+            # A WebSocket starts with a GET request. Require `create` as well, so that read-only users cannot
+            # open a shell (KEP-4006, since v1.35).
+            access = msgspec.structs.replace(access_of(request, request_info), verb="create")
             self._handler.filters.authorization.require(request.user, access)
-        pod = await self._pod(context, address)
+        pod = await self._pod(context, request_info)
         await connect(context, raw.query_string)
         if not pod.spec.node_name:
             return web.Response(status=204)
         if self._gateway is None:
-            raise ServiceUnavailable("this server has no way to nodes")
-        return await serve_stream(raw, kind=address.subresource, pod=pod, gateway=self._gateway)
+            raise ServiceUnavailable("this API server is not configured to open streams to nodes")
+        return await serve_stream(raw, kind=request_info.subresource, pod=pod, gateway=self._gateway)
 
-    def _context(self, request: Request, address: RequestInfo) -> RequestContext:
-        context = self._handler.context_of(request, address)
-        if context.verb not in VERBS[address.subresource]:
+    def _context(self, request: Request, request_info: RequestInfo) -> RequestContext:
+        context = self._handler.context_of(request, request_info)
+        if context.verb not in VERBS[request_info.subresource]:
             raise not_served()
         return context
 
-    async def _pod(self, context: RequestContext, address: RequestInfo) -> core_v1.Pod:
+    async def _pod(self, context: RequestContext, request_info: RequestInfo) -> core_v1.Pod:
         stored = await context.services.registry.stored(context.target)
         pod = msgspec.json.decode(stored.body, type=core_v1.Pod)
-        if address.subresource != "log" and not pod.spec.node_name:
-            raise BadRequest(f"pod {address.name} does not have a host assigned")
-        if address.subresource in {"exec", "attach"} and pod.status and pod.status.phase in TERMINAL_PHASES:
+        if request_info.subresource != "log" and not pod.spec.node_name:
+            raise BadRequest(f"pod {request_info.name} does not have a host assigned")
+        if (
+            request_info.subresource in {"exec", "attach"}
+            and pod.status
+            and pod.status.phase in TERMINAL_PHASES
+        ):
             raise BadRequest(
                 f"cannot exec into a container in a completed pod; current phase is {pod.status.phase}"
             )

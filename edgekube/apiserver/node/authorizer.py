@@ -1,4 +1,7 @@
-"""The Node authorizer (plugin/pkg/auth/authorizer/node in Kubernetes)."""
+"""The Node authorizer, which limits each node to the objects that it needs.
+
+It follows plugin/pkg/auth/authorizer/node in Kubernetes.
+"""
 
 from collections.abc import Callable, Mapping
 
@@ -17,12 +20,12 @@ from edgekube.apiserver.node.quota import is_request_of
 LEASE_NAMESPACE = "kube-node-lease"
 READ = frozenset({"get", "list", "watch"})
 CHANGE = frozenset({"update", "patch"})
-OWN = frozenset({"get", "create", "update", "patch", "delete"})
+OWNER_VERBS = frozenset({"get", "create", "update", "patch", "delete"})
 
 Resource = tuple[str, str, str]
-"""Group, plural, subresource."""
+"""The API group, plural name and subresource of a resource."""
 
-ANY_NODE: Mapping[Resource, frozenset[str]] = {
+ALLOWED_FOR_ALL_NODES: Mapping[Resource, frozenset[str]] = {
     ("authentication.k8s.io", "tokenreviews", ""): frozenset({"create"}),
     ("authorization.k8s.io", "subjectaccessreviews", ""): frozenset({"create"}),
     ("authorization.k8s.io", "localsubjectaccessreviews", ""): frozenset({"create"}),
@@ -34,18 +37,21 @@ ANY_NODE: Mapping[Resource, frozenset[str]] = {
     ("storage.k8s.io", "csidrivers", ""): READ,
     ("node.k8s.io", "runtimeclasses", ""): READ,
 }
-"""
-Admission narrows what is created to the node's own.
+"""The verbs that every node may use on each resource.
 
-For changes it would come too late: the errors of a patch tell what the object holds,
-and an eviction has spent its disruption budget by then.
+Admission restricts creates to a node's own objects. Changes must be restricted here instead, because
+admission would be too late. The errors of a patch reveal the object's content, and an eviction has already
+used its disruption budget by then.
 """
-CLIENT_AUTHORITY = (("", "configmaps", ""), "get", "kube-system", "extension-apiserver-authentication")
-"""The certificate of the clients' CA, by which a node knows who calls its port 10250."""
+CLIENT_CA_REQUEST = (("", "configmaps", ""), "get", "kube-system", "extension-apiserver-authentication")
+"""The request for the client CA certificate, which a node needs to authenticate clients on port 10250."""
 
 
 class NodeAuthorizer:
-    """Allows a node's requests for its own objects and those its pods refer to; has no opinion on other users."""
+    """Allows a node to access its own objects and the objects that its pods refer to.
+
+    It makes no decision about other users.
+    """
 
     def __init__(self, caches: WatchCaches) -> None:
         self._caches = caches
@@ -74,14 +80,14 @@ class NodeAuthorizer:
         }
 
     def allows(self, user: User, access: AccessRequest) -> bool | None:
-        """Return True, or None for no opinion."""
+        """Return True if the request is allowed, or None to leave the decision to other authorizers."""
         node = node_of(user)
         if not node or not access.plural:
             return None
         resource = (access.group, access.plural, access.subresource)
-        if access.verb in ANY_NODE.get(resource, ()):
+        if access.verb in ALLOWED_FOR_ALL_NODES.get(resource, ()):
             return True
-        if (resource, access.verb, access.namespace, access.name) == CLIENT_AUTHORITY:
+        if (resource, access.verb, access.namespace, access.name) == CLIENT_CA_REQUEST:
             return True
         check = self._guarded.get(resource)
         return True if check is not None and check(node, access) else None
@@ -90,7 +96,10 @@ class NodeAuthorizer:
         return self._graph.refers(node, (access.plural, access.namespace, access.name))
 
     def _referred(self, node: str, access: AccessRequest) -> bool:
-        """Single objects only; of claims and volumes not even a watch."""
+        """Allow a node to read a named object that one of its pods refers to.
+
+        PersistentVolumeClaims and PersistentVolumes can be read only with the verb `get`.
+        """
         verbs = READ if access.plural in {"secrets", "configmaps"} else {"get"}
         return access.verb in verbs and bool(access.name) and self._refers(node, access)
 
@@ -104,17 +113,20 @@ class NodeAuthorizer:
         return access.verb == "get" and self._refers(node, access)
 
     def _pod(self, node: str, access: AccessRequest) -> bool:
-        """A node's pods, one or all of them (KEP-4601)."""
+        """Allow access to the node's own pods, by name or with a field selector (KEP-4601)."""
         if access.verb == "get":
             return self._graph.runs(node, access.namespace, access.name)
         if access.verb == "delete":
             return not self._is_foreign_pod(node, access.namespace, access.name)
-        chosen = access.selected("spec.nodeName") == node
+        selects_node = access.selected("spec.nodeName") == node
         single = bool(access.name) and self._graph.runs(node, access.namespace, access.name)
-        return access.verb in {"list", "watch", "deletecollection"} and (chosen or single)
+        return access.verb in {"list", "watch", "deletecollection"} and (selects_node or single)
 
     def _is_foreign_pod(self, node: str, namespace: str, name: str) -> bool:
-        """One that does not exist is not: a node has to hear NotFound of its deleted pods."""
+        """Return whether a pod exists and is not bound to this node.
+
+        A missing pod does not count, because a node must receive NotFound for its deleted pods.
+        """
         entry = self._caches.of(PODS).get(namespace, name)
         return entry is not None and entry.fields.get("spec.nodeName") != node
 
@@ -130,7 +142,11 @@ class NodeAuthorizer:
         return access.verb in CHANGE and source.get("host") == node
 
     def _certificate_request(self, node: str, access: AccessRequest) -> bool:
-        """Others' tell the codes, serial numbers and addresses of boards that wait to join."""
+        """Allow a node to read only its own CertificateSigningRequests.
+
+        The other CertificateSigningRequests contain the verification codes, serial numbers and addresses of
+        machines that are waiting to join the cluster.
+        """
         entry = self._caches.of(CERTIFICATE_SIGNING_REQUESTS).get("", access.name)
         return access.verb in READ and entry is not None and is_request_of(entry, node)
 
@@ -144,10 +160,15 @@ def _own_node(node: str, access: AccessRequest) -> bool:
 
 
 def _own_lease(node: str, access: AccessRequest) -> bool:
-    """The name of what is created is in its body, where admission sees it."""
+    """Allow a node to access its own Lease.
+
+    A create request has the Lease's name only in its body, so the name is checked later, during admission.
+    """
     named = access.name == node or (access.verb == "create" and not access.name)
-    return access.namespace == LEASE_NAMESPACE and access.verb in OWN and named
+    return access.namespace == LEASE_NAMESPACE and access.verb in OWNER_VERBS and named
 
 
 def _own_csi_node(node: str, access: AccessRequest) -> bool:
-    return access.verb in OWN and (access.name == node or (access.verb == "create" and not access.name))
+    return access.verb in OWNER_VERBS and (
+        access.name == node or (access.verb == "create" and not access.name)
+    )

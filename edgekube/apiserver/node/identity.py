@@ -1,4 +1,7 @@
-"""Node identity: which user is which node (pkg/auth/nodeidentifier in Kubernetes)."""
+"""Converts between node names and the users that nodes authenticate as.
+
+It follows pkg/auth/nodeidentifier in Kubernetes.
+"""
 
 from edgekube.apiserver.base.user import AUTHENTICATED, User
 
@@ -7,12 +10,12 @@ PREFIX = "system:node:"
 
 
 def node_user(name: str) -> User:
-    """Return the user that a node is."""
+    """Return the user that the named node authenticates as."""
     return User(f"{PREFIX}{name}", (NODES, AUTHENTICATED))
 
 
 def node_of(user: User) -> str:
-    """Return the node's name; "" for everybody else."""
+    """Return the node name of a user, or "" if the user is not a node."""
     if user.name.startswith(PREFIX) and NODES in user.groups:
         return user.name.removeprefix(PREFIX)
     return ""

@@ -1,4 +1,7 @@
-"""Secrets, ConfigMaps, claims and volumes that pods refer to, which their node may read."""
+"""Finds the Secrets, ConfigMaps, claims and volumes that a node's pods refer to.
+
+The Node authorizer allows a node to read only these objects.
+"""
 
 import msgspec
 
@@ -15,13 +18,16 @@ from edgekube.api.types import core_v1
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 
 Reference = tuple[str, str, str]
-"""Plural, namespace, name."""
-CACHED_PODS_LIMIT = 4096
-"""Pods whose references are kept at most."""
+"""The plural resource name, namespace and name of an object."""
+MAX_CACHED_PODS = 4096
+"""The maximum number of pods whose references are cached."""
 
 
 def pod_references(pod: core_v1.Pod) -> frozenset[Reference]:
-    """Return the objects that a pod needs on its node, and the signers that its volumes use."""
+    """Return the objects that a node must access to run a pod, such as Secrets and ConfigMaps.
+
+    The result also includes the certificate signers that the pod's projected volumes refer to.
+    """
     found = {("serviceaccounts", pod.spec.service_account_name)}
     found.update(("secrets", name) for name in pod_secret_names(pod))
     found.update(("configmaps", name) for name in pod_config_map_names(pod))
@@ -36,7 +42,7 @@ def pod_references(pod: core_v1.Pod) -> frozenset[Reference]:
 
 
 class PodReferenceCache:
-    """References of each node's pods, cached until a pod changes."""
+    """Caches the objects that each node's pods refer to, until a pod, claim or volume changes."""
 
     def __init__(self, caches: WatchCaches) -> None:
         self._caches = caches
@@ -44,21 +50,21 @@ class PodReferenceCache:
         self._nodes: dict[str, tuple[tuple[int, ...], frozenset[Reference]]] = {}
 
     def refers(self, node: str, reference: Reference) -> bool:
-        """Whether a pod on `node` refers to an object, itself or through its claims."""
+        """Return whether a pod on `node` refers to an object, directly or through a claim."""
         return reference in self._references(node)
 
     def runs(self, node: str, namespace: str, name: str) -> bool:
-        """Whether a pod is on `node`."""
+        """Return whether the pod `namespace/name` is bound to `node`."""
         entry = self._caches.of(PODS).get(namespace, name)
         return entry is not None and entry.fields.get("spec.nodeName") == node
 
     def _references(self, node: str) -> frozenset[Reference]:
-        rows = (PODS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES)
-        seen = tuple(self._caches.of(row).revision for row in rows)
-        known = self._nodes.get(node)
-        if known is None or known[0] != seen:
-            known = self._nodes[node] = (seen, self._collect(node))
-        return known[1]
+        resources = (PODS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES)
+        revisions = tuple(self._caches.of(resource).revision for resource in resources)
+        cached = self._nodes.get(node)
+        if cached is None or cached[0] != revisions:
+            cached = self._nodes[node] = (revisions, self._collect(node))
+        return cached[1]
 
     def _collect(self, node: str) -> frozenset[Reference]:
         found: set[Reference] = set()
@@ -67,26 +73,26 @@ class PodReferenceCache:
             found |= self._of_pod(entry.path, entry.revision, entry.raw)
         for plural, namespace, name in tuple(found):
             if plural == "persistentvolumeclaims":
-                found |= self._behind(namespace, name)
+                found |= self._claim_references(namespace, name)
         return frozenset(found)
 
     def _of_pod(self, path: str, revision: int, raw: bytes) -> frozenset[Reference]:
-        known = self._pods.get(path)
-        if known is None or known[0] != revision:
-            if len(self._pods) >= CACHED_PODS_LIMIT:
+        cached = self._pods.get(path)
+        if cached is None or cached[0] != revision:
+            if len(self._pods) >= MAX_CACHED_PODS:
                 self._pods.clear()
             pod = msgspec.json.decode(raw, type=core_v1.Pod)
-            known = self._pods[path] = (revision, pod_references(pod))
-        return known[1]
+            cached = self._pods[path] = (revision, pod_references(pod))
+        return cached[1]
 
-    def _behind(self, namespace: str, claim: str) -> frozenset[Reference]:
-        """Return the volume of a claim and the Secrets it is mounted with."""
+    def _claim_references(self, namespace: str, claim: str) -> frozenset[Reference]:
+        """Return the volume that is bound to a claim, and the Secrets that are needed to mount it."""
         entry = self._caches.of(PERSISTENT_VOLUME_CLAIMS).get(namespace, claim)
         name = (msgspec.json.decode(entry.raw).get("spec") or {}).get("volumeName", "") if entry else ""
         volume = self._caches.of(PERSISTENT_VOLUMES).get("", name) if name else None
         if entry is None or volume is None:
             return frozenset()
-        # A claim may name any volume: only the volume says whose it is.
+        # A claim can name any volume, so only the volume's claimRef proves the binding.
         bound = msgspec.json.decode(volume.raw, type=core_v1.PersistentVolume)
         ref = bound.spec.claim_ref
         if ref is None or (ref.namespace, ref.name, ref.uid or entry.uid) != (namespace, claim, entry.uid):

@@ -1,4 +1,7 @@
-"""NodeQuota: limits the number of objects that a node creates under names of its own choice."""
+"""The NodeQuota admission plugin, which limits how many objects a node can create.
+
+It covers the resources for which a node chooses the object names.
+"""
 
 import time
 from collections.abc import Callable, Mapping
@@ -16,8 +19,8 @@ from edgekube.apiserver.node.report_limits import is_mirror
 
 MAX_MIRROR_PODS = 32
 MAX_CERTIFICATE_REQUESTS = 8
-WRITE_SECONDS = 60.0
-"""After which a write counts no more whose outcome was never told, as when the store went away."""
+WRITE_TIMEOUT_SECONDS = 60.0
+"""The time after which a write with no reported outcome stops counting, for example after a store outage."""
 
 
 def _is_mirror_pod_of(entry: CacheEntry, node: str) -> bool:
@@ -25,7 +28,7 @@ def _is_mirror_pod_of(entry: CacheEntry, node: str) -> bool:
 
 
 def is_request_of(entry: CacheEntry, node: str) -> bool:
-    """Tell whether a node made a CertificateSigningRequest."""
+    """Return whether a CertificateSigningRequest was created by the given node."""
     user = PREFIX + node
     return user.encode() in entry.raw and msgspec.json.decode(entry.raw)["spec"].get("username") == user
 
@@ -38,40 +41,50 @@ LIMITS: Mapping[str, tuple[int, str, Callable[[CacheEntry, str], bool]]] = {
         is_request_of,
     ),
 }
-"""By resource: how many, of what, and whether an object counts for a node. Events have a retention instead."""
+"""Maps a resource to its limit, its name in messages, and a function that checks whether an object belongs to
+a node. Events are limited by their retention instead.
+"""
 
 
 class NodeQuota:
-    """Counts stored objects and writes under way; other users pass."""
+    """Limits the number of objects that each node can create.
+
+    Both stored objects and create requests in progress count toward the limit. Users that are not nodes are
+    not limited.
+    """
 
     verbs = frozenset({"create"})
     resources = frozenset(LIMITS)
 
     def __init__(self, caches: WatchCaches) -> None:
         self._caches = caches
-        self._writing: dict[object, tuple[tuple[str, str], float]] = {}
-        """Of each write under way: resource and node, and when it began."""
+        self._pending_writes: dict[object, tuple[tuple[str, str], float]] = {}
+        """The resource, node and start time of each write in progress."""
 
     async def validate(self, attributes: Attributes) -> None:
-        """Raise Forbidden for one too many."""
+        """Raise Forbidden if a node would exceed its limit on the number of objects of this kind."""
         node = node_of(attributes.user)
-        row = attributes.target.row
+        resource = attributes.target.resource
         if not node or attributes.subresource:
             return
-        (limit, what, counts) = LIMITS[row.group_resource]
-        key = (row.group_resource, node)
-        # Before the wait: a write that ends meanwhile may be missing from the cache.
+        (limit, description, belongs_to) = LIMITS[resource.group_resource]
+        key = (resource.group_resource, node)
+        # Count the writes before awaiting, because one that finishes meanwhile may be missing from the cache.
         write = object()
         now = time.monotonic()
-        self._writing = {each: at for each, at in self._writing.items() if now - at[1] < WRITE_SECONDS}
-        self._writing[write] = (key, now)
-        writing = sum(whose == key for whose, _ in self._writing.values())
+        self._pending_writes = {
+            pending: record
+            for pending, record in self._pending_writes.items()
+            if now - record[1] < WRITE_TIMEOUT_SECONDS
+        }
+        self._pending_writes[write] = (key, now)
+        writing = sum(write_key == key for write_key, _ in self._pending_writes.values())
         for callbacks in (attributes.on_success, attributes.on_failure):
             callbacks.append(partial(self._release, write))
-        cache = await self._caches.fresh(row)
-        fields = FieldMatcher((FieldTerm("spec.nodeName", node),) if row is PODS else ())
-        if writing + sum(counts(entry, node) for entry in cache.page(fields=fields).entries) > limit:
-            raise attributes.forbid(f'node "{node}" may have at most {limit} {what}')
+        cache = await self._caches.fresh(resource)
+        fields = FieldMatcher((FieldTerm("spec.nodeName", node),) if resource is PODS else ())
+        if writing + sum(belongs_to(entry, node) for entry in cache.page(fields=fields).entries) > limit:
+            raise attributes.forbid(f'node "{node}" may have at most {limit} {description}')
 
     def _release(self, write: object) -> None:
-        self._writing.pop(write, None)
+        self._pending_writes.pop(write, None)

@@ -1,4 +1,7 @@
-"""Limits on what a node reports: the server keeps it in memory, and a Node is sent to all boards of its LAN."""
+"""Limits the size and rate of the data that a node writes.
+
+The server holds this data in memory, and it sends each Node object to all nodes on the same LAN.
+"""
 
 import asyncio
 
@@ -11,15 +14,19 @@ from edgekube.apiserver.base.admission import Attributes
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.rate_limit import TokenBucket
 
-REPORT_BYTES = 128 * 1024
-"""Bytes of JSON of each part that a node writes: a Node's status has some 10 KiB."""
-POD_REPORT_BYTES = 1024 * 1024
-"""The same of a pod, with the termination messages of all its containers."""
-ADDRESSES = 32
-"""Addresses of a Node: load balancers and routes are planned with each of them."""
+MAX_REPORT_BYTES = 128 * 1024
+"""The maximum JSON size of each part of an object that a node writes. A Node's status is about 10 KiB."""
+MAX_POD_REPORT_BYTES = 1024 * 1024
+"""The same limit for a pod. It is higher to fit the termination messages of all containers."""
+MAX_ADDRESSES = 32
+"""The maximum number of addresses of a Node. Each one is used to plan load balancers and routes."""
 BROADCAST_KIB_PER_SECOND = 1 / 30
+"""The sustained rate at which a node may change its labels, annotations and addresses.
+
+Each change counts their full size, which is about 2 KiB.
+"""
 BROADCAST_BURST_KIB = 512
-"""Of a Node's labels, annotations and addresses, which count as a whole at each change: some 2 KiB."""
+"""The burst size for changes to a Node's labels, annotations and addresses."""
 _PARTS = (
     ("metadata", "labels"),
     ("metadata", "annotations"),
@@ -29,44 +36,63 @@ _PARTS = (
     ("spec", ""),
 )
 _SHARED = frozenset(row.group_resource for row in (NODES, PODS, PERSISTENT_VOLUME_CLAIMS))
-"""What others write, too. All else, and a mirror pod, is the node's alone, and limited as a whole."""
+"""The resources that other clients also write, which are limited part by part.
+
+Other objects and mirror pods are written only by the node, so their total size is limited too.
+"""
 
 
 def is_mirror(pod: JsonObject) -> bool:
-    """Tell whether a pod is a mirror pod."""
+    """Return whether a pod is a mirror pod."""
     return MIRROR_ANNOTATION in _part(pod, "metadata", "annotations")
 
 
 def check_report(attributes: Attributes, node: str) -> None:
-    """Refuse a node what is too large; what does not grow may stay, since others write there, too. Raises Forbidden."""
+    """Raise Forbidden if a node's write exceeds a size limit.
+
+    A field that already exceeds its limit is accepted as long as the node does not make it larger. Another
+    client may have written the oversized value.
+    """
     old = attributes.old or {}
-    row = attributes.target.row
-    is_own = row.group_resource not in _SHARED or (row is PODS and is_mirror(attributes.obj))
-    if is_own and (size := _size(attributes.obj)) > REPORT_BYTES and size > _size(old):
-        raise attributes.forbid(f'node "{node}" may write at most {REPORT_BYTES} bytes, not {size}')
-    limit = POD_REPORT_BYTES if row is PODS else REPORT_BYTES
-    for above, name in _PARTS:
-        part = _part(attributes.obj, above, name)
-        before = _part(old, above, name)
+    resource = attributes.target.resource
+    is_own = resource.group_resource not in _SHARED or (resource is PODS and is_mirror(attributes.obj))
+    if is_own and (size := _size(attributes.obj)) > MAX_REPORT_BYTES and size > _size(old):
+        raise attributes.forbid(f'node "{node}" may write at most {MAX_REPORT_BYTES} bytes, not {size}')
+    limit = MAX_POD_REPORT_BYTES if resource is PODS else MAX_REPORT_BYTES
+    for section, name in _PARTS:
+        part = _part(attributes.obj, section, name)
+        before = _part(old, section, name)
         if part == before:
             continue
-        where = f"{above}.{name}".strip(".")
+        field_path = f"{section}.{name}".strip(".")
         if (size := _size(part)) > max(limit, _size(before)):
-            raise attributes.forbid(f'node "{node}" may write at most {limit} bytes of {where}, not {size}')
-        if name == "addresses" and len(part) > max(ADDRESSES, len(before)):
-            raise attributes.forbid(f'node "{node}" may have at most {ADDRESSES} addresses, not {len(part)}')
+            raise attributes.forbid(
+                f'node "{node}" may write at most {limit} bytes of {field_path}, not {size}'
+            )
+        if name == "addresses" and len(part) > max(MAX_ADDRESSES, len(before)):
+            raise attributes.forbid(
+                f'node "{node}" may have at most {MAX_ADDRESSES} addresses, not {len(part)}'
+            )
 
 
 class BroadcastBudgets:
-    """Limits how often a node changes what other boards receive, over metered links, and write to their cards."""
+    """Limits how often a node changes the labels, annotations and addresses of its Node object.
+
+    The server sends these changes to other nodes. Those nodes may use metered connections, and they write
+    each change to their SD cards.
+    """
 
     def __init__(self) -> None:
         self._budgets: dict[str, TokenBucket] = {}
 
     def spend(self, attributes: Attributes, node: str) -> None:
-        """Count a write of a node to its Node; raises Forbidden."""
-        sent = _broadcast(attributes.obj)
-        if sent == _broadcast(attributes.old or {}):
+        """Apply the rate limit to a node's update of its own Node object.
+
+        Raises:
+            Forbidden: The node changes its labels, annotations or addresses too often.
+        """
+        sent = _broadcast_fields(attributes.obj)
+        if sent == _broadcast_fields(attributes.old or {}):
             return
         budget = self._budgets.setdefault(node, TokenBucket(BROADCAST_KIB_PER_SECOND, BROADCAST_BURST_KIB))
         if not budget.take(asyncio.get_running_loop().time()):
@@ -74,7 +100,8 @@ class BroadcastBudgets:
         budget.charge(_size(sent) / 1024)
 
 
-def _broadcast(node: JsonObject) -> JsonObject:
+def _broadcast_fields(node: JsonObject) -> JsonObject:
+    """Return a Node's labels, annotations and addresses, which the server sends to other nodes."""
     return {
         "labels": _part(node, "metadata", "labels"),
         "annotations": {**_part(node, "metadata", "annotations"), INVENTORY_ANNOTATION: ""},
@@ -82,8 +109,8 @@ def _broadcast(node: JsonObject) -> JsonObject:
     }
 
 
-def _part(obj: JsonObject, above: str, name: str) -> JsonObject:
-    whole: JsonObject = obj.get(above) or {}
+def _part(obj: JsonObject, section: str, name: str) -> JsonObject:
+    whole: JsonObject = obj.get(section) or {}
     return (whole.get(name) or {}) if name else whole
 
 

@@ -1,4 +1,8 @@
-"""NodeRestriction: nodes may write only their own Node, pods and leases (plugin/pkg/admission/noderestriction)."""
+"""The NodeRestriction admission plugin, which lets a node write only its own objects.
+
+These include its Node, its pods and its Lease. The plugin follows plugin/pkg/admission/noderestriction in
+Kubernetes.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
@@ -7,7 +11,7 @@ import msgspec
 
 from edgekube.api import names
 from edgekube.api.edge import budgets
-from edgekube.api.edge.boards import ANNOTATIONS, LINK_ANNOTATION, SIGNER
+from edgekube.api.edge.board_annotations import ANNOTATIONS, LINK_ANNOTATION, SIGNER
 from edgekube.api.edge.offline_policy import CUT_OFF
 from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
 from edgekube.api.helpers.node_labels import HOSTNAME, forbidden_labels
@@ -32,32 +36,38 @@ CLAIM_STATUS = frozenset(
         "modifyVolumeStatus",
     }
 )
-"""What a node may say of a claim: how a resize went."""
-NOT_REPORTED = (
+"""The status fields of a claim that a node may update, which report the progress of a resize."""
+PROTECTED_POD_FIELDS = (
     ("metadata", "labels"),
     ("metadata", "annotations"),
     ("status", "resourceClaimStatuses"),
     ("status", "extendedResourceClaimStatus"),
 )
-"""What a write of a pod's status could change, and controllers act on: a Job's index, a deletion cost, claims."""
+"""Fields that a node must not change through a pod status update.
+
+Controllers act on them, for example on a Job's index, a deletion cost or resource claims.
+"""
 
 
 class _Placement(msgspec.Struct, frozen=True):
-    """What is read of a Node's or a pod's spec, for each report."""
+    """The fields of a Node or Pod spec that the NodeRestriction plugin needs to check a write."""
 
     node_name: str | None = msgspec.field(default=None, name="nodeName")
     pod_cidrs: list[str] | None = msgspec.field(default=None, name="podCIDRs")
 
 
-class _Placed(msgspec.Struct, frozen=True):
+class _PlacementObject(msgspec.Struct, frozen=True):
     spec: _Placement | None = None
 
 
 class NodeRestriction:
-    """Rejects nodes' writes to objects of others; other users pass. `service_cidrs` returns the present ones."""
+    """Rejects a node's writes to objects that are not its own. Other users are not affected.
+
+    The constructor argument `service_cidrs` is a function that returns the current service CIDRs.
+    """
 
     verbs = frozenset({"create", "update", "delete"})
-    everywhere = True
+    handles_subresources = True
 
     def __init__(
         self, objects: ObjectReader, service_cidrs: Callable[[], Iterable[IPv4Network | IPv6Network]]
@@ -67,84 +77,96 @@ class NodeRestriction:
         self._broadcasts = BroadcastBudgets()
         self._checks: Mapping[str, Callable[[Attributes, str], None]] = {
             "nodes": self._node,
-            "persistentvolumeclaims": _claim,
-            "leases.coordination.k8s.io": _lease,
-            "csinodes.storage.k8s.io": _named_alike,
-            "certificatesigningrequests.certificates.k8s.io": _request,
+            "persistentvolumeclaims": _check_claim,
+            "leases.coordination.k8s.io": _check_lease,
+            "csinodes.storage.k8s.io": _check_same_name,
+            "certificatesigningrequests.certificates.k8s.io": _check_certificate_request,
         }
         self.resources = frozenset({*self._checks, "pods", "events"})
 
     async def validate(self, attributes: Attributes) -> None:
-        """Raise Forbidden for writes to other nodes' objects."""
+        """Raise Forbidden if a node writes an object or a field that it may not change."""
         node = node_of(attributes.user)
         if not node or attributes.deleted:
             return
         if attributes.verb != "delete":
             check_report(attributes, node)
-            _finalizers(attributes, node)
-        resource = attributes.target.row.group_resource
+            _check_finalizers(attributes, node)
+        resource = attributes.target.resource.group_resource
         if resource == "pods":
-            await self._pod(attributes, node)
+            await self._check_pod(attributes, node)
         elif resource == "events":
-            await self._event(attributes, node)
+            await self._check_event(attributes, node)
         else:
             self._checks[resource](attributes, node)
 
     def _node(self, attributes: Attributes, node: str) -> None:
-        """Nodes' addresses become those of load balancers: one of a Service would take its place on all nodes."""
+        """Check a node's write to its Node object, including the addresses and the update rate.
+
+        A node must not report an address inside a service CIDR. Node addresses become load balancer
+        addresses, so such an address would take over a Service's traffic on all nodes.
+        """
         _node(attributes, node)
         for entry in (attributes.obj.get("status") or {}).get("addresses") or ():
             if _is_in(self._service_cidrs(), address := entry.get("address", "")):
                 raise attributes.forbid(
                     f'node "{node}" cannot have the address {address}, which is in a ServiceCIDR'
                 )
-            # All nodes make routes of it.
-            if entry.get("type") in {"InternalIP", "ExternalIP"} and (wrong := names.ip_address(address)):
-                raise attributes.forbid(f'node "{node}" cannot have the address {address!r}: {wrong[0]}')
+            # All nodes build routes from this address, so it must be valid.
+            if entry.get("type") in {"InternalIP", "ExternalIP"} and (errors := names.ip_address(address)):
+                raise attributes.forbid(f'node "{node}" cannot have the address {address!r}: {errors[0]}')
         self._broadcasts.spend(attributes, node)
 
-    async def _pod(self, attributes: Attributes, node: str) -> None:
+    async def _check_pod(self, attributes: Attributes, node: str) -> None:
         if attributes.verb == "create":
-            _mirror(attributes, node)
-            await self._owned_by(attributes, node)
+            _check_mirror_pod(attributes, node)
+            await self._check_owner(attributes, node)
             return
         pod = attributes.old or attributes.obj
         if (pod.get("spec") or {}).get("nodeName") != node:
             raise attributes.forbid(f'node "{node}" can only change pods with spec.nodeName set to itself')
-        if attributes.verb == "update" and not _going(attributes):
-            _pod_status(attributes, node)
-            await self._pod_addresses(attributes, node)
+        if attributes.verb == "update" and not _is_deletion_step(attributes):
+            _check_pod_status(attributes, node)
+            await self._check_pod_addresses(attributes, node)
 
-    async def _pod_addresses(self, attributes: Attributes, node: str) -> None:
-        """Pods have addresses of their node's range: Services lead there, and policies judge by them."""
+    async def _check_pod_addresses(self, attributes: Attributes, node: str) -> None:
+        """Require pod IPs to be in the node's pod CIDRs.
+
+        Services send traffic to these addresses, and network policies identify pods by them.
+        """
         claimed = _pod_ips(attributes.obj)
         if (attributes.obj.get("spec") or {}).get("hostNetwork") or claimed <= _pod_ips(attributes.old or {}):
             return
-        ranges = [ip_network(cidr) for cidr in (await self._spec_of(NODES, Key("", node))).pod_cidrs or ()]
-        foreign = [ip for ip in claimed if ranges and not _is_in(ranges, ip)]
+        pod_cidrs = [ip_network(cidr) for cidr in (await self._spec_of(NODES, Key("", node))).pod_cidrs or ()]
+        foreign = [ip for ip in claimed if pod_cidrs and not _is_in(pod_cidrs, ip)]
         if foreign:
-            raise attributes.forbid(f'node "{node}" has no pods at {", ".join(sorted(foreign))}')
+            raise attributes.forbid(
+                f'node "{node}" cannot report pod IPs outside its pod CIDRs: {", ".join(sorted(foreign))}'
+            )
 
-    async def _event(self, attributes: Attributes, node: str) -> None:
-        """Events go to people of the namespace: a node may tell them of itself and of the pods it runs."""
+    async def _check_event(self, attributes: Attributes, node: str) -> None:
+        """Allow a node to write only Events about itself and its pods.
+
+        Users rely on Events, so a node must not be able to forge Events about other objects.
+        """
         for event in filter(None, (attributes.obj, attributes.old)):
-            about = event.get("involvedObject") or {}
-            if about.get("namespace") not in {None, attributes.target.namespace}:
+            involved = event.get("involvedObject") or {}
+            if involved.get("namespace") not in {None, attributes.target.namespace}:
                 raise attributes.forbid(f'node "{node}" can only write events in their object\'s namespace')
-            if about.get("kind") == "Node" and about.get("name") == node:
+            if involved.get("kind") == "Node" and involved.get("name") == node:
                 continue
-            key = Key(about.get("namespace", ""), about.get("name", ""))
-            if about.get("kind") != "Pod" or (await self._spec_of(PODS, key)).node_name != node:
+            key = Key(involved.get("namespace", ""), involved.get("name", ""))
+            if involved.get("kind") != "Pod" or (await self._spec_of(PODS, key)).node_name != node:
                 raise attributes.forbid(
                     f'node "{node}" can only write events about itself and the pods on it'
                 )
 
     async def _spec_of(self, row: AnyResource, key: Key) -> _Placement:
-        found = await self._objects.find_as(row, key, shape=_Placed)
+        found = await self._objects.find_as(row, key, shape=_PlacementObject)
         return found.spec if found and found.spec else _Placement()
 
-    async def _owned_by(self, attributes: Attributes, node: str) -> None:
-        """A mirror pod may have one owner, the node itself."""
+    async def _check_owner(self, attributes: Attributes, node: str) -> None:
+        """Require that the only owner of a mirror pod, if it has one, is the node itself."""
         owners = attributes.obj["metadata"].get("ownerReferences") or ()
         if not owners:
             return
@@ -162,9 +184,9 @@ def _pod_ips(pod: JsonObject) -> set[str]:
     return (listed | {status.get("podIP") or ""}) - {""}
 
 
-def _is_in(ranges: Iterable[IPv4Network | IPv6Network], ip: str) -> bool:
+def _is_in(networks: Iterable[IPv4Network | IPv6Network], ip: str) -> bool:
     try:
-        return any(ip_address(ip) in each for each in ranges)
+        return any(ip_address(ip) in network for network in networks)
     except ValueError:
         return False
 
@@ -179,7 +201,7 @@ def _is_node(owner: JsonObject, node: str, uid: str | None) -> bool:
     )
 
 
-def _mirror(attributes: Attributes, node: str) -> None:
+def _check_mirror_pod(attributes: Attributes, node: str) -> None:
     pod = attributes.obj
     spec = pod.get("spec") or {}
     if MIRROR_ANNOTATION not in (pod["metadata"].get("annotations") or {}):
@@ -196,21 +218,25 @@ def _mirror(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(
             f'node "{node}" can not create pods that reference {", ".join(sorted(others))}'
         )
-    # Either would keep others' pods from running: a StatefulSet's name, an anti-affinity to all on all nodes.
+    # The next two checks stop a node from blocking other pods. It could otherwise take the name of a
+    # StatefulSet's pod, or set an anti-affinity that applies on all nodes.
     if not attributes.name.endswith(f"-{node}"):
         raise attributes.forbid(f'node "{node}" can only create pods whose names end in "-{node}"')
     if spec.get("affinity"):
         raise attributes.forbid(f'node "{node}" can not create pods with an affinity')
 
 
-def _going(attributes: Attributes) -> bool:
-    """Whether an update is the server's own step of a deletion or an eviction, and so not the node's."""
+def _is_deletion_step(attributes: Attributes) -> bool:
+    """Return whether an update is a step that the server performs for a deletion or eviction."""
     return bool(attributes.obj["metadata"].get("deletionTimestamp")) and not attributes.subresource
 
 
-def _finalizers(attributes: Attributes, node: str) -> None:
-    """By a finalizer a node would keep its Node, or a mirror pod and with it a namespace, from being deleted."""
-    if attributes.old is not None and _going(attributes):
+def _check_finalizers(attributes: Attributes, node: str) -> None:
+    """Reject changes to finalizers.
+
+    With a finalizer, a node could block the deletion of its Node, or of a mirror pod and its namespace.
+    """
+    if attributes.old is not None and _is_deletion_step(attributes):
         return
     if _part(attributes.obj, "metadata", "finalizers") != _part(
         attributes.old or {}, "metadata", "finalizers"
@@ -218,77 +244,80 @@ def _finalizers(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(f'node "{node}" is not allowed to modify finalizers')
 
 
-def _pod_status(attributes: Attributes, node: str) -> None:
+def _check_pod_status(attributes: Attributes, node: str) -> None:
     if attributes.subresource not in {"status", "eviction"}:
         raise attributes.forbid(f'node "{node}" can only update pod status')
     old = attributes.old or {"metadata": {}}
-    for above, field in NOT_REPORTED:
-        if _part(attributes.obj, above, field) != _part(old, above, field):
+    for section, field in PROTECTED_POD_FIELDS:
+        if _part(attributes.obj, section, field) != _part(old, section, field):
             raise attributes.forbid(f'node "{node}" cannot update {field} through pod status')
-    # By it a node would have copies of its pod made, and then have the others deleted in favour of its own.
-    if _cut_off(attributes.obj) != _cut_off(old):
+    # With this condition, a node could cause replacements of its pod to be created, and then have them
+    # deleted in favor of its own pod.
+    if _offline_conditions(attributes.obj) != _offline_conditions(old):
         raise attributes.forbid(f'node "{node}" cannot update the condition {CUT_OFF}')
 
 
-def _cut_off(pod: JsonObject) -> list[tuple[object, ...]]:
+def _offline_conditions(pod: JsonObject) -> list[tuple[object, ...]]:
     return [
-        tuple(each.get(field) or None for field in ("status", "reason", "lastTransitionTime"))
-        for each in (pod.get("status") or {}).get("conditions") or ()
-        if each.get("type") == CUT_OFF
+        tuple(condition.get(field) or None for field in ("status", "reason", "lastTransitionTime"))
+        for condition in (pod.get("status") or {}).get("conditions") or ()
+        if condition.get("type") == CUT_OFF
     ]
 
 
 def _node(attributes: Attributes, node: str) -> None:
     name = attributes.obj["metadata"].get("name", "")
     if attributes.verb == "delete" or name != node:
-        raise attributes.forbid(f'node "{node}" is not allowed to {_word(attributes)} node "{name}"')
+        raise attributes.forbid(f'node "{node}" is not allowed to {_action_name(attributes)} node "{name}"')
     old = attributes.old
     before = (old["metadata"].get("labels") if old else None) or {}
     after = attributes.obj["metadata"].get("labels") or {}
-    wrong = forbidden_labels(after, before)
-    # Volumes and pods are bound to nodes by this label.
+    rejected_labels = forbidden_labels(after, before)
+    # This label binds volumes and pods to a node.
     if after.get(HOSTNAME, node) != node and after.get(HOSTNAME) != before.get(HOSTNAME):
-        wrong = [HOSTNAME, *wrong]
-    if wrong:
-        deed = "modify labels" if old else "set the following labels"
-        raise attributes.forbid(f'node "{node}" is not allowed to {deed}: {", ".join(wrong)}')
-    notes, noted = (
-        ((each or {}).get("metadata") or {}).get("annotations") or {} for each in (attributes.obj, old)
+        rejected_labels = [HOSTNAME, *rejected_labels]
+    if rejected_labels:
+        action = "modify labels" if old else "set the following labels"
+        raise attributes.forbid(f'node "{node}" is not allowed to {action}: {", ".join(rejected_labels)}')
+    annotations, old_annotations = (
+        ((obj or {}).get("metadata") or {}).get("annotations") or {} for obj in (attributes.obj, old)
     )
-    if any(notes.get(name) != noted.get(name) for name in ANNOTATIONS):
-        raise attributes.forbid(f'node "{node}" is not allowed to say which board it is')
-    # By the first it would hide that it is being carried away.
-    for note in (LINK_ANNOTATION, *budgets.PARSERS):
-        if notes.get(note) != noted.get(note):
-            raise attributes.forbid(f'node "{node}" is not allowed to modify the annotation {note}')
+    if any(annotations.get(name) != old_annotations.get(name) for name in ANNOTATIONS):
+        raise attributes.forbid(
+            f'node "{node}" is not allowed to modify the annotations that identify its board'
+        )
+    # By changing `LINK_ANNOTATION`, a node could hide that it is being physically moved.
+    for key in (LINK_ANNOTATION, *budgets.PARSERS):
+        if annotations.get(key) != old_annotations.get(key):
+            raise attributes.forbid(f'node "{node}" is not allowed to modify the annotation {key}')
     if old is not None:
-        _node_update(attributes, node, old=old)
+        _check_node_update(attributes, node, old=old)
 
 
-def _node_update(attributes: Attributes, node: str, *, old: JsonObject) -> None:
+def _check_node_update(attributes: Attributes, node: str, *, old: JsonObject) -> None:
     if _part(attributes.obj, "spec", "taints") != _part(old, "spec", "taints"):
         raise attributes.forbid(f'node "{node}" is not allowed to modify taints')
-    for above, field in (
+    for section, field in (
         ("metadata", "ownerReferences"),
         ("spec", "podCIDR"),
         ("spec", "podCIDRs"),
         ("spec", "providerID"),
     ):
-        if _part(attributes.obj, above, field) != _part(old, above, field):
+        if _part(attributes.obj, section, field) != _part(old, section, field):
             raise attributes.forbid(f'node "{node}" is not allowed to modify {field}')
     if _part(old, "spec", "unschedulable") and not _part(attributes.obj, "spec", "unschedulable"):
         raise attributes.forbid(f'node "{node}" is not allowed to uncordon itself')
 
 
-def _part(obj: JsonObject, above: str, name: str) -> object:
-    return (obj.get(above) or {}).get(name) or None
+def _part(obj: JsonObject, section: str, name: str) -> object:
+    return (obj.get(section) or {}).get(name) or None
 
 
-def _word(attributes: Attributes) -> str:
+def _action_name(attributes: Attributes) -> str:
     return "delete" if attributes.verb == "delete" else "modify"
 
 
-def _claim(attributes: Attributes, node: str) -> None:
+def _check_claim(attributes: Attributes, node: str) -> None:
     if attributes.verb != "update" or attributes.subresource != "status":
         raise attributes.forbid(f'node "{node}" may only update PVC status')
     if _without_resize(attributes.obj) != _without_resize(attributes.old or {}):
@@ -301,28 +330,28 @@ def _without_resize(claim: JsonObject) -> JsonObject:
     return {"spec": claim.get("spec"), "metadata": meta, "status": status}
 
 
-def _lease(attributes: Attributes, node: str) -> None:
+def _check_lease(attributes: Attributes, node: str) -> None:
     if attributes.target.namespace != "kube-node-lease":
         raise attributes.forbid('can only access leases in the "kube-node-lease" system namespace')
-    _named_alike(attributes, node)
+    _check_same_name(attributes, node)
 
 
-def _named_alike(attributes: Attributes, node: str) -> None:
+def _check_same_name(attributes: Attributes, node: str) -> None:
     if attributes.obj["metadata"].get("name") != node:
-        plural = attributes.target.row.kind.lower()
+        plural = attributes.target.resource.kind.lower()
         raise attributes.forbid(f"can only access {plural} with the same name as the requesting node")
 
 
-def _request(attributes: Attributes, node: str) -> None:
-    """Allow CertificateSigningRequests for the node's own name only."""
+def _check_certificate_request(attributes: Attributes, node: str) -> None:
+    """Allow a node to create CertificateSigningRequests only for its own name."""
     spec = attributes.obj.get("spec") or {}
     if attributes.verb != "create" or spec.get("signerName") not in {CLIENT_SIGNER, SERVING_SIGNER, SIGNER}:
         return
-    from edgekube.lib import pki  # noqa: PLC0415 - loads a large library, rarely needed
+    from edgekube.lib import pki  # noqa: PLC0415 - slow to load and rarely needed
 
-    asked = pki.parse_request(spec.get("request") or "")
-    # One that cannot be read may be for anybody.
-    name = "" if asked is None else asked.name
+    parsed = pki.parse_request(spec.get("request") or "")
+    # A request that cannot be parsed could be for any name, so it is rejected.
+    name = "" if parsed is None else parsed.name
     if name != f"{PREFIX}{node}":
         raise attributes.forbid(
             f'requesting node "{node}" may only create certificate requests for its own name, not "{name}"'

@@ -1,7 +1,7 @@
-"""
-ServiceAccount tokens that a node may request: those that its pods mount (KEP-4412, node audience restriction).
+"""Allows a node to request only the ServiceAccount tokens that its pods mount.
 
-Verifiers outside the cluster believe a token until it expires, whatever has become of its pod and its node.
+This implements the node audience restriction (KEP-4412). It matters because verifiers outside the cluster
+accept a token until it expires, even after its pod or node is deleted.
 """
 
 from collections.abc import AsyncIterator
@@ -23,7 +23,18 @@ DEFAULT_TOKEN_SECONDS = 3600
 
 
 async def check_token(objects: ObjectReader, user: User, *, namespace: str, spec: JsonObject) -> None:
-    """Check the spec of a node's TokenRequest; other users pass. Raises Forbidden."""
+    """Check that a node requests a token that one of its pods mounts.
+
+    Args:
+        objects: Provides the pod, its volumes and their CSI drivers.
+        user: The requesting user. Users that are not nodes are not checked.
+        namespace: The namespace of the ServiceAccount and the pod.
+        spec: The spec of the TokenRequest.
+
+    Raises:
+        Forbidden: The token is not bound to a pod on the node, or no volume requests its audience and
+            lifetime.
+    """
     node = node_of(user)
     reference = spec.get("boundObjectRef") or {}
     if not node:
@@ -38,22 +49,23 @@ async def check_token(objects: ObjectReader, user: User, *, namespace: str, spec
     mounted = {
         token.get("audience", "")
         async for token in _mounted_tokens(objects, pod)
-        if _seconds(spec) <= _seconds(token)
+        if _expiration_seconds(spec) <= _expiration_seconds(token)
     }
     for audience in spec.get("audiences") or ("",):
         if audience not in mounted:
             raise Forbidden(
-                f'node "{node}" can only request tokens that a volume of the pod asks for: '
-                f'none has the audience "{audience}" and {_seconds(spec)} seconds or more'
+                f'node "{node}" can only request tokens that the pod mounts, but no volume of '
+                f'the pod has a token with the audience "{audience}" and a lifetime of '
+                f"{_expiration_seconds(spec)} seconds or more"
             )
 
 
-def _seconds(token: JsonObject) -> int:
+def _expiration_seconds(token: JsonObject) -> int:
     return int(token.get("expirationSeconds") or DEFAULT_TOKEN_SECONDS)
 
 
 async def _mounted_tokens(objects: ObjectReader, pod: JsonObject) -> AsyncIterator[JsonObject]:
-    """Yield the pod's token projections, and the tokenRequests of its volumes' CSI drivers."""
+    """Yield the pod's token projections and the tokenRequests of its volumes' CSI drivers."""
     volumes = list(pod["spec"].get("volumes") or ())
     for key, _ in pod_claims(msgspec.convert(pod, core_v1.Pod)):
         claim = await _spec(objects, PERSISTENT_VOLUME_CLAIMS, key)
@@ -67,6 +79,6 @@ async def _mounted_tokens(objects: ObjectReader, pod: JsonObject) -> AsyncIterat
             yield token
 
 
-async def _spec(objects: ObjectReader, row: AnyResource, key: Key) -> JsonObject:
-    found = await objects.find(row, key) if key.name else None
+async def _spec(objects: ObjectReader, resource: AnyResource, key: Key) -> JsonObject:
+    found = await objects.find(resource, key) if key.name else None
     return (found or {}).get("spec") or {}

@@ -1,9 +1,15 @@
-"""Printer columns by group resource: what `kubectl get` shows. Adding a kind is adding a row."""
+"""Server-side table printers, which define the columns that `kubectl get` shows.
+
+Read `base` first for the `Printer` type. The other modules define printers for related resources, and
+`printer_of` selects the one for a resource. To support a new kind, add an entry to the `PRINTERS` mapping of
+the matching module.
+"""
 
 from collections.abc import Mapping
 
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.printers import (
+    autoscaling_and_quotas,
     batch,
     boards,
     cluster,
@@ -11,7 +17,6 @@ from edgekube.apiserver.printers import (
     custom,
     devices,
     events,
-    limits,
     networking,
     nodes,
     pods,
@@ -43,12 +48,12 @@ PRINTERS: Mapping[str, Printer] = {
     **cluster.PRINTERS,
     **workloads.PRINTERS,
     **batch.PRINTERS,
-    **limits.PRINTERS,
+    **autoscaling_and_quotas.PRINTERS,
 }
 
 
-def printer_of(row: AnyResource) -> Printer:
-    """Return the printer of a resource."""
-    if row.custom is not None:
-        return custom.printer(row.custom)
-    return PRINTERS.get(row.group_resource, DEFAULT)
+def printer_of(resource: AnyResource) -> Printer:
+    """Return the table printer for a resource, or a default one that shows the creation time."""
+    if resource.custom is not None:
+        return custom.printer(resource.custom)
+    return PRINTERS.get(resource.group_resource, DEFAULT)

@@ -1,4 +1,7 @@
-"""Printers of server-side tables, and the helpers they share (pkg/printers in Kubernetes)."""
+"""The types and helper functions that all server-side table printers share.
+
+They follow pkg/printers in Kubernetes.
+"""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -18,7 +21,7 @@ UNKNOWN = "<unknown>"
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A TableColumnDefinition; `priority` 1 shows with `-o wide` only."""
+    """A table column (TableColumnDefinition). Columns with `priority` 1 appear only with `-o wide`."""
 
     name: str
     type: str = "string"
@@ -26,7 +29,7 @@ class Column:
     priority: int = 0
 
     def tree(self) -> JsonObject:
-        """Return the JSON form."""
+        """Return the column definition as a JSON object."""
         return {
             "name": self.name,
             "type": self.type,
@@ -38,12 +41,15 @@ class Column:
 
 @dataclass(frozen=True, slots=True)
 class Printer:
-    """Columns, and the function that fills them from an object at a time."""
+    """The columns of a table, and a function that computes a row from an object and the current time."""
 
     columns: Sequence[Column]
     cells: Callable[[JsonObject, datetime], list[Any]]
     shape: Any = JsonObject
-    """A TypedDict of all that `cells` and the rows' metadata need, for kinds with many large objects."""
+    """The type that objects are decoded as.
+
+    Kinds with many large objects use a TypedDict with only the fields that the row needs.
+    """
 
 
 NAME = Column("Name", format="name")
@@ -51,24 +57,24 @@ AGE = Column("Age")
 
 
 def columns(*names: str | Column, wide: Iterable[str] = ()) -> tuple[Column, ...]:
-    """Return Name, the named columns, and wide ones."""
+    """Return the Name column, followed by the given columns and the `-o wide` columns."""
     plain = [name if isinstance(name, Column) else Column(name) for name in names]
     return (NAME, *plain, *(Column(name, priority=1) for name in wide))
 
 
 def integer(name: str) -> Column:
-    """Return a column of numbers."""
+    """Return a column of type integer."""
     return Column(name, type="integer")
 
 
 @lru_cache(256)
 def since(time: str | None, now: datetime) -> str:
-    """Return how long ago a Kubernetes Time was."""
+    """Format the time elapsed since a Kubernetes timestamp, or return `<unknown>` if it is missing."""
     return format_age((now - parse_datetime(time)).total_seconds()) if time else UNKNOWN
 
 
 def age(obj: JsonObject, now: datetime) -> str:
-    """Return how old an object is."""
+    """Format the object's age for the Age column."""
     return since(obj["metadata"].get("creationTimestamp"), now)
 
 
@@ -79,33 +85,33 @@ def name(obj: JsonObject) -> str:
 
 
 def spec(obj: JsonObject) -> JsonObject:
-    """Return the spec, empty when absent."""
+    """Return the object's spec, or an empty dict if it has none."""
     return obj.get("spec") or {}
 
 
 def status(obj: JsonObject) -> JsonObject:
-    """Return the status, empty when absent."""
+    """Return the object's status, or an empty dict if it has none."""
     return obj.get("status") or {}
 
 
 def containers(pod_spec: Mapping[str, Any]) -> tuple[str, str]:
-    """Return the names and images of a pod spec's containers."""
-    every = pod_spec.get("containers") or ()
-    return ",".join(c["name"] for c in every), ",".join(c.get("image", "") for c in every)
+    """Return the container names and the images of a pod spec as two comma-separated strings."""
+    entries = pod_spec.get("containers") or ()
+    return ",".join(c["name"] for c in entries), ",".join(c.get("image", "") for c in entries)
 
 
 def label_selector(selector: Mapping[str, Any] | None) -> str:
-    """Return a LabelSelector as text."""
+    """Format a LabelSelector, or return `<none>` if it is empty."""
     return (selector_text(selector) if selector else "") or NONE
 
 
 def labels(selector: Mapping[str, str] | None) -> str:
-    """Return a plain map selector as text."""
+    """Format a map of labels as `key=value` pairs, or return `<none>` if it is empty."""
     return ",".join(f"{key}={value}" for key, value in sorted((selector or {}).items())) or NONE
 
 
-def more(items: Sequence[str], limit: int = 3) -> str:
-    """Join the first `limit` items, and count the rest: `a,b + 2 more...`."""
+def join_truncated(items: Sequence[str], limit: int = 3) -> str:
+    """Join the first `limit` items and count the rest, as in `a,b + 2 more...`."""
     if not items:
         return NONE
     shown = ",".join(items[:limit])

@@ -1,4 +1,4 @@
-"""Printers of Jobs and CronJobs."""
+"""Table printers for Jobs and CronJobs."""
 
 from datetime import datetime
 from typing import Any
@@ -23,28 +23,31 @@ from edgekube.lib.json_types import JsonObject
 
 WIDE = ("Containers", "Images", "Selector")
 STATES = ("Complete", "Failed", "Suspended", "FailureTarget", "SuccessCriteriaMet")
-"""The conditions that are a Job's status, the first that holds; without one it is running."""
+"""The conditions that a Job's Status column can show, in order of precedence.
+
+If none is true, the Job is running.
+"""
 
 
-def _holds(job: JsonObject, kind: str) -> bool:
+def _has_condition(job: JsonObject, kind: str) -> bool:
     return any(c["type"] == kind and c.get("status") == "True" for c in status(job).get("conditions") or ())
 
 
 def _state(job: JsonObject) -> str:
     for kind in ("Complete", "Failed"):
-        if _holds(job, kind):
+        if _has_condition(job, kind):
             return kind
     if "deletionTimestamp" in job["metadata"]:
         return "Terminating"
-    return next((kind for kind in STATES[2:] if _holds(job, kind)), "Running")
+    return next((kind for kind in STATES[2:] if _has_condition(job, kind)), "Running")
 
 
 def _completions(job: JsonObject) -> str:
-    wanted = spec(job).get("completions")
+    desired = spec(job).get("completions")
     parallelism = spec(job).get("parallelism") or 0
     done = status(job).get("succeeded", 0)
-    if wanted is not None:
-        return f"{done}/{wanted}"
+    if desired is not None:
+        return f"{done}/{desired}"
     return f"{done}/1 of {parallelism}" if parallelism > 1 else f"{done}/1"
 
 
@@ -57,7 +60,7 @@ def _duration(job: JsonObject, now: datetime) -> str:
 
 
 def job_cells(job: JsonObject, now: datetime) -> list[Any]:
-    """Return a Job's cells."""
+    """Return the table row for a Job."""
     names, images = containers((spec(job).get("template") or {}).get("spec") or {})
     return [
         name(job),
@@ -72,21 +75,21 @@ def job_cells(job: JsonObject, now: datetime) -> list[Any]:
 
 
 def cron_job_cells(cron: JsonObject, now: datetime) -> list[Any]:
-    """Return a CronJob's cells."""
-    about = spec(cron)
-    state = status(cron)
-    made = (about.get("jobTemplate") or {}).get("spec") or {}
-    last = since(state["lastScheduleTime"], now) if state.get("lastScheduleTime") else NONE
+    """Return the table row for a CronJob."""
+    cron_spec = spec(cron)
+    cron_status = status(cron)
+    job_spec = (cron_spec.get("jobTemplate") or {}).get("spec") or {}
+    last = since(cron_status["lastScheduleTime"], now) if cron_status.get("lastScheduleTime") else NONE
     return [
         name(cron),
-        about.get("schedule", ""),
-        about.get("timeZone") or NONE,
-        "True" if about.get("suspend") else "False",
-        len(state.get("active") or ()),
+        cron_spec.get("schedule", ""),
+        cron_spec.get("timeZone") or NONE,
+        "True" if cron_spec.get("suspend") else "False",
+        len(cron_status.get("active") or ()),
         last,
         age(cron, now),
-        *containers((made.get("template") or {}).get("spec") or {}),
-        label_selector(made.get("selector")),
+        *containers((job_spec.get("template") or {}).get("spec") or {}),
+        label_selector(job_spec.get("selector")),
     ]
 
 

@@ -1,4 +1,4 @@
-"""The table printers of Boards, Interruptions and WorkloadProblems."""
+"""Table printers for edgekube's own kinds: Board, Interruption and WorkloadProblem."""
 
 from datetime import datetime
 from typing import Any
@@ -9,12 +9,15 @@ from edgekube.lib.json_types import JsonObject
 
 
 def board_cells(board: JsonObject, now: datetime) -> list[Any]:
-    """Return a board's cells; a silent one has no figures."""
+    """Return the table row for a Board object, which describes a node's hardware and health.
+
+    The metric columns show `-` while the node is offline.
+    """
     usage = board.get("usage", {}) if board.get("status", "") in {"Ready", "NotReady"} else {}
     problems = board.get("problems", ())
     worst = problems[0] if problems else {}
 
-    def figure(field: str, unit: str = "%") -> str:
+    def format_metric(field: str, unit: str = "%") -> str:
         return f"{usage[field]}{unit}" if field in usage else "-"
 
     return [
@@ -23,13 +26,13 @@ def board_cells(board: JsonObject, now: datetime) -> list[Any]:
         ",".join(problem["type"] for problem in problems) or NONE,
         board.get("model", NONE),
         board.get("place", NONE),
-        figure("temperatureCelsius", "C"),
-        figure("cpuPercent"),
-        figure("memoryPercent"),
-        figure("diskPercent"),
+        format_metric("temperatureCelsius", "C"),
+        format_metric("cpuPercent"),
+        format_metric("memoryPercent"),
+        format_metric("diskPercent"),
         board.get("pods", 0),
         age(board, now),
-        figure("flashWearPercent"),
+        format_metric("flashWearPercent"),
         board.get("address", NONE),
         board.get("serial", NONE),
         board.get("version", NONE),
@@ -37,20 +40,24 @@ def board_cells(board: JsonObject, now: datetime) -> list[Any]:
     ]
 
 
-def interruption_cells(found: JsonObject, now: datetime) -> list[Any]:
-    """Return an interruption's cells."""
-    lasted = since(found.get("start", ""), parse_datetime(found["end"])) if "end" in found else "<ongoing>"
+def interruption_cells(interruption: JsonObject, now: datetime) -> list[Any]:
+    """Return the table row for an Interruption, a period during which a board had a problem."""
+    duration = (
+        since(interruption.get("start", ""), parse_datetime(interruption["end"]))
+        if "end" in interruption
+        else "<ongoing>"
+    )
     return [
-        name(found),
-        found.get("board", ""),
-        found.get("type", ""),
-        lasted,
-        since(found.get("start", ""), now),
+        name(interruption),
+        interruption.get("board", ""),
+        interruption.get("type", ""),
+        duration,
+        since(interruption.get("start", ""), now),
     ]
 
 
 def workload_problem_cells(problem: JsonObject, now: datetime) -> list[Any]:
-    """Return the cells of a WorkloadProblem."""
+    """Return the table row for a WorkloadProblem, which explains why a workload is failing."""
     return [
         name(problem),
         problem.get("type", ""),

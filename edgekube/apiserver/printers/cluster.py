@@ -1,4 +1,8 @@
-"""Printers of cluster configuration: priority and runtime classes, webhooks, policies, APIServices, flow schemas."""
+"""Table printers for cluster configuration resources.
+
+These include priority and runtime classes, certificate requests, webhooks, admission policies, APIServices
+and flow control objects.
+"""
 
 from datetime import datetime
 from typing import Any
@@ -20,24 +24,24 @@ from edgekube.lib.formats.duration import format_age
 from edgekube.lib.json_types import JsonObject
 
 
-def priority_cells(kind: JsonObject, now: datetime) -> list[Any]:
-    """Return a PriorityClass' cells."""
+def priority_cells(priority_class: JsonObject, now: datetime) -> list[Any]:
+    """Return the table row for a PriorityClass."""
     return [
-        name(kind),
-        kind.get("value", 0),
-        kind.get("globalDefault", False),
-        age(kind, now),
-        kind.get("preemptionPolicy", "PreemptLowerPriority"),
+        name(priority_class),
+        priority_class.get("value", 0),
+        priority_class.get("globalDefault", False),
+        age(priority_class, now),
+        priority_class.get("preemptionPolicy", "PreemptLowerPriority"),
     ]
 
 
-def runtime_cells(kind: JsonObject, now: datetime) -> list[Any]:
-    """Return a RuntimeClass' cells."""
-    return [name(kind), kind.get("handler", ""), age(kind, now)]
+def runtime_cells(runtime_class: JsonObject, now: datetime) -> list[Any]:
+    """Return the table row for a RuntimeClass."""
+    return [name(runtime_class), runtime_class.get("handler", ""), age(runtime_class, now)]
 
 
 def _csr_state(request: JsonObject) -> str:
-    """Return `Approved,Issued` and the like."""
+    """Return the Condition column of a certificate request, such as `Approved,Issued`."""
     kinds = {condition["type"] for condition in status(request).get("conditions") or ()}
     text = "Denied" if "Denied" in kinds else "Approved" if "Approved" in kinds else "Pending"
     if "Failed" in kinds:
@@ -46,94 +50,94 @@ def _csr_state(request: JsonObject) -> str:
 
 
 def request_cells(request: JsonObject, now: datetime) -> list[Any]:
-    """Return a CertificateSigningRequest's cells."""
-    about = spec(request)
-    seconds = about.get("expirationSeconds")
+    """Return the table row for a CertificateSigningRequest."""
+    object_spec = spec(request)
+    seconds = object_spec.get("expirationSeconds")
     return [
         name(request),
         age(request, now),
-        about.get("signerName") or NONE,
-        about.get("username", ""),
+        object_spec.get("signerName") or NONE,
+        object_spec.get("username", ""),
         NONE if seconds is None else format_age(seconds),
         _csr_state(request),
     ]
 
 
 def trust_bundle_cells(bundle: JsonObject, _now: datetime) -> list[Any]:
-    """Return a ClusterTrustBundle's cells."""
+    """Return the table row for a ClusterTrustBundle."""
     return [name(bundle), spec(bundle).get("signerName") or NONE]
 
 
 def pod_request_cells(request: JsonObject, _now: datetime) -> list[Any]:
-    """Return a PodCertificateRequest's cells."""
-    names = (spec(request).get(f"{whose}Name", "") for whose in ("pod", "serviceAccount", "node", "signer"))
-    state = next((each["type"] for each in status(request).get("conditions") or ()), "Pending")
+    """Return the table row for a PodCertificateRequest."""
+    names = (spec(request).get(f"{prefix}Name", "") for prefix in ("pod", "serviceAccount", "node", "signer"))
+    state = next((condition["type"] for condition in status(request).get("conditions") or ()), "Pending")
     return [name(request), *names, state]
 
 
 def webhooks_cells(configuration: JsonObject, now: datetime) -> list[Any]:
-    """Return a webhook configuration's cells."""
+    """Return the table row for a mutating or validating webhook configuration."""
     return [name(configuration), len(configuration.get("webhooks") or ()), age(configuration, now)]
 
 
 def policy_cells(policy: JsonObject, now: datetime) -> list[Any]:
-    """Return a ValidatingAdmissionPolicy's cells."""
-    about = spec(policy)
-    kind = about.get("paramKind")
-    shown = f"{kind['apiVersion']}/{kind['kind']}" if kind else UNSET
-    return [name(policy), len(about.get("validations") or ()), shown, age(policy, now)]
+    """Return the table row for a ValidatingAdmissionPolicy."""
+    object_spec = spec(policy)
+    kind = object_spec.get("paramKind")
+    param_kind = f"{kind['apiVersion']}/{kind['kind']}" if kind else UNSET
+    return [name(policy), len(object_spec.get("validations") or ()), param_kind, age(policy, now)]
 
 
 def mutations_cells(policy: JsonObject, now: datetime) -> list[Any]:
-    """Return a MutatingAdmissionPolicy's cells."""
-    about = spec(policy)
-    kind = about.get("paramKind")
-    shown = f"{kind['apiVersion']}/{kind['kind']}" if kind else UNSET
-    return [name(policy), len(about.get("mutations") or ()), shown, age(policy, now)]
+    """Return the table row for a MutatingAdmissionPolicy."""
+    object_spec = spec(policy)
+    kind = object_spec.get("paramKind")
+    param_kind = f"{kind['apiVersion']}/{kind['kind']}" if kind else UNSET
+    return [name(policy), len(object_spec.get("mutations") or ()), param_kind, age(policy, now)]
 
 
 def binding_cells(binding: JsonObject, now: datetime) -> list[Any]:
-    """Return a ValidatingAdmissionPolicyBinding's cells."""
-    about = spec(binding)
-    ref = about.get("paramRef")
-    shown = UNSET
+    """Return the table row for a mutating or validating admission policy binding."""
+    object_spec = spec(binding)
+    ref = object_spec.get("paramRef")
+    param_ref = UNSET
     if ref:
-        space = ref.get("namespace")
-        shown = f"{space}/{ref.get('name', '*')}" if space else ref.get("name", "*")
-    return [name(binding), about.get("policyName", ""), shown, age(binding, now)]
+        namespace = ref.get("namespace")
+        param_ref = f"{namespace}/{ref.get('name', '*')}" if namespace else ref.get("name", "*")
+    return [name(binding), object_spec.get("policyName", ""), param_ref, age(binding, now)]
 
 
 def api_service_cells(service: JsonObject, now: datetime) -> list[Any]:
-    """Return an APIService's cells."""
+    """Return the table row for an APIService."""
     ref = spec(service).get("service")
-    where = f"{ref['namespace']}/{ref['name']}" if ref else "Local"
+    backend = f"{ref['namespace']}/{ref['name']}" if ref else "Local"
     available = next((c for c in status(service).get("conditions") or () if c["type"] == "Available"), None)
     text = "Unknown" if available is None else str(available["status"])
     if available is not None and text != "True":
         text = f"{text} ({available.get('reason', '')})"
-    return [name(service), where, text, age(service, now)]
+    return [name(service), backend, text, age(service, now)]
 
 
 def flow_cells(schema: JsonObject, now: datetime) -> list[Any]:
-    """Return a FlowSchema's cells."""
-    about = spec(schema)
-    level = (about.get("priorityLevelConfiguration") or {}).get("name", NONE)
-    method = (about.get("distinguisherMethod") or {}).get("type", NONE)
+    """Return the table row for a FlowSchema."""
+    object_spec = spec(schema)
+    level = (object_spec.get("priorityLevelConfiguration") or {}).get("name", NONE)
+    method = (object_spec.get("distinguisherMethod") or {}).get("type", NONE)
     dangling = next((c for c in status(schema).get("conditions") or () if c["type"] == "Dangling"), None)
     missing = "?" if dangling is None else str(dangling["status"])
-    return [name(schema), level, about.get("matchingPrecedence", 0), method, age(schema, now), missing]
+    return [name(schema), level, object_spec.get("matchingPrecedence", 0), method, age(schema, now), missing]
 
 
 def level_cells(level: JsonObject, now: datetime) -> list[Any]:
-    """Return a PriorityLevelConfiguration's cells."""
-    about = spec(level)
-    limited = about.get("limited") or {}
-    exempt = about.get("exempt") or {}
+    """Return the table row for a PriorityLevelConfiguration."""
+    object_spec = spec(level)
+    limited = object_spec.get("limited") or {}
+    exempt = object_spec.get("exempt") or {}
     queuing = (limited.get("limitResponse") or {}).get("queuing") or {}
     shares = (limited or exempt).get("nominalConcurrencyShares", NONE)
     return [
         name(level),
-        about.get("type", ""),
+        object_spec.get("type", ""),
         shares,
         queuing.get("queues", NONE),
         queuing.get("handSize", NONE),
@@ -143,7 +147,7 @@ def level_cells(level: JsonObject, now: datetime) -> list[Any]:
 
 
 def component_cells(component: JsonObject, _now: datetime) -> list[Any]:
-    """Return a ComponentStatus' cells."""
+    """Return the table row for a ComponentStatus."""
     healthy: JsonObject = next(iter(component.get("conditions") or ()), {})
     state = "Healthy" if healthy.get("status") == "True" else "Unhealthy"
     return [name(component), state, healthy.get("message", ""), healthy.get("error", "")]

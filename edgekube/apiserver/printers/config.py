@@ -1,4 +1,4 @@
-"""Printers of ConfigMaps, Secrets and ServiceAccounts."""
+"""Table printers for ConfigMaps, Secrets and ServiceAccounts."""
 
 from datetime import datetime
 from typing import Any
@@ -8,7 +8,7 @@ from edgekube.lib.json_types import JsonObject
 
 
 def config_map_cells(config: JsonObject, now: datetime) -> list[Any]:
-    """Return a ConfigMap's cells."""
+    """Return the table row for a ConfigMap."""
     return [
         name(config),
         len(config.get("data") or ()) + len(config.get("binaryData") or ()),
@@ -17,12 +17,12 @@ def config_map_cells(config: JsonObject, now: datetime) -> list[Any]:
 
 
 def secret_cells(secret: JsonObject, now: datetime) -> list[Any]:
-    """Return a Secret's cells."""
+    """Return the table row for a Secret."""
     return [name(secret), secret.get("type", ""), len(secret.get("data") or ()), age(secret, now)]
 
 
 def account_cells(account: JsonObject, now: datetime) -> list[Any]:
-    """Return a ServiceAccount's cells."""
+    """Return the table row for a ServiceAccount."""
     return [name(account), len(account.get("secrets") or ()), age(account, now)]
 
 

@@ -1,4 +1,7 @@
-"""Printers of custom resources, by additionalPrinterColumns (apiextensions tableconvertor)."""
+"""Builds table printers for custom resources from their `additionalPrinterColumns`.
+
+It follows the tableconvertor package of Kubernetes' apiextensions.
+"""
 
 from collections.abc import Mapping
 from datetime import datetime
@@ -14,11 +17,11 @@ from edgekube.apiserver.printers.base import NAME, Column, Printer, name, since
 from edgekube.lib.json_types import JsonObject
 
 AGE = Definition("Age", "date", ".metadata.creationTimestamp")
-"""What shows when a definition names no columns."""
+"""The column that is shown if a definition specifies no columns."""
 
 
 def printer(kind: CustomKind) -> Printer:
-    """Return the printer of a version."""
+    """Return the table printer for one version of a custom resource."""
     return _printer(tuple(kind.columns) or (AGE,))
 
 
@@ -38,7 +41,7 @@ def _cell(kind: str, values: list[Any], now: datetime) -> Any:
     if not values or values[0] is None:
         return None
     if kind == "date":
-        return _ago(values[0], now)
+        return _format_date(values[0], now)
     if kind in _KINDS:
         return values[0] if isinstance(values[0], _KINDS[kind]) else None
     return ",".join(map(_text, values))
@@ -47,7 +50,7 @@ def _cell(kind: str, values: list[Any], now: datetime) -> Any:
 _KINDS: Mapping[str, type | tuple[type, ...]] = {"integer": int, "number": (int, float), "boolean": bool}
 
 
-def _ago(value: Any, now: datetime) -> str:
+def _format_date(value: Any, now: datetime) -> str:
     try:
         return since(value, now)
     except (ValueError, TypeError):

@@ -1,4 +1,4 @@
-"""Printers of resource.k8s.io."""
+"""Table printers for the Dynamic Resource Allocation API (resource.k8s.io)."""
 
 from datetime import datetime
 from typing import Any
@@ -8,7 +8,7 @@ from edgekube.lib.json_types import JsonObject
 
 
 def claim_cells(claim: JsonObject, now: datetime) -> list[Any]:
-    """Return a ResourceClaim's cells."""
+    """Return the table row for a ResourceClaim."""
     status = claim.get("status") or {}
     states = {
         "deleted": claim["metadata"].get("deletionTimestamp"),
@@ -18,15 +18,15 @@ def claim_cells(claim: JsonObject, now: datetime) -> list[Any]:
     return [name(claim), ",".join(filter(states.get, states)) or "pending", age(claim, now)]
 
 
-def slice_cells(found: JsonObject, now: datetime) -> list[Any]:
-    """Return a ResourceSlice's cells."""
-    spec = found.get("spec") or {}
+def slice_cells(resource_slice: JsonObject, now: datetime) -> list[Any]:
+    """Return the table row for a ResourceSlice."""
+    spec = resource_slice.get("spec") or {}
     return [
-        name(found),
+        name(resource_slice),
         spec.get("nodeName", ""),
         spec.get("driver", ""),
         spec.get("pool", {}).get("name", ""),
-        age(found, now),
+        age(resource_slice, now),
     ]
 
 

@@ -1,4 +1,4 @@
-"""Printers of Events and Leases."""
+"""Table printers for Events and Leases."""
 
 from datetime import datetime
 from typing import Any
@@ -16,18 +16,18 @@ def _source(event: JsonObject) -> str:
 
 
 def event_cells(event: JsonObject, now: datetime) -> list[Any]:
-    """Return an Event's cells."""
+    """Return the table row for an Event."""
     series = event.get("series") or {}
     first = event.get("firstTimestamp") or event.get("eventTime")
     last = series.get("lastObservedTime") or event.get("lastTimestamp") or first
     regarding = event.get("involvedObject") or {}
-    thing = f"{regarding.get('kind', '').lower()}/{regarding.get('name', '')}"
+    object_name = f"{regarding.get('kind', '').lower()}/{regarding.get('name', '')}"
     count = series.get("count") or event.get("count") or 1
     return [
         since(last, now),
         event.get("type", ""),
         event.get("reason", ""),
-        thing,
+        object_name,
         regarding.get("fieldPath", ""),
         _source(event),
         (event.get("message") or "").strip(),
@@ -38,7 +38,7 @@ def event_cells(event: JsonObject, now: datetime) -> list[Any]:
 
 
 def lease_cells(lease: JsonObject, now: datetime) -> list[Any]:
-    """Return a Lease's cells."""
+    """Return the table row for a Lease."""
     return [name(lease), spec(lease).get("holderIdentity", ""), age(lease, now)]
 
 

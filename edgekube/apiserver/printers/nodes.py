@@ -1,4 +1,4 @@
-"""Printers of Nodes and Namespaces."""
+"""Table printers for Nodes and Namespaces."""
 
 from datetime import datetime
 from typing import Any
@@ -15,10 +15,10 @@ def _state(node: JsonObject) -> str:
     ready = next(
         (c.get("status") for c in status(node).get("conditions") or () if c["type"] == "Ready"), None
     )
-    words = ["Unknown" if ready is None else "Ready" if ready == "True" else "NotReady"]
+    states = ["Unknown" if ready is None else "Ready" if ready == "True" else "NotReady"]
     if spec(node).get("unschedulable"):
-        words.append("SchedulingDisabled")
-    return ",".join(words)
+        states.append("SchedulingDisabled")
+    return ",".join(states)
 
 
 def _roles(node: JsonObject) -> str:
@@ -34,7 +34,7 @@ def _address(node: JsonObject, kind: str) -> str:
 
 
 def node_cells(node: JsonObject, now: datetime) -> list[Any]:
-    """Return a node's cells."""
+    """Return the table row for a Node."""
     info = status(node).get("nodeInfo") or {}
     return [
         name(node),
@@ -51,7 +51,7 @@ def node_cells(node: JsonObject, now: datetime) -> list[Any]:
 
 
 def namespace_cells(namespace: JsonObject, now: datetime) -> list[Any]:
-    """Return a namespace's cells."""
+    """Return the table row for a Namespace."""
     return [name(namespace), status(namespace).get("phase", ""), age(namespace, now)]
 
 

@@ -1,4 +1,4 @@
-"""The printer of Pods (printPod in pkg/printers/internalversion)."""
+"""The table printer for Pods. It follows printPod in Kubernetes' pkg/printers/internalversion."""
 
 from datetime import datetime
 from types import GenericAlias
@@ -24,7 +24,7 @@ from edgekube.lib.json_types import JsonObject
 WIDE = ("IP", "Node", "Nominated Node", "Readiness Gates")
 
 
-class _Tally(NamedTuple):
+class _PodSummary(NamedTuple):
     reason: str
     ready: int
     restarts: int
@@ -47,13 +47,13 @@ def _terminated(state: JsonObject) -> str:
     return f"ExitCode:{state.get('exitCode', 0)}"
 
 
-def _last_end(container: JsonObject) -> str:
+def _last_finished_at(container: JsonObject) -> str:
     ended = (container.get("lastState") or {}).get("terminated") or {}
     return ended.get("finishedAt") or ""
 
 
 def _init_reason(state: JsonObject, index: int, total: int) -> str:
-    """Return why the pod is still at this init container."""
+    """Return the Status column for a pod that is waiting for this init container."""
     if ended := state.get("terminated"):
         return f"Init:{_terminated(ended)}"
     waiting = (state.get("waiting") or {}).get("reason", "")
@@ -62,8 +62,14 @@ def _init_reason(state: JsonObject, index: int, total: int) -> str:
     return f"Init:{index}/{total}"
 
 
-def _init(pod: JsonObject, reason: str, sidecars: set[str]) -> tuple[_Tally, _Tally]:
-    """Walk the init containers; return the tally of all so far and that of the sidecars."""
+def _summarize_init_containers(
+    pod: JsonObject, reason: str, sidecars: set[str]
+) -> tuple[_PodSummary, _PodSummary]:
+    """Summarize the status of a pod's init containers.
+
+    Returns:
+        A summary of all init containers, and a summary of only the sidecar containers.
+    """
     restarts = side_restarts = ready = 0
     last = side_last = ""
     total = len(spec(pod).get("initContainers") or ())
@@ -71,10 +77,10 @@ def _init(pod: JsonObject, reason: str, sidecars: set[str]) -> tuple[_Tally, _Ta
     for index, container in enumerate(status(pod).get("initContainerStatuses") or ()):
         sidecar = container["name"] in sidecars
         restarts += container.get("restartCount", 0)
-        last = max(last, _last_end(container))
+        last = max(last, _last_finished_at(container))
         if sidecar:
             side_restarts += container.get("restartCount", 0)
-            side_last = max(side_last, _last_end(container))
+            side_last = max(side_last, _last_finished_at(container))
         state = container.get("state") or {}
         if "terminated" in state and not state["terminated"].get("exitCode"):
             continue
@@ -85,17 +91,17 @@ def _init(pod: JsonObject, reason: str, sidecars: set[str]) -> tuple[_Tally, _Ta
         initializing = True
         break
     return (
-        _Tally(reason, ready, restarts, last, initializing=initializing),
-        _Tally(reason, ready, side_restarts, side_last),
+        _PodSummary(reason, ready, restarts, last, initializing=initializing),
+        _PodSummary(reason, ready, side_restarts, side_last),
     )
 
 
-def _main(pod: JsonObject, start: _Tally) -> _Tally:
+def _summarize_containers(pod: JsonObject, start: _PodSummary) -> _PodSummary:
     reason, ready, restarts, last, _ = start
     running = False
     for container in reversed(status(pod).get("containerStatuses") or ()):
         restarts += container.get("restartCount", 0)
-        last = max(last, _last_end(container))
+        last = max(last, _last_finished_at(container))
         state = container.get("state") or {}
         if waiting := (state.get("waiting") or {}).get("reason"):
             reason = waiting
@@ -106,10 +112,10 @@ def _main(pod: JsonObject, start: _Tally) -> _Tally:
             ready += 1
     if reason == "Completed" and running:
         reason = "Running" if _condition(pod, "Ready") else "NotReady"
-    return _Tally(reason, ready, restarts, last)
+    return _PodSummary(reason, ready, restarts, last)
 
 
-def _tally(pod: JsonObject) -> _Tally:
+def _summarize(pod: JsonObject) -> _PodSummary:
     phase = status(pod).get("phase", "Unknown")
     reason = status(pod).get("reason") or phase
     if not spec(pod).get("nodeName") and _condition(pod, "PodScheduled", reason="SchedulingGated"):
@@ -117,20 +123,20 @@ def _tally(pod: JsonObject) -> _Tally:
     sidecars = {
         c["name"] for c in spec(pod).get("initContainers") or () if c.get("restartPolicy") == "Always"
     }
-    tally = side = _Tally(reason, 0, 0, "")
+    summary = side = _PodSummary(reason, 0, 0, "")
     if status(pod).get("initContainerStatuses"):
-        tally, side = _init(pod, reason, sidecars)
-    if not tally.initializing or _condition(pod, "Initialized"):
-        tally = _main(pod, side)
+        summary, side = _summarize_init_containers(pod, reason, sidecars)
+    if not summary.initializing or _condition(pod, "Initialized"):
+        summary = _summarize_containers(pod, side)
     if _condition(pod, "Ready", reason=NODE_NOT_READY):
-        # Kubernetes prints "1/1 Running" here, from container statuses that nothing updates any longer.
-        tally = tally._replace(reason=NODE_NOT_READY, ready=0)
+        # Kubernetes would print "1/1 Running" here, based on container statuses that are no longer updated.
+        summary = summary._replace(reason=NODE_NOT_READY, ready=0)
     if "deletionTimestamp" in pod["metadata"]:
         if status(pod).get("reason") == "NodeLost":
-            return tally._replace(reason="Unknown")
+            return summary._replace(reason="Unknown")
         if phase not in TERMINAL_PHASES:
-            return tally._replace(reason="Terminating")
-    return tally
+            return summary._replace(reason="Terminating")
+    return summary
 
 
 def _gates(pod: JsonObject) -> str:
@@ -139,18 +145,18 @@ def _gates(pod: JsonObject) -> str:
 
 
 def cells(pod: JsonObject, now: datetime) -> list[Any]:
-    """Return a pod's cells."""
-    tally = _tally(pod)
+    """Return the table row for a Pod."""
+    summary = _summarize(pod)
     inits = spec(pod).get("initContainers") or ()
     total = len(spec(pod).get("containers") or ()) + sum(c.get("restartPolicy") == "Always" for c in inits)
-    restarts = str(tally.restarts)
-    if tally.restarts and tally.last:
-        restarts += f" ({since(tally.last, now)} ago)"
+    restarts = str(summary.restarts)
+    if summary.restarts and summary.last:
+        restarts += f" ({since(summary.last, now)} ago)"
     addresses = [item["ip"] for item in status(pod).get("podIPs") or ()] or [status(pod).get("podIP", "")]
     return [
         name(pod),
-        f"{tally.ready}/{total}",
-        tally.reason,
+        f"{summary.ready}/{total}",
+        summary.reason,
         restarts,
         age(pod, now),
         addresses[0] or NONE,
@@ -160,27 +166,34 @@ def cells(pod: JsonObject, now: datetime) -> list[Any]:
     ]
 
 
-def _only(names: str, **nested: Any) -> Any:
-    """Return the type of an object of which only these members are decoded."""
+def _partial_type(names: str, **nested: Any) -> Any:
+    """Return a TypedDict type with which only the given fields are decoded.
+
+    Args:
+        names: The field names, separated by spaces.
+        nested: The types of additional fields, by field name.
+    """
     members = dict.fromkeys(names.split(), Any) | {name: kind | None for name, kind in nested.items()}
     return cast("Any", TypedDict)("Members", members, total=False)
 
 
-def _each(names: str) -> Any:
-    return GenericAlias(list, _only(names))
+def _partial_list_type(names: str) -> Any:
+    return GenericAlias(list, _partial_type(names))
 
 
 def _shape() -> Any:
-    return _only(
+    return _partial_type(
         "",
-        metadata=_only(" ".join(ObjectMeta.__struct_encode_fields__)),
-        spec=_only(
-            "nodeName readinessGates", containers=_each(""), initContainers=_each("name restartPolicy")
+        metadata=_partial_type(" ".join(ObjectMeta.__struct_encode_fields__)),
+        spec=_partial_type(
+            "nodeName readinessGates",
+            containers=_partial_list_type(""),
+            initContainers=_partial_list_type("name restartPolicy"),
         ),
-        status=_only(
+        status=_partial_type(
             "phase reason podIP podIPs nominatedNodeName initContainerStatuses",
-            conditions=_each("type status reason"),
-            containerStatuses=_each("ready restartCount state lastState"),
+            conditions=_partial_list_type("type status reason"),
+            containerStatuses=_partial_list_type("ready restartCount state lastState"),
         ),
     )
 

@@ -1,4 +1,4 @@
-"""Printers of Roles and their bindings."""
+"""Table printers for Roles, ClusterRoles and their bindings."""
 
 from datetime import datetime
 from typing import Any
@@ -8,12 +8,12 @@ from edgekube.lib.json_types import JsonObject
 
 
 def role_cells(role: JsonObject, _now: datetime) -> list[Any]:
-    """Return a Role's or ClusterRole's cells."""
+    """Return the table row for a Role or ClusterRole."""
     return [name(role), role["metadata"].get("creationTimestamp", "")]
 
 
 def binding_cells(binding: JsonObject, now: datetime) -> list[Any]:
-    """Return a binding's cells."""
+    """Return the table row for a RoleBinding or ClusterRoleBinding."""
     ref = binding.get("roleRef") or {}
     subjects = binding.get("subjects") or ()
     accounts = [f"{s.get('namespace', '')}/{s['name']}" for s in subjects if s["kind"] == "ServiceAccount"]

@@ -1,4 +1,4 @@
-"""Printers of Services, Endpoints and EndpointSlices."""
+"""Table printers for Services, Endpoints and EndpointSlices."""
 
 from datetime import datetime
 from typing import Any
@@ -10,8 +10,8 @@ from edgekube.apiserver.printers.base import (
     Printer,
     age,
     columns,
+    join_truncated,
     labels,
-    more,
     name,
     spec,
     status,
@@ -22,15 +22,15 @@ PENDING = "<pending>"
 
 
 def _external(service: JsonObject) -> str:
-    fixed = [*(spec(service).get("externalIPs") or ())]
+    addresses = [*(spec(service).get("externalIPs") or ())]
     kind = spec(service).get("type", "ClusterIP")
     if kind == "ExternalName":
         return str(spec(service).get("externalName", ""))
     if kind == "LoadBalancer":
         ingress = (status(service).get("loadBalancer") or {}).get("ingress") or ()
-        fixed = [entry.get("ip") or entry.get("hostname", "") for entry in ingress] + fixed
-        return ",".join(fixed) or PENDING
-    return ",".join(fixed) or NONE
+        addresses = [entry.get("ip") or entry.get("hostname", "") for entry in ingress] + addresses
+        return ",".join(addresses) or PENDING
+    return ",".join(addresses) or NONE
 
 
 def _ports(service: JsonObject) -> str:
@@ -42,7 +42,7 @@ def _ports(service: JsonObject) -> str:
 
 
 def service_cells(service: JsonObject, now: datetime) -> list[Any]:
-    """Return a Service's cells."""
+    """Return the table row for a Service."""
     addresses = spec(service).get("clusterIPs") or [spec(service).get("clusterIP") or NONE]
     return [
         name(service),
@@ -63,25 +63,27 @@ def _endpoints(endpoints: JsonObject) -> str:
         if not ports:
             found += addresses
         found += [f"{address}:{port}" for port in ports for address in addresses]
-    return more(found)
+    return join_truncated(found)
 
 
 def endpoints_cells(endpoints: JsonObject, now: datetime) -> list[Any]:
-    """Return an Endpoints' cells."""
+    """Return the table row for an Endpoints object."""
     return [name(endpoints), _endpoints(endpoints), age(endpoints, now)]
 
 
-def slice_cells(piece: JsonObject, now: datetime) -> list[Any]:
-    """Return an EndpointSlice's cells."""
-    ports = [str(p.get("port") or "*") for p in piece.get("ports") or ()]
-    addresses = [address for e in piece.get("endpoints") or () for address in e.get("addresses") or ()]
-    shown = more(ports) if ports else UNSET
+def slice_cells(endpoint_slice: JsonObject, now: datetime) -> list[Any]:
+    """Return the table row for an EndpointSlice."""
+    ports = [str(p.get("port") or "*") for p in endpoint_slice.get("ports") or ()]
+    addresses = [
+        address for e in endpoint_slice.get("endpoints") or () for address in e.get("addresses") or ()
+    ]
+    ports_text = join_truncated(ports) if ports else UNSET
     return [
-        name(piece),
-        piece.get("addressType", ""),
-        shown,
-        more(addresses) if addresses else UNSET,
-        age(piece, now),
+        name(endpoint_slice),
+        endpoint_slice.get("addressType", ""),
+        ports_text,
+        join_truncated(addresses) if addresses else UNSET,
+        age(endpoint_slice, now),
     ]
 
 

@@ -1,4 +1,4 @@
-"""Printers of StorageClasses and CSI objects."""
+"""Table printers for StorageClasses and CSI objects."""
 
 from datetime import datetime
 from typing import Any
@@ -23,64 +23,64 @@ DEFAULT_CLASS = (
 )
 
 
-def class_cells(kind: JsonObject, now: datetime) -> list[Any]:
-    """Return a StorageClass' cells."""
-    annotations = kind["metadata"].get("annotations") or {}
+def class_cells(storage_class: JsonObject, now: datetime) -> list[Any]:
+    """Return the table row for a StorageClass."""
+    annotations = storage_class["metadata"].get("annotations") or {}
     default = any(annotations.get(key) == "true" for key in DEFAULT_CLASS)
     return [
-        f"{name(kind)} (default)" if default else name(kind),
-        kind.get("provisioner", ""),
-        kind.get("reclaimPolicy", "Delete"),
-        kind.get("volumeBindingMode", "Immediate"),
-        kind.get("allowVolumeExpansion", False),
-        age(kind, now),
+        f"{name(storage_class)} (default)" if default else name(storage_class),
+        storage_class.get("provisioner", ""),
+        storage_class.get("reclaimPolicy", "Delete"),
+        storage_class.get("volumeBindingMode", "Immediate"),
+        storage_class.get("allowVolumeExpansion", False),
+        age(storage_class, now),
     ]
 
 
 def attachment_cells(attachment: JsonObject, now: datetime) -> list[Any]:
-    """Return a VolumeAttachment's cells."""
-    about = spec(attachment)
-    volume = (about.get("source") or {}).get("persistentVolumeName", "")
+    """Return the table row for a VolumeAttachment."""
+    object_spec = spec(attachment)
+    volume = (object_spec.get("source") or {}).get("persistentVolumeName", "")
     attached = bool(status(attachment).get("attached"))
     return [
         name(attachment),
-        about.get("attacher", ""),
+        object_spec.get("attacher", ""),
         volume,
-        about.get("nodeName", ""),
+        object_spec.get("nodeName", ""),
         attached,
         age(attachment, now),
     ]
 
 
 def driver_cells(driver: JsonObject, now: datetime) -> list[Any]:
-    """Return a CSIDriver's cells."""
-    about = spec(driver)
-    audiences = ",".join(request.get("audience", "") for request in about.get("tokenRequests") or ())
+    """Return the table row for a CSIDriver."""
+    object_spec = spec(driver)
+    audiences = ",".join(request.get("audience", "") for request in object_spec.get("tokenRequests") or ())
     return [
         name(driver),
-        about.get("attachRequired", True),
-        about.get("podInfoOnMount", False),
-        about.get("storageCapacity", False),
+        object_spec.get("attachRequired", True),
+        object_spec.get("podInfoOnMount", False),
+        object_spec.get("storageCapacity", False),
         audiences or UNSET,
-        about.get("requiresRepublish", False),
-        ",".join(about.get("volumeLifecycleModes") or ()),
+        object_spec.get("requiresRepublish", False),
+        ",".join(object_spec.get("volumeLifecycleModes") or ()),
         age(driver, now),
     ]
 
 
 def node_cells(node: JsonObject, now: datetime) -> list[Any]:
-    """Return a CSINode's cells."""
+    """Return the table row for a CSINode."""
     return [name(node), len(spec(node).get("drivers") or ()), age(node, now)]
 
 
 def capacity_cells(capacity: JsonObject, _now: datetime) -> list[Any]:
-    """Return a CSIStorageCapacity's cells."""
+    """Return the table row for a CSIStorageCapacity."""
     return [name(capacity), capacity.get("storageClassName", ""), capacity.get("capacity", UNSET)]
 
 
-def attributes_cells(kind: JsonObject, now: datetime) -> list[Any]:
-    """Return a VolumeAttributesClass' cells."""
-    return [name(kind), kind.get("driverName", ""), age(kind, now)]
+def attributes_cells(attributes_class: JsonObject, now: datetime) -> list[Any]:
+    """Return the table row for a VolumeAttributesClass."""
+    return [name(attributes_class), attributes_class.get("driverName", ""), age(attributes_class, now)]
 
 
 def _flag(text: str) -> Column:

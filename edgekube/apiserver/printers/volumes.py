@@ -1,4 +1,4 @@
-"""Printers of PersistentVolumes and their claims."""
+"""Table printers for PersistentVolumes and PersistentVolumeClaims."""
 
 from collections.abc import Iterable
 from datetime import datetime
@@ -21,42 +21,42 @@ def _class(obj: JsonObject) -> str:
 
 
 def volume_cells(volume: JsonObject, now: datetime) -> list[Any]:
-    """Return a PersistentVolume's cells."""
-    about = spec(volume)
+    """Return the table row for a PersistentVolume."""
+    object_spec = spec(volume)
     state = status(volume)
     claim = spec(volume).get("claimRef") or {}
     phase = "Terminating" if "deletionTimestamp" in volume["metadata"] else state.get("phase", "")
     return [
         name(volume),
-        (about.get("capacity") or {}).get("storage", ""),
-        _modes(about.get("accessModes")),
-        about.get("persistentVolumeReclaimPolicy", ""),
+        (object_spec.get("capacity") or {}).get("storage", ""),
+        _modes(object_spec.get("accessModes")),
+        object_spec.get("persistentVolumeReclaimPolicy", ""),
         phase,
         f"{claim.get('namespace', '')}/{claim.get('name', '')}" if claim else "",
         _class(volume),
-        about.get("volumeAttributesClassName") or UNSET,
+        object_spec.get("volumeAttributesClassName") or UNSET,
         state.get("reason", ""),
         age(volume, now),
-        about.get("volumeMode") or UNSET,
+        object_spec.get("volumeMode") or UNSET,
     ]
 
 
 def claim_cells(claim: JsonObject, now: datetime) -> list[Any]:
-    """Return a PersistentVolumeClaim's cells."""
-    about = spec(claim)
+    """Return the table row for a PersistentVolumeClaim."""
+    object_spec = spec(claim)
     state = status(claim)
     phase = "Terminating" if "deletionTimestamp" in claim["metadata"] else state.get("phase", "")
-    bound = bool(about.get("volumeName"))
+    bound = bool(object_spec.get("volumeName"))
     return [
         name(claim),
         phase,
-        about.get("volumeName", ""),
+        object_spec.get("volumeName", ""),
         (state.get("capacity") or {}).get("storage", "") if bound else "",
         _modes(state.get("accessModes")) if bound else "",
         _class(claim),
-        about.get("volumeAttributesClassName") or UNSET,
+        object_spec.get("volumeAttributesClassName") or UNSET,
         age(claim, now),
-        about.get("volumeMode") or UNSET,
+        object_spec.get("volumeMode") or UNSET,
     ]
 
 

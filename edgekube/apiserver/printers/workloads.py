@@ -1,4 +1,8 @@
-"""Printers of Deployments, ReplicaSets, StatefulSets, DaemonSets, ReplicationControllers and ControllerRevisions."""
+"""Table printers for workload resources.
+
+These are Deployments, ReplicaSets, StatefulSets, DaemonSets, ReplicationControllers, ControllerRevisions and
+PodTemplates.
+"""
 
 from datetime import datetime
 from typing import Any
@@ -31,7 +35,7 @@ def _template(obj: JsonObject) -> list[str]:
 
 
 def deployment_cells(obj: JsonObject, now: datetime) -> list[Any]:
-    """Return a Deployment's cells."""
+    """Return the table row for a Deployment."""
     state = status(obj)
     ready = f"{state.get('readyReplicas', 0)}/{spec(obj).get('replicas', 0)}"
     updated = state.get("updatedReplicas", 0)
@@ -45,23 +49,23 @@ def _counts(obj: JsonObject) -> list[int]:
 
 
 def replica_set_cells(obj: JsonObject, now: datetime) -> list[Any]:
-    """Return a ReplicaSet's cells."""
+    """Return the table row for a ReplicaSet."""
     return [name(obj), *_counts(obj), age(obj, now), *_template(obj)]
 
 
 def controller_cells(obj: JsonObject, now: datetime) -> list[Any]:
-    """Return a ReplicationController's cells."""
+    """Return the table row for a ReplicationController."""
     return [name(obj), *_counts(obj), age(obj, now), *_images(obj), labels(spec(obj).get("selector"))]
 
 
 def stateful_set_cells(obj: JsonObject, now: datetime) -> list[Any]:
-    """Return a StatefulSet's cells."""
+    """Return the table row for a StatefulSet."""
     ready = f"{status(obj).get('readyReplicas', 0)}/{spec(obj).get('replicas', 0)}"
     return [name(obj), ready, age(obj, now), *_images(obj)]
 
 
 def daemon_set_cells(obj: JsonObject, now: datetime) -> list[Any]:
-    """Return a DaemonSet's cells."""
+    """Return the table row for a DaemonSet."""
     state = status(obj)
     fields = (
         "desiredNumberScheduled",
@@ -71,27 +75,27 @@ def daemon_set_cells(obj: JsonObject, now: datetime) -> list[Any]:
         "numberAvailable",
     )
     counts = [state.get(field, 0) for field in fields]
-    inner = (spec(obj).get("template") or {}).get("spec") or {}
-    return [name(obj), *counts, labels(inner.get("nodeSelector")), age(obj, now), *_template(obj)]
+    pod_spec = (spec(obj).get("template") or {}).get("spec") or {}
+    return [name(obj), *counts, labels(pod_spec.get("nodeSelector")), age(obj, now), *_template(obj)]
 
 
 def revision_cells(obj: JsonObject, now: datetime) -> list[Any]:
-    """Return a ControllerRevision's cells."""
+    """Return the table row for a ControllerRevision."""
     owners = obj["metadata"].get("ownerReferences") or ()
-    owner = next((one for one in owners if one.get("controller")), None)
-    shown = NONE
+    owner = next((reference for reference in owners if reference.get("controller")), None)
+    controller = NONE
     if owner:
         group = owner["apiVersion"].rpartition("/")[0]
         kind = owner["kind"].lower()
-        shown = f"{kind}.{group}/{owner['name']}" if group else f"{kind}/{owner['name']}"
-    return [name(obj), shown, obj.get("revision", 0), age(obj, now)]
+        controller = f"{kind}.{group}/{owner['name']}" if group else f"{kind}/{owner['name']}"
+    return [name(obj), controller, obj.get("revision", 0), age(obj, now)]
 
 
 def template_cells(obj: JsonObject, now: datetime) -> list[Any]:
-    """Return a PodTemplate's cells."""
+    """Return the table row for a PodTemplate."""
     template = obj.get("template") or {}
-    pods = (template.get("metadata") or {}).get("labels")
-    return [name(obj), *containers(template.get("spec") or {}), labels(pods), age(obj, now)]
+    pod_labels = (template.get("metadata") or {}).get("labels")
+    return [name(obj), *containers(template.get("spec") or {}), labels(pod_labels), age(obj, now)]
 
 
 COUNTS = (integer("Desired"), integer("Current"), integer("Ready"))

@@ -1,10 +1,10 @@
-"""
-The proxy subresource: HTTP and upgraded connections to a pod, a Service or a node's kubelet (API concepts, "Proxies").
+"""Serves the `proxy` subresource of pods, Services and nodes.
 
-A node's proxy leads to the kubelet's pages, which are answered here.
+HTTP requests and upgraded connections are forwarded to a pod or Service. For a node, this server provides the
+kubelet endpoints itself. The name in the URL may include a scheme and a port, as in `https:web:8443`.
 
-The name may carry scheme and port: `https:web:8443`. Of the answer, redirects within the target and
-the links of HTML pages are rewritten; other redirects are refused.
+Links in HTML pages and redirects within the target are rewritten to go through the proxy. Other redirects are
+rejected. See "Proxies" in the Kubernetes documentation.
 """
 
 import logging
@@ -25,9 +25,9 @@ from edgekube.apiserver.dialer.service_dialer import Endpoint, ServiceDialer
 from edgekube.apiserver.endpoints.connect_admission import connect
 from edgekube.apiserver.endpoints.handler import ApiHandler, access_of
 from edgekube.apiserver.endpoints.request_filters import InFlightRequest
-from edgekube.apiserver.kubelet import logs
+from edgekube.apiserver.kubelet import node_streams
 from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints
-from edgekube.apiserver.proxy.link_rewriter import PAGE_LIMIT, LinkRewriter
+from edgekube.apiserver.proxy.link_rewriter import MAX_PAGE_BYTES, LinkRewriter
 from edgekube.apiserver.proxy.tunnel import tunnel
 from edgekube.apiserver.serving.upgrade import requested_protocol
 from edgekube.lib.net.hosts import url_host
@@ -50,10 +50,13 @@ HOP_BY_HOP_HEADERS = frozenset(
         "content-length",
     }
 )
-"""Headers that end here (RFC 9110 §7.6.1), and credentials, which are for the API server only."""
+"""Headers that are not forwarded.
+
+These are hop-by-hop headers (RFC 9110 §7.6.1) and credentials that are meant only for the API server.
+"""
 SCHEMES = ("", "http", "https")
 CLIENT_DEFAULT_HEADERS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")
-"""Headers that the HTTP client must not add by itself."""
+"""Headers that the HTTP client must not add automatically."""
 SWITCHING_PROTOCOLS = 101
 HTML = "text/html"
 NODES = "nodes"
@@ -62,7 +65,7 @@ KUBELET_PORTS = ("", "10250", "10255")
 
 @dataclass(frozen=True, slots=True)
 class ProxyTarget:
-    """Scheme, name and port of a proxied pod, Service or node."""
+    """The scheme, name and port of a proxied pod, Service or node."""
 
     scheme: str
     name: str
@@ -70,19 +73,19 @@ class ProxyTarget:
 
 
 def parse_proxy_target(text: str) -> ProxyTarget:
-    """Parse `[scheme:]name[:port]`; raises BadRequest."""
+    """Parse a target of the form `[scheme:]name[:port]`. Raise BadRequest if it is malformed."""
     parts = text.split(":")
     if len(parts) == 1:
         parts = ["", text, ""]
     elif len(parts) == 2:
         parts = ["", *parts]
     if len(parts) != 3 or parts[0] not in SCHEMES or not parts[1]:
-        raise BadRequest(f"invalid name {text!r}: it is [scheme:]name[:port]")
+        raise BadRequest(f"invalid proxy target {text!r}: expected [scheme:]name[:port]")
     return ProxyTarget(parts[0] or "http", parts[1], parts[2])
 
 
 class ProxyHandler:
-    """Serves proxy requests; returns None for others."""
+    """Handles requests for the `proxy` subresource of pods, Services and nodes."""
 
     def __init__(self, handler: ApiHandler, dialer: ServiceDialer, kubelet: KubeletEndpoints) -> None:
         self._handler = handler
@@ -94,63 +97,73 @@ class ProxyHandler:
         }
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
-        """Return the finished response; raises StatusError before it has begun."""
+        """Proxy a request and return the completed response, or None if it is not a proxy request.
+
+        Raises:
+            StatusError: The request is not allowed or the target is unreachable, and no response was sent
+                yet.
+        """
         if "/proxy" not in request.path:
             return None
-        address = parse_path(request.path)
+        request_info = parse_path(request.path)
         if (
-            address is None
-            or address.subresource != "proxy"
-            or address.group
-            or address.plural not in (*self._targets, NODES)
+            request_info is None
+            or request_info.subresource != "proxy"
+            or request_info.group
+            or request_info.plural not in (*self._targets, NODES)
         ):
             return None
-        access = access_of(request, address)
+        access = access_of(request, request_info)
         upgrade = bool(requested_protocol(raw))
         async with self._handler.filters.of(request, access, upgrade=upgrade) as in_flight:
-            return await self._pass(raw, request, address, in_flight)
+            return await self._proxy(raw, request, request_info, in_flight)
 
-    async def _pass(
-        self, raw: web.BaseRequest, request: Request, address: RequestInfo, in_flight: InFlightRequest
+    async def _proxy(
+        self, raw: web.BaseRequest, request: Request, request_info: RequestInfo, in_flight: InFlightRequest
     ) -> web.StreamResponse:
-        context = self._handler.context_of(request, address)
-        if not context.target.name or (context.target.row.namespaced and not address.namespace):
+        context = self._handler.context_of(request, request_info)
+        if not context.target.name or (context.target.resource.namespaced and not request_info.namespace):
             raise not_served()
-        target = parse_proxy_target(address.name)
-        await connect(context, "", path=f"/{address.rest}" if address.rest else "")
+        target = parse_proxy_target(request_info.name)
+        await connect(context, "", path=f"/{request_info.rest}" if request_info.rest else "")
         is_page = request.method in {"GET", "HEAD"} and not requested_protocol(raw)
-        if is_page and not address.rest and not request.path.endswith("/"):
+        if is_page and not request_info.rest and not request.path.endswith("/"):
             return await _redirect_to_root(raw, in_flight)
-        if address.plural == NODES:
-            return await self._node(raw, address, target, in_flight)
-        endpoint = await self._targets[address.plural](address, target)
+        if request_info.plural == NODES:
+            return await self._node(raw, request_info, target, in_flight)
+        endpoint = await self._targets[request_info.plural](request_info, target)
         async with self._dialer.endpoint(endpoint) as (host, port):
-            shown = url_host(host)
-            prefix = context.target.row.path(address.namespace, address.name, "proxy")
-            links = LinkRewriter(f"{target.scheme}://{shown}:{port}", prefix)
+            formatted_host = url_host(host)
+            prefix = context.target.resource.path(request_info.namespace, request_info.name, "proxy")
+            links = LinkRewriter(f"{target.scheme}://{formatted_host}:{port}", prefix)
             try:
                 return await _forward(
-                    raw, request, links, address.rest, response_started=in_flight.response_started
+                    raw, request, links, request_info.rest, response_started=in_flight.response_started
                 )
             except (ClientError, TimeoutError) as error:
                 raise ServiceUnavailable(f"error trying to reach service: {error}") from error
 
-    async def _service(self, address: RequestInfo, target: ProxyTarget) -> Endpoint:
-        found = await self._dialer.find(address.namespace, target.name, target.port)
-        # As in Kubernetes: the name may be any pod's, or any machine's that only the server reaches.
+    async def _service(self, request_info: RequestInfo, target: ProxyTarget) -> Endpoint:
+        found = await self._dialer.find(request_info.namespace, target.name, target.port)
+        # Kubernetes rejects these too. An external name could point to any pod, or to a host that only the
+        # server can reach.
         if found.is_external_name:
             raise ServiceUnavailable(f'no endpoints available for service "{target.name}"')
         return found
 
-    async def _pod(self, address: RequestInfo, target: ProxyTarget) -> Endpoint:
-        stored = await self._handler.services.registry.storage.find(PODS, Key(address.namespace, target.name))
+    async def _pod(self, request_info: RequestInfo, target: ProxyTarget) -> Endpoint:
+        stored = await self._handler.services.registry.storage.find(
+            PODS, Key(request_info.namespace, target.name)
+        )
         if stored is None:
             raise NotFound(f'pods "{target.name}" not found', kind="pods", name=target.name)
         ip = (stored.get("status") or {}).get("podIP")
         if not ip:
-            raise ServiceUnavailable(f"pod {target.name} has no address yet")
+            raise ServiceUnavailable(f"pod {target.name} has no IP address yet")
         if stored["status"].get("phase") in TERMINAL_PHASES:
-            raise ServiceUnavailable(f"pod {target.name} has ended; its address may be another pod's")
+            raise ServiceUnavailable(
+                f"pod {target.name} has terminated, and its IP address may now belong to another pod"
+            )
         ports = [p for c in stored["spec"]["containers"] for p in c.get("ports") or ()]
         named = {p.get("name"): p["containerPort"] for p in ports}
         number = named.get(target.port) if target.port in named and target.port else None
@@ -158,40 +171,43 @@ class ProxyHandler:
             if target.port and not target.port.isdigit():
                 raise BadRequest(f"pod {target.name} has no port {target.port!r}")
             number = int(target.port) if target.port else (ports[0]["containerPort"] if ports else 80)
-        key = Key(address.namespace, target.name)
+        key = Key(request_info.namespace, target.name)
         node = stored["spec"].get("nodeName", "")
         return Endpoint(ip, number, node, key, stored["metadata"]["uid"])
 
     async def _node(
         self,
         raw: web.BaseRequest,
-        address: RequestInfo,
+        request_info: RequestInfo,
         target: ProxyTarget,
         in_flight: InFlightRequest,
     ) -> web.StreamResponse:
         if target.port not in KUBELET_PORTS:
-            raise ServiceUnavailable(f"node {target.name} answers at the kubelet's port only: it dials out")
-        if (page := address.rest.split("/")[0]) in logs.STREAMS:
-            await self._kubelet.known(target.name)
-            stream = await self._dialer.stream(target.name, logs.stream_request(raw, page))
-            return await logs.relay(raw, stream, in_flight)
-        answer = await self._kubelet.answer(target.name, address.rest)
+            raise ServiceUnavailable(
+                f"cannot proxy to this port of node {target.name}: only the kubelet port is "
+                "supported, because nodes only make outgoing connections"
+            )
+        if (page := request_info.rest.split("/")[0]) in node_streams.STREAMS:
+            await self._kubelet.require_node(target.name)
+            stream = await self._dialer.stream(target.name, node_streams.stream_request(raw, page))
+            return await node_streams.relay(raw, stream, in_flight)
+        result = await self._kubelet.respond(target.name, request_info.rest)
         headers = CIMultiDict(
-            (("Content-Type", answer.content_type), *in_flight.response_started(answer.code))
+            (("Content-Type", result.content_type), *in_flight.response_started(result.code))
         )
-        response = web.Response(status=answer.code, body=answer.body, headers=headers)
+        response = web.Response(status=result.code, body=result.body, headers=headers)
         await response.prepare(raw)
         await response.write_eof()
         return response
 
 
 Headers = Sequence[tuple[str, str]]
-Begun = Callable[[int], Headers]
-"""Told an answer's code before its first byte goes out; returns headers to add."""
+ResponseStartedCallback = Callable[[int], Headers]
+"""A callback that receives the status code before the response is sent, and returns additional headers."""
 
 
 async def _redirect_to_root(raw: web.BaseRequest, in_flight: InFlightRequest) -> web.StreamResponse:
-    """Add the slash without which a page's relative links would leave the proxy."""
+    """Redirect to the path with a trailing slash, so that relative links stay within the proxy."""
     path, mark, query = raw.raw_path.partition("?")
     location = f"/{path.lstrip('/')}/{mark}{query}"
     response = web.Response(
@@ -203,7 +219,12 @@ async def _redirect_to_root(raw: web.BaseRequest, in_flight: InFlightRequest) ->
 
 
 async def _forward(
-    raw: web.BaseRequest, request: Request, links: LinkRewriter, rest: str, *, response_started: Begun
+    raw: web.BaseRequest,
+    request: Request,
+    links: LinkRewriter,
+    rest: str,
+    *,
+    response_started: ResponseStartedCallback,
 ) -> web.StreamResponse:
     query = raw.raw_path.partition("?")[2]
     url = (
@@ -238,12 +259,25 @@ async def relay(
     *,
     server_hostname: str | None = None,
     links: LinkRewriter | None = None,
-    response_started: Begun,
+    response_started: ResponseStartedCallback,
 ) -> web.StreamResponse:
-    """
-    Forward a request and stream its response back; raises ClientError before that has begun.
+    """Forward a request to a backend and stream its response to the client.
 
-    When both ends change to another protocol, the connection is theirs until either of them ends it.
+    If both sides switch protocols, the connection is tunneled until either side closes it.
+
+    Args:
+        raw: The client's HTTP request.
+        request: The parsed request, which provides the body.
+        session: The HTTP client session for the backend.
+        url: The backend URL.
+        headers: The headers to send to the backend.
+        server_hostname: The name to verify in the backend's TLS certificate.
+        links: Rewrites redirects and HTML links. If None, redirects are rejected.
+        response_started: Receives the status code and returns additional response headers.
+
+    Raises:
+        ClientError: The backend failed before the response started.
+        ServiceUnavailable: The backend sent a forbidden redirect or switched protocols unexpectedly.
     """
     protocol = requested_protocol(raw)
     upgrading = (("Connection", "Upgrade"), ("Upgrade", protocol)) if protocol else ()
@@ -255,73 +289,80 @@ async def relay(
         allow_redirects=False,
         server_hostname=server_hostname,
         skip_auto_headers=CLIENT_DEFAULT_HEADERS,
-    ) as answer:
-        if answer.status == SWITCHING_PROTOCOLS and not protocol:
-            # It would get the connection's next requests, with their credentials.
+    ) as upstream:
+        if upstream.status == SWITCHING_PROTOCOLS and not protocol:
+            # The backend would otherwise receive later requests on this connection, including their
+            # credentials.
             raise ServiceUnavailable("the backend switched protocols, which the request did not ask for")
-        shown = _answer_headers(answer, url, links=links)
-        shown.extend(response_started(answer.status))
-        if answer.status == SWITCHING_PROTOCOLS:
-            return await tunnel(raw, answer, shown)
-        response = web.StreamResponse(status=answer.status, headers=shown)
+        response_headers = _response_headers(upstream, url, links=links)
+        response_headers.extend(response_started(upstream.status))
+        if upstream.status == SWITCHING_PROTOCOLS:
+            return await tunnel(raw, upstream, response_headers)
+        response = web.StreamResponse(status=upstream.status, headers=response_headers)
         if protocol:
-            # What came after the request is of no protocol that anybody here speaks.
+            # The upgrade was declined, so any further bytes from the client are in an unknown protocol.
             response.force_close()
-        if links is not None and raw.method != "HEAD" and answer.content_type == HTML:
-            start = await _page(answer, links)
+        if links is not None and raw.method != "HEAD" and upstream.content_type == HTML:
+            start = await _read_page(upstream, links)
         else:
             start = b""
-            if answer.content_length is not None and raw.method != "HEAD":
-                response.content_length = answer.content_length
+            if upstream.content_length is not None and raw.method != "HEAD":
+                response.content_length = upstream.content_length
         await response.prepare(raw)
         try:
             await response.write(start)
-            async for chunk in answer.content.iter_any():
+            async for chunk in upstream.content.iter_any():
                 await response.write(chunk)
             await response.write_eof()
         except ClientError as error:
-            # Too late to say so otherwise: the client sees an answer that is cut off.
+            # The response has already started, so abort the connection to signal the error.
             log.info("%s %s: proxied response aborted: %s", raw.method, raw.path, error)
             if raw.transport is not None:
                 raw.transport.abort()
         return response
 
 
-def _answer_headers(answer: ClientResponse, url: str, *, links: LinkRewriter | None) -> CIMultiDict[str]:
-    """
-    Return the headers to pass on; raises ServiceUnavailable for a redirect that leaves the target.
+def _response_headers(upstream: ClientResponse, url: str, *, links: LinkRewriter | None) -> CIMultiDict[str]:
+    """Return the backend's response headers that are forwarded to the client.
 
-    Clients follow it with their credentials, method and body (CVE-2020-8559, CVE-2022-3172).
+    Raises:
+        ServiceUnavailable: The response redirects outside the proxied backend. Clients would follow such a
+            redirect with their credentials, method and body (CVE-2020-8559, CVE-2022-3172).
     """
-    shown = CIMultiDict(pair for pair in answer.headers.items() if pair[0].lower() not in HOP_BY_HOP_HEADERS)
-    if "Location" not in shown:
-        return shown
-    if location := links and links.redirect(shown["Location"], url):
-        shown["Location"] = location
-    elif answer.status in range(300, 400):
+    headers = CIMultiDict(
+        pair for pair in upstream.headers.items() if pair[0].lower() not in HOP_BY_HOP_HEADERS
+    )
+    if "Location" not in headers:
+        return headers
+    if location := links and links.redirect(headers["Location"], url):
+        headers["Location"] = location
+    elif upstream.status in range(300, 400):
         raise ServiceUnavailable("the backend attempted to redirect this request, which is not permitted")
-    return shown
+    return headers
 
 
-async def _page(answer: ClientResponse, links: LinkRewriter) -> bytes:
-    """Return an HTML page with rewritten links; the beginning of one over the limit, unchanged."""
-    read = bytearray()
-    async for chunk in answer.content.iter_any():
-        read += chunk
-        if len(read) > PAGE_LIMIT:
-            return bytes(read)
-    return links.packed(answer.headers.get("Content-Encoding", ""), bytes(read))
+async def _read_page(upstream: ClientResponse, links: LinkRewriter) -> bytes:
+    """Read an HTML page from the backend, and rewrite its links to go through the proxy.
+
+    If the page exceeds `MAX_PAGE_BYTES`, reading stops and the bytes read so far are returned unchanged.
+    """
+    body = bytearray()
+    async for chunk in upstream.content.iter_any():
+        body += chunk
+        if len(body) > MAX_PAGE_BYTES:
+            return bytes(body)
+    return links.encoded_page(upstream.headers.get("Content-Encoding", ""), bytes(body))
 
 
 def _without_token(headers: Headers) -> Headers:
-    """Return headers without the subprotocol that is a credential (browsers cannot send it otherwise)."""
-    kept = []
+    """Return the headers without the WebSocket subprotocol in which browsers send a bearer token."""
+    filtered = []
     for name, value in headers:
         if name.lower() == PROTOCOLS_HEADER:
             parts = [part.strip() for part in value.split(",")]
             text = ", ".join(part for part in parts if part and not part.startswith(TOKEN_SUBPROTOCOL))
             if text:
-                kept.append((name, text))
+                filtered.append((name, text))
         else:
-            kept.append((name, value))
-    return kept
+            filtered.append((name, value))
+    return filtered

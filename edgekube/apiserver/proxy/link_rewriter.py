@@ -1,8 +1,8 @@
-"""
-Rewriting of proxied links, in redirects and HTML pages, so that they lead through the proxy.
+"""Rewrites links in proxied redirects and HTML pages so that they go through the proxy.
 
-Without it a dashboard's `<script src="/app.js">` would ask the API server. The elements and attributes
-are those that kube-apiserver rewrites; relative links and those to other hosts are right as they are.
+Otherwise a dashboard's `<script src="/app.js">` would request that path from the API server. The same
+elements and attributes are rewritten as in kube-apiserver. Relative links and links to other hosts stay
+unchanged.
 """
 
 import gzip
@@ -15,10 +15,10 @@ from html.parser import HTMLParser
 from itertools import accumulate
 from urllib.parse import unquote, urljoin, urlsplit
 
-PAGE_LIMIT = 4 << 20
-"""Bytes of HTML that are kept to rewrite its links."""
-PARSED_LIMIT = 512 << 10
-"""Links are looked for so far into a page: the parser holds up all other requests."""
+MAX_PAGE_BYTES = 4 << 20
+"""The maximum size of an HTML page that is buffered for rewriting."""
+MAX_PARSED_BYTES = 512 << 10
+"""Only this many bytes of a page are searched for links, because parsing blocks all other requests."""
 LINK_ATTRIBUTES: Mapping[str, frozenset[str]] = {
     "a": frozenset({"href"}),
     "applet": frozenset({"codebase"}),
@@ -48,7 +48,7 @@ LINK_ATTRIBUTES: Mapping[str, frozenset[str]] = {
 }
 _DEFAULT_PORT = re.compile(r":(80|443)$")
 ATTRIBUTE = re.compile(
-    # Only where a name begins: to try each of its characters takes the square of its length.
+    # Match only at the start of a name. Trying every position within it would take quadratic time.
     r"""(?<![^\s"'=<>/])"""
     r"""(?P<name>[^\s"'=<>/]+)(?P<sign>\s*=\s*)(?:"(?P<double>[^"]*)"|'(?P<single>[^']*)'|(?P<bare>[^\s"'>]+))"""
 )
@@ -56,13 +56,21 @@ ATTRIBUTE = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class LinkRewriter:
-    """Rewrites the links of one target: `base` is its scheme and host, `prefix` the proxy's path."""
+    """Rewrites the links of one proxy target.
+
+    Attributes:
+        base: The target's scheme, host and port.
+        prefix: The URL path of the proxy subresource.
+    """
 
     base: str
     prefix: str
 
     def url(self, url: str) -> str:
-        """Return `url` with the proxy's prefix, if it is the target's."""
+        """Rewrite a link to an absolute path on the proxied backend, so that it uses the proxy.
+
+        Relative links and links to other hosts are returned unchanged.
+        """
         parts = urlsplit(url)
         if (parts.netloc and f"{parts.scheme}://{parts.netloc}" != self.base) or not parts.path.startswith(
             "/"
@@ -73,13 +81,17 @@ class LinkRewriter:
         query = f"?{parts.query}" if parts.query else ""
         return self.prefix + parts.path + query + (f"#{parts.fragment}" if parts.fragment else "")
 
-    def redirect(self, location: str, asked: str) -> str | None:
-        """Return the proxy's path for the Location in an answer to the URL `asked`; None if it leads elsewhere."""
+    def redirect(self, location: str, request_url: str) -> str | None:
+        """Rewrite the Location header of a redirect so that it goes through the proxy.
+
+        Returns:
+            The new location, or None if the redirect leads outside the proxied pod or Service.
+        """
         try:
-            parts = urlsplit(urljoin(asked, location))
+            parts = urlsplit(urljoin(request_url, location))
         except ValueError:
             return None
-        # Behind a proxy some servers name its address (X-Forwarded-Host) and path.
+        # Some backends already redirect to the proxy's own address (X-Forwarded-Host) and path.
         is_prefixed = parts.path.startswith(f"{self.prefix}/")
         if not is_prefixed and f"{parts.scheme}://{parts.netloc}" not in {
             self.base,
@@ -92,29 +104,37 @@ class LinkRewriter:
         return parts._replace(scheme="", netloc="", path=path).geturl()
 
     def page(self, html: bytes) -> bytes:
-        """Return an HTML page with its links rewritten; every other byte stays."""
-        # One character a byte: no encoding to guess, and markup is ASCII in all that are in use.
-        text = html[:PARSED_LIMIT].decode("latin-1")
-        finder = _Tags()
-        # No close(): it reads an unfinished tag or comment again from each `<` in it (CVE-2025-6069).
+        """Return an HTML page with its links rewritten and all other bytes unchanged."""
+        # Latin-1 maps each byte to one character, so the encoding need not be known. Markup is ASCII in all
+        # common encodings.
+        text = html[:MAX_PARSED_BYTES].decode("latin-1")
+        finder = _LinkTagFinder()
+        # Do not call close(). It parses an unfinished tag or comment again from each `<` in it
+        # (CVE-2025-6069).
         finder.feed(text)
         lines = list(
             accumulate((len(line) for line in text.split("\n")), lambda at, size: at + size + 1, initial=0)
         )
-        kept: list[str] = []
-        at = 0
-        for (line, column), tag, written in finder.found:
+        parts: list[str] = []
+        offset = 0
+        for (line, column), tag, tag_text in finder.found:
             begin = lines[line - 1] + column
-            kept += text[at:begin], ATTRIBUTE.sub(partial(self._attribute, LINK_ATTRIBUTES[tag]), written)
-            at = begin + len(written)
-        return "".join((*kept, text[at:])).encode("latin-1") + html[PARSED_LIMIT:]
+            parts += (
+                text[offset:begin],
+                ATTRIBUTE.sub(partial(self._attribute, LINK_ATTRIBUTES[tag]), tag_text),
+            )
+            offset = begin + len(tag_text)
+        return "".join((*parts, text[offset:])).encode("latin-1") + html[MAX_PARSED_BYTES:]
 
-    def packed(self, encoding: str, body: bytes) -> bytes:
-        """Rewrite a compressed page; unchanged for encodings that are not supported, and over PAGE_LIMIT."""
+    def encoded_page(self, encoding: str, body: bytes) -> bytes:
+        """Rewrite the links in a page that may be compressed.
+
+        The body is returned unchanged if its encoding is unsupported or it expands beyond `MAX_PAGE_BYTES`.
+        """
         if encoding == "gzip":
             with gzip.GzipFile(fileobj=io.BytesIO(body)) as file:
-                html = file.read(PAGE_LIMIT + 1)
-            return body if len(html) > PAGE_LIMIT else gzip.compress(self.page(html), compresslevel=1)
+                html = file.read(MAX_PAGE_BYTES + 1)
+            return body if len(html) > MAX_PAGE_BYTES else gzip.compress(self.page(html), compresslevel=1)
         return self.page(body) if encoding in {"", "identity"} else body
 
     def _attribute(self, names: frozenset[str], found: re.Match[str]) -> str:
@@ -124,11 +144,14 @@ class LinkRewriter:
         return found[0].replace(value, self.url(value), 1) if value else found[0]
 
 
-class _Tags(HTMLParser):
-    """Finds start tags that may have links: position (line from 1, column from 0), name, text."""
+class _LinkTagFinder(HTMLParser):
+    """Collects the position, name and text of each start tag that may contain a link.
+
+    In a position, lines are counted from 1 and columns from 0.
+    """
 
     def __init__(self) -> None:
-        # Otherwise it stops at a malformed character reference.
+        # Without convert_charrefs, the parser stops at a malformed character reference.
         super().__init__(convert_charrefs=True)
         self.found: list[tuple[tuple[int, int], str, str]] = []
 

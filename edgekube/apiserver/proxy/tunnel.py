@@ -1,7 +1,6 @@
-"""
-Tunnelling of upgraded connections (SPDY/3.1, WebSockets), whose bytes are copied both ways.
+"""Tunnels upgraded connections (SPDY/3.1 and WebSocket) by copying bytes in both directions.
 
-Nothing here reads what goes through: frames, pings and extensions are between the two ends.
+The tunnel does not interpret the data. The client and the backend handle frames, pings and extensions.
 """
 
 import asyncio
@@ -14,35 +13,44 @@ from multidict import CIMultiDict
 from edgekube.api.errors import ServiceUnavailable
 from edgekube.apiserver.serving.upgrade import UpgradedReader, upgrade
 
-CHUNK = 64 * 1024
+CHUNK_BYTES = 64 * 1024
 
 
 async def tunnel(
-    raw: web.BaseRequest, answer: ClientResponse, headers: CIMultiDict[str]
+    raw: web.BaseRequest, upstream: ClientResponse, headers: CIMultiDict[str]
 ) -> web.StreamResponse:
-    """Answer 101 Switching Protocols, and copy bytes both ways until either end closes."""
-    connection = answer.connection
+    """Respond with 101 Switching Protocols, then copy bytes until either side closes.
+
+    Args:
+        raw: The client's HTTP request.
+        upstream: The backend's 101 response.
+        headers: The response headers for the client.
+
+    Raises:
+        ServiceUnavailable: The backend has already closed the connection.
+    """
+    connection = upstream.connection
     if connection is None or connection.transport is None or connection.protocol is None:
-        raise ServiceUnavailable("error trying to reach service: it is gone")
-    there = UpgradedReader(connection.transport)
-    response, reader, writer = await upgrade(raw, headers, answer.headers.get("Upgrade", ""))
-    connection.protocol.set_parser(there, None)
-    onward = StreamWriter(connection.protocol, asyncio.get_running_loop())
-    ways = (
-        asyncio.create_task(_carry(reader, onward), name="tunnel-there"),
-        asyncio.create_task(_carry(there.stream, writer), name="tunnel-back"),
+        raise ServiceUnavailable("error trying to reach service: the backend closed the connection")
+    backend_reader = UpgradedReader(connection.transport)
+    response, reader, writer = await upgrade(raw, headers, upstream.headers.get("Upgrade", ""))
+    connection.protocol.set_parser(backend_reader, None)
+    backend_writer = StreamWriter(connection.protocol, asyncio.get_running_loop())
+    copy_tasks = (
+        asyncio.create_task(_copy(reader, backend_writer), name="tunnel-there"),
+        asyncio.create_task(_copy(backend_reader.stream, writer), name="tunnel-back"),
     )
     try:
-        await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(copy_tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for way in ways:
-            way.cancel()
-        await asyncio.gather(*ways, return_exceptions=True)
-        answer.close()
+        for task in copy_tasks:
+            task.cancel()
+        await asyncio.gather(*copy_tasks, return_exceptions=True)
+        upstream.close()
     return response
 
 
-async def _carry(source: asyncio.StreamReader, target: StreamWriter) -> None:
+async def _copy(source: asyncio.StreamReader, target: StreamWriter) -> None:
     with contextlib.suppress(OSError):
-        while data := await source.read(CHUNK):
+        while data := await source.read(CHUNK_BYTES):
             await target.write(data)

@@ -1,4 +1,4 @@
-"""The RBAC authorizer: role bindings indexed by subject, from the watch caches."""
+"""The RBAC authorizer, which indexes the role bindings in the watch caches by subject."""
 
 import functools
 from collections.abc import Iterator, Sequence
@@ -27,7 +27,7 @@ Rules = tuple[PolicyRule, ...]
 
 @dataclass(frozen=True, slots=True)
 class BoundRules:
-    """The rules that a binding gives to one of its subjects."""
+    """The rules that a binding grants to one of its subjects."""
 
     rules: Rules
     binding: RoleBinding
@@ -36,43 +36,46 @@ class BoundRules:
 
 @dataclass(frozen=True, slots=True)
 class SubjectRules:
-    """The roles of subjects in one namespace, or everywhere; keys are `("User", name)` and `("Group", name)`."""
+    """An index of the roles that are bound to each subject, in one namespace or cluster-wide.
+
+    A subject's key is `("User", name)` or `("Group", name)`.
+    """
 
     revisions: tuple[int, ...] = ()
-    """Of all that it was made of."""
+    """The revisions of the roles and bindings that the index was built from."""
     by_subject: dict[tuple[str, str], dict[RoleRef, BoundRules]] = field(default_factory=dict)
 
 
 class RbacAuthorizer:
-    """
-    Authorizes by Roles and bindings; also resolves rules for reviews and the escalation check.
+    """Authorizes requests based on roles and their bindings.
 
-    What a namespace's administrator writes costs only requests in that namespace.
+    It also resolves a user's rules for access reviews and the privilege escalation check. Each namespace has
+    its own index, so its roles and bindings can slow down only requests in that namespace.
     """
 
     def __init__(self, caches: WatchCaches) -> None:
         self._caches = caches
-        self._seen: tuple[int, ...] = ()
+        self._indexed_revisions: tuple[int, ...] = ()
         self._cluster_roles: tuple[int, dict[str, Rules]] = (-1, {})
         self._scopes: dict[str, SubjectRules] = {}
-        """By namespace, for those with bindings; "" is the cluster."""
+        """The index of each namespace that has bindings. The key "" holds the cluster-wide index."""
         self._fresh: set[str] = set()
 
     def allows(self, user: User, access: AccessRequest) -> bool | None:
-        """Return True, or None: RBAC never denies."""
-        return True if self._allowing(user, access) else None
+        """Return True if a rule allows the request, or None otherwise. RBAC never denies explicitly."""
+        return True if self._find_grant(user, access) else None
 
     def reason(self, user: User, access: AccessRequest) -> str:
-        """Return the binding that allows the request; "" when none does."""
-        grant = self._allowing(user, access)
-        return f"RBAC: allowed by {_source(grant.binding, grant.subject)}" if grant else ""
+        """Describe the binding that allows the request, or return "" if there is none."""
+        grant = self._find_grant(user, access)
+        return f"RBAC: allowed by {_describe_binding(grant.binding, grant.subject)}" if grant else ""
 
     def rules(self, user: User, namespace: str) -> list[PolicyRule]:
         """Return every rule that applies to `user` in `namespace`."""
         return [rule for grant in self._grants(user, namespace) for rule in grant.rules]
 
     def role(self, ref: RoleRef, namespace: str) -> Rules | None:
-        """Return the rules of the role that a binding in `namespace` refers to; None when there is no such role."""
+        """Return the rules of the role that a binding in `namespace` refers to, or None if it is missing."""
         if ref.kind == "Role":
             entry = self._caches.of(ROLES).get(namespace, ref.name)
             return msgspec.json.decode(entry.raw, type=Role).rules if entry else None
@@ -85,7 +88,7 @@ class RbacAuthorizer:
             )
         return self._cluster_roles[1].get(ref.name) if ref.kind == "ClusterRole" else None
 
-    def _allowing(self, user: User, access: AccessRequest) -> BoundRules | None:
+    def _find_grant(self, user: User, access: AccessRequest) -> BoundRules | None:
         for grant in self._grants(user, access.namespace):
             for rule in grant.rules:
                 if allows(rule, access):
@@ -93,8 +96,12 @@ class RbacAuthorizer:
         return None
 
     def _grants(self, user: User, namespace: str) -> Iterator[BoundRules]:
-        """Yield each role of a user once, however often it is bound; those of the cluster first."""
-        self._notice_changes()
+        """Yield the rules of each role that is bound to the user.
+
+        Cluster-wide bindings come first, followed by the bindings in `namespace`. Within each of these two
+        groups, a role appears only once.
+        """
+        self._invalidate_if_changed()
         subjects = dict.fromkeys((("User", user.name), *(("Group", group) for group in user.groups)))
         for scope in ("", namespace) if namespace else ("",):
             if scope in self._scopes:
@@ -104,12 +111,12 @@ class RbacAuthorizer:
                     grants.update(by_subject.get(subject, ()))
                 yield from grants.values()
 
-    def _notice_changes(self) -> None:
-        seen = tuple(self._caches.of(row).revision for row in RESOURCES)
-        if seen != self._seen:
+    def _invalidate_if_changed(self) -> None:
+        revisions = tuple(self._caches.of(resource).revision for resource in RESOURCES)
+        if revisions != self._indexed_revisions:
             scopes = {"", *(entry.namespace for entry in self._caches.of(ROLE_BINDINGS).page().entries)}
             self._scopes = {scope: self._scopes.get(scope) or SubjectRules() for scope in scopes}
-            self._seen = seen
+            self._indexed_revisions = revisions
             self._fresh = set()
 
     def _current(self, scope: str) -> SubjectRules:
@@ -137,30 +144,30 @@ class RbacAuthorizer:
 
 
 def _aggregated(
-    role: ClusterRole, others: Sequence[ClusterRole], above: frozenset[str] = frozenset()
+    role: ClusterRole, others: Sequence[ClusterRole], ancestors: frozenset[str] = frozenset()
 ) -> Rules:
-    """Return a role's rules; of an aggregated one, those of all roles its selectors choose, however deep."""
+    """Return a ClusterRole's rules. For an aggregated role, collect them recursively by selector."""
     if role.aggregation_rule is None:
         return role.rules
-    above |= {role.metadata.name}
+    ancestors |= {role.metadata.name}
     matchers = [label_matcher(selector) for selector in role.aggregation_rule.cluster_role_selectors]
-    chosen = (
+    selected = (
         other
         for other in others
-        if other.metadata.name not in above
+        if other.metadata.name not in ancestors
         and any(matcher.matches(other.metadata.labels) for matcher in matchers)
     )
-    return tuple(rule for other in chosen for rule in _aggregated(other, others, above))
+    return tuple(rule for other in selected for rule in _aggregated(other, others, ancestors))
 
 
-def _source(binding: RoleBinding, subject: Subject) -> str:
+def _describe_binding(binding: RoleBinding, subject: Subject) -> str:
     namespace = binding.metadata.namespace
     ref = binding.role_ref
     kind = "RoleBinding" if namespace else "ClusterRoleBinding"
     name = f"{binding.metadata.name}/{namespace}" if namespace else binding.metadata.name
     account = subject.kind == "ServiceAccount"
-    who = f"{subject.name}/{subject.namespace or namespace}" if account else subject.name
-    return f'{kind} "{name}" of {ref.kind} "{ref.name}" to {subject.kind} "{who}"'
+    subject_name = f"{subject.name}/{subject.namespace or namespace}" if account else subject.name
+    return f'{kind} "{name}" of {ref.kind} "{ref.name}" to {subject.kind} "{subject_name}"'
 
 
 def _subject(subject: Subject, namespace: str) -> tuple[str, str]:

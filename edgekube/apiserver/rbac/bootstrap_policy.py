@@ -1,4 +1,7 @@
-"""Default ClusterRoles, Roles and bindings (Kubernetes docs, "Default roles and role bindings")."""
+"""Builds the default ClusterRoles, Roles and their bindings.
+
+See "Default roles and role bindings" in the Kubernetes documentation.
+"""
 
 from edgekube.api.kinds.rbac_v1 import GROUP
 from edgekube.api.types import meta_v1
@@ -19,12 +22,12 @@ from edgekube.apiserver.rbac.user_facing_roles import ADMIN, EDIT, VIEW
 
 BOOTSTRAPPING_LABELS = {"kubernetes.io/bootstrapping": "rbac-defaults"}
 AUTO_UPDATE = "rbac.authorization.kubernetes.io/autoupdate"
-"""Annotation; "false" keeps an object from being brought up to date at start."""
+"""The annotation that, when set to "false", prevents an object from being updated at startup."""
 AGGREGATE_LABEL_PREFIX = "rbac.authorization.k8s.io/aggregate-to-"
 CONTROLLER = "system:controller:"
 SYSTEM = "kube-system"
 
-Who = tuple[tuple[str, str], ...]
+SubjectRefs = tuple[tuple[str, str], ...]
 
 
 def _meta(name: str, labels: dict[str, str], namespace: str = "") -> meta_v1.ObjectMeta:
@@ -40,55 +43,55 @@ def _role(name: str, granted: tuple[PolicyRule, ...], labels: dict[str, str] | N
     return ClusterRole(metadata=_meta(name, labels or {}), rules=granted)
 
 
-def _union(name: str, labels: dict[str, str] | None = None) -> ClusterRole:
-    """Return an aggregated ClusterRole with its aggregationRule."""
+def _aggregated_role(name: str, labels: dict[str, str] | None = None) -> ClusterRole:
+    """Return a ClusterRole that aggregates the roles labeled `aggregate-to-<name>`."""
     selector = meta_v1.LabelSelector(match_labels={f"{AGGREGATE_LABEL_PREFIX}{name}": "true"})
     rule = AggregationRule(cluster_role_selectors=(selector,))
     return ClusterRole(metadata=_meta(name, labels or {}), aggregation_rule=rule)
 
 
-def _part(name: str, text: str) -> ClusterRole:
+def _aggregate_to_role(name: str, text: str) -> ClusterRole:
     return _role(f"system:aggregate-to-{name}", rules(text), {f"{AGGREGATE_LABEL_PREFIX}{name}": "true"})
 
 
-def _subjects(who: Who) -> tuple[Subject, ...]:
+def _subjects(subjects: SubjectRefs) -> tuple[Subject, ...]:
     return tuple(
         Subject(kind=kind, name=name, namespace=SYSTEM)
         if kind == "ServiceAccount"
         else Subject(kind=kind, name=name, api_group=GROUP)
-        for kind, name in who
+        for kind, name in subjects
     )
 
 
-def _binding(role: str, who: Who) -> ClusterRoleBinding:
+def _binding(role: str, subjects: SubjectRefs) -> ClusterRoleBinding:
     ref = RoleRef(api_group=GROUP, kind="ClusterRole", name=role)
-    return ClusterRoleBinding(metadata=_meta(role, {}), role_ref=ref, subjects=_subjects(who))
+    return ClusterRoleBinding(metadata=_meta(role, {}), role_ref=ref, subjects=_subjects(subjects))
 
 
 def cluster_roles() -> tuple[ClusterRole, ...]:
-    """Return the ClusterRoles of a new cluster."""
+    """Return the default ClusterRoles."""
     return (
         *(_role(name, rules(text)) for name, text in CLUSTER_ROLES.items()),
-        _union("admin"),
-        _union("edit", {f"{AGGREGATE_LABEL_PREFIX}admin": "true"}),
-        _union("view", {f"{AGGREGATE_LABEL_PREFIX}edit": "true"}),
-        _part("admin", ADMIN),
-        _part("edit", EDIT),
-        _part("view", VIEW),
+        _aggregated_role("admin"),
+        _aggregated_role("edit", {f"{AGGREGATE_LABEL_PREFIX}admin": "true"}),
+        _aggregated_role("view", {f"{AGGREGATE_LABEL_PREFIX}edit": "true"}),
+        _aggregate_to_role("admin", ADMIN),
+        _aggregate_to_role("edit", EDIT),
+        _aggregate_to_role("view", VIEW),
         *(_role(f"{CONTROLLER}{name}", rules(text)) for name, text in CONTROLLER_ROLES.items()),
     )
 
 
 def cluster_role_bindings() -> tuple[ClusterRoleBinding, ...]:
-    """Return the ClusterRoleBindings of a new cluster."""
+    """Return the default ClusterRoleBindings."""
     return (
-        *(_binding(role, who) for role, who in CLUSTER_ROLE_SUBJECTS.items()),
+        *(_binding(role, subjects) for role, subjects in CLUSTER_ROLE_SUBJECTS.items()),
         *(_binding(f"{CONTROLLER}{name}", (("ServiceAccount", name),)) for name in CONTROLLER_ROLES),
     )
 
 
 def roles() -> tuple[Role, ...]:
-    """Return the Roles of a new cluster."""
+    """Return the default Roles."""
     return tuple(
         Role(metadata=_meta(name, {}, namespace), rules=rules(text))
         for (namespace, name), text in ROLES.items()
@@ -96,12 +99,12 @@ def roles() -> tuple[Role, ...]:
 
 
 def role_bindings() -> tuple[RoleBinding, ...]:
-    """Return the RoleBindings of a new cluster."""
+    """Return the default RoleBindings."""
     return tuple(
         RoleBinding(
             metadata=_meta(name, {}, namespace),
             role_ref=RoleRef(api_group=GROUP, kind="Role", name=role),
-            subjects=_subjects(who),
+            subjects=_subjects(subjects),
         )
-        for (namespace, name, role), who in ROLE_SUBJECTS.items()
+        for (namespace, name, role), subjects in ROLE_SUBJECTS.items()
     )

@@ -1,15 +1,23 @@
-"""Rules of the default roles of cluster components (bootstrappolicy/policy.go in Kubernetes)."""
+"""Defines the default roles of cluster components, in the notation of `rule_text`.
+
+They follow bootstrappolicy/policy.go in Kubernetes.
+"""
 
 CLUSTER_ROLES = {
     "cluster-admin": "* * *\n* *",
-    "system:discovery": "get /api,/api/*,/apis,/apis/*,/healthz,/livez,/openapi,/openapi/*,/readyz,/version,/version/",
+    "system:discovery": (
+        "get /api,/api/*,/apis,/apis/*,/healthz,/livez,/openapi,/openapi/*,/readyz,/version,/version/"
+    ),
     "system:public-info-viewer": "get /healthz,/livez,/readyz,/version,/version/",
     "system:monitoring": "get /healthz,/healthz/*,/livez,/livez/*,/metrics,/metrics/slis,/readyz,/readyz/*",
     "system:basic-user": """
 create authorization.k8s.io selfsubjectaccessreviews,selfsubjectrulesreviews
 create authentication.k8s.io selfsubjectreviews
 """,
-    "system:service-account-issuer-discovery": "get /.well-known/openid-configuration,/.well-known/openid-configuration/,/openid/v1/jwks,/openid/v1/jwks/",
+    "system:service-account-issuer-discovery": (
+        "get /.well-known/openid-configuration,/.well-known/openid-configuration/,/openid/v1/jwks,"
+        "/openid/v1/jwks/"
+    ),
     "system:cluster-trust-bundle-discovery": "READ certificates.k8s.io clustertrustbundles",
     "system:heapster": """
 READ core events,namespaces,nodes,pods
@@ -81,12 +89,24 @@ READ storage.k8s.io storageclasses
 watch core events
 EVENTS core+events.k8s.io events
 """,
-    "system:certificates.k8s.io:certificatesigningrequests:nodeclient": "create certificates.k8s.io certificatesigningrequests/nodeclient",
-    "system:certificates.k8s.io:certificatesigningrequests:selfnodeclient": "create certificates.k8s.io certificatesigningrequests/selfnodeclient",
-    "system:certificates.k8s.io:legacy-unknown-approver": "approve certificates.k8s.io signers kubernetes.io/legacy-unknown",
-    "system:certificates.k8s.io:kubelet-serving-approver": "approve certificates.k8s.io signers kubernetes.io/kubelet-serving",
-    "system:certificates.k8s.io:kube-apiserver-client-approver": "approve certificates.k8s.io signers kubernetes.io/kube-apiserver-client",
-    "system:certificates.k8s.io:kube-apiserver-client-kubelet-approver": "approve certificates.k8s.io signers kubernetes.io/kube-apiserver-client-kubelet",
+    "system:certificates.k8s.io:certificatesigningrequests:nodeclient": (
+        "create certificates.k8s.io certificatesigningrequests/nodeclient"
+    ),
+    "system:certificates.k8s.io:certificatesigningrequests:selfnodeclient": (
+        "create certificates.k8s.io certificatesigningrequests/selfnodeclient"
+    ),
+    "system:certificates.k8s.io:legacy-unknown-approver": (
+        "approve certificates.k8s.io signers kubernetes.io/legacy-unknown"
+    ),
+    "system:certificates.k8s.io:kubelet-serving-approver": (
+        "approve certificates.k8s.io signers kubernetes.io/kubelet-serving"
+    ),
+    "system:certificates.k8s.io:kube-apiserver-client-approver": (
+        "approve certificates.k8s.io signers kubernetes.io/kube-apiserver-client"
+    ),
+    "system:certificates.k8s.io:kube-apiserver-client-kubelet-approver": (
+        "approve certificates.k8s.io signers kubernetes.io/kube-apiserver-client-kubelet"
+    ),
     "system:kube-scheduler": """
 EVENTS core+events.k8s.io events
 create coordination.k8s.io leases
@@ -117,7 +137,7 @@ list,watch discovery.k8s.io endpointslices
 list,watch networking.k8s.io servicecidrs
 """,
 }
-"""ClusterRoles."""
+"""The rules of each ClusterRole, by name."""
 
 ROLES: dict[tuple[str, str], str] = {
     (
@@ -143,7 +163,7 @@ ROLES: dict[tuple[str, str], str] = {
         "system:controller:bootstrap-signer",
     ): "READ core configmaps\nupdate core configmaps cluster-info\nEVENTS core+events.k8s.io events",
 }
-"""Roles, by namespace and name."""
+"""The rules of each Role, by namespace and name."""
 
 GROUP = "Group"
 USER = "User"
@@ -161,10 +181,10 @@ CLUSTER_ROLE_SUBJECTS: dict[str, tuple[tuple[str, str], ...]] = {
     "system:volume-scheduler": ((USER, "system:kube-scheduler"),),
     "system:service-account-issuer-discovery": ((GROUP, "system:serviceaccounts"),),
     "system:cluster-trust-bundle-discovery": ((GROUP, "system:serviceaccounts"),),
-    # Nodes have their rights from the Node authorizer, so nobody is bound to theirs.
+    # The Node authorizer grants nodes their permissions, so this role has no subjects.
     "system:node": (),
 }
-"""Who has the ClusterRoles; accounts are those of kube-system."""
+"""The subjects that are bound to each ClusterRole. ServiceAccounts are in kube-system."""
 
 ROLE_SUBJECTS: dict[tuple[str, str, str], tuple[tuple[str, str], ...]] = {
     (
@@ -200,4 +220,4 @@ ROLE_SUBJECTS: dict[tuple[str, str, str], tuple[tuple[str, str], ...]] = {
         (ACCOUNT, "bootstrap-signer"),
     ),
 }
-"""Who has the Roles, by namespace, binding and role."""
+"""The subjects of each RoleBinding, keyed by namespace, binding name and role name."""

@@ -1,4 +1,7 @@
-"""Rules of the default roles of controllers' ServiceAccounts (bootstrappolicy/controller_policy.go in Kubernetes)."""
+"""Defines the default roles of the controllers' ServiceAccounts, in the notation of `rule_text`.
+
+They follow bootstrappolicy/controller_policy.go in Kubernetes.
+"""
 
 CONTROLLER_ROLES = {
     "attachdetach-controller": """
@@ -10,7 +13,9 @@ create,delete,get,list,watch storage.k8s.io volumeattachments
 READ storage.k8s.io csidrivers,csinodes
 EVENTS core+events.k8s.io events
 """,
-    "clusterrole-aggregation-controller": "escalate,get,list,patch,update,watch rbac.authorization.k8s.io clusterroles",
+    "clusterrole-aggregation-controller": (
+        "escalate,get,list,patch,update,watch rbac.authorization.k8s.io clusterroles"
+    ),
     "cronjob-controller": """
 get,list,update,watch batch cronjobs
 create,delete,get,list,patch,update,watch batch jobs
@@ -214,7 +219,8 @@ EVENTS core+events.k8s.io events
 delete,get,list,watch certificates.k8s.io certificatesigningrequests
 update certificates.k8s.io certificatesigningrequests/approval,certificatesigningrequests/status
 approve certificates.k8s.io signers kubernetes.io/kube-apiserver-client-kubelet
-sign certificates.k8s.io signers kubernetes.io/kube-apiserver-client,kubernetes.io/kube-apiserver-client-kubelet,kubernetes.io/kubelet-serving,kubernetes.io/legacy-unknown
+sign certificates.k8s.io signers kubernetes.io/kube-apiserver-client,\
+kubernetes.io/kube-apiserver-client-kubelet,kubernetes.io/kubelet-serving,kubernetes.io/legacy-unknown
 create authorization.k8s.io subjectaccessreviews
 EVENTS core+events.k8s.io events
 """,

@@ -1,4 +1,7 @@
-"""Privilege escalation prevention: nobody may grant permissions they do not have (Kubernetes docs, "Using RBAC")."""
+"""Prevents privilege escalation, so that users cannot grant permissions that they do not have.
+
+See "Using RBAC Authorization" in the Kubernetes documentation.
+"""
 
 from collections.abc import Sequence
 
@@ -15,22 +18,35 @@ from edgekube.apiserver.rbac.rules import count_permissions, describe, uncovered
 
 ROLE_KINDS = frozenset({f"roles.{GROUP}", f"clusterroles.{GROUP}"})
 BINDING_KINDS = frozenset({f"rolebindings.{GROUP}", f"clusterrolebindings.{GROUP}"})
-VERBS = {True: "escalate", False: "bind"}
-"""The verb on the role that allows it all the same: by whether a role itself is written."""
+BYPASS_VERBS = {True: "escalate", False: "bind"}
+"""The verb that bypasses the check.
+
+The key is True when a role is written and False when a binding is written.
+"""
 MAX_PERMISSIONS = 20_000
-"""That are compared one by one; four lists of a hundred words are a hundred million."""
+"""The maximum number of individual permissions that are checked.
+
+Without a limit, a rule with four lists of 100 entries would expand to 100 million.
+"""
 MAX_COMPARISONS = 2_000_000
-WORDS_PER_COMPARISON = 32
-"""Of a permission with a rule of the writer, who can give themselves any number of rules."""
-EVERYTHING = (
+"""The maximum number of comparisons between a granted permission and a rule of the requesting user.
+
+Users can give themselves any number of rules.
+"""
+ENTRIES_PER_COMPARISON = 32
+"""The number of entries in a rule that count as one additional comparison."""
+FULL_ACCESS = (
     PolicyRule(verbs=("*",), api_groups=("*",), resources=("*",)),
     PolicyRule(verbs=("*",), non_resource_urls=("*",)),
 )
-"""What an aggregated role may come to: its selectors gather whatever is labelled, now and later."""
+"""Full access.
+
+An aggregated role can grow to this, because its selectors also match roles that are created later.
+"""
 
 
 class EscalationCheck:
-    """Admission plug-in that rejects roles and bindings with more permissions than the writer has."""
+    """An admission plugin that rejects roles and bindings that grant more than the user has."""
 
     verbs = frozenset({"create", "update"})
     resources = ROLE_KINDS | BINDING_KINDS
@@ -40,49 +56,63 @@ class EscalationCheck:
         self._authorization = authorization
 
     async def admit(self, attributes: Attributes) -> None:
-        """Compare the permissions granted with those of the writer; raises Forbidden."""
+        """Check that the user already has every permission that a role or binding grants.
+
+        Raises:
+            Forbidden: The user lacks a granted permission, or the role is too large to check.
+            NotFound: A binding refers to a role that does not exist.
+        """
         target = attributes.target
         obj = attributes.obj
         user = attributes.user
-        is_role = target.row.group_resource in ROLE_KINDS
+        is_role = target.resource.group_resource in ROLE_KINDS
         ref = None if is_role else msgspec.convert(obj["roleRef"], RoleRef)
         plural, name = (
-            (target.row.plural, attributes.name) if ref is None else (f"{ref.kind.lower()}s", ref.name)
+            (target.resource.plural, attributes.name) if ref is None else (f"{ref.kind.lower()}s", ref.name)
         )
-        asked = AccessRequest(
-            verb=VERBS[is_role], group=GROUP, plural=plural, namespace=target.namespace, name=name
+        bypass_access = AccessRequest(
+            verb=BYPASS_VERBS[is_role], group=GROUP, plural=plural, namespace=target.namespace, name=name
         )
-        if MASTERS in user.groups or self._authorization.allows(user, asked):
+        if MASTERS in user.groups or self._authorization.allows(user, bypass_access):
             return
         owned = self._rbac.rules(user, target.namespace)
-        wanted = _rules_of(attributes, owned) if ref is None else self._rbac.role(ref, target.namespace)
-        if wanted is None:
-            # Whoever makes the role later decides what this binding gives: only `bind` allows that.
+        granted = _rules_of(attributes, owned) if ref is None else self._rbac.role(ref, target.namespace)
+        if granted is None:
+            # The permissions of a missing role are unknown until it is created, so binding to it requires the
+            # `bind` verb.
             raise NotFound(f'{plural}.{GROUP} "{name}" not found', group=GROUP, kind=plural, name=name)
         held = frozenset(owned)
-        wanted = tuple(rule for rule in wanted if rule not in held)
-        each = 1 + sum(
-            1 + sum(map(len, msgspec.structs.astuple(rule))) // WORDS_PER_COMPARISON for rule in owned
+        granted = tuple(rule for rule in granted if rule not in held)
+        cost_per_permission = 1 + sum(
+            1 + sum(map(len, msgspec.structs.astuple(rule))) // ENTRIES_PER_COMPARISON for rule in owned
         )
-        if count_permissions(wanted) > (most := min(MAX_PERMISSIONS, MAX_COMPARISONS // each)):
+        if count_permissions(granted) > (
+            limit := min(MAX_PERMISSIONS, MAX_COMPARISONS // cost_per_permission)
+        ):
             raise attributes.forbid(
-                f"the role has more than {most} combinations of verb, group, resource and name: "
-                f'split it, or ask for the verb "{asked.verb}" on it'
+                f"the role has more than {limit} combinations of verb, group, resource and name. "
+                f'Split the role, or ask an administrator for the "{bypass_access.verb}" '
+                "permission on it"
             )
-        missing = uncovered_rules(owned, wanted)
+        missing = uncovered_rules(owned, granted)
         if missing:
             listed = "\n".join(map(describe, missing))
             raise attributes.forbid(
-                f'user "{user.name}" (groups={list(user.groups)}) is attempting to grant RBAC permissions not currently held:\n{listed}'
+                f'user "{user.name}" (groups={list(user.groups)}) is attempting to grant RBAC permissions '
+                f"not currently held:\n{listed}"
             )
 
 
 def _rules_of(attributes: Attributes, owned: Sequence[PolicyRule]) -> tuple[PolicyRule, ...]:
-    """Return what the written role gives; raises Forbidden for one that gathers others, unless its writer may do everything."""
+    """Return the rules of the role that is being written.
+
+    Raises:
+        Forbidden: The role has an aggregationRule and the user does not have full access.
+    """
     aggregated = any(
         role and (role.get("aggregationRule") or {}).get("clusterRoleSelectors")
         for role in (attributes.obj, attributes.old)
     )
-    if aggregated and uncovered_rules(owned, EVERYTHING):
+    if aggregated and uncovered_rules(owned, FULL_ACCESS):
         raise attributes.forbid("must have cluster-admin privileges to use an aggregationRule")
     return msgspec.convert(attributes.obj.get("rules") or (), tuple[PolicyRule, ...])

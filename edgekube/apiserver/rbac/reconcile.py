@@ -1,4 +1,7 @@
-"""Reconciliation of default roles and bindings at start; administrators' additions stay. Pure."""
+"""Reconciles the default roles and bindings at startup.
+
+Rules and subjects that an administrator has added are kept. The functions in this module do no I/O.
+"""
 
 from typing import TypeVar
 
@@ -12,23 +15,23 @@ R = TypeVar("R", ClusterRole, Role)
 B = TypeVar("B", ClusterRoleBinding, RoleBinding)
 
 
-def role(found: R, desired: R) -> R | None:
-    """Return `found` with the missing permissions of `desired`; None: no update is needed."""
+def role(current: R, desired: R) -> R | None:
+    """Return the role with any missing default permissions added, or None if it needs no update."""
     missing: tuple[PolicyRule, ...] = (
-        () if _left_alone(found) else tuple(uncovered_rules(found.rules, desired.rules))
+        () if _auto_update_disabled(current) else tuple(uncovered_rules(current.rules, desired.rules))
     )
-    return msgspec.structs.replace(found, rules=(*found.rules, *missing)) if missing else None
+    return msgspec.structs.replace(current, rules=(*current.rules, *missing)) if missing else None
 
 
-def binding(found: B, desired: B) -> B | None:
-    """Return `found` with the missing subjects of `desired`; None: no update is needed."""
-    if _left_alone(found) or found.role_ref != desired.role_ref:
+def binding(current: B, desired: B) -> B | None:
+    """Return the binding with any missing default subjects added, or None if it needs no update."""
+    if _auto_update_disabled(current) or current.role_ref != desired.role_ref:
         return None
     missing: tuple[Subject, ...] = tuple(
-        subject for subject in desired.subjects if subject not in found.subjects
+        subject for subject in desired.subjects if subject not in current.subjects
     )
-    return msgspec.structs.replace(found, subjects=(*found.subjects, *missing)) if missing else None
+    return msgspec.structs.replace(current, subjects=(*current.subjects, *missing)) if missing else None
 
 
-def _left_alone(found: ClusterRole | ClusterRoleBinding | Role | RoleBinding) -> bool:
-    return found.metadata.annotations.get(AUTO_UPDATE) == "false"
+def _auto_update_disabled(current: ClusterRole | ClusterRoleBinding | Role | RoleBinding) -> bool:
+    return current.metadata.annotations.get(AUTO_UPDATE) == "false"

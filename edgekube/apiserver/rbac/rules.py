@@ -1,4 +1,7 @@
-"""PolicyRules: whether a rule allows a request, and whether rules cover other rules. Pure."""
+"""Checks whether a PolicyRule allows a request, and whether rules cover other rules.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import product
@@ -8,44 +11,52 @@ from edgekube.api.types.rbac_v1 import PolicyRule
 from edgekube.apiserver.base.authorization import AccessRequest
 
 ALL = "*"
-LONG_WORD = 256
+LONG_ENTRY_LENGTH = 256
+"""Each multiple of this length in a rule's longest entry makes its permissions count once more."""
 
 
 def allows(rule: PolicyRule, access: AccessRequest) -> bool:
-    """Whether a rule allows a request."""
+    """Return whether a rule allows a request."""
     if not matches_value(rule.verbs, access.verb):
         return False
     if not access.plural:
         return any(matches_url(url, access.path) for url in rule.non_resource_urls)
     return (
         matches_value(rule.api_groups, access.group)
-        and _resource(rule.resources, access.plural, access.subresource)
+        and _matches_resource(rule.resources, access.plural, access.subresource)
         and (not rule.resource_names or access.name in rule.resource_names)
     )
 
 
-def _resource(resources: Sequence[str], plural: str, subresource: str) -> bool:
+def _matches_resource(resources: Sequence[str], plural: str, subresource: str) -> bool:
     full = f"{plural}/{subresource}" if subresource else plural
     return (
         ALL in resources or full in resources or (bool(subresource) and f"{ALL}/{subresource}" in resources)
     )
 
 
-def uncovered_rules(owned: Sequence[PolicyRule], wanted: Iterable[PolicyRule]) -> list[PolicyRule]:
-    """Return the permissions in `wanted` that `owned` does not cover: a privilege escalation."""
+def uncovered_rules(owned: Sequence[PolicyRule], requested: Iterable[PolicyRule]) -> list[PolicyRule]:
+    """Return the individual permissions in `requested` that `owned` does not include.
+
+    Granting any of them would be a privilege escalation.
+    """
     return [
-        single
-        for rule in wanted
-        for single in _singles(rule)
-        if not any(_covers(own, single) for own in owned)
+        permission
+        for rule in requested
+        for permission in _split_rule(rule)
+        if not any(_covers(owned_rule, permission) for owned_rule in owned)
     ]
 
 
 def count_permissions(rules: Iterable[PolicyRule]) -> int:
-    """Return how many permissions `uncovered_rules` splits rules into; those with very long words count as several."""
+    """Return the number of individual permissions that `uncovered_rules` would check.
+
+    The permissions of a rule count several times if the rule contains a very long string, such as a resource
+    name.
+    """
     count = 0
     for rule in rules:
-        words = (
+        entries = (
             *rule.verbs,
             *rule.api_groups,
             *rule.resources,
@@ -53,13 +64,13 @@ def count_permissions(rules: Iterable[PolicyRule]) -> int:
             *rule.non_resource_urls,
         )
         objects = len(rule.api_groups) * len(rule.resources) * (len(rule.resource_names) or 1)
-        weight = 1 + max(map(len, words), default=0) // LONG_WORD
+        weight = 1 + max(map(len, entries), default=0) // LONG_ENTRY_LENGTH
         count += len(rule.verbs) * (objects + len(rule.non_resource_urls)) * weight
     return count
 
 
-def _singles(rule: PolicyRule) -> Iterator[PolicyRule]:
-    """Split a rule into rules of one verb and one resource or path each."""
+def _split_rule(rule: PolicyRule) -> Iterator[PolicyRule]:
+    """Split a rule into rules that each have one verb and one resource or path."""
     for verb, url in product(rule.verbs, rule.non_resource_urls):
         yield PolicyRule(verbs=(verb,), non_resource_urls=(url,))
     names = rule.resource_names or ("",)
@@ -69,28 +80,31 @@ def _singles(rule: PolicyRule) -> Iterator[PolicyRule]:
         )
 
 
-def _covers(own: PolicyRule, single: PolicyRule) -> bool:
-    if not matches_value(own.verbs, single.verbs[0]):
+def _covers(owned_rule: PolicyRule, permission: PolicyRule) -> bool:
+    if not matches_value(owned_rule.verbs, permission.verbs[0]):
         return False
-    if single.non_resource_urls:
-        return any(matches_url(url, single.non_resource_urls[0]) for url in own.non_resource_urls)
-    plural, _, subresource = single.resources[0].partition("/")
-    named = not own.resource_names or bool(
-        single.resource_names and single.resource_names[0] in own.resource_names
+    if permission.non_resource_urls:
+        return any(matches_url(url, permission.non_resource_urls[0]) for url in owned_rule.non_resource_urls)
+    plural, _, subresource = permission.resources[0].partition("/")
+    named = not owned_rule.resource_names or bool(
+        permission.resource_names and permission.resource_names[0] in owned_rule.resource_names
     )
     return (
         named
-        and matches_value(own.api_groups, single.api_groups[0])
-        and _resource(own.resources, plural, subresource)
+        and matches_value(owned_rule.api_groups, permission.api_groups[0])
+        and _matches_resource(owned_rule.resources, plural, subresource)
     )
 
 
 def describe(rule: PolicyRule) -> str:
-    """Return a rule as kube-apiserver prints missing ones."""
+    """Format a rule the way kube-apiserver prints a missing permission."""
     if rule.non_resource_urls:
         return f"{{NonResourceURLs:{_list(rule.non_resource_urls)}, Verbs:{_list(rule.verbs)}}}"
     names = f", ResourceNames:{_list(rule.resource_names)}" if rule.resource_names else ""
-    return f"{{APIGroups:{_list(rule.api_groups)}, Resources:{_list(rule.resources)}{names}, Verbs:{_list(rule.verbs)}}}"
+    return (
+        f"{{APIGroups:{_list(rule.api_groups)}, Resources:{_list(rule.resources)}{names}, "
+        f"Verbs:{_list(rule.verbs)}}}"
+    )
 
 
 def _list(values: Sequence[str]) -> str:

@@ -1,11 +1,17 @@
-"""Rules of the user-facing roles view, edit and admin (bootstrappolicy/policy.go in Kubernetes)."""
+"""Defines the user-facing roles `view`, `edit` and `admin`, in the notation of `rule_text`.
+
+They follow bootstrappolicy/policy.go in Kubernetes.
+"""
 
 VIEW = """
-READ core configmaps,endpoints,persistentvolumeclaims,persistentvolumeclaims/status,pods,replicationcontrollers,replicationcontrollers/scale,serviceaccounts,services,services/status
-READ core bindings,events,limitranges,namespaces/status,pods/log,pods/status,replicationcontrollers/status,resourcequotas,resourcequotas/status
+READ core configmaps,endpoints,persistentvolumeclaims,persistentvolumeclaims/status,pods,\
+replicationcontrollers,replicationcontrollers/scale,serviceaccounts,services,services/status
+READ core bindings,events,limitranges,namespaces/status,pods/log,pods/status,replicationcontrollers/status,\
+resourcequotas,resourcequotas/status
 READ core namespaces
 READ discovery.k8s.io endpointslices
-READ apps controllerrevisions,daemonsets,daemonsets/status,deployments,deployments/scale,deployments/status,replicasets,replicasets/scale,replicasets/status,statefulsets,statefulsets/scale,statefulsets/status
+READ apps controllerrevisions,daemonsets,daemonsets/status,deployments,deployments/scale,deployments/status,\
+replicasets,replicasets/scale,replicasets/status,statefulsets,statefulsets/scale,statefulsets/status
 READ autoscaling horizontalpodautoscalers,horizontalpodautoscalers/status
 READ batch cronjobs,cronjobs/status,jobs,jobs/status
 READ policy poddisruptionbudgets,poddisruptionbudgets/status
@@ -21,9 +27,11 @@ WRITE core pods,pods/attach,pods/exec,pods/portforward,pods/proxy
 WRITE core pods/ephemeralcontainers,pods/resize
 get core pods/ephemeralcontainers,pods/resize
 create core pods/eviction
-WRITE core configmaps,events,persistentvolumeclaims,replicationcontrollers,replicationcontrollers/scale,secrets,serviceaccounts,services,services/proxy
+WRITE core configmaps,events,persistentvolumeclaims,replicationcontrollers,replicationcontrollers/scale,\
+secrets,serviceaccounts,services,services/proxy
 create core serviceaccounts/token
-WRITE apps daemonsets,deployments,deployments/rollback,deployments/scale,replicasets,replicasets/scale,statefulsets,statefulsets/scale
+WRITE apps daemonsets,deployments,deployments/rollback,deployments/scale,replicasets,replicasets/scale,\
+statefulsets,statefulsets/scale
 WRITE autoscaling horizontalpodautoscalers
 WRITE batch cronjobs,jobs
 WRITE policy poddisruptionbudgets

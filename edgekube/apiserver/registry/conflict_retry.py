@@ -1,8 +1,7 @@
-"""
-Retries of writes that lost against another writer of the same object (GuaranteedUpdate in Kubernetes).
+"""Retries writes that conflict with another write to the same object (GuaranteedUpdate in Kubernetes).
 
-The first try costs nothing extra. Whoever loses it goes on in turn with the others who lost: so many writers of
-one object need a try or two each, where all at once would need as many as there are writers.
+The first attempt takes no lock. After a conflict, the writers of an object retry one at a time. Each then
+needs only one or two attempts. If all retried at once, they could need as many attempts as there are writers.
 """
 
 import asyncio
@@ -20,38 +19,43 @@ T = TypeVar("T")
 
 MAX_TRIES = 100
 LOCK_TIMEOUT_SECONDS = 5.0
-"""Longest wait for a turn: a webhook that writes the object it is asked about would otherwise wait for itself."""
+"""The longest wait for the lock. Without it, a webhook that writes the object under review would deadlock."""
 
 
 class ConflictRetry:
-    """Repeats writes until no other writer came between; one object's losers take turns."""
+    """Retries conflicting writes, and serializes the retries for each object."""
 
     def __init__(self) -> None:
-        self._turns: WeakValueDictionary[tuple[str, Key], asyncio.Lock] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[tuple[str, Key], asyncio.Lock] = WeakValueDictionary()
 
     async def run(self, target: RequestTarget, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Return what `attempt` returns once it raises no RevisionMismatch; raises Conflict after MAX_TRIES."""
-        name = (target.row.group_resource, target.key)
-        # Nobody overtakes a loser: a board that writes its status without pause would never be deleted.
-        if name not in self._turns:
+        """Call `attempt` until it does not raise RevisionMismatch, and return its result.
+
+        Raises:
+            Conflict: All `MAX_TRIES` attempts conflicted with another write.
+        """
+        name = (target.resource.group_resource, target.key)
+        # New writers queue behind those that are retrying. Otherwise a node that constantly updates its
+        # status could never be deleted.
+        if name not in self._locks:
             try:
                 return await attempt()
             except RevisionMismatch:
                 pass
-        turn = self._turns.get(name)
-        if turn is None:
-            turn = self._turns[name] = asyncio.Lock()
+        lock = self._locks.get(name)
+        if lock is None:
+            lock = self._locks[name] = asyncio.Lock()
         async with AsyncExitStack() as stack:
             try:
                 async with asyncio.timeout(LOCK_TIMEOUT_SECONDS):
-                    await stack.enter_async_context(turn)
+                    await stack.enter_async_context(lock)
             except TimeoutError:
                 pass
             for _ in range(MAX_TRIES - 1):
                 try:
                     return await attempt()
                 except RevisionMismatch:
-                    # An attempt can fail without suspending. Yield, so that the competing write can finish and
-                    # reach the watch cache before the remaining attempts are used up.
+                    # An attempt can fail without suspending. Yield, so that the competing write can finish
+                    # and reach the watch cache before the remaining attempts are used up.
                     await asyncio.sleep(0)
-        raise errors.conflict(target.row, target.name)
+        raise errors.conflict(target.resource, target.name)

@@ -1,8 +1,10 @@
-"""
-Deletion as a pure decision: grace periods, finalizers and propagation (rest.BeforeDelete in Kubernetes).
+"""Decides how to delete an object, based on its grace period, finalizers and propagation policy.
 
-An object goes at once, or is marked with deletionTimestamp and goes when its grace period is
-over (pods: their kubelet says so with a grace of 0) and its last finalizer is removed.
+An object is either removed immediately or marked with a deletionTimestamp. A marked object is removed when
+its grace period is over and its last finalizer is gone. For a pod, the kubelet ends the grace period by
+deleting it with a period of 0.
+
+The functions in this module do no I/O. They correspond to rest.BeforeDelete in Kubernetes.
 """
 
 import copy
@@ -21,14 +23,14 @@ ORPHAN = "orphan"
 FOREGROUND = "foregroundDeletion"
 CRD_FINALIZER = "customresourcecleanup.apiextensions.k8s.io"
 POLICIES = ("Background", "Foreground", "Orphan")
-DEFAULT_GRACE = 30
-MAX_GRACE = 10 * 365 * 86400
-"""Seconds; longer periods are cut to it, since their end may be no date."""
+DEFAULT_GRACE_SECONDS = 30
+MAX_GRACE_SECONDS = 10 * 365 * 86400
+"""The longest grace period. Longer ones are shortened, because their end may not be a valid date."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteOptions:
-    """meta/v1 DeleteOptions, from body or query."""
+    """The meta/v1 DeleteOptions from the body or the query of a request."""
 
     grace: int | None = None
     propagation: str = ""
@@ -39,17 +41,26 @@ class DeleteOptions:
 
 @dataclass(frozen=True, slots=True)
 class DeletionDecision:
-    """Whether to `remove` the object now, or to store it as `marked` (None: nothing changes)."""
+    """The decision whether a delete request removes an object or only marks it for deletion.
+
+    If `remove` is true, the object is removed now. Otherwise `marked` is the marked object to store, or None
+    if the stored object needs no change.
+    """
 
     remove: bool
     marked: JsonObject | None = None
 
 
 def options_from(tree: Mapping[str, Any], query: Mapping[str, str]) -> DeleteOptions:
-    """Parse DeleteOptions; the body takes precedence over the query. Raises BadRequest or Invalid."""
+    """Parse DeleteOptions from a request. The body takes precedence over the query.
+
+    Raises:
+        BadRequest: The grace period is not a number.
+        Invalid: The propagation policy is unknown, or is combined with orphanDependents.
+    """
     grace = tree.get("gracePeriodSeconds", query.get("gracePeriodSeconds"))
     try:
-        seconds = None if grace is None else _seconds(int(grace))
+        seconds = None if grace is None else _clamp_grace(int(grace))
     except ValueError as error:
         raise BadRequest(f"gracePeriodSeconds: {grace!r} is not a number") from error
     propagation = tree.get("propagationPolicy") or query.get("propagationPolicy", "")
@@ -74,9 +85,9 @@ def options_from(tree: Mapping[str, Any], query: Mapping[str, str]) -> DeleteOpt
     )
 
 
-def _seconds(grace: int) -> int:
-    """Less than no time is one second: only 0 means at once."""
-    return min(grace, MAX_GRACE) if grace >= 0 else 1
+def _clamp_grace(grace: int) -> int:
+    """Clamp a grace period. A negative one becomes one second, because only 0 means immediately."""
+    return min(grace, MAX_GRACE_SECONDS) if grace >= 0 else 1
 
 
 def _invalid(reason: str, message: str) -> Invalid:
@@ -88,40 +99,46 @@ def _invalid(reason: str, message: str) -> Invalid:
     )
 
 
-def plan(row: AnyResource, obj: JsonObject, options: DeleteOptions, now: datetime) -> DeletionDecision:
-    """Decide what deleting `obj` means now."""
-    grace = GRACE_PERIODS.get(row.group_resource, _no_grace)(obj, options)
+def plan(resource: AnyResource, obj: JsonObject, options: DeleteOptions, now: datetime) -> DeletionDecision:
+    """Decide whether a delete request removes an object or only marks it for deletion.
+
+    Args:
+        obj: The stored object, which is not modified.
+        now: The current time, from which the deletionTimestamp is calculated.
+    """
+    grace = GRACE_PERIODS.get(resource.group_resource, _no_grace)(obj, options)
     finalizers = _finalizers(obj["metadata"].get("finalizers") or [], options.propagation)
-    cleanup = CLEANUP_FINALIZERS.get(row.group_resource)
+    cleanup = CLEANUP_FINALIZERS.get(resource.group_resource)
     if cleanup and cleanup not in finalizers and "deletionTimestamp" not in obj["metadata"]:
         finalizers = [*finalizers, cleanup]
-    held = bool(finalizers or OTHER_FINALIZERS.get(row.group_resource, _nothing)(obj))
-    if not grace and not held:
+    has_finalizers = bool(finalizers or OTHER_FINALIZERS.get(resource.group_resource, _no_finalizers)(obj))
+    if not grace and not has_finalizers:
         return DeletionDecision(remove=True)
     marked = copy.deepcopy(obj)
     _set(marked["metadata"], "finalizers", finalizers)
-    _mark(marked, grace, now, given=options.grace is not None)
-    for hook in ON_TERMINATION.get(row.group_resource, ()):
+    _mark(marked, grace, now, explicit=options.grace is not None)
+    for hook in ON_TERMINATION.get(resource.group_resource, ()):
         hook(marked)
     return DeletionDecision(remove=False, marked=None if marked == obj else marked)
 
 
-def finished(row: AnyResource, obj: JsonObject) -> bool:
-    """Whether an update leaves nothing that keeps a deleted object."""
+def is_finished(resource: AnyResource, obj: JsonObject) -> bool:
+    """Return True if an object is marked for deletion and has no grace period or finalizers left."""
     fields = obj["metadata"]
     return (
         "deletionTimestamp" in fields
         and not fields.get("deletionGracePeriodSeconds")
         and not fields.get("finalizers")
-        and not OTHER_FINALIZERS.get(row.group_resource, _nothing)(obj)
+        and not OTHER_FINALIZERS.get(resource.group_resource, _no_finalizers)(obj)
     )
 
 
-def _mark(obj: JsonObject, grace: int, now: datetime, *, given: bool) -> None:
+def _mark(obj: JsonObject, grace: int, now: datetime, *, explicit: bool) -> None:
+    """Set the deletionTimestamp and grace period. An explicit grace period can shorten an earlier one."""
     fields = obj["metadata"]
     if "deletionTimestamp" in fields:
         before = fields.get("deletionGracePeriodSeconds", 0)
-        if not given or grace >= before:
+        if not explicit or grace >= before:
             return
         started = parse_datetime(fields["deletionTimestamp"]) - timedelta(seconds=before)
         fields["deletionTimestamp"] = format_time(max(started + timedelta(seconds=grace), now))
@@ -136,8 +153,8 @@ def _finalizers(present: list[str], propagation: str) -> list[str]:
     if not propagation:
         return present
     others = [name for name in present if name not in {ORPHAN, FOREGROUND}]
-    wanted = {"Orphan": ORPHAN, "Foreground": FOREGROUND}.get(propagation)
-    return [*others, wanted] if wanted else others
+    finalizer = {"Orphan": ORPHAN, "Foreground": FOREGROUND}.get(propagation)
+    return [*others, finalizer] if finalizer else others
 
 
 def _set(fields: JsonObject, name: str, value: object) -> None:
@@ -148,34 +165,37 @@ def _set(fields: JsonObject, name: str, value: object) -> None:
 
 
 def _pod_grace(pod: JsonObject, options: DeleteOptions) -> int:
-    """A pod that no kubelet runs needs no grace (pod strategy CheckGracefulDelete)."""
+    """Return the grace period of a pod in seconds (CheckGracefulDelete in the pod strategy).
+
+    A pod that is unscheduled or has terminated gets no grace period.
+    """
     spec = pod["spec"]
     fields = pod["metadata"]
     if not spec.get("nodeName") or (pod.get("status") or {}).get("phase") in TERMINAL_PHASES:
         return 0
-    own = spec.get("terminationGracePeriodSeconds", DEFAULT_GRACE)
-    asked = _seconds(int(own)) if options.grace is None else options.grace
+    spec_grace = spec.get("terminationGracePeriodSeconds", DEFAULT_GRACE_SECONDS)
+    requested = _clamp_grace(int(spec_grace)) if options.grace is None else options.grace
     if "deletionTimestamp" in fields:
         before = int(fields.get("deletionGracePeriodSeconds", 0))
-        return before if options.grace is None else min(before, asked)
-    return asked
+        return before if options.grace is None else min(before, requested)
+    return requested
 
 
 def _no_grace(_obj: JsonObject, _options: DeleteOptions) -> int:
     return 0
 
 
-def _nothing(_obj: JsonObject) -> object:
+def _no_finalizers(_obj: JsonObject) -> object:
     return None
 
 
-def _terminating(namespace: JsonObject) -> None:
+def _set_terminating(namespace: JsonObject) -> None:
     namespace.setdefault("status", {})["phase"] = "Terminating"
 
 
 GRACE_PERIODS = {"pods": _pod_grace}
 OTHER_FINALIZERS = {"namespaces": lambda namespace: (namespace.get("spec") or {}).get("finalizers")}
-"""What else keeps an object: a Namespace's own finalizers."""
+"""Functions that return the finalizers outside of metadata, such as `spec.finalizers` of a Namespace."""
 CLEANUP_FINALIZERS = {"customresourcedefinitions.apiextensions.k8s.io": CRD_FINALIZER}
-"""Set by the first deletion: an update before it would drop them."""
-ON_TERMINATION = {"namespaces": (_terminating,)}
+"""Finalizers that the first delete request adds. If they were added earlier, an update could drop them."""
+ON_TERMINATION = {"namespaces": (_set_terminating,)}

@@ -1,4 +1,4 @@
-"""API errors of the registry, in Kubernetes' words (apimachinery api/errors)."""
+"""Builds the API errors of the registry, with the same messages as Kubernetes (apimachinery api/errors)."""
 
 from collections.abc import Sequence
 
@@ -12,58 +12,84 @@ MAX_CAUSES = 1000
 MAX_WARNINGS = 16
 
 
-def not_found(row: AnyResource, name: str) -> NotFound:
-    """No such object."""
-    return NotFound(f'{row.group_resource} "{name}" not found', group=row.group, kind=row.plural, name=name)
-
-
-def already_exists(row: AnyResource, name: str) -> AlreadyExists:
-    """The name is taken."""
-    return AlreadyExists(
-        f'{row.group_resource} "{name}" already exists', group=row.group, kind=row.plural, name=name
+def not_found(resource: AnyResource, name: str) -> NotFound:
+    """Return the error for an object that does not exist."""
+    return NotFound(
+        f'{resource.group_resource} "{name}" not found', group=resource.group, kind=resource.plural, name=name
     )
 
 
-def conflict(row: AnyResource, name: str, why: str = MODIFIED) -> Conflict:
-    """The object was modified concurrently, or a precondition failed."""
-    return Conflict(
-        f'Operation cannot be fulfilled on {row.group_resource} "{name}": {why}',
-        group=row.group,
-        kind=row.plural,
+def already_exists(resource: AnyResource, name: str) -> AlreadyExists:
+    """Return the error for creating an object whose name is already in use."""
+    return AlreadyExists(
+        f'{resource.group_resource} "{name}" already exists',
+        group=resource.group,
+        kind=resource.plural,
         name=name,
     )
 
 
-def precondition(row: AnyResource, name: str, wanted: str, found: str) -> Conflict:
-    """The object is another one of the same name."""
-    why = f"Precondition failed: UID in precondition: {wanted}, UID in object meta: {found}"
-    return conflict(row, name, why)
+def conflict(resource: AnyResource, name: str, reason: str = MODIFIED) -> Conflict:
+    """Return the error for a concurrent modification or a failed precondition.
 
-
-def invalid(kind: str, group: str, name: str, causes: Sequence[Cause]) -> Invalid:
-    """The object breaks rules."""
-    unique = tuple(dict.fromkeys(causes[:MAX_CAUSES]))
-    texts = [f"{cause.field}: {cause.message}" if cause.field else cause.message for cause in unique]
-    listed = texts[0] if len(texts) == 1 else f"[{', '.join(texts)}]"
-    subject = f"{kind}.{group}" if group else kind
-    return Invalid(
-        f'{subject} "{name}" is invalid: {listed}', group=group, kind=kind, name=name, causes=unique
+    Args:
+        reason: The explanation at the end of the message.
+    """
+    return Conflict(
+        f'Operation cannot be fulfilled on {resource.group_resource} "{name}": {reason}',
+        group=resource.group,
+        kind=resource.plural,
+        name=name,
     )
 
 
-def refusals(lacking: Sequence[Cause], causes: Sequence[Cause], *, warnings: list[str]) -> list[Cause]:
-    """Return the causes that refuse a write; those that ratcheting spares are added to `warnings`."""
-    spared = [f"{cause.field}: {cause.message}" for cause in causes if cause.reason == RATCHETED]
-    warnings += spared[:MAX_WARNINGS]
-    # A rule of the kind says more than its schema, so what only that misses waits for its turn.
-    return [cause for cause in causes if cause.reason != RATCHETED] or list(lacking)
+def precondition(resource: AnyResource, name: str, expected: str, actual: str) -> Conflict:
+    """Return the error for a failed UID precondition.
+
+    Args:
+        expected: The UID that the request specified.
+        actual: The UID of the stored object.
+    """
+    reason = f"Precondition failed: UID in precondition: {expected}, UID in object meta: {actual}"
+    return conflict(resource, name, reason)
+
+
+def invalid(kind: str, group: str, name: str, causes: Sequence[Cause]) -> Invalid:
+    """Return the error for an object that failed validation.
+
+    Args:
+        causes: The field errors. Duplicates are removed, and at most `MAX_CAUSES` are reported.
+    """
+    unique = tuple(dict.fromkeys(causes[:MAX_CAUSES]))
+    texts = [f"{cause.field}: {cause.message}" if cause.field else cause.message for cause in unique]
+    summary = texts[0] if len(texts) == 1 else f"[{', '.join(texts)}]"
+    subject = f"{kind}.{group}" if group else kind
+    return Invalid(
+        f'{subject} "{name}" is invalid: {summary}', group=group, kind=kind, name=name, causes=unique
+    )
+
+
+def blocking_causes(missing: Sequence[Cause], causes: Sequence[Cause], *, warnings: list[str]) -> list[Cause]:
+    """Return the validation errors that cause a write to be rejected.
+
+    Args:
+        missing: The errors for required fields that the object lacks according to its schema.
+        causes: The errors from the validation rules of the kind.
+        warnings: A list to which tolerated errors are appended. An error is tolerated if the update did not
+            change the invalid value (validation ratcheting).
+    """
+    ratcheted = [f"{cause.field}: {cause.message}" for cause in causes if cause.reason == RATCHETED]
+    warnings += ratcheted[:MAX_WARNINGS]
+    # The rules of a kind give better messages than its schema. Schema errors are therefore reported only if
+    # the rules found nothing.
+    return [cause for cause in causes if cause.reason != RATCHETED] or list(missing)
 
 
 def wrong_namespace() -> BadRequest:
-    """Body and URL disagree about the namespace."""
+    """Return the error for a body whose namespace differs from the namespace in the URL."""
     return BadRequest("the namespace of the provided object does not match the namespace sent on the request")
 
 
-def wrong_name(sent: str, wanted: str) -> BadRequest:
-    """Body and URL disagree about the name."""
-    return BadRequest(f"the name of the object ({sent}) does not match the name on the URL ({wanted})")
+def wrong_name(body_name: str, url_name: str) -> BadRequest:
+    """Return the error for a body whose name differs from the name in the URL."""
+    return BadRequest(f"the name of the object ({body_name}) does not match the name on the URL ({url_name})")

@@ -1,4 +1,4 @@
-"""Retention of Events, which are kept in memory: by age, and by their bytes, so that nobody fills it with them."""
+"""Limits the age and total size of Events, so that they cannot fill the memory in which they are kept."""
 
 from collections.abc import Callable
 from time import monotonic
@@ -6,16 +6,19 @@ from typing import NamedTuple
 
 from edgekube.api.resource import Key
 
-EVENT_SECONDS = 3600.0
-"""How long an Event is kept after its last change (kube-apiserver's --event-ttl); longer where no new one comes."""
+EVENT_TTL_SECONDS = 3600.0
+"""The time that an Event is kept after its last change (--event-ttl in kube-apiserver).
+
+Expired Events are deleted only when a new Event is written to their namespace.
+"""
 EVENT_BYTES = 16 * 1024 * 1024
-"""Bytes of all Events together."""
+"""The maximum total size of all Events."""
 OVERHEAD_BYTES = 3072
-"""What an Event costs besides its JSON: the copy in the watch cache, selectable fields, keys."""
+"""The memory that an Event uses besides its JSON, for the watch cache copy, selectable fields and keys."""
 
 
 class RetainedEvent(NamedTuple):
-    """A stored Event: its revision, size, and when it was written (monotonic)."""
+    """The revision and size of a stored Event, and the monotonic time at which it was written."""
 
     revision: int
     size: int
@@ -23,18 +26,18 @@ class RetainedEvent(NamedTuple):
 
 
 class EventRetention:
-    """
-    Chooses the Events to delete when one is written.
+    """Selects the Events to delete when a new Event is written.
 
-    These are the expired ones of its namespace, and beyond the limit the oldest of the namespace that holds most:
-    whoever floods one namespace displaces only what is there.
+    Expired Events in the same namespace are always deleted. If the total size is over the limit, the oldest
+    Events of the largest namespace are deleted too. A flood of Events in one namespace therefore only
+    displaces Events of that namespace.
     """
 
     def __init__(self, *, limit: int = EVENT_BYTES, clock: Callable[[], float] = monotonic) -> None:
         self._limit = limit
         self._clock = clock
         self._namespaces: dict[str, dict[Key, RetainedEvent]] = {}
-        """By namespace, the oldest first."""
+        """The Events of each namespace, oldest first."""
         self._sizes: dict[str, int] = {}
         self._size = 0
 
@@ -42,26 +45,33 @@ class EventRetention:
         return key in self._namespaces.get(key.namespace, ())
 
     def add(self, key: Key, revision: int, size: int) -> dict[Key, int]:
-        """Note a written Event; return those to delete, with their revisions."""
+        """Record a written Event and return the Events to delete.
+
+        Args:
+            size: The size of the Event's JSON, in bytes.
+
+        Returns:
+            The revision of each Event to delete, by key.
+        """
         now = self._clock()
         self.discard(key)
-        held = self._namespaces.setdefault(key.namespace, {})
-        held[key] = RetainedEvent(revision, size + OVERHEAD_BYTES, now)
-        self._sizes[key.namespace] = self._sizes.get(key.namespace, 0) + held[key].size
-        self._size += held[key].size
-        gone: dict[Key, int] = {}
-        while (oldest := next(iter(held))) != key and held[oldest].written + EVENT_SECONDS <= now:
-            gone[oldest] = self.discard(oldest)
+        events = self._namespaces.setdefault(key.namespace, {})
+        events[key] = RetainedEvent(revision, size + OVERHEAD_BYTES, now)
+        self._sizes[key.namespace] = self._sizes.get(key.namespace, 0) + events[key].size
+        self._size += events[key].size
+        evicted: dict[Key, int] = {}
+        while (oldest := next(iter(events))) != key and events[oldest].written + EVENT_TTL_SECONDS <= now:
+            evicted[oldest] = self.discard(oldest)
         while self._size > self._limit:
             largest = max(self._sizes, key=self._sizes.__getitem__)
             oldest = next(iter(self._namespaces[largest]))
             if oldest == key:
                 break
-            gone[oldest] = self.discard(oldest)
-        return gone
+            evicted[oldest] = self.discard(oldest)
+        return evicted
 
     def discard(self, key: Key) -> int:
-        """Forget an Event; return its revision, 0 if it is not known."""
+        """Stop tracking an Event. Return its revision, or 0 if it was not tracked."""
         event = self._namespaces.get(key.namespace, {}).pop(key, None)
         if event is None:
             return 0

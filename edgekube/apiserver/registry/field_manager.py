@@ -1,4 +1,4 @@
-"""The field manager: metadata.managedFields of every write (k8s.io/apimachinery/pkg/util/managedfields)."""
+"""Updates metadata.managedFields on every write (k8s.io/apimachinery/pkg/util/managedfields)."""
 
 from collections.abc import Container, Sequence
 
@@ -12,13 +12,13 @@ from edgekube.apiserver.registry.versions import Convert, VersionRegistry
 from edgekube.lib.json_types import JsonObject
 
 RESET_ENTRIES: list[JsonObject] = [{}]
-"""What a client sends to forget all owners."""
-NOT_STATUS = frozenset({"f:status"})
-OTHER = frozenset({"f:spec", "f:data"})
+"""The managedFields value with which a client clears all field managers."""
+MAIN_RESOURCE_RESET_FIELDS = frozenset({"f:status"})
+STATUS_RESET_FIELDS = frozenset({"f:spec", "f:data"})
 
 
 class FieldManager:
-    """Updates the managed fields of every object that is kept on disk."""
+    """Maintains the managed fields of all objects that are stored on disk."""
 
     def __init__(self, schemas: Schemas, versions: VersionRegistry | None = None) -> None:
         self._schemas = schemas
@@ -26,24 +26,24 @@ class FieldManager:
         self._built_in = BuiltInSchemas(schemas.definition)
         self._field_schemas: dict[tuple[str, str], tuple[object, FieldSchema]] = {}
 
-    def field_schema_of(self, row: AnyResource) -> FieldSchema:
-        """Return the ownership schema of a kind."""
-        key = (row.api_version, row.kind)
-        known = self._field_schemas.get(key)
-        if known is None or known[0] is not row.custom:
-            known = self._field_schemas[key] = (row.custom, self._new_schema(row))
-        return known[1]
+    def field_schema_of(self, resource: AnyResource) -> FieldSchema:
+        """Return the schema that server-side apply uses to track field ownership for a kind."""
+        key = (resource.api_version, resource.kind)
+        cached = self._field_schemas.get(key)
+        if cached is None or cached[0] is not resource.custom:
+            cached = self._field_schemas[key] = (resource.custom, self._new_schema(resource))
+        return cached[1]
 
-    def _new_schema(self, row: AnyResource) -> FieldSchema:
-        if row.custom is not None:
+    def _new_schema(self, resource: AnyResource) -> FieldSchema:
+        if resource.custom is not None:
             metadata = self._built_in.of("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta")
-            return managed_fields.of_schema(row.custom.schema, metadata)
-        name = self._schemas.definition_of(row.api_version, row.kind)
+            return managed_fields.of_schema(resource.custom.schema, metadata)
+        name = self._schemas.definition_of(resource.api_version, resource.kind)
         return managed_fields.DEDUCED if name is None else self._built_in.of(name)
 
     def record_update(
         self,
-        row: AnyResource,
+        resource: AnyResource,
         new: JsonObject,
         old: JsonObject | None,
         *,
@@ -52,53 +52,62 @@ class FieldManager:
         now: str,
         sent: bytes | None = None,
     ) -> None:
-        """
-        Set the managed fields of `new`, which an update by `manager` made of `old` (None: it was created).
+        """Set the managed fields of `new` after a create or an update.
 
-        `sent` is `new` before admission, as JSON: what that adds belongs to nobody.
+        Args:
+            new: The object to store, which is changed in place.
+            old: The stored object, or None for a create.
+            manager: The name of the field manager that made the write.
+            now: The timestamp for the manager's entry.
+            sent: The JSON of `new` before admission. Fields that admission added get no manager.
         """
         meta = new["metadata"]
-        if row.durability is Durability.VOLATILE:
-            # Events and the like live for minutes and in memory: nobody applies them.
+        if resource.durability is Durability.VOLATILE:
+            # Volatile objects such as Events are short-lived, and clients do not apply them.
             meta.pop("managedFields", None)
             return
-        who = Manager(managed_fields.UPDATE, manager, row.api_version, subresource)
+        writer = Manager(managed_fields.UPDATE, manager, resource.api_version, subresource)
         owners = self._owners(new, old or {})
-        found = managed_fields.updated(
+        managers = managed_fields.updated(
             owners,
-            _bare(old or {}),
-            _bare(msgspec.json.decode(sent) if sent else new),
-            field_schema=self.field_schema_of(row),
-            who=who,
+            _without_managed_fields(old or {}),
+            _without_managed_fields(msgspec.json.decode(sent) if sent else new),
+            field_schema=self.field_schema_of(resource),
+            writer=writer,
             now=now,
-            ignored=reset_fields(row, subresource),
+            ignored=reset_fields(resource, subresource),
         )
-        set_managed_fields(new, found)
+        set_managed_fields(new, managers)
 
-    def owned_in_other_version(self, row: AnyResource, owned: JsonObject | None, version: str) -> bool:
-        """Whether managed fields of `owned` are kept in another version than that of `row`."""
-        if self._versions.shown(row) is None:
+    def owned_in_other_version(self, resource: AnyResource, owned: JsonObject | None, version: str) -> bool:
+        """Return True if updating the managed fields of an object involves more than one API version.
+
+        Args:
+            owned: The stored object, or None if it does not exist.
+            version: The apiVersion that the request uses.
+        """
+        if self._versions.served_versions(resource) is None:
             return False
         entries = ((owned or {}).get("metadata") or {}).get("managedFields") or ()
-        return version != row.api_version or any(entry.get("apiVersion") != version for entry in entries)
+        return version != resource.api_version or any(entry.get("apiVersion") != version for entry in entries)
 
     def forms(self, storage: AnyResource) -> versioned_entries.Forms:
-        """Return the versions of what is stored as `storage`."""
-        views = self._versions.shown(storage) or {}
-        found = {version: self._form(view.row, view.convert) for version, view in views.items()}
+        """Return the field ownership schema and the converter for each API version of a resource."""
+        views = self._versions.served_versions(storage) or {}
+        forms = {version: self._form(view.resource, view.convert) for version, view in views.items()}
         for view in views.values():
-            found.setdefault(storage.api_version, self._form(storage, view.convert))
-        return found
+            forms.setdefault(storage.api_version, self._form(storage, view.convert))
+        return forms
 
-    def _form(self, row: AnyResource, convert: Convert) -> versioned_entries.VersionedSchema:
+    def _form(self, resource: AnyResource, convert: Convert) -> versioned_entries.VersionedSchema:
         async def converted(tree: JsonObject) -> JsonObject:
-            return (await convert([tree], row.api_version))[0]
+            return (await convert([tree], resource.api_version))[0]
 
-        return versioned_entries.VersionedSchema(self.field_schema_of(row), converted)
+        return versioned_entries.VersionedSchema(self.field_schema_of(resource), converted)
 
     async def update_across_versions(
         self,
-        row: AnyResource,
+        resource: AnyResource,
         new: JsonObject,
         old: JsonObject | None,
         *,
@@ -108,24 +117,32 @@ class FieldManager:
         now: str,
         sent: bytes | None = None,
     ) -> None:
-        """Set the managed fields of `new`, stored as `row`, after an update through `version`; see `record_update`."""
-        if row.durability is Durability.VOLATILE:
+        """Set the managed fields like `record_update`, converting between API versions as needed.
+
+        Args:
+            resource: The storage version of the resource, which `new` and `old` are in.
+            version: The apiVersion that the request uses.
+        """
+        if resource.durability is Durability.VOLATILE:
             new["metadata"].pop("managedFields", None)
             return
-        found = await versioned_entries.updated(
+        managers = await versioned_entries.updated(
             self._owners(new, old or {}),
-            _bare(old or {}),
-            _bare(msgspec.json.decode(sent) if sent else new),
-            forms=self.forms(row),
-            who=Manager(managed_fields.UPDATE, manager, version, subresource),
+            _without_managed_fields(old or {}),
+            _without_managed_fields(msgspec.json.decode(sent) if sent else new),
+            forms=self.forms(resource),
+            writer=Manager(managed_fields.UPDATE, manager, version, subresource),
             now=now,
-            ignored=reset_fields(row, subresource),
+            ignored=reset_fields(resource, subresource),
         )
-        set_managed_fields(new, found)
+        set_managed_fields(new, managers)
 
     @staticmethod
     def _owners(new: JsonObject, old: JsonObject) -> Managers:
-        """Return the owners before the write; a client may have changed them on purpose."""
+        """Return the field managers that an object has before this write is recorded.
+
+        If the client sent its own valid managedFields, they replace the stored ones.
+        """
         before = (old.get("metadata") or {}).get("managedFields") or []
         sent = new["metadata"].get("managedFields")
         if sent == RESET_ENTRIES:
@@ -135,19 +152,23 @@ class FieldManager:
                 return managed_fields.decode(sent)
             except managed_fields.InvalidManagedFields:
                 pass
-        # Written by us: nobody needs to look at every field again.
+        # The server wrote these entries, so they need no validation.
         return decode_managers(before, known=True)
 
 
-def reset_fields(row: AnyResource, subresource: str) -> Container[str]:
-    """Return the top-level fields that a write through a subresource does not touch (reset fields)."""
+def reset_fields(resource: AnyResource, subresource: str) -> Container[str]:
+    """Return the top-level fields that a write to a subresource ignores (its reset fields)."""
     if subresource == "status":
-        return OTHER
-    return NOT_STATUS if "status" in row.subresources else ()
+        return STATUS_RESET_FIELDS
+    return MAIN_RESOURCE_RESET_FIELDS if "status" in resource.subresources else ()
 
 
 def decode_managers(entries: Sequence[JsonObject], *, known: bool = False) -> Managers:
-    """Decode managed fields; none when they are invalid. `known`: the server wrote them, so they are valid."""
+    """Decode managedFields entries. Return an empty dict if the entries are invalid.
+
+    Args:
+        known: True if the API server itself wrote the entries, in which case validation is skipped.
+    """
     try:
         return managed_fields.decode(entries, known=known)
     except managed_fields.InvalidManagedFields:
@@ -155,7 +176,7 @@ def decode_managers(entries: Sequence[JsonObject], *, known: bool = False) -> Ma
 
 
 def set_managed_fields(tree: JsonObject, managers: Managers) -> None:
-    """Write the owners into an object."""
+    """Write the field managers to an object's metadata.managedFields."""
     entries = managed_fields.encode(managers)
     if entries:
         tree["metadata"]["managedFields"] = entries
@@ -163,8 +184,8 @@ def set_managed_fields(tree: JsonObject, managers: Managers) -> None:
         tree["metadata"].pop("managedFields", None)
 
 
-def _bare(tree: JsonObject) -> JsonObject:
-    """Return an object without its managed fields, which nobody manages."""
+def _without_managed_fields(tree: JsonObject) -> JsonObject:
+    """Return an object without metadata.managedFields, a field that no manager owns."""
     meta = tree.get("metadata")
     if not meta or "managedFields" not in meta:
         return tree

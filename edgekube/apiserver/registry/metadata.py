@@ -1,4 +1,7 @@
-"""Metadata set by the server: generated names and UIDs (API conventions, "Metadata")."""
+"""Sets the metadata that the server controls, such as generated names and UIDs.
+
+See "Metadata" in the Kubernetes API conventions.
+"""
 
 import secrets
 from zlib import crc32
@@ -6,19 +9,19 @@ from zlib import crc32
 from edgekube.lib.json_types import JsonObject
 
 ALPHABET = "bcdfghjklmnpqrstvwxz2456789"
-"""Characters of generated names: no vowels, so no words (apimachinery util/rand)."""
+"""The characters of generated names. Without vowels they cannot form words (apimachinery util/rand)."""
 SUFFIX_LENGTH = 5
 BASE_LENGTH = 63 - SUFFIX_LENGTH
 
 
 def generated_name(base: str) -> str:
     """Return `base` with a random suffix, at most 63 characters long."""
-    # One call for all letters: each lets go of the interpreter, which another thread may then take.
+    # Get the randomness for all letters in one call, because each call releases the GIL to other threads.
     return _suffixed(base, secrets.randbits(64))
 
 
 def derived_name(base: str, source: str) -> str:
-    """Return `base` with a suffix that is always the same for `source`."""
+    """Return `base` with a deterministic suffix that is derived from `source`."""
     return _suffixed(base, crc32(source.encode()))
 
 
@@ -31,7 +34,12 @@ def _suffixed(base: str, number: int) -> str:
 
 
 def fill_new_metadata(obj: JsonObject, namespace: str, *, uid: str, now: str) -> None:
-    """Set what every new object gets; drop what only the server may set."""
+    """Set the metadata of a new object, and remove the fields that clients may not set.
+
+    Args:
+        namespace: The namespace of the request, or "" for a cluster-scoped object.
+        now: The creationTimestamp.
+    """
     meta = obj["metadata"]
     for field in (
         "selfLink",
@@ -60,11 +68,11 @@ IMMUTABLE_METADATA = (
     "generation",
     "generateName",
 )
-"""What an update may leave out or get wrong: the stored value stays."""
+"""The metadata fields that keep their stored value even if an update omits or changes them."""
 
 
 def keep_immutable_metadata(new: JsonObject, old: JsonObject) -> None:
-    """Carry over what an update may not change."""
+    """Copy the metadata that an update may not change from the stored object."""
     meta = new["metadata"]
     before = old["metadata"]
     meta.pop("selfLink", None)

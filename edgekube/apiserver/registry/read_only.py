@@ -1,4 +1,7 @@
-"""Writes the objects of read-only kinds, which the server derives itself: no request, so no admission."""
+"""Writes the objects of read-only kinds, which the server generates itself.
+
+These writes are not API requests, so they skip admission.
+"""
 
 from collections.abc import Sequence
 
@@ -9,26 +12,29 @@ from edgekube.apiserver.registry.storage import ObjectStorage
 
 
 class ReadOnlyObjects:
-    """Gives the only writer of a read-only resource access to its stored objects. Methods raise StoreError."""
+    """Reads and writes the stored objects of a resource that API clients can only read.
 
-    def __init__(self, storage: ObjectStorage, row: AnyResource) -> None:
+    It is used by the one server component that generates those objects. The methods may raise StoreError.
+    """
+
+    def __init__(self, storage: ObjectStorage, resource: AnyResource) -> None:
         self._storage = storage
-        self._row = row
+        self._resource = resource
 
     async def keys(self) -> Sequence[Key]:
         """Return the keys of all objects."""
-        found = (tree["metadata"] for tree in await self._storage.all(self._row))
-        return [Key(meta.get("namespace", ""), meta["name"]) for meta in found]
+        all_metadata = (tree["metadata"] for tree in await self._storage.all(self._resource))
+        return [Key(meta.get("namespace", ""), meta["name"]) for meta in all_metadata]
 
     async def put(self, key: Key, obj: Object | None) -> None:
-        """Create or replace an object; None deletes it."""
-        row = self._row
-        stored = await self._storage.read(row, key)
+        """Create or replace an object. If `obj` is None, delete it."""
+        resource = self._resource
+        stored = await self._storage.read(resource, key)
         revision = stored.revision if stored else 0
         if obj is not None:
             value = msgspec.json.encode(
-                {"kind": row.kind, "apiVersion": row.api_version, **msgspec.to_builtins(obj)}
+                {"kind": resource.kind, "apiVersion": resource.api_version, **msgspec.to_builtins(obj)}
             )
-            await self._storage.write(row, key, value, expected=revision, durability=row.durability)
+            await self._storage.write(resource, key, value, expected=revision, durability=resource.durability)
         elif revision:
-            await self._storage.remove(row, key, expected=revision)
+            await self._storage.remove(resource, key, expected=revision)

@@ -1,9 +1,9 @@
-"""
-The registry: creates, updates and deletes objects of every resource (the generic registry store in Kubernetes).
+"""Creates, updates and deletes objects of every resource, like the generic registry store in Kubernetes.
 
-Decoded → normalised → stamped → the strategy's hooks → defaults → admission → validation →
-written with optimistic locking. What differs between kinds is in tables (strategy, admission,
-defaults, validation, parts).
+A write normalizes the decoded object and sets its server-controlled metadata. It then applies defaults and
+the hooks of the kind's strategy, runs admission and validation, and stores the object with optimistic
+locking. All behavior that differs between kinds is defined in tables, for strategies, admission, defaults,
+validation and subresources.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -14,15 +14,15 @@ from edgekube.api import defaults, validation, warnings
 from edgekube.api.custom_resources import CustomKind
 from edgekube.api.errors import BadRequest, Cause, NotFound, StatusError
 from edgekube.api.resource import Durability, Key
-from edgekube.api.schema import Normalised
+from edgekube.api.schema import Normalized
 from edgekube.apiserver.base.admission import AdmissionChain, Attributes
 from edgekube.apiserver.base.codec import Codec, encode
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.cache import with_revision
 from edgekube.apiserver.registry import deletion, errors, metadata
 from edgekube.apiserver.registry.conflict_retry import ConflictRetry
+from edgekube.apiserver.registry.deferred_writes import may_be_deferred
 from edgekube.apiserver.registry.deletion import DeleteOptions
-from edgekube.apiserver.registry.derived_writes import may_be_deferred
 from edgekube.apiserver.registry.field_manager import FieldManager
 from edgekube.apiserver.registry.object_limits import check_object
 from edgekube.apiserver.registry.preconditions import (
@@ -43,13 +43,16 @@ from edgekube.store.base import KeyExists, RevisionMismatch
 
 NAME_TRIES = 8
 NOTHING_WRITTEN = (StatusError, KeyExists, RevisionMismatch, RecursionError)
-"""Errors after which it is certain that nothing was written."""
+"""The errors that guarantee that nothing was written."""
 Update = JsonObject | Callable[[JsonObject], JsonObject | Awaitable[JsonObject]]
-"""The new object, or a function of the stored one (with resourceVersion), which it may change in place."""
+"""The new object, or a function that returns it.
+
+The function receives the stored object with its resourceVersion, and may change it in place.
+"""
 
 
 class Registry:
-    """The generic registry: all writes, and reads of single objects."""
+    """Handles every API write, and reads of single objects. It does not serve lists or watches."""
 
     def __init__(
         self,
@@ -69,324 +72,369 @@ class Registry:
         self._retry = ConflictRetry()
 
     async def get(self, target: RequestTarget) -> bytes:
-        """Return the object; raises NotFound."""
+        """Return an object as JSON. Raise NotFound if it does not exist."""
         return (await self.stored(target)).body
 
     async def stored(self, target: RequestTarget) -> StoredObject:
-        """Return the object with its revision; raises NotFound."""
-        stored = await self.storage.read(target.row, target.key)
+        """Return an object with its revision. Raise NotFound if it does not exist."""
+        stored = await self.storage.read(target.resource, target.key)
         if stored is None:
-            raise errors.not_found(target.row, target.name)
+            raise errors.not_found(target.resource, target.name)
         return stored
 
-    async def create(self, action: WriteRequest, tree: JsonObject) -> WriteResult:
-        """Create an object; raises AlreadyExists, Invalid and what admission raises."""
-        row = action.target.row
-        found = await action.offload.run(self._normalise, action, tree)
-        obj = found.tree
-        check_namespace(obj, action.target)
+    async def create(self, request: WriteRequest, tree: JsonObject) -> WriteResult:
+        """Create an object.
+
+        Raises:
+            AlreadyExists: The name is already in use.
+            Invalid: The object fails validation.
+            StatusError: Admission rejected the object.
+        """
+        resource = request.target.resource
+        normalized = await request.offload.run(self._normalize, request, tree)
+        obj = normalized.tree
+        check_namespace(obj, request.target)
         generated = not obj["metadata"].get("name")
         version = obj["metadata"].pop("resourceVersion", "")
         metadata.fill_new_metadata(
-            obj, action.target.namespace, uid=self._uids.draw(), now=format_time(self.now())
+            obj, request.target.namespace, uid=self._uids.generate(), now=format_time(self.now())
         )
-        await action.offload.run(defaults.apply, row, obj)
+        await request.offload.run(defaults.apply, resource, obj)
         sent = encode(obj)
-        prepare_create(row, obj)
-        attributes = self._attributes("create", action, obj)
+        prepare_create(resource, obj)
+        attributes = self._attributes("create", request, obj)
         try:
             await self.admission.admit(attributes)
-            finish_create(row, obj)
-            causes = await action.validate(validation.create, obj)
-            self._validate(action, found, causes, attributes.missing)
-            if action.warns:
-                action.warnings += warnings.created(row, obj)
+            finish_create(resource, obj)
+            causes = await request.validate(validation.create, obj)
+            self._validate(request, normalized, causes, attributes.missing)
+            if request.warns:
+                request.warnings += warnings.created(resource, obj)
             await self.admission.validate(attributes)
             if version.isdecimal() and version.strip("0"):
                 raise BadRequest("resourceVersion should not be set on objects to be created")
-            await self._own(action, obj, None, sent=sent)
-            stored = await self._insert(action, obj, tries=NAME_TRIES if generated else 1)
+            await self._update_managed_fields(request, obj, None, sent=sent)
+            stored = await self._insert(request, obj, tries=NAME_TRIES if generated else 1)
         except NOTHING_WRITTEN:
-            await attributes.settle(written=False)
+            await attributes.run_callbacks(written=False)
             raise
-        await attributes.settle(written=not action.dry_run)
+        await attributes.run_callbacks(written=not request.dry_run)
         return WriteResult(stored.body, created=True)
 
-    async def _insert(self, action: WriteRequest, obj: JsonObject, *, tries: int) -> StoredObject:
-        """Write a new object; a generated name that is taken is drawn again."""
-        row = action.target.row
+    async def _insert(self, request: WriteRequest, obj: JsonObject, *, tries: int) -> StoredObject:
+        """Store a new object. If its generated name is taken, retry with a new random name."""
+        resource = request.target.resource
         fields = obj["metadata"]
         for attempt in range(tries):
             if attempt:
                 fields["name"] = metadata.generated_name(fields["generateName"])
-            key = Key(action.target.namespace, fields["name"])
+            key = Key(request.target.namespace, fields["name"])
             value = encode(obj)
             check_object(value)
-            if action.dry_run:
-                if await self.storage.read(row, key) is None:
+            if request.dry_run:
+                if await self.storage.read(resource, key) is None:
                     return StoredObject(value, 0)
                 continue
             try:
                 return await self.storage.write(
-                    row, key, value, expected=0, durability=durability_of(row, obj)
+                    resource, key, value, expected=0, durability=durability_of(resource, obj)
                 )
             except KeyExists:
                 continue
-        raise errors.already_exists(row, fields["name"])
+        raise errors.already_exists(resource, fields["name"])
 
     async def update(
         self,
-        action: WriteRequest,
+        request: WriteRequest,
         tree: JsonObject,
         *,
-        part: SubresourceStrategy = WHOLE_OBJECT,
+        strategy: SubresourceStrategy = WHOLE_OBJECT,
         before_create: Callable[[], None] = lambda: None,
     ) -> WriteResult:
-        """Replace an object; without resourceVersion unconditionally. Raises Conflict, NotFound, Invalid."""
-        target = action.target
+        """Replace an object. The update is unconditional if it has no resourceVersion.
+
+        Args:
+            tree: The new object.
+            strategy: The strategy of the subresource that is written.
+            before_create: Called before a missing object is created, for kinds that allow create on update.
+
+        Raises:
+            Conflict: The resourceVersion is outdated.
+            NotFound: The object does not exist.
+            Invalid: The object fails validation.
+        """
+        target = request.target
         check_namespace(tree, target)
-        sent = metadata_of(tree).get("name", "")
-        if sent and sent != target.name:
-            raise errors.wrong_name(sent, target.name)
-        creates = part is WHOLE_OBJECT and strategy_of(target.row).allow_create_on_update
-        if creates and await self.storage.read(target.row, target.key) is None:
+        body_name = metadata_of(tree).get("name", "")
+        if body_name and body_name != target.name:
+            raise errors.wrong_name(body_name, target.name)
+        creates = strategy is WHOLE_OBJECT and strategy_of(target.resource).allow_create_on_update
+        if creates and await self.storage.read(target.resource, target.key) is None:
             before_create()
             metadata_of(tree)["name"] = target.name
-            return await self.create(action, tree)
-        return await self.guaranteed_update(action, tree, part=part)
+            return await self.create(request, tree)
+        return await self.guaranteed_update(request, tree, strategy=strategy)
 
     async def guaranteed_update(
-        self, action: WriteRequest, update: Update, *, part: SubresourceStrategy = WHOLE_OBJECT
+        self, request: WriteRequest, update: Update, *, strategy: SubresourceStrategy = WHOLE_OBJECT
     ) -> WriteResult:
-        """
-        Read, modify and write an object, again after a conflict (GuaranteedUpdate); no change is no write.
+        """Read, modify and write an object, and retry after a conflict (GuaranteedUpdate in Kubernetes).
 
-        Raises Conflict for an update that carries another resourceVersion than the stored object's.
+        Nothing is written if the object is unchanged.
+
+        Args:
+            update: The new object, or a function that computes it from the stored object.
+            strategy: The strategy of the subresource that is written.
+
+        Raises:
+            Conflict: The update specifies a resourceVersion other than the stored one.
         """
-        target = action.target
-        warned = len(action.warnings)
+        target = request.target
+        warning_count = len(request.warnings)
 
         async def attempt() -> WriteResult:
-            del action.warnings[warned:]
+            del request.warnings[warning_count:]
             stored = await self.stored(target)
-            action.offload.note_stored(stored.body)
-            old = await action.offload.run(stored.tree)
+            request.offload.note_stored(stored.body)
+            old = await request.offload.run(stored.tree)
             desired = update if isinstance(update, dict) else update(stored.tree(versioned=True))
             if not isinstance(desired, dict):
                 desired = await desired
             check_identity(target, desired, old, stored)
-            found = await action.offload.run(self._normalise, action, desired)
-            return await self._replace(action, found, old, stored, part=part)
+            normalized = await request.offload.run(self._normalize, request, desired)
+            return await self._replace(request, normalized, old, stored, strategy=strategy)
 
         return await self._retry.run(target, attempt)
 
     async def update_internally(
-        self, action: WriteRequest, update_internally: Callable[[JsonObject], None]
+        self, request: WriteRequest, update_internally: Callable[[JsonObject], None]
     ) -> None:
-        """Update an object on the server's behalf: without validation, admission or a field manager."""
-        target = action.target
-        row = action.target.row
+        """Apply a change that the API server itself makes to an object.
+
+        Validation, admission and the update of managedFields are skipped.
+        """
+        target = request.target
+        resource = request.target.resource
 
         async def attempt() -> None:
             stored = await self.stored(target)
             tree = stored.tree()
             update_internally(tree)
-            if not action.dry_run:
-                old = stored.tree() if strategy_of(row).durable_change else None
-                durability = durability_of(row, tree, old)
+            if not request.dry_run:
+                old = stored.tree() if strategy_of(resource).durable_change else None
+                durability = durability_of(resource, tree, old)
                 await self.storage.write(
-                    row, target.key, encode(tree), expected=stored.revision, durability=durability
+                    resource, target.key, encode(tree), expected=stored.revision, durability=durability
                 )
 
         await self._retry.run(target, attempt)
 
     async def _replace(
         self,
-        action: WriteRequest,
-        found: Normalised,
+        request: WriteRequest,
+        normalized: Normalized,
         old: JsonObject,
         stored: StoredObject,
         *,
-        part: SubresourceStrategy,
+        strategy: SubresourceStrategy,
     ) -> WriteResult:
-        row = action.target.row
-        new = found.tree
+        resource = request.target.resource
+        new = normalized.tree
         new["metadata"].pop("resourceVersion", None)
         metadata.keep_immutable_metadata(new, old)
-        await action.offload.run(defaults.apply, row, new)
-        part.prepare(row, new, old)
-        if found.missing:
-            # What the write may not touch is the stored object's again, and lacks nothing.
-            found = self.codec.normalise(new, row, "Ignore", [])
-        sent = encode(new) if part.admitted else None
-        attributes = self._attributes("update", action, new, old)
+        await request.offload.run(defaults.apply, resource, new)
+        strategy.prepare(resource, new, old)
+        if normalized.missing:
+            # Fields that this write may not change were restored from the stored object, so check again which
+            # fields are missing.
+            normalized = self.codec.normalize(new, resource, "Ignore", [])
+        sent = encode(new) if strategy.admitted else None
+        attributes = self._attributes("update", request, new, old)
         try:
-            await self.admission.admit(attributes, whole=part.admitted)
+            await self.admission.admit(attributes, run_all_plugins=strategy.admitted)
             if attributes.missing is not None:
-                # A webhook changed it: what the write may not touch is put back, the generation counted.
-                part.prepare(row, new, old)
-            causes = await action.validate(part.validate, new, old)
-            if action.version:
-                causes = [*causes, *validation.update_as(action.version, new, old)]
-            self._validate(action, found, causes, attributes.missing)
-            if action.warns and part is WHOLE_OBJECT:
-                action.warnings += warnings.updated(row, new, old)
-            await self.admission.validate(attributes, whole=part.admitted)
-            outcome = await self._save(action, new, old, stored, part=part, sent=sent)
+                # A webhook changed the object. Restore the protected fields and update the generation.
+                strategy.prepare(resource, new, old)
+            causes = await request.validate(strategy.validate, new, old)
+            if request.version:
+                causes = [*causes, *validation.update_as(request.version, new, old)]
+            self._validate(request, normalized, causes, attributes.missing)
+            if request.warns and strategy is WHOLE_OBJECT:
+                request.warnings += warnings.updated(resource, new, old)
+            await self.admission.validate(attributes, run_all_plugins=strategy.admitted)
+            outcome = await self._save(request, new, old, stored, strategy=strategy, sent=sent)
         except NOTHING_WRITTEN:
-            await attributes.settle(written=False)
+            await attributes.run_callbacks(written=False)
             raise
-        await attributes.settle(written=not action.dry_run)
-        if outcome.gone and not action.dry_run:
-            await self._settle_removed(action, new)
+        await attributes.run_callbacks(written=not request.dry_run)
+        if outcome.gone and not request.dry_run:
+            await self._admit_removal(request, new)
         return outcome
 
     async def _save(
         self,
-        action: WriteRequest,
+        request: WriteRequest,
         new: JsonObject,
         old: JsonObject,
         stored: StoredObject,
         *,
-        part: SubresourceStrategy,
+        strategy: SubresourceStrategy,
         sent: bytes | None,
     ) -> WriteResult:
-        row = action.target.row
-        key = action.target.key
-        gone = deletion.finished(row, new)
+        resource = request.target.resource
+        key = request.target.key
+        gone = deletion.is_finished(resource, new)
         if new == old and not gone:
             return WriteResult(stored.body)
-        await self._own(action, new, old, sent=sent)
+        await self._update_managed_fields(request, new, old, sent=sent)
         value = encode(new)
         check_object(value, stored_bytes=len(stored.body))
-        if action.dry_run:
+        if request.dry_run:
             return WriteResult(with_revision(value, stored.revision), gone=gone)
         if gone:
-            removed = await self.storage.remove(row, key, expected=stored.revision)
+            removed = await self.storage.remove(resource, key, expected=stored.revision)
             return WriteResult(with_revision(value, removed), gone=True)
-        durability = part.durability(row, new, old)
-        if may_be_deferred(action.user.name, (row.group_resource, action.target.subresource), new=new):
+        durability = strategy.durability(resource, new, old)
+        if may_be_deferred(request.user.name, (resource.group_resource, request.target.subresource), new=new):
             durability = Durability.DEFERRED
-        written = await self.storage.write(row, key, value, expected=stored.revision, durability=durability)
+        written = await self.storage.write(
+            resource, key, value, expected=stored.revision, durability=durability
+        )
         return WriteResult(written.body)
 
-    async def _own(
-        self, action: WriteRequest, new: JsonObject, old: JsonObject | None, *, sent: bytes | None
+    async def _update_managed_fields(
+        self, request: WriteRequest, new: JsonObject, old: JsonObject | None, *, sent: bytes | None
     ) -> None:
-        """Update the managed fields, unless the object has them already."""
-        if action.applied:
+        """Update the managed fields, unless server-side apply has already set them."""
+        if request.applied:
             return
-        row = action.target.row
-        subresource = action.target.subresource
-        made = new["metadata"].get("creationTimestamp") if old is None else None
-        now = made or format_time(self.now())
-        version = action.version or row.api_version
-        if self.fields.owned_in_other_version(row, old, version):
+        resource = request.target.resource
+        subresource = request.target.subresource
+        created_at = new["metadata"].get("creationTimestamp") if old is None else None
+        now = created_at or format_time(self.now())
+        version = request.version or resource.api_version
+        if self.fields.owned_in_other_version(resource, old, version):
             await self.fields.update_across_versions(
-                row,
+                resource,
                 new,
                 old,
-                manager=action.manager,
+                manager=request.manager,
                 version=version,
                 subresource=subresource,
                 now=now,
                 sent=sent,
             )
         else:
-            await action.offload.run(
+            await request.offload.run(
                 self.fields.record_update,
-                row,
+                resource,
                 new,
                 old,
-                manager=action.manager,
+                manager=request.manager,
                 subresource=subresource,
                 now=now,
                 sent=sent,
             )
 
-    async def delete(self, action: WriteRequest, options: DeleteOptions) -> WriteResult:
-        """Delete an object, or mark it for deletion; raises NotFound or Conflict (preconditions)."""
-        target = action.target
+    async def delete(self, request: WriteRequest, options: DeleteOptions) -> WriteResult:
+        """Delete an object, or mark it for deletion.
+
+        Raises:
+            NotFound: The object does not exist.
+            Conflict: A precondition failed.
+        """
+        target = request.target
 
         async def attempt() -> WriteResult:
             stored = await self.stored(target)
             old = stored.tree()
             check_preconditions(target, options, old, stored)
-            return await self._delete(action, options, old, stored)
+            return await self._delete(request, options, old, stored)
 
         return await self._retry.run(target, attempt)
 
     async def _delete(
-        self, action: WriteRequest, options: DeleteOptions, old: JsonObject, stored: StoredObject
+        self, request: WriteRequest, options: DeleteOptions, old: JsonObject, stored: StoredObject
     ) -> WriteResult:
-        row = action.target.row
-        key = action.target.key
-        attributes = self._attributes("delete", action, old)
-        attributes.dry_run = action.dry_run or options.dry_run
+        resource = request.target.resource
+        key = request.target.key
+        attributes = self._attributes("delete", request, old)
+        attributes.dry_run = request.dry_run or options.dry_run
         await self.admission.admit(attributes)
         await self.admission.validate(attributes)
-        verdict = deletion.plan(row, old, options, self.now())
-        if action.dry_run or options.dry_run:
-            body = with_revision(encode(verdict.marked), stored.revision) if verdict.marked else stored.body
-            return WriteResult(body, gone=verdict.remove)
-        if verdict.remove:
-            removed = await self.storage.remove(row, key, expected=stored.revision)
-            await attributes.settle(written=True)
+        decision = deletion.plan(resource, old, options, self.now())
+        if request.dry_run or options.dry_run:
+            body = with_revision(encode(decision.marked), stored.revision) if decision.marked else stored.body
+            return WriteResult(body, gone=decision.remove)
+        if decision.remove:
+            removed = await self.storage.remove(resource, key, expected=stored.revision)
+            await attributes.run_callbacks(written=True)
             return WriteResult(with_revision(stored.body, removed), gone=True)
-        if verdict.marked is None:
+        if decision.marked is None:
             return WriteResult(stored.body)
-        durability = durability_of(row, verdict.marked, old)
+        durability = durability_of(resource, decision.marked, old)
         written = await self.storage.write(
-            row, key, encode(verdict.marked), expected=stored.revision, durability=durability
+            resource, key, encode(decision.marked), expected=stored.revision, durability=durability
         )
         return WriteResult(written.body)
 
     async def delete_if_exists(
-        self, action: WriteRequest, target: RequestTarget, options: DeleteOptions
+        self, request: WriteRequest, target: RequestTarget, options: DeleteOptions
     ) -> WriteResult | None:
-        """Delete an object of a collection; None when it is gone already."""
-        one = WriteRequest(target=target, user=action.user, dry_run=action.dry_run, warnings=action.warnings)
+        """Delete one object for a deletecollection request. Return None if it no longer exists.
+
+        Args:
+            request: The request for the whole collection.
+            target: The object to delete.
+        """
+        item_request = WriteRequest(
+            target=target, user=request.user, dry_run=request.dry_run, warnings=request.warnings
+        )
         try:
-            return await self.delete(one, options)
+            return await self.delete(item_request, options)
         except NotFound:
             return None
 
-    async def _settle_removed(self, action: WriteRequest, obj: JsonObject) -> None:
-        """Run admission's callbacks for an update that removed the object."""
-        attributes = self._attributes("delete", action, obj)
+    async def _admit_removal(self, request: WriteRequest, obj: JsonObject) -> None:
+        """Run admission for a delete, after an update has caused the object's removal."""
+        attributes = self._attributes("delete", request, obj)
         attributes.deleted = True
         await self.admission.admit(attributes)
-        await attributes.settle(written=True)
+        await attributes.run_callbacks(written=True)
 
-    def _normalise(self, action: WriteRequest, tree: JsonObject) -> Normalised:
-        row = replace(action.target.row, custom=CustomKind()) if action.view else action.target.row
-        return self.codec.normalise(tree, row, action.validation, action.warnings)
+    def _normalize(self, request: WriteRequest, tree: JsonObject) -> Normalized:
+        resource = (
+            replace(request.target.resource, custom=CustomKind()) if request.view else request.target.resource
+        )
+        return self.codec.normalize(tree, resource, request.validation, request.warnings)
 
     def _attributes(
-        self, verb: str, action: WriteRequest, obj: JsonObject, old: JsonObject | None = None
+        self, verb: str, request: WriteRequest, obj: JsonObject, old: JsonObject | None = None
     ) -> Attributes:
         return Attributes(
             verb=verb,
-            target=action.target,
+            target=request.target,
             obj=obj,
             old=old,
-            user=action.user,
-            dry_run=action.dry_run,
-            warnings=action.warnings,
-            audit_annotations=action.audit_annotations,
-            reviewed=action.reviewed,
-            offload=action.offload,
+            user=request.user,
+            dry_run=request.dry_run,
+            warnings=request.warnings,
+            audit_annotations=request.audit_annotations,
+            reviewed=request.reviewed,
+            offload=request.offload,
         )
 
     def _validate(
         self,
-        action: WriteRequest,
-        found: Normalised,
+        request: WriteRequest,
+        normalized: Normalized,
         causes: Sequence[Cause],
         missing: Sequence[Cause] | None,
     ) -> None:
-        lacking = found.missing if missing is None else missing
-        if (lacking or causes) and (wrong := errors.refusals(lacking, causes, warnings=action.warnings)):
-            row = action.target.row
-            name = found.tree["metadata"].get("name", "")
-            raise errors.invalid(row.kind, row.group, name, wrong)
+        missing_fields = normalized.missing if missing is None else missing
+        if (missing_fields or causes) and (
+            blocking := errors.blocking_causes(missing_fields, causes, warnings=request.warnings)
+        ):
+            resource = request.target.resource
+            name = normalized.tree["metadata"].get("name", "")
+            raise errors.invalid(resource.kind, resource.group, name, blocking)

@@ -1,4 +1,4 @@
-"""Addresses and ports in a Service's spec, and which of them it needs."""
+"""Reads the cluster IPs and node ports from the spec of a Service."""
 
 import ipaddress
 from collections.abc import Sequence
@@ -10,19 +10,19 @@ HEADLESS = "None"
 
 
 def spec_of(service: JsonObject) -> dict[str, Any]:
-    """Return its spec."""
+    """Return the spec of a Service, or {} if it has none."""
     return service.get("spec") or {}
 
 
 def addresses_of(service: JsonObject) -> Sequence[str]:
-    """Return its cluster IPs in canonical form (RFC 5952)."""
+    """Return the cluster IPs of a Service in canonical form (RFC 5952)."""
     spec = spec_of(service)
-    every = spec.get("clusterIPs") or (spec.get("clusterIP", ""),)
-    return [canonical(address) for address in every if address and address != HEADLESS]
+    addresses = spec.get("clusterIPs") or (spec.get("clusterIP", ""),)
+    return [canonical(address) for address in addresses if address and address != HEADLESS]
 
 
 def canonical(address: str) -> str:
-    """Return an address in canonical form; invalid ones unchanged."""
+    """Return an IP address in canonical form. An invalid address is returned unchanged."""
     try:
         return str(ipaddress.ip_address(address))
     except ValueError:
@@ -30,7 +30,7 @@ def canonical(address: str) -> str:
 
 
 def ports_of(service: JsonObject) -> Sequence[int]:
-    """Return its node ports, that for health checks too."""
+    """Return the node ports of a Service, including its health check node port."""
     spec = spec_of(service)
     ports = [port["nodePort"] for port in spec.get("ports") or () if port.get("nodePort")]
     health = spec.get("healthCheckNodePort")
@@ -38,6 +38,6 @@ def ports_of(service: JsonObject) -> Sequence[int]:
 
 
 def needs_node_ports(spec: JsonObject) -> bool:
-    """Whether every port gets a node port."""
+    """Return True if every port of the Service must be allocated a node port."""
     kind = spec.get("type")
     return kind == "NodePort" or (kind == "LoadBalancer" and spec.get("allocateLoadBalancerNodePorts", True))

@@ -1,4 +1,4 @@
-"""Object storage: reads from the watch caches, writes to the store."""
+"""Reads objects from the watch caches and writes them to the store."""
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -18,13 +18,16 @@ from edgekube.store.base import KeyExists, Record, RevisionMismatch
 
 
 class StoredObject(msgspec.Struct, frozen=True, gc=False):
-    """A stored object: JSON with resourceVersion, and the revision as a number."""
+    """A stored object as JSON, together with its revision.
+
+    The revision is the same value as the resourceVersion in the JSON, but as an integer.
+    """
 
     body: bytes
     revision: int
 
     def tree(self, *, versioned: bool = False) -> JsonObject:
-        """Decode it, without resourceVersion unless it is to be `versioned`."""
+        """Decode the object. The resourceVersion is removed unless `versioned` is true."""
         tree: JsonObject = msgspec.json.decode(self.body)
         if not versioned:
             tree["metadata"].pop("resourceVersion", None)
@@ -33,10 +36,11 @@ class StoredObject(msgspec.Struct, frozen=True, gc=False):
 
 T = TypeVar("T")
 ReadOnlyTree = Mapping[str, Any]
-"""A decoded object that is shared, and so must not be changed."""
+"""A decoded object that is shared between callers and must not be modified."""
 SHARED_LIMIT = 256
+"""The number of decoded objects to cache. Every write reads Namespaces, ServiceAccounts or classes."""
 SHARED_BYTES = 32 << 10
-"""How many objects of what size are kept decoded: Namespaces, ServiceAccounts, classes, which every write asks for."""
+"""The size of the largest object that is cached in decoded form."""
 
 
 class ObjectStorage:
@@ -46,120 +50,158 @@ class ObjectStorage:
         self.caches = caches
         self._store = caches.store
         self._shared: dict[tuple[str, Key], tuple[int, ReadOnlyTree]] = {}
-        """What `look` decoded, with its revision."""
+        """The decoded objects for `find_shared` and `list_shared`, each with its revision."""
         self._events = EventRetention()
 
-    async def read(self, row: AnyResource, key: Key) -> StoredObject | None:
-        """Return the current object as JSON."""
-        cache = await self.caches.fresh(row)
+    async def read(self, resource: AnyResource, key: Key) -> StoredObject | None:
+        """Return an object as JSON with its revision, or None if it does not exist."""
+        cache = await self.caches.fresh(resource)
         entry = cache.get(key.namespace, key.name)
         return None if entry is None else StoredObject(entry.raw, entry.revision)
 
-    async def find(self, row: AnyResource, key: Key) -> JsonObject | None:
-        """Return the current object, decoded, without resourceVersion."""
-        stored = await self.read(row, key)
+    async def find(self, resource: AnyResource, key: Key) -> JsonObject | None:
+        """Return a decoded object without its resourceVersion, or None if it does not exist."""
+        stored = await self.read(resource, key)
         return None if stored is None else stored.tree()
 
-    def is_empty(self, row: AnyResource) -> bool:
-        """Whether the resource has no objects, as far as is known without waiting."""
-        return self.caches.is_empty(row)
+    def is_empty(self, resource: AnyResource) -> bool:
+        """Return True if the watch cache has no objects of this resource.
 
-    async def revision(self, row: AnyResource) -> int:
-        """Return the revision of the newest change of a resource's objects."""
-        return (await self.caches.fresh(row)).revision
+        This does not wait for the cache to catch up with recent writes.
+        """
+        return self.caches.is_empty(resource)
 
-    async def find_as(self, row: AnyResource, key: Key, *, shape: type[T]) -> T | None:
-        """Return those parts of an object that a Struct names."""
-        stored = await self.read(row, key)
+    async def revision(self, resource: AnyResource) -> int:
+        """Return the revision of the latest change to any object of a resource."""
+        return (await self.caches.fresh(resource)).revision
+
+    async def find_as(self, resource: AnyResource, key: Key, *, shape: type[T]) -> T | None:
+        """Decode only selected fields of an object. Return None if it does not exist.
+
+        Args:
+            shape: A msgspec Struct that declares the fields to decode.
+        """
+        stored = await self.read(resource, key)
         return None if stored is None else msgspec.json.decode(stored.body, type=shape)
 
-    async def find_shared(self, row: AnyResource, key: Key) -> ReadOnlyTree | None:
-        """Return a read-only decoded object, shared between callers; cheaper than `find`."""
-        entry = (await self.caches.fresh(row)).get(key.namespace, key.name)
-        return None if entry is None else self._decoded(row, key, entry)
+    async def find_shared(self, resource: AnyResource, key: Key) -> ReadOnlyTree | None:
+        """Return a decoded object, or None if it does not exist.
 
-    async def list_shared(self, row: AnyResource, namespace: str) -> Sequence[ReadOnlyTree]:
-        """Return a namespace's objects, decoded and read-only."""
-        cache = await self.caches.fresh(row)
+        The result is shared with other callers and must not be modified. This makes the method cheaper than
+        `find`.
+        """
+        entry = (await self.caches.fresh(resource)).get(key.namespace, key.name)
+        return None if entry is None else self._decoded(resource, key, entry)
+
+    async def list_shared(self, resource: AnyResource, namespace: str) -> Sequence[ReadOnlyTree]:
+        """Return the objects in a namespace as shared decoded copies that must not be modified."""
+        cache = await self.caches.fresh(resource)
         if not len(cache):
             return ()
         entries = cache.page(namespace).entries
-        return [self._decoded(row, entry.key, entry) for entry in entries]
+        return [self._decoded(resource, entry.key, entry) for entry in entries]
 
-    def _decoded(self, row: AnyResource, key: Key, entry: CacheEntry) -> ReadOnlyTree:
-        known = self._shared.get((row.group_resource, key))
-        if known is not None and known[0] == entry.revision:
-            return known[1]
+    def _decoded(self, resource: AnyResource, key: Key, entry: CacheEntry) -> ReadOnlyTree:
+        cached = self._shared.get((resource.group_resource, key))
+        if cached is not None and cached[0] == entry.revision:
+            return cached[1]
         if len(self._shared) >= SHARED_LIMIT:
             self._shared.clear()
         tree = StoredObject(entry.raw, entry.revision).tree()
         if len(entry.raw) <= SHARED_BYTES:
-            self._shared[row.group_resource, key] = (entry.revision, tree)
+            self._shared[resource.group_resource, key] = (entry.revision, tree)
         return tree
 
-    async def list(self, row: AnyResource, namespace: str) -> Sequence[JsonObject]:
-        """Return a namespace's objects, decoded, without resourceVersion."""
-        return [stored.tree() for stored in await self.list_stored(row, namespace)]
+    async def list(self, resource: AnyResource, namespace: str) -> Sequence[JsonObject]:
+        """Return the decoded objects in a namespace, without their resourceVersion."""
+        return [stored.tree() for stored in await self.list_stored(resource, namespace)]
 
-    async def iterate(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[JsonObject]:
-        """Yield what `list` returns, at most `limit` (0: all), without blocking the event loop."""
-        cache = await self.caches.fresh(row)
+    async def iterate(
+        self, resource: AnyResource, namespace: str, *, limit: int = 0
+    ) -> AsyncIterator[JsonObject]:
+        """Yield the same objects as `list`, without blocking the event loop.
+
+        Args:
+            limit: The maximum number of objects, or 0 for no limit.
+        """
+        cache = await self.caches.fresh(resource)
         budget = TimeBudget()
         for entry in cache.page(namespace, limit=limit).entries:
             await budget.checkpoint()
             yield StoredObject(entry.raw, entry.revision).tree()
 
-    async def list_stored(self, row: AnyResource, namespace: str) -> Sequence[StoredObject]:
-        """Return a namespace's objects as JSON."""
-        cache = await self.caches.fresh(row)
+    async def list_stored(self, resource: AnyResource, namespace: str) -> Sequence[StoredObject]:
+        """Return the objects in a namespace as JSON."""
+        cache = await self.caches.fresh(resource)
         if not len(cache):
             return ()
         return [StoredObject(entry.raw, entry.revision) for entry in cache.page(namespace).entries]
 
     async def write(
-        self, row: AnyResource, key: Key, value: bytes, *, expected: int, durability: Durability
+        self, resource: AnyResource, key: Key, value: bytes, *, expected: int, durability: Durability
     ) -> StoredObject:
-        """Write if unchanged since `expected` (0: if new); raises KeyExists or Mismatch."""
+        """Write an object to the store if it has not changed since it was read.
+
+        Args:
+            value: The object as JSON, without a resourceVersion.
+            expected: The revision that the stored object must have, or 0 to create the object.
+
+        Raises:
+            KeyExists: `expected` is 0 and the object exists.
+            RevisionMismatch: The stored object has a different revision.
+        """
         try:
-            record = await self._store.put(path_of(row, key), value, expected=expected, durability=durability)
+            record = await self._store.put(
+                path_of(resource, key), value, expected=expected, durability=durability
+            )
         except (KeyExists, RevisionMismatch) as error:
-            self._lost(row, error.current)
+            self._record_conflict(resource, error.current)
             raise
-        self.caches.record_write(row, record.revision)
-        if row is EVENTS:
+        self.caches.record_write(resource, record.revision)
+        if resource is EVENTS:
             await self._retain_event(key, record.revision, size=len(value))
         return StoredObject(with_revision(value, record.revision), record.revision)
 
-    async def remove(self, row: AnyResource, key: Key, *, expected: int) -> int:
-        """Delete if unchanged since `expected`; return the deletion's revision. Raises Mismatch."""
+    async def remove(self, resource: AnyResource, key: Key, *, expected: int) -> int:
+        """Delete an object from the store, and return the revision of the deletion.
+
+        Args:
+            expected: The revision that the stored object must have.
+
+        Raises:
+            RevisionMismatch: The stored object has a different revision.
+        """
         try:
-            # Always durable: what never was on the disk costs no write there.
-            record = await self._store.delete(path_of(row, key), expected=expected)
+            # Deletions are always durable. Deleting an object that was never on disk causes no disk write.
+            record = await self._store.delete(path_of(resource, key), expected=expected)
         except RevisionMismatch as error:
-            self._lost(row, error.current)
+            self._record_conflict(resource, error.current)
             raise
-        self.caches.record_write(row, record.revision)
-        if row is EVENTS:
+        self.caches.record_write(resource, record.revision)
+        if resource is EVENTS:
             self._events.discard(key)
         return record.revision
 
     async def adopt_events(self) -> None:
-        """Let the Events that other servers wrote expire here, too: those may be gone."""
+        """Make this server expire the Events that other servers wrote.
+
+        Those servers may be offline and unable to delete their own old Events.
+        """
         for entry in sorted((await self.caches.fresh(EVENTS)).page().entries, key=lambda each: each.revision):
             if entry.key not in self._events:
                 await self._retain_event(entry.key, entry.revision, size=len(entry.raw))
 
     async def _retain_event(self, key: Key, revision: int, *, size: int) -> None:
-        for gone, expected in self._events.add(key, revision, size).items():
-            with suppress(RevisionMismatch):  # Written again meanwhile, or deleted.
-                await self.remove(EVENTS, gone, expected=expected)
+        for evicted, expected in self._events.add(key, revision, size).items():
+            with suppress(RevisionMismatch):  # The Event was updated or deleted.
+                await self.remove(EVENTS, evicted, expected=expected)
 
-    def _lost(self, row: AnyResource, current: Record | None) -> None:
-        """After a conflict, make the next read wait for the revision that won."""
+    def _record_conflict(self, resource: AnyResource, current: Record | None) -> None:
+        """After a conflict, make the next read wait for the revision of the competing write."""
         if current is not None:
-            self.caches.record_write(row, current.revision)
+            self.caches.record_write(resource, current.revision)
 
-    async def all(self, row: AnyResource) -> Iterable[JsonObject]:
+    async def all(self, resource: AnyResource) -> Iterable[JsonObject]:
         """Return every object of a resource."""
-        cache = await self.caches.fresh(row)
+        cache = await self.caches.fresh(resource)
         return [StoredObject(entry.raw, entry.revision).tree() for entry in cache.page().entries]

@@ -1,8 +1,8 @@
-"""
-Create and update strategies of each kind (registry strategies in Kubernetes).
+"""Defines what happens to each kind on create and update, like the registry strategies in Kubernetes.
 
-A row names functions over JSON trees; kinds without a row get `DEFAULT`. Writes to the main
-resource never touch status, writes to `status` never touch anything but status and metadata.
+Each entry in `STRATEGIES` lists functions that modify decoded objects. Kinds without an entry use `DEFAULT`.
+A write to the main resource never changes the status. A write to the `status` subresource changes only status
+and metadata.
 """
 
 from collections.abc import Callable, Mapping
@@ -21,32 +21,38 @@ OnUpdate = Callable[[JsonObject, JsonObject], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Strategy:
-    """One kind's create and update strategy: what is set, kept and dropped."""
+    """The fields that are set, kept or dropped when an object of one kind is written."""
 
     on_create: tuple[OnCreate, ...] = ()
     on_admitted: tuple[OnCreate, ...] = ()
-    """Called with a new object after mutating admission, for what follows from fields that this may set."""
+    """Hooks that run on a new object after mutating admission, to derive values from fields that it may set.
+    """
     on_update: tuple[OnUpdate, ...] = ()
-    """Called with the new and the old form."""
+    """Hooks that are called with the new and the old object."""
     generation_of: tuple[str, ...] = ("spec",)
-    """Top-level fields whose change counts as a new generation; () for kinds without generation."""
+    """The top-level fields whose change increments the generation. Empty for kinds without a generation."""
     generation_of_rest: bool = False
-    """Whether every field but metadata, and but a status with a subresource of its own, counts (custom resources)."""
+    """Whether a change to any field except metadata increments the generation, as for custom resources.
+
+    The status is also excluded if it has its own subresource.
+    """
     keeps_status: bool = False
-    """Whether status may be sent with a create."""
+    """Whether a create request may set the status."""
     allow_create_on_update: bool = False
-    """Whether PUT of a missing object creates it."""
+    """Whether a PUT request creates the object if it does not exist."""
     status_keeps: tuple[str, ...] = ()
-    """Metadata that a write to status does not change."""
+    """The metadata fields that a write to the status cannot change."""
     status_durability: Durability = Durability.SOFT
     durable_change: Callable[[JsonObject, JsonObject | None], bool] | None = None
-    """Which writes (new and old form) of a volatile kind are durable all the same."""
+    """For a volatile kind, a function of the new and old object that returns True if the write must be
+    durable.
+    """
     returns_deleted: bool = False
-    """Whether DELETE answers with the object instead of a Status."""
+    """Whether DELETE returns the object instead of a Status."""
     orphans: bool = False
-    """Whether dependents stay when a DELETE does not say what becomes of them (as in the kind's first days)."""
+    """Whether DELETE orphans dependents by default, as it did when the kind was introduced."""
     protected: frozenset[str] = frozenset()
-    """Names that may not be deleted."""
+    """The names of the objects that cannot be deleted."""
 
 
 SCHEDULING_GATED = {
@@ -58,7 +64,7 @@ SCHEDULING_GATED = {
 
 
 def set_pod_pending(pod: JsonObject) -> None:
-    """Give a new Pod its first status."""
+    """Set the initial status of a new Pod."""
     pod_level_resources(pod["spec"])
     pod["status"] = {"phase": "Pending", "qosClass": qos_class(pod["spec"])}
     if pod["spec"].get("schedulingGates"):
@@ -68,14 +74,18 @@ def set_pod_pending(pod: JsonObject) -> None:
 
 
 def keep_qos(new: JsonObject, old: JsonObject) -> None:
-    """Keep the QoS class. Kubernetes refuses another; here that would lose the rest of a node's report."""
+    """Keep the stored QoS class of a Pod.
+
+    Kubernetes rejects an update that changes the QoS class. This server ignores the change instead, because a
+    rejection would discard the rest of the node's status report.
+    """
     before = (old.get("status") or {}).get("qosClass")
     if before:
         new.setdefault("status", {})["qosClass"] = before
 
 
 def match_pod_ips(new: JsonObject, _old: JsonObject) -> None:
-    """Make podIP the first of podIPs; where they differ podIP counts, since old clients know no other."""
+    """Make podIP equal the first of podIPs. If they differ, podIP wins, as old clients set only it."""
     status = new.get("status", {})
     first = status["podIPs"][0].get("ip") if status.get("podIPs") else None
     if status.get("podIP", first) != first:
@@ -85,13 +95,13 @@ def match_pod_ips(new: JsonObject, _old: JsonObject) -> None:
 
 
 def keep_pod_resources(new: JsonObject, old: JsonObject) -> None:
-    """Clients from before pod-level resources drop the field."""
+    """Keep the pod-level resources if an older client drops the field in an update."""
     if "resources" in old["spec"]:
         new["spec"].setdefault("resources", old["spec"]["resources"])
 
 
 def set_namespace_active(namespace: JsonObject) -> None:
-    """Give a new Namespace its phase and the finalizer that the namespace controller takes away."""
+    """Set the phase of a new Namespace and add the finalizer for the namespace controller."""
     namespace["status"] = {"phase": "Active"}
     finalizers = namespace.setdefault("spec", {}).setdefault("finalizers", [])
     if "kubernetes" not in finalizers:
@@ -99,7 +109,7 @@ def set_namespace_active(namespace: JsonObject) -> None:
 
 
 def keep_finalizers(new: JsonObject, old: JsonObject) -> None:
-    """spec.finalizers of a Namespace change through `/finalize` only."""
+    """Keep the spec.finalizers of a Namespace, which only `/finalize` can change."""
     spec = new.setdefault("spec", {})
     if finalizers := (old.get("spec") or {}).get("finalizers"):
         spec["finalizers"] = finalizers
@@ -108,8 +118,8 @@ def keep_finalizers(new: JsonObject, old: JsonObject) -> None:
 
 
 def merge_string_data(secret: JsonObject, _old: JsonObject | None = None) -> None:
-    """Move stringData, which is write-only, into data, base64-encoded."""
-    import base64  # noqa: PLC0415 - only Secrets
+    """Encode the write-only stringData of a Secret as base64 and move it into data."""
+    import base64  # noqa: PLC0415 - needed only for Secrets
 
     if strings := secret.pop("stringData", None):
         data = secret.setdefault("data", {})
@@ -117,18 +127,18 @@ def merge_string_data(secret: JsonObject, _old: JsonObject | None = None) -> Non
 
 
 def keep_secret_names(account: JsonObject, _old: JsonObject | None = None) -> None:
-    """Keep of a ServiceAccount's references to Secrets only the names."""
+    """Remove everything except the name from a ServiceAccount's references to Secrets."""
     if "secrets" in account:
         account["secrets"] = [{"name": each["name"]} if "name" in each else {} for each in account["secrets"]]
 
 
 def set_volume_pending(obj: JsonObject) -> None:
-    """Give a new PersistentVolume or claim its phase."""
+    """Set the phase of a new PersistentVolume or PersistentVolumeClaim to Pending."""
     obj["status"] = {"phase": "Pending"}
 
 
 def stamp_phase(new: JsonObject, old: JsonObject | None = None) -> None:
-    """Set a PersistentVolume's lastPhaseTransitionTime, unless its writer does (KEP-3762)."""
+    """Set a PersistentVolume's lastPhaseTransitionTime, unless the client set it (KEP-3762)."""
     status = new.setdefault("status", {})
     before = (old or {}).get("status", {})
     field = "lastPhaseTransitionTime"
@@ -139,35 +149,38 @@ def stamp_phase(new: JsonObject, old: JsonObject | None = None) -> None:
 
 
 def keep_spec(new: JsonObject, old: JsonObject) -> None:
-    """Keep the spec: it is immutable (CertificateSigningRequests)."""
-    _carry(new, old, "spec")
+    """Keep the stored spec of a CertificateSigningRequest, which is immutable."""
+    _restore_field(new, old, "spec")
 
 
 def stamp_taints(new: JsonObject, _old: JsonObject | None = None) -> None:
-    """Give the taints of a ResourceSlice or a DeviceTaintRule their timeAdded."""
+    """Set timeAdded on the taints of a ResourceSlice or DeviceTaintRule that lack it."""
     spec = new.get("spec", {})
-    listed = (taint for device in spec.get("devices", ()) for taint in device.get("taints", ()))
-    for taint in (spec.get("taint", {}), *listed):
+    device_taints = (taint for device in spec.get("devices", ()) for taint in device.get("taints", ()))
+    for taint in (spec.get("taint", {}), *device_taints):
         taint.setdefault("timeAdded", format_time(utcnow()))
 
 
 def set_unattached(obj: JsonObject) -> None:
-    """Give a new VolumeAttachment its status."""
+    """Set the initial status of a new VolumeAttachment."""
     obj["status"] = {"attached": False}
 
 
 def set_empty_status(obj: JsonObject) -> None:
-    """Give a new object an empty status: in Go it is no pointer, so it shows."""
+    """Set an empty status on a new object.
+
+    Kubernetes always returns this status, because the Go field is not a pointer.
+    """
     obj["status"] = {}
 
 
 def set_empty_load_balancer(obj: JsonObject) -> None:
-    """Give a new Service or Ingress its status."""
+    """Set the initial status of a new Service or Ingress."""
     obj["status"] = {"loadBalancer": {}}
 
 
 def set_local_available(service: JsonObject) -> None:
-    """An APIService that this server serves itself is available at once."""
+    """Mark a new APIService as available if the API server itself serves that API."""
     service["status"] = {}
     if "service" not in service.get("spec", {}):
         service["status"]["conditions"] = [
@@ -182,7 +195,7 @@ def set_local_available(service: JsonObject) -> None:
 
 
 def set_definition_defaults(definition: JsonObject) -> None:
-    """Give a new definition its status."""
+    """Set the initial status of a new CustomResourceDefinition."""
     definition["status"] = {
         "acceptedNames": {"kind": "", "plural": ""},
         "conditions": [],
@@ -244,7 +257,7 @@ CONFIGURATION: Mapping[str, Strategy] = {
         protected=frozenset({"system-node-critical", "system-cluster-critical"}),
     ),
     "deviceclasses.resource.k8s.io": Strategy(returns_deleted=True),
-    # Durable: after a power cut a device must not be given out a second time.
+    # The status is durable, so that a device is not allocated twice after a power cut.
     "resourceclaims.resource.k8s.io": Strategy(
         status_keeps=ALL_METADATA,
         on_create=(set_empty_status,),
@@ -355,22 +368,26 @@ STRATEGIES: Mapping[str, Strategy] = {
 }
 
 
-def strategy_of(row: AnyResource) -> Strategy:
-    """Return the row's strategy."""
-    if row.custom is not None:
-        return CUSTOM if "status" in row.subresources else CUSTOM_WITHOUT_STATUS
-    return STRATEGIES.get(row.group_resource, DEFAULT)
+def strategy_of(resource: AnyResource) -> Strategy:
+    """Return the strategy of a resource."""
+    if resource.custom is not None:
+        return CUSTOM if "status" in resource.subresources else CUSTOM_WITHOUT_STATUS
+    return STRATEGIES.get(resource.group_resource, DEFAULT)
 
 
-def durability_of(row: AnyResource, new: JsonObject, old: JsonObject | None = None) -> Durability:
-    """Return how durable a write of the main resource is."""
-    durable = strategy_of(row).durable_change
-    return Durability.DURABLE if durable is not None and durable(new, old) else row.durability
+def durability_of(resource: AnyResource, new: JsonObject, old: JsonObject | None = None) -> Durability:
+    """Return how durably the datastore must save a write to an object (not to a subresource).
+
+    Args:
+        old: The stored object, or None for a create.
+    """
+    durable = strategy_of(resource).durable_change
+    return Durability.DURABLE if durable is not None and durable(new, old) else resource.durability
 
 
-def prepare_create(row: AnyResource, obj: JsonObject) -> None:
-    """Make a decoded, stamped object ready for admission."""
-    strategy = strategy_of(row)
+def prepare_create(resource: AnyResource, obj: JsonObject) -> None:
+    """Prepare a new object for admission. Its server-controlled metadata must already be set."""
+    strategy = strategy_of(resource)
     if not strategy.keeps_status:
         obj.pop("status", None)
     if strategy.generation_of:
@@ -379,44 +396,50 @@ def prepare_create(row: AnyResource, obj: JsonObject) -> None:
         hook(obj)
 
 
-def finish_create(row: AnyResource, obj: JsonObject) -> None:
-    """Make a new object that admission may have changed ready for validation."""
-    for hook in strategy_of(row).on_admitted:
+def finish_create(resource: AnyResource, obj: JsonObject) -> None:
+    """Prepare a new object for validation, after admission may have changed it."""
+    for hook in strategy_of(resource).on_admitted:
         hook(obj)
 
 
-def prepare_update(row: AnyResource, new: JsonObject, old: JsonObject) -> None:
-    """Bring an update of the main resource into line with the stored form."""
-    strategy = strategy_of(row)
-    if "status" in row.subresources:
-        _carry(new, old, "status")
+def prepare_update(resource: AnyResource, new: JsonObject, old: JsonObject) -> None:
+    """Prepare an update of the main resource by changing `new` in place.
+
+    This restores the stored status, runs the update hooks and increments the generation if necessary.
+    """
+    strategy = strategy_of(resource)
+    if "status" in resource.subresources:
+        _restore_field(new, old, "status")
     for hook in strategy.on_update:
         hook(new, old)
-    counts = strategy.generation_of
+    generation_fields = strategy.generation_of
     if strategy.generation_of_rest:
-        counts = tuple((new.keys() | old.keys()) - {"metadata", "kind", "apiVersion"})
-    if counts and any(_part(new, f) != _part(old, f) for f in counts):
+        generation_fields = tuple((new.keys() | old.keys()) - {"metadata", "kind", "apiVersion"})
+    if generation_fields and any(
+        _generation_field(new, f) != _generation_field(old, f) for f in generation_fields
+    ):
         new["metadata"]["generation"] = old["metadata"].get("generation", 0) + 1
 
 
-def prepare_status(row: AnyResource, new: JsonObject, old: JsonObject) -> None:
-    """Keep of a status write only status and metadata."""
+def prepare_status(resource: AnyResource, new: JsonObject, old: JsonObject) -> None:
+    """Prepare a status update by resetting all of `new` except status and metadata to `old`."""
     for field in old.keys() | new.keys():
         if field not in {"status", "metadata", "kind", "apiVersion"}:
-            _carry(new, old, field)
-    strategy = strategy_of(row)
+            _restore_field(new, old, field)
+    strategy = strategy_of(resource)
     for field in strategy.status_keeps:
-        _carry(new["metadata"], old["metadata"], field)
+        _restore_field(new["metadata"], old["metadata"], field)
     for hook in strategy.on_update:
         hook(new, old)
 
 
-def _carry(new: JsonObject, old: JsonObject, field: str) -> None:
+def _restore_field(new: JsonObject, old: JsonObject, field: str) -> None:
+    """Make a field of `new` equal to that of `old`, removing it if `old` lacks it."""
     if field in old:
         new[field] = old[field]
     else:
         new.pop(field, None)
 
 
-def _part(obj: JsonObject, field: str) -> object:
+def _generation_field(obj: JsonObject, field: str) -> object:
     return obj.get(field) or (obj["metadata"].get(field) if field in {"annotations", "labels"} else None)

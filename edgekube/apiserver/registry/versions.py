@@ -1,8 +1,7 @@
-"""
-Served versions of a kind: objects are stored in one version and converted on their way in and out.
+"""Converts objects between the versions in which they are served and the version in which they are stored.
 
-A row that has a `ServedVersion` is served through its storage row. Conversions are data: built-in ones are
-rows of a table, custom ones come from a definition.
+A resource with a `ServedVersion` is read and written through its storage version. Conversions of built-in
+kinds come from a table. Those of custom resources come from their CustomResourceDefinition.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -20,53 +19,67 @@ from edgekube.apiserver.cache.watch_stream import close, event
 from edgekube.lib.json_types import JsonObject
 
 Convert = Callable[[list[JsonObject], str], Awaitable[list[JsonObject]]]
-"""Turns objects into those of another apiVersion; raises StatusError."""
+"""A function that converts objects to the given apiVersion. It raises StatusError if that fails."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServedVersion:
-    """A version that is served by conversion to and from the stored one."""
+    """An API version that is served by converting to and from the storage version."""
 
-    row: AnyResource
+    resource: AnyResource
     storage: AnyResource
     convert: Convert
 
-    async def stored(self, tree: JsonObject) -> JsonObject:
-        """Convert an object to the storage version; a custom resource gets this version's defaults first."""
-        if self.row.custom is not None:
-            self.row.custom.fill(tree)
+    async def to_storage(self, tree: JsonObject) -> JsonObject:
+        """Convert an object to the storage version.
+
+        A custom resource first gets the defaults of the served version.
+        """
+        if self.resource.custom is not None:
+            self.resource.custom.fill(tree)
         return (await self.convert([tree], self.storage.api_version))[0]
 
-    async def shown(self, tree: JsonObject) -> JsonObject:
-        """Convert a stored object to this version."""
-        return (await self.convert([tree], self.row.api_version))[0]
+    async def to_served(self, tree: JsonObject) -> JsonObject:
+        """Convert an object from its storage version to this served API version."""
+        return (await self.convert([tree], self.resource.api_version))[0]
 
     async def validate(
         self, rules: Callable[..., Awaitable[Sequence[Cause]]], new: JsonObject, *old: JsonObject
     ) -> Sequence[Cause]:
-        """Check a custom resource by this version's schema; only then `new` loses what the stored version lacks."""
+        """Validate a custom resource against the schema of this version.
+
+        Afterward, the fields that the storage version does not define are pruned from `new`.
+
+        Args:
+            rules: The validation function, which is called with the resource and the converted objects.
+            new: The new object, in the storage version.
+            old: The stored object, if this is an update.
+        """
         assert self.storage.custom is not None
-        causes = await rules(self.row, *await self.convert([new, *old], self.row.api_version))
+        causes = await rules(self.resource, *await self.convert([new, *old], self.resource.api_version))
         self.storage.custom.prune(new)
         return causes
 
     async def body(self, body: bytes) -> bytes:
-        """Convert a response body that is an object; others are unchanged."""
+        """Convert the object in a response body to this served API version.
+
+        A body of another kind, such as a Status, is returned unchanged.
+        """
         tree = msgspec.json.decode(body)
         if tree.get("kind") != self.storage.kind or "metadata" not in tree:
             return body
-        return msgspec.json.encode(await self.shown(tree))
+        return msgspec.json.encode(await self.to_served(tree))
 
-    async def listed(self, stored: Response) -> Response:
-        """Convert a list, a few items at a time."""
+    async def convert_list(self, stored: Response) -> Response:
+        """Convert a list response to this served API version, a few items at a time."""
         items: list[bytes] = []
-        async for some in item_batches(stored):
-            trees = await self.convert(list(map(msgspec.json.decode, some)), self.row.api_version)
+        async for batch in item_batches(stored):
+            trees = await self.convert(list(map(msgspec.json.decode, batch)), self.resource.api_version)
             items += map(msgspec.json.encode, trees)
-        return list_of(self.row, items, metadata=without_items(stored)["metadata"])
+        return list_of(self.resource, items, metadata=without_items(stored)["metadata"])
 
     async def events(self, events: Events) -> AsyncIterator[Sequence[Event]]:
-        """Convert a watch's events."""
+        """Convert the events of a watch to this served API version."""
         try:
             async for batch in events:
                 yield [item if item.type == "ERROR" else await self._event(item) for item in batch]
@@ -76,69 +89,74 @@ class ServedVersion:
     async def _event(self, item: Event) -> Event:
         tree = msgspec.json.decode(item.raw)
         if item.type == "BOOKMARK":
-            tree = {**tree, "kind": self.row.kind, "apiVersion": self.row.api_version}
+            tree = {**tree, "kind": self.resource.kind, "apiVersion": self.resource.api_version}
         else:
-            tree = await self.shown(tree)
+            tree = await self.to_served(tree)
         return event(item.type, msgspec.json.encode(tree))
 
 
 class VersionRegistry:
-    """The served versions of all kinds that have more than the stored one."""
+    """Tracks the served versions of all kinds that have versions besides the storage version."""
 
     def __init__(self, views: Mapping[tuple[str, str, str], ServedVersion] | None = None) -> None:
         self._views = {
-            (row.group, row.version, row.plural): ServedVersion(row, storage, convert_built_in)
-            for row, storage in ALTERNATE_VERSIONS.items()
+            (resource.group, resource.version, resource.plural): ServedVersion(
+                resource, storage, convert_built_in
+            )
+            for resource, storage in ALTERNATE_VERSIONS.items()
         } | dict(views or {})
         self._kinds: dict[tuple[str, str], dict[str, ServedVersion]] = {}
         for view in self._views.values():
-            self._note(view)
+            self._index_by_kind(view)
 
-    def of(self, row: AnyResource) -> ServedVersion | None:
-        """Return the served version of a row, None when it is the stored one."""
-        return self._views.get((row.group, row.version, row.plural)) if self._views else None
+    def of(self, resource: AnyResource) -> ServedVersion | None:
+        """Return the `ServedVersion` of a resource, or None if the resource is the storage version."""
+        return self._views.get((resource.group, resource.version, resource.plural)) if self._views else None
 
-    def stored(self, row: AnyResource) -> AnyResource:
-        """Return the row of the storage version."""
-        view = self.of(row)
-        return row if view is None else view.storage
+    def stored(self, resource: AnyResource) -> AnyResource:
+        """Return the storage version of a resource."""
+        view = self.of(resource)
+        return resource if view is None else view.storage
 
-    def shown(self, storage: AnyResource) -> Mapping[str, ServedVersion] | None:
-        """Return the other served versions of a stored row, by apiVersion; None when there are none."""
+    def served_versions(self, storage: AnyResource) -> Mapping[str, ServedVersion] | None:
+        """Return the other served versions of a stored resource by apiVersion, or None if it has none."""
         return self._kinds.get((storage.group, storage.plural))
 
-    def _note(self, view: ServedVersion) -> None:
+    def _index_by_kind(self, view: ServedVersion) -> None:
         views = self._kinds.setdefault((view.storage.group, view.storage.plural), {})
-        views[view.row.api_version] = view
+        views[view.resource.api_version] = view
 
     def put(self, view: ServedVersion) -> None:
-        """Add a served version."""
-        self._views[view.row.group, view.row.version, view.row.plural] = view
-        self._note(view)
+        """Register an API version in which a resource is served."""
+        self._views[view.resource.group, view.resource.version, view.resource.plural] = view
+        self._index_by_kind(view)
 
-    def drop(self, row: AnyResource) -> None:
-        """Remove a served version."""
-        view = self._views.pop((row.group, row.version, row.plural), None)
+    def drop(self, resource: AnyResource) -> None:
+        """Unregister an API version in which a resource was served."""
+        view = self._views.pop((resource.group, resource.version, resource.plural), None)
         if view is not None:
             kind = (view.storage.group, view.storage.plural)
             views = self._kinds[kind]
-            views.pop(row.api_version, None)
+            views.pop(resource.api_version, None)
             if not views:
                 del self._kinds[kind]
 
 
 async def convert_built_in(trees: list[JsonObject], api_version: str) -> list[JsonObject]:
-    """Convert objects of built-in kinds."""
+    """Convert objects of built-in kinds to the given apiVersion."""
     return [convert(tree, api_version) for tree in trees]
 
 
 async def change_api_version(trees: list[JsonObject], api_version: str) -> list[JsonObject]:
-    """Convert by changing apiVersion only (strategy None)."""
+    """Convert objects by changing only their apiVersion (the CRD conversion strategy None)."""
     return [{**tree, "apiVersion": api_version} for tree in trees]
 
 
 async def refuse_conversion(trees: list[JsonObject], api_version: str) -> list[JsonObject]:
-    """Refuse what only a webhook can convert: objects that merely claim the version would lose fields."""
+    """Raise InternalError for objects that would need a conversion webhook.
+
+    Changing only the apiVersion of such objects would lose fields.
+    """
     for tree in trees:
         if tree.get("apiVersion") != api_version:
             before = tree.get("apiVersion", "")

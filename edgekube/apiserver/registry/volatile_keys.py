@@ -1,4 +1,7 @@
-"""The keys of volatile kinds, for a store that several servers share."""
+"""Describes the datastore keys of the resources that are kept in memory instead of on disk.
+
+A control plane with several servers needs this description for its shared datastore.
+"""
 
 import msgspec
 
@@ -14,8 +17,13 @@ from edgekube.store.volatile import VolatileKeys
 
 
 def volatile_keys() -> VolatileKeys:
-    """Return them; a new leader renews held Leases, as a single server does at its start."""
-    prefixes = tuple(prefix_of(row) for row in Scheme() if row.durability is Durability.VOLATILE)
+    """Return the key prefixes of in-memory resources, and how a new leader server inherits them.
+
+    A newly elected leader renews held Leases, just as a single server does when it starts.
+    """
+    prefixes = tuple(
+        prefix_of(resource) for resource in Scheme() if resource.durability is Durability.VOLATILE
+    )
     leases = prefix_of(LEASES)
     inherited = (*(prefix for prefix in prefixes if prefix != leases), f"{leases}{NODE_LEASES}/")
     return VolatileKeys(prefixes=prefixes, inherited=inherited, refresh=_renewed)

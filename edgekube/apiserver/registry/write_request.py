@@ -1,4 +1,4 @@
-"""One write to the registry, and its result."""
+"""Defines the parameters and the result of a write to the registry."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -14,40 +14,47 @@ from edgekube.lib.json_types import JsonObject
 
 
 class WriteRequest(msgspec.Struct, kw_only=True):
-    """One write: target, user, dry run, field validation and field manager."""
+    """The target, user and options of one write."""
 
     target: RequestTarget
     user: User
     dry_run: bool = False
     validation: str = ""
     manager: str = "kube-apiserver"
-    """Who owns what this write changes (fieldManager)."""
+    """The fieldManager that becomes the owner of the changed fields."""
     version: str = ""
-    """The apiVersion of the request, when it is not the storage version."""
+    """The apiVersion of the request, or "" if it is the storage version."""
     view: ServedVersion | None = None
-    """That version of a custom resource: its schema decides what is valid."""
+    """The served version of a custom resource, if it is not the storage version.
+
+    Its schema is used to validate.
+    """
     applied: bool = False
-    """Whether the new object has its managed fields already (server-side apply)."""
+    """Whether server-side apply has already set the managed fields of the new object."""
     reviewed: bool = False
-    """Whether webhooks and policies have seen it in another form already."""
+    """Whether webhooks and policies have already reviewed this write as an Eviction or a Scale."""
     warns: bool = True
-    """Whether to compute warnings: in-process clients do not read them."""
+    """Whether to compute warnings. In-process clients do not read them."""
     warnings: list[str] = msgspec.field(default_factory=list)
     audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
-    """Annotations of the request's audit event."""
+    """The annotations to add to the audit event of the request."""
     offload: Offload = msgspec.field(default_factory=Offload)
 
     def validate(
         self, rules: Callable[..., Sequence[Cause]], *trees: JsonObject
     ) -> Awaitable[Sequence[Cause]]:
-        """Return what `rules` find wrong with the new object, which the old one may follow."""
+        """Run validation rules and return the field errors.
+
+        Args:
+            trees: The new object, followed by the old object for an update.
+        """
         if self.view:
             return self.view.validate(partial(self.offload.validate, rules), *trees)
-        return self.offload.validate(rules, self.target.row, *trees)
+        return self.offload.validate(rules, self.target.resource, *trees)
 
 
 class WriteResult(msgspec.Struct, frozen=True, gc=False):
-    """The stored object after a write."""
+    """The object as JSON after a write, and whether the write created or removed it."""
 
     body: bytes
     created: bool = False

@@ -1,5 +1,4 @@
-"""
-Serves the API over HTTP with aiohttp, and limits what each client can consume.
+"""Serves the API over HTTP with aiohttp, and limits what each client can consume.
 
 `listener` accepts connections and performs TLS handshakes, and `connection_limits` decides which connections
 to close when there are too many. aiohttp parses the requests. `server` authenticates each one, reads its body

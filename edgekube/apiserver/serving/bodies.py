@@ -27,8 +27,7 @@ class BodyReader:
         self._uploads: Counter[str] = Counter()
 
     async def read(self, raw: web.BaseRequest, user: User) -> bytes:
-        """
-        Return the whole body of a request.
+        """Return the whole body of a request.
 
         Raises:
             RequestEntityTooLarge: The body exceeds the limit for this user.
@@ -49,9 +48,11 @@ class BodyReader:
             async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
                 return await self._read_chunks(raw, user)
         except TimeoutError as error:
-            raise Timeout("Timeout: the request's body did not arrive in time") from error
+            raise Timeout("Timeout: the request body did not arrive in time") from error
         except web.RequestPayloadError as error:
-            raise BadRequest("the request's body is not encoded as its headers say") from error
+            raise BadRequest(
+                "the request body does not match the encoding that its headers declare"
+            ) from error
 
     async def _read_chunks(self, raw: web.BaseRequest, user: User) -> bytes:
         is_anonymous = user.name == ANONYMOUS.name

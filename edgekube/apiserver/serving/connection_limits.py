@@ -1,4 +1,4 @@
-"""Limits on the connections that clients hold, by address or user."""
+"""Limits the number of connections that each client address and each user can hold."""
 
 import asyncio
 import resource
@@ -8,54 +8,61 @@ import sys
 from edgekube.apiserver.base.user import ANONYMOUS, User
 from edgekube.lib.net.connection_limit import FairConnectionLimit, network_of, shut_down
 
-STRANGERS_CONNECTIONS = 256
-"""Connections on which nobody was authenticated yet, of all addresses together; TLS may hold 0.6 MB for each."""
-USERS_CONNECTIONS = 16_384
-"""Connections of authenticated users, all together; fewer where half of the open files allowed are fewer."""
-FAMILIAR_ADDRESSES = 4096
+MAX_UNAUTHENTICATED_CONNECTIONS = 256
+"""The total limit on connections that are not yet authenticated. TLS may use 0.6 MB for each."""
+MAX_AUTHENTICATED_CONNECTIONS = 16_384
+"""The total limit on authenticated connections. At most half of the open file limit is used."""
+MAX_KNOWN_ADDRESSES = 4096
+"""The number of client addresses to remember as having authenticated before."""
 BULKY_CONNECTIONS = 16
+"""The number of unauthenticated connections that may have received more than `BULKY_BYTES`."""
 BULKY_BYTES = 64 * 1024
-"""So many of strangers' connections may have brought more than so much."""
+"""An unauthenticated connection that has received more than this counts as bulky."""
 SWEEP_SECONDS = 0.05
 GRACE_SWEEPS = 5
-"""A user's large first request is authenticated within that many turns of the event loop."""
+"""The number of sweeps in which a valid user's large first request is expected to be authenticated."""
 TCPI_BYTES_RECEIVED = slice(128, 136)
-"""Of struct tcp_info (linux/tcp.h)."""
+"""The position of tcpi_bytes_received in struct tcp_info (linux/tcp.h)."""
 
 
 class ConnectionLimits:
-    """
-    Counts connections by network address until somebody is authenticated on them, then by user.
+    """Counts connections by client address until they are authenticated, and by user afterward.
 
-    Addresses that users came from before are preferred: a stranger may have hundreds, in the users' own network.
+    When there are too many unauthenticated connections, addresses from which a user has authenticated before
+    have priority. A limit per address is not enough, because an attacker may have hundreds of addresses in
+    the users' network.
     """
 
-    def __init__(self, strangers: int = STRANGERS_CONNECTIONS) -> None:
-        self._familiar: dict[str, None] = {}
-        self.strangers = FairConnectionLimit(strangers, preferred=self._familiar)
+    def __init__(self, max_unauthenticated: int = MAX_UNAUTHENTICATED_CONNECTIONS) -> None:
+        self._known_addresses: dict[str, None] = {}
+        self.unauthenticated = FairConnectionLimit(max_unauthenticated, preferred=self._known_addresses)
         self._bulky: dict[socket.socket, int] = {}
-        """In how many sweeps each was found."""
+        """The number of consecutive sweeps in which each connection was bulky."""
         self._timer: asyncio.TimerHandle | None = None
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self.users = FairConnectionLimit(min(USERS_CONNECTIONS, files // 2))
+        self.users = FairConnectionLimit(min(MAX_AUTHENTICATED_CONNECTIONS, files // 2))
 
     def accepted(self, sock: socket.socket, peer: object) -> None:
         """Count a new connection from the socket address `peer`."""
         key = _peer_key(peer)
         if key is None:
             return
-        owner = key[0] if key[0] in self._familiar else network_of(key[0])
-        self.strangers.add(owner, key, sock)
+        owner = key[0] if key[0] in self._known_addresses else network_of(key[0])
+        self.unauthenticated.add(owner, key, sock)
         self._sweep_later()
 
     def _sweep_later(self) -> None:
-        if self._timer is None and len(self.strangers) > BULKY_CONNECTIONS:
+        if self._timer is None and len(self.unauthenticated) > BULKY_CONNECTIONS:
             self._timer = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
 
     def _sweep(self) -> None:
-        """End bulky connections beyond their number. The kernel counts, whichever buffer or parser holds the bytes."""
-        found = (sock for sock in self.strangers.sockets() if _bytes_received(sock) > BULKY_BYTES)
-        self._bulky = {sock: self._bulky.get(sock, 0) + 1 for sock in found}
+        """Close excess unauthenticated connections that have sent more than `BULKY_BYTES`.
+
+        Up to `BULKY_CONNECTIONS` such connections may stay open. The byte counts come from the kernel, so
+        they do not depend on which buffer or parser holds the data.
+        """
+        bulky = (sock for sock in self.unauthenticated.sockets() if _bytes_received(sock) > BULKY_BYTES)
+        self._bulky = {sock: self._bulky.get(sock, 0) + 1 for sock in bulky}
         self._timer = None
         for sock in [sock for sock, sweeps in self._bulky.items() if sweeps > GRACE_SWEEPS][
             BULKY_CONNECTIONS:
@@ -64,16 +71,16 @@ class ConnectionLimits:
         self._sweep_later()
 
     def authenticated(self, transport: asyncio.Transport | None, user: User) -> None:
-        """Count a connection as the user's who sends requests on it."""
+        """Move a connection from the unauthenticated limit to the limit of its user."""
         key = _peer_key(transport.get_extra_info("peername")) if transport else None
         if key is None or user.name == ANONYMOUS.name:
             return
-        sock = self.strangers.pop(key[0], key) or self.strangers.pop(network_of(key[0]), key)
+        sock = self.unauthenticated.pop(key[0], key) or self.unauthenticated.pop(network_of(key[0]), key)
         if sock is not None:
             self.users.add(user.name, key, sock)
-            self._familiar[key[0]] = self._familiar.pop(key[0], None)
-            if len(self._familiar) > FAMILIAR_ADDRESSES:
-                del self._familiar[next(iter(self._familiar))]
+            self._known_addresses[key[0]] = self._known_addresses.pop(key[0], None)
+            if len(self._known_addresses) > MAX_KNOWN_ADDRESSES:
+                del self._known_addresses[next(iter(self._known_addresses))]
 
 
 def _bytes_received(sock: socket.socket) -> int:
@@ -85,5 +92,5 @@ def _bytes_received(sock: socket.socket) -> int:
 
 
 def _peer_key(peer: object) -> tuple[str, int] | None:
-    """Return address and port; None for a Unix socket's."""
+    """Return the address and port of a peer, or None for a Unix socket."""
     return (str(peer[0]).partition("%")[0], int(peer[1])) if isinstance(peer, tuple) else None

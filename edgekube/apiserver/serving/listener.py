@@ -97,8 +97,7 @@ async def _wait_until_readable(sock: socket.socket) -> None:
 
 
 def listen_context(certificate: str, key: str, *, authority: str = "") -> ssl.SSLContext:
-    """
-    Return the TLS context of a server.
+    """Return the TLS context of a server.
 
     Args:
         certificate: The path of the server's certificate chain in PEM format.

@@ -24,7 +24,7 @@ class RequestHead(msgspec.Struct, frozen=True, gc=False):
     """The verified client certificate in the format of `ssl.SSLSocket.getpeercert`, if there is one."""
 
     def to_request(self, user: User, body: bytes = b"") -> Request:
-        """Return the complete request of an authenticated user."""
+        """Combine the parsed method, path, query and headers with a user and body into a Request."""
         return Request(
             method=self.method, path=self.path, user=user, query=self.query, headers=self.headers, body=body
         )
@@ -41,8 +41,7 @@ def join_headers(fields: Sequence[tuple[bytes, bytes]]) -> dict[str, str]:
 
 
 def parse_target(target: str) -> tuple[str, dict[str, str]]:
-    """
-    Return the decoded path and query parameters of a request target.
+    """Return the decoded path and query parameters of a request target.
 
     The first value of a repeated parameter is used. The exception is `REPEATABLE_PARAMETER`, whose values
     are joined with commas.

@@ -1,7 +1,7 @@
-"""
-Ends watches, logs, shells and proxied connections whose user has lost the right to them.
+"""Terminates watches, log streams, shells and proxied connections whose user has lost access.
 
-Kubernetes decides once, when a request begins: whoever keeps a watch open hears of Secrets for as long as they like.
+Kubernetes authorizes a request only once, when it starts. There, a user who keeps a watch open continues to
+receive Secrets after losing the permission.
 """
 
 import asyncio
@@ -25,12 +25,15 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.time_budget import TimeBudget
 
 REVIEW_SECONDS = 15.0
-"""Between two reviews; a request is first reviewed when it has lasted from one to the next."""
+"""The interval between checks. A request is first checked after it has been open for a full interval."""
 _SHELLS = frozenset({"exec", "attach", "portforward"})
 
 
 class Reauthorizer:
-    """Authenticates and authorizes long-running requests again; run `run`."""
+    """Periodically repeats authentication and authorization for long-running requests.
+
+    The checks happen only while `run` is running.
+    """
 
     def __init__(self, authentication: AuthenticatorChain, authorization: AuthorizerChain) -> None:
         self._authentication = authentication
@@ -38,30 +41,37 @@ class Reauthorizer:
         self._running: dict[object, tuple[asyncio.Transport, RequestHead]] = {}
 
     @contextmanager
-    def tracking(self, transport: asyncio.Transport | None, sent: RequestHead) -> Iterator[None]:
-        """Have a request reviewed while it is answered."""
+    def tracking(self, transport: asyncio.Transport | None, head: RequestHead) -> Iterator[None]:
+        """Register a long-running request, so that its authorization is rechecked periodically.
+
+        The request stays registered until the `with` block exits.
+        """
         key = object()
         if transport is not None:
-            self._running[key] = (transport, sent)
+            self._running[key] = (transport, head)
         try:
             yield
         finally:
             self._running.pop(key, None)
 
-    def guard(self, sent: RequestHead, response: Response) -> Response:
-        """Return the response; a watch of Secrets is reviewed before each event, since they are replaced at once."""
-        if response.events is not None and (address := parse_path(sent.path)) and address.plural == "secrets":
-            response.events = self._while_allowed(sent, response.events)
+    def guard(self, head: RequestHead, response: Response) -> Response:
+        """If the response is a watch of Secrets, recheck permissions before each batch of events.
+
+        Administrators often rotate Secrets right after they revoke a user's access. With only the periodic
+        check, that user could still receive the new values.
+        """
+        if response.events is not None and (address := parse_path(head.path)) and address.plural == "secrets":
+            response.events = self._while_allowed(head, response.events)
         return response
 
     async def run(self) -> None:
-        """Close the connections of requests that would be refused now, until cancelled."""
+        """Close the connections of requests that are no longer allowed. Run until canceled."""
         budget = TimeBudget()
         while True:
             keys = tuple(self._running)
             await asyncio.sleep(REVIEW_SECONDS)
             for key in keys:
-                # Nobody loses a right because the store is away.
+                # A store outage must not revoke a user's access.
                 with suppress(EdgekubeError):
                     await self._review(key)
                 await budget.checkpoint()
@@ -69,35 +79,41 @@ class Reauthorizer:
     async def _review(self, key: object) -> None:
         if key not in self._running:
             return
-        transport, sent = self._running[key]
-        credentials = replace(credentials_of(sent.headers, sent.certificate), may_have_expired=True)
-        if not await self._is_allowed(sent, credentials) and key in self._running:
+        transport, head = self._running[key]
+        credentials = replace(credentials_of(head.headers, head.certificate), may_have_expired=True)
+        if not await self._is_allowed(head, credentials) and key in self._running:
             abort(transport)
 
-    async def _while_allowed(self, sent: RequestHead, events: Events) -> Events:
-        credentials = credentials_of(sent.headers, sent.certificate)
+    async def _while_allowed(self, head: RequestHead, events: Events) -> Events:
+        credentials = credentials_of(head.headers, head.certificate)
         try:
             async for batch in events:
-                if not await self._is_allowed(sent, credentials):
+                if not await self._is_allowed(head, credentials):
                     return
                 yield batch
         finally:
             await close(events)
 
-    async def _is_allowed(self, sent: RequestHead, credentials: Credentials) -> bool:
-        action = action_of(sent)
+    async def _is_allowed(self, head: RequestHead, credentials: Credentials) -> bool:
+        action = action_of(head)
         try:
             user = await self._authentication.user_of(credentials)
-            user = impersonated_user(user, sent.headers, self._authorization, action=action)
+            user = impersonated_user(user, head.headers, self._authorization, action=action)
         except (Unauthorized, Forbidden):
             return False
         return self._authorization.allows(user, action)
 
 
-def action_of(sent: RequestHead) -> AccessRequest:
-    """Return what a request does, whoever sends it: a shell is created, also by GET. Raises MethodNotAllowed."""
-    request = sent.to_request(ANONYMOUS)
-    access = access_of(request, parse_path(sent.path))
+def action_of(head: RequestHead) -> AccessRequest:
+    """Return the authorization attributes of a request, independently of its user.
+
+    Exec, attach and port-forward require the verb `create`, even with the method GET.
+
+    Raises:
+        MethodNotAllowed: The method has no meaning for the path.
+    """
+    request = head.to_request(ANONYMOUS)
+    access = access_of(request, parse_path(head.path))
     if (access.group, access.plural) == ("", "pods") and access.subresource in _SHELLS:
         return replace(access, verb="create")
     return access

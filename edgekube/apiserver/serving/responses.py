@@ -1,5 +1,4 @@
-"""
-Writes response bodies and watch events to HTTP clients.
+"""Writes response bodies and watch events to HTTP clients.
 
 A large body is compressed in a thread and written in pieces, so that it does not delay other requests.
 A watcher that does not read its events is disconnected, so that they cannot accumulate in memory.
@@ -113,7 +112,10 @@ def _gzip(response: Response) -> bytes:
 
 
 def _compressor() -> Any:
-    """Return a gzip compressor. Compression is most of the cost of a large list, and zlib-ng halves it."""
+    """Return a gzip compressor that uses zlib-ng.
+
+    Compression takes most of the time of a large list response, and zlib-ng halves that time.
+    """
     try:
         from zlib_ng import zlib_ng  # noqa: PLC0415 - small clusters never send large responses
     except ImportError:  # zlib-ng has no wheel for 32-bit ARM.

@@ -1,8 +1,7 @@
-"""
-Connects aiohttp's low-level server to the API handler.
+"""Connects aiohttp's low-level server to the API handler.
 
-A request is authenticated before its body is read and before more than the start of its URL is parsed.
-An unauthenticated client can send only one small request per connection, so it cannot consume much memory.
+A request is authenticated first. Until then, its body is not read and only the start of its URL is parsed. An
+unauthenticated client can send only one small request per connection, so it cannot consume much memory.
 """
 
 import asyncio
@@ -42,7 +41,7 @@ MAX_ANONYMOUS_HEADER_BYTES = 16 * 1024
 IDLE_TIMEOUT_SECONDS = 75.0
 """The time that a client has to send all headers of its next request."""
 LINGER_SECONDS = 1.0
-"""How long the rest of a rejected body is discarded, so that the client can read the response."""
+"""The time spent discarding the rest of a rejected body, so that the client can read the response."""
 SHUTDOWN_SECONDS = 1.0
 READ_METHODS = frozenset({"GET", "HEAD"})
 TIMEOUT_MESSAGE = (
@@ -62,10 +61,12 @@ StreamHandler = Callable[[web.BaseRequest, Request], Awaitable[web.StreamRespons
 
 
 class HttpServer:
-    """
-    Serves the API over HTTP/1.1. Pass `protocols` and `limits` to a `Listener`, and run `reauthorizer`.
+    """Serves the Kubernetes API over HTTP/1.1.
 
-    `extra` maps `METHOD /path` to routes outside the Kubernetes API, which do their own authorization.
+    The caller must pass the attributes `protocols` and `limits` to a `Listener`, and must run `reauthorizer`.
+
+    `extra` maps `METHOD /path` to handlers outside the Kubernetes API. These handlers do their own
+    authorization.
     """
 
     def __init__(
@@ -113,7 +114,7 @@ class HttpServer:
         await self.protocols.shutdown(SHUTDOWN_SECONDS)
 
     def end_watches(self) -> None:
-        """Close the connections of all watches, for example because this server has lost the store."""
+        """Close the connections of all watches, for example when the datastore is unreachable."""
         for transport in tuple(self._watching):
             abort(transport)
 
@@ -184,7 +185,10 @@ class HttpServer:
         return await self._send_watch(raw, response, events=response.events)
 
     async def _answer(self, request: Request) -> Response:
-        """Call the API handler. A write continues even if the client disconnects or the request times out."""
+        """Call the API handler.
+
+        A write request runs to completion even if the client disconnects or the request times out.
+        """
         if request.method in READ_METHODS:
             return await self._handler.answer(request)
         task = asyncio.create_task(self._handler.answer(request))
@@ -219,7 +223,11 @@ async def _call_route(route: ExtraRoute, raw: web.BaseRequest, *, request: Reque
 
 
 async def _send_body(raw: web.BaseRequest, response: Response, *, user: User) -> web.StreamResponse:
-    """Send a response. It is the last on its connection if the user is anonymous or the body was rejected."""
+    """Send an HTTP response.
+
+    The connection is then closed if the user is anonymous, or if the request body was not received
+    completely.
+    """
     keep_alive = user.name != ANONYMOUS.name and raw.content.is_eof()
     if not keep_alive:
         end_backpressure(raw, discard=True)
@@ -227,7 +235,10 @@ async def _send_body(raw: web.BaseRequest, response: Response, *, user: User) ->
 
 
 def _protocol_log() -> logging.Logger:
-    """Return a logger for aiohttp that omits malformed requests, with which any host could fill the disk."""
+    """Return a logger for aiohttp that does not log malformed requests.
+
+    Otherwise, any host could fill the disk by sending such requests.
+    """
     logger = logging.getLogger(f"{__name__}.protocol")
     logger.addFilter(_is_server_error)
     return logger

@@ -1,8 +1,8 @@
-"""
-Watches and logs as WebSocket messages (apimachinery's wsstream): for browsers, which cannot read endless responses.
+"""Sends watches and logs over WebSocket, for browsers that cannot read endless HTTP responses.
 
-A watch event is a message, of text, or binary in protobuf. Of a log every piece is a binary message, or one
-of base64 text when the client asks for that.
+Each watch event is one message, which is text for JSON and binary for protobuf. Each chunk of a log is one
+binary message, or a base64 text message if the client requests that. The protocol follows wsstream in
+apimachinery.
 """
 
 import asyncio
@@ -22,18 +22,21 @@ BINARY = "binary.k8s.io"
 BASE64 = "base64.binary.k8s.io"
 LOG_PROTOCOLS = (BINARY, BASE64)
 MESSAGE_LIMIT = 4096
-"""Bytes of a message from a client that has nothing to say."""
+"""The maximum size in bytes of a message from the client, which is not expected to send any."""
 LENGTH_BYTES = 4
-"""Bytes of the length before an event in protobuf (apimachinery's length-delimited frames)."""
+"""The size of the length prefix of a protobuf event (length-delimited frames in apimachinery)."""
 
 
 def is_websocket(request: web.BaseRequest) -> bool:
-    """Whether a request is a WebSocket upgrade."""
+    """Return True if a request is a WebSocket upgrade."""
     return requested_protocol(request).lower() == "websocket"
 
 
 def offered_protocols(request: web.BaseRequest) -> Sequence[str]:
-    """Return the subprotocols a client offers, without the one that carries its token."""
+    """Return the WebSocket subprotocols that a client offers.
+
+    The subprotocol that carries the client's bearer token is omitted.
+    """
     names = request.headers.get("Sec-WebSocket-Protocol", "").split(",")
     return [text for name in names if (text := name.strip()) and not text.startswith(TOKEN_SUBPROTOCOL)]
 
@@ -41,50 +44,57 @@ def offered_protocols(request: web.BaseRequest) -> Sequence[str]:
 async def accept_websocket(
     request: web.BaseRequest, protocols: Sequence[str], *, limit: int = MESSAGE_LIMIT
 ) -> web.WebSocketResponse:
-    """Change a connection to a WebSocket; without compression, by which a megabyte stands for a gigabyte."""
+    """Upgrade a connection to a WebSocket.
+
+    Compression is disabled, because one megabyte of compressed data can expand to a gigabyte.
+
+    Args:
+        protocols: The subprotocols that the server supports.
+        limit: The maximum size of a message from the client, in bytes.
+    """
     socket = web.WebSocketResponse(protocols=protocols, max_msg_size=limit, compress=False)
     await socket.prepare(request)
     return socket
 
 
 async def wait_until_closed(socket: web.WebSocketResponse) -> None:
-    """Wait until the client closes the WebSocket; its messages are ignored."""
+    """Wait until the client closes the WebSocket, and ignore its messages."""
     async for _ in socket:
         pass
 
 
 class Sink(Protocol):
-    """The receiver of a log's pieces."""
+    """A destination for the chunks of a log."""
 
     async def write(self, data: bytes) -> None:
-        """Send a piece; raises ConnectionResetError."""
+        """Send a chunk. Raise ConnectionResetError if the client has disconnected."""
         ...
 
     async def close(self) -> None:
-        """End the log."""
+        """End the log stream."""
         ...
 
 
 class Messages:
-    """Sends a log as WebSocket messages."""
+    """Sends a container's log to a client as WebSocket messages."""
 
     def __init__(self, socket: web.WebSocketResponse) -> None:
         self._socket = socket
 
     async def write(self, data: bytes) -> None:
-        """Send a message."""
+        """Send a chunk of the log as one message."""
         if self._socket.ws_protocol == BASE64:
             await self._socket.send_str(base64.b64encode(data).decode())
         else:
             await self._socket.send_bytes(data)
 
     async def close(self) -> None:
-        """Close it."""
+        """Close the WebSocket."""
         await self._socket.close()
 
 
 def log_protocols(request: web.BaseRequest) -> Sequence[str]:
-    """Return the subprotocols of log streams; raises BadRequest when the client offers only others."""
+    """Return the subprotocols for log streams. Raise BadRequest if the client offers only others."""
     names = offered_protocols(request)
     if names and not set(names) & set(LOG_PROTOCOLS):
         raise BadRequest(f"unable to upgrade: no subprotocol in common, got {sorted(names)}")
@@ -92,28 +102,32 @@ def log_protocols(request: web.BaseRequest) -> Sequence[str]:
 
 
 async def send_events(request: web.BaseRequest, events: Events, *, text: bool) -> web.StreamResponse:
-    """Send each event of a watch as a message, until either side ends."""
+    """Send each watch event as a WebSocket message, until the watch or the connection ends.
+
+    Args:
+        text: True to send JSON as text messages, or False to send protobuf as binary messages.
+    """
     socket = await accept_websocket(request, offered_protocols(request))
-    ways = (
+    tasks = (
         asyncio.create_task(wait_until_closed(socket), name="watch-client"),
-        asyncio.create_task(_tell(socket, events, text=text), name="watch-events"),
+        asyncio.create_task(_send_messages(socket, events, text=text), name="watch-events"),
     )
     try:
-        await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for way in ways:
-            way.cancel()
-        await asyncio.gather(*ways, return_exceptions=True)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
     await socket.close()
     return socket
 
 
-async def _tell(socket: web.WebSocketResponse, events: Events, *, text: bool) -> None:
+async def _send_messages(socket: web.WebSocketResponse, events: Events, *, text: bool) -> None:
     with contextlib.suppress(ConnectionResetError):
         async for batch in events:
             for event in batch:
                 if text:
                     await socket.send_str(event.frame.decode().rstrip("\n"))
                 else:
-                    # A message says itself how long it is.
+                    # A WebSocket message has its own length, so omit the length prefix.
                     await socket.send_bytes(event.frame[LENGTH_BYTES:])

@@ -1,4 +1,4 @@
-"""Handlers of pod streams: chooses WebSocket, SPDY or a plain response for each request."""
+"""Serves pod streams over WebSocket, SPDY or a plain HTTP response, as the client requests."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -29,16 +29,26 @@ from edgekube.apiserver.streams.spdy_transport import (
 from edgekube.transport.base import Stream, StreamClosed, StreamGateway, StreamRequest
 
 DISCONNECT_CHECK_SECONDS = 1.0
-"""Seconds between two looks whether the reader of a log is still there."""
+"""The interval between checks of whether a log client is still connected."""
 PROTOCOLS = "sec-websocket-protocol"
-MESSAGE_BYTES = 32 << 20
-"""Of a client's WebSocket message, as in Kubernetes (golang.org/x/net/websocket)."""
+MAX_MESSAGE_BYTES = 32 << 20
+"""The maximum size of a client's WebSocket message, as in Kubernetes (golang.org/x/net/websocket)."""
 
 
 async def serve_stream(
     request: web.BaseRequest, *, kind: str, pod: core_v1.Pod, gateway: StreamGateway
 ) -> web.StreamResponse:
-    """Serve a log, exec, attach or portforward request to its end; raises StatusError before it has begun."""
+    """Serve a pod stream until it ends.
+
+    Args:
+        request: The client's HTTP request.
+        kind: The subresource, which is `log`, `exec`, `attach` or `portforward`.
+        pod: The target pod, which must be bound to a node.
+        gateway: Opens streams to nodes.
+
+    Raises:
+        StatusError: The request is invalid, or the stream failed before the response started.
+    """
     return await KINDS[kind](request, pod, request_of(kind, pod, request.query), gateway)
 
 
@@ -46,9 +56,9 @@ async def _log(
     request: web.BaseRequest, pod: core_v1.Pod, stream_request: StreamRequest, gateway: StreamGateway
 ) -> web.StreamResponse:
     stream = await gateway.open(pod.spec.node_name, stream_request)
-    watcher = asyncio.create_task(_close_when_gone(request, stream), name="log-client")
+    watcher = asyncio.create_task(_close_on_disconnect(request, stream), name="log-client")
     try:
-        # The first frame decides whether this is a log or an error.
+        # The first frame shows whether the node sends a log or an error.
         try:
             data = await receive_data(stream)
         except StreamClosed as error:
@@ -71,7 +81,7 @@ async def _log(
 
 
 async def _copy(stream: Stream, data: bytes | None, sink: Sink) -> None:
-    """Pass a log on, from its first piece."""
+    """Copy a log to the client, starting with the chunk in `data` that was already received."""
     try:
         while data is not None:
             if data:
@@ -79,13 +89,13 @@ async def _copy(stream: Stream, data: bytes | None, sink: Sink) -> None:
             data = await receive_data(stream)
     except (StreamClosed, StatusError) as error:
         reason = error.reason if isinstance(error, StreamClosed) else error.message
-        await sink.write(f"unable to read the log further: {reason}\n".encode())
+        await sink.write(f"unable to read the rest of the log: {reason}\n".encode())
     await sink.close()
 
 
 @dataclass(frozen=True, slots=True)
 class _Chunks:
-    """Writes a log as a chunked response."""
+    """Writes a log as a chunked HTTP response."""
 
     response: web.StreamResponse
 
@@ -103,16 +113,19 @@ async def _chunked(request: web.BaseRequest) -> _Chunks:
     return _Chunks(response)
 
 
-async def _close_when_gone(request: web.BaseRequest, stream: Stream) -> None:
-    """Close the stream when the client disconnects: without output no write would fail."""
-    while request.transport is not None and not request.transport.is_closing():  # noqa: ASYNC110 - no event tells
+async def _close_on_disconnect(request: web.BaseRequest, stream: Stream) -> None:
+    """Close the log stream from the node when the client disconnects.
+
+    A failed write would also reveal the disconnect, but nothing is written while the log has no new output.
+    """
+    while request.transport is not None and not request.transport.is_closing():  # noqa: ASYNC110 - there is no event to await
         await asyncio.sleep(DISCONNECT_CHECK_SECONDS)
-    await stream.close("the client went away")
+    await stream.close("the client disconnected")
 
 
 async def _close_when_closed(socket: web.WebSocketResponse, stream: Stream) -> None:
     await wait_until_closed(socket)
-    await stream.close("the client went away")
+    await stream.close("the client disconnected")
 
 
 async def _command(
@@ -122,16 +135,16 @@ async def _command(
         protocol = negotiate_protocol(request, remote_command.PROTOCOLS)
         stream = await gateway.open(pod.spec.node_name, stream_request)
         try:
-            response, carrier = await spdy_upgrade(request, protocol)
-            await remote_command.serve(carrier, stream, stream_request, protocol=protocol)
+            response, transport = await spdy_upgrade(request, protocol)
+            await remote_command.serve(transport, stream, stream_request, protocol=protocol)
             return response
         finally:
             await stream.close()
-    # As Kubernetes does: who offers no protocol speaks the first one.
-    _need_websocket(request)
+    # As in Kubernetes, a client that offers no subprotocol uses the oldest one.
+    _require_websocket(request)
     stream = await gateway.open(pod.spec.node_name, stream_request)
     try:
-        socket = await accept_websocket(request, websocket_channels.PROTOCOLS, limit=MESSAGE_BYTES)
+        socket = await accept_websocket(request, websocket_channels.PROTOCOLS, limit=MAX_MESSAGE_BYTES)
         await websocket_channels.bridge(socket, stream)
         return socket
     finally:
@@ -146,16 +159,16 @@ async def _forward(
         return await gateway.open(pod.spec.node_name, replace_port(stream_request, port))
 
     if is_spdy_upgrade(request):
-        response, carrier = await spdy_upgrade(
+        response, transport = await spdy_upgrade(
             request, negotiate_protocol(request, port_forward.SPDY_PROTOCOLS)
         )
-        await port_forward.forward_spdy(carrier, connect)
+        await port_forward.forward_spdy(transport, connect)
         return response
-    # As Kubernetes does: who offers no protocol speaks v4 channels.
-    _need_websocket(request)
+    # As in Kubernetes, a client that offers no subprotocol uses v4 channels.
+    _require_websocket(request)
     ports = [_port(text) for value in request.query.getall("ports", ()) for text in value.split(",")]
     socket = await accept_websocket(
-        request, (*port_forward.PROTOCOLS, *websocket_channels.PROTOCOLS), limit=MESSAGE_BYTES
+        request, (*port_forward.PROTOCOLS, *websocket_channels.PROTOCOLS), limit=MAX_MESSAGE_BYTES
     )
     if socket.ws_protocol in port_forward.PROTOCOLS:
         await port_forward.forward_spdy(WebSocketTransport(socket), connect)
@@ -165,7 +178,7 @@ async def _forward(
 
 
 def replace_port(stream_request: StreamRequest, port: int) -> StreamRequest:
-    """Return the request for one port."""
+    """Return a copy of a stream request with the given port."""
     return msgspec.structs.replace(stream_request, port=port)
 
 
@@ -175,14 +188,16 @@ def _port(text: str) -> int:
     raise BadRequest(f'ports: Invalid value: "{text}": must be between 1 and 65535')
 
 
-def _need_websocket(request: web.BaseRequest) -> None:
+def _require_websocket(request: web.BaseRequest) -> None:
     if not is_websocket(request):
         raise BadRequest("Upgrade request required")
     if not request.headers.get(PROTOCOLS):
         return
     offered = {name.strip() for name in request.headers.get(PROTOCOLS, "").split(",")}
     if offered.isdisjoint({*websocket_channels.PROTOCOLS, *port_forward.PROTOCOLS}):
-        raise BadRequest(f"unable to upgrade: no subprotocol in common, got {sorted(offered)}")
+        raise BadRequest(
+            f"unable to upgrade: the server supports none of the offered subprotocols {sorted(offered)}"
+        )
 
 
 Serve = Callable[[web.BaseRequest, core_v1.Pod, StreamRequest, StreamGateway], Awaitable[web.StreamResponse]]

@@ -1,4 +1,4 @@
-"""Data of a log or a forwarded connection as the node sends it, and the Status it sends where it cannot."""
+"""Reads the data and error frames that a node sends for a log or a forwarded connection."""
 
 import msgspec
 
@@ -8,14 +8,19 @@ from edgekube.transport.base import ERROR, STDOUT, Stream
 
 
 class _Status(msgspec.Struct):
-    """What is taken over of the node's Status."""
+    """The fields of a node's Status object that are passed on to the client."""
 
     message: str = ""
     reason: str = ""
 
 
 async def receive_data(stream: Stream) -> bytes | None:
-    """Return the next piece, maybe an empty one, None at the end. Raises the node's StatusError, StreamClosed."""
+    """Return the next chunk of data, which may be empty, or None at the end of the stream.
+
+    Raises:
+        StatusError: The node reported an error.
+        StreamClosed: The stream was closed unexpectedly.
+    """
     while (frame := await stream.receive()) is not None:
         channel, data = frame
         if channel == ERROR:
@@ -26,9 +31,9 @@ async def receive_data(stream: Stream) -> bytes | None:
 
 
 def status_error(data: bytes) -> StatusError:
-    """Return the error that a node's Status, JSON, stands for."""
+    """Convert a JSON Status from a node into a StatusError."""
     try:
         status = decode_json(data, _Status)
     except MalformedData:
-        return StatusError("the node's agent sent an error that cannot be read")
+        return StatusError("the node's agent sent a malformed error response")
     return from_tree({"message": status.message, "reason": status.reason})

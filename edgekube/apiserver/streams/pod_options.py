@@ -1,4 +1,7 @@
-"""Options of pod streams in the query (core/v1 PodLogOptions, PodExecOptions, PodAttachOptions, PodPortForwardOptions)."""
+"""Parses the query parameters of pod stream requests.
+
+They correspond to PodLogOptions, PodExecOptions, PodAttachOptions and PodPortForwardOptions in core/v1.
+"""
 
 from multidict import MultiMapping
 
@@ -6,11 +9,21 @@ from edgekube.api.errors import BadRequest
 from edgekube.api.helpers.annotations import DEFAULT_CONTAINER_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.apiserver.base.request import truthy
+from edgekube.lib.clock import parse_datetime
 from edgekube.transport.base import StreamRequest
 
 
 def request_of(kind: str, pod: core_v1.Pod, query: MultiMapping[str]) -> StreamRequest:
-    """Return the request for the node's stream; raises BadRequest."""
+    """Build the stream request for the pod's node from the query parameters.
+
+    Args:
+        kind: The subresource, which is `log`, `exec`, `attach` or `portforward`.
+        pod: The target pod.
+        query: The query parameters of the client's request.
+
+    Raises:
+        BadRequest: An option is missing or invalid.
+    """
     meta = pod.metadata
     if kind == "portforward":
         return StreamRequest(kind=kind, namespace=meta.namespace, pod=meta.name, uid=meta.uid)
@@ -20,8 +33,8 @@ def request_of(kind: str, pod: core_v1.Pod, query: MultiMapping[str]) -> StreamR
     command = tuple(query.getall("command", ()))
     if kind == "exec" and not command:
         raise BadRequest("you must specify at least 1 command for the container")
-    wanted = {name: _flag(query, name) for name in ("stdin", "stdout", "stderr", "tty")}
-    if not (wanted["stdin"] or wanted["stdout"] or wanted["stderr"]):
+    flags = {name: _flag(query, name) for name in ("stdin", "stdout", "stderr", "tty")}
+    if not (flags["stdin"] or flags["stdout"] or flags["stderr"]):
         raise BadRequest("you must specify at least 1 of stdin, stdout, stderr")
     return StreamRequest(
         kind=kind,
@@ -30,10 +43,10 @@ def request_of(kind: str, pod: core_v1.Pod, query: MultiMapping[str]) -> StreamR
         uid=meta.uid,
         container=container,
         command=command,
-        stdin=wanted["stdin"],
-        stdout=wanted["stdout"],
-        stderr=wanted["stderr"],
-        tty=wanted["tty"],
+        stdin=flags["stdin"],
+        stdout=flags["stdout"],
+        stderr=flags["stderr"],
+        tty=flags["tty"],
     )
 
 
@@ -54,23 +67,36 @@ def _log(pod: core_v1.Pod, container: str, query: MultiMapping[str]) -> StreamRe
         timestamps=_flag(query, "timestamps"),
         tail_lines=tail,
         since_seconds=since,
-        since_time=query.get("sinceTime", ""),
+        since_time=_timestamp(query, "sinceTime"),
         limit_bytes=limit,
     )
 
 
+def _timestamp(query: MultiMapping[str], name: str) -> str:
+    """Return a query parameter that must be an RFC 3339 timestamp, or "" if it is missing."""
+    text = query.get(name, "")
+    if text:
+        try:
+            parse_datetime(text)
+        except ValueError as error:
+            raise BadRequest(
+                f"{name} must be an RFC 3339 timestamp such as 2026-01-02T15:04:05Z, got {text!r}"
+            ) from error
+    return text
+
+
 def _container(pod: core_v1.Pod, name: str) -> str:
-    """Return the container meant; without a name, the annotated or the only one."""
+    """Validate the container name. If it is empty, use the annotated default or the only container."""
     spec = pod.spec
     meta = pod.metadata
-    every = [
+    all_names = [
         c.name for group in (spec.containers, spec.init_containers, spec.ephemeral_containers) for c in group
     ]
     if name:
-        if name not in every:
+        if name not in all_names:
             raise BadRequest(f"container {name} is not valid for pod {meta.name}")
         return name
-    if meta.annotations.get(DEFAULT_CONTAINER_ANNOTATION) in every:
+    if meta.annotations.get(DEFAULT_CONTAINER_ANNOTATION) in all_names:
         return meta.annotations[DEFAULT_CONTAINER_ANNOTATION]
     if len(spec.containers) == 1:
         return spec.containers[0].name

@@ -1,7 +1,7 @@
-"""
-Port-forwarding over SPDY, SPDY in a WebSocket (kubectl), or WebSocket channels (the Python client).
+"""Implements port forwarding to pods.
 
-Every forwarded connection is one stream to the node.
+A client can use SPDY, SPDY inside a WebSocket (kubectl) or WebSocket channels (the Python client). Each
+forwarded connection uses one stream to the node.
 """
 
 import asyncio
@@ -19,53 +19,59 @@ from aiohttp import WSMsgType, web
 from edgekube.api.errors import StatusError
 from edgekube.apiserver.streams import spdy
 from edgekube.apiserver.streams.node_data import receive_data
-from edgekube.apiserver.streams.spdy_transport import CHUNK, SpdyTransport
+from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport
 from edgekube.lib.errors import EdgekubeError
 from edgekube.transport.base import STDIN, Stream, StreamClosed
 
 log = logging.getLogger(__name__)
 
 PROTOCOLS = ("SPDY/3.1+portforward.k8s.io",)
-"""Over WebSockets (KEP-4006)."""
+"""The WebSocket subprotocols that tunnel SPDY (KEP-4006)."""
 SPDY_PROTOCOLS = ("portforward.k8s.io",)
-PENDING_CONNECTIONS = 256
-"""Pieces of one connection that may wait for the node; then the whole tunnel waits."""
+MAX_QUEUED_CHUNKS = 256
+"""The maximum number of chunks that one connection may queue for the node.
+
+When the queue is full, the whole tunnel waits.
+"""
 MAX_UNPAIRED = 1024
-"""Streams that wait for their second."""
+"""The maximum number of SPDY streams that wait for the other stream of their pair."""
 Connect = Callable[[int], Awaitable[Stream]]
-"""Opens a stream to a port of the pod; raises EdgekubeError."""
+"""A function that opens a stream to a port of the pod. It raises EdgekubeError on failure."""
 
 
 @dataclass(slots=True)
 class _Pair:
-    """One forwarded connection: SPDY's error and data streams with the same requestID."""
+    """The SPDY error stream and data stream of one forwarded connection.
+
+    Both streams have the same requestID header.
+    """
 
     error: int = 0
     data: int = 0
     port: int = 0
-    incoming: "asyncio.Queue[bytes]" = field(default_factory=lambda: asyncio.Queue(PENDING_CONNECTIONS))
+    incoming: "asyncio.Queue[bytes]" = field(default_factory=lambda: asyncio.Queue(MAX_QUEUED_CHUNKS))
 
 
-async def forward_spdy(carrier: SpdyTransport, connect: Connect) -> None:
+async def forward_spdy(transport: SpdyTransport, connect: Connect) -> None:
     """Forward ports over SPDY/3.1 until the client disconnects."""
     try:
         async with asyncio.TaskGroup() as group:
-            # When it ends, those connections still open have lost their client.
-            await _Tunnel(carrier, connect, group).run()
-    except* (_ClientGone, ConnectionResetError):
+            # The tunnel ends when the client disconnects, which cancels all open connections.
+            await _Tunnel(transport, connect, group).run()
+    except* (_ClientDisconnected, ConnectionResetError):
         pass
     except* spdy.SpdyError as errors:
-        log.warning("port-forward: %s", errors.exceptions[0])
-    await carrier.close()
+        log.warning("closing a port-forward after a SPDY protocol error: %s", errors.exceptions[0])
+    await transport.close()
 
 
-class _ClientGone(EdgekubeError):
-    """Ends the task group when the client disconnects."""
+class _ClientDisconnected(EdgekubeError):
+    """Raised to cancel the task group when the client disconnects."""
 
 
 class _Tunnel:
-    def __init__(self, carrier: SpdyTransport, connect: Connect, group: asyncio.TaskGroup) -> None:
-        self._carrier = carrier
+    def __init__(self, transport: SpdyTransport, connect: Connect, group: asyncio.TaskGroup) -> None:
+        self._transport = transport
         self._connect = connect
         self._group = group
         self._spdy = spdy.SpdyConnection()
@@ -73,14 +79,14 @@ class _Tunnel:
         self._streams: dict[int, _Pair] = {}
 
     async def run(self) -> None:
-        async for data in self._carrier:
+        async for data in self._transport:
             for event in self._spdy.feed(data):
-                await self._take(event)
-        _gone()
+                await self._handle_event(event)
+        _raise_disconnected()
 
-    async def _take(self, event: spdy.Event) -> None:
+    async def _handle_event(self, event: spdy.Event) -> None:
         if isinstance(event, spdy.StreamOpened):
-            await self._opened(event)
+            await self._accept_stream(event)
         elif isinstance(event, spdy.DataReceived):
             pair = self._streams.get(event.stream)
             if pair is not None and event.stream == pair.data:
@@ -92,16 +98,16 @@ class _Tunnel:
             if pair is not None and event.stream == pair.data:
                 await pair.incoming.put(b"")
         elif isinstance(event, spdy.PingReply):
-            await self._carrier.send(event.data)
+            await self._transport.send(event.data)
 
-    async def _opened(self, event: spdy.StreamOpened) -> None:
+    async def _accept_stream(self, event: spdy.StreamOpened) -> None:
         request = event.headers.get("requestid", "")
         kind = event.headers.get("streamtype")
         pair = self._pairs.setdefault(request, _Pair())
         if len(self._pairs) > MAX_UNPAIRED or {"error": pair.error, "data": pair.data}.get(kind or "", 1):
-            raise spdy.SpdyError("streams must come in pairs of error and data")
+            raise spdy.SpdyError("each forwarded connection needs one error stream and one data stream")
         self._streams[event.stream] = pair
-        await self._carrier.send(self._spdy.reply(event.stream))
+        await self._transport.send(self._spdy.reply(event.stream))
         if kind == "error":
             pair.error = event.stream
         elif kind == "data":
@@ -121,9 +127,9 @@ class _Tunnel:
             problem = await self._copy(pair, stream)
         if problem:
             text = f"an error occurred forwarding to port {pair.port}: {problem}"
-            await self._carrier.send(spdy.data(pair.error, text.encode()))
-        await self._carrier.send(spdy.data(pair.error, b"", fin=True))
-        await self._carrier.send(spdy.data(pair.data, b"", fin=True))
+            await self._transport.send(spdy.data(pair.error, text.encode()))
+        await self._transport.send(spdy.data(pair.error, b"", fin=True))
+        await self._transport.send(spdy.data(pair.data, b"", fin=True))
         self._streams.pop(pair.data, None)
         self._streams.pop(pair.error, None)
         _discard(pair.incoming)
@@ -133,7 +139,7 @@ class _Tunnel:
         try:
             while (data := await receive_data(stream)) is not None:
                 if data:
-                    await self._carrier.send(spdy.data(pair.data, data))
+                    await self._transport.send(spdy.data(pair.data, data))
         except StreamClosed as error:
             return error.reason
         except StatusError as error:
@@ -146,10 +152,10 @@ class _Tunnel:
 
 
 async def _put(incoming: "asyncio.Queue[bytes]", data: bytes, *, is_open: Callable[[], bool]) -> None:
-    """Queue in pieces, so that the queue's length limits its bytes."""
-    for at in range(0, len(data), CHUNK):
+    """Queue data in bounded chunks, so that the queue's length also limits its size in bytes."""
+    for offset in range(0, len(data), CHUNK_BYTES):
         if is_open():
-            await incoming.put(data[at : at + CHUNK])
+            await incoming.put(data[offset : offset + CHUNK_BYTES])
 
 
 async def _feed(incoming: "asyncio.Queue[bytes]", stream: Stream) -> None:
@@ -162,8 +168,17 @@ async def _feed(incoming: "asyncio.Queue[bytes]", stream: Stream) -> None:
 
 
 async def forward_channels(socket: web.WebSocketResponse, ports: list[int], connect: Connect) -> None:
-    """Serve v4 channels: two a port, data then error; each begins with the port, little-endian."""
-    queues = {index: asyncio.Queue[bytes](PENDING_CONNECTIONS) for index in range(len(ports))}
+    """Forward ports over v4 WebSocket channels until the client disconnects.
+
+    Each port has a data channel followed by an error channel. The first message on each channel is the port
+    number in little-endian order.
+
+    Args:
+        socket: The client's WebSocket.
+        ports: The ports to forward, in channel order.
+        connect: Opens a stream to a port of the pod.
+    """
+    queues = {index: asyncio.Queue[bytes](MAX_QUEUED_CHUNKS) for index in range(len(ports))}
     try:
         async with asyncio.TaskGroup() as group:
             for index, port in enumerate(ports):
@@ -172,7 +187,7 @@ async def forward_channels(socket: web.WebSocketResponse, ports: list[int], conn
             for index, port in enumerate(ports):
                 group.create_task(_channel(socket, index, queues, partial(connect, port)), name="forward")
             await _dispatch(socket, queues)
-    except* (_ClientGone, ConnectionResetError, EdgekubeError):
+    except* (_ClientDisconnected, ConnectionResetError, EdgekubeError):
         pass
     await socket.close()
 
@@ -182,11 +197,11 @@ async def _dispatch(socket: web.WebSocketResponse, queues: "dict[int, asyncio.Qu
         if message.type is WSMsgType.BINARY and len(message.data) > 1 and message.data[0] // 2 in queues:
             index = message.data[0] // 2
             await _put(queues[index], message.data[1:], is_open=partial(contains, queues, index))
-    _gone()
+    _raise_disconnected()
 
 
-def _gone() -> NoReturn:
-    raise _ClientGone
+def _raise_disconnected() -> NoReturn:
+    raise _ClientDisconnected
 
 
 async def _channel(
@@ -195,9 +210,9 @@ async def _channel(
     queues: "dict[int, asyncio.Queue[bytes]]",
     connect: Callable[[], Awaitable[Stream]],
 ) -> None:
-    """Forward one port; the last one that ends closes the WebSocket."""
+    """Forward one pod port over a WebSocket. Close the WebSocket when no other port remains."""
     try:
-        await _carry(socket, index, queues[index], await connect())
+        await _copy_channel(socket, index, queues[index], await connect())
     except EdgekubeError as error:
         await socket.send_bytes(bytes((2 * index + 1,)) + str(error).encode())
     _discard(queues.pop(index))
@@ -206,13 +221,16 @@ async def _channel(
 
 
 def _discard(incoming: "asyncio.Queue[bytes]") -> None:
-    """Make room in the queue of a connection that has ended: while it is full, all others of the client wait."""
+    """Empty the input queue of a forwarded connection that has closed.
+
+    A full queue would block the client's other forwarded connections.
+    """
     with contextlib.suppress(asyncio.QueueEmpty):
         while True:
             incoming.get_nowait()
 
 
-async def _carry(
+async def _copy_channel(
     socket: web.WebSocketResponse, index: int, incoming: "asyncio.Queue[bytes]", stream: Stream
 ) -> None:
     feeding = asyncio.create_task(_feed(incoming, stream), name="forward-in")

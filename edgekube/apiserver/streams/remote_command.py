@@ -1,9 +1,8 @@
-"""
-Exec and attach over SPDY/3.1 (remotecommand; v4.channel.k8s.io and older): one SPDY stream for each of the command's.
+"""Implements exec and attach over SPDY/3.1 (remotecommand, v4.channel.k8s.io and older).
 
-The client opens them and says in the header `streamType` which is which: error, stdin, stdout, stderr,
-resize. From v4 on the error stream ends with a Status; before, it tells of a failure in words. From v3
-on the resize stream has the terminal's sizes, a JSON object each.
+The client opens one SPDY stream per channel. The `streamType` header identifies it as error, stdin, stdout,
+stderr or resize. In v4, the error stream ends with a Status object. In older versions, it carries an error
+message as plain text. In v3 and later, the resize stream carries each terminal size as a JSON object.
 """
 
 import asyncio
@@ -14,7 +13,7 @@ import msgspec
 
 from edgekube.api.errors import InternalError
 from edgekube.apiserver.streams import spdy
-from edgekube.apiserver.streams.spdy_transport import CHUNK, SpdyTransport
+from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport
 from edgekube.apiserver.streams.websocket_channels import SUCCESS, failure_text
 from edgekube.transport.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Stream, StreamClosed, StreamRequest
 
@@ -25,38 +24,45 @@ V3 = "v3.channel.k8s.io"
 V2 = "v2.channel.k8s.io"
 V1 = "channel.k8s.io"
 PROTOCOLS = (V4, V3, V2, V1)
-RESIZING = frozenset({V4, V3})
+PROTOCOLS_WITH_RESIZE = frozenset({V4, V3})
 CHANNELS = {"error": ERROR, "stdin": STDIN, "stdout": STDOUT, "stderr": STDERR, "resize": RESIZE}
 OPEN_TIMEOUT_SECONDS = 30.0
-"""Seconds a client has to open its streams (kubelet's DefaultStreamCreationTimeout)."""
+"""The time that a client has to open its streams (the kubelet's DefaultStreamCreationTimeout)."""
 CLOSE_TIMEOUT_SECONDS = 5.0
-"""Seconds the client has to close the connection first: closing it here could lose data in transit."""
-LARGEST_SIZE = 1024
-"""Bytes of a terminal's size."""
+"""The time that the client has to close the connection. Closing it first could lose data in transit."""
+MAX_RESIZE_BYTES = 1024
+"""The maximum size of a terminal resize message."""
 
 
 async def serve(
-    carrier: SpdyTransport, stream: Stream, stream_request: StreamRequest, *, protocol: str
+    transport: SpdyTransport, stream: Stream, stream_request: StreamRequest, *, protocol: str
 ) -> None:
-    """Carry a command's streams until either side ends."""
-    remote = RemoteCommand(carrier, stream, stream_request, protocol)
-    listening = asyncio.create_task(remote.listen(), name="stream-in")
+    """Relay a command's input and output until the client or the node ends the stream.
+
+    Args:
+        transport: The SPDY connection to the client.
+        stream: The stream to the node.
+        stream_request: The exec or attach options, which determine the channels that the client must open.
+        protocol: The negotiated remotecommand protocol version.
+    """
+    remote = RemoteCommand(transport, stream, stream_request, protocol)
+    input_task = asyncio.create_task(remote.forward_input(), name="stream-in")
     try:
-        await remote.speak(listening)
+        await remote.forward_output(input_task)
     except ConnectionResetError:
         return
     finally:
-        listening.cancel()
-        await asyncio.gather(listening, return_exceptions=True)
+        input_task.cancel()
+        await asyncio.gather(input_task, return_exceptions=True)
 
 
 class RemoteCommand:
     """The SPDY streams of one exec or attach request."""
 
     def __init__(
-        self, carrier: SpdyTransport, stream: Stream, stream_request: StreamRequest, protocol: str
+        self, transport: SpdyTransport, stream: Stream, stream_request: StreamRequest, protocol: str
     ) -> None:
-        self._carrier = carrier
+        self._transport = transport
         self._stream = stream
         self._protocol = protocol
         self._spdy = spdy.SpdyConnection()
@@ -64,71 +70,75 @@ class RemoteCommand:
         self._ids: dict[int, int] = {}
         self._channels: dict[int, int] = {}
         self._opened = asyncio.Event()
-        self._size = bytearray()
+        self._resize_buffer = bytearray()
 
-    async def listen(self) -> None:
-        """Forward stdin and terminal sizes to the node."""
+    async def forward_input(self) -> None:
+        """Forward stdin and terminal resize messages from the client to the node."""
         try:
-            async for data in self._carrier:
+            async for data in self._transport:
                 for event in self._spdy.feed(data):
-                    # A command that ended listens no more; what was sent to it is read all the same.
+                    # Keep reading the client's input after the command has exited, and discard it.
                     with contextlib.suppress(StreamClosed):
-                        await self._take(event)
+                        await self._handle_event(event)
         except ConnectionResetError as error:
-            log.debug("exec stream: %s", error)
+            log.debug("the client reset the connection of an exec stream: %s", error)
         except spdy.SpdyError as error:
-            log.warning("exec stream: %s", error)
-        # The client went away: its command loses its terminal.
+            log.warning("closing an exec stream after a SPDY protocol error: %s", error)
+        # The client has disconnected, so close the command's terminal.
         await self._stream.close("the client closed the connection")
         self._opened.set()
 
-    async def speak(self, listening: asyncio.Task[None]) -> None:
-        """Forward output and exit status to the client; raises ConnectionResetError."""
+    async def forward_output(self, input_task: asyncio.Task[None]) -> None:
+        """Forward the command's output and exit status to the client.
+
+        Raises:
+            ConnectionResetError: The client disconnected.
+        """
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._opened.wait(), OPEN_TIMEOUT_SECONDS)
         if self._missing:
             log.info("exec stream: the client did not open all of its streams in time")
             return
-        await self._error(await self._tell())
-        for number in self._ids.values():
-            await self._carrier.send(spdy.data(number, b"", fin=True))
-        await asyncio.wait((listening,), timeout=CLOSE_TIMEOUT_SECONDS)
+        await self._send_status(await self._copy_output())
+        for stream_id in self._ids.values():
+            await self._transport.send(spdy.data(stream_id, b"", fin=True))
+        await asyncio.wait((input_task,), timeout=CLOSE_TIMEOUT_SECONDS)
 
-    async def _take(self, event: spdy.Event) -> None:
+    async def _handle_event(self, event: spdy.Event) -> None:
         if isinstance(event, spdy.StreamOpened):
             channel = CHANNELS.get(event.headers.get("streamtype", ""))
             if channel not in self._missing:
-                await self._carrier.send(spdy.reset(event.stream))
+                await self._transport.send(spdy.reset(event.stream))
                 return
             self._missing.discard(channel)
             self._ids[channel] = event.stream
             self._channels[event.stream] = channel
-            await self._carrier.send(self._spdy.reply(event.stream))
+            await self._transport.send(self._spdy.reply(event.stream))
             if not self._missing:
                 self._opened.set()
         elif isinstance(event, spdy.DataReceived):
-            await self._said(self._channels.get(event.stream, -1), event)
+            await self._handle_data(self._channels.get(event.stream, -1), event)
         elif isinstance(event, spdy.StreamReset):
             if self._channels.pop(event.stream, -1) == STDIN:
                 await self._stream.send(STDIN, b"")
         elif isinstance(event, spdy.PingReply):
-            await self._carrier.send(event.data)
+            await self._transport.send(event.data)
 
-    async def _said(self, channel: int, event: spdy.DataReceived) -> None:
+    async def _handle_data(self, channel: int, event: spdy.DataReceived) -> None:
         if channel == STDIN:
             if event.data:
                 await self._stream.send(STDIN, event.data)
             if event.fin:
                 await self._stream.send(STDIN, b"")
         elif channel == RESIZE:
-            self._size += event.data[:CHUNK]
-            while b"}" in self._size:
-                size, _, self._size = self._size.partition(b"}")
+            self._resize_buffer += event.data[:CHUNK_BYTES]
+            while b"}" in self._resize_buffer:
+                size, _, self._resize_buffer = self._resize_buffer.partition(b"}")
                 await self._stream.send(RESIZE, bytes(size.strip() + b"}"))
-            del self._size[LARGEST_SIZE:]
+            del self._resize_buffer[MAX_RESIZE_BYTES:]
 
-    async def _tell(self) -> bytes:
-        """Forward the command's output; return its exit Status."""
+    async def _copy_output(self) -> bytes:
+        """Forward the command's output, and return its exit Status as JSON."""
         status = SUCCESS
         try:
             while (frame := await self._stream.receive()) is not None:
@@ -136,25 +146,25 @@ class RemoteCommand:
                 if channel == ERROR:
                     status = data or status
                 elif data and channel in self._ids:
-                    await self._carrier.send(spdy.data(self._ids[channel], data))
+                    await self._transport.send(spdy.data(self._ids[channel], data))
         except StreamClosed as error:
             return msgspec.json.encode(InternalError(error.reason).tree())
         return status
 
-    async def _error(self, status: bytes) -> None:
+    async def _send_status(self, status: bytes) -> None:
         text = status if self._protocol == V4 else failure_text(status)
         if text:
-            await self._carrier.send(spdy.data(self._ids[ERROR], text))
+            await self._transport.send(spdy.data(self._ids[ERROR], text))
 
 
 def _channels(stream_request: StreamRequest, protocol: str) -> list[int]:
-    """Return those that a client opens for such a command."""
-    wanted = {
+    """Return the channels that the client must open for this request."""
+    required = {
         ERROR: True,
         STDIN: stream_request.stdin,
         STDOUT: stream_request.stdout,
-        # A terminal has one output.
+        # A terminal merges stderr into stdout.
         STDERR: stream_request.stderr and not stream_request.tty,
-        RESIZE: stream_request.tty and protocol in RESIZING,
+        RESIZE: stream_request.tty and protocol in PROTOCOLS_WITH_RESIZE,
     }
-    return [channel for channel, needed in wanted.items() if needed]
+    return [channel for channel, needed in required.items() if needed]

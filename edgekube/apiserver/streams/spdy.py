@@ -1,8 +1,7 @@
-"""
-SPDY/3.1 framing, as much of it as streams need; no I/O (SPDY Protocol, Draft 3.1).
+"""Encodes and decodes the subset of SPDY/3.1 frames that pod streams need (SPDY Draft 3.1).
 
-kubectl carries SPDY inside a WebSocket (KEP-4006): streams are opened by the client, in pairs, and
-flow control is left to the connection beneath.
+kubectl tunnels SPDY through a WebSocket (KEP-4006). Only the client opens streams, and flow control is left
+to the underlying connection. The code in this module does no I/O.
 """
 
 import struct
@@ -22,35 +21,40 @@ GOAWAY = 7
 HEADERS = 8
 WINDOW_UPDATE = 9
 FIN = 1
-LARGEST = 16 << 20
-"""Bytes of the largest frame taken."""
-LARGEST_HEADERS = 2 << 10
+MAX_FRAME_BYTES = 16 << 20
+"""The maximum size of an accepted frame."""
+MAX_HEADER_BYTES = 2 << 10
 
 _WORDS = (
-    "options|head|post|put|delete|trace|accept|accept-charset|accept-encoding|accept-language|accept-ranges|age|allow|"
+    "options|head|post|put|delete|trace|accept|accept-charset|accept-encoding|accept-language|accept-ranges|"
+    "age|allow|"
     "authorization|cache-control|connection|content-base|content-encoding|content-language|content-length|"
     "content-location|content-md5|content-range|content-type|date|etag|expect|expires|from|host|if-match|"
     "if-modified-since|if-none-match|if-range|if-unmodified-since|last-modified|location|max-forwards|pragma|"
-    "proxy-authenticate|proxy-authorization|range|referer|retry-after|server|te|trailer|transfer-encoding|upgrade|"
-    "user-agent|vary|via|warning|www-authenticate|method|get|status|200 OK|version|HTTP/1.1|url|public|set-cookie|"
+    "proxy-authenticate|proxy-authorization|range|referer|retry-after|server|te|trailer|transfer-encoding|"
+    "upgrade|"
+    "user-agent|vary|via|warning|www-authenticate|method|get|status|200 OK|version|HTTP/1.1|url|public|"
+    "set-cookie|"
     "keep-alive|origin"
 )
 _TAIL = (
     "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505"
-    "203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized403 Forbidden"
+    "203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized403 "
+    "Forbidden"
     "404 Not Found500 Internal Server Error501 Not Implemented503 Service Unavailable"
     "Jan Feb Mar Apr May Jun Jul Aug Sept Oct Nov Dec 00:00:00 Mon, Tue, Wed, Thu, Fri, Sat, Sun, GMT"
-    "chunked,text/html,image/png,image/jpg,image/gif,application/xml,application/xhtml+xml,text/plain,text/javascript,"
+    "chunked,text/html,image/png,image/jpg,image/gif,application/xml,application/xhtml+xml,text/plain,"
+    "text/javascript,"
     "publicprivatemax-age=gzip,deflate,sdchcharset=utf-8charset=iso-8859-1,utf-,*,enq=0."
 )
 DICTIONARY = (
     b"".join(struct.pack(">I", len(word)) + word.encode() for word in _WORDS.split("|")) + _TAIL.encode()
 )
-"""The zlib dictionary of header blocks (section 2.6.10.1)."""
+"""The zlib dictionary for header blocks (section 2.6.10.1 of the specification)."""
 
 
 class SpdyError(EdgekubeError):
-    """The client violates SPDY/3.1."""
+    """The client violated the SPDY/3.1 protocol."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +68,7 @@ class StreamOpened:
 
 @dataclass(frozen=True, slots=True)
 class DataReceived:
-    """Data of a stream; `fin` marks the last."""
+    """The client sent data on a stream. `fin` is True for the stream's last frame."""
 
     stream: int
     data: bytes
@@ -80,21 +84,21 @@ class StreamReset:
 
 @dataclass(frozen=True, slots=True)
 class PingReply:
-    """The reply to a ping, to be sent at once."""
+    """The reply to a client's ping, which the caller must send immediately."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class GoAway:
-    """The client opens no more streams."""
+    """The client announced that it will open no more streams."""
 
 
 Event = StreamOpened | DataReceived | StreamReset | PingReply | GoAway
 
 
 class SpdyConnection:
-    """The server's side of a SPDY connection: bytes in, events out; frames out."""
+    """The server side of a SPDY connection, which parses bytes into events and builds replies."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -102,14 +106,14 @@ class SpdyConnection:
         self._deflate = zlib.compressobj(zdict=DICTIONARY)
 
     def feed(self, data: bytes) -> list[Event]:
-        """Return the events in received bytes; raises SpdyError."""
+        """Parse received bytes and return the completed events. Raise SpdyError for an invalid frame."""
         self._buffer += data
         events: list[Event] = []
         while len(self._buffer) >= 8:
             first, second = struct.unpack_from(">II", self._buffer)
             length = second & 0xFFFFFF
             flags = second >> 24
-            if length > LARGEST:
+            if length > MAX_FRAME_BYTES:
                 raise SpdyError(f"frame of {length} bytes is too large")
             if len(self._buffer) < 8 + length:
                 break
@@ -126,12 +130,12 @@ class SpdyConnection:
 
     def _control(self, first: int, flags: int, body: bytes) -> Event | None:
         if (first >> 16) & 0x7FFF != VERSION:
-            raise SpdyError("not SPDY/3")
+            raise SpdyError("unsupported SPDY version, expected version 3")
         kind = first & 0xFFFF
         if kind == SYN_STREAM and len(body) >= 10:
             return StreamOpened(_stream(body), self._headers(body[10:]), bool(flags & FIN))
         if kind in {SYN_REPLY, HEADERS} and len(body) >= 4:
-            self._headers(body[4:])  # keeps the shared compression state right
+            self._headers(body[4:])  # Keep the shared compression state in sync.
             return None
         if kind == RST_STREAM and len(body) >= 4:
             return StreamReset(_stream(body))
@@ -141,20 +145,20 @@ class SpdyConnection:
 
     def _headers(self, block: bytes) -> dict[str, str]:
         try:
-            plain = self._inflate.decompress(block, LARGEST_HEADERS)
+            plain = self._inflate.decompress(block, MAX_HEADER_BYTES)
             (count,) = struct.unpack_from(">I", plain)
             position = 4
-            words = []
+            strings = []
             for _ in range(2 * count):
                 (size,) = struct.unpack_from(">I", plain, position)
-                words.append(plain[position + 4 : position + 4 + size].decode())
+                strings.append(plain[position + 4 : position + 4 + size].decode())
                 position += 4 + size
         except (zlib.error, struct.error, UnicodeDecodeError) as error:
             raise SpdyError(f"bad header block: {error}") from error
-        return {name.lower(): value for name, value in zip(words[::2], words[1::2], strict=True)}
+        return {name.lower(): value for name, value in zip(strings[::2], strings[1::2], strict=True)}
 
     def reply(self, stream: int) -> bytes:
-        """Accept a stream the client opened."""
+        """Return the SYN_REPLY frame that accepts a stream."""
         block = self._deflate.compress(struct.pack(">I", 0)) + self._deflate.flush(zlib.Z_SYNC_FLUSH)
         return _control(SYN_REPLY, 0, struct.pack(">I", stream) + block)
 
@@ -168,10 +172,16 @@ def _control(kind: int, flags: int, body: bytes) -> bytes:
 
 
 def data(stream: int, payload: bytes, *, fin: bool = False) -> bytes:
-    """Return a data frame."""
+    """Encode a data frame.
+
+    Args:
+        stream: The stream ID.
+        payload: The data to send.
+        fin: Whether this is the last frame that the server sends on the stream.
+    """
     return struct.pack(">II", stream, (FIN if fin else 0) << 24 | len(payload)) + payload
 
 
 def reset(stream: int) -> bytes:
-    """Return a frame that gives a stream up (status CANCEL)."""
+    """Return a RST_STREAM frame that cancels a stream."""
     return _control(RST_STREAM, 0, struct.pack(">II", stream, 5))

@@ -1,7 +1,7 @@
-"""
-Transports of SPDY/3.1 frames: an upgraded connection, or a WebSocket (KEP-4006).
+"""Carries SPDY/3.1 frames over an upgraded HTTP connection or a WebSocket (KEP-4006).
 
-Clients of before Kubernetes 1.31, and every program that uses client-go's SPDY executor, do the former.
+Clients older than Kubernetes 1.31, and programs that use client-go's SPDY executor, use an upgraded
+connection.
 """
 
 import contextlib
@@ -18,44 +18,50 @@ from edgekube.apiserver.serving.upgrade import requested_protocol, upgrade
 from edgekube.lib.time_budget import TimeBudget
 
 SPDY = "SPDY/3.1"
-PROTOCOL = "X-Stream-Protocol-Version"
-"""Says what the streams of a SPDY connection are for: the client its choices, the server which it takes."""
-CHUNK = 64 * 1024
+PROTOCOL_HEADER = "X-Stream-Protocol-Version"
+"""The header that negotiates the stream protocol.
+
+The client lists its choices, and the server returns the selected one.
+"""
+CHUNK_BYTES = 64 * 1024
 
 
 class SpdyTransport(Protocol):
-    """A bidirectional stream of bytes."""
+    """A bidirectional byte stream that carries SPDY frames."""
 
     def __aiter__(self) -> AsyncIterator[bytes]:
         """Yield received bytes until the client disconnects."""
         ...
 
     async def send(self, data: bytes) -> None:
-        """Send whole frames; raises ConnectionResetError after the client disconnected."""
+        """Send complete frames. Raise ConnectionResetError if the client has disconnected."""
         ...
 
     async def close(self) -> None:
-        """Close the sending side."""
+        """Close the sending side of the transport."""
         ...
 
 
 class WebSocketTransport:
-    """SPDY frames in binary WebSocket messages."""
+    """Carries SPDY frames in binary WebSocket messages."""
 
     def __init__(self, socket: web.WebSocketResponse) -> None:
         self._socket = socket
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
-        """Yield messages in pieces: all frames of one are unpacked at once."""
+        """Yield the data of received WebSocket messages in small chunks.
+
+        Parsing a chunk blocks the event loop, so the chunk size is limited.
+        """
         budget = TimeBudget()
         async for message in self._socket:
             if message.type is WSMsgType.BINARY:
-                for at in range(0, len(message.data), CHUNK):
+                for offset in range(0, len(message.data), CHUNK_BYTES):
                     await budget.checkpoint()
-                    yield message.data[at : at + CHUNK]
+                    yield message.data[offset : offset + CHUNK_BYTES]
 
     async def send(self, data: bytes) -> None:
-        """Send one message."""
+        """Send the data as one binary WebSocket message."""
         await self._socket.send_bytes(data)
 
     async def close(self) -> None:
@@ -64,51 +70,56 @@ class WebSocketTransport:
 
 
 class UpgradedTransport:
-    """SPDY frames on an upgraded connection, which ends with the request."""
+    """Carries SPDY frames on an upgraded HTTP connection, which closes when the request ends."""
 
     def __init__(self, reader: StreamReader, writer: StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
-        """Yield received bytes."""
+        """Yield received bytes until the client disconnects."""
         with contextlib.suppress(OSError):
-            while data := await self._reader.read(CHUNK):
+            while data := await self._reader.read(CHUNK_BYTES):
                 yield data
 
     async def send(self, data: bytes) -> None:
-        """Write."""
+        """Write the data to the connection."""
         await self._writer.write(data)
 
     async def close(self) -> None:
-        """Leave it to the end of the request."""
+        """Do nothing, because the connection closes when the request ends."""
 
 
 def is_spdy_upgrade(request: web.BaseRequest) -> bool:
-    """Whether a request is an upgrade to SPDY/3.1."""
+    """Return whether a request asks to upgrade the connection to SPDY/3.1."""
     return requested_protocol(request).upper() == SPDY
 
 
-def negotiate_protocol(request: web.BaseRequest, served: Sequence[str]) -> str:
-    """Return the first protocol of the client's choices that is served, "" if it names none; raises Forbidden."""
-    lines = request.headers.getall(PROTOCOL, ())
-    choices = [name for line in lines for word in line.split(",") if (name := word.strip())]
+def negotiate_protocol(request: web.BaseRequest, supported: Sequence[str]) -> str:
+    """Return the client's first protocol that the server supports, or "" if it offers none.
+
+    Raises:
+        Forbidden: The server supports none of the offered protocols.
+    """
+    lines = request.headers.getall(PROTOCOL_HEADER, ())
+    choices = [name for line in lines for item in line.split(",") if (name := item.strip())]
     if not choices:
         return ""
     for name in choices:
-        if name in served:
+        if name in supported:
             return name
     offered = " ".join(choices)
-    accepted = " ".join(served)
+    accepted = " ".join(supported)
     raise Forbidden(
-        f"unable to upgrade: unable to negotiate protocol: client supports [{offered}], server accepts [{accepted}]"
+        f"unable to upgrade: unable to negotiate protocol: client supports [{offered}], server accepts "
+        f"[{accepted}]"
     )
 
 
 async def spdy_upgrade(
     request: web.BaseRequest, protocol: str
 ) -> tuple[web.StreamResponse, UpgradedTransport]:
-    """Upgrade a connection to SPDY/3.1 with stream protocol `protocol`."""
-    headers: CIMultiDict[str] = CIMultiDict({PROTOCOL: protocol} if protocol else {})
+    """Upgrade a connection to SPDY/3.1, and confirm the negotiated stream protocol."""
+    headers: CIMultiDict[str] = CIMultiDict({PROTOCOL_HEADER: protocol} if protocol else {})
     response, reader, writer = await upgrade(request, headers, SPDY)
     return response, UpgradedTransport(reader, writer)

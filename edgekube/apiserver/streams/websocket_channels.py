@@ -1,10 +1,11 @@
-"""
-Exec and attach over WebSocket channels (channel.k8s.io to v5.channel.k8s.io; KEP-4006).
+"""Implements exec and attach over WebSocket channels (channel.k8s.io up to v5, KEP-4006).
 
-Each binary message begins with a channel byte: 0 stdin, 1 stdout, 2 stderr, 3 the final Status,
-4 the terminal's size; in v5, 255 followed by a channel closes that channel. The base64 variants have
-the channel as a digit and the rest in base64. Before v4, which is also what a client speaks that names
-no protocol, the last message is an error's text, and of success nothing is said.
+Each binary message starts with a channel byte. The channels are 0 for stdin, 1 for stdout, 2 for stderr, 3
+for the final Status and 4 for the terminal size. In v5, the byte 255 followed by a channel number closes that
+channel. The base64 variants send the channel as a digit and the payload in base64.
+
+Versions before v4 report a failure as plain text and send nothing on success. This also applies to a client
+that offers no subprotocol.
 """
 
 import asyncio
@@ -23,14 +24,14 @@ V4_TEXT = "v4.base64.channel.k8s.io"
 PLAIN = "channel.k8s.io"
 PLAIN_TEXT = "base64.channel.k8s.io"
 PROTOCOLS = (V5, V4, V4_TEXT, PLAIN, PLAIN_TEXT)
-IN_TEXT = frozenset({V4_TEXT, PLAIN_TEXT})
+BASE64_PROTOCOLS = frozenset({V4_TEXT, PLAIN_TEXT})
 WITHOUT_STATUS = frozenset({None, PLAIN, PLAIN_TEXT})
 CLOSE = 255
 SUCCESS = b'{"metadata":{},"status":"Success"}'
 
 
 async def bridge(socket: web.WebSocketResponse, stream: Stream) -> None:
-    """Carry messages both ways until either side ends."""
+    """Relay messages between a client's WebSocket and a node's stream until either side ends."""
     feeding = asyncio.create_task(_feed(socket, stream), name="stream-in")
     try:
         await _drain(socket, stream)
@@ -51,24 +52,24 @@ async def _feed(socket: web.WebSocketResponse, stream: Stream) -> None:
                     await stream.send(STDIN, b"")
             elif len(data) > 1 and data[0] in {STDIN, RESIZE}:
                 await stream.send(data[0], data[1:])
-        # The client went away: its command loses its terminal.
+        # The client has disconnected, so close the command's terminal.
         await stream.close("the client closed the connection")
     except StreamClosed:
         return
 
 
 async def _drain(socket: web.WebSocketResponse, stream: Stream) -> None:
-    told = False
+    status_sent = False
     try:
         while (frame := await stream.receive()) is not None:
             channel, data = frame
             if data:
-                told = told or channel == ERROR
+                status_sent = status_sent or channel == ERROR
                 await _write(socket, channel, data)
-        if not told:
+        if not status_sent:
             await _write(socket, ERROR, SUCCESS)
     except StreamClosed as error:
-        if not told and not socket.closed:
+        if not status_sent and not socket.closed:
             status = msgspec.json.encode(InternalError(error.reason).tree())
             await _write(socket, ERROR, status)
     except ConnectionResetError:
@@ -76,9 +77,9 @@ async def _drain(socket: web.WebSocketResponse, stream: Stream) -> None:
 
 
 def _read(socket: web.WebSocketResponse, data: str | bytes) -> bytes:
-    """Return a message as channel byte and content; b"" for one that cannot be read."""
+    """Decode a message into a channel byte followed by the payload. Return b"" if it is malformed."""
     raw = data.encode() if isinstance(data, str) else data
-    if socket.ws_protocol not in IN_TEXT:
+    if socket.ws_protocol not in BASE64_PROTOCOLS:
         return raw
     try:
         return bytes((int(raw[:1]),)) + base64.b64decode(raw[1:], validate=True)
@@ -91,14 +92,17 @@ async def _write(socket: web.WebSocketResponse, channel: int, data: bytes) -> No
         data = failure_text(data)
         if not data:
             return
-    if socket.ws_protocol in IN_TEXT:
+    if socket.ws_protocol in BASE64_PROTOCOLS:
         await socket.send_str(f"{channel}{base64.b64encode(data).decode()}")
     else:
         await socket.send_bytes(bytes((channel,)) + data)
 
 
 def failure_text(status: bytes) -> bytes:
-    """Return a failure's message for protocols without Status; b"" for success."""
+    """Return the error message of a JSON Status, or b"" if it reports success.
+
+    Protocol versions before v4 send this text instead of the Status.
+    """
     try:
         tree = decode_json(status)
     except MalformedData:

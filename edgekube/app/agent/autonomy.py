@@ -1,9 +1,9 @@
-"""Composition of what lets a board spend little on its link, and do without it."""
+"""Assemble the agent's features for metered connections and offline operation."""
 
 import asyncio
 from functools import partial
 
-from edgekube.api.edge.boards import LINK_ANNOTATION
+from edgekube.api.edge.board_annotations import LINK_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.app.agent.local_api.activation import serve_on_demand
 from edgekube.config.options import AgentOptions
@@ -26,7 +26,21 @@ def connect(
     transport: MqttTransport,
     options: AgentOptions,
 ) -> Loop:
-    """Connect the parts before they run; return what is to run beside them."""
+    """Connect the features for offline operation and metered connections to the agent.
+
+    Call this before the agent runs.
+
+    Args:
+        link: The node's connection to the server.
+        kubelet: The kubelet, whose pods the node's local API shows.
+        autonomy: The component that keeps pods working while the node is offline.
+        name: The name of the node.
+        transport: The MQTT transport. An annotation on the Node switches it to metered mode.
+        options: The agent's options.
+
+    Returns:
+        A coroutine function that runs the background tasks of these features.
+    """
 
     def follow_metering(_old: core_v1.Node | None, node: core_v1.Node | None) -> None:
         if node is not None and node.metadata.name == name:

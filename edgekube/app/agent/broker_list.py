@@ -1,4 +1,7 @@
-"""The brokers that an agent tries: those it joined with, and those of servers that came later."""
+"""Maintain the list of MQTT brokers that the agent can connect to.
+
+The list contains the brokers that the node received when it joined, and those of servers added later.
+"""
 
 from collections.abc import Sequence
 
@@ -9,14 +12,17 @@ from edgekube.lib.net.hosts import url_host
 from edgekube.transport.mqtt import MqttTransport
 
 SERVERS_SLICE = Key("default", "kubernetes-servers")
-"""The EndpointSlice of all servers of a cluster that has several; nodes keep it on their disks."""
+"""The EndpointSlice that lists all servers of a multi-server cluster. Nodes keep a copy on disk."""
 BROKER_PORT_NAME = "mqtts"
 KEEP_ALIVE_SECONDS = 15
-"""Where there is another broker to turn to: one that hangs is left after two of these, before the node counts as lost."""
+"""The MQTT keep-alive interval when there are several brokers.
+
+The agent leaves an unresponsive broker after two intervals, which is before the node would be marked offline.
+"""
 
 
 class BrokerList:
-    """Gives `transport` all brokers' URLs whenever they change."""
+    """Updates the agent's list of MQTT broker URLs whenever the set of servers changes."""
 
     def __init__(
         self,
@@ -31,7 +37,7 @@ class BrokerList:
         slices.subscribe(self._slice_changed)
 
     def set_joined(self, joined: Sequence[str]) -> None:
-        """Replace the brokers of the node's membership."""
+        """Replace the MQTT broker URLs that the node saved when it joined the cluster."""
         self._joined = joined
         if len(self._learned) > 1:
             self._transport.keep_alive_seconds = KEEP_ALIVE_SECONDS

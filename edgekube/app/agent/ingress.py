@@ -1,4 +1,4 @@
-"""Runs the ingress controller of a node, with its HAProxy."""
+"""Run the ingress controller and its HAProxy process on a node."""
 
 import asyncio
 import contextlib
@@ -23,18 +23,18 @@ from edgekube.lib import pki
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IngressOptions:
-    """Options of `edgekube ingress`."""
+    """The options of `edgekube ingress`."""
 
     access: ClientConfig
     addresses: tuple[str, ...]
-    """Published in the Ingresses' status."""
+    """The addresses to publish in the status of each Ingress."""
     proxy: ProxyOptions
     cluster_cidrs: tuple[str, ...] = ()
-    """Where no externalName may lead."""
+    """The CIDRs that an ExternalName Service must not resolve to."""
 
 
 def run(options: IngressOptions) -> int:
-    """Serve until SIGTERM or SIGINT."""
+    """Run the ingress controller until SIGTERM or SIGINT, and return the exit code."""
     if shutil.which(PROGRAM) is None:
         raise IngressFailed(NOT_INSTALLED)
     with contextlib.suppress(asyncio.CancelledError):
@@ -43,7 +43,7 @@ def run(options: IngressOptions) -> int:
 
 
 async def serve(options: IngressOptions) -> None:
-    """Compose and run."""
+    """Connect to the API server and run the ingress controller until canceled."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -63,7 +63,14 @@ async def serve_ingresses(
     addresses: Callable[[], Sequence[str]],
     cluster_cidrs: Sequence[str],
 ) -> None:
-    """Run controller and proxy until cancelled."""
+    """Run the ingress controller and HAProxy until canceled.
+
+    Args:
+        client: The API client.
+        options: The HAProxy settings.
+        addresses: A function that returns the addresses to publish in the status of each Ingress.
+        cluster_cidrs: The CIDRs that an ExternalName Service must not resolve to.
+    """
     informers = Informers(client)
     now = datetime.now(UTC)
     proxy = HaProxy(replace(options, unprivileged=os.geteuid() == 0))

@@ -1,9 +1,11 @@
-"""
-The kubelet's API (`agent --kubelet-port`): metrics, statistics, pods and logs for those who scrape nodes.
+"""Serve the kubelet's HTTPS API (`agent --kubelet-port`) for tools that scrape nodes.
 
-A process of its own, so that nobody on the LAN costs the agent time. Callers are known by bearer token or client
-certificate, and the API server says what they may do (Kubernetes docs, "Kubelet authentication/authorization"). As a
-kubelet's by default, the certificate is self-signed. exec, attach and port-forward go through the API server only.
+The API provides metrics, statistics, pods and logs. exec, attach and port-forward are available only through
+the API server. It runs as a separate process, so that clients on the LAN cannot slow down the agent.
+
+Clients authenticate with a bearer token or a client certificate, and the API server authorizes them (see
+"Kubelet authentication/authorization" in the Kubernetes documentation). The serving certificate is
+self-signed, as a kubelet's is by default.
 """
 
 import asyncio
@@ -53,18 +55,22 @@ SUBRESOURCES = {
     "healthz": ("healthz", "proxy"),
     "configz": ("configz", "proxy"),
 }
-"""Of nodes, by the first part of the path: a caller needs `get` on one of them. All else needs `proxy`."""
-REVIEW_SECONDS = 30.0
-REVIEWS = 256
-"""How long, and how many, answers of the API server are kept."""
+"""Maps the first path segment to subresources of `nodes`.
+
+A client needs `get` on one of them. Any other path requires `proxy`.
+"""
+REVIEW_CACHE_SECONDS = 30.0
+"""The time for which the result of a TokenReview or SubjectAccessReview is cached."""
+MAX_CACHED_REVIEWS = 256
+"""The maximum number of cached review results."""
 RETRY_SECONDS = 2.0
-OPEN_FILES = 256
-STRANGERS_CONNECTIONS = 32
+MAX_OPEN_FILES = 256
+MAX_UNAUTHENTICATED_CONNECTIONS = 32
 CERTIFICATE_CHECK_SECONDS = 10.0
 
 
 class KubeletApi:
-    """Answers requests for one node; `api` has the node's own rights."""
+    """Handles kubelet API requests for one node. `api` is authenticated as that node."""
 
     def __init__(self, api: HttpsTransport, node: str, *, summary: Path, configz: bytes) -> None:
         self._api = api
@@ -72,13 +78,14 @@ class KubeletApi:
         self._summary = summary
         self._configz = configz
         self._reviews: dict[bytes, tuple[float, Any]] = {}
-        self.limits = ConnectionLimits(STRANGERS_CONNECTIONS)
-        self._asking = asyncio.Semaphore(2)
-        # Each is a request of this node, and a line of the audit log in its name.
+        self.limits = ConnectionLimits(MAX_UNAUTHENTICATED_CONNECTIONS)
+        self._review_slots = asyncio.Semaphore(2)
+        # Limit unknown tokens, because each one causes an API request and an audit log entry in this node's
+        # name.
         self._new_tokens = SourceRateLimit(each=TokenBucket(1 / 15, 20), total=TokenBucket(1 / 10, 100))
 
     async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Answer one request."""
+        """Authenticate, authorize and handle one request."""
         path = request.path.strip("/")
         try:
             user = await self._user(request)
@@ -121,12 +128,12 @@ class KubeletApi:
         return await self._api.raw("GET", "/api/v1/pods", {"fieldSelector": f"spec.nodeName={self._node}"})
 
     async def _user(self, request: web.BaseRequest) -> dict[str, Any]:
-        """Return who asks, as the fields of a SubjectAccessReview; raises Unauthorized."""
+        """Authenticate the client, and return its identity as SubjectAccessReview fields."""
         subject = [
             pair for part in (request.get_extra_info("peercert") or {}).get("subject", ()) for pair in part
         ]
         name = dict(subject).get("commonName", "")
-        # Only the API server knows whether a board's certificate is still good.
+        # Do not accept node certificates, because only the API server knows whether one is revoked.
         if name and not name.startswith("system:node:"):
             return {
                 "user": name,
@@ -141,10 +148,10 @@ class KubeletApi:
                 return {"user" if key == "username" else key: value for key, value in status["user"].items()}
         raise Unauthorized("Unauthorized")
 
-    async def _authorize(self, user: dict[str, Any], first: str) -> None:
-        wanted = SUBRESOURCES.get(first, ("proxy",))
-        for subresource in wanted:
-            what = {
+    async def _authorize(self, user: dict[str, Any], first_segment: str) -> None:
+        subresources = SUBRESOURCES.get(first_segment, ("proxy",))
+        for subresource in subresources:
+            attributes = {
                 "verb": "get",
                 "version": "v1",
                 "resource": "nodes",
@@ -153,30 +160,35 @@ class KubeletApi:
             }
             if (
                 await self._review(
-                    "authorization", "SubjectAccessReview", {**user, "resourceAttributes": what}
+                    "authorization", "SubjectAccessReview", {**user, "resourceAttributes": attributes}
                 )
             ).get("allowed"):
                 return
         raise Forbidden(
-            f"Forbidden (user={user['user']}, verb=get, resource=nodes, subresource(s)=[{' '.join(wanted)}])"
+            f"Forbidden (user={user['user']}, verb=get, resource=nodes, "
+            f"subresource(s)=[{' '.join(subresources)}])"
         )
 
     async def _review(self, group: str, kind: str, spec: object, *, source: str | None = None) -> Any:
-        """Return the status of a review; one that said yes is kept, so that strangers push nobody out."""
+        """Send a TokenReview or SubjectAccessReview and return its status.
+
+        Only successful reviews are cached, so that unauthenticated clients cannot push valid entries out of
+        the cache.
+        """
         body = msgspec.json.encode({"apiVersion": f"{group}.k8s.io/v1", "kind": kind, "spec": spec})
         key = hashlib.sha256(body).digest()
         until, status = self._reviews.get(key, (0.0, None))
         if time.monotonic() < until:
             return status
         if source and status is None and not self._new_tokens.take(source, time.monotonic()):
-            raise TooManyRequests("too many unknown tokens")
-        async with self._asking:
+            raise TooManyRequests("too many requests with unknown bearer tokens. Try again later")
+        async with self._review_slots:
             answer = await self._api.raw("POST", f"/apis/{group}.k8s.io/v1/{kind.lower()}s", body=body)
         status = msgspec.json.decode(answer)["status"]
         if status.get("authenticated") or status.get("allowed"):
-            if len(self._reviews) >= REVIEWS:
+            if len(self._reviews) >= MAX_CACHED_REVIEWS:
                 self._reviews.clear()
-            self._reviews[key] = (time.monotonic() + REVIEW_SECONDS, status)
+            self._reviews[key] = (time.monotonic() + REVIEW_CACHE_SECONDS, status)
         return status
 
 
@@ -190,7 +202,7 @@ async def _stream(
 
 
 async def _tls(client: Client, node: str, *, folder: Path) -> ssl.SSLContext:
-    """Return the server's side of TLS, once the API server has told who signs clients' certificates."""
+    """Wait for the client CA from the API server, and return the TLS context for serving."""
     while True:
         try:
             found = await client.get(CONFIG_MAPS, Key("kube-system", "extension-apiserver-authentication"))
@@ -210,10 +222,19 @@ async def _tls(client: Client, node: str, *, folder: Path) -> ssl.SSLContext:
 
 
 async def serve(port: int, paths: AgentPaths, *, summary: Path, configz: bytes) -> None:
-    """Serve until the node's certificate is renewed; the agent starts another process then."""
+    """Serve the kubelet API until the node's certificate is renewed.
+
+    The agent then starts a new process, which uses the new certificate.
+
+    Args:
+        port: The TCP port to listen on.
+        paths: The paths of the agent's files.
+        summary: The file to which the agent writes the JSON for `/stats/summary`.
+        configz: The JSON body for `/configz`.
+    """
     member = membership.load(paths.membership)
     certificate = paths.api_certificate.read_bytes()
-    # The Service `kubernetes` has the first address of the range, DNS the tenth.
+    # The `kubernetes` Service has the first address of the Service CIDR, and DNS has the tenth.
     address = ip_address(member.facts.cluster_dns) - 9
     access = ClientConfig(
         f"https://{url_host(str(address))}",
@@ -232,9 +253,9 @@ async def serve(port: int, paths: AgentPaths, *, summary: Path, configz: bytes) 
             max_headers=64,
             auto_decompress=False,
         )
-        both = socket.has_dualstack_ipv6()
+        dual_stack = socket.has_dualstack_ipv6()
         sock = socket.create_server(
-            ("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both
+            ("", port), family=socket.AF_INET6 if dual_stack else socket.AF_INET, dualstack_ipv6=dual_stack
         )
         async with asyncio.TaskGroup() as group:
             listener = group.create_task(Listener(http, handler.limits).run([sock], context))
@@ -244,13 +265,13 @@ async def serve(port: int, paths: AgentPaths, *, summary: Path, configz: bytes) 
 
 
 def main() -> None:
-    """Run with the arguments PORT DATA-DIR SUMMARY-FILE CONFIGZ."""
+    """Run the kubelet API with the command-line arguments PORT DATA-DIR SUMMARY-FILE CONFIGZ."""
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(levelname).1s kubelet-api: %(message)s")
-    # What strangers send must neither fill the card nor cost pods their memory.
+    # Unauthenticated clients must not be able to fill the SD card with logs or take memory from pods.
     for name in ("aiohttp", "asyncio"):
         logging.getLogger(name).setLevel(logging.CRITICAL)
     Path("/proc/self/oom_score_adj").write_text("1000")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, OPEN_FILES))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (MAX_OPEN_FILES, MAX_OPEN_FILES))
     port, data, summary, configz = sys.argv[1:]
     asyncio.run(serve(int(port), AgentPaths(Path(data)), summary=Path(summary), configz=configz.encode()))
 

@@ -1,4 +1,8 @@
-"""`edgekube agent`: one node as one process. It joins once over HTTPS; then its only connection is the broker's."""
+"""Assemble and run `edgekube agent`, the process that makes a machine a node.
+
+The agent joins the cluster once over HTTPS. After that, it communicates with the control plane only through
+an MQTT broker.
+"""
 
 import asyncio
 import contextlib
@@ -24,7 +28,7 @@ from edgekube.board.linux import LinuxBoard
 from edgekube.board.system_files import SystemFiles
 from edgekube.config.membership import ClusterFacts, Membership
 from edgekube.config.options import AgentOptions
-from edgekube.config.paths import AgentPaths, close_to_others
+from edgekube.config.paths import AgentPaths, create_private_directories
 from edgekube.joining.node.enroll_process import (
     ServerSearch,
     ensure_member,
@@ -48,7 +52,7 @@ from edgekube.node.devices.board_devices import BoardDevices
 from edgekube.node.kubelet import Kubelet, KubeletHooks
 from edgekube.node.link.link import NodeLink
 from edgekube.node.offline.autonomy import Autonomy
-from edgekube.node.offline.fencing import FencePorts
+from edgekube.node.offline.fencing import FenceDependencies
 from edgekube.node.offline.guard_process import fencing_kind, start_guard
 from edgekube.node.shutdown import MARKER, is_machine_shutting_down
 from edgekube.node.static_pods.system_pods import DNS
@@ -70,7 +74,7 @@ from edgekube.runtime.base import ContainerRuntime
 from edgekube.runtime.podman.runtime import open_runtime
 from edgekube.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.runtime.registry.lan import Lan
-from edgekube.security import node_certificates as nodecertificate
+from edgekube.security import node_certificates
 from edgekube.transport.base import Message
 from edgekube.transport.mqtt import MqttTransport, open_transport
 from edgekube.transport.options import TransportOptions
@@ -79,53 +83,55 @@ from edgekube.transport.topics import Topics
 log = logging.getLogger(__name__)
 
 
-REPORTING = 50
-"""Tenths of seconds in which the last reports must have gone out."""
+FINAL_REPORT_POLLS = 50
+"""The number of 0.1-second polls for which a shutdown waits until the hub confirms the final reports."""
 
 
 def run(options: AgentOptions) -> int:
-    """Join if need be, then run until SIGTERM or SIGINT."""
+    """Join the cluster if necessary, run the agent until SIGTERM or SIGINT, and return the exit code."""
     paths = AgentPaths(options.data_dir)
-    # Pods' files are for any user in their containers; it is their folder that others cannot enter.
+    # A pod's files must be readable by any user in its containers. The private parent directory protects them
+    # from other users of the machine.
     os.umask(0o022)
-    close_to_others(options.data_dir, options.run_dir)
+    create_private_directories(options.data_dir, options.run_dir)
     notifier = ServiceNotifier.from_environment()
-    # Whatever they find, the node starts: it can then say what is wrong, and run what it can.
+    # Start even if preflight checks fail, so that the node can report the problems and run what it can.
     for failure in LinuxBoard(server=False).preflight_failures():
         log.warning("%s", failure.describe())
     with notifier.waiting("waiting to join a cluster"):
         member = ensure_member(options, paths)
     logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))
-    _protect(options.node.oom_score_adj)
+    _set_oom_score_adj(options.node.oom_score_adj)
     open_files.raise_limit()
     single_heap.share_between_threads()
-    # Modules stay: walking them would hold up the loop at every full collection, which netlink messages cause.
+    # Exclude the imported modules from garbage collection. Netlink messages trigger full collections, and
+    # scanning the modules each time would stall the event loop.
     gc.collect()
     gc.freeze()
-    asyncio.run(_until_signalled(options, paths, member, notifier))
+    asyncio.run(_run_until_signal(options, paths, member, notifier))
     leave_if_copied(options, paths)
     return 0
 
 
-def _protect(score: int) -> None:
-    """Make the kernel kill pods rather than us when memory runs out (proc(5), oom_score_adj)."""
+def _set_oom_score_adj(score: int) -> None:
+    """Set oom_score_adj so that the kernel kills pods before the agent (see proc(5))."""
     try:
         Path("/proc/self/oom_score_adj").write_text(str(score))
     except OSError as error:
         log.info("oom_score_adj %d: %s", score, error.strerror)
 
 
-async def _until_signalled(
+async def _run_until_signal(
     options: AgentOptions, paths: AgentPaths, member: Membership, notifier: ServiceNotifier
 ) -> None:
     loop = asyncio.get_running_loop()
-    told = asyncio.Event()
-    agent = asyncio.create_task(serve(options, paths, member, told))
+    stop_requested = asyncio.Event()
+    agent = asyncio.create_task(serve(options, paths, member, stop_requested))
 
     def stop() -> None:
-        if told.is_set():
-            agent.cancel()  # Said twice: at once.
-        told.set()
+        if stop_requested.is_set():
+            agent.cancel()  # A second SIGTERM stops immediately.
+        stop_requested.set()
         notifier.stopping(options.node.shutdown_grace or options.node.shutdown_timeout)
 
     loop.add_signal_handler(signal.SIGTERM, stop)
@@ -135,11 +141,20 @@ async def _until_signalled(
         await notifier.watch(agent, lambda: bool(options.runtime) or podman.exists())
 
 
-async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, told: asyncio.Event) -> None:
-    """Compose the agent and run it until `told` to end, or cancelled."""
+async def serve(
+    options: AgentOptions, paths: AgentPaths, member: Membership, stop_requested: asyncio.Event
+) -> None:
+    """Create all components of the agent, and run them until it is stopped or canceled.
+
+    Args:
+        options: The agent's options.
+        paths: The paths of the agent's files.
+        member: The node's name and the cluster settings.
+        stop_requested: An event that starts a graceful shutdown when it is set.
+    """
     facts = member.facts
     name = member.node_name
-    transport = open_transport(_transport(options, facts, name, paths))
+    transport = open_transport(_transport_options(options, facts, name, paths))
     link = NodeLink(transport, facts.cluster, name, paths.desired_state)
     brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, transport=transport)
     network = await _node_network(options, paths, member=member, link=link)
@@ -174,7 +189,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         guard=PortGuard(name, servers=_servers(options, facts), reporter=link.reporter),
         usage=usage,
     )
-    config = network.announce(_kubelet(options, facts, name, network.node_ips))
+    config = network.announce(_kubelet_config(options, facts, name, network.node_ips))
     board_devices = BoardDevices(SystemFiles(Path("/")))
     kubelet, offline = _compose_kubelet(
         config,
@@ -197,15 +212,17 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
     diagnosis = NetworkProblemDetector(
         link.reporter, name, rules, NftablesForeignRules(), sample_packets=network.sample_packets
     )
-    itself = asyncio.current_task()
-    assert itself is not None
+    agent_task = asyncio.current_task()
+    assert agent_task is not None
 
     def rules_changed() -> None:
         for part in (proxy, policies, network):
             part.rules_changed()
 
     async with RulesetMonitor(rules_changed), asyncio.TaskGroup() as group:
-        group.create_task(_farewell(options, told, kubelet, link, itself), name="farewell")
+        group.create_task(
+            _shut_down_on_request(options, stop_requested, kubelet, link, agent_task), name="farewell"
+        )
         group.create_task(
             TimeSync(LinuxClock(), link, file=paths.clock, marker=Path(SERVER_TIME_MARKER)).run(), name="time"
         )
@@ -214,7 +231,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
             await service.ready()
         group.create_task(_server_search(options, transport, brokers).run(), name="server-search")
         group.create_task(warn_of_ignored_options(options, member), name="ignored-options")
-        group.create_task(stop_when_refused(link.refused, paths, agent=itself), name="duplicate")
+        group.create_task(stop_when_refused(link.refused, paths, agent=agent_task), name="duplicate")
         group.create_task(
             autonomy.connect(
                 link, kubelet, autonomy=offline, name=name, transport=transport, options=options
@@ -222,7 +239,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
             name="autonomy",
         )
         group.create_task(link.run(kubelet.stream_handler), name="link")
-        group.create_task(nodecertificate.keep(link, paths), name="certificate")
+        group.create_task(node_certificates.keep_renewed(link, paths), name="certificate")
         group.create_task(kubelet.run(), name="kubelet")
         group.create_task(kubelet.image_commands.serve(options.data_dir), name="image-commands")
         group.create_task(_watch_hardware(options, kubelet, board_devices), name="hardware")
@@ -260,7 +277,7 @@ def _compose_kubelet(
     """Return the kubelet, and the part of the agent that keeps it working while the node is offline."""
     offline = Autonomy(link, config, facts=board.facts(), clock=time.time)
     hooks = KubeletHooks(
-        fence=FencePorts(link.requests.renew_pod_leases, start_guard),
+        fence=FenceDependencies(link.requests.renew_pod_leases, start_guard),
         services_ready=proxy.programmed,
         offline_run=offline.offline_run,
         on_summary=offline.backlog.record_usage,
@@ -283,7 +300,7 @@ def _compose_kubelet(
 def _runtime(
     url: str, options: AgentOptions, paths: AgentPaths, *, lan: Lan
 ) -> tuple[ContainerRuntime, Path]:
-    """Return the container runtime, and a folder on the disk of its images."""
+    """Return the container runtime, and a directory on the same disk as its images."""
     if url.startswith("docker:"):
         from edgekube.runtime import docker  # noqa: PLC0415 - few boards need it
 
@@ -300,7 +317,7 @@ def _server_search(options: AgentOptions, transport: MqttTransport, brokers: Bro
 
 
 async def _watch_hardware(options: AgentOptions, kubelet: Kubelet, board_devices: BoardDevices) -> None:
-    """Run the monitor; its first look comes before the kubelet's loops begin."""
+    """Run the hardware monitor. Its first check happens before the kubelet's loops start."""
     monitor = HardwareMonitor(
         SystemFiles(Path("/")),
         options.data_dir.resolve(),
@@ -311,12 +328,19 @@ async def _watch_hardware(options: AgentOptions, kubelet: Kubelet, board_devices
     await keep_running(monitor.run, "hardware")
 
 
-async def _farewell(
-    options: AgentOptions, told: asyncio.Event, kubelet: Kubelet, link: NodeLink, agent: "asyncio.Task[None]"
+async def _shut_down_on_request(
+    options: AgentOptions,
+    stop_requested: asyncio.Event,
+    kubelet: Kubelet,
+    link: NodeLink,
+    agent: "asyncio.Task[None]",
 ) -> None:
-    """End the agent when told to; and before it the pods, if it is the machine that ends."""
-    (options.run_dir / MARKER).unlink(missing_ok=True)  # Of a shutdown that is over.
-    await told.wait()
+    """Wait for a stop request and then stop the agent.
+
+    If the machine is shutting down, stop the pods first.
+    """
+    (options.run_dir / MARKER).unlink(missing_ok=True)  # Left over from an earlier shutdown.
+    await stop_requested.wait()
     grace = options.node.shutdown_grace
     critical = options.node.shutdown_grace_critical
     if await is_machine_shutting_down(options.run_dir):
@@ -324,7 +348,7 @@ async def _farewell(
             await kubelet.shut_down(grace=grace, critical=critical)
         else:
             await kubelet.suspend(grace=options.node.shutdown_timeout)
-        for _ in range(REPORTING):
+        for _ in range(FINAL_REPORT_POLLS):
             if not link.unconfirmed:
                 break
             await asyncio.sleep(0.1)
@@ -332,21 +356,27 @@ async def _farewell(
 
 
 def _brokers(options: AgentOptions, facts: ClusterFacts) -> tuple[str, ...]:
-    """Return the brokers, at last that of the server we were told of: it may have another address than it had."""
+    """Return the URLs of the MQTT brokers that the agent can connect to.
+
+    The last URL uses the host from `--server`, in case the server's address has changed since the node
+    joined.
+    """
     host = urlsplit(options.server).hostname
     port = urlsplit(facts.brokers[0]).port
-    told = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
-    return tuple(dict.fromkeys((*facts.brokers, *told)))
+    configured = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
+    return tuple(dict.fromkeys((*facts.brokers, *configured)))
 
 
 def _servers(options: AgentOptions, facts: ClusterFacts) -> set[tuple[str, int]]:
-    """Return the addresses and ports of the brokers, and of the API server we were told of."""
+    """Return the host and port of each MQTT broker and of the API server given by `--server`."""
     urls = [urlsplit(url) for url in (*_brokers(options, facts), options.server)]
     return {(url.hostname, url.port) for url in urls if url.hostname and url.port}
 
 
-def _transport(options: AgentOptions, facts: ClusterFacts, name: str, paths: AgentPaths) -> TransportOptions:
-    chosen = TransportOptions(
+def _transport_options(
+    options: AgentOptions, facts: ClusterFacts, name: str, paths: AgentPaths
+) -> TransportOptions:
+    settings = TransportOptions(
         brokers=_brokers(options, facts),
         client_id=f"{facts.cluster}-{name}",
         ca_certificate=paths.broker_authority,
@@ -355,7 +385,7 @@ def _transport(options: AgentOptions, facts: ClusterFacts, name: str, paths: Age
         will=Message(Topics(facts.cluster).node_will(name), b""),
         check_dates=False,
     )
-    return replace(chosen, keep_alive_seconds=KEEP_ALIVE_SECONDS) if len(facts.brokers) > 1 else chosen
+    return replace(settings, keep_alive_seconds=KEEP_ALIVE_SECONDS) if len(facts.brokers) > 1 else settings
 
 
 async def _node_network(
@@ -363,9 +393,9 @@ async def _node_network(
 ) -> NodeNetwork:
     node = AddressPreference(options.node_ip, options.node_interface)
     probe_key = hmac.digest(paths.key.read_bytes(), b"neighbour probes", "sha256")[:16].hex()
-    chosen = NetworkOptions(directory=paths.network, mode=options.network, node=node, probe_key=probe_key)
+    settings = NetworkOptions(directory=paths.network, mode=options.network, node=node, probe_key=probe_key)
     node_ips = await current_node_ips(node, member.facts)
-    return NodeNetwork(chosen, member.facts, link.cache, member.node_name, node_ips=node_ips)
+    return NodeNetwork(settings, member.facts, link.cache, member.node_name, node_ips=node_ips)
 
 
 async def _serve_kubelet_api(config: KubeletConfig) -> None:
@@ -375,7 +405,7 @@ async def _serve_kubelet_api(config: KubeletConfig) -> None:
     await keep_module_running("edgekube.app.agent.kubelet_api", *served)
 
 
-def _kubelet(
+def _kubelet_config(
     options: AgentOptions, facts: ClusterFacts, name: str, node_ips: tuple[str, str]
 ) -> KubeletConfig:
     node = options.node
@@ -397,7 +427,7 @@ def _kubelet(
         manifests=node.manifests,
         **node.kubelet,
     )
-    # The guard finds pods by their cgroups, which a runtime that is not ours may name otherwise.
+    # The fencing guard finds pods by their cgroups, which an external runtime may name differently.
     return (
         replace(config, labels={**config.labels, FENCING_LABEL: fencing_kind()})
         if config.cgroup_root and not options.runtime

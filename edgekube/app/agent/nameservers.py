@@ -1,4 +1,4 @@
-"""Follows the machine's own name servers (resolv.conf(5)), which change with its network."""
+"""Track the machine's name servers in resolv.conf(5), which change when its network changes."""
 
 import asyncio
 import logging
@@ -8,34 +8,49 @@ from pathlib import Path
 
 log = logging.getLogger(__name__)
 
-SETTINGS = Path("/etc/resolv.conf")
-_LOOK = 5.0
-"""Seconds between two looks: the file is small, and a link to one that others replace cannot be watched."""
+RESOLV_CONF = Path("/etc/resolv.conf")
+_POLL_SECONDS = 5.0
+"""The polling interval.
+
+The file is polled because it is small, and because it is often a symlink to a file that other programs
+replace, which cannot be watched.
+"""
 
 
-def read(own: Collection[str], *, settings: Path = SETTINGS) -> tuple[str, ...]:
-    """Return the servers, without ourselves; () if there are none."""
+def read(own: Collection[str], *, settings: Path = RESOLV_CONF) -> tuple[str, ...]:
+    """Return the name servers in a resolv.conf file, except for the addresses in `own`.
+
+    The result is empty if the file is unreadable or lists no usable server.
+    """
     try:
         lines = settings.read_text().splitlines()
     except (OSError, UnicodeDecodeError):
         return ()
-    words = [line.split() for line in lines]
-    servers = (word[1] for word in words if len(word) > 1 and word[0] == "nameserver")
+    entries = [line.split() for line in lines]
+    servers = (entry[1] for entry in entries if len(entry) > 1 and entry[0] == "nameserver")
     return tuple(server for server in servers if server not in own and _is_address(server))
 
 
 async def follow(
-    own: Collection[str], tell: Callable[[tuple[str, ...]], None], *, settings: Path = SETTINGS
+    own: Collection[str], on_change: Callable[[tuple[str, ...]], None], *, settings: Path = RESOLV_CONF
 ) -> None:
-    """Call `tell` with the servers whenever there are others, until cancelled; those that are gone without others stay."""
+    """Poll a resolv.conf file and report changes of its name servers, until canceled.
+
+    If the file no longer lists any server, nothing is reported and the previous servers stay in use.
+
+    Args:
+        own: The addresses of the cluster's own DNS server, which are ignored.
+        on_change: A function that is called with the new name servers.
+        settings: The path of the resolv.conf file.
+    """
     known = read(own, settings=settings)
     while True:
-        await asyncio.sleep(_LOOK)
+        await asyncio.sleep(_POLL_SECONDS)
         found = read(own, settings=settings)
         if found and found != known:
-            log.info("name servers are %s now", ", ".join(found))
+            log.info("the name servers changed to %s", ", ".join(found))
             known = found
-            tell(found)
+            on_change(found)
 
 
 def _is_address(text: str) -> bool:
@@ -43,5 +58,5 @@ def _is_address(text: str) -> bool:
         ip_address(text)
     except ValueError:
         return False
-    # Link-local ones (`fe80::1%eth0`) would need their interface.
+    # Skip link-local addresses such as `fe80::1%eth0`, because they also need an interface.
     return "%" not in text

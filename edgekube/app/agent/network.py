@@ -1,4 +1,4 @@
-"""Sets up the node's network: pod network, routes to other nodes' pods, and the node's own address."""
+"""Set up the node's pod network and its routes to other nodes, and track the node's IP address."""
 
 import asyncio
 import logging
@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from pathlib import Path
 
-from edgekube.api.edge.boards import PROBE_KEY_ANNOTATION, PROBES_LABEL
+from edgekube.api.edge.board_annotations import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.resource import Key
 from edgekube.app.agent import uplink
 from edgekube.app.agent.sites import AgentParts, SiteRoutes
@@ -35,21 +35,21 @@ from edgekube.transport.base import Transport
 
 log = logging.getLogger(__name__)
 
-_RETRY = 5.0
-"""Seconds until another try at a new pod CIDR."""
+_RETRY_SECONDS = 5.0
+"""The delay before retrying a failed switch to a new pod CIDR."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkOptions:
-    """Network options of `edgekube agent`."""
+    """The network options of `edgekube agent`."""
 
     directory: Path
-    """Where the pods' addresses are noted."""
+    """The directory that records the IP addresses allocated to pods."""
     mode: str = ""
-    """`auto`, `routes` or `vxlan`; "": as the cluster has it."""
+    """The routing mode: `auto`, `routes` or `vxlan`. "" uses the cluster's setting."""
     node: AddressPreference
     probe_key: str = ""
-    """Signs the probes for neighbours."""
+    """The key that signs the probes with which nodes detect their neighbors."""
 
 
 class NodeNetwork:
@@ -57,61 +57,74 @@ class NodeNetwork:
 
     def __init__(
         self,
-        preference: NetworkOptions,
+        options: NetworkOptions,
         facts: ClusterFacts,
         cache: ClusterCache,
         name: str,
         *,
         node_ips: tuple[str, str],
     ) -> None:
-        self._preference = preference
+        self._options = options
         self._facts = facts
         self._cache = cache
         self._name = name
-        self._making = asyncio.Lock()
+        self._create_lock = asyncio.Lock()
         self._changed = asyncio.Event()
         cache.nodes.subscribe(lambda _old, _new: self._changed.set())
         self._network: LinuxPodNetwork | None = None
         self._routes: NodeRoutes | None = None
         self._sites: SiteRoutes | None = None
-        self._probes = (preference.mode or facts.network) == RoutingMode.AUTO
+        self._probes = (options.mode or facts.network) == RoutingMode.AUTO
         self.node_ips = node_ips
-        """The node's address when the agent started, and that of the other IP family in dual-stack clusters."""
+        """The node's primary IP address when the agent started, and its address of the other IP family.
+
+        The second is "" unless the cluster is dual-stack.
+        """
 
     def announce(self, config: KubeletConfig) -> KubeletConfig:
-        """Return `config` with what other nodes need to probe this one."""
+        """Return `config` with the Node label and annotation that enable network probes.
+
+        Other nodes need them to probe this node. If probes are disabled, `config` is returned unchanged.
+        """
         if not self._probes:
             return config
-        key = {PROBE_KEY_ANNOTATION: self._preference.probe_key}
+        key = {PROBE_KEY_ANNOTATION: self._options.probe_key}
         return replace(config, labels={**config.labels, PROBES_LABEL: "true"}, annotations=key)
 
     def lan(self, paths: AgentPaths) -> Lan:
-        """Return with whom pulls share layers."""
-        return Lan(self._own_address, self._neighbour_addresses, paths.broker_certificate, paths.key)
+        """Return the settings with which image pulls share layers with nodes on the same LAN."""
+        return Lan(self._own_address, self._neighbor_addresses, paths.broker_certificate, paths.key)
 
     def _own_address(self) -> str:
-        """Return the address that neighbours know this node by."""
+        """Return the IP address that other nodes on the same LAN use to reach this node."""
         return self._sites.own if self._sites else ""
 
-    def _neighbour_addresses(self) -> frozenset[str]:
-        """Return the addresses of the nodes that answer this one's probes."""
-        peers = self._sites.sites.neighbours().values() if self._sites else ()
+    def _neighbor_addresses(self) -> frozenset[str]:
+        """Return the addresses of the nodes that this node can reach directly, according to probes."""
+        peers = self._sites.sites.neighbors().values() if self._sites else ()
         return frozenset(peer.address for peer in peers if peer.probe_key)
 
     async def open(self) -> LinuxPodNetwork:
-        """Return the network; waits for the CIDR. Raises NetworkError; the next call tries again."""
-        async with self._making:
+        """Return the pod network. The first call waits for the node's pod CIDR and sets the network up.
+
+        Raises:
+            NetworkError: The setup failed. The next call tries again.
+        """
+        async with self._create_lock:
             if self._network is None:
-                self._network = await self._make()
+                self._network = await self._create()
             return self._network
 
     async def sample_packets(self) -> list[SamplePacket]:
-        """Return packets of pods that no other program's rules should stop."""
+        """Return examples of the network packets that pods send and receive.
+
+        They are used to check that no other program's firewall rules block pod traffic.
+        """
         if self._network is None:
             return []
         async with LinuxHostAddresses() as host:
             lan = next((item.interface for item in await host.addresses() if item.default), "")
-        # To the DNS server from pods of its family.
+        # Include the DNS server only for pods of the same IP family.
         dns = self._facts.cluster_dns
         pods = [str(ip_network(cidr)[2]) for cidr in self._network.pod_cidrs if cidr]
         return [
@@ -121,15 +134,18 @@ class NodeNetwork:
         ]
 
     async def bytes_beyond_lan(self, interface: str) -> Mapping[str, int]:
-        """Return the counters of an interface that the data budget is charged by."""
+        """Return a network interface's byte counters for traffic to and from outside the LAN.
+
+        This traffic counts against the node's data budget, which limits usage on a metered connection.
+        """
         cidrs = tuple(filter(None, (self._facts.cluster_cidr, self._facts.cluster_cidr6)))
         return await uplink.bytes_beyond_lan(interface, pod_cidrs=cidrs)
 
     async def follow_address(self, kubelet: Kubelet, transport: Transport) -> None:
-        """Tell `kubelet` when the node's address changes, and connect from the new one, until cancelled."""
+        """Update the kubelet and reconnect whenever the node's IP address changes, until canceled."""
         known = [self.node_ips[0]]
 
-        def tell(address: str, other: str) -> None:
+        def on_address_change(address: str, other: str) -> None:
             if address != known[0]:
                 known[0] = address
                 transport.reconnect()
@@ -138,25 +154,25 @@ class NodeNetwork:
         async with LinuxHostAddresses() as host:
             await NodeAddressLoop(
                 host,
-                self._preference.node,
-                tell,
-                known=self.node_ips,
+                self._options.node,
+                on_address_change,
+                initial=self.node_ips,
                 dual=self._facts.dual_stack,
                 ipv6=self._facts.ipv6_first,
             ).run()
 
     def rules_changed(self) -> None:
-        """Look whether pods' packet rules are still there: some program changed nftables."""
+        """Recheck the pod network's nftables rules after another program has changed the ruleset."""
         if self._routes is not None:
             self._routes.rules_changed()
 
     async def follow_nodes(self, kubelet: Kubelet, parts: AgentParts) -> None:
-        """Keep the ways to other nodes' pods until cancelled."""
+        """Keep the routes to pods on other nodes up to date until canceled."""
         network = await self.open()
         async with LinuxHostAddresses() as host, asyncio.TaskGroup() as group:
             if self._probes:
                 self._sites = SiteRoutes(
-                    network, parts, name=self._name, probe_key=self._preference.probe_key, resync=self._resync
+                    network, parts, name=self._name, probe_key=self._options.probe_key, resync=self._resync
                 )
                 group.create_task(self._sites.run(), name="sites")
             routes = NodeRoutes(
@@ -175,22 +191,24 @@ class NodeNetwork:
             self._routes.resync()
 
     async def _follow_cidr(self, network: LinuxPodNetwork) -> None:
-        """Take up another pod CIDR: the Node object was deleted and made again."""
+        """Switch to a new pod CIDR when the Node object is deleted and created again."""
         while True:
             cidrs = await self._pod_cidrs(other_than=network.pod_cidrs)
-            said = ",".join(filter(None, cidrs))
+            cidr_text = ",".join(filter(None, cidrs))
             try:
                 await network.renumber(*cidrs)
             except NetworkError as error:
-                log.warning("pod CIDR %s: %s", said, error)
-                await asyncio.sleep(_RETRY)
+                log.warning("cannot switch to pod CIDR %s, retrying: %s", cidr_text, error)
+                await asyncio.sleep(_RETRY_SECONDS)
                 continue
             self._resync()
             log.warning(
-                "pods get addresses from %s now; those that run keep theirs until they are deleted", said
+                "new pods now get addresses from %s. Running pods keep their addresses until "
+                "they are deleted",
+                cidr_text,
             )
 
-    async def _make(self) -> LinuxPodNetwork:
+    async def _create(self) -> LinuxPodNetwork:
         cidr, cidr6 = await self._pod_cidrs()
         addressing = NodeNetworkConfig(
             pod_cidr=cidr,
@@ -200,32 +218,39 @@ class NodeNetwork:
             service_cidr=self._facts.service_cidr,
             service_cidr6=self._facts.service_cidr6,
             addresses=(self._facts.cluster_dns,),
-            mode=RoutingMode(self._preference.mode or self._facts.network),
+            mode=RoutingMode(self._options.mode or self._facts.network),
             ipv6_first=self._facts.ipv6_first,
         )
-        network = LinuxPodNetwork(addressing, self._preference.directory)
+        network = LinuxPodNetwork(addressing, self._options.directory)
         await network.prepare()
         log.info("pods get addresses from %s", ",".join(filter(None, (cidr, cidr6))))
         return network
 
     async def _pod_cidrs(self, *, other_than: tuple[str, str] = ("", "")) -> tuple[str, str]:
-        """Wait for the node's pod CIDRs of IPv4 and IPv6 ("" for none), or for others than it has."""
+        """Wait until the node has pod CIDRs that differ from `other_than`.
+
+        Returns:
+            The IPv4 CIDR and the IPv6 CIDR, with "" for an unused family.
+        """
         while True:
             node = self._cache.nodes.get(Key("", self._name))
             found = node.spec.pod_cidrs or (node.spec.pod_cidr,) if node is not None else ()
-            four = next((cidr for cidr in found if cidr and ":" not in cidr), "")
-            six = next((cidr for cidr in found if ":" in cidr), "") if self._facts.cluster_cidr6 else ""
-            if six and four and not has_ipv6():
-                log.warning("pods get no IPv6 addresses: this kernel has IPv6 switched off")
-                six = ""
-            if (four or six) and (four, six) != other_than:
-                return four, six
+            ipv4 = next((cidr for cidr in found if cidr and ":" not in cidr), "")
+            ipv6 = next((cidr for cidr in found if ":" in cidr), "") if self._facts.cluster_cidr6 else ""
+            if ipv6 and ipv4 and not has_ipv6():
+                log.warning("pods get no IPv6 addresses, because IPv6 is disabled in this kernel")
+                ipv6 = ""
+            if (ipv4 or ipv6) and (ipv4, ipv6) != other_than:
+                return ipv4, ipv6
             self._changed.clear()
             await self._changed.wait()
 
 
 async def current_node_ips(preference: AddressPreference, facts: ClusterFacts) -> tuple[str, str]:
-    """Return the node's address, and that of the other IP family in dual-stack clusters."""
+    """Return the node's primary and secondary IP addresses.
+
+    The secondary address is "" if the node is not dual-stack.
+    """
     async with LinuxHostAddresses() as host:
         found = await host.addresses()
     address = choose_address(found, preference, ipv6=facts.ipv6_first)

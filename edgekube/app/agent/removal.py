@@ -1,4 +1,7 @@
-"""Explains in a board's log that its Node was deleted: the broker sends no more than a TLS alert."""
+"""Explain in the agent's log that the node's Node object was deleted.
+
+Otherwise, the only sign would be the MQTT broker's TLS alert about a revoked certificate.
+"""
 
 import logging
 from pathlib import Path
@@ -7,17 +10,20 @@ ALERT = "CERTIFICATE_REVOKED"
 
 
 class RemovalNotice(logging.Filter):
-    """Adds the explanation to the MQTT client's messages."""
+    """A log filter that replaces the MQTT client's revoked-certificate error with an explanation."""
 
     def __init__(self, membership: Path) -> None:
         super().__init__()
         self._text = (
-            f"the broker refuses this board: its Node was deleted, or given to another board. To join again: rm {membership}, "
-            "and restart the agent"
+            "the MQTT broker refuses this board because its Node was deleted, or given to "
+            f"another board. To join again: rm {membership}, and restart the agent"
         )
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Replace the message, and let every record pass."""
+        """Replace the text of a log record about a revoked certificate with an explanation.
+
+        Always return True, so that no log record is dropped.
+        """
         if ALERT in record.getMessage():
             record.msg = self._text
             record.args = ()

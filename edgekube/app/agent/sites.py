@@ -1,4 +1,9 @@
-"""Composes a node's ways to other sites: probes of neighbours, the trap, and the tunnel."""
+"""Assemble the components that route pod traffic to nodes that are not directly reachable.
+
+A site is a group of nodes that can reach each other directly. Each node sends probes to find the other nodes
+of its site. Packets for pods at other sites go to a TUN device, called the trap. A packet on that device
+triggers the setup of a WireGuard tunnel.
+"""
 
 import asyncio
 import logging
@@ -17,7 +22,7 @@ from edgekube.node.link.link import NodeLink
 from edgekube.node_state.reporter import NodeEvent
 from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.proxy.sites.coordinator import SiteEffects, Sites
-from edgekube.proxy.sites.neighbors import NeighbourTable
+from edgekube.proxy.sites.neighbors import NeighborTable
 from edgekube.proxy.sites.tunnel import TunnelAccess
 from edgekube.transport.base import ConnectionState
 from edgekube.transport.mqtt import MqttTransport
@@ -29,7 +34,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentParts:
-    """The parts of the agent that sites concern."""
+    """The agent components needed to route pod traffic to nodes that are not directly reachable."""
 
     link: NodeLink
     transport: MqttTransport
@@ -37,7 +42,10 @@ class AgentParts:
 
 
 class SiteRoutes:
-    """PeerRoutes that lead directly to neighbours only, and into the tunnel for all other pods."""
+    """Routes pod traffic directly to reachable nodes, and through a tunnel to all other nodes.
+
+    This class implements PeerRoutes.
+    """
 
     def __init__(
         self,
@@ -59,18 +67,18 @@ class SiteRoutes:
             warn=lambda message: self._warn("TunnelUnavailable", message),
         )
         self.sites = Sites(
-            NeighbourTable(name, probe_key),
+            NeighborTable(name, probe_key),
             parts.proxy,
             access=access,
             cluster_cidrs=self._cidrs,
             effects=SiteEffects(resync_routes=resync, warn=self._warn, release=_release),
         )
         self.own = ""
-        """The address that other nodes know this one by."""
+        """The address at which other nodes reach this node."""
         self._trap = PacketTrap(self.sites.trapped)
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Run the WireGuard tunnel and the probes for directly reachable nodes until canceled."""
         link = self._parts.link
         sites = self.sites
         link.dispatcher.register(
@@ -86,7 +94,11 @@ class SiteRoutes:
             self._trap.close()
 
     async def set_peers(self, peers: Mapping[str, Peer], *, own: str = "") -> None:
-        """Probe `peers`, and make routes to those that answer; raises NetworkError."""
+        """Probe the nodes in `peers`, and create direct routes to those that respond.
+
+        Raises:
+            NetworkError: The routes cannot be updated.
+        """
         self.own = own
         routed: set[str] = set()
         if peers:
@@ -96,22 +108,27 @@ class SiteRoutes:
         try:
             self.sites.set_peers(peers, own, routed=routed)
         finally:
-            await self._network.set_peers(self.sites.neighbours(), own=own)
+            await self._network.set_peers(self.sites.neighbors(), own=own)
 
     async def restore(self) -> None:
-        """Restore the pod network's packet rules."""
+        """Restore the pod network's nftables rules."""
         await self._network.restore()
 
     async def _set_trap(self, kernel: Rtnetlink, own: str) -> None:
-        # A range of pods that holds machines' addresses would take away the way to the server.
-        cidrs = [cidr for cidr in self._cidrs if not _holds_any(cidr, (own, *self._parts.transport.hosts()))]
+        # Skip a pod CIDR that contains this node's or the server's address. Trapping it would break the
+        # connection to the server.
+        cidrs = [
+            cidr for cidr in self._cidrs if not _contains_any(cidr, (own, *self._parts.transport.hosts()))
+        ]
         self.sites.trap_problem = (
-            "" if cidrs else "the cluster CIDR holds this node's or the server's address"
+            "" if cidrs else "the cluster CIDR contains this node's or the server's address"
         )
         try:
             await self._trap.ensure(kernel, self._network.config, cidrs=cidrs)
         except (OSError, NetworkError) as error:
-            self.sites.trap_problem = f"the tunnel between sites needs a TUN device (modprobe tun): {error}"
+            self.sites.trap_problem = (
+                f"the tunnel to nodes on other networks needs a TUN device (modprobe tun): {error}"
+            )
 
     def _open_tunnel(self) -> AbstractAsyncContextManager[Tunnel]:
         from edgekube.network.wireguard.linux import open_tunnel  # noqa: PLC0415 - most clusters have one site
@@ -125,7 +142,7 @@ class SiteRoutes:
         )
 
 
-def _holds_any(cidr: str, hosts: Iterable[str]) -> bool:
+def _contains_any(cidr: str, hosts: Iterable[str]) -> bool:
     for host in hosts:
         with suppress(ValueError):
             if ip_address(host) in ip_network(cidr):
@@ -134,6 +151,10 @@ def _holds_any(cidr: str, hosts: Iterable[str]) -> bool:
 
 
 async def _release(cidrs: Sequence[str]) -> int:
+    """Delete the conntrack entries of unanswered flows to these CIDRs.
+
+    Return the number of deleted entries.
+    """
     from edgekube.network.nftables.conntrack import delete_unanswered_flows  # noqa: PLC0415 - rarely needed
 
     return await asyncio.to_thread(delete_unanswered_flows, cidrs)

@@ -1,4 +1,4 @@
-"""Composes the counters that a node's data budget is charged by."""
+"""Measure the network traffic that counts against a node's limit on a metered connection."""
 
 import asyncio
 import logging
@@ -13,7 +13,10 @@ log = logging.getLogger(__name__)
 
 
 async def bytes_beyond_lan(interface: str, *, pod_cidrs: Collection[str]) -> Mapping[str, int]:
-    """Return counters of what left or entered the interface's LAN; none if it has no LAN, or the kernel cannot tell."""
+    """Return an interface's byte counters for traffic to and from hosts outside its LAN.
+
+    The result is empty if the interface has no LAN or the kernel cannot provide the counters.
+    """
 
     def read() -> Mapping[str, int]:
         addresses = lan_interfaces().get(socket.if_nametoindex(interface), ())
@@ -27,5 +30,10 @@ async def bytes_beyond_lan(interface: str, *, pod_cidrs: Collection[str]) -> Map
     try:
         return await asyncio.to_thread(read)
     except (NetworkError, OSError) as error:
-        log.debug("all bytes of %s count: %s", interface, error)
+        log.debug(
+            "cannot measure LAN traffic on %s separately, so all traffic on this interface counts "
+            "against the node's data budget: %s",
+            interface,
+            error,
+        )
         return {}

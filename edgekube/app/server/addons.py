@@ -1,4 +1,8 @@
-"""What a server brings besides the control plane, as k3s does: an ingress, its folder of manifests, its node's role."""
+"""Run the server's add-ons, which are modeled on those of k3s.
+
+The add-ons serve Ingresses, apply the files in the `manifests` directory, and set the control plane role
+labels on the server's own Node.
+"""
 
 import asyncio
 import contextlib
@@ -8,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from edgekube.api.edge.boards import KEY_ANNOTATION
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key, key_of
@@ -29,14 +33,20 @@ from edgekube.lib.aio import keep_running
 from edgekube.network.pods.interfaces import GATEWAY_INTERFACE
 from edgekube.network.sysctl import has_ipv6
 
-ROLES = {"node-role.kubernetes.io/control-plane": "true", "node-role.kubernetes.io/master": "true"}
+ROLE_LABELS = {"node-role.kubernetes.io/control-plane": "true", "node-role.kubernetes.io/master": "true"}
 INGRESS_RUN = Path("/run/edgekube-ingress")
-NO_NODE = "the server's machine is no node, and cannot reach pods: run an agent on it, or `edgekube ingress` on a node"
-LOOK_SECONDS = 5.0
+NOT_A_NODE_MESSAGE = (
+    "the server's machine is not a node, so it cannot reach pods. Run an agent on it, or run "
+    "`edgekube ingress` on a node"
+)
+POLL_SECONDS = 5.0
 
 
 class Addons:
-    """The add-ons of one server. Make it before `informers` run."""
+    """Runs one server's add-ons: Ingress, the `manifests` directory and Node role labels.
+
+    Create this object before the informers are started.
+    """
 
     def __init__(
         self, options: ServerOptions, client: Client, *, informers: Informers, scheme: Scheme
@@ -57,7 +67,7 @@ class Addons:
         self._nodes.subscribe(self._node_changed)
 
     async def run(self, address: Callable[[], str]) -> None:
-        """Run until cancelled; `address()` is where this server is reached."""
+        """Run the add-ons until canceled. `address` returns this server's current IP address."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._events.run(), name="addon-events")
             group.create_task(self._roles.run(), name="node-role")
@@ -68,15 +78,19 @@ class Addons:
                 )
 
     async def reconcile(self, key: Key) -> None:
-        """Give the roles to the Node whose key lies beside this server's files: a name or an address anybody may claim."""
+        """Add the control plane role labels to the Node that runs on this server's machine.
+
+        The Node is identified by the cryptographic key of the agent on this machine. A name or an address is
+        not enough, because any node could claim it.
+        """
         node = self._nodes.get(key)
         file = AgentPaths(self._options.data_dir.parent / "agent").key
-        if node is None or ROLES.keys() & node.metadata.labels.keys():
+        if node is None or ROLE_LABELS.keys() & node.metadata.labels.keys():
             return
         with contextlib.suppress(OSError, ValueError):
-            if node.metadata.annotations.get(KEY_ANNOTATION) == pki.digest_of_key(file.read_bytes()):
+            if node.metadata.annotations.get(KEY_ANNOTATION) == pki.key_fingerprint(file.read_bytes()):
                 await self._client.patch(
-                    NODES, key, {"metadata": {"uid": node.metadata.uid, "labels": ROLES}}
+                    NODES, key, {"metadata": {"uid": node.metadata.uid, "labels": ROLE_LABELS}}
                 )
 
     def _node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
@@ -84,27 +98,29 @@ class Addons:
             self._roles.queue.add(key_of(new))
 
     async def _serve_ingresses(self, address: Callable[[], str]) -> None:
-        """Serve from the first Ingress on: until then HAProxy costs nothing, and port 80 is free."""
+        """Start the ingress controller once an Ingress exists, so that port 80 stays free until then."""
         await ensure_class(self._client)
         await self._classes.synced.wait()
-        told: set[str] = set()
+        warned_uids: set[str] = set()
         while True:
             self._ingresses_changed.clear()
-            ours = [each for each in self._ingresses if is_for_this_controller(each, tuple(self._classes))]
-            if not ours:
+            ingresses = [
+                each for each in self._ingresses if is_for_this_controller(each, tuple(self._classes))
+            ]
+            if not ingresses:
                 await self._ingresses_changed.wait()
                 continue
             if any(name == GATEWAY_INTERFACE for _, name in socket.if_nameindex()):
                 break
-            for each in ours:
-                if each.metadata.uid not in told and not (
+            for each in ingresses:
+                if each.metadata.uid not in warned_uids and not (
                     each.status.load_balancer and each.status.load_balancer.ingress
                 ):
-                    self._events.recorder("edgekube-ingress").warning(each, "NotServed", NO_NODE)
-            told = {each.metadata.uid for each in ours}
-            await asyncio.sleep(LOOK_SECONDS)
+                    self._events.recorder("edgekube-ingress").warning(each, "NotServed", NOT_A_NODE_MESSAGE)
+            warned_uids = {each.metadata.uid for each in ingresses}
+            await asyncio.sleep(POLL_SECONDS)
         from edgekube.app.agent.ingress import serve_ingresses  # noqa: PLC0415 - many clusters have no Ingress
 
         proxy = ProxyOptions(directory=INGRESS_RUN / "server", ipv6=has_ipv6())
-        ranges = f"{self._options.cluster_cidr},{self._options.service_cidr}".split(",")
-        await serve_ingresses(self._client, proxy, addresses=lambda: (address(),), cluster_cidrs=ranges)
+        cidrs = f"{self._options.cluster_cidr},{self._options.service_cidr}".split(",")
+        await serve_ingresses(self._client, proxy, addresses=lambda: (address(),), cluster_cidrs=cidrs)

@@ -1,4 +1,4 @@
-"""Follows the address that nodes and pods reach the server at, as DHCP changes it."""
+"""Track changes of the server's IP address, for example after a new DHCP lease."""
 
 import asyncio
 import logging
@@ -12,11 +12,14 @@ from edgekube.node.status.address import AddressPreference, NodeAddressLoop
 log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 5.0
-"""Time until a failed `move` is tried again."""
+"""The delay before a failed address change is retried."""
 
 
 class ServerAddressFollower:
-    """Calls `move` with every new address until that succeeds; of several in a row only the last counts."""
+    """Calls `move` with the server's new IP address, and retries until the call succeeds.
+
+    If the address changes several times in quick succession, only the latest one is applied.
+    """
 
     name = "residence"
 
@@ -25,21 +28,21 @@ class ServerAddressFollower:
         self._move = move
         self._moved = asyncio.Event()
 
-    async def run(self, surroundings: HostAddresses) -> None:
-        """Follow the machine's address until cancelled."""
+    async def run(self, host: HostAddresses) -> None:
+        """Watch the machine's IP address and apply its changes until canceled."""
         ipv6 = ":" in self._address
         follow = NodeAddressLoop(
-            surroundings, AddressPreference(), self._tell, known=(self._address, ""), ipv6=ipv6
+            host, AddressPreference(), self._on_address_change, initial=(self._address, ""), ipv6=ipv6
         )
         async with asyncio.TaskGroup() as group:
             group.create_task(follow.run(), name="own-address")
-            group.create_task(self._settle(), name="moving")
+            group.create_task(self._apply_changes(), name="moving")
 
-    def _tell(self, address: str, _other: str) -> None:
+    def _on_address_change(self, address: str, _other: str) -> None:
         self._address = address
         self._moved.set()
 
-    async def _settle(self) -> None:
+    async def _apply_changes(self) -> None:
         while True:
             await self._moved.wait()
             self._moved.clear()

@@ -1,7 +1,7 @@
-"""
-Controls which boards the broker admits: those that have a Node.
+"""Allow only registered nodes to connect to the MQTT broker.
 
-A deleted Node ends the session of its board at once, and its certificate is refused from then on.
+When a Node object is deleted, that node's MQTT session is closed immediately. The broker rejects the node's
+certificate from then on.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from edgekube.api.edge.boards import board_identity
+from edgekube.api.edge.board_annotations import board_identity
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
@@ -29,19 +29,23 @@ from edgekube.transport.options import TransportOptions
 log = logging.getLogger(__name__)
 
 RELOAD_SECONDS = 0.2
-"""Seconds after which mosquitto has certainly read its files again: it looks ten times a second."""
-TOKENS = "tokens"
-"""The key that has spent join tokens noted."""
-ADMISSION_SECONDS = 10.0
-END_SECONDS = 10.0
-"""Seconds it may take to end a session."""
+"""The time to wait for Mosquitto to reload its files. It checks for a reload signal ten times per second."""
+TOKENS_KEY = "tokens"
+"""The work queue key that triggers an update of the record of revoked join tokens."""
+ADMISSION_TIMEOUT_SECONDS = 10.0
+END_SESSION_TIMEOUT_SECONDS = 10.0
+"""The time allowed for closing the session of a removed node."""
 
 
 class BoardAccess:
-    """
-    Updates the broker's access list from Nodes; `authority` is the brokers' CA.
+    """A controller that keeps the broker's access list in sync with the Node objects.
 
-    `end_connections` is called with a user of the API whose certificate counts no more.
+    Args:
+        broker: The Mosquitto process.
+        informers: The informers for Nodes and join token Secrets.
+        authority: The CA of the brokers.
+        end_connections: A function that closes the API connections of a user whose certificate is no longer
+            valid.
     """
 
     def __init__(
@@ -56,31 +60,38 @@ class BoardAccess:
         self._end_connections = end_connections
         self._nodes = informers.of(core.NODES)
         self._admitted: Mapping[str, str] = {}
-        """Nodes by the identities of boards, as mosquitto knows them."""
+        """The nodes that Mosquitto currently accepts, as a map from board identity to node name."""
         self._deleted = removed_boards(broker.options.directory)
         self._tokens = informers.of(core.SECRETS, fields=TOKEN_FIELDS)
         self._spent = spent_tokens(broker.options.directory)
         self._changed = asyncio.Event()
         self.controller: Controller[str] = Controller("board-access", self)
         self.controller.watch(self._nodes, lambda _node: [""], size=lambda _key: len(self._nodes))
-        self.controller.watch(self._tokens, lambda _secret: [TOKENS])
+        self.controller.watch(self._tokens, lambda _secret: [TOKENS_KEY])
         self.controller.queue.add("")
 
     async def load(self, client: Client) -> None:
-        """Say who is let in before the broker starts."""
+        """Write the MQTT broker's initial access list. Call this before the broker starts.
+
+        Restoring a snapshot can bring back Nodes and join tokens that were revoked. This method deletes them
+        first.
+        """
         await self._spent.delete_restored(client)
         self._admitted = _boards(await self._deleted.delete_restored(client))
         self._broker.set_boards(self._admitted, self._authority)
 
     async def reconcile(self, key: str) -> float | None:
-        """Let the boards of today's Nodes in, and nobody else."""
-        if key == TOKENS:
+        """Update the MQTT broker's access list to match the current Nodes.
+
+        If `key` is TOKENS_KEY, record the revoked join tokens instead.
+        """
+        if key == TOKENS_KEY:
             await asyncio.to_thread(self._spent.update, tuple(self._tokens))
             return None
         boards = _boards(nodes := tuple(self._nodes))
         if boards == self._admitted:
             return None
-        # Each file is synced, which takes an SD card long.
+        # Use a thread, because syncing each file to an SD card is slow.
         await asyncio.to_thread(self._deleted.update, nodes)
         removed = await asyncio.to_thread(self._broker.write_boards, boards, self._authority)
         self._broker.reload()
@@ -88,7 +99,7 @@ class BoardAccess:
             self._end_connections(f"{USER_PREFIX}{name}")
         await asyncio.sleep(RELOAD_SECONDS)
         for identity, name in removed.items():
-            log.info("node %s was removed: its board is refused", name)
+            log.info("node %s was removed, so the MQTT broker now refuses its connections", name)
             await self._end_session(identity)
         self._admitted = boards
         self._changed.set()
@@ -96,8 +107,11 @@ class BoardAccess:
         return None
 
     async def wait_admitted(self, name: str) -> None:
-        """Return when the board of a Node is let in; raises TimeoutError."""
-        async with asyncio.timeout(ADMISSION_SECONDS):
+        """Wait until the MQTT broker allows the named node to connect.
+
+        Raise TimeoutError if that takes too long.
+        """
+        async with asyncio.timeout(ADMISSION_TIMEOUT_SECONDS):
             while True:
                 changed = self._changed
                 node = self._nodes.get(Key("", name))
@@ -106,7 +120,10 @@ class BoardAccess:
                 await changed.wait()
 
     async def _end_session(self, identity: str) -> None:
-        """Take the session over: mosquitto has no other way to end one, and checks certificates at its begin only."""
+        """Close a node's MQTT session by connecting to the broker with the node's client ID.
+
+        Mosquitto has no other way to close a session, and it checks certificates only when a client connects.
+        """
         if not self._broker.up.is_set():
             return
         options = self._broker.options
@@ -130,11 +147,11 @@ class BoardAccess:
             )
             running = asyncio.create_task(transport.run(), name="end-session")
             try:
-                async with asyncio.timeout(END_SECONDS):
+                async with asyncio.timeout(END_SESSION_TIMEOUT_SECONDS):
                     await up.wait()
             except TimeoutError:
-                # Its subscriptions may have left no memory for another connection.
-                log.warning("the session of a removed board could not be ended: restarting the broker")
+                # The session's subscriptions may have used up the memory needed for a new connection.
+                log.warning("could not close the MQTT session of a removed board. Restarting the MQTT broker")
                 self._broker.restart()
             finally:
                 running.cancel()
@@ -142,7 +159,7 @@ class BoardAccess:
 
 
 def _boards(nodes: Iterable[core_v1.Node]) -> Mapping[str, str]:
-    """Return the names of Nodes by the identities of their boards."""
+    """Return the node name for each board's unique ID, omitting Nodes that are being deleted."""
     found = {
         board_identity(node.metadata.annotations): node.metadata.name
         for node in nodes

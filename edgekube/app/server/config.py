@@ -1,4 +1,4 @@
-"""Configuration of a server's parts, derived from its options and files."""
+"""Build the configuration of each server component from the server's options and files."""
 
 import ssl
 import time
@@ -24,7 +24,7 @@ from edgekube.controllers.context import ControllerOptions
 from edgekube.lib.formats import yaml
 from edgekube.scheduler.plugins import Plugins, installed_plugins
 from edgekube.scheduler.profiles import parse_profiles
-from edgekube.security.certificate_renewal import serve_with
+from edgekube.security.certificate_renewal import load_server_certificate
 from edgekube.security.credentials import Credentials
 from edgekube.transport.base import Message
 from edgekube.transport.options import TransportOptions
@@ -34,14 +34,14 @@ ISSUER = "https://kubernetes.default.svc.cluster.local"
 
 
 def scheduler_profiles(options: ServerOptions) -> Mapping[str, Plugins] | None:
-    """Return the profiles of --scheduler-config; None without one."""
+    """Return the scheduler profiles from `--scheduler-config`, or None if the flag is not set."""
     if options.scheduler_config is None:
         return None
     return parse_profiles(yaml.load(options.scheduler_config.read_text()) or {}, installed_plugins())
 
 
 def bootstrap_config(options: ServerOptions, secret: Credentials) -> BootstrapConfig:
-    """Return what the objects of a new cluster are made from."""
+    """Return the settings from which the initial objects of a new cluster are created."""
     return BootstrapConfig(
         address="" if options.is_replicated else options.advertise,
         port=options.port,
@@ -52,7 +52,7 @@ def bootstrap_config(options: ServerOptions, secret: Credentials) -> BootstrapCo
 
 
 def component_client(api: ApiServer, user: str) -> Client:
-    """Return an in-process client with all rights, as `user`."""
+    """Return an in-process API client that acts as `user` and has `system:masters` rights."""
     return Client(api.local(User(user, (MASTERS,))), field_manager=user.removeprefix("system:"))
 
 
@@ -91,7 +91,7 @@ def controller_options(options: ServerOptions, secret: Credentials, scheme: Sche
 
 
 def hub_transport(options: ServerOptions, paths: ServerPaths) -> TransportOptions:
-    """Return the options of the connection by which the hub hears nodes."""
+    """Return the options of the MQTT connection on which the server receives node messages."""
     tls = paths.tls
     return TransportOptions(
         brokers=(options.broker or f"mqtts://127.0.0.1:{options.broker_port}",),
@@ -104,7 +104,10 @@ def hub_transport(options: ServerOptions, paths: ServerPaths) -> TransportOption
 
 
 def downward_transport(options: ServerOptions, paths: ServerPaths) -> TransportOptions:
-    """Return the options of the hub's second connection: the broker lets each certificate have one."""
+    """Return the options of the MQTT connection that carries messages from the server to nodes.
+
+    This connection has its own certificate, because the broker allows only one connection per certificate.
+    """
     return replace(
         hub_transport(options, paths),
         client_id=f"{options.cluster}-hub-down",
@@ -115,7 +118,7 @@ def downward_transport(options: ServerOptions, paths: ServerPaths) -> TransportO
 
 
 def broker_options(options: ServerOptions, paths: ServerPaths) -> BrokerOptions:
-    """Return the settings of this server's mosquitto."""
+    """Return the settings of this server's Mosquitto broker."""
     tls = paths.tls
     return BrokerOptions(
         directory=paths.broker,
@@ -128,7 +131,7 @@ def broker_options(options: ServerOptions, paths: ServerPaths) -> BrokerOptions:
 
 
 def cluster_facts(options: ServerOptions) -> ClusterFacts:
-    """Return what a joining node is told."""
+    """Return the cluster settings that a node receives when it joins."""
     return ClusterFacts(
         cluster=options.cluster,
         brokers=options.broker_urls,
@@ -143,10 +146,10 @@ def cluster_facts(options: ServerOptions) -> ClusterFacts:
 
 
 def tls_context(paths: ServerPaths) -> ssl.SSLContext:
-    """Return the TLS context of the API."""
+    """Return the TLS context of the API server."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    serve_with(context, paths)
+    load_server_certificate(context, paths)
     context.load_verify_locations(paths.tls / "client-ca.crt")
-    # Optional: clients with a token or none at all are welcome to try.
+    # A client certificate is optional, because clients can also use a token or be anonymous.
     context.verify_mode = ssl.CERT_OPTIONAL
     return context

@@ -1,11 +1,11 @@
-"""What every server of a cluster runs: the API with its extra routes, and a broker."""
+"""Assemble the components that every server runs: the API server, its extra routes and an MQTT broker."""
 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
-from edgekube.api.edge.boards import JOIN_USER
+from edgekube.api.edge.board_annotations import JOIN_USER
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds.core_v1 import NAMESPACES, SECRETS
 from edgekube.api.schema import Schemas
@@ -49,7 +49,7 @@ from edgekube.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.security import credentials
 from edgekube.security.certificate_renewal import CertificateRenewal
 from edgekube.security.credentials import Credentials
-from edgekube.security.join_tokens import JoinToken, secret_of
+from edgekube.security.join_tokens import JoinToken, build_token_secret
 from edgekube.security.secrets_encryption import SecretsEncryption
 from edgekube.snapshots.archive import Snapshots
 from edgekube.snapshots.scheduled import ScheduledSnapshots
@@ -62,7 +62,7 @@ Extra = Callable[[bytes, Mapping[str, str], User | None], Awaitable[tuple[int, s
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaHooks:
-    """What the API server needs when it is one of several servers."""
+    """The additional hooks that the API server needs in a multi-server control plane."""
 
     middleware: MiddlewareFactory
     """Keeps responses consistent with the other servers."""
@@ -73,7 +73,10 @@ class ReplicaHooks:
 
 
 class ControlPlane:
-    """The parts of one server, whether it leads or not. The caller runs `informers` and `run_broker`."""
+    """The components that every server runs, whether or not it is the elected leader.
+
+    The caller must run `informers` and `run_broker`.
+    """
 
     def __init__(
         self,
@@ -88,14 +91,14 @@ class ControlPlane:
         self.secret = secret
         self.paths = paths = ServerPaths(options.data_dir)
         self.leader: Leader | None = None
-        """None while another server leads."""
+        """The leader-only components, or None while another server is the leader."""
         self.joining = JoinHandler(
             client_for=lambda token: Client(self.api.audited(_joining_user(token))),
             facts=cluster_facts(options),
             authority=secret.authorities.server.certificate,
             needs_token=not options.discovery,
             broker_authority=secret.authorities.broker.certificate,
-            admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - made below
+            admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - created below
         )
         self.snapshots = Snapshots(encryption, paths.snapshot_key)
         self._routes = dict(
@@ -105,14 +108,14 @@ class ControlPlane:
         self._scheduled = ScheduledSnapshots(
             self.snapshots.take, paths.snapshots, retention=options.snapshot_retention
         )
-        self._routes[f"GET {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.answer_list
-        self._routes[f"POST {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.answer_prune
+        self._routes[f"GET {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.handle_list
+        self._routes[f"POST {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.handle_prune
         monitoring = Monitoring(
             readiness={"etcd": replica.is_etcd_ready} if replica else {},
             components={
-                "scheduler": lambda: self.leader.scheduler_health() if self.leader else _standing_by(),
+                "scheduler": lambda: self.leader.scheduler_health() if self.leader else _standby_health(),
                 "controller-manager": lambda: (
-                    self.leader.controllers_health() if self.leader else _standing_by()
+                    self.leader.controllers_health() if self.leader else _standby_health()
                 ),
             },
             collectors=[lambda: self.leader.collect_metrics() if self.leader else ()],
@@ -122,7 +125,7 @@ class ControlPlane:
             Schemas.load(),
             api_config(options, secret, paths),
             gateway=gateway,
-            summaries=replica.summaries if replica else self.own_summary_of,
+            summaries=replica.summaries if replica else self.local_summary,
             extra_routes=self._routes,
             middleware=replica.middleware if replica else None,
             monitoring=monitoring,
@@ -136,7 +139,13 @@ class ControlPlane:
         )
 
     def build_leader(self, informers: Informers, *, transport: Transport, downward: Transport) -> Leader:
-        """Make the leader's parts, anew for each term; running them runs `informers`, too."""
+        """Create the leader-only components after this server has been elected leader.
+
+        Args:
+            informers: The informers for these components. Running the Leader also runs them.
+            transport: The MQTT connection on which the server receives messages from nodes.
+            downward: The MQTT connection on which the server sends messages to nodes.
+        """
         self.leader = Leader(
             self.options,
             self.secret,
@@ -148,23 +157,26 @@ class ControlPlane:
         return self.leader
 
     def discard_leader(self) -> None:
-        """Release the leader's parts at the end of a term."""
+        """Release the leader-only components when this server stops being the elected leader."""
         self.leader = None
 
     def is_connected(self, node: str) -> bool:
-        """Tell whether this server's hub has a connection to a node."""
+        """Return True if the node's agent is connected to this server over MQTT."""
         return self.leader is not None and self.leader.hub.presence.is_connected(node)
 
-    def own_summary_of(self, node: str) -> bytes | None:
-        """Return the metrics summary that this server's hub has of a node, or None if the node is offline."""
+    def local_summary(self, node: str) -> bytes | None:
+        """Return the metrics summary that a node last sent to this server, or None if there is none."""
         return self.leader.hub.summaries.current(node) if self.leader else None
 
-    async def furnish(self) -> None:
-        """Make the objects that a cluster always has; the API must be ready."""
-        await _furnish(self.manager, self.options, self.secret)
+    async def create_default_objects(self) -> None:
+        """Create the objects that every cluster has. The API server must be ready."""
+        await _create_default_objects(self.manager, self.options, self.secret)
 
     async def start(self, group: asyncio.TaskGroup, routes: Mapping[str, Extra] | None = None) -> None:
-        """Start serving in tasks of `group`, with the given additional routes. The API must be ready."""
+        """Start the HTTP server and this server's background work as tasks in `group`.
+
+        `routes` holds additional HTTP routes to serve. The API server must already be ready.
+        """
         self._routes.update(routes or {})
         options = self.options
         context = tls_context(self.paths)
@@ -181,28 +193,29 @@ class ControlPlane:
 
         group.create_task(self._addons.run(address_for_users), name="addons")
         page = DashboardPage(self.api, options, secret=self.secret, address=address_for_users)
-        self._routes[f"POST {DASHBOARD_LINK_PATH}"] = page.answer_link
+        self._routes[f"POST {DASHBOARD_LINK_PATH}"] = page.handle_link_request
         group.create_task(page.run(), name=page.name)
-        if not options.settled:
+        if not options.is_advertise_fixed:
             group.create_task(_follow_address(renewal, self.joining, self.manager), name="residence")
         if options.snapshot_schedule:
             group.create_task(self._scheduled.run(options.snapshot_schedule), name="snapshots")
         log.info("serving %s:%d", options.advertise, options.port)
 
     async def run_broker(self) -> None:
-        """Run mosquitto until cancelled, unless the cluster uses another broker; after `start`."""
+        """Run Mosquitto until canceled, unless an external broker is used. Call `start` first."""
         if not self.options.broker:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self.broker.run(), name="broker")
                 group.create_task(limit_connections(self.options.broker_port), name="broker-connections")
 
 
-async def _standing_by() -> str:
+async def _standby_health() -> str:
+    """Return "", which means healthy. Servers other than the elected leader use this check."""
     return ""
 
 
 async def _follow_address(renewal: CertificateRenewal, joining: JoinHandler, client: Client) -> None:
-    """Tell everybody when this machine has another address."""
+    """Update the certificates, join settings and API endpoints when the server's address changes."""
 
     async def move(address: str) -> None:
         renewal.set_address(address)
@@ -215,21 +228,21 @@ async def _follow_address(renewal: CertificateRenewal, joining: JoinHandler, cli
         await ServerAddressFollower(renewal.options.advertise, move).run(host)
 
 
-async def _furnish(client: Client, options: ServerOptions, secret: Credentials) -> None:
-    """Make what a cluster always has."""
+async def _create_default_objects(client: Client, options: ServerOptions, secret: Credentials) -> None:
+    """Create the cluster's default objects, and ensure that a valid join token for nodes exists."""
     is_new = not (await client.list(NAMESPACES)).items
     await bootstrap(client, bootstrap_config(options, secret))
     await dns_service.ensure(client, options.cluster_dns)
     if is_new:
         await _create_token(client, secret.node_token)
     elif await _is_revoked(client, secret.node_token):
-        # This machine may join with the new one, whoever kept the old one may not.
+        # Create a new token instead of restoring the revoked one, which others may still have.
         token = credentials.renew_node_token(ServerPaths(options.data_dir), secret.authorities.server)
         await _create_token(client, token)
 
 
 async def _create_token(client: Client, token: JoinToken) -> None:
-    await client.create(SECRETS, secret_of(token, description="the server's own node token"))
+    await client.create(SECRETS, build_token_secret(token, description="the server's own node token"))
 
 
 async def _is_revoked(client: Client, token: JoinToken) -> bool:
@@ -241,7 +254,10 @@ async def _is_revoked(client: Client, token: JoinToken) -> bool:
 
 
 def _joining_user(token: str) -> User:
-    """Return who makes the request of a board that brought the join token of that id."""
+    """Return the API user that acts for a joining node.
+
+    `token` is the ID of the node's join token, or "" if the node joins without a token.
+    """
     return User(JOIN_USER, (MASTERS,), extra={JOIN_TOKEN: (token,)} if token else {})
 
 
@@ -258,6 +274,6 @@ def _routes(
         f"GET {AUTHORITY_PATH}": show_authority,
         f"GET {SNAPSHOT_PATH}": snapshots.get,
         f"GET {SNAPSHOT_KEY_PATH}": snapshots.get_key,
-        f"GET {ENCRYPTION_PATH}": encryption.answer,
-        f"POST {ENCRYPTION_PATH}": encryption.answer_rotation,
+        f"GET {ENCRYPTION_PATH}": encryption.handle_status,
+        f"POST {ENCRYPTION_PATH}": encryption.handle_rotation,
     }

@@ -1,4 +1,4 @@
-"""The `kube-dns` Service. It has no selector: each node answers DNS queries itself."""
+"""Create the `kube-dns` Service. It has no selector, because each node answers DNS queries itself."""
 
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds.core_v1 import SERVICES
@@ -11,7 +11,7 @@ NAME = "kube-dns"
 
 
 async def ensure(client: Client, address: str) -> None:
-    """Make the Service at `address`; harmless when it is there."""
+    """Create the `kube-dns` Service with the cluster IP `address`, unless it already exists."""
     ports = tuple(
         core_v1.ServicePort(name=name, port=53, protocol=protocol)
         for name, protocol in (("dns", "UDP"), ("dns-tcp", "TCP"))

@@ -1,4 +1,8 @@
-"""What only one server of a cluster runs: controllers, scheduler and hub."""
+"""Assemble the components that only the elected leader server runs.
+
+These are the controllers, the scheduler and the hub. The hub is the server component that communicates with
+agents over MQTT.
+"""
 
 import asyncio
 import secrets
@@ -10,7 +14,7 @@ from edgekube.apiserver.node.identity import node_user
 from edgekube.apiserver.server import ApiServer
 from edgekube.app.server.config import component_client, controller_options, scheduler_profiles
 from edgekube.app.server.dashboards.leader import Dashboards
-from edgekube.app.server.leader_tasks import LeaderTasks
+from edgekube.app.server.leader_health import LeaderTasks
 from edgekube.app.server.signing import board_renewer
 from edgekube.app.server.tunnel_relay import RelayProcess
 from edgekube.board.clock import LinuxClock
@@ -40,7 +44,18 @@ def build_hub(
     transport: Transport,
     downward: Transport,
 ) -> Hub:
-    """Return a hub that reads and writes through this server's API."""
+    """Create the hub, the server component that communicates with agents over MQTT.
+
+    The hub reads and writes objects through this server's API.
+
+    Args:
+        options: The server's options.
+        secret: The server's credentials, whose CAs sign renewed node certificates.
+        api: The in-process API server.
+        informers: The informers from which the hub reads objects.
+        transport: The MQTT connection on which the hub receives messages from nodes.
+        downward: The MQTT connection on which the hub sends messages to nodes.
+    """
     return Hub(
         transport,
         component_client(api, "system:edgekube-hub"),
@@ -49,13 +64,17 @@ def build_hub(
         epoch=secrets.token_hex(6),
         clients=lambda node: Client(api.local(node_user(node)), field_manager="kubelet"),
         sign_certificate=board_renewer(secret.authorities),
-        downward=downward,
+        downlink_transport=downward,
         system_clock=LinuxClock(),
     )
 
 
 class Leader:
-    """The leader's parts for one term; the caller runs the hub's connections, `transport` and `downward`."""
+    """The components that a server runs while it is the elected leader.
+
+    The caller must run the two MQTT connections. `transport` receives messages from nodes, and `downward`
+    sends messages to them.
+    """
 
     def __init__(
         self,
@@ -93,7 +112,7 @@ class Leader:
         self.parts: list[Runnable] = [*controllers, self._scheduler, hub, relay, self.dashboards, informers]
 
     async def run(self) -> None:
-        """Run all parts until cancelled."""
+        """Run the components that only the elected leader server runs, until canceled."""
         self._health.begin()
         async with asyncio.TaskGroup() as group:
             for part in self.parts:
@@ -107,9 +126,9 @@ class Leader:
         yield from scheduler_metrics.collect_metrics(self._scheduler.queue)
 
     async def scheduler_health(self) -> str:
-        """Return why the scheduler is unhealthy; "" if it is healthy."""
+        """Return the reason why the scheduler is unhealthy, or "" if it is healthy."""
         return await self._health.scheduler()
 
     async def controllers_health(self) -> str:
-        """Return why the controllers are unhealthy; "" if they are healthy."""
+        """Return the reason why the controllers are unhealthy, or "" if they are healthy."""
         return await self._health.controllers((q.name, q.queue.metrics) for q in self._queues)

@@ -1,4 +1,4 @@
-"""`edgekube server`: the whole control plane as one process, and the broker it supervises."""
+"""Run `edgekube server`, which is the whole control plane in one process plus a supervised MQTT broker."""
 
 import asyncio
 import contextlib
@@ -11,13 +11,13 @@ from edgekube.app.server.config import downward_transport, hub_transport
 from edgekube.app.server.control_plane import ControlPlane
 from edgekube.cloud.open import open_cloud
 from edgekube.config.options import ServerOptions
-from edgekube.config.paths import ServerPaths, close_to_others
-from edgekube.lib.process import cycle_collector, open_files, single_heap
+from edgekube.config.paths import ServerPaths, create_private_directories
+from edgekube.lib.process import garbage_collection, open_files, single_heap
 from edgekube.provision.service_notify import ServiceNotifier, is_listening
 from edgekube.security import credentials
 from edgekube.security.credentials import Credentials
 from edgekube.security.secrets_encryption import SecretsEncryption
-from edgekube.snapshots.restore import kept_file
+from edgekube.snapshots.restore import pre_restore_file
 from edgekube.store.base import StoreError
 from edgekube.store.open import open_store
 from edgekube.transport.mqtt import open_transport
@@ -26,18 +26,18 @@ from edgekube.transport.topics import Topics
 
 
 def run(options: ServerOptions) -> int:
-    """Run until SIGTERM or SIGINT."""
-    collections = cycle_collector.configure()
+    """Run the server until SIGTERM or SIGINT, and return the exit code."""
+    collections = garbage_collection.configure()
     single_heap.share_between_threads()
     open_files.raise_limit()
     os.umask(0o077)
-    close_to_others(options.data_dir)
+    create_private_directories(options.data_dir)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_until_signalled(options, collections))
+        runner.run(_run_until_signal(options, collections))
     return 0
 
 
-async def _until_signalled(options: ServerOptions, collections: cycle_collector.FullCollections) -> None:
+async def _run_until_signal(options: ServerOptions, collections: garbage_collection.FullCollections) -> None:
     loop = asyncio.get_running_loop()
     collections.collect_when_idle(loop)
     server = asyncio.create_task(serve(options))
@@ -48,35 +48,37 @@ async def _until_signalled(options: ServerOptions, collections: cycle_collector.
 
 
 async def serve(options: ServerOptions) -> None:
-    """Compose everything and run it until cancelled."""
+    """Open the store, create all server components and run them until canceled."""
     paths = ServerPaths(options.data_dir)
     if options.cloud:
-        open_cloud(options.cloud)  # A bad URL is refused now, not when this server comes to lead.
+        open_cloud(options.cloud)  # Reject an invalid URL now, not only when this server becomes the leader.
     if paths.member.exists() or options.cluster_init or options.server or options.store.startswith("etcd:"):
-        from edgekube.app.server.ha import startup  # noqa: PLC0415 - a single server loads none of it
+        from edgekube.app.server.ha import startup  # noqa: PLC0415 - only for several servers
 
         await startup.serve(options)
         return
     if options.virtual_ip:
-        raise StoreError("--virtual-ip moves between several servers: add --cluster-init")
+        raise StoreError("--virtual-ip requires a control plane with several servers. Add --cluster-init")
     secret = credentials.prepare(options, paths)
     store = open_store(options.store or f"sqlite:///{paths.store}")
     try:
-        encryption = SecretsEncryption(store, paths.encryption_config, kept=kept_file(paths))
+        encryption = SecretsEncryption(
+            store, paths.encryption_config, pre_restore_state=pre_restore_file(paths)
+        )
         await encryption.check()
-        await _compose(options, paths, secret, encryption)
+        await _run_standalone(options, paths, secret, encryption)
     finally:
         await store.close()
 
 
-async def _compose(
+async def _run_standalone(
     options: ServerOptions, paths: ServerPaths, secret: Credentials, encryption: SecretsEncryption
 ) -> None:
     transport = open_transport(hub_transport(options, paths))
     downward = open_transport(downward_transport(options, paths))
 
     def is_connected(node: str) -> bool:
-        # The hub is made later: it needs the API, which needs the gateway.
+        # The hub does not exist yet. It needs the API server, which in turn needs this gateway.
         return plane.is_connected(node)
 
     gateway = NodeStreamGateway(transport, Topics(options.cluster), is_connected=is_connected)
@@ -86,7 +88,7 @@ async def _compose(
         group.create_task(plane.api.run(), name="api")
         group.create_task(encryption.run(), name="secrets-encryption")
         await plane.api.ready.wait()
-        await plane.furnish()
+        await plane.create_default_objects()
         await plane.start(group)
         group.create_task(plane.run_broker(), name="broker")
         group.create_task(transport.run(), name="transport")

@@ -1,10 +1,10 @@
-"""Signers for the certificates API: issue certificates by the cluster's CAs."""
+"""Create the functions that sign certificate requests with the cluster's CAs."""
 
 import base64
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from edgekube.api.edge.boards import KEY_ANNOTATION, board_identity
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION, board_identity
 from edgekube.api.errors import Forbidden
 from edgekube.api.types import core_v1
 from edgekube.controllers.context import SignBoard, SignCertificate
@@ -17,7 +17,7 @@ USER_PREFIX = "system:node:"
 
 
 def signer(authority: pki.KeyPair) -> SignCertificate:
-    """Return what signs with `authority`."""
+    """Return a function that signs certificate requests with the CA `authority`."""
 
     def sign(request: str, usages: Sequence[str], seconds: float) -> bytes:
         return pki.sign_as_requested(
@@ -28,11 +28,11 @@ def signer(authority: pki.KeyPair) -> SignCertificate:
 
 
 def board_signer(authorities: Authorities) -> SignBoard:
-    """
-    Return what signs a board's certificates: first the API's, then the brokers'.
+    """Return a function that issues a node's certificates for the API server and MQTT broker.
 
-    Both carry the board's identity, at the broker as name and as serial number: by that it is revoked, with all that
-    were renewed.
+    Both certificates contain the board's identity, which is a hexadecimal ID. The broker certificate uses
+    this ID as its common name and its serial number. One revocation entry therefore covers that certificate
+    and all of its renewals.
     """
 
     def sign(name: str, identity: str, request: bytes) -> bytes:
@@ -47,14 +47,19 @@ def board_signer(authorities: Authorities) -> SignBoard:
 
 
 def board_renewer(authorities: Authorities) -> RenewCertificate:
-    """Return what signs new certificates of a board that has a Node, for the key it joined with."""
+    """Return a function that renews the certificates of a registered node.
+
+    The function rejects a request unless it is signed with the key that the node joined with.
+    """
     sign = board_signer(authorities)
 
     def renew(node: core_v1.Node, request: bytes) -> bytes:
         meta = node.metadata
-        asked = pki.parse_request(base64.b64encode(request).decode())
-        if asked is None or not asked.key or asked.key != meta.annotations.get(KEY_ANNOTATION):
-            raise Forbidden(f"the request is not signed with the key that node {meta.name} joined with")
+        parsed = pki.parse_request(base64.b64encode(request).decode())
+        if parsed is None or not parsed.key or parsed.key != meta.annotations.get(KEY_ANNOTATION):
+            raise Forbidden(
+                f"the certificate request is not signed with the key that node {meta.name} joined with"
+            )
         return sign(meta.name, board_identity(meta.annotations), request)
 
     return renew

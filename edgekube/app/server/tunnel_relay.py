@@ -1,18 +1,21 @@
-"""Runs the relay between sites while boards use it: as a process, so that their traffic never holds up the API."""
+"""Run the WireGuard relay for nodes on different networks, while any node needs it.
+
+The relay is a separate process, so that its traffic cannot slow down the API server.
+"""
 
 import asyncio
 import logging
 import sys
 from contextlib import suppress
 
-from edgekube.lib.aio import RESTART_SECONDS, Signal, keep_running, race
+from edgekube.lib.aio import RESTART_DELAY_SECONDS, Signal, keep_running, race
 from edgekube.lib.process.children import end_process
 
 log = logging.getLogger(__name__)
 
 
 class RelayProcess:
-    """The hub's TunnelRelay."""
+    """Runs the WireGuard relay (the TunnelRelay interface) as a child process, on demand."""
 
     name = "tunnel-relay"
 
@@ -22,17 +25,17 @@ class RelayProcess:
         self._changed = Signal()
 
     def add(self, secret: bytes, public_key: bytes) -> None:
-        """Admit a node."""
+        """Allow a node to use the WireGuard relay, given its relay secret and its public key."""
         self._keys[secret] = public_key
         self._changed.notify()
 
     def remove(self, secret: bytes) -> None:
-        """End that."""
+        """Stop the node that authenticates with `secret` from using the WireGuard relay."""
         self._keys.pop(secret, None)
         self._changed.notify()
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Start and supervise the WireGuard relay process whenever it is needed, until canceled."""
         await keep_running(self._supervise, self.name)
 
     async def _supervise(self) -> None:
@@ -52,21 +55,24 @@ class RelayProcess:
                 process.stdin.close()
                 await end_process(process)
             if code:
-                log.error("the relay between sites exited with code %d", code)
-                await asyncio.sleep(RESTART_SECONDS)
+                log.error("the WireGuard relay between nodes on separate networks exited with code %d", code)
+                await asyncio.sleep(RESTART_DELAY_SECONDS)
 
     async def _feed(self, commands: asyncio.StreamWriter) -> int:
-        """Tell the process of all changes; return 0 when it has had no members for a minute."""
-        told: dict[bytes, bytes] = {}
+        """Send added and removed node keys to the WireGuard relay process.
+
+        Return the exit code 0 once no node has been registered with the relay for a minute.
+        """
+        sent: dict[bytes, bytes] = {}
         with suppress(TimeoutError):
             while True:
-                before = told
-                told = dict(self._keys)
-                changed = before.keys() ^ told.keys()
+                previous = sent
+                sent = dict(self._keys)
+                changed = previous.keys() ^ sent.keys()
                 commands.write(
-                    "".join(f"{each.hex()} {told.get(each, b'').hex()}\n" for each in changed).encode()
+                    "".join(f"{each.hex()} {sent.get(each, b'').hex()}\n" for each in changed).encode()
                 )
                 await commands.drain()
-                async with asyncio.timeout(None if told else 60):
-                    await self._changed.until_changed(lambda: self._keys, told)
+                async with asyncio.timeout(None if sent else 60):
+                    await self._changed.until_changed(lambda: self._keys, sent)
         return 0

@@ -1,4 +1,7 @@
-"""Checks of cgroup controllers. The running kernel is the judge; boot files only tell what to do about it."""
+"""Check that the kernel provides the required cgroup controllers.
+
+Whether a check passes depends only on the running kernel. The boot files only determine the suggested fix.
+"""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -19,25 +22,29 @@ OTHER_BOOT_FILES = {
     "/boot/extlinux/extlinux.conf": "",
     "/etc/default/grub": ", run sudo update-grub",
 }
-"""Where other boot loaders keep the kernel command line → what else they need."""
+"""The files in which other boot loaders keep the kernel command line, each with the extra step that a change
+requires.
+"""
 _OFF = "the kernel's memory cgroup controller is off: pods with a memory limit cannot run"
 
 
 def controllers(files: SystemFiles) -> set[str]:
-    """Return the available cgroup controllers (v2: one file lists them; v1: a mounted hierarchy each)."""
+    """Return the available cgroup controllers, on either cgroup v1 or v2."""
     unified = files.text("/sys/fs/cgroup/cgroup.controllers")
     if unified:
         return set(unified.split())
-    # /proc/cgroups lists no memory controller on kernels without cgroup v1; only trees count.
+    # On v1, check the mounted hierarchies. /proc/cgroups is unreliable, because it omits the memory
+    # controller on kernels without cgroup v1.
     names = ("memory", "cpu", "pids")
     return {name for name in names if files.exists(f"/sys/fs/cgroup/{name}/cgroup.procs")}
 
 
 def cpu_and_pids(inputs: CheckInputs) -> Iterator[PreflightFailure]:
-    """Check the controllers that pods can do without."""
+    """Warn if the optional `cpu` or `pids` cgroup controller is missing."""
     if missing := sorted({"cpu", "pids"} - controllers(inputs.files)):
         problem = (
-            f"the kernel's {' and '.join(missing)} cgroup controller is missing: such limits will not hold"
+            f"the kernel's {' and '.join(missing)} cgroup controller is missing, so the "
+            "corresponding pod limits will not be enforced"
         )
         yield PreflightFailure(
             problem, "boot the distribution's own kernel", reason="CgroupControllerMissing"
@@ -45,7 +52,11 @@ def cpu_and_pids(inputs: CheckInputs) -> Iterator[PreflightFailure]:
 
 
 def memory(inputs: CheckInputs) -> Iterator[PreflightFailure]:
-    """Check the memory controller; advice that was followed in vain is not given again."""
+    """Check that the memory cgroup controller is enabled.
+
+    If the boot files already enable it, explain why that had no effect instead of suggesting the same fix
+    again.
+    """
     files = inputs.files
     if "memory" in controllers(files):
         return
@@ -56,7 +67,7 @@ def memory(inputs: CheckInputs) -> Iterator[PreflightFailure]:
         yield _other_boot_loader(files, booted)
         return
     for name in names:
-        # The firmware reads the first line only.
+        # The firmware reads only the first line.
         words = files.text(name).partition("\n")[0].split()
         if ENABLE not in words or any(map(_disables_memory, words)):
             yield PreflightFailure(
@@ -69,18 +80,21 @@ def memory(inputs: CheckInputs) -> Iterator[PreflightFailure]:
                 undo=UNDO_AND_REBOOT,
             )
             return
-    yield _despite_the_file(names[0], booted, was_rebooted=inputs.was_rebooted)
+    yield _diagnose_ineffective_setting(names[0], booted, was_rebooted=inputs.was_rebooted)
 
 
 def with_memory(words: Sequence[str]) -> list[str]:
-    """Return a kernel command line that enables the controller; what follows `--` is for init."""
+    """Return the kernel arguments with the memory cgroup controller enabled.
+
+    Arguments after `--` belong to init and are not changed.
+    """
     end = words.index("--") if "--" in words else len(words)
-    kept = [
+    kernel_arguments = [
         re.sub(r",memory|memory,", "", word) if _disables_memory(word) else word
         for word in words[:end]
         if word not in {ENABLE, DISABLE}
     ]
-    return [*kept, ENABLE, *words[end:]]
+    return [*kernel_arguments, ENABLE, *words[end:]]
 
 
 def _disables_memory(word: str) -> bool:
@@ -88,20 +102,34 @@ def _disables_memory(word: str) -> bool:
     return name == "cgroup_disable" and "memory" in values.split(",")
 
 
-def _despite_the_file(name: str, booted: Sequence[str], *, was_rebooted: bool) -> PreflightFailure:
-    # The Pi's firmware puts cgroup_disable=memory first, and on its kernel the last word wins.
+def _diagnose_ineffective_setting(
+    name: str, booted: Sequence[str], *, was_rebooted: bool
+) -> PreflightFailure:
+    """Explain why the memory cgroup controller is off although the boot files enable it.
+
+    `name` is the path of the kernel command line file, and `booted` holds the running kernel's arguments.
+    """
+    # The Raspberry Pi firmware prepends cgroup_disable=memory, and its kernel uses the last setting.
     if [word for word in booted if word == ENABLE or _disables_memory(word)][-1:] == [ENABLE]:
         return _unsupported(f"although it was booted with {ENABLE}")
     if was_rebooted:
         return PreflightFailure(
-            f"{_OFF}; {name} has {ENABLE}, but the kernel did not get it at the last boot",
-            f"find what the board boots from (another card, USB, the network, U-Boot) and add {ENABLE} there; compare /proc/cmdline",
+            f"{_OFF}; {name} has {ENABLE}, but the kernel did not receive it at the last boot",
+            (
+                "find the device that the board boots from (another SD card, USB, the network, "
+                f"U-Boot) and add {ENABLE} to its kernel command line. Check the result in "
+                "/proc/cmdline"
+            ),
             fatal=True,
             reason=NOT_APPLIED,
             file=name,
         )
     return PreflightFailure(
-        f"{_OFF}; {name} is right, but not booted yet", REBOOT, fatal=True, reason=REBOOT_PENDING, file=name
+        f"{_OFF}; {name} is correct, but the board has not been rebooted yet",
+        REBOOT,
+        fatal=True,
+        reason=REBOOT_PENDING,
+        file=name,
     )
 
 
@@ -116,5 +144,8 @@ def _other_boot_loader(files: SystemFiles, booted: Sequence[str]) -> PreflightFa
 
 
 def _unsupported(although: str) -> PreflightFailure:
-    fix = "boot the distribution's own kernel (CONFIG_MEMCG=y) with cgroup v2; in a container, delegate the controller to it"
+    fix = (
+        "boot the distribution's own kernel (CONFIG_MEMCG=y) with cgroup v2; "
+        "in a container, delegate the controller to it"
+    )
     return PreflightFailure(f"{_OFF}, {although}", fix, fatal=True, reason="MemoryCgroupUnsupported")

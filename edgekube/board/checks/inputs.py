@@ -1,4 +1,4 @@
-"""What the checks look at."""
+"""The inputs that all preflight checks receive."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -6,33 +6,36 @@ from dataclasses import dataclass, field
 from edgekube.board.system_files import SystemFiles
 
 REBOOT_NOTE = "/var/lib/edgekube/reboot-advised"
-"""Holds the id of the boot during which a reboot was advised."""
+"""A file with the ID of the boot during which a check recommended a reboot."""
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckInputs:
-    """A machine's files, what system calls tell of it, and what is to run on it. Times are Unix seconds."""
+    """The inputs of the preflight checks: a machine's state and the services it will run.
+
+    Times are in Unix seconds.
+    """
 
     files: SystemFiles
     now: float
     not_before: float
-    """The earliest time that can be true."""
+    """The earliest plausible time."""
     user: int
     page_size: int
     is_clock_synchronized: bool = True
     is_container: bool = False
-    """Clock, swap and watchdog are then the host's business."""
+    """Whether this is a container. If so, the host is responsible for the clock, swap and watchdog."""
     server: bool = True
     agent: bool = True
     data_dir: str = "/"
     ports: Mapping[str, int] = field(default_factory=dict)
-    """Setting → TCP port that a service is to listen on."""
+    """The TCP ports that the services will listen on, keyed by the name of the setting."""
     brokers: Sequence[tuple[str, int]] = ()
     certificates: Mapping[str, tuple[float, float]] = field(default_factory=dict)
-    """File → begin and end of its validity."""
+    """The start and end of each certificate's validity, keyed by file."""
 
     @property
     def was_rebooted(self) -> bool:
-        """Whether the machine has booted since a check advised a reboot."""
+        """Whether the machine has rebooted since a preflight check recommended a reboot."""
         return self.files.text(REBOOT_NOTE) not in {"", self.files.text(BOOT_ID)}

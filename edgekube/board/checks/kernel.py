@@ -1,4 +1,4 @@
-"""Checks of the kernel's modules and page size."""
+"""Check the kernel's modules and memory page size."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ SMALL_PAGE_KERNEL = "kernel8.img"
 
 @dataclass(frozen=True, slots=True)
 class Feature:
-    """A kernel feature: its module, its configuration option and what needs it."""
+    """A kernel feature, with its module name, its configuration option and what it is needed for."""
 
     module: str
     option: str
@@ -30,12 +30,12 @@ FEATURES = (
     Feature("nft_masq", "CONFIG_NFT_MASQ", "Services"),
     Feature("veth", "CONFIG_VETH", "pod networking"),
     Feature("bridge", "CONFIG_BRIDGE", "the sandbox", fatal=False),
-    Feature("vxlan", "CONFIG_VXLAN", "pods across several networks", fatal=False),
+    Feature("vxlan", "CONFIG_VXLAN", "pod traffic between nodes on different networks", fatal=False),
 )
 
 
 def features(inputs: CheckInputs) -> Iterator[PreflightFailure]:
-    """Check that the running kernel has the features, built in or as modules."""
+    """Check that the running kernel has the required features, either built in or as modules."""
     files = inputs.files
     release = files.text("/proc/sys/kernel/osrelease")
     known = known_modules(files, release)
@@ -45,16 +45,16 @@ def features(inputs: CheckInputs) -> Iterator[PreflightFailure]:
     stale = files.glob("/lib/modules/*") and not files.exists(f"/lib/modules/{release}")
     fix = REBOOT if stale else "boot the distribution's own kernel, or one with {}"
     for feature in missing:
-        problem = f"the running kernel {release} has no {feature.module}, which {feature.need} need"
+        problem = f"the running kernel {release} has no {feature.module}, which is needed for {feature.need}"
         if stale:
-            problem += " (its modules are gone: a newer kernel was installed)"
+            problem += " (its modules were removed when a newer kernel was installed)"
         yield PreflightFailure(
             problem, fix.format(f"{feature.option}=y"), fatal=feature.fatal, reason="KernelModuleMissing"
         )
 
 
 def known_modules(files: SystemFiles, release: str) -> set[str] | None:
-    """Return the kernel's features, built in or as modules; None if that cannot be told."""
+    """Return the names of the kernel's built-in and loadable modules, or None if unknown."""
     folder = f"/lib/modules/{release}"
     lists = files.text(f"{folder}/modules.builtin") + "\n" + files.text(f"{folder}/modules.dep")
     modules = {
@@ -65,7 +65,7 @@ def known_modules(files: SystemFiles, release: str) -> set[str] | None:
     options = _options(files, release)
     built_in = {f.module for f in FEATURES if f"{f.option}=y" in options}
     if not modules:
-        # Without its modules a kernel has what is built in, and nothing else.
+        # If no modules are installed, only the built-in features are available.
         return built_in if options or files.glob("/lib/modules/*") else None
     return modules | built_in
 
@@ -81,16 +81,19 @@ def _options(files: SystemFiles, release: str) -> set[str]:
 
 
 def page_size(inputs: CheckInputs) -> Iterator[PreflightFailure]:
-    """Check for pages larger than programs expect, as the Pi 5's own kernel has them."""
+    """Warn if memory pages are larger than 4 KiB, as with the Raspberry Pi 5's default kernel."""
     if inputs.page_size <= USUAL_PAGE_SIZE:
         return
-    problem = f"memory pages of {inputs.page_size // 1024} KiB: some images (those with jemalloc) do not run"
+    problem = (
+        f"the kernel uses memory pages of {inputs.page_size // 1024} KiB, so container images that "
+        "use jemalloc do not run"
+    )
     folder = find_boot_folder(inputs.files.root)
-    # Naming a kernel that is not there would be the board's last boot.
+    # Configuring a kernel that does not exist would make the board unbootable.
     usable = folder is not None and (folder / SMALL_PAGE_KERNEL).exists()
     chosen = settings_of(list(config_lines(folder)), {"pi5"}).get("kernel") if folder else None
     if folder is None or not usable or chosen not in {None, "kernel_2712.img", SMALL_PAGE_KERNEL}:
-        yield PreflightFailure(problem, "boot a kernel with pages of 4 KiB", reason=LARGE_PAGES)
+        yield PreflightFailure(problem, "boot a kernel that uses 4 KiB memory pages", reason=LARGE_PAGES)
         return
     file = f"/{folder.relative_to(inputs.files.root)}/config.txt"
     if chosen != SMALL_PAGE_KERNEL:
@@ -99,7 +102,10 @@ def page_size(inputs: CheckInputs) -> Iterator[PreflightFailure]:
             problem, FIX_AND_REBOOT, reason=LARGE_PAGES, file=file, line=line, undo=UNDO_AND_REBOOT
         )
     elif inputs.was_rebooted:
-        fix = f"{SMALL_PAGE_KERNEL} is named but was not booted: find what else the board boots from"
+        fix = (
+            f"{SMALL_PAGE_KERNEL} is configured but was not booted: check whether the board boots "
+            "from another device"
+        )
         yield PreflightFailure(problem, fix, reason=NOT_APPLIED, file=file)
     else:
         yield PreflightFailure(problem, REBOOT, reason=REBOOT_PENDING, file=file)

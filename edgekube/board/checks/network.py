@@ -1,4 +1,4 @@
-"""Checks of ports, packet filters, DNS and the way to the broker."""
+"""Check ports, packet filters, DNS and the connection to the MQTT broker."""
 
 import socket
 from collections.abc import Iterator
@@ -13,58 +13,72 @@ TIMEOUT_SECONDS = 3.0
 RESOLV_CONF = "/etc/resolv.conf"
 MAX_NAMESERVERS = 3
 ROOT_QUERY = bytes.fromhex("656b 0100 0001 0000 0000 0000  00 0002 0001")
-"""Who serves the root zone? (RFC 1035); any answer will do."""
+"""A DNS query for the name servers of the root zone (RFC 1035). Any response counts as success."""
 
 
 def ports(inputs: CheckInputs) -> Iterator[PreflightFailure]:
-    """Check that no other program listens where the services are to."""
+    """Check that no other program listens on the ports that edgekube's server or agent needs."""
     for setting, port in inputs.ports.items():
         process = listening_process(port, inputs.files.root)
         if process is not None and "/edgekube.slice/" not in read(process / "cgroup"):
             problem = f"port {port} is taken by {read(process / 'comm')} (pid {process.name})"
             fix = (
-                f"stop that program (systemctl status {process.name}), or choose another port by --{setting}"
+                f"stop that program (systemctl status {process.name}), or choose another port "
+                f"with --{setting}"
             )
             yield PreflightFailure(problem, fix, fatal=True, reason="PortInUse")
 
 
 def packet_filters(inputs: CheckInputs) -> Iterator[PreflightFailure]:
-    """Check for legacy iptables beside nftables: packets pass both, and each tool shows only its own rules."""
+    """Warn if legacy iptables rules are active alongside nftables.
+
+    Packets must pass both, and each tool shows only its own rules.
+    """
     if tables := inputs.files.first("/proc/net/ip_tables_names", "/proc/net/ip6_tables_names").split():
-        problem = f"legacy iptables ({', '.join(sorted(tables))}) are in use beside nftables, and may drop pods' packets unseen"
-        fix = "see them: sudo iptables-legacy-save; switch: sudo update-alternatives --set iptables /usr/sbin/iptables-nft, and reboot"
+        problem = (
+            f"legacy iptables ({', '.join(sorted(tables))}) are in use alongside nftables and may "
+            "silently drop pod traffic"
+        )
+        fix = (
+            "list the rules with `sudo iptables-legacy-save`. To switch to nftables, run `sudo "
+            "update-alternatives --set iptables /usr/sbin/iptables-nft` and reboot"
+        )
         yield PreflightFailure(problem, fix, reason="LegacyIptables")
 
 
 def dns(inputs: CheckInputs) -> Iterator[PreflightFailure]:
-    """Check that some name server answers."""
+    """Check that at least one name server responds."""
     rows = [line.split() for line in inputs.files.text(RESOLV_CONF).splitlines()]
     servers = [row[1] for row in rows if len(row) > 1 and row[0] == "nameserver"][:MAX_NAMESERVERS]
-    if not any(map(_answers, servers)):
-        what = f"no name server answers ({', '.join(servers)})" if servers else "no name server is configured"
-        fix = "check the router's DHCP settings; a network without Internet needs none"
+    if not any(map(_responds, servers)):
+        what = (
+            f"no name server responds ({', '.join(servers)})" if servers else "no name server is configured"
+        )
+        fix = (
+            "check the router's DHCP settings. A network without Internet access does not need a name server"
+        )
         yield PreflightFailure(
             f"{what}: images cannot be pulled by name", fix, reason="NoNameServer", file=RESOLV_CONF
         )
 
 
 def broker(inputs: CheckInputs) -> Iterator[PreflightFailure]:
-    """Check that one of the brokers takes a connection."""
-    faults = []
+    """Check that at least one MQTT broker accepts a connection."""
+    errors = []
     for host, port in inputs.brokers:
         try:
             socket.create_connection((host, port), TIMEOUT_SECONDS).close()
         except OSError as error:
-            faults.append(f"{host} port {port}: {error.strerror or error}")
+            errors.append(f"{host} port {port}: {error.strerror or error}")
         else:
             return
-    if faults:
-        problem = f"the server's broker is unreachable ({'; '.join(faults)}); pods keep running meanwhile"
-        fix = "check cable and firewall, and on the server: sudo edgekube status"
+    if errors:
+        problem = f"the server's MQTT broker is unreachable ({'; '.join(errors)}). Pods keep running"
+        fix = "check the network cable and the firewall, then run this on the server: sudo edgekube status"
         yield PreflightFailure(problem, fix, reason="BrokerUnreachable")
 
 
-def _answers(server: str) -> bool:
+def _responds(server: str) -> bool:
     try:
         with socket.socket(socket_family(server), socket.SOCK_DGRAM) as sock:
             sock.settimeout(TIMEOUT_SECONDS)

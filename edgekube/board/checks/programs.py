@@ -1,4 +1,4 @@
-"""Check of the programs that edgekube runs."""
+"""Check that the programs that edgekube depends on are installed."""
 
 import os
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ HELPER_FOLDERS = (
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """A required program (any of `names`) and its Debian package."""
+    """A required program and its Debian package. Any one of `names` is sufficient."""
 
     names: tuple[str, ...]
     package: str
@@ -40,16 +40,16 @@ SERVER_PROGRAMS = (Program(("mosquitto",), "mosquitto"),)
 
 
 def installed(inputs: CheckInputs) -> Iterator[PreflightFailure]:
-    """Check that they are installed."""
+    """Check that the programs for this machine's role are installed."""
     files = inputs.files
-    wanted = [*(PROGRAMS if inputs.agent else ()), *(SERVER_PROGRAMS if inputs.server else ())]
+    required = [*(PROGRAMS if inputs.agent else ()), *(SERVER_PROGRAMS if inputs.server else ())]
     for fatal in (True, False):
-        missing = [p for p in wanted if p.fatal is fatal and not _is_installed(files, p)]
+        missing = [p for p in required if p.fatal is fatal and not _is_installed(files, p)]
         if missing:
             names = ", ".join(" or ".join(program.names) for program in missing)
-            verb = "missing" if fatal else "not installed (optional)"
+            status = "missing" if fatal else "not installed (optional)"
             yield PreflightFailure(
-                f"{verb}: {names}",
+                f"{status}: {names}",
                 install_command(*(program.package for program in missing)),
                 fatal=fatal,
                 reason="ProgramMissing",
@@ -57,6 +57,6 @@ def installed(inputs: CheckInputs) -> Iterator[PreflightFailure]:
 
 
 def _is_installed(files: SystemFiles, program: Program) -> bool:
-    own = os.environ.get("PATH", "").split(os.pathsep) if str(files.root) == "/" else []
-    folders = (*PROGRAM_FOLDERS, *HELPER_FOLDERS, *(folder for folder in own if folder))
+    search_path = os.environ.get("PATH", "").split(os.pathsep) if str(files.root) == "/" else []
+    folders = (*PROGRAM_FOLDERS, *HELPER_FOLDERS, *(folder for folder in search_path if folder))
     return any(files.exists(f"{folder}/{name}") for name in program.names for folder in folders)

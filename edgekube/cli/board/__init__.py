@@ -1,75 +1,93 @@
-"""`edgekube board`: a table of verbs for boards and their cards. A module is imported when its verb is used."""
+"""The `edgekube board` subcommands, which manage boards and their SD cards.
+
+`prepare`, `check` and `try` work on an SD card or on the local board. `list`, `approve`, `deny` and `remove`
+use the API server to control which boards belong to the cluster. `SUBCOMMANDS` names the module of each
+subcommand. A module is imported only when its subcommand is used.
+"""
 
 import argparse
 import importlib
 import sys
 from typing import Any, NamedTuple
 
-from edgekube.cli.parsing import Parser, UsageError, add_api_options, split_verb
+from edgekube.cli.parsing import Parser, UsageError, add_api_options, split_command_name
 
 
-class Verb(NamedTuple):
-    """One verb of `edgekube board`; its module in this package has `add(parser)` and `run(options)`."""
+class Subcommand(NamedTuple):
+    """A subcommand of `edgekube board`. Its module defines `add(parser)` and `run(options)`."""
 
     name: str
     help: str
     module: str
     api: bool = False
-    """Talks to an API server, and takes kubectl's connection options."""
+    """True if the subcommand connects to an API server and takes kubectl's connection options."""
     linux: bool = False
-    """Works on Linux only."""
+    """True if the subcommand works only on Linux."""
 
 
-VERBS = (
-    Verb("check", "check that this board is fit to be a node", "check", linux=True),
-    Verb("list", "list the cluster's boards, and those that wait for approval", "list_boards", api=True),
-    Verb("approve", "let boards in that wait for approval", "approve", api=True),
-    Verb("deny", "refuse boards that wait for approval", "deny", api=True),
-    Verb("prepare", "prepare a flashed card, or this running board, to be a node", "prepare"),
-    Verb(
+SUBCOMMANDS = (
+    Subcommand("check", "check that this board meets the requirements of a node", "check", linux=True),
+    Subcommand(
+        "list",
+        "list the cluster's boards and the boards that are waiting for approval",
+        "list_boards",
+        api=True,
+    ),
+    Subcommand(
+        "approve", "allow boards that are waiting for approval to join the cluster", "approve", api=True
+    ),
+    Subcommand("deny", "reject the join requests of boards that are waiting for approval", "deny", api=True),
+    Subcommand("prepare", "prepare a flashed SD card, or this running board, to be a node", "prepare"),
+    Subcommand(
         "try", "boot a new kernel or system once, and keep it if the node is healthy", "try_boot", linux=True
     ),
-    Verb("remove", "remove boards from the cluster and refuse their certificates", "remove", api=True),
+    Subcommand("remove", "remove boards from the cluster and revoke their certificates", "remove", api=True),
 )
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare all verbs, for help and completion."""
-    verbs = parser.add_subparsers(dest="board_verb", metavar="COMMAND", required=True)
-    for verb in VERBS:
-        own = verbs.add_parser(verb.name, help=verb.help)
-        if _works_here(verb):
-            _declare(verb, own)
+    """Add all subcommands to `parser`. This is used for help and shell completion."""
+    subparsers = parser.add_subparsers(dest="board_verb", metavar="COMMAND", required=True)
+    for subcommand in SUBCOMMANDS:
+        subparser = subparsers.add_parser(subcommand.name, help=subcommand.help)
+        if _is_supported(subcommand):
+            _add_subcommand_arguments(subcommand, subparser)
 
 
 def run_words(words: list[str]) -> int | None:
-    """Run the verb that `words` name, with options before or after it; None if they name none."""
-    name, rest = split_verb(words)
-    verb = next((each for each in VERBS if each.name == name), None)
-    if verb is None:
+    """Run the subcommand named in the arguments, importing only that subcommand's module.
+
+    Returns:
+        The exit code, or None if the arguments name no subcommand.
+    """
+    name, rest = split_command_name(words)
+    subcommand = next((each for each in SUBCOMMANDS if each.name == name), None)
+    if subcommand is None:
         return None
-    if not _works_here(verb):
-        raise UsageError(f"edgekube board {name} works on Linux only; run it on the board")
-    parser = Parser(prog=f"edgekube board {name}", description=f"{verb.help[0].upper()}{verb.help[1:]}.")
-    _declare(verb, parser)
-    code: int = _module(verb).run(parser.parse(rest))
+    if not _is_supported(subcommand):
+        raise UsageError(f"edgekube board {name} works on Linux only. Run it on the board")
+    parser = Parser(
+        prog=f"edgekube board {name}", description=f"{subcommand.help[0].upper()}{subcommand.help[1:]}."
+    )
+    _add_subcommand_arguments(subcommand, parser)
+    code: int = _module(subcommand).run(parser.parse(rest))
     return code
 
 
 def run(options: argparse.Namespace) -> int:
-    """Refuse a command line in which `run_words` found no verb."""
-    raise UsageError(f"name the command first: edgekube board {options.board_verb} …")
+    """Raise UsageError, because `run_words` found no subcommand in the arguments."""
+    raise UsageError(f"put the subcommand first: edgekube board {options.board_verb} …")
 
 
-def _works_here(verb: Verb) -> bool:
-    return not verb.linux or sys.platform.startswith("linux")
+def _is_supported(subcommand: Subcommand) -> bool:
+    return not subcommand.linux or sys.platform.startswith("linux")
 
 
-def _declare(verb: Verb, parser: argparse.ArgumentParser) -> None:
-    _module(verb).add(parser)
-    if verb.api:
+def _add_subcommand_arguments(subcommand: Subcommand, parser: argparse.ArgumentParser) -> None:
+    _module(subcommand).add(parser)
+    if subcommand.api:
         add_api_options(parser)
 
 
-def _module(verb: Verb) -> Any:
-    return importlib.import_module(f"{__name__}.{verb.module}")
+def _module(subcommand: Subcommand) -> Any:
+    return importlib.import_module(f"{__name__}.{subcommand.module}")

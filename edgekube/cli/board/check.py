@@ -1,15 +1,18 @@
-"""`edgekube board check`: is this board fit to be a node? The running kernel is the judge, not the files."""
+"""Implement `edgekube board check`, which checks whether this board can run as a node.
+
+The checks inspect the running kernel, not the boot configuration files.
+"""
 
 import argparse
 
-from edgekube.cli.machine import changes, doctor
+from edgekube.cli.machine import apply_steps, doctor
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    changes.add_output(parser)
+    """Add the command's arguments to `parser`."""
+    apply_steps.add_output(parser)
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print the result of each check; the exit code is 1 if one is fatal."""
+    """Print the result of each check. Return 1 if a check found a fatal problem."""
     return doctor.report(doctor.check_machine(), options)

@@ -1,28 +1,38 @@
-"""`edgekube board deny`: refuse boards that wait for approval."""
+"""Implement `edgekube board deny`, which rejects the join requests of waiting boards."""
 
 import argparse
 
-from edgekube.cli.board.applications import answer, choose, list_applications
+from edgekube.cli.board.join_requests import list_applications, select_application, set_decision
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import open_server_session
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    parser.add_argument("boards", nargs="*", metavar="CODE|NAME", help="as `edgekube board list` shows them")
-    parser.add_argument("--all", action="store_true", help="every board that waits")
+    """Add the command's arguments to `parser`."""
+    parser.add_argument(
+        "boards",
+        nargs="*",
+        metavar="CODE|NAME",
+        help=(
+            "the name of a board that is waiting for approval, or its code. `edgekube board list` shows both"
+        ),
+    )
+    parser.add_argument("--all", action="store_true", help="deny all boards that are waiting for approval")
     parser.epilog = (
-        "A denied board stays off the list for 30 days, or until `edgekube delete csr` of its request."
+        "A denied board does not appear in `edgekube board list` for 30 days, or until you "
+        "delete its join request with `edgekube delete csr`."
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Deny the requests."""
+    """Deny the selected join requests."""
     if bool(options.boards) == options.all:
-        raise UsageError("name the boards, or give --all")
+        raise UsageError("specify either the boards to deny or --all")
     with open_server_session(options) as session:
         waiting = [each for each in list_applications(session) if not each.conditions]
-        for application in waiting if options.all else [choose(waiting, word) for word in options.boards]:
-            answer(session, application, condition="Denied", message="Denied by edgekube board deny.")
+        for application in (
+            waiting if options.all else [select_application(waiting, word) for word in options.boards]
+        ):
+            set_decision(session, application, condition="Denied", message="Denied by edgekube board deny.")
             print(f'board "{application.name}" denied (code {application.code})')
     return 0

@@ -1,13 +1,13 @@
-"""`edgekube board list`: the cluster's boards, and those that wait for approval."""
+"""Implement `edgekube board list`, which shows joined boards and boards awaiting approval."""
 
 import argparse
 import sys
 from typing import Any
 
-from edgekube.api.edge import boards
+from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import printable
 from edgekube.api.errors import Forbidden
-from edgekube.cli.board.applications import Application, list_applications
+from edgekube.cli.board.join_requests import Application, list_applications
 from edgekube.cli.output import as_json, as_yaml, print_table
 from edgekube.cli.session import open_server_session
 
@@ -16,40 +16,49 @@ FORMATS = {"json": as_json, "yaml": as_yaml}
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    parser.add_argument("-o", "--output", choices=tuple(FORMATS), help="default: tables")
-    parser.add_argument("-l", "--selector", default="", help="only members with these labels")
-    parser.add_argument("--waiting", action="store_true", help="only boards that wait for approval")
+    """Add the command's arguments to `parser`."""
+    parser.add_argument("-o", "--output", choices=tuple(FORMATS), help="the output format (default: tables)")
+    parser.add_argument(
+        "-l", "--selector", default="", help="filter the joined boards by this label selector"
+    )
+    parser.add_argument(
+        "--waiting", action="store_true", help="show only boards that are waiting for approval"
+    )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print members and applicants."""
+    """Print the boards that have joined and the boards that are waiting for approval."""
     with open_server_session(options) as session:
         items = [] if options.waiting else session.get(BOARDS, labelSelector=options.selector)["items"]
         try:
-            waiting = [_applicant(each) for each in list_applications(session) if not each.conditions]
+            waiting = [
+                _waiting_board_entry(each) for each in list_applications(session) if not each.conditions
+            ]
         except Forbidden:
             if options.waiting:
                 raise
             waiting = []
-            print("You may not see boards that wait for approval.", file=sys.stderr)
-    members = [_member(item) for item in items]
+            print(
+                "You do not have permission to list the boards that are waiting for approval.",
+                file=sys.stderr,
+            )
+    joined = [_joined_board_entry(item) for item in items]
     if options.output:
-        sys.stdout.write(FORMATS[options.output]({"members": members, "waiting": waiting}))
+        sys.stdout.write(FORMATS[options.output]({"members": joined, "waiting": waiting}))
         return 0
-    if members:
-        _print(members, ("name", "status", "serial", "model", "address", "problems"))
+    if joined:
+        _print(joined, ("name", "status", "serial", "model", "address", "problems"))
     if waiting:
-        print(("\n" if members else "") + "Waiting for approval:")
+        print(("\n" if joined else "") + "Waiting for approval:")
         _print(waiting, ("name", "code", "serial", "model", "address", "message"))
         pin = " [--pin PIN]" if any(each["needsPin"] for each in waiting) else ""
-        print(f"\nIf a board shows the same code: edgekube board approve CODE{pin}")
-    if not members and not waiting:
+        print(f"\nCheck that the board shows the same code, then run: edgekube board approve CODE{pin}")
+    if not joined and not waiting:
         print("No boards found.", file=sys.stderr)
     return 0
 
 
-def _member(board: dict[str, Any]) -> dict[str, Any]:
+def _joined_board_entry(board: dict[str, Any]) -> dict[str, Any]:
     return {
         "name": board["metadata"]["name"],
         **{field: board.get(field, "") for field in ("status", "serial", "model", "address")},
@@ -57,18 +66,18 @@ def _member(board: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _applicant(application: Application) -> dict[str, Any]:
+def _waiting_board_entry(application: Application) -> dict[str, Any]:
     return {
         "name": application.name,
-        "askedName": application.asked_name,
+        "askedName": application.requested_name,
         "request": application.request,
         "code": application.code,
-        "serial": application.note(boards.SERIAL_ANNOTATION),
-        "model": application.note(boards.MODEL_ANNOTATION),
-        "address": application.note(boards.ADDRESS_ANNOTATION),
-        "reason": application.note(boards.REASON_ANNOTATION),
-        "message": application.note(boards.MESSAGE_ANNOTATION),
-        "needsPin": bool(application.note(boards.NEEDS_PIN_ANNOTATION)),
+        "serial": application.annotation(board_annotations.SERIAL_ANNOTATION),
+        "model": application.annotation(board_annotations.MODEL_ANNOTATION),
+        "address": application.annotation(board_annotations.ADDRESS_ANNOTATION),
+        "reason": application.annotation(board_annotations.REASON_ANNOTATION),
+        "message": application.annotation(board_annotations.MESSAGE_ANNOTATION),
+        "needsPin": bool(application.annotation(board_annotations.NEEDS_PIN_ANNOTATION)),
     }
 
 

@@ -1,9 +1,12 @@
-"""`edgekube board remove`: delete a board's Node, which ends its session and revokes its certificates."""
+"""Implement `edgekube board remove`, which deletes a board's Node object.
+
+Deleting the Node closes the board's MQTT session and revokes its certificates.
+"""
 
 import argparse
 import contextlib
 
-from edgekube.api.edge.boards import KEY_ANNOTATION, TOKEN_ANNOTATION
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION, TOKEN_ANNOTATION
 from edgekube.api.errors import Forbidden, NotFound
 from edgekube.cli.cluster.token import SECRETS
 from edgekube.cli.parsing import UsageError, node_name
@@ -11,24 +14,28 @@ from edgekube.cli.session import Session, open_server_session
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    parser.add_argument("names", nargs="+", type=node_name, metavar="NAME")
-    parser.add_argument("--ignore-not-found", action="store_true", help="succeed if there is no such board")
+    """Add the command's arguments to `parser`."""
+    parser.add_argument(
+        "names", nargs="+", type=node_name, metavar="NAME", help="the names of the nodes to remove"
+    )
+    parser.add_argument(
+        "--ignore-not-found", action="store_true", help="succeed even if the board does not exist"
+    )
     parser.add_argument(
         "--revoke-token",
         action="store_true",
-        help="first delete the join token that it came with, by which a thief would be back at once",
+        help="first delete the board's join token, so that a stolen board cannot use it to join again",
     )
     parser.epilog = (
-        "The board need not be reachable. One that still runs is not told to stop its pods: "
-        "move them first, with `edgekube drain NAME --ignore-daemonsets`."
+        "The board does not have to be reachable. A board that is still running does not stop "
+        "its pods, so move them first with `edgekube drain NAME --ignore-daemonsets`."
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Remove the boards."""
+    """Remove the named boards from the cluster."""
     if not all(options.names):
-        raise UsageError("a board's name may not be empty")
+        raise UsageError("a board's name must not be empty")
     with open_server_session(options) as session:
         for name in options.names:
             try:
@@ -50,14 +57,14 @@ def _revoke_token(session: Session, name: str) -> None:
         session.client.request("DELETE", f"{SECRETS}/bootstrap-token-{token}")
     print(f'join token "{token}" revoked')
     if others := [other for other, own in tokens.items() if own == token]:
-        print(f"Check that you know the boards that joined with it, too: {', '.join(others)}")
+        print(f"These boards joined with the same token. Check that you recognize them: {', '.join(others)}")
 
 
 def _remove(session: Session, name: str) -> None:
     path = f"/api/v1/nodes/{name}"
     meta = session.get(path)["metadata"]
     if meta.get("finalizers"):
-        # They keep the Node for a while; they must not keep the board in.
+        # Finalizers delay the Node's deletion. Remove the key so that the board loses access immediately.
         patch = {"metadata": {"annotations": {KEY_ANNOTATION: None}}}
         session.client.send("PATCH", path, patch, content_type="application/merge-patch+json")
     session.client.request("DELETE", path)
@@ -65,4 +72,7 @@ def _remove(session: Session, name: str) -> None:
     if token := meta.get("annotations", {}).get(TOKEN_ANNOTATION):
         with contextlib.suppress(NotFound, Forbidden):
             session.get(f"{SECRETS}/bootstrap-token-{token}")
-            print(f"Its join token may still be on its card. To revoke it: edgekube token delete {token}")
+            print(
+                "The board's join token may still be on its SD card. To revoke it: edgekube token "
+                f"delete {token}"
+            )

@@ -1,4 +1,8 @@
-"""`edgekube board try`: boot a new kernel or system once, and keep it only if the node is healthy on it."""
+"""Implement `edgekube board try`, which boots a new kernel or system on trial.
+
+The board keeps the new system only if the node is healthy after booting it. Otherwise, the board returns to
+the previous system.
+"""
 
 import argparse
 import os
@@ -7,56 +11,77 @@ from pathlib import Path
 
 from edgekube.board.boot_folder import find_boot_folder
 from edgekube.board.system_files import SystemFiles
-from edgekube.cli.board.prepare import carry_out
+from edgekube.cli.board.prepare import apply_plan
 from edgekube.cli.hints import program
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, timeout
-from edgekube.provision.firmware import catalog, running, trial_gate
+from edgekube.provision.firmware import catalog, running_board, trial_gate
 from edgekube.provision.firmware import trial as trials
+from edgekube.provision.firmware.boot_config_edits import value_of
 from edgekube.provision.firmware.preparation import Preparation, remove_empty
-from edgekube.provision.firmware.text import value_of
 from edgekube.provision.steps import Step, plan_file
 
 BOOT_SECONDS = 180
-"""What the deadline allows beyond the health gate's time-out, for the boot before it."""
+"""The time allowed for booting, which is added to the timeout of the health check."""
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     default = trials.Trial(slot="slot-a")
     parser.add_argument(
         "source",
         nargs="?",
         type=Path,
         metavar="DIR",
-        help="with a kernel, initramfs, device trees, overlays/ or cmdline.txt; what it lacks stays as it is. "
-        "Default: the top of the boot partition, where apt puts them",
+        help=(
+            "a directory with a new kernel, initramfs, device trees, overlays/ or cmdline.txt. "
+            "Boot files that are not in the directory stay unchanged (default: the top "
+            "directory of the boot partition, where apt installs kernels)"
+        ),
     )
-    parser.add_argument("--reboot", action="store_true", help="try it now; default: at the next boot")
+    parser.add_argument(
+        "--reboot",
+        action="store_true",
+        help="reboot and start the trial boot now (default: start it at the next boot)",
+    )
     parser.add_argument(
         "--timeout",
         type=timeout,
         default=default.timeout_seconds,
         metavar="DURATION",
-        help="how long the new system may take to become healthy; default: 10m",
+        help="how long the node may take to become healthy after the trial boot (default: 10m)",
     )
     parser.add_argument(
         "--settle",
         type=timeout,
         default=default.settle_seconds,
         metavar="DURATION",
-        help="how long it must stay healthy; default: 30s",
+        help="how long the node must stay healthy for the trial boot to succeed (default: 30s)",
     )
     parser.add_argument(
-        "--new-root", type=Path, metavar="DIR", help="where the new cmdline.txt's root= is mounted"
+        "--new-root",
+        type=Path,
+        metavar="DIR",
+        help=(
+            "the directory where the new root file system is mounted, if the new cmdline.txt changes root="
+        ),
     )
     actions = parser.add_mutually_exclusive_group()
     actions.add_argument(
-        "--status", action="store_true", help="show the last trial; exit code 1: bad, 3: pending"
+        "--status",
+        action="store_true",
+        help=(
+            "show the result of the last trial boot. The exit code is 1 if it failed and 3 if it is pending"
+        ),
     )
-    actions.add_argument("--cancel", action="store_true", help="drop the pending trial")
+    actions.add_argument("--cancel", action="store_true", help="cancel the pending trial boot")
     actions.add_argument(
-        "--undo", action="store_true", help="remove the slots, and boot what apt installs again"
+        "--undo",
+        action="store_true",
+        help=(
+            "remove the kernel copies that were made for trial boots, and go back to booting the "
+            "kernel that apt installs"
+        ),
     )
     actions.add_argument("--resume", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--dry-run", action="store_true", help="print a diff and change nothing")
@@ -65,24 +90,28 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Stage, resume, cancel or show a trial."""
+    """Prepare, resume, cancel, undo or show a trial boot of a new kernel or system."""
     files = SystemFiles(options.root)
     boot = find_boot_folder(options.root)
     if boot is None:
         raise UsageError(
-            "tryboot needs the firmware of a Raspberry Pi, and no boot partition of one is mounted here"
+            "a trial boot requires Raspberry Pi firmware, but no Raspberry Pi boot partition is mounted"
         )
     if options.status:
         return _print_status(boot)
     if options.root != Path("/") and (options.reboot or options.resume):
-        raise UsageError("--root: only the running board can be rebooted")
+        raise UsageError(
+            "--root cannot be combined with --reboot or --resume, which apply only to the running board"
+        )
     if options.root == Path("/") and not options.dry_run:
         need_root("board", "try")
     trial = trials.load(boot)
     notes = []
     if options.resume:
-        own = [(str(each),) for each in files.glob(trial_gate.OWN_CHECKS) if os.access(each, os.X_OK)]
-        checks = [(*program(sudo=True), "status", "--local"), *own]
+        custom_checks = [
+            (str(each),) for each in files.glob(trial_gate.OWN_CHECKS) if os.access(each, os.X_OK)
+        ]
+        checks = [(*program(sudo=True), "status", "--local"), *custom_checks]
         steps = trial_gate.plan_resume(files, boot, health=lambda each: trial_gate.await_health(each, checks))
     elif options.cancel:
         steps = (
@@ -90,14 +119,18 @@ def run(options: argparse.Namespace) -> int:
         )
     elif options.undo:
         steps = _plan_undo(options, boot)
-        notes.append(f"the next boot takes the kernel and cmdline.txt in {boot}, without a way back")
+        notes.append(f"the next boot uses the kernel and cmdline.txt in {boot}, with no automatic fallback")
     else:
         steps = _plan_stage(options, boot)
-        notes.append("it is tried at the next boot; for the result: edgekube board try --status")
         notes.append(
-            "once it is kept, kernels that apt installs are booted only after: sudo edgekube board try"
+            "the new kernel or system is tried at the next boot. To see the result, run: edgekube "
+            "board try --status"
         )
-    carry_out(Preparation(steps, notes), options)
+        notes.append(
+            "after a successful trial boot, the board no longer boots new kernels from apt "
+            "automatically. After each kernel upgrade, run: sudo edgekube board try"
+        )
+    apply_plan(Preparation(steps, notes), options)
     return 0
 
 
@@ -113,9 +146,10 @@ def _plan_stage(options: argparse.Namespace, boot: Path) -> list[Step]:
     )
     if value_of(files.text("/proc/cmdline"), trials.PARAMETER) == trial.slot:
         raise UsageError(
-            "this boot is a trial itself; wait for its result, or reboot: edgekube board try --status"
+            "the board is already running a trial boot. Reboot, or wait for the result: "
+            "edgekube board try --status"
         )
-    armed = files.text(f"{running.WATCHDOG}/state") == "active"
+    armed = files.text(f"{running_board.WATCHDOG}/state") == "active"
     stage = trials.plan_stage(boot, source, trial=trial, watchdog=armed and not options.new_root)
     new, old = (
         value_of(trials.new_cmdline(boot, each), "root")
@@ -125,7 +159,8 @@ def _plan_stage(options: argparse.Namespace, boot: Path) -> list[Step]:
         options.new_root and (options.new_root / "etc/systemd").is_dir()
     ):
         raise UsageError(
-            f"the health gate must be put into root={new}: mount it, and name the folder by --new-root"
+            f"the health check must be installed in root={new}. Mount that file system and pass "
+            "its mount point with --new-root"
         )
     steps: list[Step] = []
     for root in filter(None, (options.root, options.new_root)):

@@ -1,4 +1,8 @@
-"""`edgekube dashboard`: the web page, on this computer or for a phone."""
+"""Implement `edgekube dashboard`, which opens the cluster's web dashboard.
+
+The dashboard is served on this computer. With `--phone`, the command prints the URL of the dashboard on the
+server instead.
+"""
 
 import argparse
 import os
@@ -16,24 +20,33 @@ PORT = 8446
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the options."""
-    parser.add_argument("--port", type=int, help=f"on 127.0.0.1; default: {PORT}, or any that is free")
-    parser.add_argument("--no-browser", action="store_true", help="only print the link")
-    parser.add_argument("--title", default="", metavar="TEXT", help="of the page; default: the server's name")
+    """Add the command's arguments to `parser`."""
+    parser.add_argument(
+        "--port",
+        type=int,
+        help=f"the port to listen on at 127.0.0.1 (default: {PORT}, or any free port if that one is in use)",
+    )
+    parser.add_argument("--no-browser", action="store_true", help="print the link without opening a browser")
+    parser.add_argument(
+        "--title", default="", metavar="TEXT", help="the title of the page (default: the server's name)"
+    )
     parser.add_argument(
         "--phone",
         action="store_true",
-        help="print a link to the page on the server instead, for any device that reaches it",
+        help=(
+            "print a link to the dashboard that the server hosts. It works on a phone or any "
+            "other device that can reach the server"
+        ),
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Serve the page until interrupted, or print a link to the server's."""
+    """Serve the web dashboard locally until interrupted, or print its URL on the server."""
     with open_server_session(options) as session:
         if options.phone:
             _print_link(session)
             return 0
-        # What is wrong with the kubeconfig is better said here than in a browser.
+        # Test the connection now, so that a kubeconfig error appears here and not in the browser.
         session.get("/apis/edgekube.io/v1")
     _serve(session, options)
     return 0
@@ -46,28 +59,30 @@ def _print_link(session: Session) -> None:
     url = f"https://{f'[{host}]' if ':' in host else host}:{link['port']}/#code={link['code']}"
     if is_loopback(host):
         print(
-            "This link works only on this computer, because the server has no other address. If the cluster "
-            "runs in a sandbox, restart it with `--publish-address ADDRESS`, using this computer's LAN address.",
+            "This link works only on this computer, because the server has no other address. If "
+            "the cluster runs with --sandbox, restart it with `--publish-address ADDRESS`, "
+            "where ADDRESS is this computer's LAN address.",
             file=sys.stderr,
         )
     elif sys.stdout.isatty():
-        import segno  # noqa: PLC0415 - only here
+        import segno  # noqa: PLC0415 - needed only for the QR code
 
         segno.make(url, error="L").terminal(compact=True, border=2)
     print(url, flush=True)
     print(
-        "Open it within 10 minutes. It signs one browser in as you, for 12 hours.\n"
-        f"The browser will not know the server's certificate. Its SHA-256 fingerprint is\n{link['fingerprint']}",
+        "Open the link within 10 minutes. It signs in one browser as you for 12 hours.\nThe "
+        "browser will warn about the server's certificate. Check that its SHA-256 fingerprint "
+        f"is\n{link['fingerprint']}",
         file=sys.stderr,
     )
 
 
 def _serve(session: Session, options: argparse.Namespace) -> None:
-    import asyncio  # noqa: PLC0415 - help and completion need none of these
+    import asyncio  # noqa: PLC0415 - not needed for help and completion
     import threading  # noqa: PLC0415
     import webbrowser  # noqa: PLC0415
 
-    from edgekube.dashboards.web import laptop  # noqa: PLC0415
+    from edgekube.dashboards.web import local_server as laptop  # noqa: PLC0415
 
     config = session.client.config
     is_first = True
@@ -78,7 +93,10 @@ def _serve(session: Session, options: argparse.Namespace) -> None:
     def show(code: str) -> None:
         nonlocal is_first
         url = f"http://127.0.0.1:{sock.getsockname()[1]}/#code={code}"
-        print(f"Open {url}" if is_first else f"A browser signed in. For another: {url}", flush=True)
+        print(
+            f"Open {url}" if is_first else f"A browser signed in. To sign in another browser, open {url}",
+            flush=True,
+        )
         if is_first:
             if advice := ssh_tunnel_advice("127.0.0.1", sock.getsockname()[1]):
                 print(advice, file=sys.stderr)

@@ -1,4 +1,7 @@
-"""`edgekube doctor --fleet`: every node runs its checks; the same problem of many nodes is printed once."""
+"""Implement `edgekube doctor --fleet`, which runs the health checks on every node.
+
+A problem that several nodes share is printed only once.
+"""
 
 import argparse
 import json
@@ -16,23 +19,23 @@ from edgekube.cli.session import Session, open_server_session, open_session
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import decode_json
 
-PARALLEL = 16
-ANSWER_BYTES = 64 << 10
-NAMES_SHOWN = 10
-DOCTOR = "on the board: sudo edgekube doctor"
-ON_THE_BOARD = "check its power and network; on the board: sudo edgekube status"
+MAX_PARALLEL_CHECKS = 16
+MAX_RESPONSE_BYTES = 64 << 10
+MAX_NAMES_SHOWN = 10
+RUN_DOCTOR_ADVICE = "run this on the board: sudo edgekube doctor"
+OFFLINE_ADVICE = "check the board's power and network, then run this on the board: sudo edgekube status"
 
 
-class _Answer(msgspec.Struct):
+class _CheckResponse(msgspec.Struct):
     problems: list[PreflightFailure]
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print what the nodes found; the exit code is 1 if something is fatal, or a node does not answer."""
+    """Print the problems of all nodes. Return 1 if one is fatal or a node does not respond."""
     with open_server_session(options) as session:
         nodes = session.get("/api/v1/nodes", labelSelector=options.selector)["items"]
         servers = check_servers(session)
-    with ThreadPoolExecutor(PARALLEL) as pool:
+    with ThreadPoolExecutor(MAX_PARALLEL_CHECKS) as pool:
         results = dict(
             zip(
                 (node["metadata"]["name"] for node in nodes),
@@ -44,7 +47,7 @@ def run(options: argparse.Namespace) -> int:
         print(
             json.dumps(
                 {
-                    "nodes": {name: list(map(asdict, found)) for name, found in results.items()},
+                    "nodes": {name: list(map(asdict, failures)) for name, failures in results.items()},
                     "servers": list(map(asdict, servers)),
                 },
                 indent=2,
@@ -52,22 +55,23 @@ def run(options: argparse.Namespace) -> int:
         )
     else:
         print("\n".join((*(each.describe() for each in servers), *summary(results))))
-    return int(any(failure.fatal for found in results.values() for failure in found))
+    return int(any(failure.fatal for failures in results.values() for failure in failures))
 
 
 def summary(results: Mapping[str, Sequence[PreflightFailure]]) -> Iterator[str]:
-    """Yield each problem with the nodes that have it, fatal ones first."""
+    """Yield report lines that list each problem with the affected nodes, fatal ones first."""
     nodes: dict[PreflightFailure, list[str]] = {}
-    for name, found in results.items():
-        for failure in found:
+    for name, failures in results.items():
+        for failure in failures:
             nodes.setdefault(failure, []).append(name)
     for failure, names in sorted(nodes.items(), key=lambda row: (not row[0].fatal, row[0].reason)):
-        more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
-        yield f"{', '.join(names[:NAMES_SHOWN])}{more}:"
-        # The text is a board's: it may neither steer the terminal nor pass for a heading or a fix.
+        more = f" and {len(names) - MAX_NAMES_SHOWN} more" if len(names) > MAX_NAMES_SHOWN else ""
+        yield f"{', '.join(names[:MAX_NAMES_SHOWN])}{more}:"
+        # This text comes from a node and is untrusted. It must not control the terminal or imitate a heading
+        # or a fix.
         shown = replace(failure, problem=_one_line(failure.problem), reason=_one_line(failure.reason))
         yield from (f"  {line}" for line in shown.describe().splitlines())
-    yield f"{sum(not found for found in results.values())} of {len(results)} nodes have no problems."
+    yield f"{sum(not failures for failures in results.values())} of {len(results)} nodes have no problems."
 
 
 def _one_line(text: str) -> str:
@@ -75,11 +79,14 @@ def _one_line(text: str) -> str:
 
 
 def check_servers(session: Session) -> list[PreflightFailure]:
-    """Return the problems of a control plane with several servers. The nodes are unaffected until a second one fails."""
+    """Return the problems of the servers in a multi-server control plane.
+
+    These problems are not fatal, because the nodes are unaffected until a second server fails.
+    """
     try:
         members = etcd.call(session)["members"]
     except EdgekubeError:
-        # A single server, or a user who is no administrator.
+        # The cluster has a single server, or the user is not an administrator.
         return []
     return [
         PreflightFailure(
@@ -94,22 +101,25 @@ def check_servers(session: Session) -> list[PreflightFailure]:
 
 
 def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:
-    """Return what a node's checks find now, and what else its conditions say."""
+    """Run the health checks on a node, and return the failures.
+
+    Problems that appear only in the Node's status conditions are included.
+    """
     conditions = (node.get("status") or {}).get("conditions") or ()
     ready = next((each["status"] for each in conditions if each["type"] == "Ready"), "Unknown")
-    found = [
-        PreflightFailure("the node is not connected", ON_THE_BOARD, fatal=True, reason="NodeUnreachable")
+    failures = [
+        PreflightFailure("the node is not connected", OFFLINE_ADVICE, fatal=True, reason="NodeUnreachable")
     ]
     if ready != "Unknown":
         try:
-            found = _ask(options, node["metadata"]["name"])
+            failures = _request_checks(options, node["metadata"]["name"])
         except EdgekubeError as error:
-            found = [PreflightFailure(str(error), DOCTOR, fatal=True, reason="NotChecked")]
-    known = {failure.condition for failure in found}
-    return found + [
+            failures = [PreflightFailure(str(error), RUN_DOCTOR_ADVICE, fatal=True, reason="NotChecked")]
+    known = {failure.condition for failure in failures}
+    return failures + [
         PreflightFailure(
             each.get("message", ""),
-            "see the remedy in: edgekube get boards -o wide",
+            "to see how to fix this, run: edgekube get boards -o wide",
             fatal=each["type"] == "Ready",
             reason=each.get("reason", ""),
             condition=each["type"],
@@ -119,15 +129,22 @@ def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:
     ]
 
 
-def _ask(options: argparse.Namespace, name: str) -> list[PreflightFailure]:
+def _request_checks(options: argparse.Namespace, name: str) -> list[PreflightFailure]:
     with open_session(options) as session:
-        return read_answer(
-            session.client.request("GET", f"/api/v1/nodes/{name}/proxy/checks", limit=ANSWER_BYTES)
+        return parse_check_response(
+            session.client.request("GET", f"/api/v1/nodes/{name}/proxy/checks", limit=MAX_RESPONSE_BYTES)
         )
 
 
-def read_answer(answer: bytes) -> list[PreflightFailure]:
-    """Return a board's problems without its remedies, which people would paste on their laptops; raises MalformedData."""
+def parse_check_response(response: bytes) -> list[PreflightFailure]:
+    """Decode the problems that a node reported, and discard the fixes that it suggests.
+
+    A compromised node could otherwise suggest a command that the user pastes on their own computer.
+
+    Raises:
+        MalformedData: The response is invalid.
+    """
     return [
-        replace(each, fix=DOCTOR, file="", line="", undo="") for each in decode_json(answer, _Answer).problems
+        replace(each, fix=RUN_DOCTOR_ADVICE, file="", line="", undo="")
+        for each in decode_json(response, _CheckResponse).problems
     ]

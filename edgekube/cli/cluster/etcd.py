@@ -1,4 +1,4 @@
-"""`edgekube etcd`: list the servers' etcd members, and remove a server."""
+"""Implement `edgekube etcd`, which lists the etcd members or removes a server."""
 
 import argparse
 import json
@@ -17,28 +17,40 @@ HEADER = ["NAME", "ADDRESS", "ROLE", "HEALTHY", "LEADER", "VERSION", "DB-SIZE", 
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    parser.add_argument("action", choices=("member-list", "leave"))
-    parser.add_argument("name", nargs="?", default="", help="for leave: the server's name or address")
-    parser.add_argument("-o", "--output", choices=("json",))
+    """Add the command's arguments to `parser`."""
+    parser.add_argument(
+        "action",
+        choices=("member-list", "leave"),
+        help="'member-list' shows the servers and their health. 'leave' removes a server from the cluster",
+    )
+    parser.add_argument(
+        "name", nargs="?", default="", help="with leave: the name or address of the server to remove"
+    )
+    parser.add_argument("-o", "--output", choices=("json",), help="the output format (default: a table)")
     parser.add_argument(
         "--wait",
         type=int,
         default=0,
         metavar="NUMBER",
-        help="wait until there are at least so many members, and all are healthy voters",
+        help="wait until there are at least this many members and all are healthy voting members",
     )
-    parser.add_argument("--timeout", type=timeout, default="120s", metavar="DURATION", help="of --wait")
+    parser.add_argument(
+        "--timeout",
+        type=timeout,
+        default="120s",
+        metavar="DURATION",
+        help="the maximum time to wait for healthy members with --wait (default: 120s)",
+    )
 
 
 def run(options: argparse.Namespace) -> int:
-    """List members, or remove one."""
+    """List the etcd members, or remove one server from the cluster."""
     if options.action == "leave":
         if not options.name:
-            raise UsageError("name the server: edgekube etcd leave NAME")
+            raise UsageError("specify the server to remove: edgekube etcd leave NAME")
         with open_server_session(options) as session:
             call(session, "leave", options.name)
-        print(f'server "{options.name}" removed; its disk still has the keys of the cluster: erase it')
+        print(f'server "{options.name}" removed. Erase its disk, which still holds the keys of the cluster')
         return 0
     members = _wait(options) if options.wait else _members(options)
     if options.output:
@@ -49,7 +61,16 @@ def run(options: argparse.Namespace) -> int:
 
 
 def call(session: Session, action: str = "", body: object = None) -> Any:
-    """Return the answer of a route about servers; raises UsageError of a cluster without etcd."""
+    """Call the API that manages the cluster's servers, and return the decoded response.
+
+    Args:
+        session: The API session.
+        action: The subpath to POST to, such as "leave". If it is empty, the members are listed.
+        body: The request body for `action`.
+
+    Raises:
+        UsageError: The cluster does not use etcd.
+    """
     try:
         return (
             session.client.send("POST", f"{SERVERS_PATH}/{action}", body)
@@ -60,7 +81,7 @@ def call(session: Session, action: str = "", body: object = None) -> Any:
         if "could not find the requested resource" not in str(error):
             raise
         raise UsageError(
-            "this cluster has a single server without etcd; restart it with --cluster-init"
+            "this cluster has a single server without etcd. To use etcd, restart it with --cluster-init"
         ) from error
 
 
@@ -75,19 +96,20 @@ def _wait(options: argparse.Namespace) -> list[dict[str, Any]]:
         try:
             members = _members(options)
         except EdgekubeError as error:
-            # A server that is still joining has not even a kubeconfig.
-            wrong = [str(error)]
+            # A server that is still joining does not have a kubeconfig yet.
+            problems = [str(error)]
         else:
-            wrong = [
+            problems = [
                 f"{each['address']}: {each['problem'] or 'a learner'}"
                 for each in members
                 if not (each["healthy"] and each["voter"])
             ]
-            if not wrong and len(members) >= options.wait:
+            if not problems and len(members) >= options.wait:
                 return members
         if time.monotonic() > deadline:
             raise UsageError(
-                f"timed out waiting for {options.wait} healthy members: {'; '.join(wrong) or 'there are fewer'}"
+                f"timed out waiting for {options.wait} healthy members: "
+                f"{'; '.join(problems) or 'too few members have joined'}"
             )
         time.sleep(POLL_SECONDS)
 

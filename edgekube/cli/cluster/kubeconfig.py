@@ -1,4 +1,4 @@
-"""`edgekube kubeconfig`: print this machine's admin kubeconfig, or merge it into a person's own."""
+"""Implement `edgekube kubeconfig`, which prints or merges the server's admin kubeconfig."""
 
 import argparse
 import os
@@ -16,36 +16,45 @@ from edgekube.config.paths import ServerPaths
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     parser.add_argument(
         "--data-dir",
         type=Path,
         default=local_data_dir(),
         metavar="DIR",
-        help="of the cluster, as for `up`",
+        help="the cluster's data directory, as passed to `edgekube up`",
     )
     parser.add_argument(
         "--merge",
         action="store_true",
-        help="add a context to $KUBECONFIG or ~/.kube/config; what is there stays",
+        help="add a context to $KUBECONFIG or ~/.kube/config, keeping the existing entries",
     )
-    parser.add_argument("--into", type=Path, metavar="FILE", help="merge into this file, and touch no other")
+    parser.add_argument(
+        "--into", type=Path, metavar="FILE", help="merge into this file instead of your default kubeconfig"
+    )
     parser.add_argument(
         "--from",
         dest="source",
         type=Path,
         metavar="FILE",
-        help="what this command printed on a server; - for standard input",
+        help=(
+            "read the kubeconfig from this file, which `edgekube kubeconfig` printed on a server. "
+            "Use - for standard input"
+        ),
     )
-    parser.add_argument("--server", default="", metavar="URL", help="where this computer reaches the API")
-    parser.add_argument("--name", default="", help="of the context; default: the cluster's")
-    parser.add_argument("--dry-run", action="store_true", help="only say whether merging changes the file")
+    parser.add_argument(
+        "--server", default="", metavar="URL", help="the URL at which this computer reaches the API server"
+    )
+    parser.add_argument("--name", default="", help="the name of the context (default: the cluster's name)")
+    parser.add_argument(
+        "--dry-run", action="store_true", help="only report whether merging would change your kubeconfig file"
+    )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print or merge."""
+    """Print the admin kubeconfig, or merge it into the user's kubeconfig."""
     paths = ServerPaths(options.data_dir / "server")
-    has_virtual_ip = os.path.exists(paths.remote_kubeconfig)  # noqa: PTH110 - Path.exists raises where we may not look
+    has_virtual_ip = os.path.exists(paths.remote_kubeconfig)  # noqa: PTH110 - Path.exists raises PermissionError
     source = options.source or (paths.remote_kubeconfig if has_virtual_ip else paths.kubeconfig)
     text = _read(source)
     merging = options.merge or options.into
@@ -79,7 +88,7 @@ def _read(source: Path) -> str:
 def _merge(
     new: Mapping[str, Any], options: argparse.Namespace, *, source: Path, server: ServerPaths | None
 ) -> None:
-    from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - printing does not need it
+    from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - needed only for merging
 
     context = user_kubeconfig.merge(new, options.into, source=source, backup=True, dry_run=options.dry_run)
     if server is not None and not options.dry_run:

@@ -1,4 +1,8 @@
-"""`edgekube mqtt`: where the server publishes the state of boards, and who may read it."""
+"""Implement `edgekube mqtt`, which configures how the state of boards is published.
+
+The server can publish to an external MQTT broker, and dashboards can log in to the server's own broker. The
+settings of each external broker and each dashboard user are stored in a Secret.
+"""
 
 import argparse
 import secrets
@@ -22,54 +26,74 @@ DEFAULT_NAME = "default"
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     option = parser.add_argument
     option(
         "action",
         choices=tuple(ACTIONS),
-        help="connect URL: publish to a broker of yours, e.g. Home Assistant's; add-user NAME: let a dashboard connect "
-        "to the server's own, and print its password",
+        help=(
+            "'connect URL' publishes to your own broker, such as Home Assistant's. 'add-user NAME' "
+            "creates a login for the server's broker and prints its password. 'disconnect' and "
+            "'remove-user' undo these. 'list' shows the brokers and users. 'ca' prints the server's "
+            "CA certificate"
+        ),
     )
-    option("target", nargs="?", default="", metavar="URL|NAME")
+    option(
+        "target",
+        nargs="?",
+        default="",
+        metavar="URL|NAME",
+        help="the URL of an MQTT broker or the name of a user, depending on the action",
+    )
     option(
         "--allow",
         action="append",
         default=[],
         metavar="COMMAND",
-        help="cordon, reboot, restart, or one topic: node/NAME/reboot, deployment/NAMESPACE.NAME/restart; default: none",
+        help=(
+            "allow a command over MQTT: cordon, reboot, restart, or a single topic such as "
+            "node/NAME/reboot or deployment/NAMESPACE.NAME/restart (default: none)"
+        ),
     )
-    option("--name", default=DEFAULT_NAME, help="connect: tells several brokers apart")
-    option("--username", default="", metavar="NAME", help="connect: the user at that broker")
+    option(
+        "--name",
+        default=DEFAULT_NAME,
+        help="with connect: a name that identifies the MQTT broker, if you connect to several brokers",
+    )
+    option("--username", default="", metavar="NAME", help="with connect: the user name for the broker")
     option(
         "--password-file",
         metavar="FILE",
-        help="connect: its password; -: standard input; default: ask for it",
+        help=(
+            "with connect: a file that contains the password, or - for standard input (default: "
+            "prompt for the password)"
+        ),
     )
     option(
         "--ca-file",
         type=Path,
         metavar="FILE",
-        help="connect: the CA of an mqtts:// broker; default: the system's",
+        help="with connect: the CA certificate of an mqtts:// broker (default: the system's CAs)",
     )
     option(
         "--discovery-prefix",
         default=settings.DISCOVERY_PREFIX,
         metavar="TOPIC",
-        help="connect: Home Assistant's; '': no discovery",
+        help="with connect: Home Assistant's discovery prefix, or '' to disable discovery",
     )
     option(
         "--wait",
         type=duration,
         default="15s",
         metavar="DURATION",
-        help="how long to wait for the connection; 0: not at all",
+        help="how long to wait for the server's MQTT connection, or 0 to return immediately",
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Do what the action says."""
+    """Run the selected action of `edgekube mqtt`, such as `connect` or `add-user`."""
     if options.action.endswith("-user") and not options.target:
-        raise UsageError(f"name the user: edgekube mqtt {options.action} NAME")
+        raise UsageError(f"specify the user: edgekube mqtt {options.action} NAME")
     with open_server_session(options) as session:
         ACTIONS[options.action](session, options)
     return 0
@@ -94,14 +118,14 @@ def _connect(session: Session, options: argparse.Namespace) -> None:
 
 
 def _password(options: argparse.Namespace) -> str:
-    import getpass  # noqa: PLC0415 - only here
+    import getpass  # noqa: PLC0415 - only needed here
 
     if options.password_file:
         return (
             sys.stdin.read() if options.password_file == "-" else Path(options.password_file).read_text()  # noqa: S105 - a file
         ).rstrip("\r\n")
     return (
-        getpass.getpass(f"Password of {options.username}: ")
+        getpass.getpass(f"Password for {options.username}: ")
         if options.username and sys.stdin.isatty()
         else ""
     )
@@ -118,9 +142,10 @@ def _add_user(session: Session, options: argparse.Namespace) -> None:
     secret = _save(session, name, kind=USER_TYPE, values=values)
     print(password, flush=True)
     print(
-        f'user "{options.target}" has this password, which is not shown again.\n'
-        f"{urlsplit(session.client.config.server).hostname}: {_wait(session, secret, seconds=options.wait)}, with TLS. "
-        "Its CA: edgekube mqtt ca > ca.crt",
+        f'This is the password of user "{options.target}". It will not be shown '
+        f"again.\n{urlsplit(session.client.config.server).hostname}: "
+        f"{_wait(session, secret, seconds=options.wait)}, with TLS. To get the CA certificate, "
+        "run: edgekube mqtt ca > ca.crt",
         file=sys.stderr,
     )
 
@@ -138,19 +163,22 @@ def _save(session: Session, name: str, *, kind: str, values: Mapping[str, str]) 
     except AlreadyExists:
         secret = session.client.send("PUT", f"{SECRETS}/{name}", body)
         print(
-            f'Warning: secret "{name}" replaced: its former password and commands no longer count',
+            f'Warning: secret "{name}" replaced. Its previous password and allowed commands no longer apply',
             file=sys.stderr,
         )
         return secret
 
 
 def _state(session: Session, secret: Any) -> tuple[str, str]:
-    """Return what the server says of this version of a Secret."""
+    """Return the reason and message of the Event that reports an MQTT connection's state.
+
+    The reason is "Pending" if the server has not yet reported on this version of the connection's Secret.
+    """
     with suppress(NotFound):
         event = session.get(f"{EVENTS}/{secret['metadata']['name']}")
         if event["involvedObject"].get("resourceVersion") == secret["metadata"]["resourceVersion"]:
             return event["reason"], event["message"]
-    return "Pending", "the server has not tried yet"
+    return "Pending", "the server has not tried to connect yet"
 
 
 def _wait(session: Session, secret: Any, *, seconds: float) -> str:
@@ -160,31 +188,39 @@ def _wait(session: Session, secret: Any, *, seconds: float) -> str:
     while (state := _state(session, secret))[0] != "Connected":
         if time.monotonic() > deadline:
             raise UsageError(
-                f"not connected: {state[1]}\nIt is saved, and the server keeps trying: edgekube mqtt list"
+                f"not connected: {state[1]}\nThe settings are saved, and the server keeps "
+                "trying. To check, run: edgekube mqtt list"
             )
         time.sleep(0.25)
     return state[1]
 
 
 def _remove(session: Session, options: argparse.Namespace) -> None:
-    word, prefix = ("user", USER_PREFIX) if options.action == "remove-user" else ("broker", BROKER_PREFIX)
+    entry_type, prefix = (
+        ("user", USER_PREFIX) if options.action == "remove-user" else ("broker", BROKER_PREFIX)
+    )
     name = options.target or options.name
     try:
         session.client.request("DELETE", f"{SECRETS}/{prefix}{name}")
     except NotFound as error:
-        raise UsageError(f'there is no {word} "{name}"; see their names: edgekube mqtt list') from error
-    print(f'{word} "{name}" removed')
+        raise UsageError(
+            f'there is no {entry_type} "{name}". To see the names, run: edgekube mqtt list'
+        ) from error
+    print(f'{entry_type} "{name}" removed')
 
 
 def _list(session: Session, _options: argparse.Namespace) -> None:
     rows = [
         [
-            word,
+            entry_type,
             each["metadata"]["name"].removeprefix(prefix),
             settings.decode_data(each.get("data", {})).get("allow") or "<none>",
             *_state(session, each),
         ]
-        for word, prefix, kind in (("broker", BROKER_PREFIX, BROKER_TYPE), ("user", USER_PREFIX, USER_TYPE))
+        for entry_type, prefix, kind in (
+            ("broker", BROKER_PREFIX, BROKER_TYPE),
+            ("user", USER_PREFIX, USER_TYPE),
+        )
         for each in session.get(SECRETS, fieldSelector=f"type={kind}")["items"]
     ]
     print_table(["TYPE", "NAME", "COMMANDS", "STATUS", "MESSAGE"], rows)

@@ -1,4 +1,4 @@
-"""`edgekube secrets-encrypt`: how Secrets are encrypted on the server's disk, and a new key for them."""
+"""Implement `edgekube secrets-encrypt`, which shows or rotates the keys that encrypt Secrets."""
 
 import argparse
 import json
@@ -9,23 +9,26 @@ from edgekube.config.paths import ENCRYPTION_PATH
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     parser.add_argument(
         "action",
         choices=("status", "rotate-keys"),
-        help="show the keys; or encrypt all Secrets with a new key and erase the old one",
+        help=(
+            "'status' lists the keys. 'rotate-keys' encrypts all Secrets with a new key and erases "
+            "the old one"
+        ),
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Show the keys, or replace them."""
+    """List the encryption keys, or rotate them."""
     rotate = options.action == "rotate-keys"
     with open_server_session(options) as session:
-        answer = json.loads(session.client.request("POST" if rotate else "GET", ENCRYPTION_PATH))
+        response = json.loads(session.client.request("POST" if rotate else "GET", ENCRYPTION_PATH))
     if rotate:
-        print(f"{answer['encrypted']} Secrets are encrypted with a new key; the old one is erased")
+        print(f"{response['encrypted']} Secrets are encrypted with a new key. The old key has been erased.")
     else:
         print("Encryption Status: Enabled")
-        rows = [["*" if not number else "", "AES-GCM", name] for number, name in enumerate(answer["keys"])]
+        rows = [["*" if not number else "", "AES-GCM", name] for number, name in enumerate(response["keys"])]
         print_table(["ACTIVE", "KEY TYPE", "NAME"], rows)
     return 0

@@ -1,4 +1,4 @@
-"""`edgekube token`: create, list and delete join tokens."""
+"""Implement `edgekube token`, which creates, lists and deletes join tokens."""
 
 import argparse
 import hashlib
@@ -17,43 +17,60 @@ SECRETS = "/api/v1/namespaces/kube-system/secrets"
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     parser.add_argument(
         "action",
         choices=("create", "list", "delete", "ca-hash"),
-        help="ca-hash prints a token without a secret: its boards believe only this cluster, and wait for approval",
+        help=(
+            "'ca-hash' prints a join token that contains only the hash of the cluster's CA and "
+            "no secret. Boards that use it trust only this cluster and must be approved manually"
+        ),
     )
-    parser.add_argument("id", nargs="?", default="", help="for delete: the ID that `token list` shows")
     parser.add_argument(
-        "--ttl", type=duration, default="24h", metavar="DURATION", help="how long it is valid; 0: for ever"
+        "id", nargs="?", default="", help="with delete: the token's ID, as shown by `edgekube token list`"
+    )
+    parser.add_argument(
+        "--ttl",
+        type=duration,
+        default="24h",
+        metavar="DURATION",
+        help="how long the join token is valid, or 0 for no expiration (default: 24h)",
     )
     parser.add_argument(
         "--uses",
         type=int,
         metavar="N",
-        help="how many boards may join with it; default: those named, else any number",
+        help=(
+            "how many boards may join with the token (default: the number of boards given with "
+            "--node-name or --serial, otherwise unlimited)"
+        ),
     )
     parser.add_argument(
         "--node-name",
         action="append",
         default=[],
         metavar="NAME",
-        help="only for the board of this name; may be repeated",
+        help="allow only the board with this name to join with the token (can be repeated)",
     )
     parser.add_argument(
         "--serial",
         action="append",
         default=[],
         metavar="NUMBER",
-        help="only for the board with this serial number; may be repeated",
+        help="allow only the board with this serial number to join with the token (can be repeated)",
     )
     parser.add_argument(
         "--role",
         choices=("agent", "server"),
         default="agent",
-        help="who joins with it; a server gets all keys of the cluster",
+        help="the role of the machines that join with the token. A server receives all keys of the cluster",
     )
-    parser.add_argument("--description", default="made by edgekube token create", metavar="TEXT")
+    parser.add_argument(
+        "--description",
+        default="made by edgekube token create",
+        metavar="TEXT",
+        help="a note about the token's purpose (default: %(default)s)",
+    )
 
 
 def run(options: argparse.Namespace) -> int:
@@ -61,7 +78,10 @@ def run(options: argparse.Namespace) -> int:
     with open_server_session(options) as session:
         if options.action == "create" and options.role == "server":
             if options.uses is not None or options.node_name or options.serial:
-                raise UsageError("--uses, --node-name and --serial limit tokens of agents only; use --ttl")
+                raise UsageError(
+                    "--uses, --node-name and --serial apply only to agent tokens. Limit a server "
+                    "token with --ttl"
+                )
             print(etcd.call(session, "tokens", {"seconds": options.ttl, "description": options.description}))
         elif options.action == "create":
             print(_create(session, options))
@@ -69,7 +89,7 @@ def run(options: argparse.Namespace) -> int:
             print(f"edge1::{authority_hash(session)}")
         elif options.action == "delete":
             if not options.id:
-                raise UsageError("name the token: edgekube token delete ID")
+                raise UsageError("specify the token: edgekube token delete ID")
             session.client.request("DELETE", f"{SECRETS}/bootstrap-token-{options.id}")
             print(f'token "{options.id}" deleted')
         else:
@@ -80,23 +100,29 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _create(session: Session, options: argparse.Namespace) -> object:
-    import msgspec  # noqa: PLC0415 - only here
+    import msgspec  # noqa: PLC0415 - only needed here
 
-    from edgekube.security.join_tokens import JoinToken, secret_of  # noqa: PLC0415 - only here
+    from edgekube.security.join_tokens import JoinToken, build_token_secret  # noqa: PLC0415 - only needed here
 
     token = JoinToken.new(authority_hash(session))
     expires = format_time(utcnow() + timedelta(seconds=options.ttl)) if options.ttl else ""
-    secret = secret_of(token, description=options.description, expiration=expires, terms=_terms(options))
+    secret = build_token_secret(
+        token, description=options.description, expiration=expires, terms=_terms(options)
+    )
     session.client.send("POST", SECRETS, json.loads(msgspec.json.encode(secret)))
     return token
 
 
 def authority_hash(session: Session) -> str:
-    """Return the SHA-256 of the kubeconfig's CA, by which boards know the cluster; raises UsageError."""
+    """Return the SHA-256 hash of the kubeconfig's CA, which identifies the cluster to boards.
+
+    Raises:
+        UsageError: The kubeconfig has no CA certificate.
+    """
     authority = session.client.config.authority
     if not authority:
         raise UsageError(
-            "the kubeconfig has no certificate-authority; boards know a cluster by its CA's hash"
+            "the kubeconfig has no certificate-authority. Boards need its hash to identify the cluster"
         )
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(authority.decode())).hexdigest()
 
@@ -106,15 +132,15 @@ def _terms(options: argparse.Namespace) -> dict[str, str]:
         [each for word in words for each in word.split(",")] for words in (options.node_name, options.serial)
     )
     if not all((*names, *serials)):
-        raise UsageError("--node-name and --serial may not be empty")
+        raise UsageError("--node-name and --serial must not be empty")
     if options.uses is not None and options.uses < 1:
-        raise UsageError("--uses must be at least 1; leave it out for any number")
+        raise UsageError("--uses must be at least 1. Omit it to allow any number of boards")
     uses = options.uses or len(names or serials)
     return {USES: str(uses or ""), NODE_NAMES: ",".join(names), SERIALS: ",".join(serials)}
 
 
 def _row(terms: TokenTerms) -> list[str]:
-    reason, _ = terms.exhaustion(utcnow().timestamp()) or ("Active", "")
+    reason, _ = terms.unusable_reason(utcnow().timestamp()) or ("Active", "")
     return [
         terms.id,
         reason.removeprefix("Token"),

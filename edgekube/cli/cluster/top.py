@@ -1,6 +1,7 @@
-"""`edgekube top boards`: show the load, temperature, network traffic and flash writes of each board.
+"""Implement `edgekube top boards`, which shows the resource usage of each board.
 
-kubectl has no such subcommand, so edgekube always runs it itself. `top nodes` and `top pods` run kubectl.
+The table includes load, temperature, network traffic and flash writes. kubectl has no such subcommand, so
+edgekube always runs it itself. `top nodes` and `top pods` run kubectl.
 """
 
 import argparse
@@ -25,11 +26,18 @@ USAGE_COLUMNS = {
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    parser.add_argument("subcommand", choices=("boards", "board"), metavar="boards")
+    """Add the command's arguments to `parser`."""
+    parser.add_argument(
+        "subcommand", choices=("boards", "board"), metavar="boards", help="the resource to show metrics for"
+    )
     parser.add_argument("name", nargs="?", default="", metavar="NAME", help="show only this board")
     parser.add_argument("-l", "--selector", default="", help="a label selector, such as site=barn")
-    parser.add_argument("--sort-by", choices=("cpu", "memory"), default="", help="sort in descending order")
+    parser.add_argument(
+        "--sort-by",
+        choices=("cpu", "memory"),
+        default="",
+        help="sort the boards by this metric, in descending order",
+    )
     parser.add_argument("--no-headers", action="store_true", help="omit the header line")
 
 
@@ -54,7 +62,10 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _usage(board: dict[str, Any]) -> dict[str, Any]:
-    """Return a board's metrics. Those of an offline board are stale, so they are left out."""
+    """Return a board's metrics, or an empty dict if the board is offline.
+
+    The last metrics of an offline board are out of date.
+    """
     return dict(board.get("usage", {})) if board["status"] in {"Ready", "NotReady"} else {}
 
 
@@ -63,11 +74,11 @@ def _row(board: dict[str, Any]) -> list[str]:
     return [
         board["metadata"]["name"],
         *(f"{usage[field]}{unit}" if field in usage else UNKNOWN for field, unit in USAGE_COLUMNS.values()),
-        _spent(usage.get("dataTodayBytes"), board.get("dataBudgetBytes")),
-        _spent(usage.get("flashTodayBytes"), board.get("flashBudgetBytes")),
+        _format_budget_usage(usage.get("dataTodayBytes"), board.get("dataBudgetBytes")),
+        _format_budget_usage(usage.get("flashTodayBytes"), board.get("flashBudgetBytes")),
     ]
 
 
-def _spent(used: int | None, budget: int | None) -> str:
-    """Format bytes as `1.2MB`, or as `1.2MB/50MB` if there is a budget."""
+def _format_budget_usage(used: int | None, budget: int | None) -> str:
+    """Format a byte count as `1.2MB`, or as `1.2MB/50MB` if the node has a data usage limit."""
     return (UNKNOWN if used is None else f"{used / 1e6:.1f}MB") + (f"/{budget / 1e6:g}MB" if budget else "")

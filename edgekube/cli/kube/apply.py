@@ -1,11 +1,12 @@
-"""The built-in `edgekube apply`, which runs when kubectl is not installed.
+"""Implement the built-in `edgekube apply`, which runs when kubectl is not installed.
 
-The server merges each manifest into the live object with server-side apply (KEP-555). Plain `kubectl apply` uses
-client-side apply, and a user may alternate between the two on one object. Two steps make that safe:
+The server merges each manifest into the live object with server-side apply (KEP-555). Plain `kubectl apply`
+uses client-side apply, and a user may alternate between the two on one object. Two steps make that safe:
 
-- The manifest is also stored in kubectl's last-applied annotation, from which kubectl learns what to remove.
-- Server-side apply removes a field only if no other field manager owns it. Before applying, this command therefore
-  takes ownership of the fields that were in the last applied manifest and are missing from the new one.
+- The manifest is also stored in the last-applied annotation, which kubectl uses to find removed fields.
+- Server-side apply removes a field only if no other field manager owns it. Before applying, this command
+  therefore takes ownership of the fields that were in the last applied manifest and are missing from the new
+  one.
 """
 
 import argparse
@@ -23,12 +24,15 @@ CLAIM_ATTEMPTS = 5
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     add_file_options(parser)
 
 
 def run(options: argparse.Namespace) -> int:
-    """Apply every manifest. Like kubectl, continue after a rejected object and report the errors at the end."""
+    """Apply every manifest.
+
+    Like kubectl, continue after a rejected object and report the errors at the end.
+    """
     if not options.filename:
         raise UsageError("specify a file, a folder, or - for standard input: edgekube apply -f FILE")
     manifests = list(read_manifests(options.filename, recursive=options.recursive))
@@ -64,7 +68,7 @@ def _configuration(manifest: Manifest, namespace: str) -> Manifest:
 
 
 def _without_nulls(value: Any) -> Any:
-    """Remove null fields. For kubectl they mean "not set", but server-side apply would store them."""
+    """Remove null fields, which kubectl treats as unset but server-side apply would store."""
     if isinstance(value, dict):
         return {name: _without_nulls(item) for name, item in value.items() if item is not None}
     return [_without_nulls(item) for item in value] if isinstance(value, list) else value
@@ -89,7 +93,11 @@ def _apply(session: Session, path: str, *, configuration: Manifest) -> str:
 
 
 def _claim_removed_fields(session: Session, path: str, *, configuration: Manifest) -> Manifest | None:
-    """Take ownership of the fields that the manifest no longer has. Return the live object, or None if it is new."""
+    """Take ownership of the fields that were removed from the manifest.
+
+    Returns:
+        The live object, or None if it does not exist yet.
+    """
     attempts_left = CLAIM_ATTEMPTS
     while True:
         try:
@@ -113,6 +121,9 @@ def _claim_removed_fields(session: Session, path: str, *, configuration: Manifes
 
 
 def _content(live: Manifest) -> Manifest:
-    """Return an object without the fields that change even if the manifest had no effect."""
+    """Return an object with its managedFields, resourceVersion and status cleared.
+
+    These fields can change even if applying the manifest had no effect.
+    """
     metadata = {**live["metadata"], "managedFields": None, "resourceVersion": None}
     return {**live, "metadata": metadata, "status": None}

@@ -10,8 +10,8 @@ CONTAINER_LISTS = {"containers": "", "ephemeralContainers": " (ephem)", "initCon
 
 
 def add_container_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the pod's name and `--container`."""
-    parser.add_argument("pod", type=_pod_name, metavar="POD")
+    """Add the POD argument and the `--container` option to `parser`."""
+    parser.add_argument("pod", type=_pod_name, metavar="POD", help="the pod's name")
     parser.add_argument(
         "-c",
         "--container",
@@ -22,7 +22,11 @@ def add_container_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def choose_container(session: Session, options: argparse.Namespace) -> str:
-    """Return the container from `--container`, else from the pod's annotation, else the pod's first container."""
+    """Return the name of the container to use.
+
+    This is the value of `--container`, the pod's default-container annotation, or the pod's first container,
+    in that order.
+    """
     if options.container:
         return str(options.container)
     pod = session.get(session.pods.path(session.namespace, options.pod))

@@ -1,4 +1,4 @@
-"""The built-in `edgekube delete`, which runs when kubectl is not installed.
+"""Implement the built-in `edgekube delete`, which runs when kubectl is not installed.
 
 The flags and messages follow `pkg/cmd/delete/delete.go` of kubectl.
 """
@@ -24,8 +24,8 @@ PROPAGATION_POLICIES = {
     "false": "Orphan",
 }
 FORCE_WARNING = (
-    "Warning: Immediate deletion does not wait for confirmation that the running resource has been terminated. "
-    "The resource may continue to run on the cluster indefinitely."
+    "Warning: Immediate deletion does not wait for confirmation that the running resource has been "
+    "terminated. The resource may continue to run on the cluster indefinitely."
 )
 
 
@@ -42,8 +42,13 @@ class Target(NamedTuple):
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    parser.add_argument("what", nargs="*", metavar="TYPE NAME | TYPE/NAME")
+    """Add the command's arguments to `parser`."""
+    parser.add_argument(
+        "what",
+        nargs="*",
+        metavar="TYPE NAME | TYPE/NAME",
+        help="the resource type and the names of the objects to delete",
+    )
     add_file_options(parser)
     parser.add_argument(
         "-l", "--selector", default="", help="delete the objects that match this label selector"
@@ -54,7 +59,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=-1,
         metavar="SECONDS",
-        help="the time that a pod gets to terminate. Without --force, 0 means 1.",
+        help=(
+            "the seconds that a pod gets to terminate. A value of 0 is treated as 1 unless --force is given."
+        ),
     )
     parser.add_argument("--now", action="store_true", help="the same as --grace-period=1")
     parser.add_argument(
@@ -89,7 +96,10 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Delete the objects and wait until they are gone. Like kubectl, continue after an error."""
+    """Delete the selected objects and wait until they are gone.
+
+    Like kubectl, continue after an error.
+    """
     _check_selection(options)
     body = _delete_options(options)
     forced = body.get("gracePeriodSeconds") == 0
@@ -123,7 +133,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _check_selection(options: argparse.Namespace) -> None:
-    """Refuse contradictory arguments, which could delete more than the user intended."""
+    """Reject contradictory arguments, which could delete more than the user intended."""
     if options.all and options.selector:
         raise UsageError("--all and --selector cannot be specified together")
     if options.filename and options.what:
@@ -157,7 +167,10 @@ def _delete_options(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def _targets(session: Session, options: argparse.Namespace, *, errors: list[Exception]) -> Iterator[Target]:
-    """Yield the objects to delete. Append an error to `errors` for each manifest that cannot be located."""
+    """Yield the objects to delete.
+
+    For each manifest that cannot be resolved, an error is appended to `errors`.
+    """
     for manifest in read_manifests(options.filename, recursive=options.recursive):
         try:
             yield Target(*locate(session, manifest, namespace_flag=options.namespace))
@@ -178,7 +191,7 @@ def _targets(session: Session, options: argparse.Namespace, *, errors: list[Exce
 
 
 def _delete(session: Session, target: Target, *, body: dict[str, Any]) -> str:
-    """Delete one object and print the result. Return its UID, or "" if the server did not report one."""
+    """Delete one object and print the result. Return its UID, or "" if it is unknown."""
     response = session.client.send("DELETE", target.path, body) or {}
     operation = "force deleted" if body.get("gracePeriodSeconds") == 0 else "deleted"
     where = f" from {target.namespace} namespace" if target.namespace else ""
@@ -188,7 +201,7 @@ def _delete(session: Session, target: Target, *, body: dict[str, Any]) -> str:
 
 
 def _wait_until_gone(session: Session, uids: dict[Target, str], *, seconds: float) -> None:
-    """Wait until each object is gone or has been replaced by one with another UID."""
+    """Wait until each object is deleted. An object with the same name but a new UID is ignored."""
     deadline = deadline_after(seconds)
     for target, uid in uids.items():
         while _exists(session, target, uid=uid):

@@ -1,4 +1,4 @@
-"""The built-in `edgekube cordon`, `uncordon` and `drain`, which run when kubectl is not installed.
+"""Implement the built-in `cordon`, `uncordon` and `drain`, which run without kubectl.
 
 The Ansible playbooks use them on a server. The rules and messages follow `pkg/drain` of kubectl.
 """
@@ -20,7 +20,11 @@ POLL_SECONDS = 0.5
 
 
 class Verdict(NamedTuple):
-    """The decision of a drain about one pod. A `refusal` stops the drain before any pod is evicted."""
+    """The decision whether `drain` evicts one pod.
+
+    `refusal` is the reason why the pod prevents the drain, or "". If any pod has a refusal, nothing is
+    evicted.
+    """
 
     evict: bool = False
     warning: str = ""
@@ -28,12 +32,12 @@ class Verdict(NamedTuple):
 
 
 def add_cordon(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `cordon` and `uncordon`."""
-    parser.add_argument("node", nargs="+", metavar="NODE", type=_node_name)
+    """Add the arguments of `cordon` and `uncordon` to `parser`."""
+    parser.add_argument("node", nargs="+", metavar="NODE", type=_node_name, help="the names of the nodes")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `drain`."""
+    """Add the arguments of `drain` to `parser`."""
     add_cordon(parser)
     parser.add_argument(
         "--ignore-daemonsets", action="store_true", help="leave the pods of DaemonSets running"
@@ -61,22 +65,25 @@ def _node_name(word: str) -> str:
 def run_cordon(options: argparse.Namespace) -> int:
     """Mark nodes as unschedulable."""
     with open_server_session(options) as session:
-        _set_unschedulable(session, options.node, wanted=True)
+        _set_unschedulable(session, options.node, unschedulable=True)
     return 0
 
 
 def run_uncordon(options: argparse.Namespace) -> int:
     """Mark nodes as schedulable."""
     with open_server_session(options) as session:
-        _set_unschedulable(session, options.node, wanted=False)
+        _set_unschedulable(session, options.node, unschedulable=False)
     return 0
 
 
 def run(options: argparse.Namespace) -> int:
-    """Cordon the nodes and evict their pods. Like kubectl, continue with the next node after an error."""
+    """Cordon the nodes and evict their pods.
+
+    Like kubectl, continue with the next node after an error.
+    """
     errors = []
     with open_server_session(options) as session:
-        _set_unschedulable(session, options.node, wanted=True)
+        _set_unschedulable(session, options.node, unschedulable=True)
         for node in options.node:
             try:
                 pods = _pods_to_evict(session, node, options=options)
@@ -91,7 +98,13 @@ def run(options: argparse.Namespace) -> int:
 
 
 def plan(pod: Pod, options: argparse.Namespace, *, orphaned: bool) -> Verdict:
-    """Decide what a drain does with a pod. `orphaned` means that the pod's DaemonSet no longer exists."""
+    """Decide whether a drain evicts a pod, skips it or must stop.
+
+    Args:
+        pod: The Pod object.
+        options: The parsed flags of `drain`.
+        orphaned: True if the pod belongs to a DaemonSet that no longer exists.
+    """
     if MIRROR_ANNOTATION in (pod["metadata"].get("annotations") or {}):
         return Verdict()
     if pod.get("status", {}).get("phase") in TERMINAL_PHASES:
@@ -132,7 +145,11 @@ def _is_orphaned(session: Session, pod: Pod) -> bool:
 
 
 def _pods_to_evict(session: Session, node: str, *, options: argparse.Namespace) -> list[Pod]:
-    """Return the pods to evict and print warnings about them. Raise UsageError if a pod requires a flag."""
+    """Return the pods to evict and print warnings about them.
+
+    Raises:
+        UsageError: A pod can be evicted or skipped only with a flag that was not given.
+    """
     groups: dict[Verdict, list[Pod]] = {}
     for pod in _pods_on(session, node):
         groups.setdefault(plan(pod, options, orphaned=_is_orphaned(session, pod)), []).append(pod)
@@ -145,14 +162,16 @@ def _pods_to_evict(session: Session, node: str, *, options: argparse.Namespace) 
 
 
 def _evict_all(session: Session, node: str, *, pods: Sequence[Pod], deadline: float) -> None:
-    """Evict pods as their disruption budgets allow, and wait until they are gone or the deadline passes."""
+    """Evict pods as their disruption budgets allow, and wait for them until the deadline."""
     refusals: dict[str, str] = {}
     for pod in pods:
         print(f"evicting pod {_name(pod)}", flush=True)
     while pods:
         if refusals and time.monotonic() > deadline:
-            left = "".join(f"\n  {name}: {refusals.get(name) or 'terminating'}" for name in map(_name, pods))
-            raise UsageError(f"the timeout expired before these pods were gone:{left}")
+            remaining = "".join(
+                f"\n  {name}: {refusals.get(name) or 'terminating'}" for name in map(_name, pods)
+            )
+            raise UsageError(f"the timeout expired before these pods were gone:{remaining}")
         for pod in pods:
             refusal = "" if pod["metadata"].get("deletionTimestamp") else _evict(session, pod)
             if refusal and refusal != refusals.get(_name(pod)):
@@ -167,13 +186,13 @@ def _evict_all(session: Session, node: str, *, pods: Sequence[Pod], deadline: fl
 
 
 def _evict(session: Session, pod: Pod) -> str:
-    """Request an eviction. Return the reason for a temporary refusal, or "" if the server accepted it."""
+    """Request an eviction. Return the reason for a temporary refusal, or "" on success."""
     namespace, name, uid = (pod["metadata"][field] for field in ("namespace", "name", "uid"))
     body = {
         "apiVersion": "policy/v1",
         "kind": "Eviction",
         "metadata": {"namespace": namespace, "name": name},
-        # A StatefulSet's next pod has the same name, maybe on another node.
+        # The replacement of a StatefulSet pod has the same name and must not be evicted.
         "deleteOptions": {"preconditions": {"uid": uid}},
     }
     try:
@@ -190,15 +209,18 @@ def _evict(session: Session, pod: Pod) -> str:
     return ""
 
 
-def _set_unschedulable(session: Session, nodes: Sequence[str], *, wanted: bool) -> None:
+def _set_unschedulable(session: Session, nodes: Sequence[str], *, unschedulable: bool) -> None:
     for ref in session.objects(["nodes", *nodes]):
-        already = bool(session.get(session.path(ref)).get("spec", {}).get("unschedulable")) == wanted
+        already = bool(session.get(session.path(ref)).get("spec", {}).get("unschedulable")) == unschedulable
         if not already:
-            patch = {"spec": {"unschedulable": wanted or None}}
+            patch = {"spec": {"unschedulable": unschedulable or None}}
             session.client.send(
                 "PATCH", session.path(ref), patch, content_type="application/merge-patch+json"
             )
-        print(f"{ref} {'already ' if already else ''}{'cordoned' if wanted else 'uncordoned'}", flush=True)
+        print(
+            f"{ref} {'already ' if already else ''}{'cordoned' if unschedulable else 'uncordoned'}",
+            flush=True,
+        )
 
 
 def _pods_on(session: Session, node: str) -> list[Pod]:

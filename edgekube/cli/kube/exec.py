@@ -1,4 +1,4 @@
-"""The built-in `edgekube exec`, which runs when kubectl is not installed."""
+"""Implement the built-in `edgekube exec`, which runs when kubectl is not installed."""
 
 import argparse
 import contextlib
@@ -16,11 +16,11 @@ from edgekube.cli.session import open_session
 from edgekube.client.errors import Unreachable
 from edgekube.client.websocket import ERROR, RESIZE, STDERR, STDOUT, CommandStream, query_of
 
-PIECE_BYTES = 1 << 15
+CHUNK_BYTES = 1 << 15
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     add_container_arguments(parser)
     parser.add_argument("-i", "--stdin", action="store_true", help="pass standard input to the container")
     parser.add_argument("-t", "--tty", action="store_true", help="allocate a terminal (requires -i)")
@@ -42,21 +42,21 @@ def run(options: argparse.Namespace) -> int:
             options.command, choose_container(session, options), stdin=options.stdin, tty=terminal
         )
         stream = CommandStream(session.client, path, query)
-        with contextlib.closing(stream), _raw_terminal(wanted=terminal):
+        with contextlib.closing(stream), _raw_terminal(enabled=terminal):
             if options.stdin:
-                threading.Thread(target=_feed, args=(stream,), daemon=True).start()
+                threading.Thread(target=_forward_stdin, args=(stream,), daemon=True).start()
             if terminal:
-                _follow_size(stream)
-            code = _print(stream)
+                _forward_terminal_size(stream)
+            code = _print_output(stream)
     if code:
         print(f"command terminated with exit code {code}", file=sys.stderr)
     return code
 
 
-def _print(stream: CommandStream) -> int:
+def _print_output(stream: CommandStream) -> int:
     for channel, data in stream:
         if channel == ERROR:
-            # The last message: the server need not be waited for.
+            # This is the last message, so there is no need to wait for the server to close.
             return exit_code(data)
         if channel in {STDOUT, STDERR} and data:
             out = sys.stdout.buffer if channel == STDOUT else sys.stderr.buffer
@@ -65,20 +65,23 @@ def _print(stream: CommandStream) -> int:
     raise Unreachable("the server closed the connection before the command ended")
 
 
-def _feed(stream: CommandStream) -> None:
-    """Pass standard input on, whatever it is: a terminal, a pipe, a file; a thread waits for any of them."""
+def _forward_stdin(stream: CommandStream) -> None:
+    """Forward standard input to the container.
+
+    This runs in a thread, because a blocking read works for terminals, pipes and files alike.
+    """
     descriptor = sys.stdin.fileno()
     data = b"-"
     while data:
         try:
-            data = os.read(descriptor, PIECE_BYTES)
+            data = os.read(descriptor, CHUNK_BYTES)
         except OSError:
             data = b""
         stream.write(data)
 
 
-def _follow_size(stream: CommandStream) -> None:
-    """Send the terminal's size, and again whenever it changes."""
+def _forward_terminal_size(stream: CommandStream) -> None:
+    """Send the terminal's size now and whenever it changes."""
 
     def send(*_: object) -> None:
         size = os.get_terminal_size(sys.stdin.fileno())
@@ -91,7 +94,11 @@ def _follow_size(stream: CommandStream) -> None:
 
 
 def exit_code(data: bytes) -> int:
-    """Return the exit code that a Status on the error channel tells; raises StatusError for any other failure."""
+    """Return the exit code from a Status message on the error channel.
+
+    Raises:
+        StatusError: The Status reports a failure other than a nonzero exit code.
+    """
     status = json.loads(data)
     if status.get("status") == "Success":
         return 0
@@ -102,9 +109,12 @@ def exit_code(data: bytes) -> int:
 
 
 @contextlib.contextmanager
-def _raw_terminal(*, wanted: bool) -> Iterator[None]:
-    """Pass keys on as they are typed, Ctrl-C included; Windows' console stays as it is."""
-    if not wanted or sys.platform == "win32":
+def _raw_terminal(*, enabled: bool) -> Iterator[None]:
+    """Put the terminal in raw mode, so that every key, including Ctrl-C, is forwarded.
+
+    This does nothing on Windows.
+    """
+    if not enabled or sys.platform == "win32":
         yield
         return
     import termios  # noqa: PLC0415 - Unix only

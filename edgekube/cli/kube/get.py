@@ -1,4 +1,4 @@
-"""The built-in `edgekube get`, which runs when kubectl is not installed."""
+"""Implement the built-in `edgekube get`, which runs when kubectl is not installed."""
 
 import argparse
 import sys
@@ -18,8 +18,13 @@ Responses = Sequence[tuple[ApiResource, Any]]
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    parser.add_argument("what", nargs="*", metavar="TYPE [NAME ...] | TYPE/NAME", help="for example: pods")
+    """Add the command's arguments to `parser`."""
+    parser.add_argument(
+        "what",
+        nargs="*",
+        metavar="TYPE [NAME ...] | TYPE/NAME",
+        help="the resource type and optional object names, such as pods or deployment/web",
+    )
     parser.add_argument("-A", "--all-namespaces", action="store_true", help="list objects in all namespaces")
     parser.add_argument("-l", "--selector", default="", help="a label selector, such as app=web")
     parser.add_argument("--field-selector", default="", help="a field selector, such as status.phase=Running")
@@ -32,7 +37,10 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print the objects. Like kubectl, print those that exist before reporting errors for the others."""
+    """Print the requested objects.
+
+    Like kubectl, print the objects that exist before reporting errors for the others.
+    """
     if bool(options.raw) == bool(options.what):
         raise UsageError(
             "specify either a resource, such as `pods` or `deployment/web`, or a path with --raw"
@@ -66,8 +74,8 @@ def run(options: argparse.Namespace) -> int:
 
 def _print_raw(session: Session, uri: str) -> None:
     path, _, query = uri.partition("?")
-    for piece in session.client.stream(unquote(path), parse_qsl(query, keep_blank_values=True)):
-        sys.stdout.buffer.write(piece)
+    for chunk in session.client.stream(unquote(path), parse_qsl(query, keep_blank_values=True)):
+        sys.stdout.buffer.write(chunk)
         sys.stdout.buffer.flush()
 
 
@@ -78,7 +86,7 @@ def _fetch(session: Session, ref: ResourceRef, *, options: argparse.Namespace, a
         raise UsageError("name cannot be provided when a selector is specified")
     if ref.name and options.all_namespaces and ref.resource.namespaced:
         raise UsageError("a resource cannot be retrieved by name across all namespaces")
-    path = session.path(ref, everywhere=options.all_namespaces)
+    path = session.path(ref, all_namespaces=options.all_namespaces)
     return session.get(path, output.TABLE if as_table else JSON, **query)
 
 
@@ -87,7 +95,7 @@ def _print_tables(responses: Responses, options: argparse.Namespace, *, with_typ
     tables: dict[ApiResource, tuple[list[str], list[list[str]]]] = {}
     for resource, table in responses:
         with_namespace = options.all_namespaces and resource.namespaced
-        header, rows = output.rows_of(table, wide=options.output == "wide", namespace=with_namespace)
+        header, rows = output.table_rows(table, wide=options.output == "wide", namespace=with_namespace)
         for cells in rows:
             if with_type and "NAME" in header:
                 column = header.index("NAME")
@@ -103,7 +111,7 @@ def _print_tables(responses: Responses, options: argparse.Namespace, *, with_typ
 
 
 def _print_objects(responses: Responses, options: argparse.Namespace, *, single: bool) -> None:
-    """Print names, JSON or YAML. Unless a `single` object was requested, the objects are wrapped in a List."""
+    """Print names, JSON or YAML. The objects are wrapped in a List unless `single` is true."""
     items = []
     for resource, response in responses:
         for item in [response] if response.get("kind") == resource.kind else response["items"]:

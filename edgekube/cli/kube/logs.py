@@ -1,4 +1,4 @@
-"""The built-in `edgekube logs`, which runs when kubectl is not installed."""
+"""Implement the built-in `edgekube logs`, which runs when kubectl is not installed."""
 
 import argparse
 import math
@@ -10,19 +10,25 @@ from edgekube.cli.session import open_session
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     add_container_arguments(parser)
     parser.add_argument("-f", "--follow", action="store_true", help="keep printing new lines")
     parser.add_argument(
-        "-p", "--previous", action="store_true", help="print the log from before the last restart"
+        "-p", "--previous", action="store_true", help="print the log from before the container's last restart"
     )
-    parser.add_argument("--tail", type=int, default=-1, metavar="LINES", help="print only the last lines")
+    parser.add_argument(
+        "--tail",
+        type=int,
+        default=-1,
+        metavar="LINES",
+        help="print only this many lines from the end of the log",
+    )
     parser.add_argument(
         "--since",
         type=duration,
         default=0.0,
         metavar="DURATION",
-        help="print only lines newer than, for example, 5m",
+        help="print only lines newer than this duration, such as 5m",
     )
     parser.add_argument("--timestamps", action="store_true", help="begin each line with its time")
 
@@ -39,7 +45,7 @@ def run(options: argparse.Namespace) -> int:
             "sinceSeconds": str(math.ceil(options.since)) if options.since else "",
         }
         path = session.pods.path(session.namespace, options.pod, "log")
-        for piece in session.client.stream(path, {name: value for name, value in query.items() if value}):
-            sys.stdout.buffer.write(piece)
+        for chunk in session.client.stream(path, {name: value for name, value in query.items() if value}):
+            sys.stdout.buffer.write(chunk)
             sys.stdout.buffer.flush()
     return 0

@@ -15,7 +15,7 @@ Manifest = dict[str, Any]
 
 
 def add_file_options(parser: argparse.ArgumentParser) -> None:
-    """Declare `-f` and `-R`."""
+    """Add the `-f` and `-R` options to `parser`."""
     parser.add_argument(
         "-f",
         "--filename",
@@ -28,7 +28,12 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
 
 
 def locate(session: Session, manifest: Manifest, *, namespace_flag: str) -> tuple[ResourceRef, str]:
-    """Return the object that a manifest describes, and its namespace ("" if it is cluster-scoped).
+    """Return the object that a manifest describes, and its namespace ("" if cluster-scoped).
+
+    Args:
+        session: The API session, which provides discovery and the default namespace.
+        manifest: The parsed manifest.
+        namespace_flag: The value of `--namespace`, or "" if it was not given.
 
     Raises:
         UnknownResource: The server does not serve the manifest's kind.

@@ -1,4 +1,7 @@
-"""`edgekube version`: print edgekube's own version, followed by the output of `kubectl version`."""
+"""Implement `edgekube version`, which prints the versions of edgekube and the server.
+
+If kubectl is installed, edgekube's version is followed by the output of `kubectl version`.
+"""
 
 import argparse
 
@@ -7,7 +10,7 @@ from edgekube.cli.session import open_session
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of the built-in command."""
+    """Add the arguments of the built-in command to `parser`."""
     parser.add_argument("--client", action="store_true", help="do not contact the server")
 
 

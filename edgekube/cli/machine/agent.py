@@ -1,4 +1,4 @@
-"""`edgekube agent`: run a node in the foreground."""
+"""Implement `edgekube agent`, which runs the node agent in the foreground."""
 
 import argparse
 import socket
@@ -12,9 +12,14 @@ from edgekube.network.netlink.lean_pyroute2 import load_lean_pyroute2
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `agent`."""
+    """Add the command's arguments to `parser`."""
     default = AgentOptions()
-    parser.add_argument("--data-dir", type=Path, default=default.data_dir)
+    parser.add_argument(
+        "--data-dir",
+        type=Path,
+        default=default.data_dir,
+        help="the directory for the agent's persistent data (default: %(default)s)",
+    )
     parser.add_argument(
         "--server",
         default="",
@@ -29,39 +34,61 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--insecure-join",
         action="store_true",
-        help="join without a token, by approval. Whichever server answers gets root on this machine",
+        help=(
+            "join by manual approval, without a token. The agent trusts any server that "
+            "responds, which gives that server root access to this machine"
+        ),
     )
     parser.add_argument("--await-token-file", action="store_true", help=argparse.SUPPRESS)
-    parser.add_argument("--node-name", type=node_name, default="", help="default: the host name")
+    parser.add_argument(
+        "--node-name", type=node_name, default="", help="the name of the node (default: the host name)"
+    )
     parser.add_argument(
         "--node-ip",
         default="",
         metavar="ADDRESS",
-        help="default: that of the default route's interface, followed as it changes",
+        help=(
+            "the node's IP address (default: the current address of the interface that has the default route)"
+        ),
     )
     parser.add_argument(
-        "--node-interface", default="", metavar="NAME", help="the one with the node's address"
+        "--node-interface",
+        default="",
+        metavar="NAME",
+        help="the network interface that has the node's IP address",
     )
     parser.add_argument(
         "--network",
         choices=NETWORKS,
         default="",
-        help="the way to other nodes' pods; default: as the server says",
+        help="how pod traffic is routed to other nodes (default: the server's setting)",
     )
     parser.add_argument(
         "--runtime",
         default="",
         metavar="URL",
-        help="docker://[/path/to/docker.sock] or podman:///path/to/podman.sock; default: a podman of our own",
+        help=(
+            "the container runtime, as docker://[/path/to/docker.sock] or "
+            "podman:///path/to/podman.sock (default: edgekube starts its own Podman)"
+        ),
     )
-    parser.add_argument("--run-dir", type=Path, default=default.run_dir)
-    parser.add_argument("--cgroup-root", default=default.cgroup_root)
+    parser.add_argument(
+        "--run-dir",
+        type=Path,
+        default=default.run_dir,
+        help="the directory for sockets and other runtime files (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--cgroup-root",
+        default=default.cgroup_root,
+        help="the parent cgroup of all pods (default: %(default)s)",
+    )
     node_flags.add(parser)
-    parser.add_argument("-v", "--verbose", action="store_true")
+    parser.add_argument("-v", "--verbose", action="store_true", help="log debug messages")
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run a node until SIGTERM."""
+    """Run the agent until it receives SIGTERM."""
     load_lean_pyroute2()
     from edgekube.app.agent import main as agent  # noqa: PLC0415
 
@@ -71,14 +98,18 @@ def run(options: argparse.Namespace) -> int:
 
 
 def options_of(options: argparse.Namespace) -> AgentOptions:
-    """Return what the flags say, and change nothing; raises UsageError."""
+    """Convert the parsed flags to AgentOptions, without side effects.
+
+    Raises:
+        UsageError: A flag is invalid, or the host name is not a valid node name.
+    """
     values = {k: v for k, v in vars(options).items() if k not in {"command", "verbose"}}
     values["node_name"] = options.node_name or socket.gethostname().lower()
     if NODE_NAME.fullmatch(values["node_name"]) is None:
         raise UsageError(
-            f"the host name {values['node_name']!r} is no name of a node; choose one by --node-name"
+            f"the host name {values['node_name']!r} is not a valid node name. Choose one with --node-name"
         )
     if options.server not in {"", AUTO} and not options.server.startswith("https://"):
-        raise UsageError(f"--server {options.server}: write it as https://HOST:6443, or {AUTO}")
-    node = node_flags.take(values)
+        raise UsageError(f"--server {options.server}: the value must be https://HOST:6443 or {AUTO}")
+    node = node_flags.pop_node_options(values)
     return AgentOptions(node=node, **values)

@@ -1,4 +1,4 @@
-"""`edgekube bundle`: everything that boards without a network need, in one folder."""
+"""Implement `edgekube bundle`, which collects everything for an offline installation."""
 
 import argparse
 import shlex
@@ -9,37 +9,59 @@ from edgekube.provision import bundle
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     for name, kind, metavar, text in (
-        ("--package", Path, "DEB", "edgekube's package (make dist); default: those in ./dist"),
+        (
+            "--package",
+            Path,
+            "DEB",
+            "an edgekube Debian package, as built by `make dist` (default: the packages in ./dist)",
+        ),
         (
             "--release",
             dns_label,
             "NAME",
-            f"the boards' Debian release; default: {' and '.join(bundle.RELEASES)}",
+            f"the Debian release that the boards run (default: {' and '.join(bundle.RELEASES)})",
         ),
-        ("--image", Path, "ARCHIVE", "what `podman save` or `docker save` wrote"),
-        ("--include", str, "PACKAGE", "another Debian package to install, e.g. etcd-server or nfs-common"),
+        ("--image", Path, "ARCHIVE", "an image archive written by `podman save` or `docker save`"),
+        ("--include", str, "PACKAGE", "another Debian package to install, such as etcd-server or nfs-common"),
     ):
         parser.add_argument(
-            name, type=kind, action="append", default=[], metavar=metavar, help=f"{text}; may be repeated"
+            name, type=kind, action="append", default=[], metavar=metavar, help=f"{text}. Can be repeated"
         )
-    parser.add_argument("--mirror", default="", metavar="URL", help="of Debian; default: this machine's")
     parser.add_argument(
-        "--output", type=Path, default=Path("dist/bundle"), metavar="DIR", help="default: dist/bundle"
+        "--mirror",
+        default="",
+        metavar="URL",
+        help="the Debian mirror to download from (default: this machine's mirror)",
     )
-    parser.add_argument("--verify", type=Path, metavar="DIR", help="check a bundle instead of making one")
+    parser.add_argument(
+        "--output",
+        type=Path,
+        default=Path("dist/bundle"),
+        metavar="DIR",
+        help="the directory to write the bundle to (default: dist/bundle)",
+    )
+    parser.add_argument(
+        "--verify",
+        type=Path,
+        metavar="DIR",
+        help="verify the bundle in this directory instead of creating one",
+    )
     parser.add_argument("--sign", default="", metavar="KEY", help="sign the bundle with this GnuPG key")
     parser.add_argument(
         "--keyring",
         type=Path,
         metavar="FILE",
-        help="require a signature from this public key on each package's release, or on the directory of --verify",
+        help=(
+            "the public key that must have signed each package's release. With --verify, the "
+            "key that must have signed the bundle"
+        ),
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Make a bundle, or check one."""
+    """Create a bundle, or verify an existing one."""
     if options.verify:
         bundle.verify(options.verify, options.keyring)
         signature = "is valid" if options.keyring else "was not checked (see --keyring)"
@@ -47,7 +69,9 @@ def run(options: argparse.Namespace) -> int:
         return 0
     packages = options.package or sorted(Path("dist").glob("edgekube_*.deb"))
     if not packages:
-        raise UsageError("there is no package in ./dist: run `make dist`, or name one by --package")
+        raise UsageError(
+            "there is no package in ./dist. Run `make dist`, or specify a package with --package"
+        )
     for file in (*packages, *options.image):
         if not file.is_file():
             raise UsageError(f"{file}: no such file")
@@ -65,6 +89,6 @@ def run(options: argparse.Namespace) -> int:
     bundle.build(contents, options.output, say=print)
     installer = shlex.quote(f"{options.output.name}/{bundle.INSTALLER}")
     print(
-        f"bundle {options.output} created; copy it to a board and run: sudo sh {installer} server|agent|both"
+        f"bundle {options.output} created. Copy it to a board and run: sudo sh {installer} server|agent|both"
     )
     return 0

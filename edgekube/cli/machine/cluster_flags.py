@@ -1,4 +1,4 @@
-"""The flags of `up`, `down` and `status` that say which cluster on this machine is meant."""
+"""Define the flags with which `up`, `down` and `status` select a cluster on this machine."""
 
 import argparse
 from pathlib import Path
@@ -8,52 +8,84 @@ from edgekube.cli.parsing import UsageError, dns_label, ip_address_text, node_na
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
 
-BOARD = Path("/proc/device-tree/model")
-"""There on boards, not on PCs and virtual machines."""
+BOARD_MODEL_FILE = Path("/proc/device-tree/model")
+"""A file that exists on boards, but not on PCs and virtual machines."""
 
 
 def add_cluster(parser: argparse.ArgumentParser) -> None:
-    """Declare what tells one cluster on this machine from others; a cluster remembers all but its directory."""
+    """Add the flags that distinguish one cluster on this machine from the others.
+
+    The values of all these flags except `--data-dir` are saved with the cluster.
+    """
     default = UpOptions()
     parser.add_argument(
-        "--data-dir", type=Path, default=default.data_dir, metavar="DIR", help="the cluster's files"
+        "--data-dir",
+        type=Path,
+        default=default.data_dir,
+        metavar="DIR",
+        help="the directory for the cluster's data",
     )
     parser.add_argument(
-        "--run-dir", type=Path, metavar="DIR", help=f"volatile files; default: {default.run_dir}"
+        "--run-dir",
+        type=Path,
+        metavar="DIR",
+        help=f"the directory for runtime files (default: {default.run_dir})",
     )
     parser.add_argument(
         "--name",
         type=dns_label,
         default="",
-        help=f"of the cluster, for good; default: {default.name}, elsewhere after --data-dir",
+        help=(
+            f"the cluster's name, which cannot be changed later (default: {default.name}, or a name "
+            "derived from a custom --data-dir)"
+        ),
     )
-    parser.add_argument("--port", type=port_number, help=f"of the API on 127.0.0.1; default: {default.port}")
     parser.add_argument(
-        "--node-name", type=node_name, default="", metavar="NAME", help=f"default: {default.node_name}"
+        "--port", type=port_number, help=f"the API server's port on 127.0.0.1 (default: {default.port})"
+    )
+    parser.add_argument(
+        "--node-name",
+        type=node_name,
+        default="",
+        metavar="NAME",
+        help=f"the name of the node (default: {default.node_name})",
     )
     parser.add_argument(
         "--sandbox",
         action=argparse.BooleanOptionalAction,
-        help="keep node, pods and Services in network namespaces; the default where this is not a board",
+        help=(
+            "isolate the node, pods and Services in network namespaces. This is the default "
+            "unless the machine is a single-board computer"
+        ),
     )
     parser.add_argument(
         "--offline",
         action=argparse.BooleanOptionalAction,
-        help="give the sandbox no route to the outside, so that nodes cannot pull images",
+        help=(
+            "with --sandbox: give the cluster no route to outside networks, so that nodes cannot pull images"
+        ),
     )
     parser.add_argument(
         "--publish-address",
         type=ip_address_text,
         metavar="ADDRESS",
-        help="the address of this machine on which the sandbox's node ports, load balancers and "
-        "Ingresses are published (default: 127.0.0.1)",
+        help=(
+            "with --sandbox: the address of this machine on which the cluster's node ports, load "
+            "balancers and Ingresses are published (default: 127.0.0.1)"
+        ),
     )
-    add_network(parser, remembered=True)
+    add_network(parser, use_saved=True)
 
 
 def up_options(options: argparse.Namespace) -> UpOptions:
-    """Return which cluster is meant, with all that it remembers; raises UsageError, EdgekubeError."""
-    from edgekube.config import cluster_name, saved_options  # noqa: PLC0415 - each verb loads its own
+    """Return the options of the selected cluster, using saved values for omitted flags.
+
+    Raises:
+        UsageError: `--offline` or `--publish-address` is used for a cluster that does not run in its own
+            network namespaces (`--sandbox`).
+        EdgekubeError: The cluster's name or saved options are invalid.
+    """
+    from edgekube.config import cluster_name, saved_options  # noqa: PLC0415 - imported on use
 
     data_dir = options.data_dir.absolute()
     saved = saved_options.load_options(data_dir)
@@ -61,34 +93,42 @@ def up_options(options: argparse.Namespace) -> UpOptions:
     owner = cluster_name.stored_name(paths)
     name = options.name or owner or cluster_name.default_name(data_dir)
     cluster_name.check_name(name, paths)
-    remembered = {}
+    merged = {}
     for field in ("port", "node_name", "families", "network", "offline", "publish_address"):
-        given = getattr(options, field)
-        remembered[field] = getattr(saved, field) if given in {None, ""} else given
+        flag_value = getattr(options, field)
+        merged[field] = getattr(saved, field) if flag_value in {None, ""} else flag_value
     sandbox = next(
-        (each for each in (options.sandbox, saved.sandbox) if each is not None), not BOARD.exists()
+        (each for each in (options.sandbox, saved.sandbox) if each is not None), not BOARD_MODEL_FILE.exists()
     )
     if not sandbox and (options.offline or options.publish_address):
-        raise UsageError("--offline and --publish-address apply only to a sandbox. Add --sandbox.")
+        raise UsageError(
+            "--offline and --publish-address apply only to a sandbox (a cluster in its own network "
+            "namespaces). Add --sandbox."
+        )
     run_dir = (options.run_dir or Path(saved.run_dir)).absolute()
-    return UpOptions(data_dir=data_dir, run_dir=run_dir, name=name, sandbox=sandbox, **remembered)
+    return UpOptions(data_dir=data_dir, run_dir=run_dir, name=name, sandbox=sandbox, **merged)
 
 
 def existing_cluster(options: argparse.Namespace) -> UpOptions:
-    """Return which cluster is meant; raises UsageError if a port is named that is another cluster's."""
+    """Return the options of the existing cluster that the flags select.
+
+    Raises:
+        UsageError: `--port` differs from the port of the cluster in `--data-dir`.
+    """
     from edgekube.config import saved_options  # noqa: PLC0415
 
-    wanted = up_options(options)
-    port = saved_options.load_options(wanted.data_dir).port
-    if options.port not in {None, port} and wanted.data_dir.exists():
+    cluster = up_options(options)
+    port = saved_options.load_options(cluster.data_dir).port
+    if options.port not in {None, port} and cluster.data_dir.exists():
         raise UsageError(
-            f"the cluster in {wanted.data_dir} has port {port}, not {options.port}; name the other one by its --data-dir"
+            f"the cluster in {cluster.data_dir} has port {port}, not {options.port}. To select a "
+            "different cluster, use --data-dir"
         )
-    return wanted
+    return cluster
 
 
-def remembered_cluster(name: str) -> UpOptions:
-    """Return the cluster in the default directory, as its last `up` left it."""
+def saved_cluster(name: str) -> UpOptions:
+    """Return the options that `edgekube up` last saved in the default data directory."""
     parser = argparse.ArgumentParser()
     add_cluster(parser)
     return up_options(parser.parse_args([f"--name={name}"]))

@@ -1,4 +1,7 @@
-"""`edgekube doctor`: run all checks on this machine or on every node, and mend what a line in a file can."""
+"""Implement `edgekube doctor`, which runs the health checks on this machine or all nodes.
+
+With `--fix`, it also fixes the problems that only need a changed line in a configuration file.
+"""
 
 import argparse
 import sys
@@ -7,7 +10,7 @@ from pathlib import Path
 
 from edgekube.board.base import PreflightFailure
 from edgekube.cli.cluster import doctor_fleet
-from edgekube.cli.machine import changes
+from edgekube.cli.machine import apply_steps
 from edgekube.cli.parsing import UsageError
 from edgekube.provision.steps import Step
 
@@ -15,45 +18,59 @@ ROOT = Path("/")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    parser.epilog = "The exit code is 1 if a check says FAIL."
+    """Add the command's arguments to `parser`."""
+    parser.epilog = "The exit code is 1 if a check reports FAIL."
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
-        "--fix", action="store_true", help="change the lines that the checks name; never reboots"
+        "--fix",
+        action="store_true",
+        help="apply the configuration changes that the checks suggest, without rebooting",
     )
-    mode.add_argument("--undo", action="store_true", help="take back what --fix changed")
+    mode.add_argument("--undo", action="store_true", help="revert the changes made by --fix")
     mode.add_argument(
         "--fleet", action="store_true", help="check all nodes of the cluster, from any computer"
     )
-    parser.add_argument("-l", "--selector", default="", help="with --fleet: only nodes with these labels")
-    changes.add(parser)
+    parser.add_argument(
+        "-l",
+        "--selector",
+        default="",
+        help="with --fleet: check only the nodes that match this label selector",
+    )
+    apply_steps.add(parser)
 
 
 def run(options: argparse.Namespace) -> int:
-    """Fix or undo if told to, then check."""
+    """Run the health checks of `edgekube doctor`, and apply or undo fixes if requested."""
     if options.fleet:
         return doctor_fleet.run(options)
     if not sys.platform.startswith("linux"):
-        raise UsageError("run it on the board, or check all boards from here: edgekube doctor --fleet")
-    from edgekube.provision import fixes  # noqa: PLC0415 - not on laptops
+        raise UsageError(
+            "this command checks a Linux machine. Run it on the board, or check all boards from "
+            "here: edgekube doctor --fleet"
+        )
+    from edgekube.provision import fixes  # noqa: PLC0415 - Linux only
 
     failures = check_machine(remember=not options.dry_run)
     steps: list[Step] = []
     if options.fix or options.undo:
         steps = fixes.plan_fixes(failures, ROOT) if options.fix else fixes.plan_undo(ROOT)
-        changes.carry_out(steps, options, log=fixes.undo_log(ROOT) if options.fix else None)
+        apply_steps.apply_steps(steps, options, log=fixes.undo_log(ROOT) if options.fix else None)
     if steps and not options.dry_run:
         failures = check_machine()
     code = report(failures, options, steps=steps)
-    # So that `--fix && reboot` goes on.
+    # Succeed after applying fixes, so that `edgekube doctor --fix && reboot` reboots.
     return 0 if steps or options.undo else code
 
 
 def check_machine(*, remember: bool = True) -> Sequence[PreflightFailure]:
-    """Run every check; raises UsageError without root."""
+    """Run every check on this machine and return the failures.
+
+    Raises:
+        UsageError: The process does not run as root.
+    """
     from edgekube.board.preflight import Depth  # noqa: PLC0415
     from edgekube.cli.machine.host import need_root  # noqa: PLC0415
-    from edgekube.machine import preflight  # noqa: PLC0415 - not on laptops
+    from edgekube.machine import preflight  # noqa: PLC0415 - Linux only
     from edgekube.provision import settings  # noqa: PLC0415
 
     need_root("checking a board")
@@ -63,11 +80,20 @@ def check_machine(*, remember: bool = True) -> Sequence[PreflightFailure]:
 def report(
     failures: Sequence[PreflightFailure], options: argparse.Namespace, *, steps: Sequence[Step] = ()
 ) -> int:
-    """Print the result of each check; return the exit code."""
-    from edgekube.board.preflight import CHECKS  # noqa: PLC0415 - not on laptops
+    """Print the result of each check.
+
+    Args:
+        failures: The checks that failed.
+        options: The parsed `-o` option.
+        steps: The fixes that were applied. They appear only in JSON output.
+
+    Returns:
+        The exit code, which is 1 if a failure is fatal and 0 otherwise.
+    """
+    from edgekube.board.preflight import CHECKS  # noqa: PLC0415 - Linux only
 
     if options.output:
-        changes.print_json(steps, failures)
+        apply_steps.print_json(steps, failures)
     else:
         failed = {failure.check for failure in failures}
         print("OK   " + ", ".join(check.name for check in CHECKS if check.name not in failed))

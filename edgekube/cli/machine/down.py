@@ -1,4 +1,4 @@
-"""`edgekube down`: stop the cluster on this machine."""
+"""Implement `edgekube down`, which stops the cluster on this machine."""
 
 import argparse
 import shlex
@@ -14,29 +14,29 @@ from edgekube.provision import settings
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `down`: those of `up`, so that one word of a command line changes."""
+    """Add the same cluster flags as `up`, so that users only have to change the command name."""
     add_cluster(parser)
 
 
 def run(options: argparse.Namespace) -> int:
-    """Stop the cluster."""
+    """Stop the cluster that `edgekube up` started on this machine."""
     from edgekube.machine import up  # noqa: PLC0415
 
     need_root("down")
-    wanted = existing_cluster(options)
-    if installation.is_installed() and wanted.data_dir == UpOptions().data_dir:
+    cluster = existing_cluster(options)
+    if installation.is_installed() and cluster.data_dir == UpOptions().data_dir:
         installed = settings.in_effect()
         for step in plan_uninstall(installed, keep_data=True):
             print(step.summary, flush=True)
             step.apply()
         print(_uninstall_advice(installed.data_dir))
         return 0
-    up.down(wanted, print)
-    if wanted.data_dir == UpOptions().data_dir and wanted.data_dir.exists():
-        print(_uninstall_advice(wanted.data_dir))
-    elif wanted.data_dir.exists():
+    up.down(cluster, print)
+    if cluster.data_dir == UpOptions().data_dir and cluster.data_dir.exists():
+        print(_uninstall_advice(cluster.data_dir))
+    elif cluster.data_dir.exists():
         print(
-            f"The cluster's data is kept. To delete it, run: sudo rm -r {shlex.quote(str(wanted.data_dir))}"
+            f"The cluster's data is kept. To delete it, run: sudo rm -r {shlex.quote(str(cluster.data_dir))}"
         )
     return 0
 

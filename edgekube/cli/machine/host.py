@@ -1,4 +1,4 @@
-"""What the verbs share that run something on this machine: root, its address, logging, network flags."""
+"""Provide the root check, logging setup and network flags for commands that run locally."""
 
 import argparse
 import logging
@@ -12,14 +12,23 @@ from edgekube.config.options import FAMILIES
 NETWORKS = ("auto", "routes", "vxlan")
 
 
-def add_network(parser: argparse.ArgumentParser, *, remembered: bool = False) -> None:
-    """Declare what a whole cluster's network is like; defaults are left to what the cluster remembers."""
+def add_network(parser: argparse.ArgumentParser, *, use_saved: bool = False) -> None:
+    """Add the flags that configure the cluster's pod network.
+
+    Args:
+        parser: The command's parser.
+        use_saved: If true, the flags default to None, so that the caller can use the cluster's saved values
+            instead.
+    """
     parser.add_argument(
         "--ip-families",
         dest="families",
         choices=FAMILIES,
-        default=None if remembered else FAMILIES[0],
-        help=f"of pods' and Services' addresses, the primary one first; default: {FAMILIES[0]}",
+        default=None if use_saved else FAMILIES[0],
+        help=(
+            "the IP families of pod and Service addresses, with the primary one first (default: "
+            f"{FAMILIES[0]})"
+        ),
     )
     parser.add_argument(
         "--dual-stack",
@@ -31,16 +40,22 @@ def add_network(parser: argparse.ArgumentParser, *, remembered: bool = False) ->
     parser.add_argument(
         "--network",
         choices=NETWORKS,
-        default=None if remembered else NETWORKS[0],
-        help="how pods reach other nodes' pods; auto: routes on a shared LAN, VXLAN through routers, else WireGuard",
+        default=None if use_saved else NETWORKS[0],
+        help=(
+            "how pods reach pods on other nodes. 'auto' uses plain routes on a shared LAN, VXLAN "
+            "through routers, and WireGuard otherwise"
+        ),
     )
 
 
 def own_address(*, ipv6: bool = False) -> str:
-    """Return what others reach this machine by, chosen as the agent chooses; a loopback address if there is none."""
+    """Return this machine's IP address, selected in the same way as the agent selects it.
+
+    The result is a loopback address if the machine has no other.
+    """
     import asyncio  # noqa: PLC0415
 
-    from edgekube.network.netlink.host_addresses import LinuxHostAddresses  # noqa: PLC0415 - only who starts something asks
+    from edgekube.network.netlink.host_addresses import LinuxHostAddresses  # noqa: PLC0415 - imported on use
     from edgekube.node.status.address import AddressPreference, choose_address  # noqa: PLC0415
 
     async def read() -> str:
@@ -51,7 +66,7 @@ def own_address(*, ipv6: bool = False) -> str:
 
 
 def need_root(*words: str) -> None:
-    """Raise UsageError with the line that works if this is not root."""
+    """Raise UsageError with the matching sudo command if this process does not run as root."""
     if os.geteuid() != 0:
         raise UsageError(f"{' '.join(words)} needs root: {repeat_with_sudo()}")
 

@@ -1,4 +1,7 @@
-"""`edgekube image`: import, list and remove the container images of the node on this machine, or of a lab's nodes."""
+"""Implement `edgekube image`, which imports, lists and removes container images.
+
+The command acts on this machine's node, or on all nodes of a test cluster that `edgekube lab` created.
+"""
 
 import argparse
 import contextlib
@@ -32,21 +35,24 @@ from edgekube.node.images.protocol import (
 )
 from edgekube.provision import settings
 from edgekube.runtime.registry.reference import parse_reference
-from edgekube.runtime.saved_images import SavedImage, read_images, unpacked
+from edgekube.runtime.saved_images import SavedImage, read_decompressed, read_images
 
 SHORT_ID_LENGTH = 12
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node whose data directory is on this machine. Only the nodes of a lab have a name here."""
+    """A node whose data directory is on this machine.
+
+    `name` is set only for the nodes of a test cluster that `edgekube lab` created.
+    """
 
     agent_dir: Path
     name: str = ""
 
     @property
     def images_dir(self) -> Path:
-        """The folder from which the agent loads archives."""
+        """The folder from which the agent loads container image archives."""
         return self.agent_dir / "images"
 
     @property
@@ -56,7 +62,7 @@ class Node:
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the subcommands and their arguments."""
+    """Add the subcommands and their arguments to `parser`."""
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
 
     def action(
@@ -69,23 +75,35 @@ def add(parser: argparse.ArgumentParser) -> None:
             "--data-dir",
             type=Path,
             metavar="DIR",
-            help="the directory that contains agent/ (default: that of the node on this machine)",
+            help="the directory that contains agent/ (default: the data directory of this machine's node)",
         )
-        where.add_argument("--lab", action="store_true", help="act on all nodes of `edgekube lab`")
-        subparser.add_argument("--name", type=dns_label, help="the lab's name, if it is not the default one")
+        where.add_argument(
+            "--lab", action="store_true", help="act on all nodes of the test cluster that `edgekube lab` runs"
+        )
+        subparser.add_argument(
+            "--name",
+            type=dns_label,
+            help="with --lab: the name of the test cluster, if it does not have the default name",
+        )
         return subparser
 
     load = action(
         "import",
         "import images from archives",
-        details="Pods that name an imported image use it instead of the registry's, whatever their imagePullPolicy is.",
+        details=(
+            "Pods use an imported image instead of pulling it from the registry, regardless of "
+            "their imagePullPolicy."
+        ),
     )
     load.set_defaults(handler=_import)
     load.add_argument(
         "files",
         nargs="+",
         metavar="FILE",
-        help="an archive from `docker save` or `podman save`, plain or compressed with gzip, bzip2 or xz; - reads standard input",
+        help=(
+            "an archive from `docker save` or `podman save`, optionally compressed with gzip, bzip2 "
+            "or xz. Use - for standard input"
+        ),
     )
     load.add_argument(
         "--other-architecture",
@@ -99,16 +117,16 @@ def add(parser: argparse.ArgumentParser) -> None:
     remove = action(
         "rm",
         "remove images",
-        details="An imported image does not come back from its archive.",
+        details="After you remove an imported image, the agent does not load it again from its archive.",
         aliases=("remove",),
     )
     remove.set_defaults(handler=_remove)
-    remove.add_argument("images", nargs="+", metavar="IMAGE", help="a name or an image ID")
+    remove.add_argument("images", nargs="+", metavar="IMAGE", help="an image name or ID")
     remove.add_argument(
         "-f",
         "--force",
         action="store_true",
-        help="remove the name even if pods use the image; their containers keep running",
+        help="remove the image name even if pods use the image. The containers of those pods keep running",
     )
 
 
@@ -126,13 +144,17 @@ def _nodes(options: argparse.Namespace) -> list[Node]:
         lab = Lab.find((LABS / (options.name or NAME)).resolve())
         return [Node(lab.options.directory / name / settings.AGENT, name) for name in lab.names]
     if options.name:
-        raise UsageError("--name selects a lab, so it needs --lab. To select another node, use --data-dir.")
+        raise UsageError(
+            "--name selects a test cluster of `edgekube lab`, so it needs --lab. To select another "
+            "node, use --data-dir."
+        )
     installed = settings.Settings() if options.data_dir else settings.in_effect()
     agent_dir = (options.data_dir or installed.data_dir) / settings.AGENT
     if not agent_dir.is_dir() and settings.AGENT not in installed.services:
         raise UsageError(
-            f"this machine has no node in {agent_dir.parent}. Run the command on a node, "
-            "add --lab for the nodes of a lab, or start a cluster with: sudo edgekube up"
+            f"this machine has no node in {agent_dir.parent}. Run the command on a node, add "
+            "--lab for the test cluster of `edgekube lab`, or start a cluster with: sudo "
+            "edgekube up"
         )
     return [Node(agent_dir.absolute())]
 
@@ -147,7 +169,7 @@ def _import(options: argparse.Namespace, nodes: Sequence[Node]) -> int:
     for file in options.files:
         with _regular_file(file, nodes[0].images_dir) as archive:
             for node in nodes:
-                # The agent ignores this suffix, so it never finds half an archive.
+                # The agent ignores this suffix, so it never loads a partially written archive.
                 staged = node.images_dir / f".{secrets.token_hex(8)}.part"
                 try:
                     _unpack(archive, staged)
@@ -165,7 +187,10 @@ def _import(options: argparse.Namespace, nodes: Sequence[Node]) -> int:
 
 @contextlib.contextmanager
 def _regular_file(file: str, folder: Path) -> Iterator[Path]:
-    """Provide a file that can be read several times. Standard input and pipes are copied into `folder` for that."""
+    """Provide a path to the contents of `file` that can be read several times.
+
+    Standard input and pipes are first copied to a temporary file in `folder`.
+    """
     if file != "-" and Path(file).is_file():
         yield Path(file)
         return
@@ -180,17 +205,26 @@ def _regular_file(file: str, folder: Path) -> Iterator[Path]:
 
 def _unpack(archive: Path, target: Path) -> None:
     with target.open("xb") as copy:
-        copy.writelines(unpacked(archive))
+        copy.writelines(read_decompressed(archive))
         copy.flush()
         os.fsync(copy.fileno())
 
 
 def _import_staged(staged: Path, node: Node, *, other_architecture: str) -> None:
-    """Check an archive in the node's folder and have the agent load it. Raises ValueError, ImageCommandError or OSError."""
+    """Validate an image archive in the node's images folder, and make the agent load it.
+
+    Raises:
+        ValueError: The archive is invalid or was built for another architecture.
+        ImageCommandError: The agent could not load the archive.
+        OSError: The archive cannot be read or moved.
+    """
     images = read_images(staged)
     names = [parse_reference(name).exact for image in images for name in image.names]
     if not names:
-        raise ValueError("its images have no names. Save them by name instead of by ID: podman save NAME:TAG")
+        raise ValueError(
+            "the images in the archive have no names. Save them by name instead of by ID: podman "
+            "save NAME:TAG"
+        )
     if other_architecture != "import" and (problem := _architecture_problem(images)):
         if other_architecture == "fail":
             raise ValueError(
@@ -223,7 +257,7 @@ def _architecture_problem(images: Sequence[SavedImage]) -> str:
 
 
 def _file_name(names: Sequence[str]) -> str:
-    """Return a file name that depends only on the image names, so that a new version replaces the old archive."""
+    """Derive a file name from the image names, so that a new version replaces the old file."""
     digest = hashlib.sha256("\n".join(sorted(names)).encode()).hexdigest()
     return f"{re.sub(r'[^A-Za-z0-9.-]+', '_', min(names))[-80:].lstrip('.')}-{digest[:8]}.tar"
 
@@ -268,7 +302,10 @@ def _remove(options: argparse.Namespace, nodes: Sequence[Node]) -> int:
 
 
 def _request(node: Node, request: Request) -> Response | None:
-    """Return the agent's response. Print a failure and return None, so that the other nodes and images are still tried."""
+    """Send a request to the agent and return its response.
+
+    On failure, print the error and return None, so that the caller can continue with other nodes and images.
+    """
     try:
         return send_request(node.agent_dir, request)
     except AgentNotRunning:

@@ -1,4 +1,4 @@
-"""`edgekube ingress`."""
+"""Implement `edgekube ingress`, which runs the ingress controller in the foreground."""
 
 import argparse
 from ipaddress import ip_network
@@ -6,33 +6,47 @@ from pathlib import Path
 
 from edgekube.cli.machine.host import own_address
 from edgekube.cli.parsing import UsageError
-from edgekube.cli.session import config_of
+from edgekube.cli.session import load_client_config
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the options."""
+    """Add the command's arguments to `parser`."""
     parser.add_argument(
         "--run-dir",
         type=Path,
         metavar="DIR",
         default=Path("/run/edgekube-ingress"),
-        help="for HAProxy's files, private keys among them: choose one in memory",
+        help=(
+            "the directory for HAProxy's files. It holds private keys, so choose one on an "
+            "in-memory file system"
+        ),
     )
     parser.add_argument(
         "--server",
         default="",
         metavar="URL",
-        help="the API as reached from here; default: as the kubeconfig says",
+        help="the URL at which this machine reaches the API server (default: from the kubeconfig)",
     )
-    parser.add_argument("--http", default="*:80", metavar="ADDRESS:PORT")
     parser.add_argument(
-        "--https", default="*:443", metavar="ADDRESS:PORT", help="used once there is a certificate"
+        "--http",
+        default="*:80",
+        metavar="ADDRESS:PORT",
+        help="where to listen for HTTP (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--https",
+        default="*:443",
+        metavar="ADDRESS:PORT",
+        help="the address to listen on for HTTPS. It is used only after a TLS certificate is available",
     )
     parser.add_argument(
         "--address",
         action="append",
         default=[],
-        help="published in Ingresses; again for more; default: this machine's",
+        help=(
+            "an address to publish in the status of Ingresses (can be repeated, default: this "
+            "machine's address)"
+        ),
     )
     parser.add_argument(
         "--cluster-cidr",
@@ -40,21 +54,24 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=[],
         type=ip_network,
         metavar="CIDR",
-        help="a range of pods or Services, to which no ExternalName may lead; again for more; default: what is in use",
+        help=(
+            "a pod or Service CIDR that ExternalName Services must not point to (can be repeated, "
+            "default: the CIDRs in use)"
+        ),
     )
-    parser.add_argument("-v", "--verbose", action="store_true")
+    parser.add_argument("-v", "--verbose", action="store_true", help="log debug messages")
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run until SIGTERM."""
-    from edgekube.app.agent import ingress  # noqa: PLC0415 - only this verb needs it
+    """Run the ingress controller until it receives SIGTERM."""
+    from edgekube.app.agent import ingress  # noqa: PLC0415 - imported on use
     from edgekube.ingress.haproxy import ProxyOptions  # noqa: PLC0415
     from edgekube.network.sysctl import has_ipv6  # noqa: PLC0415
 
     for name in ("http", "https"):
         if not getattr(options, name).rpartition(":")[2].isdigit():
             raise UsageError(f"--{name} {getattr(options, name)}: must be ADDRESS:PORT, e.g. *:80")
-    access = config_of(options)
+    access = load_client_config(options)
     return ingress.run(
         ingress.IngressOptions(
             access=access._replace(server=options.server or access.server),

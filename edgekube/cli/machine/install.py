@@ -1,4 +1,4 @@
-"""`edgekube install`: run server, agent or both as systemd services that come back after every boot."""
+"""Implement `edgekube install`, which installs the server and agent as systemd services."""
 
 import argparse
 import contextlib
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from edgekube.board.base import PreflightFailure
 from edgekube.cli.hints import sudo_command_line
-from edgekube.cli.machine import changes, server_ha_flags, service_flags
+from edgekube.cli.machine import apply_steps, server_ha_flags, service_flags
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, timeout
 from edgekube.config.options import UpOptions
@@ -22,79 +22,91 @@ from edgekube.security.join_tokens import InvalidToken, JoinToken
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     parser.epilog = (
-        f"Settings are added to {settings.CONFIG_FILE}; only a service whose settings changed is restarted."
+        f"Settings are added to {settings.CONFIG_FILE}. A service is restarted only if its settings changed."
     )
-    parser.add_argument("role", nargs="?", choices=(SERVER, AGENT, BOTH), help="default: the one installed")
     parser.add_argument(
-        "--config", metavar="FILE", help="replace all settings by those of a YAML file; -: standard input"
+        "role",
+        nargs="?",
+        choices=(SERVER, AGENT, BOTH),
+        help="what to install (default: the role that is already installed)",
+    )
+    parser.add_argument(
+        "--config",
+        metavar="FILE",
+        help="replace all settings with those in this YAML file. Use - to read it from standard input",
     )
     parser.add_argument(
         "--unset",
         action="append",
         default=[],
         metavar="KEY",
-        help="remove a setting, or the stored token with token-file; may be repeated",
+        help="remove a setting. Use the key token-file to remove the stored token (can be repeated)",
     )
     parser.add_argument(
-        "--no-start", action="store_true", help="enable the services, but neither start nor restart them"
+        "--no-start", action="store_true", help="enable the services, but do not start or restart them"
     )
     parser.add_argument(
         "--wait",
         type=timeout,
         default=0,
         metavar="DURATION",
-        help="until the API is ready and the node has joined",
+        help="wait up to this long until the API server is ready and the node has joined",
     )
     parser.add_argument(
-        "--root", type=Path, metavar="DIR", help="only write files, into the system mounted there"
+        "--root",
+        type=Path,
+        metavar="DIR",
+        help="install into the system that is mounted at this directory. Only files are written",
     )
-    changes.add(parser)
+    apply_steps.add(parser)
     service_flags.add(parser)
-    service_flags.add_those_of_k3s(parser)
+    service_flags.add_k3s_flags(parser)
 
 
 def run(options: argparse.Namespace) -> int:
-    """Check everything, then change what differs."""
+    """Validate the settings and the machine, then apply the changes that are needed."""
     root = options.root or installation.ROOT
     live = options.root is None
     if live:
         need_root("install")
-    wanted, new_token = _take_token(_wanted(options, root))
+    new_settings, new_token = _take_token(_requested_settings(options, root))
     removes_token = new_token is None and "token-file" in options.unset
     keeps_token = not removes_token and below(root, TOKEN_FILE).exists()
-    arguments = service_flags.checked_arguments(wanted, has_token=new_token is not None or keeps_token)
+    arguments = service_flags.checked_arguments(new_settings, has_token=new_token is not None or keeps_token)
     if live:
-        _check_machine(wanted)
-    token = new_token or (installed_trust.stored_token(wanted, root) if keeps_token else None)
-    _check_token_usage(wanted, token, is_new=new_token is not None, options=options)
-    problems = _check_cluster(wanted, token, root=root)
+        _check_machine(new_settings)
+    token = new_token or (installed_trust.stored_token(new_settings, root) if keeps_token else None)
+    _check_token_usage(new_settings, token, is_new=new_token is not None, options=options)
+    problems = _check_cluster(new_settings, token, root=root)
     if live:
-        problems += preflight.failures_of(wanted, remember=not options.dry_run)
+        problems += preflight.failures_of(new_settings, remember=not options.dry_run)
     if not options.dry_run:
-        preflight.refuse(problems)
+        preflight.raise_if_fatal(problems)
     token_file = f"{new_token}\n".encode() if new_token else None
-    desired = installation.desired(wanted, arguments, token=b"" if removes_token else token_file)
-    steps = plan_install(desired, installation.observe() if live else None, root=root)
+    desired_services = installation.desired(
+        new_settings, arguments, token=b"" if removes_token else token_file
+    )
+    steps = plan_install(desired_services, installation.observe() if live else None, root=root)
     if options.no_start:
         steps = [step for step in steps if not isinstance(step, systemd.RestartUnit)]
-    changes.carry_out(steps, options)
+    apply_steps.apply_steps(steps, options)
     started = live and not options.dry_run and not options.no_start
     if started and options.wait:
-        _wait(wanted, options.wait)
+        _wait(new_settings, options.wait)
     if options.output:
-        changes.print_json(steps, problems)
+        apply_steps.print_json(steps, problems)
         return 0
     for problem in problems:
         print(problem.describe())
     if started and steps:
-        print(f"To check the services, run: {sudo_command_line('status')}")
+        print(f"To check the edgekube services, run: {sudo_command_line('status')}")
     return 0
 
 
-def _wanted(options: argparse.Namespace, root: Path) -> Settings:
-    """Return the settings of the file, or of --config, with the command line's on top."""
+def _requested_settings(options: argparse.Namespace, root: Path) -> Settings:
+    """Return the settings from the settings file or `--config`, overridden by the flags."""
     if options.config is None:
         base = settings.load(root)
     else:
@@ -102,48 +114,54 @@ def _wanted(options: argparse.Namespace, root: Path) -> Settings:
         base = settings.parse(content, f"--config {options.config}")
     role = options.role or base.role or settings.load(root).role
     if not role:
-        raise UsageError("nothing is installed yet; name a role: server, agent or both")
-    given = service_flags.given(options)
+        raise UsageError("nothing is installed yet. Specify a role: server, agent or both")
+    flag_values = service_flags.settings_from_flags(options)
     flags = service_flags.flag_table()
     settings.check_keys(
-        Settings(role, dict.fromkeys({*options.unset, *given} - set(base.values), "/any")), flags
+        Settings(role, dict.fromkeys({*options.unset, *flag_values} - set(base.values), "/any")), flags
     )
-    # An agent's server is not one for a new server to join, unless that is said again.
+    # When an agent is promoted to a server, it keeps its `server` setting only if the flag is passed again.
     promoted = options.config is None and base.role == AGENT and role != AGENT
     dropped = {*options.unset, *(["server"] if promoted else [])}
-    for key in given:
+    for key in flag_values:
         if not any(key in flags[service] for service in settings.ROLES[role]):
-            raise UsageError(f"--{key} is no setting of the role {role}")
-    return Settings(role, {key: value for key, value in base.values.items() if key not in dropped} | given)
+            raise UsageError(f"--{key} does not apply to the role {role}")
+    return Settings(
+        role, {key: value for key, value in base.values.items() if key not in dropped} | flag_values
+    )
 
 
-def _take_token(wanted: Settings) -> tuple[Settings, JoinToken | None]:
-    """Return the settings without the token, which is stored in its own file, and the token if one was given."""
-    values = dict(wanted.values)
+def _take_token(new_settings: Settings) -> tuple[Settings, JoinToken | None]:
+    """Separate the join token, which is stored in its own file, from the other settings.
+
+    Returns:
+        The remaining settings and the join token. The token is None if it was not given.
+    """
+    values = dict(new_settings.values)
     text = values.pop("token", None)
     file = Path(str(values.pop("token-file", TOKEN_FILE)))
     if file != TOKEN_FILE:
-        return Settings(wanted.role, values), JoinToken.read(file)
+        return Settings(new_settings.role, values), JoinToken.read(file)
     try:
-        return Settings(wanted.role, values), None if text is None else JoinToken.parse(str(text))
+        return Settings(new_settings.role, values), None if text is None else JoinToken.parse(str(text))
     except InvalidToken as error:
         raise UsageError(f"token: {error}") from error
 
 
 def _check_token_usage(
-    wanted: Settings, token: JoinToken | None, *, is_new: bool, options: argparse.Namespace
+    new_settings: Settings, token: JoinToken | None, *, is_new: bool, options: argparse.Namespace
 ) -> None:
-    """Raise UsageError if the machine needs a token and has none, or if the token or a flag would be ignored."""
-    is_member = installed_trust.is_member(wanted, options.root or installation.ROOT)
-    if wanted.role == AGENT:
-        if not (token or is_member or wanted.values.get("insecure-join")):
+    """Raise UsageError if a required join token is missing, or if an option would be ignored."""
+    is_member = installed_trust.is_member(new_settings, options.root or installation.ROOT)
+    if new_settings.role == AGENT:
+        if not (token or is_member or new_settings.values.get("insecure-join")):
             raise UsageError(trust.TOKEN_REQUIRED)
-        if token and not is_new and service_flags.given(options).get("insecure-join"):
+        if token and not is_new and service_flags.settings_from_flags(options).get("insecure-join"):
             raise UsageError(
-                f"--insecure-join has no effect while the token in {TOKEN_FILE} names a cluster. "
-                "To remove the token, add --unset token-file"
+                f"--insecure-join has no effect while the join token in {TOKEN_FILE} identifies "
+                "a specific cluster. To remove the token, add --unset token-file"
             )
-    elif "server" not in wanted.values:
+    elif "server" not in new_settings.values:
         if is_new:
             raise UsageError(server_ha_flags.TOKEN_WITHOUT_SERVER)
     elif not (token or is_member):
@@ -152,41 +170,51 @@ def _check_token_usage(
         )
 
 
-def _check_cluster(wanted: Settings, token: JoinToken | None, *, root: Path) -> list[PreflightFailure]:
-    """Raise ProvisionError if the token or a changed `--server` names another cluster. Return the warnings."""
-    before = Settings()
+def _check_cluster(new_settings: Settings, token: JoinToken | None, *, root: Path) -> list[PreflightFailure]:
+    """Check that the join token and `--server` belong to this machine's cluster.
+
+    Returns:
+        The mismatches that are only warnings and do not stop the installation.
+
+    Raises:
+        ProvisionError: The join token or a changed `--server` belongs to another cluster.
+    """
+    previous = Settings()
     with contextlib.suppress(ProvisionError):
-        before = settings.load(root)
-    conflicts = installed_trust.conflicts(wanted, token, root=root)
+        previous = settings.load(root)
+    conflicts = installed_trust.conflicts(new_settings, token, root=root)
     for conflict in conflicts:
         # An unchanged server URL must not block an upgrade, because its address may have been reassigned.
-        if conflict.fatal or wanted.values.get("server") != before.values.get("server"):
+        if conflict.fatal or new_settings.values.get("server") != previous.values.get("server"):
             raise ProvisionError(f"{conflict.problem}. Nothing was changed.\n{conflict.fix}")
     return conflicts
 
 
-def _check_machine(wanted: Settings) -> None:
+def _check_machine(new_settings: Settings) -> None:
     if not systemd.is_booted():
         raise UsageError(
-            "systemd does not run this machine; use `sudo edgekube up`, or start `edgekube server` or `edgekube agent` from its init system"
+            "this machine does not run systemd. Use `sudo edgekube up`, or start `edgekube "
+            "server` or `edgekube agent` from your init system"
         )
     if not installation.is_installed() and sandbox.find(UpOptions().run_dir, UpOptions().name):
-        raise UsageError("a cluster runs here without systemd; stop it first: sudo edgekube down")
-    before = Settings()
-    # --config is also the way out of a damaged file.
+        raise UsageError(
+            "a cluster is already running here without systemd. Stop it first: sudo edgekube down"
+        )
+    previous = Settings()
+    # Ignore a damaged settings file, because --config is how the user replaces it.
     with contextlib.suppress(ProvisionError):
-        before = settings.in_effect()
-    installation.check_change(before, wanted)
+        previous = settings.in_effect()
+    installation.check_change(previous, new_settings)
 
 
-def _wait(wanted: Settings, seconds: float) -> None:
+def _wait(new_settings: Settings, seconds: float) -> None:
     deadline = time.monotonic() + seconds
     for service, goal, is_reached in (
-        (SERVER, "the API server is ready", lambda: installation.is_api_ready(wanted)),
-        (AGENT, "the node has joined", lambda: installation.member(wanted) is not None),
+        (SERVER, "the API server is ready", lambda: installation.is_api_ready(new_settings)),
+        (AGENT, "the node has joined", lambda: installation.member(new_settings) is not None),
     ):
         try:
-            if service in wanted.services:
+            if service in new_settings.services:
                 up.wait_for(is_reached, goal, patience=deadline - time.monotonic())
         except up.UpError as error:
             raise ProvisionError(f"{error}\n{systemd.log_tail(units.unit_name(service))}") from error

@@ -1,4 +1,8 @@
-"""`edgekube lab`: a master and nodes in namespaces of this machine, to try things and to break them."""
+"""Implement `edgekube lab`, which runs a test cluster in Linux namespaces on this machine.
+
+The test cluster, called a lab, has one or more servers and several nodes. The subcommands simulate power cuts
+and network faults.
+"""
 
 import argparse
 import os
@@ -16,33 +20,49 @@ if TYPE_CHECKING:
     from edgekube.lab import Lab
 
 LABS = Path("/var/lib/edgekube-lab")
-"""A directory, or a link to one, for each lab."""
+"""The directory that contains each lab's directory, or a symbolic link to it."""
 NAME = "lab"
 STATE = "lab.json"
-"""In the directory of each lab."""
-OWN = ("up", "down")
-"""Actions that without a name mean the default lab alone: another one may be somebody else's."""
+"""The name of the state file in each lab's directory."""
+DEFAULT_LAB_ACTIONS = ("up", "down")
+"""The actions that use only the default lab if no name is given. Another lab may belong to another user."""
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `lab`."""
+    """Add the subcommands and their arguments to `parser`."""
     parser.set_defaults(command=())
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
-    up = _action(actions, "up", "start a lab and wait until its nodes are Ready")
-    up.add_argument("--nodes", type=int, default=3)
-    up.add_argument("--masters", type=int, default=1, help="three go on when any one is lost; needs etcd")
+    up = _action(actions, "up", "start a test cluster and wait until its nodes are Ready")
+    up.add_argument("--nodes", type=int, default=3, help="the number of nodes (default: %(default)s)")
     up.add_argument(
-        "--cells", action="store_true", help="with --masters: each serves its own share of the nodes"
+        "--masters",
+        type=int,
+        default=1,
+        help="the number of servers. With three, the cluster survives the loss of any one (requires etcd)",
     )
-    up.add_argument("--lan", type=int, default=1, metavar="NUMBER", help="of LANs, joined by a router")
+    up.add_argument(
+        "--cells",
+        action="store_true",
+        help="with --masters: let each server handle its own share of the nodes",
+    )
+    up.add_argument(
+        "--lan",
+        type=int,
+        default=1,
+        metavar="NUMBER",
+        help="the number of virtual LANs in the test cluster. A router connects them",
+    )
     up.add_argument(
         "--sites",
         type=int,
         default=0,
         metavar="NUMBER",
-        help="put the nodes on so many LANs behind NAT, all with the same addresses; needs nftables",
+        help=(
+            "spread the nodes over this many LANs, each behind NAT and each with the same "
+            "private CIDR (requires nftables)"
+        ),
     )
-    up.add_argument("--port", type=port_number, default=16443, help="of the API on 127.0.0.1")
+    up.add_argument("--port", type=port_number, default=16443, help="the API server's port on 127.0.0.1")
     add_network(up)
     up.add_argument(
         "--image",
@@ -55,7 +75,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     up.add_argument(
         "--online",
         action="store_true",
-        help="let nodes and pods reach whatever this machine can reach, and publish the lab's ports here",
+        help=(
+            "let nodes and pods reach whatever this machine can reach, and publish the test "
+            "cluster's ports on this machine"
+        ),
     )
     up.add_argument(
         "--publish-address",
@@ -65,34 +88,75 @@ def add(parser: argparse.ArgumentParser) -> None:
         "published (default: 127.0.0.1 with --online, otherwise none)",
     )
     up.add_argument("--demo", action="store_true", help="deploy a small web server and print its URL")
-    down = _action(actions, "down", "end it and leave nothing")
-    down.add_argument("--keep", action="store_true", help="the machines' files, for the next up")
-    _action(actions, "status", "what runs and how it is connected")
-    _on_machine(actions, "power", "cut a machine's power, or give it back", "state", choices=("off", "on"))
-    _on_machine(actions, "link", "take a machine's cable out, or put it in", "state", choices=("down", "up"))
-    _on_machine(actions, "loss", "lose frames on a machine's cable, each way", "percent", type=float)
-    _on_machine(actions, "latency", "delay frames on a machine's cable, each way", "milliseconds", type=float)
+    down = _action(actions, "down", "stop the test cluster and delete its files")
+    down.add_argument(
+        "--keep",
+        action="store_true",
+        help="keep the files of the test cluster's machines for the next `edgekube lab up`",
+    )
+    _action(actions, "status", "show the test cluster's machines and how they are connected")
+    _add_machine_action(
+        actions,
+        "power",
+        "turn a machine's power off or on",
+        "state",
+        choices=("off", "on"),
+        help="the new power state",
+    )
+    _add_machine_action(
+        actions,
+        "link",
+        "disconnect or reconnect a test machine's virtual network cable",
+        "state",
+        choices=("down", "up"),
+        help="down disconnects the cable, and up reconnects it",
+    )
+    _add_machine_action(
+        actions,
+        "loss",
+        "simulate packet loss on a test machine's network connection, in both directions",
+        "percent",
+        help="the percentage of packets to drop",
+        type=float,
+    )
+    _add_machine_action(
+        actions,
+        "latency",
+        "simulate latency on a test machine's network connection, in both directions",
+        "milliseconds",
+        help="the delay to add, in milliseconds",
+        type=float,
+    )
     execute = _action(
         actions, "exec", "run a command on a machine: sudo edgekube lab exec node1 -- ip address"
     )
-    execute.add_argument("machine", metavar="MACHINE")
+    execute.add_argument(
+        "machine", metavar="MACHINE", help="the machine's name, as shown by `edgekube lab status`"
+    )
 
 
 def _action(
     actions: "argparse._SubParsersAction[argparse.ArgumentParser]", name: str, text: str
 ) -> argparse.ArgumentParser:
-    parser = actions.add_parser(name, help=text, description=text.capitalize() + ".")
+    parser = actions.add_parser(name, help=text, description=text[0].upper() + text[1:] + ".")
     parser.add_argument(
         "--name",
         type=dns_label,
         default="",
-        help=f"default: {NAME}, or the only one there is" if name not in OWN else f"default: {NAME}",
+        help=f"the name of the test cluster (default: {NAME}, or the only existing test cluster)"
+        if name not in DEFAULT_LAB_ACTIONS
+        else f"the name of the test cluster (default: {NAME})",
     )
-    parser.add_argument("--directory", type=Path, metavar="DIR", help=f"default: {LABS}/NAME")
+    parser.add_argument(
+        "--directory",
+        type=Path,
+        metavar="DIR",
+        help=f"the directory for the test cluster's files (default: {LABS}/NAME)",
+    )
     return parser
 
 
-def _on_machine(
+def _add_machine_action(
     actions: "argparse._SubParsersAction[argparse.ArgumentParser]",
     name: str,
     text: str,
@@ -100,49 +164,62 @@ def _on_machine(
     **kind: object,
 ) -> None:
     parser = _action(actions, name, text)
-    parser.add_argument("machine", metavar="MACHINE", help="as `edgekube lab status` names it")
+    parser.add_argument(
+        "machine", metavar="MACHINE", help="the machine's name, as shown by `edgekube lab status`"
+    )
     metavar = None if "choices" in kind else argument.upper()
     parser.add_argument(argument, metavar=metavar, **kind)  # type: ignore[arg-type] # argparse's own mix
 
 
 def run(options: argparse.Namespace) -> int:
-    """Do what the action says."""
+    """Run the selected subcommand."""
     need_root("lab", options.action)
     directory = _directory(options)
     return ACTIONS[options.action](options, directory)
 
 
 def _directory(options: argparse.Namespace) -> Path:
-    """Return the lab's directory: the one named, or of the only lab; raises UsageError if it is not clear which."""
+    """Return the directory of the selected `edgekube lab` test cluster.
+
+    If none is selected and only one exists, return its directory.
+
+    Raises:
+        UsageError: It is unclear which test cluster is meant.
+    """
     if options.directory:
         return Path(options.directory).absolute()
     name = options.name or NAME
-    there = sorted(each.name for each in LABS.glob("*") if each.is_dir())
+    existing = sorted(each.name for each in LABS.glob("*") if each.is_dir())
     if (
         options.action == "down"
         and not options.name
-        and there
-        and (NAME not in there or (LABS / NAME).is_symlink())
+        and existing
+        and (NAME not in existing or (LABS / NAME).is_symlink())
     ):
-        labs = ", ".join(f"{each} in {(LABS / each).resolve()}" for each in there)
-        raise UsageError(f"name the lab to end by --name; there is {labs}")
-    if not options.name and options.action not in OWN and NAME not in there:
-        if len(there) > 1:
-            raise UsageError(f"there are several labs: {', '.join(there)}; choose one by --name")
-        name = there[0] if there else NAME
+        labs = ", ".join(f"{each} in {(LABS / each).resolve()}" for each in existing)
+        raise UsageError(f"specify the test cluster to stop with --name. Existing test clusters: {labs}")
+    if not options.name and options.action not in DEFAULT_LAB_ACTIONS and NAME not in existing:
+        if len(existing) > 1:
+            raise UsageError(
+                f"there are several test clusters: {', '.join(existing)}. Choose one with --name"
+            )
+        name = existing[0] if existing else NAME
     link = LABS / name
     return link.readlink() if link.is_symlink() else link
 
 
 def _check_name(directory: Path, name: str) -> None:
-    """Raise UsageError if the name is that of a lab in another directory."""
+    """Raise UsageError if a test cluster in another directory already has this name."""
     owner = (LABS / name).resolve()
     if owner != directory.resolve() and (owner / STATE).exists():
-        raise UsageError(f"there is a lab {name} in {owner}; call this one otherwise by --name")
+        raise UsageError(f"there is already a test cluster named {name} in {owner}. Choose another --name")
 
 
 def _register(directory: Path, name: str) -> None:
-    """Make a lab in a directory of its own known by its name."""
+    """Add a symbolic link in `LABS` to a test cluster that uses a custom directory.
+
+    Commands can then find the cluster by its name.
+    """
     link = LABS / name
     if directory != link:
         link.parent.mkdir(parents=True, exist_ok=True)
@@ -152,8 +229,8 @@ def _register(directory: Path, name: str) -> None:
             link.symlink_to(directory)
 
 
-def _forget(directory: Path) -> None:
-    """Undo `_register`."""
+def _unregister(directory: Path) -> None:
+    """Remove the symbolic links in `LABS` that point to a test cluster's directory."""
     for link in LABS.glob("*"):
         if link.is_symlink() and link.readlink() == directory:
             link.unlink()
@@ -166,7 +243,7 @@ def _up(options: argparse.Namespace, directory: Path) -> int:
         LabOptions,
         demo,
     )
-    from edgekube.machine import host_network  # noqa: PLC0415 - each verb loads its own
+    from edgekube.machine import host_network  # noqa: PLC0415 - imported on use
     from edgekube.machine.preflight import check  # noqa: PLC0415
 
     _check_name(directory, options.name or NAME)
@@ -201,11 +278,11 @@ def _up(options: argparse.Namespace, directory: Path) -> int:
         )
     )
     _register(directory, lab.options.name)
-    began = time.monotonic()
+    started_at = time.monotonic()
     name = () if lab.options.name == NAME and not options.directory else ("--name", lab.options.name)
     with report_interruption(sudo_command_line("lab", "down", *name)):
         lab.up()
-        print(f"{len(lab.names)} nodes Ready after {time.monotonic() - began:.1f} s")
+        print(f"{len(lab.names)} nodes Ready after {time.monotonic() - started_at:.1f} s")
         connect_kubectl(lab.server_paths.root.parent, automatically=not options.directory)
         endpoint = demo.run_in_lab(lab, print) if options.demo else None
     print(f"Every node has the image {demo.IMAGE}.")
@@ -214,7 +291,8 @@ def _up(options: argparse.Namespace, directory: Path) -> int:
     elif endpoint is not None:
         command = sudo_command_line("lab", "exec", *name, lab.node_lan_client, "--", "curl", endpoint.url)
         print(
-            f"The lab's addresses are reachable only from its machines. To request the demo, run: {command}"
+            "The test cluster's addresses are reachable only from its own machines. To send a "
+            f"request to the demo web server, run: {command}"
         )
     return 0
 
@@ -225,8 +303,14 @@ def _down(options: argparse.Namespace, directory: Path) -> int:
 
 
 def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
-    """Stop a lab. Unless `keep` is set, also delete its machines' files and its kubeconfig contexts."""
-    import shutil  # noqa: PLC0415 - each command loads only its own modules
+    """Stop a test cluster that `edgekube lab` created.
+
+    Args:
+        directory: The cluster's directory.
+        name: The cluster's name, used if its state file is missing or damaged.
+        keep: Keep the simulated machines' files and the kubeconfig contexts instead of deleting them.
+    """
+    import shutil  # noqa: PLC0415 - imported on use
 
     from edgekube.lab import Lab, LabError  # noqa: PLC0415
     from edgekube.machine import user_kubeconfig  # noqa: PLC0415
@@ -235,13 +319,13 @@ def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
         lab = Lab.find(directory)
     except LabError:
         # The state file is missing or damaged, so the lab's processes are found by their command lines.
-        lab = Lab.remains(directory, name)
-    print(f"stopping the lab {lab.options.name} in {directory}: {', '.join(lab.places)}", flush=True)
+        lab = Lab.from_leftovers(directory, name)
+    print(f"stopping the lab {lab.options.name} in {directory}: {', '.join(lab.topology)}", flush=True)
     if not keep:
         for context in user_kubeconfig.recorded(lab.server_paths):
             user_kubeconfig.remove(lab.server_paths, context)
     lab.down(keep=keep)
-    _forget(directory)
+    _unregister(directory)
     if not keep and (directory / "images").is_dir():
         shutil.rmtree(directory / "images")
         if not any(directory.iterdir()):
@@ -252,7 +336,7 @@ def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
 def _status(_options: argparse.Namespace, directory: Path) -> int:
     lab = _find(directory)
     rows = []
-    for place in lab.places.values():
+    for place in lab.topology.values():
         state = lab.machine(place.name)
         running = lab.running(place.name)
         ready = ("True" if lab.ready(place.name) else "False") if place.name in lab.names and running else "-"
@@ -271,16 +355,20 @@ def _status(_options: argparse.Namespace, directory: Path) -> int:
         )
     print_table(["MACHINE", "ROLE", "LAN", "ADDRESS", "POWER", "LINK", "LOSS", "LATENCY", "READY"], rows)
     merge = sudo_command_line("kubeconfig", "--merge", "--data-dir", str(lab.server_paths.root.parent))
-    print(f"\nThese addresses are reachable only from the lab's machines. To use kubectl, run: {merge}")
+    print(
+        f"\nThese addresses are reachable only from the test cluster's machines. To use kubectl, run: {merge}"
+    )
     return 0
 
 
 def _exec(options: argparse.Namespace, directory: Path) -> int:
     if not options.command:
-        raise UsageError(f"name the command behind a --: sudo edgekube lab exec {options.machine} -- COMMAND")
+        raise UsageError(
+            f"specify the command after two dashes: sudo edgekube lab exec {options.machine} -- COMMAND"
+        )
     line = _find(directory).command(options.machine, options.command)
     os.chdir("/")
-    os.execvp(line[0], line)  # noqa: S606 - it takes our place, so that a terminal works
+    os.execvp(line[0], line)  # noqa: S606 - replaces this process so that the terminal works
 
 
 def _power(options: argparse.Namespace, directory: Path) -> int:
@@ -304,7 +392,7 @@ def _latency(options: argparse.Namespace, directory: Path) -> int:
 
 
 def _find(directory: Path) -> "Lab":
-    from edgekube.lab import Lab  # noqa: PLC0415 - each verb loads its own
+    from edgekube.lab import Lab  # noqa: PLC0415 - imported on use
 
     return Lab.find(directory)
 

@@ -1,11 +1,11 @@
-"""The flags of `edgekube agent` about resources, named like the kubelet's."""
+"""Define the flags of `edgekube agent` that correspond to the kubelet's flags."""
 
 import argparse
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from edgekube.cli.parsing import UsageError, ip_address_text, port_number, told
+from edgekube.cli.parsing import UsageError, argument_type, ip_address_text, port_number
 from edgekube.config import node_options
 from edgekube.config.node_options import NodeOptions
 from edgekube.lib.formats.duration import parse_duration
@@ -15,146 +15,243 @@ from edgekube.node.common.eviction_settings import BadThreshold, EvictionSetting
 DEFAULT = NodeOptions()
 Parse = Callable[[str], Any]
 FLAGS: tuple[tuple[str, Parse, str, str], ...] = (
-    ("--kube-reserved", node_options.resources, "cpu=100m,memory=100Mi", "kept for the agent and podman"),
-    ("--system-reserved", node_options.resources, "cpu=100m,memory=100Mi", "kept for the rest of the system"),
+    (
+        "--kube-reserved",
+        node_options.resources,
+        "cpu=100m,memory=100Mi",
+        "resources reserved for the agent and Podman",
+    ),
+    (
+        "--system-reserved",
+        node_options.resources,
+        "cpu=100m,memory=100Mi",
+        "resources reserved for the rest of the system",
+    ),
     (
         "--eviction-hard",
         node_options.thresholds,
         "memory.available<100Mi,...",
-        "evict pods at once below this",
+        "evict pods immediately when an available resource falls below one of these thresholds",
     ),
     (
         "--eviction-soft",
         node_options.thresholds,
         "memory.available<200Mi,...",
-        "evict pods after a grace period",
+        ("evict pods after a grace period when an available resource stays below one of these thresholds"),
     ),
     (
         "--eviction-soft-grace-period",
-        node_options.graces,
+        node_options.grace_periods,
         "memory.available=1m30s,...",
-        "of each soft threshold",
+        "the grace period of each soft eviction threshold",
     ),
     (
         "--eviction-minimum-reclaim",
-        node_options.reclaims,
+        node_options.minimum_reclaims,
         "nodefs.available=1Gi,...",
-        "to free beyond a threshold",
+        ("the amount of each resource that evictions free in addition to reaching the eviction threshold"),
     ),
-    ("--eviction-pressure-transition-period", parse_duration, "5m", "a pressure must be over for this long"),
-    ("--eviction-max-pod-grace-period", float, "SECONDS", "of pods evicted by soft thresholds"),
-    ("--image-gc-high-threshold", int, "PERCENT", "of the disk: then images are removed; 100: never"),
-    ("--image-gc-low-threshold", int, "PERCENT", "of the disk: until then"),
-    ("--minimum-image-ttl-duration", parse_duration, "2m", "an image is kept at least"),
-    ("--image-maximum-gc-age", parse_duration, "0", "an unused image is kept at most; 0: no limit"),
-    ("--oom-score-adj", int, "NUMBER", "of the agent, -1000 to 1000; default -999"),
+    (
+        "--eviction-pressure-transition-period",
+        parse_duration,
+        "5m",
+        "how long to wait before clearing a node pressure condition, such as MemoryPressure",
+    ),
+    (
+        "--eviction-max-pod-grace-period",
+        float,
+        "SECONDS",
+        "the maximum termination grace period for pods evicted by a soft threshold",
+    ),
+    (
+        "--image-gc-high-threshold",
+        int,
+        "PERCENT",
+        "the disk usage at which unused images are removed, or 100 to never remove them",
+    ),
+    (
+        "--image-gc-low-threshold",
+        int,
+        "PERCENT",
+        "the disk usage at which image garbage collection stops removing images",
+    ),
+    (
+        "--minimum-image-ttl-duration",
+        parse_duration,
+        "2m",
+        "the minimum age of an unused image before garbage collection may remove it",
+    ),
+    (
+        "--image-maximum-gc-age",
+        parse_duration,
+        "0",
+        "the maximum time that an unused image is kept, or 0 for no limit",
+    ),
+    (
+        "--oom-score-adj",
+        int,
+        "NUMBER",
+        "the agent's OOM score adjustment, from -1000 to 1000 (default: -999)",
+    ),
     (
         "--private-registry",
         Path,
         "FILE",
-        f"mirrors and logins, as k3s has them; default: {DEFAULT.private_registry}",
+        (
+            "a file with registry mirrors and credentials, in the format of k3s (default: "
+            f"{DEFAULT.private_registry})"
+        ),
     ),
     (
         "--localhost-registry-fallback",
         ip_address_text,
         "ADDRESS",
-        "pull from this address when a registry on localhost refuses the connection; `edgekube up` sets it to the host",
+        (
+            "pull images from this address when a registry on localhost refuses the connection. "
+            "`edgekube up` sets this flag to the host's address"
+        ),
     ),
-    ("--max-pods", int, "NUMBER", "on this node"),
-    ("--pod-manifest-path", Path, "FOLDER", "of static pods; default: manifests below --data-dir"),
+    ("--max-pods", int, "NUMBER", "the maximum number of pods on this node"),
+    (
+        "--pod-manifest-path",
+        Path,
+        "FOLDER",
+        "the folder with static pod manifests (default: manifests in --data-dir)",
+    ),
     (
         "--shutdown-timeout",
         parse_duration,
         "30s",
-        "for containers to stop when the machine is shut down; their pods come back with it",
+        (
+            "how long containers get to stop when the machine shuts down. Their pods start again "
+            "after the next boot"
+        ),
     ),
     (
         "--shutdown-grace-period",
         parse_duration,
         "30s",
-        "end pods for good at a shutdown instead, within this time",
+        "terminate pods permanently when the machine shuts down, within this time",
     ),
-    ("--shutdown-grace-period-critical-pods", parse_duration, "10s", "of that, for critical pods"),
+    (
+        "--shutdown-grace-period-critical-pods",
+        parse_duration,
+        "10s",
+        "the part of --shutdown-grace-period that is reserved for critical pods",
+    ),
 )
 
 KUBELET_FLAGS: tuple[tuple[str, str, Parse, str, str], ...] = (
-    ("--node-labels --node-label", "labels", node_options.labels, "KEY=VALUE,...", "of the Node"),
+    (
+        "--node-labels --node-label",
+        "labels",
+        node_options.labels,
+        "KEY=VALUE,...",
+        "labels to add to the Node",
+    ),
     (
         "--register-with-taints --node-taint",
         "taints",
         node_options.taints,
         "KEY=VALUE:EFFECT,...",
-        "of the Node, when it is new",
+        "taints to add when the Node is first registered",
     ),
     (
         "--allowed-unsafe-sysctls",
         "unsafe_sysctls",
         node_options.sysctls,
         "NAME,PREFIX*,...",
-        "that pods may set",
+        "the unsafe sysctls that pods may set",
     ),
-    ("--container-log-max-size", "log_max_bytes", node_options.log_size, "10Mi", "at which a log is rotated"),
-    ("--container-log-max-files", "log_max_files", node_options.log_files, "5", "of one container"),
+    (
+        "--container-log-max-size",
+        "log_max_bytes",
+        node_options.log_size,
+        "10Mi",
+        "the size at which a container's log is rotated",
+    ),
+    (
+        "--container-log-max-files",
+        "log_max_files",
+        node_options.log_files,
+        "5",
+        "the maximum number of log files for each container",
+    ),
     (
         "--pod-logs-dir",
         "pod_logs_dir",
         lambda text: Path(text).absolute(),
         "FOLDER",
-        "default: /var/log/pods",
+        "the folder for pod logs (default: /var/log/pods)",
     ),
     (
         "--root-dir",
         "root_dir",
         lambda text: Path(text).absolute(),
         "FOLDER",
-        "for plug-ins and network volumes; default: /var/lib/kubelet",
+        "the folder for plugins and network volumes (default: /var/lib/kubelet)",
     ),
     (
         "--resolv-conf",
         "resolv_conf",
         Path,
         "FILE",
-        "with the name servers outside the cluster; default: /etc/resolv.conf",
+        "the file that lists the name servers outside the cluster (default: /etc/resolv.conf)",
     ),
     (
         "--system-pods",
         "system_pods",
         node_options.system_pods,
         "kube-dns,metrics-server",
-        'parts of the agent shown as pods; "" for none',
+        'the built-in components of the agent to list as pods in the API, or "" for none',
     ),
-    ("--kubelet-port", "port", port_number, "10250", "serve metrics, pods and logs there; default: nowhere"),
+    (
+        "--kubelet-port",
+        "port",
+        port_number,
+        "10250",
+        "serve the kubelet API (metrics, pods and logs) on this port (default: disabled)",
+    ),
 )
-"""Names (the second is k3s's), field of KubeletConfig, parser, example, help."""
+"""For each flag, its names (the second is k3s's alias), KubeletConfig field, parser, example and help text.
+"""
 REPEATABLE = frozenset({"labels", "taints", "unsafe_sysctls"})
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare them."""
-    group = parser.add_argument_group("resources", "as the kubelet's flags of these names")
+    """Add the kubelet-style flags to `parser`."""
+    group = parser.add_argument_group(
+        "resources", "These flags work like the kubelet flags of the same names."
+    )
     for name, parse, metavar, text in FLAGS:
-        group.add_argument(name, type=told(parse), metavar=metavar, help=text.replace("%", "%%"))
+        group.add_argument(name, type=argument_type(parse), metavar=metavar, help=text.replace("%", "%%"))
     for names, field, parse, metavar, text in KUBELET_FLAGS:
         action = "append" if field in REPEATABLE else "store"
-        group.add_argument(*names.split(), type=told(parse), action=action, metavar=metavar, help=text)
+        group.add_argument(
+            *names.split(), type=argument_type(parse), action=action, metavar=metavar, help=text
+        )
     group.add_argument(
         "--pin-image",
         action="append",
         default=[],
         metavar="NAME",
-        help="never removed; * stands for anything",
+        help="an image that garbage collection never removes. * is a wildcard",
     )
 
 
-def take(values: dict[str, Any]) -> NodeOptions:
-    """Take the flags out of the parsed ones; raises UsageError for what does not fit together."""
-    given = {name: values.pop(name[2:].replace("-", "_")) for name, *_ in FLAGS}
+def pop_node_options(values: dict[str, Any]) -> NodeOptions:
+    """Remove the flags that mirror the kubelet's from `values`, and return them as NodeOptions.
+
+    Raises:
+        UsageError: The flags contradict each other.
+    """
+    parsed = {name: values.pop(name[2:].replace("-", "_")) for name, *_ in FLAGS}
     pinned = tuple(values.pop("pin_image"))
     images = ImageGcSettings()
     evictions = EvictionSettings()
 
     def of(name: str, default: Any) -> Any:
-        return default if given[name] is None else given[name]
+        return default if parsed[name] is None else parsed[name]
 
     eviction = EvictionSettings(
         hard=of("--eviction-hard", evictions.hard),
@@ -172,7 +269,10 @@ def take(values: dict[str, Any]) -> NodeOptions:
         pinned=pinned,
     )
     if not 0 <= collection.low < collection.high <= 100:
-        raise UsageError("--image-gc-low-threshold must be below --image-gc-high-threshold, both of 0 to 100")
+        raise UsageError(
+            "--image-gc-low-threshold must be below --image-gc-high-threshold, and both must be "
+            "between 0 and 100"
+        )
     try:
         eviction.thresholds()
     except BadThreshold as error:
@@ -184,7 +284,7 @@ def take(values: dict[str, Any]) -> NodeOptions:
         system_reserved=of("--system-reserved", {}),
         eviction=eviction,
         image_gc=collection,
-        manifests=given["--pod-manifest-path"],
+        manifests=parsed["--pod-manifest-path"],
         kubelet={**DEFAULT.kubelet, **_kubelet_fields(values)},
         private_registry=of("--private-registry", DEFAULT.private_registry),
         localhost_registry_fallback=of("--localhost-registry-fallback", ""),
@@ -193,7 +293,7 @@ def take(values: dict[str, Any]) -> NodeOptions:
         shutdown_grace_critical=of("--shutdown-grace-period-critical-pods", DEFAULT.shutdown_grace_critical),
     )
     if options.shutdown_grace_critical > options.shutdown_grace:
-        raise UsageError("--shutdown-grace-period-critical-pods is a part of --shutdown-grace-period")
+        raise UsageError("--shutdown-grace-period-critical-pods must not exceed --shutdown-grace-period")
     return options
 
 

@@ -1,9 +1,9 @@
-"""`edgekube server`: run the control plane in the foreground."""
+"""Implement `edgekube server`, which runs the control plane in the foreground."""
 
 import argparse
 from pathlib import Path
 
-from edgekube.api.edge.machine_ports import DASHBOARD, DASHBOARD_BROKER
+from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER
 from edgekube.cli.machine import server_ha_flags
 from edgekube.cli.machine.host import NETWORKS, own_address, start_logging
 from edgekube.cli.parsing import UsageError, dns_label, ip_address_text, port_number
@@ -12,23 +12,42 @@ from edgekube.config.paths import ServerPaths
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `server`."""
+    """Add the command's arguments to `parser`."""
     default = ServerOptions()
-    parser.add_argument("--data-dir", type=Path, default=default.data_dir)
+    parser.add_argument(
+        "--data-dir",
+        type=Path,
+        default=default.data_dir,
+        help="the directory for the server's persistent data (default: %(default)s)",
+    )
     parser.add_argument("--cluster", type=dns_label, default=default.cluster, help="the cluster's name")
     parser.add_argument(
-        "--bind", action="append", default=[], metavar="ADDRESS", help="default: all addresses"
+        "--bind",
+        action="append",
+        default=[],
+        metavar="ADDRESS",
+        help="an address to listen on (default: all addresses)",
     )
-    parser.add_argument("--port", type=port_number, default=default.port)
+    parser.add_argument(
+        "--port",
+        type=port_number,
+        default=default.port,
+        help="the API server's HTTPS port (default: %(default)s)",
+    )
     parser.add_argument("--listen-fd", type=int, default=-1, help=argparse.SUPPRESS)
     parser.add_argument(
         "--advertise",
         default="",
         metavar="ADDRESS",
-        help="where nodes and pods reach this server; default: wherever this machine is",
+        help=(
+            "the address at which nodes and pods reach this server (default: this machine's current address)"
+        ),
     )
     parser.add_argument(
-        "--external", default=default.external, metavar="ADDRESS", help="the address in the kubeconfig"
+        "--external",
+        default=default.external,
+        metavar="ADDRESS",
+        help="the server address to write into the kubeconfig",
     )
     parser.add_argument(
         "--published-address",
@@ -44,38 +63,58 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--broker-port",
         type=port_number,
         default=BROKER_PORT,
-        help="TCP: of the MQTT broker this server starts; UDP: of the relay between sites",
+        help=(
+            "the TCP port of this server's MQTT broker. The same UDP port relays pod traffic "
+            "between nodes at different sites"
+        ),
     )
     parser.add_argument(
         "--dashboard-port",
         type=lambda text: 0 if text == "0" else port_number(text),
         default=DASHBOARD,
         metavar="PORT",
-        help="of the web page, open while `edgekube dashboard --phone` has a link or session; 0: never",
+        help=(
+            "the port of the web dashboard, or 0 to disable it. The port is open only while a "
+            "login link or browser session from `edgekube dashboard --phone` is active"
+        ),
     )
     parser.add_argument(
         "--dashboard-broker-port",
         type=port_number,
         default=DASHBOARD_BROKER,
         metavar="PORT",
-        help="of the MQTT broker for dashboards, open while `edgekube mqtt add-user` has users",
+        help=(
+            "the port of the MQTT broker for dashboards. The port is open only if a user has "
+            "been added with `edgekube mqtt add-user`"
+        ),
     )
     parser.add_argument(
         "--store",
         default="",
         metavar="URL",
-        help="etcd://a,b,c?cacert=FILE&cert=FILE&key=FILE; default: an embedded store below --data-dir",
+        help=(
+            "an external etcd, as etcd://a,b,c?cacert=FILE&cert=FILE&key=FILE (default: an embedded "
+            "store in --data-dir)"
+        ),
     )
     parser.add_argument(
-        "--scheduler-config", type=Path, metavar="FILE", help="a KubeSchedulerConfiguration with profiles"
+        "--scheduler-config",
+        type=Path,
+        metavar="FILE",
+        help="a KubeSchedulerConfiguration file with scheduler profiles",
     )
     server_ha_flags.add(parser)
-    parser.add_argument("--token-auth-file", type=Path, metavar="FILE", help="lines of token,user,uid,groups")
+    parser.add_argument(
+        "--token-auth-file",
+        type=Path,
+        metavar="FILE",
+        help="a file of static tokens, with lines of the form token,user,uid,groups",
+    )
     parser.add_argument(
         "--no-ingress",
         dest="ingress",
         action="store_false",
-        help="serve no Ingresses on ports 80 and 443 of this machine",
+        help="do not serve Ingresses on ports 80 and 443 of this machine",
     )
     parser.add_argument(
         "--no-anonymous-auth",
@@ -87,67 +126,90 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--no-discovery",
         dest="discovery",
         action="store_false",
-        help="do not answer CoAP on the LAN, and refuse new boards that have no join token",
+        help=(
+            "do not answer CoAP discovery requests on the LAN, and reject new boards that have no join token"
+        ),
     )
     _add_audit(parser, default)
     parser.add_argument(
         "--cluster-cidr",
         default=default.cluster_cidr,
         metavar="CIDR[,CIDR]",
-        help="pods' addresses, of IPv4 or IPv6; with a CIDR of the other family after it every pod gets two",
+        help="the IPv4 or IPv6 CIDR for pod addresses. Add a CIDR of the other family for dual-stack pods",
     )
     parser.add_argument(
         "--service-cidr",
         default=default.service_cidr,
         metavar="CIDR[,CIDR]",
-        help="Services' addresses, the same family first; with two CIDRs Services may have two",
+        help=(
+            "the CIDR for Service addresses, starting with the same family as --cluster-cidr. Add a "
+            "second CIDR for dual-stack Services"
+        ),
     )
     parser.add_argument(
         "--external-ip-cidr",
         default=default.external_ip_cidr,
         metavar="CIDR[,CIDR]",
-        help="where Services may have externalIPs; default: nowhere, for they redirect all nodes' connections",
+        help=(
+            "the CIDRs in which Services may have externalIPs (default: none, because an external "
+            "IP redirects connections on all nodes)"
+        ),
     )
-    parser.add_argument("--cluster-domain", default=default.cluster_domain)
+    parser.add_argument(
+        "--cluster-domain",
+        default=default.cluster_domain,
+        help="the cluster's DNS domain (default: %(default)s)",
+    )
     parser.add_argument(
         "--network",
         choices=NETWORKS,
         default=default.network,
-        help="the way to other nodes' pods: auto is a route on a shared LAN, VXLAN through routers, else WireGuard",
+        help=(
+            "how pods reach pods on other nodes. 'auto' uses plain routes on a shared LAN, VXLAN "
+            "through routers, and WireGuard otherwise"
+        ),
     )
     parser.add_argument(
         "--cloud",
         default=default.cloud,
         metavar="URL",
-        help='the cloud provider, such as libcloud://ec2?region=eu-west-1; "" for none',
+        help='the cloud provider, such as libcloud://ec2?region=eu-west-1, or "" for none',
     )
-    parser.add_argument("-v", "--verbose", action="store_true")
+    parser.add_argument("-v", "--verbose", action="store_true", help="log debug messages")
 
 
 def _add_audit(parser: argparse.ArgumentParser, default: ServerOptions) -> None:
-    """Declare kube-apiserver's audit options."""
+    """Add the audit options, which are the same as kube-apiserver's."""
     parser.add_argument(
-        "--audit-policy-file", type=Path, metavar="FILE", help="an audit.k8s.io/v1 Policy: what is noted"
+        "--audit-policy-file",
+        type=Path,
+        metavar="FILE",
+        help="an audit.k8s.io/v1 Policy that selects the requests to log",
     )
-    parser.add_argument("--audit-log-path", type=Path, metavar="FILE", help="default: no audit log")
+    parser.add_argument(
+        "--audit-log-path",
+        type=Path,
+        metavar="FILE",
+        help="the file to write the audit log to (default: no audit log)",
+    )
     parser.add_argument(
         "--audit-log-maxsize",
         type=int,
         default=default.audit_log_maxsize,
         metavar="MIB",
-        help="then it is turned over",
+        help="the size at which the audit log is rotated",
     )
     parser.add_argument(
         "--audit-log-maxbackup",
         type=int,
         default=default.audit_log_maxbackup,
         metavar="NUMBER",
-        help="of older logs kept",
+        help="the number of rotated audit logs to keep",
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run the control plane until SIGTERM."""
+    """Run the control plane until it receives SIGTERM."""
     from edgekube.app.server import main as server  # noqa: PLC0415
 
     start_logging(verbose=options.verbose)
@@ -156,19 +218,25 @@ def run(options: argparse.Namespace) -> int:
 
         migration.reset(ServerPaths(options.data_dir))
         print(
-            "this server is the only member now; start it without --cluster-reset. The others join it empty when they return"
+            "This server is now the only server of the cluster. Start it without "
+            "--cluster-reset. When the other servers return, they discard their state and join "
+            "this server again."
         )
         return 0
     return server.run(options_of(options))
 
 
 def options_of(options: argparse.Namespace) -> ServerOptions:
-    """Return what the flags say, and change nothing; raises UsageError."""
+    """Convert the parsed flags to ServerOptions, without side effects.
+
+    Raises:
+        UsageError: A flag is invalid or contradicts another one.
+    """
     values = {k: v for k, v in vars(options).items() if k not in {"command", "verbose", "bind"}}
     values["bind"] = tuple(options.bind) or ServerOptions().bind
     values["advertise"] = options.advertise or own_address(ipv6=":" in options.cluster_cidr.partition(",")[0])
     values["published_address"] = options.published_address or ""
-    values["settled"] = bool(options.advertise)
+    values["is_advertise_fixed"] = bool(options.advertise)
     values["tls_san"] = tuple(options.tls_san)
     settings = ServerOptions(**values)
     server_ha_flags.check(settings)

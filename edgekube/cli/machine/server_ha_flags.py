@@ -1,4 +1,7 @@
-"""The flags of `edgekube server` for clusters of several servers and for snapshots; they are named as k3s's."""
+"""Define the flags of `edgekube server` for high availability and snapshots.
+
+The flags have the same names as in k3s.
+"""
 
 import argparse
 import ipaddress
@@ -9,97 +12,111 @@ from edgekube.cli.parsing import UsageError, node_name, port_number
 from edgekube.config.options import ServerOptions
 
 TOKEN_WITHOUT_SERVER = (
-    "--token-file needs --server https://HOST:6443 on a server. "  # noqa: S105 - This is a message, not a secret.
+    "--token-file needs --server https://HOST:6443 on a server. "  # noqa: S105 - not a secret
     "Without --server, this machine would ignore the token and create a separate cluster"
 )
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare them."""
+    """Add the high availability and snapshot flags to `parser`."""
     default = ServerOptions()
     group = parser.add_argument_group("several servers")
     group.add_argument(
         "--cluster-init",
         action="store_true",
-        help="be the first server: keep the state in etcd, so that others can join",
+        help=(
+            "start the first server of a cluster and store the state in etcd, so that other servers can join"
+        ),
     )
-    group.add_argument("--server", default="", metavar="URL", help="https://HOST:6443 of a server to join")
+    group.add_argument(
+        "--server", default="", metavar="URL", help="an existing server to join, as https://HOST:6443"
+    )
     group.add_argument(
         "--token-file",
         type=Path,
         metavar="FILE",
-        help="with what `edgekube token create --role server` printed",
+        help="a file that contains the output of `edgekube token create --role server`",
     )
     group.add_argument(
         "--node-name",
         type=node_name,
         default="",
         metavar="NAME",
-        help="among the servers; default: the host name",
+        help="this server's name among the servers (default: the host name)",
     )
     group.add_argument(
         "--virtual-ip",
         default="",
         metavar="ADDRESS",
-        help="a free address of the servers' LAN, which the leader holds",
+        help=(
+            "an unused IP address on the servers' LAN. The server that is currently the leader "
+            "assigns this address to itself"
+        ),
     )
     group.add_argument(
         "--cells",
         action="store_true",
-        help="for thousands of boards: each server serves those at its own broker",
+        help=(
+            "let each server handle only the nodes that connect to its own MQTT broker, so that "
+            "the cluster can scale to thousands of nodes"
+        ),
     )
     group.add_argument(
         "--tls-san",
         action="append",
         default=[],
         metavar="NAME",
-        help="another name or address in the API's certificate; may be repeated",
+        help="an additional name or address for the API server's certificate (can be repeated)",
     )
     group.add_argument(
         "--etcd-port",
         type=port_number,
         default=default.etcd_port,
-        help="of the etcd member, which uses the next one, too",
+        help="the port of this server's etcd member, which also uses the next higher port",
     )
     group.add_argument(
         "--cluster-reset",
         action="store_true",
-        help="after a majority of the servers is lost: make this one the only member, and exit",
+        help=(
+            "make this server the only member of the etcd cluster, and exit. Use this after losing "
+            "a majority of the servers"
+        ),
     )
     group = parser.add_argument_group("snapshots")
     group.add_argument(
         "--snapshot-schedule-cron",
         default="",
         metavar="SCHEDULE",
-        help="in UTC, or `off`; default: every 12 hours with etcd, else off",
+        help="a cron schedule in UTC, or `off` (default: every 12 hours with etcd, otherwise off)",
     )
     group.add_argument(
         "--snapshot-retention",
         type=int,
         default=default.snapshot_retention,
         metavar="NUMBER",
-        help="of scheduled snapshots kept",
+        help="the number of scheduled snapshots to keep",
     )
 
 
 def check(options: ServerOptions) -> None:
-    """Raise UsageError for flags that are wrong, or contradict each other."""
+    """Raise UsageError if a flag is invalid or contradicts another one."""
     is_shared = options.store.startswith("etcd:")
-    wrong = {
-        "--cluster-init founds a cluster and --server joins one: give one of them": options.cluster_init
+    problems = {
+        "--cluster-init creates a cluster and --server joins one. Use only one of them": options.cluster_init
         and options.server,
         TOKEN_WITHOUT_SERVER: options.token_file and not options.server,
-        "--cluster-init starts an etcd of its own: leave out --store": options.cluster_init and options.store,
-        "--server: servers can share no other --store than etcd://": options.server
+        "--cluster-init starts its own etcd and cannot be combined with --store": options.cluster_init
+        and options.store,
+        "--server: servers can share a --store only if it is an etcd:// URL": options.server
         and options.store
         and not is_shared,
-        f"--server {options.server}: write it as https://HOST:6443": options.server
+        f"--server {options.server}: the URL must be https://HOST:6443": options.server
         and not options.server.startswith("https://"),
-        "--virtual-ip is this server's own address: choose one that no machine has": options.virtual_ip
+        "--virtual-ip is this server's own address. Choose one that no machine uses": options.virtual_ip
         == options.advertise,
         "--snapshot-retention must be at least 1": options.snapshot_retention < 1,
     }
-    for message, applies in wrong.items():
+    for message, applies in problems.items():
         if applies:
             raise UsageError(message)
     for flag, parse, text in (

@@ -1,4 +1,4 @@
-"""`edgekube service`: what the systemd units run."""
+"""Implement `edgekube service`, the command that the systemd units run."""
 
 import argparse
 import contextlib
@@ -15,18 +15,25 @@ from edgekube.provision.steps import ProvisionError
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    parser.add_argument("name", choices=(SERVER, AGENT, SANDBOX, "stop-pods"))
+    """Add the command's arguments to `parser`."""
+    parser.add_argument(
+        "name",
+        choices=(SERVER, AGENT, SANDBOX, "stop-pods"),
+        help="the service to run, or stop-pods to stop the pods on this machine",
+    )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Become the service, with the flags of the settings file."""
+    """Replace this process with an edgekube service, such as the server or the agent.
+
+    The service gets its flags from the settings file.
+    """
     need_root("service")
     if options.name == "stop-pods":
-        from edgekube.machine.uninstall import stop_pods  # noqa: PLC0415 - each service loads its own
+        from edgekube.machine.uninstall import stop_pods  # noqa: PLC0415 - imported on use
 
         current = settings.Settings()
-        # A shutdown cannot wait for somebody to mend the file.
+        # Pods must be stopped at shutdown even if the settings file is damaged.
         with contextlib.suppress(ProvisionError):
             current = settings.in_effect()
         stop_pods(current)
@@ -35,19 +42,20 @@ def run(options: argparse.Namespace) -> int:
     flags = service_flags.flag_table()
     if options.name not in current.services:
         raise UsageError(
-            f"the role in {settings.CONFIG_FILE} has no {options.name}; run: sudo edgekube install"
+            f"the role in {settings.CONFIG_FILE} does not include the service {options.name}. "
+            "Run: sudo edgekube install"
         )
     try:
         settings.check_keys(current, flags)
     except ProvisionError as error:
-        # A typing error must not keep a remote node from starting.
+        # A typo in the settings must not prevent a remote node from starting.
         print(f"warning: {settings.CONFIG_FILE}: {error}", file=sys.stderr, flush=True)
-    words = settings.arguments(current, options.name, flags=flags, has_token=settings.TOKEN_FILE.exists())
-    installation.note_start(options.name, words)
+    arguments = settings.arguments(current, options.name, flags=flags, has_token=settings.TOKEN_FILE.exists())
+    installation.record_start(options.name, arguments)
     if options.name == SANDBOX:
-        from edgekube.cli.machine.cluster_flags import remembered_cluster  # noqa: PLC0415
+        from edgekube.cli.machine.cluster_flags import saved_cluster  # noqa: PLC0415
         from edgekube.machine import sandbox_service  # noqa: PLC0415
 
-        return sandbox_service.run(remembered_cluster(str(current.values.get("cluster", ""))))
-    # A new process image: the agent does not carry a YAML parser for the rest of its life.
-    return os.execv(sys.executable, [sys.executable, "-m", "edgekube.cli.main", options.name, *words])  # noqa: S606
+        return sandbox_service.run(saved_cluster(str(current.values.get("cluster", ""))))
+    # Replace the process, so that the long-running agent does not keep the YAML parser in memory.
+    return os.execv(sys.executable, [sys.executable, "-m", "edgekube.cli.main", options.name, *arguments])  # noqa: S606

@@ -1,4 +1,7 @@
-"""The keys of the settings file, derived from the parsers of `server` and `agent`: a new flag is a new key."""
+"""Derive the keys of the settings file from the flags of `server` and `agent`.
+
+A flag that is added to either command automatically becomes a setting and a flag of `edgekube install`.
+"""
 
 import argparse
 import contextlib
@@ -10,7 +13,7 @@ from edgekube.cli.machine import agent, server
 from edgekube.cli.parsing import Parser, UsageError
 from edgekube.provision.settings import (
     AGENT,
-    OF_K3S,
+    K3S_SETTING_HINTS,
     SANDBOX,
     SERVER,
     Flag,
@@ -20,25 +23,34 @@ from edgekube.provision.settings import (
     check_keys,
 )
 
-VERBS = {SERVER: server, AGENT: agent}
+SERVICE_MODULES = {SERVER: server, AGENT: agent}
 ONE_START_ONLY = frozenset({"--listen-fd", "--cluster-reset"})
-"""Flags that would do harm at every start of a service."""
+"""Flags that cannot be settings, because repeating them at every start would do harm."""
 _PREFIX = "setting:"
 _HELP = {
-    "data-dir": "holds server/ and agent/; default: /var/lib/edgekube",
-    "server": "the server to join, as https://HOST:6443 (default: an agent searches the LAN for its token's cluster)",
-    "token-file": "a file with the line that `edgekube token create` printed; it is copied",
+    "data-dir": "the directory that contains server/ and agent/ (default: /var/lib/edgekube)",
+    "server": (
+        "the server to join, as https://HOST:6443 (default: the agent searches the LAN for the "
+        "cluster that issued its token)"
+    ),
+    "token-file": (
+        "a file that contains the output of `edgekube token create`. The token is copied during installation"
+    ),
 }
 
 
 def _parser(service: str) -> Parser:
     parser = Parser(prog="edgekube install", add_help=False)
-    VERBS[service].add(parser)
+    SERVICE_MODULES[service].add(parser)
     return parser
 
 
 def _actions(service: str) -> Iterator[tuple[list[str], Flag, argparse.Action]]:
-    """Yield each flag's keys (several if it has aliases), its shape and its declaration."""
+    """Yield a tuple for each command-line flag of `service`.
+
+    The tuple holds the flag's keys in the settings file (including aliases), its `Flag` description and its
+    argparse action.
+    """
     for action in _parser(service)._actions:  # noqa: SLF001 - argparse has no public list
         names = [
             name for name in action.option_strings if name.startswith("--") and name not in ONE_START_ONLY
@@ -51,13 +63,19 @@ def _actions(service: str) -> Iterator[tuple[list[str], Flag, argparse.Action]]:
 
 
 def flag_table() -> FlagTable:
-    """Return the keys of each service."""
-    table = {service: {key: flag for keys, flag, _ in _actions(service) for key in keys} for service in VERBS}
+    """Return a table that maps each service's settings file keys to its command-line flags."""
+    table = {
+        service: {key: flag for keys, flag, _ in _actions(service) for key in keys}
+        for service in SERVICE_MODULES
+    }
     return table | {SANDBOX: {"data-dir": Flag(name="--data-dir")}}
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the flags of both services, so that they keep their text and only those appear that were given."""
+    """Add the flags of the server and the agent to the parser of `edgekube install`.
+
+    The values stay as the user wrote them, and omitted flags are None.
+    """
     declared: set[str] = set()
     for service in (AGENT, SERVER):
         group = parser.add_argument_group(f"settings of the {service}")
@@ -80,14 +98,20 @@ def add(parser: argparse.ArgumentParser) -> None:
             )
 
 
-def add_those_of_k3s(parser: argparse.ArgumentParser) -> None:
-    """Declare hidden flags, which `check_keys` refuses with advice."""
-    for key in OF_K3S:
+def add_k3s_flags(parser: argparse.ArgumentParser) -> None:
+    """Add k3s flags that edgekube does not support as hidden options.
+
+    `check_keys` can then reject each of them with a specific hint.
+    """
+    for key in K3S_SETTING_HINTS:
         parser.add_argument(f"--{key}", dest=_PREFIX + key, nargs="?", const="", help=argparse.SUPPRESS)
 
 
 def _value(text: str, convert: Any) -> str | int:
-    """Return a flag's value for the file: numbers as numbers, paths absolute. Its service's parser judges it later."""
+    """Convert a flag's value for the settings file, keeping integers and making paths absolute.
+
+    The argument parser of `edgekube server` or `edgekube agent` validates the value later.
+    """
     with contextlib.suppress(ValueError, argparse.ArgumentTypeError):
         value = convert(text) if convert else text
         if isinstance(value, Path):
@@ -97,8 +121,8 @@ def _value(text: str, convert: Any) -> str | int:
     return text
 
 
-def given(options: argparse.Namespace) -> dict[str, Any]:
-    """Return the settings on a command line."""
+def settings_from_flags(options: argparse.Namespace) -> dict[str, Any]:
+    """Return the settings that were passed as flags on the command line."""
     pairs = vars(options).items()
     return {
         name.removeprefix(_PREFIX): value
@@ -108,13 +132,18 @@ def given(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def checked_arguments(settings: Settings, *, has_token: bool) -> dict[str, list[str]]:
-    """Return each service's arguments; raises UsageError or ProvisionError for what it would refuse at its start."""
+    """Return the command-line arguments of each service, after validating them.
+
+    Raises:
+        UsageError: A service would reject its arguments at startup.
+        ProvisionError: The settings contain an invalid key.
+    """
     flags = flag_table()
     check_keys(settings, flags)
     found = {each: arguments(settings, each, flags=flags, has_token=has_token) for each in settings.services}
-    for service in found.keys() & VERBS.keys():
+    for service in found.keys() & SERVICE_MODULES.keys():
         try:
-            VERBS[service].options_of(_parser(service).parse(found[service]))
+            SERVICE_MODULES[service].options_of(_parser(service).parse(found[service]))
         except UsageError as error:
             raise UsageError(f"settings of the {service}: {error}") from error
     return found

@@ -1,4 +1,7 @@
-"""`edgekube snapshot`: save the cluster's state while it runs, and restore it into a server that does not."""
+"""Implement `edgekube snapshot`, which saves and restores the cluster's state.
+
+A snapshot is saved from a running cluster and restored into a stopped server.
+"""
 
 import argparse
 import os
@@ -13,50 +16,70 @@ from edgekube.config.paths import RUN, SCHEDULED_SNAPSHOTS_PATH, SNAPSHOT_KEY_PA
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     parser.add_argument(
         "action",
         choices=("save", "restore", "undo", "key", "ls", "prune"),
-        help="save to a file; restore a file into a stopped server; undo the last restore; print the key of snapshots; list or prune the scheduled ones of the server that answers",
+        help=(
+            "'save' writes a snapshot to a file. 'restore' loads a file into a stopped server. "
+            "'undo' reverts the last restore. 'key' prints the snapshot encryption key. 'ls' and "
+            "'prune' list and delete the scheduled snapshots of the server that you are connected to"
+        ),
     )
-    parser.add_argument("file", nargs="?", type=Path, help="encrypted: another machine needs the key, too")
+    parser.add_argument(
+        "file",
+        nargs="?",
+        type=Path,
+        help="the snapshot file. It is encrypted, so restoring it on another machine also requires the key",
+    )
     parser.add_argument(
         "--data-dir",
         type=Path,
         metavar="DIR",
-        help="for restore and undo: of the stopped cluster; default: the one whose kubeconfig is in use, or the only one",
+        help=(
+            "with restore and undo: the stopped cluster's data directory (default: the cluster of "
+            "the current kubeconfig, or the only cluster on this machine)"
+        ),
     )
     parser.add_argument(
         "--key-file",
         type=Path,
         metavar="FILE",
-        help="for restore on another machine: what `edgekube snapshot key` printed",
+        help="with restore on another machine: a file that contains the output of `edgekube snapshot key`",
     )
     parser.add_argument(
-        "--force", action="store_true", help="for restore: replace the state of another cluster, too"
+        "--force",
+        action="store_true",
+        help="with restore: replace the existing state even if it belongs to another cluster",
     )
     parser.add_argument(
         "--remove-board",
         action="append",
         default=[],
         metavar="NAME",
-        help="for restore on another machine: a board that was removed after the snapshot; may be repeated",
+        help=(
+            "with restore on another machine: a board that was removed after the snapshot was saved "
+            "and must stay removed (can be repeated)"
+        ),
     )
     parser.add_argument(
         "--keep-tokens",
         action="store_true",
-        help="for restore on another machine: the snapshot's join tokens stay valid, also those deleted or used up since",
+        help=(
+            "with restore on another machine: keep the snapshot's join tokens valid, even those "
+            "that were deleted or used up later"
+        ),
     )
     parser.add_argument(
         "--snapshot-retention",
         type=int,
         metavar="NUMBER",
-        help="for prune: how many stay; default: as the server has it",
+        help="with prune: the number of snapshots to keep (default: the server's setting)",
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Save, restore or undo, or print the key."""
+    """Run the selected snapshot action."""
     if options.action == "key":
         with open_server_session(options) as session:
             print(session.client.request("GET", SNAPSHOT_KEY_PATH).decode(), end="")
@@ -66,7 +89,7 @@ def run(options: argparse.Namespace) -> int:
     if options.action == "undo":
         return _undo(options)
     if options.file is None:
-        raise UsageError(f"name the file: edgekube snapshot {options.action} FILE")
+        raise UsageError(f"specify the file: edgekube snapshot {options.action} FILE")
     return _save(options) if options.action == "save" else _restore(options)
 
 
@@ -85,20 +108,23 @@ def _scheduled(options: argparse.Namespace) -> int:
 
 
 def _save(options: argparse.Namespace) -> int:
-    from edgekube.lib.filesystem.files import write_atomic  # noqa: PLC0415 - only here
+    from edgekube.lib.filesystem.files import write_atomic  # noqa: PLC0415 - only needed here
 
     file: Path = options.file
     if not file.absolute().parent.is_dir():
-        # Made for them, it would be on the SD card, in the place of a stick that is not mounted.
-        raise UsageError(f"{file}: there is no folder {file.absolute().parent}; mount the disk, or make it")
+        # Do not create the folder. If a USB drive is not mounted, the snapshot would end up on the SD card.
+        raise UsageError(
+            f"{file}: there is no folder {file.absolute().parent}. Mount the disk or create the folder"
+        )
     if file.is_dir():
-        raise UsageError(f"{file} is a folder; name a file in it")
+        raise UsageError(f"{file} is a folder. Specify a file name")
     with open_server_session(options) as session:
         data = session.client.request("GET", SNAPSHOT_PATH)
     write_atomic(options.file, data)
     print(f"saved {len(data)} bytes to {options.file}")
     print(
-        "it is encrypted: to restore it on another machine, keep what `edgekube snapshot key` prints elsewhere"
+        "The snapshot is encrypted. To restore it on another machine you also need the output "
+        "of `edgekube snapshot key`, so store that in a separate place."
     )
     return 0
 
@@ -109,7 +135,10 @@ def _restore(options: argparse.Namespace) -> int:
     from edgekube.snapshots import restore  # noqa: PLC0415 - needs Linux
 
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
-    with restore.opened(paths, options.file, options.key_file) as snapshot, migration.restoring(paths):
+    with (
+        restore.decrypt_snapshot(paths, options.file, options.key_file) as snapshot,
+        migration.restoring(paths),
+    ):
         replaced = restore.check(paths, snapshot.state, force=options.force)
         admitted = restore.admitted_by(snapshot)
         is_new = restore.is_new_machine(paths, snapshot)
@@ -117,25 +146,30 @@ def _restore(options: argparse.Namespace) -> int:
             raise UsageError(f"--remove-board: {options.file} has no board {', '.join(sorted(unknown))}")
         if paths.store.exists():
             print(
-                f"replacing the state of the cluster in {paths.root} ({replaced}) by {options.file}",
+                f"replacing the state of the cluster in {paths.root} ({replaced}) with {options.file}",
                 flush=True,
             )
-        restore.put_back(paths, snapshot)
+        restore.restore_snapshot(paths, snapshot)
         tokens = admitted.tokens if is_new and not options.keep_tokens else ()
         restore.revoke(paths, restore.Admitted(options.remove_board, tokens))
     if tokens:
         print(
-            "its join tokens are revoked, since this machine cannot know which are spent: edgekube token create"
+            "The snapshot's join tokens are revoked, because this machine cannot know which of "
+            "them were used up. To create a new one, run: edgekube token create"
         )
     if is_new and (boards := [name for name in admitted.boards if name not in options.remove_board]):
-        print(f"it lets these boards in: {', '.join(boards)}")
-        print("if one was removed after it was saved, restore again with --remove-board NAME")
-    print(f"restored {options.file} into {paths.root}; start the server")
-    if paths.member.exists():
-        print("restore on no other server: the others take their state from this one")
-    if restore.kept_file(paths).exists():
+        print(f"The snapshot allows these boards to connect: {', '.join(boards)}")
         print(
-            f"to bring the old state back: {sudo_command_line('snapshot', 'undo', '--data-dir', str(paths.root))}"
+            "If one of these boards was removed from the cluster after the snapshot was saved, "
+            "restore again with --remove-board NAME."
+        )
+    print(f"restored {options.file} into {paths.root}. Now start the server.")
+    if paths.member.exists():
+        print("Do not restore on any other server. The other servers copy their state from this one.")
+    if restore.pre_restore_file(paths).exists():
+        print(
+            "To return to the previous state, run: "
+            f"{sudo_command_line('snapshot', 'undo', '--data-dir', str(paths.root))}"
         )
     return 0
 
@@ -146,25 +180,34 @@ def _undo(options: argparse.Namespace) -> int:
     from edgekube.snapshots import restore  # noqa: PLC0415 - needs Linux
 
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
-    kept = restore.kept_file(paths)
-    if not kept.exists():
-        raise UsageError(f"{kept}: no such file; nothing was restored into {paths.root}")
+    backup = restore.pre_restore_file(paths)
+    if not backup.exists():
+        raise UsageError(f"{backup}: no such file. There is no restore to undo in {paths.root}")
     print(
-        f"replacing the state of the cluster in {paths.root} by the one before the last restore", flush=True
+        f"replacing the state of the cluster in {paths.root} with the state from before the last restore",
+        flush=True,
     )
     with migration.restoring(paths):
-        restore.put_back(paths, restore.kept_snapshot(paths))
+        restore.restore_snapshot(paths, restore.pre_restore_snapshot(paths))
         restore.revoke(paths, restore.Admitted())
-    print(f"the state before the last restore is back in {paths.root}; start the server")
+    print(f"the state from before the last restore is back in {paths.root}. Now start the server.")
     return 0
 
 
 def server_directory(data_dir: Path | None, explicit: str) -> Path:
-    """
-    Return the server's directory: `--data-dir` is that, or the one above it, as `edgekube up` takes it.
+    """Return the data directory of the server that a command should modify.
 
-    Without it, that is where the kubeconfig in use lies, or the default place if nobody named a kubeconfig and no
-    other cluster is on this machine: what was saved from one is not to end up in another. Raises UsageError.
+    Without `data_dir`, this is the directory that contains the current kubeconfig. The default directory is
+    used only if no kubeconfig was specified and there is no other cluster on this machine. This prevents
+    restoring one cluster's snapshot into another.
+
+    Args:
+        data_dir: The value of `--data-dir`. It can be the server's directory or its parent, as for `edgekube
+            up`.
+        explicit: The value of `--kubeconfig`, or "".
+
+    Raises:
+        UsageError: It is unclear which cluster is meant.
     """
     if data_dir is not None:
         return data_dir / "server" if (data_dir / "server").is_dir() else data_dir
@@ -172,20 +215,24 @@ def server_directory(data_dir: Path | None, explicit: str) -> Path:
     (file, *_) = kubeconfig_files(explicit, os.environ)
     if file.name == local.name and file.parent.name == local.parent.name:
         return file.parent
-    wrong = f"your kubeconfig {file} does not tell which directory is meant"
-    if not explicit and not os.environ.get("KUBECONFIG") and os.path.exists(local):  # noqa: PTH110 - Path.exists raises where we may not look
+    problem = f"your kubeconfig {file} does not identify a data directory"
+    if not explicit and not os.environ.get("KUBECONFIG") and os.path.exists(local):  # noqa: PTH110 - Path.exists raises PermissionError
         others = _other_clusters()
         if not others:
             return local.parent
-        wrong = f"there are other clusters on this machine, too: {', '.join(others)}"
-    raise UsageError(f"{wrong}; use --data-dir DIR, e.g. --data-dir {local.parent.parent}")
+        problem = f"there are other clusters on this machine, too: {', '.join(others)}"
+    raise UsageError(f"{problem}. Use --data-dir DIR, for example --data-dir {local.parent.parent}")
 
 
 def _other_clusters() -> list[str]:
-    """Return the labs, and the names of clusters that run elsewhere than in the default place."""
-    from edgekube.config.cluster_name import DEFAULT_NAME, stored_name  # noqa: PLC0415 - only here
+    """Return the names of the other clusters on this machine.
+
+    These are all test clusters of `edgekube lab`, and the running clusters outside the default data
+    directory.
+    """
+    from edgekube.config.cluster_name import DEFAULT_NAME, stored_name  # noqa: PLC0415 - only needed here
     from edgekube.config.paths import ServerPaths  # noqa: PLC0415
 
-    ours = stored_name(ServerPaths(local_kubeconfig().parent)) or DEFAULT_NAME
-    running = [file.stem for file in RUN.glob("*.json") if file.stem != ours]
+    default_cluster = stored_name(ServerPaths(local_kubeconfig().parent)) or DEFAULT_NAME
+    running = [file.stem for file in RUN.glob("*.json") if file.stem != default_cluster]
     return sorted([*(f"the lab {lab.name}" for lab in LABS.glob("*") if lab.is_dir()), *running])

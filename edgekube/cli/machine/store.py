@@ -1,4 +1,4 @@
-"""`edgekube store migrate`: move a stopped server's state from the embedded store to etcd, or back."""
+"""Implement `edgekube store migrate`, which moves a stopped server to etcd or SQLite."""
 
 import argparse
 from pathlib import Path
@@ -9,27 +9,41 @@ from edgekube.config.paths import ServerPaths
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
-    parser.add_argument("action", choices=("migrate",))
-    parser.add_argument("--to", choices=("etcd", "sqlite"), required=True, help="etcd lets more servers join")
+    """Add the command's arguments to `parser`."""
     parser.add_argument(
-        "--data-dir", type=Path, default=local_data_dir(), metavar="DIR", help="of the stopped server"
+        "action", choices=("migrate",), help="migrate moves the cluster's data to another storage backend"
+    )
+    parser.add_argument(
+        "--to",
+        choices=("etcd", "sqlite"),
+        required=True,
+        help="the store to migrate to. With etcd, more servers can join",
+    )
+    parser.add_argument(
+        "--data-dir",
+        type=Path,
+        default=local_data_dir(),
+        metavar="DIR",
+        help="the data directory of the stopped server",
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Migrate."""
+    """Migrate the server's state to the selected store, and print the next steps."""
     from edgekube.ha import migration  # noqa: PLC0415 - needs Linux
 
     paths = ServerPaths(server_directory(options.data_dir, ""))
     if options.to == "etcd":
         migration.to_etcd(paths)
-        print("start the server: it moves its state into an etcd of its own, and more servers can join")
+        print(
+            "Now start the server. It will move its state into its own etcd, and more servers can then join."
+        )
         return 0
     flags = migration.to_sqlite(paths)
     print(
-        f"the state is in {paths.store}; start the server without --cluster-init, --server and --virtual-ip"
+        f"The state is now in {paths.store}. Start the server without --cluster-init, --server "
+        "and --virtual-ip."
     )
     if flags:
-        print(f"it needs the flags that it had from its cluster: {' '.join(flags)}")
+        print(f"Add these flags, which the server previously got from its cluster: {' '.join(flags)}")
     return 0

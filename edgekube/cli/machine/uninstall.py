@@ -1,4 +1,4 @@
-"""`edgekube uninstall`: remove pods, services, settings and data from this machine."""
+"""Implement `edgekube uninstall`, which removes pods, services, settings and data."""
 
 import argparse
 import contextlib
@@ -6,7 +6,7 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from edgekube.cli.machine import changes, lab
+from edgekube.cli.machine import apply_steps, lab
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError
 from edgekube.machine import installation
@@ -16,16 +16,16 @@ from edgekube.provision.steps import Action
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     parser.add_argument(
         "--keep-data", action="store_true", help="keep settings, state and volumes for the next install"
     )
     parser.add_argument("-y", "--yes", action="store_true", help="delete the data without asking")
-    changes.add(parser)
+    apply_steps.add(parser)
 
 
 def run(options: argparse.Namespace) -> int:
-    """Remove what is there."""
+    """Remove edgekube from this machine, asking for confirmation before deleting data."""
     need_root("uninstall")
     current = settings.in_effect()
     member = installation.member(current)
@@ -38,19 +38,26 @@ def run(options: argparse.Namespace) -> int:
     deletes = bool(steps) and not options.keep_data and not options.dry_run
     if deletes and not options.yes and not _confirm(current.data_dir, labs):
         return 1
-    changes.carry_out(steps, options)
+    apply_steps.apply_steps(steps, options)
     if options.output:
-        changes.print_json(steps)
+        apply_steps.print_json(steps)
     elif deletes:
         if member is not None and current.role == settings.AGENT:
-            print(f"the cluster still lists this node; there: edgekube board remove {member.node_name}")
+            print(
+                "The cluster still lists this node. To remove it, run this on a server: edgekube "
+                f"board remove {member.node_name}"
+            )
         if installation.package_version():
-            print("to remove the program as well: sudo apt-get purge --autoremove edgekube")
+            print("To remove the program as well, run: sudo apt-get purge --autoremove edgekube")
     return 0
 
 
 def _confirm(data_dir: Path, labs: list[Path]) -> bool:
-    """Return whether the user agrees to delete the data. Raises UsageError if there is no terminal."""
+    """Prompt the user and return True if they agree to delete the data.
+
+    Raises:
+        UsageError: Standard input is not a terminal.
+    """
     warning = f"This deletes the cluster's keys, state and volumes in {data_dir}"
     if labs:
         warning += f", and these labs: {', '.join(path.name for path in labs)}"

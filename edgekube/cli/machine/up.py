@@ -1,4 +1,4 @@
-"""`edgekube up`: start a whole cluster on this machine."""
+"""Implement `edgekube up`, which starts a complete cluster on this machine."""
 
 import argparse
 import contextlib
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `up`."""
+    """Add the command's arguments to `parser`."""
     add_cluster(parser)
     parser.add_argument(
         "--agent-flag",
         action="append",
         default=[],
         metavar="FLAG",
-        help="an option for the node's agent, e.g. --agent-flag=--max-pods=20; may be repeated",
+        help="an option for the node's agent, such as --agent-flag=--max-pods=20 (can be repeated)",
     )
     parser.add_argument(
         "--ingress",
@@ -52,31 +52,31 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Start the cluster, point the user's kubectl at it, and print what to do next."""
-    from edgekube.lab import demo  # noqa: PLC0415 - each command loads only its own modules
-    from edgekube.machine import up  # noqa: PLC0415 - each command loads only its own modules
+    from edgekube.lab import demo  # noqa: PLC0415 - imported on use
+    from edgekube.machine import up  # noqa: PLC0415 - imported on use
     from edgekube.machine.preflight import check  # noqa: PLC0415
 
     need_root("up")
     _check_agent_flags(options.agent_flag)
-    wanted = up_options(options)
-    if not wanted.sandbox:
-        wanted = replace(wanted, address=own_address(ipv6=wanted.families.startswith("IPv6")))
-    wanted = replace(
-        wanted,
+    cluster = up_options(options)
+    if not cluster.sandbox:
+        cluster = replace(cluster, address=own_address(ipv6=cluster.families.startswith("IPv6")))
+    cluster = replace(
+        cluster,
         patience=options.patience,
         agent_flags=tuple(options.agent_flag),
         ingress=options.ingress,
     )
     check(print)
-    is_default = wanted.data_dir == UpOptions().data_dir
-    where = () if is_default else ("--data-dir", str(wanted.data_dir))
-    with report_interruption(sudo_command_line("down", *where)):
-        if up_services.is_managed(wanted):
-            wanted = up_services.start(wanted)
+    is_default = cluster.data_dir == UpOptions().data_dir
+    data_dir_flags = () if is_default else ("--data-dir", str(cluster.data_dir))
+    with report_interruption(sudo_command_line("down", *data_dir_flags)):
+        if up_services.is_managed(cluster):
+            cluster = up_services.start(cluster)
         else:
-            up.up(wanted, print)
-        is_current = connect_kubectl(wanted.data_dir, automatically=is_default)
-        endpoint = demo.run(wanted, print) if options.demo else None
+            up.up(cluster, print)
+        is_current = connect_kubectl(cluster.data_dir, automatically=is_default)
+        endpoint = demo.run(cluster, print) if options.demo else None
     if is_current:
         print("\nThe cluster is ready. Try these commands:")
         print("  kubectl get pods")
@@ -84,18 +84,20 @@ def run(options: argparse.Namespace) -> int:
         print(f"  {command_line('dashboard')}")
         print(f"To remove the cluster and its data, run: {sudo_command_line('uninstall')}")
     else:
-        print(f"\nThe cluster is ready. To stop it, run: {sudo_command_line('down', *where)}")
-    if wanted.sandbox and wanted.offline:
-        command = sudo_command_line("image", "import", "FILE", *where)
-        print(f"The cluster is offline and cannot pull images. To import one, run: {command}")
-    if endpoint is not None and (wanted.publish_address or not wanted.sandbox):
+        print(f"\nThe cluster is ready. To stop it, run: {sudo_command_line('down', *data_dir_flags)}")
+    if cluster.sandbox and cluster.offline:
+        command = sudo_command_line("image", "import", "FILE", *data_dir_flags)
+        print(
+            f"The cluster has no internet access and cannot pull images. To import an image, run: {command}"
+        )
+    if endpoint is not None and (cluster.publish_address or not cluster.sandbox):
         print_demo_url(endpoint)
     return 0
 
 
 @contextlib.contextmanager
 def report_interruption(stop_command: str) -> Iterator[None]:
-    """Report that the cluster keeps running in the background if the user presses Ctrl-C."""
+    """If the user presses Ctrl-C, print that the cluster may still run and how to stop it."""
     try:
         yield
     except KeyboardInterrupt:
@@ -107,13 +109,16 @@ def report_interruption(stop_command: str) -> Iterator[None]:
 
 
 def connect_kubectl(data_dir: Path, *, automatically: bool) -> bool:
-    """
-    Make the cluster in a data directory the user's current context, or print the command that adds it.
+    """Make a cluster the user's current kubectl context, or print the command to add it.
+
+    Args:
+        data_dir: The cluster's data directory.
+        automatically: Change the user's kubeconfig. If False, only print the command.
 
     Returns:
-        Whether the cluster is now the current context.
+        True if the cluster is now the current context.
     """
-    from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - each command loads only its own modules
+    from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - imported on use
 
     merge = ("kubeconfig", "--merge", "--data-dir", str(data_dir))
     if not automatically:
@@ -135,20 +140,24 @@ def connect_kubectl(data_dir: Path, *, automatically: bool) -> bool:
         print(f"To switch back, run: kubectl config use-context {shlex.quote(context.previous_context)}")
     if context.uid is not None and "KUBECONFIG" not in os.environ:
         print(
-            "If you have set KUBECONFIG, sudo removed it. In that case, repeat this command with `sudo --preserve-env=KUBECONFIG`."
+            "If you have set KUBECONFIG, sudo removed it. In that case, run this command again "
+            "with `sudo --preserve-env=KUBECONFIG`."
         )
     return True
 
 
 def print_demo_url(endpoint: "DemoEndpoint") -> None:
-    """Print where the user's browser reaches the demo."""
+    """Print the URL of the demo application, with SSH tunnel instructions if they are needed."""
     if advice := ssh_tunnel_advice(endpoint.address, endpoint.port):
         print(f"\n{advice}")
     print(f"\nThe demo is running at {endpoint.url}")
 
 
 def _check_agent_flags(flags: Sequence[str]) -> None:
-    """Raise UsageError for what the agent would refuse, minutes later and in its log."""
+    """Raise UsageError if a value of `--agent-flag` is invalid.
+
+    Otherwise, the agent would fail later, and the error would appear only in its log.
+    """
     parser = Parser(prog="edgekube agent", add_help=False)
     agent.add(parser)
     try:

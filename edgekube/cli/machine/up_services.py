@@ -1,4 +1,7 @@
-"""`edgekube up` where systemd runs: the cluster in the default directory is installed, and comes back after a power cut."""
+"""Start the cluster of `edgekube up` as systemd services, so that it survives a reboot.
+
+This applies only to the cluster in the default data directory.
+"""
 
 import socket
 from dataclasses import replace
@@ -16,32 +19,41 @@ from edgekube.provision.settings import BOTH, SANDBOX, Settings
 
 
 def is_managed(cluster: UpOptions) -> bool:
-    """Tell whether a cluster is systemd's. Those in other directories are for trying things, and end with the boot."""
+    """Return True if systemd should run this cluster.
+
+    Clusters in other data directories are meant for experiments and do not survive a reboot.
+    """
     if not systemd.is_booted() or cluster.data_dir != UpOptions().data_dir:
         return False
     return installation.is_installed() or sandbox.find(cluster.run_dir, cluster.name) is None
 
 
 def start(cluster: UpOptions) -> UpOptions:
-    """Install and start the services, and wait until the node is Ready; return the cluster as it runs."""
-    before = settings.load()
-    installation.check_change(settings.in_effect(), before)
-    if before.role not in {"", BOTH, SANDBOX} or before.data_dir != cluster.data_dir:
+    """Install and start the services, and wait until the node is Ready.
+
+    Returns:
+        The options with which the cluster actually runs.
+    """
+    previous = settings.load()
+    installation.check_change(settings.in_effect(), previous)
+    if previous.role not in {"", BOTH, SANDBOX} or previous.data_dir != cluster.data_dir:
         raise UsageError(
-            f"this machine is installed as {before.role} in {before.data_dir}; to start that: sudo edgekube install; for another cluster beside it: --data-dir DIR --sandbox"
+            f"this machine is already installed as {previous.role} in {previous.data_dir}. To start "
+            "that installation, run: sudo edgekube install\nTo run another cluster beside it, "
+            "add: --data-dir DIR --sandbox"
         )
-    if before.role == BOTH and not (cluster.data_dir / saved_options.FILE).exists():
-        # Made by `install`: its settings hold.
-        name = str(before.values.get("node-name") or socket.gethostname().lower())
+    if previous.role == BOTH and not (cluster.data_dir / saved_options.FILE).exists():
+        # The cluster was created by `edgekube install`, so its settings take precedence.
+        name = str(previous.values.get("node-name") or socket.gethostname().lower())
         address = own_address(ipv6=cluster.families.startswith("IPv6"))
         cluster = replace(cluster, sandbox=False, node_name=name, address=address)
-        wanted = Settings(BOTH, {**before.values, **_agent_settings(cluster)})
+        new_settings = Settings(BOTH, {**previous.values, **_agent_settings(cluster)})
     else:
-        wanted = _settings_for(cluster, before)
-    arguments = service_flags.checked_arguments(wanted, has_token=settings.TOKEN_FILE.exists())
-    preflight.refuse(preflight.failures_of(wanted))
+        new_settings = _settings_for(cluster, previous)
+    arguments = service_flags.checked_arguments(new_settings, has_token=settings.TOKEN_FILE.exists())
+    preflight.raise_if_fatal(preflight.failures_of(new_settings))
     for step in plan_install(
-        installation.desired(wanted, arguments), installation.observe(), root=installation.ROOT
+        installation.desired(new_settings, arguments), installation.observe(), root=installation.ROOT
     ):
         print(step.summary, flush=True)
         step.apply()
@@ -49,15 +61,19 @@ def start(cluster: UpOptions) -> UpOptions:
     return cluster
 
 
-def _settings_for(cluster: UpOptions, before: Settings) -> Settings:
-    """Return the settings of a cluster of `up`, and let it remember its options; raises EdgekubeError."""
+def _settings_for(cluster: UpOptions, previous: Settings) -> Settings:
+    """Return the service settings for a cluster created by `up`, and save its options.
+
+    Raises:
+        EdgekubeError: The cluster cannot start with these options.
+    """
     last_port = saved_options.load_options(cluster.data_dir).port
     if up.check_start(cluster) is None:
         saved_options.save_options(cluster)
     if cluster.sandbox:
         return Settings(SANDBOX, {"cluster": cluster.name})
     _, pods, _, services = family_flags(cluster.families)
-    first = {
+    defaults = {
         "cluster": cluster.name,
         "node-name": cluster.node_name,
         "cgroup-root": up.cgroup_of(cluster),
@@ -68,12 +84,12 @@ def _settings_for(cluster: UpOptions, before: Settings) -> Settings:
     }
     port = {} if cluster.port == last_port else {"port": cluster.port}
     ingress = {} if cluster.ingress else {"no-ingress": True}
-    return Settings(BOTH, {**first, **before.values, **port, **ingress, **_agent_settings(cluster)})
+    return Settings(BOTH, {**defaults, **previous.values, **port, **ingress, **_agent_settings(cluster)})
 
 
 def _agent_settings(cluster: UpOptions) -> dict[str, Any]:
     parser = Parser(prog="edgekube agent", add_help=False)
     service_flags.add(parser)
-    return service_flags.given(
+    return service_flags.settings_from_flags(
         parser.parse(["--verbose" if flag == "-v" else flag for flag in cluster.agent_flags])
     )

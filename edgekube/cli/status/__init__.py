@@ -1,8 +1,8 @@
-"""
-`edgekube status` answers the question "Is everything all right?".
+"""Implement `edgekube status`, which reports problems and explains how to fix them.
 
-`cluster` queries the API server and works on any operating system. `connection` explains a failed query. `machine`
-checks the services of this machine, which requires Linux and root. All three add to the `report`.
+Read the `report` module first. Its StatusReport collects the results of the other modules. The `cluster`
+module queries the API server and works on any operating system. The `connection` module explains a failed API
+request. The `machine` module checks this machine's services, which requires Linux and root.
 """
 
 import argparse
@@ -30,11 +30,11 @@ OWN_COMMANDS = ("up", "install", "doctor", "board", "status", "kubeconfig", "top
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the command's arguments to `parser`."""
     parser.epilog = (
-        "With a kubeconfig, this command checks the cluster's nodes and workloads. With sudo on a node or a server, it "
-        "also checks that machine's services. The exit code is 0 if nothing has failed, 3 if something has failed, and "
-        "4 if the server could not be queried."
+        "With a kubeconfig, this command checks the cluster's nodes and workloads. With sudo on "
+        "a node or a server, it also checks that machine's services. The exit code is 0 if "
+        "nothing has failed, 3 if something has failed, and 4 if the server cannot be queried."
     )
     parser.add_argument(
         "--local", action="store_true", help="check only this machine's services (requires root)"
@@ -54,7 +54,7 @@ def run(options: argparse.Namespace) -> int:
     """Print the status and return the exit code."""
     report = StatusReport()
     if _checks_machine(options):
-        from edgekube.cli.status.machine import check_machine  # noqa: PLC0415 - it can be imported only on Linux
+        from edgekube.cli.status.machine import check_machine  # noqa: PLC0415 - Linux only
 
         admin_kubeconfig = check_machine(report, options.data_dir)
         report.problems = [replace(each, fix=pasteable(each.fix, OWN_COMMANDS)) for each in report.problems]
@@ -68,7 +68,10 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _checks_machine(options: argparse.Namespace) -> bool:
-    """Return whether to check this machine and its own cluster instead of the cluster in the user's kubeconfig."""
+    """Return True if `edgekube status` should check this machine's own services.
+
+    False means that it should check the cluster in the user's kubeconfig instead.
+    """
     is_linux = sys.platform.startswith("linux")
     if options.local or options.data_dir:
         if not is_linux:
@@ -84,9 +87,9 @@ def _checks_machine(options: argparse.Namespace) -> bool:
         or os.environ.get("KUBECONFIG")
     ):
         return False
-    from edgekube.provision.settings import CONFIG_FILE  # noqa: PLC0415 - it can be imported only on Linux
+    from edgekube.provision.settings import CONFIG_FILE  # noqa: PLC0415 - Linux only
 
-    # os.path.exists returns False for a path that this user may not read, where Path.exists raises an error.
+    # Unlike Path.exists, os.path.exists returns False for a path that this user may not read.
     is_installed = any(map(os.path.exists, (CONFIG_FILE, local_data_dir())))
     has_kubeconfig = any(
         path != BOARD and os.access(path, os.R_OK) for path in kubeconfig_files("", os.environ)
@@ -113,7 +116,10 @@ def _check_cluster(report: StatusReport, options: argparse.Namespace, *, sudo: b
 
 
 def _rejects_certificate(config: ClientConfig, error: Exception) -> bool:
-    """Return whether the server closed the connection because of the client certificate. It gives no reason for that."""
+    """Return True if the server closed the connection because of the client certificate.
+
+    The server gives no reason, so this function tests a second connection without the certificate.
+    """
     if not config.certificate or not isinstance(
         error.__cause__, ConnectionResetError | BrokenPipeError | ssl.SSLEOFError
     ):
@@ -127,7 +133,10 @@ def _rejects_certificate(config: ClientConfig, error: Exception) -> bool:
 
 
 def _with_connection(problem: Problem, options: argparse.Namespace, *, sudo: bool) -> Problem:
-    """Return a problem whose command addresses the cluster that was checked, even if that is not the default one."""
+    """Add `--kubeconfig`, `--context` and `--server` to the command suggested for a problem.
+
+    The command then targets the same cluster that was checked.
+    """
     program, _, arguments = problem.command.partition(" ")
     if program not in {"kubectl", "edgekube"}:
         return problem

@@ -1,8 +1,8 @@
-"""
-Reports the nodes and workloads of a cluster.
+"""Add the state of a cluster's nodes and workloads to the status report.
 
-The server finds the causes and the remedies (see `edgekube.dashboards`), and publishes them as Boards and
-WorkloadProblems. This module only reads and arranges them, as the web page does.
+The server diagnoses problems and their remedies (see `edgekube.dashboards`). It publishes them as objects of
+edgekube's own kinds Board and WorkloadProblem. This module only reads and arranges those objects, as the web
+dashboard does.
 """
 
 import time
@@ -22,20 +22,20 @@ from edgekube.cli.status.report import Count, Problem, StatusReport
 from edgekube.dashboards.remedies import STATES
 from edgekube.lib.clock import parse_time
 
-GROUPED_FROM = 3
+MIN_GROUP_SIZE = 3
 """If at least this many nodes have the same problem, it is printed once."""
-NAMES_SHOWN = 8
+MAX_NAMES_SHOWN = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterState:
-    """
-    What the user may read of a cluster.
+    """The part of the cluster's state that the user is allowed to read.
 
     Attributes:
         boards: One Board for each node, or None if the user may not list them.
         namespace: The namespace of the workloads, or an empty string for all namespaces.
-        replicas: The ready and desired pods of each Deployment, StatefulSet and DaemonSet, by `_title`.
+        replicas: The ready and desired pod counts of each Deployment, StatefulSet and DaemonSet, keyed by
+            "Kind namespace/name".
     """
 
     boards: Sequence[Board] | None
@@ -45,7 +45,17 @@ class ClusterState:
 
 
 def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> None:
-    """Add the cluster's state to a report. An empty `namespace` means all. Raises StatusError and Unreachable."""
+    """Query the API server and add the cluster's state to a report.
+
+    Args:
+        report: The report to add to.
+        session: The API session.
+        namespace: The namespace of the workloads to check, or "" for all namespaces.
+
+    Raises:
+        StatusError: The server rejected a request.
+        Unreachable: The server cannot be reached.
+    """
     state = _read(session, namespace)
     add_state(report, state, now=time.time())
     for each in check_servers(session):
@@ -93,7 +103,13 @@ def _title_of(problem: WorkloadProblem) -> str:
 
 
 def add_state(report: StatusReport, state: ClusterState, *, now: float) -> None:
-    """Add the counts and the problems of a cluster to a report. `now` is in Unix seconds."""
+    """Add the counts and the problems of a cluster to a report.
+
+    Args:
+        report: The report to add to.
+        state: The state that was read from the API server.
+        now: The current time in Unix seconds.
+    """
     _add_counts(report, state)
     if state.boards is not None and not state.boards:
         report.fail(
@@ -117,7 +133,7 @@ def add_state(report: StatusReport, state: ClusterState, *, now: float) -> None:
 
 def _add_counts(report: StatusReport, state: ClusterState) -> None:
     if state.boards is None:
-        report.rows["Nodes"] = "not checked, because you may not list them"
+        report.rows["Nodes"] = "not checked, because you do not have permission to list nodes"
     else:
         nodes = Count(sum(each.status == "Ready" for each in state.boards), len(state.boards))
         expected = sum(problem.type == "NoLink" for each in state.boards for problem in each.problems)
@@ -144,14 +160,14 @@ def _add_counts(report: StatusReport, state: ClusterState) -> None:
 
 
 def _node_problems(boards: Sequence[Board]) -> Iterator[tuple[list[str], BoardProblem]]:
-    """Yield the problems that need a person, each with the names of the nodes that have it."""
+    """Yield each problem that requires manual action, with the names of the affected nodes."""
     groups: dict[tuple[str, str], list[tuple[str, BoardProblem]]] = {}
     for board in boards:
         for problem in board.problems:
             if problem.remedy:
                 groups.setdefault((problem.type, problem.remedy), []).append((board.metadata.name, problem))
     for group in groups.values():
-        if len(group) >= GROUPED_FROM:
+        if len(group) >= MIN_GROUP_SIZE:
             yield [name for name, _ in group], group[0][1]
         else:
             yield from (([name], problem) for name, problem in group)
@@ -188,8 +204,8 @@ def _describe_workload(problem: WorkloadProblem, now: float) -> Problem:
 
 
 def _shortened(names: Sequence[str]) -> tuple[str, ...]:
-    hidden = len(names) - NAMES_SHOWN
-    return (*names[:NAMES_SHOWN], f"and {hidden} more") if hidden > 0 else tuple(names)
+    hidden = len(names) - MAX_NAMES_SHOWN
+    return (*names[:MAX_NAMES_SHOWN], f"and {hidden} more") if hidden > 0 else tuple(names)
 
 
 def _since(timestamp: str, now: float) -> str:

@@ -1,4 +1,7 @@
-"""Explains why the API server could not be queried, and what to check. All functions are pure."""
+"""Explain why the API server could not be queried, and suggest what to check.
+
+The functions in this module do no I/O.
+"""
 
 import errno
 import shlex
@@ -20,7 +23,7 @@ IP_ADDRESS_MISMATCH = 64
 
 
 def explain(error: Unreachable | StatusError, server: str) -> Problem:
-    """Return the problem that a failed request to the API server at the URL `server` indicates."""
+    """Describe the cause and remedy of a failed request to the API server at URL `server`."""
     return _rejected(error, server) if isinstance(error, StatusError) else _unreachable(error, server)
 
 
@@ -35,15 +38,18 @@ def _unreachable(error: Unreachable, server: str) -> Problem:
         return Problem(
             reason="NameLookupFailed",
             problem=f"The server's name {host} cannot be resolved.",
-            fix="Check that the server is powered on and that this computer is on its network or VPN. "
-            "Then check the address in your kubeconfig:",
+            fix=(
+                "Check that the server is powered on and that this computer is on its network or "
+                "VPN. Then check the address in your kubeconfig:"
+            ),
             command="kubectl config view --minify",
         )
     is_unroutable = isinstance(cause, OSError) and cause.errno in {errno.EHOSTUNREACH, errno.ENETUNREACH}
     if isinstance(cause, TimeoutError) or is_unroutable:
         network = (
-            f"Check that {host} is powered on, that this computer is on its network or VPN, and that no firewall "
-            f"blocks TCP port {urlsplit(server).port or 443}. Then check the services on {host}:"
+            f"Check that {host} is powered on, that this computer is on its network or VPN, and "
+            f"that no firewall blocks TCP port {urlsplit(server).port or 443}. Then check the "
+            f"services on {host}:"
         )
         return Problem(
             reason="NoRoute" if is_unroutable else "Timeout",
@@ -58,13 +64,13 @@ def _unreachable(error: Unreachable, server: str) -> Problem:
         reason="ConnectionFailed",
         problem="The connection to the server failed.",
         cause=str(error),
-        fix=f"The server may be restarting. If this persists, check the services on {_place(server)}:",
+        fix=f"The server may be restarting. If this persists, check the services on {_machine_name(server)}:",
         command=CHECK_SERVER,
     )
 
 
 def is_loopback(server: str) -> bool:
-    """Return whether the URL of an API server points to this machine."""
+    """Return True if the URL of an API server points to this machine."""
     return hosts.is_loopback(_host(server))
 
 
@@ -72,7 +78,7 @@ def _host(server: str) -> str:
     return urlsplit(server).hostname or server
 
 
-def _place(server: str) -> str:
+def _machine_name(server: str) -> str:
     return "this machine" if is_loopback(server) else _host(server)
 
 
@@ -81,19 +87,19 @@ def _refused(server: str) -> Problem:
     return Problem(
         reason="ConnectionRefused",
         problem="The server refused the connection.",
-        cause=f"The API server is not running on {_place(server)}, or it uses another port.",
-        fix=f"{start}To find out why it is not running, check the services on {_place(server)}:",
+        cause=f"The API server is not running on {_machine_name(server)}, or it uses another port.",
+        fix=f"{start}To find out why it is not running, check the services on {_machine_name(server)}:",
         command=CHECK_SERVER,
     )
 
 
 def _renewal(server: str) -> tuple[str, str]:
-    """Return the fix and the command that replace an outdated kubeconfig."""
+    """Return instructions and a shell command for replacing an outdated kubeconfig."""
     if is_loopback(server):
         return "Update your kubeconfig:", "sudo edgekube kubeconfig --merge"
     fix = (
-        f"Write a new kubeconfig on {_host(server)} with the command below. Then copy the file to this computer, and "
-        "run `edgekube kubeconfig --merge --from cluster.yaml` here."
+        f"Write a new kubeconfig on {_host(server)} with the command below. Then copy the file "
+        "to this computer and run `edgekube kubeconfig --merge --from cluster.yaml` here."
     )
     return fix, f"sudo edgekube kubeconfig --server {shlex.quote(server)} --into cluster.yaml"
 
@@ -101,15 +107,18 @@ def _renewal(server: str) -> tuple[str, str]:
 def _untrusted(error: ssl.SSLCertVerificationError, server: str) -> Problem:
     host = _host(server)
     if error.verify_code in {NOT_YET_VALID, EXPIRED}:
-        cause = "It has expired or is not valid yet. A wrong clock is the usual reason."
-        fix = f"Check the date on this computer. Then check it on {_place(server)}:"
+        cause = "The certificate has expired or is not valid yet. A wrong clock is the usual reason."
+        fix = f"Check the date on this computer. Then check it on {_machine_name(server)}:"
         command = "timedatectl"
     elif error.verify_code in {HOSTNAME_MISMATCH, IP_ADDRESS_MISMATCH}:
-        cause = f"It was not issued for {host}."
+        cause = f"The certificate was not issued for {host}."
         fix = f"Use an address that the certificate lists, or start the server with --tls-san {host}."
         command = ""
     else:
-        cause = "Your kubeconfig has another CA. The cluster was created again, or another machine has this address."
+        cause = (
+            "Your kubeconfig has a different CA. The cluster was recreated, or another machine now "
+            "has this address."
+        )
         fix, command = _renewal(server)
     return Problem(
         reason="CertificateInvalid",
@@ -121,7 +130,7 @@ def _untrusted(error: ssl.SSLCertVerificationError, server: str) -> Problem:
 
 
 def unauthorized(server: str) -> Problem:
-    """Return the problem for credentials that the server does not accept."""
+    """Describe the problem and its remedy when the API server rejects the user's credentials."""
     fix, command = _renewal(server)
     return Problem(
         reason="Unauthorized",
@@ -140,8 +149,10 @@ def _rejected(error: StatusError, server: str) -> Problem:
             reason="Forbidden",
             problem="You are not allowed to read the state of this cluster.",
             cause=str(error),
-            fix="Pass a namespace that you may read with -n, or ask an administrator to bind the ClusterRole view "
-            "to your user. List your permissions:",
+            fix=(
+                "Pass a namespace that you may read with -n, or ask an administrator to bind the "
+                "ClusterRole view to your user. To list your permissions, run:"
+            ),
             command="kubectl auth can-i --list",
         )
     if isinstance(error, NotFound):
@@ -155,6 +166,6 @@ def _rejected(error: StatusError, server: str) -> Problem:
         reason="ServerError",
         problem="The server answered with an error.",
         cause=str(error),
-        fix=f"The server may be starting. If this persists, check the services on {_place(server)}:",
+        fix=f"The server may be starting. If this persists, check the services on {_machine_name(server)}:",
         command=CHECK_SERVER,
     )

@@ -1,4 +1,4 @@
-"""Checks the edgekube services of this machine. This requires Linux and root."""
+"""Check the edgekube services of this machine. This requires Linux and root."""
 
 import argparse
 import time
@@ -22,12 +22,11 @@ from edgekube.provision import fixed_settings, settings, systemd, units
 from edgekube.provision.install import ObservedServices, outdated_units
 from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
 
-APPLY = "sudo edgekube install"
+INSTALL_COMMAND = "sudo edgekube install"
 
 
 def check_machine(report: StatusReport, data_dir: Path | None) -> Path | None:
-    """
-    Add the state of this machine's services to a report.
+    """Add the state of this machine's services to a report.
 
     Args:
         report: The report to add to.
@@ -84,7 +83,7 @@ def _add_supervised(report: StatusReport, cluster: UpOptions) -> None:
         "Kubeconfig": str(ServerPaths(cluster.data_dir / SERVER).kubeconfig),
     }
     if crashes:
-        report.fail("Restarting", "a part of the cluster keeps ending", fix=f"read the logs in {logs}")
+        report.fail("Restarting", "a cluster component keeps exiting", fix=f"read the logs in {logs}")
     elif not running:
         where = "" if cluster.data_dir == UpOptions().data_dir else f" --data-dir {cluster.data_dir}"
         report.fail("Stopped", "the cluster is not running", fix=f"sudo edgekube up{where}")
@@ -105,9 +104,9 @@ def _add_services(report: StatusReport, installed: Settings) -> None:
         )
         report.rows[service.title()] = "; ".join(str(note) for note in notes if note)
         if state.active == "inactive":
-            report.fail("ServiceStopped", f"{name} is not running", fix=APPLY)
+            report.fail("ServiceStopped", f"{name} is not running", fix=INSTALL_COMMAND)
         elif state.active != "active":
-            problem = f"{name} is {state.active}; its last line: {systemd.log_tail(name, lines=1)}"
+            problem = f"{name} is {state.active}. Its last log line is: {systemd.log_tail(name, lines=1)}"
             report.fail("ServiceNotStarted", problem, fix=f"sudo journalctl -u {name} -n 50")
     _add_pending(report, installed, observed)
 
@@ -117,19 +116,19 @@ def _add_pending(report: StatusReport, installed: Settings, observed: ObservedSe
         arguments = service_flags.checked_arguments(installed, has_token=settings.TOKEN_FILE.exists())
     except EdgekubeError as error:
         problem = str(error).partition("\n")[0]
-        fix = f"correct {settings.CONFIG_FILE}, then: {APPLY}"
+        fix = f"correct {settings.CONFIG_FILE}, then run: {INSTALL_COMMAND}"
         report.fail("InvalidSettings", problem, fix=fix, fatal=False)
         return
     written = settings.load().values
     if edited := [key for key in fixed_settings.KEYS if written.get(key) != installed.values.get(key)]:
         problem = f"changed in {settings.CONFIG_FILE}, but not in effect: {', '.join(edited)}"
-        report.fail("SettingsPending", problem, fix=APPLY, fatal=False)
+        report.fail("SettingsPending", problem, fix=INSTALL_COMMAND, fatal=False)
     for name in outdated_units(installation.desired(installed, arguments), observed):
         if observed.states[name].active == "active":
             report.fail(
                 "RestartPending",
-                f"{name} runs with older settings or another version",
-                fix=APPLY,
+                f"{name} is still running with older settings or another version",
+                fix=INSTALL_COMMAND,
                 fatal=False,
             )
 
@@ -151,14 +150,22 @@ def _add_cluster(report: StatusReport, installed: Settings) -> None:
         report.rows["Node"] = (
             f"{member.node_name} in cluster {member.facts.cluster}" if member else "has not joined"
         )
-        why = join_status.read(AgentPaths(installed.data_dir / AGENT))
-        if member is not None and why:
+        join_problem = join_status.read(AgentPaths(installed.data_dir / AGENT))
+        if member is not None and join_problem:
             file = AgentPaths(installed.data_dir / AGENT).membership
-            anew = f"sudo rm {file} && sudo systemctl restart {units.unit_name(AGENT)}"
+            rejoin_command = f"sudo rm {file} && sudo systemctl restart {units.unit_name(AGENT)}"
             report.fail(
-                "NotAdmitted", why, fix=f"on the server: edgekube board list; if it was removed, here: {anew}"
+                "NotAdmitted",
+                join_problem,
+                fix=(
+                    "on the server, run: edgekube board list. If the node was removed, run this "
+                    f"here to join again: {rejoin_command}"
+                ),
             )
         elif member is None:
-            fix = f"approve it (on the server: edgekube board list), or: {APPLY} --server https://HOST:6443 --token-file FILE"
-            report.fail("NotJoined", why or "the node has not joined a cluster", fix=fix)
+            fix = (
+                "approve the node on the server (see: edgekube board list), or join with a token: "
+                f"{INSTALL_COMMAND} --server https://HOST:6443 --token-file FILE"
+            )
+            report.fail("NotJoined", join_problem or "the node has not joined a cluster", fix=fix)
     report.rows |= {"Data": str(installed.data_dir), "Logs": "sudo journalctl -u 'edgekube-*'"}

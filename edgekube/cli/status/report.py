@@ -1,4 +1,4 @@
-"""The result of `edgekube status`, and its two output formats."""
+"""Define the report of `edgekube status` and format it as text or JSON."""
 
 import json
 from collections.abc import Iterator
@@ -9,14 +9,14 @@ from edgekube.cli.terminal import escape_controls
 
 HEALTHY = 0
 UNHEALTHY = 3
+"""The exit code if something has failed, as in `systemctl status`."""
 UNKNOWN = 4
-"""The exit codes. As with `systemctl status`, 3 means that something has failed and 4 that the state is unknown."""
+"""The exit code if the state could not be determined, as in `systemctl status`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Problem:
-    """
-    One problem with its remedy.
+    """One problem with its remedy.
 
     Attributes:
         reason: A stable name in CamelCase, for programs.
@@ -55,13 +55,12 @@ class Count(NamedTuple):
 
 @dataclass(slots=True)
 class StatusReport:
-    """
-    The findings, which the checks of the machine and of the cluster add to.
+    """The results of the checks of this machine and of the cluster.
 
     Attributes:
         rows: The summary at the top of the output, by label.
-        counts: The counts of "nodes" and "workloads", as far as the user may read them.
-        is_settled: False if some workloads are not ready but no problem is known, because they are still starting.
+        counts: The counts of "nodes" and "workloads", if the user may read them.
+        is_settled: False if some workloads are still starting, although no problem is known.
         is_cluster_unknown: True if the cluster should have been checked but could not be.
     """
 
@@ -72,12 +71,19 @@ class StatusReport:
     is_cluster_unknown: bool = False
 
     def fail(self, reason: str, problem: str, *, fix: str, fatal: bool = True) -> None:
-        """Add a problem."""
+        """Add a problem to the report.
+
+        Args:
+            reason: A stable name in CamelCase, for programs.
+            problem: A description of what is wrong.
+            fix: Instructions for solving the problem.
+            fatal: True for a failure, False for a warning.
+        """
         self.problems.append(Problem(reason=reason, problem=problem, fix=fix, fatal=fatal))
 
     @property
     def exit_code(self) -> int:
-        """HEALTHY, UNHEALTHY or UNKNOWN. Warnings do not change the exit code."""
+        """The exit code: HEALTHY, UNHEALTHY or UNKNOWN. Warnings do not affect it."""
         if self.is_cluster_unknown:
             return UNKNOWN
         return UNHEALTHY if any(each.fatal for each in self.problems) else HEALTHY

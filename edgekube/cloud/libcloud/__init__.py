@@ -1,4 +1,8 @@
-"""Public clouds through apache-libcloud: instances of any of its drivers; on EC2 also load balancers and volumes."""
+"""Public cloud support through Apache Libcloud.
+
+Instance metadata works with any libcloud driver. Load balancers (`elb`) and volumes (`ebs`) are only
+available on Amazon EC2. Start with `provider`, which combines these parts.
+"""
 
 from edgekube.cloud.libcloud.provider import open_cloud
 

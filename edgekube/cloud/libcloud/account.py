@@ -1,4 +1,4 @@
-"""A cloud account: the URL, credentials, and libcloud's blocking drivers in a thread."""
+"""Connect to a cloud account, and run libcloud's blocking drivers in a thread."""
 
 import asyncio
 import os
@@ -17,15 +17,18 @@ AWS_VARIABLES = {"key": "AWS_ACCESS_KEY_ID", "secret": "AWS_SECRET_ACCESS_KEY", 
 
 
 class Account:
-    """
-    `libcloud://DRIVER?credentials=FILE&endpoint=URL&…`; raises BadCloudConfig.
+    """A cloud account, configured by a URL such as `libcloud://DRIVER?credentials=FILE&endpoint=URL`.
 
-    The other parameters, and the JSON object in FILE, are the arguments of libcloud's compute driver.
+    All other query parameters, and the JSON object in FILE, are passed to libcloud's compute driver as
+    arguments.
+
+    Raises:
+        BadCloudConfig: The URL or the credentials are invalid, or libcloud is not installed.
     """
 
     def __init__(self, url: str) -> None:
         try:
-            from libcloud.compute.providers import get_driver  # noqa: PLC0415 - an extra
+            from libcloud.compute.providers import get_driver  # noqa: PLC0415 - optional dependency
         except ImportError as error:
             raise BadCloudConfig(
                 "--cloud libcloud:// needs an optional library. Run: pip install apache-libcloud"
@@ -44,17 +47,24 @@ class Account:
             ) from error
         if self.driver_name == "ec2" and not (self.region and {"key", "secret"} <= self._arguments().keys()):
             raise BadCloudConfig(
-                '--cloud: write libcloud://ec2?region=REGION&credentials=FILE, with {"key": …, "secret": …} in FILE'
+                '--cloud: use libcloud://ec2?region=REGION&credentials=FILE, with {"key": …, '
+                '"secret": …} in FILE'
             )
         self._lock = threading.Lock()
-        self._made: tuple[Mapping[str, Any], Any] | None = None
+        self._cached_driver: tuple[Mapping[str, Any], Any] | None = None
 
     async def call(self, work: Callable[[Any], T]) -> T:
-        """Return what `work` makes of the compute driver, which serves one thread at a time; raises CloudError."""
+        """Call `work` with the compute driver in a thread, and return its result.
+
+        Calls run one at a time, because the driver is not thread-safe.
+
+        Raises:
+            CloudError: The call failed.
+        """
         return await asyncio.to_thread(self._call, work)
 
     def connected(self, driver: Any) -> Any:
-        """Return a driver with our time-out and endpoint."""
+        """Set a libcloud driver's timeout and endpoint, open its connection and return the driver."""
         connection = driver.connection
         connection.timeout = TIMEOUT_SECONDS
         if self._endpoint:
@@ -68,17 +78,18 @@ class Account:
     def _call(self, work: Callable[[Any], T]) -> T:
         try:
             with self._lock:
-                # Read each time: temporary credentials are replaced while we run.
+                # Read the credentials on each call, because temporary credentials are rotated at run time.
                 arguments = self._arguments()
-                if self._made is None or self._made[0] != arguments:
-                    self._made = arguments, self.connected(self._driver_class(**arguments))
-                return work(self._made[1])
+                if self._cached_driver is None or self._cached_driver[0] != arguments:
+                    self._cached_driver = arguments, self.connected(self._driver_class(**arguments))
+                return work(self._cached_driver[1])
         except CloudError:
             raise
         except OSError as error:
-            # Its text has the request's URL, and ends up in events that users of one namespace read.
+            # Omit the error text. It contains the request URL, and would appear in events that namespace
+            # users can read.
             raise CloudError(f"{self.driver_name} does not answer ({type(error).__name__})") from error
-        except Exception as error:  # libcloud's errors have no common base.
+        except Exception as error:  # libcloud's errors have no common base class.
             raise CloudError(f"{self.driver_name}: {str(error)[:500]}") from error
 
     def _arguments(self) -> dict[str, Any]:

@@ -1,17 +1,26 @@
-"""Calls of AWS's Query API on a libcloud connection, where the drivers' methods lack parameters (subnets, client tokens)."""
+"""Call the AWS Query API directly on a libcloud connection.
+
+This is needed where libcloud's driver methods lack parameters, such as subnets and client tokens.
+"""
 
 from collections.abc import Iterator
 from typing import Any
 
 
 def query(driver: Any, action: str, **parameters: Any) -> Any:
-    """Return the answer's XML element. Blocks. Lists and dicts become `Name.1.Field`."""
+    """Call an AWS action and return the root XML element of the response. This function blocks.
+
+    Args:
+        driver: The libcloud driver whose connection is used.
+        action: The name of the action, such as "CreateVolume".
+        parameters: The parameters of the action. Lists and dicts are flattened to `Name.1.Field`.
+    """
     flat = dict(_flattened("", parameters))
     return driver.connection.request("/", params={"Action": action, **flat}).object
 
 
 def texts(element: Any, path: str) -> list[str]:
-    """Return the texts at `a/b/c` anywhere below an element."""
+    """Return the text of all elements that match a path such as `a/b/c` at any depth."""
     return [found.text or "" for found in element.iterfind(".//{*}" + path.replace("/", "/{*}"))]
 
 

@@ -1,4 +1,4 @@
-"""Volumes of EC2 (Elastic Block Store)."""
+"""Manage Amazon Elastic Block Store (EBS) volumes."""
 
 from functools import partial
 from string import ascii_lowercase
@@ -15,19 +15,19 @@ PARAMETERS = {
     "encrypted": "Encrypted",
     "kmsKeyId": "KmsKeyId",
 }
-"""Of a StorageClass, as the EBS CSI driver names them."""
+"""Maps StorageClass parameters, named as in the EBS CSI driver, to parameters of CreateVolume."""
 DEVICES = tuple(f"/dev/xvd{first}{second}" for first in "bc" for second in ascii_lowercase)
 BY_ID = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_"
 
 
 class EbsVolumes:
-    """A VolumeProvider."""
+    """The `VolumeProvider` for Amazon EBS."""
 
     def __init__(self, account: Account) -> None:
         self._account = account
 
     async def create(self, request: VolumeRequest) -> CloudVolume:
-        """Create a volume, unless there is one of that name."""
+        """Create a volume, or return the existing volume with the requested name."""
         if unknown := request.parameters.keys() - PARAMETERS.keys():
             raise CloudError(
                 f"parameter {min(unknown)!r} of the StorageClass is not one of {', '.join(PARAMETERS)}"
@@ -35,15 +35,19 @@ class EbsVolumes:
         return await self._account.call(partial(_create, request))
 
     async def attach(self, volume: str, provider_id: str) -> tuple[str, ...]:
-        """Attach; the disk is known by its serial number on NVMe instances, by the name given here on older ones."""
+        """Attach a volume to an instance, and return the device paths where it may appear.
+
+        NVMe instances identify the disk by its serial number. Older instances use the device name that is
+        assigned here.
+        """
         return await self._account.call(partial(_attach, volume, provider_id.rpartition("/")[2]))
 
     async def detach(self, volume: str, provider_id: str) -> None:
-        """Detach."""
+        """Detach a volume if it is attached to this instance."""
         await self._account.call(partial(_detach, volume, provider_id.rpartition("/")[2]))
 
     async def delete(self, volume: str) -> None:
-        """Delete."""
+        """Delete a volume if it exists."""
         await self._account.call(lambda driver: [found.destroy() for found in _find(driver, volume)])
 
 
@@ -56,8 +60,9 @@ def _create(request: VolumeRequest, driver: Any) -> CloudVolume:
     for found in _find(driver, request.name):
         return CloudVolume(found.id, found.size, found.extra["zone"])
     settings = {"VolumeType": "gp3"} | {PARAMETERS[name]: value for name, value in request.parameters.items()}
-    # Not the driver's method: it names the volume by a second call, before which we may die.
-    answer = query(
+    # Do not use the driver's method. It tags the volume in a second call, so a crash could leave an unnamed
+    # volume.
+    response = query(
         driver,
         "CreateVolume",
         Size=request.gibibytes,
@@ -66,7 +71,7 @@ def _create(request: VolumeRequest, driver: Any) -> CloudVolume:
         TagSpecification=[{"ResourceType": "volume", "Tag": [{"Key": "Name", "Value": request.name}]}],
         **settings,
     )
-    return CloudVolume(texts(answer, "volumeId")[0], request.gibibytes, request.zone)
+    return CloudVolume(texts(response, "volumeId")[0], request.gibibytes, request.zone)
 
 
 def _attach(volume: str, instance: str, driver: Any) -> tuple[str, ...]:

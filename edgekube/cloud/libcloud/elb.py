@@ -1,4 +1,7 @@
-"""A Classic Load Balancer and its security group for each Service, named as cloud-provider-aws does. Blocks."""
+"""Manage an AWS Classic Load Balancer (ELB) and its security group for each Service.
+
+The resources have the same names as with cloud-provider-aws. All calls to AWS in this module block.
+"""
 
 from dataclasses import dataclass
 from functools import partial
@@ -14,7 +17,11 @@ INTERNAL = "service.beta.kubernetes.io/aws-load-balancer-internal"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DesiredElb:
-    """`listeners` are ports with their node ports, `rules` ports with a range that may reach them."""
+    """The desired state of an ELB.
+
+    `listeners` are pairs of a port and its node port. `rules` are pairs of a port and a CIDR that may connect
+    to it.
+    """
 
     service: str
     scheme: str
@@ -23,13 +30,19 @@ class DesiredElb:
     instances: frozenset[str]
     vpc: str
     subnets: dict[str, str]
-    """By zone."""
+    """The subnet IDs by zone."""
 
 
 def plan(balancer: LoadBalancer, instances: list[Instance]) -> DesiredElb:
-    """Return what a Service needs; raises AddressUnavailable for what an ELB cannot do."""
+    """Return the desired configuration of the AWS load balancer (ELB) for a Service.
+
+    Raises:
+        AddressUnavailable: The Service requires a feature that an ELB does not support.
+    """
     if balancer.requested_ip:
-        raise AddressUnavailable("spec.loadBalancerIP: an ELB has a name, and no address that can be chosen")
+        raise AddressUnavailable(
+            "spec.loadBalancerIP is not supported: an ELB has a DNS name instead of a fixed address"
+        )
     if any(port[0] != "TCP" or not balancer.node_ports.get(port) for port in balancer.ports):
         raise AddressUnavailable("spec.ports: an ELB forwards TCP only, and needs node ports")
     ranges = [each for each in balancer.source_ranges or ("0.0.0.0/0",) if ":" not in each]
@@ -45,10 +58,13 @@ def plan(balancer: LoadBalancer, instances: list[Instance]) -> DesiredElb:
 
 
 class Elb:
-    """The load balancer of the Service with this `uid`; `ec2` is the compute driver."""
+    """The AWS Classic Load Balancer (ELB) of the Service with the given `uid`.
+
+    `ec2` is libcloud's compute driver.
+    """
 
     def __init__(self, account: Account, ec2: Any, *, uid: str) -> None:
-        from libcloud.loadbalancer.drivers.elb import ElasticLBDriver  # noqa: PLC0415 - an extra
+        from libcloud.loadbalancer.drivers.elb import ElasticLBDriver  # noqa: PLC0415 - optional dependency
 
         self._name = ("a" + uid.replace("-", ""))[:32]
         self._group_name = f"k8s-elb-{self._name}"
@@ -57,11 +73,12 @@ class Elb:
         self._ec2 = partial(query, ec2)
 
     def ensure(self, desired: DesiredElb) -> str:
-        """Create or update it; return its host name."""
+        """Create or update the load balancer, and return its host name."""
         found = self._describe()
         if found is None and not desired.instances:
             raise AddressUnavailable(
-                "no ready node is an instance of the cloud; for boards set loadBalancerClass: edgekube.io/edge"
+                "no ready node is a cloud instance. To use nodes outside the cloud, set "
+                "loadBalancerClass: edgekube.io/edge"
             )
         group = self._ensure_group(desired)
         if found is None:
@@ -89,7 +106,10 @@ class Elb:
         return texts(found, "DNSName")[0]
 
     def delete(self) -> None:
-        """Delete it. AWS refuses to delete the group for some minutes afterwards: the caller tries again."""
+        """Delete the load balancer and its security group.
+
+        AWS refuses to delete the group for a few minutes after the load balancer, so the caller must retry.
+        """
         self._elb("DeleteLoadBalancer")
         for group in texts(self._describe_group(), "securityGroupInfo/item/groupId"):
             self._ec2("DeleteSecurityGroup", GroupId=group)
@@ -103,14 +123,14 @@ class Elb:
             raise
 
     def _update_listeners(self, found: Any, desired: DesiredElb) -> None:
-        there = set(
+        current = set(
             zip(texts(found, "Listener/LoadBalancerPort"), texts(found, "Listener/InstancePort"), strict=True)
         )
-        if stale := there - desired.listeners:
+        if stale := current - desired.listeners:
             self._elb(
                 "DeleteLoadBalancerListeners", LoadBalancerPorts={"member": [port for port, _ in stale]}
             )
-        if missing := desired.listeners - there:
+        if missing := desired.listeners - current:
             self._elb("CreateLoadBalancerListeners", Listeners=_listeners(missing))
         if (target := f"TCP:{min(desired.listeners)[1]}") not in texts(found, "HealthCheck/Target"):
             check = {
@@ -128,7 +148,10 @@ class Elb:
         )
 
     def _ensure_group(self, desired: DesiredElb) -> str:
-        """Nodes see the ELB's address only: loadBalancerSourceRanges have to be kept here."""
+        """Create or update the security group, and return its ID.
+
+        The group must enforce loadBalancerSourceRanges, because nodes only see the ELB's address.
+        """
         found = self._describe_group()
         groups = texts(found, "securityGroupInfo/item/groupId") or texts(
             self._ec2(
@@ -139,14 +162,14 @@ class Elb:
             ),
             "groupId",
         )
-        there = frozenset(
+        current = frozenset(
             (port, cidr)
             for rule in found.iterfind(".//{*}ipPermissions/{*}item")
             if texts(rule, "ipProtocol") == ["tcp"]
             for port in texts(rule, "fromPort")
             for cidr in texts(rule, "cidrIp")
         )
-        for verb, rules in (("Revoke", there - desired.rules), ("Authorize", desired.rules - there)):
+        for verb, rules in (("Revoke", current - desired.rules), ("Authorize", desired.rules - current)):
             permissions = [
                 {"IpProtocol": "tcp", "FromPort": port, "ToPort": port, "IpRanges": [{"CidrIp": cidr}]}
                 for port, cidr in rules

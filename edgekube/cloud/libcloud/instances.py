@@ -1,4 +1,7 @@
-"""Which nodes are machines of the cloud. Boards are not, and are never taken for machines that are gone."""
+"""Match nodes to the instances of a cloud account.
+
+Boards outside the cloud have no instance, and are never mistaken for deleted instances.
+"""
 
 import asyncio
 import logging
@@ -13,17 +16,19 @@ from edgekube.cloud.libcloud.account import Account
 
 log = logging.getLogger(__name__)
 
-LIST_SECONDS = 20.0
-"""One list, or its failure, answers for all nodes for so long: clouds limit the rate of calls."""
+CACHE_SECONDS = 20.0
+"""The cache lifetime of the instance list, or of a failure to fetch it. Clouds rate-limit API calls."""
 ZONES = ("availability", "zone", "availability_zone", "zones")
+"""The keys under which drivers report the zone in a libcloud node's `extra`."""
 REGIONS = ("region", "location")
+"""The keys under which drivers report the region."""
 TYPES = ("instance_type", "machineType", "properties.hardwareProfile.vmSize", "size_slug", "flavorId")
-"""Where drivers put a fact in a node's `extra`."""
+"""The keys under which drivers report the instance type."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Instance:
-    """A machine of the cloud; `extra` is what its driver tells beyond libcloud's common fields."""
+    """A cloud instance. `extra` holds the driver-specific fields."""
 
     id: str
     names: frozenset[str]
@@ -33,7 +38,13 @@ class Instance:
 
 
 def instance_of(machine: Any, *, prefix: str, region: str) -> Instance:
-    """Return a node of libcloud in our terms."""
+    """Convert a libcloud node to an Instance.
+
+    Args:
+        machine: The libcloud node.
+        prefix: The prefix of the provider ID.
+        region: The region of the account, or "" to read it from the node.
+    """
     extra = machine.extra
     public = tuple(dict.fromkeys(filter(None, machine.public_ips)))
     host = extra.get("private_dns") or ""
@@ -46,17 +57,21 @@ def instance_of(machine: Any, *, prefix: str, region: str) -> Instance:
         ),
         metadata=InstanceMetadata(
             provider_id=prefix + machine.id,
-            zone=_fact(extra, ZONES),
-            region=region or _fact(extra, REGIONS),
-            type=_fact(extra, TYPES),
+            zone=_first_value(extra, ZONES),
+            region=region or _first_value(extra, REGIONS),
+            type=_first_value(extra, TYPES),
             shut_down=machine.state in {"stopped", "suspended", "paused"},
             external_addresses=public,
         ),
     )
 
 
-def _fact(extra: Mapping[str, Any], paths: tuple[str, ...]) -> str:
-    """Return the first fact that is there: a word, a list of one, a URL that ends in it, or an object of that name."""
+def _first_value(extra: Mapping[str, Any], paths: tuple[str, ...]) -> str:
+    """Return the first value that is set in a cloud instance's driver-specific `extra` fields.
+
+    `paths` lists the dotted paths to try. A list is reduced to its first item, a URL to its last segment, and
+    an object to its `name`. The result is "" if no path has a value.
+    """
     for path in paths:
         value: Any = extra
         for key in path.split("."):
@@ -68,7 +83,7 @@ def _fact(extra: Mapping[str, Any], paths: tuple[str, ...]) -> str:
 
 
 class Inventory:
-    """The account's instances."""
+    """A cached list of the instances in a cloud account."""
 
     def __init__(self, account: Account) -> None:
         self._account = account
@@ -79,21 +94,28 @@ class Inventory:
         self._failure = ""
 
     def was_found(self, node: CloudNode) -> bool:
-        """Tell whether a node has been an instance of this cloud and region."""
+        """Return whether a node's provider ID belongs to this cloud and region."""
         return node.provider_id.startswith(self._prefix)
 
     async def find(self, node: CloudNode) -> Instance | None:
-        """Return the instance of a node's providerID, or the one with its name and address; raises CloudError."""
+        """Return the instance of a node, or None if it has none.
+
+        A node is matched by its provider ID if it has one, and otherwise by its name and address.
+
+        Raises:
+            CloudError: The instances cannot be listed.
+        """
         await self._refresh()
         if node.provider_id:
             return self._instances.get(node.provider_id)
-        # Not by address alone: a shop's LAN may have the numbers of the cloud's, and a board reports what it likes.
+        # The address alone is not enough. A LAN may use the same addresses as the cloud, and a node can
+        # report any address.
         named = (each for each in self._instances.values() if node.name in each.names)
         return next((each for each in named if each.addresses.intersection(node.addresses)), None)
 
     async def _refresh(self) -> None:
         async with self._lock:
-            if time.monotonic() - self._listed_at >= LIST_SECONDS:
+            if time.monotonic() - self._listed_at >= CACHE_SECONDS:
                 try:
                     self._instances = await self._account.call(self._list)
                     self._failure = ""
@@ -106,6 +128,6 @@ class Inventory:
             raise CloudError(self._failure)
 
     def _list(self, driver: Any) -> dict[str, Instance]:
-        living = (machine for machine in driver.list_nodes() if machine.state != "terminated")
-        found = (instance_of(machine, prefix=self._prefix, region=self._account.region) for machine in living)
+        active = (machine for machine in driver.list_nodes() if machine.state != "terminated")
+        found = (instance_of(machine, prefix=self._prefix, region=self._account.region) for machine in active)
         return {each.metadata.provider_id: each for each in found}

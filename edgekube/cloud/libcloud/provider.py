@@ -1,4 +1,7 @@
-"""The provider of a cluster with machines in a cloud and boards elsewhere: for those it is the `edge` provider."""
+"""The cloud provider for a cluster with both cloud instances and Raspberry Pis.
+
+Nodes outside the cloud are handled by `edge`, edgekube's built-in provider.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -18,12 +21,18 @@ from edgekube.cloud.libcloud.instances import Inventory
 
 
 def open_cloud(url: str) -> CloudProvider:
-    """Open `libcloud://DRIVER?…` (see Account) without a call to the cloud; raises BadCloudConfig."""
+    """Open the provider for a `libcloud://` URL without contacting the cloud.
+
+    The class `Account` parses the URL.
+
+    Raises:
+        BadCloudConfig: The URL or the credentials are invalid.
+    """
     return LibcloudProvider(Account(url))
 
 
 class LibcloudProvider:
-    """A CloudProvider."""
+    """The `CloudProvider` that is backed by Apache Libcloud."""
 
     name = "libcloud"
 
@@ -33,16 +42,25 @@ class LibcloudProvider:
         self._edge = EdgeCloud()
         self._is_aws = account.driver_name == "ec2"
         self._ensured: dict[str, tuple[DesiredElb, str]] = {}
-        """By uid, with the host name: every change of any node asks for all load balancers again."""
+        """The last applied state and host name of each ELB, by Service UID.
+
+        This cache avoids API calls, because every node change calls `ensure` for all load balancers.
+        """
         self.instances = self.load_balancers = self
         self.volumes = EbsVolumes(account) if self._is_aws else None
 
     def configure(self, data: Mapping[str, str]) -> None:
-        """Take the boards' pools and zones."""
+        """Pass the cloud configuration to the built-in provider for the nodes outside the cloud.
+
+        The configuration defines their load balancer address pools and their zones.
+        """
         self._edge.configure(data)
 
     async def instance(self, node: CloudNode) -> InstanceMetadata | None:
-        """Return a node's machine; None only for one that was found in this cloud before."""
+        """Return the metadata of a node's machine.
+
+        Return None only if the node was an instance of this cloud and that instance no longer exists.
+        """
         try:
             found = await self._inventory.find(node)
         except CloudError:
@@ -54,11 +72,17 @@ class LibcloudProvider:
         return None if self._inventory.was_found(node) else await self._edge.instance(node)
 
     def adopt(self, known: Iterable[LoadBalancer]) -> None:
-        """Restore the boards' addresses; the cloud's load balancers are found by their names."""
+        """Restore the state of existing load balancers that run on the cluster's own nodes.
+
+        Load balancers in the cloud need no restoring, because they are looked up by name.
+        """
         self._edge.adopt(filter(self._is_on_nodes, known))
 
     async def ensure(self, balancer: LoadBalancer, nodes: Sequence[CloudNode]) -> LoadBalancerStatus:
-        """Create or update a load balancer to those of the nodes that are in the cloud."""
+        """Create or update a load balancer.
+
+        An AWS Elastic Load Balancer forwards traffic only to nodes that are cloud instances.
+        """
         if self._is_on_nodes(balancer):
             return await self._edge.ensure(balancer, nodes)
         uid = balancer.uid
@@ -70,7 +94,7 @@ class LibcloudProvider:
         return LoadBalancerStatus((), hostname=hostname)
 
     async def delete(self, uid: str) -> None:
-        """Delete a load balancer of either kind."""
+        """Delete a load balancer, whether it is an AWS ELB or runs on the cluster's own nodes."""
         self._ensured.pop(uid, None)
         await self._edge.delete(uid)
         if self._is_aws:

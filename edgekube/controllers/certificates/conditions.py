@@ -1,4 +1,4 @@
-"""Conditions of certificate requests: Approved, Denied, Failed."""
+"""Builds patches that add an Approved, Denied or Failed condition to a CertificateSigningRequest."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -10,16 +10,26 @@ from edgekube.lib.clock import format_time
 def condition_patch(
     request: certificates.CertificateSigningRequest, kind: str, reason: str, message: str, *, now: float
 ) -> dict[str, Any]:
-    """Return the merge patch that adds a condition; it fails when the request was changed meanwhile."""
+    """Return a merge patch that adds a condition to a CertificateSigningRequest.
+
+    Args:
+        request: The request to patch. The patch fails if the request has changed since this version.
+        kind: The condition type: "Approved", "Denied" or "Failed".
+        reason: The machine-readable reason.
+        message: The explanation for people.
+        now: The current time in Unix seconds.
+    """
     time = format_time(now)
     new = {"type": kind, "status": "True", "reason": reason, "message": message, "lastUpdateTime": time}
     return {
         "metadata": {"resourceVersion": request.metadata.resource_version},
-        "status": {"conditions": [*_trees(request.status.conditions), new]},
+        "status": {"conditions": [*_conditions_to_json(request.status.conditions), new]},
     }
 
 
-def _trees(conditions: Sequence[certificates.CertificateSigningRequestCondition]) -> list[dict[str, str]]:
+def _conditions_to_json(
+    conditions: Sequence[certificates.CertificateSigningRequestCondition],
+) -> list[dict[str, str]]:
     names = {
         "type": "type",
         "status": "status",
@@ -29,6 +39,6 @@ def _trees(conditions: Sequence[certificates.CertificateSigningRequestCondition]
         "last_transition_time": "lastTransitionTime",
     }
     return [
-        {name: value for field, name in names.items() if (value := getattr(each, field))}
-        for each in conditions
+        {name: value for field, name in names.items() if (value := getattr(condition, field))}
+        for condition in conditions
     ]

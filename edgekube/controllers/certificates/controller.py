@@ -1,4 +1,4 @@
-"""CertificateSigningRequest controller: approves kubelets' requests, signs approved ones, deletes old ones."""
+"""Approves kubelet CertificateSigningRequests, signs approved requests and deletes old ones."""
 
 import asyncio
 import base64
@@ -38,13 +38,16 @@ class CertificateSigningRequestReconciler:
         self._sign = context.options.sign
 
     async def reconcile(self, key: Key) -> float | None:
-        """Process one request; return the seconds until it expires."""
+        """Approve, sign or delete one CertificateSigningRequest.
+
+        Return the seconds until the request expires.
+        """
         request = self.requests.get(key)
         if request is None:
             return None
         state = signers.request_state(request.status)
-        begun = self._times.parse(signers.state_since(request))
-        due = (begun or self._clock()) + signers.expiry_seconds(request)
+        state_entered_at = self._times.parse(signers.state_since(request))
+        due = (state_entered_at or self._clock()) + signers.expiry_seconds(request)
         if due <= self._clock():
             await self._writer.delete(request)
             return None
@@ -59,16 +62,18 @@ class CertificateSigningRequestReconciler:
         if request.spec.signer_name != signers.KUBELET_CLIENT:
             return
         info = await asyncio.to_thread(signers.parse_request, request.spec.request)
-        for right, what in signers.auto_approval_permissions(request, info) if info else ():
-            if await self._is_authorized(request, right):
-                message = f"Auto approving {what} after SubjectAccessReview."
-                await self._condition(request, "Approved", "AutoApproved", message, part="approval")
+        for permission, description in signers.auto_approval_permissions(request, info) if info else ():
+            if await self._is_authorized(request, permission):
+                message = f"Auto approving {description} after SubjectAccessReview."
+                await self._add_condition(
+                    request, "Approved", "AutoApproved", message, subresource="approval"
+                )
                 return
 
-    async def _is_authorized(self, request: Request, right: str) -> bool:
+    async def _is_authorized(self, request: Request, permission: str) -> bool:
         spec = request.spec
         attributes = authorization.ResourceAttributes(
-            group=GROUP, resource="certificatesigningrequests", verb="create", subresource=right
+            group=GROUP, resource="certificatesigningrequests", verb="create", subresource=permission
         )
         desired = authorization.SubjectAccessReviewSpec(
             user=spec.username,
@@ -81,33 +86,37 @@ class CertificateSigningRequestReconciler:
         return bool(review.status and review.status.allowed)
 
     async def _sign_request(self, request: Request) -> None:
-        """Sign an approved request, or set the Failed condition."""
+        """Sign an approved request, or mark it as Failed if it breaks the signer's rules."""
         rule = signers.SIGNER_RULES.get(request.spec.signer_name)
         if rule is None or self._sign is None:
             return
         info = await asyncio.to_thread(signers.parse_request, request.spec.request)
-        wrong = rule(info, frozenset(request.spec.usages)) if info else "not a PEM certificate request"
-        if wrong:
-            await self._condition(request, "Failed", "SignerValidationFailure", wrong, part="status")
+        problem = rule(info, frozenset(request.spec.usages)) if info else "not a PEM certificate request"
+        if problem:
+            await self._add_condition(
+                request, "Failed", "SignerValidationFailure", problem, subresource="status"
+            )
             return
         sign = self._sign
-        made = await asyncio.to_thread(
+        certificate = await asyncio.to_thread(
             sign, request.spec.request, request.spec.usages, signers.lifetime_seconds(request)
         )
         patch = {
             "metadata": {"resourceVersion": request.metadata.resource_version},
-            "status": {"certificate": base64.b64encode(made).decode()},
+            "status": {"certificate": base64.b64encode(certificate).decode()},
         }
         await self._writer.patch(key_of(request), patch, subresource="status")
 
-    async def _condition(self, request: Request, kind: str, reason: str, message: str, *, part: str) -> None:
+    async def _add_condition(
+        self, request: Request, kind: str, reason: str, message: str, *, subresource: str
+    ) -> None:
         patch = condition_patch(request, kind, reason, message, now=self._clock())
-        await self._writer.patch(key_of(request), patch, subresource=part)
+        await self._writer.patch(key_of(request), patch, subresource=subresource)
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = CertificateSigningRequestReconciler(context)
-    controller = Controller("certificate-requests", logic)
-    controller.watch(logic.requests, lambda request: [key_of(request)])
+    """Create the CertificateSigningRequest controller."""
+    reconciler = CertificateSigningRequestReconciler(context)
+    controller = Controller("certificate-requests", reconciler)
+    controller.watch(reconciler.requests, lambda request: [key_of(request)])
     return controller

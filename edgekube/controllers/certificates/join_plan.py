@@ -1,10 +1,14 @@
-"""Which Node a board that asks to join becomes: its identity is its key and serial number, never its name. Pure."""
+"""Decides which Node object represents a machine that requests to join the cluster.
+
+A machine is identified by its key and its serial number, never by its name. The functions in this module do
+no I/O.
+"""
 
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from edgekube.api.edge.boards import KEY_ANNOTATION, SERIAL_ANNOTATION
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION, SERIAL_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.controllers.certificates import signers
 
@@ -13,56 +17,72 @@ NEW_CARD = "NewCard"
 NAME_TAKEN = "NameTaken"
 SUFFIX_LENGTH = 8
 MAX_NAME_LENGTH = 64 - len(signers.NODE)
-"""A certificate's common name has at most 64 characters (RFC 5280, ub-common-name)."""
+"""The longest allowed node name.
+
+A certificate's common name has at most 64 characters (RFC 5280, ub-common-name).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class JoinDecision:
-    """The Node that a board becomes if it is approved; `reason` is "" for a new board with a free name."""
+    """The name of the Node that a joining machine gets if its request is approved.
+
+    `reason` explains how the request relates to an existing Node. It is "" for a new machine whose requested
+    name is not in use.
+    """
 
     node: str
     reason: str = ""
     message: str = ""
     replaces: str = ""
-    """Key of the board that loses the Node."""
+    """The key fingerprint of the board that this one replaces, or "" if it replaces none."""
 
     @property
-    def needs_person(self) -> bool:
-        """Whether a join token is not enough."""
+    def needs_manual_approval(self) -> bool:
+        """Whether an administrator must approve the request even if it has a valid join token."""
         return self.reason in {NEW_CARD, NAME_TAKEN}
 
 
-def decide(asked: signers.CertificateRequestInfo, nodes: Iterable[core_v1.Node]) -> JoinDecision:
-    """Return what becomes of a request, given all Nodes."""
-    name = asked.name.removeprefix(signers.NODE)
+def decide(info: signers.CertificateRequestInfo, nodes: Iterable[core_v1.Node]) -> JoinDecision:
+    """Decide which Node object represents a machine that requests to join the cluster.
+
+    Args:
+        info: The content of the machine's certificate request.
+        nodes: All existing Nodes.
+    """
+    name = info.name.removeprefix(signers.NODE)
     known = {node.metadata.name: node.metadata.annotations for node in nodes}
-    for other, notes in known.items():
-        if notes.get(KEY_ANNOTATION) == asked.key:
+    for other, annotations in known.items():
+        if annotations.get(KEY_ANNOTATION) == info.key:
             message = (
-                f"has the key of node {other} and no valid certificate, as after a long time switched off"
+                f"has the key of node {other} but no valid certificate, which can happen if the "
+                "board was powered off for a long time"
             )
             return JoinDecision(other, KNOWN_KEY, message)
-    same = [
+    same_serial = [
         other
-        for other, notes in known.items()
-        if asked.serial and notes.get(SERIAL_ANNOTATION) == asked.serial
+        for other, annotations in known.items()
+        if info.serial and annotations.get(SERIAL_ANNOTATION) == info.serial
     ]
-    if same:
-        other = name if name in same else min(same)
-        message = f"has the serial number of node {other} and a new key, as after a new card; it takes that node over"
+    if same_serial:
+        other = name if name in same_serial else min(same_serial)
+        message = (
+            f"has the serial number of node {other} but a new key, for example because of a new SD "
+            "card; approving it replaces that node's key"
+        )
         return JoinDecision(other, NEW_CARD, message, known[other].get(KEY_ANNOTATION, ""))
     if known.get(name, {}).get(KEY_ANNOTATION):
-        other = distinct_name(asked)
+        other = distinct_name(info)
         message = (
-            f"the name {name} belongs to another board; approve it as {other}, with --name NEW, "
-            f"or with --replace to take {name} over"
+            f"the name {name} belongs to another board. Approve the new board as {other}, choose "
+            f"a name with --name NEW, or add --replace to give it the name {name}"
         )
         return JoinDecision(other, NAME_TAKEN, message)
     return JoinDecision(name)
 
 
-def distinct_name(asked: signers.CertificateRequestInfo) -> str:
-    """Return the name that a board asked for, with the end of its serial number, or else of its key."""
-    suffix = (re.sub(r"[^a-z0-9]", "", asked.serial.lower()) or asked.key)[-SUFFIX_LENGTH:]
-    stem = asked.name.removeprefix(signers.NODE)[: MAX_NAME_LENGTH - SUFFIX_LENGTH - 1]
+def distinct_name(info: signers.CertificateRequestInfo) -> str:
+    """Return the requested node name with a suffix from the board's serial number or key."""
+    suffix = (re.sub(r"[^a-z0-9]", "", info.serial.lower()) or info.key)[-SUFFIX_LENGTH:]
+    stem = info.name.removeprefix(signers.NODE)[: MAX_NAME_LENGTH - SUFFIX_LENGTH - 1]
     return f"{stem.rstrip('.-')}-{suffix}"

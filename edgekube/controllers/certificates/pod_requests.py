@@ -1,4 +1,7 @@
-"""Deletes old PodCertificateRequests; a node that still waits has its own made again."""
+"""Deletes old PodCertificateRequests.
+
+If a node is still waiting for the certificate, its request is created again.
+"""
 
 from edgekube.api.kinds.certificates_v1 import POD_CERTIFICATE_REQUESTS
 from edgekube.api.resource import Key, key_of
@@ -6,11 +9,11 @@ from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 
-KEPT_SECONDS = 1800.0
+RETENTION_SECONDS = 1800.0
 
 
 class PodCertificateRequestCleaner:
-    """Keys are requests."""
+    """Deletes PodCertificateRequests 30 minutes after they were created."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.requests = context.informers.of(POD_CERTIFICATE_REQUESTS)
@@ -19,18 +22,20 @@ class PodCertificateRequestCleaner:
         self._times = context.recorded_times()
 
     async def reconcile(self, key: Key) -> float | None:
-        """Delete a request, or return the seconds until that is due."""
+        """Delete a PodCertificateRequest if it is too old, or else return the seconds until it is."""
         if (request := self.requests.get(key)) is not None:
-            left = self._times.parse(request.metadata.creation_timestamp) + KEPT_SECONDS - self._clock()
-            if left > 0:
-                return left
+            remaining = (
+                self._times.parse(request.metadata.creation_timestamp) + RETENTION_SECONDS - self._clock()
+            )
+            if remaining > 0:
+                return remaining
             await self._writer.delete(request)
         return None
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = PodCertificateRequestCleaner(context)
-    controller = Controller("pod-certificate-requests", logic)
-    controller.watch(logic.requests, lambda request: [key_of(request)])
+    """Create the controller that deletes old PodCertificateRequests."""
+    reconciler = PodCertificateRequestCleaner(context)
+    controller = Controller("pod-certificate-requests", reconciler)
+    controller.watch(reconciler.requests, lambda request: [key_of(request)])
     return controller

@@ -1,10 +1,13 @@
-"""Built-in signers and their rules for requests (Kubernetes docs, "Kubernetes signers"). Pure."""
+"""Defines the built-in certificate signers and the rules that their requests must follow.
+
+See "Kubernetes signers" in the Kubernetes documentation. The functions in this module do no I/O.
+"""
 
 import re
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
-from edgekube.api.edge.boards import SIGNER
+from edgekube.api.edge.board_annotations import SIGNER
 from edgekube.api.types.certificates_v1 import CertificateSigningRequest, CertificateSigningRequestStatus
 
 API_CLIENT = "kubernetes.io/kube-apiserver-client"
@@ -14,110 +17,123 @@ NODES = "system:nodes"
 NODE = "system:node:"
 NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?")
 SERIAL = re.compile(r"[A-Za-z0-9.:-]{0,64}")
-JOIN_TOKEN = "edgekube.io/join-token"  # noqa: S105 - a key
-"""Extra field of the user who requests a board's certificates: the ID of the join token."""
+JOIN_TOKEN = "edgekube.io/join-token"  # noqa: S105 - not a secret
+"""The key in a join request's `spec.extra` that holds the ID of the join token."""
 MIN_LIFETIME_SECONDS = 600.0
+"""The lower limit for `spec.expirationSeconds`."""
 MAX_LIFETIME_SECONDS = 365 * 86400.0
-"""Limits of spec.expirationSeconds."""
+"""The upper limit and the default for `spec.expirationSeconds`."""
 
 
 class CertificateRequestInfo(Protocol):
-    """Subject and alternative names in a PKCS#10 request."""
+    """The subject and the subject alternative names of a PKCS#10 certificate request."""
 
     @property
     def name(self) -> str:
-        """The common name."""
+        """The subject's common name."""
         ...
 
     @property
     def organizations(self) -> tuple[str, ...]:
-        """The groups."""
+        """The subject's organizations, which Kubernetes treats as groups."""
         ...
 
     @property
     def uid(self) -> str:
-        """UID of the user; requests must not have one."""
+        """The subject's user ID. A valid request does not have one."""
         ...
 
     @property
     def serial(self) -> str:
-        """Serial number of the device."""
+        """The serial number of the machine that requests the certificate."""
         ...
 
     @property
     def key(self) -> str:
-        """SHA-256 of the public key, hex; "" if the request is not signed with it."""
+        """The SHA-256 hash of the certificate request's public key, in hex.
+
+        It is "" if the request's signature does not match that key.
+        """
         ...
 
     @property
     def dns(self) -> tuple[str, ...]:
-        """DNS names."""
+        """The DNS names among the subject alternative names."""
         ...
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """IP addresses."""
+        """The IP addresses among the subject alternative names."""
         ...
 
     @property
     def emails(self) -> tuple[str, ...]:
-        """Mail addresses."""
+        """The email addresses among the subject alternative names."""
         ...
 
     @property
     def uris(self) -> tuple[str, ...]:
-        """URIs."""
+        """The URIs among the subject alternative names."""
         ...
 
 
-def _api_client(info: CertificateRequestInfo, usages: frozenset[str]) -> str:
-    return _no_uid(info) or _usages(usages, "client auth", exact=False)
+def _check_api_client(info: CertificateRequestInfo, usages: frozenset[str]) -> str:
+    return _check_no_uid(info) or _check_usages(usages, "client auth", exact=False)
 
 
-def _kubelet_client(info: CertificateRequestInfo, usages: frozenset[str]) -> str:
+def _check_kubelet_client(info: CertificateRequestInfo, usages: frozenset[str]) -> str:
     if info.dns or info.addresses or info.emails or info.uris:
         return "subject alternative names are not allowed"
-    return _node(info) or _usages(usages, "client auth", exact=True)
+    return _check_node_subject(info) or _check_usages(usages, "client auth", exact=True)
 
 
-def _kubelet_serving(info: CertificateRequestInfo, usages: frozenset[str]) -> str:
+def _check_kubelet_serving(info: CertificateRequestInfo, usages: frozenset[str]) -> str:
     if info.emails or info.uris:
         return "email and URI subject alternative names are not allowed"
     if not (info.dns or info.addresses):
         return "DNS or IP subjectAltName is required"
-    return _node(info) or _usages(usages, "server auth", exact=True)
+    return _check_node_subject(info) or _check_usages(usages, "server auth", exact=True)
 
 
 def check_board(info: CertificateRequestInfo, usages: frozenset[str]) -> str:
-    """Return why a request to the signer of boards is invalid, "" if it is valid."""
+    """Validate a request to the `edgekube.io/board` signer. Return the error, or "" if it is valid."""
     if not NODE_NAME.fullmatch(info.name.removeprefix(NODE)):
-        return "subject common name is not system:node: and a name of lower case letters, digits, '-' or '.'"
+        return "subject common name must be system:node: followed by lowercase letters, digits, '-' or '.'"
     if not SERIAL.fullmatch(info.serial):
-        return "subject serial number is not at most 64 letters, digits, '-', '.' or ':'"
-    return _kubelet_client(info, usages) or ("" if info.key else "the request is not signed with its key")
+        return "subject serial number must consist of at most 64 letters, digits, '-', '.' or ':'"
+    return _check_kubelet_client(info, usages) or (
+        "" if info.key else "the certificate request's signature does not match its public key"
+    )
 
 
 def parse_request(text: str) -> CertificateRequestInfo | None:
-    """Parse a base64 PEM request; call it in a thread, since it imports a large library."""
+    """Parse a base64-encoded PEM certificate request. Return None if it is malformed.
+
+    Call this in a worker thread, because it imports a large library.
+    """
     from edgekube.lib import pki  # noqa: PLC0415
 
     return pki.parse_request(text)
 
 
-def _no_uid(info: CertificateRequestInfo) -> str:
+def _check_no_uid(info: CertificateRequestInfo) -> str:
     return "subject must not have a UID" if info.uid else ""
 
 
-def _node(info: CertificateRequestInfo) -> str:
-    if wrong := _no_uid(info):
-        return wrong
+def _check_node_subject(info: CertificateRequestInfo) -> str:
+    if problem := _check_no_uid(info):
+        return problem
     if info.organizations != (NODES,):
         return f"subject organization is not {NODES}"
     return "" if info.name.startswith(NODE) else f"subject common name does not begin with {NODE}"
 
 
-def _usages(usages: frozenset[str], main: str, *, exact: bool) -> str:
-    """Check key usages: `main` is required, and digital signature if `exact`; key encipherment is optional."""
+def _check_usages(usages: frozenset[str], main: str, *, exact: bool) -> str:
+    """Validate a certificate request's key usages. Return the error, or "" if they are valid.
+
+    The usage in `main` is always required. "digital signature" is required if `exact` is true, and optional
+    otherwise. "key encipherment" is always optional. No other usage is allowed.
+    """
     needed = {main, "digital signature"} if exact else {main}
     if not needed <= usages or usages - {main, "digital signature", "key encipherment"}:
         return f"usages did not match {main}"
@@ -125,18 +141,25 @@ def _usages(usages: frozenset[str], main: str, *, exact: bool) -> str:
 
 
 SIGNER_RULES: Mapping[str, Callable[[CertificateRequestInfo, frozenset[str]], str]] = {
-    API_CLIENT: _api_client,
-    KUBELET_CLIENT: _kubelet_client,
-    KUBELET_SERVING: _kubelet_serving,
+    API_CLIENT: _check_api_client,
+    KUBELET_CLIENT: _check_kubelet_client,
+    KUBELET_SERVING: _check_kubelet_serving,
 }
-"""By signer: returns why a request is invalid, "" if it is valid."""
+"""The validation function of each signer. It returns an error message, or "" for a valid request."""
 
 
 def auto_approval_permissions(
     request: CertificateSigningRequest, info: CertificateRequestInfo
 ) -> list[tuple[str, str]]:
-    """Return the permissions, each with a description, any of which lets a request be approved automatically."""
-    if request.spec.signer_name != KUBELET_CLIENT or _kubelet_client(info, frozenset(request.spec.usages)):
+    """Return the RBAC permissions that allow a certificate request to be approved automatically.
+
+    Returns:
+        Pairs of a subresource name, such as "nodeclient", and a description. The requester needs permission
+        for only one of these subresources.
+    """
+    if request.spec.signer_name != KUBELET_CLIENT or _check_kubelet_client(
+        info, frozenset(request.spec.usages)
+    ):
         return []
     found = [("nodeclient", "kubelet client certificate")]
     if request.spec.username == info.name:
@@ -156,7 +179,7 @@ def request_state(status: CertificateSigningRequestStatus) -> str:
 
 
 def lifetime_seconds(request: CertificateSigningRequest) -> float:
-    """Return the lifetime of the certificate."""
+    """Return the lifetime of the certificate to issue, clamped to the allowed range."""
     desired = request.spec.expiration_seconds
     return (
         MAX_LIFETIME_SECONDS
@@ -172,13 +195,19 @@ EXPIRY_SECONDS = {
     "Issued": 3600.0,
     "Approved": 3600.0,
 }
-"""Time after which a request is deleted, by state (pkg/controller/certificates/cleaner)."""
+"""The time that a request is kept in each state before deletion (pkg/controller/certificates/cleaner)."""
 DENIED_BOARD_SECONDS = 30 * 86400.0
-"""A board asks for ever, and is listed again as soon as its denial is gone."""
+"""The time for which a denied join request is kept.
+
+This is long because a board retries forever and appears as pending again once the denial is deleted.
+"""
 
 
 def expiry_seconds(request: CertificateSigningRequest) -> float:
-    """Return how long a request is kept in its state."""
+    """Return the seconds for which a certificate request in its current state is kept.
+
+    After that time, the request is deleted.
+    """
     state = request_state(request.status)
     return (
         DENIED_BOARD_SECONDS
@@ -188,9 +217,11 @@ def expiry_seconds(request: CertificateSigningRequest) -> float:
 
 
 def state_since(request: CertificateSigningRequest) -> str:
-    """Return when the request entered its state (RFC 3339)."""
-    wanted = "Approved" if request_state(request.status) == "Issued" else request_state(request.status)
+    """Return the RFC 3339 time at which a request entered its current state."""
+    condition_type = (
+        "Approved" if request_state(request.status) == "Issued" else request_state(request.status)
+    )
     for condition in request.status.conditions:
-        if condition.type == wanted:
+        if condition.type == condition_type:
             return condition.last_update_time or request.metadata.creation_timestamp
     return request.metadata.creation_timestamp

@@ -1,4 +1,7 @@
-"""Attaches cloud volumes as the VolumeAttachments of cloud.edgekube.io say (what CSI's external-attacher does)."""
+"""Attaches and detaches cloud volumes for the VolumeAttachments of the cloud.edgekube.io driver.
+
+It does the work of CSI's external-attacher.
+"""
 
 from typing import Any
 
@@ -15,13 +18,15 @@ from edgekube.controllers.cloud.plan import VOLUME_FINALIZER, finalizer_patch
 from edgekube.controllers.context import ControllerContext
 
 HANDLE = f"{CLOUD_DRIVER}/volume-handle"
+"""The VolumeAttachment annotation that identifies the volume, in case its PersistentVolume is deleted first.
+"""
 PROVIDER_ID = f"{CLOUD_DRIVER}/provider-id"
-"""Annotations of a VolumeAttachment: what to detach from where, should PersistentVolume or Node be gone by then."""
+"""The VolumeAttachment annotation that identifies the instance, in case its Node is deleted first."""
 RETRY_SECONDS = 5.0
 
 
 class CloudAttacher:
-    """Keys are VolumeAttachments."""
+    """Calls the cloud provider to attach or detach the volume of each VolumeAttachment."""
 
     def __init__(self, context: ControllerContext, disks: VolumeProvider) -> None:
         of = context.informers.of
@@ -33,64 +38,66 @@ class CloudAttacher:
 
     async def reconcile(self, key: Key) -> float | None:
         """Attach or detach one volume."""
-        found = self.attachments.get(key)
-        if found is None:
+        attachment = self.attachments.get(key)
+        if attachment is None:
             return None
         try:
-            if found.metadata.deletion_timestamp:
-                await self._detach(found)
-            elif not (found.status and found.status.attached):
-                await self._attach(found)
+            if attachment.metadata.deletion_timestamp:
+                await self._detach(attachment)
+            elif not (attachment.status and attachment.status.attached):
+                await self._attach(attachment)
         except CloudError as error:
-            field = "detachError" if found.metadata.deletion_timestamp else "attachError"
-            await self._set_status(found, {field: {"message": str(error)}})
+            field = "detachError" if attachment.metadata.deletion_timestamp else "attachError"
+            await self._set_status(attachment, {field: {"message": str(error)}})
             return RETRY_SECONDS
         return None
 
-    async def _attach(self, found: storage_v1.VolumeAttachment) -> None:
-        volume = self.volumes.get(Key("", found.spec.source.persistent_volume_name))
-        node = self.nodes.get(Key("", found.spec.node_name))
+    async def _attach(self, attachment: storage_v1.VolumeAttachment) -> None:
+        volume = self.volumes.get(Key("", attachment.spec.source.persistent_volume_name))
+        node = self.nodes.get(Key("", attachment.spec.node_name))
         if volume is None or volume.spec.csi is None or node is None:
             raise CloudError("the PersistentVolume or the Node does not exist")
         handle = volume.spec.csi.volume_handle
-        machine = node.spec.provider_id
-        if not machine:
-            raise CloudError(f"node {node.metadata.name} is no instance of the cloud")
-        if VOLUME_FINALIZER not in found.metadata.finalizers:
+        provider_id = node.spec.provider_id
+        if not provider_id:
+            raise CloudError(f"node {node.metadata.name} is not a cloud instance: it has no spec.providerID")
+        if VOLUME_FINALIZER not in attachment.metadata.finalizers:
             await self._writer.patch(
-                key_of(found),
+                key_of(attachment),
                 finalizer_patch(
-                    found.metadata, present=True, annotations={HANDLE: handle, PROVIDER_ID: machine}
+                    attachment.metadata, present=True, annotations={HANDLE: handle, PROVIDER_ID: provider_id}
                 ),
             )
-        paths = await self._disks.attach(handle, machine)
+        paths = await self._disks.attach(handle, provider_id)
         await self._set_status(
-            found,
+            attachment,
             {"attached": True, "attachError": None, "attachmentMetadata": {DEVICE_PATHS: " ".join(paths)}},
         )
 
-    async def _detach(self, found: storage_v1.VolumeAttachment) -> None:
-        if VOLUME_FINALIZER in found.metadata.finalizers:
-            marks = found.metadata.annotations
-            await self._disks.detach(marks[HANDLE], marks[PROVIDER_ID])
-            await self._writer.patch(key_of(found), finalizer_patch(found.metadata, present=False))
+    async def _detach(self, attachment: storage_v1.VolumeAttachment) -> None:
+        if VOLUME_FINALIZER in attachment.metadata.finalizers:
+            annotations = attachment.metadata.annotations
+            await self._disks.detach(annotations[HANDLE], annotations[PROVIDER_ID])
+            await self._writer.patch(key_of(attachment), finalizer_patch(attachment.metadata, present=False))
 
-    async def _set_status(self, found: storage_v1.VolumeAttachment, status: dict[str, Any]) -> None:
+    async def _set_status(self, attachment: storage_v1.VolumeAttachment, status: dict[str, Any]) -> None:
         await self._writer.patch(
-            key_of(found), {**metadata_patch(found.metadata.uid), "status": status}, subresource="status"
+            key_of(attachment),
+            {**metadata_patch(attachment.metadata.uid), "status": status},
+            subresource="status",
         )
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller; idle if the provider has no volumes."""
+    """Create the cloud volume attacher. It does nothing if the provider does not support volumes."""
     cloud = context.options.cloud
     if cloud is None or cloud.volumes is None:
         return Controller("cloud-attacher", IdleReconciler())
-    logic = CloudAttacher(context, cloud.volumes)
-    controller = Controller("cloud-attacher", logic)
+    reconciler = CloudAttacher(context, cloud.volumes)
+    controller = Controller("cloud-attacher", reconciler)
     controller.watch(
-        logic.attachments, lambda found: [key_of(found)] if found.spec.attacher == CLOUD_DRIVER else []
+        reconciler.attachments, lambda found: [key_of(found)] if found.spec.attacher == CLOUD_DRIVER else []
     )
-    controller.wait_for(logic.volumes)
-    controller.wait_for(logic.nodes)
+    controller.wait_for(reconciler.volumes)
+    controller.wait_for(reconciler.nodes)
     return controller

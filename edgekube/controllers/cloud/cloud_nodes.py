@@ -1,4 +1,8 @@
-"""Cloud node controllers: instance labels, shutdown taint, and deletion of nodes without an instance."""
+"""Keeps Nodes in sync with their cloud instances.
+
+The controller copies instance metadata to labels, taints nodes whose instance is shut down, and deletes nodes
+whose instance no longer exists.
+"""
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
@@ -17,21 +21,21 @@ LABELS = {
     "region": "topology.kubernetes.io/region",
     "type": "node.kubernetes.io/instance-type",
 }
-SHUT_DOWN = core_v1.Taint(key="node.cloudprovider.kubernetes.io/shutdown", effect="NoSchedule")
+SHUTDOWN_TAINT = core_v1.Taint(key="node.cloudprovider.kubernetes.io/shutdown", effect="NoSchedule")
 SYNC_PERIOD_SECONDS = 60.0
 
 
 def labels_to_update(node: core_v1.Node, instance: InstanceMetadata) -> dict[str, str]:
-    """Return the labels that differ from the instance's metadata; unknown metadata change nothing."""
+    """Return the node labels that must change to match its instance. Unknown values are skipped."""
     desired = {label: getattr(instance, name) for name, label in LABELS.items() if getattr(instance, name)}
     return {label: value for label, value in desired.items() if node.metadata.labels.get(label) != value}
 
 
 def taints_with_shutdown(node: core_v1.Node, instance: InstanceMetadata) -> tuple[core_v1.Taint, ...]:
     """Return the node's taints, with the shutdown taint if the instance is shut down."""
-    others = tuple(taint for taint in node.spec.taints if taint.key != SHUT_DOWN.key)
+    others = tuple(taint for taint in node.spec.taints if taint.key != SHUTDOWN_TAINT.key)
     if instance.shut_down and not is_node_ready(node):
-        return node.spec.taints if len(others) < len(node.spec.taints) else (*others, SHUT_DOWN)
+        return node.spec.taints if len(others) < len(node.spec.taints) else (*others, SHUTDOWN_TAINT)
     return others
 
 
@@ -68,32 +72,34 @@ class CloudNodeReconciler:
         if labels := labels_to_update(node, instance):
             node = await self._writer.patch(key, metadata_patch(node.metadata.uid, labels=labels))
         if instance.provider_id:
-            node = await self._identify(node, instance)
+            node = await self._sync_provider_id_and_addresses(node, instance)
         desired = taints_with_shutdown(node, instance)
         if desired != node.spec.taints:
-            tree = [{"key": taint.key, "effect": taint.effect, "value": taint.value} for taint in desired]
+            taints = [{"key": taint.key, "effect": taint.effect, "value": taint.value} for taint in desired]
             meta = metadata_patch(node.metadata.uid, resourceVersion=node.metadata.resource_version)
-            await self._writer.patch(key, {**meta, "spec": {"taints": tree or None}})
+            await self._writer.patch(key, {**meta, "spec": {"taints": taints or None}})
         return SYNC_PERIOD_SECONDS
 
-    async def _identify(self, node: core_v1.Node, instance: InstanceMetadata) -> core_v1.Node:
-        """Write which machine the node is, and its public addresses."""
+    async def _sync_provider_id_and_addresses(
+        self, node: core_v1.Node, instance: InstanceMetadata
+    ) -> core_v1.Node:
+        """Write the instance's provider ID and external IP addresses to its Node."""
         if not node.spec.provider_id:
             node = await self._writer.patch(
                 key_of(node),
                 {**metadata_patch(node.metadata.uid), "spec": {"providerID": instance.provider_id}},
             )
         if (
-            tuple(each.address for each in node.status.addresses if each.type == "ExternalIP")
+            tuple(entry.address for entry in node.status.addresses if entry.type == "ExternalIP")
             == instance.external_addresses
         ):
             return node
         addresses = [
-            {"type": each.type, "address": each.address}
-            for each in node.status.addresses
-            if each.type != "ExternalIP"
+            {"type": entry.type, "address": entry.address}
+            for entry in node.status.addresses
+            if entry.type != "ExternalIP"
         ]
-        addresses += [{"type": "ExternalIP", "address": each} for each in instance.external_addresses]
+        addresses += [{"type": "ExternalIP", "address": entry} for entry in instance.external_addresses]
         meta = metadata_patch(node.metadata.uid, resourceVersion=node.metadata.resource_version)
         return await self._writer.patch(
             key_of(node), {**meta, "status": {"addresses": addresses}}, subresource="status"
@@ -101,12 +107,12 @@ class CloudNodeReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller; idle if the provider has no instance metadata."""
+    """Create the cloud node controller. It does nothing if the provider has no instance metadata."""
     cloud = context.options.cloud
     if cloud is None or cloud.instances is None:
         return Controller("cloud-node", IdleReconciler())
-    logic = CloudNodeReconciler(context, cloud, cloud.instances)
-    controller = Controller("cloud-node", logic)
-    controller.watch(logic.nodes, lambda node: [key_of(node)])
-    controller.watch(logic.config.maps, lambda _: [key_of(node) for node in logic.nodes])
+    reconciler = CloudNodeReconciler(context, cloud, cloud.instances)
+    controller = Controller("cloud-node", reconciler)
+    controller.watch(reconciler.nodes, lambda node: [key_of(node)])
+    controller.watch(reconciler.config.maps, lambda _: [key_of(node) for node in reconciler.nodes])
     return controller

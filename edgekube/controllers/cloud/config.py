@@ -1,4 +1,4 @@
-"""Cloud provider configuration from the ConfigMap kube-system/cloud-config."""
+"""Configures the cloud provider from the ConfigMap kube-system/cloud-config."""
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
@@ -9,23 +9,23 @@ KEY = Key("kube-system", "cloud-config")
 
 
 class CloudConfig:
-    """Passes every change of the ConfigMap to the provider."""
+    """Passes each new version of the cloud-config ConfigMap to the cloud provider."""
 
     def __init__(self, context: ControllerContext, cloud: CloudProvider) -> None:
         self.maps = context.informers.of(core.CONFIG_MAPS, fields=f"metadata.name={KEY.name}")
         self._cloud = cloud
         self._events = context.events.recorder("cloud-controller-manager")
-        self._seen = ""
+        self._applied_version = ""
 
     def apply(self) -> None:
-        """Configure the provider if the ConfigMap changed; errors become an event."""
-        found = self.maps.get(KEY)
-        version = found.metadata.resource_version if found is not None else ""
-        if version == self._seen:
+        """Reconfigure the provider if the ConfigMap has changed, and report errors as events."""
+        config_map = self.maps.get(KEY)
+        version = config_map.metadata.resource_version if config_map is not None else ""
+        if version == self._applied_version:
             return
-        self._seen = version
+        self._applied_version = version
         try:
-            self._cloud.configure(found.data if found is not None else {})
+            self._cloud.configure(config_map.data if config_map is not None else {})
         except BadCloudConfig as error:
-            assert found is not None
-            self._events.warning(found, "BadCloudConfig", str(error))
+            assert config_map is not None
+            self._events.warning(config_map, "BadCloudConfig", str(error))

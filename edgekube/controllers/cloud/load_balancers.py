@@ -1,4 +1,4 @@
-"""Service controller: load balancers for Services of type LoadBalancer (cloud-provider's service controller)."""
+"""Manages the load balancers of LoadBalancer Services, like the service controller of cloud-provider."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -39,7 +39,7 @@ from edgekube.controllers.context import ControllerContext
 
 KUBERNETES = Key("default", "kubernetes")
 RETRY_SECONDS = 30.0
-"""Time until a Service without an address, or without a node to announce it, is tried again."""
+"""The delay before retrying a Service that has no address, or no node to announce its address."""
 
 
 class LoadBalancerReconciler:
@@ -59,20 +59,26 @@ class LoadBalancerReconciler:
         self._balancers = balancers
         self._server_ports = context.options.server_ports
         self._adopted = False
-        self._served: dict[Key, str] = {}
-        """Uids of the Services that may have a load balancer: their users can take the finalizer off."""
+        self._managed_uids: dict[Key, str] = {}
+        """The UID of each Service that may have a load balancer.
+
+        The finalizer alone is not a reliable record, because users can remove it.
+        """
 
     def keys(self, service: core_v1.Service) -> Iterable[Key]:
-        """Return the key of a Service that has a load balancer or should have one."""
+        """Yield the key of a Service if it has a load balancer or needs one."""
         if (
             service.spec.type == "LoadBalancer"
             or FINALIZER in service.metadata.finalizers
-            or key_of(service) in self._served
+            or key_of(service) in self._managed_uids
         ):
             yield key_of(service)
 
-    def every_key(self, _: object) -> Iterable[Key]:
-        """Return the keys of all such Services, to reconcile when nodes or the configuration change."""
+    def all_keys(self, _: object) -> Iterable[Key]:
+        """Return the keys of all Services that have or need a load balancer.
+
+        They are all reconciled when a node or the cloud configuration changes.
+        """
         return [key for service in self.services for key in self.keys(service)]
 
     async def reconcile(self, key: Key) -> float | None:
@@ -80,15 +86,15 @@ class LoadBalancerReconciler:
         self.config.apply()
         self._adopt()
         service = self.services.get(key)
-        if key in self._served and (service is None or service.metadata.uid != self._served[key]):
-            await self._balancers.delete(self._served[key])
-            del self._served[key]
+        if key in self._managed_uids and (service is None or service.metadata.uid != self._managed_uids[key]):
+            await self._balancers.delete(self._managed_uids[key])
+            del self._managed_uids[key]
         if service is None:
             return None
         if not wants_load_balancer(service, self._cloud.name):
             await self._release(service)
             return None
-        self._served[key] = service.metadata.uid
+        self._managed_uids[key] = service.metadata.uid
         if FINALIZER not in service.metadata.finalizers:
             service = await self._add_finalizer(service)
         servers = server_addresses(self._slices_of.of(KUBERNETES))
@@ -104,14 +110,18 @@ class LoadBalancerReconciler:
                 "SyncLoadBalancerFailed",
                 f"Error syncing load balancer: failed to ensure load balancer: {error}",
             )
-            # A cloud whose API is away still forwards.
+            # Keep the status after other errors. A load balancer still works while the cloud API is down.
             if isinstance(error, AddressUnavailable):
                 await self._update_status(service, LoadBalancerStatus(()), nodes)
             return RETRY_SECONDS
-        spoken_for = await self._update_status(service, assigned, nodes)
-        return RETRY_SECONDS if assigned.announced and not spoken_for else None
+        announcer = await self._update_status(service, assigned, nodes)
+        return RETRY_SECONDS if assigned.announced and not announcer else None
 
     def _adopt(self) -> None:
+        """Pass the existing load balancers to the cloud provider, so that it can restore its state.
+
+        This happens only once after startup. The oldest load balancer is passed first.
+        """
         if not self._adopted:
             known = [service for service in self.services if wants_load_balancer(service, self._cloud.name)]
             known.sort(key=lambda service: (service.metadata.creation_timestamp, service.metadata.uid))
@@ -130,24 +140,29 @@ class LoadBalancerReconciler:
     async def _update_status(
         self, service: core_v1.Service, assigned: LoadBalancerStatus, nodes: Sequence[CloudNode]
     ) -> str:
-        """Write the announcing node and the addresses if they changed; return the node."""
+        """Write a Service's load balancer addresses, and which node announces them on the LAN.
+
+        Returns:
+            The name of that node, or "" if no node announces the addresses.
+        """
         meta = service.metadata
-        speaker = choose_announcer(service, assigned.addresses, nodes) if assigned.announced else ""
-        if meta.annotations.get(ANNOUNCED_BY_ANNOTATION, "") != speaker:
-            patch = metadata_patch(meta.uid, annotations={ANNOUNCED_BY_ANNOTATION: speaker or None})
+        announcer = choose_announcer(service, assigned.addresses, nodes) if assigned.announced else ""
+        if meta.annotations.get(ANNOUNCED_BY_ANNOTATION, "") != announcer:
+            patch = metadata_patch(meta.uid, annotations={ANNOUNCED_BY_ANNOTATION: announcer or None})
             service = await self._writer.patch(key_of(service), patch)
         desired = load_balancer_status(assigned)
         if (service.status.load_balancer or core_v1.LoadBalancerStatus()) != desired:
-            tree = msgspec.to_builtins(desired.ingress)
-            patch = {**metadata_patch(meta.uid), "status": {"loadBalancer": {"ingress": tree or None}}}
+            ingress = msgspec.to_builtins(desired.ingress)
+            patch = {**metadata_patch(meta.uid), "status": {"loadBalancer": {"ingress": ingress or None}}}
             await self._writer.patch(key_of(service), patch, subresource="status")
             if desired.ingress:
                 self._events.normal(service, "EnsuredLoadBalancer", "Ensured load balancer")
-        return speaker
+        return announcer
 
     async def _release(self, service: core_v1.Service) -> None:
+        """Delete a Service's load balancer, then clear its status and remove its finalizer."""
         meta = service.metadata
-        if FINALIZER not in meta.finalizers and key_of(service) not in self._served:
+        if FINALIZER not in meta.finalizers and key_of(service) not in self._managed_uids:
             return
         self._events.normal(service, "DeletingLoadBalancer", "Deleting load balancer")
         try:
@@ -157,32 +172,32 @@ class LoadBalancerReconciler:
             raise
         try:
             await self._update_status(service, LoadBalancerStatus(()), ())
-            left = [name for name in meta.finalizers if name != FINALIZER]
-            await self._writer.patch(key_of(service), metadata_patch(meta.uid, finalizers=left or None))
+            remaining = [name for name in meta.finalizers if name != FINALIZER]
+            await self._writer.patch(key_of(service), metadata_patch(meta.uid, finalizers=remaining or None))
         except NotFound:
             return
-        self._served.pop(key_of(service), None)
+        self._managed_uids.pop(key_of(service), None)
         self._events.normal(service, "DeletedLoadBalancer", "Deleted load balancer")
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller; idle if the provider has no load balancers."""
+    """Create the load balancer controller. It does nothing if the provider has no load balancers."""
     cloud = context.options.cloud
     if cloud is None or cloud.load_balancers is None:
         return Controller("service", IdleReconciler())
-    logic = LoadBalancerReconciler(context, cloud, cloud.load_balancers)
-    controller = Controller("service", logic)
-    controller.watch(logic.services, logic.keys)
-    controller.watch(logic.slices, service_keys)
-    controller.watch(logic.nodes, logic.every_key, size=lambda _key: len(logic.nodes))
-    controller.watch(logic.config.maps, logic.every_key)
+    reconciler = LoadBalancerReconciler(context, cloud, cloud.load_balancers)
+    controller = Controller("service", reconciler)
+    controller.watch(reconciler.services, reconciler.keys)
+    controller.watch(reconciler.slices, service_keys)
+    controller.watch(reconciler.nodes, reconciler.all_keys, size=lambda _key: len(reconciler.nodes))
+    controller.watch(reconciler.config.maps, reconciler.all_keys)
     return controller
 
 
 class IdleReconciler:
-    """Does nothing; in place of a controller that the provider does not support."""
+    """A placeholder reconciler for features that the cloud provider does not support."""
 
     async def reconcile(self, key: Key) -> float | None:
-        """Do nothing."""
+        """Do nothing, because the cloud provider does not support this feature."""
         del key
         return None

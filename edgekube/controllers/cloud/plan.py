@@ -1,4 +1,7 @@
-"""Load balancer of a Service as the provider gets it, and the node that announces its addresses. Pure."""
+"""Converts Services and Nodes to the cloud provider's types, and selects the nodes for a load balancer.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
@@ -6,7 +9,7 @@ from hashlib import blake2b
 from ipaddress import ip_address, ip_network
 from typing import Any
 
-from edgekube.api.edge.machine_ports import MACHINE_PORTS
+from edgekube.api.edge.reserved_ports import MACHINE_PORTS
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.api.validation.networking.service_traffic import SOURCE_RANGES
@@ -17,21 +20,21 @@ from edgekube.controllers.nodes.health import is_node_ready
 FINALIZER = "service.kubernetes.io/load-balancer-cleanup"
 VOLUME_FINALIZER = "cloud.edgekube.io/volume"
 CLASS_PREFIX = "edgekube.io/"
-EXCLUDED = "node.kubernetes.io/exclude-from-external-load-balancers"
+EXCLUDE_LABEL = "node.kubernetes.io/exclude-from-external-load-balancers"
 _ORDER = {"ExternalIP": 0, "InternalIP": 1}
 _LAN_PREFIX_LENGTHS = {4: 24, 6: 64}
-"""Prefix lengths taken for a LAN, since the nodes' netmasks are unknown here."""
+"""The assumed prefix length of a LAN for each IP version. The nodes' real netmasks are not known here."""
 
 
 def wants_load_balancer(service: core_v1.Service, provider: str) -> bool:
-    """Tell whether this provider should have a load balancer for the Service."""
+    """Return whether the named cloud provider should run a load balancer for the Service."""
     spec = service.spec
-    mine = spec.load_balancer_class in {None, "", CLASS_PREFIX + provider, CLASS_PREFIX + "edge"}
-    return spec.type == "LoadBalancer" and mine and not service.metadata.deletion_timestamp
+    class_matches = spec.load_balancer_class in {None, "", CLASS_PREFIX + provider, CLASS_PREFIX + "edge"}
+    return spec.type == "LoadBalancer" and class_matches and not service.metadata.deletion_timestamp
 
 
 def load_balancer_of(service: core_v1.Service) -> LoadBalancer:
-    """Return the load balancer that the Service asks for."""
+    """Convert a Service to the load balancer description that the cloud provider receives."""
     meta = service.metadata
     spec = service.spec
     ingress = service.status.load_balancer.ingress if service.status.load_balancer else ()
@@ -50,21 +53,35 @@ def load_balancer_of(service: core_v1.Service) -> LoadBalancer:
     )
 
 
-def finalizer_patch(meta: meta_v1.ObjectMeta, *, present: bool, **more: Any) -> dict[str, Any]:
-    """Return the merge patch that adds or removes VOLUME_FINALIZER."""
+def finalizer_patch(meta: meta_v1.ObjectMeta, *, present: bool, **fields: Any) -> dict[str, Any]:
+    """Return a merge patch that adds or removes `VOLUME_FINALIZER`.
+
+    Args:
+        meta: The metadata of the object to patch.
+        present: True to add the finalizer, or False to remove it.
+        **fields: Other metadata fields to set in the same patch.
+    """
     names = [name for name in meta.finalizers if name != VOLUME_FINALIZER] + [VOLUME_FINALIZER] * present
-    return metadata_patch(meta.uid, finalizers=names or None, resourceVersion=meta.resource_version, **more)
+    return metadata_patch(meta.uid, finalizers=names or None, resourceVersion=meta.resource_version, **fields)
 
 
 def server_addresses(slices: Iterable[discovery_v1.EndpointSlice]) -> frozenset[str]:
     """Return the addresses of API servers, from the EndpointSlices of the Service `kubernetes`."""
-    return frozenset(address for item in slices for end in item.endpoints for address in end.addresses)
+    return frozenset(
+        address for item in slices for endpoint in item.endpoints for address in endpoint.addresses
+    )
 
 
 def reserve_ports(
     nodes: Iterable[CloudNode], servers: Collection[str], server_ports: Collection[int]
 ) -> list[CloudNode]:
-    """Return the nodes with the ports they need themselves; the API's and broker's on servers."""
+    """Return the nodes with `reserved_ports` set to the ports that load balancers must not use.
+
+    Args:
+        nodes: The nodes of a load balancer.
+        servers: The IP addresses of the servers.
+        server_ports: The ports of the API server and the MQTT broker, which are reserved only on servers.
+    """
     found = []
     for node in nodes:
         ports = MACHINE_PORTS.union(server_ports if set(node.addresses) & set(servers) else ())
@@ -73,7 +90,7 @@ def reserve_ports(
 
 
 def cloud_node(node: core_v1.Node) -> CloudNode:
-    """Return a node as the provider gets it."""
+    """Convert a Node to the description that the cloud provider receives."""
     known = [a for a in node.status.addresses if a.type in _ORDER and _is_machine_address(a.address)]
     addresses = sorted(known, key=lambda address: _ORDER[address.type])
     return CloudNode(
@@ -85,7 +102,10 @@ def cloud_node(node: core_v1.Node) -> CloudNode:
 
 
 def _is_machine_address(text: str) -> bool:
-    """Tell whether other machines could reach a node there: it may report any text."""
+    """Return whether `text` is an IP address that other machines could use to reach a node.
+
+    A node can report any string as its address.
+    """
     try:
         address = ip_address(text)
     except ValueError:
@@ -97,19 +117,28 @@ def _is_machine_address(text: str) -> bool:
 def target_nodes(
     service: core_v1.Service, nodes: Iterable[core_v1.Node], slices: Iterable[discovery_v1.EndpointSlice]
 ) -> list[CloudNode]:
-    """Return the nodes to balance to: ready ones; with externalTrafficPolicy Local only those with endpoints."""
-    near = _serving(slices) if service.spec.external_traffic_policy == "Local" else None
+    """Return the ready nodes that a Service's load balancer sends traffic to.
+
+    Args:
+        service: The Service. With `externalTrafficPolicy: Local`, only nodes that have a ready endpoint
+            count.
+        nodes: All nodes.
+        slices: The EndpointSlices of the Service.
+    """
+    endpoint_nodes = (
+        _nodes_with_ready_endpoints(slices) if service.spec.external_traffic_policy == "Local" else None
+    )
     return [
         cloud_node(node)
         for node in sorted(nodes, key=lambda node: node.metadata.name)
         if is_node_ready(node)
-        and EXCLUDED not in node.metadata.labels
+        and EXCLUDE_LABEL not in node.metadata.labels
         and not node.metadata.deletion_timestamp
-        and (near is None or node.metadata.name in near)
+        and (endpoint_nodes is None or node.metadata.name in endpoint_nodes)
     ]
 
 
-def _serving(slices: Iterable[discovery_v1.EndpointSlice]) -> Collection[str]:
+def _nodes_with_ready_endpoints(slices: Iterable[discovery_v1.EndpointSlice]) -> Collection[str]:
     return {
         endpoint.node_name
         for item in slices
@@ -119,16 +148,24 @@ def _serving(slices: Iterable[discovery_v1.EndpointSlice]) -> Collection[str]:
 
 
 def choose_announcer(service: core_v1.Service, addresses: Sequence[str], nodes: Sequence[CloudNode]) -> str:
-    """
-    Return the node that announces the addresses: the current one if possible, or one chosen by rendezvous hashing.
+    """Choose the node that announces a Service's load balancer addresses on the LAN.
 
-    Hashing spreads the addresses of a failed node over the others.
+    The current node is kept if possible. Otherwise, rendezvous hashing picks one, which spreads the addresses
+    of a failed node over the other nodes.
+
+    Args:
+        service: The Service.
+        addresses: The IP addresses to announce. Nodes on the same LAN as these addresses are preferred.
+        nodes: The candidate nodes.
+
+    Returns:
+        The name of the node, or "" if there are no candidates.
     """
-    neighbours = [node for node in nodes if _is_on_same_lan(node, addresses)] or list(nodes)
-    names = {node.name for node in neighbours}
-    now = service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION, "")
-    if now in names:
-        return now
+    neighbors = [node for node in nodes if _is_on_same_lan(node, addresses)] or list(nodes)
+    names = {node.name for node in neighbors}
+    current = service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION, "")
+    if current in names:
+        return current
     uid = service.metadata.uid
     return max(names, key=lambda name: blake2b(f"{uid} {name}".encode()).digest(), default="")
 
@@ -143,7 +180,7 @@ def _is_on_same_lan(node: CloudNode, addresses: Sequence[str]) -> bool:
 
 
 def load_balancer_status(assigned: LoadBalancerStatus) -> core_v1.LoadBalancerStatus:
-    """Return the Service's status.loadBalancer for what the provider assigned."""
+    """Convert the addresses that the provider assigned to a Service's `status.loadBalancer`."""
     if assigned.hostname:
         return core_v1.LoadBalancerStatus(ingress=(core_v1.LoadBalancerIngress(hostname=assigned.hostname),))
     mode = "Proxy" if assigned.proxied else "VIP"

@@ -1,7 +1,7 @@
-"""
-Cloud volumes for claims of the provisioner cloud.edgekube.io (what CSI's external-provisioner does).
+"""Creates and deletes cloud disks for claims that use the cloud.edgekube.io provisioner.
 
-A disk costs money, so some object answers for it at every instant: first the claim by a finalizer, then the volume.
+It does the work of CSI's external-provisioner. A disk costs money, so it must never be leaked. A finalizer
+tracks it at all times, first on the claim and then on the PersistentVolume.
 """
 
 from edgekube.api.helpers import persistent_volumes as rules
@@ -26,13 +26,22 @@ FS_TYPE = "csi.storage.k8s.io/fstype"
 RETRY_SECONDS = 15.0
 
 
-def volume_request(claim: Claim, found: storage_v1.StorageClass, *, zone: str) -> VolumeRequest:
-    """Return the disk that a claim needs; raises CloudError."""
+def volume_request(claim: Claim, storage_class: storage_v1.StorageClass, *, zone: str) -> VolumeRequest:
+    """Return the request for the cloud disk that a claim needs.
+
+    Args:
+        claim: The PersistentVolumeClaim.
+        storage_class: The claim's StorageClass.
+        zone: The availability zone to create the disk in.
+
+    Raises:
+        CloudError: The claim has an unsupported access mode or a data source.
+    """
     if set(claim.spec.access_modes) - MODES:
-        raise CloudError("spec.accessModes: a disk is attached to one node at a time")
+        raise CloudError("spec.accessModes: a cloud disk can be attached to only one node at a time")
     if claim.spec.data_source or claim.spec.data_source_ref:
         raise CloudError("spec.dataSource: snapshots and clones are not supported")
-    parameters = {name: value for name, value in found.parameters.items() if name != FS_TYPE}
+    parameters = {name: value for name, value in storage_class.parameters.items() if name != FS_TYPE}
     return VolumeRequest(
         name=_volume_name(claim),
         gibibytes=-(-rules.requested_bytes(claim) >> 30),
@@ -41,8 +50,8 @@ def volume_request(claim: Claim, found: storage_v1.StorageClass, *, zone: str) -
     )
 
 
-def new_volume(claim: Claim, found: storage_v1.StorageClass, *, disk: CloudVolume) -> Volume:
-    """Return the PersistentVolume of a disk."""
+def new_volume(claim: Claim, storage_class: storage_v1.StorageClass, *, disk: CloudVolume) -> Volume:
+    """Return the PersistentVolume that represents a cloud disk, reserved for the given claim."""
     in_zone = core_v1.NodeSelectorRequirement(key=ZONE, operator="In", values=(disk.zone,))
     selector = core_v1.NodeSelector(
         node_selector_terms=(core_v1.NodeSelectorTerm(match_expressions=(in_zone,)),)
@@ -57,20 +66,23 @@ def new_volume(claim: Claim, found: storage_v1.StorageClass, *, disk: CloudVolum
             capacity={"storage": f"{disk.gibibytes}Gi"},
             access_modes=claim.spec.access_modes,
             volume_mode=claim.spec.volume_mode,
-            persistent_volume_reclaim_policy=found.reclaim_policy or "Delete",
-            storage_class_name=found.metadata.name,
-            mount_options=found.mount_options,
+            persistent_volume_reclaim_policy=storage_class.reclaim_policy or "Delete",
+            storage_class_name=storage_class.metadata.name,
+            mount_options=storage_class.mount_options,
             claim_ref=rules.claim_reference(claim),
             node_affinity=core_v1.VolumeNodeAffinity(required=selector),
             csi=core_v1.CSIPersistentVolumeSource(
-                driver=CLOUD_DRIVER, volume_handle=disk.id, fs_type=found.parameters.get(FS_TYPE, "")
+                driver=CLOUD_DRIVER, volume_handle=disk.id, fs_type=storage_class.parameters.get(FS_TYPE, "")
             ),
         ),
     )
 
 
 class CloudProvisioner:
-    """Keys with a namespace are claims, the others volumes."""
+    """Creates cloud disks for PersistentVolumeClaims and deletes them with their PersistentVolumes.
+
+    A work queue key with a namespace identifies a claim. A key without one identifies a volume.
+    """
 
     def __init__(self, context: ControllerContext, disks: VolumeProvider) -> None:
         of = context.informers.of
@@ -84,12 +96,12 @@ class CloudProvisioner:
         self._events = context.events.recorder(CLOUD_DRIVER)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Make the disk of a claim, or delete that of a volume."""
+        """Create the disk for one claim, or delete the disk of one volume."""
         obj = self.claims.get(key) if key.namespace else self.volumes.get(key)
         if obj is None:
             return None
         try:
-            await (self._serve(obj) if isinstance(obj, Claim) else self._reclaim(obj))
+            await (self._reconcile_claim(obj) if isinstance(obj, Claim) else self._reclaim(obj))
         except CloudError as error:
             self._events.warning(
                 obj, "ProvisioningFailed" if key.namespace else "VolumeFailedDelete", str(error)
@@ -97,7 +109,12 @@ class CloudProvisioner:
             return RETRY_SECONDS
         return None
 
-    async def _serve(self, claim: Claim) -> None:
+    async def _reconcile_claim(self, claim: Claim) -> None:
+        """Create a cloud disk for a PersistentVolumeClaim, or remove the claim's finalizer.
+
+        The finalizer is removed once the claim has a volume or is being deleted. If the claim's disk has no
+        PersistentVolume and is not in use, the disk is deleted first.
+        """
         name = _volume_name(claim)
         has_volume = self.volumes.get(Key("", _volume_name(claim))) is not None
         if not (has_volume or claim.spec.volume_name or claim.metadata.deletion_timestamp):
@@ -108,12 +125,12 @@ class CloudProvisioner:
             await self._claim_writer.patch(key_of(claim), finalizer_patch(claim.metadata, present=False))
 
     async def _provision(self, claim: Claim) -> None:
-        found = self.classes.get(Key("", rules.storage_class_name(claim)))
+        storage_class = self.classes.get(Key("", rules.storage_class_name(claim)))
         selected = claim.metadata.annotations.get(rules.SELECTED_NODE, "")
         if (
-            found is None
-            or found.provisioner != CLOUD_DRIVER
-            or (found.volume_binding_mode == "WaitForFirstConsumer" and not selected)
+            storage_class is None
+            or storage_class.provisioner != CLOUD_DRIVER
+            or (storage_class.volume_binding_mode == "WaitForFirstConsumer" and not selected)
         ):
             return
         zones = {
@@ -122,23 +139,27 @@ class CloudProvisioner:
             if node.spec.provider_id
             and ZONE in node.metadata.labels
             and selected in {"", node.metadata.name}
-            and rules.can_provision(found, node.metadata.labels)
+            and rules.can_provision(storage_class, node.metadata.labels)
         }
         if not zones:
             if selected:
                 await self._claim_writer.patch(
                     key_of(claim), metadata_patch(claim.metadata.uid, annotations={rules.SELECTED_NODE: None})
                 )
+            problem = f"{selected} is not a" if selected else "there is no"
             raise CloudError(
-                f"{f'{selected} is no' if selected else 'there is no'} node in the cloud; name its zones in the StorageClass's allowedTopologies"
+                f"{problem} node in the cloud; list the cloud's zones in the StorageClass's allowedTopologies"
             )
-        request = volume_request(claim, found, zone=min(zones))
+        request = volume_request(claim, storage_class, zone=min(zones))
         if VOLUME_FINALIZER not in claim.metadata.finalizers:
             await self._claim_writer.patch(key_of(claim), finalizer_patch(claim.metadata, present=True))
-        await self._volume_writer.create(new_volume(claim, found, disk=await self._disks.create(request)))
+        await self._volume_writer.create(
+            new_volume(claim, storage_class, disk=await self._disks.create(request))
+        )
         self._events.normal(claim, "ProvisioningSucceeded", f"Successfully provisioned volume {request.name}")
 
     async def _reclaim(self, volume: Volume) -> None:
+        """Remove a deleted volume's finalizer, first deleting its disk if the reclaim policy is Delete."""
         meta = volume.metadata
         spec = volume.spec
         # A volume that is deleted before its claim keeps its disk until the claim is gone (KEP-2644).
@@ -153,7 +174,7 @@ class CloudProvisioner:
         await self._volume_writer.patch(key_of(volume), finalizer_patch(meta, present=False))
 
 
-def _is_ours(claim: Claim) -> bool:
+def _is_cloud_claim(claim: Claim) -> bool:
     meta = claim.metadata
     return meta.annotations.get(PROVISIONER) == CLOUD_DRIVER or VOLUME_FINALIZER in meta.finalizers
 
@@ -163,14 +184,14 @@ def _volume_name(claim: Claim) -> str:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller; idle if the provider has no volumes."""
+    """Create the cloud volume provisioner. It does nothing if the provider does not support volumes."""
     cloud = context.options.cloud
     if cloud is None or cloud.volumes is None:
         return Controller("cloud-provisioner", IdleReconciler())
-    logic = CloudProvisioner(context, cloud.volumes)
-    controller = Controller("cloud-provisioner", logic)
-    controller.watch(logic.claims, lambda claim: [key_of(claim)] if _is_ours(claim) else [])
-    controller.watch(logic.volumes, lambda volume: [key_of(volume)])
-    controller.wait_for(logic.nodes)
-    controller.wait_for(logic.classes)
+    reconciler = CloudProvisioner(context, cloud.volumes)
+    controller = Controller("cloud-provisioner", reconciler)
+    controller.watch(reconciler.claims, lambda claim: [key_of(claim)] if _is_cloud_claim(claim) else [])
+    controller.watch(reconciler.volumes, lambda volume: [key_of(volume)])
+    controller.wait_for(reconciler.nodes)
+    controller.wait_for(reconciler.classes)
     return controller

@@ -1,4 +1,4 @@
-"""CronJob controller (pkg/controller/cronjob)."""
+"""Creates Jobs on the schedule of each CronJob, like Kubernetes' pkg/controller/cronjob."""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -31,13 +31,14 @@ from edgekube.controllers.pod_creation import reporting_refusal
 KIND = "CronJob"
 SCHEDULED_TIMESTAMP = "batch.kubernetes.io/cronjob-scheduled-timestamp"
 WORKERS = 2
-ABSENT_SECONDS = 20.0
+NODE_NOT_READY_RETRY_SECONDS = 20.0
+"""The retry interval for a due CronJob while the node that it is pinned to is not ready."""
 MAX_WAIT_SECONDS = 60.0
-"""Schedules are of the wall clock, which may be set while we wait."""
+"""The longest delay between reconciles. Schedules follow the wall clock, which may be set during a wait."""
 
 
 class CronJobReconciler:
-    """Creates each CronJob's Jobs on schedule and deletes finished ones over the history limits."""
+    """Creates each CronJob's Jobs on schedule and deletes finished Jobs that exceed the history limits."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.cron_jobs = context.informers.of(batch.CRON_JOBS)
@@ -51,61 +52,65 @@ class CronJobReconciler:
         self._by_owner = Index(self.jobs, owner_or_namespace)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Create the Job that is due, and clean up finished ones."""
+        """Create a CronJob's Job if its scheduled time has come, and delete old finished Jobs."""
         owner = self.cron_jobs.get(key)
         if owner is None:
             return None
-        decided = plan(owner, self._by_owner.of(owner.metadata.uid), self._clock(), local=self._zone)
-        if decided.start is not None and (node := self._absent_node(owner)):
-            # Its Jobs would pile up, and all run at its return. It gets the last one then.
+        planned = plan(owner, self._by_owner.of(owner.metadata.uid), self._clock(), local=self._zone)
+        if planned.start is not None and (node := self._unready_pinned_node(owner)):
+            # Jobs would pile up and all run when the node reconnects. Only the latest is created at that
+            # point.
             self._events.normal(owner, "NodeAway", f"No Job is created until node {node} is ready again")
-            decided = replace(decided, start=None, replace=(), events=(), requeue_after=ABSENT_SECONDS)
-        for event in decided.events:
+            planned = replace(
+                planned, start=None, replace=(), events=(), requeue_after=NODE_NOT_READY_RETRY_SECONDS
+            )
+        for event in planned.events:
             self._events.record(owner, event)
-        for job in (*decided.delete_finished, *decided.replace):
+        for job in (*planned.delete_finished, *planned.replace):
             if await self._job_writer.delete(job, propagation="Background"):
                 self._events.normal(owner, "SuccessfulDelete", f"Deleted job: {job.metadata.name}")
-        await self._start(owner, decided)
-        return None if decided.requeue_after is None else min(decided.requeue_after, MAX_WAIT_SECONDS)
+        await self._start(owner, planned)
+        return None if planned.requeue_after is None else min(planned.requeue_after, MAX_WAIT_SECONDS)
 
-    def _absent_node(self, owner: batch_v1.CronJob) -> str:
-        """Return the node that a CronJob is pinned to, if that is not ready."""
+    def _unready_pinned_node(self, owner: batch_v1.CronJob) -> str:
+        """Return the name of the node that a CronJob is pinned to if it is not ready, or else ""."""
         job = owner.spec.job_template.spec
         node = self.nodes.get(Key("", pinned_node(job.template.spec))) if job else None
         return node.metadata.name if node and not is_node_ready(node) else ""
 
-    async def _start(self, owner: batch_v1.CronJob, decided: Plan) -> None:
-        status = decided.status
-        if decided.start is not None:
+    async def _start(self, owner: batch_v1.CronJob, planned: Plan) -> None:
+        """Create the Job for a scheduled run if one must start, and write the CronJob's status."""
+        status = planned.status
+        if planned.start is not None:
             try:
-                async with reporting_refusal(partial(self._refused, owner, status)):
-                    job = await self._job_writer.create(_job(owner, decided.start, local=self._zone))
+                async with reporting_refusal(partial(self._report_create_failure, owner, status)):
+                    job = await self._job_writer.create(_new_job(owner, planned.start, local=self._zone))
                 self._events.normal(owner, "SuccessfulCreate", f"Created job: {job.metadata.name}")
             except AlreadyExists:
-                # The cache is stale, or another owner's Job has the name.
-                name = Key(owner.metadata.namespace, job_name(owner, decided.start))
-                found = await self._job_writer.get_live(name)
-                if found is None or not is_controlled_by(found, owner):
+                # Either the cache is stale, or a Job with a different owner has this name.
+                name = Key(owner.metadata.namespace, job_name(owner, planned.start))
+                existing = await self._job_writer.get_live(name)
+                if existing is None or not is_controlled_by(existing, owner):
                     raise
-                job = found
-            status = with_started_job(status, job, decided.start)
-        await self._write(owner, status)
+                job = existing
+            status = with_started_job(status, job, planned.start)
+        await self._write_status(owner, status)
 
-    async def _refused(
+    async def _report_create_failure(
         self, owner: batch_v1.CronJob, status: batch_v1.CronJobStatus, error: StatusError
     ) -> None:
         self._events.warning(owner, "FailedCreate", f"Error creating job: {error}")
-        await self._write(owner, status)
+        await self._write_status(owner, status)
 
-    async def _write(self, owner: batch_v1.CronJob, status: batch_v1.CronJobStatus) -> None:
+    async def _write_status(self, owner: batch_v1.CronJob, status: batch_v1.CronJobStatus) -> None:
         if status != owner.status:
             await self._writer.update(msgspec.structs.replace(owner, status=status), subresource="status")
 
 
-def _job(owner: batch_v1.CronJob, due: float, *, local: tzinfo) -> batch_v1.Job:
+def _new_job(owner: batch_v1.CronJob, due: float, *, local: tzinfo) -> batch_v1.Job:
     template = owner.spec.job_template
     if template.spec is None:
-        raise TerminalError(f"{owner.metadata.name}: no spec.jobTemplate.spec")
+        raise TerminalError(f"CronJob {owner.metadata.name} has no spec.jobTemplate.spec")
     meta = template.metadata or meta_v1.ObjectMeta()
     zone = cron.parse(owner.spec.schedule, owner.spec.time_zone, local=local).zone
     when = datetime.fromtimestamp(due, zone).isoformat().replace("+00:00", "Z")
@@ -121,15 +126,15 @@ def _job(owner: batch_v1.CronJob, due: float, *, local: tzinfo) -> batch_v1.Job:
     )
 
 
-def _owner(job: batch_v1.Job) -> Iterable[Key]:
+def _cron_job_keys(job: batch_v1.Job) -> Iterable[Key]:
     return owner_keys(job, KIND)
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = CronJobReconciler(context)
-    controller = Controller("cronjob", logic, workers=WORKERS)
-    controller.watch(logic.cron_jobs, lambda cron_job: [key_of(cron_job)])
-    controller.watch(logic.jobs, _owner)
-    controller.wait_for(logic.nodes)
+    """Create the CronJob controller."""
+    reconciler = CronJobReconciler(context)
+    controller = Controller("cronjob", reconciler, workers=WORKERS)
+    controller.watch(reconciler.cron_jobs, lambda cron_job: [key_of(cron_job)])
+    controller.watch(reconciler.jobs, _cron_job_keys)
+    controller.wait_for(reconciler.nodes)
     return controller

@@ -1,4 +1,4 @@
-"""DaemonSet controller (pkg/controller/daemon)."""
+"""Runs one pod of each DaemonSet on every eligible node, like Kubernetes' pkg/controller/daemon."""
 
 import asyncio
 from collections.abc import Iterable, Sequence
@@ -33,9 +33,9 @@ from edgekube.lib.backoff import Backoff
 KIND = "DaemonSet"
 WORKERS = 2
 BURST = 250
-"""Pods created or deleted by one reconcile at most."""
+"""The maximum number of pods that one reconcile creates, and the maximum that it deletes."""
 MAX_REPLACE_DELAY_SECONDS = 900.0
-"""Longest back-off between replacements of a failing pod."""
+"""The longest backoff between replacements of a pod that keeps failing."""
 
 
 class DaemonSetReconciler:
@@ -55,7 +55,7 @@ class DaemonSetReconciler:
         self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
         self._in_namespace = Index(self.sets, namespace_of)
         self._failures = Backoff[tuple[str, str]](first=1.0, limit=MAX_REPLACE_DELAY_SECONDS)
-        self._patience: dict[tuple[str, str], float] = {}
+        self._backoff_until: dict[tuple[str, str], float] = {}
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
         """Return the keys of the DaemonSets to reconcile when a pod changes."""
@@ -64,11 +64,11 @@ class DaemonSetReconciler:
         )
 
     def all_keys(self) -> Iterable[Key]:
-        """Return the keys of all DaemonSets, to reconcile when a node changes."""
-        return [key_of(found) for found in self.sets]
+        """Return the keys of all DaemonSets, which are reconciled whenever a node changes."""
+        return [key_of(daemon_set) for daemon_set in self.sets]
 
     async def reconcile(self, key: Key) -> float | None:
-        """Take one DaemonSet a step towards its spec."""
+        """Create and delete one DaemonSet's pods, and update its status and revisions."""
         owner = self.sets.get(key)
         if owner is None or is_empty(owner.spec.selector):
             return None
@@ -81,36 +81,44 @@ class DaemonSetReconciler:
         )
         if owner.metadata.deletion_timestamp:
             return None
-        old = (owner.status.collision_count or 0) if owner.status else 0
-        history, collisions = await self.revisions.sync(owner, old, self._writer)
-        label = history.current.metadata.labels[REVISION_LABEL]
-        facts = ObservedDaemonSet(
+        previous_collisions = (owner.status.collision_count or 0) if owner.status else 0
+        history, collisions = await self.revisions.sync(owner, previous_collisions, self._writer)
+        revision_hash = history.current.metadata.labels[REVISION_LABEL]
+        observed = ObservedDaemonSet(
             owner=owner,
             nodes=tuple(self.nodes),
             pods=pods,
-            revision_hash=label,
+            revision_hash=revision_hash,
             now=self._clock(),
             parse=self._times.parse,
         )
-        decided = plan(facts)
-        async with reporting_refusal(lambda _error: self._write(owner, status(facts, collisions))):
-            waits = await self._manage(owner, decided, label)
-        if not decided.has_changes:
-            await self._write(owner, status(facts, collisions))
+        planned = plan(observed)
+        async with reporting_refusal(lambda _error: self._write_status(owner, status(observed, collisions))):
+            backoff_delay = await self._apply_plan(owner, planned, revision_hash)
+        if not planned.has_changes:
+            await self._write_status(owner, status(observed, collisions))
             live = {pod.metadata.labels.get(REVISION_LABEL, "") for pod in pods}
             names = {r.metadata.name for r in history.old if r.metadata.labels.get(REVISION_LABEL) in live}
             await self.revisions.truncate(owner, history, names)
-        return min((wait for wait in (decided.requeue_after, waits) if wait is not None), default=None)
+        return min(
+            (wait for wait in (planned.requeue_after, backoff_delay) if wait is not None), default=None
+        )
 
-    async def _manage(self, owner: apps_v1.DaemonSet, decided: Plan, label: str) -> float | None:
-        failed, waits = self._failed_pods_to_replace(owner, decided.failed)
+    async def _apply_plan(self, owner: apps_v1.DaemonSet, planned: Plan, revision_hash: str) -> float | None:
+        """Delete and create the DaemonSet pods that `planned` lists.
+
+        Returns:
+            The seconds until the next failed pod may be replaced, or None if no failed pod is waiting for its
+            backoff to end.
+        """
+        failed, backoff_delay = self._failed_pods_to_replace(owner, planned.failed)
         try:
             async with asyncio.TaskGroup() as group:
-                for pod in (*decided.delete, *failed)[:BURST]:
+                for pod in (*planned.delete, *failed)[:BURST]:
                     group.create_task(self._delete(owner, pod))
             await create_in_batches(
-                decided.create[:BURST],
-                lambda node: self._create(owner, node, label),
+                planned.create[:BURST],
+                lambda node: self._create(owner, node, revision_hash),
                 owner=owner,
                 owners=self.sets,
             )
@@ -119,52 +127,54 @@ class DaemonSetReconciler:
             if isinstance(error, StatusError):
                 self._events.warning(owner, "FailedCreate", f"Error creating: {error}")
             raise error from group_error
-        return waits
+        return backoff_delay
 
     def _failed_pods_to_replace(
         self, owner: apps_v1.DaemonSet, failed: Sequence[core_v1.Pod]
     ) -> tuple[Sequence[core_v1.Pod], float | None]:
-        """Return the failed pods whose back-off is over, and the seconds until the next one's is."""
+        """Return the failed pods whose backoff has ended, and the seconds until the next backoff ends."""
         due = []
-        waits = []
+        delays = []
         now = self._tick()
         for pod in failed:
-            place = (owner.metadata.uid, pod.spec.node_name)
-            patient_until = self._patience.get(place, 0.0)
-            if now < patient_until:
-                waits.append(patient_until - now)
+            backoff_key = (owner.metadata.uid, pod.spec.node_name)
+            backoff_until = self._backoff_until.get(backoff_key, 0.0)
+            if now < backoff_until:
+                delays.append(backoff_until - now)
                 continue
-            if now - patient_until > 2 * MAX_REPLACE_DELAY_SECONDS:
-                self._failures.forget(place)
-            self._patience[place] = now + self._failures.next(place)
-            which = f"{pod.metadata.namespace}/{pod.metadata.name} on node {pod.spec.node_name}"
+            if now - backoff_until > 2 * MAX_REPLACE_DELAY_SECONDS:
+                self._failures.forget(backoff_key)
+            self._backoff_until[backoff_key] = now + self._failures.next(backoff_key)
+            description = f"{pod.metadata.namespace}/{pod.metadata.name} on node {pod.spec.node_name}"
             self._events.warning(
-                owner, "FailedDaemonPod", f"Found failed daemon pod {which}, will try to kill it"
+                owner, "FailedDaemonPod", f"Found failed daemon pod {description}, will try to kill it"
             )
             due.append(pod)
-        return due, min(waits, default=None)
+        return due, min(delays, default=None)
 
-    async def _create(self, owner: apps_v1.DaemonSet, node: str, label: str) -> None:
-        pod = await self._pod_writer.create(new_pod(owner, node, label))
+    async def _create(self, owner: apps_v1.DaemonSet, node: str, revision_hash: str) -> None:
+        pod = await self._pod_writer.create(new_pod(owner, node, revision_hash))
         self._events.normal(owner, "SuccessfulCreate", f"Created pod: {pod.metadata.name}")
 
     async def _delete(self, owner: apps_v1.DaemonSet, pod: core_v1.Pod) -> None:
         if await self._pod_writer.delete(pod):
             self._events.normal(owner, "SuccessfulDelete", f"Deleted pod: {pod.metadata.name}")
 
-    async def _write(self, owner: apps_v1.DaemonSet, desired: apps_v1.DaemonSetStatus) -> None:
+    async def _write_status(self, owner: apps_v1.DaemonSet, desired: apps_v1.DaemonSetStatus) -> None:
         if desired != owner.status:
             await self._writer.update(msgspec.structs.replace(owner, status=desired), subresource="status")
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = DaemonSetReconciler(context)
-    controller = Controller("daemonset", logic, workers=WORKERS)
-    controller.watch(logic.sets, lambda found: [key_of(found)])
+    """Create the DaemonSet controller."""
+    reconciler = DaemonSetReconciler(context)
+    controller = Controller("daemonset", reconciler, workers=WORKERS)
+    controller.watch(reconciler.sets, lambda found: [key_of(found)])
     owned = context.informers.index(core.PODS, owner_or_namespace)
     pods = context.informers.subset(core.PODS, is_outside_replica_sets)
-    controller.watch(pods, logic.keys_of_pod, size=partial(count_owned, logic.sets, owned))
-    controller.watch(logic.nodes, lambda _node: logic.all_keys(), size=lambda _key: len(logic.nodes))
-    controller.watch(logic.revisions.reader, lambda revision: owner_keys(revision, KIND))
+    controller.watch(pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.sets, owned))
+    controller.watch(
+        reconciler.nodes, lambda _node: reconciler.all_keys(), size=lambda _key: len(reconciler.nodes)
+    )
+    controller.watch(reconciler.revisions.reader, lambda revision: owner_keys(revision, KIND))
     return controller

@@ -1,4 +1,7 @@
-"""Plan of a DaemonSet: nodes that get a pod, pods to delete, and the new status. Pure."""
+"""Decides which pods a DaemonSet creates and deletes, and computes its new status.
+
+The functions in this module do no I/O.
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -17,7 +20,7 @@ ON_DELETE = "OnDelete"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedDaemonSet:
-    """A DaemonSet, all nodes, its pods, and the hash of its current revision."""
+    """The input for planning: a DaemonSet, all nodes, its pods and the hash of its current revision."""
 
     owner: apps_v1.DaemonSet
     nodes: Sequence[core_v1.Node]
@@ -25,12 +28,12 @@ class ObservedDaemonSet:
     revision_hash: str
     now: float
     parse: ParseTime = parse_time
-    """Reads since when pods are ready."""
+    """Converts the timestamp at which a pod became ready to Unix seconds."""
 
 
 @dataclass(slots=True)
 class Plan:
-    """Nodes to create a pod on, pods to delete, and failed pods to replace after a back-off."""
+    """The nodes that need a pod, the pods to delete, and the failed pods to replace after a backoff."""
 
     create: list[str] = field(default_factory=list)
     delete: list[core_v1.Pod] = field(default_factory=list)
@@ -39,141 +42,154 @@ class Plan:
 
     @property
     def has_changes(self) -> bool:
-        """Tell whether pods are created or deleted."""
+        """Whether any pod of the DaemonSet must be created or deleted."""
         return bool(self.create or self.delete or self.failed)
 
 
 @dataclass(frozen=True, slots=True)
 class _DaemonNode:
-    """A node with the DaemonSet's pods on it."""
+    """A node and the DaemonSet's pods on it."""
 
     name: str
     node_fit: NodeFit
     pods: tuple[core_v1.Pod, ...]
 
 
-def plan(facts: ObservedDaemonSet) -> Plan:
-    """Plan the next step."""
-    decided = Plan(
+def plan(observed: ObservedDaemonSet) -> Plan:
+    """Decide which pods a DaemonSet must create and delete next."""
+    planned = Plan(
         requeue_after=seconds_until_next_available(
-            facts.pods, facts.owner.spec.min_ready_seconds or 0, now=facts.now, parse=facts.parse
+            observed.pods, observed.owner.spec.min_ready_seconds or 0, now=observed.now, parse=observed.parse
         )
     )
-    if facts.owner.metadata.deletion_timestamp:
-        return decided
-    nodes = _daemon_nodes(facts)
+    if observed.owner.metadata.deletion_timestamp:
+        return planned
+    nodes = _daemon_nodes(observed)
     for node in nodes:
-        _manage(facts, decided, node)
+        _plan_node(observed, planned, node)
     known = {node.name for node in nodes}
-    lost = [
-        pod for pod in facts.pods if target_node(pod) not in known and not pod.metadata.deletion_timestamp
+    stranded = [
+        pod for pod in observed.pods if target_node(pod) not in known and not pod.metadata.deletion_timestamp
     ]
-    # Pods bound to a deleted node are left to pod garbage collection.
-    decided.delete += [pod for pod in lost if not pod.spec.node_name and target_node(pod)]
-    strategy = facts.owner.spec.update_strategy
-    if not decided.has_changes and (strategy is None or strategy.type != ON_DELETE):
-        _rolling_update(facts, decided, nodes)
-    return decided
+    # Pods that are bound to a deleted node are left to the pod garbage collector.
+    planned.delete += [pod for pod in stranded if not pod.spec.node_name and target_node(pod)]
+    strategy = observed.owner.spec.update_strategy
+    if not planned.has_changes and (strategy is None or strategy.type != ON_DELETE):
+        _rolling_update(observed, planned, nodes)
+    return planned
 
 
-def is_updated(facts: ObservedDaemonSet, pod: core_v1.Pod) -> bool:
-    """Tell whether the pod has the current template."""
-    return pod.metadata.labels.get(REVISION_LABEL) == facts.revision_hash
+def is_updated(observed: ObservedDaemonSet, pod: core_v1.Pod) -> bool:
+    """Return whether a pod was created from the DaemonSet's current template."""
+    return pod.metadata.labels.get(REVISION_LABEL) == observed.revision_hash
 
 
-def is_available(facts: ObservedDaemonSet, pod: core_v1.Pod) -> bool:
-    """Tell whether the pod has been ready for minReadySeconds and is not terminating."""
-    at = available_at(pod, facts.owner.spec.min_ready_seconds or 0, parse=facts.parse)
-    return at is not None and at <= facts.now and not pod.metadata.deletion_timestamp
+def is_available(observed: ObservedDaemonSet, pod: core_v1.Pod) -> bool:
+    """Return whether a pod has been ready for `minReadySeconds` and is not terminating."""
+    at = available_at(pod, observed.owner.spec.min_ready_seconds or 0, parse=observed.parse)
+    return at is not None and at <= observed.now and not pod.metadata.deletion_timestamp
 
 
-def _daemon_nodes(facts: ObservedDaemonSet) -> list[_DaemonNode]:
+def _daemon_nodes(observed: ObservedDaemonSet) -> list[_DaemonNode]:
     by_node: dict[str, list[core_v1.Pod]] = defaultdict(list)
-    for pod in facts.pods:
+    for pod in observed.pods:
         by_node[target_node(pod)].append(pod)
     return [
         _DaemonNode(
-            node.metadata.name, node_fit(facts.owner, node), tuple(by_node.get(node.metadata.name, ()))
+            node.metadata.name, node_fit(observed.owner, node), tuple(by_node.get(node.metadata.name, ()))
         )
-        for node in facts.nodes
+        for node in observed.nodes
     ]
 
 
-def _manage(facts: ObservedDaemonSet, decided: Plan, node: _DaemonNode) -> None:
-    """Create a node's missing pod, delete surplus ones."""
-    going = [pod for pod in node.pods if pod.metadata.deletion_timestamp]
-    failed = [pod for pod in node.pods if pod.status.phase in TERMINAL_PHASES and pod not in going]
-    running = [pod for pod in node.pods if pod not in going and pod not in failed]
+def _plan_node(observed: ObservedDaemonSet, planned: Plan, node: _DaemonNode) -> None:
+    """Decide which DaemonSet pods to create or delete on one node, and add them to `planned`."""
+    terminating = [pod for pod in node.pods if pod.metadata.deletion_timestamp]
+    failed = [pod for pod in node.pods if pod.status.phase in TERMINAL_PHASES and pod not in terminating]
+    running = [pod for pod in node.pods if pod not in terminating and pod not in failed]
     if not node.node_fit.may_stay:
-        decided.delete += [*running, *failed]
+        planned.delete += [*running, *failed]
         return
     if not node.pods:
         if node.node_fit.should_run:
-            decided.create.append(node.name)
+            planned.create.append(node.name)
         return
-    decided.failed += failed
+    planned.failed += failed
     if len(running) > 1:
-        decided.delete += _surplus_pods(facts, running)
+        planned.delete += _surplus_pods(observed, running)
 
 
-def _surplus_pods(facts: ObservedDaemonSet, running: Sequence[core_v1.Pod]) -> Sequence[core_v1.Pod]:
-    """Return the surplus pods of a node; with maxSurge an old pod stays until the new one is available."""
+def _surplus_pods(observed: ObservedDaemonSet, running: Sequence[core_v1.Pod]) -> Sequence[core_v1.Pod]:
+    """Return the pods to delete because a node runs more than one pod of the DaemonSet.
+
+    With `maxSurge`, an old pod is kept until its replacement is available.
+    """
     by_age = sorted(
         running, key=lambda pod: (not pod.spec.node_name, parse_time(pod.metadata.creation_timestamp))
     )
-    new = [pod for pod in by_age if is_updated(facts, pod)]
-    old = [pod for pod in by_age if not is_updated(facts, pod)]
-    if not (_max_surge(facts, len(facts.nodes)) and new and old):
+    new = [pod for pod in by_age if is_updated(observed, pod)]
+    old = [pod for pod in by_age if not is_updated(observed, pod)]
+    if not (_max_surge(observed, len(observed.nodes)) and new and old):
         return by_age[1:]
-    if is_available(facts, new[0]) or not is_available(facts, old[0]):
+    if is_available(observed, new[0]) or not is_available(observed, old[0]):
         return [*new[1:], *old]
     return [*new[1:], *old[1:]]
 
 
-def _rolling_update(facts: ObservedDaemonSet, decided: Plan, nodes: Sequence[_DaemonNode]) -> None:
-    """Replace pods of older revisions: with maxSurge create first, delete later; else within maxUnavailable."""
+def _rolling_update(observed: ObservedDaemonSet, planned: Plan, nodes: Sequence[_DaemonNode]) -> None:
+    """Plan the replacement of pods that have an older revision.
+
+    With `maxSurge`, the new pod is created before the old one is deleted. Otherwise, old pods are deleted
+    first, within the `maxUnavailable` limit.
+    """
     active = [node for node in nodes if node.node_fit.should_run]
-    surge = _max_surge(facts, len(active))
-    fewer = _max_unavailable(facts, len(active))
-    old = [(node, pod) for node in active for pod in _staying(node) if not is_updated(facts, pod)]
+    surge = _max_surge(observed, len(active))
+    max_unavailable = _max_unavailable(observed, len(active))
+    old = [
+        (node, pod) for node in active for pod in _non_terminating_pods(node) if not is_updated(observed, pod)
+    ]
     if surge:
-        surging = sum(len(_staying(node)) > 1 for node in active)
-        alone = [node for node, pod in old if len(_staying(node)) == 1 and is_available(facts, pod)]
-        decided.delete += [
-            pod for node, pod in old if len(_staying(node)) == 1 and not is_available(facts, pod)
+        surging = sum(len(_non_terminating_pods(node)) > 1 for node in active)
+        surge_candidates = [
+            node for node, pod in old if len(_non_terminating_pods(node)) == 1 and is_available(observed, pod)
         ]
-        decided.create += [node.name for node in alone[: max(0, surge - surging)]]
+        planned.delete += [
+            pod
+            for node, pod in old
+            if len(_non_terminating_pods(node)) == 1 and not is_available(observed, pod)
+        ]
+        planned.create += [node.name for node in surge_candidates[: max(0, surge - surging)]]
         return
-    missing = sum(not any(is_available(facts, pod) for pod in node.pods) for node in active)
-    broken = [pod for _, pod in old if not is_available(facts, pod)]
-    working = [pod for _, pod in old if is_available(facts, pod)]
-    # Unavailable pods are replaced without using up maxUnavailable.
-    decided.delete += [*broken, *working[: max(0, fewer - missing)]]
+    missing = sum(not any(is_available(observed, pod) for pod in node.pods) for node in active)
+    unavailable = [pod for _, pod in old if not is_available(observed, pod)]
+    available = [pod for _, pod in old if is_available(observed, pod)]
+    # Replacing a pod that is already unavailable does not count against maxUnavailable.
+    planned.delete += [*unavailable, *available[: max(0, max_unavailable - missing)]]
 
 
-def _staying(node: _DaemonNode) -> list[core_v1.Pod]:
+def _non_terminating_pods(node: _DaemonNode) -> list[core_v1.Pod]:
     return [pod for pod in node.pods if not pod.metadata.deletion_timestamp]
 
 
-def _max_surge(facts: ObservedDaemonSet, nodes: int) -> int:
-    rolling = _rolling(facts)
+def _max_surge(observed: ObservedDaemonSet, nodes: int) -> int:
+    rolling = _rolling_update_settings(observed)
     return scaled(rolling.max_surge or 0, nodes, round_up=True)
 
 
-def _max_unavailable(facts: ObservedDaemonSet, nodes: int) -> int:
-    desired = _rolling(facts).max_unavailable
+def _max_unavailable(observed: ObservedDaemonSet, nodes: int) -> int:
+    desired = _rolling_update_settings(observed).max_unavailable
     return scaled(1 if desired is None else desired, nodes, round_up=True)
 
 
-def _rolling(facts: ObservedDaemonSet) -> apps_v1.RollingUpdateDaemonSet:
-    strategy = facts.owner.spec.update_strategy
+def _rolling_update_settings(observed: ObservedDaemonSet) -> apps_v1.RollingUpdateDaemonSet:
+    strategy = observed.owner.spec.update_strategy
     return (strategy and strategy.rolling_update) or apps_v1.RollingUpdateDaemonSet()
 
 
-def status(facts: ObservedDaemonSet, collisions: int) -> apps_v1.DaemonSetStatus:
-    """Return the new status; `collisions` is collisionCount."""
-    old = facts.owner.status or _NONE
-    counts: Mapping[str, int] = _counts(facts)
+def status(observed: ObservedDaemonSet, collisions: int) -> apps_v1.DaemonSetStatus:
+    """Compute a DaemonSet's new status, with `collisions` as its `collisionCount`."""
+    old = observed.owner.status or _EMPTY_STATUS
+    counts: Mapping[str, int] = _counts(observed)
     return apps_v1.DaemonSetStatus(
         current_number_scheduled=counts["current"],
         desired_number_scheduled=counts["desired"],
@@ -184,18 +200,18 @@ def status(facts: ObservedDaemonSet, collisions: int) -> apps_v1.DaemonSetStatus
         number_unavailable=counts["desired"] - counts["available"] or None,
         collision_count=collisions or old.collision_count,
         conditions=old.conditions,
-        observed_generation=facts.owner.metadata.generation,
+        observed_generation=observed.owner.metadata.generation,
     )
 
 
-_NONE = apps_v1.DaemonSetStatus(
+_EMPTY_STATUS = apps_v1.DaemonSetStatus(
     current_number_scheduled=0, desired_number_scheduled=0, number_misscheduled=0, number_ready=0
 )
 
 
-def _counts(facts: ObservedDaemonSet) -> dict[str, int]:
+def _counts(observed: ObservedDaemonSet) -> dict[str, int]:
     counts = dict.fromkeys(("current", "desired", "misplaced", "ready", "updated", "available"), 0)
-    for node in _daemon_nodes(facts):
+    for node in _daemon_nodes(observed):
         if not node.node_fit.should_run:
             counts["misplaced"] += bool(node.pods)
             continue
@@ -206,6 +222,6 @@ def _counts(facts: ObservedDaemonSet) -> dict[str, int]:
         newest = max(node.pods, key=lambda pod: parse_time(pod.metadata.creation_timestamp))
         ready = [pod for pod in node.pods if ready_since(pod) is not None]
         counts["ready"] += bool(ready)
-        counts["available"] += any(is_available(facts, pod) for pod in ready)
-        counts["updated"] += is_updated(facts, newest)
+        counts["available"] += any(is_available(observed, pod) for pod in ready)
+        counts["updated"] += is_updated(observed, newest)
     return counts

@@ -1,4 +1,4 @@
-"""Deployment controller (pkg/controller/deployment)."""
+"""Rolls out Deployments by creating and scaling ReplicaSets, like Kubernetes' pkg/controller/deployment."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -35,7 +35,7 @@ WORKERS = 4
 
 
 class DeploymentReconciler:
-    """Rolls the ReplicaSets of each Deployment out to its current template."""
+    """Scales the ReplicaSets of each Deployment until all pods use its current template."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.deployments = context.informers.of(apps.DEPLOYMENTS)
@@ -57,7 +57,7 @@ class DeploymentReconciler:
         )
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
-        """Return the key of the Deployment with strategy Recreate that waits for this pod to terminate."""
+        """Yield the key of a pod's Deployment if it uses Recreate, which waits for old pods to terminate."""
         reference = get_controller_of(pod)
         rs = self.sets.get(Key(pod.metadata.namespace, reference.name)) if reference else None
         for key in self.keys_of_set(rs) if rs else ():
@@ -66,52 +66,68 @@ class DeploymentReconciler:
                 yield key
 
     async def reconcile(self, key: Key) -> float | None:
-        """Take one Deployment a step towards its spec."""
-        found = self.deployments.get(key)
-        if found is None:
+        """Advance one Deployment's rollout by one step and update its status."""
+        deployment = self.deployments.get(key)
+        if deployment is None:
             return None
-        if is_empty(found.spec.selector):
+        if is_empty(deployment.spec.selector):
             self._events.warning(
-                found,
+                deployment,
                 "SelectingAll",
                 "This deployment is selecting all pods. A non-empty selector is required.",
             )
             return None
         sets = await claim_objects(
-            found, found.spec.selector, self._candidates(found), owners=self._writer, objects=self._set_writer
+            deployment,
+            deployment.spec.selector,
+            self._candidates(deployment),
+            owners=self._writer,
+            objects=self._set_writer,
         )
-        decided = plan(found, sets, self._running(found, sets), self._clock(), parse=self._times.parse)
-        if decided.create is not None and not await self._create(found, decided.create):
+        planned = plan(
+            deployment,
+            sets,
+            self._running_pod_counts(deployment, sets),
+            self._clock(),
+            parse=self._times.parse,
+        )
+        if planned.create is not None and not await self._create(deployment, planned.create):
             return None
-        for old, new in decided.updates:
+        for old, new in planned.updates:
             await self._set_writer.update(new)
-            self._record_scaling(found, new, desired_replicas(old))
-        await self._write_status(found, decided.status, revision=decided.revision)
-        for rs in decided.delete:
+            self._record_scaling(deployment, new, desired_replicas(old))
+        await self._write_status(deployment, planned.status, revision=planned.revision)
+        for rs in planned.delete:
             await self._set_writer.delete(rs, propagation="Background")
-        return decided.requeue_after
+        return planned.requeue_after
 
     async def _write_status(
-        self, found: apps_v1.Deployment, status: apps_v1.DeploymentStatus, *, revision: str
+        self, deployment: apps_v1.Deployment, status: apps_v1.DeploymentStatus, *, revision: str
     ) -> None:
-        """Write the status, and with it the revision: any other write of an annotation is a new generation."""
-        meta = found.metadata
+        """Write a Deployment's status together with its revision annotation.
+
+        Both go through the status subresource, because a normal update of the annotation would increase the
+        Deployment's generation.
+        """
+        meta = deployment.metadata
         if revision:
             meta = msgspec.structs.replace(meta, annotations={**meta.annotations, REVISION: revision})
-        if status != found.status or meta.annotations != found.metadata.annotations:
-            desired = msgspec.structs.replace(found, metadata=meta, status=status)
+        if status != deployment.status or meta.annotations != deployment.metadata.annotations:
+            desired = msgspec.structs.replace(deployment, metadata=meta, status=status)
             await self._writer.update(desired, subresource="status")
 
     async def _create(self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet) -> bool:
-        """Create the new ReplicaSet; return False on a name collision, which the next reconcile resolves."""
+        """Create the new ReplicaSet. Return False on a name collision, which the next reconcile resolves."""
         try:
-            async with reporting_refusal(partial(self._refused, owner, rs)):
+            async with reporting_refusal(partial(self._report_create_failure, owner, rs)):
                 await self._set_writer.create(rs)
         except AlreadyExists:
-            there = await self._set_writer.get_live(key_of(rs))
-            reference = get_controller_of(there) if there else None
-            ours = reference is not None and reference.uid == owner.metadata.uid
-            if there is None or not (ours and is_same_template(there.spec.template, rs.spec.template)):
+            existing = await self._set_writer.get_live(key_of(rs))
+            reference = get_controller_of(existing) if existing else None
+            is_owned = reference is not None and reference.uid == owner.metadata.uid
+            if existing is None or not (
+                is_owned and is_same_template(existing.spec.template, rs.spec.template)
+            ):
                 count = (owner.status.collision_count or 0) + 1
                 status = msgspec.structs.replace(owner.status, collision_count=count)
                 await self._writer.update(msgspec.structs.replace(owner, status=status), subresource="status")
@@ -120,7 +136,9 @@ class DeploymentReconciler:
             self._record_scaling(owner, rs, 0)
         return True
 
-    async def _refused(self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet, error: StatusError) -> None:
+    async def _report_create_failure(
+        self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet, error: StatusError
+    ) -> None:
         reason = "ReplicaSetCreateError"
         message = f'Failed to create new replica set "{rs.metadata.name}": {error}'
         self._events.warning(owner, reason, message)
@@ -132,14 +150,19 @@ class DeploymentReconciler:
 
     def _record_scaling(self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet, before: int) -> None:
         if desired_replicas(rs) != before:
-            way = "up" if desired_replicas(rs) > before else "down"
-            message = f"Scaled {way} replica set {rs.metadata.name} from {before} to {desired_replicas(rs)}"
+            direction = "up" if desired_replicas(rs) > before else "down"
+            message = (
+                f"Scaled {direction} replica set {rs.metadata.name} from {before} to {desired_replicas(rs)}"
+            )
             self._events.normal(owner, "ScalingReplicaSet", message)
 
     def _candidates(self, owner: apps_v1.Deployment) -> Sequence[apps_v1.ReplicaSet]:
         return (*self._by_owner.of(owner.metadata.uid), *self._by_owner.of(owner.metadata.namespace))
 
-    def _running(self, owner: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSet]) -> Mapping[str, int]:
+    def _running_pod_counts(
+        self, owner: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSet]
+    ) -> Mapping[str, int]:
+        """Count the unterminated pods of each ReplicaSet by its UID. Only Recreate needs these counts."""
         if not is_recreate(owner):
             return {}
         counts: Counter[str] = Counter()
@@ -150,10 +173,10 @@ class DeploymentReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = DeploymentReconciler(context)
-    controller = Controller("deployment", logic, workers=WORKERS)
-    controller.watch(logic.deployments, lambda d: [key_of(d)])
-    controller.watch(logic.sets, logic.keys_of_set)
-    controller.watch(logic.pods, logic.keys_of_pod)
+    """Create the Deployment controller."""
+    reconciler = DeploymentReconciler(context)
+    controller = Controller("deployment", reconciler, workers=WORKERS)
+    controller.watch(reconciler.deployments, lambda d: [key_of(d)])
+    controller.watch(reconciler.sets, reconciler.keys_of_set)
+    controller.watch(reconciler.pods, reconciler.keys_of_pod)
     return controller

@@ -1,4 +1,7 @@
-"""Plan of a Deployment: ReplicaSets to create, scale and delete, and the new status. Pure."""
+"""Decides which ReplicaSets a Deployment creates, scales and deletes, and computes its new status.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -18,21 +21,26 @@ DEFAULT_HISTORY_LIMIT = 10
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Writes for one Deployment, in this order; `requeue_after`: seconds until progressDeadlineSeconds is over."""
+    """The changes to make for one Deployment."""
 
     create: apps_v1.ReplicaSet | None
     updates: tuple[tuple[apps_v1.ReplicaSet, apps_v1.ReplicaSet], ...]
-    """ReplicaSets as they are and as they should be."""
+    """The ReplicaSets to update, as pairs of the current and the desired object."""
     delete: tuple[apps_v1.ReplicaSet, ...]
     revision: str
-    """Revision annotation for the Deployment; "" keeps the current one."""
+    """The new value of the Deployment's revision annotation, or "" to keep the current one."""
     status: apps_v1.DeploymentStatus
     requeue_after: float | None
+    """The seconds until `progressDeadlineSeconds` expires, or None if no deadline is running."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Step:
-    """New sizes by ReplicaSet name, and the size of a ReplicaSet to create (None: none)."""
+    """One step of a rollout.
+
+    `sizes` holds the new replica counts by ReplicaSet name. `create` is the replica count of a ReplicaSet to
+    create, or None to create none.
+    """
 
     sizes: Mapping[str, int]
     create: int | None = None
@@ -46,7 +54,15 @@ def plan(
     *,
     parse: ParseTime = parse_time,
 ) -> Plan:
-    """Plan the next step for a Deployment with ReplicaSets `sets`; `running` counts pods by ReplicaSet uid."""
+    """Plan the next step of a Deployment's rollout.
+
+    Args:
+        deployment: The Deployment.
+        sets: The ReplicaSets that it controls.
+        running: The number of unterminated pods by ReplicaSet UID. Only the Recreate strategy uses it.
+        now: The current time in Unix seconds.
+        parse: Converts a timestamp to Unix seconds.
+    """
     new = find_new_replica_set(deployment, sets)
     olds = [rs for rs in replica_counts.oldest_first(sets) if rs is not new]
     conditions = Conditions(deployment.status.conditions, now, parse)
@@ -59,25 +75,30 @@ def plan(
     step = (
         _Step(rollout.scale_proportionally(deployment, new, olds))
         if resizing
-        else _step(deployment, new, olds, running)
+        else _next_step(deployment, new, olds, running)
     )
     number = max([replica_counts.revision_number(rs) for rs in olds], default=0) + 1
     created = None if step.create is None else new_replica_set(deployment, step.create, number)
     if new is not None:
         number = max(number, replica_counts.revision_number(new))
-    drafts = {rs.metadata.name: _draft(deployment, rs, step.sizes, number if rs is new else 0) for rs in sets}
-    updates = tuple((rs, drafts[rs.metadata.name]) for rs in sets if drafts[rs.metadata.name] != rs)
-    planned = [*drafts.values(), *([created] if created else [])]
+    desired_sets = {
+        rs.metadata.name: _desired_replica_set(deployment, rs, step.sizes, number if rs is new else 0)
+        for rs in sets
+    }
+    updates = tuple(
+        (rs, desired_sets[rs.metadata.name]) for rs in sets if desired_sets[rs.metadata.name] != rs
+    )
+    planned = [*desired_sets.values(), *([created] if created else [])]
     _update_progressing(deployment, new, created, conditions)
     desired = _status(
         deployment,
-        drafts[new.metadata.name] if new else created,
+        desired_sets[new.metadata.name] if new else created,
         planned,
         conditions,
         rolling=not resizing,
     )
     done = paused or (not resizing and not updates and status.is_complete(deployment, desired))
-    left = status.seconds_left(deployment, conditions)
+    remaining = status.seconds_left(deployment, conditions)
     return Plan(
         create=created,
         updates=updates,
@@ -85,15 +106,15 @@ def plan(
         revision=str(number) if new or created else "",
         status=desired,
         requeue_after=None
-        if left is None or paused or status.is_complete(deployment, desired)
-        else max(left, 0) + 1,
+        if remaining is None or paused or status.is_complete(deployment, desired)
+        else max(remaining, 0) + 1,
     )
 
 
 def find_new_replica_set(
     deployment: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSet]
 ) -> apps_v1.ReplicaSet | None:
-    """Return the oldest ReplicaSet with the current template; None if there is none."""
+    """Return the oldest ReplicaSet that has the Deployment's current template, or None."""
     for rs in replica_counts.oldest_first(sets):
         if is_same_template(rs.spec.template, deployment.spec.template):
             return rs
@@ -101,7 +122,13 @@ def find_new_replica_set(
 
 
 def new_replica_set(deployment: apps_v1.Deployment, size: int, revision: int) -> apps_v1.ReplicaSet:
-    """Return a ReplicaSet with the current template."""
+    """Build a ReplicaSet from a Deployment's current template.
+
+    Args:
+        deployment: The Deployment.
+        size: The initial number of replicas.
+        revision: The revision number to annotate the ReplicaSet with.
+    """
     value = template_hash(deployment.spec.template, deployment.status.collision_count or 0)
     template = with_hash_label(deployment.spec.template, value)
     selector = deployment.spec.selector
@@ -113,7 +140,7 @@ def new_replica_set(deployment: apps_v1.Deployment, size: int, revision: int) ->
             labels=template.metadata.labels,
             annotations={
                 **replica_counts.annotations_to_copy(deployment),
-                **_sizing(deployment),
+                **_replica_annotations(deployment),
                 replica_counts.REVISION: str(revision),
             },
             owner_references=(controller_reference(deployment),),
@@ -129,7 +156,7 @@ def new_replica_set(deployment: apps_v1.Deployment, size: int, revision: int) ->
     )
 
 
-def _step(
+def _next_step(
     deployment: apps_v1.Deployment,
     new: apps_v1.ReplicaSet | None,
     olds: Sequence[apps_v1.ReplicaSet],
@@ -142,22 +169,25 @@ def _step(
             return _Step({})
     size = desired_replicas(new) if new else 0
     total = size + sum(map(desired_replicas, olds))
-    goal = rollout.scale_up_new(deployment, size, total)
+    target = rollout.scale_up_new(deployment, size, total)
     if new is None:
-        return _Step({}, create=goal)
-    if goal != size:
-        return _Step({new.metadata.name: goal})
+        return _Step({}, create=target)
+    if target != size:
+        return _Step({new.metadata.name: target})
     return _Step(rollout.scale_down_old(deployment, new, olds))
 
 
-def _draft(
+def _desired_replica_set(
     deployment: apps_v1.Deployment, rs: apps_v1.ReplicaSet, sizes: Mapping[str, int], revision: int
 ) -> apps_v1.ReplicaSet:
-    """Return `rs` with its new size and annotations; `revision` is 0 for old ReplicaSets, which keep theirs."""
+    """Return a copy of a ReplicaSet with its new size and annotations.
+
+    `revision` is the new value of its revision annotation, or 0 to leave that annotation unchanged.
+    """
     annotations = dict(rs.metadata.annotations)
     spec = rs.spec
     if rs.metadata.name in sizes:
-        annotations |= _sizing(deployment)
+        annotations |= _replica_annotations(deployment)
         spec = msgspec.structs.replace(spec, replicas=sizes[rs.metadata.name])
     if revision:
         annotations |= {
@@ -169,11 +199,11 @@ def _draft(
     return msgspec.structs.replace(rs, metadata=meta, spec=spec)
 
 
-def _sizing(deployment: apps_v1.Deployment) -> dict[str, str]:
-    goal = desired_replicas(deployment)
+def _replica_annotations(deployment: apps_v1.Deployment) -> dict[str, str]:
+    target = desired_replicas(deployment)
     return {
-        replica_counts.DESIRED_REPLICAS: str(goal),
-        replica_counts.MAX_REPLICAS: str(goal + replica_counts.max_surge(deployment)),
+        replica_counts.DESIRED_REPLICAS: str(target),
+        replica_counts.MAX_REPLICAS: str(target + replica_counts.max_surge(deployment)),
     }
 
 
@@ -211,18 +241,18 @@ def _status(
 def _replica_sets_to_delete(
     deployment: apps_v1.Deployment, olds: Sequence[apps_v1.ReplicaSet]
 ) -> tuple[apps_v1.ReplicaSet, ...]:
-    """Return old ReplicaSets without pods to delete: the lowest revisions over revisionHistoryLimit."""
+    """Return the oldest revisions that exceed `revisionHistoryLimit` and have no pods."""
     limit = deployment.spec.revision_history_limit
     alive = [rs for rs in olds if not rs.metadata.deletion_timestamp]
     surplus = max(len(alive) - (DEFAULT_HISTORY_LIMIT if limit is None else limit), 0)
     ranked = sorted(alive, key=replica_counts.revision_number)[:surplus]
-    return tuple(rs for rs in ranked if _idle(rs))
+    return tuple(rs for rs in ranked if _is_scaled_to_zero(rs))
 
 
-def _idle(rs: apps_v1.ReplicaSet) -> bool:
-    seen = (rs.status.observed_generation or 0) if rs.status else 0
+def _is_scaled_to_zero(rs: apps_v1.ReplicaSet) -> bool:
+    observed_generation = (rs.status.observed_generation or 0) if rs.status else 0
     return (
         desired_replicas(rs) == 0
         and replica_counts.status_replicas(rs) == 0
-        and (rs.metadata.generation or 0) <= seen
+        and (rs.metadata.generation or 0) <= observed_generation
     )

@@ -1,4 +1,4 @@
-"""Replica counts and limits of a Deployment and its ReplicaSets, and the annotations that hold them."""
+"""Reads the replica counts, rollout limits and annotations of Deployments and their ReplicaSets."""
 
 from collections.abc import Iterable, Mapping
 
@@ -23,39 +23,39 @@ NOT_COPIED = frozenset(
 
 
 def available_replicas(rs: apps_v1.ReplicaSet) -> int:
-    """Return status.availableReplicas."""
+    """Return a ReplicaSet's `status.availableReplicas`, or 0 if it is unset."""
     return (rs.status.available_replicas or 0) if rs.status else 0
 
 
 def ready_replicas(rs: apps_v1.ReplicaSet) -> int:
-    """Return status.readyReplicas."""
+    """Return a ReplicaSet's `status.readyReplicas`, or 0 if it is unset."""
     return (rs.status.ready_replicas or 0) if rs.status else 0
 
 
 def status_replicas(rs: apps_v1.ReplicaSet) -> int:
-    """Return status.replicas: the pods that exist."""
+    """Return a ReplicaSet's `status.replicas`, which is the number of pods that exist."""
     return rs.status.replicas if rs.status else 0
 
 
-def _or_quarter(desired: int | str | None) -> int | str:
+def _or_default_percentage(desired: int | str | None) -> int | str:
     return "25%" if desired is None else desired
 
 
 def _fenceposts(deployment: apps_v1.Deployment) -> tuple[int, int]:
-    """Return maxSurge and maxUnavailable as pods (ResolveFenceposts)."""
+    """Return `maxSurge` and `maxUnavailable` as numbers of pods (ResolveFenceposts in Kubernetes)."""
     strategy = deployment.spec.strategy
     if strategy is not None and strategy.type == "Recreate":
         return 0, 0
     rolling = (strategy and strategy.rolling_update) or apps_v1.RollingUpdateDeployment()
     total = desired_replicas(deployment)
-    extra = scaled(_or_quarter(rolling.max_surge), total, round_up=True)
-    fewer = scaled(_or_quarter(rolling.max_unavailable), total, round_up=False)
+    surge = scaled(_or_default_percentage(rolling.max_surge), total, round_up=True)
+    unavailable = scaled(_or_default_percentage(rolling.max_unavailable), total, round_up=False)
     # If both were 0, the rollout could neither add nor remove a pod.
-    return (extra, fewer) if extra or fewer else (0, 1)
+    return (surge, unavailable) if surge or unavailable else (0, 1)
 
 
 def max_surge(deployment: apps_v1.Deployment) -> int:
-    """Return how many pods may exist above spec.replicas."""
+    """Return how many pods a Deployment can have in addition to `spec.replicas` during a rollout."""
     return _fenceposts(deployment)[0]
 
 
@@ -74,16 +74,16 @@ def _age(rs: apps_v1.ReplicaSet) -> tuple[str, str]:
 
 
 def oldest_first(sets: Iterable[apps_v1.ReplicaSet]) -> list[apps_v1.ReplicaSet]:
-    """Sort by creation."""
+    """Return the ReplicaSets sorted by creation time, oldest first."""
     return sorted(sets, key=_age)
 
 
 def newest_first(sets: Iterable[apps_v1.ReplicaSet]) -> list[apps_v1.ReplicaSet]:
-    """Sort by creation, the newest first."""
+    """Return the ReplicaSets sorted by creation time, newest first."""
     return sorted(sets, key=_age, reverse=True)
 
 
-def _number(annotations: Mapping[str, str], name: str, default: int) -> int:
+def _int_annotation(annotations: Mapping[str, str], name: str, default: int) -> int:
     try:
         return int(annotations[name])
     except (KeyError, ValueError):
@@ -91,20 +91,24 @@ def _number(annotations: Mapping[str, str], name: str, default: int) -> int:
 
 
 def revision_number(rs: apps_v1.ReplicaSet) -> int:
-    """Return the revision annotation; 0 if missing."""
-    return _number(rs.metadata.annotations, REVISION, 0)
+    """Return the number in a ReplicaSet's revision annotation, or 0 if it is missing."""
+    return _int_annotation(rs.metadata.annotations, REVISION, 0)
 
 
 def desired_replicas_annotation(rs: apps_v1.ReplicaSet, default: int) -> int:
     """Return the Deployment's spec.replicas at the time this ReplicaSet was last scaled."""
-    return _number(rs.metadata.annotations, DESIRED_REPLICAS, default)
+    return _int_annotation(rs.metadata.annotations, DESIRED_REPLICAS, default)
 
 
 def max_replicas_annotation(rs: apps_v1.ReplicaSet, default: int) -> int:
-    """Return spec.replicas + maxSurge at the time this ReplicaSet was last scaled."""
-    return _number(rs.metadata.annotations, MAX_REPLICAS, default)
+    """Return the number in a ReplicaSet's max-replicas annotation, or else `default`.
+
+    The annotation records the Deployment's `spec.replicas` plus `maxSurge` at the time when the ReplicaSet
+    was last scaled.
+    """
+    return _int_annotation(rs.metadata.annotations, MAX_REPLICAS, default)
 
 
 def annotations_to_copy(deployment: apps_v1.Deployment) -> dict[str, str]:
-    """Return the annotations that ReplicaSets inherit, e.g. kubernetes.io/change-cause."""
+    """Return the Deployment annotations that ReplicaSets inherit, such as kubernetes.io/change-cause."""
     return {name: text for name, text in deployment.metadata.annotations.items() if name not in NOT_COPIED}

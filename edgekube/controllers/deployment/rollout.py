@@ -1,12 +1,15 @@
-"""
-Rollout arithmetic: the next size of each ReplicaSet of a Deployment (pkg/controller/deployment).
+"""Computes the next size of each ReplicaSet during a Deployment's rollout (pkg/controller/deployment).
 
-`new` is the ReplicaSet with the current template, `olds` are the others. Results map names to sizes and leave
-out ReplicaSets that keep theirs. A RollingUpdate alternates two moves, one each time it is reconciled:
-`scale_up_new` as far as maxSurge allows, `scale_down_old` as far as maxUnavailable allows.
+In this module, `new` is the ReplicaSet with the current template and `olds` are all the others. Results map
+ReplicaSet names to sizes. A ReplicaSet that is not listed keeps its size.
 
-Example with replicas 4, maxSurge 1, maxUnavailable 1, as old/new (* = new pods not available yet):
-4/0 → 4/1* → 3/1* → 3/2*, and once those are available → 1/2 → 1/4* → 0/4.
+A RollingUpdate alternates between two steps, one per reconcile. `scale_up_new` adds as many pods as
+`maxSurge` allows, and `scale_down_old` removes as many as `maxUnavailable` allows.
+
+This example has 4 replicas, `maxSurge` 1 and `maxUnavailable` 1. Sizes are shown as old/new, and * marks new
+pods that are not available yet:
+
+    4/0 → 4/1* → 3/1* → 3/2* → (the new pods become available) → 1/2 → 1/4* → 0/4
 """
 
 import math
@@ -30,44 +33,58 @@ RECREATE = "Recreate"
 
 
 def is_recreate(deployment: apps_v1.Deployment) -> bool:
-    """Tell whether the strategy is Recreate: all old pods terminate before the first new one is created."""
+    """Return whether a Deployment uses Recreate, which stops all old pods before creating new ones."""
     strategy = deployment.spec.strategy
     return strategy is not None and strategy.type == RECREATE
 
 
 def scale_up_new(deployment: apps_v1.Deployment, size_now: int, total: int) -> int:
-    """Return the next size of the new ReplicaSet; `total` is the size of all ReplicaSets together."""
-    goal = desired_replicas(deployment)
-    if size_now >= goal or is_recreate(deployment):
-        return goal
-    room = goal + max_surge(deployment) - total
-    return size_now + max(0, min(room, goal - size_now))
+    """Return the next size of the new ReplicaSet, as far as `maxSurge` allows.
+
+    Args:
+        deployment: The Deployment.
+        size_now: The current size of the new ReplicaSet.
+        total: The combined size of all the Deployment's ReplicaSets.
+    """
+    target = desired_replicas(deployment)
+    if size_now >= target or is_recreate(deployment):
+        return target
+    room = target + max_surge(deployment) - total
+    return size_now + max(0, min(room, target - size_now))
 
 
 def scale_down_old(
     deployment: apps_v1.Deployment, new: apps_v1.ReplicaSet, olds: Iterable[apps_v1.ReplicaSet]
 ) -> Sizes:
-    """Return smaller sizes for old ReplicaSets: first their unavailable pods, then as maxUnavailable allows."""
+    """Return reduced sizes for the old ReplicaSets, as far as `maxUnavailable` allows.
+
+    Unavailable pods are removed before available ones.
+
+    Args:
+        deployment: The Deployment.
+        new: The ReplicaSet with the current template.
+        olds: All other ReplicaSets of the Deployment.
+    """
     targets = oldest_first(active_replica_sets(olds))
-    floor = desired_replicas(deployment) - max_unavailable(deployment)
+    min_available = desired_replicas(deployment) - max_unavailable(deployment)
     total = desired_replicas(new) + sum(map(desired_replicas, targets))
-    # Pods that may go now. New pods that are not available yet do not count, or the rollout could go on with
-    # a broken template until no working pod is left.
-    spare = total - floor - (desired_replicas(new) - available_replicas(new))
-    if not targets or spare <= 0:
+    # The number of pods that can be removed now. New pods that are not available yet do not count. Otherwise,
+    # a rollout of a broken template could continue until no working pod is left.
+    removable = total - min_available - (desired_replicas(new) - available_replicas(new))
+    if not targets or removable <= 0:
         return {}
     sizes = {rs.metadata.name: desired_replicas(rs) for rs in targets}
-    # Pods that are not available serve nobody: they go first, and cost no availability.
+    # Remove unavailable pods first, because that does not reduce availability.
     for rs in targets:
-        broken = min(spare, max(0, sizes[rs.metadata.name] - available_replicas(rs)))
-        sizes[rs.metadata.name] -= broken
-        spare -= broken
-    # Then available pods, as many as there are above the minimum.
-    healthy = available_replicas(new) + sum(map(available_replicas, targets)) - floor
+        unavailable = min(removable, max(0, sizes[rs.metadata.name] - available_replicas(rs)))
+        sizes[rs.metadata.name] -= unavailable
+        removable -= unavailable
+    # Then remove available pods, down to the required minimum.
+    healthy = available_replicas(new) + sum(map(available_replicas, targets)) - min_available
     for rs in targets:
-        fewer = max(0, min(healthy, sizes[rs.metadata.name]))
-        sizes[rs.metadata.name] -= fewer
-        healthy -= fewer
+        removed = max(0, min(healthy, sizes[rs.metadata.name]))
+        sizes[rs.metadata.name] -= removed
+        healthy -= removed
     return {
         rs.metadata.name: sizes[rs.metadata.name]
         for rs in targets
@@ -76,12 +93,12 @@ def scale_down_old(
 
 
 def scale_to_zero(olds: Iterable[apps_v1.ReplicaSet]) -> Sizes:
-    """Return size 0 for every old ReplicaSet that has replicas."""
+    """Map the name of each old ReplicaSet that still has replicas to a new size of 0."""
     return {rs.metadata.name: 0 for rs in active_replica_sets(olds)}
 
 
 def is_scaling(deployment: apps_v1.Deployment, sets: Iterable[apps_v1.ReplicaSet]) -> bool:
-    """Tell whether spec.replicas changed since the ReplicaSets were last scaled."""
+    """Return whether a Deployment's `spec.replicas` has changed since its ReplicaSets were scaled."""
     return any(
         desired_replicas_annotation(rs, desired_replicas(deployment)) != desired_replicas(deployment)
         for rs in active_replica_sets(sets)
@@ -91,21 +108,29 @@ def is_scaling(deployment: apps_v1.Deployment, sets: Iterable[apps_v1.ReplicaSet
 def scale_proportionally(
     deployment: apps_v1.Deployment, new: apps_v1.ReplicaSet | None, olds: Sequence[apps_v1.ReplicaSet]
 ) -> Sizes:
-    """Return sizes after a change of spec.replicas; during a rollout each ReplicaSet gets its share of the change."""
-    goal = desired_replicas(deployment)
-    alone = _active_or_latest(new, olds)
-    if alone is not None:
-        return {alone.metadata.name: goal}
+    """Return the sizes of a Deployment's ReplicaSets after its `spec.replicas` has changed.
+
+    During a rollout, the change is split among the ReplicaSets in proportion to their sizes.
+
+    Args:
+        deployment: The Deployment.
+        new: The ReplicaSet with the current template, or None if it does not exist yet.
+        olds: All other ReplicaSets of the Deployment.
+    """
+    target = desired_replicas(deployment)
+    single = _active_or_latest(new, olds)
+    if single is not None:
+        return {single.metadata.name: target}
     if (
         new is not None
-        and desired_replicas(new) == goal == desired_replicas_annotation(new, -1)
-        and available_replicas(new) == goal
+        and desired_replicas(new) == target == desired_replicas_annotation(new, -1)
+        and available_replicas(new) == target
     ):
         return scale_to_zero(olds)
     if is_recreate(deployment):
         return {}
     sets = active_replica_sets([*olds, *([new] if new else [])])
-    allowed = goal + max_surge(deployment) if goal > 0 else 0
+    allowed = target + max_surge(deployment) if target > 0 else 0
     add = allowed - sum(map(desired_replicas, sets))
     if add == 0:
         return {rs.metadata.name: desired_replicas(rs) for rs in sets}
@@ -114,13 +139,16 @@ def scale_proportionally(
 
 
 def _distribute(deployment: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSet], add: int) -> Sizes:
-    """Share `add` replicas (negative: remove) among `sets`, the largest first; it also takes what rounding left over."""
+    """Distribute `add` replicas among `sets`, which must be sorted largest first.
+
+    A negative number removes replicas. The largest ReplicaSet absorbs any rounding error.
+    """
     sizes: dict[str, int] = {}
     added = 0
     for rs in sets:
-        left = add - added
+        remaining = add - added
         share = _fraction(deployment, rs)
-        share = min(share, left) if add > 0 else max(share, left)
+        share = min(share, remaining) if add > 0 else max(share, remaining)
         sizes[rs.metadata.name] = desired_replicas(rs) + share
         added += share
     largest = sets[0].metadata.name
@@ -129,21 +157,28 @@ def _distribute(deployment: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSe
 
 
 def _fraction(deployment: apps_v1.Deployment, rs: apps_v1.ReplicaSet) -> int:
-    """Return the change that keeps the ReplicaSet's share of all replicas, maxSurge included."""
-    goal = desired_replicas(deployment)
-    if goal == 0:
+    """Return how many replicas a ReplicaSet gains or loses when its Deployment is scaled.
+
+    The ReplicaSet keeps its share of the Deployment's total, which is `spec.replicas` plus `maxSurge`.
+    """
+    target = desired_replicas(deployment)
+    if target == 0:
         return -desired_replicas(rs)
     before = max_replicas_annotation(rs, deployment.status.replicas or 0)
     if before <= 0:
         return 0
-    ideal = desired_replicas(rs) * (goal + max_surge(deployment)) / before
+    ideal = desired_replicas(rs) * (target + max_surge(deployment)) / before
     return math.floor(ideal + 0.5) - desired_replicas(rs)
 
 
 def _active_or_latest(
     new: apps_v1.ReplicaSet | None, olds: Sequence[apps_v1.ReplicaSet]
 ) -> apps_v1.ReplicaSet | None:
-    """Return the only ReplicaSet with replicas, or the newest if none has any; None if several have."""
+    """Return the Deployment's only ReplicaSet that has replicas.
+
+    If no ReplicaSet has replicas, return the newest ReplicaSet. Return None if several have replicas, or if
+    there are no ReplicaSets.
+    """
     running = active_replica_sets([*olds, *([new] if new else [])])
     if len(running) > 1:
         return None

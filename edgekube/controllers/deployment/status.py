@@ -1,4 +1,4 @@
-"""Status of a Deployment: replica counts, and the conditions that `kubectl rollout status` reads."""
+"""Computes a Deployment's replica counts and the conditions that `kubectl rollout status` reads."""
 
 from collections.abc import Callable, Sequence
 
@@ -24,7 +24,7 @@ NO_DEADLINE = 2**31 - 1
 
 
 class Conditions:
-    """Conditions of a Deployment while its new status is computed."""
+    """A mutable set of a Deployment's conditions, used while its new status is computed."""
 
     def __init__(self, conditions: Sequence[Condition], now: float, parse: ParseTime = parse_time) -> None:
         self._conditions = {condition.type: condition for condition in conditions}
@@ -32,21 +32,29 @@ class Conditions:
         self._parse = parse
 
     def get(self, kind: str) -> Condition | None:
-        """Return the condition of that type."""
+        """Return the condition of the given type, or None if there is none."""
         return self._conditions.get(kind)
 
     def drop(self, kind: str) -> None:
-        """Remove the condition of that type."""
+        """Remove the condition of the given type if it exists."""
         self._conditions.pop(kind, None)
 
     def set(self, kind: str, status: str, reason: str, message: str, *, touch: bool = False) -> None:
-        """Set a condition; an equal status and reason change nothing, unless `touch` (renews lastUpdateTime)."""
+        """Set a condition, unless it already has this status and reason.
+
+        Args:
+            kind: The condition type.
+            status: "True", "False" or "Unknown".
+            reason: The machine-readable reason.
+            message: The explanation for people.
+            touch: Update the condition and its `lastUpdateTime` even if the status and reason are unchanged.
+        """
         old = self._conditions.get(kind)
         if old and not touch and (old.status, old.reason) == (status, reason):
             return
         time = format_time(self._now)
         since = old.last_transition_time if old and old.status == status else time
-        # To the end of the list, where scripts look for the newest.
+        # Move the condition to the end of the list, where scripts expect the newest one.
         self.drop(kind)
         self._conditions[kind] = Condition(
             type=kind,
@@ -62,7 +70,7 @@ class Conditions:
         return self._now - self._parse(condition.last_update_time)
 
     def all(self) -> tuple[Condition, ...]:
-        """Return the conditions."""
+        """Return all conditions, with the most recently changed one last."""
         return tuple(self._conditions.values())
 
 
@@ -72,9 +80,16 @@ def count_replicas(
     sets: Sequence[apps_v1.ReplicaSet],
     conditions: Conditions,
 ) -> apps_v1.DeploymentStatus:
-    """Return the status with new replica counts and the Available condition."""
-    up = sum(map(available_replicas, sets))
-    if up >= desired_replicas(deployment) - max_unavailable(deployment):
+    """Return a Deployment's status with current replica counts and the Available condition.
+
+    Args:
+        deployment: The Deployment.
+        new: The ReplicaSet with the current template, or None if it does not exist yet.
+        sets: All ReplicaSets of the Deployment, including `new`.
+        conditions: The Deployment's conditions, which are updated in place.
+    """
+    available = sum(map(available_replicas, sets))
+    if available >= desired_replicas(deployment) - max_unavailable(deployment):
         conditions.set(AVAILABLE, "True", "MinimumReplicasAvailable", "Deployment has minimum availability.")
     else:
         message = "Deployment does not have minimum availability."
@@ -84,19 +99,19 @@ def count_replicas(
         replicas=sum(map(status_replicas, sets)) or None,
         updated_replicas=(status_replicas(new) if new else 0) or None,
         ready_replicas=sum(map(ready_replicas, sets)) or None,
-        available_replicas=up or None,
-        unavailable_replicas=max(0, sum(map(desired_replicas, sets)) - up) or None,
-        terminating_replicas=sum(one.status.terminating_replicas or 0 for one in sets if one.status),
+        available_replicas=available or None,
+        unavailable_replicas=max(0, sum(map(desired_replicas, sets)) - available) or None,
+        terminating_replicas=sum(rs.status.terminating_replicas or 0 for rs in sets if rs.status),
         collision_count=deployment.status.collision_count,
         conditions=conditions.all(),
     )
 
 
 def is_complete(deployment: apps_v1.Deployment, status: apps_v1.DeploymentStatus) -> bool:
-    """Tell whether all replicas are updated and available, and no old ones are left."""
-    goal = desired_replicas(deployment)
+    """Return whether all replicas are updated and available, and no old replicas remain."""
+    target = desired_replicas(deployment)
     return (
-        (status.updated_replicas or 0) == (status.replicas or 0) == (status.available_replicas or 0) == goal
+        (status.updated_replicas or 0) == (status.replicas or 0) == (status.available_replicas or 0) == target
     )
 
 
@@ -106,7 +121,14 @@ def update_progress(
     status: apps_v1.DeploymentStatus,
     conditions: Conditions,
 ) -> apps_v1.DeploymentStatus:
-    """Return `status` with the Progressing condition updated."""
+    """Return a Deployment's status with the Progressing condition updated.
+
+    Args:
+        deployment: The Deployment, with its previous status.
+        new: The ReplicaSet with the current template, or None if it does not exist yet.
+        status: The new status from `count_replicas`.
+        conditions: The Deployment's conditions, which are updated in place.
+    """
     current = conditions.get(PROGRESSING)
     if not has_deadline(deployment):
         conditions.drop(PROGRESSING)
@@ -148,13 +170,13 @@ def _has_progressed(old: apps_v1.DeploymentStatus, new: apps_v1.DeploymentStatus
 
 
 def has_deadline(deployment: apps_v1.Deployment) -> bool:
-    """Tell whether the rollout has a progressDeadlineSeconds."""
+    """Return whether a Deployment has a `progressDeadlineSeconds` limit."""
     deadline = deployment.spec.progress_deadline_seconds
     return deadline is not None and deadline != NO_DEADLINE
 
 
 def has_timed_out(deployment: apps_v1.Deployment, conditions: Conditions) -> bool:
-    """Tell whether the rollout made no progress for progressDeadlineSeconds."""
+    """Return whether a rollout has made no progress for `progressDeadlineSeconds`."""
     current = conditions.get(PROGRESSING)
     if current is None or current.reason == COMPLETE:
         return False
@@ -163,7 +185,7 @@ def has_timed_out(deployment: apps_v1.Deployment, conditions: Conditions) -> boo
 
 
 def seconds_left(deployment: apps_v1.Deployment, conditions: Conditions) -> float | None:
-    """Return the seconds until the rollout times out; None if it cannot."""
+    """Return the seconds until a rollout times out, or None if no deadline is running."""
     current = conditions.get(PROGRESSING)
     if current is None or not has_deadline(deployment) or current.reason in {COMPLETE, TIMED_OUT}:
         return None
@@ -171,21 +193,27 @@ def seconds_left(deployment: apps_v1.Deployment, conditions: Conditions) -> floa
 
 
 def update_paused_condition(deployment: apps_v1.Deployment, conditions: Conditions) -> None:
-    """Record in Progressing that the rollout was paused or resumed, so that a pause does not time out."""
+    """Record a pause or resume in the Progressing condition, so that a paused rollout cannot time out."""
     current = conditions.get(PROGRESSING)
     if not has_deadline(deployment) or (current and current.reason == TIMED_OUT):
         return
-    was = current is not None and current.reason == "DeploymentPaused"
-    if deployment.spec.paused and not was:
+    was_paused = current is not None and current.reason == "DeploymentPaused"
+    if deployment.spec.paused and not was_paused:
         conditions.set(PROGRESSING, "Unknown", "DeploymentPaused", "Deployment is paused")
-    elif was and not deployment.spec.paused:
+    elif was_paused and not deployment.spec.paused:
         conditions.set(PROGRESSING, "Unknown", "DeploymentResumed", "Deployment is resumed")
 
 
 def copy_replica_failure(
     new: apps_v1.ReplicaSet | None, sets: Sequence[apps_v1.ReplicaSet], conditions: Conditions
 ) -> None:
-    """Copy a ReplicaSet's ReplicaFailure condition, preferably the new one's."""
+    """Copy a ReplicaSet's ReplicaFailure condition to its Deployment, or remove it if none has one.
+
+    Args:
+        new: The ReplicaSet with the current template, which is checked first. None if it does not exist.
+        sets: All ReplicaSets of the Deployment.
+        conditions: The Deployment's conditions, which are updated in place.
+    """
     for rs in [*([new] if new else []), *sets]:
         for condition in rs.status.conditions if rs.status else ():
             if condition.type == FAILURE:

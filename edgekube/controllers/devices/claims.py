@@ -1,4 +1,4 @@
-"""ResourceClaim controller: frees the devices of pods that have ended (pkg/controller/resourceclaim)."""
+"""Releases the devices of pods that have terminated, like Kubernetes' pkg/controller/resourceclaim."""
 
 from edgekube.api.edge.resource_claims import FINALIZER, pod_resource_claims
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
@@ -13,7 +13,11 @@ from edgekube.controllers.controller_refs import get_controller_of
 
 
 class ResourceClaimReconciler:
-    """Keys are claims. Reads the same cache of pods as the scheduler, so it knows every pod that one is reserved for."""
+    """Cleans up ResourceClaims that pods no longer use.
+
+    This controller uses the same pod cache as the scheduler. A pod for which the scheduler has reserved a
+    claim is therefore never missing because of cache lag.
+    """
 
     def __init__(self, context: ControllerContext) -> None:
         self.pods = context.informers.of(PODS)
@@ -21,21 +25,26 @@ class ResourceClaimReconciler:
         self._writer = ObjectWriter(context.client, self.claims)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Take one step: end reservations and with the last the allocation, let a claim go, or delete a generated one."""
+        """Perform the next cleanup step for one ResourceClaim.
+
+        First, the reservations of terminated pods are removed. When no reservation remains, the claim is
+        deallocated. After that, the finalizer is removed if the claim is being deleted. A claim that was
+        generated for a terminated pod is deleted.
+        """
         claim = self.claims.get(key)
         if claim is None:
             return None
         meta = {"resourceVersion": claim.metadata.resource_version}
-        users = [
+        consumers = [
             each
             for each in claim.status.reserved_for
-            if each.resource != "pods" or self._lives(claim, each.name, each.uid)
+            if each.resource != "pods" or self._is_pod_alive(claim, each.name, each.uid)
         ]
-        # Without the finalizer somebody else has allocated it, and will take that back.
-        if users or FINALIZER not in claim.metadata.finalizers:
-            if len(users) < len(claim.status.reserved_for):
+        # A claim without the finalizer was allocated by another component, which must also deallocate it.
+        if consumers or FINALIZER not in claim.metadata.finalizers:
+            if len(consumers) < len(claim.status.reserved_for):
                 await self._writer.patch(
-                    key, {"metadata": meta, "status": {"reservedFor": users}}, subresource="status"
+                    key, {"metadata": meta, "status": {"reservedFor": consumers}}, subresource="status"
                 )
         elif claim.status.allocation is not None:
             status = {"reservedFor": None, "allocation": None, "devices": None}
@@ -46,12 +55,13 @@ class ResourceClaimReconciler:
         elif (
             (owner := get_controller_of(claim))
             and owner.kind == "Pod"
-            and not self._lives(claim, owner.name, owner.uid)
+            and not self._is_pod_alive(claim, owner.name, owner.uid)
         ):
             await self._writer.delete(claim)
         return None
 
-    def _lives(self, claim: resource_v1.ResourceClaim, name: str, uid: str) -> bool:
+    def _is_pod_alive(self, claim: resource_v1.ResourceClaim, name: str, uid: str) -> bool:
+        """Return whether the pod with this name and UID is running or could still run."""
         pod = self.pods.get(Key(claim.metadata.namespace, name))
         if pod is None or pod.metadata.uid != uid or pod.status.phase in TERMINAL_PHASES:
             return False
@@ -59,9 +69,9 @@ class ResourceClaimReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = ResourceClaimReconciler(context)
-    controller = Controller("resource-claims", logic)
-    controller.watch(logic.claims, lambda claim: [key_of(claim)])
-    controller.watch(logic.pods, lambda pod: pod_resource_claims(pod).values())
+    """Create the controller that cleans up ResourceClaims."""
+    reconciler = ResourceClaimReconciler(context)
+    controller = Controller("resource-claims", reconciler)
+    controller.watch(reconciler.claims, lambda claim: [key_of(claim)])
+    controller.watch(reconciler.pods, lambda pod: pod_resource_claims(pod).values())
     return controller

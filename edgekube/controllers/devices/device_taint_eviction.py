@@ -1,4 +1,4 @@
-"""Device taint eviction controller: deletes pods whose claims do not tolerate a device's NoExecute taint (KEP-5055)."""
+"""Evicts pods whose ResourceClaims do not tolerate a device's NoExecute taint (KEP-5055)."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -27,12 +27,15 @@ from edgekube.controllers.pods import is_active
 from edgekube.lib.clock import format_time
 
 
-def _pool_of(found: resource_v1.ResourceSlice) -> tuple[str, str]:
-    return found.spec.driver, found.spec.pool.name
+def _pool_of(resource_slice: resource_v1.ResourceSlice) -> tuple[str, str]:
+    return resource_slice.spec.driver, resource_slice.spec.pool.name
 
 
 class DeviceTaintReconciler:
-    """Keys are claims and rules. tolerationSeconds count from when this server first saw a taint on the claim's device."""
+    """Evicts pods that use tainted devices, and writes the status of DeviceTaintRules.
+
+    `tolerationSeconds` is counted from when this server first saw the taint on a claim's device.
+    """
 
     def __init__(self, context: ControllerContext) -> None:
         self.pods = context.informers.of(PODS)
@@ -50,7 +53,7 @@ class DeviceTaintReconciler:
         self.controller: Controller[Key] = Controller("device-taint-eviction", self)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Look at a claim (key with namespace) or a rule (without)."""
+        """Reconcile a ResourceClaim if the key has a namespace, or else a DeviceTaintRule."""
         if key.namespace:
             return await self._evict(key)
         if (rule := self.rules.get(key)) is None:
@@ -64,8 +67,8 @@ class DeviceTaintReconciler:
                 )
         return None
 
-    def rules_against(self, claim: resource_v1.ResourceClaim) -> list[Key]:
-        """Return the rules that evict a claim's pods."""
+    def evicting_rules(self, claim: resource_v1.ResourceClaim) -> list[Key]:
+        """Return the keys of the DeviceTaintRules that evict a claim's pods."""
         return [
             key_of(rule)
             for rule in self.rules
@@ -73,13 +76,17 @@ class DeviceTaintReconciler:
         ]
 
     async def _evict(self, key: Key) -> float | None:
-        """Delete the claim's pods when its tolerations have expired."""
+        """Evict the pods of a ResourceClaim that no longer tolerates a device's taint.
+
+        Returns:
+            The seconds until the toleration expires, or None if no eviction is pending.
+        """
         claim = self.claims.get(key)
         now = self._tick()
-        before = self._first_seen.pop(key, {})
+        previous = self._first_seen.pop(key, {})
         deadlines = []
         for result in results_of(claim) if claim else ():
-            if taints := {taint: before.get(taint, now) for taint in self._taints(device_id(result))}:
+            if taints := {taint: previous.get(taint, now) for taint in self._taints(device_id(result))}:
                 self._first_seen.setdefault(key, {}).update(taints)
                 deadlines.append(evict_at(device_tolerations(result.tolerations), taints, now))
         deadline = min((each for each in deadlines if each is not None), default=None)
@@ -94,15 +101,15 @@ class DeviceTaintReconciler:
                 pod, "DeletionByDeviceTaintManager", message=message, now=self._clock()
             )
             await evict(self._writer, pod, status=status)
-            for rule in self.rules_against(claim):
+            for rule in self.evicting_rules(claim):
                 self._evicted[rule] += 1
                 self.controller.queue.add(rule)
         return None
 
     def _pods_of(self, claim: resource_v1.ResourceClaim) -> Iterator[core_v1.Pod]:
-        for user in claim.status.reserved_for:
-            pod = self.pods.get(Key(claim.metadata.namespace, user.name))
-            if pod is not None and pod.metadata.uid == user.uid and is_active(pod):
+        for consumer in claim.status.reserved_for:
+            pod = self.pods.get(Key(claim.metadata.namespace, consumer.name))
+            if pod is not None and pod.metadata.uid == consumer.uid and is_active(pod):
                 yield pod
 
     def _effect(self, rule: resource_v1.DeviceTaintRule) -> RuleEffect:
@@ -129,12 +136,12 @@ class DeviceTaintReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = DeviceTaintReconciler(context)
-    by_pool = Index(logic.claims, lambda claim: {(each.driver, each.pool) for each in results_of(claim)})
-    controller = logic.controller
-    controller.watch(logic.claims, lambda claim: [key_of(claim), *logic.rules_against(claim)])
-    controller.watch(logic.slices, lambda each: [key_of(claim) for claim in by_pool.of(_pool_of(each))])
-    controller.watch(logic.rules, lambda rule: [key_of(rule), *map(key_of, logic.claims)])
-    controller.wait_for(logic.pods)
+    """Create the device taint eviction controller."""
+    reconciler = DeviceTaintReconciler(context)
+    by_pool = Index(reconciler.claims, lambda claim: {(each.driver, each.pool) for each in results_of(claim)})
+    controller = reconciler.controller
+    controller.watch(reconciler.claims, lambda claim: [key_of(claim), *reconciler.evicting_rules(claim)])
+    controller.watch(reconciler.slices, lambda each: [key_of(claim) for claim in by_pool.of(_pool_of(each))])
+    controller.watch(reconciler.rules, lambda rule: [key_of(rule), *map(key_of, reconciler.claims)])
+    controller.wait_for(reconciler.pods)
     return controller

@@ -1,4 +1,7 @@
-"""Limits that stand for devices of a DeviceClass, such as `edgekube.io/camera: 1` (KEP-5004). Pure."""
+"""Converts extended resource limits, such as `edgekube.io/camera: 1`, to device requests (KEP-5004).
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -9,13 +12,13 @@ from edgekube.api.types import core_v1, meta_v1, resource_v1
 
 
 def extended_names(spec: core_v1.PodSpec) -> set[str]:
-    """Return the extended resources that a pod asks for."""
+    """Return the names of the extended resources that a pod requests."""
     containers = (*spec.init_containers, *spec.containers)
     return {name for each in containers if each.resources for name in each.resources.requests if "/" in name}
 
 
 def classes_by_resource(classes: Iterable[resource_v1.DeviceClass]) -> dict[str, str]:
-    """Return the names of classes by the resources that stand for them; of two the newer one counts."""
+    """Map extended resource names to DeviceClass names. If two classes share a resource, the newer wins."""
     return {
         resource: each.metadata.name
         for each in sorted(classes, key=lambda each: each.metadata.creation_timestamp)
@@ -27,11 +30,14 @@ def classes_by_resource(classes: Iterable[resource_v1.DeviceClass]) -> dict[str,
 def request_mappings(
     spec: core_v1.PodSpec, classes: Mapping[str, str]
 ) -> Iterator[core_v1.ContainerExtendedResourceRequest]:
-    """Yield which request of the pod's claim each limit of each container became."""
+    """Yield one entry for each extended resource that a container of the pod requests.
+
+    The entry names the container, the resource and the matching request in the pod's ResourceClaim.
+    """
     for number, container in enumerate((*spec.init_containers, *spec.containers)):
-        asked = sorted(name for name in (*KIND_OF_RESOURCE, *classes) if _limit(container, name))
-        for at, name in enumerate(asked):
-            request = KIND_OF_RESOURCE.get(name, f"container-{number}-request-{at}")
+        requested = sorted(name for name in (*KIND_OF_RESOURCE, *classes) if _limit(container, name))
+        for index, name in enumerate(requested):
+            request = KIND_OF_RESOURCE.get(name, f"container-{number}-request-{index}")
             yield core_v1.ContainerExtendedResourceRequest(
                 container_name=container.name, resource_name=name, request_name=request
             )
@@ -40,7 +46,11 @@ def request_mappings(
 def extended_template(
     spec: core_v1.PodSpec, classes: Mapping[str, str]
 ) -> resource_v1.ResourceClaimTemplateSpec:
-    """Return the claim that a pod's limits stand for: a request for each kind of the boards' devices, and for each other limit."""
+    """Return the ResourceClaim template that is equivalent to a pod's extended resource limits.
+
+    The template has one device request for each kind of built-in device that the pod uses, such as a camera.
+    Every other extended resource limit gets its own request.
+    """
     requests = []
     for resource, kind in KIND_OF_RESOURCE.items():
         running = peak = 0
@@ -53,13 +63,13 @@ def extended_template(
             )
             requests.append(resource_v1.DeviceRequest(name=kind, exactly=exactly))
     containers = {each.name: each for each in (*spec.init_containers, *spec.containers)}
-    for one in request_mappings(spec, classes):
-        if one.resource_name in classes:
-            count = _limit(containers[one.container_name], one.resource_name)
+    for mapping in request_mappings(spec, classes):
+        if mapping.resource_name in classes:
+            count = _limit(containers[mapping.container_name], mapping.resource_name)
             exactly = resource_v1.ExactDeviceRequest(
-                device_class_name=classes[one.resource_name], count=count
+                device_class_name=classes[mapping.resource_name], count=count
             )
-            requests.append(resource_v1.DeviceRequest(name=one.request_name, exactly=exactly))
+            requests.append(resource_v1.DeviceRequest(name=mapping.request_name, exactly=exactly))
     return resource_v1.ResourceClaimTemplateSpec(
         metadata=meta_v1.ObjectMeta(annotations={"resource.kubernetes.io/extended-resource-claim": "true"}),
         spec=resource_v1.ResourceClaimSpec(devices=resource_v1.DeviceClaim(requests=tuple(requests))),

@@ -1,4 +1,8 @@
-"""Generates the ResourceClaims of a pod: from templates, and from limits such as `edgekube.io/camera: 1` (KEP-5004)."""
+"""Creates the ResourceClaims of pods.
+
+Claims are generated from ResourceClaimTemplates and from extended resource limits such as
+`edgekube.io/camera: 1` (KEP-5004).
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -37,7 +41,13 @@ FAILED = "FailedResourceClaimCreation"
 def claim_statuses(
     pod: core_v1.Pod, claims: Mapping[str, Key], *, classes: Mapping[str, str]
 ) -> dict[str, Any]:
-    """Return the fields of a pod's status that name its generated claims."""
+    """Return the fields of a pod's status that list its generated ResourceClaims.
+
+    Args:
+        pod: The pod.
+        claims: The key of each ResourceClaim, by its entry name in the pod.
+        classes: The DeviceClass name for each of the pod's extended resources.
+    """
     status: dict[str, Any] = {
         "resourceClaimStatuses": [
             {"name": entry.name, "resourceClaimName": claims[entry.name].name}
@@ -53,12 +63,16 @@ def claim_statuses(
     return status
 
 
-def _is_concerned(pod: core_v1.Pod) -> bool:
+def _may_need_claims(pod: core_v1.Pod) -> bool:
     return bool(pod.spec.resource_claims or (not pod.spec.node_name and extended_names(pod.spec)))
 
 
 class PodClaimReconciler:
-    """Keys are pods. One that came past the scheduler can use only claims that somebody has allocated."""
+    """Creates the ResourceClaims that each pod needs, and records them in the pod's status.
+
+    Only the scheduler allocates claims. A pod that was bound to a node without the scheduler can therefore
+    use only claims that are already allocated.
+    """
 
     def __init__(self, context: ControllerContext) -> None:
         self.pods = context.informers.of(PODS)
@@ -71,7 +85,7 @@ class PodClaimReconciler:
         self._events = context.events.recorder("resource_claim")
 
     async def reconcile(self, key: Key) -> float | None:
-        """Create the missing claims, then name them in the pod's status, which lets the scheduler begin."""
+        """Create one pod's missing claims and list them in its status, which allows scheduling to start."""
         pod = self.pods.get(key)
         if pod is None or not is_active(pod) or pod.status.phase == "Running":
             return None
@@ -101,7 +115,10 @@ class PodClaimReconciler:
         return None
 
     def _driver_classes(self, pod: core_v1.Pod) -> dict[str, str]:
-        """Return the classes of the pod's extended resources, but for those that a device plug-in offers where it may run."""
+        """Map a pod's extended resources to their DeviceClasses.
+
+        A resource is skipped if a device plugin provides it on a node that the pod can run on.
+        """
         known = classes_by_resource(self.classes)
         return {
             name: known[name]
@@ -114,6 +131,7 @@ class PodClaimReconciler:
         }
 
     async def _reserve(self, pod: core_v1.Pod, claim: resource_v1.ResourceClaim | None) -> None:
+        """Reserve an allocated claim for a bound pod if its node can access the devices."""
         meta = pod.metadata
         node = self.nodes.get(Key("", pod.spec.node_name))
         if (
@@ -123,33 +141,43 @@ class PodClaimReconciler:
             or claim.metadata.deletion_timestamp
         ):
             return
-        users = claim.status.reserved_for
-        place = claim.status.allocation.node_selector
-        reached = place is None or matches_node_selector(place, node.metadata.name, node.metadata.labels)
-        if reached and all(each.uid != meta.uid for each in users):
-            user = resource_v1.ResourceClaimConsumerReference(resource="pods", name=meta.name, uid=meta.uid)
-            status = replace(claim.status, reserved_for=(*users, user))
+        consumers = claim.status.reserved_for
+        node_selector = claim.status.allocation.node_selector
+        is_accessible = node_selector is None or matches_node_selector(
+            node_selector, node.metadata.name, node.metadata.labels
+        )
+        if is_accessible and all(each.uid != meta.uid for each in consumers):
+            consumer = resource_v1.ResourceClaimConsumerReference(
+                resource="pods", name=meta.name, uid=meta.uid
+            )
+            status = replace(claim.status, reserved_for=(*consumers, consumer))
             await self._writer.update(replace(claim, status=status), subresource="status")
 
     async def _create(
         self, pod: core_v1.Pod, entry: str, *, template_name: str | None, classes: Mapping[str, str]
     ) -> str:
-        """Create a claim from a template (None: from the pod's limits); return why that fails, else ""."""
+        """Create a ResourceClaim for a pod.
+
+        If `template_name` is None, the claim is generated from the pod's extended resource limits.
+
+        Returns:
+            "" on success, or the reason why the claim cannot be created.
+        """
         key = generated_claim(pod, entry)
         if template_name is None:
             template = extended_template(pod.spec, classes)
-            notes = {}
+            annotations = {}
         elif found := self.templates.get(Key(key.namespace, template_name)):
             template = found.spec
-            notes = {"resource.kubernetes.io/pod-claim-name": entry}
+            annotations = {"resource.kubernetes.io/pod-claim-name": entry}
         else:
             return f'resource claim template "{template_name}" not found'
-        given = template.metadata or meta_v1.ObjectMeta()
+        template_meta = template.metadata or meta_v1.ObjectMeta()
         meta = meta_v1.ObjectMeta(
             name=key.name,
             namespace=key.namespace,
-            labels=given.labels,
-            annotations=given.annotations | notes,
+            labels=template_meta.labels,
+            annotations=template_meta.annotations | annotations,
             owner_references=(controller_reference(pod),),
         )
         try:
@@ -164,13 +192,17 @@ class PodClaimReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = PodClaimReconciler(context)
-    controller = Controller("pod-resource-claims", logic)
-    users = Index(logic.pods, lambda pod: pod_resource_claims(pod).values() if _is_concerned(pod) else ())
-    controller.watch(logic.pods, lambda pod: [key_of(pod)] if _is_concerned(pod) else [])
-    controller.watch(logic.claims, lambda claim: [key_of(pod) for pod in users.of(key_of(claim))])
-    controller.watch(logic.classes, lambda _class: [key_of(pod) for pod in logic.pods if _is_concerned(pod)])
-    controller.wait_for(logic.templates)
-    controller.wait_for(logic.nodes)
+    """Create the controller that generates ResourceClaims for pods."""
+    reconciler = PodClaimReconciler(context)
+    controller = Controller("pod-resource-claims", reconciler)
+    consumers = Index(
+        reconciler.pods, lambda pod: pod_resource_claims(pod).values() if _may_need_claims(pod) else ()
+    )
+    controller.watch(reconciler.pods, lambda pod: [key_of(pod)] if _may_need_claims(pod) else [])
+    controller.watch(reconciler.claims, lambda claim: [key_of(pod) for pod in consumers.of(key_of(claim))])
+    controller.watch(
+        reconciler.classes, lambda _class: [key_of(pod) for pod in reconciler.pods if _may_need_claims(pod)]
+    )
+    controller.wait_for(reconciler.templates)
+    controller.wait_for(reconciler.nodes)
     return controller

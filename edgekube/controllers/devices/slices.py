@@ -1,4 +1,4 @@
-"""Publishes the devices that a Node lists as its ResourceSlice, and the DeviceClasses that select them."""
+"""Publishes each Node's device inventory as a ResourceSlice, and creates the built-in DeviceClasses."""
 
 from typing import Annotated
 
@@ -15,8 +15,8 @@ from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 
-CLASSES = Key("", "")
-"""The key of the DeviceClasses; all others are Nodes'."""
+DEVICE_CLASSES_KEY = Key("", "")
+"""The work queue key for creating the DeviceClasses. Every other key identifies a Node."""
 _DeviceName = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?\Z")]
 _AttributeName = Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z]{1,32}\Z")]
 _Attributes = Annotated[
@@ -25,7 +25,7 @@ _Attributes = Annotated[
 
 
 def listed_devices(node: core_v1.Node) -> tuple[resource_v1.Device, ...]:
-    """Return the devices of a Node's annotation; none if its board wrote nonsense there."""
+    """Return the devices in a Node's inventory annotation, or none if the annotation is malformed."""
     try:
         text = node.metadata.annotations.get(devices.INVENTORY_ANNOTATION, "{}")
         inventory = decode_json(text, dict[_DeviceName, _Attributes])
@@ -34,12 +34,12 @@ def listed_devices(node: core_v1.Node) -> tuple[resource_v1.Device, ...]:
     return tuple(
         resource_v1.Device(
             name=name,
-            allow_multiple_allocations=said.get("kind") in devices.SHARED_KINDS or None,
+            allow_multiple_allocations=properties.get("kind") in devices.SHARED_KINDS or None,
             attributes={
-                key: resource_v1.DeviceAttribute(string=value) for key, value in said.items() if value
+                key: resource_v1.DeviceAttribute(string=value) for key, value in properties.items() if value
             },
         )
-        for name, said in sorted(inventory.items())[: devices.MAX_DEVICES]
+        for name, properties in sorted(inventory.items())[: devices.MAX_DEVICES]
     )
 
 
@@ -54,29 +54,32 @@ class ResourceSliceReconciler:
         self._class_writer = ObjectWriter(context.client, self.classes)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Create, update or delete a Node's slice."""
-        if key == CLASSES:
+        """Create, update or delete one Node's ResourceSlice.
+
+        The special key `DEVICE_CLASSES_KEY` creates the built-in DeviceClasses instead.
+        """
+        if key == DEVICE_CLASSES_KEY:
             await self._create_classes()
             return None
         name = f"{key.name}-{devices.DRIVER}"
         node = self.nodes.get(key)
-        known = self.slices.get(Key("", name))
-        wanted = listed_devices(node) if node else ()
-        if node is None or not wanted:
-            if known is not None:
-                await self._writer.delete(known)
-        elif known is None or known.spec.devices != wanted:
-            generation = known.spec.pool.generation + 1 if known else 1
+        existing = self.slices.get(Key("", name))
+        desired = listed_devices(node) if node else ()
+        if node is None or not desired:
+            if existing is not None:
+                await self._writer.delete(existing)
+        elif existing is None or existing.spec.devices != desired:
+            generation = existing.spec.pool.generation + 1 if existing else 1
             pool = resource_v1.ResourcePool(name=key.name, generation=generation, resource_slice_count=1)
             spec = resource_v1.ResourceSliceSpec(
-                driver=devices.DRIVER, node_name=key.name, pool=pool, devices=wanted
+                driver=devices.DRIVER, node_name=key.name, pool=pool, devices=desired
             )
             meta = (
-                known.metadata
-                if known
+                existing.metadata
+                if existing
                 else meta_v1.ObjectMeta(name=name, owner_references=(controller_reference(node),))
             )
-            write = self._writer.update if known else self._writer.create
+            write = self._writer.update if existing else self._writer.create
             await write(resource_v1.ResourceSlice(metadata=meta, spec=spec))
         return None
 
@@ -94,14 +97,17 @@ class ResourceSliceReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller. The classes come with the first device or claim."""
-    logic = ResourceSliceReconciler(context)
-    controller = Controller("resource-slices", logic)
+    """Create the ResourceSlice controller.
+
+    The DeviceClasses are not created until the cluster has its first device or ResourceClaim.
+    """
+    reconciler = ResourceSliceReconciler(context)
+    controller = Controller("resource-slices", reconciler)
     controller.watch(
-        logic.nodes,
+        reconciler.nodes,
         lambda node: [key_of(node)] if devices.INVENTORY_ANNOTATION in node.metadata.annotations else [],
     )
-    controller.watch(logic.slices, lambda each: [CLASSES, Key("", each.spec.node_name)])
-    controller.watch(logic.classes, lambda _class: [CLASSES])
-    controller.watch(context.informers.of(RESOURCE_CLAIMS), lambda _claim: [CLASSES])
+    controller.watch(reconciler.slices, lambda each: [DEVICE_CLASSES_KEY, Key("", each.spec.node_name)])
+    controller.watch(reconciler.classes, lambda _class: [DEVICE_CLASSES_KEY])
+    controller.watch(context.informers.of(RESOURCE_CLAIMS), lambda _claim: [DEVICE_CLASSES_KEY])
     return controller

@@ -1,4 +1,7 @@
-"""The condition EvictionInProgress of a DeviceTaintRule (KEP-5055). Pure."""
+"""Computes the EvictionInProgress condition of a DeviceTaintRule (KEP-5055).
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Collection
 from typing import NamedTuple
@@ -13,16 +16,20 @@ IN_PROGRESS = "EvictionInProgress"
 
 
 class RuleEffect(NamedTuple):
-    """The numbers of devices that a rule selects, the pods that NoExecute has yet to evict, and how many it has."""
+    """The devices and pods that a DeviceTaintRule affects."""
 
     published: int
+    """The number of published devices that the rule selects."""
     allocated: int
+    """The number of allocated devices that the rule selects."""
     pods: Collection[Key]
+    """The pods that have yet to be evicted, or that would be if the effect were NoExecute."""
     evicted: int
+    """The number of pods that have been evicted so far."""
 
 
 def would_evict(rule: resource_v1.DeviceTaintRule, claim: resource_v1.ResourceClaim) -> bool:
-    """Tell whether a rule ends a claim's pods sooner or later, if its effect is NoExecute."""
+    """Return whether a rule would eventually evict a claim's pods if its effect were NoExecute."""
     taint = core_v1.Taint(key=rule.spec.taint.key, value=rule.spec.taint.value, effect=NO_EXECUTE)
     return any(
         evict_at(device_tolerations(result.tolerations), {taint: 0}, 0) is not None
@@ -32,17 +39,27 @@ def would_evict(rule: resource_v1.DeviceTaintRule, claim: resource_v1.ResourceCl
 
 
 def is_settled(rule: resource_v1.DeviceTaintRule) -> bool:
-    """Tell whether a rule that evicts nothing has its forecast, which is made once."""
+    """Return whether a DeviceTaintRule needs no further status update.
+
+    This is true if its effect is not NoExecute and it already has an EvictionInProgress condition for its
+    current generation. For such rules, the condition is computed only once.
+    """
     return rule.spec.taint.effect != NO_EXECUTE and any(
-        (each.type, each.observed_generation) == (IN_PROGRESS, rule.metadata.generation)
-        for each in rule.status.conditions
+        (condition.type, condition.observed_generation) == (IN_PROGRESS, rule.metadata.generation)
+        for condition in rule.status.conditions
     )
 
 
 def plan(rule: resource_v1.DeviceTaintRule, effect: RuleEffect, *, now: str) -> tuple[meta_v1.Condition, ...]:
-    """Return the rule's conditions."""
-    conditions = {each.type: each for each in rule.status.conditions}
-    (status, reason, message) = _verdict(rule.spec.taint.effect, effect)
+    """Return a DeviceTaintRule's conditions with EvictionInProgress updated.
+
+    Args:
+        rule: The DeviceTaintRule.
+        effect: The devices and pods that it affects.
+        now: The current time in RFC 3339 format.
+    """
+    conditions = {condition.type: condition for condition in rule.status.conditions}
+    (status, reason, message) = _condition_fields(rule.spec.taint.effect, effect)
     old = conditions.get(IN_PROGRESS)
     conditions[IN_PROGRESS] = meta_v1.Condition(
         type=IN_PROGRESS,
@@ -55,21 +72,28 @@ def plan(rule: resource_v1.DeviceTaintRule, effect: RuleEffect, *, now: str) -> 
     return tuple(conditions.values())
 
 
-def _verdict(kind: str, effect: RuleEffect) -> tuple[str, str, str]:
-    pods = _count(len(effect.pods), "pod")
-    places = _count(len({pod.namespace for pod in effect.pods}), "namespace")
+def _condition_fields(kind: str, effect: RuleEffect) -> tuple[str, str, str]:
+    """Return the status, reason and message of a DeviceTaintRule's EvictionInProgress condition.
+
+    Args:
+        kind: The effect of the rule's taint, such as "NoExecute".
+        effect: The devices and pods that the rule affects.
+    """
+    pods = _pluralize(len(effect.pods), "pod")
+    namespaces = _pluralize(len({pod.namespace for pod in effect.pods}), "namespace")
     if kind != NO_EXECUTE:
         message = (
-            f"{_count(effect.published, 'published device')} selected. {_count(effect.allocated, 'allocated device')} selected. "
-            f"{pods} would be evicted in {places} if the effect was NoExecute. "
+            f"{_pluralize(effect.published, 'published device')} selected. "
+            f"{_pluralize(effect.allocated, 'allocated device')} selected. "
+            f"{pods} would be evicted in {namespaces} if the effect was NoExecute. "
             "This information will not be updated again. Recreate the DeviceTaintRule to trigger an update."
         )
         return "False", "NoEffect" if kind == "None" else "OtherEffect", message
-    done = f"{_count(effect.evicted, 'pod')} evicted since starting the controller."
+    evicted_message = f"{_pluralize(effect.evicted, 'pod')} evicted since starting the controller."
     if effect.pods:
-        return "True", "PodsPendingEviction", f"{pods} to be evicted in {places}. {done}"
-    return "False", "Completed" if effect.evicted else "NotStarted", done
+        return "True", "PodsPendingEviction", f"{pods} to be evicted in {namespaces}. {evicted_message}"
+    return "False", "Completed" if effect.evicted else "NotStarted", evicted_message
 
 
-def _count(number: int, noun: str) -> str:
+def _pluralize(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -1,4 +1,7 @@
-"""Disruption controller: status of PodDisruptionBudgets, by which evictions are allowed (pkg/controller/disruption)."""
+"""Writes the status of PodDisruptionBudgets, like Kubernetes' pkg/controller/disruption.
+
+The Eviction API uses this status to decide whether a pod can be evicted.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -18,9 +21,10 @@ from edgekube.controllers.disruption.expected_scale import ExpectedScale, ScaleF
 from edgekube.controllers.disruption.plan import desired_healthy, needs_scale, plan, with_sync_failed
 
 UNMANAGED = (
-    "Pods selected by this PodDisruptionBudget (selector: {selector}) were found to be unmanaged. As a result, the "
-    "status of the PDB cannot be calculated correctly, which may result in undefined behavior. To account for these "
-    'pods please set ".spec.minAvailable" field of the PDB to an integer value.'
+    "Pods selected by this PodDisruptionBudget (selector: {selector}) were found to be "
+    "unmanaged. As a result, the status of the PDB cannot be calculated correctly, which may "
+    'result in undefined behavior. To account for these pods please set ".spec.minAvailable" '
+    "field of the PDB to an integer value."
 )
 
 
@@ -38,13 +42,13 @@ class DisruptionReconciler:
         self._clock = context.clock
         self._times = context.recorded_times()
 
-    def of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
-        """Return the keys of the budgets that select a pod."""
+    def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
+        """Return the keys of the PodDisruptionBudgets that select a pod."""
         budgets = self._budgets.of(pod.metadata.namespace)
         return [key_of(b) for b in budgets if matches(b.spec.selector, pod.metadata.labels)]
 
     async def reconcile(self, key: Key) -> float | None:
-        """Update the status of one budget."""
+        """Update the status of one PodDisruptionBudget."""
         budget = self.budgets.get(key)
         if budget is None or budget.metadata.deletion_timestamp:
             return None
@@ -57,33 +61,33 @@ class DisruptionReconciler:
         if not pods:
             self._events.normal(budget, "NoPods", "No matching pods found")
         try:
-            wanted = await self._wanted(budget, pods)
+            expected = await self._expected_scale(budget, pods)
         except UnknownScale as error:
-            why = str(error)
-            message = f"Failed to calculate the number of expected pods: {why}"
+            cause = str(error)
+            message = f"Failed to calculate the number of expected pods: {cause}"
             self._events.warning(budget, "CalculateExpectedPodCountFailed", message)
-            await self._write(budget, with_sync_failed(budget, why, now=self._clock()))
+            await self._write_status(budget, with_sync_failed(budget, cause, now=self._clock()))
             return 60.0
-        aim = desired_healthy(budget.spec, pods=len(pods), scale=wanted.scale)
-        decided = plan(budget, pods, aim, now=self._clock(), parse=self._times.parse)
-        for pod in decided.not_deleted:
+        target = desired_healthy(budget.spec, pods=len(pods), scale=expected.scale)
+        planned = plan(budget, pods, target, now=self._clock(), parse=self._times.parse)
+        for pod in planned.not_deleted:
             message = f"Pod was expected by PDB {key.namespace}/{key.name} to be deleted but it wasn't"
             self._events.warning(pod, "NotDeleted", message)
-        await self._write(budget, decided.status)
-        return decided.requeue_after
+        await self._write_status(budget, planned.status)
+        return planned.requeue_after
 
-    async def _wanted(
+    async def _expected_scale(
         self, budget: policy_v1.PodDisruptionBudget, pods: Sequence[core_v1.Pod]
     ) -> ExpectedScale:
         if not needs_scale(budget.spec):
             return ExpectedScale(0, ())
-        wanted = await self.owners.expected_scale(pods)
-        if wanted.unmanaged:
+        expected = await self.owners.expected_scale(pods)
+        if expected.unmanaged:
             selector = msgspec.json.encode(budget.spec.selector).decode()
             self._events.warning(budget, "UnmanagedPods", UNMANAGED.format(selector=selector))
-        return wanted
+        return expected
 
-    async def _write(
+    async def _write_status(
         self, budget: policy_v1.PodDisruptionBudget, status: policy_v1.PodDisruptionBudgetStatus
     ) -> None:
         if status != budget.status:
@@ -91,12 +95,12 @@ class DisruptionReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = DisruptionReconciler(context)
-    controller = Controller("disruption", logic)
-    controller.watch(logic.budgets, lambda budget: [key_of(budget)])
+    """Create the disruption controller."""
+    reconciler = DisruptionReconciler(context)
+    controller = Controller("disruption", reconciler)
+    controller.watch(reconciler.budgets, lambda budget: [key_of(budget)])
     pods_in = context.informers.index(core.PODS, namespace_of)
-    controller.watch(logic.pods, logic.of_pod, size=lambda key: pods_in.count(key.namespace))
-    for cache in logic.owners.caches:
+    controller.watch(reconciler.pods, reconciler.keys_of_pod, size=lambda key: pods_in.count(key.namespace))
+    for cache in reconciler.owners.caches:
         controller.wait_for(cache)
     return controller

@@ -1,4 +1,7 @@
-"""Expected scale of pods' controllers: spec.replicas from caches, or the scale subresource."""
+"""Finds the desired replica count of the workloads that control a set of pods.
+
+Built-in workloads are read from the caches. Other kinds are read through their scale subresource.
+"""
 
 import dataclasses
 from collections.abc import Iterable, Mapping
@@ -17,19 +20,19 @@ from edgekube.lib.errors import EdgekubeError
 
 
 class UnknownScale(EdgekubeError):
-    """The expected scale of a controller cannot be determined."""
+    """The desired replica count of a pod's controller cannot be determined."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExpectedScale:
-    """Sum of all controllers' spec.replicas, and the names of pods without a controller."""
+    """The total desired replicas of the pods' controllers, and the names of pods without a controller."""
 
     scale: int
     unmanaged: tuple[str, ...]
 
 
 class ScaleFinder:
-    """Looks up the scale of pods' controllers."""
+    """Looks up the desired replica counts of the workloads that control pods."""
 
     def __init__(self, context: ControllerContext) -> None:
         informers = context.informers
@@ -48,7 +51,11 @@ class ScaleFinder:
         self._scheme = context.options.scheme
 
     async def expected_scale(self, pods: Iterable[core_v1.Pod]) -> ExpectedScale:
-        """Return the expected scale of all controllers of `pods`; raises UnknownScale."""
+        """Return the total desired replica count of the workloads that control `pods`.
+
+        Raises:
+            UnknownScale: A controller does not exist or has no scale subresource.
+        """
         scales: dict[str, int] = {}
         unmanaged = []
         for pod in pods:
@@ -59,17 +66,17 @@ class ScaleFinder:
                 uid, scale = await self._scale(pod, reference)
                 scales[uid] = scales[reference.uid] = scale
                 if uid != reference.uid:
-                    # The ReplicaSets of one Deployment are one owner.
+                    # Count a Deployment only once, however many ReplicaSets it has.
                     scales[reference.uid] = 0
         return ExpectedScale(sum(scales.values()), tuple(unmanaged))
 
     async def _scale(self, pod: core_v1.Pod, reference: meta_v1.OwnerReference) -> tuple[str, int]:
-        """Return the uid of who decides, and how many it wants."""
+        """Return the UID and the desired replica count of the workload that manages a pod."""
         key = Key(pod.metadata.namespace, reference.name)
         if (reference.api_version, reference.kind) == ("apps/v1", "ReplicaSet"):
             found = self.replica_sets.get(key)
             if found is not None and found.metadata.uid == reference.uid:
-                return self._above(key.namespace, found.metadata, found.spec.replicas)
+                return self._replica_set_scale(key.namespace, found.metadata, found.spec.replicas)
         reader = self._readers.get((reference.api_version, reference.kind))
         owner = reader.get(key) if reader is not None else None
         if owner is not None and owner.metadata.uid == reference.uid:
@@ -77,7 +84,13 @@ class ScaleFinder:
             return reference.uid, 1 if replicas is None else replicas
         return reference.uid, await self._by_subresource(pod, reference)
 
-    def _above(self, namespace: str, meta: meta_v1.ObjectMeta, replicas: int | None) -> tuple[str, int]:
+    def _replica_set_scale(
+        self, namespace: str, meta: meta_v1.ObjectMeta, replicas: int | None
+    ) -> tuple[str, int]:
+        """Return the UID and desired replica count of the Deployment that owns a ReplicaSet.
+
+        If no Deployment owns it, return the UID and replica count of the ReplicaSet itself.
+        """
         for reference in meta.owner_references:
             if reference.controller and reference.kind == "Deployment":
                 deployment = self.deployments.get(Key(namespace, reference.name))
@@ -87,12 +100,12 @@ class ScaleFinder:
         return meta.uid, 1 if replicas is None else replicas
 
     async def _by_subresource(self, pod: core_v1.Pod, reference: meta_v1.OwnerReference) -> int:
-        row = self._scheme.by_kind(reference.api_version, reference.kind)
-        if row is None:
+        resource = self._scheme.by_kind(reference.api_version, reference.kind)
+        if resource is None:
             raise UnknownScale(f'found no controllers for pod "{pod.metadata.name}"')
-        if "scale" not in row.subresources:
-            raise UnknownScale(f"{row.group_resource} does not implement the scale subresource")
-        scale: Resource[autoscaling_v1.Scale] = dataclasses.replace(row, type=autoscaling_v1.Scale)
+        if "scale" not in resource.subresources:
+            raise UnknownScale(f"{resource.group_resource} does not implement the scale subresource")
+        scale: Resource[autoscaling_v1.Scale] = dataclasses.replace(resource, type=autoscaling_v1.Scale)
         try:
             found = await self._client.get(
                 scale, Key(pod.metadata.namespace, reference.name), subresource="scale"

@@ -1,4 +1,7 @@
-"""Plan of a PodDisruptionBudget: how many disruptions it allows. Pure."""
+"""Computes how many disruptions a PodDisruptionBudget allows.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,13 +13,13 @@ from edgekube.controllers.pods import ready_since
 from edgekube.lib.clock import ParseTime, format_time, parse_time
 
 DELETION_TIMEOUT_SECONDS = 120.0
-"""Time after an eviction until a pod that still exists counts as healthy again."""
+"""If an evicted pod has not been deleted after this time, it can count as healthy again."""
 ALLOWED = "DisruptionAllowed"
 
 
 @dataclass(frozen=True, slots=True)
 class DesiredHealthy:
-    """The status' expectedPods and desiredHealthy."""
+    """The values of `expectedPods` and `desiredHealthy` in a PodDisruptionBudget's status."""
 
     expected_pods: int
     healthy: int
@@ -24,7 +27,7 @@ class DesiredHealthy:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The new status, and pods whose eviction did not happen in time."""
+    """A budget's new status, and the evicted pods that were not deleted in time."""
 
     status: policy_v1.PodDisruptionBudgetStatus
     not_deleted: tuple[core_v1.Pod, ...]
@@ -32,12 +35,18 @@ class Plan:
 
 
 def needs_scale(spec: policy_v1.PodDisruptionBudgetSpec) -> bool:
-    """Tell whether the budget depends on the scale of the pods' controllers."""
+    """Return whether a budget depends on the replica counts of its pods' controllers."""
     return spec.max_unavailable is not None or isinstance(spec.min_available, str)
 
 
 def desired_healthy(spec: policy_v1.PodDisruptionBudgetSpec, *, pods: int, scale: int) -> DesiredHealthy:
-    """Return how many of `pods`, or of the expected `scale`, have to be healthy."""
+    """Return how many pods a budget expects, and how many of them must be healthy.
+
+    Args:
+        spec: The spec of the PodDisruptionBudget.
+        pods: The number of pods that it selects.
+        scale: The total desired replica count of those pods' controllers.
+    """
     if spec.max_unavailable is not None:
         return DesiredHealthy(scale, max(scale - scaled(spec.max_unavailable, scale, round_up=True), 0))
     if isinstance(spec.min_available, str):
@@ -50,13 +59,21 @@ def desired_healthy(spec: policy_v1.PodDisruptionBudgetSpec, *, pods: int, scale
 def plan(
     budget: policy_v1.PodDisruptionBudget,
     pods: Sequence[core_v1.Pod],
-    aim: DesiredHealthy,
+    target: DesiredHealthy,
     *,
     now: float,
     parse: ParseTime = parse_time,
 ) -> Plan:
-    """Plan the new status; `parse` reads when pods were evicted."""
-    pending, late, waits = _disrupted(budget, pods, now, parse)
+    """Compute the new status of a PodDisruptionBudget.
+
+    Args:
+        budget: The PodDisruptionBudget.
+        pods: The pods that it selects.
+        target: How many pods the budget expects, and how many of them must be healthy.
+        now: The current time in Unix seconds.
+        parse: Converts a timestamp to Unix seconds.
+    """
+    pending, timed_out, delays = _disrupted(budget, pods, now, parse)
     healthy = sum(
         1
         for pod in pods
@@ -64,25 +81,31 @@ def plan(
         and pod.metadata.name not in pending
         and ready_since(pod) is not None
     )
-    allowed = max(healthy - aim.healthy, 0) if aim.expected_pods > 0 else 0
+    allowed = max(healthy - target.healthy, 0) if target.expected_pods > 0 else 0
     status = policy_v1.PodDisruptionBudgetStatus(
         current_healthy=healthy,
-        desired_healthy=aim.healthy,
-        expected_pods=aim.expected_pods,
+        desired_healthy=target.healthy,
+        expected_pods=target.expected_pods,
         disruptions_allowed=allowed,
         disrupted_pods=pending,
         observed_generation=budget.metadata.generation,
         conditions=_conditions(budget, allowed, now),
     )
-    return Plan(status, late, min(waits, default=None))
+    return Plan(status, timed_out, min(delays, default=None))
 
 
 def with_sync_failed(
-    budget: policy_v1.PodDisruptionBudget, why: str, *, now: float
+    budget: policy_v1.PodDisruptionBudget, message: str, *, now: float
 ) -> policy_v1.PodDisruptionBudgetStatus:
-    """Return the status when the scale is unknown: no disruption is allowed."""
+    """Return a status that allows no disruptions, for use when the expected scale is unknown.
+
+    Args:
+        budget: The PodDisruptionBudget.
+        message: The message for the DisruptionAllowed condition.
+        now: The current time in Unix seconds.
+    """
     old = budget.status
-    condition = _condition(budget, "False", "SyncFailed", message=why, now=now)
+    condition = _condition(budget, "False", "SyncFailed", message=message, now=now)
     return policy_v1.PodDisruptionBudgetStatus(
         current_healthy=old.current_healthy,
         desired_healthy=old.desired_healthy,
@@ -97,23 +120,30 @@ def with_sync_failed(
 def _disrupted(
     budget: policy_v1.PodDisruptionBudget, pods: Sequence[core_v1.Pod], now: float, parse: ParseTime
 ) -> tuple[dict[str, str], tuple[core_v1.Pod, ...], list[float]]:
+    """Check the evicted pods that a PodDisruptionBudget lists in `status.disruptedPods`.
+
+    Returns:
+        A tuple of three items. The first maps each pod that still awaits deletion to its eviction time. The
+        second holds the pods that were not deleted in time. The third holds the seconds until each awaited
+        deletion times out.
+    """
     pending: dict[str, str] = {}
-    late = []
-    waits = []
+    timed_out = []
+    delays = []
     for pod in pods:
         evicted = budget.status.disrupted_pods.get(pod.metadata.name)
         if evicted is None or pod.metadata.deletion_timestamp:
             continue
         if parse(pod.metadata.creation_timestamp) > parse(evicted):
-            # A StatefulSet has made it anew under the name of the evicted one.
+            # This is a new pod that a StatefulSet created with the name of the evicted one.
             continue
-        left = parse(evicted) + DELETION_TIMEOUT_SECONDS - now
-        if left <= 0:
-            late.append(pod)
+        remaining = parse(evicted) + DELETION_TIMEOUT_SECONDS - now
+        if remaining <= 0:
+            timed_out.append(pod)
         else:
             pending[pod.metadata.name] = evicted
-            waits.append(left)
-    return pending, tuple(late), waits
+            delays.append(remaining)
+    return pending, tuple(timed_out), delays
 
 
 def _conditions(

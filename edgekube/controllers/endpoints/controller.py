@@ -1,4 +1,7 @@
-"""EndpointSlice controller; it also writes the older Endpoints objects (pkg/controller/endpointslice, endpoint)."""
+"""Writes the EndpointSlices of Services, and the legacy Endpoints objects.
+
+It combines Kubernetes' pkg/controller/endpointslice and pkg/controller/endpoint.
+"""
 
 import math
 from collections.abc import Sequence
@@ -30,12 +33,15 @@ from edgekube.controllers.endpoints.pod_endpoints import PodEndpoint
 from edgekube.controllers.endpoints.selected_pods import SelectedPods
 
 WORKERS = 2
-MIRRORED_PER_SECOND = 100
-"""An Endpoints object is written whole: one of 1,000 addresses every 10 s at most."""
+ENDPOINTS_ADDRESSES_PER_SECOND = 100
+"""The rate limit for writing a large Endpoints object, in addresses per second.
+
+The object is always written in full, so one with 1,000 addresses is written at most every 10 seconds.
+"""
 
 
 class EndpointSliceReconciler:
-    """Writes the EndpointSlices and Endpoints of each Service with a selector."""
+    """Writes the EndpointSlices and Endpoints of each Service that has a selector."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.services = context.informers.of(core.SERVICES)
@@ -47,58 +53,70 @@ class EndpointSliceReconciler:
         self._endpoints_writer = ObjectWriter(context.client, self.endpoints)
         self.selected = SelectedPods(context.informers)
         self._tick = context.tick
-        self._mirror_due: dict[Key, float] = {}
+        self._next_endpoints_write: dict[Key, float] = {}
         self._slices_of = Index(self.slices, service_keys)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Update the slices of one Service."""
+        """Update the EndpointSlices and Endpoints of one Service."""
         service = self.services.get(key)
         existing = [s for s in self._slices_of.of(key) if s.metadata.labels.get(MANAGED_BY_LABEL) == MANAGER]
         if service is None:
-            await self._forget(key)
+            await self._delete_endpoints(key)
             return None
         if service.metadata.deletion_timestamp:
             return None
         if not service.spec.selector or service.spec.type == "ExternalName":
-            for piece in existing if service.spec.type == "ExternalName" else ():
-                await self._slice_writer.delete(piece)
+            for endpoint_slice in existing if service.spec.type == "ExternalName" else ():
+                await self._slice_writer.delete(endpoint_slice)
             return None
         families = service.spec.ip_families or ("IPv4",)
-        again = None
+        requeue_after = None
         for number, family in enumerate(families):
-            found = self.selected.endpoints(service, family)
+            backends = self.selected.endpoints(service, family)
             if topology_hints.is_topology_aware(service):
-                found = topology_hints.add_topology_hints(found, topology_hints.zone_cpu_ratios(self.nodes))
-            mine = [s for s in existing if s.address_type == family and not s.metadata.deletion_timestamp]
-            await self._write(plan(service, found, mine, family))
+                backends = topology_hints.add_topology_hints(
+                    backends, topology_hints.zone_cpu_ratios(self.nodes)
+                )
+            family_slices = [
+                s for s in existing if s.address_type == family and not s.metadata.deletion_timestamp
+            ]
+            await self._write(plan(service, backends, family_slices, family))
             if number == 0:
-                again = await self._mirror_when_due(service, found)
-        for piece in existing:
-            if piece.address_type not in families:
-                await self._slice_writer.delete(piece)
-        return again
+                requeue_after = await self._write_endpoints_when_due(service, backends)
+        for endpoint_slice in existing:
+            if endpoint_slice.address_type not in families:
+                await self._slice_writer.delete(endpoint_slice)
+        return requeue_after
 
-    async def _write(self, decided: Plan) -> None:
-        for piece in decided.create:
-            await self._slice_writer.create(piece)
-        for piece in decided.update:
-            await self._slice_writer.update(piece)
-        for piece in decided.delete:
-            await self._slice_writer.delete(piece)
+    async def _write(self, planned: Plan) -> None:
+        for endpoint_slice in planned.create:
+            await self._slice_writer.create(endpoint_slice)
+        for endpoint_slice in planned.update:
+            await self._slice_writer.update(endpoint_slice)
+        for endpoint_slice in planned.delete:
+            await self._slice_writer.delete(endpoint_slice)
 
-    async def _mirror_when_due(self, service: core_v1.Service, found: Sequence[PodEndpoint]) -> float | None:
-        """Write the Endpoints object, or return the seconds until that is due."""
+    async def _write_endpoints_when_due(
+        self, service: core_v1.Service, backends: Sequence[PodEndpoint]
+    ) -> float | None:
+        """Write a Service's Endpoints object, unless the rate limit for large Services delays it.
+
+        Returns:
+            The seconds until the write is allowed, or None if it was not delayed.
+        """
         key = key_of(service)
-        is_large = len(found) > MAX_ENDPOINTS_PER_SLICE
-        if is_large and (wait := self._mirror_due.get(key, -math.inf) - self._tick()) > 0:
+        is_large = len(backends) > MAX_ENDPOINTS_PER_SLICE
+        if is_large and (wait := self._next_endpoints_write.get(key, -math.inf) - self._tick()) > 0:
             return wait
         before = self.endpoints.get(key)
-        await self._mirror(endpoints_object(service, found, before))
+        await self._write_endpoints(endpoints_object(service, backends, before))
         if is_large and self.endpoints.get(key) is not before:
-            self._mirror_due[key] = self._tick() + min(len(found), MAX_ENDPOINTS) / MIRRORED_PER_SECOND
+            self._next_endpoints_write[key] = (
+                self._tick() + min(len(backends), MAX_ENDPOINTS) / ENDPOINTS_ADDRESSES_PER_SECOND
+            )
         return None
 
-    async def _mirror(self, desired: core_v1.Endpoints) -> None:
+    async def _write_endpoints(self, desired: core_v1.Endpoints) -> None:
         existing = self.endpoints.get(key_of(desired))
         if existing is None:
             try:
@@ -110,28 +128,28 @@ class EndpointSliceReconciler:
                 msgspec.structs.replace(existing, metadata=desired.metadata, subsets=desired.subsets)
             )
 
-    async def _forget(self, key: Key) -> None:
-        """Delete the Endpoints of a deleted Service; garbage collection deletes its slices."""
-        self._mirror_due.pop(key, None)
-        left = self.endpoints.get(key)
-        if left is not None and left.metadata.labels.get(ENDPOINTS_MANAGED_BY) == ENDPOINTS_MANAGER:
-            await self._endpoints_writer.delete(left)
+    async def _delete_endpoints(self, key: Key) -> None:
+        """Delete the Endpoints of a deleted Service. The garbage collector deletes its EndpointSlices."""
+        self._next_endpoints_write.pop(key, None)
+        leftover = self.endpoints.get(key)
+        if leftover is not None and leftover.metadata.labels.get(ENDPOINTS_MANAGED_BY) == ENDPOINTS_MANAGER:
+            await self._endpoints_writer.delete(leftover)
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = EndpointSliceReconciler(context)
-    controller = Controller("endpointslice", logic, workers=WORKERS)
-    controller.watch(logic.services, lambda service: [key_of(service)])
-    selected = logic.selected
-    controller.watch(logic.pods, selected.services_of, size=selected.count)
-    controller.watch(logic.slices, service_keys, size=selected.count)
-    controller.watch(logic.endpoints, lambda endpoints: [key_of(endpoints)], size=selected.count)
-    controller.wait_for(logic.nodes)
+    """Create the EndpointSlice controller."""
+    reconciler = EndpointSliceReconciler(context)
+    controller = Controller("endpointslice", reconciler, workers=WORKERS)
+    controller.watch(reconciler.services, lambda service: [key_of(service)])
+    selected = reconciler.selected
+    controller.watch(reconciler.pods, selected.services_of, size=selected.count)
+    controller.watch(reconciler.slices, service_keys, size=selected.count)
+    controller.watch(reconciler.endpoints, lambda endpoints: [key_of(endpoints)], size=selected.count)
+    controller.wait_for(reconciler.nodes)
 
     def node_changed(old: core_v1.Node | None, new: core_v1.Node | None) -> None:
         for key in selected.node_changed(old, new):
-            controller.gather(key, selected.count(key))
+            controller.add_batched(key, selected.count(key))
 
-    logic.nodes.subscribe(node_changed)
+    reconciler.nodes.subscribe(node_changed)
     return controller

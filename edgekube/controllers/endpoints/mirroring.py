@@ -1,7 +1,6 @@
-"""
-EndpointSliceMirroring controller: EndpointSlices for Endpoints that users write (KEP-752).
+"""Mirrors user-created Endpoints objects to EndpointSlices (KEP-752).
 
-Mirrors only Endpoints of Services without a selector, unless labelled skip-mirror.
+Only the Endpoints of Services without a selector are mirrored. The skip-mirror label turns mirroring off.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -24,13 +23,13 @@ from edgekube.controllers.endpoints.pod_endpoints import Ports
 MANAGER = "endpointslicemirroring-controller.k8s.io"
 LEADER = "control-plane.alpha.kubernetes.io/leader"
 MAX_ENDPOINTS_PER_SUBSET = 1000
-"""Addresses of a subset that are mirrored; the rest is ignored."""
+"""The maximum number of addresses that are mirrored per subset. The rest are ignored."""
 DesiredEndpoints = Mapping[tuple[str, Ports], Mapping[tuple[str, ...], discovery_v1.Endpoint]]
-"""Endpoints by their addresses, for each address family and set of ports."""
+"""Endpoints grouped by address family and ports, and then keyed by their addresses."""
 
 
 def should_mirror(endpoints: core_v1.Endpoints | None, service: core_v1.Service | None) -> bool:
-    """Tell whether to mirror these Endpoints."""
+    """Return whether an Endpoints object should be mirrored to EndpointSlices."""
     if endpoints is None or service is None or endpoints.metadata.deletion_timestamp:
         return False
     meta = endpoints.metadata
@@ -42,8 +41,8 @@ def should_mirror(endpoints: core_v1.Endpoints | None, service: core_v1.Service 
 
 
 def desired_endpoints(endpoints: core_v1.Endpoints) -> DesiredEndpoints:
-    """Return the endpoints that the slices should have."""
-    found: dict[tuple[str, Ports], dict[tuple[str, ...], discovery_v1.Endpoint]] = {}
+    """Convert an Endpoints object to the endpoints that its mirrored EndpointSlices should have."""
+    grouped: dict[tuple[str, Ports], dict[tuple[str, ...], discovery_v1.Endpoint]] = {}
     for subset in endpoints.subsets:
         ports = tuple(
             discovery_v1.EndpointPort(
@@ -54,52 +53,60 @@ def desired_endpoints(endpoints: core_v1.Endpoints) -> DesiredEndpoints:
             )
             for port in subset.ports
         )
-        every = [(address, True) for address in subset.addresses]
-        every += [(address, False) for address in subset.not_ready_addresses]
-        for address, ready in every[:MAX_ENDPOINTS_PER_SUBSET]:
+        addresses = [(address, True) for address in subset.addresses]
+        addresses += [(address, False) for address in subset.not_ready_addresses]
+        for address, ready in addresses[:MAX_ENDPOINTS_PER_SUBSET]:
             family = "IPv6" if ":" in address.ip else "IPv4"
-            made = discovery_v1.Endpoint(
+            endpoint = discovery_v1.Endpoint(
                 addresses=(address.ip,),
                 conditions=discovery_v1.EndpointConditions(ready=ready),
                 hostname=address.hostname,
                 node_name=address.node_name,
                 target_ref=address.target_ref,
             )
-            found.setdefault((family, ports), {})[made.addresses] = made
-    return found
+            grouped.setdefault((family, ports), {})[endpoint.addresses] = endpoint
+    return grouped
 
 
 def plan(endpoints: core_v1.Endpoints, existing: Sequence[Slice]) -> Plan:
-    """Plan the slices to create, update and delete."""
-    left = {piece.metadata.name: piece for piece in existing}
+    """Decide which EndpointSlices to create, update and delete to mirror an Endpoints object."""
+    unused = {endpoint_slice.metadata.name: endpoint_slice for endpoint_slice in existing}
     create: list[Slice] = []
     update: list[Slice] = []
-    for (family, ports), held in desired_endpoints(endpoints).items():
-        pieces = [piece for piece in existing if (piece.address_type, piece.ports) == (family, ports)]
-        fills = pack_slices(dict(held), pieces)
-        for piece, fill in zip(pieces, fills, strict=False):
-            if fill:
-                del left[piece.metadata.name]
-                fresh = _filled(piece, endpoints, fill)
-                update += [fresh] if fresh != piece else []
-        for fill in fills[len(pieces) :]:
+    for (family, ports), desired in desired_endpoints(endpoints).items():
+        slices = [
+            endpoint_slice
+            for endpoint_slice in existing
+            if (endpoint_slice.address_type, endpoint_slice.ports) == (family, ports)
+        ]
+        groups = pack_slices(dict(desired), slices)
+        for endpoint_slice, group in zip(slices, groups, strict=False):
+            if group:
+                del unused[endpoint_slice.metadata.name]
+                updated = _with_endpoints(endpoint_slice, endpoints, group)
+                update += [updated] if updated != endpoint_slice else []
+        for group in groups[len(slices) :]:
             meta = meta_v1.ObjectMeta(
                 generate_name=f"{endpoints.metadata.name}-",
                 namespace=endpoints.metadata.namespace,
                 owner_references=(controller_reference(endpoints),),
             )
-            create.append(_filled(Slice(metadata=meta, address_type=family, ports=ports), endpoints, fill))
-    return Plan(tuple(create), tuple(update), tuple(left.values()))
+            create.append(
+                _with_endpoints(Slice(metadata=meta, address_type=family, ports=ports), endpoints, group)
+            )
+    return Plan(tuple(create), tuple(update), tuple(unused.values()))
 
 
-def _filled(piece: Slice, endpoints: core_v1.Endpoints, fill: tuple[discovery_v1.Endpoint, ...]) -> Slice:
+def _with_endpoints(
+    endpoint_slice: Slice, endpoints: core_v1.Endpoints, group: tuple[discovery_v1.Endpoint, ...]
+) -> Slice:
     labels = {
         **endpoints.metadata.labels,
         SERVICE_NAME_LABEL: endpoints.metadata.name,
         MANAGED_BY_LABEL: MANAGER,
     }
-    meta = msgspec.structs.replace(piece.metadata, labels=labels)
-    return msgspec.structs.replace(piece, metadata=meta, endpoints=fill)
+    meta = msgspec.structs.replace(endpoint_slice.metadata, labels=labels)
+    return msgspec.structs.replace(endpoint_slice, metadata=meta, endpoints=group)
 
 
 class EndpointSliceMirroringReconciler:
@@ -113,35 +120,39 @@ class EndpointSliceMirroringReconciler:
         self._slices_of = Index(self.slices, slices_key)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Update the mirrored slices of one Endpoints object."""
+        """Update the mirrored EndpointSlices of one Endpoints object."""
         endpoints = self.endpoints.get(key)
-        existing = [piece for piece in self._slices_of.of(key) if not piece.metadata.deletion_timestamp]
+        existing = [
+            endpoint_slice
+            for endpoint_slice in self._slices_of.of(key)
+            if not endpoint_slice.metadata.deletion_timestamp
+        ]
         if endpoints is None or not should_mirror(endpoints, self.services.get(key)):
-            decided = Plan(delete=tuple(existing))
+            planned = Plan(delete=tuple(existing))
         else:
-            decided = plan(endpoints, existing)
-        for piece in decided.create:
-            await self._writer.create(piece)
-        for piece in decided.update:
-            await self._writer.update(piece)
-        for piece in decided.delete:
-            await self._writer.delete(piece)
+            planned = plan(endpoints, existing)
+        for endpoint_slice in planned.create:
+            await self._writer.create(endpoint_slice)
+        for endpoint_slice in planned.update:
+            await self._writer.update(endpoint_slice)
+        for endpoint_slice in planned.delete:
+            await self._writer.delete(endpoint_slice)
         return None
 
 
-def slices_key(piece: Slice) -> Iterable[Key]:
-    """Return the key of the Endpoints that a slice mirrors."""
-    labels = piece.metadata.labels
+def slices_key(endpoint_slice: Slice) -> Iterable[Key]:
+    """Return the key of the Endpoints object that a slice mirrors, or an empty list if there is none."""
+    labels = endpoint_slice.metadata.labels
     if labels.get(MANAGED_BY_LABEL) != MANAGER or SERVICE_NAME_LABEL not in labels:
         return []
-    return [Key(piece.metadata.namespace, labels[SERVICE_NAME_LABEL])]
+    return [Key(endpoint_slice.metadata.namespace, labels[SERVICE_NAME_LABEL])]
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = EndpointSliceMirroringReconciler(context)
-    controller = Controller("endpointslicemirroring", logic)
-    controller.watch(logic.endpoints, lambda endpoints: [key_of(endpoints)])
-    controller.watch(logic.services, lambda service: [] if service.spec.selector else [key_of(service)])
-    controller.watch(logic.slices, slices_key)
+    """Create the EndpointSlice mirroring controller."""
+    reconciler = EndpointSliceMirroringReconciler(context)
+    controller = Controller("endpointslicemirroring", reconciler)
+    controller.watch(reconciler.endpoints, lambda endpoints: [key_of(endpoints)])
+    controller.watch(reconciler.services, lambda service: [] if service.spec.selector else [key_of(service)])
+    controller.watch(reconciler.slices, slices_key)
     return controller

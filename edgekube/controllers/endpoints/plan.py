@@ -1,4 +1,7 @@
-"""Plan of a Service's EndpointSlices (KEP-752) and its Endpoints object. Pure."""
+"""Computes the EndpointSlices (KEP-752) and the Endpoints object of a Service.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -13,9 +16,9 @@ from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.endpoints.pod_endpoints import PodEndpoint, Ports
 
 MAX_ENDPOINTS_PER_SLICE = 100
-"""Endpoints in a slice at most (--max-endpoints-per-slice)."""
+"""The maximum number of endpoints in an EndpointSlice (--max-endpoints-per-slice in Kubernetes)."""
 MAX_ENDPOINTS = 1000
-"""Addresses in an Endpoints object at most."""
+"""The maximum number of addresses in an Endpoints object."""
 MANAGER = "endpointslice-controller.k8s.io"
 HEADLESS = "service.kubernetes.io/headless"
 SKIP_MIRROR = "endpointslice.kubernetes.io/skip-mirror"
@@ -27,7 +30,7 @@ Slice = discovery_v1.EndpointSlice
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Slices to create, update and delete."""
+    """The EndpointSlices to create, update and delete."""
 
     create: tuple[Slice, ...] = ()
     update: tuple[Slice, ...] = ()
@@ -37,58 +40,77 @@ class Plan:
 def plan(
     service: core_v1.Service, backends: Sequence[PodEndpoint], existing: Sequence[Slice], family: str
 ) -> Plan:
-    """Plan the slices of one address family; `existing` are those that this controller manages."""
-    wanted: dict[Ports, dict[tuple[str, ...], discovery_v1.Endpoint]] = {}
-    for ports, alike in groupby(backends, attrgetter("ports")):
-        wanted.setdefault(ports, {}).update({each.endpoint.addresses: each.endpoint for each in alike})
+    """Decide how to change a Service's EndpointSlices for one address family.
+
+    Args:
+        service: The Service.
+        backends: The endpoints that the slices should contain.
+        existing: The Service's slices of this family that this controller manages.
+        family: "IPv4" or "IPv6".
+    """
+    desired: dict[Ports, dict[tuple[str, ...], discovery_v1.Endpoint]] = {}
+    for ports, same_ports in groupby(backends, attrgetter("ports")):
+        desired.setdefault(ports, {}).update({each.endpoint.addresses: each.endpoint for each in same_ports})
     create: list[Slice] = []
     update: list[Slice] = []
     delete: list[Slice] = []
     by_ports: dict[Ports, list[Slice]] = {}
-    for piece in existing:
-        by_ports.setdefault(piece.ports, []).append(piece)
-    for ports in [*wanted, *(ports for ports in by_ports if ports not in wanted)]:
-        pieces = by_ports.get(ports, [])
-        fills = pack_slices(wanted.get(ports, {}), pieces)
-        for piece, endpoints in zip(pieces, fills, strict=False):
+    for endpoint_slice in existing:
+        by_ports.setdefault(endpoint_slice.ports, []).append(endpoint_slice)
+    for ports in [*desired, *(ports for ports in by_ports if ports not in desired)]:
+        slices = by_ports.get(ports, [])
+        groups = pack_slices(desired.get(ports, {}), slices)
+        for endpoint_slice, endpoints in zip(slices, groups, strict=False):
             if not endpoints:
-                delete.append(piece)
-            elif (fresh := _updated_slice(service, piece, endpoints)) != piece:
-                update.append(fresh)
-        create += [_new_slice(service, ports, endpoints, family) for endpoints in fills[len(pieces) :]]
-    if not wanted:
+                delete.append(endpoint_slice)
+            elif (updated := _updated_slice(service, endpoint_slice, endpoints)) != endpoint_slice:
+                update.append(updated)
+        create += [_new_slice(service, ports, endpoints, family) for endpoints in groups[len(slices) :]]
+    if not desired:
         return _placeholder(service, existing, family)
     return Plan(tuple(create), tuple(update), tuple(delete))
 
 
 def pack_slices(
-    wanted: dict[tuple[str, ...], discovery_v1.Endpoint], pieces: Sequence[Slice]
+    desired: dict[tuple[str, ...], discovery_v1.Endpoint], slices: Sequence[Slice]
 ) -> list[tuple[discovery_v1.Endpoint, ...]]:
-    """Distribute endpoints over slices with few writes: each stays in its slice, new ones fill up those that change anyway, then the fullest."""
-    left = dict(wanted)
-    fills: list[list[discovery_v1.Endpoint]] = []
-    for piece in pieces:
-        kept = [left.pop(e.addresses) for e in piece.endpoints if e.addresses in left]
-        fills.append(kept)
-    fresh = list(left.values())
-    with_room = [pair for pair in zip(fills, pieces, strict=True) if len(pair[0]) < MAX_ENDPOINTS_PER_SLICE]
-    for fill, _piece in sorted(
+    """Distribute endpoints over EndpointSlices so that few slices have to be written.
+
+    An existing endpoint stays in its slice. New endpoints go first to slices that change anyway, and then to
+    the fullest slices that have room.
+
+    Returns:
+        The endpoints for each existing slice, in order, followed by the endpoints for each new slice.
+    """
+    unassigned = dict(desired)
+    groups: list[list[discovery_v1.Endpoint]] = []
+    for endpoint_slice in slices:
+        retained = [
+            unassigned.pop(e.addresses) for e in endpoint_slice.endpoints if e.addresses in unassigned
+        ]
+        groups.append(retained)
+    added = list(unassigned.values())
+    with_room = [pair for pair in zip(groups, slices, strict=True) if len(pair[0]) < MAX_ENDPOINTS_PER_SLICE]
+    for group, _slice in sorted(
         with_room, key=lambda pair: (tuple(pair[0]) == pair[1].endpoints, -len(pair[0]))
     ):
-        # Only slices that stay, and as few writes as can be.
-        while fresh and 0 < len(fill) < MAX_ENDPOINTS_PER_SLICE:
-            fill.append(fresh.pop(0))
-    for fill in fills:
-        while fresh and len(fill) < MAX_ENDPOINTS_PER_SLICE:
-            fill.append(fresh.pop(0))
-    while fresh:
-        fills.append(fresh[:MAX_ENDPOINTS_PER_SLICE])
-        fresh = fresh[MAX_ENDPOINTS_PER_SLICE:]
-    return [tuple(fill) for fill in fills]
+        # Skip empty slices in this pass, so that they can be deleted if the others have enough room.
+        while added and 0 < len(group) < MAX_ENDPOINTS_PER_SLICE:
+            group.append(added.pop(0))
+    for group in groups:
+        while added and len(group) < MAX_ENDPOINTS_PER_SLICE:
+            group.append(added.pop(0))
+    while added:
+        groups.append(added[:MAX_ENDPOINTS_PER_SLICE])
+        added = added[MAX_ENDPOINTS_PER_SLICE:]
+    return [tuple(group) for group in groups]
 
 
 def _placeholder(service: core_v1.Service, existing: Sequence[Slice], family: str) -> Plan:
-    """Keep one empty slice: clients see that the Service has no endpoints yet, and is known."""
+    """Return the changes that leave a Service with exactly one empty EndpointSlice.
+
+    The empty slice shows clients that the Service was processed and has no endpoints.
+    """
     if not existing:
         return Plan(create=(_new_slice(service, (), (), family),))
     first, *others = existing
@@ -113,42 +135,48 @@ def _new_slice(
 
 
 def _updated_slice(
-    service: core_v1.Service, piece: Slice, endpoints: tuple[discovery_v1.Endpoint, ...]
+    service: core_v1.Service, endpoint_slice: Slice, endpoints: tuple[discovery_v1.Endpoint, ...]
 ) -> Slice:
-    meta = msgspec.structs.replace(piece.metadata, labels=slice_labels(service))
-    return msgspec.structs.replace(piece, metadata=meta, endpoints=endpoints)
+    meta = msgspec.structs.replace(endpoint_slice.metadata, labels=slice_labels(service))
+    return msgspec.structs.replace(endpoint_slice, metadata=meta, endpoints=endpoints)
 
 
 def is_headless(service: core_v1.Service) -> bool:
-    """Tell whether the Service has clusterIP None."""
+    """Return whether a Service is headless, which means that its `clusterIP` is "None"."""
     return service.spec.cluster_ip == "None"
 
 
 def slice_labels(service: core_v1.Service) -> dict[str, str]:
-    """Return the labels of a Service's slices."""
-    found = {**service.metadata.labels, SERVICE_NAME_LABEL: service.metadata.name, MANAGED_BY_LABEL: MANAGER}
-    found.pop(HEADLESS, None)
-    return {**found, HEADLESS: ""} if is_headless(service) else found
+    """Return the labels for a Service's EndpointSlices."""
+    labels = {**service.metadata.labels, SERVICE_NAME_LABEL: service.metadata.name, MANAGED_BY_LABEL: MANAGER}
+    labels.pop(HEADLESS, None)
+    return {**labels, HEADLESS: ""} if is_headless(service) else labels
 
 
 def endpoints_object(
     service: core_v1.Service, backends: Iterable[PodEndpoint], existing: core_v1.Endpoints | None
 ) -> core_v1.Endpoints:
-    """Return the Endpoints object with the same endpoints, for older clients."""
-    found = {
+    """Build the legacy Endpoints object of a Service, for clients that do not use EndpointSlices.
+
+    Args:
+        service: The Service.
+        backends: Its endpoints. Only the first `MAX_ENDPOINTS` are included.
+        existing: The current Endpoints object, whose metadata is reused, or None if there is none.
+    """
+    labels = {
         **service.metadata.labels,
         SKIP_MIRROR: "true",
         ENDPOINTS_MANAGED_BY: ENDPOINTS_MANAGER,
     }
     if is_headless(service):
-        found[HEADLESS] = ""
+        labels[HEADLESS] = ""
     base = (
         existing.metadata
         if existing
         else meta_v1.ObjectMeta(name=service.metadata.name, namespace=service.metadata.namespace)
     )
     return core_v1.Endpoints(
-        metadata=msgspec.structs.replace(base, labels=found),
+        metadata=msgspec.structs.replace(base, labels=labels),
         subsets=tuple(_subsets(list(backends)[:MAX_ENDPOINTS])),
     )
 

@@ -1,4 +1,4 @@
-"""Endpoints of a Service: the selected pods with their addresses, ports and conditions."""
+"""Converts the pods that a Service selects to endpoints with addresses, ports and conditions."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,13 +13,13 @@ from edgekube.controllers.pods import ready_since
 
 Ports = tuple[discovery_v1.EndpointPort, ...]
 _shared_ports = lru_cache(64)(tuple[discovery_v1.EndpointPort, ...])
-"""Most pods of a Service have the same."""
+"""Returns one shared tuple for equal port lists, because most pods of a Service have the same ports."""
 ZONE = "topology.kubernetes.io/zone"
 
 
 @dataclass(frozen=True, slots=True)
 class PodEndpoint:
-    """The endpoint of a pod, and the Service's ports on it."""
+    """A pod's endpoint and the ports on which the pod serves a Service."""
 
     endpoint: discovery_v1.Endpoint
     ports: Ports
@@ -28,7 +28,14 @@ class PodEndpoint:
 def pod_endpoints(
     service: core_v1.Service, pods: Iterable[core_v1.Pod], nodes: Mapping[str, core_v1.Node], family: str
 ) -> Sequence[PodEndpoint]:
-    """Return the endpoints with an address of `family` (IPv4 or IPv6), sorted by address."""
+    """Return the endpoints of the pods that a Service selects, sorted by address.
+
+    Args:
+        service: The Service.
+        pods: The candidate pods. Those that the selector does not match are skipped.
+        nodes: The Nodes by name, which provide each endpoint's zone.
+        family: "IPv4" or "IPv6". Pods without an address of this family are skipped.
+    """
     found = []
     for pod in pods:
         if (
@@ -40,7 +47,8 @@ def pod_endpoints(
         address = _address(pod, family)
         if not address or not pod.spec.node_name:
             continue
-        # It is the node's word. The API would refuse the whole slice, and so freeze the Service's other endpoints.
+        # The node reports this address, so it may be invalid. The API server would then reject the whole
+        # slice, which would block updates to the Service's other endpoints.
         if pod.spec.host_network and special_address(address):
             continue
         node = nodes.get(pod.spec.node_name)
@@ -50,10 +58,10 @@ def pod_endpoints(
 
 
 def endpoint_ports(service: core_v1.Service, pod: core_v1.Pod) -> Ports:
-    """Return the Service's ports on this pod; a named port that the pod lacks is left out."""
+    """Resolve a Service's target ports for one pod, skipping named ports that the pod does not have."""
     found = []
     for port in service.spec.ports:
-        number = _number(port, pod)
+        number = _target_port_number(port, pod)
         if number is not None:
             found.append(
                 discovery_v1.EndpointPort(
@@ -66,7 +74,7 @@ def endpoint_ports(service: core_v1.Service, pod: core_v1.Pod) -> Ports:
     return _shared_ports(tuple(found))
 
 
-def _number(port: core_v1.ServicePort, pod: core_v1.Pod) -> int | None:
+def _target_port_number(port: core_v1.ServicePort, pod: core_v1.Pod) -> int | None:
     target = port.port if port.target_port is None else port.target_port
     if isinstance(target, int):
         return target or port.port
@@ -87,18 +95,18 @@ def _endpoint(
     service: core_v1.Service, pod: core_v1.Pod, address: str, node: core_v1.Node | None
 ) -> discovery_v1.Endpoint:
     serving = ready_since(pod) is not None
-    going = bool(pod.metadata.deletion_timestamp)
-    named = pod.spec.hostname and pod.spec.subdomain == service.metadata.name
+    terminating = bool(pod.metadata.deletion_timestamp)
+    has_hostname = pod.spec.hostname and pod.spec.subdomain == service.metadata.name
     meta = pod.metadata
     zone = node.metadata.labels.get(ZONE, "") if node else ""
     return discovery_v1.Endpoint(
         addresses=(address,),
         conditions=discovery_v1.EndpointConditions(
-            ready=bool(service.spec.publish_not_ready_addresses) or (serving and not going),
+            ready=bool(service.spec.publish_not_ready_addresses) or (serving and not terminating),
             serving=serving,
-            terminating=going,
+            terminating=terminating,
         ),
-        hostname=pod.spec.hostname if named else "",
+        hostname=pod.spec.hostname if has_hostname else "",
         node_name=pod.spec.node_name,
         target_ref=core_v1.ObjectReference(
             kind="Pod", namespace=meta.namespace, name=meta.name, uid=meta.uid
@@ -107,7 +115,7 @@ def _endpoint(
         hints=traffic_distribution_hints(
             service.spec.traffic_distribution, node_name=pod.spec.node_name, zone=zone
         )
-        if serving and not going
+        if serving and not terminating
         else None,
     )
 
@@ -115,7 +123,13 @@ def _endpoint(
 def traffic_distribution_hints(
     distribution: str, *, node_name: str, zone: str
 ) -> discovery_v1.EndpointHints | None:
-    """Return the hints for spec.trafficDistribution (KEP-4444, KEP-3015)."""
+    """Return an endpoint's hints for `spec.trafficDistribution`, or None (KEP-4444, KEP-3015).
+
+    Args:
+        distribution: The Service's `spec.trafficDistribution`.
+        node_name: The node that the endpoint is on.
+        zone: The zone of that node, or "" if it has none.
+    """
     if distribution not in {"PreferClose", "PreferSameZone", "PreferSameNode"}:
         return None
     nodes = (discovery_v1.ForNode(name=node_name),) if distribution == "PreferSameNode" else ()

@@ -1,4 +1,7 @@
-"""The pods that Services select, by indexes; the endpoint of a pod is made anew only when it may have changed."""
+"""Finds the pods that each Service selects by using label indexes, and caches their endpoints.
+
+A pod's endpoint is recomputed only when it may have changed.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
@@ -13,12 +16,15 @@ from edgekube.controllers.endpoints import topology_hints
 from edgekube.controllers.endpoints.pod_endpoints import ZONE, PodEndpoint, pod_endpoints
 
 Label = tuple[str, str, str]
-"""Namespace, key and value."""
-_Made = dict[str, tuple[core_v1.Pod, Sequence[PodEndpoint]]]
+"""A label as a tuple of namespace, key and value."""
+_EndpointCache = dict[str, tuple[core_v1.Pod, Sequence[PodEndpoint]]]
 
 
 def _labels(pod: core_v1.Pod) -> Iterable[Label]:
-    """A pod without an address is no endpoint."""
+    """Return a pod's labels for indexing.
+
+    The result is empty if the pod has no IP address, because it then cannot be an endpoint.
+    """
     meta = pod.metadata
     status = pod.status
     return (
@@ -31,7 +37,7 @@ def _selector(service: core_v1.Service) -> list[Label]:
 
 
 def _node_state(node: core_v1.Node | None) -> tuple[str, float] | None:
-    """Return the properties of a node that endpoints depend on: its zone and its allocatable CPU in millicores."""
+    """Return the node properties that endpoints depend on: zone and allocatable CPU in millicores."""
     if node is None:
         return None
     amount = topology_hints.allocatable_millicores(node) if topology_hints.is_worker(node) else 0
@@ -39,7 +45,10 @@ def _node_state(node: core_v1.Node | None) -> tuple[str, float] | None:
 
 
 class SelectedPods:
-    """The caller passes changes of Nodes to `node_changed`."""
+    """Tracks the pods that each Service selects and caches their endpoints.
+
+    The caller must pass every change of a Node to `node_changed`.
+    """
 
     def __init__(self, informers: Informers) -> None:
         self._services = informers.of(core.SERVICES)
@@ -50,8 +59,8 @@ class SelectedPods:
             self._services, lambda service: [""] * topology_hints.is_topology_aware(service)
         )
         self._nodes: dict[str, core_v1.Node] = {}
-        self._made: dict[Key, dict[str, _Made]] = {}
-        """By Service, address family and pod's name."""
+        self._cache: dict[Key, dict[str, _EndpointCache]] = {}
+        """The cached endpoints, keyed by Service, then by address family, then by pod name."""
         self._services.subscribe(self._service_changed)
 
     def services_of(self, pod: core_v1.Pod) -> Iterator[Key]:
@@ -62,28 +71,28 @@ class SelectedPods:
                     yield key_of(service)
 
     def count(self, key: Key) -> int:
-        """Return how many pods are looked at for a Service."""
+        """Return how many pods must be examined to compute a Service's endpoints."""
         service = self._services.get(key)
         return min(map(self._pods_with.count, _selector(service)), default=0) if service else 0
 
     def endpoints(self, service: core_v1.Service, family: str) -> Sequence[PodEndpoint]:
-        """Return the endpoints of a Service with a selector, sorted by address."""
+        """Return the endpoints of a Service that has a selector, sorted by address."""
         key = key_of(service)
-        families = self._made.setdefault(key, {}) if self._services.get(key) is service else {}
-        before = families.get(family, {})
-        made = _Made()
+        families = self._cache.setdefault(key, {}) if self._services.get(key) is service else {}
+        previous = families.get(family, {})
+        current = _EndpointCache()
         for pod in self._pods_with.of(min(_selector(service), key=self._pods_with.count)):
-            known = before.get(pod.metadata.name)
-            if known is None or known[0] is not pod:
-                known = (pod, pod_endpoints(service, (pod,), self._nodes, family))
-            made[pod.metadata.name] = known
-        families[family] = made
+            cached = previous.get(pod.metadata.name)
+            if cached is None or cached[0] is not pod:
+                cached = (pod, pod_endpoints(service, (pod,), self._nodes, family))
+            current[pod.metadata.name] = cached
+        families[family] = current
         return sorted(
-            [each for _, found in made.values() for each in found], key=attrgetter("endpoint.addresses")
+            [each for _, found in current.values() for each in found], key=attrgetter("endpoint.addresses")
         )
 
     def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> Iterable[Key]:
-        """Return the keys of the Services whose endpoints a change of a Node may change."""
+        """Record a change of a Node, and return the keys of the Services whose endpoints it may affect."""
         node = new or old
         assert node is not None
         name = node.metadata.name
@@ -96,9 +105,9 @@ class SelectedPods:
             *map(self.services_of, self._pods_on.of(name))
         )
         for key in keys:
-            self._made.pop(key, None)
+            self._cache.pop(key, None)
         return keys
 
     def _service_changed(self, old: core_v1.Service | None, _new: core_v1.Service | None) -> None:
         if old is not None:
-            self._made.pop(key_of(old), None)
+            self._cache.pop(key_of(old), None)

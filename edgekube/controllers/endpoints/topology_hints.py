@@ -1,9 +1,8 @@
-"""
-Topology-aware hints: endpoints are assigned to zones in proportion to the zones' CPUs (KEP-2433).
+"""Assigns endpoints to zones in proportion to each zone's CPU, for topology-aware routing (KEP-2433).
 
-Endpoints serve their own zone where possible; zones with too few get some from zones with more than their
-share. If that would overload an endpoint by more than OVERLOAD_THRESHOLD, or a node lacks its zone or CPU, no
-endpoint gets a hint.
+An endpoint serves its own zone where possible. A zone with too few endpoints borrows some from zones that
+have more than their share. No endpoint gets a hint if the load on one would exceed `OVERLOAD_THRESHOLD`, or
+if a node has no zone or no allocatable CPU.
 """
 
 import math
@@ -20,19 +19,19 @@ from edgekube.controllers.nodes.health import is_node_ready
 
 AUTO = frozenset({"Auto", "auto"})
 OVERLOAD_THRESHOLD = 1.2
-"""Load that an endpoint may get, relative to an even distribution."""
+"""The highest load that an endpoint may receive, as a multiple of an even share."""
 ROUNDING = 1e-9
 CONTROL_PLANE_LABELS = ("node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master")
 
 
 def is_topology_aware(service: core_v1.Service) -> bool:
-    """Tell whether the Service has topology-mode Auto, which takes precedence over trafficDistribution."""
+    """Return whether a Service has topology mode Auto, which overrides `trafficDistribution`."""
     annotations = service.metadata.annotations
     return annotations.get(TOPOLOGY_MODE_ANNOTATION, annotations.get(TOPOLOGY_HINTS_ANNOTATION, "")) in AUTO
 
 
 def zone_cpu_ratios(nodes: Iterable[core_v1.Node]) -> Mapping[str, float]:
-    """Return each zone's share of all CPUs; {} with a single zone or missing data."""
+    """Return each zone's share of the CPU, or {} if there is only one zone or data is missing."""
     cpu: Counter[str] = Counter()
     for node in nodes:
         if not is_node_ready(node) or not is_worker(node):
@@ -47,46 +46,57 @@ def zone_cpu_ratios(nodes: Iterable[core_v1.Node]) -> Mapping[str, float]:
 
 
 def is_worker(node: core_v1.Node) -> bool:
-    """Tell whether the node's CPUs count: control plane nodes do not."""
+    """Return whether a node is not a control plane node. Only the CPU of workers is counted."""
     return not any(label in node.metadata.labels for label in CONTROL_PLANE_LABELS)
 
 
 def allocatable_millicores(node: core_v1.Node) -> int:
-    """Return a node's allocatable CPU in millicores; 0 while it is not ready."""
+    """Return a node's allocatable CPU in millicores, or 0 if the node is not ready."""
     amount = node.status.allocatable.get("cpu", "")
     return quantity.milli(amount) if amount and is_node_ready(node) else 0
 
 
-def add_topology_hints(backends: Sequence[PodEndpoint], parts: Mapping[str, float]) -> Sequence[PodEndpoint]:
-    """Return the endpoints with hints, or all without."""
-    given = assign_zones([b.endpoint.zone if _is_ready(b) else None for b in backends], parts)
+def add_topology_hints(
+    backends: Sequence[PodEndpoint], cpu_ratios: Mapping[str, float]
+) -> Sequence[PodEndpoint]:
+    """Return the endpoints with zone hints, or all without hints if the zones cannot be balanced."""
+    assigned = assign_zones([b.endpoint.zone if _is_ready(b) else None for b in backends], cpu_ratios)
     return [
         PodEndpoint(_hint(backend.endpoint, zone), backend.ports)
-        for backend, zone in zip(backends, given, strict=True)
+        for backend, zone in zip(backends, assigned, strict=True)
     ]
 
 
-def assign_zones(zones: Sequence[str | None], parts: Mapping[str, float]) -> Sequence[str]:
-    """Return the zone each endpoint serves, given its own (None: not ready); "" for all if that cannot be balanced."""
-    nobody = [""] * len(zones)
+def assign_zones(zones: Sequence[str | None], cpu_ratios: Mapping[str, float]) -> Sequence[str]:
+    """Decide which zone each endpoint serves.
+
+    Args:
+        zones: The zone that each endpoint is in, or None for an endpoint that is not ready.
+        cpu_ratios: Each zone's share of the CPU.
+
+    Returns:
+        The zone that each endpoint serves. All entries are "" if the zones cannot be balanced.
+    """
+    no_hints = [""] * len(zones)
     live = [zone for zone in zones if zone is not None]
-    least = {
-        zone: math.ceil(len(live) * part / OVERLOAD_THRESHOLD - ROUNDING) for zone, part in parts.items()
+    minimum = {
+        zone: math.ceil(len(live) * ratio / OVERLOAD_THRESHOLD - ROUNDING)
+        for zone, ratio in cpu_ratios.items()
     }
-    if not parts or sum(least.values()) > len(live) or any(zone not in parts for zone in live):
-        return nobody
-    found = [zone or "" for zone in zones]
+    if not cpu_ratios or sum(minimum.values()) > len(live) or any(zone not in cpu_ratios for zone in live):
+        return no_hints
+    assigned = [zone or "" for zone in zones]
     counts = Counter(live)
-    for zone in sorted(parts):
-        while counts[zone] < least[zone]:
-            donor = max(sorted(parts), key=lambda z: counts[z] - len(live) * parts[z])
-            if counts[donor] <= least[donor]:
-                return nobody
-            # Move its last endpoint, so that the others keep their zone when endpoints are added.
-            found[len(found) - 1 - found[::-1].index(donor)] = zone
+    for zone in sorted(cpu_ratios):
+        while counts[zone] < minimum[zone]:
+            donor = max(sorted(cpu_ratios), key=lambda z: counts[z] - len(live) * cpu_ratios[z])
+            if counts[donor] <= minimum[donor]:
+                return no_hints
+            # Move the donor's last endpoint, so that the others keep their zone when endpoints are added.
+            assigned[len(assigned) - 1 - assigned[::-1].index(donor)] = zone
             counts[donor] -= 1
             counts[zone] += 1
-    return found
+    return assigned
 
 
 def _is_ready(backend: PodEndpoint) -> bool:

@@ -1,8 +1,7 @@
-"""
-Garbage collector: deletes objects whose owners are gone (pkg/controller/garbagecollector).
+"""Deletes objects whose owners no longer exist, like Kubernetes' pkg/controller/garbagecollector.
 
-Resources that other controllers watch are read from their informers, others from informers that keep metadata
-only. New custom resources are discovered every DISCOVERY_PERIOD_SECONDS.
+The garbage collector reuses the informers of other controllers where they exist. For all other resources, it
+starts informers that keep only metadata. It checks for new custom resources every `DISCOVERY_PERIOD_SECONDS`.
 """
 
 import asyncio
@@ -33,18 +32,20 @@ log = logging.getLogger(__name__)
 
 DISCOVERY_PERIOD_SECONDS = 5.0
 WORKERS = 4
-SYNC_SECONDS = 30.0
-"""
-How long to wait at the start for kinds that cannot be listed, e.g. since their conversion webhook is gone.
-
-Without them nothing is deleted wrongly: an owner that is not in the graph is asked for by name.
+SYNC_TIMEOUT_SECONDS = 30.0
+"""The time to wait at startup for resources that cannot be listed, for example because their conversion
+webhook is unavailable. Starting without them is safe, because an owner that is missing from the graph is
+looked up in the API.
 """
 IGNORED_RESOURCES = frozenset({"events", "events.events.k8s.io"})
-"""Events have neither owners nor dependents, and there are many."""
+"""Events are not watched, because they are numerous and have neither owners nor dependents."""
 
 
 class GarbageCollector:
-    """Deletes, finalizes and orphans objects; keys are uids."""
+    """Deletes objects without owners, and carries out foreground and orphaning deletions.
+
+    The work queue keys are object UIDs.
+    """
 
     name = "garbage-collector"
 
@@ -58,27 +59,30 @@ class GarbageCollector:
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Watch all resources and collect garbage until the task is canceled."""
         async with asyncio.TaskGroup() as group:
             self._sync_monitors(group)
             try:
-                async with asyncio.timeout(SYNC_SECONDS):
+                async with asyncio.timeout(SYNC_TIMEOUT_SECONDS):
                     for informer in self._monitors.values():
                         await informer.synced.wait()
             except TimeoutError:
-                late = [
+                unsynced = [
                     informer.resource.group_resource
                     for informer in self._monitors.values()
                     if not informer.synced.is_set()
                 ]
-                log.warning("collecting garbage without %s, which cannot be listed", ", ".join(late))
+                log.warning(
+                    "starting garbage collection without these resources, which cannot be listed: %s",
+                    ", ".join(unsynced),
+                )
             group.create_task(self._loop.run(), name=self.name)
             while True:
                 await asyncio.sleep(DISCOVERY_PERIOD_SECONDS)
                 self._sync_monitors(group)
 
     async def reconcile(self, uid: str) -> float | None:
-        """Delete, finalize or orphan the dependents of one object, if necessary."""
+        """Delete one object if its owners are gone, or continue its foreground or orphaning deletion."""
         item = self.graph.get(uid)
         if item is None:
             return None
@@ -88,119 +92,125 @@ class GarbageCollector:
             return await self._process_foreground_deletion(item)
         if item.deleting or not item.meta.owner_references:
             return None
-        owners = {r.uid: await self._owner(item, r) for r in item.meta.owner_references}
-        decided = decide_deletion(item, owners, has_dependents=bool(self.graph.dependents(uid)))
+        owners = {r.uid: await self._owner_state(item, r) for r in item.meta.owner_references}
+        decision = decide_deletion(item, owners, has_dependents=bool(self.graph.dependents(uid)))
         try:
-            if decided.propagation == "Foreground":
+            if decision.propagation == "Foreground":
                 item = await self._unblock_owners(item)
-            if decided.propagation:
-                # Fails if the object got another owner meanwhile.
+            if decision.propagation:
+                # The resource version makes this fail if the object has gained another owner in the meantime.
                 await self._client.delete(
-                    item.row,
+                    item.resource,
                     item.key,
                     uid=uid,
                     resource_version=item.meta.resource_version,
-                    propagation=decided.propagation,
+                    propagation=decision.propagation,
                 )
-            elif decided.drop:
-                await self._remove_owners(item, decided.drop)
+            elif decision.drop:
+                await self._remove_owners(item, decision.drop)
         except NotFound:
             return None
         return None
 
     async def _unblock_owners(self, item: ObjectNode) -> ObjectNode:
-        """
-        Set blockOwnerDeletion to false if a dependent is being deleted in the foreground itself.
+        """Clear an object's `blockOwnerDeletion` flags if one of its dependents is in foreground deletion.
 
-        Otherwise a cycle of owners would never be deleted.
+        Without this, objects that own each other in a cycle would never be deleted.
         """
         if not any(dependent.foreground for dependent in self.graph.dependents(item.uid)):
             return item
-        free = [
+        non_blocking = [
             msgspec.structs.replace(r, block_owner_deletion=False) if r.block_owner_deletion else r
             for r in item.meta.owner_references
         ]
         found = PartialObject(metadata=item.meta)
         changed = await self._client.patch(
-            replace(item.row, type=PartialObject), item.key, references_patch(found, free)
+            replace(item.resource, type=PartialObject), item.key, references_patch(found, non_blocking)
         )
         return replace(item, meta=changed.metadata)
 
-    async def _owner(self, item: ObjectNode, reference: meta_v1.OwnerReference) -> OwnerState:
+    async def _owner_state(self, item: ObjectNode, reference: meta_v1.OwnerReference) -> OwnerState:
+        """Return whether an object's owner exists, is absent, or is deleting its dependents.
+
+        If the owner is not in the ownership graph, it is looked up on the API server.
+        """
         known = self.graph.get(reference.uid)
         if known is not None and known.may_own(item):
             return OwnerState.DELETING_DEPENDENTS if known.foreground else OwnerState.EXISTS
-        row = self._scheme.by_kind(reference.api_version, reference.kind)
-        if row is None:
-            # A kind we do not serve now may come back; deleting could not be undone.
+        resource = self._scheme.by_kind(reference.api_version, reference.kind)
+        if resource is None:
+            # A kind that is not served now may return later, and a deletion could not be undone.
             return OwnerState.EXISTS
-        if row.namespaced and not item.key.namespace:
-            # Not allowed, and never resolvable (KEP-2336): leave it alone.
+        if resource.namespaced and not item.key.namespace:
+            # A cluster-scoped object cannot have a namespaced owner (KEP-2336). Keep the object.
             return OwnerState.EXISTS
-        key = Key(item.key.namespace if row.namespaced else "", reference.name)
+        key = Key(item.key.namespace if resource.namespaced else "", reference.name)
         try:
-            live = await self._client.get(replace(row, type=PartialObject), key)
+            live = await self._client.get(replace(resource, type=PartialObject), key)
         except NotFound:
             return OwnerState.ABSENT
         assert isinstance(live, PartialObject)
         return OwnerState.EXISTS if live.metadata.uid == reference.uid else OwnerState.ABSENT
 
     async def _process_foreground_deletion(self, item: ObjectNode) -> float | None:
-        """Remove the finalizer once no blocking dependents are left; queue the remaining ones."""
+        """Queue an object's dependents, and remove its finalizer once none of them blocks its deletion."""
         if not self.graph.blocking(item.uid):
-            await self._without_finalizer(item, FOREGROUND)
+            await self._remove_finalizer(item, FOREGROUND)
         for dependent in self.graph.dependents(item.uid):
             if not dependent.deleting:
                 self._loop.queue.add(dependent.uid)
         return None
 
     async def _orphan_dependents(self, item: ObjectNode) -> float | None:
-        """Remove the owner reference from all dependents, then the finalizer."""
+        """Remove an object from the owner references of its dependents, then remove its finalizer."""
         for dependent in self.graph.dependents(item.uid):
             try:
                 await self._remove_owners(dependent, frozenset({item.uid}))
             except NotFound:
                 continue
-        await self._without_finalizer(item, ORPHAN)
+        await self._remove_finalizer(item, ORPHAN)
         return None
 
     async def _remove_owners(self, item: ObjectNode, owners: frozenset[str]) -> None:
         rest = [r for r in item.meta.owner_references if r.uid not in owners]
         found = PartialObject(metadata=item.meta)
         await self._client.patch(
-            replace(item.row, type=PartialObject), item.key, references_patch(found, rest)
+            replace(item.resource, type=PartialObject), item.key, references_patch(found, rest)
         )
 
-    async def _without_finalizer(self, item: ObjectNode, finalizer: str) -> None:
+    async def _remove_finalizer(self, item: ObjectNode, finalizer: str) -> None:
         rest = [name for name in item.meta.finalizers if name != finalizer]
         meta = {"uid": item.uid, "resourceVersion": item.meta.resource_version, "finalizers": rest}
         try:
-            await self._client.patch(replace(item.row, type=PartialObject), item.key, {"metadata": meta})
+            await self._client.patch(replace(item.resource, type=PartialObject), item.key, {"metadata": meta})
         except NotFound:
             return
         except Conflict:
-            # The watch brings the newer version, which queues it again.
+            # The cached version is stale. Retry after the watch has delivered the newer one.
             self._loop.queue.add_after(item.uid, 0.1)
 
     def _sync_monitors(self, group: asyncio.TaskGroup) -> None:
-        rows: dict[tuple[str, str], AnyResource] = {}
-        for row in self._scheme:
-            if {"list", "watch", "delete"} <= set(row.verbs) and row.group_resource not in IGNORED_RESOURCES:
-                # Another version shows the same objects.
-                rows.setdefault((row.group, row.plural), row)
-        for path in self._monitors.keys() - rows.keys():
+        """Start watching new resources and stop watching those that are no longer served."""
+        resources: dict[tuple[str, str], AnyResource] = {}
+        for resource in self._scheme:
+            if {"list", "watch", "delete"} <= set(
+                resource.verbs
+            ) and resource.group_resource not in IGNORED_RESOURCES:
+                # Watch only one version of each resource, because all versions contain the same objects.
+                resources.setdefault((resource.group, resource.plural), resource)
+        for path in self._monitors.keys() - resources.keys():
             self._stop_monitor(path)
-        for path, row in rows.items():
+        for path, resource in resources.items():
             if path not in self._monitors:
-                self._start_monitor(path, row, group)
+                self._start_monitor(path, resource, group)
 
-    def _start_monitor(self, path: tuple[str, str], row: AnyResource, group: asyncio.TaskGroup) -> None:
-        informer = self._context.informers.known(row)
+    def _start_monitor(self, path: tuple[str, str], resource: AnyResource, group: asyncio.TaskGroup) -> None:
+        informer = self._context.informers.known(resource)
         if informer is None:
-            informer = Informer(self._client, replace(row, type=PartialObject))
-            self._tasks[path] = group.create_task(informer.run(), name=f"informer-{row.plural}-metadata")
+            informer = Informer(self._client, replace(resource, type=PartialObject))
+            self._tasks[path] = group.create_task(informer.run(), name=f"informer-{resource.plural}-metadata")
         self._monitors[path] = informer
-        informer.subscribe(lambda old, new: self._changed(row, old, new))
+        informer.subscribe(lambda old, new: self._on_change(resource, old, new))
 
     def _stop_monitor(self, path: tuple[str, str]) -> None:
         informer = self._monitors.pop(path)
@@ -208,32 +218,35 @@ class GarbageCollector:
             task.cancel()
             informer.replace(())
 
-    def _changed(self, row: AnyResource, old: Any, new: Any) -> None:
+    def _on_change(self, resource: AnyResource, old: Any, new: Any) -> None:
         if new is None or (old is not None and old.metadata.uid != new.metadata.uid):
-            self._gone(old.metadata.uid)
+            self._on_delete(old.metadata.uid)
         if new is None:
             return
-        item = ObjectNode(row, key_of(new), new.metadata)
-        before = self.graph.get(item.uid)
+        item = ObjectNode(resource, key_of(new), new.metadata)
+        previous = self.graph.get(item.uid)
         self.graph.set(item)
         if item.foreground or item.orphaning:
             self._loop.queue.add(item.uid)
         owners = item.meta.owner_references
-        is_news = before is None or before.meta.owner_references != owners or before.deleting != item.deleting
-        if is_news and not self.graph.has_living_owners(item):
+        has_changed = (
+            previous is None or previous.meta.owner_references != owners or previous.deleting != item.deleting
+        )
+        if has_changed and not self.graph.has_living_owners(item):
             self._loop.queue.add(item.uid)
-        if before is not None:
-            self._owners_wait(before)
+        if previous is not None:
+            self._queue_waiting_owners(previous)
 
-    def _gone(self, uid: str) -> None:
+    def _on_delete(self, uid: str) -> None:
         item = self.graph.get(uid)
         self.graph.drop(uid)
         for dependent in self.graph.dependents(uid):
             self._loop.queue.add(dependent.uid)
         if item is not None:
-            self._owners_wait(item)
+            self._queue_waiting_owners(item)
 
-    def _owners_wait(self, item: ObjectNode) -> None:
+    def _queue_waiting_owners(self, item: ObjectNode) -> None:
+        """Queue those of an object's owners that are waiting for it in a foreground deletion."""
         for reference in item.meta.owner_references:
             owner = self.graph.get(reference.uid)
             if owner is not None and owner.foreground:
@@ -241,5 +254,5 @@ class GarbageCollector:
 
 
 def build(context: ControllerContext) -> GarbageCollector:
-    """Return the controller."""
+    """Create the garbage collector."""
     return GarbageCollector(context)

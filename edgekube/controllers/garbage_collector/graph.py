@@ -1,4 +1,7 @@
-"""Ownership graph of all objects, and the decision whether to delete one. Pure."""
+"""Tracks which objects own which others, and decides whether an object must be deleted.
+
+The code in this module does no I/O.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
@@ -15,7 +18,7 @@ ORPHAN = "orphan"
 
 
 class OwnerState(Enum):
-    """State of an owner."""
+    """The state of the object that an owner reference points to."""
 
     EXISTS = "there"
     DELETING_DEPENDENTS = "being deleted in the foreground, waits for its dependents"
@@ -23,62 +26,70 @@ class OwnerState(Enum):
 
 
 class ObjectNode(msgspec.Struct, frozen=True, gc=False):
-    """An object's identity and metadata in the graph."""
+    """A node in the ownership graph, which holds one object's identity and metadata."""
 
-    row: AnyResource
+    resource: AnyResource
     key: Key
     meta: meta_v1.ObjectMeta
 
     @property
     def uid(self) -> str:
-        """The object's uid."""
+        """The object's UID."""
         return self.meta.uid
 
     @property
     def owners(self) -> frozenset[str]:
-        """Uids of the owners."""
+        """The UIDs of the object's owners."""
         return frozenset(reference.uid for reference in self.meta.owner_references)
 
     @property
     def deleting(self) -> bool:
-        """Tell whether the object has a deletionTimestamp."""
+        """Whether the object has a `deletionTimestamp`."""
         return bool(self.meta.deletion_timestamp)
 
     @property
     def foreground(self) -> bool:
-        """Tell whether it is deleted in the foreground, after its dependents."""
+        """Whether the object is in foreground deletion, which deletes its dependents first."""
         return self.deleting and FOREGROUND in self.meta.finalizers
 
     @property
     def orphaning(self) -> bool:
-        """Tell whether its dependents are to be orphaned."""
+        """Whether the object is being deleted and its dependents must be orphaned."""
         return self.deleting and ORPHAN in self.meta.finalizers
 
     def may_own(self, other: "ObjectNode") -> bool:
-        """Tell whether a reference of `other` to it counts: none does from outside its namespace."""
+        """Return whether this object can own `other`. An owner in a different namespace is invalid."""
         return self.key.namespace in {"", other.key.namespace}
 
     def blocks(self, owner: str) -> bool:
-        """Tell whether it blocks the foreground deletion of `owner`."""
+        """Return whether this object blocks the foreground deletion of the owner with the given UID."""
         return any(r.uid == owner and r.block_owner_deletion for r in self.meta.owner_references)
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """Delete the object with `propagation` ("": keep it), or remove the owner references in `drop`."""
+    """The action that the garbage collector must take for an object."""
 
     propagation: str = ""
+    """The propagation policy to delete the object with, or "" to keep the object."""
     drop: frozenset[str] = frozenset()
+    """The UIDs of the owner references to remove from an object that is kept."""
 
 
 def decide_deletion(item: ObjectNode, owners: Mapping[str, OwnerState], *, has_dependents: bool) -> Decision:
-    """Decide on an object with owners: it is deleted when none of them exists any more."""
+    """Decide whether to delete an object, which happens when none of its owners exists anymore.
+
+    Args:
+        item: The object.
+        owners: The state of each of its owners, by UID.
+        has_dependents: Whether the object owns other objects.
+    """
     states = {uid: owners[uid] for uid in item.owners}
-    solid = [uid for uid, state in states.items() if state is OwnerState.EXISTS]
+    existing = [uid for uid, state in states.items() if state is OwnerState.EXISTS]
     if item.deleting or not states:
         return Decision()
-    if solid:
-        return Decision(drop=frozenset(states) - frozenset(solid))
+    if existing:
+        return Decision(drop=frozenset(states) - frozenset(existing))
     if OwnerState.DELETING_DEPENDENTS in states.values() and has_dependents:
         return Decision("Foreground")
     if ORPHAN in item.meta.finalizers:
@@ -87,14 +98,14 @@ def decide_deletion(item: ObjectNode, owners: Mapping[str, OwnerState], *, has_d
 
 
 class OwnershipGraph:
-    """Objects by uid with their dependents, including dependents of unknown owners."""
+    """An index of all objects and their dependents by UID. It includes dependents of unknown owners."""
 
     def __init__(self) -> None:
         self._items: dict[str, ObjectNode] = {}
         self._dependents: defaultdict[str, set[str]] = defaultdict(set)
 
     def get(self, uid: str) -> ObjectNode | None:
-        """Return one object."""
+        """Return the object with the given UID, or None if it is not in the graph."""
         return self._items.get(uid)
 
     def dependents(self, uid: str) -> Iterable[ObjectNode]:
@@ -104,7 +115,7 @@ class OwnershipGraph:
         return [item for item in items if owner is None or owner.may_own(item)]
 
     def has_living_owners(self, item: ObjectNode) -> bool:
-        """Tell whether each owner that `item` names is known, and not being deleted."""
+        """Return whether all of an object's owners are in the graph and none is being deleted."""
         for reference in item.meta.owner_references:
             owner = self._items.get(reference.uid)
             if owner is None or owner.deleting or not owner.may_own(item):
@@ -116,7 +127,7 @@ class OwnershipGraph:
         return [item for item in self.dependents(uid) if item.blocks(uid)]
 
     def set(self, item: ObjectNode) -> None:
-        """Add or update an object."""
+        """Add an object to the graph, or update it."""
         uid = item.meta.uid
         owners = item.meta.owner_references
         known = self._items.get(uid)
@@ -127,7 +138,7 @@ class OwnershipGraph:
         self._items[uid] = item
 
     def drop(self, uid: str) -> None:
-        """Remove an object."""
+        """Remove an object from the graph."""
         self._unlink(uid)
         self._items.pop(uid, None)
 

@@ -1,4 +1,4 @@
-"""Job controller (pkg/controller/job)."""
+"""Runs the pods of each Job to completion, like Kubernetes' pkg/controller/job."""
 
 import asyncio
 from collections.abc import Iterable
@@ -35,7 +35,7 @@ WORKERS = 4
 MANAGED_BY = "kubernetes.io/job-controller"
 
 EVENT_REASONS = {"JobSuspended": "Suspended", "JobResumed": "Resumed"}
-"""Reason of a new condition → reason of its event."""
+"""Maps the reason of a new Job condition to the reason of the event that reports it."""
 
 
 class JobReconciler:
@@ -60,7 +60,7 @@ class JobReconciler:
         )
 
     async def reconcile(self, key: Key) -> float | None:
-        """Take one Job a step towards completion."""
+        """Update one Job's status, and create or delete its pods as needed."""
         job = self.jobs.get(key)
         await self._finalize_orphans(key, job)
         if job is None or job.spec.managed_by not in {"", MANAGED_BY}:
@@ -77,15 +77,15 @@ class JobReconciler:
             objects=self._pod_writer,
             finalizer=TRACKING_FINALIZER,
         )
-        decided = plan(job, pods, self._clock(), parse=self._times.parse)
-        await self._write(job, decided.status)
-        for pod in decided.finalize:
+        planned = plan(job, pods, self._clock(), parse=self._times.parse)
+        await self._write_status(job, planned.status)
+        for pod in planned.finalize:
             await self._remove_finalizer(pod)
-        await self._manage(job, decided)
-        return decided.requeue_after
+        await self._apply_plan(job, planned)
+        return planned.requeue_after
 
     async def _finalize_orphans(self, key: Key, job: batch_v1.Job | None) -> None:
-        """Remove the tracking finalizer from pods whose Job was deleted: they are not counted any more."""
+        """Remove the tracking finalizer from pods whose Job was deleted, because nothing counts them now."""
         for pod in self._by_job.of(key):
             reference = get_controller_of(pod)
             if is_tracked(pod) and reference and (job is None or job.metadata.uid != reference.uid):
@@ -93,15 +93,15 @@ class JobReconciler:
                 if live is None or live.metadata.uid != reference.uid:
                     await self._remove_finalizer(pod)
 
-    async def _manage(self, job: batch_v1.Job, decided: Plan) -> None:
+    async def _apply_plan(self, job: batch_v1.Job, planned: Plan) -> None:
         try:
             async with asyncio.TaskGroup() as group:
-                for pod in decided.delete_uncounted:
+                for pod in planned.delete_uncounted:
                     group.create_task(self._delete_uncounted(job, pod))
-                for pod in decided.delete_as_failed:
+                for pod in planned.delete_as_failed:
                     group.create_task(self._delete(job, pod))
             await create_in_batches(
-                decided.create, lambda wanted: self._create(job, wanted), owner=job, owners=self.jobs
+                planned.create, lambda wanted: self._create(job, wanted), owner=job, owners=self.jobs
             )
         except ExceptionGroup as group_error:
             error = group_error.exceptions[0]
@@ -109,8 +109,8 @@ class JobReconciler:
                 self._events.warning(job, "FailedCreate", f"Error creating: {error}")
             raise error from group_error
 
-    async def _create(self, job: batch_v1.Job, wanted: PodToCreate) -> None:
-        pod = await self._pod_writer.create(new_pod(job, wanted.index, failures=wanted.failures))
+    async def _create(self, job: batch_v1.Job, request: PodToCreate) -> None:
+        pod = await self._pod_writer.create(new_pod(job, request.index, failures=request.failures))
         self._events.normal(job, "SuccessfulCreate", f"Created pod: {pod.metadata.name}")
 
     async def _delete_uncounted(self, job: batch_v1.Job, pod: core_v1.Pod) -> None:
@@ -126,7 +126,8 @@ class JobReconciler:
             return
         await self._pod_writer.patch(key_of(pod), untracking_patch(pod))
 
-    async def _write(self, job: batch_v1.Job, status: batch_v1.JobStatus) -> None:
+    async def _write_status(self, job: batch_v1.Job, status: batch_v1.JobStatus) -> None:
+        """Write a Job's status if it has changed, and record events for new conditions."""
         if status == job.status:
             return
         await self._writer.update(msgspec.structs.replace(job, status=status), subresource="status")
@@ -146,11 +147,11 @@ def _job_key(pod: core_v1.Pod) -> Iterable[Key]:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = JobReconciler(context)
-    controller = Controller("job", logic, workers=WORKERS)
-    controller.watch(logic.jobs, lambda job: [key_of(job)])
+    """Create the Job controller."""
+    reconciler = JobReconciler(context)
+    controller = Controller("job", reconciler, workers=WORKERS)
+    controller.watch(reconciler.jobs, lambda job: [key_of(job)])
     owned = context.informers.index(core.PODS, owner_or_namespace)
     pods = context.informers.subset(core.PODS, is_outside_replica_sets)
-    controller.watch(pods, logic.keys_of_pod, size=partial(count_owned, logic.jobs, owned))
+    controller.watch(pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.jobs, owned))
     return controller

@@ -1,4 +1,7 @@
-"""Completion indexes of an Indexed Job as text, `1,3-5,7` (JobStatus.completedIndexes)."""
+"""Parses and formats the completion indexes of an Indexed Job.
+
+`status.completedIndexes` stores them as text such as `1,3-5,7`.
+"""
 
 from bisect import bisect_left
 from collections.abc import Collection, Iterable
@@ -11,35 +14,35 @@ COMPLETION_INDEX = "batch.kubernetes.io/job-completion-index"
 
 
 MAX_INDEXES = 1_000_000
-"""Indexes kept in memory for a Job; ten characters of text can name all of 2,147,483,647."""
-_DIGITS = 10
+"""The maximum number of indexes kept in memory for a Job. A short range could name 2,147,483,647 of them."""
+_MAX_DIGITS = 10
 
 
 def parse_ranges(text: str, limit: int) -> list[range]:
-    """Return ranges of indexes below `limit`; what is no number is left out."""
+    """Parse text such as `1,3-5` into ranges of indexes below `limit`, skipping invalid parts."""
     found = []
     for part in text.split(","):
         first, _, last = part.partition("-")
-        start = _number(first)
-        stop = _number(last or first) + 1
+        start = _parse_index(first)
+        stop = _parse_index(last or first) + 1
         if 0 <= start < min(stop, limit):
             found.append(range(start, min(stop, limit)))
     return found
 
 
 def parse_indexes(text: str, limit: int) -> set[int]:
-    """Return the indexes below `limit`; invalid parts are ignored."""
+    """Parse text such as `1,3-5` into a set of indexes below `limit`, skipping invalid parts."""
     return set(islice(chain.from_iterable(parse_ranges(text, limit)), MAX_INDEXES))
 
 
 def count_within(indexes: Iterable[int], ranges: Iterable[range]) -> int:
-    """Return how many of the `indexes` are in `ranges`, which do not overlap."""
+    """Return how many of the `indexes` are within `ranges`. The ranges must not overlap."""
     ordered = sorted(indexes)
     return sum(bisect_left(ordered, each.stop) - bisect_left(ordered, each.start) for each in ranges)
 
 
 def format_indexes(indexes: Iterable[int]) -> str:
-    """Return indexes as text, with three or more in a row as a range."""
+    """Format indexes as text such as `1,3-5`, using a range for three or more consecutive ones."""
     parts: list[list[int]] = []
     for index in sorted(indexes):
         if parts and parts[-1][1] == index - 1:
@@ -50,16 +53,22 @@ def format_indexes(indexes: Iterable[int]) -> str:
 
 
 def index_of(pod: core_v1.Pod) -> int:
-    """Return the pod's completion index; -1 if it has none."""
-    return _number(pod.metadata.annotations.get(COMPLETION_INDEX, ""))
+    """Return a pod's completion index, or -1 if it has none."""
+    return _parse_index(pod.metadata.annotations.get(COMPLETION_INDEX, ""))
 
 
-def _number(text: str) -> int:
-    return int(text) if text.isdecimal() and len(text) <= _DIGITS else -1
+def _parse_index(text: str) -> int:
+    return int(text) if text.isdecimal() and len(text) <= _MAX_DIGITS else -1
 
 
 def free_indexes(count: int, taken: AbstractSet[int], completions: int) -> Collection[int]:
-    """Return the lowest `count` indexes that are not in `taken`."""
+    """Return the lowest completion indexes that are not in use.
+
+    Args:
+        count: The maximum number of indexes to return.
+        taken: The indexes that are in use.
+        completions: The Job's `spec.completions`. Only indexes below it are returned.
+    """
     free: list[int] = []
     for index in range(completions):
         if len(free) == count:

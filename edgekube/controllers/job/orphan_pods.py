@@ -1,4 +1,4 @@
-"""Removes the tracking finalizer of pods that no Job controls any more (syncOrphanPod in Kubernetes)."""
+"""Removes the tracking finalizer from pods that no Job controls anymore (syncOrphanPod in Kubernetes)."""
 
 from collections.abc import Iterable
 
@@ -12,24 +12,24 @@ from edgekube.controllers.controller_refs import get_controller_of
 from edgekube.controllers.job.pods import is_tracked, untracking_patch
 
 OTHER_CONTROLLERS = frozenset({"v1", "apps/v1"})
-"""API versions of kinds that adopt pods and know nothing of the finalizer."""
+"""The API versions of workloads that can adopt a Job's pod but never remove its tracking finalizer."""
 
 
 def is_orphan(pod: core_v1.Pod) -> bool:
-    """Tell whether the pod has the finalizer, but no controller that would ever remove it."""
+    """Return whether a pod has the Job tracking finalizer but no controller that would remove it."""
     reference = get_controller_of(pod)
     return is_tracked(pod) and (reference is None or reference.api_version in OTHER_CONTROLLERS)
 
 
 class OrphanPodReconciler:
-    """Lets go of pods whose Job was deleted without them, or whose labels no longer match it."""
+    """Removes the tracking finalizer from pods that a Job has orphaned or no longer selects."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.pods = context.informers.of(core.PODS)
         self._writer = ObjectWriter(context.client, self.pods)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Remove the finalizer of one pod."""
+        """Remove the Job tracking finalizer from one orphaned pod."""
         pod = self.pods.get(key)
         if pod is not None and is_orphan(pod):
             await self._writer.patch(key, untracking_patch(pod))
@@ -37,12 +37,12 @@ class OrphanPodReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = OrphanPodReconciler(context)
-    controller = Controller("job-orphan-pods", logic)
+    """Create the controller that removes the tracking finalizer from orphaned Job pods."""
+    reconciler = OrphanPodReconciler(context)
+    controller = Controller("job-orphan-pods", reconciler)
 
     def keys(pod: core_v1.Pod) -> Iterable[Key]:
         return [key_of(pod)] if is_orphan(pod) else []
 
-    controller.watch(logic.pods, keys)
+    controller.watch(reconciler.pods, keys)
     return controller

@@ -1,4 +1,8 @@
-"""Outcome of a Job: first an interim condition, and the final one once its pods have terminated."""
+"""Decides whether a Job has succeeded or failed.
+
+The outcome is first recorded as an interim condition. The final condition is added after all of the Job's
+pods have terminated.
+"""
 
 from dataclasses import dataclass
 
@@ -20,24 +24,24 @@ DEFAULT_BACKOFF_LIMIT = 6
 
 @dataclass(frozen=True, slots=True)
 class JobOutcome:
-    """Whether the Job succeeded, with reason and message of its conditions."""
+    """Whether a Job succeeded or failed, with the reason and message for its conditions."""
 
     success: bool
     reason: str
     message: str
 
     def with_interim_condition(self, status: batch_v1.JobStatus, now: float) -> batch_v1.JobStatus:
-        """Add SuccessCriteriaMet or FailureTarget."""
-        return _with(status, self, SUCCESS_CRITERIA_MET if self.success else FAILURE_TARGET, now)
+        """Return the Job status with the SuccessCriteriaMet or FailureTarget condition added."""
+        return _with_condition(status, self, SUCCESS_CRITERIA_MET if self.success else FAILURE_TARGET, now)
 
     def with_final_condition(self, status: batch_v1.JobStatus, now: float) -> batch_v1.JobStatus:
-        """Add Complete or Failed."""
-        status = _with(status, self, COMPLETE if self.success else FAILED, now)
+        """Return the Job status with the Complete or Failed condition added."""
+        status = _with_condition(status, self, COMPLETE if self.success else FAILED, now)
         return msgspec.structs.replace(status, completion_time=format_time(now)) if self.success else status
 
 
 def is_finished(status: batch_v1.JobStatus) -> bool:
-    """Tell whether the Job is Complete or Failed."""
+    """Return whether a Job has the Complete or Failed condition."""
     return any(c.type in {COMPLETE, FAILED} and c.status == "True" for c in status.conditions)
 
 
@@ -50,7 +54,16 @@ def job_outcome(
     restarts: int = 0,
     old_only: bool = False,
 ) -> JobOutcome | None:
-    """Return the outcome; None while the Job runs. `started` is in Unix seconds, `restarts` those of running pods."""
+    """Return a Job's outcome, or None if it has neither succeeded nor failed yet.
+
+    Args:
+        job: The Job.
+        counts: The Job's pods, counted by state.
+        now: The current time in Unix seconds.
+        started: The Job's start time in Unix seconds, or 0 if it has not started.
+        restarts: The total restart count of its active pods.
+        old_only: Return only an outcome that is already recorded in the Job's conditions.
+    """
     for condition in job.status.conditions:
         if condition.type in {FAILURE_TARGET, SUCCESS_CRITERIA_MET} and condition.status == "True":
             return JobOutcome(condition.type == SUCCESS_CRITERIA_MET, condition.reason, condition.message)
@@ -58,16 +71,18 @@ def job_outcome(
         return None
     if counts.failure_policy_message:
         return JobOutcome(success=False, reason="PodFailurePolicy", message=counts.failure_policy_message)
-    return _failed(job, counts, now, started, restarts) or _succeeded(job, counts)
+    return _failure_outcome(job, counts, now, started, restarts) or _completion_outcome(job, counts)
 
 
-def _failed(
+def _failure_outcome(
     job: batch_v1.Job, counts: PodCounts, now: float, started: float, restarts: int
 ) -> JobOutcome | None:
     spec = job.spec
     limit = DEFAULT_BACKOFF_LIMIT if spec.backoff_limit is None else spec.backoff_limit
-    again = spec.template.spec.restart_policy == "OnFailure" and restarts > 0 and restarts >= limit
-    if counts.failures > limit or again:
+    too_many_restarts = (
+        spec.template.spec.restart_policy == "OnFailure" and restarts > 0 and restarts >= limit
+    )
+    if counts.failures > limit or too_many_restarts:
         return JobOutcome(
             success=False,
             reason="BackoffLimitExceeded",
@@ -87,32 +102,34 @@ def _failed(
     return None
 
 
-def _succeeded(job: batch_v1.Job, counts: PodCounts) -> JobOutcome | None:
+def _completion_outcome(job: batch_v1.Job, counts: PodCounts) -> JobOutcome | None:
     if rule := policy.match_success_policy(job, counts.completed):
         return JobOutcome(success=True, reason="SuccessPolicy", message=rule)
-    done = JobOutcome(
+    completed = JobOutcome(
         success=True, reason="CompletionsReached", message="Reached expected number of succeeded pods"
     )
     if job.spec.completions is None:
-        return done if counts.successes and not counts.active else None
+        return completed if counts.successes and not counts.active else None
     if has_backoff_limit_per_index(job) and counts.failed_indexes:
-        over = len(counts.completed | counts.failed_indexes) >= job.spec.completions
+        all_indexes_finished = len(counts.completed | counts.failed_indexes) >= job.spec.completions
         return (
             JobOutcome(success=False, reason="FailedIndexes", message="Job has failed indexes")
-            if over
+            if all_indexes_finished
             else None
         )
-    return done if counts.successes >= job.spec.completions else None
+    return completed if counts.successes >= job.spec.completions else None
 
 
-def _with(status: batch_v1.JobStatus, said: JobOutcome, kind: str, now: float) -> batch_v1.JobStatus:
+def _with_condition(
+    status: batch_v1.JobStatus, outcome: JobOutcome, kind: str, now: float
+) -> batch_v1.JobStatus:
     if has_condition(status.conditions, kind):
         return status
     new = batch_v1.JobCondition(
         type=kind,
         status="True",
-        reason=said.reason,
-        message=said.message,
+        reason=outcome.reason,
+        message=outcome.message,
         last_probe_time=format_time(now),
         last_transition_time=format_time(now),
     )

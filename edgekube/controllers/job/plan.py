@@ -1,4 +1,7 @@
-"""Plan of a Job: pods to finalize, delete and create, and the new status. Pure."""
+"""Decides which pods a Job creates, deletes and stops tracking, and computes its new status.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -17,18 +20,22 @@ from edgekube.controllers.job.pods import (
     is_indexed,
     is_tracked,
 )
-from edgekube.controllers.pod_creation import creatable
+from edgekube.controllers.pod_creation import creatable_pod_count
 from edgekube.controllers.pods import max_restart_count, ready_since
 from edgekube.lib.clock import ParseTime, format_time, parse_time
 
 MIN_BACKOFF_SECONDS = 10.0
+"""The delay before the first failed pod is replaced. It doubles with each failure."""
 MAX_BACKOFF_SECONDS = 600.0
-"""Back-off before a failed pod is replaced; doubled with every failure up to the limit."""
+"""The longest delay before a failed pod is replaced."""
 
 
 @dataclass(frozen=True, slots=True)
 class PodToCreate:
-    """A pod to create: its completion index (None: not Indexed) and the earlier failures of that index."""
+    """A pod to create, with its completion index and the number of earlier failures of that index.
+
+    `index` is None if the Job is not Indexed.
+    """
 
     index: int | None
     failures: int = 0
@@ -36,15 +43,18 @@ class PodToCreate:
 
 @dataclass(slots=True)
 class Plan:
-    """Writes for one Job, in this order; the status first, so that a pod is never finalized before it is counted."""
+    """The changes for one Job, in the order in which they are applied.
+
+    The status is written first, so that a pod never loses its tracking finalizer before it has been counted.
+    """
 
     status: batch_v1.JobStatus
     finalize: list[core_v1.Pod] = field(default_factory=list)
-    """Counted pods whose tracking finalizer is removed."""
+    """The pods that have been counted and can now lose their tracking finalizer."""
     delete_uncounted: list[core_v1.Pod] = field(default_factory=list)
-    """Pods to delete that count neither as succeeded nor as failed."""
+    """The pods to delete without counting them as succeeded or failed."""
     delete_as_failed: list[core_v1.Pod] = field(default_factory=list)
-    """Pods to delete that count as failed."""
+    """The pods to delete and count as failed."""
     create: list[PodToCreate] = field(default_factory=list)
     requeue_after: float | None = None
 
@@ -52,34 +62,43 @@ class Plan:
 def plan(
     job: batch_v1.Job, pods: Sequence[core_v1.Pod], now: float, *, parse: ParseTime = parse_time
 ) -> Plan:
-    """Plan the next step; `parse` reads when the Job started and its pods ended."""
+    """Decide the next changes to a Job's pods and status.
+
+    Args:
+        job: The Job.
+        pods: The pods that it controls.
+        now: The current time in Unix seconds.
+        parse: Converts a timestamp to Unix seconds.
+    """
     if is_finished(job.status):
         return Plan(job.status, finalize=[pod for pod in pods if is_tracked(pod)])
     suspended = bool(job.spec.suspend)
-    started = _started(job, now, suspended=suspended)
-    decided_before = job_outcome(job, PodCounts(), now, started=0.0, old_only=True)
-    counts = count_pods(job, pods, ending=decided_before is not None or bool(job.metadata.deletion_timestamp))
-    found = decided_before or job_outcome(
+    started = _start_time(job, now, suspended=suspended)
+    recorded_outcome = job_outcome(job, PodCounts(), now, started=0.0, old_only=True)
+    counts = count_pods(
+        job, pods, ending=recorded_outcome is not None or bool(job.metadata.deletion_timestamp)
+    )
+    outcome = recorded_outcome or job_outcome(
         job, counts, now, started=parse(started), restarts=_restarts(job, counts)
     )
-    decided = Plan(job.status)
-    over = found is not None or bool(job.metadata.deletion_timestamp)
-    decided.finalize = _pods_to_finalize(job, counts, ending=over)
+    planned = Plan(job.status)
+    is_ending = outcome is not None or bool(job.metadata.deletion_timestamp)
+    planned.finalize = _pods_to_finalize(job, counts, ending=is_ending)
     if job.metadata.deletion_timestamp:
         pass
-    elif found is not None:
-        decided.delete_as_failed = list(counts.active)
+    elif outcome is not None:
+        planned.delete_as_failed = list(counts.active)
     elif suspended:
-        decided.delete_uncounted = list(counts.active)
+        planned.delete_uncounted = list(counts.active)
     else:
-        _manage(job, decided, counts, now, parse=parse)
-    decided.status = _status(job, counts, found, now, started=started)
-    _requeue_at_deadline(job, decided, now, started=parse(started))
-    return decided
+        _plan_active_pods(job, planned, counts, now, parse=parse)
+    planned.status = _status(job, counts, outcome, now, started=started)
+    _requeue_at_deadline(job, planned, now, started=parse(started))
+    return planned
 
 
-def _started(job: batch_v1.Job, now: float, *, suspended: bool) -> str:
-    """Return status.startTime: when the Job started or was resumed."""
+def _start_time(job: batch_v1.Job, now: float, *, suspended: bool) -> str:
+    """Return the new `status.startTime`, which is reset when the Job resumes and "" while suspended."""
     resumed = has_condition(job.status.conditions, "Suspended")
     if suspended:
         return ""
@@ -95,7 +114,10 @@ def _restarts(job: batch_v1.Job, counts: PodCounts) -> int:
 
 
 def _pods_to_finalize(job: batch_v1.Job, counts: PodCounts, *, ending: bool) -> list[core_v1.Pod]:
-    """Return finished pods that may go; the last failed pod of an index stays until its successor exists."""
+    """Return the finished pods whose tracking finalizer can be removed.
+
+    With `backoffLimitPerIndex`, the last failed pod of an index is kept until its replacement exists.
+    """
     if not has_backoff_limit_per_index(job) or ending:
         return list(counts.finished)
     settled = counts.completed | counts.failed_indexes | {index_of(pod) for pod in counts.active}
@@ -112,55 +134,69 @@ def _pods_to_finalize(job: batch_v1.Job, counts: PodCounts, *, ending: bool) -> 
     ]
 
 
-def _manage(job: batch_v1.Job, decided: Plan, counts: PodCounts, now: float, *, parse: ParseTime) -> None:
+def _plan_active_pods(
+    job: batch_v1.Job, planned: Plan, counts: PodCounts, now: float, *, parse: ParseTime
+) -> None:
+    """Add the pods to create or delete to `planned`, so that a Job has enough active pods.
+
+    Pods are deleted if the Job has more active pods than it needs.
+    """
     parallelism = 1 if job.spec.parallelism is None else job.spec.parallelism
     active = len(counts.active)
     if is_indexed(job):
-        active -= _drop_duplicates(decided, counts)
-    goal = _desired_active(job, counts, active, parallelism)
-    if active > goal:
-        young = sorted(
-            (pod for pod in counts.active if pod not in decided.delete_uncounted),
+        active -= _drop_duplicates(planned, counts)
+    target = _desired_active(job, counts, active, parallelism)
+    if active > target:
+        deletion_order = sorted(
+            (pod for pod in counts.active if pod not in planned.delete_uncounted),
             key=lambda pod: (ready_since(pod) is not None, -parse_time(pod.metadata.creation_timestamp)),
         )
-        decided.delete_uncounted += young[: active - goal]
+        planned.delete_uncounted += deletion_order[: active - target]
         return
-    missing = creatable(goal - active, counts.active)
+    missing = creatable_pod_count(target - active, counts.active)
     if only_replaces_failed_pods(job):
         missing -= len(counts.terminating)
     if missing <= 0:
         return
     if has_backoff_limit_per_index(job):
-        _create_by_index(job, decided, counts, now, missing=missing, parse=parse)
+        _create_by_index(job, planned, counts, now, missing=missing, parse=parse)
         return
-    wait = _backoff_left(counts, now, parse=parse)
+    wait = _remaining_backoff(counts, now, parse=parse)
     if wait > 0:
-        decided.requeue_after = wait
+        planned.requeue_after = wait
     elif is_indexed(job):
-        decided.create = [
+        planned.create = [
             PodToCreate(index)
             for index in free_indexes(missing, _taken_indexes(job, counts), job.spec.completions or 0)
         ]
     else:
-        decided.create = [PodToCreate(None)] * missing
+        planned.create = [PodToCreate(None)] * missing
 
 
 def _desired_active(job: batch_v1.Job, counts: PodCounts, active: int, parallelism: int) -> int:
     if job.spec.completions is None:
-        # Without completions the Job is a work queue: after the first success no pods are added.
+        # A Job without `completions` is a work queue. No pods are added after the first one succeeds.
         return min(active, parallelism) if counts.successes else parallelism
-    left = job.spec.completions - counts.successes - len(counts.failed_indexes)
-    return max(0, min(parallelism, left))
+    remaining = job.spec.completions - counts.successes - len(counts.failed_indexes)
+    return max(0, min(parallelism, remaining))
 
 
-def _drop_duplicates(decided: Plan, counts: PodCounts) -> int:
+def _drop_duplicates(planned: Plan, counts: PodCounts) -> int:
+    """Mark a Job's pods for deletion if their completion index is not needed.
+
+    This applies to an index that is a duplicate, invalid or already completed. The pods are added to
+    `planned`.
+
+    Returns:
+        The number of pods to delete.
+    """
     seen: set[int] = set()
     for pod in sorted(counts.active, key=lambda pod: parse_time(pod.metadata.creation_timestamp)):
         index = index_of(pod)
         if index in seen or index < 0 or index in counts.completed:
-            decided.delete_uncounted.append(pod)
+            planned.delete_uncounted.append(pod)
         seen.add(index)
-    return len(decided.delete_uncounted)
+    return len(planned.delete_uncounted)
 
 
 def _taken_indexes(job: batch_v1.Job, counts: PodCounts) -> set[int]:
@@ -169,46 +205,55 @@ def _taken_indexes(job: batch_v1.Job, counts: PodCounts) -> set[int]:
 
 
 def _create_by_index(
-    job: batch_v1.Job, decided: Plan, counts: PodCounts, now: float, *, missing: int, parse: ParseTime
+    job: batch_v1.Job, planned: Plan, counts: PodCounts, now: float, *, missing: int, parse: ParseTime
 ) -> None:
+    """Add the pods to create to `planned`, for a Job that sets `backoffLimitPerIndex`.
+
+    An index gets a new pod only after its own backoff has ended.
+    """
     taken = _taken_indexes(job, counts)
-    waits = []
+    delays = []
     last: dict[int, core_v1.Pod] = {}
     for pod in counts.failed_pods:
         index = index_of(pod)
         if index not in last or index_failure_count(pod) >= index_failure_count(last[index]):
             last[index] = pod
     for index in free_indexes(missing + len(last), taken, job.spec.completions or 0):
-        before = last.get(index)
-        failures = index_failure_count(before) + 1 if before else 0
-        wait = finished_at(before, parse) + _backoff(failures) - now if before else 0.0
+        previous = last.get(index)
+        failures = index_failure_count(previous) + 1 if previous else 0
+        wait = finished_at(previous, parse) + _backoff(failures) - now if previous else 0.0
         if wait > 0:
-            waits.append(wait)
-        elif len(decided.create) < missing:
-            decided.create.append(PodToCreate(index, failures))
-    decided.requeue_after = min(waits, default=None)
+            delays.append(wait)
+        elif len(planned.create) < missing:
+            planned.create.append(PodToCreate(index, failures))
+    planned.requeue_after = min(delays, default=None)
 
 
 def _backoff(failures: int) -> float:
     return min(MIN_BACKOFF_SECONDS * 2.0 ** min(failures - 1, 10), MAX_BACKOFF_SECONDS)
 
 
-def _backoff_left(counts: PodCounts, now: float, *, parse: ParseTime) -> float:
-    """Return the seconds until failed pods are replaced; grows with the failures since the last success."""
+def _remaining_backoff(counts: PodCounts, now: float, *, parse: ParseTime) -> float:
+    """Return the seconds until failed pods can be replaced.
+
+    The backoff grows with the number of failures since the last success.
+    """
     last_success = max((finished_at(pod, parse) for pod in counts.succeeded_pods), default=0.0)
     failed = [at for pod in counts.failed_pods if (at := finished_at(pod, parse)) > last_success]
     return max(failed) + _backoff(len(failed)) - now if failed else 0.0
 
 
-def _requeue_at_deadline(job: batch_v1.Job, decided: Plan, now: float, *, started: float) -> None:
+def _requeue_at_deadline(job: batch_v1.Job, planned: Plan, now: float, *, started: float) -> None:
     deadline = job.spec.active_deadline_seconds
-    if deadline is not None and started and not is_finished(decided.status):
-        left = max(0.0, started + deadline - now)
-        decided.requeue_after = left if decided.requeue_after is None else min(decided.requeue_after, left)
+    if deadline is not None and started and not is_finished(planned.status):
+        remaining = max(0.0, started + deadline - now)
+        planned.requeue_after = (
+            remaining if planned.requeue_after is None else min(planned.requeue_after, remaining)
+        )
 
 
 def _status(
-    job: batch_v1.Job, counts: PodCounts, found: JobOutcome | None, now: float, *, started: str
+    job: batch_v1.Job, counts: PodCounts, outcome: JobOutcome | None, now: float, *, started: str
 ) -> batch_v1.JobStatus:
     uncounted = batch_v1.UncountedTerminatedPods(
         succeeded=tuple(uid for uid, success in counts.uncounted.items() if success),
@@ -227,26 +272,26 @@ def _status(
         failed_indexes=format_indexes(counts.failed_indexes) if has_backoff_limit_per_index(job) else "",
         conditions=_suspended_condition(job, now),
     )
-    if found is None:
+    if outcome is None:
         return status
-    status = found.with_interim_condition(status, now)
-    over = not (counts.active or counts.terminating or counts.uncounted)
-    return found.with_final_condition(status, now) if over else status
+    status = outcome.with_interim_condition(status, now)
+    all_pods_counted = not (counts.active or counts.terminating or counts.uncounted)
+    return outcome.with_final_condition(status, now) if all_pods_counted else status
 
 
 def _suspended_condition(job: batch_v1.Job, now: float) -> tuple[batch_v1.JobCondition, ...]:
-    """Return the conditions with Suspended updated."""
+    """Return the Job's conditions with the Suspended condition updated."""
     conditions = job.status.conditions
     desired = bool(job.spec.suspend)
     old = find_condition(conditions, "Suspended")
     if (old is not None and old.status == "True") == desired:
         return conditions
-    words = ("JobSuspended", "Job suspended") if desired else ("JobResumed", "Job resumed")
+    reason_and_message = ("JobSuspended", "Job suspended") if desired else ("JobResumed", "Job resumed")
     new = batch_v1.JobCondition(
         type="Suspended",
         status=str(desired),
-        reason=words[0],
-        message=words[1],
+        reason=reason_and_message[0],
+        message=reason_and_message[1],
         last_probe_time=format_time(now),
         last_transition_time=format_time(now),
     )

@@ -1,4 +1,4 @@
-"""Pods of a Job: creation from the template, tracking finalizer and failure counts."""
+"""Builds the pods of a Job, and handles their tracking finalizer and failure counts."""
 
 from typing import Any
 
@@ -11,54 +11,68 @@ from edgekube.controllers.job.indexes import COMPLETION_INDEX
 from edgekube.lib.clock import ParseTime
 
 TRACKING_FINALIZER = "batch.kubernetes.io/job-tracking"
-"""Finalizer that keeps a finished pod until it is counted (KEP-2307)."""
+"""The finalizer that keeps a finished pod until its Job has counted it (KEP-2307)."""
 INDEX_FAILURE_COUNT = "batch.kubernetes.io/job-index-failure-count"
-_ENV = "JOB_COMPLETION_INDEX"
+_INDEX_ENV_VAR = "JOB_COMPLETION_INDEX"
 INDEXED = "Indexed"
 
 
 def is_indexed(job: batch_v1.Job) -> bool:
-    """Tell whether completionMode is Indexed."""
+    """Return whether a Job's `completionMode` is Indexed."""
     return job.spec.completion_mode == INDEXED
 
 
 def has_backoff_limit_per_index(job: batch_v1.Job) -> bool:
-    """Tell whether failures are limited for each index (backoffLimitPerIndex)."""
+    """Return whether a Job limits failures separately for each index (`backoffLimitPerIndex`)."""
     return job.spec.backoff_limit_per_index is not None
 
 
 def is_tracked(pod: core_v1.Pod) -> bool:
-    """Tell whether the pod has the tracking finalizer."""
+    """Return whether a pod has the Job tracking finalizer."""
     return TRACKING_FINALIZER in pod.metadata.finalizers
 
 
 def untracking_patch(pod: core_v1.Pod) -> dict[str, Any]:
-    """Return a merge patch that removes the tracking finalizer from exactly this version of the pod."""
-    left = [finalizer for finalizer in pod.metadata.finalizers if finalizer != TRACKING_FINALIZER]
-    return metadata_patch(pod.metadata.uid, finalizers=left, resourceVersion=pod.metadata.resource_version)
+    """Return a merge patch that removes the Job tracking finalizer from a pod.
+
+    The patch fails if the pod has changed since it was read.
+    """
+    remaining = [finalizer for finalizer in pod.metadata.finalizers if finalizer != TRACKING_FINALIZER]
+    return metadata_patch(
+        pod.metadata.uid, finalizers=remaining, resourceVersion=pod.metadata.resource_version
+    )
 
 
 def index_failure_count(pod: core_v1.Pod) -> int:
-    """Return how many pods of the same index failed before this one."""
+    """Return how many pods with the same completion index failed before this one."""
     text = pod.metadata.annotations.get(INDEX_FAILURE_COUNT, "")
     return int(text) if text.isdecimal() and len(text) < 10 else 0
 
 
 def finished_at(pod: core_v1.Pod, parse: ParseTime) -> float:
-    """Return when the pod's last container terminated (Unix seconds), or else its deletion or start time."""
-    ends = [
+    """Return the Unix time at which a pod's last container terminated.
+
+    If no container has terminated, the pod's deletion, start or creation time is used instead.
+    """
+    finish_times = [
         parse(status.state.terminated.finished_at)
         for status in pod.status.container_statuses
         if status.state and status.state.terminated and status.state.terminated.finished_at
     ]
-    if ends:
-        return max(ends)
+    if finish_times:
+        return max(finish_times)
     meta = pod.metadata
     return parse(meta.deletion_timestamp or pod.status.start_time or meta.creation_timestamp)
 
 
 def new_pod(job: batch_v1.Job, index: int | None, *, failures: int = 0) -> core_v1.Pod:
-    """Return a pod from the template; `failures` counts earlier failed pods of its index."""
+    """Build a pod from a Job's template.
+
+    Args:
+        job: The Job.
+        index: The pod's completion index, or None if the Job is not Indexed.
+        failures: The number of earlier failed pods with this index.
+    """
     template = job.spec.template
     meta = template.metadata or meta_v1.ObjectMeta()
     spec = template.spec
@@ -91,8 +105,8 @@ def new_pod(job: batch_v1.Job, index: int | None, *, failures: int = 0) -> core_
 
 
 def _with_index(container: core_v1.Container) -> core_v1.Container:
-    if any(variable.name == _ENV for variable in container.env):
+    if any(variable.name == _INDEX_ENV_VAR for variable in container.env):
         return container
     field = core_v1.ObjectFieldSelector(field_path=f"metadata.labels['{COMPLETION_INDEX}']")
-    variable = core_v1.EnvVar(name=_ENV, value_from=core_v1.EnvVarSource(field_ref=field))
+    variable = core_v1.EnvVar(name=_INDEX_ENV_VAR, value_from=core_v1.EnvVarSource(field_ref=field))
     return msgspec.structs.replace(container, env=(*container.env, variable))

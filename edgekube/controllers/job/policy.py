@@ -1,4 +1,4 @@
-"""Pod failure policy (KEP-3329) and success policy (KEP-3998) of a Job."""
+"""Evaluates a Job's pod failure policy (KEP-3329) and success policy (KEP-3998)."""
 
 from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
@@ -14,7 +14,7 @@ FAIL_INDEX = "FailIndex"
 
 
 class PodFailureAction(NamedTuple):
-    """Action for a failed pod, and the reason."""
+    """The action to take for a failed pod, and a message that explains which rule matched."""
 
     action: str
     message: str = ""
@@ -26,43 +26,46 @@ def match_pod_failure_policy(job: batch_v1.Job, pod: core_v1.Pod) -> PodFailureA
     if policy is None or pod.status.phase != "Failed":
         return PodFailureAction(COUNT)
     for number, rule in enumerate(policy.rules):
-        why = _why(rule, pod)
-        if why:
-            return PodFailureAction(rule.action, f"{why} matching {rule.action} rule at index {number}")
+        description = _describe_match(rule, pod)
+        if description:
+            return PodFailureAction(
+                rule.action, f"{description} matching {rule.action} rule at index {number}"
+            )
     return PodFailureAction(COUNT)
 
 
-def _why(rule: batch_v1.PodFailurePolicyRule, pod: core_v1.Pod) -> str:
-    which = f"{pod.metadata.namespace}/{pod.metadata.name}"
+def _describe_match(rule: batch_v1.PodFailurePolicyRule, pod: core_v1.Pod) -> str:
+    """Return a description of how a failed pod matches a rule, or "" if it does not match."""
+    pod_name = f"{pod.metadata.namespace}/{pod.metadata.name}"
     if codes := rule.on_exit_codes:
-        for status in _terminated(pod):
+        for status in _container_statuses(pod):
             state = status.state.terminated if status.state else None
             if codes.container_name not in {"", status.name} or state is None or not state.exit_code:
                 continue
             if (state.exit_code in codes.values) == (codes.operator == "In"):
-                return f"Container {status.name} for pod {which} failed with exit code {state.exit_code}"
+                return f"Container {status.name} for pod {pod_name} failed with exit code {state.exit_code}"
         return ""
     for pattern in rule.on_pod_conditions:
         for condition in pod.status.conditions:
             if condition.type == pattern.type and condition.status == (pattern.status or "True"):
-                return f"Pod {which} has condition {condition.type}"
+                return f"Pod {pod_name} has condition {condition.type}"
     return ""
 
 
-def _terminated(pod: core_v1.Pod) -> Iterator[core_v1.ContainerStatus]:
+def _container_statuses(pod: core_v1.Pod) -> Iterator[core_v1.ContainerStatus]:
     yield from pod.status.container_statuses
     yield from pod.status.init_container_statuses
 
 
 def match_success_policy(job: batch_v1.Job, completed: AbstractSet[int]) -> str:
-    """Return a message naming the successPolicy rule that the completed indexes satisfy; "" for none."""
+    """Return a message naming the `successPolicy` rule that a Job satisfies, or "" if there is none."""
     policy = job.spec.success_policy
     for number, rule in enumerate(policy.rules if policy else ()):
         counted = len(completed)
         if rule.succeeded_indexes:
-            wanted = parse_ranges(rule.succeeded_indexes, job.spec.completions or 0)
-            counted = count_within(completed, wanted)
-            if rule.succeeded_count is None and counted != sum(map(len, wanted)):
+            required = parse_ranges(rule.succeeded_indexes, job.spec.completions or 0)
+            counted = count_within(completed, required)
+            if rule.succeeded_count is None and counted != sum(map(len, required)):
                 continue
         if rule.succeeded_count is not None and counted < rule.succeeded_count:
             continue

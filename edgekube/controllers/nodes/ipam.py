@@ -1,4 +1,4 @@
-"""Node IPAM controller: assigns each node its pod CIDRs (pkg/controller/nodeipam)."""
+"""Assigns pod CIDRs to each node, like Kubernetes' pkg/controller/nodeipam."""
 
 from collections.abc import Iterable
 from functools import lru_cache
@@ -16,7 +16,13 @@ Network = IPv4Network | IPv6Network
 
 
 def allocate_cidr(cluster: Network, prefix: int, used: Iterable[str]) -> str | None:
-    """Return the first subnet of `cluster` that overlaps none of `used`; None if there is none left."""
+    """Return the first free subnet of the cluster CIDR, or None if there is none left.
+
+    Args:
+        cluster: The cluster's pod CIDR for one IP version.
+        prefix: The prefix length of the subnet to allocate.
+        used: The CIDRs that are already allocated. Those of the other IP version are ignored.
+    """
     first = int(cluster.network_address)
     step = 1 << (cluster.max_prefixlen - prefix)
     version = cluster.version
@@ -28,7 +34,7 @@ def allocate_cidr(cluster: Network, prefix: int, used: Iterable[str]) -> str | N
 
 @lru_cache(maxsize=1 << 15)
 def _span(cidr: str) -> tuple[int, int, int]:
-    """Return IP version, first and last address."""
+    """Return a CIDR's IP version, and its first and last address as integers."""
     network = ip_network(cidr)
     return network.version, int(network.network_address), int(network.broadcast_address)
 
@@ -39,14 +45,14 @@ def pod_cidrs(node: core_v1.Node) -> Iterable[str]:
 
 
 class NodeIpamReconciler:
-    """Assigns pod CIDRs; runs with one worker, so that two nodes never get the same."""
+    """Assigns pod CIDRs to nodes. It runs with one worker so that two nodes never get the same CIDR."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.nodes = context.informers.of(core.NODES)
         self._writer = ObjectWriter(context.client, self.nodes)
         self._events = context.events.recorder("cidrAllocator")
         options = context.options
-        self._shares = [
+        self._pools = [
             (
                 network,
                 options.node_cidr_mask_size if network.version == 4 else options.node_cidr_mask_size_ipv6,
@@ -55,12 +61,12 @@ class NodeIpamReconciler:
         ]
 
     async def reconcile(self, key: Key) -> float | None:
-        """Assign pod CIDRs to a node without any."""
+        """Assign pod CIDRs to one node if it has none yet."""
         node = self.nodes.get(key)
         if node is None or node.spec.pod_cidr or node.metadata.deletion_timestamp:
             return None
         used = [text for other in self.nodes for text in pod_cidrs(other)]
-        found = [allocate_cidr(cluster, prefix, used) for cluster, prefix in self._shares]
+        found = [allocate_cidr(cluster, prefix, used) for cluster, prefix in self._pools]
         chosen = [cidr for cidr in found if cidr is not None]
         if len(chosen) < len(found):
             self._events.normal(node, "CIDRNotAvailable", f"Node {key.name} status is now: CIDRNotAvailable")
@@ -74,8 +80,8 @@ class NodeIpamReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = NodeIpamReconciler(context)
-    controller = Controller("node-ipam", logic)
-    controller.watch(logic.nodes, lambda node: () if node.spec.pod_cidr else [key_of(node)])
+    """Create the controller that assigns pod CIDRs to nodes."""
+    reconciler = NodeIpamReconciler(context)
+    controller = Controller("node-ipam", reconciler)
+    controller.watch(reconciler.nodes, lambda node: () if node.spec.pod_cidr else [key_of(node)])
     return controller

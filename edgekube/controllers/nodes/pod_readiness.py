@@ -1,4 +1,7 @@
-"""The controller that marks the pods of a NotReady node as not Ready. `edgekube.api.edge.pod_readiness` has the rule."""
+"""Marks the pods of a NotReady node as not Ready.
+
+The rule itself is defined in `edgekube.api.edge.pod_readiness`.
+"""
 
 from collections.abc import Iterable
 
@@ -50,9 +53,9 @@ class PodReadinessReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = PodReadinessReconciler(context)
-    controller = Controller("pod-readiness", logic, workers=WORKERS)
-    controller.watch(logic.pods, logic.keys_of_pod)
-    controller.watch(logic.nodes, logic.keys_of_node)
+    """Create the controller that marks the pods of NotReady nodes as not Ready."""
+    reconciler = PodReadinessReconciler(context)
+    controller = Controller("pod-readiness", reconciler, workers=WORKERS)
+    controller.watch(reconciler.pods, reconciler.keys_of_pod)
+    controller.watch(reconciler.nodes, reconciler.keys_of_node)
     return controller

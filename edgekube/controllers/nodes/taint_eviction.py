@@ -1,18 +1,19 @@
-"""
-Taint eviction controller: deletes pods that do not tolerate a NoExecute taint of their node.
+"""Evicts pods that do not tolerate a NoExecute taint of their node.
 
-Unlike Kubernetes' it knows that a node that is away goes on working: see `edgekube.io/when-cut-off` in docs/offline.md.
+Unlike the Kubernetes controller, this one takes into account that an offline node keeps running its pods.
+Such pods may get a CutOff condition instead of being deleted. See `edgekube.io/when-cut-off` in
+docs/offline.md.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from edgekube.api.edge.offline_pods import (
-    ABSENCE_TAINTS,
+    OFFLINE_TAINTS,
     cut_off_reason,
     lease_seconds,
     selected_node,
-    stops_when_cut_off,
+    stops_when_offline,
 )
 from edgekube.api.edge.offline_policy import FENCING_LABEL, PINNED, REPLACEABLE
 from edgekube.api.errors import StatusError
@@ -29,51 +30,64 @@ from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter, metadata_patch
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import get_controller_of
-from edgekube.controllers.nodes.cut_off_pods import MESSAGES, conditions_with, plan_return
-from edgekube.controllers.nodes.health import is_node_ready, is_node_silent
+from edgekube.controllers.nodes.health import is_node_ready, is_node_unreachable
+from edgekube.controllers.nodes.offline_condition import MESSAGES, conditions_with, plan_return
 from edgekube.controllers.pods import is_active
 from edgekube.lib.clock import format_time
 
 WORKERS = 4
-STAYING_OWNERS = frozenset({"", "ReplicaSet", "ReplicationController", "StatefulSet"})
-"""Controllers whose pods stay on a node that is away. Others start a copy only if the pod is deleted."""
+OWNERS_KEPT_WHEN_OFFLINE = frozenset({"", "ReplicaSet", "ReplicationController", "StatefulSet"})
+"""The owner kinds whose pods are kept on an offline node. "" stands for a pod without a controller.
+
+Other controllers start a replacement only if the pod is deleted.
+"""
 
 
 def no_execute_taints(node: core_v1.Node | None) -> Sequence[core_v1.Taint]:
-    """Return the taints with effect NoExecute."""
+    """Return a node's NoExecute taints. The result is empty if `node` is None."""
     return [taint for taint in node.spec.taints if taint.effect == NO_EXECUTE] if node is not None else ()
 
 
 def evict_at(
     tolerations: Sequence[core_v1.Toleration], taints: Mapping[core_v1.Taint, float], now: float
 ) -> float | None:
-    """
-    Return when to evict a pod; None if it tolerates all taints for ever.
+    """Return when a pod must be evicted, or None if it tolerates all the taints indefinitely.
 
-    `taints` says since when each may count against the pod; all in monotonic seconds.
+    All times are seconds on the monotonic clock.
+
+    Args:
+        tolerations: The pod's tolerations.
+        taints: Each NoExecute taint, with the time from which `tolerationSeconds` is counted.
+        now: The current time, which is returned if a taint is not tolerated at all.
     """
     deadlines = []
     for taint, since in taints.items():
         matching = [t for t in tolerations if tolerates(t, taint)]
         if not matching:
             return now
-        patience = [t.toleration_seconds for t in matching if t.toleration_seconds is not None]
-        if patience:
-            deadlines.append(since + max(0, min(patience)))
+        durations = [t.toleration_seconds for t in matching if t.toleration_seconds is not None]
+        if durations:
+            deadlines.append(since + max(0, min(durations)))
     return min(deadlines, default=None)
 
 
 async def evict(writer: ObjectWriter[core_v1.Pod], pod: core_v1.Pod, *, status: Mapping[str, object]) -> None:
-    """Patch a pod's status with the reason, then delete it."""
+    """Record the reason for an eviction in a pod's status, and then delete the pod.
+
+    Args:
+        writer: Patches and deletes the pod.
+        pod: The pod to evict.
+        status: A strategic merge patch for the pod's status.
+    """
     patch = {"metadata": {"uid": pod.metadata.uid}, "status": status}
-    # A status that its node has spoilt must not keep a pod there.
+    # A node must not be able to prevent the eviction by writing a status that makes this patch fail.
     with suppress(StatusError):
         pod = await writer.patch(key_of(pod), patch, kind=STRATEGIC_MERGE_PATCH, subresource="status")
     await writer.delete(pod)
 
 
 class TaintEvictionReconciler:
-    """Evicts pods once their tolerationSeconds are over."""
+    """Evicts pods from tainted nodes when their `tolerationSeconds` have passed."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.pods = context.informers.of(core.PODS)
@@ -83,34 +97,45 @@ class TaintEvictionReconciler:
         self._options = context.options
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
         self.volumes = context.informers.of(core.PERSISTENT_VOLUMES)
-        self._returning: dict[Key, float] = {}
-        """Since when the condition of a pod that is back has had its reason."""
+        self._reason_since: dict[Key, float] = {}
+        """When each pod on a reconnected node got the current reason of its CutOff condition."""
         self._events = context.events.recorder("taint-eviction-controller")
-        self._first: dict[str, dict[core_v1.Taint, float]] = {}
-        """When each taint of a node was first seen: timeAdded may be of a clock that was set since, or missing."""
+        self._taints_first_seen: dict[str, dict[core_v1.Taint, float]] = {}
+        """When each node's taints were first seen.
+
+        `timeAdded` may be missing or may come from a wrong clock.
+        """
         self._exposed: dict[Key, tuple[str, float]] = {}
-        """Uid of each pod on a node with such taints, and when it was first seen there."""
-        self._on = context.informers.index(core.PODS, node_of)
+        """The UID of each pod on a node with NoExecute taints, and when the pod was first seen there."""
+        self._pods_by_node = context.informers.index(core.PODS, node_of)
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
-        """Return the pod's key if its node has a NoExecute taint, or the pod was cut off."""
+        """Return a pod's key if its node has a NoExecute taint or the pod has the CutOff condition."""
         is_tainted = no_execute_taints(self.nodes.get(Key("", pod.spec.node_name)))
         return [key_of(pod)] if is_tainted or cut_off_reason(pod) else []
 
     def keys_of_node(self, node: core_v1.Node) -> Iterable[Key]:
-        """Return the keys of the node's pods that `keys_of_pod` would."""
+        """Return the keys of the pods to reconcile when a node changes.
+
+        If the node has a NoExecute taint, these are all its pods. Otherwise, they are only the pods with the
+        CutOff condition, which marks pods that were kept while the node was offline.
+        """
         is_tainted = self._first_seen(node)
-        return [key_of(pod) for pod in self._on.of(node.metadata.name) if is_tainted or cut_off_reason(pod)]
+        return [
+            key_of(pod)
+            for pod in self._pods_by_node.of(node.metadata.name)
+            if is_tainted or cut_off_reason(pod)
+        ]
 
     def _first_seen(self, node: core_v1.Node | None) -> Mapping[core_v1.Taint, float]:
-        """Return the NoExecute taints, with the time they were first seen."""
+        """Return a node's NoExecute taints, each with the time at which it was first seen."""
         if node is None:
             return {}
         name = node.metadata.name
         now = self._tick()
-        before = self._first.pop(name, {})
-        if found := {taint: before.get(taint, now) for taint in no_execute_taints(node)}:
-            self._first[name] = found
+        previous = self._taints_first_seen.pop(name, {})
+        if found := {taint: previous.get(taint, now) for taint in no_execute_taints(node)}:
+            self._taints_first_seen[name] = found
         return found
 
     def _exposed_since(self, pod: core_v1.Pod, now: float) -> float:
@@ -120,7 +145,7 @@ class TaintEvictionReconciler:
         return since
 
     async def reconcile(self, key: Key) -> float | None:
-        """Evict the pod when its toleration has expired; take it back with its node."""
+        """Evict one pod if its toleration has expired, or update its CutOff condition."""
         pod = self.pods.get(key)
         node = self.nodes.get(Key("", pod.spec.node_name)) if pod is not None else None
         taints = self._first_seen(node)
@@ -128,30 +153,34 @@ class TaintEvictionReconciler:
         if not taints:
             self._exposed.pop(key, None)
         if pod is None or node is None:
-            self._returning.pop(key, None)
+            self._reason_since.pop(key, None)
             return None
         is_ready = is_node_ready(node)
-        is_away = not is_ready and (
-            is_node_silent(node) or not self._options.is_connected(node.metadata.name)
+        is_offline = not is_ready and (
+            is_node_unreachable(node) or not self._options.is_connected(node.metadata.name)
         )
         if pod.metadata.deletion_timestamp:
-            return await self._evict_fenced(pod) if taints and is_away and _is_fenced(pod, node) else None
-        again = await self._take_back(pod) if is_ready and cut_off_reason(pod) else None
-        begun = self._exposed_since(pod, now) if taints else now
-        counted = {taint: max(since, begun) for taint, since in taints.items()}
-        absence = {taint: counted.pop(taint) for taint in taints if taint.key in ABSENCE_TAINTS}
-        # Those of a node that is Ready again are about to go.
-        missed = evict_at(pod.spec.tolerations, {} if is_ready else absence, now)
-        expelled = evict_at(pod.spec.tolerations, counted, now)
-        if expelled is not None and expelled <= now:
+            return await self._evict_fenced(pod) if taints and is_offline and _is_fenced(pod, node) else None
+        requeue_after = await self._handle_reconnected_node(pod) if is_ready and cut_off_reason(pod) else None
+        exposed_since = self._exposed_since(pod, now) if taints else now
+        other_taints = {taint: max(since, exposed_since) for taint, since in taints.items()}
+        offline_taints = {taint: other_taints.pop(taint) for taint in taints if taint.key in OFFLINE_TAINTS}
+        # Ignore the offline taints of a node that is Ready again, because they are about to be removed.
+        offline_deadline = evict_at(pod.spec.tolerations, {} if is_ready else offline_taints, now)
+        taint_deadline = evict_at(pod.spec.tolerations, other_taints, now)
+        if taint_deadline is not None and taint_deadline <= now:
             await self._evict(pod)
-        elif missed is not None and missed <= now:
-            if is_away:
-                again = await self._cut_off(pod, node)
+        elif offline_deadline is not None and offline_deadline <= now:
+            if is_offline:
+                requeue_after = await self._handle_offline_node(pod, node)
             elif not cut_off_reason(pod):
                 await self._evict(pod)
-        waits = [deadline - now for deadline in (missed, expelled) if deadline is not None and deadline > now]
-        return min(filter(None, (again, *waits)), default=None)
+        delays = [
+            deadline - now
+            for deadline in (offline_deadline, taint_deadline)
+            if deadline is not None and deadline > now
+        ]
+        return min(filter(None, (requeue_after, *delays)), default=None)
 
     async def _evict(self, pod: core_v1.Pod) -> None:
         self._events.normal(pod, "TaintManagerEviction", f"Marking for deletion Pod {key_of(pod)}")
@@ -159,36 +188,52 @@ class TaintEvictionReconciler:
         status = disruption_status(pod, "DeletionByTaintManager", message=message, now=self._options.clock())
         await evict(self._writer, pod, status=status)
 
-    async def _cut_off(self, pod: core_v1.Pod, node: core_v1.Node) -> float | None:
-        """Act for a pod whose node has been away for longer than it tolerates."""
+    async def _handle_offline_node(self, pod: core_v1.Pod, node: core_v1.Node) -> float | None:
+        """Handle a pod whose node has been offline for longer than the pod tolerates.
+
+        The pod is either evicted, or kept and marked with the CutOff condition.
+        """
         if _is_fenced(pod, node):
             return await self._evict_fenced(pod)
         owner = get_controller_of(pod)
         # A node without fencing cannot stop the pod, so the pod must not be replaced.
-        if is_active(pod) and (stops_when_cut_off(pod) or self._is_pinned(pod)):
-            await self._mark(pod, PINNED)
-        elif is_active(pod) and (owner.kind if owner else "") in STAYING_OWNERS:
-            await self._mark(pod, REPLACEABLE)
+        if is_active(pod) and (stops_when_offline(pod) or self._is_pinned(pod)):
+            await self._set_cut_off_reason(pod, PINNED)
+        elif is_active(pod) and (owner.kind if owner else "") in OWNERS_KEPT_WHEN_OFFLINE:
+            await self._set_cut_off_reason(pod, REPLACEABLE)
         else:
             await self._evict(pod)
         return None
 
     async def _evict_fenced(self, pod: core_v1.Pod) -> float | None:
-        """Delete a pod whose lease is over, in two steps: after the first the hub renews it no more."""
-        left = lease_seconds(pod) - self._options.pod_lease_age(pod.spec.node_name)
-        if left > 0:
-            return max(left, 1.0)
+        """Delete a pod on an offline node once the node is certain to have stopped the pod.
+
+        The node stops such a pod when the server has not renewed the pod's lease in time. The pod is first
+        deleted gracefully, so that the server does not renew the lease again. It is then force-deleted.
+        """
+        remaining = lease_seconds(pod) - self._options.pod_lease_age(pod.spec.node_name)
+        if remaining > 0:
+            return max(remaining, 1.0)
         if not pod.metadata.deletion_timestamp:
             await self._evict(pod)
         elif pod.metadata.deletion_grace_period_seconds:
             self._events.normal(
-                pod, "Fenced", f"Node {pod.spec.node_name} has stopped the pod by now; deleting it"
+                pod,
+                "Fenced",
+                (
+                    f"Deleting the pod because its lease has expired, so node {pod.spec.node_name} "
+                    "has stopped it"
+                ),
             )
             await self._writer.delete(pod, grace=0)
         return None
 
     def _is_pinned(self, pod: core_v1.Pod) -> bool:
-        """Tell whether a copy would only wait for the same node, and start there beside the pod."""
+        """Return whether a pod is tied to its node by a selector or a local volume.
+
+        Replacing such a pod while its node is offline does not help. The replacement would wait for the same
+        node, and then run alongside the original pod.
+        """
         claims = filter(
             None, (self.claims.get(key) for key, is_ephemeral in pod_claims(pod) if not is_ephemeral)
         )
@@ -197,13 +242,18 @@ class TaintEvictionReconciler:
             each.spec.node_affinity and (each.spec.local or each.spec.host_path) for each in volumes
         )
 
-    async def _take_back(self, pod: core_v1.Pod) -> float | None:
-        now = self._tick()
-        decided = plan_return(pod, now - self._returning.setdefault(key_of(pod), now))
-        await self._mark(pod, decided.reason)
-        return decided.requeue_after
+    async def _handle_reconnected_node(self, pod: core_v1.Pod) -> float | None:
+        """Update the CutOff condition of a pod whose node was offline and is Ready again.
 
-    async def _mark(self, pod: core_v1.Pod, reason: str) -> None:
+        Returns:
+            The seconds until the condition must be checked again, or None if no check is needed.
+        """
+        now = self._tick()
+        planned = plan_return(pod, now - self._reason_since.setdefault(key_of(pod), now))
+        await self._set_cut_off_reason(pod, planned.reason)
+        return planned.requeue_after
+
+    async def _set_cut_off_reason(self, pod: core_v1.Pod, reason: str) -> None:
         if reason == cut_off_reason(pod):
             return
         conditions = conditions_with(pod, reason, now=format_time(self._options.clock()))
@@ -211,21 +261,22 @@ class TaintEvictionReconciler:
         await self._writer.patch(
             key_of(pod), patch | {"status": {"conditions": conditions}}, subresource="status"
         )
-        self._returning.pop(key_of(pod), None)
+        self._reason_since.pop(key_of(pod), None)
         if reason in {PINNED, REPLACEABLE}:
             self._events.warning(pod, "CutOff", MESSAGES[reason])
 
 
 def _is_fenced(pod: core_v1.Pod, node: core_v1.Node) -> bool:
-    return stops_when_cut_off(pod) and FENCING_LABEL in node.metadata.labels and not is_mirror_pod(pod)
+    """Return whether the node is guaranteed to stop this pod if it loses contact with the server."""
+    return stops_when_offline(pod) and FENCING_LABEL in node.metadata.labels and not is_mirror_pod(pod)
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = TaintEvictionReconciler(context)
-    controller = Controller("taint-eviction", logic, workers=WORKERS)
-    controller.watch(logic.pods, logic.keys_of_pod)
-    controller.watch(logic.nodes, logic.keys_of_node)
-    controller.wait_for(logic.claims)
-    controller.wait_for(logic.volumes)
+    """Create the taint eviction controller."""
+    reconciler = TaintEvictionReconciler(context)
+    controller = Controller("taint-eviction", reconciler, workers=WORKERS)
+    controller.watch(reconciler.pods, reconciler.keys_of_pod)
+    controller.watch(reconciler.nodes, reconciler.keys_of_node)
+    controller.wait_for(reconciler.claims)
+    controller.wait_for(reconciler.volumes)
     return controller

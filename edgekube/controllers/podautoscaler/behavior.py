@@ -1,4 +1,4 @@
-"""Scaling behavior: stabilization windows and rate limits (spec.behavior, KEP-853)."""
+"""Applies the stabilization windows and rate limits in an autoscaler's `spec.behavior` (KEP-853)."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -14,17 +14,21 @@ DEFAULT_SCALE_UP = v2.HPAScalingRules(
         v2.HPAScalingPolicy(type="Percent", value=100, period_seconds=15),
     ),
 )
+"""The default for `spec.behavior.scaleUp`."""
 DEFAULT_SCALE_DOWN = v2.HPAScalingRules(
     stabilization_window_seconds=300,
     select_policy="Max",
     policies=(v2.HPAScalingPolicy(type="Percent", value=100, period_seconds=15),),
 )
-"""Defaults of spec.behavior."""
+"""The default for `spec.behavior.scaleDown`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSample:
-    """A number of replicas at a time (Unix seconds): one recommended, or a change (negative: scaled down)."""
+    """A recommended replica count or a change in the count, with its time in Unix seconds.
+
+    A negative change means that the target was scaled down.
+    """
 
     time: float
     replicas: int
@@ -32,14 +36,14 @@ class ReplicaSample:
 
 @dataclass(frozen=True, slots=True)
 class ScalingRules:
-    """Rules for both directions, with defaults filled in."""
+    """The rules for scaling up and down, with defaults filled in."""
 
     up: v2.HPAScalingRules
     down: v2.HPAScalingRules
 
     @property
     def longest_window(self) -> float:
-        """Seconds for which recommendations and changes have to be kept."""
+        """The time in seconds for which recommendations and changes must be kept."""
         periods = [p.period_seconds for rules in (self.up, self.down) for p in rules.policies]
         return max([_window(self.up), _window(self.down), *periods])
 
@@ -48,10 +52,10 @@ def scaling_rules(behavior: v2.HorizontalPodAutoscalerBehavior | None) -> Scalin
     """Return spec.behavior with defaults filled in."""
     up = behavior.scale_up if behavior else None
     down = behavior.scale_down if behavior else None
-    return ScalingRules(_filled(up, DEFAULT_SCALE_UP), _filled(down, DEFAULT_SCALE_DOWN))
+    return ScalingRules(_with_defaults(up, DEFAULT_SCALE_UP), _with_defaults(down, DEFAULT_SCALE_DOWN))
 
 
-def _filled(rules: v2.HPAScalingRules | None, default: v2.HPAScalingRules) -> v2.HPAScalingRules:
+def _with_defaults(rules: v2.HPAScalingRules | None, default: v2.HPAScalingRules) -> v2.HPAScalingRules:
     if rules is None:
         return default
     window = rules.stabilization_window_seconds
@@ -65,7 +69,10 @@ def _filled(rules: v2.HPAScalingRules | None, default: v2.HPAScalingRules) -> v2
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDecision:
-    """Replicas after applying a rule; `reason` and `message` if it changed the number."""
+    """The replica count after a stabilization window or a scaling limit was applied.
+
+    `reason` and `message` are set only if that changed the count.
+    """
 
     replicas: int
     reason: str = ""
@@ -73,21 +80,27 @@ class ReplicaDecision:
 
 
 def stabilize(
-    wanted: int, rules: ScalingRules, advised: Iterable[ReplicaSample], *, current: int, now: float
+    desired: int, rules: ScalingRules, recommendations: Iterable[ReplicaSample], *, current: int, now: float
 ) -> ReplicaDecision:
-    """
-    Apply the stabilization windows.
+    """Apply the stabilization windows to a recommended replica count.
 
-    Scale up only to the lowest recommendation within scaleUp's window, and down only to the highest within
-    scaleDown's: a short peak or dip in the metrics changes nothing.
+    The target scales up only to the lowest recommendation in the `scaleUp` window, and down only to the
+    highest in the `scaleDown` window. A short peak or dip in the metrics therefore changes nothing.
+
+    Args:
+        desired: The replica count that the metrics recommend now.
+        rules: The autoscaler's scaling rules.
+        recommendations: The earlier recommendations.
+        current: The current replica count.
+        now: The current time in Unix seconds.
     """
-    advised = tuple(advised)
-    least = min([wanted, *_within(advised, now - _window(rules.up))])
-    most = max([wanted, *_within(advised, now - _window(rules.down))])
-    pods = min(max(current, least), most)
-    if pods > wanted:
+    recommendations = tuple(recommendations)
+    lower_bound = min([desired, *_within(recommendations, now - _window(rules.up))])
+    upper_bound = max([desired, *_within(recommendations, now - _window(rules.down))])
+    pods = min(max(current, lower_bound), upper_bound)
+    if pods > desired:
         return ReplicaDecision(pods, "ScaleDownStabilized", STABILIZED.format("higher", "highest"))
-    if pods < wanted:
+    if pods < desired:
         return ReplicaDecision(pods, "ScaleUpStabilized", STABILIZED.format("lower", "lowest"))
     return ReplicaDecision(pods)
 
@@ -96,7 +109,7 @@ STABILIZED = "recent recommendations were {} than current one, applying the {} r
 
 
 def limit_rate(
-    wanted: int,
+    desired: int,
     rules: ScalingRules,
     changes: Sequence[ReplicaSample],
     *,
@@ -105,23 +118,31 @@ def limit_rate(
     high: int,
     now: float,
 ) -> ReplicaDecision:
-    """
-    Apply the policies' rates and the bounds.
+    """Limit a replica count by the scaling policies and by the minimum and maximum.
 
-    A policy allows `value` pods or percent of change within `periodSeconds`, counted from the size at the
-    start of that period: the current size minus the changes made since.
+    A policy allows a change of `value` pods or percent within `periodSeconds`. The change is measured from
+    the size at the start of that period, which is the current size minus the changes made since.
+
+    Args:
+        desired: The replica count after stabilization.
+        rules: The autoscaler's scaling rules.
+        changes: The recent changes of the replica count.
+        current: The current replica count.
+        low: The autoscaler's `minReplicas`.
+        high: The autoscaler's `maxReplicas`.
+        now: The current time in Unix seconds.
     """
-    if wanted > current:
-        pace = max(current, _scale_up_limit(rules.up, changes, current, now))
-        most = min(high, pace)
-        if wanted > most:
-            return ReplicaDecision(most, *(TOO_FAST_UP if pace < high else TOO_MANY))
-    elif wanted < current:
-        pace = min(current, _scale_down_limit(rules.down, changes, current, now))
-        least = max(low, pace)
-        if wanted < least:
-            return ReplicaDecision(least, *(TOO_FAST_DOWN if pace > low else TOO_FEW))
-    return ReplicaDecision(wanted)
+    if desired > current:
+        rate_limit = max(current, _scale_up_limit(rules.up, changes, current, now))
+        upper_bound = min(high, rate_limit)
+        if desired > upper_bound:
+            return ReplicaDecision(upper_bound, *(TOO_FAST_UP if rate_limit < high else TOO_MANY))
+    elif desired < current:
+        rate_limit = min(current, _scale_down_limit(rules.down, changes, current, now))
+        lower_bound = max(low, rate_limit)
+        if desired < lower_bound:
+            return ReplicaDecision(lower_bound, *(TOO_FAST_DOWN if rate_limit > low else TOO_FEW))
+    return ReplicaDecision(desired)
 
 
 TOO_FAST_UP = ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate")
@@ -140,8 +161,12 @@ def _scale_up_limit(
         return current
 
     def limit(policy: v2.HPAScalingPolicy) -> int:
-        before = current - sum(_within(changes, now - policy.period_seconds))
-        return before + policy.value if policy.type == "Pods" else ceil(before * (100 + policy.value) / 100)
+        period_start_replicas = current - sum(_within(changes, now - policy.period_seconds))
+        return (
+            period_start_replicas + policy.value
+            if policy.type == "Pods"
+            else ceil(period_start_replicas * (100 + policy.value) / 100)
+        )
 
     choose: Callable[[Iterable[int]], int] = min if rules.select_policy == "Min" else max
     return choose(limit(policy) for policy in rules.policies)
@@ -154,10 +179,14 @@ def _scale_down_limit(
         return current
 
     def limit(policy: v2.HPAScalingPolicy) -> int:
-        before = current - sum(_within(changes, now - policy.period_seconds))
-        return before - policy.value if policy.type == "Pods" else before * (100 - policy.value) // 100
+        period_start_replicas = current - sum(_within(changes, now - policy.period_seconds))
+        return (
+            period_start_replicas - policy.value
+            if policy.type == "Pods"
+            else period_start_replicas * (100 - policy.value) // 100
+        )
 
-    # "Max" is the most change: the fewest pods left.
+    # "Max" selects the largest change, which leaves the fewest pods.
     choose: Callable[[Iterable[int]], int] = max if rules.select_policy == "Min" else min
     return choose(limit(policy) for policy in rules.policies)
 
@@ -166,5 +195,5 @@ def _window(rules: v2.HPAScalingRules) -> float:
     return float(rules.stabilization_window_seconds or 0)
 
 
-def _within(moments: Iterable[ReplicaSample], since: float) -> list[int]:
-    return [moment.replicas for moment in moments if moment.time > since]
+def _within(samples: Iterable[ReplicaSample], since: float) -> list[int]:
+    return [sample.replicas for sample in samples if sample.time > since]

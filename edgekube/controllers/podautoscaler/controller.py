@@ -1,4 +1,4 @@
-"""HorizontalPodAutoscaler controller: reads the target's scale and metrics, and updates the scale."""
+"""Scales the target of each HorizontalPodAutoscaler based on its metrics."""
 
 import dataclasses
 from collections.abc import Iterable
@@ -33,12 +33,12 @@ from edgekube.controllers.podautoscaler.plan import (
 
 WORKERS = 5
 SYNC_PERIOD_SECONDS = 15.0
-"""Time between two evaluations (--horizontal-pod-autoscaler-sync-period)."""
+"""The interval between evaluations (--horizontal-pod-autoscaler-sync-period in Kubernetes)."""
 
 
 @dataclass(frozen=True, slots=True)
 class _LastSync:
-    """Last evaluation of an autoscaler (monotonic seconds) and its history."""
+    """An autoscaler's scaling history and the time of its last evaluation on the monotonic clock."""
 
     uid: str = ""
     generation: int | None = None
@@ -47,7 +47,7 @@ class _LastSync:
 
 
 class HorizontalPodAutoscalerReconciler:
-    """Scales each target by its metrics."""
+    """Periodically evaluates each HorizontalPodAutoscaler and scales its target."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.autoscalers = context.informers.of(autoscaling.HORIZONTAL_POD_AUTOSCALERS)
@@ -59,55 +59,62 @@ class HorizontalPodAutoscalerReconciler:
         self._tick = context.tick
         self._times = context.recorded_times()
         self._events = context.events.recorder("horizontal-pod-autoscaler")
-        self._readings = MetricsClient(context.client, self._scheme)
-        self._seen: dict[Key, _LastSync] = {}
+        self._metrics = MetricsClient(context.client, self._scheme)
+        self._last_sync: dict[Key, _LastSync] = {}
 
     async def reconcile(self, key: Key) -> float | None:
-        """Evaluate one autoscaler, once a period however often it changes."""
+        """Evaluate one autoscaler if a sync period has passed or if its spec has changed."""
         owner = self.autoscalers.get(key)
         if owner is None or owner.metadata.deletion_timestamp:
-            self._seen.pop(key, None)
+            self._last_sync.pop(key, None)
             return None
-        seen = self._seen.get(key, _LastSync())
+        last_sync = self._last_sync.get(key, _LastSync())
         now = self._tick()
-        same = (seen.uid, seen.generation) == (owner.metadata.uid, owner.metadata.generation)
-        if same and now - seen.time < SYNC_PERIOD_SECONDS:
-            return SYNC_PERIOD_SECONDS - (now - seen.time)
-        if seen.uid != owner.metadata.uid:
-            seen = _LastSync()
-        self._seen[key] = _LastSync(owner.metadata.uid, owner.metadata.generation, now, seen.history)
+        is_unchanged = (last_sync.uid, last_sync.generation) == (
+            owner.metadata.uid,
+            owner.metadata.generation,
+        )
+        if is_unchanged and now - last_sync.time < SYNC_PERIOD_SECONDS:
+            return SYNC_PERIOD_SECONDS - (now - last_sync.time)
+        if last_sync.uid != owner.metadata.uid:
+            last_sync = _LastSync()
+        self._last_sync[key] = _LastSync(
+            owner.metadata.uid, owner.metadata.generation, now, last_sync.history
+        )
         await self._evaluate(owner)
         return SYNC_PERIOD_SECONDS
 
     async def _evaluate(self, owner: v2.HorizontalPodAutoscaler) -> None:
-        about = owner.spec.scale_target_ref
+        target_ref = owner.spec.scale_target_ref
         namespace = owner.metadata.namespace
-        row = self._scheme.by_kind(about.api_version or "v1", about.kind)
-        if row is None:
-            await self._failed(owner, f'no matches for kind "{about.kind}" in group "{about.api_version}"')
+        target_resource = self._scheme.by_kind(target_ref.api_version or "v1", target_ref.kind)
+        if target_resource is None:
+            await self._report_get_scale_failure(
+                owner, f'no matches for kind "{target_ref.kind}" in group "{target_ref.api_version}"'
+            )
             return
-        resource = dataclasses.replace(row, type=v1.Scale)
+        resource = dataclasses.replace(target_resource, type=v1.Scale)
         try:
-            scale = await self._client.get(resource, Key(namespace, about.name), subresource="scale")
+            scale = await self._client.get(resource, Key(namespace, target_ref.name), subresource="scale")
         except StatusError as error:
-            await self._failed(owner, str(error))
+            await self._report_get_scale_failure(owner, str(error))
             return
         await self._update_replicas(owner, scale, resource)
 
-    async def _failed(self, owner: v2.HorizontalPodAutoscaler, why: str) -> None:
-        self._events.warning(owner, "FailedGetScale", why)
-        text = f"the HPA controller was unable to get the target's current scale: {why}"
-        await self._write(owner, with_failed_scale(owner, self._clock(), "FailedGetScale", text))
+    async def _report_get_scale_failure(self, owner: v2.HorizontalPodAutoscaler, cause: str) -> None:
+        self._events.warning(owner, "FailedGetScale", cause)
+        text = f"the HPA controller was unable to get the target's current scale: {cause}"
+        await self._write_status(owner, with_failed_scale(owner, self._clock(), "FailedGetScale", text))
 
     async def _update_replicas(
-        self, owner: v2.HorizontalPodAutoscaler, scale: v1.Scale, row: Resource[v1.Scale]
+        self, owner: v2.HorizontalPodAutoscaler, scale: v1.Scale, resource: Resource[v1.Scale]
     ) -> None:
         now = self._clock()
         current = scale.spec.replicas or 0
         selector = scale.status.selector if scale.status else ""
         target = ScaleTarget(
             owner,
-            tuple(self._matching(owner.metadata.namespace, selector)),
+            tuple(self._selected_pods(owner.metadata.namespace, selector)),
             selector,
             current,
             scale.status.replicas if scale.status else 0,
@@ -116,55 +123,59 @@ class HorizontalPodAutoscalerReconciler:
         low = 1 if owner.spec.min_replicas is None else owner.spec.min_replicas
         readings = []
         if low <= current <= owner.spec.max_replicas and not is_paused(owner, current):
-            readings = [await self._readings.read(target, metric) for metric in owner.spec.metrics]
+            readings = [await self._metrics.read(target, metric) for metric in owner.spec.metrics]
         key = key_of(owner)
-        history = self._seen[key].history.placed(self._times.place)
-        decided = plan(owner, current, readings, history, now)
-        for warning in decided.warnings:
+        history = self._last_sync[key].history.with_adjusted_times(self._times.place)
+        planned = plan(owner, current, readings, history, now)
+        for warning in planned.warnings:
             self._events.warning(owner, *warning)
-        if decided.desired != current:
-            decided = await self._scale(owner, scale, row, decided=decided, current=current)
-        self._seen[key] = dataclasses.replace(self._seen[key], history=decided.history)
-        await self._write(owner, decided.status)
+        if planned.desired != current:
+            planned = await self._scale(owner, scale, resource, planned=planned, current=current)
+        self._last_sync[key] = dataclasses.replace(self._last_sync[key], history=planned.history)
+        await self._write_status(owner, planned.status)
 
     async def _scale(
         self,
         owner: v2.HorizontalPodAutoscaler,
         scale: v1.Scale,
-        row: Resource[v1.Scale],
+        resource: Resource[v1.Scale],
         *,
-        decided: Plan,
+        planned: Plan,
         current: int,
     ) -> Plan:
-        wanted = msgspec.structs.replace(scale, spec=v1.ScaleSpec(replicas=decided.desired))
+        desired = msgspec.structs.replace(scale, spec=v1.ScaleSpec(replicas=planned.desired))
         try:
-            await self._client.update(row, wanted, subresource="scale")
+            await self._client.update(resource, desired, subresource="scale")
         except StatusError as error:
             self._events.warning(
                 owner,
                 "FailedRescale",
-                f"New size: {decided.desired}; reason: {decided.reason}; error: {error}",
+                f"New size: {planned.desired}; reason: {planned.reason}; error: {error}",
             )
             raise
         self._events.normal(
-            owner, "SuccessfulRescale", f"New size: {decided.desired}; reason: {decided.reason}"
+            owner, "SuccessfulRescale", f"New size: {planned.desired}; reason: {planned.reason}"
         )
-        return after_rescale(decided, current, self._clock())
+        return after_rescale(planned, current, self._clock())
 
-    def _matching(self, namespace: str, selector: str) -> Iterable[core_v1.Pod]:
-        """Return the pods that the selector matches, except pods of offline nodes that already have a replacement."""
+    def _selected_pods(self, namespace: str, selector: str) -> Iterable[core_v1.Pod]:
+        """Return the pods that an autoscaler's label selector matches.
+
+        Mirror pods are left out, and so are pods on offline nodes that their controller is allowed to
+        replace.
+        """
         if not selector:
             return []
-        wanted = parse_labels(selector)
+        matcher = parse_labels(selector)
         return [
             pod
             for pod in self._pods.of(namespace)
-            if wanted.matches(pod.metadata.labels)
+            if matcher.matches(pod.metadata.labels)
             and not is_mirror_pod(pod)
             and cut_off_reason(pod) != REPLACEABLE
         ]
 
-    async def _write(
+    async def _write_status(
         self, owner: v2.HorizontalPodAutoscaler, status: v2.HorizontalPodAutoscalerStatus
     ) -> None:
         if status != owner.status:
@@ -172,9 +183,9 @@ class HorizontalPodAutoscalerReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = HorizontalPodAutoscalerReconciler(context)
-    controller = Controller("horizontal-pod-autoscaler", logic, workers=WORKERS)
-    controller.watch(logic.autoscalers, lambda owner: [key_of(owner)])
+    """Create the HorizontalPodAutoscaler controller."""
+    reconciler = HorizontalPodAutoscalerReconciler(context)
+    controller = Controller("horizontal-pod-autoscaler", reconciler, workers=WORKERS)
+    controller.watch(reconciler.autoscalers, lambda owner: [key_of(owner)])
     controller.wait_for(context.informers.of(core.PODS))
     return controller

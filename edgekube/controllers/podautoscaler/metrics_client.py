@@ -1,4 +1,7 @@
-"""Metrics for autoscalers: metrics.k8s.io for resources, custom and external metrics from adapters."""
+"""Fetches the metrics of autoscalers and converts each one to a recommended replica count.
+
+Resource metrics come from metrics.k8s.io. Custom and external metrics come from metrics adapters.
+"""
 
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -38,7 +41,7 @@ _WINDOW = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:([\d.]+)s)?")
 
 @dataclass(frozen=True, slots=True)
 class ScaleTarget:
-    """The autoscaler's target: its pods and how many there are."""
+    """The workload that an autoscaler scales, with its pods and replica counts."""
 
     owner: v2.HorizontalPodAutoscaler
     pods: Sequence[core_v1.Pod]
@@ -49,16 +52,22 @@ class ScaleTarget:
 
     @property
     def namespace(self) -> str:
-        """Namespace of the autoscaler, its target and the pods."""
+        """The namespace of the autoscaler, its target and the pods."""
         return self.owner.metadata.namespace
 
     @property
     def ready(self) -> int:
-        """Number of ready pods."""
+        """The number of ready pods."""
         return sum(has_condition(pod.status.conditions, "Ready") for pod in self.pods)
 
     def target(self, desired: v2.MetricTarget, *, resource: str = "", container: str = "") -> MetricTarget:
-        """Return the target value of a per-pod metric."""
+        """Convert a metric target from the autoscaler's spec for use by `replica_calculator`.
+
+        Args:
+            desired: The target from the spec.
+            resource: The resource name, such as "cpu", or "" if this is not a resource metric.
+            container: The container to measure, or "" for the whole pod.
+        """
         rules = scaling_rules(self.owner.spec.behavior)
         up, down = (
             float(quantity.parse(r.tolerance)) if r.tolerance else TOLERANCE for r in (rules.up, rules.down)
@@ -75,7 +84,7 @@ class ScaleTarget:
 
 
 class MetricsClient:
-    """Reads metrics and calculates the replicas that each recommends."""
+    """Fetches metrics and calculates the replica count that each one recommends."""
 
     def __init__(self, client: Client, scheme: Scheme) -> None:
         self._client = client
@@ -89,75 +98,85 @@ class MetricsClient:
         }
 
     async def read(self, subject: ScaleTarget, metric: v2.MetricSpec) -> MetricResult | MetricUnavailable:
-        """Return the result for a metric, or why it is unavailable."""
+        """Fetch one metric of an autoscaler and return the replica count that it recommends.
+
+        If the metric is unavailable, return a MetricUnavailable error instead of raising it.
+        """
         source = self._sources.get(metric.type)
         if source is None:
             return MetricUnavailable(f'unknown metric source type "{metric.type}"', "InvalidMetricSourceType")
         try:
             return await source(subject, metric)
         except MetricUnavailable as error:
-            return MetricUnavailable(str(error), f"FailedGet{metric.type}Metric", _value(metric))
+            return MetricUnavailable(str(error), f"FailedGet{metric.type}Metric", _describe_metric(metric))
         except (StatusError, Unreachable) as error:
             text = f"unable to get metric: unable to fetch metrics from the metrics API: {error}"
-            return MetricUnavailable(text, f"FailedGet{metric.type}Metric", _value(metric))
+            return MetricUnavailable(text, f"FailedGet{metric.type}Metric", _describe_metric(metric))
 
     async def _resource(self, subject: ScaleTarget, metric: v2.MetricSpec) -> MetricResult:
-        source = _given(metric.resource)
-        found = await self._usage(subject, source.name, "", source.target)
-        status = v2.ResourceMetricStatus(name=source.name, current=_current(found, source.name))
-        name = f"{source.name} resource{_kind(source.target)}"
-        return MetricResult(found.replicas, name, v2.MetricStatus(type=metric.type, resource=status))
+        source = _require_source(metric.resource)
+        result = await self._usage(subject, source.name, "", source.target)
+        status = v2.ResourceMetricStatus(name=source.name, current=_current_value(result, source.name))
+        name = f"{source.name} resource{_utilization_suffix(source.target)}"
+        return MetricResult(result.replicas, name, v2.MetricStatus(type=metric.type, resource=status))
 
     async def _container(self, subject: ScaleTarget, metric: v2.MetricSpec) -> MetricResult:
-        source = _given(metric.container_resource)
-        found = await self._usage(subject, source.name, source.container, source.target)
+        source = _require_source(metric.container_resource)
+        result = await self._usage(subject, source.name, source.container, source.target)
         status = v2.ContainerResourceMetricStatus(
-            name=source.name, container=source.container, current=_current(found, source.name)
+            name=source.name, container=source.container, current=_current_value(result, source.name)
         )
-        name = f"{source.name} container resource{_kind(source.target)}"
+        name = f"{source.name} container resource{_utilization_suffix(source.target)}"
         return MetricResult(
-            found.replicas, name, v2.MetricStatus(type=metric.type, container_resource=status)
+            result.replicas, name, v2.MetricStatus(type=metric.type, container_resource=status)
         )
 
     async def _pods(self, subject: ScaleTarget, metric: v2.MetricSpec) -> MetricResult:
-        source = _given(metric.pods)
-        call = _custom("pods", source.metric, subject, name="*")
+        source = _require_source(metric.pods)
+        request = _custom_metric_request("pods", source.metric, subject, name="*")
         samples = {}
-        for item in await self._items(call, subject.selector):
+        for item in await self._items(request, subject.selector):
             time = parse_time(item.get("timestamp", ""))
             window = float(item.get("windowSeconds") or 60)
             samples[item["describedObject"]["name"]] = PodMetric(
                 time, window, {"": quantity.milli(item["value"])}
             )
-        found = calculate_replicas(
+        result = calculate_replicas(
             subject.pods, samples, subject.target(source.target), current=subject.current, now=subject.now
         )
-        value = v2.MetricValueStatus(average_value=_text(found.average))
+        value = v2.MetricValueStatus(average_value=_format_milli(result.average))
         status = v2.PodsMetricStatus(metric=source.metric, current=value)
         name = f"pods metric {source.metric.name}"
-        return MetricResult(found.replicas, name, v2.MetricStatus(type=metric.type, pods=status))
+        return MetricResult(result.replicas, name, v2.MetricStatus(type=metric.type, pods=status))
 
     async def _object(self, subject: ScaleTarget, metric: v2.MetricSpec) -> MetricResult:
-        source = _given(metric.object)
-        about = source.described_object
-        row = self._scheme.by_kind(about.api_version or "v1", about.kind)
-        if row is None:
+        source = _require_source(metric.object)
+        object_ref = source.described_object
+        resource = self._scheme.by_kind(object_ref.api_version or "v1", object_ref.kind)
+        if resource is None:
             raise MetricUnavailable(
-                f"unable to get metric {source.metric.name}: no matches for kind {about.kind}"
+                f"unable to get metric {source.metric.name}: no matches for kind {object_ref.kind}"
             )
-        items = await self._items(_custom(row.group_resource, source.metric, subject, name=about.name), "")
-        replicas, value = _whole(items, source.target, subject)
-        status = v2.ObjectMetricStatus(metric=source.metric, described_object=about, current=value)
-        name = f"{about.kind} metric {source.metric.name}"
+        items = await self._items(
+            _custom_metric_request(resource.group_resource, source.metric, subject, name=object_ref.name), ""
+        )
+        replicas, value = _replicas_for_aggregate_metric(items, source.target, subject)
+        status = v2.ObjectMetricStatus(metric=source.metric, described_object=object_ref, current=value)
+        name = f"{object_ref.kind} metric {source.metric.name}"
         return MetricResult(replicas, name, v2.MetricStatus(type=metric.type, object=status))
 
     async def _external(self, subject: ScaleTarget, metric: v2.MetricSpec) -> MetricResult:
-        source = _given(metric.external)
-        row = Resource(*EXTERNAL_METRICS, "ExternalMetricValueList", source.metric.name, dict)
-        call = ApiRequest(
-            verb="list", resource=row, namespace=subject.namespace, query=_labels(source.metric.selector)
+        source = _require_source(metric.external)
+        resource = Resource(*EXTERNAL_METRICS, "ExternalMetricValueList", source.metric.name, dict)
+        request = ApiRequest(
+            verb="list",
+            resource=resource,
+            namespace=subject.namespace,
+            query=_selector_query(source.metric.selector),
         )
-        replicas, value = _whole(await self._items(call, ""), source.target, subject)
+        replicas, value = _replicas_for_aggregate_metric(
+            await self._items(request, ""), source.target, subject
+        )
         status = v2.ExternalMetricStatus(metric=source.metric, current=value)
         name = f"external metric {source.metric.name}"
         return MetricResult(replicas, name, v2.MetricStatus(type=metric.type, external=status))
@@ -176,28 +195,28 @@ class MetricsClient:
         try:
             return calculate_replicas(subject.pods, samples, target, current=subject.current, now=subject.now)
         except MetricUnavailable as error:
-            what = "usage" if target.utilization is None else "utilization"
-            raise MetricUnavailable(f"failed to get {resource} {what}: {error}") from error
+            measure = "usage" if target.utilization is None else "utilization"
+            raise MetricUnavailable(f"failed to get {resource} {measure}: {error}") from error
 
-    async def _items(self, call: ApiRequest, selector: str) -> list[dict[str, Any]]:
+    async def _items(self, request: ApiRequest, selector: str) -> list[dict[str, Any]]:
         if selector:
-            call = ApiRequest(
-                verb=call.verb,
-                resource=call.resource,
-                namespace=call.namespace,
-                name=call.name,
-                subresource=call.subresource,
-                query={**call.query, "labelSelector": selector},
+            request = ApiRequest(
+                verb=request.verb,
+                resource=request.resource,
+                namespace=request.namespace,
+                name=request.name,
+                subresource=request.subresource,
+                query={**request.query, "labelSelector": selector},
             )
-        tree = msgspec.json.decode(await self._client.transport.do(call))
-        items: list[dict[str, Any]] = tree.get("items") or []
+        body = msgspec.json.decode(await self._client.transport.do(request))
+        items: list[dict[str, Any]] = body.get("items") or []
         if not items:
             raise MetricUnavailable("no metrics returned from the metrics API")
         return items
 
 
-def _value(metric: v2.MetricSpec) -> str:
-    """Return the metric's name as Kubernetes' events have it."""
+def _describe_metric(metric: v2.MetricSpec) -> str:
+    """Describe a metric in the wording that Kubernetes uses in its events."""
     if metric.resource is not None:
         return f"{metric.resource.name} resource metric value"
     if metric.container_resource is not None:
@@ -207,28 +226,42 @@ def _value(metric: v2.MetricSpec) -> str:
     return f"{metric.type.lower()} metric value"
 
 
-def _given(source: Any) -> Any:
+def _require_source(source: Any) -> Any:
     if source is None:
         raise MetricUnavailable("invalid metric source: the field of its type is not set")
     return source
 
 
-def _custom(plural: str, metric: v2.MetricIdentifier, subject: ScaleTarget, *, name: str) -> ApiRequest:
-    row = Resource(*CUSTOM_METRICS, "MetricValueList", plural, dict)
-    query = {"metricLabelSelector": text} if (text := _labels(metric.selector).get("labelSelector")) else {}
+def _custom_metric_request(
+    plural: str, metric: v2.MetricIdentifier, subject: ScaleTarget, *, name: str
+) -> ApiRequest:
+    resource = Resource(*CUSTOM_METRICS, "MetricValueList", plural, dict)
+    query = (
+        {"metricLabelSelector": text}
+        if (text := _selector_query(metric.selector).get("labelSelector"))
+        else {}
+    )
     return ApiRequest(
-        verb="get", resource=row, namespace=subject.namespace, name=name, subresource=metric.name, query=query
+        verb="get",
+        resource=resource,
+        namespace=subject.namespace,
+        name=name,
+        subresource=metric.name,
+        query=query,
     )
 
 
-def _labels(selector: meta_v1.LabelSelector | None) -> dict[str, str]:
+def _selector_query(selector: meta_v1.LabelSelector | None) -> dict[str, str]:
     return {} if selector is None else {"labelSelector": str(label_matcher(selector))}
 
 
-def _whole(
+def _replicas_for_aggregate_metric(
     items: Sequence[Mapping[str, Any]], desired: v2.MetricTarget, subject: ScaleTarget
 ) -> tuple[int, v2.MetricValueStatus]:
-    """Calculate replicas for a metric that belongs to no single pod, from its value or average per pod."""
+    """Return the recommended replica count and metric status for an Object or External metric.
+
+    These metrics have one total value instead of a value for each pod.
+    """
     used = sum(quantity.milli(item["value"]) for item in items)
     target = subject.target(desired)
     if target.average is not None:
@@ -238,30 +271,34 @@ def _whole(
             if subject.status_replicas and target.is_within_tolerance(ratio)
             else round_up(used / max(1, target.average))
         )
-        return replicas, v2.MetricValueStatus(average_value=_text(used // max(1, subject.status_replicas)))
+        return replicas, v2.MetricValueStatus(
+            average_value=_format_milli(used // max(1, subject.status_replicas))
+        )
     requested = quantity.milli(desired.value)
     ratio = used / max(1, requested)
     replicas = subject.current if target.is_within_tolerance(ratio) else round_up(ratio * subject.ready)
     if not subject.current:
         replicas = round_up(ratio)
-    return replicas, v2.MetricValueStatus(value=_text(used))
+    return replicas, v2.MetricValueStatus(value=_format_milli(used))
 
 
 def _sample(item: Mapping[str, Any], resource: str) -> PodMetric:
-    found = _WINDOW.fullmatch(item.get("window") or "")
-    hours, minutes, rest = (float(part or 0) for part in found.groups()) if found else (0.0, 0.0, 15.0)
+    result = _WINDOW.fullmatch(item.get("window") or "")
+    hours, minutes, rest = (float(part or 0) for part in result.groups()) if result else (0.0, 0.0, 15.0)
     usage = {c["name"]: quantity.milli(c["usage"].get(resource, "0")) for c in item["containers"]}
     return PodMetric(parse_time(item["timestamp"]), hours * 3600 + minutes * 60 + rest, usage)
 
 
-def _kind(target: v2.MetricTarget) -> str:
+def _utilization_suffix(target: v2.MetricTarget) -> str:
     return " utilization (percentage of request)" if target.average_utilization is not None else ""
 
 
-def _current(found: ReplicaProposal, resource: str) -> v2.MetricValueStatus:
-    average = _text(found.average) if resource == "cpu" else _text(found.average // 1000 * 1000)
-    return v2.MetricValueStatus(average_value=average, average_utilization=found.utilization)
+def _current_value(result: ReplicaProposal, resource: str) -> v2.MetricValueStatus:
+    average = (
+        _format_milli(result.average) if resource == "cpu" else _format_milli(result.average // 1000 * 1000)
+    )
+    return v2.MetricValueStatus(average_value=average, average_utilization=result.utilization)
 
 
-def _text(thousandths: int) -> str:
-    return quantity.canonical(f"{thousandths}m")
+def _format_milli(milli_units: int) -> str:
+    return quantity.canonical(f"{milli_units}m")

@@ -1,4 +1,7 @@
-"""Plan of a HorizontalPodAutoscaler: desired replicas and status from its metrics. Pure."""
+"""Computes a HorizontalPodAutoscaler's desired replica count and status from its metrics.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -26,16 +29,19 @@ LIMITED = "ScalingLimited"
 
 @dataclass(frozen=True, slots=True)
 class ScalingHistory:
-    """Recent recommendations and changes, for spec.behavior; in memory only, as in Kubernetes."""
+    """The recent recommendations and scale changes that `spec.behavior` needs.
+
+    As in Kubernetes, the history is kept only in memory.
+    """
 
     recommendations: tuple[ReplicaSample, ...] = ()
     changes: tuple[ReplicaSample, ...] = ()
 
-    def placed(self, place: Callable[[float], float]) -> "ScalingHistory":
-        """Return the history with its times moved: the clock was set."""
+    def with_adjusted_times(self, adjust: Callable[[float], float]) -> "ScalingHistory":
+        """Return the history with `adjust` applied to each time, to compensate for a clock change."""
         return ScalingHistory(
-            tuple(replace(sample, time=place(sample.time)) for sample in self.recommendations),
-            tuple(replace(sample, time=place(sample.time)) for sample in self.changes),
+            tuple(replace(sample, time=adjust(sample.time)) for sample in self.recommendations),
+            tuple(replace(sample, time=adjust(sample.time)) for sample in self.changes),
         )
 
     def since(self, time: float) -> "ScalingHistory":
@@ -48,7 +54,7 @@ class ScalingHistory:
 
 @dataclass(frozen=True, slots=True)
 class MetricResult:
-    """Replicas that one metric recommends, and its entry in the status."""
+    """The replica count that one metric recommends, and the metric's entry in the status."""
 
     replicas: int
     name: str
@@ -57,20 +63,20 @@ class MetricResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The desired replicas (unchanged if equal to the current number), the status and the new history."""
+    """An autoscaler's desired replica count, new status and updated scaling history."""
 
     desired: int
     status: v2.HorizontalPodAutoscalerStatus
     history: ScalingHistory
     reason: str = ""
-    """Why the number of replicas changes."""
+    """The reason for changing the replica count."""
     warnings: tuple[tuple[str, str], ...] = ()
-    """Reasons and messages of warning events."""
+    """The warning events to record, as pairs of reason and message."""
 
 
 @dataclass(slots=True)
 class _Conditions:
-    """Conditions while the new status is computed; lastTransitionTime changes only with the status."""
+    """Collects an autoscaler's new conditions. `lastTransitionTime` changes only when a status does."""
 
     old: Sequence[v2.HorizontalPodAutoscalerCondition]
     now: float
@@ -85,15 +91,22 @@ class _Conditions:
         )
 
     def all(self) -> tuple[v2.HorizontalPodAutoscalerCondition, ...]:
-        """Return all conditions, the old ones that were not set included."""
-        kept = {c.type: c for c in self.old}
-        return tuple((kept | self.found).values())
+        """Return the autoscaler's conditions, including those that this evaluation did not set."""
+        previous = {c.type: c for c in self.old}
+        return tuple((previous | self.found).values())
 
 
 def with_failed_scale(
     owner: v2.HorizontalPodAutoscaler, now: float, reason: str, message: str
 ) -> v2.HorizontalPodAutoscalerStatus:
-    """Return the status when the target's scale could not be read."""
+    """Return the status of an autoscaler whose target's scale could not be read.
+
+    Args:
+        owner: The HorizontalPodAutoscaler.
+        now: The current time in Unix seconds.
+        reason: The reason for the AbleToScale condition.
+        message: The message for that condition.
+    """
     old = owner.status or v2.HorizontalPodAutoscalerStatus(desired_replicas=0)
     conditions = _Conditions(old.conditions, now)
     conditions.set(ABLE, "False", reason, message)
@@ -109,7 +122,15 @@ def plan(
     history: ScalingHistory,
     now: float,
 ) -> Plan:
-    """Plan one evaluation; `current` is the target's spec.replicas."""
+    """Compute an autoscaler's desired replica count and new status.
+
+    Args:
+        owner: The HorizontalPodAutoscaler.
+        current: The target's `spec.replicas`.
+        readings: The result or the error for each of the autoscaler's metrics.
+        history: The earlier recommendations and scale changes.
+        now: The current time in Unix seconds.
+    """
     old = owner.status or v2.HorizontalPodAutoscalerStatus(desired_replicas=0)
     low = 1 if owner.spec.min_replicas is None else owner.spec.min_replicas
     high = owner.spec.max_replicas
@@ -121,7 +142,7 @@ def plan(
     )
     if current and not is_paused(owner, 0):
         conditions.set(SCALED_TO_ZERO, "False", "NotScaledToZero", "the workload has replicas")
-    good = [reading for reading in readings if isinstance(reading, MetricResult)]
+    results = [reading for reading in readings if isinstance(reading, MetricResult)]
     warnings: tuple[tuple[str, str], ...] = ()
     reason = ""
     if is_paused(owner, current):
@@ -139,15 +160,15 @@ def plan(
         desired = low
         reason = "Current number of replicas below Spec.MinReplicas"
     else:
-        wanted, reason, warnings = _highest_recommendation(readings, good, current, conditions)
+        recommended, reason, warnings = _highest_recommendation(readings, results, current, conditions)
         desired = current
-        if wanted is not None:
+        if recommended is not None:
             desired, history = _apply_behavior(
-                wanted, rules, history, conditions, current=current, low=low, high=high, now=now
+                recommended, rules, history, conditions, current=current, low=low, high=high, now=now
             )
     status = v2.HorizontalPodAutoscalerStatus(
         conditions=conditions.all(),
-        current_metrics=tuple(r.status for r in good) or old.current_metrics,
+        current_metrics=tuple(r.status for r in results) or old.current_metrics,
         current_replicas=current,
         desired_replicas=desired,
         last_scale_time=old.last_scale_time,
@@ -157,53 +178,69 @@ def plan(
 
 
 def is_paused(owner: v2.HorizontalPodAutoscaler, current: int) -> bool:
-    """Tell whether somebody other than the autoscaler scaled the target to zero, where it then stays (KEP-2021)."""
+    """Return whether autoscaling is paused because something else scaled the target to zero (KEP-2021)."""
     conditions = owner.status.conditions if owner.status else ()
-    return not current and all((one.type, one.status) != (SCALED_TO_ZERO, "True") for one in conditions)
+    return not current and all(
+        (condition.type, condition.status) != (SCALED_TO_ZERO, "True") for condition in conditions
+    )
 
 
-def after_rescale(decided: Plan, current: int, now: float) -> Plan:
-    """Return the plan after the target's scale was updated."""
-    conditions = _Conditions(decided.status.conditions, now)
+def after_rescale(planned: Plan, current: int, now: float) -> Plan:
+    """Return an autoscaler's evaluation result, updated after its target was scaled.
+
+    The status and the scaling history in the result record the change.
+
+    Args:
+        planned: The result that was applied.
+        current: The replica count before scaling.
+        now: The current time in Unix seconds.
+    """
+    conditions = _Conditions(planned.status.conditions, now)
     conditions.set(
         ABLE,
         "True",
         "SucceededRescale",
-        f"the HPA controller was able to update the target scale to {decided.desired}",
+        f"the HPA controller was able to update the target scale to {planned.desired}",
     )
-    if not decided.desired:
+    if not planned.desired:
         conditions.set(
             SCALED_TO_ZERO, "True", SCALED_TO_ZERO, "the HPA controller scaled the workload to zero"
         )
     status = msgspec.structs.replace(
-        decided.status,
+        planned.status,
         conditions=conditions.all(),
         last_scale_time=format_time(now),
         current_replicas=current,
     )
-    change = ReplicaSample(now, decided.desired - current)
-    history = ScalingHistory(decided.history.recommendations, (*decided.history.changes, change))
-    return Plan(desired=decided.desired, status=status, history=history, reason=decided.reason)
+    change = ReplicaSample(now, planned.desired - current)
+    history = ScalingHistory(planned.history.recommendations, (*planned.history.changes, change))
+    return Plan(desired=planned.desired, status=status, history=history, reason=planned.reason)
 
 
 def _highest_recommendation(
     readings: Sequence[MetricResult | MetricUnavailable],
-    good: Sequence[MetricResult],
+    results: Sequence[MetricResult],
     current: int,
     conditions: _Conditions,
 ) -> tuple[int | None, str, tuple[tuple[str, str], ...]]:
-    """Return the highest recommendation of all metrics; an unavailable metric prevents scaling down."""
-    bad = [reading for reading in readings if isinstance(reading, MetricUnavailable)]
-    each = tuple((metric.reason, str(metric)) for metric in bad)
-    best = max(good, key=lambda reading: reading.replicas, default=None)
-    if best is None or (bad and best.replicas < current):
-        first = bad[0] if bad else MetricUnavailable("no metrics", "InvalidMetrics")
+    """Return the highest replica count that any metric recommends, its reason, and warnings.
+
+    Each warning is a pair of event reason and message. The replica count is None if no metric is available.
+    It is also None if it would scale the target down while some metric is unavailable.
+    """
+    errors = [reading for reading in readings if isinstance(reading, MetricUnavailable)]
+    warnings = tuple((metric.reason, str(metric)) for metric in errors)
+    best = max(results, key=lambda reading: reading.replicas, default=None)
+    if best is None or (errors and best.replicas < current):
+        first = errors[0] if errors else MetricUnavailable("no metrics", "InvalidMetrics")
         conditions.set(
             ACTIVE, "False", first.reason, f"the HPA was unable to compute the replica count: {first}"
         )
         value = f"failed to get {first.value}: " if first.value else ""
-        text = f"invalid metrics ({len(bad)} invalid out of {len(readings)}), first error is: {value}{first}"
-        return None, "", (*each, ("FailedComputeMetricsReplicas", text))
+        text = (
+            f"invalid metrics ({len(errors)} invalid out of {len(readings)}), first error is: {value}{first}"
+        )
+        return None, "", (*warnings, ("FailedComputeMetricsReplicas", text))
     conditions.set(
         ACTIVE,
         "True",
@@ -211,11 +248,11 @@ def _highest_recommendation(
         f"the HPA was able to successfully calculate a replica count from {best.name}",
     )
     reason = f"{best.name} above target" if best.replicas > current else "All metrics below target"
-    return best.replicas, reason, each
+    return best.replicas, reason, warnings
 
 
 def _apply_behavior(
-    wanted: int,
+    recommended: int,
     rules: ScalingRules,
     history: ScalingHistory,
     conditions: _Conditions,
@@ -225,14 +262,16 @@ def _apply_behavior(
     high: int,
     now: float,
 ) -> tuple[int, ScalingHistory]:
-    # After a restart the current number counts as recommended, so that the target is not scaled down at once.
-    advised = history.recommendations or (ReplicaSample(now, current),)
-    calm = stabilize(wanted, rules, advised, current=current, now=now)
-    if calm.reason:
-        conditions.set(ABLE, "True", calm.reason, calm.message)
+    # After a restart, treat the current count as a recommendation to avoid scaling down immediately.
+    recommendations = history.recommendations or (ReplicaSample(now, current),)
+    stabilized = stabilize(recommended, rules, recommendations, current=current, now=now)
+    if stabilized.reason:
+        conditions.set(ABLE, "True", stabilized.reason, stabilized.message)
     else:
         conditions.set(ABLE, "True", "ReadyForNewScale", "recommended size matches current size")
-    final = limit_rate(calm.replicas, rules, history.changes, current=current, low=low, high=high, now=now)
+    final = limit_rate(
+        stabilized.replicas, rules, history.changes, current=current, low=low, high=high, now=now
+    )
     final = _within_bounds(final, low, high)
     if final.reason:
         conditions.set(LIMITED, "True", final.reason, final.message)
@@ -240,7 +279,9 @@ def _apply_behavior(
         conditions.set(
             LIMITED, "False", "DesiredWithinRange", "the desired count is within the acceptable range"
         )
-    return final.replicas, ScalingHistory((*advised, ReplicaSample(now, wanted)), history.changes)
+    return final.replicas, ScalingHistory(
+        (*recommendations, ReplicaSample(now, recommended)), history.changes
+    )
 
 
 def _within_bounds(decision: ReplicaDecision, low: int, high: int) -> ReplicaDecision:

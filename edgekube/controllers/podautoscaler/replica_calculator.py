@@ -1,11 +1,11 @@
-"""
-Replica calculator: how many replicas a metric recommends (podautoscaler/replica_calculator.go).
+"""Calculates the replica count that a per-pod metric recommends (podautoscaler/replica_calculator.go).
 
-The basic rule is replicas = ready pods * usage / target. Pods without a metric are then assumed to use
-nothing on the way up and their full target on the way down: missing data dampens a change and never causes
-one. If the corrected usage is within the tolerance (KEP-4951), or points the other way, nothing changes.
+The basic formula is `replicas = ready pods * usage / target`. Pods without a metric are assumed to use
+nothing when scaling up and their full target when scaling down. Missing data therefore dampens a change and
+never causes one. Nothing changes if the corrected usage is within the tolerance (KEP-4951) or would reverse
+the direction of scaling.
 
-Amounts are thousandths: millicores, thousandths of bytes.
+All amounts are in milli-units, such as millicores or thousandths of a byte.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,13 +20,17 @@ from edgekube.lib.errors import EdgekubeError
 
 TOLERANCE = 0.1
 CPU_INITIALIZATION_SECONDS = 300.0
-"""Time after its start in which a pod's CPU metric counts only if the pod was ready for the whole sample."""
+"""For this long after a pod starts, its CPU metric counts only if it was ready for the whole sample."""
 INITIAL_READINESS_DELAY_SECONDS = 30.0
-"""A pod that became unready within this time after its start was never ready."""
+"""A pod that became unready within this time after it started is treated as never having been ready."""
 
 
 class MetricUnavailable(EdgekubeError):
-    """A metric cannot be computed; the message says why, `value` names the metric."""
+    """An autoscaler's metric cannot be computed.
+
+    The error message gives the cause. `reason` is a machine-readable code, such as "InvalidMetricSourceType".
+    `value` describes which metric failed.
+    """
 
     def __init__(self, message: str, reason: str = "", value: str = "") -> None:
         super().__init__(message)
@@ -36,20 +40,23 @@ class MetricUnavailable(EdgekubeError):
 
 @dataclass(frozen=True, slots=True)
 class PodMetric:
-    """Usage of one pod's containers (thousandths), over the `window` seconds before `time` (Unix seconds)."""
+    """The resource usage of each container in a pod, in milli-units such as millicores.
+
+    The measurement covers `window` seconds and ends at `time`, which is in Unix seconds.
+    """
 
     time: float
     window: float
     containers: Mapping[str, int]
 
     def of(self, container: str) -> int:
-        """Return one container's usage, or that of all for ""."""
+        """Return the usage of one container, or of the whole pod if `container` is ""."""
         return self.containers.get(container, 0) if container else sum(self.containers.values())
 
 
 @dataclass(frozen=True, slots=True)
 class PodGroups:
-    """Pod names by state of their metric: usable, ignored while the pod starts, missing."""
+    """Pod names, grouped by whether their metric is usable, ignored during startup, or missing."""
 
     ready: frozenset[str]
     unready: frozenset[str]
@@ -58,26 +65,32 @@ class PodGroups:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaProposal:
-    """Recommended replicas; `average` thousandths per pod, `utilization` percent of requests (None: not asked for)."""
+    """A recommended replica count and the usage that it is based on."""
 
     replicas: int
     average: int
+    """The average usage per pod, in milli-units."""
     utilization: int | None = None
+    """The usage as a percentage of the requests, or None if the target is not a utilization."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetricTarget:
-    """Target value of a metric: percent of requests, or thousandths per pod; `up` and `down` are tolerances."""
+    """The target value of a metric and the tolerances around it."""
 
     utilization: int | None = None
+    """The target as a percentage of the pods' requests."""
     average: int | None = None
+    """The target per pod, in milli-units."""
     resource: str = ""
     container: str = ""
     up: float = TOLERANCE
+    """The tolerance for scaling up, as a fraction of the target."""
     down: float = TOLERANCE
+    """The tolerance for scaling down, as a fraction of the target."""
 
     def is_within_tolerance(self, ratio: float) -> bool:
-        """Tell whether a ratio of usage to target is too close to 1 to change anything."""
+        """Return whether the ratio of usage to target is so close to 1 that no scaling is needed."""
         return 1.0 - self.down <= ratio <= 1.0 + self.up
 
 
@@ -89,7 +102,18 @@ def calculate_replicas(
     current: int,
     now: float,
 ) -> ReplicaProposal:
-    """Return the replicas that a per-pod metric recommends; raises MetricUnavailable."""
+    """Return the replica count that a per-pod metric recommends.
+
+    Args:
+        pods: The pods of the autoscaler's target.
+        samples: The metric of each pod, by pod name.
+        target: The target value of the metric.
+        current: The current replica count.
+        now: The current time in Unix seconds.
+
+    Raises:
+        MetricUnavailable: No pod has a usable metric, or a container has no request for the resource.
+    """
     if not pods:
         raise MetricUnavailable("no pods returned by selector while calculating replica count")
     groups = group_pods(pods, samples, target.resource, now=now)
@@ -119,27 +143,41 @@ def _replicas(
     starting = bool(groups.unready) and ratio > 1.0
     if not starting and not groups.missing:
         return current if target.is_within_tolerance(ratio) else round_up(ratio * len(groups.ready))
-    filled = dict(used)
+    corrected = dict(used)
     if ratio < 1.0:
-        # On the way down, pods without a metric count as using their target, or their whole request if that is more.
-        over = max(100, target.utilization or 100) / (target.utilization or 100)
-        filled.update({name: int(targets[name] * over) for name in groups.missing})
+        # When scaling down, assume that a pod without a metric uses its target or its full request, whichever
+        # is higher.
+        fallback_factor = max(100, target.utilization or 100) / (target.utilization or 100)
+        corrected.update({name: int(targets[name] * fallback_factor) for name in groups.missing})
     elif growing:
-        filled.update(dict.fromkeys(groups.missing, 0))
+        corrected.update(dict.fromkeys(groups.missing, 0))
     if starting:
-        filled.update(dict.fromkeys(groups.unready, 0))
-    again = _usage_ratio(filled, targets)
-    if target.is_within_tolerance(again) or (ratio < 1.0 < again) or (again < 1.0 < ratio):
+        corrected.update(dict.fromkeys(groups.unready, 0))
+    corrected_ratio = _usage_ratio(corrected, targets)
+    if (
+        target.is_within_tolerance(corrected_ratio)
+        or (ratio < 1.0 < corrected_ratio)
+        or (corrected_ratio < 1.0 < ratio)
+    ):
         return current
-    wanted = round_up(again * len(filled))
-    turned = (again < 1.0 and wanted > current) or (again > 1.0 and wanted < current)
-    return current if turned else wanted
+    desired = round_up(corrected_ratio * len(corrected))
+    reverses_direction = (corrected_ratio < 1.0 and desired > current) or (
+        corrected_ratio > 1.0 and desired < current
+    )
+    return current if reverses_direction else desired
 
 
 def group_pods(
     pods: Sequence[core_v1.Pod], samples: Mapping[str, PodMetric], resource: str, *, now: float
 ) -> PodGroups:
-    """Group pods by state of their metric; terminating and failed pods are left out."""
+    """Group pods by the state of their metric, skipping terminating and failed pods.
+
+    Args:
+        pods: The pods of the autoscaler's target.
+        samples: The metric of each pod, by pod name.
+        resource: The resource name. For "cpu", pods that are still starting count as unready.
+        now: The current time in Unix seconds.
+    """
     ready = set()
     unready = set()
     missing = set()
@@ -159,7 +197,7 @@ def group_pods(
 
 
 def _is_initializing(pod: core_v1.Pod, sample: PodMetric, now: float) -> bool:
-    """Tell whether to ignore the pod's CPU metric because it is still starting."""
+    """Return whether a pod's CPU metric must be ignored because the pod is still starting."""
     condition = find_condition(pod.status.conditions, "Ready")
     started = parse_time(pod.status.start_time)
     if condition is None or not started:
@@ -172,7 +210,7 @@ def _is_initializing(pod: core_v1.Pod, sample: PodMetric, now: float) -> bool:
 
 
 def _targets_by_pod(pods: Sequence[core_v1.Pod], target: MetricTarget) -> dict[str, int]:
-    """Return each pod's target usage in thousandths."""
+    """Return each pod's target usage in milli-units."""
     if target.average is not None:
         return {pod.metadata.name: target.average for pod in pods}
     share = (target.utilization or 0) / 100
@@ -183,12 +221,13 @@ def _targets_by_pod(pods: Sequence[core_v1.Pod], target: MetricTarget) -> dict[s
         for container in (*pod.spec.containers, *sidecars):
             if target.container and container.name != target.container:
                 continue
-            asked = container.resources.requests.get(target.resource) if container.resources else None
-            if asked is None:
+            request = container.resources.requests.get(target.resource) if container.resources else None
+            if request is None:
                 raise MetricUnavailable(
-                    f"missing request for {target.resource} in container {container.name} of Pod {pod.metadata.name}"
+                    f"missing request for {target.resource} in container {container.name} of Pod "
+                    f"{pod.metadata.name}"
                 )
-            requests += quantity.milli(asked)
+            requests += quantity.milli(request)
         targets[pod.metadata.name] = int(requests * share)
     return targets
 
@@ -201,5 +240,5 @@ def _usage_ratio(used: Mapping[str, int], targets: Mapping[str, int]) -> float:
 
 
 def round_up(number: float) -> int:
-    """Round up, but not for a float's rounding error."""
+    """Round a number up, ignoring a tiny excess caused by floating-point error."""
     return ceil(number - 1e-9)

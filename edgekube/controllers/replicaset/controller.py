@@ -1,7 +1,7 @@
-"""
-ReplicaSet controller, which also runs ReplicationControllers (pkg/controller/replicaset).
+"""Keeps the desired number of pods running for ReplicaSets and ReplicationControllers.
 
-A ReplicationController is a ReplicaSet whose selector is a plain map: `ReplicaSetAdapter` converts it.
+It follows Kubernetes' pkg/controller/replicaset. A ReplicationController is a ReplicaSet whose selector is a
+plain map, so `ReplicaSetAdapter` converts it and the same code handles both.
 """
 
 import asyncio
@@ -47,29 +47,32 @@ T = TypeVar("T", bound=Object)
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSetAdapter(Generic[T]):
-    """Converts a kind that this controller runs to and from a ReplicaSet."""
+    """Lets the ReplicaSet controller manage a similar kind, such as ReplicationController.
+
+    It converts the objects to ReplicaSets, and converts the resulting status back.
+    """
 
     resource: Resource[T]
     kind: str
     as_replica_set: Callable[[T], apps_v1.ReplicaSet]
     status: Callable[[T, apps_v1.ReplicaSetStatus], T]
-    """Returns the object with another status."""
+    """Returns a copy of the object with the given status."""
 
 
 class ReplicaSetReconciler(Generic[T]):
-    """Creates and deletes pods until each ReplicaSet has spec.replicas."""
+    """Creates and deletes pods until each ReplicaSet has `spec.replicas` of them."""
 
-    def __init__(self, context: ControllerContext, form: ReplicaSetAdapter[T]) -> None:
-        self.sets = context.informers.of(form.resource)
+    def __init__(self, context: ControllerContext, adapter: ReplicaSetAdapter[T]) -> None:
+        self.sets = context.informers.of(adapter.resource)
         self.pods = context.informers.of(core.PODS)
-        self._adapter = form
+        self._adapter = adapter
         self._set_writer = ObjectWriter(context.client, self.sets)
         self._pod_writer = ObjectWriter(context.client, self.pods)
         self._clock = context.clock
         self._times = context.recorded_times()
-        self._events = context.events.recorder(f"{form.kind.lower()}-controller")
+        self._events = context.events.recorder(f"{adapter.kind.lower()}-controller")
         self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
-        self._families = Index(self.sets, lambda rs: [ref.uid for ref in [get_controller_of(rs)] if ref])
+        self._sets_by_owner = Index(self.sets, lambda rs: [ref.uid for ref in [get_controller_of(rs)] if ref])
         self._in_namespace = Index(self.sets, namespace_of)
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
@@ -82,36 +85,46 @@ class ReplicaSetReconciler(Generic[T]):
         )
 
     async def reconcile(self, key: Key) -> float | None:
-        """Take one ReplicaSet a step towards its spec."""
+        """Create or delete one ReplicaSet's pods, and update its status."""
         stored = self.sets.get(key)
-        if stored is None or is_empty((found := self._adapter.as_replica_set(stored)).spec.selector):
+        if stored is None or is_empty((replica_set := self._adapter.as_replica_set(stored)).spec.selector):
             return None
-        candidates = (*self._by_owner.of(found.metadata.uid), *self._by_owner.of(found.metadata.namespace))
-        pods = await claim_objects(
-            found, found.spec.selector, candidates, owners=self._set_writer, objects=self._pod_writer
+        candidates = (
+            *self._by_owner.of(replica_set.metadata.uid),
+            *self._by_owner.of(replica_set.metadata.namespace),
         )
-        decided = plan(found, pods, self._related(found), self._clock(), parse=self._times.parse)
+        pods = await claim_objects(
+            replica_set,
+            replica_set.spec.selector,
+            candidates,
+            owners=self._set_writer,
+            objects=self._pod_writer,
+        )
+        planned = plan(
+            replica_set, pods, self._related_pods(replica_set), self._clock(), parse=self._times.parse
+        )
         try:
-            await self._manage(found, decided)
+            await self._apply_plan(replica_set, planned)
         except ExceptionGroup as group:
             error = group.exceptions[0]
             if isinstance(error, StatusError):
-                await self._failed(stored, decided, error)
+                await self._report_failure(stored, planned, error)
             raise error from group
-        # Created and deleted pods trigger another reconcile, which counts them.
-        if not (decided.create or decided.delete):
-            await self._write(stored, without_replica_failure(decided.status))
-        return decided.requeue_after
+        # Creating or deleting pods triggers another reconcile, which writes the updated counts.
+        if not (planned.create or planned.delete):
+            await self._write_status(stored, without_replica_failure(planned.status))
+        return planned.requeue_after
 
-    def _related(self, owner: apps_v1.ReplicaSet) -> Iterable[core_v1.Pod]:
+    def _related_pods(self, owner: apps_v1.ReplicaSet) -> Iterable[core_v1.Pod]:
+        """Return the pods of all ReplicaSets that have the same controller as this one."""
         reference = get_controller_of(owner)
-        family = self._families.of(reference.uid) if reference else (owner,)
-        return (pod for member in family for pod in self._by_owner.of(member.metadata.uid))
+        siblings = self._sets_by_owner.of(reference.uid) if reference else (owner,)
+        return (pod for sibling in siblings for pod in self._by_owner.of(sibling.metadata.uid))
 
-    async def _manage(self, owner: apps_v1.ReplicaSet, decided: Plan) -> None:
-        await create_in_batches([owner] * decided.create, self._create, owner=owner, owners=self.sets)
+    async def _apply_plan(self, owner: apps_v1.ReplicaSet, planned: Plan) -> None:
+        await create_in_batches([owner] * planned.create, self._create, owner=owner, owners=self.sets)
         async with asyncio.TaskGroup() as group:
-            for pod in decided.delete:
+            for pod in planned.delete:
                 group.create_task(self._delete(owner, pod))
 
     async def _create(self, owner: apps_v1.ReplicaSet) -> None:
@@ -122,22 +135,22 @@ class ReplicaSetReconciler(Generic[T]):
         if await self._pod_writer.delete(pod):
             self._events.normal(owner, "SuccessfulDelete", f"Deleted pod: {pod.metadata.name}")
 
-    async def _failed(self, owner: T, decided: Plan, error: StatusError) -> None:
-        reason, verb = ("FailedCreate", "creating") if decided.create else ("FailedDelete", "deleting")
+    async def _report_failure(self, owner: T, planned: Plan, error: StatusError) -> None:
+        reason, action = ("FailedCreate", "creating") if planned.create else ("FailedDelete", "deleting")
         message = str(error)
-        if _namespace_ending(error):
+        if _is_namespace_terminating(error):
             return
-        self._events.warning(self._adapter.as_replica_set(owner), reason, f"Error {verb}: {message}")
-        await self._write(
-            owner, with_replica_failure(decided.status, reason=reason, message=message, now=self._clock())
+        self._events.warning(self._adapter.as_replica_set(owner), reason, f"Error {action}: {message}")
+        await self._write_status(
+            owner, with_replica_failure(planned.status, reason=reason, message=message, now=self._clock())
         )
 
-    async def _write(self, owner: T, status: apps_v1.ReplicaSetStatus) -> None:
+    async def _write_status(self, owner: T, status: apps_v1.ReplicaSetStatus) -> None:
         if status != self._adapter.as_replica_set(owner).status:
             await self._set_writer.update(self._adapter.status(owner, status), subresource="status")
 
 
-def _namespace_ending(error: StatusError) -> bool:
+def _is_namespace_terminating(error: StatusError) -> bool:
     return isinstance(error, Forbidden) and any(
         cause.reason == "NamespaceTerminating" for cause in error.causes
     )
@@ -156,20 +169,22 @@ REPLICATION_CONTROLLERS = ReplicaSetAdapter(
 )
 
 
-def _loop(context: ControllerContext, form: ReplicaSetAdapter[T]) -> Controller[Key]:
-    logic = ReplicaSetReconciler(context, form)
-    controller = Controller(form.kind.lower(), logic, workers=WORKERS)
-    controller.watch(logic.sets, lambda rs: [key_of(rs)])
+def _build_controller(context: ControllerContext, adapter: ReplicaSetAdapter[T]) -> Controller[Key]:
+    reconciler = ReplicaSetReconciler(context, adapter)
+    controller = Controller(adapter.kind.lower(), reconciler, workers=WORKERS)
+    controller.watch(reconciler.sets, lambda rs: [key_of(rs)])
     owned = context.informers.index(core.PODS, owner_or_namespace)
-    controller.watch(logic.pods, logic.keys_of_pod, size=partial(count_owned, logic.sets, owned))
+    controller.watch(
+        reconciler.pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.sets, owned)
+    )
     return controller
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the ReplicaSet controller."""
-    return _loop(context, REPLICA_SETS)
+    """Create the ReplicaSet controller."""
+    return _build_controller(context, REPLICA_SETS)
 
 
 def build_replication(context: ControllerContext) -> Controller[Key]:
-    """Return the ReplicationController controller."""
-    return _loop(context, REPLICATION_CONTROLLERS)
+    """Create the controller for ReplicationControllers."""
+    return _build_controller(context, REPLICATION_CONTROLLERS)

@@ -1,4 +1,7 @@
-"""Plan of a ReplicaSet: pods to create or delete, and the new status. Pure."""
+"""Decides which pods a ReplicaSet creates and deletes, and computes its new status.
+
+The functions in this module do no I/O.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -12,7 +15,7 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.controllers.controller_refs import controller_reference
-from edgekube.controllers.pod_creation import BURST, creatable
+from edgekube.controllers.pod_creation import BURST, creatable_pod_count
 from edgekube.controllers.pods import (
     available_at,
     desired_replicas,
@@ -28,12 +31,13 @@ _PHASES = {"Pending": 0, "Unknown": 1, "Running": 2}
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Pods to create and delete; `requeue_after`: seconds until a ready pod becomes available."""
+    """The number of pods to create, the pods to delete, and the new status of a ReplicaSet."""
 
     create: int
     delete: tuple[core_v1.Pod, ...]
     status: apps_v1.ReplicaSetStatus
     requeue_after: float | None
+    """The seconds until the next ready pod becomes available, or None if there is no such pod."""
 
 
 def plan(
@@ -44,46 +48,59 @@ def plan(
     *,
     parse: ParseTime = parse_time,
 ) -> Plan:
-    """Plan for a ReplicaSet with `pods`; `related`, all pods of its owner, keep nodes evenly used on scale-down."""
+    """Decide how many pods a ReplicaSet must create, or which pods it must delete.
+
+    Args:
+        replica_set: The ReplicaSet.
+        pods: The pods that it controls.
+        related: The pods of all ReplicaSets with the same owner. Scaling down keeps these evenly spread over
+            nodes.
+        now: The current time in Unix seconds.
+        parse: Converts a timestamp to Unix seconds.
+    """
     running = [pod for pod in pods if is_active(pod)]
-    # Pods on boards that are away get a copy, unless that would be bound to the same board.
-    away = (
+    # A pod on an offline node gets a replacement, unless that would be bound to the same node.
+    offline = (
         []
         if replica_set.spec.template.spec.node_name
         else [pod for pod in running if cut_off_reason(pod) == REPLACEABLE]
     )
-    if away:
+    if offline:
         running = [pod for pod in running if cut_off_reason(pod) != REPLACEABLE]
     missing = desired_replicas(replica_set) - len(running)
-    doomed: tuple[core_v1.Pod, ...] = ()
+    to_delete: tuple[core_v1.Pod, ...] = ()
     if replica_set.metadata.deletion_timestamp:
         missing = 0
     elif missing < 0:
         pods_by_node = Counter(pod.spec.node_name for pod in related if is_active(pod))
         ranked = sorted(running, key=lambda pod: _rank(pod, pods_by_node[pod.spec.node_name]))
-        doomed = _without_needed_copies(ranked, min(-missing, BURST))
-    elif away:
-        oldest_first = sorted(away, key=lambda pod: (pod.metadata.creation_timestamp, pod.metadata.name))
-        doomed = tuple(oldest_first[desired_replicas(replica_set) :][:BURST])
-    status, again = _status(replica_set, running, now, parse=parse)
-    going = (pod for pod in pods if pod.metadata.deletion_timestamp)
-    terminating = sum(pod.status.phase not in TERMINAL_PHASES for pod in going)
+        to_delete = _without_needed_copies(ranked, min(-missing, BURST))
+    elif offline:
+        oldest_first = sorted(offline, key=lambda pod: (pod.metadata.creation_timestamp, pod.metadata.name))
+        to_delete = tuple(oldest_first[desired_replicas(replica_set) :][:BURST])
+    status, requeue_after = _status(replica_set, running, now, parse=parse)
+    deleted = (pod for pod in pods if pod.metadata.deletion_timestamp)
+    terminating = sum(pod.status.phase not in TERMINAL_PHASES for pod in deleted)
     status = msgspec.structs.replace(status, terminating_replicas=terminating)
-    return Plan(creatable(missing, running), doomed, status, again)
+    return Plan(creatable_pod_count(missing, running), to_delete, status, requeue_after)
 
 
 def _without_needed_copies(ranked: Sequence[core_v1.Pod], surplus: int) -> tuple[core_v1.Pod, ...]:
-    """Return the first `surplus` pods, but for a ready copy of each pod that is back and may not be ready itself."""
-    unsure = sum(cut_off_reason(pod) == RETURNING for pod in ranked[surplus:])
+    """Choose the pods to delete from the first `surplus` pods in `ranked`.
+
+    A pod whose node has just reconnected may not be ready yet. For each such pod, one ready pod is kept
+    instead of being deleted.
+    """
+    returning = sum(cut_off_reason(pod) == RETURNING for pod in ranked[surplus:])
     return tuple(
         pod
         for index, pod in enumerate(ranked[:surplus])
-        if index < surplus - unsure or ready_since(pod) is None
+        if index < surplus - returning or ready_since(pod) is None
     )
 
 
 def new_pod(replica_set: apps_v1.ReplicaSet) -> core_v1.Pod:
-    """Return a pod from the template."""
+    """Build a pod from a ReplicaSet's template."""
     template = replica_set.spec.template
     meta = template.metadata or meta_v1.ObjectMeta()
     return core_v1.Pod(
@@ -102,11 +119,17 @@ def new_pod(replica_set: apps_v1.ReplicaSet) -> core_v1.Pod:
 def with_replica_failure(
     status: apps_v1.ReplicaSetStatus, *, reason: str, message: str, now: float
 ) -> apps_v1.ReplicaSetStatus:
-    """
-    Return `status` with the ReplicaFailure condition.
+    """Return a ReplicaSet's status with the ReplicaFailure condition set.
 
-    A new message alone changes nothing: it may name the pod, which differs at each attempt, and every write
-    would trigger a reconcile at once, without back-off.
+    If the condition already exists with the same reason, the status is returned unchanged. The message is
+    ignored because it may contain a pod name that changes with every attempt. Writing each new message would
+    trigger an immediate reconcile and bypass the backoff.
+
+    Args:
+        status: The ReplicaSet's status.
+        reason: "FailedCreate" or "FailedDelete".
+        message: The error from the API server.
+        now: The current time in Unix seconds.
     """
     if any((c.type, c.reason) == ("ReplicaFailure", reason) for c in status.conditions):
         return status
@@ -131,25 +154,25 @@ def without_replica_failure(status: apps_v1.ReplicaSetStatus) -> apps_v1.Replica
 def _status(
     replica_set: apps_v1.ReplicaSet, running: Sequence[core_v1.Pod], now: float, *, parse: ParseTime
 ) -> tuple[apps_v1.ReplicaSetStatus, float | None]:
-    patience = replica_set.spec.min_ready_seconds or 0
+    min_ready_seconds = replica_set.spec.min_ready_seconds or 0
     labels = (replica_set.spec.template.metadata or meta_v1.ObjectMeta()).labels
-    times = [at for pod in running if (at := available_at(pod, patience, parse=parse)) is not None]
-    waits = [at - now for at in times if at > now]
+    times = [at for pod in running if (at := available_at(pod, min_ready_seconds, parse=parse)) is not None]
+    delays = [at - now for at in times if at > now]
     labeled = [pod.metadata.labels for pod in running]
     old = replica_set.status or apps_v1.ReplicaSetStatus(replicas=0)
     status = apps_v1.ReplicaSetStatus(
         replicas=len(running),
         fully_labeled_replicas=sum(each == labels or has_labels(labels, each) for each in labeled) or None,
         ready_replicas=len(times) or None,
-        available_replicas=len(times) - len(waits) or None,
+        available_replicas=len(times) - len(delays) or None,
         observed_generation=replica_set.metadata.generation,
         conditions=old.conditions,
     )
-    return status, min(waits, default=None)
+    return status, min(delays, default=None)
 
 
 def _rank(pod: core_v1.Pod, pods_on_node: int) -> tuple[float, ...]:
-    """Sort key for scale-down: the pods to delete come first (ActivePodsWithRanks)."""
+    """Return a sort key that puts the pods to delete first (ActivePodsWithRanks in Kubernetes)."""
     since = ready_since(pod)
     try:
         cost = int(pod.metadata.annotations.get(POD_DELETION_COST, "0"))

@@ -1,4 +1,4 @@
-"""Conversion between ReplicationController and ReplicaSet (pkg/controller/replication/conversion.go)."""
+"""Converts between ReplicationControllers and ReplicaSets (pkg/controller/replication/conversion.go)."""
 
 import msgspec
 
@@ -6,7 +6,7 @@ from edgekube.api.types import apps_v1, core_v1, meta_v1
 
 
 def as_replica_set(owner: core_v1.ReplicationController) -> apps_v1.ReplicaSet:
-    """Return the equivalent ReplicaSet."""
+    """Convert a ReplicationController to the equivalent ReplicaSet."""
     spec = owner.spec
     status = None
     if owner.status is not None:
@@ -28,10 +28,10 @@ def as_replica_set(owner: core_v1.ReplicationController) -> apps_v1.ReplicaSet:
 def with_status(
     owner: core_v1.ReplicationController, status: apps_v1.ReplicaSetStatus
 ) -> core_v1.ReplicationController:
-    """Return the ReplicationController with the status of its ReplicaSet."""
-    same = {name: getattr(status, name) for name in core_v1.ReplicationControllerStatus.__struct_fields__}
-    same["conditions"] = tuple(
+    """Return a copy of a ReplicationController with its status converted from a ReplicaSet status."""
+    fields = {name: getattr(status, name) for name in core_v1.ReplicationControllerStatus.__struct_fields__}
+    fields["conditions"] = tuple(
         msgspec.convert(c, core_v1.ReplicationControllerCondition, from_attributes=True)
         for c in status.conditions
     )
-    return msgspec.structs.replace(owner, status=core_v1.ReplicationControllerStatus(**same))
+    return msgspec.structs.replace(owner, status=core_v1.ReplicationControllerStatus(**fields))

@@ -1,4 +1,4 @@
-"""StatefulSet controller (pkg/controller/statefulset)."""
+"""Manages the pods and claims of StatefulSets, like Kubernetes' pkg/controller/statefulset."""
 
 from collections.abc import Coroutine, Iterable, Sequence
 from functools import partial
@@ -44,7 +44,7 @@ WORKERS = 2
 
 
 class StatefulSetReconciler:
-    """Keeps the pods of each StatefulSet, with stable names and claims."""
+    """Maintains the pods of each StatefulSet, with stable names and PersistentVolumeClaims."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.sets = context.informers.of(apps.STATEFUL_SETS)
@@ -67,16 +67,17 @@ class StatefulSetReconciler:
         )
 
     def keys_of_claim(self, claim: core_v1.PersistentVolumeClaim) -> Iterable[Key]:
-        """Return the keys of the StatefulSets that may wait for the claim to go, or have to make it anew."""
-        namesakes = self._in_namespace.of(claim.metadata.namespace)
+        """Return the keys of the StatefulSets that may be waiting for a claim or must recreate it."""
+        candidates = self._in_namespace.of(claim.metadata.namespace)
         return [
-            key_of(found)
-            for found in namesakes
-            if found.spec.volume_claim_templates and matches(found.spec.selector, claim.metadata.labels)
+            key_of(stateful_set)
+            for stateful_set in candidates
+            if stateful_set.spec.volume_claim_templates
+            and matches(stateful_set.spec.selector, claim.metadata.labels)
         ]
 
     async def reconcile(self, key: Key) -> float | None:
-        """Take one StatefulSet a step towards its spec."""
+        """Create or delete one StatefulSet's next pods, and update its claims, status and revisions."""
         owner = self.sets.get(key)
         if owner is None or is_empty(owner.spec.selector):
             return None
@@ -87,17 +88,17 @@ class StatefulSetReconciler:
             return None
         old = owner.status or apps_v1.StatefulSetStatus(replicas=0)
         history, collisions = await self.revisions.sync(owner, old.collision_count or 0, self._writer)
-        facts = self._facts(owner, pods, history)
-        decided = plan(facts)
-        await self._own_claims(owner, pods)
-        for pod in decided.delete:
+        observed = self._observe(owner, pods, history)
+        planned = plan(observed)
+        await self._sync_claim_owners(owner, pods)
+        for pod in planned.delete:
             await self._delete(owner, pod)
-        async with reporting_refusal(lambda _error: self._write(owner, status(facts, collisions))):
-            await self._create(owner, decided, history)
-        if not decided.has_changes:
-            await self._write(owner, status(facts, collisions))
-            await self.revisions.truncate(owner, history, _live(facts))
-        return decided.requeue_after
+        async with reporting_refusal(lambda _error: self._write_status(owner, status(observed, collisions))):
+            await self._create(owner, planned, history)
+        if not planned.has_changes:
+            await self._write_status(owner, status(observed, collisions))
+            await self.revisions.truncate(owner, history, _revisions_in_use(observed))
+        return planned.requeue_after
 
     def _candidates(self, owner: apps_v1.StatefulSet) -> Sequence[core_v1.Pod]:
         orphans = self._by_owner.of(owner.metadata.namespace)
@@ -105,7 +106,7 @@ class StatefulSetReconciler:
         named = (pod for pod in orphans if ordinal_of(owner, pod) >= 0)
         return (*self._by_owner.of(owner.metadata.uid), *named)
 
-    def _facts(
+    def _observe(
         self, owner: apps_v1.StatefulSet, pods: Sequence[core_v1.Pod], history: RevisionHistory
     ) -> ObservedStatefulSet:
         update = history.current.metadata.name
@@ -120,16 +121,16 @@ class StatefulSetReconciler:
             parse=self._times.parse,
         )
 
-    async def _create(self, owner: apps_v1.StatefulSet, decided: Plan, history: RevisionHistory) -> None:
+    async def _create(self, owner: apps_v1.StatefulSet, planned: Plan, history: RevisionHistory) -> None:
         revisions = {r.metadata.name: r for r in (history.current, *history.old)}
 
-        def create(wanted: tuple[int, str]) -> Coroutine[Any, Any, None]:
-            ordinal, revision = wanted
+        def create(request: tuple[int, str]) -> Coroutine[Any, Any, None]:
+            ordinal, revision = request
             template = revision_template(revisions[revision])
             return self._create_one(owner, ordinal, new_pod(owner, ordinal, revision, template))
 
         try:
-            await create_in_batches(decided.create, create, owner=owner, owners=self.sets)
+            await create_in_batches(planned.create, create, owner=owner, owners=self.sets)
         except ExceptionGroup as group:
             raise group.exceptions[0] from group
 
@@ -137,10 +138,10 @@ class StatefulSetReconciler:
         name = f"Pod {pod.metadata.name} in StatefulSet {owner.metadata.name}"
         try:
             for claim in claims_for_ordinal(owner, ordinal):
-                await self._claim(owner, claim, pod)
+                await self._ensure_claim(owner, claim, pod)
             await self._pod_writer.create(pod)
         except AlreadyExists:
-            # The cache is stale, or another owner's pod has the name.
+            # Either the cache is stale, or a pod with a different owner has this name.
             await self._pod_writer.get_live(key_of(pod))
             raise
         except StatusError as error:
@@ -148,74 +149,78 @@ class StatefulSetReconciler:
             raise
         self._events.normal(owner, "SuccessfulCreate", f"create {name} successful")
 
-    async def _claim(
+    async def _ensure_claim(
         self, owner: apps_v1.StatefulSet, claim: core_v1.PersistentVolumeClaim, pod: core_v1.Pod
     ) -> None:
-        """Create a claim unless it exists; raises Conflict while one of its name is being deleted."""
-        if (found := self.claims.get(key_of(claim))) is not None:
-            _check_staying(found)
+        """Create a claim unless it exists. Raise `Conflict` if the existing claim is being deleted."""
+        if (existing := self.claims.get(key_of(claim))) is not None:
+            _check_not_deleted(existing)
             return
         owners = claim_owners(owner, claim, None, condemned=False)
         meta = msgspec.structs.replace(claim.metadata, owner_references=owners)
         try:
             await self._claim_writer.create(msgspec.structs.replace(claim, metadata=meta))
         except AlreadyExists:
-            if (found := await self._claim_writer.get_live(key_of(claim))) is not None:
-                _check_staying(found)
+            if (existing := await self._claim_writer.get_live(key_of(claim))) is not None:
+                _check_not_deleted(existing)
             return
         self._events.normal(
             owner,
             "SuccessfulCreate",
-            f"create Claim {claim.metadata.name} Pod {pod.metadata.name} in StatefulSet {owner.metadata.name} success",
+            (
+                f"create Claim {claim.metadata.name} Pod {pod.metadata.name} in StatefulSet "
+                f"{owner.metadata.name} success"
+            ),
         )
 
-    async def _own_claims(self, owner: apps_v1.StatefulSet, pods: Sequence[core_v1.Pod]) -> None:
-        """Set the claims' owner references by persistentVolumeClaimRetentionPolicy."""
+    async def _sync_claim_owners(self, owner: apps_v1.StatefulSet, pods: Sequence[core_v1.Pod]) -> None:
+        """Set the claims' owner references according to `persistentVolumeClaimRetentionPolicy`."""
         replicas = range(start_ordinal(owner), start_ordinal(owner) + desired_replicas(owner))
         for ordinal, pod in pods_by_ordinal(owner, pods).items():
             for claim in claims_for_ordinal(owner, ordinal):
-                found = self.claims.get(key_of(claim))
-                if found is None and pod.status.phase == "Pending" and ordinal in replicas:
-                    # It was deleted after the pod had been made, which would wait for it for ever.
-                    await self._claim(owner, claim, pod)
-                if found is None or found.metadata.deletion_timestamp:
+                existing = self.claims.get(key_of(claim))
+                if existing is None and pod.status.phase == "Pending" and ordinal in replicas:
+                    # The claim was deleted after the pod was created. Recreate it, or the pod would wait
+                    # forever.
+                    await self._ensure_claim(owner, claim, pod)
+                if existing is None or existing.metadata.deletion_timestamp:
                     continue
-                owners = claim_owners(owner, found, pod, condemned=ordinal not in replicas)
-                if {ref.uid for ref in owners} != {ref.uid for ref in found.metadata.owner_references}:
-                    await self._claim_writer.patch(key_of(found), references_patch(found, owners))
+                owners = claim_owners(owner, existing, pod, condemned=ordinal not in replicas)
+                if {ref.uid for ref in owners} != {ref.uid for ref in existing.metadata.owner_references}:
+                    await self._claim_writer.patch(key_of(existing), references_patch(existing, owners))
 
     async def _delete(self, owner: apps_v1.StatefulSet, pod: core_v1.Pod) -> None:
         if pod.status.phase in TERMINAL_PHASES:
-            which = f"{owner.metadata.namespace}/{owner.metadata.name}"
-            text = f"StatefulSet {which} is recreating {pod.status.phase.lower()} Pod {pod.metadata.name}"
+            full_name = f"{owner.metadata.namespace}/{owner.metadata.name}"
+            text = f"StatefulSet {full_name} is recreating {pod.status.phase.lower()} Pod {pod.metadata.name}"
             self._events.warning(owner, "RecreatingFailedPod", text)
         if await self._pod_writer.delete(pod):
             name = f"Pod {pod.metadata.name} in StatefulSet {owner.metadata.name}"
             self._events.normal(owner, "SuccessfulDelete", f"delete {name} successful")
 
-    async def _write(self, owner: apps_v1.StatefulSet, desired: apps_v1.StatefulSetStatus) -> None:
+    async def _write_status(self, owner: apps_v1.StatefulSet, desired: apps_v1.StatefulSetStatus) -> None:
         if desired != owner.status:
             await self._writer.update(msgspec.structs.replace(owner, status=desired), subresource="status")
 
 
-def _check_staying(claim: core_v1.PersistentVolumeClaim) -> None:
+def _check_not_deleted(claim: core_v1.PersistentVolumeClaim) -> None:
     if claim.metadata.deletion_timestamp:
         raise Conflict(f"persistentvolumeclaim {claim.metadata.name} is being deleted")
 
 
-def _live(facts: ObservedStatefulSet) -> set[str]:
-    """Return the names of the revisions in use."""
-    return {revision_of(pod) for pod in facts.pods} | {facts.current_revision, facts.update_revision}
+def _revisions_in_use(observed: ObservedStatefulSet) -> set[str]:
+    """Return the names of the ControllerRevisions that a StatefulSet or its pods still use."""
+    return {revision_of(pod) for pod in observed.pods} | {observed.current_revision, observed.update_revision}
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = StatefulSetReconciler(context)
-    controller = Controller("statefulset", logic, workers=WORKERS)
-    controller.watch(logic.sets, lambda found: [key_of(found)])
+    """Create the StatefulSet controller."""
+    reconciler = StatefulSetReconciler(context)
+    controller = Controller("statefulset", reconciler, workers=WORKERS)
+    controller.watch(reconciler.sets, lambda found: [key_of(found)])
     owned = context.informers.index(core.PODS, owner_or_namespace)
     pods = context.informers.subset(core.PODS, is_outside_replica_sets)
-    controller.watch(pods, logic.keys_of_pod, size=partial(count_owned, logic.sets, owned))
-    controller.watch(logic.revisions.reader, lambda revision: owner_keys(revision, KIND))
-    controller.watch(logic.claims, logic.keys_of_claim)
+    controller.watch(pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.sets, owned))
+    controller.watch(reconciler.revisions.reader, lambda revision: owner_keys(revision, KIND))
+    controller.watch(reconciler.claims, reconciler.keys_of_claim)
     return controller

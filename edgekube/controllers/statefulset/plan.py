@@ -1,10 +1,14 @@
-"""
-Plan of a StatefulSet: pods to create and delete next, and the new status. Pure.
+"""Decides which pods a StatefulSet creates and deletes next, and computes its new status.
 
-Three steps, in this order: create missing pods (lowest ordinal first), delete pods beyond spec.replicas
-(highest first), replace pods of older revisions (highest first, down to `partition`, maxUnavailable at a
-time). With OrderedReady the first two handle one pod at a time, and whatever follows waits until that pod is
-available; with Parallel they handle all pods at once.
+The plan has three steps, in this order:
+
+- Create missing pods, lowest ordinal first.
+- Delete pods beyond `spec.replicas`, highest ordinal first.
+- Replace pods of older revisions, from the highest ordinal down to `partition`, at most `maxUnavailable` at a
+  time.
+
+With the OrderedReady policy, the first two steps handle one pod at a time and wait for it before they
+continue. With Parallel, they handle all pods at once. The functions in this module do no I/O.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,7 +19,7 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.intstr import scaled
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.controllers.controller_revisions import REVISION_LABEL
-from edgekube.controllers.pod_creation import creatable
+from edgekube.controllers.pod_creation import creatable_pod_count
 from edgekube.controllers.pods import (
     available_at,
     desired_replicas,
@@ -31,7 +35,7 @@ ON_DELETE = "OnDelete"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedStatefulSet:
-    """A StatefulSet, its pods, and the names of its current and update revision."""
+    """The input for planning: a StatefulSet, its pods, and its current and update revision names."""
 
     owner: apps_v1.StatefulSet
     pods: Sequence[core_v1.Pod]
@@ -39,12 +43,12 @@ class ObservedStatefulSet:
     update_revision: str
     now: float
     parse: ParseTime = parse_time
-    """Reads since when pods are ready."""
+    """Converts the timestamp at which a pod became ready to Unix seconds."""
 
 
 @dataclass(slots=True)
 class Plan:
-    """Ordinals to create with their revision, and pods to delete."""
+    """The pods to create, as pairs of ordinal and revision name, and the pods to delete."""
 
     create: list[tuple[int, str]] = field(default_factory=list)
     delete: list[core_v1.Pod] = field(default_factory=list)
@@ -52,84 +56,99 @@ class Plan:
 
     @property
     def has_changes(self) -> bool:
-        """Tell whether pods are created or deleted."""
+        """Whether any pod of the StatefulSet must be created or deleted."""
         return bool(self.create or self.delete)
 
 
-def plan(facts: ObservedStatefulSet) -> Plan:
-    """Plan the next step."""
-    decided = Plan(
+def plan(observed: ObservedStatefulSet) -> Plan:
+    """Decide which pods a StatefulSet must create and delete next."""
+    planned = Plan(
         requeue_after=seconds_until_next_available(
-            facts.pods, facts.owner.spec.min_ready_seconds or 0, now=facts.now, parse=facts.parse
+            observed.pods, observed.owner.spec.min_ready_seconds or 0, now=observed.now, parse=observed.parse
         )
     )
-    if facts.owner.metadata.deletion_timestamp:
-        return decided
-    found = pods_by_ordinal(facts.owner, facts.pods)
-    first = start_ordinal(facts.owner)
-    replicas = range(first, first + desired_replicas(facts.owner))
-    one_by_one = facts.owner.spec.pod_management_policy != PARALLEL
-    create = _create_next if one_by_one else _create_all
-    if create(facts, decided, replicas, found) and _scale_down(
-        facts,
-        decided,
-        [pod for ordinal, pod in found.items() if ordinal not in replicas],
-        found,
-        one_by_one=one_by_one,
+    if observed.owner.metadata.deletion_timestamp:
+        return planned
+    by_ordinal = pods_by_ordinal(observed.owner, observed.pods)
+    first = start_ordinal(observed.owner)
+    replicas = range(first, first + desired_replicas(observed.owner))
+    is_ordered = observed.owner.spec.pod_management_policy != PARALLEL
+    create = _create_next if is_ordered else _create_all
+    if create(observed, planned, replicas, by_ordinal) and _scale_down(
+        observed,
+        planned,
+        [pod for ordinal, pod in by_ordinal.items() if ordinal not in replicas],
+        by_ordinal,
+        is_ordered=is_ordered,
     ):
-        _rolling_update(facts, decided, [pod for ordinal, pod in found.items() if ordinal in replicas])
-    return decided
+        _rolling_update(
+            observed, planned, [pod for ordinal, pod in by_ordinal.items() if ordinal in replicas]
+        )
+    return planned
 
 
 def revision_of(pod: core_v1.Pod) -> str:
-    """Return the name of the pod's revision."""
+    """Return the name of the ControllerRevision that a pod was created from."""
     return pod.metadata.labels.get(REVISION_LABEL, "")
 
 
 def partition(owner: apps_v1.StatefulSet) -> int:
-    """Return updateStrategy.rollingUpdate.partition: lower ordinals keep their revision."""
+    """Return a StatefulSet's rolling update partition. Pods with lower ordinals are not updated."""
     strategy = owner.spec.update_strategy
     rolling = strategy.rolling_update if strategy else None
     return (rolling.partition or 0) if rolling else 0
 
 
-def is_available(facts: ObservedStatefulSet, pod: core_v1.Pod) -> bool:
-    """Tell whether the pod has been ready for minReadySeconds."""
-    at = available_at(pod, facts.owner.spec.min_ready_seconds or 0, parse=facts.parse)
-    return at is not None and at <= facts.now and pod.status.phase == "Running"
+def is_available(observed: ObservedStatefulSet, pod: core_v1.Pod) -> bool:
+    """Return whether a pod is running and has been ready for `minReadySeconds`."""
+    at = available_at(pod, observed.owner.spec.min_ready_seconds or 0, parse=observed.parse)
+    return at is not None and at <= observed.now and pod.status.phase == "Running"
 
 
-def is_healthy(facts: ObservedStatefulSet, pod: core_v1.Pod) -> bool:
-    """Tell whether the pod is available and not terminating."""
-    return is_available(facts, pod) and not pod.metadata.deletion_timestamp
+def is_healthy(observed: ObservedStatefulSet, pod: core_v1.Pod) -> bool:
+    """Return whether a pod is available and not terminating."""
+    return is_available(observed, pod) and not pod.metadata.deletion_timestamp
 
 
 def _create_next(
-    facts: ObservedStatefulSet, decided: Plan, replicas: range, found: Mapping[int, core_v1.Pod]
+    observed: ObservedStatefulSet, planned: Plan, replicas: range, by_ordinal: Mapping[int, core_v1.Pod]
 ) -> bool:
-    """Create the first missing pod, or replace it if terminated; return whether the next step may follow."""
+    """Add the action for the first unhealthy ordinal of a StatefulSet to `planned`.
+
+    A missing pod is to be created. A terminated pod is to be deleted, so that it can be recreated.
+
+    Returns:
+        True if all pods are healthy.
+    """
     for ordinal in replicas:
-        pod = found.get(ordinal)
+        pod = by_ordinal.get(ordinal)
         if pod is None:
-            decided.create.append((ordinal, _revision_for(facts, ordinal - replicas.start)))
+            planned.create.append((ordinal, _revision_for(observed, ordinal - replicas.start)))
         elif _is_terminated(pod):
-            decided.delete.append(pod)
-        elif is_healthy(facts, pod):
+            planned.delete.append(pod)
+        elif is_healthy(observed, pod):
             continue
         return False
     return True
 
 
 def _create_all(
-    facts: ObservedStatefulSet, decided: Plan, replicas: range, found: Mapping[int, core_v1.Pod]
+    observed: ObservedStatefulSet, planned: Plan, replicas: range, by_ordinal: Mapping[int, core_v1.Pod]
 ) -> bool:
-    """Create missing pods, a burst at a time, and replace terminated ones; the next step may always follow."""
-    existing = [pod for ordinal, pod in found.items() if ordinal in replicas]
-    decided.delete += filter(_is_terminated, existing)
-    room = creatable(len(replicas) - len(existing), existing)
-    missing = (ordinal for ordinal in replicas if ordinal not in found)
-    decided.create += [
-        (ordinal, _revision_for(facts, ordinal - replicas.start)) for ordinal in islice(missing, room)
+    """Add the missing pods of a Parallel StatefulSet to `planned`, for creation.
+
+    The number of pods created at once is limited. Terminated pods are added for deletion, so that they can be
+    recreated.
+
+    Returns:
+        Always True, which lets the caller continue without waiting for these pods.
+    """
+    existing = [pod for ordinal, pod in by_ordinal.items() if ordinal in replicas]
+    planned.delete += filter(_is_terminated, existing)
+    creatable = creatable_pod_count(len(replicas) - len(existing), existing)
+    missing = (ordinal for ordinal in replicas if ordinal not in by_ordinal)
+    planned.create += [
+        (ordinal, _revision_for(observed, ordinal - replicas.start)) for ordinal in islice(missing, creatable)
     ]
     return True
 
@@ -138,96 +157,114 @@ def _is_terminated(pod: core_v1.Pod) -> bool:
     return pod.status.phase in TERMINAL_PHASES and not pod.metadata.deletion_timestamp
 
 
-def _revision_for(facts: ObservedStatefulSet, index: int) -> str:
-    strategy = facts.owner.spec.update_strategy
-    rolls = strategy is None or strategy.type != ON_DELETE
-    return facts.current_revision if rolls and index < partition(facts.owner) else facts.update_revision
+def _revision_for(observed: ObservedStatefulSet, index: int) -> str:
+    strategy = observed.owner.spec.update_strategy
+    is_rolling_update = strategy is None or strategy.type != ON_DELETE
+    return (
+        observed.current_revision
+        if is_rolling_update and index < partition(observed.owner)
+        else observed.update_revision
+    )
 
 
 def _scale_down(
-    facts: ObservedStatefulSet,
-    decided: Plan,
+    observed: ObservedStatefulSet,
+    planned: Plan,
     condemned: Sequence[core_v1.Pod],
-    found: Mapping[int, core_v1.Pod],
+    by_ordinal: Mapping[int, core_v1.Pod],
     *,
-    one_by_one: bool,
+    is_ordered: bool,
 ) -> bool:
-    """Delete pods beyond spec.replicas, highest ordinal first; return whether the next step may follow."""
+    """Mark the StatefulSet pods beyond `spec.replicas` for deletion, highest ordinal first.
+
+    Returns:
+        True if no such pods exist, which means that scaling down is complete.
+    """
     surplus = {pod.metadata.name for pod in condemned}
-    staying = (pod for pod in found.values() if pod.metadata.name not in surplus)
-    # Of several unhealthy pods the higher ones stay until they recover; a terminated pod never does.
+    remaining = (pod for pod in by_ordinal.values() if pod.metadata.name not in surplus)
+    # If several pods are unhealthy, those with higher ordinals are kept until they recover. Terminated pods
+    # are excluded because they never recover.
     first_unhealthy = next(
-        (pod for pod in (*staying, *condemned) if not is_healthy(facts, pod) and not _is_terminated(pod)),
+        (
+            pod
+            for pod in (*remaining, *condemned)
+            if not is_healthy(observed, pod) and not _is_terminated(pod)
+        ),
         None,
     )
     for pod in reversed(condemned):
         if pod.metadata.deletion_timestamp:
-            if one_by_one:
+            if is_ordered:
                 return False
             continue
-        recovers = not is_available(facts, pod) and not _is_terminated(pod)
-        if one_by_one and recovers and pod is not first_unhealthy:
+        may_recover = not is_available(observed, pod) and not _is_terminated(pod)
+        if is_ordered and may_recover and pod is not first_unhealthy:
             return False
-        decided.delete.append(pod)
-        if one_by_one:
+        planned.delete.append(pod)
+        if is_ordered:
             return False
     return not condemned
 
 
-def _rolling_update(facts: ObservedStatefulSet, decided: Plan, pods: Sequence[core_v1.Pod]) -> None:
-    """Delete pods of older revisions; the next reconcile creates them with the update revision."""
-    strategy = facts.owner.spec.update_strategy
+def _rolling_update(observed: ObservedStatefulSet, planned: Plan, pods: Sequence[core_v1.Pod]) -> None:
+    """Plan to delete pods of older revisions. A later reconcile recreates them with the new revision."""
+    strategy = observed.owner.spec.update_strategy
     if strategy is not None and strategy.type == ON_DELETE:
         return
     rolling = strategy.rolling_update if strategy else None
     desired = rolling.max_unavailable if rolling else None
-    allowed = max(1, scaled(1 if desired is None else desired, desired_replicas(facts.owner), round_up=True))
-    targets = list(reversed(pods[partition(facts.owner) :]))
-    unavailable = sum(not is_healthy(facts, pod) for pod in pods) + desired_replicas(facts.owner) - len(pods)
-    # An unhealthy pod of an old revision is replaced without adding to `unavailable`: waiting for it could block
-    # the roll for ever. With maxUnavailable 1 the roll also waits for each updated pod to become healthy.
+    allowed = max(
+        1, scaled(1 if desired is None else desired, desired_replicas(observed.owner), round_up=True)
+    )
+    targets = list(reversed(pods[partition(observed.owner) :]))
+    unavailable = (
+        sum(not is_healthy(observed, pod) for pod in pods) + desired_replicas(observed.owner) - len(pods)
+    )
+    # An unhealthy pod of an old revision is replaced without increasing `unavailable`, because waiting for it
+    # could block the rollout forever. With maxUnavailable 1, the rollout also waits for each updated pod to
+    # become healthy.
     for pod in targets:
         if pod.metadata.deletion_timestamp:
             continue
-        if revision_of(pod) == facts.update_revision:
-            if not is_healthy(facts, pod) and allowed == 1:
+        if revision_of(pod) == observed.update_revision:
+            if not is_healthy(observed, pod) and allowed == 1:
                 return
             continue
-        if is_healthy(facts, pod):
+        if is_healthy(observed, pod):
             if unavailable >= allowed:
                 return
             unavailable += 1
         elif unavailable > allowed:
             return
-        decided.delete.append(pod)
+        planned.delete.append(pod)
         if allowed == 1:
             return
 
 
-def status(facts: ObservedStatefulSet, collisions: int) -> apps_v1.StatefulSetStatus:
-    """Return the new status; `collisions` is collisionCount."""
-    owner = facts.owner
-    pods = list(pods_by_ordinal(facts.owner, facts.pods).values())
+def status(observed: ObservedStatefulSet, collisions: int) -> apps_v1.StatefulSetStatus:
+    """Compute a StatefulSet's new status, with `collisions` as its `collisionCount`."""
+    owner = observed.owner
+    pods = list(pods_by_ordinal(observed.owner, observed.pods).values())
     old = owner.status or apps_v1.StatefulSetStatus(replicas=0)
-    staying = [pod for pod in pods if not pod.metadata.deletion_timestamp]
+    remaining = [pod for pod in pods if not pod.metadata.deletion_timestamp]
     ready = [pod for pod in pods if ready_since(pod) is not None and pod.status.phase == "Running"]
-    updated = sum(revision_of(pod) == facts.update_revision for pod in staying)
-    current = sum(revision_of(pod) == facts.current_revision for pod in staying)
-    goal = desired_replicas(owner)
-    running = facts.current_revision
+    updated = sum(revision_of(pod) == observed.update_revision for pod in remaining)
+    current = sum(revision_of(pod) == observed.current_revision for pod in remaining)
+    target = desired_replicas(owner)
+    current_revision = observed.current_revision
     strategy = owner.spec.update_strategy
-    rolls = strategy is None or strategy.type != ON_DELETE
-    if rolls and updated == len(ready) == len(pods) == goal:
-        running = facts.update_revision
+    is_rolling_update = strategy is None or strategy.type != ON_DELETE
+    if is_rolling_update and updated == len(ready) == len(pods) == target:
+        current_revision = observed.update_revision
         current = updated
     return apps_v1.StatefulSetStatus(
         replicas=len(pods),
         ready_replicas=len(ready) or None,
-        available_replicas=sum(is_available(facts, pod) for pod in pods),
+        available_replicas=sum(is_available(observed, pod) for pod in pods),
         current_replicas=current or None,
         updated_replicas=updated or None,
-        current_revision=running,
-        update_revision=facts.update_revision,
+        current_revision=current_revision,
+        update_revision=observed.update_revision,
         collision_count=collisions,
         conditions=old.conditions,
         observed_generation=owner.metadata.generation,

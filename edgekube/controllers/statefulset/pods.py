@@ -1,4 +1,4 @@
-"""Pods and PersistentVolumeClaims of a StatefulSet: names, labels and volumes by ordinal."""
+"""Builds the pod and the PersistentVolumeClaims for each ordinal of a StatefulSet."""
 
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -14,17 +14,17 @@ RETAIN = "Retain"
 
 
 def start_ordinal(owner: apps_v1.StatefulSet) -> int:
-    """Return spec.ordinals.start: the first ordinal."""
+    """Return a StatefulSet's first ordinal, which is `spec.ordinals.start` or 0."""
     return (owner.spec.ordinals.start or 0) if owner.spec.ordinals else 0
 
 
 def pod_name(owner: apps_v1.StatefulSet, ordinal: int) -> str:
-    """Return `<set>-<ordinal>`."""
+    """Return the name of a StatefulSet's pod, which is `<set>-<ordinal>`."""
     return f"{owner.metadata.name}-{ordinal}"
 
 
 def ordinal_of(owner: apps_v1.StatefulSet, pod: core_v1.Pod) -> int:
-    """Return the ordinal in the pod's name; -1 if the name is not `<set>-<ordinal>`."""
+    """Return the ordinal in a pod's name, or -1 if the name is not `<set>-<ordinal>`."""
     parent, _, number = pod.metadata.name.rpartition("-")
     if parent != owner.metadata.name or not number.isdecimal() or str(int(number)) != number:
         return -1
@@ -34,7 +34,14 @@ def ordinal_of(owner: apps_v1.StatefulSet, pod: core_v1.Pod) -> int:
 def new_pod(
     owner: apps_v1.StatefulSet, ordinal: int, revision: str, template: core_v1.PodTemplateSpec
 ) -> core_v1.Pod:
-    """Return the pod with this ordinal, from `template` of `revision`."""
+    """Build a StatefulSet's pod for one ordinal.
+
+    Args:
+        owner: The StatefulSet.
+        ordinal: The pod's ordinal.
+        revision: The name of the ControllerRevision to label the pod with.
+        template: The pod template that this revision records.
+    """
     meta = template.metadata or meta_v1.ObjectMeta()
     spec = template.spec
     name = pod_name(owner, ordinal)
@@ -65,13 +72,19 @@ def _volume(
 
 
 def claim_name(owner: apps_v1.StatefulSet, template: core_v1.PersistentVolumeClaim, ordinal: int) -> str:
-    """Return `<template>-<set>-<ordinal>`."""
+    """Return the name of a StatefulSet pod's claim, which is `<template>-<set>-<ordinal>`.
+
+    Args:
+        owner: The StatefulSet.
+        template: One of its `volumeClaimTemplates`.
+        ordinal: The pod's ordinal.
+    """
     return f"{template.metadata.name}-{owner.metadata.name}-{ordinal}"
 
 
 def claims_for_ordinal(owner: apps_v1.StatefulSet, ordinal: int) -> Sequence[core_v1.PersistentVolumeClaim]:
-    """Return the claims of the pod with this ordinal, from volumeClaimTemplates."""
-    made = []
+    """Build the claims for the pod with this ordinal from the `volumeClaimTemplates`."""
+    claims = []
     for template in owner.spec.volume_claim_templates:
         meta = meta_v1.ObjectMeta(
             name=claim_name(owner, template, ordinal),
@@ -79,8 +92,8 @@ def claims_for_ordinal(owner: apps_v1.StatefulSet, ordinal: int) -> Sequence[cor
             labels={**template.metadata.labels, **owner.spec.selector.match_labels},
             annotations=template.metadata.annotations,
         )
-        made.append(core_v1.PersistentVolumeClaim(metadata=meta, spec=template.spec))
-    return made
+        claims.append(core_v1.PersistentVolumeClaim(metadata=meta, spec=template.spec))
+    return claims
 
 
 def claim_owners(
@@ -90,7 +103,14 @@ def claim_owners(
     *,
     condemned: bool,
 ) -> tuple[meta_v1.OwnerReference, ...]:
-    """Return a claim's owner references under persistentVolumeClaimRetentionPolicy (KEP-1847)."""
+    """Return the owner references that a claim needs under the retention policy (KEP-1847).
+
+    Args:
+        owner: The StatefulSet, which sets `persistentVolumeClaimRetentionPolicy`.
+        claim: One of its claims. References to unrelated owners are preserved.
+        pod: The pod that uses the claim, or None if it does not exist yet.
+        condemned: Whether the pod is being removed by a scale-down.
+    """
     policy = owner.spec.persistent_volume_claim_retention_policy
     deleted = (policy.when_deleted if policy else "") or RETAIN
     scaled = (policy.when_scaled if policy else "") or RETAIN
@@ -99,25 +119,29 @@ def claim_owners(
         for reference in claim.metadata.owner_references
         if not (
             reference.uid == owner.metadata.uid
-            or (reference.kind == "Pod" and reference.api_version == "v1" and _ours(owner, reference.name))
+            or (
+                reference.kind == "Pod"
+                and reference.api_version == "v1"
+                and _is_member_name(owner, reference.name)
+            )
         )
     )
     if condemned and scaled != RETAIN:
-        # Garbage collection deletes the claim with its pod.
-        return (*others, _plain(pod)) if pod is not None else claim.metadata.owner_references
+        # The pod becomes the owner, so the garbage collector deletes the claim together with it.
+        return (*others, _pod_reference(pod)) if pod is not None else claim.metadata.owner_references
     return others if deleted == RETAIN else (*others, controller_reference(owner))
 
 
-def _ours(owner: apps_v1.StatefulSet, name: str) -> bool:
+def _is_member_name(owner: apps_v1.StatefulSet, name: str) -> bool:
     parent, _, number = name.rpartition("-")
     return parent == owner.metadata.name and number.isdecimal()
 
 
-def _plain(pod: core_v1.Pod) -> meta_v1.OwnerReference:
+def _pod_reference(pod: core_v1.Pod) -> meta_v1.OwnerReference:
     return meta_v1.OwnerReference(api_version="v1", kind="Pod", name=pod.metadata.name, uid=pod.metadata.uid)
 
 
 def pods_by_ordinal(owner: apps_v1.StatefulSet, pods: Iterable[core_v1.Pod]) -> Mapping[int, core_v1.Pod]:
-    """Return the pods by ordinal, lowest first."""
+    """Return a StatefulSet's pods keyed by ordinal, lowest first."""
     found = {ordinal_of(owner, pod): pod for pod in pods}
     return {ordinal: found[ordinal] for ordinal in sorted(found) if ordinal >= 0}

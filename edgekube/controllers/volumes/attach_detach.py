@@ -1,8 +1,10 @@
-"""
-Attach/detach controller: a VolumeAttachment for each node whose pods use a CSI or iSCSI volume (pkg/controller/volume/attachdetach).
+"""Creates a VolumeAttachment for each node whose pods use a CSI or iSCSI volume.
 
-The driver's external-attacher does the work. A node that is away may still write to its volumes, as boards go on
-without their server: they are taken from it only by the taint node.kubernetes.io/out-of-service, or with its Node.
+This follows Kubernetes' pkg/controller/volume/attachdetach. The driver's external-attacher then attaches the
+volume.
+
+An offline node keeps running and may still write to its volumes. They are therefore detached only if the node
+gets the taint node.kubernetes.io/out-of-service or its Node is deleted.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -25,22 +27,33 @@ from edgekube.controllers.context import ControllerContext
 
 
 class Plan(NamedTuple):
-    """Nodes to attach a volume to, to detach it from, and those that have to wait for another."""
+    """The attachment changes for one volume, as lists of node names.
+
+    The volume must be attached to the nodes in `attach` and detached from those in `detach`. The nodes in
+    `waiting` need the volume, but must wait until it is detached from another node.
+    """
 
     attach: Sequence[str]
     detach: Sequence[str]
     waiting: Sequence[str]
 
 
-def plan(wanted: set[str], attached: set[str], *, in_use: Collection[str], exclusive: bool) -> Plan:
-    """Plan for one volume; an `exclusive` one is on one node at a time."""
-    missing = sorted(wanted - attached)
-    room = (0 if attached else 1) if exclusive else len(missing)
-    return Plan(missing[:room], sorted(attached.difference(wanted, in_use)), missing[room:])
+def plan(desired: set[str], attached: set[str], *, in_use: Collection[str], exclusive: bool) -> Plan:
+    """Decide which nodes one volume must be attached to and detached from.
+
+    Args:
+        desired: The nodes whose pods need the volume.
+        attached: The nodes that have a VolumeAttachment for it.
+        in_use: The nodes that may still be using it, from which it must not be detached.
+        exclusive: Whether the volume can be attached to only one node at a time.
+    """
+    missing = sorted(desired - attached)
+    limit = (0 if attached else 1) if exclusive else len(missing)
+    return Plan(missing[:limit], sorted(attached.difference(desired, in_use)), missing[limit:])
 
 
 class AttachDetach:
-    """Keys are names of PersistentVolumes."""
+    """Creates and deletes the VolumeAttachments of each PersistentVolume."""
 
     def __init__(self, context: ControllerContext) -> None:
         of = context.informers.of
@@ -71,22 +84,22 @@ class AttachDetach:
         )
 
     async def reconcile(self, name: str) -> None:
-        """Make and delete the attachments of one volume."""
+        """Create and delete the VolumeAttachments of the named PersistentVolume."""
         volume = self._volumes.get(Key("", name))
         if volume is None or (source := attachable(volume.spec)) is None:
             return
-        pods = self._users(volume, source.driver)
+        pods = self._pods_using(volume, source.driver)
         attached = {each.spec.node_name: each for each in self._by_volume.of(name)}
-        decided = plan(
+        planned = plan(
             {pod.spec.node_name for pod in pods},
             set(attached),
-            in_use=[node for node in attached if self._uses(node, source)],
+            in_use=[node for node in attached if self._is_in_use_on(node, source)],
             exclusive=not any(mode.endswith("Many") for mode in volume.spec.access_modes),
         )
-        for node in decided.detach:
+        for node in planned.detach:
             if not attached[node].metadata.deletion_timestamp:
                 await self._writer.delete(attached[node])
-        for node in decided.attach:
+        for node in planned.attach:
             spec = storage_v1.VolumeAttachmentSpec(
                 attacher=source.driver,
                 node_name=node,
@@ -95,13 +108,15 @@ class AttachDetach:
             meta = meta_v1.ObjectMeta(name=attachment_name(source, node))
             await self._writer.create(storage_v1.VolumeAttachment(metadata=meta, spec=spec))
         for pod in pods:
-            if pod.spec.node_name in decided.waiting:
+            if pod.spec.node_name in planned.waiting:
                 text = f'Multi-Attach error for volume "{name}": it is exclusively attached to another node'
                 self._events.warning(
-                    pod, "FailedAttachVolume", f"{text}; if that is switched off, taint it {OUT_OF_SERVICE}"
+                    pod,
+                    "FailedAttachVolume",
+                    f"{text}; if that node is powered off, taint it with {OUT_OF_SERVICE}",
                 )
 
-    def _users(self, volume: core_v1.PersistentVolume, driver_name: str) -> list[core_v1.Pod]:
+    def _pods_using(self, volume: core_v1.PersistentVolume, driver_name: str) -> list[core_v1.Pod]:
         """Return the pods that need a volume attached."""
         driver = self._drivers.get(Key("", driver_name))
         ref = volume.spec.claim_ref
@@ -116,12 +131,19 @@ class AttachDetach:
             if pod.spec.node_name and pod.status.phase not in TERMINAL_PHASES
         ]
 
-    def _uses(self, name: str, source: core_v1.CSIPersistentVolumeSource) -> bool:
+    def _is_in_use_on(self, name: str, source: core_v1.CSIPersistentVolumeSource) -> bool:
+        """Return whether the named node may still be using a volume.
+
+        An offline node is assumed to be using it.
+        """
         node = self._nodes.get(Key("", name))
         if node is None or any(taint.key == OUT_OF_SERVICE for taint in node.spec.taints):
             return False
-        away = has_condition(node.status.conditions, "Ready", status="Unknown")
-        return away or unique_volume_name(source.driver, source.volume_handle) in node.status.volumes_in_use
+        is_offline = has_condition(node.status.conditions, "Ready", status="Unknown")
+        return (
+            is_offline
+            or unique_volume_name(source.driver, source.volume_handle) in node.status.volumes_in_use
+        )
 
 
 def _volume_of(attachment: storage_v1.VolumeAttachment) -> Iterable[str]:
@@ -129,5 +151,5 @@ def _volume_of(attachment: storage_v1.VolumeAttachment) -> Iterable[str]:
 
 
 def build(context: ControllerContext) -> Controller[str]:
-    """Return the controller."""
+    """Create the attach/detach controller."""
     return AttachDetach(context).controller

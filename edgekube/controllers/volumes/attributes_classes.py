@@ -1,4 +1,7 @@
-"""Keeps a deleted VolumeAttributesClass for as long as a claim or a volume names it (vac-protection, KEP-3751)."""
+"""Keeps a deleted VolumeAttributesClass for as long as a claim or volume refers to it.
+
+This is Kubernetes' vac-protection (KEP-3751).
+"""
 
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES
 from edgekube.api.kinds.storage_v1 import VOLUME_ATTRIBUTES_CLASSES
@@ -13,7 +16,10 @@ FINALIZER = "kubernetes.io/vac-protection"
 
 
 def classes_of(user: core_v1.PersistentVolume | core_v1.PersistentVolumeClaim) -> list[Key]:
-    """Return the class that is asked for; of a claim also the one it has, and the one it is being given."""
+    """Return the keys of the VolumeAttributesClasses that a volume or claim refers to.
+
+    For a claim, this includes its current class and the target of a modification in progress.
+    """
     names = [user.spec.volume_attributes_class_name]
     if isinstance(status := user.status, core_v1.PersistentVolumeClaimStatus):
         names.append(status.current_volume_attributes_class_name)
@@ -23,7 +29,7 @@ def classes_of(user: core_v1.PersistentVolume | core_v1.PersistentVolumeClaim) -
 
 
 class AttributesClassReconciler:
-    """Keys are classes."""
+    """Manages the protection finalizer of each VolumeAttributesClass."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.classes = context.informers.of(VOLUME_ATTRIBUTES_CLASSES)
@@ -33,10 +39,13 @@ class AttributesClassReconciler:
         self._writer = ObjectWriter(context.client, self.classes)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Remove the finalizer of a deleted class that nothing uses; give it to one that was stored without."""
-        if (found := self.classes.get(key)) is None:
+        """Add or remove the protection finalizer of one VolumeAttributesClass.
+
+        The finalizer is added if it is missing, and removed once the class is being deleted and is unused.
+        """
+        if (attributes_class := self.classes.get(key)) is None:
             return None
-        meta = found.metadata
+        meta = attributes_class.metadata
         finalizers = [name for name in meta.finalizers if name != FINALIZER]
         if not meta.deletion_timestamp:
             finalizers.append(FINALIZER)
@@ -50,10 +59,10 @@ class AttributesClassReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = AttributesClassReconciler(context)
-    controller = Controller("attributes-class-protection", logic)
-    controller.watch(logic.classes, lambda each: [key_of(each)])
-    controller.watch(logic.claims, classes_of)
-    controller.watch(logic.volumes, classes_of)
+    """Create the controller that protects VolumeAttributesClasses while they are in use."""
+    reconciler = AttributesClassReconciler(context)
+    controller = Controller("attributes-class-protection", reconciler)
+    controller.watch(reconciler.classes, lambda each: [key_of(each)])
+    controller.watch(reconciler.claims, classes_of)
+    controller.watch(reconciler.volumes, classes_of)
     return controller

@@ -1,4 +1,4 @@
-"""PersistentVolume controllers: bind claims to volumes, and reclaim released volumes."""
+"""Binds PersistentVolumeClaims to PersistentVolumes, and reclaims released volumes."""
 
 import msgspec
 
@@ -23,11 +23,11 @@ from edgekube.controllers.volumes.plan import (
 )
 
 RESYNC_SECONDS = 60.0
-"""Time until an event about an unbound claim is repeated."""
+"""The interval at which the event about an unbound claim is repeated."""
 
 
 class ClaimBinder:
-    """Binds each claim to a volume, or hands it to a provisioner."""
+    """Binds each claim to a volume, or assigns it to a provisioner."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
@@ -38,47 +38,50 @@ class ClaimBinder:
         self._events = context.events.recorder("persistentvolume-controller")
 
     async def reconcile(self, key: Key) -> float | None:
-        """Take one claim a step towards its volume."""
+        """Bind one claim, request a volume for it, or mark it as Lost."""
         claim = self.claims.get(key)
         if claim is None or (claim.metadata.deletion_timestamp and not rules.is_fully_bound(claim)):
             return None
         volumes = {volume.metadata.name: volume for volume in self.volumes}
         classes = {found.metadata.name: found for found in self.classes}
-        decided = plan_claim(claim, volumes, classes)
-        if decided.bind is not None:
-            await self._bind(claim, decided.bind)
+        planned = plan_claim(claim, volumes, classes)
+        if planned.bind is not None:
+            await self._bind(claim, planned.bind)
             return None
-        if decided.event is not None and not (decided.lost and claim.status and claim.status.phase == "Lost"):
-            self._events.record(claim, decided.event)
-        if decided.lost:
-            await self._status(claim, core_v1.PersistentVolumeClaimStatus(phase="Lost"))
+        if planned.event is not None and not (planned.lost and claim.status and claim.status.phase == "Lost"):
+            self._events.record(claim, planned.event)
+        if planned.lost:
+            await self._write_status(claim, core_v1.PersistentVolumeClaimStatus(phase="Lost"))
             return None
-        if decided.provisioner and claim.metadata.annotations.get(PROVISIONER) != decided.provisioner:
-            marks = {**claim.metadata.annotations, PROVISIONER: decided.provisioner}
-            meta = msgspec.structs.replace(claim.metadata, annotations=marks)
+        if planned.provisioner and claim.metadata.annotations.get(PROVISIONER) != planned.provisioner:
+            annotations = {**claim.metadata.annotations, PROVISIONER: planned.provisioner}
+            meta = msgspec.structs.replace(claim.metadata, annotations=annotations)
             await self._writer.update(msgspec.structs.replace(claim, metadata=meta))
         return RESYNC_SECONDS
 
     async def _bind(self, claim: Claim, volume: Volume) -> None:
-        """Bind volume and claim; the volume first, so that no claim names a volume that belongs to another."""
+        """Bind a volume and a claim to each other.
+
+        The volume is written first, so that a claim never refers to a volume that belongs to another claim.
+        """
         desired = with_claim_ref(volume, claim)
         if desired != volume:
             volume = await self._volume_writer.update(desired)
         if volume.status is None or volume.status.phase != "Bound":
             status = core_v1.PersistentVolumeStatus(phase="Bound")
-            done = msgspec.structs.replace(volume, status=status)
-            volume = await self._volume_writer.update(done, subresource="status")
+            bound = msgspec.structs.replace(volume, status=status)
+            volume = await self._volume_writer.update(bound, subresource="status")
         if not rules.is_fully_bound(claim):
             claim = await self._writer.update(with_volume(claim, volume))
-        await self._status(claim, bound_claim_status(claim, volume))
+        await self._write_status(claim, bound_claim_status(claim, volume))
 
-    async def _status(self, claim: Claim, status: core_v1.PersistentVolumeClaimStatus) -> None:
+    async def _write_status(self, claim: Claim, status: core_v1.PersistentVolumeClaimStatus) -> None:
         if status != claim.status:
             await self._writer.update(msgspec.structs.replace(claim, status=status), subresource="status")
 
 
 class VolumeReclaimer:
-    """Writes the phase of each volume, and deletes or releases it when its claim is gone."""
+    """Updates the phase of each volume, and deletes or releases the volume when its claim is deleted."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.volumes = context.informers.of(core.PERSISTENT_VOLUMES)
@@ -91,21 +94,24 @@ class VolumeReclaimer:
         volume = self.volumes.get(key)
         if volume is None:
             return None
-        decided = plan_volume(volume, await self._claim(volume))
-        if decided.unbind:
+        planned = plan_volume(volume, await self._find_claim(volume))
+        if planned.unbind:
             volume = await self._writer.update(without_claim_ref(volume))
         old = volume.status or core_v1.PersistentVolumeStatus()
-        if (old.phase, old.message) != (decided.phase, decided.message):
-            status = core_v1.PersistentVolumeStatus(phase=decided.phase, message=decided.message)
+        if (old.phase, old.message) != (planned.phase, planned.message):
+            status = core_v1.PersistentVolumeStatus(phase=planned.phase, message=planned.message)
             volume = await self._writer.update(
                 msgspec.structs.replace(volume, status=status), subresource="status"
             )
-        if decided.delete and not volume.metadata.deletion_timestamp:
+        if planned.delete and not volume.metadata.deletion_timestamp:
             await self._writer.delete(volume)
         return None
 
-    async def _claim(self, volume: Volume) -> Claim | None:
-        """Return the volume's claim; asks the API before saying that it is gone, since data may be deleted then."""
+    async def _find_claim(self, volume: Volume) -> Claim | None:
+        """Return a volume's claim, or None if it does not exist.
+
+        A cache miss is confirmed with the API server, because a wrong answer could delete the volume's data.
+        """
         ref = volume.spec.claim_ref
         if ref is None or not ref.uid:
             return None
@@ -117,29 +123,31 @@ class VolumeReclaimer:
 
 
 def build_claims(context: ControllerContext) -> Controller[Key]:
-    """Return the loop over claims."""
-    logic = ClaimBinder(context)
-    controller = Controller("persistentvolumeclaim-binder", logic, workers=2)
-    waiting = Index(logic.claims, lambda claim: [] if rules.is_fully_bound(claim) else ["unbound"])
+    """Create the controller that binds PersistentVolumeClaims."""
+    reconciler = ClaimBinder(context)
+    controller = Controller("persistentvolumeclaim-binder", reconciler, workers=2)
+    waiting = Index(reconciler.claims, lambda claim: [] if rules.is_fully_bound(claim) else ["unbound"])
 
     def of_volume(volume: Volume) -> list[Key]:
         ref = volume.spec.claim_ref
         return [Key(ref.namespace, ref.name)] if ref else [key_of(claim) for claim in waiting.of("unbound")]
 
-    controller.watch(logic.claims, lambda claim: [key_of(claim)])
-    controller.watch(logic.volumes, of_volume)
-    controller.watch(logic.classes, lambda _: [key_of(claim) for claim in waiting.of("unbound")])
+    controller.watch(reconciler.claims, lambda claim: [key_of(claim)])
+    controller.watch(reconciler.volumes, of_volume)
+    controller.watch(reconciler.classes, lambda _: [key_of(claim) for claim in waiting.of("unbound")])
     return controller
 
 
 def build_volumes(context: ControllerContext) -> Controller[Key]:
-    """Return the loop over volumes."""
-    logic = VolumeReclaimer(context)
-    controller = Controller("persistentvolume-binder", logic, workers=2)
+    """Create the controller that updates and reclaims PersistentVolumes."""
+    reconciler = VolumeReclaimer(context)
+    controller = Controller("persistentvolume-binder", reconciler, workers=2)
     by_claim = Index(
-        logic.volumes,
+        reconciler.volumes,
         lambda v: [Key(v.spec.claim_ref.namespace, v.spec.claim_ref.name)] if v.spec.claim_ref else [],
     )
-    controller.watch(logic.volumes, lambda volume: [key_of(volume)])
-    controller.watch(logic.claims, lambda claim: [key_of(volume) for volume in by_claim.of(key_of(claim))])
+    controller.watch(reconciler.volumes, lambda volume: [key_of(volume)])
+    controller.watch(
+        reconciler.claims, lambda claim: [key_of(volume) for volume in by_claim.of(key_of(claim))]
+    )
     return controller

@@ -1,4 +1,7 @@
-"""Keeps the CSINode of each node that reports CSI drivers: provisioners and attachers find its id and topology there."""
+"""Maintains a CSINode object for each node that reports CSI drivers.
+
+Provisioners and attachers read the node's ID and topology keys from it.
+"""
 
 import msgspec
 
@@ -14,7 +17,11 @@ from edgekube.lib.formats.decoding import MalformedData, decode_json
 
 
 def plan(annotation: str) -> storage_v1.CSINodeSpec:
-    """Return the spec for what a node reports; raises TerminalError."""
+    """Convert a node's CSI drivers annotation to a CSINode spec.
+
+    Raises:
+        TerminalError: The annotation is malformed.
+    """
     try:
         drivers = decode_json(annotation.encode(), dict[str, RegisteredDriver])
     except MalformedData as error:
@@ -35,7 +42,7 @@ def plan(annotation: str) -> storage_v1.CSINodeSpec:
 
 
 class CsiNodes:
-    """Keys are nodes."""
+    """Creates and updates the CSINode of each node."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.nodes = context.informers.of(core.NODES)
@@ -43,31 +50,34 @@ class CsiNodes:
         self._writer = ObjectWriter(context.client, self.csi_nodes)
 
     async def reconcile(self, key: Key) -> None:
-        """Write one node's CSINode."""
+        """Create or update one node's CSINode."""
         node = self.nodes.get(key)
-        found = self.csi_nodes.get(key)
+        csi_node = self.csi_nodes.get(key)
         if node is None or DRIVERS_ANNOTATION not in node.metadata.annotations:
             return
         spec = plan(node.metadata.annotations[DRIVERS_ANNOTATION])
-        if found is None:
+        if csi_node is None:
             owner = meta_v1.OwnerReference(
                 api_version="v1", kind="Node", name=key.name, uid=node.metadata.uid
             )
             meta = meta_v1.ObjectMeta(name=key.name, owner_references=(owner,))
             await self._writer.create(storage_v1.CSINode(metadata=meta, spec=spec))
-        elif found.spec != spec:
-            # An entry cannot be changed: it is removed now, and added by the next round.
-            kept = tuple(driver for driver in found.spec.drivers if driver in spec.drivers)
-            step = spec if kept == found.spec.drivers else storage_v1.CSINodeSpec(drivers=kept)
-            await self._writer.update(msgspec.structs.replace(found, spec=step))
+        elif csi_node.spec != spec:
+            # Driver entries are immutable. Remove a changed entry now, and the next reconcile adds it again.
+            unchanged = tuple(driver for driver in csi_node.spec.drivers if driver in spec.drivers)
+            next_spec = (
+                spec if unchanged == csi_node.spec.drivers else storage_v1.CSINodeSpec(drivers=unchanged)
+            )
+            await self._writer.update(msgspec.structs.replace(csi_node, spec=next_spec))
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = CsiNodes(context)
-    controller = Controller("csi-nodes", logic)
+    """Create the controller that maintains CSINode objects."""
+    reconciler = CsiNodes(context)
+    controller = Controller("csi-nodes", reconciler)
     controller.watch(
-        logic.nodes, lambda node: [key_of(node)] if DRIVERS_ANNOTATION in node.metadata.annotations else []
+        reconciler.nodes,
+        lambda node: [key_of(node)] if DRIVERS_ANNOTATION in node.metadata.annotations else [],
     )
-    controller.watch(logic.csi_nodes, lambda found: [key_of(found)])
+    controller.watch(reconciler.csi_nodes, lambda found: [key_of(found)])
     return controller

@@ -1,8 +1,7 @@
-"""
-Volume expansion: claims whose requested size has grown (pkg/controller/volume/expand, external-resizer).
+"""Expands volumes whose claims request more storage (pkg/controller/volume/expand, external-resizer).
 
-A local-path volume is a directory and has the size of its disk, so only the capacities change, even while
-pods use it. Other volumes have to be expanded by their provisioner.
+A local-path volume is a directory that can use its whole disk. Expanding it only updates the recorded
+capacities, which works even while pods use it. Other volumes must be expanded by their provisioner.
 """
 
 import msgspec
@@ -22,21 +21,25 @@ RESIZING = frozenset({"Resizing", "FileSystemResizePending"})
 
 
 def requested_expansion(claim: Claim) -> str:
-    """Return the requested size of a bound claim if that exceeds its capacity, else ""."""
+    """Return the size that a bound claim requests if that exceeds its capacity, or else ""."""
     if not rules.is_fully_bound(claim) or claim.status is None or claim.metadata.deletion_timestamp:
         return ""
-    wanted = (claim.spec.resources.requests if claim.spec.resources else {}).get(STORAGE, "")
-    had = claim.status.capacity.get(STORAGE, "")
-    return wanted if wanted and had and quantity.parse(wanted) > quantity.parse(had) else ""
+    requested = (claim.spec.resources.requests if claim.spec.resources else {}).get(STORAGE, "")
+    capacity = claim.status.capacity.get(STORAGE, "")
+    return (
+        requested if requested and capacity and quantity.parse(requested) > quantity.parse(capacity) else ""
+    )
 
 
 def with_capacity(claim: Claim, size: str) -> Claim:
-    """Return the claim with that capacity and without resize conditions."""
+    """Return a copy of a claim with the given capacity and without resize conditions."""
     assert claim.status is not None
     status = msgspec.structs.replace(
         claim.status,
         capacity={**claim.status.capacity, STORAGE: size},
-        conditions=tuple(found for found in claim.status.conditions if found.type not in RESIZING),
+        conditions=tuple(
+            condition for condition in claim.status.conditions if condition.type not in RESIZING
+        ),
         allocated_resources={},
         allocated_resource_statuses={},
     )
@@ -44,7 +47,7 @@ def with_capacity(claim: Claim, size: str) -> Claim:
 
 
 class ClaimExpander:
-    """Expands local-path claims."""
+    """Expands the claims of local-path volumes."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
@@ -55,7 +58,7 @@ class ClaimExpander:
         self._resizer = context.events.recorder(f"external-resizer {rules.LOCAL_PATH}")
 
     async def reconcile(self, key: Key) -> float | None:
-        """Expand the volume, then the claim, which is never larger than its volume."""
+        """Expand one claim. Its volume is expanded first, so the claim is never larger than the volume."""
         claim = self.claims.get(key)
         size = requested_expansion(claim) if claim is not None else ""
         if claim is None or not size:
@@ -77,9 +80,9 @@ class ClaimExpander:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = ClaimExpander(context)
-    controller = Controller("volume-expand", logic)
-    controller.watch(logic.claims, lambda claim: [key_of(claim)] if requested_expansion(claim) else [])
-    controller.wait_for(logic.volumes)
+    """Create the volume expansion controller."""
+    reconciler = ClaimExpander(context)
+    controller = Controller("volume-expand", reconciler)
+    controller.watch(reconciler.claims, lambda claim: [key_of(claim)] if requested_expansion(claim) else [])
+    controller.wait_for(reconciler.volumes)
     return controller

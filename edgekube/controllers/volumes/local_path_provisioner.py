@@ -1,8 +1,8 @@
-"""
-Local-path provisioner: a directory on the node's disk for each claim, as in k3s.
+"""Provisions a directory on a node's disk for each claim, like the local-path provisioner of k3s.
 
-The directory is created when the first pod starts (hostPath DirectoryOrCreate). When the volume is released,
-the node removes the directory; a finalizer keeps the volume until then.
+The directory is created when the first pod starts, because the volume is a hostPath of type
+DirectoryOrCreate. When the volume is released, the node removes the directory. A finalizer keeps the
+PersistentVolume until then.
 """
 
 import msgspec
@@ -23,20 +23,26 @@ from edgekube.controllers.volumes.plan import PROVISIONED_BY, PROVISIONER
 NAME = "edgekube.io/local-path"
 FINALIZER = "edgekube.io/local-path"
 STORAGE_PATH = "edgekube.io/storage-path"
-"""Annotation of a Node: the directory for its volumes."""
+"""The Node annotation that sets the parent directory of the node's local-path volumes."""
 DEFAULT_PATH = "/var/lib/edgekube/storage"
 MODES = frozenset({"ReadWriteOnce", "ReadWriteOncePod"})
 
 
-def new_volume(claim: Claim, found: storage_v1.StorageClass, node: core_v1.Node) -> Volume:
-    """Return the volume for a claim on a node."""
+def new_volume(claim: Claim, storage_class: storage_v1.StorageClass, node: core_v1.Node) -> Volume:
+    """Build the PersistentVolume that provides a claim with a directory on a node.
+
+    Args:
+        claim: The PersistentVolumeClaim.
+        storage_class: The claim's StorageClass. Its `path` parameter overrides the node's storage directory.
+        node: The node that the scheduler selected.
+    """
     name = f"pvc-{claim.metadata.uid}"
-    root = found.parameters.get("path") or node.metadata.annotations.get(STORAGE_PATH, DEFAULT_PATH)
+    root = storage_class.parameters.get("path") or node.metadata.annotations.get(STORAGE_PATH, DEFAULT_PATH)
     path = f"{root.rstrip('/')}/{name}_{claim.metadata.namespace}_{claim.metadata.name}"
     host = node.metadata.labels.get(HOSTNAME, node.metadata.name)
-    want = core_v1.NodeSelectorRequirement(key=HOSTNAME, operator="In", values=(host,))
+    requirement = core_v1.NodeSelectorRequirement(key=HOSTNAME, operator="In", values=(host,))
     selector = core_v1.NodeSelector(
-        node_selector_terms=(core_v1.NodeSelectorTerm(match_expressions=(want,)),)
+        node_selector_terms=(core_v1.NodeSelectorTerm(match_expressions=(requirement,)),)
     )
     return Volume(
         metadata=meta_v1.ObjectMeta(name=name, annotations={PROVISIONED_BY: NAME}, finalizers=(FINALIZER,)),
@@ -45,10 +51,10 @@ def new_volume(claim: Claim, found: storage_v1.StorageClass, node: core_v1.Node)
                 "storage": (claim.spec.resources.requests if claim.spec.resources else {}).get("storage", "0")
             },
             access_modes=claim.spec.access_modes,
-            persistent_volume_reclaim_policy=found.reclaim_policy or "Delete",
-            storage_class_name=found.metadata.name,
+            persistent_volume_reclaim_policy=storage_class.reclaim_policy or "Delete",
+            storage_class_name=storage_class.metadata.name,
             volume_mode="Filesystem",
-            mount_options=found.mount_options,
+            mount_options=storage_class.mount_options,
             claim_ref=rules.claim_reference(claim),
             host_path=core_v1.HostPathVolumeSource(path=path, type="DirectoryOrCreate"),
             node_affinity=core_v1.VolumeNodeAffinity(required=selector),
@@ -57,22 +63,33 @@ def new_volume(claim: Claim, found: storage_v1.StorageClass, node: core_v1.Node)
 
 
 def unsupported_reason(claim: Claim) -> str:
-    """Return why a claim cannot be provisioned; "" if it can."""
+    """Return why a local-path volume cannot satisfy a claim, or "" if it can."""
     if claim.spec.volume_mode == "Block":
-        return "a directory is no block device: volumeMode Block is not supported"
+        return "volumeMode Block is not supported, because a local-path volume is a directory"
     others = sorted(set(claim.spec.access_modes) - MODES)
-    return f"a directory of one node cannot be shared by several: {', '.join(others)}" if others else ""
+    return (
+        (f"a local-path volume cannot be shared between nodes; unsupported access modes: {', '.join(others)}")
+        if others
+        else ""
+    )
 
 
-def _class_refusal(found: storage_v1.StorageClass, node: core_v1.Node) -> str:
-    """Return why the class allows no volume there: a claim's annotations of provisioner and node may be its user's."""
-    if found.provisioner == NAME and rules.can_provision(found, node.metadata.labels):
+def _class_refusal(storage_class: storage_v1.StorageClass, node: core_v1.Node) -> str:
+    """Return why a StorageClass does not allow a local-path volume on a node, or "" if it does.
+
+    The claim's provisioner and selected-node annotations cannot be trusted for this, because users can set
+    them.
+    """
+    if storage_class.provisioner == NAME and rules.can_provision(storage_class, node.metadata.labels):
         return ""
-    return f'StorageClass "{found.metadata.name}" allows no directory on node "{node.metadata.name}"'
+    return (
+        f'StorageClass "{storage_class.metadata.name}" does not allow a local-path volume on node '
+        f'"{node.metadata.name}"'
+    )
 
 
 class LocalPathProvisioner:
-    """Creates volumes for claims, and releases those of deleted nodes."""
+    """Creates local-path volumes for claims, and releases the volumes of deleted nodes."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
@@ -84,7 +101,10 @@ class LocalPathProvisioner:
         self._events = context.events.recorder(NAME)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Provision a claim (key with namespace), or check a volume (without)."""
+        """Provision a PersistentVolumeClaim, or check whether a PersistentVolume can be released.
+
+        A key with a namespace identifies a claim. A key without a namespace identifies a volume.
+        """
         if key.namespace:
             await self._provision(key)
         else:
@@ -93,34 +113,41 @@ class LocalPathProvisioner:
 
     async def _provision(self, key: Key) -> None:
         claim = self.claims.get(key)
-        if claim is None or not _ours(claim) or claim.metadata.deletion_timestamp:
+        if claim is None or not _needs_local_path_volume(claim) or claim.metadata.deletion_timestamp:
             return
-        found = self.classes.get(Key("", rules.storage_class_name(claim)))
+        storage_class = self.classes.get(Key("", rules.storage_class_name(claim)))
         name = claim.metadata.annotations.get(rules.SELECTED_NODE, "")
-        if found is None or not name or self.volumes.get(Key("", f"pvc-{claim.metadata.uid}")) is not None:
+        if (
+            storage_class is None
+            or not name
+            or self.volumes.get(Key("", f"pvc-{claim.metadata.uid}")) is not None
+        ):
             return
         node = self.nodes.get(Key("", name))
-        if why := unsupported_reason(claim) or (
-            _class_refusal(found, node) if node else f'node "{name}" is gone'
+        if problem := unsupported_reason(claim) or (
+            _class_refusal(storage_class, node) if node else f'node "{name}" no longer exists'
         ):
-            self._events.warning(claim, "ProvisioningFailed", why)
-            if node is None or not rules.can_provision(found, node.metadata.labels):
-                await self._choose_again(claim)
+            self._events.warning(claim, "ProvisioningFailed", problem)
+            if node is None or not rules.can_provision(storage_class, node.metadata.labels):
+                await self._clear_selected_node(claim)
             return
         assert node is not None
-        volume = await self._volume_writer.create(new_volume(claim, found, node))
+        volume = await self._volume_writer.create(new_volume(claim, storage_class, node))
         self._events.normal(
             claim, "ProvisioningSucceeded", f"Successfully provisioned volume {volume.metadata.name}"
         )
 
-    async def _choose_again(self, claim: Claim) -> None:
+    async def _clear_selected_node(self, claim: Claim) -> None:
         """Remove the selected node from the claim, so that the scheduler selects another."""
-        marks = {k: v for k, v in claim.metadata.annotations.items() if k != rules.SELECTED_NODE}
-        meta = msgspec.structs.replace(claim.metadata, annotations=marks)
+        annotations = {k: v for k, v in claim.metadata.annotations.items() if k != rules.SELECTED_NODE}
+        meta = msgspec.structs.replace(claim.metadata, annotations=annotations)
         await self._writer.update(msgspec.structs.replace(claim, metadata=meta))
 
     async def _release(self, key: Key) -> None:
-        """Remove the finalizer of a volume whose node was deleted: its directory is gone with the node."""
+        """Remove the finalizer of a deleted volume if the volume's node no longer exists.
+
+        The finalizer normally stays until that node has deleted the volume's directory.
+        """
         volume = self.volumes.get(key)
         if (
             volume is None
@@ -137,17 +164,19 @@ class LocalPathProvisioner:
         await self._volume_writer.update(msgspec.structs.replace(volume, metadata=meta))
 
 
-def _ours(claim: Claim) -> bool:
+def _needs_local_path_volume(claim: Claim) -> bool:
     return claim.metadata.annotations.get(PROVISIONER) == NAME and not claim.spec.volume_name
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = LocalPathProvisioner(context)
-    controller = Controller("local-path-provisioner", logic)
-    going = Index(logic.volumes, lambda v: ["going"] if v.metadata.deletion_timestamp else [])
-    controller.watch(logic.claims, lambda claim: [key_of(claim)] if _ours(claim) else [])
-    controller.watch(logic.volumes, lambda volume: [key_of(volume)])
-    controller.watch(logic.nodes, lambda _: [key_of(volume) for volume in going.of("going")])
-    controller.wait_for(logic.classes)
+    """Create the local-path provisioner."""
+    reconciler = LocalPathProvisioner(context)
+    controller = Controller("local-path-provisioner", reconciler)
+    deleted_volumes = Index(reconciler.volumes, lambda v: ["going"] if v.metadata.deletion_timestamp else [])
+    controller.watch(
+        reconciler.claims, lambda claim: [key_of(claim)] if _needs_local_path_volume(claim) else []
+    )
+    controller.watch(reconciler.volumes, lambda volume: [key_of(volume)])
+    controller.watch(reconciler.nodes, lambda _: [key_of(volume) for volume in deleted_volumes.of("going")])
+    controller.wait_for(reconciler.classes)
     return controller

@@ -1,4 +1,7 @@
-"""Plans of PersistentVolumeClaims and PersistentVolumes (pkg/controller/volume/persistentvolume). Pure."""
+"""Decides how to bind claims and reclaim volumes (pkg/controller/volume/persistentvolume).
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -19,23 +22,32 @@ PROVISIONER = "volume.kubernetes.io/storage-provisioner"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimPlan:
-    """The volume to bind the claim to, or its provisioner, or that its volume is lost; and an event."""
+    """The next step for a PersistentVolumeClaim, and the event to record about it."""
 
     bind: Volume | None = None
+    """The volume to bind the claim to, if there is one."""
     provisioner: str = ""
+    """The provisioner that must create a volume for the claim, or "" for none."""
     lost: bool = False
+    """Whether the claim's volume was deleted or belongs to another claim."""
     event: EventToRecord | None = None
 
 
 def plan_claim(
     claim: Claim, volumes: Mapping[str, Volume], classes: Mapping[str, storage_v1.StorageClass]
 ) -> ClaimPlan:
-    """Plan for one claim."""
+    """Decide whether a claim must be bound, provisioned or marked as Lost, or must wait.
+
+    Args:
+        claim: The PersistentVolumeClaim.
+        volumes: All PersistentVolumes, by name.
+        classes: All StorageClasses, by name.
+    """
     if _names_volume_of_other_class(claim, volumes):
         text = f'Cannot bind to requested volume "{claim.spec.volume_name}": storageClassName does not match'
         return ClaimPlan(event=EventToRecord(WARNING, "VolumeMismatch", text))
     if rules.is_fully_bound(claim):
-        return _bound(claim, volumes)
+        return _plan_bound_claim(claim, volumes)
     if claim.spec.volume_name:
         volume = volumes.get(claim.spec.volume_name)
         free = volume is not None and (
@@ -45,7 +57,7 @@ def plan_claim(
     selected = claim.metadata.annotations.get(rules.SELECTED_NODE, "")
     waiting = rules.waits_for_first_consumer(claim, classes) and not selected
     if selected or waiting:
-        # Only a volume reserved for the claim: the scheduler chooses among the others.
+        # Consider only volumes that are reserved for this claim. The scheduler chooses among the others.
         volume = next(
             (v for v in volumes.values() if v.spec.claim_ref and rules.is_bound_to_claim(v, claim)), None
         )
@@ -59,11 +71,15 @@ def plan_claim(
                 NORMAL, "WaitForFirstConsumer", "waiting for first consumer to be created before binding"
             )
         )
-    return _provision(claim, classes)
+    return _plan_provisioning(claim, classes)
 
 
 def _names_volume_of_other_class(claim: Claim, volumes: Mapping[str, Volume]) -> bool:
-    """Quotas go by the claim's class. Only its status shows that it was bound: annotations are its user's."""
+    """Return whether an unbound claim names a free volume that has a different StorageClass.
+
+    Such a binding is refused, because quotas are charged to the claim's class. Whether the claim is bound is
+    read only from its status, because users can set its annotations.
+    """
     volume = volumes.get(claim.spec.volume_name)
     phase = claim.status.phase if claim.status else ""
     if volume is None or volume.spec.claim_ref is not None or phase == "Bound":
@@ -71,7 +87,7 @@ def _names_volume_of_other_class(claim: Claim, volumes: Mapping[str, Volume]) ->
     return rules.storage_class_name(volume) != rules.storage_class_name(claim)
 
 
-def _bound(claim: Claim, volumes: Mapping[str, Volume]) -> ClaimPlan:
+def _plan_bound_claim(claim: Claim, volumes: Mapping[str, Volume]) -> ClaimPlan:
     volume = volumes.get(claim.spec.volume_name)
     if volume is None:
         text = "Bound claim has lost its PersistentVolume. Data on the volume is lost!"
@@ -83,50 +99,53 @@ def _bound(claim: Claim, volumes: Mapping[str, Volume]) -> ClaimPlan:
     return ClaimPlan(lost=True, event=EventToRecord(WARNING, "ClaimMisbound", text))
 
 
-def _provision(claim: Claim, classes: Mapping[str, storage_v1.StorageClass]) -> ClaimPlan:
+def _plan_provisioning(claim: Claim, classes: Mapping[str, storage_v1.StorageClass]) -> ClaimPlan:
     name = rules.storage_class_name(claim)
     if not name:
         text = "no persistent volumes available for this claim and no storage class is set"
         return ClaimPlan(event=EventToRecord(NORMAL, "FailedBinding", text))
-    found = classes.get(name)
-    if found is None:
+    storage_class = classes.get(name)
+    if storage_class is None:
         text = f'storageclass.storage.k8s.io "{name}" not found'
         return ClaimPlan(event=EventToRecord(WARNING, "ProvisioningFailed", text))
-    if found.provisioner == rules.NO_PROVISIONER:
+    if storage_class.provisioner == rules.NO_PROVISIONER:
         text = "no persistent volumes available for this claim and the storage class has no provisioner"
         return ClaimPlan(event=EventToRecord(NORMAL, "FailedBinding", text))
     text = (
         "Waiting for a volume to be created either by the external provisioner "
-        f"'{found.provisioner}' or manually by the system administrator. If volume creation is delayed, "
-        "please verify that the provisioner is running and correctly registered."
+        f"'{storage_class.provisioner}' or manually by the system administrator. If volume "
+        "creation is delayed, please verify that the provisioner is running and correctly "
+        "registered."
     )
-    return ClaimPlan(provisioner=found.provisioner, event=EventToRecord(NORMAL, "ExternalProvisioning", text))
+    return ClaimPlan(
+        provisioner=storage_class.provisioner, event=EventToRecord(NORMAL, "ExternalProvisioning", text)
+    )
 
 
 def with_claim_ref(volume: Volume, claim: Claim) -> Volume:
-    """Return the volume bound to the claim."""
+    """Return a copy of a volume with its `claimRef` set to the claim."""
     ref = volume.spec.claim_ref
     if ref is not None and ref.uid == claim.metadata.uid:
         return volume
-    marks = volume.metadata.annotations
+    annotations = volume.metadata.annotations
     if ref is None:
-        marks = {**marks, rules.BOUND_BY_CONTROLLER: "yes"}
+        annotations = {**annotations, rules.BOUND_BY_CONTROLLER: "yes"}
     return msgspec.structs.replace(
         volume,
-        metadata=msgspec.structs.replace(volume.metadata, annotations=marks),
+        metadata=msgspec.structs.replace(volume.metadata, annotations=annotations),
         spec=msgspec.structs.replace(volume.spec, claim_ref=rules.claim_reference(claim)),
     )
 
 
 def with_volume(claim: Claim, volume: Volume) -> Claim:
-    """Return the claim bound to the volume."""
-    marks = dict(claim.metadata.annotations)
+    """Return a copy of a claim that is bound to the volume."""
+    annotations = dict(claim.metadata.annotations)
     if not claim.spec.volume_name:
-        marks[rules.BOUND_BY_CONTROLLER] = "yes"
-    marks[rules.BIND_COMPLETED] = "yes"
+        annotations[rules.BOUND_BY_CONTROLLER] = "yes"
+    annotations[rules.BIND_COMPLETED] = "yes"
     return msgspec.structs.replace(
         claim,
-        metadata=msgspec.structs.replace(claim.metadata, annotations=marks),
+        metadata=msgspec.structs.replace(claim.metadata, annotations=annotations),
         spec=msgspec.structs.replace(claim.spec, volume_name=volume.metadata.name),
     )
 
@@ -135,7 +154,7 @@ def bound_claim_status(claim: Claim, volume: Volume) -> core_v1.PersistentVolume
     """Return the status of a bound claim."""
     old = claim.status or core_v1.PersistentVolumeClaimStatus()
     if old.phase != "Bound":
-        # From then on it is the driver's resizer that says so.
+        # Set the class only when binding. After that, the CSI driver's resizer maintains this field.
         old = msgspec.structs.replace(
             old, current_volume_attributes_class_name=volume.spec.volume_attributes_class_name or ""
         )
@@ -149,7 +168,7 @@ def bound_claim_status(claim: Claim, volume: Volume) -> core_v1.PersistentVolume
 
 @dataclass(frozen=True, slots=True)
 class VolumePlan:
-    """The volume's phase, and whether to delete it or to remove its claimRef."""
+    """A volume's new phase, and whether to delete the volume or remove its `claimRef`."""
 
     phase: str
     delete: bool = False
@@ -158,23 +177,28 @@ class VolumePlan:
 
 
 def plan_volume(volume: Volume, claim: Claim | None) -> VolumePlan:
-    """Plan for one volume; `claim` is the one its claimRef names, None if that is gone."""
+    """Decide a volume's phase and whether to reclaim it.
+
+    Args:
+        volume: The PersistentVolume.
+        claim: The claim in its `claimRef`, or None if that claim does not exist.
+    """
     ref = volume.spec.claim_ref
     if ref is None or not ref.uid:
         return VolumePlan("Available")
     if claim is None:
-        return _reclaimed(volume)
+        return _plan_reclaim(volume)
     if claim.spec.volume_name == volume.metadata.name:
         return VolumePlan("Bound")
     if not claim.spec.volume_name:
-        # The claim is not bound yet: ClaimBinder does that.
+        # The claim is not bound yet. ClaimBinder completes the binding.
         return VolumePlan(volume.status.phase if volume.status and volume.status.phase else "Available")
     if PROVISIONED_BY in volume.metadata.annotations:
-        return _reclaimed(volume)
+        return _plan_reclaim(volume)
     return VolumePlan("Available", unbind=rules.BOUND_BY_CONTROLLER in volume.metadata.annotations)
 
 
-def _reclaimed(volume: Volume) -> VolumePlan:
+def _plan_reclaim(volume: Volume) -> VolumePlan:
     policy = volume.spec.persistent_volume_reclaim_policy
     if policy == "Recycle":
         return VolumePlan("Failed", message="No recycler plugin found for the volume!")
@@ -182,23 +206,23 @@ def _reclaimed(volume: Volume) -> VolumePlan:
 
 
 def without_claim_ref(volume: Volume) -> Volume:
-    """Return the volume without a claimRef."""
-    marks = {k: v for k, v in volume.metadata.annotations.items() if k != rules.BOUND_BY_CONTROLLER}
+    """Return a copy of a volume without its `claimRef`."""
+    annotations = {k: v for k, v in volume.metadata.annotations.items() if k != rules.BOUND_BY_CONTROLLER}
     return msgspec.structs.replace(
         volume,
-        metadata=msgspec.structs.replace(volume.metadata, annotations=marks),
+        metadata=msgspec.structs.replace(volume.metadata, annotations=annotations),
         spec=msgspec.structs.replace(volume.spec, claim_ref=None),
     )
 
 
 def is_claim_in_use(pods: Sequence[core_v1.Pod], claim: Claim) -> bool:
-    """
-    Tell whether a pod on a node, not terminated, uses this very claim.
+    """Return whether a scheduled pod that has not terminated uses this claim.
 
-    A pod without a node does not count: it cannot be scheduled before the claim is gone and made anew.
+    Unscheduled pods are ignored. While a claim is being deleted, they cannot be scheduled, so they cannot
+    start to use it.
     """
     return any(
-        key == key_of(claim) and (not ephemeral or rules.is_made_for(claim, pod))
+        key == key_of(claim) and (not ephemeral or rules.is_owned_by_pod(claim, pod))
         for pod in pods
         if pod.spec.node_name and (pod.status.phase not in TERMINAL_PHASES or pod.metadata.deletion_timestamp)
         for key, ephemeral in pod_claims(pod)

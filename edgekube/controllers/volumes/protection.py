@@ -1,4 +1,4 @@
-"""Storage object in use protection: finalizers of claims and volumes (pvc-protection, pv-protection)."""
+"""Keeps deleted claims and volumes until they are no longer in use (pvc-protection, pv-protection)."""
 
 import msgspec
 
@@ -29,14 +29,17 @@ class VolumeProtectionReconciler:
         self._users = Index(self.pods, lambda pod: [key for key, _ in pod_claims(pod)])
 
     async def reconcile(self, key: Key) -> float | None:
-        """Check one claim (key with namespace) or volume (without)."""
+        """Remove the protection finalizer from one deleted claim or volume if it is no longer in use.
+
+        A key with a namespace identifies a claim. A key without one identifies a volume.
+        """
         if key.namespace:
-            await self._claim(key)
+            await self._reconcile_claim(key)
         else:
-            await self._volume(key)
+            await self._reconcile_volume(key)
         return None
 
-    async def _claim(self, key: Key) -> None:
+    async def _reconcile_claim(self, key: Key) -> None:
         claim = self.claims.get(key)
         if (
             claim is None
@@ -45,7 +48,7 @@ class VolumeProtectionReconciler:
         ):
             return
         if CLAIM_FINALIZER in claim.metadata.finalizers:
-            # The cache may not know yet of a pod that was bound just now.
+            # Check with the API server, because the cache may not have a pod that was just scheduled.
             live = await self._client.list(core.PODS, namespace=key.namespace)
             if is_claim_in_use(live.items, claim):
                 return
@@ -53,7 +56,7 @@ class VolumeProtectionReconciler:
             meta = msgspec.structs.replace(claim.metadata, finalizers=rest)
             await self._claim_writer.update(msgspec.structs.replace(claim, metadata=meta))
 
-    async def _volume(self, key: Key) -> None:
+    async def _reconcile_volume(self, key: Key) -> None:
         volume = self.volumes.get(key)
         if volume is None or not volume.metadata.deletion_timestamp:
             return
@@ -64,15 +67,15 @@ class VolumeProtectionReconciler:
             await self._volume_writer.update(msgspec.structs.replace(volume, metadata=meta))
 
 
-def _going(claim: Claim) -> list[Key]:
+def _keys_if_deleted(claim: Claim) -> list[Key]:
     return [key_of(claim)] if claim.metadata.deletion_timestamp else []
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Return the controller."""
-    logic = VolumeProtectionReconciler(context)
-    controller = Controller("volume-protection", logic)
-    controller.watch(logic.claims, _going)
-    controller.watch(logic.volumes, lambda v: [key_of(v)] if v.metadata.deletion_timestamp else [])
-    controller.watch(logic.pods, lambda pod: [key for key, _ in pod_claims(pod)])
+    """Create the controller that protects claims and volumes while they are in use."""
+    reconciler = VolumeProtectionReconciler(context)
+    controller = Controller("volume-protection", reconciler)
+    controller.watch(reconciler.claims, _keys_if_deleted)
+    controller.watch(reconciler.volumes, lambda v: [key_of(v)] if v.metadata.deletion_timestamp else [])
+    controller.watch(reconciler.pods, lambda pod: [key for key, _ in pod_claims(pod)])
     return controller

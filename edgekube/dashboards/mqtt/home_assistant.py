@@ -1,4 +1,8 @@
-"""Device discovery of Home Assistant 2024.11 and later (its MQTT integration, "Device discovery payload"). Pure."""
+"""Build MQTT device discovery payloads for Home Assistant 2024.11 and later.
+
+See "Device discovery payload" in the documentation of its MQTT integration. The functions in this module do
+no I/O.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -9,11 +13,11 @@ from edgekube.dashboards.mqtt.topics import FLEET, NODE, DashboardTopics, TopicS
 from edgekube.lib.json_types import JsonObject
 
 EXPIRE_SECONDS = 900
-"""A measured value that is not repeated within this time is unavailable."""
+"""Home Assistant shows a measurement as unavailable if it is not repeated within this time."""
 
 
-def _sensor(name: str, **more: Any) -> JsonObject:
-    return {"platform": "sensor", "name": name, **more}
+def _sensor(name: str, **extra: Any) -> JsonObject:
+    return {"platform": "sensor", "name": name, **extra}
 
 
 def _flag(name: str, device_class: str) -> JsonObject:
@@ -26,9 +30,9 @@ def _flag(name: str, device_class: str) -> JsonObject:
     }
 
 
-def _figure(name: str, unit: str = "", **more: Any) -> JsonObject:
+def _measurement(name: str, unit: str = "", **extra: Any) -> JsonObject:
     units = {"unit_of_measurement": unit, "suggested_display_precision": 0} if unit else {}
-    return _sensor(name, state_class="measurement", expire_after=EXPIRE_SECONDS, **units, **more)
+    return _sensor(name, state_class="measurement", expire_after=EXPIRE_SECONDS, **units, **extra)
 
 
 BOARD_STATES = {
@@ -39,27 +43,27 @@ BOARD_STATES = {
     "firmware": _sensor("Firmware", icon="mdi:chip", entity_category="diagnostic"),
     "kernel": _sensor("Kernel", icon="mdi:linux", entity_category="diagnostic"),
 }
-"""By field of the state: what the server knows, also of a silent board."""
-BOARD_FIGURES = {
-    "temperatureCelsius": _figure("Temperature", "°C", device_class="temperature"),
-    "cpuPercent": _figure("CPU", "%", icon="mdi:cpu-64-bit"),
-    "memoryPercent": _figure("Memory", "%", icon="mdi:memory"),
-    "diskPercent": _figure("Disk", "%", icon="mdi:harddisk"),
-    "flashWearPercent": _figure("Disk wear", "%", icon="mdi:micro-sd"),
-    "wifiSignalDbm": _figure(
+"""The entities that the server can also provide for an offline node, by field of the state message."""
+BOARD_MEASUREMENTS = {
+    "temperatureCelsius": _measurement("Temperature", "°C", device_class="temperature"),
+    "cpuPercent": _measurement("CPU", "%", icon="mdi:cpu-64-bit"),
+    "memoryPercent": _measurement("Memory", "%", icon="mdi:memory"),
+    "diskPercent": _measurement("Disk", "%", icon="mdi:harddisk"),
+    "flashWearPercent": _measurement("Disk wear", "%", icon="mdi:micro-sd"),
+    "wifiSignalDbm": _measurement(
         "Wi-Fi signal", "dBm", device_class="signal_strength", entity_category="diagnostic"
     ),
-    "pods": _figure("Pods", icon="mdi:cube-outline"),
+    "pods": _measurement("Pods", icon="mdi:cube-outline"),
 }
 FLEET_STATES = {
     "problem": _flag("Problem", "problem"),
     "summary": _sensor("Health", icon="mdi:heart-pulse"),
-    "boards": _figure("Boards", icon="mdi:raspberry-pi"),
-    "ready": _figure("Boards ready", icon="mdi:check"),
+    "boards": _measurement("Boards", icon="mdi:raspberry-pi"),
+    "ready": _measurement("Boards ready", icon="mdi:check"),
 }
 WORKLOAD_STATES = {
     "problem": _flag("Problem", "problem"),
-    "ready": _figure("Pods ready", icon="mdi:cube-outline"),
+    "ready": _measurement("Pods ready", icon="mdi:cube-outline"),
 }
 COMMANDS: Mapping[str, JsonObject] = {
     "cordon": {
@@ -76,12 +80,20 @@ COMMANDS: Mapping[str, JsonObject] = {
 
 
 def board_device(board: Board, state: JsonObject, *, topics: DashboardTopics) -> JsonObject:
-    """Return a board's device, with an entity for each field that its state has."""
+    """Return the MQTT discovery payload that registers a node as a Home Assistant device.
+
+    Args:
+        board: The node's health summary.
+        state: The payload of the node's `state` topic. Each non-empty field becomes a Home Assistant entity.
+        topics: The MQTT topics of the cluster.
+    """
     subject = TopicSubject(NODE, board.metadata.name)
     entities = {
-        field: each for field, each in (BOARD_STATES | BOARD_FIGURES).items() if state.get(field, "") != ""
+        field: each
+        for field, each in (BOARD_STATES | BOARD_MEASUREMENTS).items()
+        if state.get(field, "") != ""
     }
-    facts = {
+    device_info = {
         "name": subject.name,
         "model": board.model,
         "serial_number": board.serial,
@@ -89,26 +101,30 @@ def board_device(board: Board, state: JsonObject, *, topics: DashboardTopics) ->
         "suggested_area": board.place,
         "via_device": topics.device_id(FLEET),
     }
-    return _device(subject, facts, entities=entities, commands=("cordon", "reboot"), topics=topics)
+    return _device(subject, device_info, entities=entities, commands=("cordon", "reboot"), topics=topics)
 
 
 def fleet_device(topics: DashboardTopics) -> JsonObject:
-    """Return the cluster's device."""
-    facts = {"name": topics.cluster, "model": "Cluster", "sw_version": __version__}
-    return _device(FLEET, facts, entities=FLEET_STATES, commands=(), topics=topics)
+    """Return the MQTT discovery payload that registers the cluster as a Home Assistant device."""
+    device_info = {"name": topics.cluster, "model": "Cluster", "sw_version": __version__}
+    return _device(FLEET, device_info, entities=FLEET_STATES, commands=(), topics=topics)
 
 
 def workload_device(subject: TopicSubject, topics: DashboardTopics) -> JsonObject | None:
-    """Return the device of a workload that may be restarted; others would only fill the list."""
+    """Return the MQTT discovery payload that registers a workload as a Home Assistant device.
+
+    Return None if dashboards are not allowed to restart the workload. Without a restart button, the device
+    would only clutter Home Assistant's device list.
+    """
     if not topics.allows(subject, "restart"):
         return None
-    facts = {"name": str(subject.key), "model": subject.kind, "via_device": topics.device_id(FLEET)}
-    return _device(subject, facts, entities=WORKLOAD_STATES, commands=("restart",), topics=topics)
+    device_info = {"name": str(subject.key), "model": subject.kind, "via_device": topics.device_id(FLEET)}
+    return _device(subject, device_info, entities=WORKLOAD_STATES, commands=("restart",), topics=topics)
 
 
 def _device(
     subject: TopicSubject,
-    facts: Mapping[str, str],
+    device_info: Mapping[str, str],
     *,
     entities: Mapping[str, JsonObject],
     commands: tuple[str, ...],
@@ -119,7 +135,9 @@ def _device(
 
     def component(key: str, config: JsonObject) -> JsonObject:
         own = (
-            [{"topic": topics.of(subject, "availability")}] if key in BOARD_FIGURES or key == "reboot" else []
+            [{"topic": topics.of(subject, "availability")}]
+            if key in BOARD_MEASUREMENTS or key == "reboot"
+            else []
         )
         return {
             **config,
@@ -134,13 +152,13 @@ def _device(
     }
     for name in commands:
         offered = component(name, {**COMMANDS[name], "command_topic": topics.of(subject, name)})
-        # A platform alone removes the entity, should the command have been allowed before.
+        # A component with only a platform removes the entity, in case the command was allowed earlier.
         components[name] = offered if topics.allows(subject, name) else {"platform": offered["platform"]}
     return {
         "device": {
             "identifiers": [identity],
             "manufacturer": "edgekube",
-            **{name: text for name, text in facts.items() if text},
+            **{name: text for name, text in device_info.items() if text},
         },
         "origin": {"name": "edgekube", "sw_version": __version__},
         "state_topic": topics.of(subject, "state"),

@@ -1,4 +1,8 @@
-"""The retained messages of a board, a workload and the fleet: payloads by topic, empty for what must go. Pure."""
+"""Build the retained MQTT messages for nodes, workloads and the whole fleet.
+
+Each function returns payloads by topic. An empty payload deletes the retained message. The functions in this
+module do no I/O.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -12,11 +16,14 @@ from edgekube.lib.json_types import JsonObject
 
 Retained = dict[str, bytes]
 MAX_STATE = 255
-"""Characters of an entity's state in Home Assistant."""
+"""The maximum length of an entity's state in Home Assistant, in characters."""
 
 
 def plan_board(board: Board, topics: DashboardTopics) -> Retained:
-    """Return a board's messages. Its state is flat, and has figures only while they are of now."""
+    """Return the retained MQTT messages that describe a node, as payloads by topic.
+
+    The payload of the `state` topic is a flat JSON object. It includes metrics only while the node is online.
+    """
     worst = board.problems[0] if board.problems else None
     state = {
         "status": board.status,
@@ -47,7 +54,13 @@ def plan_board(board: Board, topics: DashboardTopics) -> Retained:
 
 
 def plan_workload(subject: TopicSubject, workload: Any, *, topics: DashboardTopics) -> Retained:
-    """Return the messages of a Deployment, StatefulSet or DaemonSet."""
+    """Return the retained MQTT messages that describe a workload, as payloads by topic.
+
+    Args:
+        subject: The kind and name of the workload, as they appear in topics.
+        workload: The Deployment, StatefulSet or DaemonSet.
+        topics: The MQTT topics of the cluster.
+    """
     if subject.kind == "daemonset":
         desired = workload.status.desired_number_scheduled or 0
         ready = workload.status.number_ready or 0
@@ -61,23 +74,27 @@ def plan_workload(subject: TopicSubject, workload: Any, *, topics: DashboardTopi
 
 
 def plan_fleet(boards: Sequence[Board], topics: DashboardTopics) -> Retained:
-    """Return the messages about all boards together."""
+    """Return the retained MQTT messages that summarize the health of all nodes."""
     troubled = sorted(
         filter(_has_problem, boards), key=lambda board: (board.health != "Critical", board.metadata.name)
     )
-    said = [f"{board.metadata.name} {board.problems[0].singular}" for board in troubled[:2]]
-    more = f" and {len(troubled) - 2} more need a look" if len(troubled) > 2 else ""
+    summaries = [f"{board.metadata.name} {board.problems[0].singular}" for board in troubled[:2]]
+    more = f" and {len(troubled) - 2} more need attention" if len(troubled) > 2 else ""
     state = {
         "boards": len(boards),
         "ready": sum(board.status == "Ready" for board in boards),
         "problem": bool(troubled),
-        "summary": (", ".join(said) + more)[:MAX_STATE] or "All boards are well",
+        "summary": (", ".join(summaries) + more)[:MAX_STATE] or "All boards are healthy",
     }
     return _messages(FLEET, topics, device=fleet_device(topics), availability=ONLINE, state=state)
 
 
 def plan_removal(subject: TopicSubject, topics: DashboardTopics) -> Retained:
-    """Return what removes a subject. Its availability goes last: leftovers are found by that topic."""
+    """Return the empty MQTT messages that delete a node's or workload's retained topics.
+
+    The availability topic is deleted last. If the removal is interrupted, that topic remains and shows that
+    the removal must be repeated.
+    """
     return dict(reversed(_messages(subject, topics, device=None, availability=b"", state=None).items()))
 
 

@@ -1,4 +1,4 @@
-"""RetainedPublisher: keeps a broker's retained messages as boards and workloads are. Keys are subjects."""
+"""Keep the retained messages on an MQTT broker in sync with the state of nodes and workloads."""
 
 import asyncio
 from collections.abc import Iterable, Mapping
@@ -23,25 +23,34 @@ from edgekube.transport.base import ConnectionState, Disconnected, Message, Tran
 REPEAT_SECONDS = EXPIRE_SECONDS / 3
 WORKERS = 8
 PAUSE_SECONDS = 0.05
-"""160 subjects a second at most: a thousand boards are spread over some seconds, also on a slow link."""
-GATHER_SECONDS = RETRY_SECONDS = 1.0
+"""The pause of each worker after a subject, which limits the rate to 160 subjects per second.
+
+This spreads a thousand nodes over several seconds, which also suits a slow connection.
+"""
+BATCH_SECONDS = RETRY_SECONDS = 1.0
 MAX_SUBJECTS = 10_000
 MAX_TOPIC_LENGTH = 512
-"""Beyond them, subjects that only the broker knows are not removed: it may name any number."""
-EVERYTHING = TopicSubject("", "")
-"""The key that has all messages sent again: however often it is asked for, it waits once."""
+"""Subjects that only the broker reports are not removed if they exceed this limit or `MAX_SUBJECTS`.
+
+An untrusted broker could report any number of them.
+"""
+ALL_SUBJECTS = TopicSubject("", "")
+"""The queue key that resends all messages. The queue merges repeated requests into one."""
 
 
 def subject_of(kind: str, key: Key) -> TopicSubject:
-    """Return the subject of a board or a workload."""
+    """Return the kind and name that identify a node or a workload in MQTT topics."""
     return TopicSubject(kind, f"{key.namespace}.{key.name}" if key.namespace else key.name)
 
 
 class RetainedPublisher:
-    """
-    Publishes to one broker: everything after each connect and each start of Home Assistant, else what changed.
+    """Publishes the state of nodes and workloads to one MQTT broker as retained messages.
 
-    `caches` has boards and workloads by kind, synced; the caller says what `changed`, and runs `transport`.
+    All messages are published whenever the MQTT client connects or Home Assistant starts. At other times,
+    only changed messages are published.
+
+    `caches` maps each kind to a synced cache of Boards (node health summaries) or workloads. The caller must
+    run `transport`, and call `changed` whenever a cached object changes.
     """
 
     def __init__(
@@ -51,7 +60,7 @@ class RetainedPublisher:
         self._topics = topics
         self._caches = caches
         self._sent: dict[TopicSubject, dict[str, int]] = {}
-        """Hashes of the payloads that the broker has, by topic."""
+        """The hashes of the payloads that the broker has, by subject and topic."""
         self._controller: Controller[TopicSubject] = Controller("mqtt-dashboard", self, workers=WORKERS)
         self._is_withdrawn = False
         self.is_connected = False
@@ -61,13 +70,13 @@ class RetainedPublisher:
             transport.subscribe(f"{topics.discovery_prefix}/status", self._status_received)
 
     def changed(self, subject: TopicSubject) -> None:
-        """Look at a board or workload again."""
+        """Schedule an update of the MQTT messages for a node or a workload."""
         if self.is_connected:
             self._controller.queue.add(subject)
-            self._controller.queue.add_after(FLEET, GATHER_SECONDS)
+            self._controller.queue.add_after(FLEET, BATCH_SECONDS)
 
     async def run(self) -> None:
-        """Publish until cancelled."""
+        """Publish changes of nodes and workloads to the MQTT broker until canceled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._controller.run())
             while True:
@@ -77,28 +86,31 @@ class RetainedPublisher:
                     self.changed(subject)
 
     async def withdraw(self) -> None:
-        """Remove all messages for good; returns when that is done, or the connection is lost."""
+        """Remove all of this publisher's retained messages from the MQTT broker, permanently.
+
+        The method returns when they are removed or when the connection is lost.
+        """
         self._is_withdrawn = True
-        self._repeat(self._subjects())
-        while self._sent and self.is_connected:  # noqa: ASYNC110 - two conditions, once
+        self._resend(self._subjects())
+        while self._sent and self.is_connected:  # noqa: ASYNC110 - runs only once
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def reconcile(self, subject: TopicSubject) -> float | None:
-        """Send the messages of a subject that the broker does not have."""
-        if subject == EVERYTHING:
-            self._repeat(self._subjects())
+        """Publish the changed MQTT messages of one node, one workload or the whole fleet."""
+        if subject == ALL_SUBJECTS:
+            self._resend(self._subjects())
             return None
-        wanted = self._plan(subject)
+        desired = self._plan(subject)
         sent = self._sent.setdefault(subject, {})
         try:
-            for topic, payload in wanted.items():
+            for topic, payload in desired.items():
                 if sent.get(topic) != hash(payload):
                     sent.pop(topic, None)
                     await self._transport.publish(Message(topic, payload, retain=True))
                     sent[topic] = hash(payload)
         except Disconnected:
             return RETRY_SECONDS if self.is_connected else None
-        if not any(wanted.values()):
+        if not any(desired.values()):
             del self._sent[subject]
         await asyncio.sleep(PAUSE_SECONDS)
         return None
@@ -114,31 +126,31 @@ class RetainedPublisher:
         return plan.plan_workload(subject, found, topics=self._topics)
 
     def _subjects(self) -> Iterable[TopicSubject]:
-        there = (subject_of(kind, key_of(obj)) for kind, cache in self._caches.items() for obj in cache)
-        return (FLEET, *there, *self._sent)
+        existing = (subject_of(kind, key_of(obj)) for kind, cache in self._caches.items() for obj in cache)
+        return (FLEET, *existing, *self._sent)
 
-    def _repeat(self, subjects: Iterable[TopicSubject]) -> None:
+    def _resend(self, subjects: Iterable[TopicSubject]) -> None:
         for subject in subjects:
-            # A new one: a publish that is under way notes its success in the old.
+            # Use a new dict, so that a publish in progress records its success in the old one.
             self._sent[subject] = {}
             self._controller.queue.add(subject)
 
     def _connection_changed(self, state: ConnectionState) -> None:
         self.is_connected = state is ConnectionState.CONNECTED
         if self.is_connected:
-            self._repeat(self._subjects())
+            self._resend(self._subjects())
 
     def _availability_received(self, message: Message) -> None:
         subject, _ = split_topic(message.topic)
         if subject == FLEET and message.payload == OFFLINE:
-            # The will of an earlier connection, which the broker has only now given up.
-            self._repeat((FLEET,))
+            # This is the last will of an earlier connection that the broker has only just closed.
+            self._resend((FLEET,))
         elif len(self._sent) >= MAX_SUBJECTS or len(message.topic) > MAX_TOPIC_LENGTH:
             return
         elif message.retain and subject.kind in self._caches and subject not in self._sent:
-            # It may have been removed while nobody could say so.
-            self._repeat((subject,))
+            # The object may have been deleted while this server was not connected.
+            self._resend((subject,))
 
     def _status_received(self, message: Message) -> None:
         if message.payload == ONLINE:
-            self._controller.queue.add_after(EVERYTHING, GATHER_SECONDS)
+            self._controller.queue.add_after(ALL_SUBJECTS, BATCH_SECONDS)

@@ -1,4 +1,7 @@
-"""Brokers and users of MQTT dashboards, as Secrets in kube-system. The command line uses this on any system."""
+"""Parse the brokers and users of MQTT dashboards, which are stored as Secrets in kube-system.
+
+The CLI imports this module, so it must work on every operating system.
+"""
 
 import base64
 import hashlib
@@ -22,31 +25,31 @@ _COMMAND = re.compile(
     rf"node/{_NAME}/(cordon|reboot)|(\+|deployment|statefulset|daemonset)/{_WORKLOAD}/restart"
 )
 _ROUNDS = 101
-"""mosquitto's own number; passwords are drawn, not chosen."""
+"""The number of PBKDF2 iterations, the same as in Mosquitto. Passwords are random, so this is enough."""
 
 
 class InvalidSettings(EdgekubeError):
-    """A value cannot be used; the message names it."""
+    """A setting is invalid. The error message names it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerSettings:
-    """A broker that the server publishes to."""
+    """The settings of an MQTT broker to which the server publishes dashboard messages."""
 
     url: str
     username: str = ""
     password: str = field(default="", repr=False)
     authority: str = ""
-    """CA certificates (PEM); "": the system's."""
+    """The CA certificates in PEM format, or "" to use the system's."""
     allowed: tuple[str, ...] = ()
-    """Filters of the command topics that are obeyed, below `edgekube/<cluster>/`."""
+    """The topic filters of the allowed commands, relative to `edgekube/<cluster>/`."""
     discovery_prefix: str = DISCOVERY_PREFIX
-    """Home Assistant's; "": no discovery."""
+    """The discovery prefix of Home Assistant, or "" to disable discovery."""
 
 
 @dataclass(frozen=True, slots=True)
 class BrokerUser:
-    """A user of the server's own dashboard broker."""
+    """A user account on the MQTT broker that the server runs for dashboards."""
 
     name: str
     password_hash: str
@@ -54,12 +57,16 @@ class BrokerUser:
 
 
 def decode_data(data: Mapping[str, str]) -> dict[str, str]:
-    """Return a Secret's data as text."""
+    """Decode the base64 values of a Secret to text."""
     return {key: base64.b64decode(value).decode(errors="replace") for key, value in data.items()}
 
 
 def parse_broker(values: Mapping[str, str]) -> BrokerSettings:
-    """Return the settings in a Secret of BROKER_TYPE; raises InvalidSettings."""
+    """Parse the data of a Secret of the type `BROKER_TYPE`.
+
+    Raises:
+        InvalidSettings: A value is invalid.
+    """
     url = values.get("url", "").strip()
     prefix = values.get("discovery-prefix", DISCOVERY_PREFIX)
     try:
@@ -88,17 +95,22 @@ def parse_broker(values: Mapping[str, str]) -> BrokerSettings:
 
 
 def parse_user(name: str, values: Mapping[str, str]) -> BrokerUser:
-    """Return the user in the Secret `name` of USER_TYPE; raises InvalidSettings."""
+    """Parse the name and the data of a Secret of the type `USER_TYPE`.
+
+    Raises:
+        InvalidSettings: A value is invalid.
+    """
     hashed = values.get("password-hash", "")
     if not re.fullmatch(r"\$7\$[1-9]\d{0,3}\$[A-Za-z0-9+/]{16}\$[A-Za-z0-9+/]{86}==", hashed):
         raise InvalidSettings(
-            "password-hash: must be sha512-pbkdf2 as mosquitto_passwd writes it, without the name"
+            "password-hash: must be a sha512-pbkdf2 hash in the format of mosquitto_passwd, "
+            "without the user name"
         )
     return BrokerUser(name.removeprefix(USER_PREFIX), hashed, _allowed(values))
 
 
 def hash_password(password: str, salt: bytes) -> str:
-    """Return a password as mosquitto's password file has it; `salt` has 12 bytes."""
+    """Hash a password in the format of Mosquitto's password file. `salt` must be 12 bytes long."""
     digest = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, _ROUNDS)
     return f"$7${_ROUNDS}${base64.b64encode(salt).decode()}${base64.b64encode(digest).decode()}"
 

@@ -1,4 +1,7 @@
-"""Dashboard topics. All have five levels, `edgekube/<cluster>/<kind>/<name>/<leaf>`, which Telegraf turns into tags."""
+"""Build and parse the MQTT topics of dashboards.
+
+Every topic has the five levels `edgekube/<cluster>/<kind>/<name>/<leaf>`, which Telegraf can turn into tags.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -20,14 +23,14 @@ WORKLOADS: Mapping[str, AnyResource] = {
 
 
 class TopicSubject(NamedTuple):
-    """What a topic is about: a node, a workload (named `<namespace>.<name>`), or FLEET."""
+    """The node, workload or fleet that a topic refers to. Workloads are named `<namespace>.<name>`."""
 
     kind: str
     name: str
 
     @property
     def key(self) -> Key:
-        """The key of its object."""
+        """The namespace and name of the node or workload that an MQTT topic refers to."""
         return Key(*self.name.partition(".")[::2]) if self.kind in WORKLOADS else Key("", self.name)
 
 
@@ -35,36 +38,49 @@ FLEET = TopicSubject("fleet", "all")
 
 
 def split_topic(topic: str) -> tuple[TopicSubject, str]:
-    """Return subject and leaf of a dashboard topic."""
+    """Split an MQTT topic into the node or workload that it refers to and its last level."""
     kind, name, leaf = topic.split("/")[-3:]
     return TopicSubject(kind, name), leaf
 
 
 @dataclass(frozen=True, slots=True)
 class DashboardTopics:
-    """The topics of one cluster at one broker; the other fields are those of BrokerSettings."""
+    """Builds the MQTT topics for one cluster on one broker.
+
+    Attributes:
+        discovery_prefix: The prefix of Home Assistant's discovery topics, or "" to disable discovery.
+        allowed: The commands that dashboards may send, as patterns that match `<kind>/<name>/<command>`.
+    """
 
     cluster: str
     discovery_prefix: str = ""
     allowed: tuple[str, ...] = ()
 
     def of(self, subject: TopicSubject, leaf: str) -> str:
-        """Return a topic."""
+        """Return the MQTT topic `edgekube/<cluster>/<subject kind>/<subject name>/<leaf>`.
+
+        Args:
+            subject: What the topic is about, such as a node or a workload.
+            leaf: The last level of the topic, such as "state".
+        """
         return f"edgekube/{self.cluster}/{subject.kind}/{subject.name}/{leaf}"
 
     def allows(self, subject: TopicSubject, command: str) -> bool:
-        """Tell whether a command is obeyed."""
+        """Return whether dashboards may send this MQTT command to the given node or workload."""
         return any(matches(each, f"{subject.kind}/{subject.name}/{command}") for each in self.allowed)
 
     def device_id(self, subject: TopicSubject) -> str:
-        """Return Home Assistant's id, which may have no dots."""
+        """Return the Home Assistant device ID for a node, a workload or the whole fleet.
+
+        Dots are replaced with underscores, because the ID must not contain dots.
+        """
         return "_".join(("edgekube", self.cluster, *subject)).replace(".", "_")
 
     def discovery(self, subject: TopicSubject) -> str:
-        """Return the topic of a device's configuration."""
+        """Return the Home Assistant discovery topic for a node, a workload or the whole fleet."""
         return f"{self.discovery_prefix}/device/{self.device_id(subject)}/config"
 
     @property
     def will(self) -> Message:
-        """The server's last will."""
+        """The MQTT last will message, which marks the fleet as offline when the server disconnects."""
         return Message(self.of(FLEET, "availability"), OFFLINE, retain=True)

@@ -1,4 +1,4 @@
-"""The page's files: compressed once, answered with an ETag."""
+"""Serve the static files of the web page from memory, precompressed and with an ETag."""
 
 import gzip
 import hashlib
@@ -29,7 +29,7 @@ SECURITY_HEADERS = {
 
 @dataclass(frozen=True, slots=True)
 class StaticFile:
-    """One file in memory."""
+    """A static file that is held in memory, both uncompressed and gzip-compressed."""
 
     content_type: str
     plain: bytes
@@ -37,7 +37,7 @@ class StaticFile:
     etag: str
 
     def answer(self, request: web.BaseRequest) -> web.Response:
-        """Return the file, or that the browser has it."""
+        """Return an HTTP response with the file, or 304 if the browser's cached copy is current."""
         headers = SECURITY_HEADERS | {
             "Content-Type": self.content_type,
             "ETag": self.etag,
@@ -52,7 +52,7 @@ class StaticFile:
 
 
 def load_files() -> Mapping[str, StaticFile]:
-    """Return all files by their URL paths."""
+    """Read all static files, and return them by URL path."""
     found = {}
     for path in FOLDER.rglob("*"):
         if path.suffix in TYPES:

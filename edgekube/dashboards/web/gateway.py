@@ -1,8 +1,8 @@
-"""
-PageGateway: serves the page's files to anybody, and the API to who has signed in.
+"""Serve the web page's static files to everyone, and proxy API requests for signed-in users.
 
-A session's secret is in two halves. One is an HttpOnly cookie, which scripts cannot read. The other the page keeps
-and sends as a header: other sites cannot send it, and other ports of the host, which get the cookie, never see it.
+A session's secret has two halves. One is an HttpOnly cookie, which scripts cannot read. The page stores the
+other half and sends it as a header. Other sites cannot send this header. Servers on other ports of the same
+host receive the cookie, but never the header.
 """
 
 import asyncio
@@ -17,13 +17,13 @@ from aiohttp import web
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.dashboards.web.files import SECURITY_HEADERS, load_files
 from edgekube.dashboards.web.upstream import (
-    ANSWER_SECONDS,
-    BEAT_SECONDS,
+    HEARTBEAT_SECONDS,
+    RESPONSE_TIMEOUT_SECONDS,
     UNREACHABLE,
     ApiUpstream,
     is_allowed,
 )
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.net.metered_server import UNLIMITED, MeteredServer, renew_allowance
 
 KEY_HEADER = "X-Edgekube-Key"
@@ -34,19 +34,22 @@ MAX_REQUESTS_PER_SESSION = 32
 
 
 class Sessions(Protocol):
-    """Who has signed in."""
+    """The interface of a store for sign-in codes and sessions."""
 
     async def sign_in(self, code: str, secret: str) -> bool:
-        """Use up the code of a link and begin the session of `secret`; False when the code is not good."""
+        """Redeem a one-time sign-in code and start a session that `secret` identifies.
+
+        Return False if the code is invalid.
+        """
         ...
 
     def user_of(self, secret: str) -> ClientConfig | None:
-        """Return as whom a session calls the API."""
+        """Return the API credentials of a session, or None if the session is not valid."""
         ...
 
 
 class PageGateway:
-    """`facts` are told to a page that signs in; `authenticated(request, user)` is called for each known request."""
+    """The HTTP request handler of the web page."""
 
     def __init__(
         self,
@@ -57,14 +60,23 @@ class PageGateway:
         port: int,
         authenticated: Callable[[web.BaseRequest, ClientConfig], None] = lambda _request, _user: None,
     ) -> None:
+        """Create the HTTP handler that serves the web page and proxies its API requests.
+
+        Args:
+            upstream: The connection to the API server.
+            sessions: The store for sign-in codes and sessions.
+            facts: Values that are sent to the browser after the user signs in.
+            port: The port on which the page is served. The name of the session cookie contains it.
+            authenticated: Called with the request and the user for each authenticated request.
+        """
         self._upstream = upstream
         self._sessions = sessions
         self._facts = facts
         self._authenticated = authenticated
         self._cookie = f"edgekube-{port}"
         self._files = load_files()
-        self._under_way: Counter[str] = Counter()
-        # aiohttp logs each malformed request: strangers could fill the disk.
+        self._in_flight: Counter[str] = Counter()
+        # aiohttp logs each malformed request, which would let unauthenticated clients fill the disk.
         quiet = logging.getLogger(f"{__name__}.protocol")
         quiet.setLevel(logging.DEBUG if logging.root.isEnabledFor(logging.DEBUG) else logging.CRITICAL)
         self.protocols = MeteredServer(
@@ -84,21 +96,21 @@ class PageGateway:
         secret = f"{request.cookies.get(self._cookie)}.{request.headers.get(KEY_HEADER)}"
         user = self._sessions.user_of(secret) if secret.isascii() else None
         if user is None:
-            return _refusal(401, "sign in with a link: edgekube dashboard")
+            return _error_response(401, "not signed in: run edgekube dashboard to get a sign-in link")
         self._authenticated(request, user)
         renew_allowance(request, UNLIMITED)
-        if self._under_way[secret] >= MAX_REQUESTS_PER_SESSION:
-            return _refusal(429, "too many requests of this session")
-        self._under_way[secret] += 1
+        if self._in_flight[secret] >= MAX_REQUESTS_PER_SESSION:
+            return _error_response(429, "this session has too many concurrent requests")
+        self._in_flight[secret] += 1
         task = asyncio.create_task(self._call(request, user))
         try:
-            # Watches and logs end with their session.
+            # Stop watches and log streams when their session expires.
             while not task.done() and self._sessions.user_of(secret):
-                await asyncio.wait((task,), timeout=BEAT_SECONDS)
-            return task.result() if task.done() else _broken(request)
+                await asyncio.wait((task,), timeout=HEARTBEAT_SECONDS)
+            return task.result() if task.done() else _bad_gateway(request)
         finally:
-            self._under_way -= Counter((secret,))
-            await drop(task)
+            self._in_flight -= Counter((secret,))
+            await cancel_and_wait(task)
 
     async def _call(self, request: web.BaseRequest, user: ClientConfig) -> web.StreamResponse:
         targets = request.query.getall("of", ())
@@ -110,19 +122,19 @@ class PageGateway:
             ):
                 return await self._upstream.watch(request, user, targets=targets)
             if not is_allowed(request.method, request.raw_path):
-                return _refusal(403, "the dashboard does not make this request")
-            async with asyncio.timeout(ANSWER_SECONDS):
+                return _error_response(403, "this request is not allowed through the dashboard")
+            async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
                 body = await request.read()
             return await self._upstream.forward(request, user, body=body)
         except UNREACHABLE:
-            return _broken(request)
+            return _bad_gateway(request)
 
     async def _sign_in(self, request: web.BaseRequest) -> web.Response:
         code = request.headers.get(CODE_HEADER, "")
         cookie = secrets.token_hex(16)
         key = secrets.token_hex(16)
         if not (code.isascii() and await self._sessions.sign_in(code, f"{cookie}.{key}")):
-            return _refusal(401, "the link was used already, or is too old")
+            return _error_response(401, "the sign-in link was already used or has expired")
         response = web.json_response({**self._facts, "key": key}, headers=SECURITY_HEADERS)
         lifetime = SESSION_SECONDS if request.secure else None
         response.set_cookie(
@@ -131,12 +143,15 @@ class PageGateway:
         return response
 
 
-def _broken(request: web.BaseRequest) -> web.Response:
-    """Return that there is no answer; one that has begun can only be cut off."""
+def _bad_gateway(request: web.BaseRequest) -> web.Response:
+    """Return a 502 response that reports that the API server does not respond.
+
+    If part of another response has already been sent to the browser, also abort the connection.
+    """
     if request.writer.output_size and request.transport is not None:
         request.transport.abort()
-    return _refusal(502, "the API server does not answer")
+    return _error_response(502, "the API server does not respond")
 
 
-def _refusal(code: int, message: str) -> web.Response:
+def _error_response(code: int, message: str) -> web.Response:
     return web.json_response({"code": code, "message": message}, status=code, headers=SECURITY_HEADERS)

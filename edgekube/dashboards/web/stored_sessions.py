@@ -1,7 +1,8 @@
-"""
-Links and sessions of the servers' page, as Secrets in kube-system: they outlive a restart, and deleting one ends it.
+"""Store the sign-in links and sessions of the web page as Secrets in kube-system.
 
-A Secret holds only the hash of what the browser has, and is signed: who may write Secrets cannot become somebody else.
+Sessions survive a server restart, and deleting a Secret revokes its session. The browser proves its session
+with a random value, and the Secret holds only a hash of that value. Each Secret is signed, so a user who can
+write Secrets cannot forge a session for another user.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ SESSION = "dashboard-session-"
 LINK_SECONDS = 600
 CLOCK_SLACK_SECONDS = 300
 MAX_PER_USER = 10
-"""One more link ends the user's oldest link or session."""
+"""The maximum number of links and sessions per user. A further link revokes the oldest one."""
 
 
 class _Grant(msgspec.Struct, frozen=True):
@@ -42,7 +43,11 @@ class _Grant(msgspec.Struct, frozen=True):
 
 
 class StoredSessions:
-    """The caller runs `informer`. `access` may impersonate; `key` is one that all servers have."""
+    """Stores the web page's sessions as Secrets. The caller must run `self.informer`.
+
+    The credentials in `access` must have permission to impersonate users. `key` signs the Secrets, and must
+    be the same on all servers.
+    """
 
     def __init__(self, client: Client, access: ClientConfig, *, key: bytes, clock: Clock = time.time) -> None:
         self._client = client
@@ -53,7 +58,11 @@ class StoredSessions:
         self.informer = Informer(client, SECRETS, fields=f"metadata.namespace={NAMESPACE},type={TYPE}")
 
     async def create_link(self, user: str, groups: tuple[str, ...]) -> str:
-        """Return a new code; raises StatusError."""
+        """Create a sign-in link for a user, and return its one-time code.
+
+        Raises:
+            StatusError: The API server rejected the request.
+        """
         async with self._linking:
             own = [
                 (grant.begin, each)
@@ -67,7 +76,11 @@ class StoredSessions:
         return code
 
     async def sign_in(self, code: str, secret: str) -> bool:
-        """Use up a link and begin a session; of two who try at once, the one that deletes it."""
+        """Redeem the one-time code of a sign-in link and start a session.
+
+        Return False if the code is invalid. If two clients redeem the same link at once, only the client that
+        deletes the link's Secret succeeds.
+        """
         link = self.informer.get(_key_of(LINK, code))
         grant = self._read(link)
         if link is None or grant is None or not await self._delete(link):
@@ -78,14 +91,18 @@ class StoredSessions:
         return True
 
     def user_of(self, secret: str) -> ClientConfig | None:
-        """Return who made the link of a session."""
+        """Return credentials that impersonate the session's user, or None if the session is invalid."""
         grant = self._read(self.informer.get(_key_of(SESSION, secret)))
         return (
             self._access._replace(impersonate=grant.user, impersonate_groups=grant.groups) if grant else None
         )
 
     async def prune(self) -> None:
-        """Delete what is not good any more; raises StatusError."""
+        """Delete the Secrets of sign-in links and web sessions that are expired or invalid.
+
+        Raises:
+            StatusError: The API server rejected a request.
+        """
         for each in self.informer:
             if self._read(each) is None:
                 await self._delete(each)
@@ -114,7 +131,8 @@ class StoredSessions:
         if not hmac.compare_digest(secret.data.get("signature", ""), self._sign(secret.metadata.name, text)):
             return None
         grant = msgspec.json.decode(base64.b64decode(text), type=_Grant)
-        # Also a clock that was set back ends it. Without a name nobody would be impersonated.
+        # A grant also expires if the clock is set back. Reject an empty user name, which would skip
+        # impersonation.
         return (
             grant
             if grant.user and -CLOCK_SLACK_SECONDS < self._clock() - grant.begin < grant.seconds

@@ -1,4 +1,4 @@
-"""The page's way to the API: which requests it may make, and passing them on as the signed-in user."""
+"""Forward an allowed set of API requests from the web page, as the signed-in user."""
 
 import asyncio
 import re
@@ -12,31 +12,42 @@ from aiohttp import web
 from edgekube.client.https import lines_of
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.dashboards.web.files import SECURITY_HEADERS
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 
 _NAME = r"[a-z0-9][a-z0-9.-]*"
 _REQUESTS = r"/apis/certificates\.k8s\.io/v1/certificatesigningrequests"
 _QUERY = r"(\?[\w%=&.,+*~-]*)?"
 ALLOWED: Mapping[str, str] = {
-    "GET": rf"(/apis/edgekube\.io/v1/(boards|interruptions|workloadproblems|boards/{_NAME}/history)|{_REQUESTS}"
+    "GET": rf"(/apis/edgekube\.io/v1/(boards|interruptions|workloadproblems|boards/{_NAME}/history)"
+    rf"|{_REQUESTS}"
     r"|/apis/apps/v1/(deployments|statefulsets|daemonsets)"
     rf"|/api/v1/pods|/api/v1/namespaces/{_NAME}/(events|pods|pods/{_NAME}/log)){_QUERY}",
     "POST": r"/apis/authorization\.k8s\.io/v1/selfsubjectaccessreviews",
     "PUT": rf"{_REQUESTS}/{_NAME}/approval",
 }
-"""By method. A session is good for nothing else, whatever its user may do: no Secrets, no exec, no proxy."""
-BEAT_SECONDS = 3.0
-ANSWER_SECONDS = 8.0
+"""The patterns of the allowed request targets, by HTTP method.
+
+A session cannot make any other request, regardless of its user's permissions. This excludes Secrets, exec and
+proxy.
+"""
+HEARTBEAT_SECONDS = 3.0
+RESPONSE_TIMEOUT_SECONDS = 8.0
 UNREACHABLE = (aiohttp.ClientError, OSError)
 
 
 def is_allowed(method: str, target: str) -> bool:
-    """Tell whether the page may make a request; `target` is path and query as they were sent."""
+    """Return whether the web page may send this request to the API server.
+
+    `target` is the raw path and query string of the request.
+    """
     return method in ALLOWED and re.fullmatch(ALLOWED[method], target, re.ASCII) is not None
 
 
 class ApiUpstream:
-    """Connections to one API server; use with `async with`. Methods take who asks, and raise UNREACHABLE."""
+    """A connection pool to one API server. Use it with `async with`.
+
+    Its methods raise one of the `UNREACHABLE` exceptions if the server cannot be reached.
+    """
 
     def __init__(self, config: ClientConfig) -> None:
         tls = config.ssl_context() if config.server.startswith("https") else False
@@ -44,7 +55,7 @@ class ApiUpstream:
             connector=aiohttp.TCPConnector(ssl=tls, limit=0),
             auto_decompress=False,
             cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(total=None, connect=ANSWER_SECONDS),
+            timeout=aiohttp.ClientTimeout(total=None, connect=RESPONSE_TIMEOUT_SECONDS),
         )
 
     async def __aenter__(self) -> Self:
@@ -56,54 +67,70 @@ class ApiUpstream:
     async def forward(
         self, request: web.BaseRequest, user: ClientConfig, *, body: bytes
     ) -> web.StreamResponse:
-        """Pass a request on, and its answer back as it comes."""
+        """Forward a request to the API server and stream the response back.
+
+        Args:
+            request: The browser's request.
+            user: The credentials of the signed-in user.
+            body: The request body, which the caller has already read.
+        """
         coding = "gzip" if "gzip" in request.headers.get("Accept-Encoding", "") else "identity"
         async with self._open(
             user, request.raw_path, method=request.method, body=body, coding=coding
-        ) as answer:
-            kept = {
-                name: answer.headers[name]
+        ) as api_response:
+            content_headers = {
+                name: api_response.headers[name]
                 for name in ("Content-Type", "Content-Encoding")
-                if name in answer.headers
+                if name in api_response.headers
             }
-            response = web.StreamResponse(status=answer.status, headers=SECURITY_HEADERS | kept)
+            response = web.StreamResponse(
+                status=api_response.status, headers=SECURITY_HEADERS | content_headers
+            )
             await response.prepare(request)
-            async for piece in answer.content.iter_any():
-                await response.write(piece)
+            async for chunk in api_response.content.iter_any():
+                await response.write(chunk)
         return response
 
     async def watch(
         self, request: web.BaseRequest, user: ClientConfig, *, targets: Sequence[str]
     ) -> web.StreamResponse:
-        """
-        Answer with the events of several watches, until the first ends: browsers keep six connections a host.
+        """Multiplex several watches into one response, until the first of them ends.
 
-        A line is `<number of the target> <event>`; an empty one says that the API server has just answered.
+        Browsers open at most six connections per host, so the watches must share one. Each line is `<target
+        index> <event>`. An empty line is a heartbeat that confirms that the API server responds.
+
+        Args:
+            request: The browser's request.
+            user: The credentials of the signed-in user.
+            targets: The path and query of each watch.
         """
         response = web.StreamResponse(headers=SECURITY_HEADERS | {"Content-Type": "application/x-ndjson"})
         await response.prepare(request)
 
         async def follow(number: int, target: str) -> None:
-            async with self._open(user, target) as answer:
-                if answer.status != 200:
+            async with self._open(user, target) as api_response:
+                if api_response.status != 200:
                     await response.write(b'%d {"type":"ERROR"}\n' % number)
                     return
-                async for line in lines_of(answer.content):
+                async for line in lines_of(api_response.content):
                     await response.write(b"%d %b\n" % (number, line))
 
         async def beat() -> None:
             while True:
-                async with asyncio.timeout(ANSWER_SECONDS), self._open(user, "/livez") as answer:
-                    answer.raise_for_status()
-                    await answer.read()
+                async with (
+                    asyncio.timeout(RESPONSE_TIMEOUT_SECONDS),
+                    self._open(user, "/livez") as api_response,
+                ):
+                    api_response.raise_for_status()
+                    await api_response.read()
                 await response.write(b"\n")
-                await asyncio.sleep(BEAT_SECONDS)
+                await asyncio.sleep(HEARTBEAT_SECONDS)
 
         tasks = [asyncio.create_task(each) for each in (beat(), *map(follow, range(len(targets)), targets))]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            await drop(*tasks)
+            await cancel_and_wait(*tasks)
         return response
 
     def _open(

@@ -1,4 +1,8 @@
-"""Prepares the pod of each CronJob that is pinned to a node, by a dry run: no node runs what admission would refuse."""
+"""Prepares pods for CronJobs that are pinned to a node, so that the node can run them while offline.
+
+The hub creates each pod with a dry run and sends the result to the node in advance. A node therefore never
+runs a pod that admission would reject.
+"""
 
 import asyncio
 import re
@@ -8,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from edgekube.api.edge.cron_pods import SCHEDULE_ANNOTATION, CronSchedule
-from edgekube.api.edge.offline_pods import pinned_node, stops_when_cut_off
+from edgekube.api.edge.offline_pods import pinned_node, stops_when_offline
 from edgekube.api.errors import StatusError
 from edgekube.api.helpers.node_affinity import matches_node
 from edgekube.api.kinds.batch_v1 import CRON_JOBS
@@ -22,20 +26,30 @@ from edgekube.control.informer import Informers
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.reconcile import Controller
 
-ADMIT_SECONDS = 900.0
-REFUSED_SECONDS = 60.0
-"""Until admission is asked again."""
-FIRST_ROUND_SECONDS = 2.0
+READMIT_SECONDS = 900.0
+"""The time until an admitted pod is submitted to admission again."""
+REJECTED_RETRY_SECONDS = 60.0
+"""The time until a rejected pod is submitted to admission again."""
+INITIAL_SYNC_SECONDS = 2.0
+"""The longest time that nodes wait for these pods when the hub starts.
+
+The wait is limited because an admission webhook may itself run on a waiting node.
+"""
 POLL_SECONDS = 0.05
-"""How long nodes wait for these pods at the hub's start: a webhook may need those nodes."""
+"""The interval at which the starting hub checks whether all pods are prepared."""
 MAX_PER_NODE = 48
+"""The maximum number of prepared pods on one node."""
 MAX_PER_NAMESPACE = 32
+"""The maximum number of prepared pods of one namespace on one node.
+
+It is below `MAX_PER_NODE`, so that one namespace cannot use all of them.
+"""
 MAX_POD_BYTES = 32 << 10
-"""On one node; no namespace has all places."""
+"""The maximum size of a prepared pod, encoded as JSON."""
 
 
-def draft(owner: batch_v1.CronJob) -> core_v1.Pod | None:
-    """Return the pod to admit; None if a node cannot run the CronJob by itself."""
+def draft_pod(owner: batch_v1.CronJob) -> core_v1.Pod | None:
+    """Build the pod to submit to admission, or None if a node cannot run the CronJob alone."""
     job = owner.spec.job_template.spec
     if job is None or job.suspend or owner.metadata.deletion_timestamp or "@every" in owner.spec.schedule:
         return None
@@ -54,13 +68,13 @@ def draft(owner: batch_v1.CronJob) -> core_v1.Pod | None:
     )
     return (
         pod
-        if pod.spec.node_name and is_one_pod and not needs_server and not stops_when_cut_off(pod)
+        if pod.spec.node_name and is_one_pod and not needs_server and not stops_when_offline(pod)
         else None
     )
 
 
 def schedule_of(owner: batch_v1.CronJob) -> CronSchedule:
-    """Return what the node is told of a CronJob."""
+    """Extract the scheduling settings that a node needs to run a CronJob while offline."""
     spec = owner.spec
     job = owner.spec.job_template.spec
     offset = datetime.now().astimezone().utcoffset()
@@ -76,7 +90,10 @@ def schedule_of(owner: batch_v1.CronJob) -> CronSchedule:
 
 
 class CronPods:
-    """Fills `pods`. Keys are those of CronJobs."""
+    """A controller that keeps one admitted pod in `pods` for each CronJob that is pinned to a node.
+
+    Each pod has the namespace and name of its CronJob.
+    """
 
     def __init__(self, client: Client, informers: Informers) -> None:
         self.pods: ObjectCache[core_v1.Pod] = ObjectCache()
@@ -90,23 +107,27 @@ class CronPods:
         self._cron_jobs.subscribe(self._changed)
 
     async def announce_synced(self) -> None:
-        """Set `pods.synced`: a node that resynced before would drop its pods and their Secrets, and get them again."""
+        """Set `pods.synced` when the initial pods are prepared, or after a short timeout.
+
+        A node that resynchronized earlier would delete its prepared pods and their Secrets, and then receive
+        them again.
+        """
         await self._cron_jobs.synced.wait()
-        wanted = sum(draft(each) is not None for each in self._cron_jobs)
-        for _ in range(round(FIRST_ROUND_SECONDS / POLL_SECONDS)):
-            if len(self.pods) < wanted:
+        expected_count = sum(draft_pod(each) is not None for each in self._cron_jobs)
+        for _ in range(round(INITIAL_SYNC_SECONDS / POLL_SECONDS)):
+            if len(self.pods) < expected_count:
                 await asyncio.sleep(POLL_SECONDS)
         self.pods.synced.set()
 
     async def reconcile(self, key: Key) -> float | None:
-        """Have one pod admitted."""
+        """Submit the pod of one CronJob to admission, and store the result in `pods`."""
         owner = self._cron_jobs.get(key)
-        if owner is None or (wanted := draft(owner)) is None:
+        if owner is None or (desired_pod := draft_pod(owner)) is None:
             self.pods.delete(key)
             return None
-        if (pod := await self._admit(key, wanted)) is None:
+        if (pod := await self._admit(key, desired_pod)) is None:
             self.pods.delete(key)
-            return REFUSED_SECONDS
+            return REJECTED_RETRY_SECONDS
         self._version += 1
         meta = meta_v1.ObjectMeta(
             name=key.name,
@@ -120,12 +141,13 @@ class CronPods:
             },
         )
         self.pods.set(core_v1.Pod(metadata=meta, spec=pod.spec))
-        return ADMIT_SECONDS
+        return READMIT_SECONDS
 
     async def _admit(self, key: Key, pod: core_v1.Pod) -> core_v1.Pod | None:
+        """Create the pod with a dry run. Return the admitted pod, or None if it is rejected."""
         body = msgspec.json.encode(pod)
         node = self._nodes.get(Key("", pod.spec.node_name))
-        # Whoever joins may have any free name: the other labels count, too.
+        # A joining node can choose any unused name, so its other labels must match too.
         if node is None or not matches_node(pod.spec, node.metadata.name, node.metadata.labels):
             return None
         others = [
@@ -146,7 +168,8 @@ class CronPods:
             if error.code >= 500:
                 raise
             return None
-        # The random name of the token's volume would have the pod sent again each time.
+        # The token volume gets a fixed name. With its random name, the pod would be sent again after every
+        # dry run.
         return msgspec.json.decode(
             re.sub(rb'"kube-api-access-\w{5}"', b'"kube-api-access-cron"', raw), type=core_v1.Pod
         )

@@ -1,4 +1,7 @@
-"""Difference between the objects a node should have and those it has. Pure."""
+"""Computes the difference between the objects that a node should have and those that it has.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -8,21 +11,21 @@ from edgekube.hub.object_refs import CLAIMS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from edgekube.transport.wire import ObjectDelta
 
 MAX_MESSAGE_BYTES = 256 << 10
-"""Bytes of objects in one message, unless one object alone is larger."""
+"""The maximum total size of the objects in one message. A larger object is sent in a message of its own."""
 SEND_ORDER = {CONFIG_MAPS: 0, SECRETS: 1, CLAIMS: 2, VOLUMES: 3, SUBSCRIPTIONS_PATH: 6, PODS: 9}
-"""What pods refer to goes first."""
+"""The order in which resources are sent, lowest first. Pods come after the objects that they refer to."""
 
 
 @dataclass(frozen=True, slots=True)
 class ObjectDiff:
-    """Objects to send, and objects to delete."""
+    """The objects that must be sent to a node, and those that the node must delete."""
 
     changed: tuple[ObjectRef, ...]
     removed: tuple[ObjectRef, ...]
 
 
 def diff_versions(desired: Mapping[ObjectRef, str], known: Mapping[ObjectRef, str]) -> ObjectDiff:
-    """Compare versions by object."""
+    """Compare the desired version of each object with the version that the node has."""
     differing = {ref for ref, _version in desired.items() ^ known.items()}
     changed = [ref for ref in differing if ref in desired]
     changed.sort(key=lambda ref: (SEND_ORDER.get(ref.path, 5), ref))
@@ -30,7 +33,7 @@ def diff_versions(desired: Mapping[ObjectRef, str], known: Mapping[ObjectRef, st
 
 
 def split_messages(deltas: Iterable[ObjectDelta]) -> Iterator[tuple[ObjectDelta, ...]]:
-    """Cut into messages."""
+    """Split object changes into batches of at most `MAX_MESSAGE_BYTES`, one for each message."""
     batch: list[ObjectDelta] = []
     size = 0
     for delta in deltas:

@@ -1,8 +1,11 @@
-"""
-Decides which nodes get which endpoints (see `control.on_demand`).
+"""Decides which nodes receive the endpoints of which Services (see `api.edge.endpoints_on_demand`).
 
-A small Service that rarely changes goes to all, so that it answers at once, and offline, where it was never used.
-Once it is large or has spent its allowance of changes, it is sent on demand: then its changes cost other nodes nothing.
+The endpoints of a small Service that rarely changes are sent to all nodes. Any node can then reach the
+Service immediately, even if it is offline and has never used the Service.
+
+A Service that is large, or has used up its budget of changes, is sent on demand. All nodes receive only a
+small sample of its endpoints, and only the nodes that use the Service receive the full list. Its changes then
+cause no traffic for the other nodes.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -19,32 +22,44 @@ from edgekube.hub.object_refs import SLICES, ObjectRef
 from edgekube.lib.rate_limit import TokenBucket
 
 SHARED_CHANGES = 20
+"""The number of changes of a Service that are sent to all nodes before it is sent on demand."""
 SAMPLE_RENEWALS = 3
+"""The number of times that the sample of a Service can be renewed in a burst."""
 REFILL_SECONDS = 3600.0
-"""Changes of a Service that all nodes get, and renewals of its sample; one more of each every REFILL_SECONDS."""
-CALM_SECONDS = 30.0
-"""Without a change, after which a sample is renewed, or a small Service goes to all again."""
+"""The time after which a Service earns one more shared change and one more sample renewal."""
+SETTLE_SECONDS = 30.0
+"""The time without a change after which a sample is renewed, or a small Service is sent to all nodes again.
+"""
 UPDATES_PER_SECOND = 200
-MAX_GATHER_SECONDS = 5.0
-"""Changes of a Service that many nodes use are gathered, to make no more messages than that."""
-SERVERS = Key("default", "kubernetes")
-"""The Service that every node needs."""
+"""The target message rate for one Service.
+
+Changes of a Service that many nodes use are batched to stay below it.
+"""
+MAX_BATCH_SECONDS = 5.0
+"""The longest time that a change is delayed for batching."""
+API_SERVICE = Key("default", "kubernetes")
+"""The Service of the API server, which is always sent to all nodes."""
 
 
 @dataclass(slots=True)
 class _ServiceState:
     slices: dict[Key, Slice] = field(default_factory=dict)
     parts: dict[ObjectRef, str] | None = None
-    """Versions of what its users get; None while nothing is sent on demand."""
+    """The versions of the objects for nodes that use the Service, or None if it is not sent on demand."""
     changes: TokenBucket = field(default_factory=lambda: TokenBucket(1 / REFILL_SECONDS, SHARED_CHANGES))
     renewals: TokenBucket = field(default_factory=lambda: TokenBucket(1 / REFILL_SECONDS, SAMPLE_RENEWALS))
 
 
 class EndpointDistribution:
-    """
-    Fills `shared` and `samples` for all nodes, `parts` and `subscriptions` for single ones, when `update` is called.
+    """Turns EndpointSlices into the endpoint objects that are sent to nodes.
 
-    `node_changed(node, seconds)` says that a node is to get something else, within that time.
+    `update` fills four caches. `shared` and `samples` are sent to all nodes. `parts` and `subscriptions` are
+    sent to individual nodes.
+
+    Args:
+        slices: The cache of all EndpointSlices.
+        node_changed: Called with a node name and a delay in seconds when the node's objects have changed. The
+            change must be sent within that delay.
     """
 
     def __init__(self, slices: Lister[Slice], node_changed: Callable[[str, float], None]) -> None:
@@ -55,20 +70,20 @@ class EndpointDistribution:
         self._node_changed = node_changed
         self._services: dict[Key, _ServiceState] = {}
         self._changed: dict[Key, dict[Key, Slice | None]] = {}
-        self._calm_at: dict[Key, float] = {}
+        self._settles_at: dict[Key, float] = {}
         self._hosted: dict[str, dict[ObjectRef, str]] = {}
-        """By node, the parts with its own endpoints."""
+        """For each node, the versions of the partial slices that hold the endpoints on that node."""
         self._used: dict[str, Collection[Key] | None] = {}
         slices.subscribe(self._slice_changed)
 
     def set_used(self, node: str, services: Iterable[tuple[str, str]] | None) -> None:
-        """Note which Services a node uses; None: all."""
+        """Record which Services a node uses, as (namespace, name) pairs. None means all Services."""
         self._used[node] = None if services is None else frozenset(Key(*each) for each in services)
         if self._used[node] == frozenset():
             del self._used[node]
 
     def node_objects(self, node: str) -> dict[ObjectRef, str]:
-        """Return what a node gets besides what all do, and the versions."""
+        """Return the versions of the endpoint objects that are sent specifically to this node."""
         desired = dict(self._hosted.get(node, ()))
         used = self._used.get(node, ())
         for key in map(key_of, self.subscriptions) if used is None else used:
@@ -77,19 +92,26 @@ class EndpointDistribution:
         return desired
 
     def update(self, now: float) -> float | None:
-        """Take up changes of slices; return the seconds until there is more to do. `now` is monotonic."""
+        """Process the EndpointSlice changes since the last call.
+
+        Args:
+            now: The time on the monotonic clock, in seconds.
+
+        Returns:
+            The seconds until the next call is due, or None if nothing is scheduled.
+        """
         changed = self._changed
         self._changed = {}
         for service, slices in changed.items():
             self._apply(service, slices, now=now)
-        for service in [service for service, due in self._calm_at.items() if due <= now]:
-            self._calm_down(service, now)
-        return min(self._calm_at.values()) - now if self._calm_at else None
+        for service in [service for service, due in self._settles_at.items() if due <= now]:
+            self._settle(service, now)
+        return min(self._settles_at.values()) - now if self._settles_at else None
 
     def _slice_changed(self, old: Slice | None, new: Slice | None) -> None:
-        for whole, now in ((old, None), (new, new)):
-            if whole is not None and (service := service_key(whole)) is not None:
-                self._changed.setdefault(service, {})[key_of(whole)] = now
+        for endpoint_slice, current in ((old, None), (new, new)):
+            if endpoint_slice is not None and (service := service_key(endpoint_slice)) is not None:
+                self._changed.setdefault(service, {})[key_of(endpoint_slice)] = current
 
     def _apply(self, service: Key, slices: dict[Key, Slice | None], *, now: float) -> None:
         state = self._services.setdefault(service, _ServiceState())
@@ -99,36 +121,36 @@ class EndpointDistribution:
                 state.slices[key] = new
             else:
                 self._unshare(service, key)
-            self._cut(state, key, old=old, new=new)
+            self._update_parts(state, key, old=old, new=new)
         if not state.slices:
             self._end_on_demand(service, state)
             del self._services[service]
             return
         if state.parts is not None:
-            self._tell_users(service)
-            self._calm_at[service] = now + CALM_SECONDS
+            self._notify_users(service)
+            self._settles_at[service] = now + SETTLE_SECONDS
         if self.samples.get(service) is not None:
             return
-        if service == SERVERS or (is_small(state.slices.values()) and state.changes.take(now)):
-            for whole in state.slices.values():
-                self.shared.set(whole)
+        if service == API_SERVICE or (is_small(state.slices.values()) and state.changes.take(now)):
+            for endpoint_slice in state.slices.values():
+                self.shared.set(endpoint_slice)
         else:
             self._begin_on_demand(service, state)
-            self._calm_at[service] = now + CALM_SECONDS
+            self._settles_at[service] = now + SETTLE_SECONDS
 
     def _unshare(self, service: Key, key: Key) -> None:
-        # Its label may name another Service by now.
-        if (whole := self.shared.get(key)) is not None and service_key(whole) == service:
+        # The slice's label may refer to another Service by now.
+        if (endpoint_slice := self.shared.get(key)) is not None and service_key(endpoint_slice) == service:
             self.shared.delete(key)
 
     def _begin_on_demand(self, service: Key, state: _ServiceState) -> None:
         state.parts = {ObjectRef(SUBSCRIPTIONS_PATH, *service): "1"}
         meta = meta_v1.ObjectMeta(name=service.name, namespace=service.namespace)
         self.subscriptions.set(EndpointSubscription(metadata=meta))
-        for key, whole in state.slices.items():
-            self._cut(state, key, old=None, new=whole)
-        # Users get their parts before all lose the slices.
-        self._tell_users(service, max_seconds=0)
+        for key, endpoint_slice in state.slices.items():
+            self._update_parts(state, key, old=None, new=endpoint_slice)
+        # The nodes that use the Service receive their partial slices before the shared slices are removed.
+        self._notify_users(service, max_seconds=0)
         self.samples.set(sample_of(service, state.slices.values()))
         for key in state.slices:
             self._unshare(service, key)
@@ -136,42 +158,45 @@ class EndpointDistribution:
     def _end_on_demand(self, service: Key, state: _ServiceState) -> None:
         if state.parts is None:
             return
-        for key, whole in state.slices.items():
-            self._cut(state, key, old=whole, new=None)
+        for key, endpoint_slice in state.slices.items():
+            self._update_parts(state, key, old=endpoint_slice, new=None)
         state.parts = None
-        self._calm_at.pop(service, None)
+        self._settles_at.pop(service, None)
         self.samples.delete(service)
         self.subscriptions.delete(service)
-        self._tell_users(service)
+        self._notify_users(service)
 
-    def _calm_down(self, service: Key, now: float) -> None:
+    def _settle(self, service: Key, now: float) -> None:
+        """Renew the sample of a Service that has stopped changing, or send it to all nodes again."""
         state = self._services[service]
         sample = self.samples.get(service)
         slices = state.slices.values()
-        self._calm_at[service] = now + CALM_SECONDS
+        self._settles_at[service] = now + SETTLE_SECONDS
         if sample is None:
-            # All have had the slices for a while.
+            # All nodes have had the full slices for a while.
             self._end_on_demand(service, state)
         elif not is_small(slices) and sample == sample_of(service, slices):
-            del self._calm_at[service]
+            del self._settles_at[service]
         elif not state.renewals.take(now):
-            self._calm_at[service] = now + REFILL_SECONDS
+            self._settles_at[service] = now + REFILL_SECONDS
         elif is_small(slices):
-            for whole in slices:
-                self.shared.set(whole)
+            for endpoint_slice in slices:
+                self.shared.set(endpoint_slice)
             self.samples.delete(service)
         else:
             self.samples.set(sample_of(service, slices))
 
-    def _cut(self, state: _ServiceState, key: Key, *, old: Slice | None, new: Slice | None) -> None:
-        """Bring the parts of one slice up to date."""
+    def _update_parts(self, state: _ServiceState, key: Key, *, old: Slice | None, new: Slice | None) -> None:
+        """Update the per-node parts of one EndpointSlice."""
         if state.parts is None:
             return
         before = by_node(old)
         after = by_node(new)
-        is_alike = old and new and (old.ports, old.address_type) == (new.ports, new.address_type)
+        has_same_ports_and_family = (
+            old and new and (old.ports, old.address_type) == (new.ports, new.address_type)
+        )
         for node in before.keys() | after.keys():
-            if is_alike and before.get(node) == after.get(node):
+            if has_same_ports_and_family and before.get(node) == after.get(node):
                 continue
             name = part_key(key, node)
             ref = ObjectRef(SLICES, *name)
@@ -186,7 +211,7 @@ class EndpointDistribution:
                 del self._hosted[node]
             self._node_changed(node, 0)
 
-    def _tell_users(self, service: Key, *, max_seconds: float = MAX_GATHER_SECONDS) -> None:
+    def _notify_users(self, service: Key, *, max_seconds: float = MAX_BATCH_SECONDS) -> None:
         users = [node for node, used in self._used.items() if used is None or service in used]
         for node in users:
             self._node_changed(node, min((len(users) - 1) / UPDATES_PER_SECOND, max_seconds))

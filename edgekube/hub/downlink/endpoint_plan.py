@@ -1,4 +1,7 @@
-"""Cuts EndpointSlices into what single nodes get of a Service on demand. Pure."""
+"""Splits EndpointSlices into per-node parts and samples, for Services that are sent on demand.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Iterable
 from urllib.parse import quote
@@ -7,61 +10,77 @@ from edgekube.api.edge.endpoints_on_demand import EndpointSample
 from edgekube.api.helpers.endpoint_slices import SERVICE_NAME_LABEL
 from edgekube.api.resource import Key
 from edgekube.api.types import discovery_v1, meta_v1
-from edgekube.transport.digest import OWN_MARK
+from edgekube.transport.digest import PER_NODE_MARKER
 
 SAMPLE_ENDPOINTS = 16
-"""Endpoints in a sample, and in a Service that all nodes are told of, at most."""
+"""The maximum number of endpoints in a sample, and in a Service that is sent to all nodes."""
 
 Slice = discovery_v1.EndpointSlice
 
 
-def by_node(whole: Slice | None) -> dict[str, list[discovery_v1.Endpoint]]:
-    """Return a slice's endpoints by the name of their node, "" for none."""
+def by_node(endpoint_slice: Slice | None) -> dict[str, list[discovery_v1.Endpoint]]:
+    """Group a slice's endpoints by node name. Endpoints without a node are listed under ""."""
     found: dict[str, list[discovery_v1.Endpoint]] = {}
-    for endpoint in whole.endpoints if whole else ():
+    for endpoint in endpoint_slice.endpoints if endpoint_slice else ():
         found.setdefault(endpoint.node_name, []).append(endpoint)
     return found
 
 
-def part_key(whole: Key, node: str) -> Key:
-    """Return the key of a slice's part."""
-    return Key(whole.namespace, f"{whole.name}{OWN_MARK}{quote(node, safe='')}")
+def part_key(slice_key: Key, node: str) -> Key:
+    """Return the key of the partial slice that holds the endpoints on one node."""
+    return Key(slice_key.namespace, f"{slice_key.name}{PER_NODE_MARKER}{quote(node, safe='')}")
 
 
-def part_of(whole: Slice, node: str, endpoints: Iterable[discovery_v1.Endpoint]) -> Slice:
-    """Return the slice that holds the endpoints of one node."""
-    meta = whole.metadata
+def part_of(endpoint_slice: Slice, node: str, endpoints: Iterable[discovery_v1.Endpoint]) -> Slice:
+    """Build the partial EndpointSlice that holds the endpoints on one node.
+
+    Args:
+        endpoint_slice: The full slice, which provides the Service name, address type and ports.
+        node: The node name, which becomes part of the new slice's name.
+        endpoints: The endpoints on that node.
+    """
+    meta = endpoint_slice.metadata
     return Slice(
         metadata=meta_v1.ObjectMeta(
             name=part_key(Key(meta.namespace, meta.name), node).name,
             namespace=meta.namespace,
             labels={SERVICE_NAME_LABEL: meta.labels[SERVICE_NAME_LABEL]},
         ),
-        address_type=whole.address_type,
-        ports=whole.ports,
+        address_type=endpoint_slice.address_type,
+        ports=endpoint_slice.ports,
         endpoints=tuple(endpoints),
     )
 
 
 def is_small(slices: Iterable[Slice]) -> bool:
-    """Tell whether a Service costs nodes no more than its sample would."""
-    return sum(len(whole.endpoints) or 1 for whole in slices) <= SAMPLE_ENDPOINTS
+    """Return True if a Service has no more endpoints than fit in a sample."""
+    return sum(len(endpoint_slice.endpoints) or 1 for endpoint_slice in slices) <= SAMPLE_ENDPOINTS
 
 
 def sample_of(service: Key, slices: Iterable[Slice]) -> EndpointSample:
-    """Return some of a Service's ready endpoints: the oldest of each slice, both families in turn."""
+    """Select a sample of a Service's ready endpoints.
+
+    The oldest endpoints of each slice come first, and IPv4 and IPv6 slices alternate.
+    """
     ordered = sorted(slices, key=lambda whole: whole.metadata.name)
-    turns: dict[str, int] = {}
+    family_counts: dict[str, int] = {}
     ranked = []
-    for number, whole in enumerate(ordered):
-        turn = turns[whole.address_type] = turns.get(whole.address_type, 0) + 1
-        ready = [e for e in whole.endpoints if e.conditions is None or e.conditions.ready is not False]
-        ranked += [(place, turn, number, endpoint) for place, endpoint in enumerate(ready[:SAMPLE_ENDPOINTS])]
+    for number, endpoint_slice in enumerate(ordered):
+        family_rank = family_counts[endpoint_slice.address_type] = (
+            family_counts.get(endpoint_slice.address_type, 0) + 1
+        )
+        ready = [
+            e for e in endpoint_slice.endpoints if e.conditions is None or e.conditions.ready is not False
+        ]
+        ranked += [
+            (position, family_rank, number, endpoint)
+            for position, endpoint in enumerate(ready[:SAMPLE_ENDPOINTS])
+        ]
     chosen: dict[int, list[discovery_v1.Endpoint]] = {}
-    for _place, _turn, number, endpoint in sorted(ranked)[:SAMPLE_ENDPOINTS]:
+    for _position, _family_rank, number, endpoint in sorted(ranked)[:SAMPLE_ENDPOINTS]:
         chosen.setdefault(number, []).append(endpoint)
     return EndpointSample(
         metadata=meta_v1.ObjectMeta(name=service.name, namespace=service.namespace),
-        # No node has that name.
+        # "_sample" is not a valid node name, so it cannot collide with a node's part.
         slices=tuple(part_of(ordered[number], "_sample", endpoints) for number, endpoints in chosen.items()),
     )

@@ -30,7 +30,14 @@ class NodeMessenger:
         self._downlink.send_now(node)
 
     def reply(self, node: str, reply: Reply, *, epoch: str) -> None:
-        """Answer a request that was sent in `epoch`, unless the agent has restarted and reuses its IDs."""
+        """Queue the reply to a node's request.
+
+        Args:
+            node: The name of the node.
+            reply: The reply to send.
+            epoch: Identifies the run of the agent that sent the request. If the agent has restarted since,
+                the reply is dropped, because the agent reuses request IDs.
+        """
         session = self._sessions.get_or_create(node)
         if session.receiver.epoch == epoch:
             session.pending_replies.append((MessageKind.REPLY, reply))

@@ -1,4 +1,7 @@
-"""The objects that each node gets of its own: its pods, what they refer to, policies and endpoints."""
+"""Computes the objects that are specific to each node.
+
+These are the node's pods, the objects that those pods refer to, network policies and endpoints.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache, partial
@@ -46,7 +49,7 @@ from edgekube.node_state.network_policy import PEER_SLICES_PATH
 from edgekube.transport.wire import ObjectDelta
 
 DNS_CONFIG_MAP = ObjectRef(CONFIG_MAPS, *DNS_CONFIG)
-"""What every node gets though no pod may name it."""
+"""The DNS configuration, which every node receives even if no pod refers to it."""
 PER_NODE_RESOURCES: tuple[AnyResource, ...] = (
     core.PODS,
     core.CONFIG_MAPS,
@@ -62,7 +65,14 @@ PER_NODE_RESOURCES: tuple[AnyResource, ...] = (
 
 
 class NodeObjects:
-    """Calls `node_changed(node, seconds)` when a node is to get something else, within that time."""
+    """Tracks which node-specific objects each node should have.
+
+    Args:
+        informers: The caches from which the objects are read.
+        node_changed: Called with a node name and a delay in seconds when the node's objects have changed. The
+            change must be sent within that delay.
+        cron_pods: The pods that are prepared for CronJobs pinned to a node.
+    """
 
     def __init__(
         self,
@@ -74,14 +84,14 @@ class NodeObjects:
         self._node_changed = node_changed
         self._versions = ViewVersions()
         self._references: dict[str, tuple[core_v1.Pod, frozenset[ObjectRef]]] = {}
-        """By uid. Replicas share one set."""
+        """The references of each pod, by UID. Replicas share one set to save memory."""
         self._shared = lru_cache(64)(frozenset[ObjectRef])
         self._nodes = informers.of(core.NODES)
         self._caches: dict[str, ObjectCache[Any]] = {
             resource_path(r): informers.of(r) for r in PER_NODE_RESOURCES
         }
         pods: Informer[core_v1.Pod] = informers.of(core.PODS)
-        # The indexes subscribe before our handlers, so that these never read outdated ones.
+        # The indexes subscribe before the handlers below, so that the handlers never read an outdated index.
         self._pods_by_node = informers.index(core.PODS, node_of)
         self._pods_by_reference = Index(
             pods, lambda pod: self._references_of(pod) if pod.spec.node_name else ()
@@ -105,36 +115,36 @@ class NodeObjects:
         self.endpoints = EndpointDistribution(informers.of(discovery.ENDPOINT_SLICES), node_changed)
         self._caches |= {SLICES: self.endpoints.parts, SUBSCRIPTIONS_PATH: self.endpoints.subscriptions}
 
-    def deltas(self, found: ObjectDiff, desired: Mapping[ObjectRef, str]) -> Iterable[ObjectDelta]:
-        """Yield a difference as it is sent."""
-        for ref in found.changed:
+    def deltas(self, diff: ObjectDiff, desired: Mapping[ObjectRef, str]) -> Iterable[ObjectDelta]:
+        """Yield the changed and removed objects of a diff in the form that is sent to a node."""
+        for ref in diff.changed:
             obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
             if obj is not None:
                 yield object_delta(ref, desired[ref], obj)
-        for ref in found.removed:
+        for ref in diff.removed:
             yield ObjectDelta(ref.path, ref.namespace, ref.name, "", b"")
 
     def versions(self, node: str) -> dict[ObjectRef, str]:
-        """Return what a node should have of its own: its pods, and what they refer to."""
+        """Return the version of each node-specific object that the node should have."""
         desired = self.endpoints.node_objects(node)
-        held = self._pods_by_node.of(node)
-        ahead = self._cron_pods_by_node.of(node)
-        desired |= self._policies.node_objects(node, held + ahead)
+        pods = self._pods_by_node.of(node)
+        cron_pods = self._cron_pods_by_node.of(node)
+        desired |= self._policies.node_objects(node, pods + cron_pods)
         self._add_version(desired, DNS_CONFIG_MAP)
-        referred: set[ObjectRef] = set()
-        for path, pod in (*product([PODS], held), *product([CRON_PODS_PATH], ahead)):
+        referenced: set[ObjectRef] = set()
+        for path, pod in (*product([PODS], pods), *product([CRON_PODS_PATH], cron_pods)):
             ref = ObjectRef(path, pod.metadata.namespace, pod.metadata.name)
             desired[ref] = self._versions.version(ref, pod)
-            referred |= self._references_of(pod)
-        if SELECTED_BUNDLES in referred:
-            referred.update(*map(self._selected_bundles, held + ahead))
-        for ref in referred:
+            referenced |= self._references_of(pod)
+        if SELECTED_BUNDLES in referenced:
+            referenced.update(*map(self._selected_bundles, pods + cron_pods))
+        for ref in referenced:
             obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
             if obj is None:
                 continue
             desired[ref] = self._versions.version(ref, obj)
             if ref.path == CLAIMS and obj.spec.volume_name:
-                for needed in self._behind_claim(node, obj):
+                for needed in self._claim_dependencies(node, obj):
                     self._add_version(desired, needed)
         for volume in self._released_volumes.of("going"):
             if self._has_volume_data(node, volume):
@@ -155,8 +165,12 @@ class NodeObjects:
                 if matches(source.label_selector, bundle.metadata.labels):
                     yield ObjectRef(TRUST_BUNDLES_PATH, *key_of(bundle))
 
-    def _behind_claim(self, node: str, claim: core_v1.PersistentVolumeClaim) -> Iterable[ObjectRef]:
-        """Yield a claim's volume and what it is mounted with; anybody may name another's volume in a claim."""
+    def _claim_dependencies(self, node: str, claim: core_v1.PersistentVolumeClaim) -> Iterable[ObjectRef]:
+        """Yield references to a claim's volume and to the objects needed to mount it.
+
+        Any user can name another user's volume in a claim, so the Secrets and the VolumeAttachment are
+        included only if the volume is bound to this claim.
+        """
         yield ObjectRef(VOLUMES, "", claim.spec.volume_name)
         volume = self._caches[VOLUMES].get(Key("", claim.spec.volume_name))
         if volume is not None and is_bound_to_claim(volume, claim):
@@ -170,7 +184,7 @@ class NodeObjects:
             desired[ref] = self._versions.version(ref, obj)
 
     def _has_volume_data(self, node: str, volume: core_v1.PersistentVolume) -> bool:
-        """Tell whether a volume's data is on that node, whose turn it is to remove it."""
+        """Return True if the volume's data is on this node, which must then delete it."""
         found = self._nodes.get(Key("", node))
         return (
             found is not None
@@ -190,25 +204,25 @@ class NodeObjects:
                 self._nodes_using(ObjectRef(path, *key_of(obj))) | self._nodes_using(SELECTED_BUNDLES)
             )
         if path in {POLICIES, NAMESPACES}:
-            return lambda _obj: ()  # Who has to look at them, the policies' facts say.
+            return lambda _obj: ()  # The policy resolver notifies the affected nodes itself.
         return lambda obj: self._nodes_using(ObjectRef(path, *key_of(obj)))
 
     def _nodes_using(self, ref: ObjectRef) -> set[str]:
-        """Return the nodes that get an object because their pods name it, or because all get it."""
-        users = {pod.spec.node_name for pod in self._pods_naming(ref)}
+        """Return the nodes that receive an object, through their pods or because all nodes do."""
+        users = {pod.spec.node_name for pod in self._pods_referencing(ref)}
         users.update(*map(self._nodes_of_volume, self._volumes_by_secret.of(ref)))
         return users | self._node_names() if ref == DNS_CONFIG_MAP else users
 
     def _nodes_of_volume(self, volume: Any) -> Iterable[str]:
-        """Return the nodes that use a volume, and those that have to remove it."""
+        """Return the nodes that use a volume, and those that must delete its data."""
         ref = volume.spec.claim_ref
-        users = self._pods_naming(ObjectRef(CLAIMS, ref.namespace, ref.name)) if ref else ()
+        users = self._pods_referencing(ObjectRef(CLAIMS, ref.namespace, ref.name)) if ref else ()
         nodes = {pod.spec.node_name for pod in users}
         if is_being_reclaimed(volume):
             nodes |= {name for name in self._node_names() if self._has_volume_data(name, volume)}
         return nodes
 
-    def _pods_naming(self, ref: ObjectRef) -> tuple[core_v1.Pod, ...]:
+    def _pods_referencing(self, ref: ObjectRef) -> tuple[core_v1.Pod, ...]:
         return self._pods_by_reference.of(ref) + self._cron_pods_by_reference.of(ref)
 
     def _node_names(self) -> set[str]:

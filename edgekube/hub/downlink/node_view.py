@@ -1,8 +1,8 @@
-"""
-Objects as a node sees them, with a version for each.
+"""Reduces API objects to the fields that nodes need, and computes a version for each.
 
-What a node need not know is left out, and what changes without meaning anything to the node does
-not change the version: a pod's status as the node itself reported it, a node's heartbeats.
+The version is a hash of the content, and a node receives an object again only when this version changes.
+Changes that do not matter to a node leave the version unchanged. Examples are the pod status that the node
+itself reported, and the heartbeats of Nodes.
 """
 
 from collections.abc import Callable, Mapping
@@ -41,24 +41,29 @@ KUBELET_CONDITIONS = frozenset(
     }
 )
 """Pod conditions that the node reports itself."""
-SHARED_CHARACTERS = 1024
-READ_PREFIXES = ("edgekube.io/", "kubernetes.io/", "service.kubernetes.io/", "endpointslice.kubernetes.io/")
+MAX_METADATA_CHARACTERS = 1024
+"""The limit for the total length of the labels of a Service or EndpointSlice that is sent to nodes.
+
+The same limit applies to its annotations.
+"""
+AGENT_PREFIXES = ("edgekube.io/", "kubernetes.io/", "service.kubernetes.io/", "endpointslice.kubernetes.io/")
+"""The prefixes of the labels and annotations that agents may read. They are kept first."""
 
 
 def _pod(pod: core_v1.Pod) -> core_v1.Pod:
-    """Return what of a pod matters to its node: not the status that it reported itself."""
+    """Return the pod without the parts of its status that its node reports."""
     status = pod.status
-    foreign = tuple(
+    other_conditions = tuple(
         core_v1.PodCondition(type=c.type, status=c.status)
         for c in status.conditions
         if c.type not in KUBELET_CONDITIONS and c.type != CUT_OFF
     )
     phase = status.phase if status.phase in TERMINAL_PHASES else ""
-    return replace(pod, status=core_v1.PodStatus(phase=phase, conditions=foreign))
+    return replace(pod, status=core_v1.PodStatus(phase=phase, conditions=other_conditions))
 
 
 def is_same_to_node(old: core_v1.Pod, new: core_v1.Pod) -> bool:
-    """Tell whether a pod changed in nothing but what its node reported."""
+    """Return True if two versions of a pod differ only in the status that its node reported."""
     return (
         old.spec == new.spec
         and replace(old.metadata, resource_version=new.metadata.resource_version) == new.metadata
@@ -67,7 +72,7 @@ def is_same_to_node(old: core_v1.Pod, new: core_v1.Pod) -> bool:
 
 
 def _node(node: core_v1.Node) -> core_v1.Node:
-    """Return what nodes need: addresses, pod CIDRs, labels, and whether it is about to go; no heartbeats."""
+    """Reduce a Node to its addresses, pod CIDRs, metadata and signs of removal."""
     meta = node.metadata
     return core_v1.Node(
         metadata=meta_v1.ObjectMeta(
@@ -91,33 +96,40 @@ def _node(node: core_v1.Node) -> core_v1.Node:
     )
 
 
-def _shared(obj: Any) -> Any:
-    """Return a Service or an EndpointSlice with little metadata: every board keeps them, whoever wrote them."""
+def _trim_metadata(obj: Any) -> Any:
+    """Limit the metadata of a Service or EndpointSlice.
+
+    Every node stores these objects, regardless of which user created them.
+    """
     meta = obj.metadata
-    kept = replace(
-        meta, labels=_few(meta.labels), annotations=_few(meta.annotations), finalizers=(), owner_references=()
+    trimmed = replace(
+        meta,
+        labels=_limit_size(meta.labels),
+        annotations=_limit_size(meta.annotations),
+        finalizers=(),
+        owner_references=(),
     )
-    return replace(obj, metadata=kept)
+    return replace(obj, metadata=trimmed)
 
 
-def _few(pairs: Mapping[str, str]) -> dict[str, str]:
-    """Return what fits into SHARED_CHARACTERS, first what agents may read."""
+def _limit_size(pairs: Mapping[str, str]) -> dict[str, str]:
+    """Return the entries that fit in `MAX_METADATA_CHARACTERS`, preferring `AGENT_PREFIXES`."""
     kept = {}
-    left = SHARED_CHARACTERS
-    for name in sorted(pairs, key=lambda name: not name.startswith(READ_PREFIXES)):
-        if (size := len(name) + len(pairs[name])) <= left:
+    remaining = MAX_METADATA_CHARACTERS
+    for name in sorted(pairs, key=lambda name: not name.startswith(AGENT_PREFIXES)):
+        if (size := len(name) + len(pairs[name])) <= remaining:
             kept[name] = pairs[name]
-            left = left - size
+            remaining = remaining - size
     return kept
 
 
 def _policy(policy: networking_v1.NetworkPolicy) -> networking_v1.NetworkPolicy:
-    """Return what is enforced."""
+    """Reduce a NetworkPolicy to its identity and spec."""
     meta = policy.metadata
-    kept = meta_v1.ObjectMeta(
+    trimmed = meta_v1.ObjectMeta(
         name=meta.name, namespace=meta.namespace, uid=meta.uid, resource_version=meta.resource_version
     )
-    return networking_v1.NetworkPolicy(metadata=kept, spec=policy.spec)
+    return networking_v1.NetworkPolicy(metadata=trimmed, spec=policy.spec)
 
 
 def _name_and_labels(meta: meta_v1.ObjectMeta) -> meta_v1.ObjectMeta:
@@ -126,13 +138,13 @@ def _name_and_labels(meta: meta_v1.ObjectMeta) -> meta_v1.ObjectMeta:
     )
 
 
-def _namespace(space: core_v1.Namespace) -> core_v1.Namespace:
-    """Return what policies ask of a namespace: its labels."""
-    return core_v1.Namespace(metadata=_name_and_labels(space.metadata))
+def _namespace(namespace: core_v1.Namespace) -> core_v1.Namespace:
+    """Reduce a Namespace to its identity and the labels that network policies select on."""
+    return core_v1.Namespace(metadata=_name_and_labels(namespace.metadata))
 
 
 def _trust_bundle(bundle: certificates_v1.ClusterTrustBundle) -> TrustBundle:
-    """Return what volumes choose a bundle by, and its certificates without what is between them."""
+    """Reduce a ClusterTrustBundle to its name, labels, signer and bare certificates."""
     return TrustBundle(
         metadata=_name_and_labels(bundle.metadata),
         signer_name=bundle.spec.signer_name,
@@ -142,12 +154,12 @@ def _trust_bundle(bundle: certificates_v1.ClusterTrustBundle) -> TrustBundle:
 
 @lru_cache(2)
 def _anchors(pem: str) -> tuple[str, ...]:
-    """A bundle that has changed goes to many nodes."""
+    """Parse a PEM bundle. The result is cached, because a changed bundle is sent to many nodes."""
     return tuple(each.pem for each in read_certificates(pem))
 
 
 def _resource_claim(claim: resource_v1.ResourceClaim) -> ClaimedDevices:
-    """Return which devices of which node are whose."""
+    """Reduce a ResourceClaim to its allocated devices, their node and the pods that use them."""
     meta = claim.metadata
     results = results_of(claim)
     own = [each for each in results if each.driver == DRIVER]
@@ -166,65 +178,79 @@ def _resource_claim(claim: resource_v1.ResourceClaim) -> ClaimedDevices:
 
 SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     NODES: _node,
-    "v1/services": _shared,
-    SLICES: _shared,
+    "v1/services": _trim_metadata,
+    SLICES: _trim_metadata,
     POLICIES: _policy,
     NAMESPACES: _namespace,
     RESOURCE_CLAIMS_PATH: _resource_claim,
     TRUST_BUNDLES_PATH: _trust_bundle,
 }
-"""Path → what is sent instead of the object."""
+"""For each resource path, the function that reduces an object to the fields that are sent."""
 VERSIONED_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     PODS: _pod,
     CLAIMS: lambda claim: replace(claim, status=None),
     VOLUMES: lambda volume: replace(volume, status=None),
 }
-"""Path → what of that makes the version."""
+"""For each resource path, the function that removes the sent fields that must not affect the version."""
 
 
 @dataclass(slots=True)
 class ViewVersions:
-    """Versions of objects as nodes see them, remembered by resourceVersion, which never repeats."""
+    """Caches the content version of each object by its resourceVersion, which never repeats."""
 
     _known: dict[ObjectRef, tuple[str, str]] = field(default_factory=dict)
 
     def version(self, ref: ObjectRef, obj: Object) -> str:
-        """Return the version of `obj` as a node sees it."""
-        now = obj.metadata.resource_version
+        """Return the content version of `obj`, computing it only if the object has changed."""
+        resource_version = obj.metadata.resource_version
         known = self._known.get(ref)
-        if known is None or known[0] != now:
-            known = self._known[ref] = (now, content_version(ref.path, obj))
+        if known is None or known[0] != resource_version:
+            known = self._known[ref] = (resource_version, content_version(ref.path, obj))
         return known[1]
 
     def keep(self, ref: ObjectRef, old: Object, *, new: Object) -> None:
-        """Note that an object changed in nothing that nodes see."""
+        """Keep the cached version after a change that does not matter to nodes.
+
+        Args:
+            ref: The object's reference.
+            old: The object before the change.
+            new: The object after the change.
+        """
         known = self._known.get(ref)
         if known is not None and known[0] == old.metadata.resource_version:
             self._known[ref] = (new.metadata.resource_version, known[1])
 
     def forget(self, ref: ObjectRef) -> None:
-        """Drop what is gone."""
+        """Remove the cached version of a deleted object."""
         self._known.pop(ref, None)
 
 
 def to_json_tree(struct: Any) -> Any:
-    """Return a Struct, or several, as a JSON tree."""
+    """Convert a Struct, or a collection of Structs, to plain dictionaries and lists."""
     return msgspec.json.decode(msgspec.json.encode(struct))
 
 
 def object_delta(ref: ObjectRef, version: str, obj: Object) -> ObjectDelta:
-    """Return the object as it is sent."""
-    return ObjectDelta(ref.path, ref.namespace, ref.name, version, msgspec.json.encode(_sent(ref.path, obj)))
+    """Encode an object for sending to a node.
+
+    Args:
+        ref: The object's reference.
+        version: The result of `content_version` for the object.
+        obj: The full API object. Only the fields that nodes need are encoded.
+    """
+    return ObjectDelta(
+        ref.path, ref.namespace, ref.name, version, msgspec.json.encode(_sent_view(ref.path, obj))
+    )
 
 
-def _sent(path: str, obj: Any) -> Any:
+def _sent_view(path: str, obj: Any) -> Any:
     return SENT_FIELDS[path](obj) if path in SENT_FIELDS else obj
 
 
 def content_version(path: str, obj: Any) -> str:
-    """Return a hash of what matters to nodes of an object."""
-    shown = _sent(path, obj)
+    """Return a hash of the fields of an object that matter to nodes."""
+    view = _sent_view(path, obj)
     if path in VERSIONED_FIELDS:
-        shown = VERSIONED_FIELDS[path](shown)
-    plain = replace(shown, metadata=replace(shown.metadata, resource_version=""))
-    return blake2b(msgspec.json.encode(plain), digest_size=8).hexdigest()
+        view = VERSIONED_FIELDS[path](view)
+    unversioned = replace(view, metadata=replace(view.metadata, resource_version=""))
+    return blake2b(msgspec.json.encode(unversioned), digest_size=8).hexdigest()

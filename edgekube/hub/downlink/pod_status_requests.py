@@ -1,9 +1,8 @@
-"""
-Requests the status of pods that the server marked as not Ready, once their node is Ready again.
+"""Requests the status of pods that the server marked as not Ready, once their node is Ready again.
 
-An agent reports a pod's status only when it changes. From the agent's point of view, nothing changed while its node
-was offline, so these pods would otherwise never become Ready again. The mark is stored in the pod, and therefore
-this also works after a restart of the server.
+An agent reports a pod's status only when it changes. From the agent's point of view, nothing changed while
+its node was offline, so these pods would otherwise never become Ready again. The mark is stored in the pod,
+and therefore this also works after a restart of the server.
 """
 
 from collections.abc import Callable, Iterable
@@ -18,10 +17,12 @@ from edgekube.hub.sessions.registry import NodeSessions
 from edgekube.lib.backoff import Backoff
 from edgekube.transport.wire import MessageKind, PodStatusWanted
 
-GATHER_SECONDS = 0.1
+BATCH_SECONDS = 0.1
 """Pods that are marked within this time share one request."""
 FIRST_RETRY_SECONDS = 5.0
-LAST_RETRY_SECONDS = 600.0
+"""The delay before a request is repeated for the first time."""
+MAX_RETRY_SECONDS = 600.0
+"""The longest delay between repeated requests."""
 
 
 def _node_if_marked(pod: core_v1.Pod) -> Iterable[str]:
@@ -29,7 +30,10 @@ def _node_if_marked(pod: core_v1.Pod) -> Iterable[str]:
 
 
 class PodStatusRequests:
-    """Sends the requests, and repeats them with a growing delay while marked pods remain. Keys are node names."""
+    """Requests pod statuses, and repeats the request with a growing delay while marked pods remain.
+
+    The keys of the work queue are node names.
+    """
 
     def __init__(
         self,
@@ -42,7 +46,7 @@ class PodStatusRequests:
         self._send = send
         self._nodes = informers.of(core.NODES)
         self._marked_on = informers.index(core.PODS, _node_if_marked)
-        self._retries = Backoff[str](first=FIRST_RETRY_SECONDS, limit=LAST_RETRY_SECONDS)
+        self._retries = Backoff[str](first=FIRST_RETRY_SECONDS, limit=MAX_RETRY_SECONDS)
         self.controller: Controller[str] = Controller("hub-pod-status-requests", self)
         pods = informers.of(core.PODS)
         pods.subscribe(self._pod_changed)
@@ -51,13 +55,16 @@ class PodStatusRequests:
         self.controller.wait_for(self._nodes)
 
     def trigger(self, node: str) -> None:
-        """Request the status of a node's marked pods soon, if it has any. The hub calls this when the node connects."""
+        """Request the status of a node's marked pods soon, if it has any.
+
+        The hub calls this method when the node connects.
+        """
         self._retries.forget(node)
         if self._marked_on.count(node):
-            self.controller.queue.add_within(node, GATHER_SECONDS)
+            self.controller.queue.add_within(node, BATCH_SECONDS)
 
     async def reconcile(self, node: str) -> float | None:
-        """Request the status of a node's marked pods, and return the seconds until the request is repeated."""
+        """Request the status of a node's marked pods. Return the seconds until the next request."""
         if not self._sessions.is_connected(node) or outage_of(self._nodes.get(Key("", node))):
             return None
         uids = tuple(pod.metadata.uid for pod in self._marked_on.of(node))

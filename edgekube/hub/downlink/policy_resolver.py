@@ -1,8 +1,11 @@
-"""
-Resolves NetworkPolicies for each node: the policies of its pods, and the addresses of their peers.
+"""Finds the NetworkPolicies that each node must enforce, and the addresses of their peers.
 
-See `control.policies` for why the master answers the selectors. Everything is kept up to date
-change by change: a pod's costs as much as there are different selectors about its namespace.
+A node knows only its own pods, so the server evaluates the peer selectors (see `node_state.network_policy`).
+Each distinct peer selector is called a query. The pods that match a query are grouped into buckets by node,
+and each bucket is published as one PeerSlice.
+
+The results are updated incrementally. The cost of a pod change is proportional to the number of distinct
+selectors that apply to the pod's namespace.
 """
 
 from collections import Counter
@@ -33,7 +36,7 @@ from edgekube.node_state.network_policy import (
 
 
 class _PeerPod(NamedTuple):
-    """A pod as an answer."""
+    """The node, IP addresses and ports of a pod that matches a peer query."""
 
     node: str
     addresses: tuple[str, ...]
@@ -41,7 +44,10 @@ class _PeerPod(NamedTuple):
 
 
 class NetworkPolicyResolver:
-    """Follows policies, namespaces and pods; calls `look(node)` when a node's policies may have changed."""
+    """Watches NetworkPolicies, Namespaces and pods, and keeps the PeerSlices in `slices` up to date.
+
+    It calls `node_changed(node)` when the policies of a node may have changed.
+    """
 
     def __init__(
         self,
@@ -62,51 +68,51 @@ class NetworkPolicyResolver:
         self._pods_by_namespace = informers.index(core.PODS, namespace_of)
         self._policies_by_namespace: dict[str, dict[Key, networking_v1.NetworkPolicy]] = {}
         self._queries_by_policy: dict[Key, dict[str, PeerQuery]] = {}
-        """Queries of each policy."""
+        """The peer queries of each policy, by query name."""
         self._queries: dict[str, PeerQuery] = {}
         self._policies_by_query: dict[str, set[Key]] = {}
-        """Policies by query."""
+        """The policies that use each query."""
         self._matches: dict[str, dict[int, dict[Key, _PeerPod]]] = {}
-        """Query, bucket, pod."""
+        """The matching pods, by query name, bucket and pod key."""
         self._slice_versions: dict[str, dict[ObjectRef, str]] = {}
-        """The slices of each query, and their versions."""
+        """The versions of the PeerSlices of each query."""
         self._selected_per_node: dict[Key, Counter[str]] = {}
-        """How many pods a policy selects on each node."""
+        """For each policy, the number of pods that it selects on each node."""
         self._subject_index: SelectorIndex[Key] = SelectorIndex()
         self._peer_index: SelectorIndex[str] = SelectorIndex()
         cron_pods = ObjectCache() if cron_pods is None else cron_pods
         self._cron_pods_by_namespace = Index(cron_pods, namespace_of)
         cron_pods.subscribe(self._recount)
-        # Pods first: a policy counts those that are there.
+        # Subscribe to pods first, because a new policy counts the pods that already exist.
         self._pods.subscribe(self._pod_changed)
         self._policies.subscribe(self._policy_changed)
         self._namespaces.subscribe(self._namespace_changed)
 
     def node_objects(self, node: str, pods: tuple[core_v1.Pod, ...]) -> dict[ObjectRef, str]:
-        """Return what a node with these pods needs to enforce what is about them, and the versions."""
+        """Return the versions of the policies, Namespaces and PeerSlices that a node's pods need."""
         desired: dict[ObjectRef, str] = {}
-        wanted: set[str] = set()
-        spaces = {pod.metadata.namespace for pod in pods}
-        for namespace in spaces:
+        query_names: set[str] = set()
+        namespaces = {pod.metadata.namespace for pod in pods}
+        for namespace in namespaces:
             for key, policy in self._policies_by_namespace.get(namespace, {}).items():
                 if self._selected_per_node[key][node]:
                     ref = ObjectRef(POLICIES, *key)
                     desired[ref] = self._versions.version(ref, policy)
-                    wanted |= self._queries_by_policy[key].keys()
-        for namespace in spaces if wanted else ():
-            space = self._namespaces.get(Key("", namespace))
-            if space is not None:
+                    query_names |= self._queries_by_policy[key].keys()
+        for namespace in namespaces if query_names else ():
+            namespace_object = self._namespaces.get(Key("", namespace))
+            if namespace_object is not None:
                 ref = ObjectRef(NAMESPACES, "", namespace)
-                desired[ref] = self._versions.version(ref, space)
-        for name in wanted:
+                desired[ref] = self._versions.version(ref, namespace_object)
+        for name in query_names:
             desired |= self._slice_versions[name]
         return desired
 
-    def nodes_using(self, piece: Any) -> set[str]:
-        """Return the nodes that enforce a policy which asks what the slice answers."""
+    def nodes_using(self, peer_slice: Any) -> set[str]:
+        """Return the nodes that enforce a policy that uses this PeerSlice."""
         return {
             node
-            for key in self._policies_by_query.get(piece.query, ())
+            for key in self._policies_by_query.get(peer_slice.query, ())
             for node, count in self._selected_per_node[key].items()
             if count
         }
@@ -123,29 +129,29 @@ class NetworkPolicyResolver:
         key = key_of(policy)
         known = self._policies_by_namespace.setdefault(key.namespace, {})
         nodes = set(self._selected_per_node.pop(key, ()))
-        wanted: dict[str, PeerQuery] = {}
+        queries: dict[str, PeerQuery] = {}
         if new is not None:
             known[key] = new
             self._subject_index.put(key, key.namespace, new.spec.pod_selector)
             pods = self._pods_by_namespace.of(key.namespace) + self._cron_pods_by_namespace.of(key.namespace)
             self._selected_per_node[key] = Counter(_node_name(pod) for pod in pods if selects(new, pod))
             nodes |= set(self._selected_per_node[key])
-            wanted = peer_queries(new)
+            queries = peer_queries(new)
         else:
             known.pop(key, None)
             self._subject_index.drop(key)
         before = self._queries_by_policy.pop(key, {})
         if new is not None:
-            self._queries_by_policy[key] = wanted
-        for name, query in wanted.items():
+            self._queries_by_policy[key] = queries
+        for name, query in queries.items():
             self._add_query(name, query, key)
-        for name in before.keys() - wanted.keys():
+        for name in before.keys() - queries.keys():
             self._remove_query(name, key)
         for node in nodes - {""}:
             self._node_changed(node)
 
-    def _add_query(self, name: str, query: PeerQuery, asker: Key) -> None:
-        self._policies_by_query.setdefault(name, set()).add(asker)
+    def _add_query(self, name: str, query: PeerQuery, policy_key: Key) -> None:
+        self._policies_by_query.setdefault(name, set()).add(policy_key)
         if name in self._queries:
             return
         self._queries[name] = query
@@ -163,8 +169,8 @@ class NetworkPolicyResolver:
         for bucket in touched:
             self._publish_slice(name, bucket)
 
-    def _remove_query(self, name: str, asker: Key) -> None:
-        self._policies_by_query[name].discard(asker)
+    def _remove_query(self, name: str, policy_key: Key) -> None:
+        self._policies_by_query[name].discard(policy_key)
         if self._policies_by_query[name]:
             return
         del self._policies_by_query[name], self._queries[name]
@@ -178,18 +184,18 @@ class NetworkPolicyResolver:
     def _namespace_changed(self, old: core_v1.Namespace | None, new: core_v1.Namespace | None) -> None:
         before = old.metadata.labels if old is not None else {}
         after = new.metadata.labels if new is not None else {}
-        one = new or old
-        if one is None or before == after:
+        namespace = new or old
+        if namespace is None or before == after:
             return
-        pods = self._pods_by_namespace.of(one.metadata.name)
+        pods = self._pods_by_namespace.of(namespace.metadata.name)
         for pod in pods:
             self._update_matches(pod, pod)
         for node in {_node_name(pod) for pod in pods} - {""}:
             self._node_changed(node)
 
     def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
-        nobody_asks = not self._selected_per_node
-        if nobody_asks or (
+        has_no_policies = not self._selected_per_node
+        if has_no_policies or (
             old is not None and new is not None and _relevant_fields(old) == _relevant_fields(new)
         ):
             return
@@ -197,12 +203,15 @@ class NetworkPolicyResolver:
         self._update_matches(old, new)
 
     def _recount(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
-        for form, count in ((old, -1), (new, 1)):
-            if form is not None:
-                self._count_selected(form, count)
+        for pod, count in ((old, -1), (new, 1)):
+            if pod is not None:
+                self._count_selected(pod, count)
 
     def _count_selected(self, pod: core_v1.Pod, count: int) -> None:
-        """Count the pod where it is selected; its own node looks anyway, because it has changed."""
+        """Add `count` to the pod's node in every policy that selects the pod.
+
+        The node needs no notification here, because the pod's own change already triggers one.
+        """
         namespace = pod.metadata.namespace
         node = _node_name(pod)
         for key in self._subject_index.candidates(namespace, pod.metadata.labels):
@@ -213,38 +222,40 @@ class NetworkPolicyResolver:
                     del counts[node]
 
     def _update_matches(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
-        """Bring a pod's part of every answer up to date."""
-        found: dict[tuple[str, int, Key], _PeerPod | None] = {}
+        """Update the results of all peer queries after a pod has changed."""
+        matches: dict[tuple[str, int, Key], _PeerPod | None] = {}
         for pod in (old, new):
             if pod is not None:
                 bucket = bucket_of(_node_name(pod))
                 key = key_of(pod)
                 for name in self._peer_index.candidates(pod.metadata.namespace, pod.metadata.labels):
-                    found[name, bucket, key] = self._match(self._queries[name], pod) if pod is new else None
-        for (name, bucket, key), peer in found.items():
-            answers = self._matches[name]
-            if answers.get(bucket, {}).get(key) == peer:
+                    matches[name, bucket, key] = self._match(self._queries[name], pod) if pod is new else None
+        for (name, bucket, key), peer in matches.items():
+            buckets = self._matches[name]
+            if buckets.get(bucket, {}).get(key) == peer:
                 continue
             if peer is not None:
-                answers.setdefault(bucket, {})[key] = peer
+                buckets.setdefault(bucket, {})[key] = peer
             else:
-                del answers[bucket][key]
+                del buckets[bucket][key]
             self._publish_slice(name, bucket)
 
     def _match(self, query: PeerQuery, pod: core_v1.Pod) -> _PeerPod | None:
-        """Return the pod as an answer, or None if it is none or has no address yet."""
+        """Return the pod's peer data, or None if it does not match the query or has no IP address."""
         addresses = addresses_of(pod)
         meta = pod.metadata
         if not addresses or not is_policy_target(pod) or is_mirror_pod(pod):
             return None
-        space = self._namespaces.get(Key("", meta.namespace))
-        if not query.matches(meta.namespace, meta.labels, space.metadata.labels if space is not None else {}):
+        namespace = self._namespaces.get(Key("", meta.namespace))
+        if not query.matches(
+            meta.namespace, meta.labels, namespace.metadata.labels if namespace is not None else {}
+        ):
             return None
         ports = query.ports(pod)
         return _PeerPod(_node_name(pod), addresses, ports) if ports else None
 
     def _publish_slice(self, name: str, bucket: int) -> None:
-        """Publish a slice, or withdraw an empty one."""
+        """Publish the PeerSlice of one bucket, or delete it if the bucket is empty."""
         pods = self._matches[name][bucket]
         ref = ObjectRef(PEER_SLICES_PATH, "", _slice_name(name, bucket))
         if not pods:
@@ -259,9 +270,9 @@ class NetworkPolicyResolver:
                 ports[port] = (*ports.get(port, ()), *peer.addresses)
         self._version += 1
         meta = meta_v1.ObjectMeta(name=ref.name, resource_version=str(self._version))
-        piece = PeerSlice(metadata=meta, query=name, peers=peers)
-        self._slice_versions[name][ref] = self._versions.version(ref, piece)
-        self.slices.set(piece)
+        peer_slice = PeerSlice(metadata=meta, query=name, peers=peers)
+        self._slice_versions[name][ref] = self._versions.version(ref, peer_slice)
+        self.slices.set(peer_slice)
 
 
 def _slice_name(query: str, bucket: int) -> str:
@@ -273,5 +284,5 @@ def _node_name(pod: core_v1.Pod) -> str:
 
 
 def _relevant_fields(pod: core_v1.Pod) -> tuple[object, ...]:
-    """Return what of a pod matters here."""
+    """Return the fields of a pod that affect network policies."""
     return _node_name(pod), pod.metadata.labels, pod.metadata.uid, addresses_of(pod), is_policy_target(pod)

@@ -1,8 +1,7 @@
-"""
-Sends each node the objects that it needs, as changes or as the snapshot that answers a resync.
+"""Sends each node the objects that it needs, as changes or as the snapshot that answers a resync.
 
 Objects that every node needs, such as Nodes and Services, are broadcast on one topic. All other objects are
-sent on the topic of each node that needs them. `resync_state` explains the protocol.
+sent on the topic of each node that needs them. `hub.sessions.resync_state` explains the protocol.
 """
 
 import asyncio
@@ -56,6 +55,7 @@ ENDPOINTS = "/endpoints"
 """The queue key of the decision about which nodes receive which endpoints."""
 WORKERS = 32
 POSTPONE_SECONDS = 0.05
+"""The delay before a postponed snapshot is tried again."""
 RESEND_SECONDS = 1.0
 """The first delay before messages that the broker did not acknowledge are sent again."""
 MAX_RESEND_SECONDS = 60.0
@@ -111,7 +111,7 @@ class Downlink:
                 await self._sync_node(key, session)
         except Disconnected as error:
             # The hub must retry. The node may still be connected, and then it does not request a resync.
-            log.info("%s: sending again: %s", key or "all nodes", error)
+            log.info("sending to %s failed and will be retried: %s", key or "all nodes", error)
             return self._resends.next(key)
         self._resends.forget(key)
         return None
@@ -122,7 +122,7 @@ class Downlink:
 
     def send_soon(self, key: str) -> None:
         """Schedule messages that are not urgent. In a large fleet, they are delayed and sent in batches."""
-        self.controller.gather(key, len(self._nodes))
+        self.controller.add_batched(key, len(self._nodes))
 
     def set_used(self, node: str, used: UsedServices) -> None:
         """Record the Services whose endpoints a node needs."""

@@ -1,4 +1,4 @@
-"""The objects that all nodes have, encoded once: what was broadcast, and what is to be."""
+"""Tracks the objects that are broadcast to all nodes, and encodes each of them only once."""
 
 from collections.abc import Mapping
 
@@ -11,7 +11,11 @@ from edgekube.transport.wire import ObjectDelta
 
 
 class SharedObjects:
-    """Follows caches; a change costs the same however much there is."""
+    """Holds the objects that have been broadcast, and the changes that are waiting for a broadcast.
+
+    The objects are grouped into buckets with checksums (see `transport.digest`). The cost of a change does
+    not depend on the number of objects.
+    """
 
     def __init__(self) -> None:
         self._changed: dict[ObjectRef, Object | None] = {}
@@ -19,7 +23,7 @@ class SharedObjects:
         self._sums = [0] * BUCKETS
 
     def follow(self, path: str, cache: Lister[Object]) -> None:
-        """Share the objects of a cache."""
+        """Subscribe to a cache, so that its objects are broadcast under the resource path `path`."""
 
         def changed(old: Object | None, new: Object | None) -> None:
             if obj := new or old:
@@ -28,7 +32,7 @@ class SharedObjects:
         cache.subscribe(changed)
 
     def take_changes(self) -> list[ObjectDelta]:
-        """Return what changed for nodes since the last call; it counts as broadcast from now on."""
+        """Return the changes since the last call, and record them as broadcast."""
         changed = self._changed
         self._changed = {}
         deltas = (
@@ -40,11 +44,15 @@ class SharedObjects:
         return [delta for delta in deltas if self._store(delta)]
 
     def is_pending(self, ref: ObjectRef) -> bool:
-        """Tell whether a new object waits for its first broadcast."""
+        """Return True if a new object is waiting for its first broadcast."""
         return ref in self._changed and str(ref) not in self._buckets.get(bucket_of(str(ref)), ())
 
     def compare(self, checksums: bytes) -> tuple[bytes, Mapping[str, ObjectDelta]]:
-        """Return the buckets in which a node has what was broadcast, and all other objects by key."""
+        """Compare a node's bucket checksums with those of the broadcast objects.
+
+        Returns:
+            The numbers of the buckets that match, and the objects that are in no matching bucket, by key.
+        """
         equal = equal_buckets(checksums, self._sums)
         others: dict[str, ObjectDelta] = {}
         for bucket in self._buckets.keys() - set(equal):
@@ -52,17 +60,18 @@ class SharedObjects:
         return equal, others
 
     def _store(self, delta: ObjectDelta) -> bool:
+        """Store a change and update its bucket's checksum. Return False if the version is unchanged."""
         key = delta.key
         bucket = bucket_of(key)
-        held = self._buckets.setdefault(bucket, {})
-        before = held[key].version if key in held else ""
-        if before == delta.version:
+        objects = self._buckets.setdefault(bucket, {})
+        previous_version = objects[key].version if key in objects else ""
+        if previous_version == delta.version:
             return False
         if delta.raw:
-            held[key] = delta
+            objects[key] = delta
         else:
-            del held[key]
+            del objects[key]
         if bucket is not None:
-            for version in filter(None, (before, delta.version)):
+            for version in filter(None, (previous_version, delta.version)):
                 self._sums[bucket] ^= checksum_of(key, version)
         return True

@@ -1,4 +1,7 @@
-"""Starts a new epoch whenever the hub has connected to the broker, and announces it to all nodes."""
+"""Starts a new epoch whenever the hub has connected to the broker, and announces it to all nodes.
+
+An epoch identifies one period in which the hub is connected. Sequence numbers restart in each epoch.
+"""
 
 import asyncio
 import logging
@@ -16,8 +19,7 @@ HELLO_INTERVAL_SECONDS = 60
 
 
 class EpochAnnouncer:
-    """
-    Follows the hub's own connections to the broker, and broadcasts HELLO.
+    """Follows the hub's own connections to the broker, and broadcasts HELLO.
 
     Messages in both directions may be lost while one of the connections is down. When a node sees a new
     epoch, it requests a resync and repeats its reports.

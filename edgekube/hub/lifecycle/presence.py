@@ -18,8 +18,7 @@ log = logging.getLogger(__name__)
 
 
 class NodePresence:
-    """
-    Records disconnections, and triggers the components that depend on a node's connectivity.
+    """Records disconnections, and triggers the components that depend on a node's connectivity.
 
     Any message shows that a node is connected. An agent that shuts down sends DISCONNECT. If its connection
     breaks, the broker publishes the MQTT will message that the agent registered when it connected.
@@ -43,7 +42,7 @@ class NodePresence:
         self._tasks = tasks
 
     def is_connected(self, node: str) -> bool:
-        """Return whether a node is connected to this hub or to the hub of another cell."""
+        """Return whether a node is connected to this hub or to the hub of another cell (broker)."""
         has_session = self._sessions.is_connected(node) or bool(self._sessions.elsewhere.cells_of(node))
         # Messages that were in transit when a Node was deleted can still create a session.
         return has_session and self._nodes.get(Key("", node)) is not None
@@ -77,8 +76,7 @@ class NodePresence:
         self._node_reports.trigger(node, after=RECONNECT_GRACE_SECONDS)
 
     def ignore_recent_wills(self) -> None:
-        """
-        Treat nodes whose will has just arrived as connected, until the reconnect timeout expires.
+        """Treat nodes whose will has just arrived as connected, until the reconnect timeout expires.
 
         Mosquitto publishes the wills of all clients when it shuts down, although the nodes are healthy.
         """

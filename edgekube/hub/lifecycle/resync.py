@@ -4,7 +4,7 @@ from edgekube.api.types import core_v1
 from edgekube.hub.downlink.sender import Downlink
 from edgekube.hub.sessions import resync_state
 from edgekube.hub.sessions.registry import NodeSessions
-from edgekube.hub.uplink.acknowledgment import MarkWritten
+from edgekube.hub.uplink.confirmation import MarkWritten
 from edgekube.transport.wire import Ack, Envelope, Resync, UsedServices
 
 

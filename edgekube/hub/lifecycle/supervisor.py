@@ -1,9 +1,9 @@
-"""The periodic check of all node sessions."""
+"""Checks all node sessions periodically."""
 
 import asyncio
 import logging
 
-from edgekube.api.edge.offline_pods import reconnect_allowance
+from edgekube.api.edge.offline_pods import reconnect_grace_seconds
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.control.informer import Informers
 from edgekube.hub.downlink.sender import Downlink
@@ -59,7 +59,7 @@ class SessionSupervisor:
             await self._maintain_sessions(now)
 
     def _expire_sessions(self, waited_seconds: float) -> None:
-        timeout_seconds = RECONNECT_TIMEOUT_SECONDS + reconnect_allowance(len(self._nodes))
+        timeout_seconds = RECONNECT_TIMEOUT_SECONDS + reconnect_grace_seconds(len(self._nodes))
         if not self._epochs.is_connected or waited_seconds <= timeout_seconds:
             return
         for node, session in self._connected_sessions().items():

@@ -1,4 +1,4 @@
-"""Renews nodes' certificates at their request, before the old ones expire."""
+"""Renews the client certificate of a node when the node requests it."""
 
 import logging
 from collections.abc import Callable
@@ -12,26 +12,38 @@ from edgekube.control.informer import Informers
 log = logging.getLogger(__name__)
 
 SignCertificate = Callable[[core_v1.Node, bytes], bytes]
-"""Signs a PEM certificate request of a Node's board in that Node's name; raises EdgekubeError for another key's."""
+"""A function that signs a PEM certificate signing request for a Node and returns the certificate.
+
+It raises EdgekubeError if the request is not for the node's own key.
+"""
 
 
 def refuse_to_sign(node: core_v1.Node, _request: bytes) -> bytes:
-    """Sign nothing: this hub has no authority."""
-    raise Forbidden(f"nobody here signs a certificate for {node.metadata.name}")
+    """Raise Forbidden. This is the default signer for a hub that has no certificate authority."""
+    raise Forbidden(
+        f"cannot sign a certificate for {node.metadata.name}: this server has no certificate authority"
+    )
 
 
 class CertificateHandler:
-    """Answers certificate requests; the broker has authenticated the node by its current certificate."""
+    """Handles certificate renewal requests.
+
+    The broker has already authenticated the node by its current certificate.
+    """
 
     def __init__(self, sign: SignCertificate, informers: Informers) -> None:
         self._sign = sign
         self._nodes = informers.of(core.NODES)
 
     async def handle(self, node: str, request: bytes) -> bytes:
-        """Return the certificate; raises Forbidden when somebody deleted the node."""
-        found = self._nodes.get(Key("", node))
-        if found is None:
+        """Sign the node's certificate signing request, and return the new certificate.
+
+        Raises:
+            Forbidden: The Node has been deleted.
+        """
+        node_object = self._nodes.get(Key("", node))
+        if node_object is None:
             raise Forbidden(f"there is no node {node}")
-        certificate = self._sign(found, request)
+        certificate = self._sign(node_object, request)
         log.info("issued a new certificate to node %s", node)
         return certificate

@@ -1,8 +1,8 @@
-"""
-Makes the PodCertificateRequests of nodes' pods, and tells nodes what signers answered (KEP-4317).
+"""Creates PodCertificateRequests on behalf of nodes, and returns the issued certificates (KEP-4317).
 
-A node brings only a key. All that a signer goes by is taken from the pod, and each source of a volume has one request
-at a time; so nodes need no rights to that resource.
+A node supplies only the public key. The hub takes every field that a signer relies on from the pod, and
+allows one request at a time for each projected volume source. Nodes therefore need no permissions for this
+resource.
 """
 
 import asyncio
@@ -27,14 +27,17 @@ from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
 from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 
 REQUESTS_PER_SECOND = 0.2
+"""The rate limit for new requests from one node. Each request is written to flash and signed."""
 REQUEST_BURST = 256
-"""New requests of one node: each is written to flash, and signed."""
-SOONEST_REFRESH_SECONDS = 300.0
-"""Even if the clocks of server and signer disagree."""
+"""The number of new requests that one node can make in a burst."""
+MIN_REFRESH_SECONDS = 300.0
+"""The minimum time until a node refreshes a certificate, even if the clocks of the server and the signer
+disagree.
+"""
 
 
 class PodCertificateHandler:
-    """Answers nodes' orders of certificates."""
+    """Handles the requests of nodes for pod certificates."""
 
     def __init__(self, client: Client, informers: Informers, *, clock: Clock) -> None:
         self._client = client
@@ -44,7 +47,11 @@ class PodCertificateHandler:
         self._budgets = SourceBuckets(TokenBucket(REQUESTS_PER_SECOND, REQUEST_BURST))
 
     async def handle(self, node: str, body: bytes) -> bytes:
-        """Return the PodCertificate for a PodCertificateOrder; raises StatusError, also while its signer has not answered."""
+        """Return the encoded PodCertificate for an encoded PodCertificateOrder.
+
+        Raises:
+            StatusError: The request is not allowed, or the signer has denied it or has not answered yet.
+        """
         order = decode_msgpack(body, PodCertificateOrder)
         pod = self._pods.get(Key(order.namespace, order.pod))
         if pod is None or pod.spec.node_name != node or (source := _source(pod, order)) is None:
@@ -86,7 +93,10 @@ class PodCertificateHandler:
 
 
 def _source(pod: core_v1.Pod, order: PodCertificateOrder) -> core_v1.PodCertificateProjection | None:
-    """Return what an order is for. A mirror pod, which its node wrote, has no ServiceAccount."""
+    """Return the volume source that an order refers to, or None if the order is not valid.
+
+    Mirror pods never qualify. The node itself creates them, and they have no ServiceAccount.
+    """
     if (
         pod.metadata.uid != order.uid
         or pod.status.phase in TERMINAL_PHASES
@@ -110,11 +120,11 @@ def _name(order: PodCertificateOrder) -> str:
 
 def _certificate(request: PodCertificateRequest, now: float) -> PodCertificate:
     status = request.status
-    about = f"PodCertificateRequest {request.metadata.name}"
+    description = f"PodCertificateRequest {request.metadata.name}"
     if not status.conditions:
-        raise ServiceUnavailable(f"{about} waits for the signer {request.spec.signer_name}")
-    if (verdict := status.conditions[0]).type != "Issued":
-        raise Forbidden(f"{about}: {verdict.type}: {verdict.reason}: {verdict.message}"[:1024])
-    left = parse_time(status.begin_refresh_at) - max(now, parse_time(status.not_before))
+        raise ServiceUnavailable(f"{description} is waiting for the signer {request.spec.signer_name}")
+    if (condition := status.conditions[0]).type != "Issued":
+        raise Forbidden(f"{description}: {condition.type}: {condition.reason}: {condition.message}"[:1024])
+    refresh_seconds = parse_time(status.begin_refresh_at) - max(now, parse_time(status.not_before))
     chain = "".join(each.pem for each in read_certificates(status.certificate_chain))
-    return PodCertificate(chain, max(left, SOONEST_REFRESH_SECONDS))
+    return PodCertificate(chain, max(refresh_seconds, MIN_REFRESH_SECONDS))

@@ -8,7 +8,7 @@ from edgekube.api.resource import Key
 from edgekube.control.informer import Informers
 from edgekube.hub.background_tasks import BackgroundTasks
 from edgekube.hub.downlink.messenger import NodeMessenger
-from edgekube.hub.uplink.acknowledgment import PendingLimit
+from edgekube.hub.uplink.confirmation import PendingLimit
 from edgekube.lib.errors import EdgekubeError
 from edgekube.transport.wire import Envelope, Reply, Request
 
@@ -41,7 +41,7 @@ class NodeRequestRouter:
             return Reply(request.id, str(error), b"")
         except Exception:
             # A request from one node must not terminate the hub, which serves all nodes.
-            log.exception("request %r of node %s", request.subject[:64], node)
+            log.exception("failed to handle request %r from node %s", request.subject[:64], node)
             return Reply(request.id, "internal error; see the server's log", b"")
 
 

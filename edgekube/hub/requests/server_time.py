@@ -1,4 +1,4 @@
-"""Answers nodes that ask for the time."""
+"""Handles the requests of nodes for the server's time."""
 
 import time
 
@@ -9,13 +9,13 @@ from edgekube.transport.wire import ServerTime
 
 
 class TimeHandler:
-    """Tells what the server's clock says, and how far that can be trusted."""
+    """Reports the server's time and whether its clock is synchronized."""
 
     def __init__(self, clock: SystemClock) -> None:
         self._clock = clock
         self._started = time.monotonic()
 
     async def handle(self, _node: str, _body: bytes) -> bytes:
-        """Return a ServerTime."""
+        """Return the current time as an encoded ServerTime message."""
         uptime = time.monotonic() - self._started
         return msgspec.msgpack.encode(ServerTime(self._clock.now(), self._clock.is_synchronized(), uptime))

@@ -1,4 +1,7 @@
-"""Requests ServiceAccount tokens for nodes; the API allows only those of pods that run there (KEP-1205)."""
+"""Requests ServiceAccount tokens on behalf of nodes.
+
+The API server issues a token only for a pod that runs on the requesting node (KEP-1205).
+"""
 
 import msgspec
 
@@ -11,24 +14,28 @@ from edgekube.transport.wire import Token, TokenRequest
 
 
 class TokenHandler:
-    """Answers token requests of nodes."""
+    """Handles the requests of nodes for ServiceAccount tokens."""
 
     def __init__(self, clients: NodeClients) -> None:
         self._clients = clients
 
     async def handle(self, node: str, request: bytes) -> bytes:
-        """Return the Token that a TokenRequest asks for; raises Forbidden."""
-        asked = decode_msgpack(request, TokenRequest)
+        """Return the encoded Token for an encoded TokenRequest.
+
+        Raises:
+            Forbidden: The node is not allowed to request this token.
+        """
+        token_request = decode_msgpack(request, TokenRequest)
         body = authentication_v1.TokenRequest(
             spec=authentication_v1.TokenRequestSpec(
-                audiences=(asked.audience,) if asked.audience else (),
-                expiration_seconds=asked.expiration_seconds or None,
+                audiences=(token_request.audience,) if token_request.audience else (),
+                expiration_seconds=token_request.expiration_seconds or None,
                 bound_object_ref=authentication_v1.BoundObjectReference(
-                    api_version="v1", kind="Pod", name=asked.pod, uid=asked.uid
+                    api_version="v1", kind="Pod", name=token_request.pod, uid=token_request.uid
                 ),
             )
         )
-        key = Key(asked.namespace, asked.name)
+        key = Key(token_request.namespace, token_request.name)
         raw = await self._clients(node).post(core.SERVICE_ACCOUNTS, key, "token", body)
         status = msgspec.json.decode(raw, type=authentication_v1.TokenRequest).status
         return msgspec.msgpack.encode(Token(status.token, status.expiration_timestamp))

@@ -1,7 +1,6 @@
-"""
-Introduces nodes of different sites to each other, and admits them to the relay.
+"""Exchanges WireGuard keys between nodes at different sites, and grants them access to the relay.
 
-Nothing is stored: nodes ask again when a new hub does not know them.
+The state is kept only in memory. After the hub restarts, the nodes repeat their requests.
 """
 
 import asyncio
@@ -12,39 +11,48 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from edgekube.api.edge.boards import board_identity
+from edgekube.api.edge.board_annotations import board_identity
 from edgekube.api.errors import Forbidden
 from edgekube.api.types import core_v1
 from edgekube.lib.formats.decoding import decode_msgpack
 from edgekube.lib.rate_limit import TokenBucket
 from edgekube.transport.tunnel_messages import MAX_WANTED, TunnelGrant, TunnelRequest
 
-REFUSAL_SECONDS = 15.0
-"""By when all brokers refuse a board that has lost its Node; until then it can ask again."""
+REVOCATION_SECONDS = 15.0
+"""The time within which all brokers reject a node whose Node object was deleted.
+
+Until then, the node can still send requests.
+"""
 
 
 class TunnelRelay(Protocol):
-    """Passes WireGuard's messages between the nodes that are admitted, at a UDP `port`."""
+    """A relay that forwards WireGuard packets between authorized nodes on the UDP port `port`."""
 
     port: int
 
     def add(self, secret: bytes, public_key: bytes) -> None:
-        """Admit a node."""
+        """Authorize the node with this relay secret and WireGuard public key."""
         ...
 
     def remove(self, secret: bytes) -> None:
-        """End that."""
+        """Revoke the access of the node with this relay secret."""
         ...
 
 
-class _Member(NamedTuple):
+class _TunnelNode(NamedTuple):
     key: bytes
     secret: bytes
     wanted: frozenset[str]
 
 
 class TunnelDirectory:
-    """Keys of the nodes whose tunnel is open, and who wants whom; `notify(node)` makes a node ask again."""
+    """Tracks the WireGuard key of each node with an open tunnel, and the peers that it requests.
+
+    Args:
+        relay: The relay that forwards the tunnel traffic.
+        is_connected: Returns whether a node is connected to the broker.
+        notify: Makes a node repeat its tunnel request, so that it receives the current keys.
+    """
 
     def __init__(
         self, relay: TunnelRelay, *, is_connected: Callable[[str], bool], notify: Callable[[str], None]
@@ -52,65 +60,72 @@ class TunnelDirectory:
         self._relay = relay
         self._is_connected = is_connected
         self._notify = notify
-        self._members: dict[str, _Member] = {}
-        self._notices: dict[str, TokenBucket] = {}
-        """Limits how often each node makes others spend their bytes."""
+        self._tunnel_nodes: dict[str, _TunnelNode] = {}
+        self._notification_limits: dict[str, TokenBucket] = {}
+        """For each node, a rate limit on the notifications that it causes, because they cost other nodes
+        traffic.
+        """
 
     async def handle(self, node: str, body: bytes) -> bytes:
-        """Answer a TunnelRequest."""
+        """Return the encoded TunnelGrant for an encoded TunnelRequest."""
         request = decode_msgpack(body, TunnelRequest)
-        if any(each.key == request.public_key and name != node for name, each in self._members.items()):
-            raise Forbidden("the public key is that of another node")
-        for name in [name for name in self._partners(node) if not self._is_connected(name)]:
+        if any(each.key == request.public_key and name != node for name, each in self._tunnel_nodes.items()):
+            raise Forbidden("the WireGuard public key belongs to another node")
+        for name in [name for name in self._peers_of(node) if not self._is_connected(name)]:
             self.remove(name)
-        wanted = frozenset(filter(self._is_connected, request.wanted)) - {node}
-        absent = tuple(name for name in request.wanted if name not in wanted)
-        self._put(node, request.public_key, wanted)
-        partners = self._partners(node)
-        if not partners:
+        requested_peers = frozenset(filter(self._is_connected, request.wanted)) - {node}
+        absent = tuple(name for name in request.wanted if name not in requested_peers)
+        self._put(node, request.public_key, requested_peers)
+        peers = self._peers_of(node)
+        if not peers:
             self.remove(node)
-        keys = {name: self._members[name].key for name in partners if name in self._members}
-        secret = self._members[node].secret if partners else b""
+        keys = {name: self._tunnel_nodes[name].key for name in peers if name in self._tunnel_nodes}
+        secret = self._tunnel_nodes[node].secret if peers else b""
         return msgspec.msgpack.encode(TunnelGrant(self._relay.port, secret, keys, absent))
 
     def remove(self, node: str) -> None:
-        """Shut a node out, and tell those that had its key."""
-        if node in self._members:
-            partners = self._partners(node)
-            self._relay.remove(self._members.pop(node).secret)
-            self._tell(partners & self._members.keys(), node)
+        """Revoke a node's access to the relay, and notify the peers that have its key."""
+        if node in self._tunnel_nodes:
+            peers = self._peers_of(node)
+            self._relay.remove(self._tunnel_nodes.pop(node).secret)
+            self._notify_peers(peers & self._tunnel_nodes.keys(), node)
 
     def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
-        """Shut a removed board out, also if a finalizer keeps its Node or another board has taken that over."""
-        if old is not None and _board(old) != _board(new):
-            self._expel(old.metadata.name)
-            asyncio.get_running_loop().call_later(REFUSAL_SECONDS, self._expel, old.metadata.name)
+        """Revoke the relay access of a node that was removed from the cluster.
 
-    def _expel(self, node: str) -> None:
-        if node in self._members:
+        This also applies if a finalizer keeps the Node object, or if another board has taken over the Node.
+        """
+        if old is not None and _board(old) != _board(new):
+            self._revoke(old.metadata.name)
+            asyncio.get_running_loop().call_later(REVOCATION_SECONDS, self._revoke, old.metadata.name)
+
+    def _revoke(self, node: str) -> None:
+        if node in self._tunnel_nodes:
             self.remove(node)
-            # It may be the successor by now.
+            # A replacement board may be using the name by now, and it must request access again.
             self._notify(node)
 
-    def _put(self, node: str, key: bytes, wanted: frozenset[str]) -> None:
-        before = self._partners(node)
-        known = self._members.get(node)
-        if known is not None and known.key == key:
-            self._members[node] = known._replace(wanted=wanted)
-            self._tell((before ^ self._partners(node)) | (wanted - known.wanted), node)
+    def _put(self, node: str, key: bytes, requested_peers: frozenset[str]) -> None:
+        previous_peers = self._peers_of(node)
+        existing = self._tunnel_nodes.get(node)
+        if existing is not None and existing.key == key:
+            self._tunnel_nodes[node] = existing._replace(wanted=requested_peers)
+            self._notify_peers(
+                (previous_peers ^ self._peers_of(node)) | (requested_peers - existing.wanted), node
+            )
             return
-        if known is not None:
-            self._relay.remove(known.secret)
-        self._members[node] = member = _Member(key, secrets.token_bytes(16), wanted)
+        if existing is not None:
+            self._relay.remove(existing.secret)
+        self._tunnel_nodes[node] = member = _TunnelNode(key, secrets.token_bytes(16), requested_peers)
         self._relay.add(member.secret, key)
-        self._tell(before | wanted, node)
+        self._notify_peers(previous_peers | requested_peers, node)
 
-    def _partners(self, node: str) -> set[str]:
-        wanting = {name for name, each in self._members.items() if node in each.wanted}
-        return wanting | self._members[node].wanted if node in self._members else wanting
+    def _peers_of(self, node: str) -> set[str]:
+        wanting = {name for name, each in self._tunnel_nodes.items() if node in each.wanted}
+        return wanting | self._tunnel_nodes[node].wanted if node in self._tunnel_nodes else wanting
 
-    def _tell(self, nodes: Iterable[str], cause: str) -> None:
-        bucket = self._notices.setdefault(cause, TokenBucket(5, 2 * MAX_WANTED))
+    def _notify_peers(self, nodes: Iterable[str], cause: str) -> None:
+        bucket = self._notification_limits.setdefault(cause, TokenBucket(5, 2 * MAX_WANTED))
         for node in nodes:
             if self._is_connected(node) and bucket.take(time.monotonic()):
                 self._notify(node)

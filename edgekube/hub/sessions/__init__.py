@@ -1,0 +1,6 @@
+"""The hub's in-memory state for each node.
+
+Read `resync_state` first, which explains how the hub keeps a node's objects up to date. `registry` holds the
+session of each node. The other modules renew node Leases, detect unstable connections and duplicate agents,
+and track the nodes that are connected to other hubs.
+"""

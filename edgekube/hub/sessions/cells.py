@@ -1,7 +1,10 @@
-"""
-Cells: several hubs, each for the boards at one broker. What the leader has to know of the others, and tells them.
+"""Tracks the nodes that are connected to the hubs of other cells.
 
-Desired state and reports need none of this: every hub reads and writes them through the API.
+A large cluster can be split into cells. Each cell has its own broker and hub, and serves some of the nodes.
+The cells report their connected nodes to the leader, which answers with the notices that they must forward.
+
+Desired state and node reports do not use this module, because every hub reads and writes them through the
+API.
 """
 
 import asyncio
@@ -12,12 +15,17 @@ import msgspec
 from edgekube.transport.wire import MessageKind
 
 REPORT_SECONDS = 0.5
-SILENCE_SECONDS = 10.0
-"""Without a report, after which a cell's boards no longer count as connected."""
+"""The interval at which a cell reports to the leader."""
+REPORT_TIMEOUT_SECONDS = 10.0
+"""The time without a report after which a cell's nodes no longer count as connected."""
 
 
 class CellReport(msgspec.Struct, frozen=True):
-    """A cell's boards, those it has lost, and the summaries that came since its last report."""
+    """The periodic report of a cell to the leader.
+
+    It lists the cell's connected and disconnected nodes, and the metrics summaries that arrived since the
+    last report.
+    """
 
     cell: str
     connected: frozenset[str] = frozenset()
@@ -26,14 +34,16 @@ class CellReport(msgspec.Struct, frozen=True):
 
 
 class CellAnswer(msgspec.Struct, frozen=True):
-    """Which of a cell's boards another has, and notices without a body for those it has."""
+    """The leader's answer to a CellReport."""
 
     elsewhere: frozenset[str] = frozenset()
+    """The cell's disconnected nodes that are now connected to another cell."""
     notices: frozenset[tuple[str, MessageKind]] = frozenset()
+    """The messages without a body that the cell must forward, as (node, kind) pairs."""
 
 
 class OtherCells:
-    """The boards of other cells, as far as this hub was told."""
+    """The nodes that are connected to other cells, according to the latest reports."""
 
     def __init__(self) -> None:
         self._now = asyncio.get_running_loop().time
@@ -41,20 +51,23 @@ class OtherCells:
         self._notices: dict[str, set[tuple[str, MessageKind]]] = {}
 
     def update(self, cell: str, nodes: frozenset[str]) -> None:
-        """Note the boards that are connected to a cell now."""
-        self._cells[cell] = (nodes, self._now() + SILENCE_SECONDS)
+        """Record the nodes that are currently connected to a cell."""
+        self._cells[cell] = (nodes, self._now() + REPORT_TIMEOUT_SECONDS)
 
     def cells_of(self, node: str) -> list[str]:
-        """Return the cells that have a board; the one it has left may not have noticed."""
+        """Return the cells that report a node as connected.
+
+        There can be several, because the node's previous cell may not have detected the disconnection yet.
+        """
         return [cell for cell, (nodes, until) in self._cells.items() if node in nodes and until > self._now()]
 
     def notify(self, node: str, kind: MessageKind) -> None:
-        """Have a notice passed on to a board, if it is in another cell."""
+        """Queue a notice for a node, if the node is connected to another cell."""
         for cell in self.cells_of(node):
             self._notices.setdefault(cell, set()).add((node, kind))
 
     def answer(self, report: CellReport, is_connected: Callable[[str], bool]) -> CellAnswer:
-        """Take a report, as the leader."""
+        """Record a cell's report, and build the leader's answer to it."""
         self.update(report.cell, report.connected)
         return CellAnswer(
             frozenset(filter(is_connected, report.lost)), frozenset(self._notices.pop(report.cell, ()))

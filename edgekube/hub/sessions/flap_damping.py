@@ -1,40 +1,53 @@
-"""Flap damping: a node whose link keeps breaking is Ready again only once it holds. Pure; seconds are monotonic."""
+"""Keeps a node with an unstable connection NotReady until the connection is stable (flap damping).
+
+The code in this module does no I/O. All times are in seconds on the monotonic clock.
+"""
 
 from dataclasses import dataclass
 
-LOSSES = 4
+FLAP_THRESHOLD = 4
+"""The number of disconnections within `WINDOW_SECONDS` at which a connection counts as flapping."""
 WINDOW_SECONDS = 300.0
-"""A link flaps that was lost so often within this time."""
+"""The period in which disconnections are counted."""
 HOLD_SECONDS = 60.0
-"""How long it must then hold. Each change of Ready costs writes, and endpoints sent to other boards."""
+"""The time that a flapping connection must stay up before the node becomes Ready.
+
+Each change of the Ready condition causes writes, and endpoint updates for other nodes.
+"""
 
 
 @dataclass(slots=True)
 class FlapDamper:
-    """The losses of one node's link."""
+    """Tracks the recent disconnections of one node."""
 
     _epoch: str = ""
     _losses: tuple[float, ...] = ()
-    _back_at: float | None = None
+    _reconnected_at: float | None = None
     _is_held: bool = False
 
     def lost(self, epoch: str, now: float) -> None:
-        """Note that the node is away, once for each absence; `epoch` names the run of its agent."""
-        if self._back_at is not None:
+        """Record that the node is offline. Repeated calls during one outage count once.
+
+        `epoch` identifies the run of the agent. Disconnections of earlier runs are forgotten.
+        """
+        if self._reconnected_at is not None:
             recent = [each for each in self._losses if epoch == self._epoch and now - each < WINDOW_SECONDS]
             self._epoch = epoch
-            self._losses = (*recent, now)[-LOSSES:]
-            self._back_at = None
+            self._losses = (*recent, now)[-FLAP_THRESHOLD:]
+            self._reconnected_at = None
 
     def hold(self, epoch: str, now: float) -> float:
-        """Note that the node is connected; return the seconds until it may be Ready."""
-        if self._back_at is None:
-            self._back_at = now
-        flaps = epoch == self._epoch and len(self._losses) == LOSSES
-        left = max(self._back_at + HOLD_SECONDS - now, 0.0) if flaps else 0.0
-        self._is_held = left > 0
-        return left
+        """Record that the node is connected, and return the seconds until it may become Ready."""
+        if self._reconnected_at is None:
+            self._reconnected_at = now
+        is_flapping = epoch == self._epoch and len(self._losses) == FLAP_THRESHOLD
+        remaining = max(self._reconnected_at + HOLD_SECONDS - now, 0.0) if is_flapping else 0.0
+        self._is_held = remaining > 0
+        return remaining
 
     def is_damped(self, now: float) -> bool:
-        """Tell whether the present absence is no news yet: the node was not Ready before it."""
+        """Return True if the node disconnected recently while damping still kept it NotReady.
+
+        Such an outage does not need to be reported yet.
+        """
         return self._is_held and now - self._losses[-1] < HOLD_SECONDS

@@ -22,9 +22,16 @@ log = logging.getLogger(__name__)
 
 NAMESPACE = "kube-node-lease"
 LEASE_SECONDS = 40
-"""Seconds a Lease is good for (Kubernetes' default), four rounds; longer where it is not renewed in each."""
+"""The duration of a Lease, which is the Kubernetes default and equals four renewal rounds.
+
+It is multiplied in fleets where a Lease is not renewed in every round.
+"""
 RENEWED_PER_ROUND = 50
-"""In larger fleets nodes take turns: who is there is known from connections, and Leases only show it."""
+"""The approximate number of Leases that are renewed in one round.
+
+In larger fleets, the renewals are spread over several rounds. This is safe because the hub detects offline
+nodes from their connections, and the Leases only reflect the result.
+"""
 
 
 class NodeLeases:
@@ -39,18 +46,21 @@ class NodeLeases:
         self._arrivals = TokenBucket(RENEWED_PER_ROUND / 10, 2 * RENEWED_PER_ROUND)
 
     async def renew_on_arrival(self, name: str) -> None:
-        """Renew the Lease of a node that has connected; of a whole fleet most wait for their turn."""
+        """Renew the Lease of a node that has just connected.
+
+        If many Ready nodes connect at once, most of them wait for their regular renewal instead.
+        """
         await self._nodes.synced.wait()
         node = self._nodes.get(Key("", name))
         if node is None:
             return
-        # Of a node that counts as lost, the node controller waits for it.
+        # A node that is not Ready skips the rate limit, because the node controller is waiting for its Lease.
         is_ready = has_condition(node.status.conditions, "Ready")
         if not is_ready or self._arrivals.take(asyncio.get_running_loop().time()):
             await self.renew(name)
 
     async def renew_some(self, connected: Sequence[str]) -> None:
-        """Renew the Leases of those nodes whose turn it is."""
+        """Start the next round, and renew the Leases of the connected nodes that are due in it."""
         self._round = self._round + 1
         self._rounds = math.ceil(len(self._nodes) / RENEWED_PER_ROUND) or 1
         async with asyncio.TaskGroup() as group:
@@ -59,7 +69,10 @@ class NodeLeases:
                     group.create_task(self.renew(name), name=f"hub-lease-{name}")
 
     async def renew(self, name: str) -> None:
-        """Renew a node's Lease, made at need; a failure is logged: the next renewal comes soon."""
+        """Renew a node's Lease, and create it if it does not exist.
+
+        A failure is only logged, because the next renewal follows soon.
+        """
         node = self._nodes.get(Key("", name))
         if node is None:
             return
@@ -74,7 +87,7 @@ class NodeLeases:
         except NotFound:
             await self._create(key, node, now)
         except (StatusError, Unreachable) as error:
-            log.warning("lease of %s: %s", name, error)
+            log.warning("cannot renew the Lease of node %s: %s", name, error)
 
     async def _create(self, key: Key, node: core_v1.Node, now: str) -> None:
         owner = meta_v1.OwnerReference(
@@ -91,4 +104,4 @@ class NodeLeases:
         except AlreadyExists:
             return
         except (StatusError, Unreachable) as error:
-            log.warning("lease of %s: %s", key.name, error)
+            log.warning("cannot create the Lease of node %s: %s", key.name, error)

@@ -1,4 +1,4 @@
-"""The hub's state for each node: connectivity, sequence numbers and queued messages. It is only in memory."""
+"""Holds the hub's in-memory state for each node: connectivity, sequence numbers and queued messages."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -52,8 +52,7 @@ class NodeSession:
 
 
 class NodeSessions:
-    """
-    The sessions of all nodes, by node name.
+    """The sessions of all nodes, by node name.
 
     Args:
         epoch: A value that is unique to this run of the hub. `start_epoch` appends a connection number to it.

@@ -1,5 +1,4 @@
-"""
-The hub's side of the resync protocol, as a state machine without I/O. There is one instance for each node.
+"""The hub's side of the resync protocol, as a state machine without I/O. There is one instance for each node.
 
 The hub keeps no durable state, so at first it does not know which objects a node has. It sends no objects on
 the node's topic until the node sends RESYNC with a digest of its objects. The hub answers with a snapshot:
@@ -21,7 +20,8 @@ The node starts every resync. It detects a lost message by the gap in the sequen
 only when a later message arrives. Therefore, the node acknowledges objects once they are on its disk. If an
 acknowledgment is overdue, the hub sends a probe, which is an empty OBJECTS message that reveals the gap.
 
-`resync` and `downlink` run this state machine. `edgekube.node.link.resync_state` describes the agent's side.
+`hub.lifecycle.resync` and `hub.downlink.sender` run this state machine.
+`edgekube.node.link.resync_state` describes the agent's side.
 """
 
 from dataclasses import dataclass, replace
@@ -30,12 +30,12 @@ from enum import Enum, auto
 from edgekube.transport.wire import Resync
 
 ACK_TIMEOUT_SECONDS = 10.0
-"""How long the hub waits for an acknowledgment before it sends a probe. The time doubles with each probe."""
+"""The time that the hub waits for an acknowledgment before it sends a probe. It doubles with each probe."""
 MAX_ACK_TIMEOUT_SECONDS = 300.0
 
 
 class SyncState(Enum):
-    """What the hub knows about a node's objects, and whether the node is waiting for a snapshot."""
+    """The state of the hub's knowledge about a node's objects, including any request for a snapshot."""
 
     UNSYNCED = auto()
     """The hub does not know which objects the node has. This is the initial state."""
@@ -48,7 +48,7 @@ class SyncState(Enum):
 
 
 class SyncAction(Enum):
-    """Which objects the downlink sends to a node next."""
+    """The next action that the downlink takes for a node."""
 
     NOTHING = auto()
     POSTPONE = auto()
@@ -89,8 +89,7 @@ def snapshot_sent(sync: NodeSync) -> NodeSync:
 
 
 def connection_lost(sync: NodeSync) -> NodeSync:
-    """
-    Return the state after the node has disconnected.
+    """Return the state after the node has disconnected.
 
     An unanswered request stays valid. The broker may have reported the end of an old connection after the
     node sent the request over a new one.
@@ -130,8 +129,7 @@ def is_ack_overdue(sync: NodeSync, now: float) -> bool:
 
 
 def plan(sync: NodeSync, *, node_exists: bool, node_is_pending: bool, has_changes: bool) -> SyncAction:
-    """
-    Decide which objects to send to a node.
+    """Decide which objects to send to a node.
 
     Args:
         sync: The node's state.

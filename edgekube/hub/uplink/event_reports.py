@@ -1,4 +1,7 @@
-"""Writes nodes' events as core/v1 Events; repeats increase the count of the existing one."""
+"""Writes the events that nodes report as core/v1 Events.
+
+A repeated event increases the count of the existing Event.
+"""
 
 import time
 from collections import OrderedDict
@@ -11,20 +14,31 @@ from edgekube.api.resource import Key
 from edgekube.api.scheme import Scheme
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.reconcile import Controller
-from edgekube.hub.node_clients import REFUSALS, NodeClients, RefusalLog
-from edgekube.hub.uplink.acknowledgment import MarkWritten, PendingLimit
+from edgekube.hub.node_clients import PERMANENT_ERRORS, NodeClients, RejectionLog
+from edgekube.hub.uplink.confirmation import MarkWritten, PendingLimit
 from edgekube.lib.rate_limit import FloodGate, SourceBuckets, SourceRateLimit, TokenBucket
 from edgekube.transport.wire import EventReport
 
 MAX_PENDING_PER_NODE = 500
-"""Unwritten events of one node; more wait for the node to repeat them."""
-MEMORY = 1024
+"""The maximum number of unwritten events of one node.
+
+Further events are dropped, and the node repeats them later.
+"""
+MAX_REMEMBERED_EVENTS = 1024
+"""The number of recently created Events that are remembered, so that a repeat can be patched directly."""
 ROUTINE_REASONS = frozenset({"Pulling", "Pulled", "Created", "Started", "Killing"})
-"""What a pod's status says as well. In a large rollout most are dropped: they would displace all other Events."""
+"""The reasons of events that only repeat what the pod status shows.
+
+In a large rollout, most of them are dropped, because they would displace all other Events.
+"""
 COMPONENT = "kubelet"
-ATTEMPTS = 5
-ATTEMPT_SECONDS = 2.0
-"""How often, and after how long, a forbidden event is tried: a static pod's first ones come before its mirror pod."""
+MAX_ATTEMPTS = 5
+"""The number of attempts to write an event that the API server rejects as Forbidden.
+
+The first events of a static pod arrive before its mirror pod exists.
+"""
+RETRY_SECONDS = 2.0
+"""The delay between those attempts."""
 
 
 @dataclass(slots=True)
@@ -36,79 +50,93 @@ class _PendingReport:
 
 
 class RoutineEventLimit:
-    """Nodes that say more than their share have a gate of their own, so that a few cannot shut that of the others."""
+    """Limits the rate of routine pod events, such as Pulled and Started.
+
+    Nodes that exceed their share have a separate limit, so that a few busy nodes cannot use up the limit of
+    the others.
+    """
 
     def __init__(self) -> None:
         self._shares = SourceBuckets(TokenBucket(0.05, 100))
-        self._modest = FloodGate(30, 1000)
-        self._busy = SourceRateLimit(each=TokenBucket(10, MAX_PENDING_PER_NODE), total=FloodGate(30, 1000))
+        self._normal_limit = FloodGate(30, 1000)
+        self._busy_limit = SourceRateLimit(
+            each=TokenBucket(10, MAX_PENDING_PER_NODE), total=FloodGate(30, 1000)
+        )
 
     def take(self, node: str, now: float) -> bool:
-        """Count an event, and tell whether it is to be written."""
-        return self._modest.take(now) if self._shares.take(node, now) else self._busy.take(node, now)
+        """Count an event, and return True if the rate limit allows writing it."""
+        return (
+            self._normal_limit.take(now) if self._shares.take(node, now) else self._busy_limit.take(node, now)
+        )
 
 
 class EventReportWriter:
-    """Writes the newest version of each event; keys are those of the Events."""
+    """Writes the newest version of each reported event. The keys of the work queue are Event keys."""
 
     def __init__(
         self, clients: NodeClients, mark_written: MarkWritten, *, scheme: Scheme | None = None
     ) -> None:
         self._clients = clients
         self._mark_written = mark_written
-        self._refusals = RefusalLog()
+        self._rejections = RejectionLog()
         self._scheme = scheme or Scheme()
         self._pending: dict[Key, _PendingReport] = {}
-        self._places = PendingLimit(MAX_PENDING_PER_NODE)
+        self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self._routine = RoutineEventLimit()
         self._created: OrderedDict[Key, None] = OrderedDict()
         self.controller: Controller[Key] = Controller("hub-events", self, workers=8)
 
     def enqueue(self, node: str, seq: int, report: EventReport) -> None:
-        """Queue an event."""
+        """Queue an event for writing, or drop it if the node has exceeded a limit.
+
+        Args:
+            node: The name of the node that sent the report.
+            seq: The sequence number to confirm after the write.
+            report: The event.
+        """
         is_routine = report.type == "Normal" and report.reason in ROUTINE_REASONS
         if is_routine and not self._routine.take(node, time.monotonic()):
             self._mark_written(node, (seq,))
             return
         key = event_key(node, report)
-        waiting = self._pending.get(key)
-        if waiting is None:
-            if not self._places.take(node):
+        pending = self._pending.get(key)
+        if pending is None:
+            if not self._pending_limit.take(node):
                 return
-            waiting = self._pending[key] = _PendingReport(node, report)
-        waiting.report = report
-        waiting.seqs.append(seq)
+            pending = self._pending[key] = _PendingReport(node, report)
+        pending.report = report
+        pending.seqs.append(seq)
         self.controller.queue.add(key)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Write one event."""
-        waiting = self._pending.pop(key, None)
-        if waiting is None:
+        """Write one pending Event, and confirm its reports to the node."""
+        pending = self._pending.pop(key, None)
+        if pending is None:
             return None
         try:
-            await self._write(key, waiting)
-        except (NotFound, *REFUSALS) as error:
+            await self._write(key, pending)
+        except (NotFound, *PERMANENT_ERRORS) as error:
             self._created.pop(key, None)
-            waiting.attempts += 1
-            if isinstance(error, Forbidden) and waiting.attempts < ATTEMPTS:
-                self._put_back(key, waiting)
-                return ATTEMPT_SECONDS
-            self._refusals.add(waiting.node, error)
+            pending.attempts += 1
+            if isinstance(error, Forbidden) and pending.attempts < MAX_ATTEMPTS:
+                self._requeue(key, pending)
+                return RETRY_SECONDS
+            self._rejections.add(pending.node, error)
         except BaseException:
-            self._put_back(key, waiting)
+            self._requeue(key, pending)
             raise
-        self._places.free(waiting.node)
-        self._mark_written(waiting.node, waiting.seqs)
+        self._pending_limit.free(pending.node)
+        self._mark_written(pending.node, pending.seqs)
         return None
 
-    def _put_back(self, key: Key, waiting: _PendingReport) -> None:
-        """Keep a report for another attempt, unless a newer one came meanwhile."""
-        if self._pending.setdefault(key, waiting) is not waiting:
-            self._places.free(waiting.node)
+    def _requeue(self, key: Key, pending: _PendingReport) -> None:
+        """Keep a report for another attempt, unless a newer one has arrived in the meantime."""
+        if self._pending.setdefault(key, pending) is not pending:
+            self._pending_limit.free(pending.node)
 
-    async def _write(self, key: Key, waiting: _PendingReport) -> None:
-        report = waiting.report
-        client = self._clients(waiting.node)
+    async def _write(self, key: Key, pending: _PendingReport) -> None:
+        report = pending.report
+        client = self._clients(pending.node)
         patch = {"count": report.count, "lastTimestamp": report.last}
         if key in self._created:
             try:
@@ -118,17 +146,23 @@ class EventReportWriter:
             else:
                 return
         try:
-            event = event_of(waiting.node, report, scheme=self._scheme)
+            event = event_of(pending.node, report, scheme=self._scheme)
             await client.post(core.EVENTS, Key(key.namespace, ""), "", event)
         except AlreadyExists:
             await client.patch(core.EVENTS, key, patch)
         self._created[key] = None
-        while len(self._created) > MEMORY:
+        while len(self._created) > MAX_REMEMBERED_EVENTS:
             self._created.popitem(last=False)
 
 
 def event_of(node: str, report: EventReport, *, scheme: Scheme) -> core_v1.Event:
-    """Return the Event that a node's report stands for."""
+    """Build the Event object for a node's event report.
+
+    Args:
+        node: The name of the node that sent the report.
+        report: The reported event.
+        scheme: Used to find the kind of the involved object from its resource path.
+    """
     key = event_key(node, report)
     prefix, _, plural = report.path.rpartition("/")
     group, _, version = prefix.rpartition("/")
@@ -156,7 +190,7 @@ def event_of(node: str, report: EventReport, *, scheme: Scheme) -> core_v1.Event
 
 
 def event_key(node: str, report: EventReport) -> Key:
-    """Return the Event's key: the same for repeats, whoever counts them."""
+    """Return the namespace and name of a report's Event. Repeats of an event have the same key."""
     parts = (
         node,
         report.path,
@@ -168,6 +202,7 @@ def event_key(node: str, report: EventReport) -> Key:
         report.first,
     )
     digest = int.from_bytes(blake2b("\0".join(parts).encode(), digest_size=8).digest())
-    # Names sort by time, as those of control.events do: kubectl shows events of one second in that order.
+    # Names sort by time, as in `control.events`, because kubectl shows events of the same second in name
+    # order.
     number = report.first_microseconds << 12 | digest & 0xFFF if report.first_microseconds else digest
     return Key(report.namespace or "default", f"{report.name}.{number:x}")

@@ -1,4 +1,4 @@
-"""Creates mirror pods, by which the API shows static pods; created with the node's own rights."""
+"""Creates the mirror pods that represent static pods in the API, with the permissions of their node."""
 
 from dataclasses import dataclass, field
 
@@ -16,16 +16,19 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
-from edgekube.hub.node_clients import REFUSALS, NodeClients, RefusalLog
-from edgekube.hub.uplink.acknowledgment import MarkWritten, PendingLimit
+from edgekube.hub.node_clients import PERMANENT_ERRORS, NodeClients, RejectionLog
+from edgekube.hub.uplink.confirmation import MarkWritten, PendingLimit
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.transport.wire import MirrorPod
 
 MAX_PENDING_PER_NODE = 500
-"""Unwritten mirror pods of one node; more wait for the node to repeat them."""
+"""The maximum number of unwritten mirror pods of one node.
+
+Further reports are dropped, and the node repeats them later.
+"""
 
 NodePodKey = tuple[str, str, str]
-"""Node, namespace and name."""
+"""The node name, the pod's namespace and the pod's name."""
 
 
 @dataclass(slots=True)
@@ -35,54 +38,63 @@ class _PendingPod:
 
 
 class MirrorPodWriter:
-    """Creates mirror pods; the node repeats requests that failed."""
+    """Creates the mirror pods that nodes request. If a request fails, the node repeats it."""
 
     def __init__(self, clients: NodeClients, informers: Informers, mark_written: MarkWritten) -> None:
         self._clients = clients
         self._mark_written = mark_written
-        self._refusals = RefusalLog()
+        self._rejections = RejectionLog()
         self._pods = informers.of(core.PODS)
         self._nodes = informers.of(core.NODES)
         self._pending: dict[NodePodKey, _PendingPod] = {}
-        self._places = PendingLimit(MAX_PENDING_PER_NODE)
+        self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[NodePodKey] = Controller("hub-mirrors", self, workers=16)
         self.controller.wait_for(self._pods)
         self.controller.wait_for(self._nodes)
 
     def enqueue(self, node: str, seq: int, body: MirrorPod) -> None:
-        """Queue a report; a malformed one is dropped."""
+        """Queue a mirror pod for creation. A malformed pod is logged and dropped.
+
+        Args:
+            node: The name of the node that sent the report.
+            seq: The sequence number to confirm after the write.
+            body: The report, which contains the static pod as JSON.
+        """
         try:
             pod = decode_json(body.raw, core_v1.Pod)
         except MalformedData as error:
-            self._refusals.add(node, error)
+            self._rejections.add(node, error)
             self._mark_written(node, (seq,))
             return
         key = (node, pod.metadata.namespace, pod.metadata.name)
         known = self._pending.get(key)
-        if known is None and not self._places.take(node):
+        if known is None and not self._pending_limit.take(node):
             return
         self._pending[key] = _PendingPod(pod, [*(known.seqs if known else ()), seq])
         self.controller.queue.add(key)
 
     async def reconcile(self, key: NodePodKey) -> float | None:
-        """Create one."""
-        waiting = self._pending.pop(key, None)
-        if waiting is None:
+        """Create one pending mirror pod unless it exists, and confirm the report to the node."""
+        pending = self._pending.pop(key, None)
+        if pending is None:
             return None
-        self._places.free(key[0])
+        self._pending_limit.free(key[0])
         node = self._nodes.get(Key("", key[0]))
-        if node is not None and self._pods.get(key_of(waiting.pod)) is None:
+        if node is not None and self._pods.get(key_of(pending.pod)) is None:
             try:
                 writer = ObjectWriter(self._clients(key[0]), self._pods)
-                await writer.create(mirror_pod(waiting.pod, node))
-            except (StatusError, *REFUSALS) as error:
-                self._refusals.add(key[0], error)
-        self._mark_written(key[0], waiting.seqs)
+                await writer.create(mirror_pod(pending.pod, node))
+            except (StatusError, *PERMANENT_ERRORS) as error:
+                self._rejections.add(key[0], error)
+        self._mark_written(key[0], pending.seqs)
         return None
 
 
 def mirror_pod(pod: core_v1.Pod, node: core_v1.Node) -> core_v1.Pod:
-    """Return the mirror of a node's static pod: bound to that node, owned by it, whatever was sent."""
+    """Build the mirror pod of a static pod.
+
+    The mirror pod is always bound to `node` and owned by it, regardless of what the node sent.
+    """
     meta = pod.metadata
     owner = meta_v1.OwnerReference(
         api_version="v1", kind="Node", name=node.metadata.name, uid=node.metadata.uid, controller=True

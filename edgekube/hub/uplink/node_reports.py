@@ -1,4 +1,4 @@
-"""Writes the Node objects that agents report, and their Ready condition while an agent is away. Keys are node names."""
+"""Writes the Node status that agents report, and updates the conditions of offline nodes."""
 
 import asyncio
 import time
@@ -18,20 +18,26 @@ from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.hub.downlink.node_view import to_json_tree
-from edgekube.hub.node_clients import REFUSALS, NodeClients, RefusalLog
+from edgekube.hub.node_clients import PERMANENT_ERRORS, NodeClients, RejectionLog
 from edgekube.hub.sessions.flap_damping import HOLD_SECONDS
 from edgekube.hub.sessions.registry import NodeConnectivity, NodeSessions
-from edgekube.hub.uplink.acknowledgment import MarkWritten
+from edgekube.hub.uplink.confirmation import MarkWritten
 from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 
 AGENT_LABELS = "edgekube.io/agent-labels"
-"""Annotation: the labels that the agent set, so that they go when the agent no longer says them."""
+"""The annotation that lists the labels that the agent has set.
+
+A listed label is removed when the agent no longer reports it.
+"""
 RECONNECT_GRACE_SECONDS = 1.0
-"""Seconds a lost connection may take to come back before the node counts as unreachable."""
+"""The time that a node has to reconnect before it is marked as unreachable."""
 MAX_TAINTS = 32
 COMPARE_SECONDS = 300.0
-"""A Node is compared with its last report again after this time: agents hardly repeat what has not changed."""
+"""The minimum time until a Node is compared with its last report again.
+
+This repairs outside changes, because agents rarely repeat an unchanged report.
+"""
 NODE_CONDITIONS = ("Ready", "MemoryPressure", "DiskPressure", "PIDPressure")
 UNKNOWN = ("Unknown", "NodeStatusUnknown", "Kubelet stopped posting node status.")
 STOPPED = ("False", KUBELET_STOPPED, AGENT_STOPPED)
@@ -39,7 +45,10 @@ SHUT_DOWN = ("False", KUBELET_STOPPED, "the node was shut down")
 FLAPPING = (
     "Unknown",
     LINK_FLAPPING,
-    f"the node's link keeps breaking; it is Ready once that holds for {HOLD_SECONDS:.0f}s",
+    (
+        "the node's connection is unstable; the node becomes Ready after it stays connected for "
+        f"{HOLD_SECONDS:.0f}s"
+    ),
 )
 
 
@@ -50,12 +59,20 @@ class _PendingReport:
 
     @property
     def node(self) -> core_v1.Node:
-        """It is kept for as long as the node is, and takes three times the memory when decoded."""
+        """The decoded report.
+
+        It is not cached, because the report is kept as long as the node exists and needs three times as much
+        memory when decoded.
+        """
         return decode_json(self.raw, core_v1.Node)
 
 
 class NodeReportWriter:
-    """Updates Nodes, which come to be by joining only; `controller.queue.add(name)` makes it look."""
+    """Updates Node objects from the reports and the connectivity of their agents.
+
+    It never creates a Node, because only joining the cluster does that. The keys of the work queue are node
+    names.
+    """
 
     def __init__(
         self,
@@ -68,7 +85,7 @@ class NodeReportWriter:
         clock: Clock = time.time,
     ) -> None:
         self._clients = clients
-        self._refusals = RefusalLog()
+        self._rejections = RejectionLog()
         self._sessions = sessions
         self._mark_written = mark_written
         self._clock = clock
@@ -82,11 +99,17 @@ class NodeReportWriter:
         )
 
     def enqueue(self, name: str, seq: int, raw: bytes) -> None:
-        """Queue a report; a malformed one is dropped."""
+        """Queue a node's status report for writing. A malformed report is logged and dropped.
+
+        Args:
+            name: The name of the node that sent the report.
+            seq: The sequence number to confirm after the write.
+            raw: The reported Node object as JSON.
+        """
         try:
             decode_json(raw, core_v1.Node)
         except MalformedData as error:
-            self._refusals.add(name, error)
+            self._rejections.add(name, error)
             self._mark_written(name, (seq,))
             return
         known = self._pending.get(name)
@@ -94,21 +117,24 @@ class NodeReportWriter:
         self.controller.queue.add(name)
 
     def trigger(self, name: str, *, after: float = 0.0) -> None:
-        """Look at a node whose presence changed, in `after` seconds."""
+        """Reconcile a node whose connectivity has changed, with a delay of `after` seconds."""
         if after:
             self.controller.queue.add_after(name, after)
         else:
             self.controller.queue.add(name)
 
     def _needs_report(self, node: core_v1.Node) -> bool:
-        """Tell whether the node's last report is to be written again: a connected node was called lost, for one."""
+        """Return True if the node's last report must be written again.
+
+        This is the case if a connected node is marked as Unknown, or if its extended resources have changed.
+        """
         lost = has_condition(node.status.conditions, "Ready", status="Unknown")
         return has_unallocated_extended_resources(node.status) or (
             lost and self._sessions.is_connected(node.metadata.name)
         )
 
     async def reconcile(self, name: str) -> float | None:
-        """Write the report of a node that is there, or that nobody knows of one that is not."""
+        """Write the last report of a connected node, or update the conditions of an offline node."""
         session = self._sessions.get(name)
         report = self._pending.get(name)
         node = self._nodes.get(Key("", name))
@@ -120,7 +146,7 @@ class NodeReportWriter:
         if session.connectivity is not NodeConnectivity.CONNECTED:
             session.flaps.lost(epoch, now)
             if node is not None and not session.flaps.is_damped(now):
-                await self._mark_disconnected(node, _absence(session.connectivity, report))
+                await self._mark_disconnected(node, _offline_ready_state(session.connectivity, report))
             return HOLD_SECONDS if session.flaps.is_damped(now) else None
         if node is not None and (hold := session.flaps.hold(epoch, now)):
             await self._mark_disconnected(node, FLAPPING)
@@ -132,30 +158,34 @@ class NodeReportWriter:
             await self._write(node, report.node)
         self._mark_written(name, seqs)
         del report.seqs[: len(seqs)]
-        # Boards that came together are not compared together.
+        # The jitter keeps nodes that connected at the same time from being compared at the same time.
         return COMPARE_SECONDS * (1 + hash(name) % 100 / 100)
 
     async def _write(self, node: core_v1.Node, report: core_v1.Node) -> None:
         key = Key("", node.metadata.name)
         writer = ObjectWriter(self._clients(key.name), self._nodes)
-        # A board can remove the annotation, and so send any number of first reports.
+        # The number of taints is limited, because a node can remove the annotation and so send any number of
+        # "first" reports.
         has_room = len(node.spec.taints) < MAX_TAINTS
         if report.spec.taints and has_room and AGENT_LABELS not in node.metadata.annotations:
             node = await self._register_taints(node, report.spec.taints[:MAX_TAINTS])
         if patch := metadata_patch(node.metadata, report.metadata):
             try:
                 node = await writer.patch(key, {"metadata": {"uid": node.metadata.uid, **patch}})
-            except REFUSALS as error:
-                self._refusals.add(key.name, error)
+            except PERMANENT_ERRORS as error:
+                self._rejections.add(key.name, error)
         now = format_time(self._clock())
         try:
             status = node_status_patch(to_json_tree(node.status), _reported_status(node, report), now)
             await _patch_status(writer, node, status)
-        except REFUSALS as error:
-            self._refusals.add(key.name, error)
+        except PERMANENT_ERRORS as error:
+            self._rejections.add(key.name, error)
 
     async def _register_taints(self, node: core_v1.Node, taints: Iterable[core_v1.Taint]) -> core_v1.Node:
-        """Add the taints of a node's first report, before it is Ready: a kubelet may create its Node with them, too."""
+        """Add the taints of a node's first report before the node becomes Ready.
+
+        This matches the kubelet, which can register its Node with taints.
+        """
         merged = {(taint.key, taint.effect): taint for taint in (*taints, *node.spec.taints)}
         patch = {
             "metadata": {"resourceVersion": node.metadata.resource_version},
@@ -163,20 +193,26 @@ class NodeReportWriter:
         }
         try:
             return await self._writer.patch(Key("", node.metadata.name), patch)
-        except REFUSALS as error:
-            self._refusals.add(node.metadata.name, error)
+        except PERMANENT_ERRORS as error:
+            self._rejections.add(node.metadata.name, error)
             return node
 
-    async def _mark_disconnected(self, node: core_v1.Node, verdict: tuple[str, str, str]) -> None:
+    async def _mark_disconnected(self, node: core_v1.Node, ready_state: tuple[str, str, str]) -> None:
         conditions = disconnected_conditions(
-            to_json_tree(node.status.conditions), verdict, format_time(self._clock())
+            to_json_tree(node.status.conditions), ready_state, format_time(self._clock())
         )
         if conditions is not None:
             await _patch_status(self._writer, node, {"conditions": conditions})
 
 
-def _absence(connectivity: NodeConnectivity, report: _PendingReport | None) -> tuple[str, str, str]:
-    """Return why a node is away. A machine that shuts down may lose its network before the goodbye."""
+def _offline_ready_state(
+    connectivity: NodeConnectivity, report: _PendingReport | None
+) -> tuple[str, str, str]:
+    """Return the status, reason and message for the Ready condition of an offline node.
+
+    The last report is checked too, because a machine that shuts down may lose its network before the agent
+    sends DISCONNECT.
+    """
     if report is not None and any(SHUTTING_DOWN in each.message for each in report.node.status.conditions):
         return SHUT_DOWN
     return UNKNOWN if connectivity is NodeConnectivity.LOST else STOPPED
@@ -193,7 +229,10 @@ async def _patch_status(
 
 
 def metadata_patch(current: meta_v1.ObjectMeta, report: meta_v1.ObjectMeta) -> dict[str, Any]:
-    """Return the merge patch for labels and annotations: the agent's own set, others untouched."""
+    """Build the merge patch that applies the labels and annotations that an agent reported.
+
+    Labels and annotations that other clients have set are left unchanged.
+    """
     owned = set(filter(None, current.annotations.get(AGENT_LABELS, "").split(",")))
     labels: dict[str, str | None] = {
         name: value for name, value in report.labels.items() if current.labels.get(name) != value
@@ -202,36 +241,50 @@ def metadata_patch(current: meta_v1.ObjectMeta, report: meta_v1.ObjectMeta) -> d
     if HOSTNAME not in report.labels:
         labels.pop(HOSTNAME, None)
     names = ",".join(sorted(set(report.labels) | (owned & {HOSTNAME})))
-    wanted = {**report.annotations, AGENT_LABELS: names}
-    annotations = {name: v for name, v in wanted.items() if current.annotations.get(name) != v}
+    desired = {**report.annotations, AGENT_LABELS: names}
+    annotations = {name: v for name, v in desired.items() if current.annotations.get(name) != v}
     return {k: v for k, v in (("labels", labels), ("annotations", annotations)) if v}
 
 
 def _reported_status(node: core_v1.Node, report: core_v1.Node) -> dict[str, Any]:
-    """Return a report's status; the public addresses of a machine in a cloud are the provider's to tell."""
+    """Return the reported status. On a cloud machine, keep the provider's ExternalIP addresses."""
     status: dict[str, Any] = to_json_tree(report.status)
     if node.spec.provider_id:
-        own = [each for each in report.status.addresses if each.type != "ExternalIP"]
+        reported_addresses = [each for each in report.status.addresses if each.type != "ExternalIP"]
         status["addresses"] = to_json_tree(
-            [*own, *(each for each in node.status.addresses if each.type == "ExternalIP")]
+            [*reported_addresses, *(each for each in node.status.addresses if each.type == "ExternalIP")]
         )
     return status
 
 
 def node_status_patch(current: Mapping[str, Any], report: Mapping[str, Any], now: str) -> dict[str, Any]:
-    """Return the merge patch of a status; others' conditions and fields stay."""
-    wanted = {"volumesInUse": None, "declaredFeatures": None, **report, **_resource_amounts(current, report)}
-    known = {c["type"]: c for c in current.get("conditions", ())}
-    mine = [_with_transition_time(c, known.get(c["type"]), now) for c in report.get("conditions", ())]
-    types = {c["type"] for c in mine}
-    wanted["conditions"] = [*mine, *(c for t, c in known.items() if t not in types)]
+    """Build the merge patch for a Node's status, keeping conditions and fields that others set.
+
+    Args:
+        current: The stored status as a JSON tree.
+        report: The status that the agent reported, as a JSON tree.
+        now: The current time in RFC 3339 format, for conditions that change.
+
+    Returns:
+        The fields that differ. The patch is empty if nothing has changed.
+    """
+    desired = {"volumesInUse": None, "declaredFeatures": None, **report, **_resource_amounts(current, report)}
+    current_conditions = {c["type"]: c for c in current.get("conditions", ())}
+    reported_conditions = [
+        _with_transition_time(c, current_conditions.get(c["type"]), now) for c in report.get("conditions", ())
+    ]
+    types = {c["type"] for c in reported_conditions}
+    desired["conditions"] = [
+        *reported_conditions,
+        *(c for t, c in current_conditions.items() if t not in types),
+    ]
     patch: dict[str, Any] = {}
-    for name, value in wanted.items():
+    for name, value in desired.items():
         if current.get(name) == value:
             continue
         old = current.get(name)
         if isinstance(value, dict) and isinstance(old, dict):
-            # In a merge patch, what is left out stays.
+            # A merge patch keeps omitted keys, so removed keys must be set to null.
             value = {**{key: None for key in old if key not in value}, **value}  # noqa: PLW2901
         patch[name] = value
     if not patch.get("conditions", True):
@@ -240,7 +293,10 @@ def node_status_patch(current: Mapping[str, Any], report: Mapping[str, Any], now
 
 
 def has_unallocated_extended_resources(status: core_v1.NodeStatus | None) -> bool:
-    """Tell whether somebody gave a node a resource that pods cannot have yet, or took one away."""
+    """Return True if a node's extended resources differ between capacity and allocatable.
+
+    This happens after an administrator adds an extended resource to the capacity or removes one.
+    """
     return status is not None and _extended_resources(status.capacity) != _extended_resources(
         status.allocatable
     )
@@ -251,20 +307,23 @@ def _extended_resources(amounts: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 def _resource_amounts(current: Mapping[str, Any], report: Mapping[str, Any]) -> dict[str, Any]:
-    """
-    Return capacity and allocatable with the extended resources that others gave the node.
+    """Return the reported capacity and allocatable, plus the node's extended resources.
 
-    A person patches the capacity alone; what pods may have of it follows (Kubernetes docs, "Advertise
-    Extended Resources for a Node").
+    An administrator patches only the capacity, and allocatable follows it (Kubernetes documentation,
+    "Advertise Extended Resources for a Node").
     """
-    kept = _extended_resources(current.get("capacity"))
-    return {part: {**kept, **report[part]} for part in ("capacity", "allocatable") if part in report}
+    extended = _extended_resources(current.get("capacity"))
+    return {part: {**extended, **report[part]} for part in ("capacity", "allocatable") if part in report}
 
 
 def _with_transition_time(
     report: Mapping[str, Any], known: Mapping[str, Any] | None, now: str
 ) -> dict[str, Any]:
-    """Return a condition; if it turned here (it was Unknown while the node was away), it turned now."""
+    """Return the reported condition with a correct `lastTransitionTime`.
+
+    If the status changes only on the server, such as from Unknown after an outage, the transition time is
+    `now`.
+    """
     if known is None or known.get("status") == report["status"]:
         return dict(report)
     if report.get("lastTransitionTime", "") > known.get("lastTransitionTime", ""):
@@ -273,23 +332,29 @@ def _with_transition_time(
 
 
 def disconnected_conditions(
-    conditions: Iterable[Mapping[str, Any]], verdict: tuple[str, str, str], now: str
+    conditions: Iterable[Mapping[str, Any]], ready_state: tuple[str, str, str], now: str
 ) -> list[dict[str, Any]] | None:
-    """Return the conditions of a node that is away; None when they say so already."""
-    status, reason, message = verdict
-    found = []
+    """Return the conditions of an offline node, or None if they are already up to date.
+
+    Args:
+        conditions: The node's current conditions as JSON trees.
+        ready_state: The status, reason and message for the Ready condition.
+        now: The current time in RFC 3339 format.
+    """
+    status, reason, message = ready_state
+    updated = []
     changed = False
     for condition in conditions:
         kind = condition["type"]
-        # Stopped is known of Ready only; the rest is then as unknown as of a lost node.
+        # Only the Ready condition shows why the node is offline. The other conditions become Unknown.
         new = (status, reason, message) if kind == "Ready" else UNKNOWN
         if kind not in NODE_CONDITIONS or (
             condition.get("reason") == new[1] and condition.get("status") in {new[0], "Unknown"}
         ):
-            found.append(dict(condition))
+            updated.append(dict(condition))
             continue
         changed = True
-        found.append(
+        updated.append(
             {
                 **condition,
                 "status": new[0],
@@ -298,4 +363,4 @@ def disconnected_conditions(
                 "lastTransitionTime": now,
             }
         )
-    return found if changed else None
+    return updated if changed else None

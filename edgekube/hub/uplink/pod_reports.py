@@ -1,4 +1,4 @@
-"""Writes pod statuses reported by nodes, and deletes terminated pods. Keys are pods as their node names them."""
+"""Writes the pod statuses that nodes report, and deletes pods that have terminated."""
 
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -15,15 +15,18 @@ from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.hub.downlink.node_view import KUBELET_CONDITIONS, to_json_tree
-from edgekube.hub.node_clients import REFUSALS, NodeClients, RefusalLog
-from edgekube.hub.uplink.acknowledgment import MarkWritten, PendingLimit
+from edgekube.hub.node_clients import PERMANENT_ERRORS, NodeClients, RejectionLog
+from edgekube.hub.uplink.confirmation import MarkWritten, PendingLimit
 from edgekube.hub.uplink.volume_mounts import with_volume_mounts
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.transport.wire import PodStatusReport, PodTerminated
 
 WORKERS = 64
 MAX_PENDING_PER_NODE = 2000
-"""Pods of one node with something unwritten; more wait for the node to repeat them."""
+"""The maximum number of pods with unwritten reports on one node.
+
+Further reports are dropped, and the node repeats them later.
+"""
 FOREIGN_STATUS_FIELDS = (
     "nominated_node_name",
     "resource_claim_statuses",
@@ -31,11 +34,11 @@ FOREIGN_STATUS_FIELDS = (
     "node_allocatable_resource_claim_statuses",
     "qos_class",
 )
-"""Status fields that are not the node's to remove."""
+"""Status fields that other components set. They are kept if the node's report omits them."""
 
 
 class PodKey(NamedTuple):
-    """A pod as a node names it."""
+    """Identifies the pod that a report refers to, and the node that sent the report."""
 
     node: str
     namespace: str
@@ -50,56 +53,62 @@ class _PendingReport:
 
 
 class PodReportWriter:
-    """Writes the newest report of each pod, then calls `confirm(node, seqs)`."""
+    """Writes the newest report of each pod, and then confirms it through `mark_written`."""
 
     def __init__(self, clients: NodeClients, informers: Informers, mark_written: MarkWritten) -> None:
         self._clients = clients
         self._mark_written = mark_written
-        self._refusals = RefusalLog()
+        self._rejections = RejectionLog()
         self._pods = informers.of(core.PODS)
         self._nodes = informers.of(core.NODES)
         self._pending: dict[PodKey, _PendingReport] = {}
-        self._places = PendingLimit(MAX_PENDING_PER_NODE)
+        self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[PodKey] = Controller("hub-pods", self, workers=WORKERS)
-        # A report may come before our own cache is full.
+        # A report can arrive before the pod cache has synced.
         self.controller.wait_for(self._pods)
 
     def enqueue(self, node: str, seq: int, body: PodStatusReport | PodTerminated) -> None:
-        """Queue a report."""
+        """Queue a pod report for writing. It replaces a pending status of the same pod.
+
+        Args:
+            node: The name of the node that sent the report.
+            seq: The sequence number to confirm after the write.
+            body: The pod's status, or the notice that it has terminated.
+        """
         key = PodKey(node, body.namespace, body.name, body.uid)
-        waiting = self._pending.get(key)
-        if waiting is None:
-            if not self._places.take(node):
+        pending = self._pending.get(key)
+        if pending is None:
+            if not self._pending_limit.take(node):
                 return
-            waiting = self._pending[key] = _PendingReport(body)
-        if not isinstance(waiting.body, PodTerminated):
-            waiting.body = body
-        waiting.seqs.append(seq)
+            pending = self._pending[key] = _PendingReport(body)
+        if not isinstance(pending.body, PodTerminated):
+            pending.body = body
+        pending.seqs.append(seq)
         self.controller.queue.add(key)
 
     async def reconcile(self, key: PodKey) -> float | None:
-        """Write what is waiting for a pod."""
-        waiting = self._pending.get(key)
-        if waiting is None:
+        """Write the pending report of one pod, and confirm it to the node."""
+        pending = self._pending.get(key)
+        if pending is None:
             return None
-        body = waiting.body
-        seqs = tuple(waiting.seqs)
+        body = pending.body
+        seqs = tuple(pending.seqs)
         pod = self._pods.get(Key(key.namespace, key.name))
-        # A node speaks for its own pods only; of others' and of former ones there is nothing to write,
-        # and the node's next difference takes them away.
+        # A node may report only its own pods. Reports about other nodes' pods and about deleted pods are
+        # ignored, and the next update for the node removes those pods from it.
         if pod is not None and pod.metadata.uid == key.uid and pod.spec.node_name == key.node:
             try:
                 if isinstance(body, PodTerminated):
                     await _delete_pod(self._writer(key.node), pod)
                 else:
                     await self._write_status(pod, body)
-            except REFUSALS as error:
-                self._refusals.add(key.node, error)
+            except PERMANENT_ERRORS as error:
+                self._rejections.add(key.node, error)
         self._mark_written(key.node, seqs)
-        if waiting.body is body:
+        if pending.body is body:
             self._forget(key)
         else:
-            del waiting.seqs[: len(seqs)]
+            del pending.seqs[: len(seqs)]
         return None
 
     def _writer(self, node: str) -> ObjectWriter[core_v1.Pod]:
@@ -122,39 +131,44 @@ class PodReportWriter:
 
     def _forget(self, key: PodKey) -> None:
         del self._pending[key]
-        self._places.free(key.node)
+        self._pending_limit.free(key.node)
 
 
 async def _delete_pod(writer: ObjectWriter[core_v1.Pod], pod: core_v1.Pod) -> None:
-    # A mirror pod stands for what only its node knows, and goes when the node says so.
+    # Only the node knows whether a static pod exists, so its mirror pod is deleted whenever the node requests
+    # it.
     if pod.metadata.deletion_timestamp or MIRROR_ANNOTATION in pod.metadata.annotations:
         await writer.delete(pod, grace=0)
 
 
 def status_patch(current: core_v1.PodStatus, report: core_v1.PodStatus) -> dict[str, Any]:
-    """Return the merge patch that makes `current` what the node reports, without what is not the node's."""
+    """Build the merge patch that applies a reported pod status, keeping what others have set."""
     foreign = {name: getattr(report, name) or getattr(current, name) for name in FOREIGN_STATUS_FIELDS}
-    wanted = replace(report, conditions=_merged_conditions(current, report), **foreign)
-    if wanted == current:
+    desired = replace(report, conditions=_merged_conditions(current, report), **foreign)
+    if desired == current:
         return {}
-    old, new = to_json_tree((current, wanted))
+    old, new = to_json_tree((current, desired))
     return {name: new.get(name) for name in new | old if new.get(name) != old.get(name)}
 
 
 def _merged_conditions(
     current: core_v1.PodStatus, report: core_v1.PodStatus
 ) -> tuple[core_v1.PodCondition, ...]:
-    """Return the node's conditions and those of others; another order alone is no change."""
-    own = KUBELET_CONDITIONS.union([each.type for each in report.conditions])
-    merged = [*report.conditions, *[each for each in current.conditions if each.type not in own]]
+    """Merge the reported conditions with those that other components have set.
+
+    The current conditions are returned if only the order differs.
+    """
+    reported_types = KUBELET_CONDITIONS.union([each.type for each in report.conditions])
+    merged = [*report.conditions, *[each for each in current.conditions if each.type not in reported_types]]
     if report.start_time and all(each.type != "PodScheduled" for each in merged):
-        # As a kubelet says of pods that no scheduler saw: mirror pods, and those made with a nodeName.
+        # The kubelet also sets this condition on pods that were not scheduled: mirror pods, and pods created
+        # with a nodeName.
         merged.append(
             core_v1.PodCondition(type="PodScheduled", status="True", last_transition_time=report.start_time)
         )
-    if seen := report.observed_generation:
+    if generation := report.observed_generation:
         merged = [
-            replace(each, observed_generation=seen) if each.type == "PodScheduled" else each
+            replace(each, observed_generation=generation) if each.type == "PodScheduled" else each
             for each in merged
         ]
     is_same = len(merged) == len(current.conditions) and set(merged) == set(current.conditions)

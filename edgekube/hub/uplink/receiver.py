@@ -1,11 +1,11 @@
-"""Receives nodes' messages and passes them to their handlers, by kind."""
+"""Receives the messages of nodes, and passes each one to the handler for its kind."""
 
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from edgekube.hub.node_clients import RefusalLog
+from edgekube.hub.node_clients import RejectionLog
 from edgekube.hub.sessions.registry import NodeConnectivity, NodeSessions
 from edgekube.lib.rate_limit import TokenBucket
 from edgekube.transport.base import Message
@@ -14,43 +14,57 @@ from edgekube.transport.topics import node_of
 from edgekube.transport.wire import Bundle, DuplicateAgent, Envelope, MessageKind
 
 MAX_REPORT_BYTES = 4 << 20
-"""Bytes that a node's message may have after decompression."""
+"""The maximum size of a node's message after decompression."""
 MAX_BYTES_BY_KIND: Mapping[int, int] = {
     MessageKind.POD_STATUS: 1 << 20,
     MessageKind.STATS: 1 << 20,
     MessageKind.NODE_STATUS: 256 << 10,
     MessageKind.MIRROR_POD: 128 << 10,
 }
-"""Less of those with JSON, which may take a hundred times its size once it is decoded."""
+"""Lower size limits for messages that contain JSON, which can need 100 times its size when decoded."""
 KIB_PER_SECOND = 512.0
+"""The rate limit for one node's messages after decompression.
+
+Each message costs an extra 1 KiB. Messages above the limit are dropped, and the node repeats them.
+"""
 BURST_KIB = 16 << 10
-"""What is heard of one node, after decompression; a message counts 1 KiB more. The node repeats the rest."""
+"""The amount of data that one node can send in a burst."""
 RESYNC_KIB = 128
-"""What a resync counts besides: a few bytes ask for all objects."""
+"""The extra cost of a RESYNC message, because its few bytes can request all objects."""
 MessageHandler = Callable[[str, Envelope, Any], None]
-"""Called with node, envelope and body."""
+"""A function that handles a message. It receives the node name, the envelope and the decoded body."""
 
 
 @dataclass(slots=True)
 class Uplink:
-    """Decodes messages, drops duplicates and tracks connectivity; calls `appeared` when a node (re)connects."""
+    """Decodes the messages of nodes, drops duplicates, and records that the sender is connected.
+
+    It calls `node_connected` when a node connects or reconnects, and `reply_waiting` when it has queued a
+    message for a node.
+    """
 
     sessions: NodeSessions
     node_connected: Callable[[str], None]
     reply_waiting: Callable[[str], None] = lambda _node: None
     malformed: int = 0
     unknown_kinds: int = 0
-    """Messages of kinds this hub does not know."""
+    """The number of received messages whose kind has no handler."""
     _handlers: dict[int, tuple[Any, MessageHandler]] = field(default_factory=dict)
-    _refusals: RefusalLog = field(default_factory=RefusalLog)
+    _rejections: RejectionLog = field(default_factory=RejectionLog)
     _budgets: dict[str, TokenBucket] = field(default_factory=dict)
 
-    def register(self, kind: MessageKind, shape: Any, row: MessageHandler) -> None:
-        """Hand messages of `kind` to `row`; `shape` is the body's Struct, None for an empty one."""
-        self._handlers[int(kind)] = (shape, row)
+    def register(self, kind: MessageKind, body_type: Any, handler: MessageHandler) -> None:
+        """Register the handler for one kind of message.
+
+        Args:
+            kind: The kind of message.
+            body_type: The Struct type into which the body is decoded, or None if the body is empty.
+            handler: Called for each message of this kind.
+        """
+        self._handlers[int(kind)] = (body_type, handler)
 
     def receive(self, message: Message) -> None:
-        """Take a message of a node."""
+        """Decode a node's MQTT message and dispatch it. A malformed message is counted and dropped."""
         node = node_of(message.topic)
         try:
             envelope = self._decode_within_budget(node, message.payload)
@@ -67,9 +81,9 @@ class Uplink:
                 self._dispatch(node, each)
 
     def _dispatch(self, node: str, envelope: Envelope) -> None:
-        row = self._handlers.get(envelope.kind)
+        entry = self._handlers.get(envelope.kind)
         try:
-            body = decode_body(envelope, row[0]) if row is not None and row[0] is not None else None
+            body = decode_body(envelope, entry[0]) if entry is not None and entry[0] is not None else None
         except MalformedMessage:
             self.malformed += 1
             return
@@ -84,26 +98,34 @@ class Uplink:
             if envelope.epoch == session.agents.duplicate:
                 return
         if envelope.kind != MessageKind.DISCONNECT:
-            came = session.connectivity is not NodeConnectivity.CONNECTED or not session.has_reported
+            has_reconnected = (
+                session.connectivity is not NodeConnectivity.CONNECTED or not session.has_reported
+            )
             session.connectivity = NodeConnectivity.CONNECTED
             session.has_reported = True
-            if came:
+            if has_reconnected:
                 self.node_connected(node)
-        self._hand_over(node, envelope, body=body)
+        self._call_handler(node, envelope, body=body)
 
-    def _hand_over(self, node: str, envelope: Envelope, *, body: object) -> None:
-        row = self._handlers.get(envelope.kind)
-        if row is None:
+    def _call_handler(self, node: str, envelope: Envelope, *, body: object) -> None:
+        entry = self._handlers.get(envelope.kind)
+        if entry is None:
             self.unknown_kinds += 1
         elif len(envelope.body) > MAX_BYTES_BY_KIND.get(envelope.kind, MAX_REPORT_BYTES):
-            self._refusals.add(node, MalformedMessage(f"its {MessageKind(envelope.kind).name} is too large"))
+            self._rejections.add(
+                node, MalformedMessage(f"the {MessageKind(envelope.kind).name} message is too large")
+            )
             self.sessions.get_or_create(node).written_seqs.add(envelope.seq)
             self.reply_waiting(node)
         else:
-            row[1](node, envelope, body)
+            entry[1](node, envelope, body)
 
     def _decode_within_budget(self, node: str, payload: bytes) -> Envelope | None:
-        """Return a message's envelope, None if the node has said too much of late; raises MalformedMessage."""
+        """Decode a message's envelope, or return None if the node has exceeded its rate limit.
+
+        Raises:
+            MalformedMessage: The payload cannot be decoded.
+        """
         budget = self._budgets.get(node)
         if budget is None:
             budget = self._budgets[node] = TokenBucket(KIB_PER_SECOND, BURST_KIB)
@@ -112,7 +134,7 @@ class Uplink:
         try:
             envelope = decode(payload, limit=MAX_REPORT_BYTES)
         except MalformedMessage:
-            # Each byte may have been inflated to 1 KiB.
+            # Charge for the worst case, in which each byte was decompressed to 1 KiB.
             budget.charge(min(len(payload), MAX_REPORT_BYTES >> 10))
             raise
         budget.charge(len(envelope.body) / 1024)

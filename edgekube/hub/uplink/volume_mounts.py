@@ -1,4 +1,8 @@
-"""`volumeMounts` of container statuses (KEP-3857). They repeat the pod's spec, so no node spends its link on them. Pure."""
+"""Adds `volumeMounts` to the container statuses that a node reports (KEP-3857).
+
+These fields only repeat the pod's spec, so the hub fills them in and the node does not have to send them. The
+functions in this module do no I/O.
+"""
 
 from msgspec.structs import replace
 
@@ -6,11 +10,14 @@ from edgekube.api.types import core_v1
 
 Statuses = tuple[core_v1.ContainerStatus, ...]
 MAX_CHARACTERS = 32 * 1024
-"""Of a pod's mounts, by name and path; with more none are shown, lest the whole status be refused as too large."""
+"""The maximum total length of the names and paths of a pod's mounts.
+
+Above it, no mounts are added, because the whole status could be rejected as too large.
+"""
 
 
 def with_volume_mounts(report: core_v1.PodStatus, spec: core_v1.PodSpec) -> core_v1.PodStatus:
-    """Return a node's report with each container's mounts."""
+    """Return the reported pod status with the volume mounts of each container filled in."""
     containers: tuple[core_v1.Container | core_v1.EphemeralContainer, ...] = (
         *spec.init_containers,
         *spec.containers,
@@ -21,7 +28,8 @@ def with_volume_mounts(report: core_v1.PodStatus, spec: core_v1.PodSpec) -> core
         return report
 
     def completed(statuses: Statuses) -> Statuses:
-        # Each container's once: a node that repeats a name would multiply them.
+        # `pop` uses each container's mounts only once. Otherwise, a node could multiply them by repeating a
+        # container name.
         return tuple(
             replace(each, volume_mounts=tuple(map(_status, mounts.pop(each.name, ())))) for each in statuses
         )
@@ -35,7 +43,8 @@ def with_volume_mounts(report: core_v1.PodStatus, spec: core_v1.PodSpec) -> core
 
 
 def _status(mount: core_v1.VolumeMount) -> core_v1.VolumeMountStatus:
-    # No node's runtime mounts recursively read-only: IfPossible is not, and Enabled does not start.
+    # The container runtime does not support recursive read-only mounts. IfPossible falls back to Disabled,
+    # and a container with Enabled does not start.
     return core_v1.VolumeMountStatus(
         name=mount.name,
         mount_path=mount.mount_path,

@@ -1,4 +1,4 @@
-"""Removes the finalizer of volumes whose data a node has deleted."""
+"""Removes the finalizer of a PersistentVolume after its node has deleted the data."""
 
 import contextlib
 from collections.abc import Sequence
@@ -12,11 +12,14 @@ from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter, metadata_patch
-from edgekube.hub.uplink.acknowledgment import MarkWritten, PendingLimit
+from edgekube.hub.uplink.confirmation import MarkWritten, PendingLimit
 from edgekube.transport.wire import VolumeDeleted
 
 MAX_PENDING_PER_NODE = 500
-"""Unwritten reports of one node; more wait for the node to repeat them."""
+"""The maximum number of unwritten reports of one node.
+
+Further reports are dropped, and the node repeats them later.
+"""
 
 
 @dataclass(slots=True)
@@ -26,7 +29,10 @@ class _PendingReport:
 
 
 class VolumeReportWriter:
-    """Removes the node's finalizer; keys are names and uids of volumes."""
+    """Removes the local-path finalizer of volumes whose data has been deleted.
+
+    The keys of the work queue are (name, UID) pairs of PersistentVolumes.
+    """
 
     def __init__(self, client: Client, informers: Informers, mark_written: MarkWritten) -> None:
         self._mark_written = mark_written
@@ -34,33 +40,39 @@ class VolumeReportWriter:
         self._nodes = informers.of(core.NODES)
         self._writer = ObjectWriter(client, self._volumes)
         self._pending: dict[tuple[str, str], _PendingReport] = {}
-        self._places = PendingLimit(MAX_PENDING_PER_NODE)
+        self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[tuple[str, str]] = Controller("hub-volumes", self)
         self.controller.wait_for(self._volumes)
 
     def enqueue(self, node: str, seq: int, body: VolumeDeleted) -> None:
-        """Queue a report."""
+        """Queue a node's report that it has deleted the data of a volume.
+
+        Args:
+            node: The name of the node that sent the report.
+            seq: The sequence number to confirm after the write.
+            body: The name and UID of the volume.
+        """
         key = (body.name, body.uid)
-        waiting = self._pending.get(key)
-        if waiting is None:
-            if not self._places.take(node):
+        pending = self._pending.get(key)
+        if pending is None:
+            if not self._pending_limit.take(node):
                 return
-            waiting = self._pending[key] = _PendingReport(node)
-        waiting.seqs.append(seq)
+            pending = self._pending[key] = _PendingReport(node)
+        pending.seqs.append(seq)
         self.controller.queue.add(key)
 
     async def reconcile(self, key: tuple[str, str]) -> float | None:
-        """Write one report."""
-        waiting = self._pending.get(key)
-        if waiting is None:
+        """Remove the finalizer of one volume, and confirm the report to the node."""
+        pending = self._pending.get(key)
+        if pending is None:
             return None
-        seqs: Sequence[int] = tuple(waiting.seqs)
-        # A Conflict tries again; gone already is as good as done.
+        seqs: Sequence[int] = tuple(pending.seqs)
+        # A Conflict propagates and causes a retry. A volume that no longer exists counts as success.
         with contextlib.suppress(NotFound):
-            await self._release(waiting.node, *key)
+            await self._release(pending.node, *key)
         if self._pending.pop(key, None) is not None:
-            self._places.free(waiting.node)
-        self._mark_written(waiting.node, seqs)
+            self._pending_limit.free(pending.node)
+        self._mark_written(pending.node, seqs)
         return None
 
     async def _release(self, name: str, volume_name: str, uid: str) -> None:
@@ -73,7 +85,7 @@ class VolumeReportWriter:
             or not volume.metadata.deletion_timestamp
         ):
             return
-        # A node speaks for what is on it only.
+        # A node may release only the volumes that are stored on it.
         if LOCAL_PATH in volume.metadata.finalizers and is_usable_on_node(volume, name, node.metadata.labels):
             rest = [finalizer for finalizer in volume.metadata.finalizers if finalizer != LOCAL_PATH]
             version = volume.metadata.resource_version

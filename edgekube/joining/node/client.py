@@ -1,4 +1,8 @@
-"""A board's HTTPS calls to a server that may be anybody: its CA is fetched unverified, and believed by its hash."""
+"""Make the HTTPS requests with which a machine joins a cluster.
+
+The server is untrusted at first. Its CA certificate is downloaded without TLS verification and compared with
+the expected hash. All later requests verify the server against that CA.
+"""
 
 import contextlib
 import http.client
@@ -17,9 +21,9 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.tls import ignore_dates
 
-CONNECT_SECONDS = 10.0
-ANSWER_SECONDS = 20.0
-MAX_ANSWER_BYTES = 64 << 10
+CONNECT_TIMEOUT_SECONDS = 10.0
+RESPONSE_TIMEOUT_SECONDS = 20.0
+MAX_RESPONSE_BYTES = 64 << 10
 
 
 class _Status(msgspec.Struct):
@@ -27,92 +31,131 @@ class _Status(msgspec.Struct):
 
 
 class JoinRefused(EdgekubeError):
-    """The server said no, or is not the one it should be."""
+    """The server rejected the request, or it is not the expected server."""
 
 
-class ServerAway(EdgekubeError):
-    """The server cannot be reached (yet), or is busy."""
+class ServerUnavailable(EdgekubeError):
+    """The server is unreachable or busy. The request can be retried later."""
 
 
 def fetch_authority(server: str, expected: str) -> bytes:
-    """Return the server's CA certificate if its hash is `expected` ("": any); raises JoinRefused, ServerAway."""
-    blind = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    blind.check_hostname = False
-    blind.verify_mode = ssl.CERT_NONE
-    data = _successful(*_call(server, AUTHORITY_PATH, context=blind))
+    """Download a server's CA certificate and check its hash.
+
+    Args:
+        server: The URL of the server.
+        expected: The required hash of the certificate, or "" to accept any certificate.
+
+    Raises:
+        JoinRefused: The response is not a certificate, or it has a different hash.
+        ServerUnavailable: The server is unreachable or busy.
+    """
+    unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    unverified.check_hostname = False
+    unverified.verify_mode = ssl.CERT_NONE
+    data = _check_status(*_call(server, AUTHORITY_PATH, context=unverified))
     try:
-        # The hash is of the first certificate: any behind it must not be trusted with it.
+        # The hash covers only the first certificate, so any further ones must be discarded.
         authority = pki.first_certificate(data)
     except ValueError as error:
-        raise JoinRefused("sends no certificate: it is no edgekube server") from error
+        raise JoinRefused("did not send a CA certificate, so it is not an edgekube server") from error
     if expected and pki.fingerprint(authority) != expected:
         raise JoinRefused(
-            "has another CA than the join token or the stored membership names, so it is another cluster's server. "
-            "Check --server, or use a token that this server created"
+            "has a CA that does not match the join token or the stored membership, so it is "
+            "another cluster's server. Check --server, or use a token that this server created"
         )
     return authority
 
 
 def send_request(server: str, authority: bytes, *, request: JoinRequest) -> JoinAnswer | JoinPending:
-    """Ask a server that has a certificate of the CA `authority`; raises JoinRefused, ServerAway."""
+    """Send a join request to a server and return its response.
+
+    Args:
+        server: The URL of the server.
+        authority: The PEM CA certificate against which the server is verified.
+        request: The join request.
+
+    Raises:
+        JoinRefused: The server rejected the request, or its CA certificate or response is invalid.
+        ServerUnavailable: The server is unreachable or busy.
+    """
     try:
         context = ignore_dates(ssl.create_default_context(cadata=authority.decode()))
     except ssl.SSLError as error:
         raise JoinRefused(f"its CA certificate is invalid: {error}") from error
-    return read_answer(*_call(server, JOIN_PATH, context=context, body=msgspec.json.encode(request)))
+    return decode_response(*_call(server, JOIN_PATH, context=context, body=msgspec.json.encode(request)))
 
 
 def post(server: str, authority: bytes, *, path: str, body: bytes, limit: int) -> bytes:
-    """Return the successful answer (`limit` bytes at most) of a server of the CA `authority`; raises JoinRefused, ServerAway."""
+    """Send a JSON POST request to a server and return the body of the response.
+
+    Args:
+        server: The URL of the server.
+        authority: The PEM CA certificate against which the server is verified.
+        path: The URL path.
+        body: The JSON request body.
+        limit: The maximum number of response bytes to read.
+
+    Raises:
+        JoinRefused: The server rejected the request.
+        ServerUnavailable: The server is unreachable or busy.
+    """
     context = ignore_dates(ssl.create_default_context(cadata=authority.decode()))
-    return _successful(*_call(server, path, context=context, body=body, limit=limit))
+    return _check_status(*_call(server, path, context=context, body=body, limit=limit))
 
 
-def read_answer(status: int, data: bytes) -> JoinAnswer | JoinPending:
-    """Decode the answer to a JoinRequest; raises JoinRefused, ServerAway."""
+def decode_response(status: int, data: bytes) -> JoinAnswer | JoinPending:
+    """Decode the status code and body of the response to a join request.
+
+    Raises:
+        JoinRefused: The server rejected the request, or the body is malformed.
+        ServerUnavailable: The status code is 429 or 5xx.
+    """
     try:
-        answer: JoinAnswer | JoinPending = decode_json(_successful(status, data), JoinAnswer | JoinPending)  # type: ignore[arg-type]  # a union is a shape, too
+        answer: JoinAnswer | JoinPending = decode_json(_check_status(status, data), JoinAnswer | JoinPending)  # type: ignore[arg-type]  # a union is also accepted
     except MalformedData as error:
-        raise JoinRefused("its answer is malformed: it is no edgekube server of this version") from error
+        raise JoinRefused(
+            "the server's response is malformed, so it is not an edgekube server of this version"
+        ) from error
     return answer
 
 
-def _successful(status: int, data: bytes) -> bytes:
+def _check_status(status: int, data: bytes) -> bytes:
+    """Return the body of a successful response, or raise the error that matches the status code."""
     if status < 300:
         return data
     try:
         message = decode_json(data, _Status).message
     except MalformedData:
         message = data.decode(errors="replace")
-    error = ServerAway if status >= 500 or status == 429 else JoinRefused
+    error = ServerUnavailable if status >= 500 or status == 429 else JoinRefused
     raise error(printable(message, 300) or f"HTTP {status}")
 
 
 def _call(
-    server: str, path: str, *, context: ssl.SSLContext, body: bytes = b"", limit: int = MAX_ANSWER_BYTES
+    server: str, path: str, *, context: ssl.SSLContext, body: bytes = b"", limit: int = MAX_RESPONSE_BYTES
 ) -> tuple[int, bytes]:
     try:
         url = urlsplit(server)
         connection = http.client.HTTPSConnection(
-            url.hostname or "", url.port or 6443, timeout=CONNECT_SECONDS, context=context
+            url.hostname or "", url.port or 6443, timeout=CONNECT_TIMEOUT_SECONDS, context=context
         )
         with contextlib.ExitStack() as stack:
             stack.callback(connection.close)
             connection.connect()
-            connection.sock.settimeout(ANSWER_SECONDS)
-            # The socket's own time-out begins anew with every byte.
-            timer = threading.Timer(ANSWER_SECONDS, _interrupt, (connection.sock,))
+            connection.sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
+            # The socket timeout restarts with every byte, so a timer limits the total time.
+            timer = threading.Timer(RESPONSE_TIMEOUT_SECONDS, _interrupt, (connection.sock,))
             timer.start()
             stack.callback(timer.cancel)
             connection.request("POST" if body else "GET", path, body, {"Content-Type": "application/json"})
-            answer = stack.enter_context(connection.getresponse())
-            # Not read(), for which a chunk of negative size has no end.
+            response = stack.enter_context(connection.getresponse())
+            # Do not use read(), which ignores the limit if a chunk declares a negative size.
             data = bytearray(limit)
-            return answer.status, bytes(data[: answer.readinto(data)])
+            return response.status, bytes(data[: response.readinto(data)])
     except (OSError, ValueError, http.client.HTTPException) as error:
-        raise ServerAway(printable(str(error), 300)) from error
+        raise ServerUnavailable(printable(str(error), 300)) from error
 
 
 def _interrupt(sock: socket.socket) -> None:
     with contextlib.suppress(OSError):
-        socket.socket.shutdown(sock, socket.SHUT_RDWR)  # Not SSLSocket's, which goes on without TLS.
+        socket.socket.shutdown(sock, socket.SHUT_RDWR)  # SSLSocket.shutdown() would continue without TLS.

@@ -1,7 +1,7 @@
-"""
-Join a cluster, or find it again: `python -m edgekube.joining.node.enroll`, run by the agent.
+"""A helper program that joins a node to a cluster, or finds the node's server again.
 
-A process of its own because it needs `cryptography` (19 MB), HTTPS and CoAP, which a member's agent does not.
+The agent runs it as `python -m edgekube.joining.node.enroll`. It is a separate process because it needs
+`cryptography` (19 MB), HTTPS and CoAP, and the agent needs none of them after it has joined.
 """
 
 import argparse
@@ -14,18 +14,31 @@ from edgekube.board.system_files import SystemFiles
 from edgekube.config.options import AUTO
 from edgekube.config.paths import AgentPaths
 from edgekube.joining import status as join_status
-from edgekube.joining.node.applicant import Applicant
 from edgekube.joining.node.enrollment import Enrollment, WaitingStatus
+from edgekube.joining.node.identity import Applicant
 from edgekube.lib.errors import EdgekubeError
 from edgekube.security.join_tokens import InvalidToken, JoinToken
 from edgekube.security.local_api_credentials import create_credentials
 
-PAUSES = ((5.0, 0.2), (30.0, 1.0), (600.0, 5.0), (3600.0, 15.0), (float("inf"), 60.0))
-"""Seconds between two attempts, by how long the board has waited."""
+RETRY_SCHEDULE = ((5.0, 0.2), (30.0, 1.0), (600.0, 5.0), (3600.0, 15.0), (float("inf"), 60.0))
+"""The retry schedule.
+
+Each pair is (time waited so far is below this, delay before the next attempt), in seconds.
+"""
 
 
 def enroll(options: argparse.Namespace) -> bool:
-    """Ask until the board has joined; a member gives up unless it waits for approval. Raises EdgekubeError, OSError."""
+    """Send join requests until the node has joined.
+
+    A node that has joined before makes only one attempt, unless its request is waiting for approval.
+
+    Returns:
+        True if the node has joined, or False if it gave up.
+
+    Raises:
+        EdgekubeError: The token, node name or key is invalid.
+        OSError: The key or the credentials cannot be read or written.
+    """
     paths = AgentPaths(options.data_dir)
     screen = options.root if options.screen else None
     if not options.await_token_file:
@@ -34,27 +47,27 @@ def enroll(options: argparse.Namespace) -> bool:
     urls = [url for url in dict.fromkeys(options.server) if url != AUTO]
     enrollment = Enrollment(applicant, urls, searches=AUTO in options.server)
     status = join_status.JoinStatus(paths, screen)
-    begun = time.monotonic()
+    started_at = time.monotonic()
     while True:
         try:
-            # Read each time: a new token counts without a restart.
+            # Read the token on every attempt, so that a new token takes effect without a restart.
             waiting = enrollment.attempt(_read_token(options.token_file))
         except (InvalidToken, OSError) as error:
             waiting = WaitingStatus(str(error))
         if waiting is None:
             join_status.clear(paths, screen)
             if not applicant.is_member:
-                # Here the library is loaded anyway.
+                # Create these now, while `cryptography` is already loaded.
                 create_credentials(paths.local_credentials)
             return True
-        if applicant.is_member and not waiting.is_answered:
-            # Being offline is normal, and not worth a write to the card.
+        if applicant.is_member and not waiting.has_verified_response:
+            # Being offline is normal, so it does not justify a write to the SD card.
             sys.stderr.write(f"join: {'; '.join(waiting.text.splitlines())}\n")
         else:
             status.show(waiting.text, waiting.codes)
         if applicant.is_member and not waiting.codes:
             return False
-        time.sleep(next(pause for until, pause in PAUSES if time.monotonic() - begun < until))
+        time.sleep(next(pause for until, pause in RETRY_SCHEDULE if time.monotonic() - started_at < until))
 
 
 def _read_token(file: Path | None) -> JoinToken | None:
@@ -62,18 +75,29 @@ def _read_token(file: Path | None) -> JoinToken | None:
 
 
 def main() -> int:
-    """Join, waiting for server and approval as long as it takes."""
+    """Run the join program and return its exit code. It waits indefinitely for approval."""
     parser = argparse.ArgumentParser(prog="edgekube.joining.node.enroll")
-    parser.add_argument("--server", action="append", default=[], help=f"a URL or {AUTO}; may be repeated")
+    parser.add_argument(
+        "--server",
+        action="append",
+        default=[],
+        help=f"a server URL, or {AUTO} to search the LAN (can be repeated)",
+    )
     parser.add_argument("--token-file", type=Path)
     parser.add_argument(
-        "--await-token-file", action="store_true", help="a server that starts now will write it"
+        "--await-token-file",
+        action="store_true",
+        help="wait for the token file, which a starting server will write",
     )
     parser.add_argument("--node-name", required=True)
     parser.add_argument("--data-dir", type=Path, required=True)
-    parser.add_argument("--root", type=Path, default=Path("/"), help="where /proc, /sys, /run and /boot are")
     parser.add_argument(
-        "--screen", action="store_true", help="show the status on screen and boot partition, too"
+        "--root", type=Path, default=Path("/"), help="the directory that contains /proc, /sys, /run and /boot"
+    )
+    parser.add_argument(
+        "--screen",
+        action="store_true",
+        help="also show the join status on the login screen and the boot partition",
     )
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     try:

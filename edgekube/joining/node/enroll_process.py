@@ -1,4 +1,7 @@
-"""The agent's part in joining: it runs `enroll` at first, and whenever no broker takes it for a while."""
+"""Run the join program (`enroll`) on behalf of the agent.
+
+The agent runs it at its first start, and again whenever it cannot connect to any MQTT broker for a while.
+"""
 
 import asyncio
 import contextlib
@@ -18,7 +21,7 @@ from edgekube.config.membership import ClusterFacts, Membership, NotJoined
 from edgekube.config.options import AUTO, AgentOptions
 from edgekube.config.paths import AgentPaths
 from edgekube.joining import trust
-from edgekube.lib.aio import unless
+from edgekube.lib.aio import run_until_event
 from edgekube.lib.net.hosts import is_loopback
 from edgekube.lib.process.children import die_with_parent
 from edgekube.security.join_tokens import InvalidToken, JoinToken
@@ -27,16 +30,19 @@ from edgekube.transport.base import ConnectionState, Transport
 log = logging.getLogger(__name__)
 
 FIRST_SEARCH_SECONDS = 20.0
+"""The time without a broker connection before the first search for the server."""
 MAX_SEARCH_SECONDS = 200.0
-"""Without a broker until the first search; doubled for each further one."""
+"""The maximum delay between searches. The delay doubles after each search."""
 
 
 def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
-    """Return this node's membership. Without one, join first, which may wait days for an approval.
+    """Return this node's membership, and join the cluster first if there is none.
+
+    Joining blocks until the node is approved, which can take days.
 
     Raises:
-        NotJoined: The node cannot verify a server, its token is for another cluster than its membership,
-            or joining failed.
+        NotJoined: The node has no way to verify a server, its token is for a different cluster than its
+            membership, or joining failed.
     """
     try:
         member = membership.load(paths.membership)
@@ -57,7 +63,7 @@ def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
     if options.await_token_file:
         command.append("--await-token-file")
     if subprocess.run(command, check=False, preexec_fn=die_with_parent(os.getpid())).returncode:  # noqa: S603 - our own program
-        raise NotJoined("joining failed; see above")
+        raise NotJoined("joining the cluster failed. See the messages above")
     member = membership.load(paths.membership)
     log.info("joined the cluster %s as node %s", member.facts.cluster, member.node_name)
     return member
@@ -77,7 +83,7 @@ def _refuse_token_of_another_cluster(options: AgentOptions, paths: AgentPaths) -
 
 
 async def warn_of_ignored_options(options: AgentOptions, member: Membership) -> None:
-    """Log a warning for each option that has no effect because the node has already joined with another value."""
+    """Log a warning for each option that is ignored because the node joined with another value."""
     paths = AgentPaths(options.data_dir)
     if options.node_name != member.node_name:
         log.warning(
@@ -97,29 +103,46 @@ async def warn_of_ignored_options(options: AgentOptions, member: Membership) -> 
 async def stop_when_refused(
     refused: asyncio.Event, paths: AgentPaths, *, agent: "asyncio.Task[None]"
 ) -> None:
-    """End the agent when the hub has found that its key is another board's, and remember that."""
+    """Stop the agent when the hub reports that another board is using this node's key.
+
+    The key is also marked as copied on disk, so that the next start joins with a new key.
+
+    Args:
+        refused: The event that is set when the hub rejects this node.
+        paths: The paths of the agent's files.
+        agent: The agent's main task, which is canceled.
+    """
     await refused.wait()
     membership.mark_copied(paths)
     agent.cancel()
 
 
 def leave_if_copied(options: AgentOptions, paths: AgentPaths) -> None:
-    """End the pods of an agent that was refused, since they run on the other board, too; raises NotJoined then."""
+    """Stop all pods and raise NotJoined if the node's key was copied from another board.
+
+    The pods must stop because they also run on the original board.
+    """
     if membership.is_copied(paths, serial_number(SystemFiles(Path("/")))):
         from edgekube.joining.node_cleanup import clear_node  # noqa: PLC0415 - rarely needed
 
         clear_node(paths, options.cgroup_root)
         raise NotJoined(
-            "another board runs with this key: this card is a copy of its card. The pods here were stopped; "
-            "at its next start the agent asks to join with a new key (edgekube board list)"
+            "another board is using this node's key, so this SD card is a copy of that board's "
+            "card. The pods on this machine were stopped. At its next start, the agent requests "
+            "to join with a new key (see `edgekube board list`)"
         )
 
 
 class ServerSearch:
-    """
-    Gets a member back whose server has moved, or whose certificates have expired; pods run on meanwhile.
+    """Reconnects a node whose server has a new address or whose certificates have expired.
 
-    `found` is called with the cluster's facts as they are now. No token is sent: a removed board stays out.
+    Pods keep running during the search. No join token is sent, so a node that was removed from the cluster
+    cannot rejoin this way.
+
+    Args:
+        options: The agent's options.
+        transport: The MQTT transport to monitor and reconnect.
+        found: A function that is called with the current cluster settings when the server is found.
     """
 
     def __init__(
@@ -134,9 +157,9 @@ class ServerSearch:
         transport.on_connection_change(self._connection_changed)
 
     async def run(self) -> None:
-        """Search whenever there is no connection, until cancelled."""
+        """Search for the server whenever the node is disconnected. Run until canceled."""
         while True:
-            await unless(self._connected, self._search())
+            await run_until_event(self._connected, self._search())
             if self._paths.join_status.exists():
                 from edgekube.joining import status as join_status  # noqa: PLC0415 - rarely needed
 
@@ -154,7 +177,7 @@ class ServerSearch:
     async def _search(self) -> None:
         pause = FIRST_SEARCH_SECONDS
         while True:
-            # A whole fleet loses its server in the same second.
+            # Add jitter, because all nodes lose their server at the same time.
             await asyncio.sleep(pause * random.uniform(1, 1.5))  # noqa: S311
             pause = min(2 * pause, MAX_SEARCH_SECONDS)
             try:
@@ -162,7 +185,7 @@ class ServerSearch:
                     self._found(membership.load(self._paths.membership).facts)
                     self._transport.reconnect()
             except (NotJoined, OSError) as error:
-                log.warning("cannot look for the server: %s", error)
+                log.warning("cannot search for the server: %s", error)
 
     async def _enroll(self, member: Membership) -> bool:
         command = _command(self._paths, member.node_name, _known_servers(self._options, member))
@@ -176,7 +199,7 @@ class ServerSearch:
 
 
 def _known_servers(options: AgentOptions, member: Membership) -> list[str]:
-    """Return where a member's server may be: where it was, and on the LAN unless that was this machine."""
+    """Return the server URLs to try. LAN discovery is included unless the server is on loopback."""
     is_local = is_loopback(urlsplit(member.server or member.facts.brokers[0]).hostname or "")
     return [url for url in (options.server, member.server, "" if is_local else AUTO) if url]
 
@@ -196,5 +219,5 @@ def _command(paths: AgentPaths, name: str, servers: list[str]) -> list[str]:
 
 
 def _is_service() -> bool:
-    """Tell whether systemd started this very process, so that nobody sees its output (systemd.exec(5))."""
+    """Return True if systemd started this process, so no user sees its output (systemd.exec(5))."""
     return os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())

@@ -1,4 +1,4 @@
-"""Lets boards on the LAN find this server, and apply to it, by CoAP."""
+"""Let nodes on the LAN discover this server and send it join requests over CoAP."""
 
 import asyncio
 from collections.abc import Callable
@@ -16,26 +16,34 @@ from edgekube.lib.aio import keep_running
 from edgekube.lib.net.hosts import is_loopback, url_host
 
 SCAN_SECONDS = 30.0
+"""The interval between scans for new network interfaces."""
 UNPLUGGED_SCAN_SECONDS = 2.0
-"""Between two looks for new interfaces; the second while there is none."""
-EVERYWHERE = frozenset({"0.0.0.0", "::"})
+"""The interval between scans while there is no usable interface."""
+WILDCARD_ADDRESSES = frozenset({"0.0.0.0", "::"})
 
 
 async def serve_discovery(joining: JoinHandler, options: Callable[[], ServerOptions]) -> None:
-    """Answer on the LANs that the API listens on, until cancelled; `options()` are today's: the server may move."""
+    """Respond to discovery on every LAN on which the API server listens. Run until canceled.
+
+    Return immediately if discovery is disabled or the API server listens only on loopback.
+
+    Args:
+        joining: The handler for join requests.
+        options: A function that returns the current options, because the server's address can change.
+    """
     if not options().discovery or all(map(is_loopback, options().bind)):
         return
-    while is_loopback(options().advertise):  # noqa: ASYNC110 - until DHCP has answered
+    while is_loopback(options().advertise):  # noqa: ASYNC110 - wait for DHCP
         await asyncio.sleep(UNPLUGGED_SCAN_SECONDS)
-    # An interface that cannot be read is no reason to end the server.
+    # A failure to read an interface must not stop the server.
     await keep_running(partial(_respond, joining, options), "discovery")
 
 
 async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions]) -> None:
-    # Libraries that a server without a LAN does without.
+    # Import these lazily, because a server without a LAN does not need them.
     await asyncio.to_thread(import_module, "edgekube.transport.coap.responder")
     from edgekube.board.interfaces import lan_interfaces  # noqa: PLC0415
-    from edgekube.transport.coap.link import ServerOffer  # noqa: PLC0415
+    from edgekube.transport.coap.protocol import ServerOffer  # noqa: PLC0415
     from edgekube.transport.coap.responder import JoinResponder  # noqa: PLC0415
 
     authority = pki.fingerprint(joining.authority)
@@ -44,7 +52,7 @@ async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions]) -
         lambda: ServerOffer(
             options().cluster, authority, f"https://{url_host(options().advertise)}:{options().port}"
         ),
-        partial(answer_application, joining),
+        partial(handle_coap_request, joining),
     )
     async with asyncio.TaskGroup() as group:
         group.create_task(responder.run(), name="coap")
@@ -52,14 +60,26 @@ async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions]) -
             served = {
                 index: addresses
                 for index, addresses in (await asyncio.to_thread(lan_interfaces)).items()
-                if bound & {*EVERYWHERE, *(str(each.ip) for each in addresses)}
+                if bound & {*WILDCARD_ADDRESSES, *(str(each.ip) for each in addresses)}
             }
             responder.set_interfaces(served)
             await asyncio.sleep(SCAN_SECONDS if served else UNPLUGGED_SCAN_SECONDS)
 
 
-async def answer_application(joining: JoinHandler, body: bytes, address: str) -> tuple[int, bytes]:
-    """Return status code and JSON; certificates and the cluster's settings travel by HTTPS only."""
+async def handle_coap_request(joining: JoinHandler, body: bytes, address: str) -> tuple[int, bytes]:
+    """Handle a join request that arrived over CoAP.
+
+    An approved request gets only the message "approved". Certificates and cluster settings are sent only over
+    HTTPS.
+
+    Args:
+        joining: The handler for join requests.
+        body: The JSON-encoded JoinRequest.
+        address: The IP address of the sender.
+
+    Returns:
+        The HTTP status code and the JSON body of the response.
+    """
     try:
         answer = await joining.join(body, address)
     except StatusError as error:

@@ -1,8 +1,10 @@
-"""
-Serves boards' join requests, which come by a route of the API server or by CoAP.
+"""Handle the join requests of nodes, which arrive through the API server or over CoAP.
 
-What a board leaves is a request to the signer `edgekube.io/board`; who may be which Node is decided there. Asking again
-is how a board learns the outcome. A replayed request gets certificates at most, which are useless without the key.
+Each join request becomes a CertificateSigningRequest (CSR) for the signer `edgekube.io/board`. That signer
+decides whether the key may become the requested Node. The node polls for the result by repeating its join
+request.
+
+Replaying a request is harmless. It yields at most the certificates, which are useless without the node's key.
 """
 
 import asyncio
@@ -17,7 +19,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from edgekube.api.edge import boards
+from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import printable, short_code
 from edgekube.api.edge.join_tokens import TokenTerms
 from edgekube.api.errors import (
@@ -41,7 +43,7 @@ from edgekube.apiserver.serving.server import PEER_HEADER
 from edgekube.client.typed import Client
 from edgekube.config.membership import ClusterFacts
 from edgekube.controllers.certificates import signers
-from edgekube.controllers.certificates.boards import Request, find_token, is_from_join, token_id
+from edgekube.controllers.certificates.join_requests import Request, find_token, is_from_join, token_id
 from edgekube.joining.messages import JoinAnswer, JoinPending, JoinRequest
 from edgekube.joining.server.quota import NO_TOKEN, POOL_LABEL, JoinQuota
 from edgekube.lib import pki
@@ -52,54 +54,57 @@ log = logging.getLogger(__name__)
 
 USAGES = ("digital signature", "client auth")
 PENDING_SECONDS = 3.0
-"""Seconds a board waits for the signer before it is told to ask again."""
+"""The time that a join request waits for the signer before the server responds that the node must retry."""
 POLL_SECONDS = 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class _Application:
-    """A valid join request: what was sent, what its CSR says, the token whose secret it knew, and its source."""
+class _ValidatedRequest:
+    """A validated join request, with its parsed CSR, its verified token and its source address."""
 
-    sent: JoinRequest
-    asked: signers.CertificateRequestInfo
+    message: JoinRequest
+    csr_info: signers.CertificateRequestInfo
     token: TokenTerms | None
     address: str
 
     @property
     def name(self) -> str:
-        return self.asked.name.removeprefix(signers.NODE)
+        return self.csr_info.name.removeprefix(signers.NODE)
 
     @property
     def key(self) -> Key:
-        return Key("", f"board-{self.name}-{self.asked.key[:16]}")
+        return Key("", f"board-{self.name}-{self.csr_info.key[:16]}")
 
 
-def _strangers_limit() -> SourceRateLimit:
+def _unauthenticated_rate_limit() -> SourceRateLimit:
+    """Create the rate limit for join requests that have no usable token."""
     return SourceRateLimit(each=TokenBucket(2.0, 30), total=TokenBucket(40.0, 200))
 
 
 @dataclass(slots=True, kw_only=True)
 class JoinHandler:
-    """Creates the boards' certificate requests, and returns their certificates."""
+    """Creates a CertificateSigningRequest for each joining node and returns its certificates."""
 
     client_for: Callable[[str], Client]
-    """Returns a client that creates requests, for a board with the join token of this id ("" for none)."""
+    """Returns an API client that acts as the join token with the given ID, or as a node without a token if
+    the ID is "".
+    """
     authority: bytes
     """The API servers' CA certificate."""
     broker_authority: bytes
     facts: ClusterFacts
-    """As they are now: the server may move."""
+    """The current cluster settings. They are replaced when the server's address changes."""
     admitted: Callable[[str], Awaitable[None]]
-    """Waits until the broker lets a Node's board in."""
+    """Waits until the MQTT broker accepts connections from the named node."""
     needs_token: bool = False
-    """Whether new boards without a token are refused, rather than listed."""
+    """Whether to reject new nodes that have no token, instead of listing them for approval."""
     clock: Callable[[], float] = time.time
     _quota: JoinQuota = field(default_factory=JoinQuota)
-    _strangers: SourceRateLimit = field(default_factory=_strangers_limit)
+    _unauthenticated_limit: SourceRateLimit = field(default_factory=_unauthenticated_rate_limit)
     _log_lines: TokenBucket = field(default_factory=lambda: TokenBucket(1 / 60, 10))
 
     async def route(self, body: bytes, headers: Mapping[str, str], _user: object) -> tuple[int, str, bytes]:
-        """Answer a POST to the API server."""
+        """Handle a POST to the join route, and return the status code, content type and body."""
         try:
             answer = await self.join(body, headers[PEER_HEADER])
         except StatusError as error:
@@ -111,156 +116,191 @@ class JoinHandler:
         )
 
     async def join(self, body: bytes, address: str) -> JoinAnswer | JoinPending:
-        """Return the answer to a JoinRequest from an IP address; raises StatusError."""
-        application = await self._read(body, address)
-        client = self.client_for(application.token.id if application.token else "")
-        if (end := application.sent.certificate_end) is not None:
-            if not await _is_member(client, application.name, application.asked.key):
+        """Process one join request.
+
+        Args:
+            body: The JSON-encoded JoinRequest.
+            address: The IP address of the sender.
+
+        Returns:
+            A JoinAnswer if the node is admitted, or a JoinPending while it waits for approval.
+
+        Raises:
+            StatusError: The request is invalid, denied or rate limited, or must be retried later.
+        """
+        attempt = await self._read(body, address)
+        client = self.client_for(attempt.token.id if attempt.token else "")
+        if (end := attempt.message.certificate_end) is not None:
+            if not await _is_member(client, attempt.name, attempt.csr_info.key):
                 raise Forbidden(
-                    f"this board was removed: it is not the node {application.name} any more. "
-                    "To join anew, delete membership.json in the agent's data directory and restart the agent"
+                    "this board was removed from the cluster and is no longer the node "
+                    f"{attempt.name}. To join again, delete membership.json in the agent's "
+                    "data directory and restart the agent"
                 )
             if end > self.clock():
-                return JoinAnswer(application.name, "", self.broker_authority.decode(), self.facts)
-        request = await self._find(client, application) or await self._create(client, application)
+                return JoinAnswer(attempt.name, "", self.broker_authority.decode(), self.facts)
+        request = await self._find(client, attempt) or await self._create(client, attempt)
         self._quota.touch(request.metadata.name)
-        if application.sent.needs_pin and boards.NEEDS_PIN_ANNOTATION not in request.metadata.annotations:
-            patch = {"metadata": {"annotations": {boards.NEEDS_PIN_ANNOTATION: "true"}}}
-            await client.patch(CERTIFICATE_SIGNING_REQUESTS, application.key, patch)
-        return await self._answer(await _reviewed(client, request))
+        if (
+            attempt.message.needs_pin
+            and board_annotations.NEEDS_PIN_ANNOTATION not in request.metadata.annotations
+        ):
+            patch = {"metadata": {"annotations": {board_annotations.NEEDS_PIN_ANNOTATION: "true"}}}
+            await client.patch(CERTIFICATE_SIGNING_REQUESTS, attempt.key, patch)
+        return await self._build_response(await _wait_for_signer(client, request))
 
-    async def _read(self, body: bytes, address: str) -> _Application:
+    async def _read(self, body: bytes, address: str) -> _ValidatedRequest:
+        """Decode, authenticate, rate limit and validate a join request."""
         try:
-            sent = decode_json(body, JoinRequest)
+            message = decode_json(body, JoinRequest)
         except MalformedData as error:
             raise BadRequest(f"join request: {error}") from error
-        token = await self._token(sent.token, address) if sent.token else None
-        is_stranger = token is None or token.exhaustion(self.clock()) is not None
-        if is_stranger and not self._strangers.take(address, asyncio.get_running_loop().time()):
+        token = await self._token(message.token, address) if message.token else None
+        is_unauthenticated = token is None or token.unusable_reason(self.clock()) is not None
+        if is_unauthenticated and not self._unauthenticated_limit.take(
+            address, asyncio.get_running_loop().time()
+        ):
             raise TooManyRequests("too many join requests", retry_after=5)
-        asked = await asyncio.to_thread(signers.parse_request, _encoded(sent))
-        wrong = signers.check_board(asked, frozenset(USAGES)) if asked else "not a PEM certificate request"
-        if asked is None or wrong:
-            raise BadRequest(f"join request: csr: {wrong}")
-        return _Application(sent, asked, token, address)
+        csr_info = await asyncio.to_thread(signers.parse_request, _encode_csr(message))
+        problem = (
+            signers.check_board(csr_info, frozenset(USAGES)) if csr_info else "not a PEM certificate request"
+        )
+        if csr_info is None or problem:
+            raise BadRequest(f"join request: csr: {problem}")
+        return _ValidatedRequest(message, csr_info, token, address)
 
     async def _token(self, bearer: str, address: str) -> TokenTerms:
-        """Return the terms of a token, also of one that has expired; raises Unauthorized."""
+        """Return the terms of a token, even an expired one. Raise Unauthorized if it is unknown."""
         match = BOOTSTRAP_TOKEN.fullmatch(bearer)
         if match is None:
-            raise BadRequest("join request: token: not <6 characters>.<16 characters>")
+            raise BadRequest("join request: token: must have the form <6 characters>.<16 characters>")
         secret = await find_token(self.client_for(""), match[1])
         if secret is not None and (terms := TokenTerms.parse(secret.data)).matches(bearer):
             return terms
         if self._log_lines.take(asyncio.get_running_loop().time()):
-            log.warning("a board at %s brought the unknown join token %s", address, match[1])
+            log.warning("a board at %s presented the unknown join token %s", address, match[1])
         raise Unauthorized(
-            f"join token {match[1]} is unknown: it was deleted or mistyped. Make another: edgekube token create"
+            f"join token {match[1]} is unknown: it was deleted or mistyped. Create a new one "
+            "with `edgekube token create`"
         )
 
-    async def _find(self, client: Client, application: _Application) -> Request | None:
-        """Return the board's request; one that leads nowhere any more is deleted."""
+    async def _find(self, client: Client, attempt: _ValidatedRequest) -> Request | None:
+        """Return the node's existing CSR, or None. A CSR that is no longer usable is deleted."""
         try:
-            found = await client.get(CERTIFICATE_SIGNING_REQUESTS, application.key)
+            found = await client.get(CERTIFICATE_SIGNING_REQUESTS, attempt.key)
         except NotFound:
             return None
         state = signers.request_state(found.status)
         if not is_from_join(found):
             is_current = False
-        elif found.metadata.annotations.get(boards.KEY_ANNOTATION) != application.asked.key:
-            raise Conflict(f"the request {application.key.name} is another key's")
+        elif found.metadata.annotations.get(board_annotations.KEY_ANNOTATION) != attempt.csr_info.key:
+            raise Conflict(f"the join request {attempt.key.name} was made with another public key")
         elif state == "Issued":
-            made = base64.b64decode(found.status.certificate)
-            is_valid = pki.not_after(made).timestamp() > self.clock()
-            is_current = is_valid and await _is_member(client, _node_of(made), application.asked.key)
-        elif state == "Pending" and (token := application.token) is not None:
-            is_current = token.id == token_id(found) or token.exhaustion(self.clock()) is not None
+            certificates_pem = base64.b64decode(found.status.certificate)
+            is_valid = pki.not_after(certificates_pem).timestamp() > self.clock()
+            is_current = is_valid and await _is_member(
+                client, _node_name(certificates_pem), attempt.csr_info.key
+            )
+        elif state == "Pending" and (token := attempt.token) is not None:
+            is_current = token.id == token_id(found) or token.unusable_reason(self.clock()) is not None
         else:
             is_current = state != "Failed"
         if is_current:
             return found
-        await client.delete(CERTIFICATE_SIGNING_REQUESTS, application.key, uid=found.metadata.uid)
+        await client.delete(CERTIFICATE_SIGNING_REQUESTS, attempt.key, uid=found.metadata.uid)
         return None
 
-    async def _create(self, client: Client, application: _Application) -> Request:
-        pool = self._pool(application)
-        place = (
-            self._quota.reserve(client, pool, address=application.address)
-            if pool
-            else contextlib.nullcontext()
+    async def _create(self, client: Client, attempt: _ValidatedRequest) -> Request:
+        pool = self._pool(attempt)
+        reservation = (
+            self._quota.reserve(client, pool, address=attempt.address) if pool else contextlib.nullcontext()
         )
-        async with place:
-            fresh = await asyncio.to_thread(_new_request, application, pool, self.authority)
+        async with reservation:
+            fresh = await asyncio.to_thread(_new_request, attempt, pool, self.authority)
             try:
                 return await client.create(CERTIFICATE_SIGNING_REQUESTS, fresh)
             except AlreadyExists as error:
-                raise ServiceUnavailable("the request is being created", retry_after=1) from error
+                raise ServiceUnavailable("the join request is still being created", retry_after=1) from error
 
-    def _pool(self, application: _Application) -> str:
-        """Return what a new request is counted with; "" for a member, and for who may make any number of Nodes."""
-        token = application.token
-        if application.sent.certificate_end is not None:
+    def _pool(self, attempt: _ValidatedRequest) -> str:
+        """Return the quota pool that a new CSR counts against, or "" if no quota applies.
+
+        No quota applies to a node that has already joined, or to a valid token with unlimited uses.
+        """
+        token = attempt.token
+        if attempt.message.certificate_end is not None:
             return ""
         if token is not None:
-            objection = token.objection(application.name, application.asked.serial, now=self.clock())
+            objection = token.rejection_reason(attempt.name, attempt.csr_info.serial, now=self.clock())
             return token.id if objection or token.uses is not None else ""
-        if self.needs_token or ipaddress.ip_address(application.address).is_global:
-            raise Forbidden("joining needs a join token here: `edgekube token create` prints one")
+        if self.needs_token or ipaddress.ip_address(attempt.address).is_global:
+            raise Forbidden("this server requires a join token. Create one with `edgekube token create`")
         return NO_TOKEN
 
-    async def _answer(self, request: Request) -> JoinAnswer | JoinPending:
-        notes = request.metadata.annotations
+    async def _build_response(self, request: Request) -> JoinAnswer | JoinPending:
+        """Convert the state of a CSR into the response for the node."""
+        annotations = request.metadata.annotations
         for condition in request.status.conditions:
             if condition.type == "Denied":
                 undo = f"kubectl delete csr {request.metadata.name}"
-                raise Forbidden(f"an administrator denied the request; to take that back: {undo}")
+                raise Forbidden(f"an administrator denied the join request. To undo the denial, run: {undo}")
             if condition.type == "Failed":
                 raise Conflict(condition.message)
-        nonce = notes.get(boards.NONCE_ANNOTATION, "")
+        nonce = annotations.get(board_annotations.NONCE_ANNOTATION, "")
         if not request.status.certificate:
-            return JoinPending(nonce, notes.get(boards.MESSAGE_ANNOTATION, ""))
-        made = base64.b64decode(request.status.certificate)
+            return JoinPending(nonce, annotations.get(board_annotations.MESSAGE_ANNOTATION, ""))
+        certificates_pem = base64.b64decode(request.status.certificate)
         try:
-            await self.admitted(_node_of(made))
+            await self.admitted(_node_name(certificates_pem))
         except TimeoutError as error:
-            raise ServiceUnavailable("the broker does not know the board yet", retry_after=1) from error
-        proof = notes.get(boards.PIN_PROOF_ANNOTATION, "")
+            raise ServiceUnavailable(
+                "the MQTT broker does not accept this node yet", retry_after=1
+            ) from error
+        proof = annotations.get(board_annotations.PIN_PROOF_ANNOTATION, "")
         return JoinAnswer(
-            _node_of(made), made.decode(), self.broker_authority.decode(), self.facts, nonce, proof
+            _node_name(certificates_pem),
+            certificates_pem.decode(),
+            self.broker_authority.decode(),
+            self.facts,
+            nonce,
+            proof,
         )
 
 
-def _new_request(application: _Application, pool: str, authority: bytes) -> Request:
-    # Drawn after the key has arrived: else a stranger could try keys until the code fits.
+def _new_request(attempt: _ValidatedRequest, pool: str, authority: bytes) -> Request:
+    # Generate the nonce only after the key has arrived. Otherwise, an attacker could try keys until one gives
+    # the same verification code as a legitimate node.
     nonce = secrets.token_hex(16)
-    asked = application.asked
-    notes = {
-        boards.KEY_ANNOTATION: asked.key,
-        boards.SERIAL_ANNOTATION: asked.serial,
-        boards.MODEL_ANNOTATION: printable(application.sent.model, 64),
-        boards.ADDRESS_ANNOTATION: application.address,
-        boards.NONCE_ANNOTATION: nonce,
-        boards.CODE_ANNOTATION: short_code(asked.key, nonce, authority=pki.fingerprint(authority)),
+    csr_info = attempt.csr_info
+    annotations = {
+        board_annotations.KEY_ANNOTATION: csr_info.key,
+        board_annotations.SERIAL_ANNOTATION: csr_info.serial,
+        board_annotations.MODEL_ANNOTATION: printable(attempt.message.model, 64),
+        board_annotations.ADDRESS_ANNOTATION: attempt.address,
+        board_annotations.NONCE_ANNOTATION: nonce,
+        board_annotations.CODE_ANNOTATION: short_code(
+            csr_info.key, nonce, authority=pki.fingerprint(authority)
+        ),
     }
     labels = {POOL_LABEL: pool} if pool else {}
     return Request(
-        metadata=meta_v1.ObjectMeta(name=application.key.name, labels=labels, annotations=notes),
+        metadata=meta_v1.ObjectMeta(name=attempt.key.name, labels=labels, annotations=annotations),
         spec=certificates.CertificateSigningRequestSpec(
-            request=_encoded(application.sent), signer_name=boards.SIGNER, usages=USAGES
+            request=_encode_csr(attempt.message), signer_name=board_annotations.SIGNER, usages=USAGES
         ),
     )
 
 
-async def _reviewed(client: Client, request: Request) -> Request:
-    """Return the request once the signer has done what it can; raises ServiceUnavailable."""
+async def _wait_for_signer(client: Client, request: Request) -> Request:
+    """Wait until the signer has processed the CSR. Raise ServiceUnavailable on timeout."""
     for _ in range(round(PENDING_SECONDS / POLL_SECONDS)):
         state = signers.request_state(request.status)
-        is_explained = boards.REASON_ANNOTATION in request.metadata.annotations
+        is_explained = board_annotations.REASON_ANNOTATION in request.metadata.annotations
         if state != "Approved" and (state != "Pending" or is_explained):
             return request
         await asyncio.sleep(POLL_SECONDS)
         request = await client.get(CERTIFICATE_SIGNING_REQUESTS, key_of(request))
-    raise ServiceUnavailable("the request is not reviewed yet", retry_after=1)
+    raise ServiceUnavailable("the join request has not been reviewed yet", retry_after=1)
 
 
 async def _is_member(client: Client, name: str, key: str) -> bool:
@@ -269,13 +309,14 @@ async def _is_member(client: Client, name: str, key: str) -> bool:
     except NotFound:
         return False
     return (
-        node.metadata.annotations.get(boards.KEY_ANNOTATION) == key and not node.metadata.deletion_timestamp
+        node.metadata.annotations.get(board_annotations.KEY_ANNOTATION) == key
+        and not node.metadata.deletion_timestamp
     )
 
 
-def _encoded(sent: JoinRequest) -> str:
-    return base64.b64encode(sent.csr.encode()).decode()
+def _encode_csr(message: JoinRequest) -> str:
+    return base64.b64encode(message.csr.encode()).decode()
 
 
-def _node_of(certificate: bytes) -> str:
+def _node_name(certificate: bytes) -> str:
     return pki.common_name(certificate).removeprefix(signers.NODE)

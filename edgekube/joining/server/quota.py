@@ -1,10 +1,13 @@
-"""Limits on boards' requests that wait for a person: anybody on the LAN can leave one, and each is written to flash."""
+"""Limit the number of join requests that wait for an administrator's approval.
+
+Any host on the LAN can create such a request, and each one is written to flash storage.
+"""
 
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from edgekube.api.edge.boards import ADDRESS_ANNOTATION
+from edgekube.api.edge.board_annotations import ADDRESS_ANNOTATION
 from edgekube.api.errors import Conflict, NotFound, TooManyRequests
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
 from edgekube.api.resource import key_of
@@ -12,36 +15,56 @@ from edgekube.client.typed import Client
 from edgekube.lib.rate_limit import TokenBucket
 
 POOL_LABEL = "edgekube.io/join-pool"
-"""Label of a request: what it is counted with. Each token has a pool, and so have all boards without one."""
+"""The label that assigns a join request to a quota pool.
+
+Each token has its own pool, and all requests without a token share one.
+"""
 NO_TOKEN = "no-token"  # noqa: S105 - a pool's name
 MAX_WAITING = 100
 MAX_WAITING_PER_ADDRESS = 4
-"""Of boards without a token; those with one may be many behind one router."""
+"""The limit per IP address for requests without a token.
+
+It does not apply to requests with a token, because many nodes can be behind one router.
+"""
 ABANDONED_SECONDS = 120.0
-"""A request that its board has not asked for so long gives way to a new one."""
+"""A request that its node has not repeated for this long can be evicted to make room for a new one."""
 EVICTIONS_PER_SECOND = 1 / 30
 EVICTION_BURST = 10
-MAX_REMEMBERED = 8192
+MAX_TRACKED_REQUESTS = 8192
 
 
 class JoinQuota:
-    """Counts waiting requests by pool and address. A board that keeps asking never loses its place."""
+    """Limits the number of waiting join requests per quota pool and per source address.
+
+    A request is never evicted while its node keeps polling.
+    """
 
     def __init__(self) -> None:
-        self._asked_at: dict[str, float] = {}
+        self._last_polled_at: dict[str, float] = {}
         self._evictions = TokenBucket(EVICTIONS_PER_SECOND, EVICTION_BURST)
         self._lock = asyncio.Lock()
 
     def touch(self, request: str) -> None:
-        """Note that the board of the request with that name is still there."""
-        self._asked_at.pop(request, None)
-        self._asked_at[request] = asyncio.get_running_loop().time()
-        if len(self._asked_at) > MAX_REMEMBERED:
-            del self._asked_at[next(iter(self._asked_at))]
+        """Record that a node has just polled the CSR named `request`."""
+        self._last_polled_at.pop(request, None)
+        self._last_polled_at[request] = asyncio.get_running_loop().time()
+        if len(self._last_polled_at) > MAX_TRACKED_REQUESTS:
+            del self._last_polled_at[next(iter(self._last_polled_at))]
 
     @contextlib.asynccontextmanager
     async def reserve(self, client: Client, pool: str, *, address: str) -> AsyncIterator[None]:
-        """Hold a place while a request is created; raises TooManyRequests."""
+        """Reserve room in a quota pool while the caller creates a join request.
+
+        If the pool is full, an abandoned request is deleted to make room.
+
+        Args:
+            client: The API client that lists and deletes CSRs.
+            pool: The ID of the join token, or NO_TOKEN.
+            address: The IP address of the joining node.
+
+        Raises:
+            TooManyRequests: The pool is full and no request can be evicted.
+        """
         async with self._lock:
             await self._make_room(client, pool, address)
             yield
@@ -49,17 +72,21 @@ class JoinQuota:
     async def _make_room(self, client: Client, pool: str, address: str) -> None:
         found = await client.list(CERTIFICATE_SIGNING_REQUESTS, labels=f"{POOL_LABEL}={pool}")
         waiting = [each for each in found.items if not each.status.conditions]
-        near = [each for each in waiting if each.metadata.annotations.get(ADDRESS_ANNOTATION) == address]
-        if pool == NO_TOKEN and len(near) >= MAX_WAITING_PER_ADDRESS:
-            waiting = near
+        same_address = [
+            each for each in waiting if each.metadata.annotations.get(ADDRESS_ANNOTATION) == address
+        ]
+        if pool == NO_TOKEN and len(same_address) >= MAX_WAITING_PER_ADDRESS:
+            waiting = same_address
         elif len(waiting) < MAX_WAITING:
             return
         now = asyncio.get_running_loop().time()
-        oldest = min(waiting, key=lambda each: self._asked_at.setdefault(each.metadata.name, now))
-        if now - self._asked_at[oldest.metadata.name] < ABANDONED_SECONDS or not self._evictions.take(now):
+        oldest = min(waiting, key=lambda each: self._last_polled_at.setdefault(each.metadata.name, now))
+        if now - self._last_polled_at[oldest.metadata.name] < ABANDONED_SECONDS or not self._evictions.take(
+            now
+        ):
             raise TooManyRequests(
-                "too many boards wait for approval; approve or deny some (edgekube board list), "
-                "or give this one a new join token"
+                "too many boards are waiting for approval. Approve or deny some of them (see "
+                "`edgekube board list`), or give this board a new join token"
             )
         with contextlib.suppress(NotFound, Conflict):
             version = oldest.metadata.resource_version

@@ -1,8 +1,8 @@
-"""
-Files below a folder in which others may rename, replace and link meanwhile: what openat2(2) calls RESOLVE_BENEATH.
+"""Safely accesses files in a directory that an untrusted process may change concurrently.
 
-A path is opened part by part, each in the open folder before it, and links are followed here rather than by
-the kernel. So whatever is opened was below the folder at that moment, and the open descriptor stays with it.
+This is the equivalent of RESOLVE_BENEATH in openat2(2). A path is opened one component at a time, relative to
+the previously opened directory, and this module resolves symbolic links itself. Every opened file was
+therefore inside the directory at that moment, and its descriptor keeps referring to the same file.
 """
 
 import contextlib
@@ -19,51 +19,59 @@ from pathlib import Path
 from edgekube.lib.filesystem.mounts import unmount_below
 
 MAX_LINKS = 40
-"""Symbolic links followed for one path, as the kernel does (path_resolution(7))."""
+"""The maximum number of symbolic links in one path, as in the kernel (path_resolution(7))."""
 MAX_DEPTH = 256
-"""Folders that a path may lead down: each is held open."""
+"""The maximum directory depth of a path. Each level holds an open file descriptor."""
 SMALL_TREE = 300
-"""Files and folders that Python may remove by itself, which holds a folder open for each level."""
-LONGEST_ERROR = 4096
-FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-ANYTHING = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+"""Trees with fewer entries are removed with `shutil.rmtree`, which holds one open descriptor per level."""
+MAX_ERROR_BYTES = 4096
+OPEN_DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+OPEN_PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class PathEscapes(OSError):
-    """A path leads out of its folder."""
+    """A path resolves to a location outside its base directory."""
 
     def __init__(self, path: str) -> None:
         super().__init__(errno.EXDEV, "the path leads out of its folder", path)
 
 
 def open_beneath(folder: Path, path: str, *, make: bool = False) -> int:
-    """
-    Return an O_PATH descriptor of what `path` leads to below `folder`; no pipe or device is touched by that.
+    """Open `path` inside `folder` and return an O_PATH file descriptor.
 
-    `make`: make folders that are missing, with the owner and mode of `folder`. Raises OSError, PathEscapes.
+    O_PATH has no side effects on pipes or devices.
+
+    Args:
+        folder: The base directory that the path must not leave.
+        path: The untrusted path, relative to `folder`.
+        make: Whether to create missing directories, with the owner and mode of `folder`.
+
+    Raises:
+        PathEscapes: The path leads outside `folder`.
+        OSError: The path cannot be opened.
     """
     if "\0" in path:
-        raise _refusal(errno.EINVAL, path)
-    way = _Way(folder, path, make=make)
+        raise _os_error(errno.EINVAL, path)
+    resolver = _PathResolver(folder, path, make=make)
     try:
-        way.follow()
-        return way.opened.pop()
+        resolver.follow()
+        return resolver.opened.pop()
     finally:
-        way.back_to(0)
+        resolver.back_to(0)
 
 
-class _Way:
-    """A path that is being followed: `opened` are the folders from the root down to where it has led."""
+class _PathResolver:
+    """Resolves a path. `opened` holds the descriptors from the base directory to the current position."""
 
     def __init__(self, folder: Path, path: str, *, make: bool) -> None:
         self._path = path
-        self._make = make
+        self._create = make
         self._roots = tuple(f"{str(root).rstrip('/')}/" for root in (folder, folder.resolve()))
         self._parts = path.split("/")[::-1]
         self.opened = [os.open(folder, os.O_PATH | os.O_CLOEXEC)]
 
     def follow(self) -> None:
-        """Go to the path's end."""
+        """Open all remaining components of the path."""
         links = 0
         while self._parts:
             part = self._parts.pop()
@@ -74,20 +82,20 @@ class _Way:
             elif part not in {"", "."}:
                 self.opened.append(self._open(part))
             if len(self.opened) > MAX_DEPTH:
-                raise _refusal(errno.ENAMETOOLONG, self._path)
+                raise _os_error(errno.ENAMETOOLONG, self._path)
             if stat.S_ISLNK(os.fstat(self.opened[-1]).st_mode):
                 links += 1
                 if links > MAX_LINKS:
-                    raise _refusal(errno.ELOOP, self._path)
-                self._turn(os.readlink("", dir_fd=self.opened[-1]))
+                    raise _os_error(errno.ELOOP, self._path)
+                self._follow_link(os.readlink("", dir_fd=self.opened[-1]))
 
     def back_to(self, depth: int) -> None:
-        """Close the folders below that depth."""
+        """Close descriptors until only `depth` of them remain open."""
         while len(self.opened) > depth:
             os.close(self.opened.pop())
 
-    def _turn(self, target: str) -> None:
-        """Go on to where the link leads that was opened last."""
+    def _follow_link(self, target: str) -> None:
+        """Continue at the target of the symbolic link that was just opened."""
         self.back_to(len(self.opened) - 1)
         if target.startswith("/"):
             root = next((root for root in self._roots if f"{target}/".startswith(root)), None)
@@ -99,34 +107,44 @@ class _Way:
 
     def _open(self, name: str) -> int:
         try:
-            return os.open(name, ANYTHING, dir_fd=self.opened[-1])
+            return os.open(name, OPEN_PATH_FLAGS, dir_fd=self.opened[-1])
         except FileNotFoundError:
-            if not self._make:
+            if not self._create:
                 raise
         os.mkdir(name, 0o700, dir_fd=self.opened[-1])
-        made = os.open(name, FOLDER, dir_fd=self.opened[-1])
-        like = os.fstat(self.opened[0])
-        # File servers refuse these to root (root_squash), or know no owners (SMB).
+        created = os.open(name, OPEN_DIRECTORY_FLAGS, dir_fd=self.opened[-1])
+        root_stat = os.fstat(self.opened[0])
+        # A file server may deny these calls to root (root_squash) or may not support owners (SMB).
         with contextlib.suppress(PermissionError):
-            os.fchown(made, like.st_uid, like.st_gid)
+            os.fchown(created, root_stat.st_uid, root_stat.st_gid)
         with contextlib.suppress(PermissionError):
-            os.fchmod(made, stat.S_IMODE(like.st_mode))
-        return made
+            os.fchmod(created, stat.S_IMODE(root_stat.st_mode))
+        return created
 
 
-def _refusal(code: int, path: str) -> OSError:
+def _os_error(code: int, path: str) -> OSError:
     return OSError(code, os.strerror(code), path)
 
 
 def open_regular(descriptor: int) -> int:
-    """Return a readable descriptor of the regular file behind an O_PATH descriptor; raises OSError for anything else."""
+    """Reopen an O_PATH descriptor for reading. Raise OSError if it is not a regular file."""
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         raise OSError(errno.EINVAL, "not a regular file")
     return os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
 
 
 def read_beneath(folder: Path, path: str, *, limit: int) -> bytes:
-    """Return the first `limit` bytes of a regular file below `folder`; raises OSError, PathEscapes."""
+    """Read the beginning of a regular file inside `folder`.
+
+    Args:
+        folder: The base directory that the path must not leave.
+        path: The untrusted path, relative to `folder`.
+        limit: The maximum number of bytes to read.
+
+    Raises:
+        PathEscapes: The path leads outside `folder`.
+        OSError: The file cannot be read or is not a regular file.
+    """
     descriptor = open_beneath(folder, path)
     try:
         with open(open_regular(descriptor), "rb") as file:
@@ -137,96 +155,101 @@ def read_beneath(folder: Path, path: str, *, limit: int) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A file or folder in a tree; `parent` is the open folder it is in, good until the next one is asked for."""
+    """A file or directory that `walk_beneath` found.
+
+    `parent` is a descriptor of its directory, which is valid only until the next entry is requested.
+    """
 
     parent: int
     name: str
     about: os.stat_result
 
     def open(self) -> int:
-        """Return an O_PATH descriptor of it, never of what a link leads to; raises OSError."""
-        return os.open(self.name, ANYTHING, dir_fd=self.parent)
+        """Return an O_PATH descriptor for this entry, without following a symbolic link."""
+        return os.open(self.name, OPEN_PATH_FLAGS, dir_fd=self.parent)
 
 
 def walk_beneath(folder: Path) -> Generator[Found, None, None]:
-    """
-    Yield everything below `folder` on its file system, folders before what is in them.
+    """Yield every file and directory below `folder`, without crossing file systems.
 
-    One folder is open at a time, however deep the tree is. What vanishes or moves meanwhile may be left out.
-    Raises OSError when `folder` itself cannot be read.
+    A directory is yielded before its contents. The number of open descriptors does not grow with the depth of
+    the tree. Entries that are deleted or moved during the walk may be skipped.
+
+    Raises:
+        OSError: `folder` itself cannot be read.
     """
     root = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     device = os.fstat(root).st_dev
-    here = os.dup(root)
+    current = os.dup(root)
     above: list[_Level] = []
     try:
-        names = yield from _entries(here, device)
+        names = yield from _entries(current, device)
         while True:
             while names:
                 name = names.pop()
                 try:
-                    below = os.open(name, FOLDER, dir_fd=here)
+                    below = os.open(name, OPEN_DIRECTORY_FLAGS, dir_fd=current)
                 except OSError:
                     continue
-                above.append(_Level(name, _identity(here), names))
-                os.close(here)
-                here = below
-                names = yield from _entries(here, device)
+                above.append(_Level(name, _identity(current), names))
+                os.close(current)
+                current = below
+                names = yield from _entries(current, device)
             if not above:
                 return
             level = above.pop()
-            here = _climb(here, level, root, above)
+            current = _climb(current, level, root, above)
             names = level.folders
     finally:
-        os.close(here)
+        os.close(current)
         os.close(root)
 
 
 @dataclass(frozen=True, slots=True)
 class _Level:
     name: str
-    """Of the folder gone down into."""
+    """The name of the subdirectory that the walk entered."""
     parent: tuple[int, int]
     folders: list[str]
-    """What is still to be visited in the parent."""
+    """The subdirectories of the parent that remain to be visited."""
 
 
 def _identity(descriptor: int) -> tuple[int, int]:
-    about = os.fstat(descriptor)
-    return about.st_dev, about.st_ino
+    info = os.fstat(descriptor)
+    return info.st_dev, info.st_ino
 
 
-def _entries(here: int, device: int) -> Generator[Found, None, list[str]]:
-    """Yield what is in a folder; return the names of its folders."""
+def _entries(current: int, device: int) -> Generator[Found, None, list[str]]:
+    """Yield the entries of a directory, and return the names of its subdirectories."""
     folders = []
     try:
-        with os.scandir(here) as entries:
+        with os.scandir(current) as entries:
             for entry in entries:
                 try:
-                    about = entry.stat(follow_symlinks=False)
+                    info = entry.stat(follow_symlinks=False)
                 except OSError:
                     continue
-                if about.st_dev != device:
+                if info.st_dev != device:
                     continue
-                if stat.S_ISDIR(about.st_mode):
+                if stat.S_ISDIR(info.st_mode):
                     folders.append(entry.name)
-                yield Found(here, entry.name, about)
+                yield Found(current, entry.name, info)
     except OSError:
         pass
     return folders
 
 
-def _climb(here: int, level: _Level, root: int, above: list[_Level]) -> int:
-    """Return the parent; when `here` was moved elsewhere, what is now where the parent was."""
-    up = os.open("..", FOLDER, dir_fd=here)
-    os.close(here)
+def _climb(current: int, level: _Level, root: int, above: list[_Level]) -> int:
+    """Close `current` and open its parent. If it was moved, reopen the parent's path from the root."""
+    up = os.open("..", OPEN_DIRECTORY_FLAGS, dir_fd=current)
+    os.close(current)
     if _identity(up) == level.parent:
         return up
     os.close(up)
     up = os.dup(root)
     for name in (each.name for each in above):
         try:
-            below = os.open(name, FOLDER, dir_fd=up)
+            below = os.open(name, OPEN_DIRECTORY_FLAGS, dir_fd=up)
         except OSError:
             break
         os.close(up)
@@ -235,11 +258,13 @@ def _climb(here: int, level: _Level, root: int, above: list[_Level]) -> int:
 
 
 def remove_tree(folder: Path) -> None:
-    """
-    Remove a folder with all that is in it, but nothing of what is mounted below it. Raises OSError.
+    """Remove a directory tree, after unmounting everything that is mounted below it.
 
-    A large tree is left to rm(1), which needs little memory however deep it is and however many files there
-    are. Neither follows links.
+    Symbolic links are not followed. A large tree is removed with rm(1), which needs little memory regardless
+    of the depth and the number of files.
+
+    Raises:
+        OSError: The tree cannot be removed.
     """
     unmount_below(folder)
     with contextlib.closing(walk_beneath(folder)) as found:
@@ -250,8 +275,8 @@ def remove_tree(folder: Path) -> None:
     command = ("rm", "-rf", "--", str(folder))
     with subprocess.Popen(command, stderr=subprocess.PIPE) as process:  # noqa: S603 - no shell
         assert process.stderr is not None
-        first = process.stderr.readline(LONGEST_ERROR)
-        while process.stderr.read(LONGEST_ERROR):
+        first = process.stderr.readline(MAX_ERROR_BYTES)
+        while process.stderr.read(MAX_ERROR_BYTES):
             pass
     if process.returncode:
         raise OSError(errno.ENOTEMPTY, first.decode(errors="replace").strip() or "rm failed", str(folder))

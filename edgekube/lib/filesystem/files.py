@@ -1,4 +1,7 @@
-"""Files that are whole or not there: write beside, sync, rename, sync the folder (rename(2), fsync(2))."""
+"""Writes files atomically, so that a crash never leaves a partly written file.
+
+The functions write a temporary file, sync it, rename it and sync the directory. See rename(2) and fsync(2).
+"""
 
 import os
 import stat
@@ -6,42 +9,54 @@ import sys
 import tempfile
 from pathlib import Path
 
-ERASING = ".erasing"
-"""Ends the name of a file whose content is to be overwritten."""
-OTHERS = stat.S_IRWXG | stat.S_IRWXO
+ERASING_SUFFIX = ".erasing"
+"""The name suffix of a file whose content still has to be overwritten."""
+GROUP_AND_OTHER_PERMISSIONS = stat.S_IRWXG | stat.S_IRWXO
 
 
 def private_folder(folder: Path) -> None:
-    """Make a folder that only its owner may enter, or take away what others may do in the one that is there."""
+    """Create a directory that only its owner can access, or restrict an existing one."""
     folder.mkdir(parents=True, exist_ok=True, mode=stat.S_IRWXU)
     mode = stat.S_IMODE(folder.stat().st_mode)
-    if sys.platform != "win32" and mode & OTHERS:
-        folder.chmod(mode & ~OTHERS)
+    if sys.platform != "win32" and mode & GROUP_AND_OTHER_PERMISSIONS:
+        folder.chmod(mode & ~GROUP_AND_OTHER_PERMISSIONS)
 
 
 def replaceable_parent(folder: Path) -> Path | None:
-    """Return the nearest folder above in which another user may put something else in the place of `folder`."""
+    """Return the nearest parent directory through which another user could replace `folder`.
+
+    Return None if no parent directory allows that.
+    """
     trusted = {0, os.geteuid()}
     for parent in folder.resolve().parents:
-        about = parent.stat()
-        writable = stat.S_IWOTH | (stat.S_IWGRP if about.st_gid else 0)
-        if about.st_uid not in trusted or (about.st_mode & writable and not about.st_mode & stat.S_ISVTX):
+        info = parent.stat()
+        writable = stat.S_IWOTH | (stat.S_IWGRP if info.st_gid else 0)
+        if info.st_uid not in trusted or (info.st_mode & writable and not info.st_mode & stat.S_ISVTX):
             return parent
     return None
 
 
 def write_atomic(path: Path, data: bytes, *, mode: int = 0o600) -> None:
-    """Replace `path` by `data` so that a power cut leaves the old or the new content; makes the folder."""
+    """Replace a file so that a power cut leaves either the old or the new content.
+
+    Args:
+        path: The file to write. Missing parent directories are created.
+        mode: The permissions of the new file.
+    """
     _replace(path, data, mode=mode, sync=True)
     sync_folder(path.parent)
 
 
 def write_atomic_on_fat(path: Path, data: bytes, *, mode: int = 0o600) -> None:
-    """
-    Do as `write_atomic`, also on a boot partition.
+    """Replace a file atomically, like `write_atomic`, in a way that is safe on a FAT partition.
 
-    FAT keeps a file's size and first cluster in its entry of the folder, and Linux fills in the entry of a new name only
-    when it writes the file's inode. Until then a power cut leaves the file empty, though its folder was synced.
+    FAT stores a file's size and first cluster in its directory entry. Linux fills in the entry of a new name
+    only when it writes the file's inode. Until then, a power cut leaves the file empty, even if the directory
+    was synced.
+
+    Args:
+        path: The file to write. Missing parent directories are created.
+        mode: The permissions of the new file.
     """
     _replace(path, data, mode=mode, sync=True)
     with path.open("r+b") as file:
@@ -50,10 +65,14 @@ def write_atomic_on_fat(path: Path, data: bytes, *, mode: int = 0o600) -> None:
 
 
 def write_unsynced(path: Path, data: bytes, *, mode: int = 0o600) -> None:
-    """
-    Do as `write_atomic`, but only for a process that is killed: after a power cut the file may be old, empty or damaged.
+    """Replace a file atomically, without waiting for the disk.
 
-    For what does not outlive a boot or is synced later: it need not wait for the disk.
+    The write is safe if the process is killed. After a power cut, the file may be old, empty or damaged. Use
+    this for data that is not needed after a reboot or that is synced later.
+
+    Args:
+        path: The file to write. Missing parent directories are created.
+        mode: The permissions of the new file.
     """
     _replace(path, data, mode=mode, sync=False)
 
@@ -76,19 +95,28 @@ def _replace(path: Path, data: bytes, *, mode: int, sync: bool) -> None:
 
 
 def write_changed(path: Path, data: bytes, *, mode: int = 0o600) -> None:
-    """Do as `write_atomic`, unless `path` has that content already: flash wears out."""
+    """Replace a file atomically, unless it already has this content. This reduces flash wear.
+
+    Args:
+        path: The file to write. Missing parent directories are created.
+        mode: The permissions of the file, if it is written.
+    """
     if not path.exists() or path.read_bytes() != data:
         write_atomic(path, data, mode=mode)
 
 
 def write_erasing(path: Path, data: bytes, *, mode: int = 0o600) -> None:
-    """
-    Do as `write_atomic`, and overwrite the old content on the disk: for keys, and for what they were to protect.
+    """Replace a file atomically, and overwrite its old content on the disk.
 
-    A power cut may leave the old file beside the new one; the next call, or `erase_leftovers`, sees to it. File
-    systems that never overwrite in place (btrfs, f2fs) keep the old blocks until they need them.
+    Use this for keys and for the data that they protect. A power cut may leave the old file next to the new
+    one. The next call or `erase_leftovers` then erases it. File systems that never overwrite in place (btrfs,
+    f2fs) keep the old blocks until they reuse them.
+
+    Args:
+        path: The file to write. Missing parent directories are created.
+        mode: The permissions of the new file.
     """
-    old = path.with_name(path.name + ERASING)
+    old = path.with_name(path.name + ERASING_SUFFIX)
     if old.exists():
         erase(old)
     if path.exists():
@@ -99,13 +127,13 @@ def write_erasing(path: Path, data: bytes, *, mode: int = 0o600) -> None:
 
 
 def erase(path: Path) -> None:
-    """Overwrite a file where it is on the disk, and remove it; one that has another name, too, only loses this one."""
+    """Overwrite a file with zeros and delete it. A file with other hard links is only unlinked."""
     with path.open("r+b") as file:
-        about = os.fstat(file.fileno())
-        if about.st_nlink == 1:
-            left = about.st_size
-            while left > 0:
-                left -= file.write(bytes(min(left, 1 << 16)))
+        info = os.fstat(file.fileno())
+        if info.st_nlink == 1:
+            remaining = info.st_size
+            while remaining > 0:
+                remaining -= file.write(bytes(min(remaining, 1 << 16)))
             file.flush()
             os.fsync(file.fileno())
     path.unlink()
@@ -113,13 +141,16 @@ def erase(path: Path) -> None:
 
 
 def erase_leftovers(folder: Path) -> None:
-    """Finish what a power cut interrupted in `write_erasing`."""
-    for path in folder.glob(f"*{ERASING}"):
+    """Erase the old files that an interrupted `write_erasing` left in a directory."""
+    for path in folder.glob(f"*{ERASING_SUFFIX}"):
         erase(path)
 
 
 def sync_folder(folder: Path) -> None:
-    """Make renames and removals in `folder` survive a power cut; Windows has no call for that."""
+    """Sync a directory, so that renames and deletions in it survive a power cut.
+
+    This does nothing on Windows, which has no equivalent call.
+    """
     if sys.platform == "win32":
         return
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
@@ -130,7 +161,7 @@ def sync_folder(folder: Path) -> None:
 
 
 def read_user_text(file: Path) -> str:
-    """Return the text of a file that a user created, in UTF-8 or in the UTF-16 that Windows PowerShell's `>` writes.
+    """Read a user's text file, in UTF-8 or in the UTF-16 that Windows PowerShell's `>` writes.
 
     Raises:
         OSError: The file is unreadable.

@@ -1,4 +1,4 @@
-"""mount(2) and umount2(2) through libc: two calls need no subprocess."""
+"""Mounts and unmounts file systems by calling mount(2) and umount2(2), without a subprocess."""
 
 import contextlib
 import ctypes
@@ -20,33 +20,39 @@ MS_SHARED = 1 << 20
 MNT_DETACH = 2
 UMOUNT_NOFOLLOW = 8
 PROPAGATION = {"private": MS_PRIVATE, "rslave": MS_SLAVE}
-"""What a bind mount is made after it is there; any other shares mounts with where it came from."""
+"""The mount flag for each propagation mode.
+
+With any other mode, a bind mount shares mounts with its source.
+"""
 
 
 def mount_tmpfs(folder: Path, *, size: int = 0) -> None:
-    """
-    Mount a tmpfs of `size` bytes (0: the kernel's default, half the memory); harmless when one is there.
+    """Mount a tmpfs at `folder`, unless something is already mounted there.
 
-    What is in it is never swapped out to flash, from Linux 6.4 on (tmpfs(5), noswap).
+    `size` is in bytes, and 0 selects the kernel's default of half the memory. On Linux 6.4 and newer, the
+    contents are never swapped to flash (`noswap` in tmpfs(5)).
     """
     folder.mkdir(parents=True, exist_ok=True)
     if folder.is_mount():
         return
     options = f"mode=0777{f',size={size}' if size else ''}"
     for each in (f"{options},noswap", options):
-        answer = _libc().mount(b"tmpfs", os.fsencode(folder), b"tmpfs", MS_NOSUID | MS_NODEV, each.encode())
-        if answer == 0 or ctypes.get_errno() != errno.EINVAL:
+        result = _libc().mount(b"tmpfs", os.fsencode(folder), b"tmpfs", MS_NOSUID | MS_NODEV, each.encode())
+        if result == 0 or ctypes.get_errno() != errno.EINVAL:
             break
-    _check(answer, folder)
+    _check(result, folder)
 
 
 def mount_overlay(folder: Path, layers: Sequence[str]) -> None:
-    """Mount folders over each other, the first on top, to be read only; harmless when it is done."""
+    """Mount `layers` as a read-only overlay at `folder`, with the first layer on top.
+
+    Do nothing if something is already mounted there.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     if folder.is_mount():
         return
     with contextlib.ExitStack() as opened:
-        # The options have one page: too little for the real paths of 40 layers.
+        # Mount options are limited to one memory page, which is too small for the real paths of 40 layers.
         names = []
         for layer in layers:
             descriptor = os.open(layer, os.O_PATH | os.O_CLOEXEC)
@@ -59,10 +65,12 @@ def mount_overlay(folder: Path, layers: Sequence[str]) -> None:
 
 
 def mount_bind(descriptor: int, target: Path, *, propagation: str) -> None:
-    """
-    Mount what an open descriptor stands for at `target`, which is made; `propagation` as of `runtime.base.Mount`.
+    """Bind-mount an open file or directory.
 
-    By descriptor, for a name may lead elsewhere by now.
+    Args:
+        descriptor: The source. It is a descriptor because a path could have been redirected in the meantime.
+        target: The mount point, which this function creates.
+        propagation: The propagation mode, as in `runtime.base.Mount`.
     """
     target.parent.mkdir(parents=True, exist_ok=True)
     if stat.S_ISDIR(os.fstat(descriptor).st_mode):
@@ -76,35 +84,38 @@ def mount_bind(descriptor: int, target: Path, *, propagation: str) -> None:
 
 
 def make_rshared(folder: Path) -> None:
-    """Make `folder` a shared mount: what is mounted or unmounted below reaches its copies (mount_namespaces(7))."""
+    """Make `folder` a shared mount, so that mounts below it propagate (mount_namespaces(7))."""
     folder.mkdir(parents=True, exist_ok=True)
     name = os.fsencode(folder)
     if _libc().mount(None, name, None, MS_SHARED | MS_REC, None) != 0:
-        # EINVAL: not a mount point yet.
+        # The call fails with EINVAL if the directory is not a mount point yet.
         _check(_libc().mount(name, name, None, MS_BIND | MS_REC, None), folder)
         _check(_libc().mount(None, name, None, MS_SHARED | MS_REC, None), folder)
 
 
 def is_shared(folder: Path) -> bool:
-    """Tell whether `folder` is, or would be, in a shared mount."""
+    """Return whether `folder` is on a shared mount. The directory does not have to exist."""
     path = folder.resolve()
     shared = {_unescaped(fields[4]): fields[6].startswith(b"shared:") for fields in _mountinfo()}
     return next((shared[name] for name in map(bytes, (path, *path.parents)) if name in shared), False)
 
 
 def unmount_below(folder: Path) -> None:
-    """Unmount everything below `folder`, the last mounted first; even what is in use."""
+    """Unmount everything below `folder` in reverse mount order, even if it is in use."""
     inside = os.fsencode(folder.resolve()) + b"/"
     for name in reversed(_mount_points()):
         if name.startswith(inside):
-            # What shares mounts with another place may have gone with that one.
-            answer = _libc().umount2(name, MNT_DETACH | UMOUNT_NOFOLLOW)
+            # A shared mount may have disappeared already, together with its peer.
+            result = _libc().umount2(name, MNT_DETACH | UMOUNT_NOFOLLOW)
             if ctypes.get_errno() not in {errno.EINVAL, errno.ENOENT}:
-                _check(answer, Path(os.fsdecode(name)))
+                _check(result, Path(os.fsdecode(name)))
 
 
 def is_mounted(path: Path) -> bool:
-    """Tell whether something is mounted at `path`, without a look at it: a file server that is gone never answers."""
+    """Return whether something is mounted at `path`.
+
+    The path itself is not accessed, because that would hang if its file server is unreachable.
+    """
     return os.fsencode(path.parent.resolve() / path.name) in _mount_points()
 
 
@@ -117,12 +128,12 @@ def _mountinfo() -> list[list[bytes]]:
 
 
 def _unescaped(name: bytes) -> bytes:
-    """Return a path as it is: mountinfo writes blanks and backslashes as octal numbers (proc(5))."""
+    """Decode the octal escapes that mountinfo uses for spaces and backslashes (proc(5))."""
     return re.sub(rb"\\([0-7]{3})", lambda found: bytes((int(found[1], 8),)), name)
 
 
 def unmount(folder: Path) -> None:
-    """Unmount, even while in use; harmless when nothing is mounted."""
+    """Unmount `folder`, even if it is in use. Do nothing if it is not a mount point."""
     if folder.is_mount():
         _check(_libc().umount2(os.fsencode(folder), MNT_DETACH), folder)
 
@@ -131,7 +142,7 @@ def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def _check(answer: int, folder: Path) -> None:
-    if answer != 0:
+def _check(result: int, folder: Path) -> None:
+    if result != 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code), str(folder))

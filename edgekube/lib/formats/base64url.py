@@ -9,8 +9,7 @@ def encode_base64url(data: bytes) -> str:
 
 
 def decode_base64url(text: str) -> bytes:
-    """
-    Decode text with or without padding.
+    """Decode text with or without padding.
 
     Raises:
         ValueError: The text has an invalid length or an invalid character.

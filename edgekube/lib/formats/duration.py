@@ -32,8 +32,7 @@ _AGE_FORMATS = (
 
 
 def parse_duration(text: str) -> float:
-    """
-    Parse a duration such as `90s`, `1h30m`, `1.5h`, `300ms` or `0`, as Go's time.ParseDuration does.
+    """Parse a duration such as `90s`, `1h30m`, `1.5h`, `300ms` or `0`, as Go's time.ParseDuration does.
 
     Raises:
         ValueError: The text is malformed, has a sign, or exceeds `MAX_SECONDS`.
@@ -47,8 +46,7 @@ def parse_timeout(text: str) -> float:
 
 
 def parse_openapi_duration(text: str) -> float:
-    """
-    Parse a string that a schema declares with `format: duration` (kube-openapi, strfmt/duration.go).
+    """Parse a string that a schema declares with `format: duration` (kube-openapi, strfmt/duration.go).
 
     This format extends Go's notation with days (`2d`), weeks (`1w`) and spelled-out units (`5 minutes`).
 
@@ -67,10 +65,10 @@ def _parse(text: str, units: Mapping[str, float]) -> float:
     # Searching for terms in malformed text would take quadratic time, so the whole text is matched first.
     terms = _TERM.findall(text) if _TERMS.fullmatch(text) else []
     if not terms or any(unit not in units for _, unit in terms):
-        raise ValueError(f"{text!r} is no duration; 90s, 5m and 1h30m are")
+        raise ValueError(f"{text!r} is not a valid duration, such as 90s, 5m or 1h30m")
     seconds = sum(float(number) * units[unit] for number, unit in terms)
     if seconds >= MAX_SECONDS:
-        raise ValueError(f"{text!r} is too long; 292 years are the most")
+        raise ValueError(f"{text!r} is too long: the maximum duration is 292 years")
     return seconds
 
 

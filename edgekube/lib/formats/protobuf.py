@@ -1,12 +1,11 @@
-"""
-The protobuf wire format, and proto3 messages that are declared as Python classes.
+"""The protobuf wire format, and proto3 messages that are declared as Python classes.
 
-Declare a message by subclassing `Message`, and convert it with `encode` and `decode`. The functions below those
-read and write single fields. `edgekube.api.protobuf` uses them to convert Kubernetes objects directly to and from
-JSON trees, following a generated table of field numbers.
+Declare a message by subclassing `Message`, and convert it with `encode` and `decode`. The other
+functions read and write single fields. `edgekube.api.protobuf` uses them to convert Kubernetes objects
+directly to and from JSON trees, following a generated table of field numbers.
 
-Google's `protobuf` package is not used because it would add about 4 MiB to every agent that has a plugin or a gRPC
-probe, and because it cannot limit the number of fields that it decodes from an untrusted request.
+Google's `protobuf` package is not used because it would add about 4 MiB to every agent that has a plugin or
+a gRPC probe, and because it cannot limit the number of fields that it decodes from an untrusted request.
 
 The format is specified at https://protobuf.dev/programming-guides/encoding/.
 """
@@ -45,7 +44,8 @@ class Message(msgspec.Struct, frozen=True):
     A field can have these types:
 
     - `str`, `bytes`, `bool`, `int` (for int32, int64 and enums), `UInt64`, or another message.
-    - `T | None` for a field with explicit presence, such as a member of a `oneof`. Its zero value is encoded too.
+    - `T | None` for a field with explicit presence, such as a member of a `oneof`. Its zero value is
+      encoded too.
     - `tuple[T, ...]` for repeated strings, bytes or messages. Packed numbers are not supported.
     - `dict[str, str]` for a map.
     """

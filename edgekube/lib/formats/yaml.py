@@ -1,9 +1,11 @@
-"""
-YAML documents as JSON trees, by libyaml's loader where PyYAML has it (ten times faster than the one in Python).
+"""Converts between YAML documents and JSON values.
 
-The only place that calls PyYAML. As in Kubernetes (sigs.k8s.io/yaml), values have JSON's types: times stay
-text, and so are keys. Aliases may not blow a document up ("billion laughs"): a few hundred bytes could
-otherwise stand for gigabytes of JSON. PyYAML is imported with the first document.
+This is the only module that calls PyYAML, which it imports on first use. It uses libyaml if that is
+available, which is ten times faster than the Python loader.
+
+As in Kubernetes (sigs.k8s.io/yaml), all values have JSON types, so timestamps and keys are strings. The
+expansion of aliases is limited, because a few hundred bytes could otherwise expand to gigabytes of JSON (the
+"billion laughs" attack).
 """
 
 import math
@@ -13,51 +15,62 @@ from typing import Any, NamedTuple
 
 from edgekube.lib.errors import EdgekubeError
 
-EXPANSION_LIMIT = 4 * 1024 * 1024
-"""Bytes that a document may grow by when its aliases are written out."""
+MAX_EXPANSION_BYTES = 4 * 1024 * 1024
+"""How much a document may grow when its aliases are expanded."""
 NODE_BYTES = 64
-"""What a key or a value counts towards that, besides its text."""
+"""The size that each key or value counts toward the expansion limit, in addition to its text."""
 MAX_NODES = 200_000
-"""Keys and values of one document; each takes half a kilobyte while it is read."""
+"""The maximum number of keys and values in a document. Each uses about 500 bytes during parsing."""
 MAX_INTEGER_BITS = 1024
-"""Beyond them it is not even a float64."""
+"""The size limit for integers. A larger integer does not even fit in a float64."""
 TEXT, TIMESTAMP, VALUE = (f"tag:yaml.org,2002:{name}" for name in ("str", "timestamp", "value"))
 BASE_60 = r"[-+]?[0-9][0-9_]*:"
-"""How numbers like `22:22` begin in YAML 1.1; to Kubernetes they are text, as `=` is."""
-UNREADABLE = (ValueError, TypeError, LookupError, AttributeError, OverflowError)
-"""What PyYAML's constructors raise for values that are not of their tag, such as `!!bool x`."""
+"""The start of a YAML 1.1 base-60 number such as `22:22`. Kubernetes reads these, and `=`, as strings."""
+CONSTRUCTOR_ERRORS = (ValueError, TypeError, LookupError, AttributeError, OverflowError)
+"""The errors that PyYAML raises for a value that does not match its tag, such as `!!bool x`."""
 
 
 class YamlError(EdgekubeError, ValueError):
-    """The text is not YAML, has values that JSON has not, or aliases that expand too far."""
+    """The text is not valid YAML, has a value that JSON cannot represent, or expands too much."""
 
 
 class DuplicateKey(NamedTuple):
-    """A key that a mapping has more than once; the last value counts."""
+    """A key that occurs more than once in a mapping. The last value is used."""
 
     line: int
-    """From 1."""
+    """The line number, starting at 1."""
     key: str
 
 
 def load(text: str | bytes) -> Any:
-    """Return the tree of one document, None for an empty one; raises YamlError."""
+    """Parse one YAML document. Return None if it is empty, and raise YamlError if it is invalid."""
     return load_strict(text)[0]
 
 
 def load_strict(text: str | bytes) -> tuple[Any, list[DuplicateKey]]:
-    """Return the tree of one document and its duplicate keys; raises YamlError."""
+    """Parse one YAML document, and return its value and its duplicate keys.
+
+    Raises:
+        YamlError: The document is invalid.
+    """
     trees, duplicates = _load(text, single=True)
     return trees[0], duplicates
 
 
 def load_all(text: str | bytes) -> list[Any]:
-    """Return the tree of every document, None for empty ones; raises YamlError."""
+    """Parse all documents in a YAML stream. An empty document becomes None.
+
+    Raises:
+        YamlError: A document is invalid.
+    """
     return _load(text, single=False)[0]
 
 
 def dump(tree: Any) -> str:
-    """Return a JSON tree as YAML the way kubectl writes it: sorted keys, no aliases, texts of several lines as blocks."""
+    """Format a JSON value as YAML in the same style as kubectl.
+
+    Keys are sorted, no aliases are used, and multiline strings are written as blocks.
+    """
     import yaml  # noqa: PLC0415
 
     return str(yaml.dump(tree, Dumper=_dumper(), allow_unicode=True, width=1 << 30))
@@ -76,7 +89,7 @@ def _load(text: str | bytes, *, single: bool) -> tuple[list[Any], list[Duplicate
     except yaml.YAMLError as error:
         raise YamlError(str(error)) from error
     except RecursionError as error:
-        raise YamlError("nested too deeply") from error
+        raise YamlError("the YAML document is nested too deeply") from error
 
 
 def _documents(loader: Any) -> Any:
@@ -85,7 +98,7 @@ def _documents(loader: Any) -> Any:
 
 
 def _json_tree(node: Any) -> Any:
-    """Return a tree with text as keys; raises YamlError for values that JSON has not."""
+    """Convert all keys to strings. Raise YamlError for a value that JSON cannot represent."""
     if isinstance(node, dict):
         return {
             key if isinstance(key, str) else _text_of(_json_tree(key)): _json_tree(value)
@@ -94,28 +107,28 @@ def _json_tree(node: Any) -> Any:
     if isinstance(node, list):
         return [_json_tree(item) for item in node]
     if isinstance(node, int) and node.bit_length() > MAX_INTEGER_BITS:
-        raise YamlError("a number is too large")
+        raise YamlError("an integer in the YAML document is too large")
     if node is None or isinstance(node, (str, int)) or (isinstance(node, float) and math.isfinite(node)):
         return node
-    raise YamlError(f"{node!r} is no JSON value")
+    raise YamlError(f"{node!r} cannot be represented in JSON")
 
 
 def _text_of(key: object) -> str:
-    import msgspec  # noqa: PLC0415 - a third of the time that `edgekube get` takes to start
+    import msgspec  # noqa: PLC0415 - a third of the startup time of `edgekube get`
 
     return msgspec.json.encode(key).decode()
 
 
 @cache
-def _loader() -> type[Any]:  # noqa: C901 - a class, whose base is imported late
+def _loader() -> type[Any]:  # noqa: C901 - defines a class whose base is imported lazily
     import yaml  # noqa: PLC0415
 
     base: type[Any] = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
     class JsonLoader(base):  # type: ignore[misc]
-        """The safe loader without timestamps; notes duplicate keys and measures aliases."""
+        """A safe loader that keeps timestamps as strings, records duplicate keys and limits aliases."""
 
-        yaml_implicit_resolvers = {  # noqa: RUF012 - PyYAML's
+        yaml_implicit_resolvers = {  # noqa: RUF012 - PyYAML's API
             first: [
                 (TEXT, re.compile(BASE_60)),
                 *(rule for rule in rules if rule[0] not in {TIMESTAMP, VALUE}),
@@ -128,10 +141,10 @@ def _loader() -> type[Any]:  # noqa: C901 - a class, whose base is imported late
             self.duplicates: list[DuplicateKey] = []
             self.nodes = 0
             anchor, alias = ("&", "*") if isinstance(text, str) else (b"&", b"*")
-            self.limit = len(text) + EXPANSION_LIMIT if anchor in text and alias in text else 0  # type: ignore[operator]
+            self.limit = len(text) + MAX_EXPANSION_BYTES if anchor in text and alias in text else 0  # type: ignore[operator]
 
         def descend_resolver(self, _parent: Any, _index: Any) -> None:
-            """Count a node: the only call by which libyaml's composer can be stopped."""
+            """Count a node. This is the only callback that can stop libyaml's composer."""
             self.nodes += 1
             if self.nodes > MAX_NODES:
                 raise YamlError(f"document has more than {MAX_NODES} keys and values")
@@ -143,10 +156,10 @@ def _loader() -> type[Any]:  # noqa: C901 - a class, whose base is imported late
                 _expanded_size(node, {}, self.limit + written * NODE_BYTES)
             try:
                 return super().construct_document(node)
-            except UNREADABLE as error:
-                raise YamlError(f"a value is not of its type: {error}") from error
+            except CONSTRUCTOR_ERRORS as error:
+                raise YamlError(f"a value does not match its type: {error}") from error
 
-        def construct_mapping(self, node: Any, deep: bool = False) -> Any:  # noqa: FBT001, FBT002 - PyYAML's
+        def construct_mapping(self, node: Any, deep: bool = False) -> Any:  # noqa: FBT001, FBT002 - PyYAML's API
             seen: set[str] = set()
             for key, _ in node.value if isinstance(node, yaml.MappingNode) else ():
                 if isinstance(key, yaml.ScalarNode):
@@ -159,10 +172,9 @@ def _loader() -> type[Any]:  # noqa: C901 - a class, whose base is imported late
 
 
 def _expanded_size(node: Any, sizes: dict[int, int], limit: int) -> int:
-    """
-    Return how many bytes a node has, about, when its aliases are written out; raises YamlError over `limit`.
+    """Estimate a node's size in bytes with aliases expanded. Raise YamlError above `limit`.
 
-    An alias is the very node of its anchor, so each is measured once, however often it is used.
+    An alias is the same object as its anchor, so each node is measured only once.
     """
     size = sizes.get(id(node))
     if size == 0:
@@ -189,9 +201,9 @@ def _dumper() -> type[Any]:
     base: type[Any] = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 
     class JsonDumper(base):  # type: ignore[misc]
-        """The safe dumper without anchors, and with kubectl's quotes."""
+        """A safe dumper that writes no anchors and quotes strings as kubectl does."""
 
-        def ignore_aliases(self, data: Any) -> bool:  # noqa: ARG002 - PyYAML's
+        def ignore_aliases(self, data: Any) -> bool:  # noqa: ARG002 - PyYAML's API
             return True
 
     def represent_text(dumper: Any, text: str) -> Any:

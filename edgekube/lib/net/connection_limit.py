@@ -1,19 +1,18 @@
-"""A limit on open connections that nobody can use up for the others."""
+"""Limits the number of open connections so that one client cannot lock out the others."""
 
 import ipaddress
 import socket
 from collections.abc import Container, Hashable
 
 PREFERRED_CONNECTIONS = 8
-"""Of a preferred owner, that do not count when it is decided who holds most."""
+"""The number of a preferred owner's connections that are ignored when choosing a connection to close."""
 
 
 class FairConnectionLimit:
-    """
-    At most `limit` open connections of all owners together.
+    """Keeps the total number of open connections of all owners at or below `limit`.
 
-    One more closes the oldest connection of the owner that holds most: whoever opens connections
-    and leaves them open displaces only their own.
+    When the limit is reached, a new connection closes the oldest connection of the owner that has the most. A
+    client that leaves many connections open therefore displaces only its own.
     """
 
     def __init__(self, limit: int, *, preferred: Container[str] = ()) -> None:
@@ -23,22 +22,27 @@ class FairConnectionLimit:
         self._by_owner: dict[str, dict[Hashable, socket.socket]] = {}
 
     def add(self, owner: str, key: Hashable, sock: socket.socket) -> None:
-        """Count a connection; `key` names it among its owner's."""
+        """Track a new connection, and close another one if the limit is reached.
+
+        Args:
+            owner: Identifies the client that the connection counts against.
+            key: Identifies the connection among those of its owner.
+        """
         if self._size >= self._limit:
             self._forget_closed()
         if self._size >= self._limit:
             self._close_one()
-        mine = self._by_owner.setdefault(owner, {})
-        self._size += key not in mine
-        mine[key] = sock
+        connections = self._by_owner.setdefault(owner, {})
+        self._size += key not in connections
+        connections[key] = sock
 
     def pop(self, owner: str, key: Hashable) -> socket.socket | None:
-        """Stop counting a connection, and return its socket."""
-        mine = self._by_owner.get(owner, {})
-        sock = mine.pop(key, None)
+        """Stop tracking a connection, and return its socket, or None if it is not tracked."""
+        connections = self._by_owner.get(owner, {})
+        sock = connections.pop(key, None)
         if sock is not None:
             self._size -= 1
-            if not mine:
+            if not connections:
                 del self._by_owner[owner]
         return sock
 
@@ -46,9 +50,9 @@ class FairConnectionLimit:
         return self._size
 
     def sockets(self) -> list[socket.socket]:
-        """Return the open connections."""
+        """Return the sockets of all open connections."""
         self._forget_closed()
-        return [sock for mine in self._by_owner.values() for sock in mine.values()]
+        return [sock for connections in self._by_owner.values() for sock in connections.values()]
 
     def close_all(self, owner: str) -> None:
         """Close the connections of an owner."""
@@ -56,9 +60,9 @@ class FairConnectionLimit:
             shut_down(sock)
 
     def _forget_closed(self) -> None:
-        """Stop counting what has ended: nobody says so, which costs a connection nothing."""
-        for owner, mine in tuple(self._by_owner.items()):
-            for key in [key for key, sock in mine.items() if sock.fileno() < 0]:
+        """Stop tracking closed sockets. Checking only when needed avoids any cost per connection."""
+        for owner, connections in tuple(self._by_owner.items()):
+            for key in [key for key, sock in connections.items() if sock.fileno() < 0]:
                 self.pop(owner, key)
 
     def _weight(self, owner: str) -> int:
@@ -72,16 +76,16 @@ class FairConnectionLimit:
 
 
 def shut_down(sock: socket.socket) -> None:
-    """End a connection that an event loop serves."""
+    """Shut down a socket that belongs to an event loop."""
     try:
-        # The event loop, to which it belongs, sees its end and closes it.
+        # The event loop sees the end of the stream and closes the socket itself.
         sock.shutdown(socket.SHUT_RDWR)
     except OSError:
-        return  # It had ended.
+        return  # The connection was already closed.
 
 
 def network_of(address: str) -> str:
-    """Return what one machine can have addresses of: an IPv4 address, or an IPv6 network of 64 bits."""
+    """Return a key that identifies a machine by its IPv4 address or its IPv6 /64 network."""
     if ":" not in address:
         return address
     found = ipaddress.IPv6Address(address)

@@ -1,16 +1,15 @@
-"""
-gRPC clients and a small server, built on grpclib.
+"""gRPC clients and a small server, built on grpclib.
 
 This module adapts grpclib in three ways:
 
 - Requests and replies are `edgekube.lib.formats.protobuf` messages, and every failed call raises `RpcError`.
-- grpclib buffers a message of any size. Plugins and probed containers are not trusted, so this module reads their
-  connections itself and passes only a limited number of bytes to grpclib.
-- grpclib ends a broken call by cancelling the current task, and never calls `Task.uncancel`. Each call therefore
-  runs in its own task.
+- grpclib buffers a message of any size. Plugins and probed containers are not trusted, so this module reads
+  their connections itself and passes only a limited number of bytes to grpclib.
+- grpclib ends a broken call by canceling the current task, and never calls `Task.uncancel`. Each call
+  therefore runs in its own task.
 
-All uses of grpclib's private API are in this module. Importing it costs about 5 MiB, so the agent imports it only
-when a plugin or a gRPC probe needs it.
+All uses of grpclib's private API are in this module. Importing it costs about 5 MiB, so the agent imports it
+only when a plugin or a gRPC probe needs it.
 """
 
 import asyncio
@@ -50,7 +49,7 @@ CALL_SECONDS = 10.0
 MAX_MESSAGE_BYTES = 256 << 10
 """The largest message accepted from an untrusted peer. It fits about 10,000 devices."""
 _WINDOW_BYTES = (64 << 10) - 1
-"""The HTTP/2 flow control window, which is how far a peer may send ahead of the message that is being read."""
+"""The HTTP/2 flow control window, which limits how far a peer may send beyond the current message."""
 _MAX_READ_BYTES = MAX_MESSAGE_BYTES + 2 * _WINDOW_BYTES
 """The most that is read while waiting for one message. It allows for the window and for HTTP/2 framing."""
 _CHUNK_BYTES = 16 << 10
@@ -106,7 +105,7 @@ class TrustedChannel(Channel):
         super().__init__(host, port, ssl=ssl, codec=_BytesCodec(None))
 
     def close(self) -> None:
-        """Close the connection without waiting for the TLS shutdown, which a frozen server never completes."""
+        """Close the connection without a TLS shutdown, which a frozen server would never complete."""
         if self._protocol is not None and not self._protocol.connection.is_closing():
             abort(self._protocol.connection._transport)  # noqa: SLF001 - grpclib cannot abort a connection.
         super().close()
@@ -173,6 +172,7 @@ class StreamChannel(Channel):
             reader, writer, protocol=self._protocol_factory(), max_bytes=max_bytes
         )
         _set_user_agent(self._connection.protocol, user_agent)
+        _ignore_goaway(self._connection.protocol)
 
     async def __connect__(self) -> H2Protocol:
         return self._connection.protocol
@@ -225,9 +225,16 @@ async def call(
 async def watch(
     socket: Path, method: str, *, request: Message, reply: type[M], on_reply: Callable[[M], None]
 ) -> None:
-    """Make a streaming call over a new connection to a Unix socket, and return when the server ends it.
+    """Make a streaming call over a new connection to a Unix socket, until the server ends it.
 
-    Each reply is passed to `on_reply`. The other arguments are those of `call`. Raises RpcError.
+    Args:
+        socket: The path of the server's socket.
+        method: The full name of the method, in the form `/package.Service/Method`.
+        reply: The type of the replies.
+        on_reply: Called with each reply.
+
+    Raises:
+        RpcError: The call failed.
     """
     with closing(await _connect(socket)) as channel:
         await channel.watch(method, request, reply=reply, on_reply=on_reply)
@@ -298,8 +305,8 @@ async def serve(
     Args:
         reader: The reading side of the connection.
         writer: The writing side of the connection.
-        methods: The implementations by full method name. An EdgekubeError that one of them raises is sent to the
-            client with the status UNKNOWN.
+        methods: The implementations by full method name. An EdgekubeError that one of them raises is sent to
+            the client with the status UNKNOWN.
     """
     grpc_server = server.Server(
         [_Service(methods)], codec=_BytesCodec(MAX_MESSAGE_BYTES), config=_small_windows()
@@ -358,6 +365,19 @@ def _set_user_agent(protocol: H2Protocol, user_agent: str) -> None:
     http2.send_headers = send_with_user_agent
 
 
+def _ignore_goaway(protocol: H2Protocol) -> None:
+    """Keep grpclib from discarding a complete reply when a GOAWAY frame follows it.
+
+    A server sends GOAWAY when it shuts down or recycles a connection. A call that has no reply yet still
+    fails, because the server then closes the connection.
+    """
+    handlers = protocol.processor.processors
+    for event_type in handlers:
+        # The class belongs to h2, which is only an indirect dependency.
+        if event_type.__name__ == "ConnectionTerminated":
+            handlers[event_type] = lambda _: None
+
+
 @contextmanager
 def _as_rpc_errors() -> Iterator[None]:
     try:
@@ -367,6 +387,6 @@ def _as_rpc_errors() -> Iterator[None]:
     except GRPCError as error:
         raise RpcError(error.status, error.message or "") from error
     except Exception as error:
-        # grpclib has no common error class. Depending on what a peer sends, it raises its own errors, those of
-        # the h2 library, AssertionError, KeyError, NotImplementedError or ValueError.
+        # grpclib has no common error class. Depending on what a peer sends, it raises its own errors,
+        # those of the h2 library, AssertionError, KeyError, NotImplementedError or ValueError.
         raise TransportError(str(error) or type(error).__name__) from error

@@ -1,4 +1,4 @@
-"""Facts about host names and IP addresses."""
+"""Classifies and formats host names and IP addresses."""
 
 import socket
 from ipaddress import ip_address

@@ -1,21 +1,23 @@
-"""
-HTTP/1.1 over asyncio streams, parsed by h11 (RFC 9112): one client and one server connection.
+"""A minimal HTTP/1.1 client and server over asyncio streams, based on h11 (RFC 9112).
 
-The caller opens and closes the connection (a unix socket, TLS, another network namespace) and sets
-time-outs; this module reads and writes messages on it:
+This module only reads and writes messages. The caller opens and closes the connection, which may use a Unix
+socket, TLS or another network namespace. The caller also sets timeouts.
 
-    reader, writer = await asyncio.open_connection(host, port)
-    connection = ClientConnection(reader, writer)
-    response = await connection.request("GET", "/healthz", {"Host": host, "Connection": "close"})
-    async for piece in connection.body(): ...          # or: await connection.read_body(limit)
+  reader, writer = await asyncio.open_connection(host, port)
+  connection = ClientConnection(reader, writer)
+  response = await connection.request("GET", "/healthz", {"Host": host, "Connection": "close"})
+  async for chunk in connection.body(): ...          # or: await connection.read_body(limit)
 
-    connection = ServerConnection(reader, writer)
-    request = await connection.read_request()
-    await connection.respond(200, {"Content-Type": "text/plain"}, b"ok")
+On the server side:
 
-Header names of received messages are in lower case; fields that repeat are joined by ", ". All methods
-raise HttpError for a message that is malformed, too large or cut short, and OSError from the connection.
-After a response with status 101 (`Upgrade`), both streams belong to the caller: not a byte beyond the
+  connection = ServerConnection(reader, writer)
+  request = await connection.read_request()
+  await connection.respond(200, {"Content-Type": "text/plain"}, b"ok")
+
+Received header names are lowercase, and repeated headers are joined with ", ". All methods raise HttpError
+for a malformed, oversized or truncated message, and OSError for a connection failure.
+
+After a response with status 101 (`Upgrade`), the caller takes over both streams. Nothing beyond the
 response's headers has been read.
 """
 
@@ -29,21 +31,21 @@ import h11
 
 from edgekube.lib.errors import EdgekubeError
 
-HEADER_LIMIT = 1 << 16
-"""Bytes of a message's start line and headers together."""
+MAX_HEADER_BYTES = 1 << 16
+"""The maximum combined size of a message's start line and headers."""
 MAX_INFORMATIONAL = 5
-"""Responses before the real one, as in Go's client."""
-PIECE = 1 << 16
+"""The maximum number of 1xx responses before the final response, as in Go's HTTP client."""
+READ_BYTES = 1 << 16
 Headers = Mapping[str, str] | Iterable[tuple[str, str]]
 
 
 class HttpError(EdgekubeError):
-    """The peer does not speak HTTP/1.1, exceeded a limit, or closed the connection too early."""
+    """The peer violated HTTP/1.1, exceeded a limit, or closed the connection too early."""
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """Status and headers of a response."""
+    """The status code and headers of an HTTP response."""
 
     status: int
     headers: Mapping[str, str]
@@ -51,7 +53,7 @@ class Response:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """Method, target (path and query) and headers of a request."""
+    """The method, target (path and query) and headers of an HTTP request."""
 
     method: str
     target: str
@@ -64,7 +66,7 @@ class _Connection:
     ) -> None:
         self.reader = reader
         self.writer = writer
-        self._state = h11.Connection(role, max_incomplete_event_size=HEADER_LIMIT)
+        self._state = h11.Connection(role, max_incomplete_event_size=MAX_HEADER_BYTES)
 
     def _write(self, *events: h11.Event) -> None:
         try:
@@ -79,10 +81,10 @@ class _Connection:
         return event
 
     async def _read_head(self) -> bytes:
-        return await self.reader.read(PIECE)
+        return await self.reader.read(READ_BYTES)
 
     def _next_event(self) -> h11.Event | None:
-        """Return the next complete event; None if more bytes are needed."""
+        """Return the next complete h11 event, or None if more bytes are needed."""
         try:
             event = self._state.next_event()
         except h11.RemoteProtocolError as error:
@@ -90,7 +92,7 @@ class _Connection:
         if event is h11.NEED_DATA:
             return None
         if not isinstance(event, h11.Event):
-            raise HttpError("the connection is used up")  # h11.PAUSED: a message after the last one
+            raise HttpError("the HTTP connection cannot be reused for another message")  # h11.PAUSED
         return event
 
     def _receive(self, data: bytes) -> None:
@@ -100,17 +102,17 @@ class _Connection:
             raise HttpError(str(error)) from error
 
     async def body(self) -> AsyncIterator[bytes]:
-        """Yield the message's body as it arrives."""
+        """Yield the body of the received message in chunks, as it arrives."""
         while not isinstance(event := self._next_event(), h11.EndOfMessage):
             if event is None:
-                self._receive(await self.reader.read(PIECE))
+                self._receive(await self.reader.read(READ_BYTES))
             elif isinstance(event, h11.Data):
                 yield bytes(event.data)
             else:
                 raise HttpError("the peer closed the connection before the message was complete")
 
     async def read_body(self, limit: int) -> bytes:
-        """Return the whole body; raises HttpError when it is larger than `limit` bytes."""
+        """Return the whole body. Raise HttpError if it is larger than `limit` bytes."""
         body = bytearray()
         async for piece in self.body():
             body += piece
@@ -120,13 +122,13 @@ class _Connection:
 
 
 class ClientConnection(_Connection):
-    """The client's side of a connection, for one request."""
+    """The client side of an HTTP connection, which carries one request."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         super().__init__(reader, writer, h11.CLIENT)
 
     async def _read_head(self) -> bytes:
-        """Read line by line, so that nothing after the headers is taken off the stream."""
+        """Read one line, so that nothing after the headers is consumed from the stream."""
         try:
             return await self.reader.readline()
         except ValueError as error:
@@ -135,7 +137,12 @@ class ClientConnection(_Connection):
     async def request(
         self, method: str, target: str, headers: Headers, *, body: bytes | AsyncIterator[bytes] = b""
     ) -> Response:
-        """Send a request (a body gets a Content-Length, or is chunked); return the response's head."""
+        """Send a request, and return the status and headers of the response.
+
+        Args:
+            target: The path and query string.
+            body: Bytes are sent with a Content-Length, and an iterator is sent with chunked encoding.
+        """
         fields = _fields(headers)
         if not isinstance(body, bytes):
             fields.append(("Transfer-Encoding", "chunked"))
@@ -146,7 +153,8 @@ class ClientConnection(_Connection):
         except h11.LocalProtocolError as error:
             raise HttpError(str(error)) from error
         self._write(head, *([h11.Data(data=body)] if body and isinstance(body, bytes) else []))
-        # A server that refuses early closes before it has read all; its response is there nonetheless.
+        # A server that rejects a request may close before it reads the whole body. Its response is still
+        # readable.
         with suppress(ConnectionError):
             if not isinstance(body, bytes):
                 async for piece in body:
@@ -164,14 +172,17 @@ class ClientConnection(_Connection):
 
 
 class ServerConnection(_Connection):
-    """The server's side of a connection, for one request. A TLS handshake is refused at its first byte."""
+    """The server side of an HTTP connection, which carries one request.
+
+    A TLS handshake is rejected at its first byte.
+    """
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         super().__init__(reader, writer, h11.SERVER)
         self._head_only = False
 
     async def read_request(self) -> Request:
-        """Return the request's head."""
+        """Read the request line and the headers."""
         event = await self._next_head()
         if not isinstance(event, h11.Request):
             raise HttpError("the client closed the connection without a request")
@@ -179,7 +190,13 @@ class ServerConnection(_Connection):
         return Request(event.method.decode(), event.target.decode(), _joined(event.headers))
 
     async def respond(self, status: int, headers: Headers, body: bytes = b"") -> None:
-        """Send a whole response. Content-Length is added if missing; a HEAD request gets no body."""
+        """Send a complete response.
+
+        Args:
+            status: The HTTP status code.
+            headers: The response headers. Content-Length is added if it is missing.
+            body: The response body, which is omitted for a HEAD request.
+        """
         fields = _fields(headers)
         if not any(name.lower() == "content-length" for name, _ in fields):
             fields.append(("Content-Length", str(len(body))))
@@ -189,13 +206,16 @@ class ServerConnection(_Connection):
         await self.end_response()
 
     async def start_response(self, status: int, headers: Headers) -> None:
-        """Send the head of a response whose body follows by `send`: chunked unless Content-Length is given."""
+        """Send the status and headers of a response. Call `send` afterward to stream the body.
+
+        The body uses chunked encoding unless `headers` contains Content-Length.
+        """
         reason = next((each.phrase for each in HTTPStatus if each == status), "")
         self._write(h11.Response(status_code=status, headers=_fields(headers), reason=reason))
         await self.writer.drain()
 
     async def send(self, piece: bytes) -> None:
-        """Send a piece of the body; returns when the connection can take more."""
+        """Send part of the body, and wait until the connection can accept more data."""
         self._write(h11.Data(data=piece))
         await self.writer.drain()
 

@@ -1,9 +1,8 @@
-"""
-aiohttp's low-level server, with a limit on the bytes that it reads from each connection.
+"""aiohttp's low-level server, with a limit on the bytes that it reads from each connection.
 
 aiohttp limits only the length and the number of header lines. With its defaults, one connection can make it
-hold 32 requests with up to 2 MB of headers and trailers each. Here, each connection has an allowance of bytes,
-which the handler renews after it has authenticated the client.
+hold 32 requests with up to 2 MB of headers and trailers each. Here, each connection has an allowance of
+bytes, which the handler renews after it has authenticated the client.
 
 aiohttp has no public hook for this, so this module extends its connection class and reads private attributes.
 """
@@ -28,8 +27,7 @@ HEAD_TOO_LARGE = (
 
 
 class MeteredServer(web.Server):
-    """
-    A server that closes a connection when it exceeds its allowance.
+    """A server that closes a connection when it exceeds its allowance.
 
     Args:
         handler: Serves one request.
@@ -160,8 +158,7 @@ def _release_cancellation(task: "asyncio.Task[None]") -> None:
 
 
 def renew_allowance(request: web.BaseRequest, allowance: float | None = None) -> None:
-    """
-    Let the connection of an authenticated request send more bytes.
+    """Let the connection of an authenticated request send more bytes.
 
     This has no effect while pipelined requests are waiting behind this one.
 
@@ -173,8 +170,7 @@ def renew_allowance(request: web.BaseRequest, allowance: float | None = None) ->
 
 
 def end_backpressure(request: web.BaseRequest, *, discard: bool = False) -> bool:
-    """
-    Close the connection of a request when it exceeds its allowance, instead of pausing it.
+    """Close the connection of a request when it exceeds its allowance, instead of pausing it.
 
     Args:
         request: A request of a `MeteredServer`.

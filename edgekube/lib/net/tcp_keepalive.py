@@ -1,8 +1,7 @@
-"""
-TCP keepalive (tcp(7)): the kernel ends a connection whose peer fell silent.
+"""Configures TCP keepalive (tcp(7)), so that the kernel closes connections to dead peers.
 
-Unlike MQTT's pings, probes carry no payload, are repeated when one is lost, and are answered by the peer's kernel
-however busy its program is.
+Unlike MQTT pings, keepalive probes have no payload and are repeated if one is lost. The peer's kernel answers
+them even when the peer's program is busy.
 """
 
 import contextlib
@@ -14,16 +13,22 @@ import struct
 from collections.abc import Iterator
 
 SYS_PIDFD_GETFD = 438
-"""The same on ARM and x86; glibc has a function for it from 2.36 on only."""
+"""The system call number on both ARM and x86. glibc has a wrapper only from version 2.36."""
 PROBING_SECONDS = 6
-"""A probe a second is sent for so long before a connection is given up: a shorter outage ends none."""
+"""How long probes are sent, one per second, before a connection is closed. Shorter outages close nothing."""
 TCP_INFO = struct.Struct("BxBB48xII")
-"""Of struct tcp_info: state, retransmits, probes, and the milliseconds since data and an ACK were received."""
+"""The needed fields of `struct tcp_info`.
+
+They are the state, retransmits, probes, and the milliseconds since the last data and the last ACK arrived.
+"""
 ESTABLISHED = 1
 
 
 def socket_options(silence_seconds: int) -> tuple[tuple[int, int, int], ...]:
-    """Return arguments of setsockopt(2) that end a connection after so long without an answer, to probes or to data."""
+    """Return setsockopt(2) arguments that close a connection whose peer stops responding.
+
+    The connection is closed after `silence_seconds` without an acknowledgment of probes or data.
+    """
     return (
         (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
         (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(silence_seconds - PROBING_SECONDS, 1)),
@@ -33,10 +38,17 @@ def socket_options(silence_seconds: int) -> tuple[tuple[int, int, int], ...]:
 
 
 def enable_in_child(pid: int, port: int, *, silence_seconds: int) -> None:
-    """
-    Set `socket_options` on a child's sockets of a local port; what it accepts later inherits them.
+    """Enable keepalive on the sockets of a child process that has no setting for it.
 
-    For programs without such a setting. Raises OSError: pidfd_getfd(2) needs Linux 5.6, and may be forbidden.
+    Connections that the process accepts later inherit the options.
+
+    Args:
+        pid: The process ID of the child.
+        port: The local TCP port whose sockets are changed.
+        silence_seconds: How long a peer may be unresponsive before its connection is closed.
+
+    Raises:
+        OSError: pidfd_getfd(2) is forbidden, or the kernel is older than Linux 5.6.
     """
     for sock in _sockets_at(pid, port):
         for option in socket_options(silence_seconds):
@@ -44,11 +56,23 @@ def enable_in_child(pid: int, port: int, *, silence_seconds: int) -> None:
 
 
 def review_in_child(pid: int, port: int, *, silence_seconds: int, quiet_seconds: float) -> float:
-    """
-    Review the connections that `enable_in_child` covers; return the seconds until the next review. Raises OSError.
+    """Check the connections that `enable_in_child` configured, and close the unresponsive ones.
 
-    One that is silent is ended: the kernel would count anew from any data sent into the silence. One whose peer
-    answers but has sent no data for `quiet_seconds` is probed no more, and left to the program's own time-out.
+    The kernel alone is not enough, because it restarts its timeout when new data is sent to an unresponsive
+    peer.
+
+    Args:
+        pid: The process ID of the child.
+        port: The local TCP port whose sockets are checked.
+        silence_seconds: How long a peer may be unresponsive before its connection is closed.
+        quiet_seconds: If a peer answers probes but sends no data for this long, probing stops and the
+            program's own timeout applies.
+
+    Returns:
+        The number of seconds until the next check is due.
+
+    Raises:
+        OSError: The sockets of the process cannot be inspected.
     """
     wait = float(PROBING_SECONDS)
     for sock in _sockets_at(pid, port):
@@ -57,21 +81,21 @@ def review_in_child(pid: int, port: int, *, silence_seconds: int, quiet_seconds:
         )
         if state != ESTABLISHED or not sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
             continue
-        left = silence_seconds - min(data_ms, ack_ms) / 1000
+        remaining = silence_seconds - min(data_ms, ack_ms) / 1000
         is_unanswered = retransmits or probes
-        if is_unanswered and left <= 0:
+        if is_unanswered and remaining <= 0:
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
         elif not is_unanswered and data_ms / 1000 >= quiet_seconds:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
         else:
-            wait = min(wait, left)
+            wait = min(wait, remaining)
     return max(wait, 1.0)
 
 
 def parse_tcp_info(data: bytes) -> tuple[int, ...]:
-    """Return the fields of TCP_INFO; raises OSError where it is cut short, as qemu-user does."""
+    """Unpack the fields of TCP_INFO. Raise OSError if it is truncated, as it is under qemu-user."""
     if len(data) < TCP_INFO.size:
         raise OSError(errno.ENOPROTOOPT, f"TCP_INFO has only {len(data)} bytes")
     return TCP_INFO.unpack(data)
@@ -85,16 +109,16 @@ def _sockets_at(pid: int, port: int) -> Iterator[socket.SocketType]:
 
 
 def _sockets_of(pid: int) -> Iterator[socket.SocketType]:
-    """Yield copies of a process's sockets, each open until the next is asked for."""
+    """Yield duplicates of a process's sockets. Each is closed when the next one is requested."""
     libc = ctypes.CDLL(None, use_errno=True)
     with contextlib.ExitStack() as stack:
         process = os.pidfd_open(pid)
         stack.callback(os.close, process)
-        for entry in os.listdir(f"/proc/{pid}/fd"):  # noqa: PTH208 - a Path costs more than the calls below
+        for entry in os.listdir(f"/proc/{pid}/fd"):  # noqa: PTH208 - Path objects are too slow here
             copy = libc.syscall(SYS_PIDFD_GETFD, process, int(entry), 0)
             if copy < 0:
                 if (code := ctypes.get_errno()) == errno.EBADF:
-                    continue  # Closed meanwhile.
+                    continue  # The descriptor was closed in the meantime.
                 raise OSError(code, f"pidfd_getfd: {os.strerror(code)}")
             try:
                 sock = socket.SocketType(fileno=copy)

@@ -1,4 +1,4 @@
-"""Child processes that end with this process."""
+"""Runs child processes that terminate together with this process."""
 
 import asyncio
 import ctypes
@@ -9,31 +9,34 @@ import sys
 from asyncio.subprocess import Process
 from collections.abc import Callable
 
-from edgekube.lib.aio import RESTART_SECONDS
+from edgekube.lib.aio import RESTART_DELAY_SECONDS
 
 log = logging.getLogger(__name__)
 
 PR_SET_PDEATHSIG = 1
-STOP_SECONDS = 5.0
+STOP_TIMEOUT_SECONDS = 5.0
 
 
 def die_with_parent(parent: int) -> Callable[[], None]:
-    """Return a function for the child to call before exec: the kernel kills it when its parent ends (prctl(2))."""
-    # Looked up here: between fork and exec nothing may be loaded.
+    """Return a `preexec_fn` that makes the kernel send SIGTERM to a child when its parent exits.
+
+    `parent` is the process ID of the parent. See PR_SET_PDEATHSIG in prctl(2).
+    """
+    # Look these up now, because it is not safe to load anything between fork and exec.
     prctl = ctypes.CDLL(None).prctl
     getppid = os.getppid
-    leave = os._exit
+    exit_now = os._exit
 
     def prepare() -> None:
         prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
         if getppid() != parent:
-            leave(1)
+            exit_now(1)
 
     return prepare
 
 
 async def keep_module_running(module: str, *arguments: object) -> None:
-    """Run a module of ours as a process, again when it ends, until cancelled."""
+    """Run a Python module as a child process, and restart it when it exits, until canceled."""
     while True:
         process = await asyncio.create_subprocess_exec(
             sys.executable,
@@ -49,16 +52,16 @@ async def keep_module_running(module: str, *arguments: object) -> None:
             if process.returncode is None:
                 process.terminate()
                 await process.wait()
-        await asyncio.sleep(RESTART_SECONDS)
+        await asyncio.sleep(RESTART_DELAY_SECONDS)
 
 
 async def end_process(process: Process) -> None:
-    """End a child by SIGTERM, after STOP_SECONDS by SIGKILL."""
+    """Stop a child process with SIGTERM, and send SIGKILL after STOP_TIMEOUT_SECONDS."""
     if process.returncode is not None:
         return
     process.terminate()
     try:
-        async with asyncio.timeout(STOP_SECONDS):
+        async with asyncio.timeout(STOP_TIMEOUT_SECONDS):
             await process.wait()
     except TimeoutError:
         process.kill()

@@ -14,8 +14,7 @@ class ProgramResult(NamedTuple):
 
 
 async def run_program(*command: str, capture_stderr: bool = True) -> ProgramResult:
-    """
-    Run a program without input and wait until it exits. If the calling task is canceled, kill the program.
+    """Run a program without input and wait until it exits. If the calling task is canceled, kill the program.
 
     Args:
         command: The program and its arguments.

@@ -1,22 +1,28 @@
-"""Makes the C library keep one heap for all threads, where glibc makes one a thread and rarely gives any back."""
+"""Reduces memory use by making glibc's allocator share one heap between all threads.
+
+By default, glibc creates a heap for each thread and rarely returns that memory to the kernel.
+"""
 
 import asyncio
 import ctypes
 
 TRIM_SECONDS = 30.0
 M_ARENA_MAX = -8
-"""Of mallopt(3), from malloc.h."""
+"""The mallopt(3) parameter that limits the number of heaps, from malloc.h."""
 
 
 def share_between_threads() -> None:
-    """Set it for threads that start from now on; without glibc, whose setting it is, do nothing."""
+    """Make threads that start from now on share one heap. Do nothing if libc is not glibc."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         mallopt(M_ARENA_MAX, 1)
 
 
 async def keep_trimmed() -> None:
-    """Give free pages within the heap back now and then, until cancelled: a start or a long list leaves many."""
+    """Periodically return free heap pages to the kernel, until canceled.
+
+    Startup and large list requests leave many free pages behind.
+    """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     while trim is not None:
         await asyncio.sleep(TRIM_SECONDS)

@@ -7,8 +7,7 @@ _SHELLS = frozenset({"bash", "dash", "fish", "sh", "su", "zsh"})
 
 
 def invoking_uid() -> int | None:
-    """
-    Return the ID of the user who started this command with sudo, or None if the user's own shell runs as root.
+    """Return the ID of the user who started this command with sudo, or None if there is no such user.
 
     `sudo -i` and `sudo -s` start a root shell that still has sudo's variables. Commands in that shell use
     root's home directory and need no further sudo, so the result is None for them too.

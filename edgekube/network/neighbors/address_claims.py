@@ -1,11 +1,15 @@
-"""
-Address conflict detection for announced addresses (RFC 5227; the same for IPv6), without I/O.
+"""Detects address conflicts for the IP addresses that this node announces (RFC 5227).
 
-An address that is taken over is announced at once, for its last owner is dead or told to stop.
-After a start it is asked for first: what the disk says may be old. Who hears that another has an
-address gives way, and asks again a minute later whether anybody is there. Owners ask as well now
-and then, and when their cable is back: of two that took an address while they could not hear each
-other one finds out.
+IPv4 and IPv6 follow the same rules:
+
+- An address that moves to this node is announced immediately, because its previous owner has failed or was
+  instructed to release it.
+- After startup, the node probes an address before it announces it, because the state on disk may be stale.
+- If another machine has the address, the node yields it and probes again a minute later.
+- The owner also probes periodically and after its interface comes back up. This detects two nodes that took
+  the same address while they were disconnected from each other.
+
+The functions in this module do no I/O.
 """
 
 from collections.abc import Collection
@@ -13,17 +17,17 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-ANNOUNCEMENTS = 5
-INTERVAL = 1.0
-"""Seconds between announcements."""
-PATIENCE = 2.0
-"""Seconds to wait for an answer to a question."""
-AGAIN = 60.0
-"""Seconds until an address is asked for again, one given up as well as one held."""
+ANNOUNCEMENT_COUNT = 5
+ANNOUNCE_INTERVAL_SECONDS = 1.0
+"""The time between two announcements of an address."""
+PROBE_TIMEOUT_SECONDS = 2.0
+"""How long to wait for a reply to a probe."""
+REPROBE_INTERVAL_SECONDS = 60.0
+"""The time until a held or yielded address is probed again."""
 
 
 class PacketKind(Enum):
-    """A broadcast: an announcement of the address, or a probe whether another machine has it."""
+    """Whether a broadcast announces an address or probes for another machine that has it."""
 
     ANNOUNCE = "announce"
     PROBE = "probe"
@@ -38,21 +42,24 @@ class OutgoingPacket(NamedTuple):
 
 class _Phase(Enum):
     HELD = "held"
-    ASKING = "asking"
+    PROBING = "probing"
     YIELDED = "yielded"
 
 
 @dataclass(slots=True)
 class _Claim:
     phase: _Phase
-    at: float
-    """When there is something to do next."""
-    left: int = ANNOUNCEMENTS
-    """Announcements still to be sent."""
+    due_at: float
+    """The time at which the next step is due."""
+    remaining: int = ANNOUNCEMENT_COUNT
+    """The number of announcements that remain to be sent."""
 
 
 class AddressClaims:
-    """State of each address this node is to announce: probing, held or yielded. Times are seconds of one monotonic clock."""
+    """Tracks whether each address that this node should announce is probing, held or yielded.
+
+    All times are in seconds on the same monotonic clock.
+    """
 
     def __init__(self) -> None:
         self._claims: dict[str, _Claim] = {}
@@ -60,71 +67,75 @@ class AddressClaims:
 
     @property
     def addresses(self) -> frozenset[str]:
-        """All of them, whether held or not."""
+        """All tracked addresses, whether or not this node holds them."""
         return frozenset(self._claims)
 
     def set_addresses(self, addresses: Collection[str], now: float) -> None:
         """Replace the addresses to announce."""
-        for gone in self._claims.keys() - set(addresses):
-            del self._claims[gone]
-        first = _Phase.HELD if self._started else _Phase.ASKING
+        for removed in self._claims.keys() - set(addresses):
+            del self._claims[removed]
+        initial_phase = _Phase.HELD if self._started else _Phase.PROBING
         for address in addresses:
-            self._claims.setdefault(address, _Claim(first, now))
+            self._claims.setdefault(address, _Claim(initial_phase, now))
         self._started = True
 
     def is_held(self, address: str) -> bool:
-        """Tell whether this node holds an address, and so answers requests for it."""
+        """Return whether this node holds an address and therefore answers requests for it."""
         claim = self._claims.get(address)
         return claim is not None and claim.phase is _Phase.HELD
 
     def conflict(self, address: str, now: float) -> bool:
-        """Yield an address that another machine has; return whether this node held it."""
+        """Yield an address that another machine has, and return whether this node was holding it."""
         claim = self._claims.get(address)
         if claim is None:
             return False
-        ours = claim.phase is _Phase.HELD
-        self._claims[address] = _Claim(_Phase.YIELDED, now + AGAIN)
-        return ours
+        was_held = claim.phase is _Phase.HELD
+        self._claims[address] = _Claim(_Phase.YIELDED, now + REPROBE_INTERVAL_SECONDS)
+        return was_held
 
     def probe_again(self, now: float) -> None:
-        """Probe all held addresses: the link was down, and another machine may have taken them."""
+        """Schedule an immediate probe of all held addresses.
+
+        Call this after the interface was down, because another machine may have taken them.
+        """
         for claim in self._claims.values():
             if claim.phase is _Phase.HELD:
-                claim.left = 0
-                claim.at = now
+                claim.remaining = 0
+                claim.due_at = now
 
     def due(self, now: float) -> list[OutgoingPacket]:
-        """Return the packets to send now, and count them as sent."""
+        """Return the packets that are due now, and record them as sent."""
         return [packet for address, claim in self._claims.items() for packet in _step(address, claim, now)]
 
     def next_due(self) -> float | None:
-        """Return when the next packet is due; None: none is."""
-        return min((claim.at for claim in self._claims.values()), default=None)
+        """Return the time at which the next packet is due, or None if there are no addresses."""
+        return min((claim.due_at for claim in self._claims.values()), default=None)
 
 
 def _step(address: str, claim: _Claim, now: float) -> list[OutgoingPacket]:
-    if claim.at > now:
+    """Advance a claim to its next state if it is due, and return the packets to send."""
+    if claim.due_at > now:
         return []
     match claim.phase:
-        case _Phase.HELD if claim.left:
-            claim.left -= 1
-            claim.at = now + INTERVAL
+        case _Phase.HELD if claim.remaining:
+            claim.remaining -= 1
+            claim.due_at = now + ANNOUNCE_INTERVAL_SECONDS
             return [OutgoingPacket(PacketKind.ANNOUNCE, address)]
         case _Phase.HELD:
-            claim.at = now + AGAIN
+            claim.due_at = now + REPROBE_INTERVAL_SECONDS
             return [OutgoingPacket(PacketKind.PROBE, address)]
-        case _Phase.ASKING if claim.left == ANNOUNCEMENTS:
-            claim.left = ANNOUNCEMENTS - 1
-            claim.at = now + PATIENCE
+        case _Phase.PROBING if claim.remaining == ANNOUNCEMENT_COUNT:
+            claim.remaining = ANNOUNCEMENT_COUNT - 1
+            claim.due_at = now + PROBE_TIMEOUT_SECONDS
             return [OutgoingPacket(PacketKind.PROBE, address)]
-        case _Phase.ASKING:
-            # Nobody answered.
+        case _Phase.PROBING:
+            # No other machine replied to the probe.
             claim.phase = _Phase.HELD
-            claim.left = ANNOUNCEMENTS - 1
-            claim.at = now + INTERVAL
+            claim.remaining = ANNOUNCEMENT_COUNT - 1
+            claim.due_at = now + ANNOUNCE_INTERVAL_SECONDS
             return [OutgoingPacket(PacketKind.ANNOUNCE, address)]
         case _Phase.YIELDED:
-            claim.phase = _Phase.ASKING
-            claim.left = ANNOUNCEMENTS - 1
-            claim.at = now + PATIENCE
+            claim.phase = _Phase.PROBING
+            claim.remaining = ANNOUNCEMENT_COUNT - 1
+            claim.due_at = now + PROBE_TIMEOUT_SECONDS
             return [OutgoingPacket(PacketKind.PROBE, address)]

@@ -1,8 +1,7 @@
-"""
-Announces load balancer addresses on the LAN by ARP and NDP, as MetalLB's layer 2 mode does.
+"""Announces load balancer addresses on the LAN with ARP and NDP, like MetalLB's layer 2 mode.
 
-No interface has these addresses. `address_claims` decides what to send when; this waits and sends, through the
-node's LANs (`neighbour_socket`) or one in memory.
+The addresses are not assigned to any interface. `address_claims` decides which packets to send and when. This
+module runs the timers and sends the packets to a real or an in-memory LAN.
 """
 
 import asyncio
@@ -16,31 +15,35 @@ from edgekube.network.neighbors.address_claims import AddressClaims, OutgoingPac
 log = logging.getLogger(__name__)
 
 
-class NeighbourSocket(Protocol):
-    """Sends and receives neighbour messages (ARP, NDP) on a LAN."""
+class NeighborSocket(Protocol):
+    """Sends and receives ARP and NDP messages on a LAN."""
 
-    def open(self, claims: AddressClaims, heard: Callable[[str], None], back: Callable[[], None]) -> None:
-        """
-        Begin to answer for what `claims` holds.
+    def open(
+        self, claims: AddressClaims, on_conflict: Callable[[str], None], on_link_up: Callable[[], None]
+    ) -> None:
+        """Start answering requests for the addresses that this node holds.
 
-        `heard(address)` is called when another machine has one, `back()` when the line was cut and is whole again.
+        Args:
+            claims: The state that determines which addresses this node holds.
+            on_conflict: Called with an address when another machine has it.
+            on_link_up: Called when the interface comes back up after a disconnection.
         """
         ...
 
     def send(self, packet: OutgoingPacket) -> None:
-        """Send one packet to all; what cannot be sent is lost, as on any LAN."""
+        """Broadcast one packet. A packet that cannot be sent is dropped, as on any LAN."""
         ...
 
     def close(self) -> None:
-        """End it."""
+        """Stop answering requests and close the socket."""
         ...
 
 
 class AddressAnnouncer:
-    """Announces addresses and answers requests for them while `run` runs."""
+    """Announces IP addresses on the LAN and answers requests for them while `run` is active."""
 
-    def __init__(self, line: NeighbourSocket) -> None:
-        self._line = line
+    def __init__(self, sock: NeighborSocket) -> None:
+        self._socket = sock
         self._claims = AddressClaims()
         self._changed = asyncio.Event()
 
@@ -49,33 +52,33 @@ class AddressAnnouncer:
         self._claims.set_addresses(addresses, _now())
         self._changed.set()
 
-    def _heard(self, address: str) -> None:
+    def _on_conflict(self, address: str) -> None:
         if self._claims.conflict(address, _now()):
             log.warning(
                 "address conflict: another machine on the LAN has %s; no longer announcing it", address
             )
         self._changed.set()
 
-    def _back(self) -> None:
+    def _on_link_up(self) -> None:
         self._claims.probe_again(_now())
         self._changed.set()
 
     async def run(self) -> None:
-        """Announce until cancelled."""
-        self._line.open(self._claims, self._heard, self._back)
+        """Send announcements and probes until the task is canceled."""
+        self._socket.open(self._claims, self._on_conflict, self._on_link_up)
         try:
             while True:
                 self._changed.clear()
                 for packet in self._claims.due(_now()):
-                    self._line.send(packet)
-                at = self._claims.next_due()
+                    self._socket.send(packet)
+                due_at = self._claims.next_due()
                 try:
-                    async with asyncio.timeout(None if at is None else max(at - _now(), 0)):
+                    async with asyncio.timeout(None if due_at is None else max(due_at - _now(), 0)):
                         await self._changed.wait()
                 except TimeoutError:
                     continue
         finally:
-            self._line.close()
+            self._socket.close()
 
 
 def _now() -> float:
@@ -84,60 +87,67 @@ def _now() -> float:
 
 @dataclass(slots=True)
 class MemoryLan:
-    """A LAN in memory; lines that are `unplugged` neither hear nor are heard."""
+    """A simulated LAN for tests. A socket that is `unplugged` neither sends nor receives."""
 
-    lines: "list[MemoryNeighbourSocket]" = field(default_factory=list)
+    sockets: "list[MemoryNeighborSocket]" = field(default_factory=list)
 
-    def line(self, name: str) -> "MemoryNeighbourSocket":
-        """Connect a machine."""
-        made = MemoryNeighbourSocket(self, name)
-        self.lines.append(made)
-        return made
+    def add_socket(self, name: str) -> "MemoryNeighborSocket":
+        """Connect a machine called `name` to the LAN and return its socket."""
+        sock = MemoryNeighborSocket(self, name)
+        self.sockets.append(sock)
+        return sock
 
     def owners(self, address: str) -> list[str]:
-        """Return the machines that answer for an address."""
-        return [line.name for line in self.lines if line.answers(address)]
+        """Return the names of the machines that answer requests for an address."""
+        return [sock.name for sock in self.sockets if sock.answers(address)]
 
 
-class MemoryNeighbourSocket:
+class MemoryNeighborSocket:
     """One machine's connection to a MemoryLan."""
 
     def __init__(self, lan: MemoryLan, name: str) -> None:
         self._lan = lan
         self.name = name
         self._claims: AddressClaims | None = None
-        self._heard: Callable[[str], None] = lambda _address: None
-        self._back: Callable[[], None] = lambda: None
+        self._on_conflict: Callable[[str], None] = lambda _address: None
+        self._on_link_up: Callable[[], None] = lambda: None
         self.unplugged = False
 
-    def open(self, claims: AddressClaims, heard: Callable[[str], None], back: Callable[[], None]) -> None:
-        """Connect."""
-        self._claims = claims
-        self._heard = heard
-        self._back = back
+    def open(
+        self, claims: AddressClaims, on_conflict: Callable[[str], None], on_link_up: Callable[[], None]
+    ) -> None:
+        """Start answering requests for the addresses in `claims`.
 
-    def plug(self, *, into: bool) -> None:
-        """Cut the line, or make it whole again."""
-        self.unplugged = not into
-        if into:
-            self._back()
+        Args:
+            on_conflict: Called with an address when another machine has it.
+            on_link_up: Called when the socket is connected again.
+        """
+        self._claims = claims
+        self._on_conflict = on_conflict
+        self._on_link_up = on_link_up
+
+    def set_connected(self, *, connected: bool) -> None:
+        """Simulate plugging in or unplugging the network cable."""
+        self.unplugged = not connected
+        if connected:
+            self._on_link_up()
 
     def answers(self, address: str) -> bool:
-        """Tell whether a question for the address is answered here."""
+        """Return whether this machine answers requests for an address."""
         return not self.unplugged and self._claims is not None and self._claims.is_held(address)
 
     def send(self, packet: OutgoingPacket) -> None:
-        """Tell the others, or ask them."""
+        """Deliver an announcement or a probe to the other connected machines."""
         if self.unplugged:
             return
-        for other in self._lan.lines:
+        for other in self._lan.sockets:
             if other is self or other.unplugged:
                 continue
             if packet.kind.name == "ANNOUNCE":
-                other._heard(packet.address)  # noqa: SLF001 - the LAN's own lines
+                other._on_conflict(packet.address)  # noqa: SLF001 - same class
             elif other.answers(packet.address):
-                self._heard(packet.address)
+                self._on_conflict(packet.address)
 
     def close(self) -> None:
-        """Disconnect."""
+        """Stop answering requests."""
         self._claims = None

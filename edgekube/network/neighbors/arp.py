@@ -1,4 +1,4 @@
-"""ARP packets over Ethernet (RFC 826), as bytes."""
+"""Encodes and decodes ARP packets for Ethernet (RFC 826)."""
 
 import socket
 import struct
@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from edgekube.network.neighbors.address_claims import PacketKind
-from edgekube.network.neighbors.base import NeighbourMessage
+from edgekube.network.neighbors.base import NeighborMessage
 
 ETHERTYPE = 0x0806
 BROADCAST = b"\xff" * 6
@@ -18,7 +18,10 @@ _IPV4 = 0x0800
 
 
 class ArpPacket(NamedTuple):
-    """One packet; addresses as text, MACs as six bytes. A sender address of 0.0.0.0 is a probe (RFC 5227)."""
+    """An ARP packet, with IP addresses as strings and MAC addresses as six bytes.
+
+    A packet whose sender address is 0.0.0.0 is a probe (RFC 5227).
+    """
 
     operation: int
     sender_mac: bytes
@@ -28,7 +31,7 @@ class ArpPacket(NamedTuple):
 
 
 def parse(frame: bytes) -> ArpPacket | None:
-    """Decode an Ethernet frame; None if it is not ARP for IPv4."""
+    """Decode an Ethernet frame. Return None if it is not an ARP packet for IPv4."""
     if len(frame) < _FRAME.size:
         return None
     _to, _from, kind, hardware, protocol, hlen, plen, operation, sha, spa, tha, tpa = _FRAME.unpack_from(
@@ -40,7 +43,7 @@ def parse(frame: bytes) -> ArpPacket | None:
 
 
 def build(packet: ArpPacket, *, to: bytes) -> bytes:
-    """Return the frame for one packet."""
+    """Encode an ARP packet as an Ethernet frame for the MAC address `to`."""
     return _FRAME.pack(
         to,
         packet.sender_mac,
@@ -57,34 +60,41 @@ def build(packet: ArpPacket, *, to: bytes) -> bytes:
     )
 
 
-def answer(asked: ArpPacket, mac: bytes) -> bytes:
-    """Return the reply that says `mac` has the address asked for."""
-    return build(ArpPacket(REPLY, mac, asked.target, asked.sender_mac, asked.sender), to=asked.sender_mac)
+def answer(request: ArpPacket, mac: bytes) -> bytes:
+    """Build the ARP reply that maps the requested IP address to `mac`."""
+    return build(
+        ArpPacket(REPLY, mac, request.target, request.sender_mac, request.sender), to=request.sender_mac
+    )
 
 
 class Arp:
-    """ARP, the neighbour protocol of IPv4."""
+    """Implements `NeighborProtocol` for IPv4 with ARP."""
 
     ethertype = ETHERTYPE
     filter: tuple[tuple[int, int, int, int], ...] = ()
 
-    def parse(self, frame: bytes) -> NeighbourMessage | None:
-        """Return what a frame says."""
+    def parse(self, frame: bytes) -> NeighborMessage | None:
+        """Decode an Ethernet frame. Return None if it is not an ARP packet for IPv4."""
         packet = parse(frame)
         if packet is None:
             return None
-        has = (packet.sender,) if packet.sender != "0.0.0.0" else ()
-        asks = packet.operation == REQUEST and packet.sender != packet.target
-        return NeighbourMessage(
-            packet.sender_mac, has, packet.target if asks else "", lambda mac: answer(packet, mac)
+        claimed = (packet.sender,) if packet.sender != "0.0.0.0" else ()
+        is_request = packet.operation == REQUEST and packet.sender != packet.target
+        return NeighborMessage(
+            packet.sender_mac, claimed, packet.target if is_request else "", lambda mac: answer(packet, mac)
         )
 
     def broadcast(self, kind: PacketKind, address: str, mac: bytes) -> bytes:
-        """Return a claim (a request that names the address as sender and target) or a question (a probe)."""
+        """Build a gratuitous ARP request or an ARP probe for an address.
+
+        Args:
+            kind: ANNOUNCE uses the address as both sender and target. PROBE uses 0.0.0.0 as the sender.
+            mac: The MAC address of the sending interface.
+        """
         sender = address if kind is PacketKind.ANNOUNCE else "0.0.0.0"
         return build(ArpPacket(REQUEST, mac, sender, bytes(6), address), to=BROADCAST)
 
     def groups(self, addresses: Iterable[str]) -> frozenset[str]:
-        """Return none: ARP is broadcast."""
+        """Return an empty set, because ARP uses broadcast instead of multicast groups."""
         del addresses
         return frozenset()

@@ -1,4 +1,4 @@
-"""The common interface of ARP and NDP: who on an Ethernet has which IP address."""
+"""The common interface of ARP and NDP, which resolve IP addresses to MAC addresses."""
 
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, Protocol
@@ -6,32 +6,39 @@ from typing import NamedTuple, Protocol
 from edgekube.network.neighbors.address_claims import PacketKind
 
 
-class NeighbourMessage(NamedTuple):
-    """A decoded ARP or NDP frame. MACs are six bytes."""
+class NeighborMessage(NamedTuple):
+    """A decoded ARP or NDP frame."""
 
     mac: bytes
-    """The sender's."""
+    """The sender's MAC address, as six bytes."""
     addresses: tuple[str, ...]
-    """IP addresses the sender claims to have."""
+    """The IP addresses that the sender claims to have."""
     requested: str
-    """The address it resolves, "" if it is no request."""
+    """The IP address that the sender is resolving, or "" if the frame is not a request."""
     answer: Callable[[bytes], bytes]
-    """Builds the reply that the given MAC has it."""
+    """A function that builds the reply frame, which maps the requested address to the given MAC address."""
 
 
-class NeighbourProtocol(Protocol):
+class NeighborProtocol(Protocol):
     """Encodes and decodes the frames of ARP or NDP."""
 
     ethertype: int
     filter: tuple[tuple[int, int, int, int], ...]
-    """A classic BPF program that selects its frames; () for all of the ethertype."""
+    """A classic BPF program that selects the protocol's frames.
 
-    def parse(self, frame: bytes) -> NeighbourMessage | None:
-        """Decode an Ethernet frame; None if it is of another protocol, or malformed."""
+    If it is empty, all frames of the EtherType match.
+    """
+
+    def parse(self, frame: bytes) -> NeighborMessage | None:
+        """Decode an Ethernet frame. Return None if it is malformed or uses another protocol."""
         ...
 
     def broadcast(self, kind: PacketKind, address: str, mac: bytes) -> bytes:
-        """Return the frame that announces an address, or probes for it."""
+        """Build the frame that announces an IP address or probes for it.
+
+        Args:
+            mac: The MAC address of the sending interface, as six bytes.
+        """
         ...
 
     def groups(self, addresses: Iterable[str]) -> frozenset[str]:

@@ -1,8 +1,8 @@
-"""
-Neighbour discovery over Ethernet (RFC 4861), as bytes: solicitations and advertisements.
+"""Encodes and decodes IPv6 neighbor solicitations and advertisements for Ethernet (RFC 4861).
 
-An advertisement to all with the override flag is what a gratuitous ARP is to IPv4; a solicitation
-from the unspecified address asks whether anybody has an address, as duplicate detection does (RFC 4862).
+An advertisement to all nodes with the override flag is the IPv6 equivalent of a gratuitous ARP. A
+solicitation from the unspecified address checks whether an address is in use, as in duplicate address
+detection (RFC 4862).
 """
 
 import struct
@@ -12,7 +12,7 @@ from socket import AF_INET6, inet_ntop, inet_pton
 from typing import NamedTuple
 
 from edgekube.network.neighbors.address_claims import PacketKind
-from edgekube.network.neighbors.base import NeighbourMessage
+from edgekube.network.neighbors.base import NeighborMessage
 
 ETHERTYPE = 0x86DD
 SOLICITATION = 135
@@ -21,8 +21,8 @@ SOLICITED = 0x40000000
 OVERRIDE = 0x20000000
 UNSPECIFIED = "::"
 ALL_NODES = "ff02::1"
-_HOPS = 255
-"""Whoever is more than a link away cannot send this hop limit."""
+_HOP_LIMIT = 255
+"""The required hop limit. A packet that has passed through a router cannot have this value."""
 _ICMP = 58
 _SOURCE_OPTION = 1
 _TARGET_OPTION = 2
@@ -34,7 +34,10 @@ _GROUP = int(IPv6Address("ff02::1:ff00:0"))
 
 
 class NdpPacket(NamedTuple):
-    """One packet; addresses as text, MACs as six bytes. `flags` are an advertisement's."""
+    """A neighbor solicitation or advertisement.
+
+    IP addresses are strings, and `mac` is six bytes. Only advertisements use `flags`.
+    """
 
     type: int
     mac: bytes
@@ -45,26 +48,31 @@ class NdpPacket(NamedTuple):
 
 
 def parse(frame: bytes) -> NdpPacket | None:
-    """Decode an Ethernet frame; None if it is not a valid solicitation or advertisement."""
+    """Decode an Ethernet frame. Return None if it is not a valid solicitation or advertisement."""
     start = _ETHERNET.size + _IP.size
     if len(frame) < start + _BODY.size:
         return None
     _to, mac, kind = _ETHERNET.unpack_from(frame)
-    version, size, following, hops, source, destination = _IP.unpack_from(frame, _ETHERNET.size)
+    version, size, next_header, hops, source, destination = _IP.unpack_from(frame, _ETHERNET.size)
     body = frame[start : start + size]
-    if (kind, version >> 28, following, hops) != (ETHERTYPE, 6, _ICMP, _HOPS) or size < _BODY.size:
+    if (kind, version >> 28, next_header, hops) != (ETHERTYPE, 6, _ICMP, _HOP_LIMIT) or size < _BODY.size:
         return None
-    said, code, _checksum, flags, target = _BODY.unpack_from(body)
-    if said not in {SOLICITATION, ADVERTISEMENT} or code or target[0] == 0xFF or len(body) != size:
+    icmp_type, code, _checksum, flags, target = _BODY.unpack_from(body)
+    if icmp_type not in {SOLICITATION, ADVERTISEMENT} or code or target[0] == 0xFF or len(body) != size:
         return None
     if _checksum_of(source, destination, body):
         return None
-    place, whom, what = (inet_ntop(AF_INET6, address) for address in (source, destination, target))
-    return NdpPacket(said, mac, place, whom, what, flags)
+    source_ip, destination_ip, target_ip = (
+        inet_ntop(AF_INET6, address) for address in (source, destination, target)
+    )
+    return NdpPacket(icmp_type, mac, source_ip, destination_ip, target_ip, flags)
 
 
 def build(packet: NdpPacket, *, to: bytes = b"") -> bytes:
-    """Return the frame for one packet; without `to` it goes to the MAC of the destination's group."""
+    """Encode an NDP packet as an Ethernet frame for the MAC address `to`.
+
+    If `to` is empty, the frame goes to the multicast MAC address of the packet's destination.
+    """
     source = inet_pton(AF_INET6, packet.source)
     destination = inet_pton(AF_INET6, packet.destination)
     body = _BODY.pack(packet.type, 0, 0, packet.flags, inet_pton(AF_INET6, packet.target))
@@ -74,7 +82,7 @@ def build(packet: NdpPacket, *, to: bytes = b"") -> bytes:
         body += bytes([_SOURCE_OPTION, 1]) + packet.mac
     body = body[:2] + struct.pack("!H", _checksum_of(source, destination, body)) + body[4:]
     ethernet = _ETHERNET.pack(to or b"\x33\x33" + destination[-4:], packet.mac, ETHERTYPE)
-    return ethernet + _IP.pack(6 << 28, len(body), _ICMP, _HOPS, source, destination) + body
+    return ethernet + _IP.pack(6 << 28, len(body), _ICMP, _HOP_LIMIT, source, destination) + body
 
 
 def group_of(address: str) -> str:
@@ -82,16 +90,25 @@ def group_of(address: str) -> str:
     return str(IPv6Address(_GROUP | int(IPv6Address(address)) & 0xFFFFFF))
 
 
-def answer(asked: NdpPacket, mac: bytes) -> bytes:
-    """Return the advertisement that says `mac` has the address asked for; who probes has no address to answer to."""
-    if asked.source == UNSPECIFIED:
-        return build(NdpPacket(ADVERTISEMENT, mac, asked.target, ALL_NODES, asked.target, OVERRIDE))
-    said = NdpPacket(ADVERTISEMENT, mac, asked.target, asked.source, asked.target, SOLICITED | OVERRIDE)
-    return build(said, to=asked.mac)
+def answer(request: NdpPacket, mac: bytes) -> bytes:
+    """Build the advertisement that maps the requested IP address to `mac`.
+
+    A probe has no source address, so the reply to a probe is sent to all nodes.
+    """
+    if request.source == UNSPECIFIED:
+        return build(NdpPacket(ADVERTISEMENT, mac, request.target, ALL_NODES, request.target, OVERRIDE))
+    reply = NdpPacket(
+        ADVERTISEMENT, mac, request.target, request.source, request.target, SOLICITED | OVERRIDE
+    )
+    return build(reply, to=request.mac)
 
 
 def _checksum_of(source: bytes, destination: bytes, body: bytes) -> int:
-    """Return the checksum of a body whose own is 0; of a whole one 0 if it is right (RFC 4443, 2.3)."""
+    """Compute the ICMPv6 checksum of a message body (RFC 4443, 2.3).
+
+    To create a checksum, pass a body whose checksum field is 0. For a body with a valid checksum, the result
+    is 0.
+    """
     data = _PSEUDO.pack(source, destination, len(body), _ICMP) + body + b"\0" * (len(body) & 1)
     total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
     while total >> 16:
@@ -100,11 +117,12 @@ def _checksum_of(source: bytes, destination: bytes, body: bytes) -> int:
 
 
 class Ndp:
-    """Neighbour discovery, the neighbour protocol of IPv6."""
+    """Implements `NeighborProtocol` for IPv6 with the Neighbor Discovery Protocol."""
 
     ethertype = ETHERTYPE
     filter: tuple[tuple[int, int, int, int], ...] = (
-        # Next header ICMPv6, and a type of the two: else every IPv6 packet would wake us.
+        # Accept only ICMPv6 solicitations and advertisements. Otherwise, every IPv6 packet would wake the
+        # agent.
         (0x30, 0, 0, _ETHERNET.size + 6),
         (0x15, 0, 4, _ICMP),
         (0x30, 0, 0, _ETHERNET.size + _IP.size),
@@ -114,23 +132,28 @@ class Ndp:
         (0x06, 0, 0, 0),
     )
 
-    def parse(self, frame: bytes) -> NeighbourMessage | None:
-        """Return what a frame says."""
+    def parse(self, frame: bytes) -> NeighborMessage | None:
+        """Decode an Ethernet frame. Return None if it is not a valid solicitation or advertisement."""
         packet = parse(frame)
         if packet is None:
             return None
-        has = {packet.source} if packet.source != UNSPECIFIED else set()
+        claimed = {packet.source} if packet.source != UNSPECIFIED else set()
         if packet.type == ADVERTISEMENT:
-            has.add(packet.target)
-        asks = packet.target if packet.type == SOLICITATION else ""
-        return NeighbourMessage(packet.mac, tuple(has), asks, lambda mac: answer(packet, mac))
+            claimed.add(packet.target)
+        requested = packet.target if packet.type == SOLICITATION else ""
+        return NeighborMessage(packet.mac, tuple(claimed), requested, lambda mac: answer(packet, mac))
 
     def broadcast(self, kind: PacketKind, address: str, mac: bytes) -> bytes:
-        """Return an unsolicited advertisement, or a solicitation as duplicate detection sends it."""
+        """Build an unsolicited advertisement or a duplicate address detection probe.
+
+        Args:
+            kind: ANNOUNCE builds the advertisement, and PROBE builds the probe.
+            mac: The MAC address of the sending interface.
+        """
         if kind is PacketKind.ANNOUNCE:
             return build(NdpPacket(ADVERTISEMENT, mac, address, ALL_NODES, address, OVERRIDE))
         return build(NdpPacket(SOLICITATION, mac, UNSPECIFIED, group_of(address), address))
 
     def groups(self, addresses: Iterable[str]) -> frozenset[str]:
-        """Return the solicited-node groups; those of the other family are not asked for here."""
+        """Return the solicited-node multicast groups of the IPv6 addresses. Ignore IPv4 addresses."""
         return frozenset(group_of(address) for address in addresses if ":" in address)

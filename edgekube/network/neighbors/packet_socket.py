@@ -1,4 +1,7 @@
-"""ARP and NDP on the LANs of a network namespace, by packet sockets (packet(7), netdevice(7), ipv6(7))."""
+"""Sends and receives ARP and NDP frames on the LAN interfaces of a network namespace.
+
+The module uses packet sockets. See packet(7), netdevice(7) and ipv6(7).
+"""
 
 import asyncio
 import contextlib
@@ -15,9 +18,9 @@ from pyroute2.netlink.rtnl import RTM_NEWLINK, RTMGRP_LINK
 
 from edgekube.network import netns
 from edgekube.network.neighbors.address_claims import AddressClaims, OutgoingPacket
-from edgekube.network.neighbors.announce import NeighbourSocket
+from edgekube.network.neighbors.announce import NeighborSocket
 from edgekube.network.neighbors.arp import Arp
-from edgekube.network.neighbors.base import NeighbourMessage, NeighbourProtocol
+from edgekube.network.neighbors.base import NeighborMessage, NeighborProtocol
 from edgekube.network.neighbors.ndp import Ndp
 from edgekube.network.netlink.rtnetlink_socket import Message, RtnetlinkEvents
 from edgekube.network.netlink.socket_filter import attach_filter
@@ -26,47 +29,60 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-OURS = "ek"
-"""Prefix of the pod network's interfaces, where nothing is announced."""
+POD_INTERFACE_PREFIX = "ek"
+"""The name prefix of the pod network's interfaces. Nothing is announced on them."""
 _OUTGOING = 4
-_READ = 2048
-_BATCH = 32
-"""Frames taken at a time: anybody on the LAN can send them faster than they are read."""
+_READ_BYTES = 2048
+_MAX_FRAMES_PER_READ = 32
+"""The number of frames to read at a time. Any host on the LAN can send frames faster than they are read."""
 _SIOCGIFCONF = 0x8912
 _SIOCGIFHWADDR = 0x8927
 _SIOCGIFINDEX = 0x8933
 _LOWER_UP = 1 << 16
-_NAME = 16
+_IFNAMSIZ = 16
 _ETHERNET = 1
-_ROOM = 40 * 256
+_IFCONF_BUFFER_BYTES = 40 * 256
 _IFREQ = "16s24x"
 _INTERFACES6 = Path("/proc/thread-self/net/if_inet6")
 
 
 class EthernetSocket:
-    """All LANs, in one Tongue; without a path those of the thread that opens it."""
+    """A `NeighborSocket` for either ARP or NDP on all LAN interfaces of a network namespace.
 
-    def __init__(self, protocol: NeighbourProtocol, namespace: Path | None = None) -> None:
+    If `namespace` is None, it uses the namespace of the thread that calls `open`.
+    """
+
+    def __init__(self, protocol: NeighborProtocol, namespace: Path | None = None) -> None:
         self._protocol = protocol
         self._namespace = namespace
         self._socket: socket.socket | None = None
         self._claims = AddressClaims()
-        self._heard: Callable[[str], None] = lambda _address: None
+        self._on_conflict: Callable[[str], None] = lambda _address: None
 
-    def open(self, claims: AddressClaims, heard: Callable[[str], None], back: Callable[[], None]) -> None:
-        """Listen on every interface."""
+    def open(
+        self, claims: AddressClaims, on_conflict: Callable[[str], None], on_link_up: Callable[[], None]
+    ) -> None:
+        """Start answering requests on every LAN interface.
+
+        Args:
+            claims: The state that determines which addresses this node holds.
+            on_conflict: Called with an address when another machine has it.
+            on_link_up: Called when an interface comes back up.
+        """
         self._claims = claims
-        self._heard = heard
-        # First what a kernel may not have.
+        self._on_conflict = on_conflict
+        # Open the IPv6 socket first, because it fails on a kernel without IPv6.
         self._groups = (
-            MulticastMemberships(self._inside(_group_socket)) if self._protocol.groups(["::1"]) else None
+            MulticastMemberships(self._run_in_namespace(_group_socket))
+            if self._protocol.groups(["::1"])
+            else None
         )
-        self._socket = self._inside(lambda: _packet_socket(self._protocol))
-        self._carriers = CarrierMonitor(back, self._namespace)
+        self._socket = self._run_in_namespace(lambda: _packet_socket(self._protocol))
+        self._carriers = CarrierMonitor(on_link_up, self._namespace)
         asyncio.get_running_loop().add_reader(self._socket.fileno(), self._readable)
 
     def close(self) -> None:
-        """Listen no more."""
+        """Stop listening and close the sockets."""
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket.fileno())
             self._socket.close()
@@ -76,50 +92,50 @@ class EthernetSocket:
             self._socket = None
 
     def send(self, packet: OutgoingPacket) -> None:
-        """Broadcast on every LAN."""
+        """Broadcast a packet on every LAN interface."""
         assert self._socket is not None
-        names = [name for name in self._interfaces(self._socket) if not name.startswith(OURS)]
+        names = [name for name in self._interfaces(self._socket) if not name.startswith(POD_INTERFACE_PREFIX)]
         if self._groups is not None:
-            self._groups.follow(names, self._protocol.groups(self._claims.addresses | {packet.address}))
+            self._groups.set_groups(names, self._protocol.groups(self._claims.addresses | {packet.address}))
         for name in names:
             if mac := _mac(self._socket, name):
-                self._put(name, self._protocol.broadcast(packet.kind, packet.address, mac))
+                self._send_frame(name, self._protocol.broadcast(packet.kind, packet.address, mac))
 
-    def _interfaces(self, made: socket.socket) -> Sequence[str]:
-        return _interfaces(made) if self._groups is None else self._inside(_interfaces6)
+    def _interfaces(self, sock: socket.socket) -> Sequence[str]:
+        return _interfaces(sock) if self._groups is None else self._run_in_namespace(_interfaces6)
 
-    def _inside(self, work: Callable[[], T]) -> T:
+    def _run_in_namespace(self, work: Callable[[], T]) -> T:
         return work() if self._namespace is None else netns.run_inside(self._namespace, work)
 
     def _readable(self) -> None:
         assert self._socket is not None
-        for _ in range(_BATCH):
+        for _ in range(_MAX_FRAMES_PER_READ):
             try:
-                frame, where = self._socket.recvfrom(_READ)
+                frame, sender = self._socket.recvfrom(_READ_BYTES)
             except BlockingIOError:
                 return
             except OSError as error:
-                # An interface went down; the socket lives on.
+                # An interface went down. The socket is still usable.
                 log.debug("%s: %s", type(self._protocol).__name__, error)
                 return
-            name = where[0]
-            direction = where[2]
-            if direction != _OUTGOING and not name.startswith(OURS):
+            name = sender[0]
+            direction = sender[2]
+            if direction != _OUTGOING and not name.startswith(POD_INTERFACE_PREFIX):
                 message = self._protocol.parse(frame)
                 if message is not None:
-                    self._take(name, message)
+                    self._handle_message(name, message)
 
-    def _take(self, name: str, message: NeighbourMessage) -> None:
+    def _handle_message(self, name: str, message: NeighborMessage) -> None:
         assert self._socket is not None
         mac = _mac(self._socket, name)
         if not mac or message.mac == mac:
             return
         for address in message.addresses:
-            self._heard(address)
+            self._on_conflict(address)
         if message.requested and self._claims.is_held(message.requested):
-            self._put(name, message.answer(mac))
+            self._send_frame(name, message.answer(mac))
 
-    def _put(self, name: str, frame: bytes) -> None:
+    def _send_frame(self, name: str, frame: bytes) -> None:
         assert self._socket is not None
         try:
             self._socket.sendto(frame, (name, self._protocol.ethertype))
@@ -128,68 +144,82 @@ class EthernetSocket:
 
 
 class DualStackSocket:
-    """Both protocols on the LANs; NDP's socket is opened with the first IPv6 address."""
+    """A `NeighborSocket` that uses ARP for IPv4 addresses and NDP for IPv6 addresses.
 
-    def __init__(self, four: NeighbourSocket, six: NeighbourSocket) -> None:
-        self._four = four
-        self._six = six
-        self._open_six: Callable[[], None] | None = None
+    The NDP socket is opened only when the first packet for an IPv6 address is sent.
+    """
 
-    def open(self, claims: AddressClaims, heard: Callable[[str], None], back: Callable[[], None]) -> None:
-        """Listen."""
-        self._four.open(claims, heard, back)
-        self._open_six = lambda: self._six.open(claims, heard, back)
+    def __init__(self, ipv4: NeighborSocket, ipv6: NeighborSocket) -> None:
+        self._ipv4 = ipv4
+        self._ipv6 = ipv6
+        self._open_ipv6: Callable[[], None] | None = None
+
+    def open(
+        self, claims: AddressClaims, on_conflict: Callable[[str], None], on_link_up: Callable[[], None]
+    ) -> None:
+        """Open the ARP socket, and save the arguments to open the NDP socket later.
+
+        Args:
+            claims: The state that determines which addresses this node holds.
+            on_conflict: Called with an address when another machine has it.
+            on_link_up: Called when an interface comes back up.
+        """
+        self._ipv4.open(claims, on_conflict, on_link_up)
+        self._open_ipv6 = lambda: self._ipv6.open(claims, on_conflict, on_link_up)
 
     def send(self, packet: OutgoingPacket) -> None:
-        """Broadcast by the protocol of the address's family."""
+        """Broadcast a packet with ARP or NDP, depending on the family of its address."""
         if ":" not in packet.address:
-            self._four.send(packet)
+            self._ipv4.send(packet)
             return
-        if self._open_six is not None:
+        if self._open_ipv6 is not None:
             try:
-                self._open_six()
+                self._open_ipv6()
             except OSError as error:
-                log.debug("%s is not announced: %s", packet.address, error)
+                log.debug("cannot announce address %s: %s", packet.address, error)
                 return
-            self._open_six = None
-        self._six.send(packet)
+            self._open_ipv6 = None
+        self._ipv6.send(packet)
 
     def close(self) -> None:
-        """Listen no more."""
-        self._four.close()
-        if self._open_six is None:
-            self._six.close()
+        """Close the ARP socket, and the NDP socket if it was opened."""
+        self._ipv4.close()
+        if self._open_ipv6 is None:
+            self._ipv6.close()
 
 
 def dual_stack_socket(namespace: Path | None = None) -> DualStackSocket:
-    """Return a socket for ARP and NDP on the LANs of a namespace."""
+    """Create a socket for ARP and NDP on the LAN interfaces of a network namespace."""
     return DualStackSocket(EthernetSocket(Arp(), namespace), EthernetSocket(Ndp(), namespace))
 
 
 class MulticastMemberships:
-    """Memberships in multicast groups, without which switches and interfaces drop neighbour solicitations."""
+    """Maintains memberships in IPv6 multicast groups.
 
-    def __init__(self, made: socket.socket) -> None:
-        self._socket = made
+    Without these memberships, switches and network interfaces drop neighbor solicitations.
+    """
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._socket = sock
         self._joined: set[tuple[int, str]] = set()
 
-    def follow(self, names: Iterable[str], groups: Iterable[str]) -> None:
-        """Be in these groups by these interfaces, and in no others."""
+    def set_groups(self, names: Iterable[str], groups: Iterable[str]) -> None:
+        """Join `groups` on the interfaces in `names`, and leave all other groups."""
         groups = tuple(groups)
-        wanted = {(index, group) for index in map(self._index, names) if index for group in groups}
+        desired = {(index, group) for index in map(self._index, names) if index for group in groups}
         for option, members in (
-            (socket.IPV6_LEAVE_GROUP, self._joined - wanted),
-            (socket.IPV6_JOIN_GROUP, wanted - self._joined),
+            (socket.IPV6_LEAVE_GROUP, self._joined - desired),
+            (socket.IPV6_JOIN_GROUP, desired - self._joined),
         ):
             for index, group in members:
                 request = socket.inet_pton(socket.AF_INET6, group) + struct.pack("=i", index)
-                # Left already with its interface, or no IPv6 there.
+                # This fails if the interface was removed or has no IPv6.
                 with contextlib.suppress(OSError):
                     self._socket.setsockopt(socket.IPPROTO_IPV6, option, request)
-        self._joined = wanted
+        self._joined = desired
 
     def close(self) -> None:
-        """Leave them all."""
+        """Leave all groups by closing the socket."""
         self._socket.close()
 
     def _index(self, name: str) -> int:
@@ -198,14 +228,14 @@ class MulticastMemberships:
             answer = fcntl.ioctl(self._socket.fileno(), _SIOCGIFINDEX, request)
         except OSError:
             return 0
-        return int(struct.unpack_from("=i", answer, _NAME)[0])
+        return int(struct.unpack_from("=i", answer, _IFNAMSIZ)[0])
 
 
 class CarrierMonitor:
-    """Calls `back()` when a LAN's cable is plugged in again."""
+    """Calls `on_link_up()` when a LAN interface regains its carrier signal."""
 
-    def __init__(self, back: Callable[[], None], namespace: Path | None) -> None:
-        self._back = back
+    def __init__(self, on_link_up: Callable[[], None], namespace: Path | None) -> None:
+        self._on_link_up = on_link_up
         self._up: dict[str, bool] = {}
 
         def subscribed() -> RtnetlinkEvents:
@@ -215,28 +245,28 @@ class CarrierMonitor:
         self._events.start()
 
     def close(self) -> None:
-        """Stop listening."""
+        """Stop watching the interfaces."""
         self._events.close()
 
     def _handle(self, message: Message | None) -> None:
         if message is None:
-            # Some notifications were lost: one of them may have been it.
-            self._back()
+            # Some notifications were lost, so an interface may have come back up.
+            self._on_link_up()
         elif message["header"]["type"] == RTM_NEWLINK:
             name = message.get_attr("IFLA_IFNAME") or ""
             up = bool(message["flags"] & _LOWER_UP)
             was_up = self._up.get(name, True)
             self._up[name] = up
-            if up and not was_up and not name.startswith(OURS):
-                self._back()
+            if up and not was_up and not name.startswith(POD_INTERFACE_PREFIX):
+                self._on_link_up()
 
 
-def _packet_socket(protocol: NeighbourProtocol) -> socket.socket:
+def _packet_socket(protocol: NeighborProtocol) -> socket.socket:
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
-    made = socket.socket(socket.AF_PACKET, kind, socket.htons(protocol.ethertype))
+    sock = socket.socket(socket.AF_PACKET, kind, socket.htons(protocol.ethertype))
     if protocol.filter:
-        attach_filter(made, protocol.filter)
-    return made
+        attach_filter(sock, protocol.filter)
+    return sock
 
 
 def _group_socket() -> socket.socket:
@@ -244,27 +274,27 @@ def _group_socket() -> socket.socket:
 
 
 def _interfaces6() -> list[str]:
-    """Return the interfaces with an IPv6 address, in the thread's namespace."""
+    """Return the names of the interfaces in this thread's namespace that have an IPv6 address."""
     lines = _INTERFACES6.read_text().splitlines() if _INTERFACES6.exists() else []
     return list(dict.fromkeys(line.split()[5] for line in lines))
 
 
-def _interfaces(made: socket.socket) -> list[str]:
-    """Return the interfaces with an IPv4 address, in the socket's namespace."""
-    room = ctypes.create_string_buffer(_ROOM)
-    request = struct.pack("iP", _ROOM, ctypes.addressof(room))
-    (size, _) = struct.unpack("iP", fcntl.ioctl(made.fileno(), _SIOCGIFCONF, request))
+def _interfaces(sock: socket.socket) -> list[str]:
+    """Return the names of the interfaces in the socket's namespace that have an IPv4 address."""
+    buffer = ctypes.create_string_buffer(_IFCONF_BUFFER_BYTES)
+    request = struct.pack("iP", _IFCONF_BUFFER_BYTES, ctypes.addressof(buffer))
+    (size, _) = struct.unpack("iP", fcntl.ioctl(sock.fileno(), _SIOCGIFCONF, request))
     entry = struct.calcsize(_IFREQ)
-    names = (room.raw[at : at + _NAME].split(b"\0", 1)[0].decode() for at in range(0, size, entry))
+    names = (buffer.raw[at : at + _IFNAMSIZ].split(b"\0", 1)[0].decode() for at in range(0, size, entry))
     return list(dict.fromkeys(names))
 
 
-def _mac(made: socket.socket, name: str) -> bytes:
-    """Return an Ethernet interface's MAC, b"" for another kind and for one that is gone."""
+def _mac(sock: socket.socket, name: str) -> bytes:
+    """Return the MAC address of an interface, or b"" if it is missing or is not Ethernet."""
     request = struct.pack(_IFREQ, name.encode())
     try:
-        answer = fcntl.ioctl(made.fileno(), _SIOCGIFHWADDR, request)
+        answer = fcntl.ioctl(sock.fileno(), _SIOCGIFHWADDR, request)
     except OSError:
         return b""
-    (kind,) = struct.unpack_from("H", answer, _NAME)
-    return answer[_NAME + 2 : _NAME + 8] if kind == _ETHERNET else b""
+    (kind,) = struct.unpack_from("H", answer, _IFNAMSIZ)
+    return answer[_IFNAMSIZ + 2 : _IFNAMSIZ + 8] if kind == _ETHERNET else b""

@@ -1,8 +1,8 @@
-"""
-An address that moves between the machines of a LAN.
+"""Holds a virtual IP address that can move between the machines on a LAN.
 
-It is on the loopback interface, so that nothing takes it for the machine's own, and has a short lifetime
-(ip-address(8), valid_lft), so that the kernel gives it up when its holder is killed or stands still.
+The address is assigned to the loopback interface, so that no program mistakes it for the machine's own
+address. It has a short lifetime (`valid_lft` in ip-address(8)), so the kernel removes it if the process that
+holds it is killed or hangs.
 """
 
 import asyncio
@@ -12,19 +12,28 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
-from edgekube.network.neighbors.address_claims import ANNOUNCEMENTS, AddressClaims, OutgoingPacket, PacketKind
+from edgekube.network.neighbors.address_claims import (
+    ANNOUNCEMENT_COUNT,
+    AddressClaims,
+    OutgoingPacket,
+    PacketKind,
+)
 from edgekube.network.neighbors.packet_socket import dual_stack_socket
-from edgekube.network.netlink.rtnetlink import Rtnetlink, size_of
+from edgekube.network.netlink.rtnetlink import Rtnetlink, address_bits
 
 LOOPBACK_INDEX = 1
 LIFETIME_SECONDS = 3
 RENEW_SECONDS = 0.5
 LABEL = "ekvip"
-"""Agents do not wake up for changes of addresses whose label begins with `ek`."""
+"""The label of the virtual IP. Agents ignore changes to addresses whose label starts with `ek`."""
 
 
 class _ElectedClaims(AddressClaims):
-    """Holds its address by election: it never gives way, and is silent from the moment the term may be over."""
+    """Claims for an address that was won in a leader election.
+
+    The address is never yielded to another machine. Requests are no longer answered as soon as the leader's
+    term may have expired.
+    """
 
     def __init__(self, is_entitled: Callable[[], bool]) -> None:
         super().__init__()
@@ -35,20 +44,27 @@ class _ElectedClaims(AddressClaims):
 
 
 async def hold(address: str, is_entitled: Callable[[], bool]) -> None:
-    """Have the address and announce it by ARP or NDP while `is_entitled`; raises NetlinkError, OSError."""
+    """Assign a virtual IP to this machine and announce it while `is_entitled()` returns true.
+
+    The address is removed when the function returns or is canceled.
+
+    Raises:
+        NetlinkError: The address cannot be added or removed.
+        OSError: The ARP or NDP socket cannot be opened.
+    """
     claims = _ElectedClaims(is_entitled)
-    announcements = ANNOUNCEMENTS
+    announcements = ANNOUNCEMENT_COUNT
     claims.set_addresses((address,), 0)
 
-    def announce_again(heard: str = address) -> None:
+    def announce_again(conflicting: str = address) -> None:
         nonlocal announcements
-        if heard == address:
-            announcements = ANNOUNCEMENTS
+        if conflicting == address:
+            announcements = ANNOUNCEMENT_COUNT
 
     with closing(Rtnetlink()) as kernel, closing(dual_stack_socket()) as lan:
         lan.open(claims, announce_again, announce_again)
         try:
-            # Asked each time: a process that stood still gets here before it is cancelled.
+            # Check on every iteration, because a process that was paused resumes here before it is canceled.
             while is_entitled():
                 await _renew(kernel, address)
                 if announcements and is_entitled():
@@ -56,18 +72,21 @@ async def hold(address: str, is_entitled: Callable[[], bool]) -> None:
                     lan.send(OutgoingPacket(PacketKind.ANNOUNCE, address))
                 await asyncio.sleep(RENEW_SECONDS)
         finally:
-            _end_connections(address)
+            _close_connections(address)
             await kernel.remove_address(LOOPBACK_INDEX, address)
 
 
-def _end_connections(address: str) -> None:
-    """End this process's connections at the address while it can still be said: clients would wait for their time-outs."""
+def _close_connections(address: str) -> None:
+    """Shut down this process's connections on an address before the address is removed.
+
+    Afterward, the clients could not be notified and would have to wait for a timeout.
+    """
     for entry in Path("/proc/self/fd").iterdir():
         with suppress(OSError):
             if str(entry.readlink()).startswith("socket:"):
                 with socket.socket(fileno=os.dup(int(entry.name))) as sock:
                     is_ip = sock.family in {socket.AF_INET, socket.AF_INET6}
-                    # getpeername raises for a listener, which stays.
+                    # getpeername raises an error for a listening socket, which therefore stays open.
                     if (
                         is_ip
                         and sock.getsockname()[0].removeprefix("::ffff:") == address
@@ -77,14 +96,14 @@ def _end_connections(address: str) -> None:
 
 
 async def _renew(kernel: Rtnetlink, address: str) -> None:
-    # Never preferred: it must not become the source of this machine's own connections.
+    # The preferred lifetime is 0 so that the address is never the source of outgoing connections.
     await kernel.request(
         f"add address {address}",
         "addr",
         "replace",
         index=LOOPBACK_INDEX,
         address=address,
-        prefixlen=size_of(address),
+        prefixlen=address_bits(address),
         valid_lft=LIFETIME_SECONDS,
         preferred_lft=0,
         **({} if ":" in address else {"label": LABEL}),

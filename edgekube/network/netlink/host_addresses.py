@@ -1,8 +1,7 @@
-"""
-This node's own addresses, and a signal when they, its links or our routes change (rtnetlink(7) groups).
+"""Lists this node's IP addresses and watches for changes through rtnetlink(7) notifications.
 
-One change consists of several notifications, and pods coming and going cause more: a waiter is woken once
-for all that are there, and only by those that can matter to the routes between nodes.
+One change produces several notifications, and starting or stopping a pod produces more. The waiting task
+wakes up once for all pending notifications, and only for those that can affect the routes between nodes.
 """
 
 import asyncio
@@ -22,12 +21,12 @@ _GROUPS = (
     | rtnl.RTMGRP_IPV6_IFADDR
     | rtnl.RTMGRP_IPV6_ROUTE
 )
-_DEFAULT = 0
-"""The prefix length of the default route, which tells which address is the node's."""
+_DEFAULT_ROUTE_PREFIX_LENGTH = 0
+"""The prefix length of a default route. The default route determines the node's primary address."""
 
 
 class LinuxHostAddresses:
-    """HostAddresses of the network namespace that the process (or the thread that makes it) is in."""
+    """Implements `HostAddresses` for the network namespace of the thread that creates it."""
 
     def __init__(self) -> None:
         self._changed = asyncio.Event()
@@ -46,18 +45,21 @@ class LinuxHostAddresses:
         self._kernel.close()
 
     async def changed(self) -> None:
-        """Wait until addresses, links or our routes may have changed since the last call; one waiter at a time."""
+        """Wait until addresses, interfaces or edgekube's routes may have changed.
+
+        Changes since the previous call count too. Only one task may wait at a time.
+        """
         self._events.start()
         await self._changed.wait()
         self._changed.clear()
 
     def _handle(self, message: Message | None) -> None:
         # When notifications were lost, anything may have changed.
-        if message is None or _matters(message):
+        if message is None or _is_relevant(message):
             self._changed.set()
 
     async def addresses(self) -> list[NodeAddress]:
-        """Return this node's addresses, IPv4 first, not the pod network's."""
+        """Return this node's IP addresses with IPv4 first, excluding those of the pod network."""
         kernel = self._kernel
         names = {
             link.index: link.name
@@ -66,28 +68,29 @@ class LinuxHostAddresses:
         }
         gateways = {index: number for number, index in enumerate(await kernel.default_interfaces())}
         found = [item for item in await kernel.addresses() if item.index in names]
-        # sorted() is stable: the kernel's own order where nothing else decides.
+        # sorted() is stable, so addresses of equal rank keep the kernel's order.
         ranked = sorted(
             found, key=lambda item: (":" in item.address, gateways.get(item.index, len(gateways)))
         )
         return [NodeAddress(names[item.index], item.address, item.index in gateways) for item in ranked]
 
 
-def _matters(message: Message) -> bool:
+def _is_relevant(message: Message) -> bool:
+    """Return whether a notification can affect the node's addresses or the routes between nodes."""
     kind = message["header"]["type"]
     if kind in {rtnl.RTM_NEWADDR, rtnl.RTM_DELADDR}:
         if message["family"] == socket.AF_INET6:
-            # Every interface has a link-local one, and ours have single ones (/128).
+            # Ignore link-local addresses, which every interface has, and edgekube's own /128 addresses.
             return bool(message["scope"] == 0 and message["prefixlen"] < 128)
-        # Pods' ends have no address on the node's side, and our own interfaces' labels tell whose they are.
+        # The host's end of a veth pair has no address. The label identifies edgekube's other interfaces.
         return not _is_ours(message.get_attr("IFA_LABEL") or "")
     if kind in {rtnl.RTM_NEWLINK, rtnl.RTM_DELLINK}:
         return not _is_pod_link(message.get_attr("IFLA_IFNAME") or "")
     if kind in {rtnl.RTM_NEWROUTE, rtnl.RTM_DELROUTE}:
         length = message["dst_len"]
-        # The kernel also announces a pod's own IPv6 route when its interface goes.
+        # Ignore /128 routes. The kernel reports a pod's IPv6 route as removed when its interface is deleted.
         removed = kind == rtnl.RTM_DELROUTE and message["proto"] == PROTOCOL and length < 128
-        return bool(length == _DEFAULT or removed)
+        return bool(length == _DEFAULT_ROUTE_PREFIX_LENGTH or removed)
     return False
 
 

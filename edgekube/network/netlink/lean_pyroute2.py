@@ -1,4 +1,8 @@
-"""Loads pyroute2 without what its `__init__` and one placeholder bring along (Wi-Fi, IPVS, unittest …): 3 MiB."""
+"""Imports pyroute2 without the modules that edgekube does not use, which saves 3 MiB.
+
+A normal import also loads support for Wi-Fi and IPVS through the package's `__init__`, and loads `unittest`
+for one placeholder object.
+"""
 
 import importlib.util
 import sys
@@ -7,7 +11,11 @@ from typing import Any
 
 
 def load_lean_pyroute2() -> None:
-    """Call it before anything imports pyroute2; a class asked of the package itself loads the rest."""
+    """Import only the routing modules of pyroute2.
+
+    Call this function before anything else imports pyroute2. The rest of the package is loaded when a class
+    is first accessed as an attribute of the top-level package.
+    """
     spec = None if {"pyroute2", "unittest"} & sys.modules.keys() else importlib.util.find_spec("pyroute2")
     if spec is None or (loader := spec.loader) is None:
         return
@@ -15,13 +23,13 @@ def load_lean_pyroute2() -> None:
 
     def load_rest(name: str) -> Any:
         if not name[:1].isupper():
-            raise AttributeError(name)  # A submodule, which `import` then finds.
+            raise AttributeError(name)  # `import` then loads it as a submodule.
         del vars(package)["__getattr__"]
         loader.exec_module(package)
         return getattr(package, name)
 
     vars(package)["__getattr__"] = load_rest
-    # IPBatchSocket, which nothing here uses, has a Mock() as its queue.
+    # pyroute2 imports unittest only for a Mock() in IPBatchSocket, which edgekube does not use.
     stand_in = sys.modules["unittest"] = ModuleType("unittest")
     vars(stand_in)["mock"] = SimpleNamespace(Mock=object)
     try:

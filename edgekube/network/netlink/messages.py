@@ -1,8 +1,8 @@
-"""
-Netlink messages in bulk (netlink(7)): attributes packed with struct, and sent through pyroute2's socket.
+"""Packs and sends large numbers of netlink messages (netlink(7)).
 
-pyroute2's own message classes take 1 ms a rule, which thousands of Services cannot wait for: a full batch of
-1,000 is packed here in 20 ms instead of 1.4 s, and counted without decoding a rule.
+Attributes are packed with `struct` and sent through pyroute2's socket. pyroute2's message classes take 1 ms
+per rule, which is too slow for thousands of Services. This module packs a full batch of 1,000 in 20 ms
+instead of 1.4 s, and rules can be counted without decoding them.
 """
 
 import errno
@@ -32,8 +32,8 @@ _CAP_ACK = 10
 _EXT_ACK = 11
 _SO_SNDBUFFORCE = 32
 _SO_RCVBUFFORCE = 33
-_BUFFER = 1 << 16
-"""Bytes a read takes: the kernel puts at most 32 KiB into one."""
+_READ_BYTES = 1 << 16
+"""The size of the read buffer. The kernel returns at most 32 KiB per read."""
 _TIMEOUT_SECONDS = 30
 _CAPPED = 0x100
 _ACK_TLVS = 0x200
@@ -42,15 +42,15 @@ _ATTRIBUTE = struct.Struct("=HH")
 
 
 class NetlinkError(NetworkError):
-    """The kernel refused a message; `number` is the errno."""
+    """The kernel rejected a netlink message. `number` is the errno."""
 
-    def __init__(self, what: str, number: int, detail: str = "") -> None:
-        super().__init__(f"{what}: {os.strerror(number)}{f' ({detail})' if detail else ''}")
+    def __init__(self, operation: str, number: int, detail: str = "") -> None:
+        super().__init__(f"{operation}: {os.strerror(number)}{f' ({detail})' if detail else ''}")
         self.number = number
 
 
-class Answer(NamedTuple):
-    """One message from the kernel: its header's fields and what follows the header."""
+class Reply(NamedTuple):
+    """A netlink message from the kernel, with its header fields and its body."""
 
     type: int
     flags: int
@@ -59,37 +59,40 @@ class Answer(NamedTuple):
 
 
 def attribute(kind: int, value: bytes) -> bytes:
-    """Pack one attribute, padded to four bytes."""
+    """Pack one netlink attribute and pad it to a multiple of four bytes."""
     size = len(value) + 4
     return _pack_head(size, kind) + value + _PADDING[size & 3]
 
 
-# These are called ten times for every rule of thousands: they do not call each other.
+# The packing functions run ten times for each of thousands of rules. For speed, they do not call each other.
 _pack_head = _ATTRIBUTE.pack
 _PADDING = tuple(bytes(-size & 3) for size in range(4))
-_ENDED = tuple(bytes(1 + (-(size + 1) & 3)) for size in range(4))
+_TERMINATOR_AND_PADDING = tuple(bytes(1 + (-(size + 1) & 3)) for size in range(4))
 
 
 def nest(kind: int, *values: bytes) -> bytes:
-    """Pack attributes, whole ones, into one."""
+    """Pack already encoded attributes into one nested attribute."""
     value = b"".join(values)
     return _pack_head(len(value) + 4, kind | _NESTED) + value
 
 
 def text(kind: int, value: str) -> bytes:
-    """Pack a string, with the zero byte the kernel wants."""
+    """Pack a null-terminated string attribute."""
     data = value.encode()
     size = len(data)
-    return _pack_head(size + 5, kind) + data + _ENDED[size & 3]
+    return _pack_head(size + 5, kind) + data + _TERMINATOR_AND_PADDING[size & 3]
 
 
 def attributes(data: bytes, offset: int = 0) -> dict[int, bytes]:
-    """Return the attributes in `data`; of repeated ones the last (see `attribute_list`)."""
+    """Parse the attributes in `data` into a dictionary by attribute type.
+
+    If a type is repeated, the last value wins. Use `attribute_list` to get all values.
+    """
     return dict(attribute_list(data, offset))
 
 
 def attribute_list(data: bytes, offset: int = 0) -> Iterator[tuple[int, bytes]]:
-    """Yield every attribute in `data` in order."""
+    """Yield the type and value of every attribute in `data`, in order."""
     while offset + 4 <= len(data):
         size, kind = _ATTRIBUTE.unpack_from(data, offset)
         if size < 4:
@@ -99,36 +102,49 @@ def attribute_list(data: bytes, offset: int = 0) -> Iterator[tuple[int, bytes]]:
 
 
 def message(kind: int, flags: int, sequence: int, body: bytes) -> bytes:
-    """Pack a whole message."""
+    """Prepend a netlink header to a message body.
+
+    Args:
+        kind: The netlink message type.
+        flags: The NLM_F_* flags, such as REQUEST and ACK.
+        sequence: The sequence number, which the kernel repeats in its reply.
+    """
     return _HEADER.pack(16 + len(body), kind, flags, sequence, 0) + body
 
 
-def messages(data: bytes) -> Iterator[Answer]:
-    """Split what one read returned."""
+def messages(data: bytes) -> Iterator[Reply]:
+    """Split the data from one socket read into netlink messages."""
     offset = 0
     while offset + 16 <= len(data):
         size, kind, flags, sequence, _port = _HEADER.unpack_from(data, offset)
         if size < 16:
             return
-        yield Answer(kind, flags, sequence, data[offset + 16 : offset + size])
+        yield Reply(kind, flags, sequence, data[offset + 16 : offset + size])
         offset += (size + 3) & ~3
 
 
-def failure(answer: Answer) -> tuple[int, str] | None:
-    """Return errno (0: an acknowledgement) and the kernel's words of an error message; None for other messages."""
-    if answer.type != _ERROR:
+def failure(reply: Reply) -> tuple[int, str] | None:
+    """Return the errno and the kernel's explanation from a netlink error message.
+
+    An errno of 0 is an acknowledgment. The result is None if the message is not an error message.
+    """
+    if reply.type != _ERROR:
         return None
-    number = -struct.unpack_from("=i", answer.body)[0]
-    if not answer.flags & _ACK_TLVS:
+    number = -struct.unpack_from("=i", reply.body)[0]
+    if not reply.flags & _ACK_TLVS:
         return number, ""
-    # The refused message's header comes first; its body too, unless the answer is capped.
-    refused = 16 if answer.flags & _CAPPED else struct.unpack_from("=I", answer.body, 4)[0]
-    said = attributes(answer.body, 4 + ((refused + 3) & ~3)).get(1, b"")
-    return number, said.rstrip(b"\0").decode(errors="replace")
+    # The reply starts with the rejected request's header, followed by its body unless the reply is capped.
+    request_size = 16 if reply.flags & _CAPPED else struct.unpack_from("=I", reply.body, 4)[0]
+    detail = attributes(reply.body, 4 + ((request_size + 3) & ~3)).get(1, b"")
+    return number, detail.rstrip(b"\0").decode(errors="replace")
 
 
 class NetfilterSocket:
-    """A netfilter socket in the namespace of the thread that makes it, uses it and closes it; calls block."""
+    """A blocking netlink socket for netfilter.
+
+    The socket belongs to the network namespace of the thread that creates it. Use it and close it in that
+    same thread.
+    """
 
     def __init__(self, *, buffer: int = 0) -> None:
         self._sequence = 0
@@ -157,62 +173,83 @@ class NetfilterSocket:
         self._socket.close()
 
     def reserve(self, count: int) -> int:
-        """Return the first of `count` sequence numbers that nobody else uses on this socket."""
+        """Reserve `count` consecutive sequence numbers on this socket and return the first one."""
         first = self._sequence + 1
         self._sequence += count
         return first
 
     def send(self, data: bytes) -> None:
-        """Send messages as they are."""
+        """Send already packed messages to the kernel."""
         try:
             self._socket.send(data)
         except OSError as error:
             raise NetlinkError("netlink send", error.errno or errno.EIO) from error
 
-    def receive(self) -> Iterator[Answer]:
-        """Wait for the next read's worth of messages."""
+    def receive(self) -> Iterator[Reply]:
+        """Wait for data from the kernel and return the messages from one read."""
         try:
-            return messages(self._socket.recv(_BUFFER))
+            return messages(self._socket.recv(_READ_BYTES))
         except OSError as error:
             raise NetlinkError("netlink receive", error.errno or errno.ETIMEDOUT) from error
 
-    def request(self, what: str, kind: int, flags: int, body: bytes) -> None:
-        """Send one change and wait until it is done; a refusal is raised as NetlinkError naming `what`."""
+    def request(self, operation: str, kind: int, flags: int, body: bytes) -> None:
+        """Send one change to the kernel and wait for its acknowledgment.
+
+        Args:
+            operation: A description of the change for error messages.
+            kind: The netlink message type.
+            flags: NLM_F_* flags in addition to REQUEST and ACK.
+
+        Raises:
+            NetlinkError: The kernel rejected the change.
+        """
         self._sequence += 1
         self.send(message(kind, flags | REQUEST | ACK, self._sequence, body))
-        for answer in self._answers():
-            failed = failure(answer)
+        for reply in self._replies():
+            failed = failure(reply)
             if failed is not None:
                 number, detail = failed
                 if number:
-                    raise NetlinkError(what, number, detail)
+                    raise NetlinkError(operation, number, detail)
                 return
 
-    def dump(self, what: str, kind: int, body: bytes) -> Iterator[bytes]:
-        """Ask for every object of a kind and yield their bodies."""
+    def dump(self, operation: str, kind: int, body: bytes) -> Iterator[bytes]:
+        """Request all objects of one type and yield the body of each reply.
+
+        Args:
+            operation: A description of the request for error messages.
+            kind: The netlink message type.
+            body: The body of the request, which may contain a filter.
+        """
         self._sequence += 1
         self.send(message(kind, REQUEST | DUMP, self._sequence, body))
-        for answer in self._answers():
-            failed = failure(answer)
+        for reply in self._replies():
+            failed = failure(reply)
             if failed is not None:
-                raise NetlinkError(what, *failed)
-            if answer.type == _DONE:
+                raise NetlinkError(operation, *failed)
+            if reply.type == _DONE:
                 return
-            yield answer.body
+            yield reply.body
 
-    def get(self, what: str, kind: int, body: bytes) -> bytes:
-        """Ask for one object and return its body."""
+    def get(self, operation: str, kind: int, body: bytes) -> bytes:
+        """Request one object and return the body of the reply.
+
+        Args:
+            operation: A description of the request for error messages.
+            kind: The netlink message type.
+            body: The body of the request, which identifies the object.
+        """
         self._sequence += 1
         self.send(message(kind, REQUEST, self._sequence, body))
-        for answer in self._answers():
-            failed = failure(answer)
+        for reply in self._replies():
+            failed = failure(reply)
             if failed is not None:
-                raise NetlinkError(what, *failed)
-            return answer.body
+                raise NetlinkError(operation, *failed)
+            return reply.body
         raise AssertionError
 
-    def _answers(self) -> Iterator[Answer]:
+    def _replies(self) -> Iterator[Reply]:
         while True:
-            for answer in self.receive():
-                if answer.sequence == self._sequence:
-                    yield answer
+            for reply in self.receive():
+                if reply.sequence == self._sequence:
+                    yield reply

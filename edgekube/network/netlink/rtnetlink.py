@@ -1,7 +1,7 @@
-"""
-Interfaces, addresses, routes and neighbours of a network namespace (rtnetlink(7)), by pyroute2.
+"""Manages the interfaces, addresses and routes of a network namespace with pyroute2.
 
-Only what runs on a node or a server imports this module: pyroute2 costs 7 MiB.
+See rtnetlink(7). Importing pyroute2 uses 7 MiB of memory, so only code that runs on a node or a server
+imports this module.
 """
 
 import errno
@@ -20,17 +20,19 @@ from edgekube.network.netlink.messages import NetlinkError
 from edgekube.network.netlink.rtnetlink_socket import Message, connect, open_socket
 
 PROTOCOL = 69
-"""Marks the routes that are ours (rtm_protocol; unassigned in /etc/iproute2/rt_protos)."""
+"""The rtm_protocol value that marks edgekube's routes. It is unassigned in /etc/iproute2/rt_protos."""
 MAIN_TABLE = 254
 
 _UP = 1
 _LOOPBACK = 8
 _ONLINK = 4
-"""The gateway is behind the interface, whatever its addresses say (RTNH_F_ONLINK)."""
+"""RTNH_F_ONLINK, which treats the gateway as directly reachable even if it is outside the interface's
+subnets.
+"""
 _CLONED = 0x200
 _NODAD = 0x02
-_FLEETING = 0x01 | 0x08 | 0x20 | 0x40
-"""IFA_F_NODAD; and temporary (RFC 8981), not unique, deprecated or not yet checked addresses."""
+_UNSTABLE_FLAGS = 0x01 | 0x08 | 0x20 | 0x40
+"""The flags of temporary (RFC 8981), duplicate, deprecated and tentative IPv6 addresses."""
 _SCOPE_GLOBAL = 0
 _SCOPE_LINK = 253
 _SCOPE_NOWHERE = 255
@@ -38,7 +40,7 @@ _SCOPE_NOWHERE = 255
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """An interface: `alias` is the note attached to it."""
+    """A network interface. `alias` is its free-form description (IFLA_IFALIAS)."""
 
     index: int
     name: str
@@ -48,12 +50,12 @@ class Link:
     mtu: int = 0
     loopback: bool = False
     qdisc: str = ""
-    """The kind of its root queueing discipline (tc(8))."""
+    """The kind of the interface's root queueing discipline (tc(8))."""
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A route of ours: by `gateway`, or ("") directly out of the interface `index`."""
+    """A route that edgekube created. If `gateway` is empty, it leads directly to interface `index`."""
 
     target: str
     gateway: str
@@ -62,7 +64,7 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """An address of global scope on the interface `index`; `prefix` in bits."""
+    """An IP address of global scope on interface `index`. `prefix` is the prefix length in bits."""
 
     index: int
     address: str
@@ -70,15 +72,16 @@ class Address:
 
 
 class Rtnetlink:
-    """
-    A connection to the namespace of the thread that makes it; all changes may be repeated.
+    """An rtnetlink connection in the network namespace of the thread that creates it.
 
-    Keep it: opening one costs more than a request. It is not subscribed to notifications, for their
-    sequence numbers are those of other programs' requests, and may be taken for answers.
+    All changes are idempotent. Reuse the connection, because opening one costs more than a request.
+
+    The connection does not subscribe to notifications. They carry the sequence numbers of other programs'
+    requests and could be mistaken for replies.
     """
 
-    def __init__(self, opened: socket.socket | None = None) -> None:
-        self._socket = opened or open_socket()
+    def __init__(self, sock: socket.socket | None = None) -> None:
+        self._socket = sock or open_socket()
         self._connection: Any = None
 
     async def __aenter__(self) -> Self:
@@ -100,17 +103,34 @@ class Rtnetlink:
             self._connection = await connect(self._socket)
         return self._connection
 
-    async def request(self, what: str, kind: str, command: str, /, **values: object) -> Sequence[Message]:
-        """Send one request (pyroute2's `link`, `addr`, `route`, `neigh`, …); NetlinkError names `what` failed."""
+    async def request(
+        self, operation: str, kind: str, command: str, /, **values: object
+    ) -> Sequence[Message]:
+        """Send one request through pyroute2 and return the replies.
+
+        Args:
+            operation: A description of the request for error messages.
+            kind: The name of the pyroute2 method, such as `link`, `addr`, `route` or `neigh`.
+            command: The command for that method, such as `add` or `del`.
+
+        Raises:
+            NetlinkError: The kernel rejected the request.
+        """
         connection = await self._connected()
         try:
-            answer: Sequence[Message] = await getattr(connection, kind)(command, **values)
+            replies: Sequence[Message] = await getattr(connection, kind)(command, **values)
         except Refused as error:
-            raise NetlinkError(what, error.code, str(error.args[1])) from error
-        return answer
+            raise NetlinkError(operation, error.code, str(error.args[1])) from error
+        return replies
 
-    async def send(self, what: str, kind: int, message: Message) -> None:
-        """Create or replace what a message describes, of a kind that pyroute2 has no method for."""
+    async def send(self, operation: str, kind: int, message: Message) -> None:
+        """Create or replace an object of a type for which pyroute2 has no method.
+
+        Args:
+            operation: A description of the request for error messages.
+            kind: The netlink message type.
+            message: The pyroute2 message that describes the object.
+        """
         connection = await self._connected()
         try:
             async for _ in await connection.nlm_request(
@@ -118,19 +138,19 @@ class Rtnetlink:
             ):
                 pass
         except Refused as error:
-            raise NetlinkError(what, error.code, str(error.args[1])) from error
+            raise NetlinkError(operation, error.code, str(error.args[1])) from error
 
-    async def dump(self, what: str, kind: str, /, **values: object) -> AsyncIterator[Message]:
-        """Yield all objects of a kind."""
+    async def dump(self, operation: str, kind: str, /, **values: object) -> AsyncIterator[Message]:
+        """Yield all objects that the pyroute2 method `kind` lists, such as `link` or `route`."""
         connection = await self._connected()
         try:
             async for message in await getattr(connection, kind)("dump", **values):
                 yield message
         except Refused as error:
-            raise NetlinkError(what, error.code, str(error.args[1])) from error
+            raise NetlinkError(operation, error.code, str(error.args[1])) from error
 
     async def find(self, name: str) -> Link | None:
-        """Return the interface of that name."""
+        """Return the interface called `name`, or None if it does not exist."""
         try:
             (found,) = await self.request(f"get link {name}", "link", "get", ifname=name)
         except NetlinkError as error:
@@ -144,7 +164,7 @@ class Rtnetlink:
         return [_link(message) async for message in self.dump("links", "link")]
 
     async def add_link(self, name: str, kind: str, **values: object) -> bool:
-        """Make an interface; one of that name is kept. Tell whether it was made."""
+        """Create an interface unless one with that name exists, and return whether it was created."""
         try:
             await self.request(f"add link {name}", "link", "add", ifname=name, kind=kind, **values)
         except NetlinkError as error:
@@ -154,14 +174,27 @@ class Rtnetlink:
         return True
 
     async def add_veth(self, name: str, *, peer: str, namespace: int, mtu: int = 0) -> bool:
-        """Make a veth pair with the end called `peer` in the namespace of that file descriptor; as `add_link`."""
+        """Create a veth pair unless it exists, and return whether it was created.
+
+        Args:
+            name: The name of the end in this namespace.
+            peer: The name of the other end.
+            namespace: A file descriptor of the network namespace for the other end.
+            mtu: The MTU of both ends in bytes, or 0 for the kernel's default.
+        """
         size = {"mtu": mtu} if mtu else {}
         return await self.add_link(
             name, "veth", peer={"ifname": peer, "net_ns_fd": namespace, **size}, **size
         )
 
     async def set_link(self, index: int, *, up: bool = True, alias: str = "", mtu: int = 0) -> None:
-        """Switch an interface on or off; note `alias` on it; set its MTU (0: keep it)."""
+        """Bring an interface up or down, and optionally set its alias and MTU.
+
+        Args:
+            index: The interface index.
+            alias: The new description of the interface, or "" to keep the current one.
+            mtu: The new MTU in bytes, or 0 to keep the current one.
+        """
         values: dict[str, object] = {"ifalias": alias[:255]} if alias else {}
         if mtu:
             values["mtu"] = mtu
@@ -170,26 +203,26 @@ class Rtnetlink:
         )
 
     async def remove_link(self, name: str) -> None:
-        """Remove an interface (and its peer); no error when there is none."""
+        """Remove an interface and its veth peer, if the interface exists."""
         with ignoring(errno.ENODEV):
             await self.request(f"delete link {name}", "link", "del", ifname=name)
 
     async def add_address(self, index: int, address: str) -> None:
-        """Add `address` to the interface, without a prefix around it (/32, /128)."""
-        # Nobody else can have it, so IPv6 need not look for duplicates first.
-        more = {"flags": _NODAD} if ":" in address else {}
+        """Add an IP address to an interface as a single host (/32 or /128)."""
+        # No other host can have this address, so IPv6 duplicate address detection is skipped.
+        extra = {"flags": _NODAD} if ":" in address else {}
         await self.request(
             f"add address {address}",
             "addr",
             "replace",
             index=index,
             address=address,
-            prefixlen=size_of(address),
-            **more,
+            prefixlen=address_bits(address),
+            **extra,
         )
 
     async def remove_address(self, index: int, address: str) -> None:
-        """Remove that address from the interface; no error when it is not there."""
+        """Remove an IP address from an interface, if the interface has it."""
         with ignoring(errno.EADDRNOTAVAIL):
             await self.request(
                 f"delete address {address}",
@@ -197,22 +230,25 @@ class Rtnetlink:
                 "del",
                 index=index,
                 address=address,
-                prefixlen=size_of(address),
+                prefixlen=address_bits(address),
             )
 
     async def addresses(self, *families: int) -> list[Address]:
-        """Return the lasting addresses of global scope; without `families` IPv4's, then IPv6's."""
+        """Return the stable IP addresses of global scope in the given address families.
+
+        By default, return the IPv4 addresses followed by the IPv6 addresses.
+        """
         found = []
         for family in families or (socket.AF_INET, socket.AF_INET6):
             async for message in self.dump("addresses", "addr", family=family):
-                # IFA_LOCAL is our end, IFA_ADDRESS the peer's on a point-to-point link.
+                # On a point-to-point link, IFA_LOCAL is the local address and IFA_ADDRESS is the peer's.
                 address = message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS")
-                fleeting = family == socket.AF_INET6 and message["flags"] & _FLEETING
+                unstable = family == socket.AF_INET6 and message["flags"] & _UNSTABLE_FLAGS
                 if (
                     message["family"] == family
                     and message["scope"] == _SCOPE_GLOBAL
                     and address
-                    and not fleeting
+                    and not unstable
                 ):
                     found.append(Address(message["index"], address, message["prefixlen"]))
         return found
@@ -227,13 +263,18 @@ class Rtnetlink:
         onlink: bool = False,
         metric: int = 0,
     ) -> None:
-        """
-        Route `target` (CIDR) by `gateway`, out of the interface, or both; replaces an existing route.
+        """Add or replace a route through a gateway, an interface or both.
 
-        `onlink`: the gateway is reached through the interface though no prefix of it says so.
+        Args:
+            target: The destination CIDR.
+            index: The index of the outgoing interface, or 0 to let the kernel choose.
+            gateway: The address of the next hop, or "" for a direct route.
+            source: The preferred source address, or "" to let the kernel choose.
+            onlink: Whether the gateway is directly reachable even if it is outside the interface's subnets.
+            metric: The priority of the route. Lower values are preferred.
         """
-        given = {"oif": index, "gateway": gateway, "prefsrc": source, "priority": metric}
-        values: dict[str, object] = {name: value for name, value in given.items() if value}
+        options = {"oif": index, "gateway": gateway, "prefsrc": source, "priority": metric}
+        values: dict[str, object] = {name: value for name, value in options.items() if value}
         if not gateway and ":" not in target:
             values["scope"] = _SCOPE_LINK
         if onlink:
@@ -241,14 +282,14 @@ class Rtnetlink:
         await self.request(f"add route {target}", "route", "replace", **_destination(target), **values)
 
     async def remove_route(self, target: str, *, metric: int = 0) -> None:
-        """Remove our route to `target`; no error when there is none."""
+        """Remove edgekube's route to the CIDR `target`, if it exists."""
         scope = {} if ":" in target else {"scope": _SCOPE_NOWHERE}
         scope |= {"priority": metric} if metric else {}
         with ignoring(errno.ESRCH):
             await self.request(f"delete route {target}", "route", "del", **_destination(target), **scope)
 
     async def routes(self) -> list[Route]:
-        """Return our own routes of the main table, of both families."""
+        """Return edgekube's IPv4 and IPv6 routes in the main routing table."""
         found = []
         for family in (socket.AF_INET, socket.AF_INET6):
             async for message in self._routes(family):
@@ -261,7 +302,7 @@ class Rtnetlink:
         return found
 
     async def default_interfaces(self) -> Sequence[int]:
-        """Return the interfaces that IPv4 default routes leave by, the one in use (lowest metric) first."""
+        """Return the interface indexes of the IPv4 default routes, with the lowest metric first."""
         found = [
             (message.get_attr("RTA_PRIORITY") or 0, message.get_attr("RTA_OIF"))
             async for message in self._routes(socket.AF_INET)
@@ -271,7 +312,7 @@ class Rtnetlink:
 
     async def _routes(self, family: int) -> AsyncIterator[Message]:
         async for message in self.dump("routes", "route", family=family):
-            # Before Linux 4.20 dumps are not filtered by the kernel.
+            # Before Linux 4.20, the kernel does not filter dumps.
             if (
                 message["family"] == family
                 and message["table"] == MAIN_TABLE
@@ -280,14 +321,14 @@ class Rtnetlink:
                 yield message
 
 
-def size_of(address: str) -> int:
-    """Return how many bits an address has."""
+def address_bits(address: str) -> int:
+    """Return the length of an IP address in bits (32 or 128)."""
     return 128 if ":" in address else 32
 
 
 @contextmanager
 def ignoring(number: int) -> Iterator[None]:
-    """Suppress a NetlinkError of one errno."""
+    """Suppress a NetlinkError whose errno is `number`."""
     try:
         yield
     except NetlinkError as error:
@@ -322,7 +363,7 @@ def _link(message: Message) -> Link:
 
 
 def _traffic(statistics: Message) -> TrafficCounters:
-    # What the host's end sends is what the pod receives.
+    # The counters are swapped, because the pod receives the packets that the host's end sends.
     names: Iterable[str] = ("tx_bytes", "rx_bytes", "tx_packets", "rx_packets")
     return (
         TrafficCounters(*(statistics[name] for name in names)) if statistics else TrafficCounters(0, 0, 0, 0)

@@ -1,4 +1,7 @@
-"""Sockets of rtnetlink(7): pyroute2's connection over them in any event loop, and the kernel's notifications."""
+"""Opens rtnetlink(7) sockets, runs pyroute2 on them and receives the kernel's notifications.
+
+The pyroute2 connections work in any asyncio event loop, including uvloop.
+"""
 
 import asyncio
 import logging
@@ -17,12 +20,12 @@ from edgekube.network.netlink.socket_filter import Instruction, attach_filter
 log = logging.getLogger(__name__)
 
 Message = Any
-"""A message of pyroute2: a mapping of header fields, with attributes by `get_attr`."""
+"""A pyroute2 message. It is a mapping of header fields, and `get_attr` returns its attributes."""
 
 _SOL_NETLINK = 270
 _EXT_ACK = 11
-_LARGEST_READ = 1 << 16
-"""Bytes; the kernel puts at most 32 KiB into one."""
+_READ_BYTES = 1 << 16
+"""The size of the read buffer. The kernel returns at most 32 KiB per read."""
 _LOAD_WORD = 0x20
 _LOAD_HALF = 0x28
 _JUMP_IF_EQUAL = 0x15
@@ -33,24 +36,31 @@ _IFLA_IFNAME = 3
 
 
 def open_socket(groups: int = 0) -> socket.socket:
-    """Open an rtnetlink socket in the calling thread's namespace, subscribed to multicast groups (RTMGRP_…)."""
+    """Open an rtnetlink socket in the calling thread's network namespace.
+
+    Args:
+        groups: A bit mask of the RTMGRP_* multicast groups to subscribe to.
+    """
     kind = socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-    made = socket.socket(socket.AF_NETLINK, kind, socket.NETLINK_ROUTE)
+    sock = socket.socket(socket.AF_NETLINK, kind, socket.NETLINK_ROUTE)
     try:
-        # Without it the kernel's explanations are missing from errors.
-        made.setsockopt(_SOL_NETLINK, _EXT_ACK, 1)
-        made.bind((0, groups))
+        # Extended acknowledgments add the kernel's explanation to errors.
+        sock.setsockopt(_SOL_NETLINK, _EXT_ACK, 1)
+        sock.bind((0, groups))
     except OSError:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
 def _without_pod_links() -> list[Instruction]:
-    """Return a filter against notifications of links named as pods' are: to decode them would slow each pod's start."""
+    """Return a BPF filter that drops notifications about pod interfaces, recognized by name.
+
+    Decoding these notifications would slow down the start of every pod.
+    """
 
     def loaded(layout: str, *values: int) -> int:
-        # BPF reads in network byte order what netlink writes in the machine's.
+        # BPF loads values in network byte order, but netlink stores them in host byte order.
         return int.from_bytes(struct.pack(layout, *values))
 
     return [
@@ -62,12 +72,15 @@ def _without_pod_links() -> list[Instruction]:
         (_LOAD_HALF, 0, 0, _FIRST_ATTRIBUTE_OFFSET + 4),
         (_JUMP_IF_EQUAL, 0, 1, int.from_bytes(b"ek")),
         (_RETURN, 0, 0, 0),
-        (_RETURN, 0, 0, _LARGEST_READ),
+        (_RETURN, 0, 0, _READ_BYTES),
     ]
 
 
 class RtnetlinkEvents:
-    """Calls `handle` with the notifications of some multicast groups, but for pods' links; with None when some were lost."""
+    """Calls `handle` for each kernel notification in the given multicast groups.
+
+    Notifications about pod interfaces are skipped. `handle` receives None if notifications were lost.
+    """
 
     def __init__(self, groups: int, handle: Callable[[Message | None], None]) -> None:
         self._handle = handle
@@ -76,53 +89,56 @@ class RtnetlinkEvents:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to read; the socket is subscribed since it was made."""
+        """Start delivering notifications, including those received since the object was created."""
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._read(), name="rtnetlink-events")
 
     def close(self) -> None:
-        """Stop reading."""
+        """Stop delivering notifications and close the socket."""
         if self._task is not None:
             self._task.cancel()
         self._socket.close()
 
     async def _read(self) -> None:
         while True:
-            # After an error pyroute2 gives up its socket, while the kernel's is as good as before.
+            # pyroute2 closes its socket after an error, although the socket is still usable. Give it a copy.
             connection = await connect(self._socket.dup())
             try:
                 while True:
                     async for message in connection.get():
                         self._handle(message)
             except (OSError, Refused) as error:
-                log.debug("notifications were lost: %s", error)
+                log.debug("rtnetlink notifications were lost: %s", error)
                 self._handle(None)
             finally:
                 connection.close()
 
 
 class _Connection(AsyncIPRoute):  # type: ignore[misc]  # pyroute2 has no types
-    """AsyncIPRoute in any event loop: uvloop, which the server runs in, makes datagram endpoints of IP sockets only."""
+    """An AsyncIPRoute that works in any event loop.
+
+    The server runs in uvloop, which creates datagram endpoints only for IP sockets.
+    """
 
     async def setup_endpoint(self) -> None:
-        """Begin to read the socket."""
+        """Start reading from the socket."""
         if getattr(self.local, "transport", None) is None:
             self.local.protocol = CoreDatagramProtocol(None, self.enqueue, self._error_event, self.status)
             self.local.transport = _Reader(self.event_loop, self.socket, self.local.protocol)
 
 
 class _Reader:
-    """What pyroute2 needs of an asyncio transport."""
+    """The minimal asyncio transport that pyroute2 needs."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, opened: socket.socket, protocol: Any) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, sock: socket.socket, protocol: Any) -> None:
         self._loop = loop
-        self._socket = opened
+        self._socket = sock
         self._protocol = protocol
-        loop.add_reader(opened.fileno(), self._read)
+        loop.add_reader(sock.fileno(), self._read)
 
     def _read(self) -> None:
         try:
-            data = self._socket.recv(_LARGEST_READ)
+            data = self._socket.recv(_READ_BYTES)
         except BlockingIOError:
             return
         except OSError as error:
@@ -138,11 +154,11 @@ class _Reader:
             self._socket.close()
 
     def close(self) -> None:
-        """Nothing to flush."""
+        """Do nothing, because there is no buffered data to flush."""
 
 
-async def connect(opened: socket.socket) -> Any:
-    """Return pyroute2's AsyncIPRoute over an open socket, which it closes in the end."""
-    connection = _Connection(use_socket=opened)
+async def connect(sock: socket.socket) -> Any:
+    """Wrap an open socket in a pyroute2 AsyncIPRoute. Closing the result closes the socket."""
+    connection = _Connection(use_socket=sock)
     await connection.setup_endpoint()
     return connection

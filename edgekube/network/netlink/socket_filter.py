@@ -1,4 +1,7 @@
-"""Classic BPF filters of sockets: the kernel passes on only what they accept (SO_ATTACH_FILTER, socket(7))."""
+"""Attaches classic BPF filters to sockets (SO_ATTACH_FILTER in socket(7)).
+
+The kernel delivers only the packets that the filter accepts.
+"""
 
 import ctypes
 import socket
@@ -8,13 +11,13 @@ from collections.abc import Sequence
 _ATTACH_FILTER = 26
 
 Instruction = tuple[int, int, int, int]
-"""Code, jump if true, jump if false, operand (struct sock_filter)."""
+"""A BPF instruction (struct sock_filter) as opcode, jump if true, jump if false and operand."""
 
 
-def attach_filter(made: socket.socket, program: Sequence[Instruction]) -> None:
-    """Attach a program to a socket."""
+def attach_filter(sock: socket.socket, program: Sequence[Instruction]) -> None:
+    """Attach a classic BPF program to a socket as its filter."""
     packed = b"".join(struct.pack("=HBBI", *step) for step in program)
-    room = ctypes.create_string_buffer(packed)
-    made.setsockopt(
-        socket.SOL_SOCKET, _ATTACH_FILTER, struct.pack("HP", len(program), ctypes.addressof(room))
+    buffer = ctypes.create_string_buffer(packed)
+    sock.setsockopt(
+        socket.SOL_SOCKET, _ATTACH_FILTER, struct.pack("HP", len(program), ctypes.addressof(buffer))
     )

@@ -1,8 +1,8 @@
-"""
-Limits the connections that one machine may have to a port: for servers that have no such limit themselves.
+"""Limits the number of connections that one machine may open to a TCP port.
 
-Mosquitto keeps each connection 70 seconds before a client says who it is, with some 50 KiB of memory, and its
-own limits count strangers and boards alike.
+This protects servers that have no such limit themselves. Mosquitto keeps an unauthenticated connection open
+for 70 seconds, which uses about 50 KiB of memory. Its own limits do not distinguish unauthenticated clients
+from nodes.
 """
 
 from edgekube.network.base import Transport
@@ -30,15 +30,17 @@ from edgekube.network.nftables.transaction import (
 )
 
 _SOURCES = "sources"
-_SIZE = 65_535
-"""Machines that are counted."""
+_MAX_SOURCES = 65_535
+"""The maximum number of machines whose connections are counted."""
 
 
 def program(port: int, limit: int) -> None:
-    """
-    Have the kernel drop what would be more than `limit` connections of one machine to a TCP port.
+    """Drop new connections to a TCP port from any machine that exceeds `limit` connections.
 
-    A machine is an IPv4 address, or an IPv6 network of 64 bits. Raises NetlinkError.
+    One IPv4 address or one IPv6 /64 network counts as one machine.
+
+    Raises:
+        NetlinkError: The kernel rejected the rules.
     """
     changes = []
     for family, kind, source in (
@@ -46,8 +48,8 @@ def program(port: int, limit: int) -> None:
         (IPV6, ADDRESS6, load_source6() + mask_network6()),
     ):
         change = Transaction(_table(port), family=family)
-        change.start_afresh(f"edgekube: connections to port {port}")
-        change.add_set(_SOURCES, [kind], size=_SIZE, dynamic=True)
+        change.recreate_table(f"edgekube: connections to port {port}")
+        change.add_set(_SOURCES, [kind], size=_MAX_SOURCES, dynamic=True)
         change.add_chain("input", hook=Hook("filter", INPUT, 0))
         matching = (match_protocol(Transport.TCP), match_ports(port, port), new_connection(), source)
         change.add_rule("input", *matching, limit_connections_in_set(_SOURCES, limit), counter(), drop())
@@ -57,7 +59,7 @@ def program(port: int, limit: int) -> None:
 
 
 def clear(port: int) -> None:
-    """Remove the limit of a port, if there is one."""
+    """Remove the connection limit of a port, if it has one."""
     changes = []
     for family in (IPV4, IPV6):
         change = Transaction(_table(port), family=family)

@@ -1,8 +1,8 @@
-"""
-Deletes stale conntrack entries (ctnetlink): those of UDP outlive the backend they were translated to.
+"""Deletes stale conntrack entries through ctnetlink.
 
-A TCP client notices and connects anew; a UDP client goes on with its socket, and the kernel with
-its memory, until nobody has sent for two minutes.
+A UDP entry outlives the backend that it was translated to. A TCP client notices the failure and reconnects. A
+UDP client keeps using its socket, and the kernel keeps the entry until the flow has been idle for two
+minutes.
 """
 
 import errno
@@ -23,11 +23,18 @@ from edgekube.network.netlink.messages import NetfilterSocket, NetlinkError, att
 
 SYSCTLS = Path("/proc/sys/net/netfilter")
 CLOSE_WAIT_SECONDS = 3600
-"""As kube-proxy sets it: after the kernel's 60 a client that has closed its half gets no late answer through NAT."""
+"""The conntrack timeout for TCP's CLOSE_WAIT state, which is the value that kube-proxy sets.
+
+With the kernel's default of 60 seconds, a client that has half-closed its connection would not receive a late
+response through NAT.
+"""
 
 
 def keep_half_closed_flows(settings: Path = SYSCTLS) -> None:
-    """Raise the timeout of TCP's CLOSE_WAIT in this namespace, where that is allowed; the file comes with NAT's module."""
+    """Raise the conntrack timeout for TCP's CLOSE_WAIT state in this network namespace.
+
+    Errors are ignored. The setting may be read-only, and it exists only after the NAT module is loaded.
+    """
     file = settings / "nf_conntrack_tcp_timeout_close_wait"
     with suppress(OSError, ValueError):
         if int(file.read_text()) < CLOSE_WAIT_SECONDS:
@@ -35,84 +42,101 @@ def keep_half_closed_flows(settings: Path = SYSCTLS) -> None:
 
 
 def conntrack_usage(settings: Path = SYSCTLS) -> ConntrackUsage:
-    """Return how full the table of this namespace is (nf_conntrack-sysctl); raises NetworkError."""
+    """Return the number of conntrack entries in this network namespace, and their limit.
+
+    See nf_conntrack-sysctl in the kernel documentation.
+
+    Raises:
+        NetworkError: The conntrack sysctls cannot be read.
+    """
     try:
-        known, most = (
+        entries, limit = (
             int((settings / name).read_text()) for name in ("nf_conntrack_count", "nf_conntrack_max")
         )
     except (OSError, ValueError) as error:
-        raise NetworkError(f"the table of connections cannot be read: {error}") from error
-    return ConntrackUsage(known, most)
+        raise NetworkError(f"cannot read the size of the conntrack table: {error}") from error
+    return ConntrackUsage(entries, limit)
 
 
 def delete_stale_flows(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
-    """
-    Delete the flows to these frontends that lead to none of the allowed backends; return how many.
+    """Delete the flows to the given frontends whose backend is no longer allowed.
 
-    A few frontends' are asked for one by one, and the kernel passes over all other flows. Of many it lists
-    everything once, which is compared undecoded: pyroute2 takes 0.2 ms a flow. So it is with IPv6, whose
-    addresses kernels (6.18 too) do not compare rightly.
+    For a few IPv4 frontends, the kernel filters the flows of each frontend. For more frontends, all flows are
+    listed once and compared as raw bytes, because pyroute2 takes 0.2 ms to decode a flow. IPv6 flows are
+    always listed in full, because the kernel's filter compares IPv6 addresses incorrectly (even in Linux
+    6.18).
+
+    Returns:
+        The number of deleted flows.
     """
     by_family: dict[int, dict[Frontend, Collection[Backend]]] = {}
     for frontend, backends in allowed.items():
         by_family.setdefault(socket_family(frontend.address), {})[frontend] = backends
     return sum(
-        _delete_one_by_one(some)
-        if family == socket.AF_INET and len(some) <= _FEW
-        else _delete_in_bulk(family, _stale(family, some))
-        for family, some in by_family.items()
+        _delete_one_by_one(frontends)
+        if family == socket.AF_INET and len(frontends) <= _MAX_FILTERED_FRONTENDS
+        else _delete_in_bulk(family, _stale_predicate(family, frontends))
+        for family, frontends in by_family.items()
     )
 
 
-_FEW = 4
+_MAX_FILTERED_FRONTENDS = 4
 
 
 def _delete_one_by_one(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
-    gone = 0
+    deleted = 0
     with _connection() as connection:
         for frontend, backends in allowed.items():
-            living = {(backend.address, backend.port) for backend in backends}
+            current = {(backend.address, backend.port) for backend in backends}
             address = None if frontend.is_node_port else frontend.address
             to = NFCTAttrTuple(daddr=address, proto=frontend.transport.value, dport=frontend.port)
             for flow in _flows(connection, tuple_orig=to):
-                answering = NFCTAttrTuple.from_netlink(socket.AF_INET, flow.get_attr("CTA_TUPLE_REPLY"))
-                if (answering.saddr, answering.sport) not in living:
-                    gone += _delete(connection, flow)
-    return gone
+                reply_tuple = NFCTAttrTuple.from_netlink(socket.AF_INET, flow.get_attr("CTA_TUPLE_REPLY"))
+                if (reply_tuple.saddr, reply_tuple.sport) not in current:
+                    deleted += _delete(connection, flow)
+    return deleted
 
 
 def delete_pod_flows(address: str) -> int:
-    """
-    Delete every flow of a pod that is gone; return how many.
+    """Delete all flows of a removed pod's IP address, and return their number.
 
-    The next pod with that address would inherit them: answers to it pass without being judged.
+    Otherwise, the next pod with that address would inherit the flows, and their reply packets would bypass
+    NetworkPolicies.
     """
-    # As client, and as server behind whatever translation.
+    # The pod is the original source when it is the client, and the reply source when it is the server (after
+    # NAT).
     if ":" in address:
         packed = socket.inet_pton(socket.AF_INET6, address)
         return _delete_in_bulk(
             socket.AF_INET6,
-            lambda flow: packed in (_end(flow, way, _SOURCE6)[0] for way in (_ORIGINAL, _REPLY)),
+            lambda flow: (
+                packed in (_endpoint(flow, direction, _SOURCE6)[0] for direction in (_ORIGINAL, _REPLY))
+            ),
         )
-    return sum(_delete_from(socket.inet_aton(address), way) for way in (_ORIGINAL, _REPLY))
+    return sum(_delete_from(socket.inet_aton(address), direction) for direction in (_ORIGINAL, _REPLY))
 
 
-def _delete_from(source: bytes, way: int) -> int:
-    """Delete the IPv4 flows with that source in one direction, undecoded: a busy pod leaves thousands."""
-    ends = attribute(way | _NESTED, attribute(1 | _NESTED, attribute(_SOURCE, source)))
-    wanted = ends + attribute(_FILTER | _NESTED, attribute(way, _BY_SOURCE))
+def _delete_from(source: bytes, direction: int) -> int:
+    """Delete the IPv4 flows that have the given source address in one direction.
+
+    The flows are compared as raw bytes, because a busy pod leaves thousands of them.
+    """
+    ends = attribute(direction | _NESTED, attribute(1 | _NESTED, attribute(_SOURCE, source)))
+    dump_filter = ends + attribute(_FILTER | _NESTED, attribute(direction, _BY_SOURCE))
     # Kernels before 5.8 ignore the filter.
-    return _delete_in_bulk(socket.AF_INET, lambda flow: _end(flow, way, _SOURCE)[0] == source, wanted=wanted)
+    return _delete_in_bulk(
+        socket.AF_INET, lambda flow: _endpoint(flow, direction, _SOURCE)[0] == source, dump_filter=dump_filter
+    )
 
 
 def delete_unanswered_flows(cidrs: Collection[str]) -> int:
-    """Delete the flows that lead into these CIDRs and have had no answer; return how many."""
+    """Delete the flows to these CIDRs that have never received a reply, and return their number."""
     networks = [ip_network(cidr) for cidr in cidrs]
 
     def is_stale(flow: Flow) -> bool:
         if int.from_bytes(flow[_STATUS]) & _SEEN_REPLY:
             return False
-        backend = ip_address(_end(flow, _REPLY, _SOURCE)[0] or _end(flow, _REPLY, _SOURCE6)[0])
+        backend = ip_address(_endpoint(flow, _REPLY, _SOURCE)[0] or _endpoint(flow, _REPLY, _SOURCE6)[0])
         return any(backend in network for network in networks)
 
     return sum(_delete_in_bulk(family, is_stale) for family in set(map(socket_family, cidrs)))
@@ -120,7 +144,7 @@ def delete_unanswered_flows(cidrs: Collection[str]) -> int:
 
 @contextmanager
 def _connection() -> Iterator[Any]:
-    """Yield a connection to the table of IPv4; the calling thread must not run an event loop."""
+    """Yield a connection to the IPv4 conntrack table. The thread must not run an event loop."""
     connection = NFCTSocket()
     try:
         yield connection
@@ -131,17 +155,17 @@ def _connection() -> Iterator[Any]:
 
 
 def _flows(connection: Any, **ends: NFCTAttrTuple) -> list[Any]:
-    """Return the flows with these ends; kernels before 5.8 list all."""
-    ((way, wanted),) = ends.items()
-    name = f"CTA_{way.upper()}"
-    return [flow for flow in connection.dump(**ends) if wanted.nla_eq(socket.AF_INET, flow.get_attr(name))]
+    """Return the flows that match a tuple. Kernels before 5.8 ignore the filter, so check again."""
+    ((direction, expected),) = ends.items()
+    name = f"CTA_{direction.upper()}"
+    return [flow for flow in connection.dump(**ends) if expected.nla_eq(socket.AF_INET, flow.get_attr(name))]
 
 
 def _delete(connection: Any, flow: Any) -> bool:
-    """Delete a flow; return whether it was still there."""
+    """Delete a flow, and return whether it still existed."""
     ends = {"attrs": flow.get_attr("CTA_TUPLE_ORIG")["attrs"]}
     try:
-        # With its id, so that a new flow between the same ends is not hit.
+        # The ID prevents deleting a newer flow between the same endpoints.
         connection.entry("del", tuple_orig=ends, id=flow.get_attr("CTA_ID"))
     except Refused as error:
         if error.code != errno.ENOENT:
@@ -159,7 +183,7 @@ _ID = 12
 _SEEN_REPLY = 2
 _FILTER = 25
 _BY_SOURCE = struct.pack("=I", 1)
-"""CTA_FILTER, and its flag CTA_FILTER_F_CTA_IP_SRC."""
+"""The flag CTA_FILTER_F_CTA_IP_SRC of CTA_FILTER, which filters flows by source address."""
 _SOURCE = 1
 _TARGET = 2
 _SOURCE6 = 3
@@ -171,27 +195,29 @@ _HEADER = struct.Struct("=BBH")
 _PORT = struct.Struct(">H")
 
 Flow = Mapping[int, bytes]
-"""A flow's attributes (ctattr_type), packed."""
+"""The raw attributes of a flow, by attribute type (ctattr_type)."""
 
 
-def _delete_in_bulk(family: int, is_stale: Callable[[Flow], bool], *, wanted: bytes = b"") -> int:
+def _delete_in_bulk(family: int, is_stale: Callable[[Flow], bool], *, dump_filter: bytes = b"") -> int:
     header = _HEADER.pack(family, 0, 0)
     with NetfilterSocket(buffer=8 << 20) as netlink:
-        found = (attributes(body, _HEADER.size) for body in netlink.dump("flows", _LIST, header + wanted))
+        found = (
+            attributes(body, _HEADER.size) for body in netlink.dump("flows", _LIST, header + dump_filter)
+        )
         stale = [flow for flow in found if is_stale(flow)]
         for flow in stale:
-            which = attribute(_ORIGINAL | _NESTED, flow[_ORIGINAL]) + attribute(_ID, flow[_ID])
+            flow_key = attribute(_ORIGINAL | _NESTED, flow[_ORIGINAL]) + attribute(_ID, flow[_ID])
             try:
-                netlink.request("delete flow", _DELETE, 0, header + which)
+                netlink.request("delete flow", _DELETE, 0, header + flow_key)
             except NetlinkError as error:
                 if error.number != errno.ENOENT:
                     raise
     return len(stale)
 
 
-def _stale(family: int, allowed: Mapping[Frontend, Collection[Backend]]) -> Callable[[Flow], bool]:
-    """Return what tells whether a flow leads from a frontend to none of its backends."""
-    living = {
+def _stale_predicate(family: int, allowed: Mapping[Frontend, Collection[Backend]]) -> Callable[[Flow], bool]:
+    """Return a predicate for flows that lead from a frontend to a backend that is not allowed."""
+    current = {
         (
             frontend.transport.value,
             b"" if frontend.is_node_port else socket.inet_pton(family, frontend.address),
@@ -199,21 +225,21 @@ def _stale(family: int, allowed: Mapping[Frontend, Collection[Backend]]) -> Call
         ): {(socket.inet_pton(family, backend.address), _PORT.pack(backend.port)) for backend in backends}
         for frontend, backends in allowed.items()
     }
-    protocols = {key[0] for key in living}
+    protocols = {key[0] for key in current}
     source, target = (_SOURCE6, _TARGET6) if family == socket.AF_INET6 else (_SOURCE, _TARGET)
 
     def is_stale(flow: Flow) -> bool:
         protocol = attributes(attributes(flow[_ORIGINAL])[2])[1][0]
         if protocol not in protocols:
             return False
-        address, port = _end(flow, _ORIGINAL, target, _TARGET_PORT)
-        backends = living.get((protocol, address, port), living.get((protocol, b"", port)))
-        return backends is not None and _end(flow, _REPLY, source) not in backends
+        address, port = _endpoint(flow, _ORIGINAL, target, _TARGET_PORT)
+        backends = current.get((protocol, address, port), current.get((protocol, b"", port)))
+        return backends is not None and _endpoint(flow, _REPLY, source) not in backends
 
     return is_stale
 
 
-def _end(flow: Flow, way: int, address: int, port: int = _SOURCE_PORT) -> tuple[bytes, bytes]:
-    """Return an address and port of one direction."""
-    ends = attributes(flow.get(way, b""))
+def _endpoint(flow: Flow, direction: int, address: int, port: int = _SOURCE_PORT) -> tuple[bytes, bytes]:
+    """Return the packed address and port of one endpoint in one direction of a flow."""
+    ends = attributes(flow.get(direction, b""))
     return attributes(ends.get(1, b"")).get(address, b""), attributes(ends.get(2, b"")).get(port, b"")

@@ -1,8 +1,8 @@
-"""
-The nftables map `endpoints`: addresses and ports of all Services' backends, by number.
+"""Maintains the nftables map `endpoints`, which maps numbers to the backends of all Services.
 
-A chain's backends are in a row, from which its rule picks. So thousands of services are one map in few
-messages, and where only an address changes no rule is touched.
+The backends of a chain have consecutive numbers, and the chain's rule picks a number from that range.
+Thousands of Services therefore need only one map and a few netlink messages. If only a backend's address
+changes, no rule has to change.
 """
 
 import struct
@@ -14,68 +14,82 @@ from edgekube.network.nftables.families import AddressFamily
 from edgekube.network.nftables.transaction import NUMBER, PORT, Transaction
 
 ENDPOINTS = "endpoints"
-_NUMBERS = 1 << 32
+_MAX_NUMBERS = 1 << 32
 
 
 class EndpointMap:
-    """Collects changes of the map for a transaction; call `settle` once it is committed."""
+    """Collects changes to the `endpoints` map for one transaction.
+
+    Call `mark_committed` after the transaction succeeds.
+    """
 
     def __init__(self, family: AddressFamily) -> None:
         self.count = 0
         self._family = family
         self._starts: dict[str, int] = {}
-        self._moved: dict[str, int | None] = {}
+        self._pending_starts: dict[str, int | None] = {}
         self._next = 0
-        self._gone: list[bytes] = []
-        self._new: list[tuple[bytes, bytes]] = []
+        self._removed: list[bytes] = []
+        self._added: list[tuple[bytes, bytes]] = []
 
     def begin(self) -> None:
         """Discard changes that were not committed."""
-        self._moved = {}
-        self._gone = []
-        self._new = []
+        self._pending_starts = {}
+        self._removed = []
+        self._added = []
 
     def put(self, chain: str, old: Sequence[Backend], new: Sequence[Backend]) -> int:
-        """Replace a chain's backends; return the number of the first one, which stays if their count does."""
-        before = self._places(old)
-        after = self._places(new)
+        """Replace the backends of a chain, and return the number of its first backend.
+
+        The number stays the same if the count of backends does not change.
+
+        Args:
+            chain: The name of the chain.
+            old: The backends that the chain currently has in the kernel.
+            new: The desired backends.
+
+        Raises:
+            NetworkError: All 32-bit endpoint numbers have been used.
+        """
+        before = self._pack_backends(old)
+        after = self._pack_backends(new)
         if before and len(before) == len(after):
             start = self._starts[chain]
-            moved = [number for number, place in enumerate(after) if place != before[number]]
-            self._gone += [_key(start + number) for number in moved]
-            self._new += [(_key(start + number), after[number]) for number in moved]
+            changed = [number for number, value in enumerate(after) if value != before[number]]
+            self._removed += [_key(start + number) for number in changed]
+            self._added += [(_key(start + number), after[number]) for number in changed]
             return start
         if before:
             start = self._starts[chain]
-            self._gone += [_key(number) for number in range(start, start + len(before))]
-            self._moved[chain] = None
+            self._removed += [_key(number) for number in range(start, start + len(before))]
+            self._pending_starts[chain] = None
         if not after:
             return 0
         start = self._next
         self._next += len(after)
-        if self._next > _NUMBERS:
-            # Whoever asked writes the table anew then, which begins at 0.
-            raise NetworkError("the numbers of endpoints are used up")
-        self._new += [(_key(start + number), place) for number, place in enumerate(after)]
-        self._moved[chain] = start
+        if self._next > _MAX_NUMBERS:
+            # The caller then rewrites the whole table, which restarts the numbers at 0.
+            raise NetworkError("the nftables map of Service endpoints has run out of index numbers")
+        self._added += [(_key(start + number), value) for number, value in enumerate(after)]
+        self._pending_starts[chain] = start
         return start
 
     def write(self, change: Transaction) -> None:
-        """Write the collected changes."""
-        change.delete_elements(ENDPOINTS, self._gone)
-        change.add_pairs(ENDPOINTS, self._new)
+        """Add the collected changes to a transaction."""
+        change.delete_elements(ENDPOINTS, self._removed)
+        change.add_pairs(ENDPOINTS, self._added)
 
-    def settle(self) -> None:
+    def mark_committed(self) -> None:
         """Record that the changes were committed."""
-        for chain, start in self._moved.items():
+        for chain, start in self._pending_starts.items():
             if start is None:
                 del self._starts[chain]
             else:
                 self._starts[chain] = start
-        self.count += len(self._new) - len(self._gone)
+        self.count += len(self._added) - len(self._removed)
         self.begin()
 
-    def _places(self, backends: Sequence[Backend]) -> list[bytes]:
+    def _pack_backends(self, backends: Sequence[Backend]) -> list[bytes]:
         pack = self._family.pack
         port_key = nft.port_key
         return [pack(address) + port_key(port) for address, port, _local in backends]
@@ -89,37 +103,39 @@ _pack = struct.Struct("=I").pack
 
 
 def add_endpoint_map(change: Transaction, family: AddressFamily) -> None:
-    """Add the map, empty."""
+    """Add an empty `endpoints` map to a transaction."""
     change.add_map(ENDPOINTS, [NUMBER], [family.field, PORT], typeof=_typeof(family))
 
 
 _NUMGEN = 23
 _PAYLOAD = 7
 _CONCATENATION = 13
-"""Kinds of expressions, as nft(8) numbers them for itself."""
+"""The number of the concatenation expression in nft(8)'s internal list of expression types."""
 _TRANSPORT_HEADER = 11
 _DESTINATION_PORT = 2
 _DESTINATION = {"ip": (12, 12), "ip6": (13, 9)}
-"""The header and its field, by family."""
+"""nft(8)'s numbers for the IP header and its destination address field, by family."""
 
 
 def _typeof(family: AddressFamily) -> bytes:
-    """
-    Say `typeof numgen inc mod 2 : ip daddr . th dport`, which only nft(8) reads.
+    """Encode `typeof numgen inc mod 2 : ip daddr . th dport` as user data for nft(8).
 
-    A map of plain numbers has no other name there, and it reads no listing in which the types differ.
+    The kernel ignores this data. nft(8) has no other way to name a key that is a plain number, and it cannot
+    load a listing whose types do not match.
     """
     address, port = (
-        _said(1, _said(0, _PAYLOAD) + _said(1, _said(0, header) + _said(1, place)))
-        for header, place in (_DESTINATION[family.name], (_TRANSPORT_HEADER, _DESTINATION_PORT))
+        _user_data(1, _user_data(0, _PAYLOAD) + _user_data(1, _user_data(0, header) + _user_data(1, value)))
+        for header, value in (_DESTINATION[family.name], (_TRANSPORT_HEADER, _DESTINATION_PORT))
     )
-    numgen = _said(0, _NUMGEN) + _said(1, _said(0, 0) + _said(1, 2) + _said(2, 0))
-    # The first of a concatenation has number 0.
-    place = _said(0, _CONCATENATION) + _said(1, b"\0" + address[1:] + port)
-    return _said(0, 1) + _said(1, 0) + _said(3, numgen) + _said(4, place) + _said(6, 0)
+    numgen = _user_data(0, _NUMGEN) + _user_data(1, _user_data(0, 0) + _user_data(1, 2) + _user_data(2, 0))
+    # The first element of a concatenation has the number 0.
+    value = _user_data(0, _CONCATENATION) + _user_data(1, b"\0" + address[1:] + port)
+    return (
+        _user_data(0, 1) + _user_data(1, 0) + _user_data(3, numgen) + _user_data(4, value) + _user_data(6, 0)
+    )
 
 
-def _said(kind: int, value: bytes | int) -> bytes:
-    """Pack what nft(8) notes for itself: type, length, value."""
+def _user_data(kind: int, value: bytes | int) -> bytes:
+    """Pack one item of nft(8) user data as type, length and value."""
     data = value if isinstance(value, bytes) else struct.pack("=I", value)
     return bytes([kind, len(data)]) + data

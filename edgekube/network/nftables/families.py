@@ -1,4 +1,4 @@
-"""What differs between IPv4 and IPv6 in nftables rules; everything else is written once."""
+"""Describes the differences between IPv4 and IPv6 in nftables, so that rules are written once."""
 
 import socket
 from collections.abc import Callable, Iterable
@@ -10,50 +10,53 @@ from edgekube.network.nftables.transaction import ADDRESS, ADDRESS6, IPV4, IPV6,
 
 @dataclass(frozen=True, slots=True)
 class AddressFamily:
-    """How a family's tables load, hold and compare addresses; `registers` is how many an address takes."""
+    """The expressions and constants that nftables rules need for one IP family.
+
+    `registers` is the number of 4-byte registers that one address occupies.
+    """
 
     number: int
     name: str
-    """What nft(8) calls it."""
+    """The name of the family in nft(8), which is "ip" or "ip6"."""
     field: DataType
     registers: int
     source: Callable[[int], bytes]
     destination: Callable[[int], bytes]
-    nobody: bytes
-    """The unspecified address, which no packet that is forwarded comes from."""
+    unspecified: bytes
+    """The packed unspecified address, which is never the source of a forwarded packet."""
     loopback: str
-    """Addresses that never leave the machine, as a CIDR."""
-    refusal_codes: tuple[int, int]
-    """ICMP codes of type unreachable for a port, and for a whole protocol (the same where the family has no other)."""
+    """The CIDR of the loopback addresses."""
+    reject_codes: tuple[int, int]
+    """The ICMP codes for "port unreachable" and "protocol unreachable". IPv6 uses the first code for both."""
     pack: Callable[[str], bytes]
 
     @property
     def original_destination(self) -> bytes:
-        """Loads where the client sent to, before NAT."""
+        """The expression that loads the destination address from before NAT."""
         return nft.load_original_destination(self.number)
 
     @property
     def reject(self) -> bytes:
-        """Refuses a packet: port unreachable."""
-        return nft.reject(self.refusal_codes[0])
+        """The expression that rejects a packet with ICMP "port unreachable"."""
+        return nft.reject(self.reject_codes[0])
 
     @property
     def reject_protocol(self) -> bytes:
-        """Refuses a whole protocol, where the family has a word for that; else as `reject`."""
-        return nft.reject(self.refusal_codes[1])
+        """The expression that rejects with "protocol unreachable", or "port unreachable" for IPv6."""
+        return nft.reject(self.reject_codes[1])
 
     @property
     def dnat(self) -> bytes:
-        """Sends to the address and port in the registers from FIRST on."""
+        """The DNAT expression for the address and port in the registers that start at FIRST."""
         return nft.dnat(self.number, port=self.port_register)
 
     @property
     def port_register(self) -> int:
-        """The register after an address."""
+        """The first register after an address that was loaded into register FIRST."""
         return nft.FIRST + self.registers
 
     def __contains__(self, address: str) -> bool:
-        """Tell whether an address or CIDR is of this family."""
+        """Return whether an address or CIDR belongs to this family."""
         return (":" in address) == (self.number == IPV6)
 
 
@@ -68,10 +71,10 @@ IPV4_FAMILY = AddressFamily(
     registers=1,
     source=nft.load_source,
     destination=nft.load_destination,
-    # RFC 792: 3 is port unreachable, 2 protocol unreachable.
-    nobody=bytes(4),
+    # In RFC 792, code 3 is "port unreachable" and code 2 is "protocol unreachable".
+    unspecified=bytes(4),
     loopback="127.0.0.0/8",
-    refusal_codes=(3, 2),
+    reject_codes=(3, 2),
     pack=socket.inet_aton,
 )
 IPV6_FAMILY = AddressFamily(
@@ -81,10 +84,10 @@ IPV6_FAMILY = AddressFamily(
     registers=4,
     source=nft.load_source6,
     destination=nft.load_destination6,
-    # RFC 4443: 4 is port unreachable.
-    nobody=bytes(16),
+    # In RFC 4443, code 4 is "port unreachable".
+    unspecified=bytes(16),
     loopback="::1/128",
-    refusal_codes=(4, 4),
+    reject_codes=(4, 4),
     pack=_pack6,
 )
 FAMILIES = (IPV4_FAMILY, IPV6_FAMILY)
@@ -96,5 +99,5 @@ def family_of(address: str) -> AddressFamily:
 
 
 def cidr_of(cidrs: Iterable[str], family: AddressFamily) -> str:
-    """Return the first CIDR of a family, "" if there is none."""
+    """Return the first CIDR that belongs to `family`, or "" if there is none."""
     return next((cidr for cidr in cidrs if cidr in family), "")

@@ -1,4 +1,4 @@
-"""The destinations of packets that a rule logs to user space (nfnetlink_log)."""
+"""Reports the destinations of packets that an nftables rule logs through nfnetlink_log."""
 
 import asyncio
 import socket
@@ -18,13 +18,16 @@ _COMMAND = 1
 _BIND = b"\1"
 _PAYLOAD = 9
 _HEAD_BYTES = 64
-"""Enough for the longest IPv4 header and two ports."""
-_DRAIN = 64
-"""Packets taken at a time, so that a flood does not starve the other loops."""
+"""The number of bytes to log per packet, which covers the longest IPv4 header and two ports."""
+_MAX_READS_PER_WAKEUP = 64
+"""The number of reads at a time. The limit keeps a packet flood from blocking the event loop."""
 
 
 def log_statement() -> bytes:
-    """Say `log group … snaplen 64 queue-threshold 1`; pyroute2 packs these 16-bit numbers as 32-bit ones."""
+    """Encode the statement `log group ... snaplen 64 queue-threshold 1`.
+
+    It is packed directly, because pyroute2 wrongly packs its 16-bit numbers as 32-bit numbers.
+    """
     values = ((1, _GROUP), (3, struct.pack(">I", _HEAD_BYTES)), (4, struct.pack(">H", 1)))
     return netlink.nest(
         1, netlink.text(1, "log"), netlink.nest(2, *(netlink.attribute(*each) for each in values))
@@ -32,27 +35,31 @@ def log_statement() -> bytes:
 
 
 def open_log() -> socket.socket:
-    """Return a socket that gets what is logged in this thread's network namespace; raises NetlinkError."""
+    """Open a socket that receives the packets logged in this thread's network namespace.
+
+    Raises:
+        NetlinkError: The socket cannot subscribe to the log group.
+    """
     body = b"\0\0" + _GROUP + netlink.attribute(_COMMAND, _BIND)
-    made = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_NETFILTER)
+    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_NETFILTER)
     try:
-        made.send(netlink.message(_CONFIG, netlink.REQUEST | netlink.ACK, 1, body))
-        # Rules that the process before us left may have logged a packet first.
-        number, _detail = netlink.failure(next(netlink.messages(made.recv(4096)))) or (0, "")
+        sock.send(netlink.message(_CONFIG, netlink.REQUEST | netlink.ACK, 1, body))
+        # The first message may be a packet that was logged by the rules of a previous process.
+        number, _detail = netlink.failure(next(netlink.messages(sock.recv(4096)))) or (0, "")
     except OSError as error:
         number = error.errno or 0
     if number:
-        made.close()
+        sock.close()
         raise netlink.NetlinkError("nfnetlink_log", number)
-    return made
+    return sock
 
 
 class PacketLog:
-    """Calls `logged` with the destination of each packet that a socket of `open_log` gets, until closed."""
+    """Calls `on_packet` with the destination of each packet received on a socket from `open_log`."""
 
-    def __init__(self, source: socket.socket, logged: Callable[[Frontend], None]) -> None:
+    def __init__(self, source: socket.socket, on_packet: Callable[[Frontend], None]) -> None:
         self._source = source
-        self._logged = logged
+        self._logged = on_packet
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(source, self._read)
 
@@ -62,17 +69,20 @@ class PacketLog:
         self._source.close()
 
     def _read(self) -> None:
-        # Nothing is left, or some were lost (ENOBUFS): their senders try again.
+        # The queue is empty, or packets were lost (ENOBUFS). The senders of lost packets will retry.
         with suppress(OSError):
-            for _ in range(_DRAIN):
-                for answer in netlink.messages(self._source.recv(8192)):
-                    packet = netlink.attributes(answer.body, 4).get(_PAYLOAD, b"")
-                    if answer.type == _PACKET and (frontend := destination_of(packet)):
+            for _ in range(_MAX_READS_PER_WAKEUP):
+                for message in netlink.messages(self._source.recv(8192)):
+                    packet = netlink.attributes(message.body, 4).get(_PAYLOAD, b"")
+                    if message.type == _PACKET and (frontend := destination_of(packet)):
                         self._logged(frontend)
 
 
 def destination_of(packet: bytes) -> Frontend | None:
-    """Return where an IP packet goes (RFC 791, RFC 8200); None if it is no plain TCP, UDP or SCTP."""
+    """Return the destination address, protocol and port of an IP packet (RFC 791, RFC 8200).
+
+    Return None if the IP header is not directly followed by TCP, UDP or SCTP.
+    """
     try:
         if packet[0] >> 4 == 4:
             family = socket.AF_INET

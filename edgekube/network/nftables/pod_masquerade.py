@@ -1,8 +1,8 @@
-"""
-Masquerades pods' IPv4 and IPv6 traffic to addresses outside the cluster.
+"""Masquerades IPv4 and IPv6 traffic from pods to addresses outside the cluster.
 
-Where a pod has hostPorts, the node reaches it from 127.0.0.0/8 too. That takes route_localnet on the pod's
-interface, by which the pod would reach whatever listens on the node's 127.0.0.1 (CVE-2020-8558), but for `guard`.
+The node can also reach a pod's hostPorts at 127.0.0.0/8. This requires route_localnet on the pod's interface,
+which would let the pod reach any program that listens on the node's 127.0.0.1 (CVE-2020-8558). The `guard`
+chain blocks that traffic.
 """
 
 from edgekube.network.netlink.messages import NetfilterSocket
@@ -39,7 +39,7 @@ def program(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: bo
     source = family.source(FIRST)
     destination = family.destination(FIRST)
     change = Transaction(TABLE, family=family.number)
-    change.start_afresh("edgekube: pods")
+    change.recreate_table("edgekube: pods")
     change.add_chain("postrouting", hook=Hook("nat", POSTROUTING, 100))
     excluded = (cluster_cidr, *_LINK_SCOPE_CIDRS[family.name])
     to_outside = [destination + match_cidr(cidr, equal=False) for cidr in excluded]
@@ -50,7 +50,7 @@ def program(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: bo
         *to_outside,
         counter(),
         masquerade(),
-        comment="pods to the world",
+        comment="pods to outside the cluster",
     )
     write_site_rules(change, family, pod_cidr=pod_cidr, service_cidr=service_cidr)
     write_source_check(change, family, cluster_cidr, service_cidr)
@@ -59,16 +59,23 @@ def program(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: bo
         change.add_rule("postrouting", *leaving, counter(), masquerade(), comment="this node to hostPorts")
         change.add_chain("guard", hook=Hook("filter", PREROUTING, _RAW))
         foreign = (destination, match_cidr(family.loopback), match_input_interface("lo", equal=False))
-        change.add_rule("guard", *foreign, counter(), drop(), comment="127.0.0.0/8 is this node's alone")
+        change.add_rule("guard", *foreign, counter(), drop(), comment="only this node may reach 127.0.0.0/8")
     with NetfilterSocket() as netlink:
         change.commit(netlink)
 
 
 def ensure(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: bool = False) -> None:
-    """Make the table if it is not whole: another program may have flushed it."""
-    wanted = 1 + SITE_RULES + count_source_check(cluster_cidr, service_cidr) + (2 if loopback else 0)
+    """Recreate the table if rules are missing, because another program may have flushed it.
+
+    Args:
+        pod_cidr: The CIDR of this node's pods. It selects the address family.
+        cluster_cidr: The CIDR of all pods in the same family.
+        service_cidr: The CIDR of Services in the same family, or "" if there is none.
+        loopback: Whether to include the rules that let the node reach hostPorts at 127.0.0.0/8.
+    """
+    expected_rules = 1 + SITE_RULES + count_source_check(cluster_cidr, service_cidr) + (2 if loopback else 0)
     with NetfilterSocket() as netlink:
-        if count_rules(netlink, TABLE, family=family_of(pod_cidr).number) == wanted:
+        if count_rules(netlink, TABLE, family=family_of(pod_cidr).number) == expected_rules:
             return
     program(pod_cidr, cluster_cidr, service_cidr, loopback=loopback)
 

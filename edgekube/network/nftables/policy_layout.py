@@ -1,11 +1,16 @@
-"""
-How NetworkPolicies are expressed in nftables: a table in each family with two base chains at the forward hook.
+"""Translates NetworkPolicies into nftables chains, sets and rules.
 
-Pure: these functions only write messages into a Transaction. `nft list table ip edgekube-policies`
-shows: `isolated-egress` and `isolated-ingress` (pod's address : goto the chain of those that the
-same policies are about), a chain for each policy and direction that accepts what it lets through,
-a set for each selector of peers. The node's own traffic passes `output` and `input`, which are
-not hooked: it is never judged. Peers come and go by elements, chains change with their policy.
+Each IP family has one table with two base chains at the forward hook. The node's own traffic passes through
+the input and output hooks, so it is never filtered. `nft list table ip edgekube-policies` shows:
+
+- The maps `isolated-egress` and `isolated-ingress`, which map a pod's address to a chain. Pods that are
+  selected by the same policies share that chain.
+- One chain for each policy and direction, which accepts the traffic that the policy allows.
+- One set for each peer selector.
+
+When peers change, only set elements are updated. A chain changes only when its policy changes.
+
+The functions in this module do no I/O. They only add messages to a `Transaction`.
 """
 
 from collections.abc import Iterator, Mapping
@@ -38,60 +43,65 @@ from edgekube.network.policy import (
 TABLE = "edgekube-policies"
 SELF_TRAFFIC = "itself"
 FIXED_RULES = 6
-"""How many rules `write_base_rules` writes."""
-_LONGEST = 200
-"""Bytes a name may take before it is cut; the kernel's limit is 256."""
+"""The number of rules that `write_base_rules` writes."""
+_MAX_NAME_BYTES = 200
+"""The length above which a name is shortened with a hash. The kernel's limit is 256 bytes."""
 _PRIORITIES = {Direction.EGRESS: -1, Direction.INGRESS: 0}
-"""Outgoing is judged first: `accept` ends one base chain, the other one still follows."""
+"""Egress is checked first. An `accept` ends only that base chain, so the ingress chain still runs."""
 
 Keys = frozenset[bytes]
 
 
 def policies_of_family(desired: DesiredPolicies, family: AddressFamily) -> DesiredPolicies:
-    """Return what of the policies is about addresses of a family; nothing if no pod with one is isolated."""
-    ours = family.__contains__
-    isolated = {pod: names for pod, names in desired.isolated.items() if ours(pod.address)}
+    """Restrict the policies to the addresses of one IP family.
+
+    The result is empty if no isolated pod has an address in that family.
+    """
+    in_family = family.__contains__
+    isolated = {pod: names for pod, names in desired.isolated.items() if in_family(pod.address)}
     if not isolated:
         return DesiredPolicies()
     return DesiredPolicies(
         isolated=isolated,
         policies={
-            policy: tuple(replace(grant, cidrs=tuple(filter(ours, grant.cidrs))) for grant in grants)
-            for policy, grants in desired.policies.items()
+            policy: tuple(replace(rule, cidrs=tuple(filter(in_family, rule.cidrs))) for rule in allow_rules)
+            for policy, allow_rules in desired.policies.items()
         },
-        addresses={name: frozenset(filter(ours, held)) for name, held in desired.addresses.items()},
+        addresses={
+            name: frozenset(filter(in_family, members)) for name, members in desired.addresses.items()
+        },
         port_sets={
-            name: frozenset(place for place in held if ours(place.address))
-            for name, held in desired.port_sets.items()
+            name: frozenset(pod_port for pod_port in members if in_family(pod_port.address))
+            for name, members in desired.port_sets.items()
         },
         descriptions=desired.descriptions,
     )
 
 
 def isolated_pods_map(direction: Direction) -> str:
-    """Return the name of the map of isolated pods."""
+    """Return the name of the map that contains the pods isolated in one direction."""
     return f"isolated-{direction.value}"
 
 
 def chain_of(policy: Policy) -> str:
-    """Return the policy's chain."""
+    """Return the name of a policy's chain."""
     name = str(policy)
-    return name if len(name) <= _LONGEST else f"{name[:_LONGEST]}-{_digest(name)}"
+    return name if len(name) <= _MAX_NAME_BYTES else f"{name[:_MAX_NAME_BYTES]}-{_digest(name)}"
 
 
 def pods_chain_of(direction: Direction, policies: tuple[Policy, ...]) -> str:
-    """Return the chain of the pods that these policies are about."""
+    """Return the name of the chain for pods that are selected by exactly these policies."""
     return f"pods-{direction.value}-{_digest(' '.join(map(str, policies)))}"
 
 
 def peers_set_of(name: str) -> str:
-    """Return the set of peers."""
+    """Return the nftables name of a set of peer addresses."""
     return f"peers-{name}"
 
 
 def ports_set_of(name: str) -> str:
-    """Return the set of named ports."""
-    return f"ports-{name}" if len(name) <= _LONGEST else f"ports-{_digest(name)}"
+    """Return the nftables name of a set of named ports."""
+    return f"ports-{name}" if len(name) <= _MAX_NAME_BYTES else f"ports-{_digest(name)}"
 
 
 def _digest(text: str) -> str:
@@ -100,26 +110,27 @@ def _digest(text: str) -> str:
 
 @dataclass(frozen=True)
 class PolicyTable:
-    """Contents of the table of one family for the desired policies."""
+    """The chains, maps and sets that enforce the desired policies for one IP family."""
 
     desired: DesiredPolicies = field(default_factory=DesiredPolicies)
     family: AddressFamily = FAMILIES[0]
 
     @cached_property
     def groups(self) -> dict[str, tuple[Policy, ...]]:
-        """Chains of pods, and the policies' chains they visit."""
+        """The policies that each pod chain jumps to, by chain name."""
         return {pods_chain_of(pod.direction, names): names for pod, names in self.desired.isolated.items()}
 
     @cached_property
     def chains(self) -> dict[str, tuple[Direction, tuple[AllowRule, ...]]]:
-        """Chains of policies."""
+        """The direction and the allow rules of each policy, by chain name."""
         return {
-            chain_of(policy): (policy.direction, grants) for policy, grants in self.desired.policies.items()
+            chain_of(policy): (policy.direction, allow_rules)
+            for policy, allow_rules in self.desired.policies.items()
         }
 
     @cached_property
     def pods(self) -> dict[tuple[str, bytes], str]:
-        """(map, key) → chain of the isolated pods."""
+        """The chain of each isolated pod, keyed by map name and packed pod address."""
         return {
             (isolated_pods_map(pod.direction), nft.address_key(pod.address)): pods_chain_of(
                 pod.direction, names
@@ -128,22 +139,24 @@ class PolicyTable:
         }
 
     @cached_property
-    def itself(self) -> Keys:
-        """Pairs of every isolated pod's address with itself."""
+    def self_pairs(self) -> Keys:
+        """The (source, destination) keys that match traffic from each isolated pod to itself."""
         return frozenset(key * 2 for _map, key in self.pods)
 
     @cached_property
     def sets(self) -> dict[str, frozenset[str] | frozenset[PodPort]]:
-        """Sets by name."""
-        peers = {peers_set_of(name): held for name, held in self.desired.addresses.items()}
-        return {**peers, **{ports_set_of(name): held for name, held in self.desired.port_sets.items()}}
+        """The members of each peer set and port set, by nftables name."""
+        peers = {peers_set_of(name): members for name, members in self.desired.addresses.items()}
+        return {**peers, **{ports_set_of(name): members for name, members in self.desired.port_sets.items()}}
 
     def count(self) -> tuple[int, Mapping[str, int]]:
-        """Return the number of rules, and of elements by set."""
+        """Return the expected number of rules, and the expected number of elements in each set."""
         rules = FIXED_RULES + sum(len(names) + 1 for names in self.groups.values())
-        rules += sum(len(_conditions(grant)) for _way, grants in self.chains.values() for grant in grants)
+        rules += sum(
+            len(_conditions(rule)) for _direction, allow_rules in self.chains.values() for rule in allow_rules
+        )
         elements = {name: len(held) for name, held in self.sets.items()}
-        elements[SELF_TRAFFIC] = len(self.itself)
+        elements[SELF_TRAFFIC] = len(self.self_pairs)
         for direction in Direction:
             name = isolated_pods_map(direction)
             elements[name] = sum(1 for held, _key in self.pods if held == name)
@@ -151,7 +164,7 @@ class PolicyTable:
 
 
 def write_base_rules(change: Transaction, family: AddressFamily = FAMILIES[0]) -> None:
-    """Write what is there whatever the policies are, into an empty table."""
+    """Write the chains and sets that do not depend on any policy into an empty table."""
     change.add_set(SELF_TRAFFIC, [family.field, family.field])
     for direction, priority in _PRIORITIES.items():
         change.add_verdict_map(isolated_pods_map(direction), [family.field])
@@ -173,54 +186,60 @@ def write_base_rules(change: Transaction, family: AddressFamily = FAMILIES[0]) -
 
 
 def write_change(change: Transaction, old: PolicyTable, new: PolicyTable) -> None:
-    """Write what turns `old` into `new`."""
-    fresh = {name: held for name, held in new.sets.items() if name not in old.sets}
-    for name in fresh:
+    """Add the operations that turn one policy table into another to a transaction.
+
+    Args:
+        change: The transaction to add the operations to.
+        old: The table that is currently in the kernel.
+        new: The desired table.
+    """
+    new_sets = {name: held for name, held in new.sets.items() if name not in old.sets}
+    for name in new_sets:
         change.add_set(name, _key_of(name, new.family))
-    altered = {name for name in new.chains.keys() & old.chains.keys() if new.chains[name] != old.chains[name]}
+    changed = {name for name in new.chains.keys() & old.chains.keys() if new.chains[name] != old.chains[name]}
     added = [*(new.chains.keys() - old.chains.keys()), *(new.groups.keys() - old.groups.keys())]
-    gone = [*(old.groups.keys() - new.groups.keys()), *(old.chains.keys() - new.chains.keys())]
+    removed = [*(old.groups.keys() - new.groups.keys()), *(old.chains.keys() - new.chains.keys())]
     for chain in sorted(added):
         change.add_chain(chain)
-    for chain in (*gone, *sorted(altered)):
+    for chain in (*removed, *sorted(changed)):
         change.flush_chain(chain)
-    _take_out(change, old, new)
-    for chain in sorted(altered | (new.chains.keys() - old.chains.keys())):
+    _remove_elements(change, old, new)
+    for chain in sorted(changed | (new.chains.keys() - old.chains.keys())):
         _write_policy(change, chain, new)
     for chain in sorted(new.groups.keys() - old.groups.keys()):
         _write_group(change, chain, new.groups[chain])
-    _put_in(change, old, new)
-    for chain in gone:
+    _add_elements(change, old, new)
+    for chain in removed:
         change.delete_chain(chain)
     for name in old.sets.keys() - new.sets.keys():
         change.delete_set(name)
 
 
-def _take_out(change: Transaction, old: PolicyTable, new: PolicyTable) -> None:
+def _remove_elements(change: Transaction, old: PolicyTable, new: PolicyTable) -> None:
     for name in old.sets.keys() & new.sets.keys():
         change.delete_elements(name, _keys(old.sets[name] - new.sets[name]))
-    change.delete_elements(SELF_TRAFFIC, old.itself - new.itself)
+    change.delete_elements(SELF_TRAFFIC, old.self_pairs - new.self_pairs)
     for direction in Direction:
         name = isolated_pods_map(direction)
         keys = [
             key
-            for (held, key), chain in old.pods.items()
-            if held == name and new.pods.get((held, key)) != chain
+            for (map_name, key), chain in old.pods.items()
+            if map_name == name and new.pods.get((map_name, key)) != chain
         ]
         change.delete_elements(name, keys)
 
 
-def _put_in(change: Transaction, old: PolicyTable, new: PolicyTable) -> None:
+def _add_elements(change: Transaction, old: PolicyTable, new: PolicyTable) -> None:
     empty: frozenset[str] = frozenset()
-    for name, held in new.sets.items():
-        change.add_elements(name, _keys(held - old.sets.get(name, empty)))
-    change.add_elements(SELF_TRAFFIC, new.itself - old.itself)
+    for name, entry in new.sets.items():
+        change.add_elements(name, _keys(entry - old.sets.get(name, empty)))
+    change.add_elements(SELF_TRAFFIC, new.self_pairs - old.self_pairs)
     for direction in Direction:
         name = isolated_pods_map(direction)
         verdicts = [
             (key, nft.goto_chain(chain))
-            for (held, key), chain in new.pods.items()
-            if held == name and old.pods.get((held, key)) != chain
+            for (entry, key), chain in new.pods.items()
+            if entry == name and old.pods.get((entry, key)) != chain
         ]
         change.add_verdicts(name, verdicts)
 
@@ -229,58 +248,65 @@ def _write_group(change: Transaction, chain: str, policies: tuple[Policy, ...]) 
     for policy in policies:
         change.add_rule(chain, nft.jump(chain_of(policy)))
     names = ", ".join(policy.name for policy in policies)
-    change.add_rule(chain, nft.counter(), nft.drop(), comment=f"not let through by {names}"[:120])
+    change.add_rule(chain, nft.counter(), nft.drop(), comment=f"not allowed by {names}"[:120])
 
 
 def _write_policy(change: Transaction, chain: str, layout: PolicyTable) -> None:
-    direction, grants = layout.chains[chain]
+    direction, allow_rules = layout.chains[chain]
     family = layout.family
-    titles = layout.desired.descriptions
+    descriptions = layout.desired.descriptions
     peer = (family.source if direction is Direction.INGRESS else family.destination)(nft.FIRST)
-    for grant in grants:
-        for who, where in _conditions(grant):
-            words: list[bytes] = []
-            if isinstance(who, str):
-                words += [peer, nft.lookup(peers_set_of(who))]
-            elif who:
-                words += [peer, nft.lookup(ANONYMOUS_SET, set_id=change.anonymous_ranges(who))]
-            words += _port_words(where, family)
-            about = [titles[name] for name in (who, where) if isinstance(name, str) and name in titles]
-            change.add_rule(chain, *words, nft.counter(), nft.accept(), comment=", ".join(about))
+    for rule in allow_rules:
+        for peers, ports in _conditions(rule):
+            expressions: list[bytes] = []
+            if isinstance(peers, str):
+                expressions += [peer, nft.lookup(peers_set_of(peers))]
+            elif peers:
+                expressions += [peer, nft.lookup(ANONYMOUS_SET, set_id=change.anonymous_ranges(peers))]
+            expressions += _port_expressions(ports, family)
+            selectors = [
+                descriptions[name]
+                for name in (peers, ports)
+                if isinstance(name, str) and name in descriptions
+            ]
+            change.add_rule(chain, *expressions, nft.counter(), nft.accept(), comment=", ".join(selectors))
 
 
 def _conditions(
-    grant: AllowRule,
+    rule: AllowRule,
 ) -> list[tuple[str | tuple[str, ...] | None, str | PortRange | None]]:
-    """Return what a rule each asks: a set of peers, or CIDRs, or nothing; ports, or a set of them, or nothing."""
-    who: list[str | tuple[str, ...] | None] = (
-        [None] if grant.any_peer else [*grant.peers, *([grant.cidrs] if grant.cidrs else [])]
+    """Split an allow rule into (peers, ports) pairs, one for each nftables rule.
+
+    The peers are a set name or CIDRs. The ports are a set name or a range. None matches everything.
+    """
+    peers: list[str | tuple[str, ...] | None] = (
+        [None] if rule.any_peer else [*rule.peers, *([rule.cidrs] if rule.cidrs else [])]
     )
-    where: list[str | PortRange | None] = [*grant.ports, *grant.port_sets] or [None]
-    return list(product(who, where))
+    ports: list[str | PortRange | None] = [*rule.ports, *rule.port_sets] or [None]
+    return list(product(peers, ports))
 
 
-def _port_words(where: str | PortRange | None, family: AddressFamily) -> Iterator[bytes]:
-    if isinstance(where, str):
+def _port_expressions(ports: str | PortRange | None, family: AddressFamily) -> Iterator[bytes]:
+    if isinstance(ports, str):
         after = nft.FIRST + family.registers
         yield family.destination(nft.FIRST)
         yield nft.load_protocol(after)
         yield nft.load_port(after + 1)
-        yield nft.lookup(ports_set_of(where))
-    elif where is not None:
-        yield nft.match_protocol(where.transport)
-        if (where.first, where.last) != (0, LAST_PORT):
-            yield nft.match_ports(where.first, where.last)
+        yield nft.lookup(ports_set_of(ports))
+    elif ports is not None:
+        yield nft.match_protocol(ports.transport)
+        if (ports.first, ports.last) != (0, LAST_PORT):
+            yield nft.match_ports(ports.first, ports.last)
 
 
 def _key_of(name: str, family: AddressFamily) -> list[DataType]:
     return [family.field, PROTOCOL, PORT] if name.startswith("ports-") else [family.field]
 
 
-def _keys(held: frozenset[str] | frozenset[PodPort]) -> list[bytes]:
+def _keys(members: frozenset[str] | frozenset[PodPort]) -> list[bytes]:
     return [
         nft.address_key(item)
         if isinstance(item, str)
         else nft.address_key(item.address) + nft.transport_key(item.transport) + nft.port_key(item.port)
-        for item in held
+        for item in members
     ]

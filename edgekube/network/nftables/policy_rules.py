@@ -1,4 +1,7 @@
-"""PolicyRules in the kernel: table `edgekube-policies` of family ip, and of ip6 if need be; no subprocess."""
+"""Enforces NetworkPolicies with the nftables table `edgekube-policies`.
+
+There is one table for IPv4 and, if needed, one for IPv6. The module uses netlink and starts no subprocess.
+"""
 
 import errno
 
@@ -17,46 +20,50 @@ from edgekube.network.policy import DesiredPolicies
 
 
 class NftablesPolicyRules:
-    """
-    Programs the network namespace the process runs in; a family without policies has no table.
+    """Implements `PolicyRules` with nftables in this process's network namespace.
 
-    A step is one atomic netlink batch for both.
+    An IP family without policies has no table. Each call changes both families in one atomic netlink batch.
     """
 
     def __init__(self, *, table: str = TABLE) -> None:
         self.kernel = KernelTable(table)
         self._layouts: dict[int, PolicyTable] = {}
-        """By family, of those that have a table."""
+        """The programmed table of each IP family that has one, by family number."""
 
     async def replace(self, desired: DesiredPolicies) -> None:
-        """Build the tables anew."""
-        await self.kernel.do(lambda: self._program(desired, afresh=True))
+        """Rebuild the policy tables from scratch."""
+        await self.kernel.run_in_thread(lambda: self._program(desired, rebuild=True))
 
     async def change(self, desired: DesiredPolicies) -> None:
-        """Write the difference."""
-        await self.kernel.do(lambda: self._program(desired, afresh=False))
+        """Apply only the difference between the programmed policies and `desired`."""
+        await self.kernel.run_in_thread(lambda: self._program(desired, rebuild=False))
 
     async def intact(self) -> bool:
-        """Compare the kernel's ruleset generation with the last one seen; if it moved, count our rules."""
-        return await self.kernel.do(lambda: not self._layouts or self.kernel.holds(self._count))
+        """Return whether the policy rules are still in the kernel.
+
+        The rules are counted only if the kernel's ruleset generation has changed since the last check.
+        """
+        return await self.kernel.run_in_thread(
+            lambda: not self._layouts or self.kernel.is_intact(self._count)
+        )
 
     async def clear(self) -> None:
-        """Remove the tables."""
+        """Remove the policy tables of both IP families."""
         await self.replace(DesiredPolicies())
 
     def close(self) -> None:
-        """Let the socket and the thread go; the rules stay in the kernel."""
+        """Close the socket and stop the worker thread. The rules stay in the kernel."""
         self.kernel.close()
 
     def _count(self) -> dict[int, TableSize]:
         return {number: layout.count() for number, layout in self._layouts.items()}
 
-    def _program(self, desired: DesiredPolicies, *, afresh: bool) -> None:
+    def _program(self, desired: DesiredPolicies, *, rebuild: bool) -> None:
         layouts = {family: PolicyTable(policies_of_family(desired, family), family) for family in FAMILIES}
         changes = {
-            family: self._change(family, layout, afresh=afresh)
+            family: self._change(family, layout, rebuild=rebuild)
             for family, layout in layouts.items()
-            if afresh or layout.desired or family.number in self._layouts
+            if rebuild or layout.desired or family.number in self._layouts
         }
         try:
             self.kernel.commit(*changes.values())
@@ -67,13 +74,13 @@ class NftablesPolicyRules:
             self.kernel.commit(*(change for family, change in changes.items() if family is IPV4_FAMILY))
         self._layouts = {family.number: layout for family, layout in layouts.items() if layout.desired}
 
-    def _change(self, family: AddressFamily, layout: PolicyTable, *, afresh: bool) -> Transaction:
+    def _change(self, family: AddressFamily, layout: PolicyTable, *, rebuild: bool) -> Transaction:
         change = Transaction(self.kernel.table, family=family.number)
         old = self._layouts.get(family.number)
         if not layout.desired:
             change.discard_table()
-        elif afresh or old is None:
-            change.start_afresh("edgekube: network policies")
+        elif rebuild or old is None:
+            change.recreate_table("edgekube: network policies")
             write_base_rules(change, family)
             write_change(change, PolicyTable(family=family), layout)
         else:

@@ -1,4 +1,4 @@
-"""Notifications of changes to nftables rules, whichever program makes them (NFNLGRP_NFTABLES)."""
+"""Watches for changes to nftables rules by any program (netlink group NFNLGRP_NFTABLES)."""
 
 import asyncio
 import logging
@@ -17,19 +17,19 @@ log = logging.getLogger(__name__)
 
 _GENERATION = struct.pack("=H", NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_NEWGEN)
 _FILTER = (
-    (0x28, 0, 0, 4),  # Load the message's type,
+    (0x28, 0, 0, 4),  # Load the message type.
     (0x15, 0, 1, int.from_bytes(_GENERATION, "big")),
-    (0x06, 0, 0, 0xFFFF),  # take the one that ends a batch,
-    (0x06, 0, 0, 0),  # and leave out all that tell of its tables, rules and elements.
+    (0x06, 0, 0, 0xFFFF),  # Accept the message that ends a batch.
+    (0x06, 0, 0, 0),  # Drop the messages about individual tables, rules and elements.
 )
-_READ = 1 << 12
+_READ_BYTES = 1 << 12
 
 
 class RulesetMonitor:
-    """
-    Calls `changed` after each committed batch in the network namespace of the thread that makes it, ours too.
+    """Calls `changed` after any program, including edgekube, commits an nftables transaction.
 
-    A kernel without netfilter has nothing to tell: it never does.
+    It watches the network namespace of the thread that enters the context. On a kernel without netfilter,
+    `changed` is never called.
     """
 
     def __init__(self, changed: Callable[[], None]) -> None:
@@ -39,16 +39,16 @@ class RulesetMonitor:
     async def __aenter__(self) -> Self:
         kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
         try:
-            made = socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER)
+            sock = socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER)
         except OSError as error:
-            log.warning("changes of packet rules cannot be followed: %s", error.strerror)
+            log.warning("cannot watch for changes to nftables rules: %s", error.strerror)
             return self
-        self._socket = made
-        # Without an address of its own the kernel takes it for the sender's and leaves it out.
-        made.bind((0, 0))
-        attach_filter(made, _FILTER)
-        made.setsockopt(SOL_NETLINK, NETLINK_ADD_MEMBERSHIP, NFNLGRP_NFTABLES)
-        asyncio.get_running_loop().add_reader(made.fileno(), self._read, made)
+        self._socket = sock
+        # The kernel would mistake an unbound socket for the sender and send it no notifications.
+        sock.bind((0, 0))
+        attach_filter(sock, _FILTER)
+        sock.setsockopt(SOL_NETLINK, NETLINK_ADD_MEMBERSHIP, NFNLGRP_NFTABLES)
+        asyncio.get_running_loop().add_reader(sock.fileno(), self._read, sock)
         return self
 
     async def __aexit__(self, *_error: object) -> None:
@@ -56,13 +56,13 @@ class RulesetMonitor:
             asyncio.get_running_loop().remove_reader(self._socket.fileno())
             self._socket.close()
 
-    def _read(self, made: socket.socket) -> None:
+    def _read(self, sock: socket.socket) -> None:
         while True:
             try:
-                made.recv(_READ)
+                sock.recv(_READ_BYTES)
             except BlockingIOError:
                 break
             except OSError:
-                # Some were lost (ENOBUFS): as good as one.
+                # Notifications were lost (ENOBUFS), which also means that the rules changed.
                 continue
         self._changed()

@@ -1,8 +1,8 @@
-"""
-nftables chains of Services: one per frontend, with a rule that picks a backend from the map `endpoints`.
+"""Writes the nftables chains that choose a backend for each Service frontend.
 
-Where clients keep their backend (affinity) each backend has a chain and a set of clients, too; where pods
-and this node get other backends than outsiders do, there is a chain `inside-…`.
+Each frontend has a chain with a rule that picks a backend from the map `endpoints`. With session affinity,
+each backend also has its own chain and a set of client addresses. If pods and the node use different backends
+than external clients, the frontend has a second chain named `inside-...`.
 """
 
 from collections.abc import Sequence
@@ -14,13 +14,13 @@ from edgekube.network.nftables.families import AddressFamily
 from edgekube.network.nftables.transaction import ANONYMOUS_SET, Transaction
 
 MASQUERADE_MARK = 0x4000
-"""The packet mark for it, kube-proxy's own."""
+"""The packet mark that requests masquerading. kube-proxy uses the same bit."""
 _AFFINITY_SIZE = 65536
-"""Clients remembered per endpoint at most."""
+"""The maximum number of clients that session affinity remembers for each endpoint."""
 
 
 def chain_of(frontend: Frontend) -> str:
-    """Return the frontend's chain: nft(8) reads no colons in names."""
+    """Return the name of a frontend's chain. Colons are replaced, because nft(8) cannot parse them."""
     address, transport, port = frontend
     if address in ANY_ADDRESSES:
         return f"node-port-{_NAMES[transport]}/{port}"
@@ -31,17 +31,17 @@ _NAMES = {transport: transport.name.lower() for transport in Transport}
 
 
 def internal_chain_of(chain: str) -> str:
-    """Return the chain for pods and this node, where they get other backends."""
+    """Return the name of the chain for connections from pods and from this node."""
     return f"inside-{chain}"
 
 
 def endpoint_chain_of(chain: str, backend: Backend) -> str:
-    """Return the chain, and the set of clients, of one backend of a frontend with affinity."""
+    """Return the name of a backend's chain and client set, which are used for session affinity."""
     return f"endpoint-{chain}-{backend.address.replace(':', '_')}/{backend.port}"
 
 
 def has_chain(forwarding: ForwardingRule) -> bool:
-    """Tell whether a frontend needs a chain; one without backends is only refused."""
+    """Return whether a frontend needs a chain. A frontend that only rejects connections does not."""
     return bool(
         forwarding.backends
         or forwarding.internal_backends
@@ -50,11 +50,11 @@ def has_chain(forwarding: ForwardingRule) -> bool:
     )
 
 
-Spreads = dict[str, tuple[Backend, ...]]
+BackendsByChain = dict[str, tuple[Backend, ...]]
 
 
-def _spreads(chain: str, forwarding: ForwardingRule | None) -> Spreads:
-    """Return the chains and the backends each spreads connections over."""
+def _backends_by_chain(chain: str, forwarding: ForwardingRule | None) -> BackendsByChain:
+    """Return the chains of a frontend, each with the backends that it balances over."""
     if forwarding is None or not has_chain(forwarding):
         return {}
     if forwarding.internal_backends:
@@ -63,18 +63,18 @@ def _spreads(chain: str, forwarding: ForwardingRule | None) -> Spreads:
 
 
 def _endpoints(chain: str, forwarding: ForwardingRule | None) -> dict[str, tuple[Backend, int]]:
-    """Return the chains of single backends, with the seconds their sets keep clients."""
+    """Return the backend and affinity timeout (in seconds) of each per-backend chain."""
     if forwarding is None or not forwarding.affinity_seconds:
         return {}
     return {
         endpoint_chain_of(name, backend): (backend._replace(local=False), forwarding.affinity_seconds)
-        for name, backends in _spreads(chain, forwarding).items()
+        for name, backends in _backends_by_chain(chain, forwarding).items()
         for backend in backends
     }
 
 
 def rule_count(forwarding: ForwardingRule) -> int:
-    """Return how many rules `Frontends.write` writes."""
+    """Return the number of rules that `ServiceChains.write` creates for a frontend."""
     if not has_chain(forwarding):
         return 0
     count = (forwarding.source_ranges != ()) + (2 if forwarding.internal_backends else 0)
@@ -84,69 +84,87 @@ def rule_count(forwarding: ForwardingRule) -> int:
     return count + (forwarding.masquerade if forwarding.backends else 1)
 
 
-def _look(forwarding: ForwardingRule) -> tuple[object, ...]:
-    """Return what a frontend's rules depend on: of backends that are in the map only how many there are."""
-    told = forwarding
-    ends = (
-        (told.backends, told.internal_backends)
-        if told.affinity_seconds
-        else (len(told.backends), len(told.internal_backends))
+def _rule_inputs(forwarding: ForwardingRule) -> tuple[object, ...]:
+    """Return the values that a frontend's rules depend on.
+
+    Without session affinity, the backends are in the endpoint map, so only their count matters.
+    """
+    rule = forwarding
+    backends = (
+        (rule.backends, rule.internal_backends)
+        if rule.affinity_seconds
+        else (len(rule.backends), len(rule.internal_backends))
     )
     return (
-        told.name,
-        told.affinity_seconds,
-        told.masquerade,
-        told.source_ranges,
-        told.drop_without_backends,
-        told.random,
-        ends,
+        rule.name,
+        rule.affinity_seconds,
+        rule.masquerade,
+        rule.source_ranges,
+        rule.drop_without_backends,
+        rule.random,
+        backends,
     )
 
 
 class ServiceChains:
-    """Writes the chains of frontends, and their backends into the endpoint map."""
+    """Writes the chains of Service frontends and adds their backends to the endpoint map."""
 
     def __init__(self, family: AddressFamily, cluster_cidr: str) -> None:
         self.endpoints = EndpointMap(family)
         self._family = family
         self._source = family.source(nft.FIRST)
-        pods = nft.match_cidr(cluster_cidr) if cluster_cidr else nft.cmp(family.nobody)
+        pods = nft.match_cidr(cluster_cidr) if cluster_cidr else nft.cmp(family.unspecified)
         self._from_pods = self._source + pods
         self._to_endpoint = nft.lookup(ENDPOINTS, into=nft.FIRST) + nft.counter() + family.dnat
 
     def write(
         self, change: Transaction, frontend: Frontend, old: ForwardingRule | None, new: ForwardingRule | None
     ) -> None:
-        """Write the difference between `old` and `new`, either of which may be None; maps of frontends are not changed."""
+        """Add the changes to one frontend's chains to a transaction.
+
+        The maps that lead to these chains are not changed.
+
+        Args:
+            change: The transaction to add the changes to.
+            old: The currently programmed rule, or None if the frontend is new.
+            new: The desired rule, or None to remove the frontend.
+        """
         chain = chain_of(frontend)
-        had = _spreads(chain, old)
-        has = _spreads(chain, new)
-        starts = self._move(had, has, old=old, new=new)
-        if old is not None and new is not None and _look(old) == _look(new):
+        old_chains = _backends_by_chain(chain, old)
+        new_chains = _backends_by_chain(chain, new)
+        starts = self._update_endpoint_map(old_chains, new_chains, old=old, new=new)
+        if old is not None and new is not None and _rule_inputs(old) == _rule_inputs(new):
             return
-        for name in had:
+        for name in old_chains:
             change.flush_chain(name)
-        for name in has:
-            if name not in had:
+        for name in new_chains:
+            if name not in old_chains:
                 change.add_chain(name)
         if (old is not None and old.affinity_seconds) or (new is not None and new.affinity_seconds):
             before = _endpoints(chain, old)
             after = _endpoints(chain, new)
             self._write_endpoints(change, before, after, transport=frontend.transport)
-        if new is not None and has:
-            self._write_entrance(change, chain, new)
-            self._write_choice(change, has, new, transport=frontend.transport, starts=starts)
-        for name in had:
-            if name not in has:
+        if new is not None and new_chains:
+            self._write_source_rules(change, chain, new)
+            self._write_backend_selection(
+                change, new_chains, new, transport=frontend.transport, starts=starts
+            )
+        for name in old_chains:
+            if name not in new_chains:
                 change.delete_chain(name)
 
-    def _move(
-        self, had: Spreads, has: Spreads, *, old: ForwardingRule | None, new: ForwardingRule | None
+    def _update_endpoint_map(
+        self,
+        old_chains: BackendsByChain,
+        new_chains: BackendsByChain,
+        *,
+        old: ForwardingRule | None,
+        new: ForwardingRule | None,
     ) -> dict[str, bytes]:
-        """Bring the map of endpoints up to date; return each chain's first number there, packed."""
-        # With affinity backends are in chains of their own.
-        before = had if old is not None and not old.affinity_seconds else {}
-        after = has if new is not None and not new.affinity_seconds else {}
+        """Update the endpoint map, and return the packed number of each chain's first backend."""
+        # With session affinity, backends have their own chains and are not in the map.
+        before = old_chains if old is not None and not old.affinity_seconds else {}
+        after = new_chains if new is not None and not new.affinity_seconds else {}
         put = self.endpoints.put
         return {
             name: put(name, before.get(name, ()), after.get(name, ())).to_bytes(4, "big")
@@ -161,8 +179,8 @@ class ServiceChains:
         *,
         transport: Transport,
     ) -> None:
-        """Write the chains of single backends, and the sets of their clients."""
-        for name in (name for name, what in before.items() if after.get(name) != what):
+        """Write the per-backend chains and client sets for session affinity."""
+        for name in (name for name, entry in before.items() if after.get(name) != entry):
             change.flush_chain(name)
             change.delete_chain(name)
             change.delete_set(name)
@@ -174,7 +192,7 @@ class ServiceChains:
             change.add_chain(name)
             change.add_rule(
                 name,
-                # nft(8) wants the protocol said before a port, though whoever gets here has it.
+                # nft(8) requires a protocol match before a port, although it is redundant here.
                 nft.match_protocol(transport),
                 self._source,
                 nft.update_set(name),
@@ -184,8 +202,8 @@ class ServiceChains:
                 family.dnat,
             )
 
-    def _write_entrance(self, change: Transaction, chain: str, forwarding: ForwardingRule) -> None:
-        """Write who gets in, and who gets where."""
+    def _write_source_rules(self, change: Transaction, chain: str, forwarding: ForwardingRule) -> None:
+        """Write the rules that filter, redirect or mark a connection before a backend is chosen."""
         if forwarding.source_ranges:
             allowed = change.anonymous_ranges(forwarding.source_ranges)
             foreign = nft.lookup(ANONYMOUS_SET, set_id=allowed, inverted=True)
@@ -194,45 +212,47 @@ class ServiceChains:
         if forwarding.internal_backends:
             inside = nft.goto(internal_chain_of(chain))
             change.add_rule(chain, self._from_pods, inside)
-            # The node may call from an address that only it has, such as the balancer's.
+            # The node may connect from an address that only it has, such as a load balancer address.
             change.add_rule(chain, nft.match_local_source(), nft.set_mark(MASQUERADE_MARK), inside)
         if forwarding.backends:
             if forwarding.masquerade:
                 change.add_rule(chain, nft.set_mark(MASQUERADE_MARK))
         elif forwarding.drop_without_backends:
-            change.add_rule(chain, nft.counter(), nft.drop(), comment=f"{forwarding.name}: none on this node")
+            change.add_rule(
+                chain, nft.counter(), nft.drop(), comment=f"{forwarding.name}: no endpoints on this node"
+            )
         else:
-            # To be refused later; who falls out of a chain is dropped.
+            # Accept the packet so that a later rule rejects it. A packet that leaves the chain is dropped.
             change.add_rule(chain, nft.accept(), comment=f"{forwarding.name}: no endpoints")
 
-    def _write_choice(
+    def _write_backend_selection(
         self,
         change: Transaction,
-        spreads: Spreads,
+        chains: BackendsByChain,
         forwarding: ForwardingRule,
         *,
         transport: Transport,
         starts: dict[str, bytes],
     ) -> None:
-        for name, backends in spreads.items():
+        for name, backends in chains.items():
             if backends and forwarding.affinity_seconds:
-                self._write_sticky(change, name, forwarding, backends)
+                self._write_affinity_rules(change, name, forwarding, backends)
             elif backends:
-                pick = _before(transport, len(backends), chance=forwarding.random)
+                pick = _selection_prefix(transport, len(backends), random=forwarding.random)
                 change.add_rule(name, pick, starts[name], self._to_endpoint, comment=forwarding.name)
 
-    def _write_sticky(
+    def _write_affinity_rules(
         self, change: Transaction, chain: str, forwarding: ForwardingRule, backends: Sequence[Backend]
     ) -> None:
         names = [endpoint_chain_of(chain, backend) for backend in backends]
         for name in names:
             change.add_rule(chain, self._source, nft.lookup(name), nft.goto(name))
         slots = change.anonymous_verdicts([nft.goto_chain(name) for name in names])
-        pick = nft.numgen(len(backends), chance=forwarding.random)
+        pick = nft.numgen(len(backends), random=forwarding.random)
         change.add_rule(chain, pick, nft.lookup(slots, into=nft.VERDICT), comment=forwarding.name)
 
 
 @nft.cached
-def _before(transport: Transport, count: int, *, chance: bool) -> bytes:
-    """Pack how rules of services begin that have as many backends, up to the number of the first."""
-    return nft.match_protocol(transport) + nft.numgen_without_offset(count, chance=chance)
+def _selection_prefix(transport: Transport, count: int, *, random: bool) -> bytes:
+    """Encode the start of a rule that picks one of `count` backends, up to the offset."""
+    return nft.match_protocol(transport) + nft.numgen_without_offset(count, random=random)

@@ -1,11 +1,17 @@
-"""
-How Services are expressed in nftables: a table in each family, a map from frontend to chain, a chain per frontend.
+"""Defines the base chains, maps and sets of the nftables table for Services.
 
-Pure: these functions only write messages into a Transaction. `nft list table ip edgekube` shows:
-`services` (address . protocol . port : goto chain), `own-addresses` (the same of addresses that only count
-while they are this node's), `node-ports`, `loopback-ports` (those of them
-that answer on 127.0.0.0/8, for the node itself), `refused…` (no backends),
-`hairpin` (pods that reach themselves through a service); see `chains` and `endpoints` for the rest.
+Each IP family has one table, in which maps lead from a frontend to its chain. `nft list table ip edgekube`
+shows:
+
+- `services` maps an address, protocol and port to a chain.
+- `own-addresses` does the same for addresses that apply only while this node has them.
+- `node-ports` maps a protocol and port to a chain.
+- `loopback-ports` contains the ports that the node can also reach at 127.0.0.0/8.
+- `refused` and `refused-node-ports` contain the frontends without backends.
+- `hairpin` matches pods that reach themselves through a Service.
+
+See `service_chains` and `endpoint_map` for the rest of the table. The functions in this module do no I/O.
+They only add messages to a `Transaction`.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -38,23 +44,24 @@ REFUSED = "refused"
 REFUSED_PORTS = "refused-node-ports"
 HAIRPIN = "hairpin"
 WATCHED = "watched"
+"""The set of frontends whose new connections are reported to the agent."""
 WATCHED_PORTS = "watched-node-ports"
-"""Sets of the frontends whose next connection the agent wants to hear of."""
+"""The set of node ports whose new connections are reported to the agent."""
 
 
 @dataclass(frozen=True, slots=True)
 class FamilyCidrs:
-    """Service and cluster CIDR of one IP family; "" where the cluster lacks it."""
+    """The Service CIDR and cluster CIDR of one IP family. Both are "" if the family is not used."""
 
     family: AddressFamily
     service_cidr: str = ""
     cluster_cidr: str = ""
-    """All pods'."""
+    """The CIDR that contains all pods of the cluster."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterCidrs:
-    """Service and cluster CIDRs of IPv4 and, in a dual-stack cluster, IPv6."""
+    """The Service CIDRs and cluster CIDRs for IPv4 and, in a dual-stack cluster, for IPv6."""
 
     service_cidr: str
     cluster_cidr: str
@@ -63,7 +70,7 @@ class ClusterCidrs:
 
     @property
     def parts(self) -> tuple[FamilyCidrs, FamilyCidrs]:
-        """By family, IPv4 first."""
+        """The CIDRs of each IP family, with IPv4 first."""
         return (
             FamilyCidrs(IPV4_FAMILY, self.service_cidr, self.cluster_cidr),
             FamilyCidrs(IPV6_FAMILY, self.service_cidr6, self.cluster_cidr6),
@@ -71,24 +78,27 @@ class ClusterCidrs:
 
 
 def write_base_rules(
-    change: Transaction, part: FamilyCidrs, *, sockets: bool = True, logs: bool = False
+    change: Transaction, cidrs: FamilyCidrs, *, sockets: bool = True, logs: bool = False
 ) -> None:
-    """
-    Write the base chains and maps, which do not depend on Services, into an empty table.
+    """Write the base chains and maps, which do not depend on any Service, into an empty table.
 
-    `sockets`: the kernel can look for listening ones (see `write_socket_probe`); `logs`: somebody reads its packet log.
+    Args:
+        change: The transaction to add them to.
+        cidrs: The IP family of the table, and its CIDRs.
+        sockets: Whether the kernel can match listening sockets. See `write_socket_probe`.
+        logs: Whether to log connections to watched frontends. Set it only if the packet log has a reader.
     """
-    place = [part.family.field, PROTOCOL, PORT]
-    change.add_verdict_map(SERVICES, place)
-    change.add_verdict_map(OWN_ADDRESSES, place)
-    change.add_verdict_map(NODE_PORTS, place[1:])
-    change.add_verdict_map(LOOPBACK_PORTS, place[1:])
-    change.add_set(REFUSED, place)
-    change.add_set(REFUSED_PORTS, place[1:])
-    change.add_set(WATCHED, place)
-    change.add_set(WATCHED_PORTS, place[1:])
-    change.add_set(HAIRPIN, place[:1] * 2)
-    add_endpoint_map(change, part.family)
+    key = [cidrs.family.field, PROTOCOL, PORT]
+    change.add_verdict_map(SERVICES, key)
+    change.add_verdict_map(OWN_ADDRESSES, key)
+    change.add_verdict_map(NODE_PORTS, key[1:])
+    change.add_verdict_map(LOOPBACK_PORTS, key[1:])
+    change.add_set(REFUSED, key)
+    change.add_set(REFUSED_PORTS, key[1:])
+    change.add_set(WATCHED, key)
+    change.add_set(WATCHED_PORTS, key[1:])
+    change.add_set(HAIRPIN, key[:1] * 2)
+    add_endpoint_map(change, cidrs.family)
     change.add_chain("dispatch")
     change.add_chain("refuse")
     change.add_chain("prerouting", hook=Hook("nat", PREROUTING, -100))
@@ -97,48 +107,49 @@ def write_base_rules(
     for name, hook in (("refuse-input", INPUT), ("refuse-forward", FORWARD), ("refuse-output", OUTPUT)):
         change.add_chain(name, hook=Hook("filter", hook, 0))
     if sockets:
-        # The DNS address is this node's own, yet not for a program that listens on all addresses.
+        # The node has the cluster DNS address, but a program that listens on all addresses must not get its
+        # traffic.
         no_service = (
-            (part.family.destination(nft.FIRST), nft.match_cidr(part.service_cidr, equal=False))
-            if part.service_cidr
+            (cidrs.family.destination(nft.FIRST), nft.match_cidr(cidrs.service_cidr, equal=False))
+            if cidrs.service_cidr
             else ()
         )
         _write_listening(change, *no_service)
     if logs:
-        change.add_rule("dispatch", _service(part.family), nft.lookup(WATCHED), log_statement())
-        port = (_place(nft.FIRST), nft.lookup(WATCHED_PORTS), nft.match_local_destination())
+        change.add_rule("dispatch", _load_service_key(cidrs.family), nft.lookup(WATCHED), log_statement())
+        port = (_load_protocol_and_port(nft.FIRST), nft.lookup(WATCHED_PORTS), nft.match_local_destination())
         change.add_rule("dispatch", *port, log_statement())
-    _write_dispatch(change, part.family)
-    _write_postrouting(change, part)
-    _write_refusals(change, part)
+    _write_dispatch(change, cidrs.family)
+    _write_postrouting(change, cidrs)
+    _write_refusals(change, cidrs)
 
 
-def _place(first: int) -> bytes:
+def _load_protocol_and_port(first: int) -> bytes:
     return nft.load_protocol(first) + nft.load_port(first + 1)
 
 
-def _service(family: AddressFamily) -> bytes:
-    """Load what a service is found by: address, protocol and port."""
-    return family.destination(nft.FIRST) + _place(family.port_register)
+def _load_service_key(family: AddressFamily) -> bytes:
+    """Load the key of a Service frontend, which is the destination address, protocol and port."""
+    return family.destination(nft.FIRST) + _load_protocol_and_port(family.port_register)
 
 
 def _write_listening(change: Transaction, *matches: bytes) -> None:
-    """Leave to programs of this machine (sshd, API server, broker) what they listen on, whatever Services say."""
-    words = (nft.match_local_destination(), nft.match_listening_socket(), nft.accept())
-    change.add_rule("prerouting", *matches, *words, comment="a program of this node listens there")
+    """Exempt ports on which a local program (sshd, API server, broker) listens from Services."""
+    expressions = (nft.match_local_destination(), nft.match_listening_socket(), nft.accept())
+    change.add_rule("prerouting", *matches, *expressions, comment="a local program listens on this port")
 
 
 def write_socket_probe(change: Transaction) -> None:
-    """Write what a kernel refuses that cannot match sockets (module nft_socket), and take it away."""
-    change.start_afresh()
+    """Write a temporary table that the kernel rejects if it lacks the module nft_socket."""
+    change.recreate_table()
     change.add_chain("prerouting", hook=Hook("nat", PREROUTING, -100))
     _write_listening(change)
     change.delete_table()
 
 
 def write_log_probe(change: Transaction) -> None:
-    """Write what a kernel refuses that cannot log packets (module nft_log), and take it away."""
-    change.start_afresh()
+    """Write a temporary table that the kernel rejects if it lacks the module nft_log."""
+    change.recreate_table()
     change.add_chain("dispatch")
     change.add_rule("dispatch", log_statement())
     change.delete_table()
@@ -147,44 +158,59 @@ def write_log_probe(change: Transaction) -> None:
 def _write_dispatch(change: Transaction, family: AddressFamily) -> None:
     for chain in ("prerouting", "output"):
         change.add_rule(chain, nft.jump("dispatch"))
-        change.add_rule(chain, nft.drop(), comment="met rules that were being changed: ask again")
-    change.add_rule("dispatch", _service(family), nft.lookup(SERVICES, into=nft.VERDICT))
-    own = (nft.match_local_destination(), _service(family), nft.lookup(OWN_ADDRESSES, into=nft.VERDICT))
+        change.add_rule(chain, nft.drop(), comment="rules were being changed, the client will retry")
+    change.add_rule("dispatch", _load_service_key(family), nft.lookup(SERVICES, into=nft.VERDICT))
+    own = (
+        nft.match_local_destination(),
+        _load_service_key(family),
+        nft.lookup(OWN_ADDRESSES, into=nft.VERDICT),
+    )
     change.add_rule("dispatch", *own)
-    # Services' node ports are not there, only pods' hostPorts: the way from 127.0.0.0/8 is open to pods that
-    # have some (see `pods`). Nothing leads out of ::1, so this map is empty in ip6.
+    # This map contains only hostPorts, not node ports, because only pods with hostPorts are reachable from
+    # 127.0.0.0/8 (see `pod_masquerade`). Packets from ::1 cannot be routed, so the map is empty for IPv6.
     loopback = (family.destination(nft.FIRST), nft.match_cidr(family.loopback))
-    change.add_rule("dispatch", *loopback, _place(nft.FIRST), nft.lookup(LOOPBACK_PORTS, into=nft.VERDICT))
+    change.add_rule(
+        "dispatch",
+        *loopback,
+        _load_protocol_and_port(nft.FIRST),
+        nft.lookup(LOOPBACK_PORTS, into=nft.VERDICT),
+    )
     local = (
         nft.match_local_destination(),
         family.destination(nft.FIRST),
         nft.match_cidr(family.loopback, equal=False),
     )
-    change.add_rule("dispatch", *local, _place(nft.FIRST), nft.lookup(NODE_PORTS, into=nft.VERDICT))
-    # Only who was sent to a service's chain and found no backend there goes on after the dispatch: a packet
-    # under way in old rules while new ones come into force, for the kernel ends a deleted element with the
-    # generation, not with its last reader. Untranslated it would be refused, one connection in 20,000.
-    change.add_rule("dispatch", nft.accept(), comment="to no service")
+    change.add_rule(
+        "dispatch", *local, _load_protocol_and_port(nft.FIRST), nft.lookup(NODE_PORTS, into=nft.VERDICT)
+    )
+    # Accept all other traffic here. A packet then returns from `dispatch` only if it entered a Service's
+    # chain and found no backend. That happens when it is in the old rules while new rules are committed,
+    # because the kernel removes a deleted element at the generation change, without waiting for readers. Such
+    # a packet is dropped so that the client retries. Otherwise, one connection in 20,000 would be refused.
+    change.add_rule("dispatch", nft.accept(), comment="not a service")
 
 
-def _write_postrouting(change: Transaction, part: FamilyCidrs) -> None:
-    family = part.family
+def _write_postrouting(change: Transaction, cidrs: FamilyCidrs) -> None:
+    family = cidrs.family
     masquerade = (nft.counter(), nft.masquerade())
     source = family.source(nft.FIRST)
     destination = family.destination(nft.FIRST)
     change.add_rule(
-        "postrouting", nft.match_mark(MASQUERADE_MARK), *masquerade, comment="to node ports and the like"
+        "postrouting",
+        nft.match_mark(MASQUERADE_MARK),
+        *masquerade,
+        comment="marked for masquerading, such as node ports",
     )
-    if part.service_cidr:
-        from_pods = (source, nft.match_cidr(part.cluster_cidr, equal=False)) if part.cluster_cidr else ()
+    if cidrs.service_cidr:
+        from_pods = (source, nft.match_cidr(cidrs.cluster_cidr, equal=False)) if cidrs.cluster_cidr else ()
         change.add_rule(
             "postrouting",
             family.original_destination,
-            nft.match_cidr(part.service_cidr),
+            nft.match_cidr(cidrs.service_cidr),
             *from_pods,
-            # An address of the service range that this node itself answers was not translated.
+            # Skip addresses in the Service CIDR that this node serves itself. They were not translated.
             destination,
-            nft.match_cidr(part.service_cidr, equal=False),
+            nft.match_cidr(cidrs.service_cidr, equal=False),
             *masquerade,
             comment="to services from outside the cluster",
         )
@@ -192,56 +218,63 @@ def _write_postrouting(change: Transaction, part: FamilyCidrs) -> None:
     change.add_rule("postrouting", *pair, *masquerade, comment="pods that reach themselves")
 
 
-def _write_refusals(change: Transaction, part: FamilyCidrs) -> None:
-    family = part.family
-    # ICMP errors are rationed (one a second and peer); resets are not.
+def _write_refusals(change: Transaction, cidrs: FamilyCidrs) -> None:
+    family = cidrs.family
+    # ICMP errors are rate-limited to one per second and peer, but TCP resets are not.
     change.add_rule("refuse", nft.match_protocol(Transport.TCP), nft.reject_with_tcp_reset())
-    # What ends an SCTP association at once (RFC 9260, 10).
+    # "Protocol unreachable" aborts an SCTP association immediately (RFC 9260, section 10).
     change.add_rule("refuse", nft.match_protocol(Transport.SCTP), family.reject_protocol)
     change.add_rule("refuse", family.reject)
     refuse = (nft.counter(), nft.goto("refuse"))
-    port = (nft.match_local_destination(), _place(nft.FIRST), nft.lookup(REFUSED_PORTS))
+    port = (nft.match_local_destination(), _load_protocol_and_port(nft.FIRST), nft.lookup(REFUSED_PORTS))
     change.add_rule("refuse-input", *port, *refuse, comment="no endpoints")
     for chain in ("refuse-forward", "refuse-output"):
-        change.add_rule(chain, _service(family), nft.lookup(REFUSED), *refuse, comment="no endpoints")
-        if part.service_cidr:
-            range_ = (family.destination(nft.FIRST), nft.match_cidr(part.service_cidr))
-            stray = (*range_, nft.match_local_destination(equal=False))
-            change.add_rule(chain, *stray, *refuse, comment="no such service")
+        change.add_rule(
+            chain, _load_service_key(family), nft.lookup(REFUSED), *refuse, comment="no endpoints"
+        )
+        if cidrs.service_cidr:
+            range_ = (family.destination(nft.FIRST), nft.match_cidr(cidrs.service_cidr))
+            unknown_service = (*range_, nft.match_local_destination(equal=False))
+            change.add_rule(chain, *unknown_service, *refuse, comment="no such service")
 
 
 def elements(rules: Mapping[Frontend, ForwardingRule], family: AddressFamily) -> dict[tuple[str, bytes], str]:
-    """Return what the maps and sets of the frame hold for `rules`: (map, key) to the chain, or "" in sets."""
-    held: dict[tuple[str, bytes], str] = {}
+    """Return the elements that the table's base maps and sets need for `rules`.
+
+    Returns:
+        A dictionary from (map or set name, packed key) to the target chain. The value is "" for a set.
+    """
+    entries: dict[tuple[str, bytes], str] = {}
     for frontend, forwarding in rules.items():
         address, transport, port = frontend
-        place = nft.transport_key(transport) + nft.port_key(port)
+        key = nft.transport_key(transport) + nft.port_key(port)
         names = (NODE_PORTS, REFUSED_PORTS)
         if address not in ANY_ADDRESSES:
             names = (SERVICES, REFUSED)
-            place = family.pack(address) + place
+            key = family.pack(address) + key
             if forwarding.own_address:
-                # Without backends there is nothing to refuse: nothing listens at that port, or a program does.
+                # Do not reject connections if there are no backends, because a local program may listen on
+                # the port.
                 names = (OWN_ADDRESSES, "")
         if forwarding.watched:
-            held[WATCHED_PORTS if frontend.is_node_port else WATCHED, place] = ""
+            entries[WATCHED_PORTS if frontend.is_node_port else WATCHED, key] = ""
         if has_chain(forwarding):
-            held[names[0], place] = chain_of(frontend)
+            entries[names[0], key] = chain_of(frontend)
             if forwarding.loopback and frontend.is_node_port:
-                held[LOOPBACK_PORTS, place] = chain_of(frontend)
+                entries[LOOPBACK_PORTS, key] = chain_of(frontend)
         if names[1] and not forwarding.backends and not forwarding.drop_without_backends:
-            held[names[1], place] = ""
-    return held
+            entries[names[1], key] = ""
+    return entries
 
 
-def delete_elements(change: Transaction, gone: Iterable[tuple[str, bytes]]) -> None:
-    """Delete from maps and sets."""
-    for name, keys in _by_name(gone).items():
+def delete_elements(change: Transaction, removed: Iterable[tuple[str, bytes]]) -> None:
+    """Delete elements, given as (map or set name, packed key), in a transaction."""
+    for name, keys in _by_name(removed).items():
         change.delete_elements(name, keys)
 
 
 def add_elements(change: Transaction, new: Mapping[tuple[str, bytes], str]) -> None:
-    """Add to maps and sets."""
+    """Add elements, in the format that `elements` returns, in a transaction."""
     for name, keys in _by_name(new).items():
         if name in {SERVICES, OWN_ADDRESSES, NODE_PORTS, LOOPBACK_PORTS}:
             change.add_verdicts(name, [(key, nft.goto_chain(new[name, key])) for key in keys])
@@ -257,7 +290,10 @@ def _by_name(items: Iterable[tuple[str, bytes]]) -> dict[str, list[bytes]]:
 
 
 def hairpin_addresses(forwardings: Collection[ForwardingRule], cluster_cidr: str) -> list[str]:
-    """Return the addresses of this node's pods behind services, once for every time they are named."""
+    """Return the addresses of this node's pods that are Service backends.
+
+    An address appears once for every time that a rule lists it.
+    """
     if not cluster_cidr:
         return []
     network = ip_network(cluster_cidr)
@@ -265,6 +301,6 @@ def hairpin_addresses(forwardings: Collection[ForwardingRule], cluster_cidr: str
         backend.address
         for forwarding in forwardings
         for backend in forwarding.all_backends
-        # Not a node's own address: it talks to itself without NAT.
+        # Skip the node's own addresses, because the node reaches itself without NAT.
         if backend.local and ip_address(backend.address) in network
     ]

@@ -1,4 +1,7 @@
-"""ServiceRules in the kernel: table `edgekube` of family ip, and of ip6 if need be; no subprocess."""
+"""Load-balances Services with the nftables table `edgekube`.
+
+There is one table for IPv4 and, if needed, one for IPv6. The module uses netlink and starts no subprocess.
+"""
 
 import logging
 from collections.abc import Callable, Collection, Mapping
@@ -25,11 +28,10 @@ T = TypeVar("T")
 
 
 class NftablesServiceRules:
-    """
-    Programs the network namespace the process runs in.
+    """Implements `ServiceRules` with nftables in this process's network namespace.
 
-    Both families' changes are one batch. The table of ip6 is made in a dual-stack cluster, and for
-    IPv6 frontends; a kernel that refuses it has that of ip alone.
+    The changes of both IP families are sent in one batch. The IPv6 table is created in a dual-stack cluster
+    or when there are IPv6 frontends. If the kernel rejects it, only the IPv4 table is programmed.
     """
 
     def __init__(
@@ -37,80 +39,86 @@ class NftablesServiceRules:
     ) -> None:
         self.kernel = KernelTable(table)
         self._settings = settings
-        """Where the kernel tells of its table of connections."""
+        """The directory that contains the conntrack sysctls."""
         self._parts = {part.family.number: part for part in ranges.parts}
         self._tables: dict[int, ServiceTable] = {}
-        """By family, of those that have a table."""
-        self._refused = ""
-        """Why the kernel has no table of IPv6."""
+        """The programmed table of each IP family that has one, by family number."""
+        self._ipv6_error = ""
+        """The error with which the kernel rejected the IPv6 table, or "" if it did not."""
         self._sockets: bool | None = None
-        """Whether the kernel can look for listening sockets; None: not known yet."""
+        """Whether the kernel can match listening sockets, or None if that has not been tested yet."""
         self._log: PacketLog | None = None
-        self._swept = False
-        """Whether it is known that none was left by another process."""
+        self._ipv6_table_removed = False
+        """Whether the kernel is known to have no leftover IPv6 table, for example from a previous process."""
 
     async def replace(self, rules: Mapping[Frontend, ForwardingRule]) -> None:
-        """Build the tables anew in one batch."""
-        await self.kernel.do(lambda: self._replace(dict(rules)))
+        """Rebuild the Service tables from scratch in one batch."""
+        await self.kernel.run_in_thread(lambda: self._replace(dict(rules)))
 
     async def change(self, put: Mapping[Frontend, ForwardingRule], drop: Collection[Frontend]) -> None:
-        """Change some frontends in one batch."""
-        await self.kernel.do(lambda: self._change(dict(put), list(drop)))
+        """Add or update the frontends in `put` and remove those in `drop`, in one batch."""
+        await self.kernel.run_in_thread(lambda: self._change(dict(put), list(drop)))
 
     async def intact(self) -> bool:
-        """
-        Compare the kernel's ruleset generation with the last one seen.
+        """Return whether the Service rules are still in the kernel.
 
-        Another program's change of its own tables moves it too: then our rules are counted.
+        The rules are counted only if the kernel's ruleset generation has changed. That also happens when
+        another program changes its own tables.
         """
-        return await self.kernel.do(lambda: bool(self._tables) and self.kernel.holds(self._count))
+        return await self.kernel.run_in_thread(
+            lambda: bool(self._tables) and self.kernel.is_intact(self._count)
+        )
 
     async def watch(self, connecting: Callable[[Frontend], None]) -> None:
-        """Read the kernel's packet log; raises NetworkError without the modules nft_log and nfnetlink_log."""
+        """Report new connections to watched frontends by reading the kernel's packet log.
+
+        Raises:
+            NetworkError: The kernel lacks the module nft_log or nfnetlink_log.
+        """
         probe = Transaction(f"{self.kernel.table}-probe")
         service_layout.write_log_probe(probe)
-        await self.kernel.do(lambda: self.kernel.commit(probe))
-        self._log = PacketLog(await self.kernel.do(open_log), connecting)
+        await self.kernel.run_in_thread(lambda: self.kernel.commit(probe))
+        self._log = PacketLog(await self.kernel.run_in_thread(open_log), connecting)
 
     async def conntrack_usage(self) -> ConntrackUsage:
-        """Return how full the kernel's table of connections is."""
-        return await self.kernel.do(lambda: conntrack_usage(self._settings))
+        """Return the number of entries in the conntrack table, and its limit."""
+        return await self.kernel.run_in_thread(lambda: conntrack_usage(self._settings))
 
     async def clear(self) -> None:
-        """Remove the tables."""
-        await self.kernel.do(self._clear)
+        """Remove the Service tables of both IP families."""
+        await self.kernel.run_in_thread(self._clear)
 
     def close(self) -> None:
-        """Let the socket and the thread go; the rules stay in the kernel."""
+        """Close the sockets and stop the worker thread. The rules stay in the kernel."""
         if self._log is not None:
             self._log.close()
             self._log = None
         self.kernel.close()
 
     def _replace(self, rules: dict[Frontend, ForwardingRule]) -> None:
-        divided = _by_family(rules)
-        wanted = [IPV4, IPV6] if divided[IPV6] or self._parts[IPV6].service_cidr else [IPV4]
-        tables = {number: self._table(number) for number in wanted}
-        changes = {number: table.afresh(divided[number]) for number, table in tables.items()}
-        refused = ""
+        rules_by_family = _by_family(rules)
+        families = [IPV4, IPV6] if rules_by_family[IPV6] or self._parts[IPV6].service_cidr else [IPV4]
+        tables = {number: self._table(number) for number in families}
+        changes = {number: table.rebuild(rules_by_family[number]) for number, table in tables.items()}
+        ipv6_error = ""
         try:
             self.kernel.commit(*changes.values())
         except NetlinkError as error:
             if IPV6 not in changes:
                 raise
-            # Whatever is wrong with IPv6, IPv4 goes on.
+            # A problem with IPv6 must not break IPv4 Services.
             self.kernel.commit(changes[IPV4])
             del tables[IPV6]
-            refused = str(error)
-        self._complain(refused)
+            ipv6_error = str(error)
+        self._record_ipv6_error(ipv6_error)
         keep_half_closed_flows(self._settings)
-        self._swept = self._swept and IPV6 not in tables
-        if IPV6 not in tables and not self._swept:
-            self._sweep()
+        self._ipv6_table_removed = self._ipv6_table_removed and IPV6 not in tables
+        if IPV6 not in tables and not self._ipv6_table_removed:
+            self._remove_ipv6_table()
         for number, table in tables.items():
-            table.settle(divided[number], ())
+            table.mark_committed(rules_by_family[number], ())
         self._tables = tables
-        self._forget(rules)
+        self._delete_stale_udp_flows(rules)
 
     def _change(self, put: dict[Frontend, ForwardingRule], drop: list[Frontend]) -> None:
         puts = _by_family(put)
@@ -118,23 +126,30 @@ class NftablesServiceRules:
         tables = dict(self._tables)
         changes = []
         for number in (IPV4, IPV6):
-            if not (puts[number] or drops[number]) or (number == IPV6 and self._refused):
+            if not (puts[number] or drops[number]) or (number == IPV6 and self._ipv6_error):
                 continue
             if number in tables:
                 changes.append(tables[number].change(puts[number], drops[number]))
             elif drops[number]:
-                raise NetworkError(f"no rule for {next(iter(drops[number]))}")
+                raise NetworkError(
+                    f"cannot remove the Service rule for {next(iter(drops[number]))}, because it is "
+                    "not in the nftables table"
+                )
             else:
                 tables[number] = self._table(number)
-                changes.append(tables[number].afresh(puts[number]))
+                changes.append(tables[number].rebuild(puts[number]))
         self.kernel.commit(*changes)
         touched = (*put, *drop)
-        lost = [frontend for frontend in touched if _lost(self._known(frontend), put.get(frontend))]
+        stale = [
+            frontend
+            for frontend in touched
+            if _may_have_stale_flows(self._programmed_rule(frontend), put.get(frontend))
+        ]
         for number, table in tables.items():
-            table.settle(puts[number], drops[number])
+            table.mark_committed(puts[number], drops[number])
         self._tables = tables
-        self._swept = self._swept and IPV6 not in tables
-        self._forget({frontend: put.get(frontend) for frontend in lost})
+        self._ipv6_table_removed = self._ipv6_table_removed and IPV6 not in tables
+        self._delete_stale_udp_flows({frontend: put.get(frontend) for frontend in stale})
 
     def _table(self, number: int) -> ServiceTable:
         if self._sockets is None:
@@ -145,7 +160,8 @@ class NftablesServiceRules:
                 self._sockets = True
             except NetlinkError as error:
                 log.warning(
-                    "Services may take ports that programs of this node listen on: the kernel lacks the module nft_socket (%s)",
+                    "the kernel lacks the module nft_socket, so Services may take over ports "
+                    "that local programs listen on: %s",
                     error,
                 )
                 self._sockets = False
@@ -153,27 +169,30 @@ class NftablesServiceRules:
             self._parts[number], self.kernel.table, sockets=self._sockets, logs=self._log is not None
         )
 
-    def _known(self, frontend: Frontend) -> ForwardingRule | None:
+    def _programmed_rule(self, frontend: Frontend) -> ForwardingRule | None:
         return next(
             (table.rules[frontend] for table in self._tables.values() if frontend in table.rules), None
         )
 
-    def _complain(self, refused: str) -> None:
-        if refused and refused != self._refused:
-            log.warning("no service rules for IPv6: %s", refused)
-        self._refused = refused
+    def _record_ipv6_error(self, ipv6_error: str) -> None:
+        if ipv6_error and ipv6_error != self._ipv6_error:
+            log.warning("cannot program the Service rules for IPv6: %s", ipv6_error)
+        self._ipv6_error = ipv6_error
 
-    def _sweep(self) -> None:
-        """Remove the IPv6 table another process, or a service that is gone, may have left."""
+    def _remove_ipv6_table(self) -> None:
+        """Remove an IPv6 table that is left over from a previous process or a deleted Service."""
         try:
             self.kernel.commit(self._removal(IPV6))
         except NetlinkError as error:
             # A kernel without IPv6 has nothing to remove.
             log.debug("%s", error)
-        self._swept = True
+        self._ipv6_table_removed = True
 
-    def _forget(self, rules: Mapping[Frontend, ForwardingRule | None]) -> None:
-        """Cure UDP clients of backends that are gone; a failure costs them two minutes, not us our rules."""
+    def _delete_stale_udp_flows(self, rules: Mapping[Frontend, ForwardingRule | None]) -> None:
+        """Delete the UDP flows that lead to removed backends.
+
+        A failure is only logged, because the rules are valid and the flows expire after two idle minutes.
+        """
         try:
             delete_stale_flows(
                 {
@@ -183,7 +202,7 @@ class NftablesServiceRules:
                 }
             )
         except NetworkError as error:
-            log.warning("stale UDP flows stay: %s", error)
+            log.warning("cannot delete stale UDP flows: %s", error)
 
     def _count(self) -> dict[int, TableSize]:
         return {number: table.count() for number, table in self._tables.items()}
@@ -192,10 +211,10 @@ class NftablesServiceRules:
         try:
             self.kernel.commit(self._removal(IPV4), self._removal(IPV6))
         except NetlinkError as error:
-            # A kernel without IPv6.
+            # The kernel has no IPv6 support.
             log.debug("%s", error)
             self.kernel.commit(self._removal(IPV4))
-        self._swept = True
+        self._ipv6_table_removed = True
         self._tables = {}
 
     def _removal(self, family: int) -> Transaction:
@@ -205,16 +224,16 @@ class NftablesServiceRules:
 
 
 def _by_family(rules: Mapping[Frontend, T]) -> dict[int, dict[Frontend, T]]:
-    """Divide by family."""
-    four: dict[Frontend, T] = {}
-    six: dict[Frontend, T] = {}
+    """Split a mapping of frontends by IP family."""
+    ipv4: dict[Frontend, T] = {}
+    ipv6: dict[Frontend, T] = {}
     for frontend, rule in rules.items():
-        (six if ":" in frontend.address else four)[frontend] = rule
-    return {IPV4: four, IPV6: six}
+        (ipv6 if ":" in frontend.address else ipv4)[frontend] = rule
+    return {IPV4: ipv4, IPV6: ipv6}
 
 
-def _lost(old: ForwardingRule | None, new: ForwardingRule | None) -> bool:
-    """Tell whether flows may lead elsewhere than they should: to a backend that is gone, or to none at all."""
+def _may_have_stale_flows(old: ForwardingRule | None, new: ForwardingRule | None) -> bool:
+    """Return whether existing flows may lead to a removed backend or to no backend at all."""
     if old is None or new is None or not old.backends:
         return True
     return bool(set(old.all_backends) - set(new.all_backends))

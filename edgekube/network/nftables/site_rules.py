@@ -1,4 +1,7 @@
-"""nftables rules for the tunnel between sites: it leads to this node's pods, not to the node or its LAN."""
+"""Restricts the tunnel between sites, so that it reaches only this node's pods.
+
+Traffic from the tunnel cannot reach the node itself or its LAN.
+"""
 
 from edgekube.network.nftables import expressions as nft
 from edgekube.network.nftables.families import AddressFamily
@@ -8,13 +11,19 @@ from edgekube.network.peer_routes import gateway_of
 from edgekube.network.wireguard.base import DEVICE
 
 SITE_RULES = 5
-"""How many rules that is."""
+"""The number of rules that `write_site_rules` writes."""
 _RAW = -300
 _BEFORE_MASQUERADING = 99
 
 
 def write_site_rules(change: Transaction, family: AddressFamily, *, pod_cidr: str, service_cidr: str) -> None:
-    """Add the chains to the pods' table."""
+    """Add the chains that filter and translate traffic between sites to the pods' table.
+
+    Args:
+        change: A transaction for the table `edgekube-pods`.
+        pod_cidr: This node's pod CIDR in `family`.
+        service_cidr: The Service CIDR in `family`, or "" if there is none.
+    """
     arrived = nft.match_input_interface(DEVICE)
     refuse = (nft.counter(), nft.drop())
     change.add_chain("from-sites", hook=Hook("filter", PREROUTING, _RAW))
@@ -23,12 +32,17 @@ def write_site_rules(change: Transaction, family: AddressFamily, *, pod_cidr: st
     change.add_chain("from-sites-input", hook=Hook("filter", INPUT, 0))
     change.add_rule("from-sites-input", arrived, nft.established(), nft.accept())
     change.add_rule("from-sites-input", arrived, *refuse, comment="for the node itself")
-    # What Services masquerade. The kernel would end such a flow when its route moves from the trap to the tunnel.
+    # Use SNAT for the traffic that Services masquerade. The kernel would terminate a masqueraded flow when
+    # its route moves from the trap interface to the tunnel.
     change.add_chain("to-sites", hook=Hook("nat", POSTROUTING, _BEFORE_MASQUERADING))
     leaving = nft.match_output_interface(f"{DEVICE}*")
     snat = nft.snat(family.number, gateway_of(pod_cidr))
     change.add_rule(
-        "to-sites", leaving, nft.match_mark(MASQUERADE_MARK), snat, comment="to node ports and the like"
+        "to-sites",
+        leaving,
+        nft.match_mark(MASQUERADE_MARK),
+        snat,
+        comment="marked for masquerading, such as node ports",
     )
     outside = (family.source(nft.FIRST), nft.match_cidr(pod_cidr, equal=False))
     service = (family.original_destination, nft.match_cidr(service_cidr or pod_cidr))

@@ -1,9 +1,11 @@
-"""
-nftables rules that drop packets with a forged source address of a pod or Service, before anything else looks at them.
+"""Drops packets that spoof the address of a pod or Service, before other rules process them.
 
-The interface refutes the claim: there is no way back by the one that the packet came in by. Pods may use their own
-address only; whoever is on a LAN, or sends VXLAN packets, none of this node's pods or of the Services. The kernel's own
-check (rp_filter) does not know IPv6, and is switched to "loose" for all interfaces by some distributions.
+A source address is spoofed if no route to it uses the interface on which the packet arrived. A pod may use
+only its own address. Packets from a LAN or from VXLAN may not use the address of a Service or of a pod on
+this node.
+
+The kernel's own check (rp_filter) is not enough. It does not support IPv6, and some distributions set it to
+"loose" on all interfaces.
 """
 
 from edgekube.network.nftables import expressions as nft
@@ -12,24 +14,36 @@ from edgekube.network.nftables.transaction import PREROUTING, Hook, Transaction
 from edgekube.network.vxlan import DEVICE
 
 _RAW = -300
-_OURS = "ek*"
-"""The pod network's interfaces."""
+_POD_INTERFACES = "ek*"
+"""The name pattern of the pod network's interfaces."""
 
 
 def write_source_check(change: Transaction, family: AddressFamily, *cidrs: str) -> None:
-    """Add the chain `forged`; `cidrs` are those of pods and Services, "" for none."""
+    """Add the chain `forged`, which drops packets with spoofed source addresses.
+
+    Args:
+        change: The transaction to add the chain to.
+        cidrs: The cluster CIDR and the Service CIDR. Empty strings are ignored.
+    """
     change.add_chain("forged", hook=Hook("filter", PREROUTING, _RAW))
     forged = nft.match_forged_source()
     refuse = (nft.counter(), nft.drop())
-    # Answers may take another way than we would for a moment, until all nodes know their routes.
-    pods = (nft.match_input_interface(_OURS), nft.match_input_interface(DEVICE, equal=False))
-    change.add_rule("forged", *pods, forged, *refuse, comment="pods with another address")
-    here = (nft.match_route_back(_OURS), nft.match_route_back(DEVICE, equal=False))
+    # VXLAN is exempt, because routes can be asymmetric until all nodes have updated them.
+    pods = (nft.match_input_interface(_POD_INTERFACES), nft.match_input_interface(DEVICE, equal=False))
+    change.add_rule("forged", *pods, forged, *refuse, comment="pod with a spoofed source address")
+    routed_to_local_pod = (nft.match_route_back(_POD_INTERFACES), nft.match_route_back(DEVICE, equal=False))
     for cidr in filter(None, cidrs):
         claimed = (family.source(nft.FIRST), nft.match_cidr(cidr))
-        change.add_rule("forged", *claimed, forged, *here, *refuse, comment="strangers with a pod's address")
+        change.add_rule(
+            "forged",
+            *claimed,
+            forged,
+            *routed_to_local_pod,
+            *refuse,
+            comment="spoofed pod or service address",
+        )
 
 
 def count_source_check(*cidrs: str) -> int:
-    """Return how many rules that is."""
+    """Return the number of rules that `write_source_check` writes for these CIDRs."""
     return 1 + len(tuple(filter(None, cidrs)))

@@ -1,4 +1,4 @@
-"""Access to an nftables table of ours in the kernel: commits transactions, and checks that the table is complete."""
+"""Commits transactions to one of edgekube's nftables tables and checks that it is complete."""
 
 import asyncio
 import errno
@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 from edgekube.network.netlink.messages import NetfilterSocket, NetlinkError, attributes, text
-from edgekube.network.nftables.transaction import BUFFER, Transaction, commit, count_rules
+from edgekube.network.nftables.transaction import SOCKET_BUFFER_BYTES, Transaction, commit, count_rules
 
 T = TypeVar("T")
 
@@ -15,27 +15,30 @@ _GET_ELEMENT = 10 << 8 | 13
 _GET_GENERATION = 10 << 8 | 16
 
 TableSize = tuple[int, Mapping[str, int]]
-"""How many rules a table should hold, and how many elements by set."""
+"""The expected number of rules in a table, and the expected number of elements in each set."""
 
 
 class KernelTable:
-    """A table of the network namespace the process runs in. Blocking methods are for use within `do`."""
+    """An nftables table in this process's network namespace, with its own worker thread.
+
+    Call the blocking methods only through `run_in_thread`.
+    """
 
     def __init__(self, table: str) -> None:
         self.table = table
         self.sent_bytes = self.sent_steps = 0
-        """Of netlink batches since the start, in bytes and in messages."""
+        """The total size of all netlink batches sent so far, in bytes and in messages."""
         self._generation = -1
         self._executor = ThreadPoolExecutor(1, thread_name_prefix=table)
         self._netlink: NetfilterSocket | None = None
 
-    async def do(self, work: Callable[[], T]) -> T:
-        """Run blocking work in the table's thread, one after the other."""
+    async def run_in_thread(self, work: Callable[[], T]) -> T:
+        """Run a blocking function in the table's worker thread, one call at a time."""
         return await asyncio.get_running_loop().run_in_executor(self._executor, work)
 
     def close(self) -> None:
-        """Let the socket and the thread go; the rules stay in the kernel."""
-        # In the thread that opened it.
+        """Close the socket and stop the worker thread. The rules stay in the kernel."""
+        # The socket must be closed by the thread that opened it.
         self._executor.submit(self._disconnect).result()
         self._executor.shutdown()
 
@@ -45,27 +48,27 @@ class KernelTable:
             self._netlink = None
 
     def commit(self, *changes: Transaction) -> None:
-        """Do them all in one batch (blocking)."""
+        """Commit the transactions as one atomic batch. This call blocks."""
         try:
             self.sent_bytes += commit(self._socket(), changes)
             self.sent_steps += sum(len(change.steps) for change in changes)
         finally:
-            # Somebody may have changed the ruleset since: look closely at the next check.
+            # Another program may change the ruleset right after the commit, so the next check must count the
+            # rules.
             self._generation = -1
 
-    def holds(self, count: Callable[[], Mapping[int, TableSize]]) -> bool:
-        """
-        Tell whether the table has as many rules and elements as `count` says by family (blocking).
+    def is_intact(self, count: Callable[[], Mapping[int, TableSize]]) -> bool:
+        """Return whether the table has the expected number of rules and set elements.
 
-        It is asked only when the kernel's ruleset generation moved; another program's change of its
-        own tables moves it too.
+        This call blocks. `count` returns the expected sizes by IP family. It is called only if the kernel's
+        ruleset generation has changed, which also happens when another program changes its own tables.
         """
         netlink = self._socket()
         generation = _generation(netlink)
         if generation == self._generation:
             return True
         try:
-            if not all(self._is_whole(netlink, family, *held) for family, held in count().items()):
+            if not all(self._is_complete(netlink, family, *expected) for family, expected in count().items()):
                 return False
         except NetlinkError as error:
             if error.number == errno.ENOENT:
@@ -76,28 +79,30 @@ class KernelTable:
 
     def _socket(self) -> NetfilterSocket:
         if self._netlink is None:
-            self._netlink = NetfilterSocket(buffer=BUFFER)
+            self._netlink = NetfilterSocket(buffer=SOCKET_BUFFER_BYTES)
         return self._netlink
 
-    def _is_whole(
+    def _is_complete(
         self, netlink: NetfilterSocket, family: int, rules: int, elements: Mapping[str, int]
     ) -> bool:
         if count_rules(netlink, self.table, family=family) != rules:
             return False
-        return all(self._elements(netlink, family, name) == held for name, held in elements.items())
+        return all(self._elements(netlink, family, name) == expected for name, expected in elements.items())
 
     def _elements(self, netlink: NetfilterSocket, family: int, name: str) -> int:
         body = bytes([family, 0, 0, 0]) + text(1, self.table) + text(2, name)
-        return sum(_listed(answer) for answer in netlink.dump(f"elements of {name}", _GET_ELEMENT, body))
+        return sum(
+            _count_elements(reply) for reply in netlink.dump(f"elements of {name}", _GET_ELEMENT, body)
+        )
 
 
 def _generation(netlink: NetfilterSocket) -> int:
-    answer = netlink.get("generation", _GET_GENERATION, b"\0\0\0\0")
-    return int.from_bytes(attributes(answer, 4).get(1, b""), "big")
+    reply = netlink.get("generation", _GET_GENERATION, b"\0\0\0\0")
+    return int.from_bytes(attributes(reply, 4).get(1, b""), "big")
 
 
-def _listed(answer: bytes) -> int:
-    listed = attributes(answer, 4).get(3, b"")
+def _count_elements(reply: bytes) -> int:
+    listed = attributes(reply, 4).get(3, b"")
     count = offset = 0
     while offset + 4 <= len(listed):
         offset += (int.from_bytes(listed[offset : offset + 2], "little") + 3) & ~3

@@ -1,9 +1,7 @@
-"""
-One atomic nftables transaction: collect changes of tables, send them as one netlink batch.
+"""Collects changes to nftables tables and commits them as one atomic netlink batch.
 
-In the spirit of sigs.k8s.io/knftables: nothing happens before `commit`, and then all or nothing.
-
-Thousands of messages are packed at a time, so what many of them have in common is packed once.
+As in sigs.k8s.io/knftables, nothing changes before `commit`, which applies either all changes or none. A
+batch can contain thousands of messages, so the parts that they share are packed only once.
 """
 
 import errno
@@ -51,15 +49,15 @@ _MAP = 8
 _EVAL = 0x20
 _INTERVAL_END = 1
 _VERDICT_TYPE = 0xFFFFFF00
-_CHUNK = 500
-"""Elements a message: a netlink attribute ends at 64 KiB."""
-BUFFER = 64 << 20
-"""Socket buffer for a batch, bytes (a limit, not an allocation)."""
+_ELEMENTS_PER_MESSAGE = 500
+"""The number of set elements per message. A netlink attribute is limited to 64 KiB."""
+SOCKET_BUFFER_BYTES = 64 << 20
+"""The socket buffer size for a batch. It is only a limit, and the memory is not allocated in advance."""
 ANONYMOUS_SET = "__set%d"
 
 
 class Hook(NamedTuple):
-    """Where a base chain hangs: `type` is nat or filter."""
+    """The netfilter hook and priority of a base chain. `type` is "nat" or "filter"."""
 
     type: str
     number: int
@@ -70,7 +68,7 @@ PREROUTING, INPUT, FORWARD, OUTPUT, POSTROUTING = range(5)
 
 
 class DataType(NamedTuple):
-    """A datatype of nft(8): its number and how many bytes it takes in a concatenation."""
+    """An nft(8) data type, with its number and its size in bytes within a concatenation."""
 
     number: int
     size: int = 4
@@ -82,11 +80,11 @@ PORT = DataType(13)
 MARK = DataType(19)
 ADDRESS6 = DataType(8, 16)
 NUMBER = DataType(4)
-"""A plain one, in host order."""
+"""A plain integer in host byte order."""
 
 
 class BatchMessage(NamedTuple):
-    """A message; `action` and `name` say in an error what it is about."""
+    """One netlink message of a batch. `action` and `name` describe it in error messages."""
 
     action: str
     name: str
@@ -96,37 +94,37 @@ class BatchMessage(NamedTuple):
 
     @property
     def is_rule(self) -> bool:
-        """Tell whether it adds a rule."""
+        """Whether this message adds a rule."""
         return self.type == _NEWRULE
 
     @property
-    def what(self) -> str:
-        """What to call it in an error."""
+    def description(self) -> str:
+        """The description of this message in an error."""
         return f"{self.action} {self.name}"
 
 
 class Transaction:
-    """
-    Changes of one table, of family `ip` or, so asked, `ip6`.
+    """A list of changes to one nftables table of the family `ip` or `ip6`.
 
-    `numbered` counts the anonymous maps a table has ever had: give the same for every change of it.
+    `map_numbers` generates the numbers in the names of anonymous maps. Pass the same iterator to all
+    transactions of a table, so that the names stay unique.
     """
 
-    def __init__(self, table: str, *, family: int = IPV4, numbered: Iterator[int] | None = None) -> None:
+    def __init__(self, table: str, *, family: int = IPV4, map_numbers: Iterator[int] | None = None) -> None:
         self.steps: list[BatchMessage] = []
         self.family = family
         self.table = table
         self._table = text(1, table)
-        # Ids are the batch's own, whichever table the sets are in.
+        # Set IDs must be unique within a batch, which can cover the tables of both families.
         self._set_id = family << 24
-        self._numbered = numbered if numbered is not None else count(1)
+        self._numbered = map_numbers if map_numbers is not None else count(1)
 
     def add_table(self, comment: str = "") -> None:
-        """Add the table; no error when it is there."""
+        """Add the table, unless it already exists."""
         self._add("table", self.table, _NEWTABLE, CREATE, self._table + _comment(6, comment))
 
     def delete_table(self) -> None:
-        """Delete the table and all in it."""
+        """Delete the table and everything in it."""
         self._add("delete table", self.table, _DELTABLE, 0, self._table)
 
     def discard_table(self) -> None:
@@ -134,17 +132,22 @@ class Transaction:
         self.add_table()
         self.delete_table()
 
-    def start_afresh(self, comment: str = "") -> None:
-        """Have the table empty, whether or not it was there."""
+    def recreate_table(self, comment: str = "") -> None:
+        """Replace the table with an empty one, or create it if it does not exist."""
         self.discard_table()
         self.add_table(comment)
 
     def add_chain(self, name: str, *, hook: Hook | None = None, comment: str = "") -> None:
-        """Add a chain; base chains accept by default."""
+        """Add a chain to the table.
+
+        Args:
+            hook: Makes the chain a base chain with the default policy `accept`. None adds a regular chain.
+            comment: A comment for `nft list` to show.
+        """
         body = self._table + text(3, name)
         if hook is not None:
-            place = nest(4, number(1, hook.number), attribute(2, struct.pack(">i", hook.priority)))
-            body += place + number(5, 1) + text(7, hook.type)
+            hook_attribute = nest(4, number(1, hook.number), attribute(2, struct.pack(">i", hook.priority)))
+            body += hook_attribute + number(5, 1) + text(7, hook.type)
         if comment:
             body += _comment(12, comment)
         self.steps.append(BatchMessage("chain", name, _NEWCHAIN, CREATE, body))
@@ -154,11 +157,11 @@ class Transaction:
         self._add("flush chain", name, _DELRULE, 0, self._table, text(2, name))
 
     def delete_chain(self, name: str) -> None:
-        """Delete an empty chain nothing leads to."""
+        """Delete a chain. It must be empty, and no rule or map may refer to it."""
         self._add("delete chain", name, _DELCHAIN, 0, self._table, text(3, name))
 
     def add_rule(self, chain: str, *expressions: bytes, comment: str = "") -> None:
-        """Append a rule."""
+        """Append a rule that consists of the encoded `expressions` to a chain."""
         body = self._table + text(2, chain) + nest(4, *expressions)
         if comment:
             body += _comment(7, comment)
@@ -167,7 +170,15 @@ class Transaction:
     def add_set(
         self, name: str, key: Sequence[DataType], *, timeout: int = 0, size: int = 0, dynamic: bool = False
     ) -> None:
-        """Add a set; one that is `dynamic`, or has a `timeout` (seconds), rules may update."""
+        """Add a named set to the table.
+
+        Args:
+            key: The data types that are concatenated to form an element.
+            timeout: The lifetime of an element in seconds, or 0 for no limit. A timeout makes the set
+                dynamic.
+            size: The maximum number of elements, or 0 for the kernel's default.
+            dynamic: Whether rules may add elements to the set.
+        """
         flags = (_EVAL if dynamic or timeout else 0) | (_TIMEOUT if timeout else 0)
         values = [number(3, flags), *_key(key)]
         if timeout:
@@ -183,18 +194,23 @@ class Transaction:
     def add_map(
         self, name: str, key: Sequence[DataType], value: Sequence[DataType], *, typeof: bytes = b""
     ) -> None:
-        """Add a map from `key` to `value`; `typeof` tells nft(8) of types that have no names."""
+        """Add a named map to the table.
+
+        Args:
+            key: The data types that are concatenated to form a key.
+            value: The data types that are concatenated to form a value.
+            typeof: User data that describes types without a name to nft(8).
+        """
         values = [number(3, _MAP), *_key(key), *_key(value, 6)]
         self._add_set(name, [*values, attribute(13, typeof)] if typeof else values)
 
     def anonymous_verdicts(self, verdicts: Sequence[bytes]) -> str:
-        """
-        Add the map `{ 0 : goto …, 1 : … }` and return its name for `lookup`.
+        """Add the anonymous map `{ 0 : goto ..., 1 : ... }` and return its name for `lookup`.
 
-        It is named here, for the kernel looks through all names of a table to find a free one.
+        The name is chosen here, because the kernel would scan all names in the table to find a free one.
         """
         name = f"__map{next(self._numbered)}"
-        # Tells nft(8) that the key is a number in host order.
+        # This user data marks the key as a number in host byte order for nft(8).
         order = attribute(13, struct.pack("=BBI", 0, 4, 1))
         kind = (number(3, _ANONYMOUS | _CONSTANT | _MAP), *_key([MARK]), *_VERDICTS)
         self._add_set(name, [*kind, nest(9, number(1, len(verdicts))), order])
@@ -202,7 +218,7 @@ class Transaction:
         return name
 
     def anonymous_ranges(self, cidrs: Iterable[str]) -> int:
-        """Add the set `{ 10.0.0.0/8, … }`, CIDRs of the table's family, and return its id for `lookup`."""
+        """Add an anonymous set of CIDRs in the table's family, and return its ID for `lookup`."""
         key = ADDRESS6 if self.family == IPV6 else ADDRESS
         values = [number(3, _ANONYMOUS | _CONSTANT | _INTERVAL), *_key([key])]
         set_id = self._add_set(ANONYMOUS_SET, values)
@@ -221,7 +237,7 @@ class Transaction:
         return set_id
 
     def delete_set(self, name: str) -> None:
-        """Delete a set or map no rule uses."""
+        """Delete a set or map. No rule may refer to it."""
         self._add("delete set", name, _DELSET, 0, self._table, text(2, name))
 
     def add_elements(self, name: str, keys: Iterable[bytes]) -> None:
@@ -233,7 +249,11 @@ class Transaction:
         self._elements(_NEWELEMENT, CREATE, name, [_element(key, value) for key, value in verdicts])
 
     def add_pairs(self, name: str, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-        """Add elements to a map of values; keys are of one length, values too, in whole words."""
+        """Add key-value pairs to a map.
+
+        All keys must have the same length, and so must all values. Both lengths must be multiples of four
+        bytes.
+        """
         if pairs:
             before, between = _around(*map(len, pairs[0]))
             elements = [before + key + between + value for key, value in pairs]
@@ -244,23 +264,33 @@ class Transaction:
         self._elements(_DELELEMENT, 0, name, [_element(key) for key in keys])
 
     def encode(self, first: int = 0) -> bytes:
-        """Return the batch: begin is numbered `first`, the steps follow, the last of them asks for an answer."""
+        """Encode this transaction as a netlink batch that starts at sequence number `first`.
+
+        Only the last change requests an acknowledgment.
+        """
         return encode([self], first)
 
     def commit(self, netlink: NetfilterSocket) -> int:
-        """Do it; see the function."""
+        """Commit this transaction atomically, and return the number of bytes sent."""
         return commit(netlink, [self])
 
     def _add_set(self, name: str, values: Iterable[bytes]) -> int:
         self._set_id += 1
         self._add(
-            "set", name, _NEWSET, CREATE, self._table, text(2, name), *values, _number_once(10, self._set_id)
+            "set",
+            name,
+            _NEWSET,
+            CREATE,
+            self._table,
+            text(2, name),
+            *values,
+            _uncached_number(10, self._set_id),
         )
         return self._set_id
 
     def _elements(self, kind: int, flags: int, name: str, elements: Sequence[bytes], *extra: bytes) -> None:
-        for start in range(0, len(elements), _CHUNK):
-            part = nest(3, *elements[start : start + _CHUNK])
+        for start in range(0, len(elements), _ELEMENTS_PER_MESSAGE):
+            part = nest(3, *elements[start : start + _ELEMENTS_PER_MESSAGE])
             self._add("elements of", name, kind, flags, self._table, text(2, name), *extra, part)
 
     def _add(self, action: str, name: str, kind: int, flags: int, *values: bytes) -> None:
@@ -268,8 +298,8 @@ class Transaction:
 
 
 def encode(changes: Sequence[Transaction], first: int = 0) -> bytes:
-    """Return one batch of all changes; see Transaction.encode."""
-    parts = [_edge(_BEGIN, first)]
+    """Encode several transactions as one netlink batch that starts at sequence number `first`."""
+    parts = [_batch_marker(_BEGIN, first)]
     pack = _HEADER.pack
     subsystem = _SUBSYSTEM << 8
     sequence = first
@@ -278,19 +308,21 @@ def encode(changes: Sequence[Transaction], first: int = 0) -> bytes:
         family = change.family
         for _action, _name, kind, flags, body in change.steps:
             sequence += 1
-            asking = flags | (REQUEST if sequence < last else REQUEST | ACK)
-            parts.append(pack(20 + len(body), subsystem | kind, asking, sequence, 0, family, 0, 0))
+            message_flags = flags | (REQUEST if sequence < last else REQUEST | ACK)
+            parts.append(pack(20 + len(body), subsystem | kind, message_flags, sequence, 0, family, 0, 0))
             parts.append(body)
-    parts.append(_edge(_END, first))
+    parts.append(_batch_marker(_END, first))
     return b"".join(parts)
 
 
 def commit(netlink: NetfilterSocket, changes: Sequence[Transaction]) -> int:
-    """
-    Do all changes at once or none, blocking, and return the bytes sent.
+    """Commit several transactions as one atomic batch, and return the number of bytes sent.
 
-    NetlinkError names every message the kernel refused; then nothing was changed. Give it a
-    socket that stays open: closing one waits until the kernel has cleared the last batch away.
+    This call blocks. Pass a socket that stays open, because closing a socket waits until the kernel has
+    cleaned up after the last batch.
+
+    Raises:
+        NetlinkError: The kernel rejected the messages that the error names. Nothing was changed.
     """
     steps = [step for change in changes for step in change.steps]
     if not steps:
@@ -298,43 +330,44 @@ def commit(netlink: NetfilterSocket, changes: Sequence[Transaction]) -> int:
     first = netlink.reserve(len(steps) + 1)
     batch = encode(changes, first)
     netlink.send(batch)
-    refused = _outcome(netlink, first, first + len(steps))
-    if refused:
-        raise _error(changes[0], steps, refused)
+    failures = _read_failures(netlink, first, first + len(steps))
+    if failures:
+        raise _error(changes[0], steps, failures)
     return len(batch)
 
 
 def _error(
-    change: Transaction, steps: Sequence[BatchMessage], refused: Sequence[tuple[int, int, str]]
+    change: Transaction, steps: Sequence[BatchMessage], failures: Sequence[tuple[int, int, str]]
 ) -> NetlinkError:
-    named = [steps[number - 1].what if number else "batch" for number, _errno, _detail in refused[:4]]
-    more = f" and {len(refused) - 4} more" if len(refused) > 4 else ""
-    _number, errno, detail = refused[0]
+    named = [steps[number - 1].description if number else "batch" for number, _errno, _detail in failures[:4]]
+    more = f" and {len(failures) - 4} more" if len(failures) > 4 else ""
+    _number, errno, detail = failures[0]
     return NetlinkError(f"nftables {change.table}: {', '.join(named)}{more}", errno, detail)
 
 
 _TIMEOUT = 0x10
 
 
-def _outcome(netlink: NetfilterSocket, first: int, last: int) -> list[tuple[int, int, str]]:
-    """
-    Read until the last step is answered, or (by the first number) the batch as a whole.
+def _read_failures(netlink: NetfilterSocket, first: int, last: int) -> list[tuple[int, int, str]]:
+    """Read replies until the last message, or the batch as a whole, is acknowledged or rejected.
 
-    Returns what was refused: the step's number from 1 (0: the batch), errno, the kernel's words.
+    Returns:
+        The position, errno and kernel explanation of each rejected message. Positions start at 1, and 0
+        stands for the whole batch.
     """
-    refused: list[tuple[int, int, str]] = []
+    failures: list[tuple[int, int, str]] = []
     while True:
-        for answer in netlink.receive():
-            failed = failure(answer)
-            if failed is None or not first <= answer.sequence <= last:
+        for reply in netlink.receive():
+            failed = failure(reply)
+            if failed is None or not first <= reply.sequence <= last:
                 continue
             if failed[0]:
-                refused.append((answer.sequence - first, *failed))
-            if answer.sequence in {first, last}:
-                return refused
+                failures.append((reply.sequence - first, *failed))
+            if reply.sequence in {first, last}:
+                return failures
 
 
-def _edge(kind: int, sequence: int) -> bytes:
+def _batch_marker(kind: int, sequence: int) -> bytes:
     # The resource id (the subsystem) is big-endian.
     subsystem = int.from_bytes(_SUBSYSTEM.to_bytes(2, "big"), _ENDIAN)
     return _HEADER.pack(20, kind, REQUEST, sequence, 0, 0, 0, subsystem)
@@ -343,8 +376,8 @@ def _edge(kind: int, sequence: int) -> bytes:
 _ENDIAN: Literal["little", "big"] = "little" if struct.pack("=H", 1) == b"\1\0" else "big"
 
 
-def _number_once(kind: int, value: int) -> bytes:
-    """Pack a number that comes once: it need not be remembered."""
+def _uncached_number(kind: int, value: int) -> bytes:
+    """Pack a number that is used only once, so that it does not fill the cache."""
     return _NUMBER.pack(8, kind, value.to_bytes(4, "big"))
 
 
@@ -353,13 +386,16 @@ _NUMBER = struct.Struct("=HH4s")
 
 @cached
 def _around(key: int, value: int) -> tuple[bytes, bytes]:
-    """Pack what is before and after the key in an element of a map, by the length of both."""
+    """Return the bytes before and after the key in a map element, for these key and value sizes."""
     between = nest(2, data(bytes(value)))[:-value]
     return nest(1, nest(1, data(bytes(key))), between + bytes(value))[: -len(between) - value - key], between
 
 
 def _key(fields: Sequence[DataType], first: int = 4) -> tuple[bytes, bytes]:
-    """Pack a key's (first=4) or value's (first=6) type and length: six bits a field, as nft(8) reads it."""
+    """Pack the type and length of a key (`first=4`) or a value (`first=6`).
+
+    The type uses six bits per field, as nft(8) expects.
+    """
     kind = 0
     for field in fields:
         kind = kind << 6 | field.number
@@ -376,26 +412,39 @@ def _element(key: bytes, value: bytes | None = None, *, flags: int = 0) -> bytes
 
 
 _VERDICTS = (number(6, _VERDICT_TYPE), number(7, 4))
-_LONGEST_COMMENT = 128
+_MAX_COMMENT_BYTES = 128
 
 
 def _comment(kind: int, comment: str) -> bytes:
-    """Pack a comment as nft(8) does: type 0, length, string with its zero byte; at most 128 bytes."""
+    """Pack a comment in nft(8)'s format, truncated to 128 bytes.
+
+    The format is the type 0, the length and a null-terminated string.
+    """
     if not comment:
         return b""
-    said = comment.encode() + b"\0"
-    if len(said) > _LONGEST_COMMENT:
-        said = said[: _LONGEST_COMMENT - 1].decode(errors="ignore").encode() + b"\0"
-    return attribute(kind, bytes([0, len(said)]) + said)
+    encoded = comment.encode() + b"\0"
+    if len(encoded) > _MAX_COMMENT_BYTES:
+        encoded = encoded[: _MAX_COMMENT_BYTES - 1].decode(errors="ignore").encode() + b"\0"
+    return attribute(kind, bytes([0, len(encoded)]) + encoded)
 
 
 def count_rules(netlink: NetfilterSocket, table: str, *, family: int = IPV4) -> int:
-    """Return how many rules a table holds, 0 when there is no such table."""
+    """Return the number of rules in a table, or 0 if the table does not exist.
+
+    Args:
+        table: The name of the table.
+        family: The table's address family, IPV4 or IPV6.
+    """
     return sum(1 for _rule in list_rules(netlink, table, family=family))
 
 
 def list_rules(netlink: NetfilterSocket, table: str, *, family: int) -> Iterator[bytes]:
-    """Yield a table's rules as the kernel packs them, none when there is no such table."""
+    """Yield the raw netlink message of each rule in a table. A missing table has no rules.
+
+    Args:
+        table: The name of the table.
+        family: The table's address family, IPV4 or IPV6.
+    """
     try:
         yield from netlink.dump("rules", _GET_RULE, bytes([family, 0, 0, 0]) + text(1, table))
     except NetlinkError as error:

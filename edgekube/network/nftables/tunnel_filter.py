@@ -1,8 +1,10 @@
-"""
-Lets only nodes of the cluster send into the pod network by VXLAN, which knows no keys.
+"""Allows only the cluster's nodes to send VXLAN packets into the pod network.
 
-Else whoever reaches the UDP port, from other networks too, sends pods packets that seem to be from any pod of other nodes.
-Who forges a node's own address still can: on a LAN with strangers the port needs a firewall, or the nodes a VPN.
+VXLAN has no authentication. Without this filter, any host that can reach the UDP port could send packets that
+appear to come from a pod on another node.
+
+An attacker who spoofs a node's address can still do that. On a LAN with untrusted hosts, protect the port
+with a firewall or connect the nodes through a VPN.
 """
 
 from collections.abc import Collection
@@ -29,23 +31,26 @@ _RULES = 2
 
 
 def program(nodes: Collection[str]) -> None:
-    """Accept the tunnels' packets from these addresses alone, of one IP family; () removes the filter."""
-    wanted = family_of(next(iter(nodes))).number if nodes else 0
+    """Accept VXLAN packets only from the addresses in `nodes`, which share one IP family.
+
+    An empty collection removes the filter.
+    """
+    node_family = family_of(next(iter(nodes))).number if nodes else 0
     with NetfilterSocket() as netlink:
         for number in (IPV4, IPV6):
             change = Transaction(TABLE, family=number)
             change.discard_table()
-            if number == wanted:
+            if number == node_family:
                 _write(change, nodes)
                 change.commit(netlink)
             else:
-                # A kernel without that family has nothing to remove.
+                # A kernel that does not support this family has nothing to remove.
                 with suppress(NetlinkError):
                     change.commit(netlink)
 
 
 def ensure(nodes: Collection[str]) -> None:
-    """Make the filter if another program flushed it."""
+    """Recreate the VXLAN filter if another program flushed it."""
     if nodes:
         with NetfilterSocket() as netlink:
             if count_rules(netlink, TABLE, family=family_of(next(iter(nodes))).number) == _RULES:
@@ -60,10 +65,18 @@ def _write(change: Transaction, nodes: Collection[str]) -> None:
     change.add_elements(NODES, [family.pack(address) for address in nodes])
     change.add_chain("prerouting", hook=Hook("filter", PREROUTING, _RAW))
     tunnel = (nft.match_local_destination(), nft.match_vxlan(PORT, VNI))
-    stranger = (family.source(nft.FIRST), nft.lookup(NODES, inverted=True))
-    change.add_rule("prerouting", *tunnel, *stranger, nft.counter(), nft.drop(), comment="of no node")
-    # What a pod sends is masqueraded, and would arrive as this node's own. After DNAT: a Service may lead there, too.
+    not_a_node = (family.source(nft.FIRST), nft.lookup(NODES, inverted=True))
+    change.add_rule(
+        "prerouting", *tunnel, *not_a_node, nft.counter(), nft.drop(), comment="VXLAN from an unknown host"
+    )
+    # A pod's VXLAN packets would be masqueraded and appear to come from this node. The check runs after DNAT,
+    # because a Service can also lead to the VXLAN port.
     change.add_chain("forward", hook=Hook("filter", FORWARD, _RAW))
     change.add_rule(
-        "forward", nft.match_vxlan(PORT, VNI), *stranger, nft.counter(), nft.drop(), comment="of a pod"
+        "forward",
+        nft.match_vxlan(PORT, VNI),
+        *not_a_node,
+        nft.counter(),
+        nft.drop(),
+        comment="VXLAN from a pod",
     )

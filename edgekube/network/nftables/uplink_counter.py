@@ -1,8 +1,10 @@
-"""
-Counts the bytes that an interface exchanges with the world beyond its LAN.
+"""Counts the bytes that an interface exchanges with hosts outside its LAN.
 
-The interface's own counters would charge a camera next door, or a layer from a neighbour, to the router's SIM card.
-The table outlasts the agent, so nothing is missed while that restarts. All calls block, and raise NetlinkError.
+The interface's own counters include LAN traffic, such as a camera stream or an image layer from another node,
+which does not use the router's mobile data plan. The nftables table stays in the kernel while the agent
+restarts, so no traffic is missed.
+
+All functions block and can raise NetlinkError.
 """
 
 import zlib
@@ -33,10 +35,14 @@ _COUNTER_BYTES = 1
 
 
 def read(interface: str, lans: Collection[str], *, pod_cidrs: Collection[str] = ()) -> dict[str, int]:
-    """
-    Return the bytes, both ways, of each IP family that `lans` has CIDRs of.
+    """Return the bytes sent to and received from hosts outside the LAN, by IP family name.
 
-    A counter begins at 0 with the first call, when the arguments change, and after another program flushed it.
+    A counter starts at 0 on the first call, when the arguments change, and after another program flushes it.
+
+    Args:
+        interface: The name of the uplink interface.
+        lans: The CIDRs of the local networks. Only IP families that appear here are counted.
+        pod_cidrs: Additional CIDRs whose traffic is not counted.
     """
     counts = {}
     with NetfilterSocket() as netlink:
@@ -52,7 +58,7 @@ def read(interface: str, lans: Collection[str], *, pod_cidrs: Collection[str] = 
 
 
 def clear() -> None:
-    """Remove the tables, if they are there."""
+    """Remove the counter tables, if they exist."""
     with NetfilterSocket() as netlink:
         for family in FAMILIES:
             change = Transaction(TABLE, family=family.number)
@@ -63,7 +69,7 @@ def clear() -> None:
 
 def _table(family: AddressFamily, interface: str, *, local: Collection[str], comment: str) -> Transaction:
     change = Transaction(TABLE, family=family.number)
-    change.start_afresh("edgekube: data budget")
+    change.recreate_table("edgekube: data budget")
     for chain, hook, match_interface, load_peer in (
         ("received", Hook("filter", PREROUTING, _BEFORE_ALL), nft.match_input_interface, family.source),
         ("sent", Hook("filter", POSTROUTING, _AFTER_ALL), nft.match_output_interface, family.destination),
@@ -77,7 +83,7 @@ def _table(family: AddressFamily, interface: str, *, local: Collection[str], com
 
 
 def _counters(netlink: NetfilterSocket, family: AddressFamily, *, comment: str) -> Iterator[int]:
-    """Yield the bytes of each rule with that comment."""
+    """Yield the byte counter of each rule that has the given comment."""
     for rule in (attributes(each, 4) for each in list_rules(netlink, TABLE, family=family.number)):
         if comment.encode() in rule.get(_RULE_COMMENT, b""):
             for expression in (attributes(each) for _, each in attribute_list(rule[_RULE_EXPRESSIONS])):

@@ -1,4 +1,4 @@
-"""Names, creation and settings of the pod network's interfaces."""
+"""Names, creates and configures the network interfaces of the pod network."""
 
 import errno
 import re
@@ -9,18 +9,18 @@ from pathlib import Path
 from edgekube.network import sysctl
 from edgekube.network.base import NetworkError
 from edgekube.network.netlink.messages import NetlinkError
-from edgekube.network.netlink.rtnetlink import Link, Rtnetlink, size_of
+from edgekube.network.netlink.rtnetlink import Link, Rtnetlink, address_bits
 from edgekube.network.pods.shaping import limit_rate
 
 GATEWAY_INTERFACE = "ek0"
 LOOPBACK_INDEX = 1
-"""The kernel's own constant (LOOPBACK_IFINDEX)."""
+"""The interface index that the kernel always gives to `lo` (LOOPBACK_IFINDEX)."""
 
 
 async def ensure_gateway_interface(kernel: Rtnetlink) -> int:
-    """Return the index of the interface that holds the node's own addresses, made if need be."""
+    """Create the interface for the node's gateway addresses if needed, and return its index."""
     for kind in ("dummy", "bridge"):
-        # A kernel without the dummy driver has bridges; one without ports does as well.
+        # If the kernel lacks the dummy driver, a bridge without ports works as well.
         try:
             await kernel.add_link(GATEWAY_INTERFACE, kind)
             break
@@ -30,30 +30,47 @@ async def ensure_gateway_interface(kernel: Rtnetlink) -> int:
     link = await kernel.find(GATEWAY_INTERFACE)
     if link is None:
         raise NetworkError(
-            f"cannot make interface {GATEWAY_INTERFACE}: the kernel has neither the dummy nor the bridge driver"
+            f"cannot create interface {GATEWAY_INTERFACE}: the kernel has neither the dummy nor "
+            "the bridge driver"
         )
     return link.index
 
 
 async def ensure_eth0(kernel: Rtnetlink, pod: Rtnetlink, name: str, *, netns: Path, mtu: int) -> Link:
-    """Return the pod's `eth0`, whose other end on the host is called `name`; made if need be."""
+    """Create a pod's veth pair if needed, and return its `eth0` interface.
+
+    Args:
+        kernel: A connection to the host's network namespace.
+        pod: A connection to the pod's network namespace.
+        name: The name of the host's end of the veth pair.
+        netns: The path of the pod's network namespace.
+        mtu: The MTU in bytes, or 0 for the kernel's default.
+    """
     inner = await pod.find("eth0")
     if inner is None:
         with netns.open("rb") as file:
             if not await kernel.add_veth(name, peer="eth0", namespace=file.fileno(), mtu=mtu):
-                # The one of that name has its other end in a namespace that lost its name.
+                # The existing interface is left over, and its other end is in a namespace that was unmounted.
                 await kernel.remove_link(name)
                 await kernel.add_veth(name, peer="eth0", namespace=file.fileno(), mtu=mtu)
         inner = await pod.find("eth0")
     if inner is None:
-        raise NetworkError(f"the namespace {netns} lacks eth0")
+        raise NetworkError(f"the network namespace {netns} has no eth0 interface")
     return inner
 
 
 async def configure_eth0(
     pod: Rtnetlink, inner: Link, addresses: Sequence[str], gateways: Sequence[str], *, rate: int
 ) -> None:
-    """Set addresses and routes in the pod's namespace, and the limit of what it sends, in bits per second."""
+    """Configure the addresses, routes and egress limit in a pod's network namespace.
+
+    Args:
+        pod: A connection to the pod's network namespace.
+        inner: The pod's `eth0` interface.
+        addresses: The pod's IP addresses.
+        gateways: The default gateway of each IP family.
+        rate: The egress limit in bits per second, or 0 for no limit.
+    """
     await pod.set_link(LOOPBACK_INDEX)
     for address in addresses:
         await pod.add_address(inner.index, address)
@@ -65,16 +82,19 @@ async def configure_eth0(
 
 
 def enable_ipv6_without_dad(name: str) -> None:
-    """Let an interface use IPv6, and at once: there are only two on the link, who have nothing in common."""
+    """Enable IPv6 on an interface without the delay of duplicate address detection.
+
+    A veth pair has only two ends, and they never use the same address.
+    """
     sysctl.write(f"net/ipv6/conf/{name}/disable_ipv6", "0")
     sysctl.write(f"net/ipv6/conf/{name}/accept_dad", "0")
 
 
-def distrust(name: str) -> None:
-    """
-    Let nobody behind an interface of the pod network tell this node its routes.
+def ignore_route_advertisements(name: str) -> None:
+    """Ignore router advertisements and ICMP redirects on an interface of the pod network.
 
-    By default the kernel believes router advertisements: a pod would get all that the node sends by IPv6.
+    By default, the kernel accepts router advertisements, so a pod could attract all of the node's IPv6
+    traffic.
     """
     for setting in (
         "ipv6/conf/{}/accept_ra",
@@ -85,37 +105,40 @@ def distrust(name: str) -> None:
 
 
 def allow_loopback_routing(name: str) -> None:
-    """Let packets from the node's 127.0.0.0/8 leave by a pod's interface, and their answers come in."""
+    """Allow traffic between the node's 127.0.0.0/8 and a pod's interface (route_localnet)."""
     sysctl.write(f"net/ipv4/conf/{name}/route_localnet", "1")
 
 
 def allows_loopback_routing(name: str) -> bool:
-    """Tell whether that was allowed."""
+    """Return whether route_localnet is enabled on an interface."""
     return sysctl.read(f"net/ipv4/conf/{name}/route_localnet") == "1"
 
 
 def host_cidr(address: str) -> str:
-    """Return an address as the CIDR of itself alone."""
-    return f"{address}/{size_of(address)}"
+    """Return the CIDR that contains only this address (/32 or /128)."""
+    return f"{address}/{address_bits(address)}"
 
 
 def host_interface_name(address: str) -> str:
-    """Return the name of the host's end of the pod with that IPv4 address."""
+    """Return the name of the host's end of the veth pair for a pod's IPv4 address."""
     return f"ek{socket.inet_aton(address).hex()}"
 
 
 def is_pod_interface(name: str) -> bool:
-    """Tell whether an interface is a pod's."""
+    """Return whether `name` is the name of the host's end of a pod's veth pair."""
     return re.fullmatch(r"ek[0-9a-f]{8}", name) is not None
 
 
 def pods_of(links: Sequence[Link]) -> dict[str, str]:
-    """Return pods' IPv4 addresses by uid, from the names and aliases of their interfaces."""
+    """Return the IPv4 address of each pod by UID, read from interface names and aliases."""
     return {uid: socket.inet_ntoa(bytes.fromhex(link.name[2:])) for uid, link in _pods(links)}
 
 
 def ipv6_addresses_of(links: Sequence[Link]) -> dict[str, str]:
-    """Return pods' IPv6 addresses by uid, of those that have one: not always of the CIDR the node has now."""
+    """Return the IPv6 address of each pod that has one, by UID.
+
+    An address may belong to a pod CIDR that the node had earlier.
+    """
     words = {uid: link.alias.split(" ")[-1] for uid, link in _pods(links)}
     return {uid: word for uid, word in words.items() if ":" in word}
 

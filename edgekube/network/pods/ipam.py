@@ -1,11 +1,10 @@
-"""
-IP address management of the node: which pod has which address of its pod CIDR, kept in one small file.
+"""Allocates pod IP addresses from the node's pod CIDR and records them in a small file.
 
-An address is recorded before its interface is made and removed after the interface is gone: a crash at
-any instant leaves at worst a record without an interface, never an interface without a record.
+An address is recorded before its interface is created, and released after the interface is deleted. A crash
+can therefore leave a record without an interface, but never an interface without a record.
 
-Records outlive a reboot, so that pods get their addresses again: without the server, the endpoints, DNS records and
-policies that this node and others have on their disks could not learn new ones.
+The records survive a reboot, so pods get the same addresses again. While the server is unreachable, the
+endpoints, DNS records and policies that nodes have cached on disk cannot be updated with new addresses.
 """
 
 import contextlib
@@ -23,32 +22,42 @@ from edgekube.network.base import AddressesExhausted
 class _File(msgspec.Struct, omit_defaults=True):
     pods: dict[str, str] = msgspec.field(default_factory=dict)
     last: str = ""
-    """The last address allocated: the search continues after it, so that a released one is not reused at once."""
+    """The most recently allocated address.
+
+    The search continues after it, which delays the reuse of addresses.
+    """
 
 
 class PodAddressAllocator:
-    """Allocates addresses of `cidr` to pods by uid, recorded in `path`; never the first, the last or `reserved` ones."""
+    """Allocates addresses from `cidr` to pods and records them in the file at `path`.
+
+    The first and last address of the CIDR and the `reserved` addresses are never allocated.
+    """
 
     def __init__(self, cidr: str, path: Path, *, reserved: frozenset[str] = frozenset()) -> None:
         self._network = IPv4Network(cidr)
         self._path = path
         self._reserved = reserved
-        _sweep(path)
+        _remove_temporary_files(path)
         self._file = _read(path)
 
     def get(self, uid: str) -> str | None:
-        """Return the pod's address."""
+        """Return the pod's address, or None if it has none."""
         return self._file.pods.get(uid)
 
     def all(self) -> Mapping[str, str]:
-        """Return all allocated addresses by pod uid."""
+        """Return all allocated addresses by pod UID."""
         return dict(self._file.pods)
 
     def allocate(self, uid: str) -> str:
-        """Return the pod's address, a new one if it has none; raises AddressesExhausted."""
-        have = self._file.pods.get(uid)
-        if have is not None:
-            return have
+        """Return the pod's address, and allocate one first if it has none.
+
+        Raises:
+            AddressesExhausted: The CIDR has no free address.
+        """
+        existing = self._file.pods.get(uid)
+        if existing is not None:
+            return existing
         address = next_free_address(
             self._network, {*self._file.pods.values(), *self._reserved}, self._file.last
         )
@@ -62,7 +71,10 @@ class PodAddressAllocator:
             self._write(_File(pods, self._file.last))
 
     def adopt(self, found: Mapping[str, str]) -> None:
-        """Record the addresses that pods' interfaces really have; they win over the file, which may be lost or damaged."""
+        """Record the addresses that were found on pod interfaces, by pod UID.
+
+        These addresses override the file, which may have been lost or damaged.
+        """
         taken = set(found.values())
         pods = {uid: address for uid, address in self._file.pods.items() if address not in taken} | dict(
             found
@@ -71,23 +83,34 @@ class PodAddressAllocator:
             self._write(_File(pods, self._file.last))
 
     def is_allocatable(self, address: str) -> bool:
-        """Tell whether an address is one that pods are given now; the CIDR may have been another."""
+        """Return whether an address is in the current pod CIDR and is not reserved."""
         return IPv4Address(address) in self._network and address not in self._reserved
 
     def sync(self) -> None:
-        """Make the records survive a power cut, if the disk can; from any thread."""
+        """Flush the records to disk so that they survive a power cut.
+
+        Errors are ignored. This method can be called from any thread.
+        """
         with contextlib.suppress(OSError), self._path.open("rb") as file:
             os.fsync(file.fileno())
             sync_folder(self._path.parent)
 
     def _write(self, file: _File) -> None:
-        # Remembered only once it is written: a failed write changes nothing.
+        # Update the in-memory copy only after the write, so that a failed write changes nothing.
         write_unsynced(self._path, msgspec.json.encode(file))
         self._file = file
 
 
 def next_free_address(network: IPv4Network, taken: Collection[str], last: str) -> str:
-    """Return the first free address after `last`, wrapping around; raises AddressesExhausted."""
+    """Return the first free address after `last`, wrapping around at the end of the network.
+
+    Args:
+        taken: The addresses that are allocated or reserved.
+        last: The most recently allocated address, or "" to start at the beginning.
+
+    Raises:
+        AddressesExhausted: The network has no free address.
+    """
     first = int(network.network_address)
     size = network.num_addresses
     start = int(IPv4Address(last)) - first if last else 0
@@ -96,18 +119,18 @@ def next_free_address(network: IPv4Network, taken: Collection[str], last: str) -
         address = str(IPv4Address(first + offset))
         if 0 < offset < size - 1 and address not in taken:
             return address
-    raise AddressesExhausted(f"no free address in {network}: {len(taken)} are taken")
+    raise AddressesExhausted(f"no free address in the pod CIDR {network}: {len(taken)} addresses are in use")
 
 
 def _read(path: Path) -> _File:
     try:
         return msgspec.json.decode(path.read_bytes(), type=_File)
     except (FileNotFoundError, msgspec.DecodeError):
-        # A damaged file is as good as none: `adopt` refills it from the kernel.
+        # Treat a damaged file as empty. `adopt` restores the records from the kernel.
         return _File()
 
 
-def _sweep(path: Path) -> None:
-    """Remove temporary files of writes that were interrupted."""
+def _remove_temporary_files(path: Path) -> None:
+    """Remove the temporary files that interrupted writes left behind."""
     for stray in path.parent.glob(f".{path.name}.*"):
         stray.unlink(missing_ok=True)

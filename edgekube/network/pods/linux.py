@@ -1,9 +1,9 @@
-"""
-Pods' networks on Linux: point-to-point veth pairs and host routes, no bridge.
+"""Connects pods to the network on Linux with veth pairs and host routes, without a bridge.
 
-Each pod has a namespace `/run/netns/ek-<uid>` with `eth0`; the node's end is named after the pod's
-address (`ek0af40105` is 10.244.1.5), so names cannot collide, and carries the uid as its alias, so
-the address file can be rebuilt from the kernel. The gateway is an address of the node on `ek0`.
+Each pod has a network namespace at `/run/netns/ek-<uid>` with an `eth0` interface. The host's end of the veth
+pair is named after the pod's address (`ek0af40105` is 10.244.1.5), so names cannot collide. Its alias
+contains the pod's UID, so the address file can be rebuilt from the kernel. The pods' gateway is an address of
+the node on the interface `ek0`.
 """
 
 import asyncio
@@ -39,11 +39,10 @@ _UID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
 
 
 class LinuxPodNetwork:
-    """
-    PodNetwork and PeerRoutes of the namespace the process runs in. Call `prepare` once before anything else.
+    """Implements `PodNetwork` and `PeerRoutes` in this process's network namespace.
 
-    Calls run one after the other; one that its caller gave up is still finished. What blocks (files, sysctls,
-    namespaces, nftables) runs in a thread.
+    Call `prepare` once before any other method. Calls run one at a time, and a call runs to completion even
+    if its caller is canceled. Blocking work (files, sysctls, namespaces, nftables) runs in a worker thread.
     """
 
     def __init__(
@@ -59,8 +58,8 @@ class LinuxPodNetwork:
         self._prefix = prefix
         self._file = state_dir / "addresses.json"
         self._addresses = _allocator(config, self._file)
-        self._six: dict[str, str] = {}
-        """Pods' IPv6 addresses by uid, where they are known."""
+        self._ipv6_addresses: dict[str, str] = {}
+        """The known IPv6 addresses of pods, by UID."""
         self._mtu = config.mtu
         self._kernel: Rtnetlink | None = None
         self._lock = asyncio.Lock()
@@ -70,23 +69,23 @@ class LinuxPodNetwork:
 
     @property
     def config(self) -> NodeNetworkConfig:
-        """The present CIDRs and settings."""
+        """The current CIDRs and settings of the pod network."""
         return self._config
 
     @property
     def pod_cidrs(self) -> tuple[str, str]:
-        """Where new pods' IPv4 and IPv6 addresses are from, "" for none."""
+        """The IPv4 and IPv6 CIDRs for new pods. The CIDR of an unused family is ""."""
         return self._config.pod_cidr, self._config.pod_cidr6
 
     async def prepare(self) -> None:
-        """Set up forwarding, gateway, service routes and masquerading; adopt the pods that the kernel has."""
-        await self._do(self._prepare)
+        """Set up forwarding, the gateway, Service routes and masquerading, and adopt existing pods."""
+        await self._run_with_netlink(self._prepare)
 
     async def renumber(self, pod_cidr: str, pod_cidr6: str = "") -> None:
-        """
-        Allocate from another CIDR from now on; existing pods keep their addresses and routes.
+        """Allocate the addresses of new pods from different pod CIDRs.
 
-        Other nodes have no routes to them any more: whoever runs them should restart them.
+        Existing pods keep their addresses and local routes. Other nodes can no longer reach them, so the
+        caller should restart them.
         """
 
         async def work(kernel: Rtnetlink) -> None:
@@ -94,12 +93,12 @@ class LinuxPodNetwork:
             self._addresses = _allocator(self._config, self._file)
             await self._prepare(kernel)
 
-        await self._do(work)
+        await self._run_with_netlink(work)
 
     async def reserve(self, uid: str) -> Attachment:
         """Allocate the pod's address and create its namespace, without interfaces."""
-        _check(uid)
-        return await self._in_turn(lambda: self._in_thread(lambda: self._reserve(uid)))
+        _validate_uid(uid)
+        return await self._run_serialized(lambda: self._in_thread(lambda: self._reserve(uid)))
 
     async def attach(
         self,
@@ -110,34 +109,45 @@ class LinuxPodNetwork:
         bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
     ) -> Attachment:
-        """Create the pod's namespace and address. Of `sysctls` only those under net. are set."""
-        _check(uid)
+        """Create a pod's network namespace, interface, addresses and routes.
+
+        Args:
+            uid: The UID of the pod.
+            hostname: The pod's hostname, which is recorded in the alias of the host's interface.
+            sysctls: Kernel settings by name. Only those that start with `net.` are applied.
+            bandwidth: The pod's bandwidth limits.
+            loopback: Whether connections to 127.0.0.0/8 on the node may be forwarded to the pod's hostPorts.
+        """
+        _validate_uid(uid)
 
         async def work(kernel: Rtnetlink) -> Attachment:
-            made = await self._attach(kernel, uid, hostname, sysctls, bandwidth)
+            attachment = await self._attach(kernel, uid, hostname, sysctls, bandwidth)
             if loopback and self._config.pod_cidr:
-                await self._in_thread(lambda: self._open_loopback(made.interface))
+                await self._in_thread(lambda: self._open_loopback(attachment.interface))
             self._sync_addresses()
-            return made
+            return attachment
 
-        return await self._do(work)
+        return await self._run_with_netlink(work)
 
     async def detach(self, uid: str) -> None:
         """Remove the pod's namespace and interfaces, then release its address."""
-        _check(uid)
-        await self._do(lambda kernel: self._detach(kernel, uid))
+        _validate_uid(uid)
+        await self._run_with_netlink(lambda kernel: self._detach(kernel, uid))
         self._sync_addresses()
 
     async def list(self) -> Sequence[Attachment]:
-        """Return the pods that hold an address, half-made ones too: attach or detach them."""
+        """Return the attachment of every pod that holds an IP address.
+
+        Partly attached pods are included. The caller should attach or detach them.
+        """
 
         async def work() -> Sequence[Attachment]:
             return self._list()
 
-        return await self._in_turn(work)
+        return await self._run_serialized(work)
 
     async def traffic(self, uid: str) -> TrafficCounters:
-        """Return the pod's counters; NetworkError if it is not attached."""
+        """Return the traffic counters of a pod. Raise NetworkError if it is not attached."""
 
         async def work(kernel: Rtnetlink) -> TrafficCounters:
             address = self._addresses.get(uid)
@@ -146,52 +156,59 @@ class LinuxPodNetwork:
                 raise NetworkError(f"pod {uid} has no interface")
             return link.traffic
 
-        return await self._do(work)
+        return await self._run_with_netlink(work)
 
     async def set_peers(self, peers: Mapping[str, Peer], *, own: str = "") -> None:
-        """
-        Make routes to each node's pods, by a LAN shared with it or by VXLAN, and remove those of other nodes.
+        """Route traffic to the pods of each peer, and remove the routes to all other nodes.
 
-        `own` is the address peers know this node by. Called again, it restores what other programs removed:
-        routes, tunnels, pods' MTU, and the masquerading of `prepare`.
+        A peer on the same LAN gets a direct route, and other peers get a VXLAN tunnel. Each call also
+        restores routes, tunnels, pod MTUs and masquerading rules that another program changed.
+
+        Args:
+            peers: The other nodes, by node name.
+            own: The IP address by which the peers know this node, or "" if it is unknown.
         """
-        await self._do(lambda kernel: self._set_peers(kernel, peers, own))
+        await self._run_with_netlink(lambda kernel: self._set_peers(kernel, peers, own))
 
     async def restore(self) -> None:
         """Write the masquerading rules again if another program removed them."""
-        await self._in_turn(lambda: self._in_thread(self._masquerade))
+        await self._run_serialized(lambda: self._in_thread(self._masquerade))
 
     async def clear(self) -> None:
-        """Remove every pod's network and what `prepare` made (sysctls stay as they are), and close the sockets."""
-        await self._do(self._clear)
+        """Remove all pod networks and everything that `prepare` created, and close the sockets.
+
+        Sysctls keep their values.
+        """
+        await self._run_with_netlink(self._clear)
         self.close()
 
     def close(self) -> None:
-        """Close the rtnetlink socket; the next call opens another."""
+        """Close the rtnetlink socket. The next call opens a new one."""
         if self._kernel is not None:
             self._kernel.close()
             self._kernel = None
 
     def _sync_addresses(self) -> None:
-        # Nobody waits for it: on an SD card it may take longer than the rest of a pod's start.
+        # Do not wait for the flush. On an SD card, it can take longer than the rest of a pod's startup.
         asyncio.get_running_loop().run_in_executor(None, self._addresses.sync)
 
-    async def _do(self, work: Callable[[Rtnetlink], Awaitable[T]]) -> T:
+    async def _run_with_netlink(self, work: Callable[[Rtnetlink], Awaitable[T]]) -> T:
         async def connected() -> T:
             if self._kernel is None:
-                # Of the namespace that the thread is in, wherever the caller is.
+                # Open the socket in the worker thread's network namespace, which may differ from the
+                # caller's.
                 self._kernel = Rtnetlink(await self._in_thread(open_socket))
             return await work(self._kernel)
 
-        return await self._in_turn(connected)
+        return await self._run_serialized(connected)
 
-    async def _in_turn(self, work: Callable[[], Awaitable[T]]) -> T:
-        task = asyncio.get_running_loop().create_task(self._alone(work), name="pod-network")
+    async def _run_serialized(self, work: Callable[[], Awaitable[T]]) -> T:
+        task = asyncio.get_running_loop().create_task(self._run_locked(work), name="pod-network")
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         return await asyncio.shield(task)
 
-    async def _alone(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _run_locked(self, work: Callable[[], Awaitable[T]]) -> T:
         async with self._lock:
             try:
                 return await work()
@@ -217,7 +234,7 @@ class LinuxPodNetwork:
             if pods and services:
                 await kernel.add_route(services, index=index, source=gateway_of(pods))
         links = await kernel.links()
-        self._six = pod_interfaces.ipv6_addresses_of(links)
+        self._ipv6_addresses = pod_interfaces.ipv6_addresses_of(links)
         if not self._mtu:
             lans = await route_programming.lan_addresses(kernel)
             self._mtu = plan_routes(
@@ -228,7 +245,7 @@ class LinuxPodNetwork:
         await self._in_thread(lambda: self._masquerade(afresh=True))
 
     def _adopt(self, found: Mapping[str, str]) -> None:
-        """Bring the recorded addresses in line with the pods' interfaces (blocking)."""
+        """Update the recorded addresses to match the existing pod interfaces. This call blocks."""
         self._addresses.adopt(found)
         for uid, address in self._addresses.all().items():
             is_attached = uid in found or self._path(uid).exists()
@@ -242,32 +259,34 @@ class LinuxPodNetwork:
         network = IPv4Network(self._config.pod_cidr)
         if any(IPv4Address(address) not in network for address in self._addresses.all().values()):
             return
-        ours = IPv4Network(self._config.cluster_cidr)
+        cluster_network = IPv4Network(self._config.cluster_cidr)
         for item in await kernel.addresses(socket.AF_INET):
-            former = IPv4Address(item.address) in ours and item.address not in self._config.gateways
+            former = (
+                IPv4Address(item.address) in cluster_network and item.address not in self._config.gateways
+            )
             if item.index == index and former:
                 await kernel.remove_address(item.index, item.address)
 
     def _masquerade(self, *, afresh: bool = False, loopback: bool = False) -> None:
-        """Ensure the masquerading rules, or write them `afresh` (blocking)."""
+        """Restore the masquerading rules, or rewrite them if `afresh` is true. This call blocks."""
         loopback = loopback or any(
             pod_interfaces.allows_loopback_routing(item.interface) for item in self._list()
         )
         self._rules.ensure(self._config, afresh=afresh, loopback=loopback)
 
     def _open_loopback(self, interface: str) -> None:
-        # First what keeps the pod from the node's own servers there.
+        # First add the rules that keep the pod from reaching the node's servers on 127.0.0.0/8.
         self._masquerade(loopback=True)
         pod_interfaces.allow_loopback_routing(interface)
 
     async def _attach(
         self, kernel: Rtnetlink, uid: str, hostname: str, sysctls: Mapping[str, str], bandwidth: Bandwidth
     ) -> Attachment:
-        attachment, opened = await self._in_thread(lambda: self._create_namespace(uid))
+        attachment, sock = await self._in_thread(lambda: self._create_namespace(uid))
         name = attachment.interface
         path = Path(attachment.netns)
         gateways = self._config.gateways
-        async with Rtnetlink(opened) as pod:
+        async with Rtnetlink(sock) as pod:
             inner = await pod_interfaces.ensure_eth0(kernel, pod, name, netns=path, mtu=self._mtu)
             await self._in_thread(lambda: network_sysctls.configure_pod(attachment, sysctls))
             await pod_interfaces.configure_eth0(
@@ -277,11 +296,11 @@ class LinuxPodNetwork:
         if outer is None:
             raise NetworkError(f"interface {name} of pod {uid} was removed while it was being set up")
         await limit_rate(kernel, outer, bandwidth.ingress)
-        six = next((address for address in attachment.addresses if ":" in address), "")
-        self._six |= {uid: six} if six else {}
-        await kernel.set_link(outer.index, alias=f"{uid} {hostname} {six}".rstrip())
+        ipv6_address = next((address for address in attachment.addresses if ":" in address), "")
+        self._ipv6_addresses |= {uid: ipv6_address} if ipv6_address else {}
+        await kernel.set_link(outer.index, alias=f"{uid} {hostname} {ipv6_address}".rstrip())
         if self._config.pod_cidr6:
-            # Other than with ARP, only the interface that has the address answers for it.
+            # Unlike ARP, NDP answers only on the interface that has the address.
             await kernel.add_address(outer.index, gateway_of(self._config.pod_cidr6))
         for address in attachment.addresses:
             await kernel.add_route(pod_interfaces.host_cidr(address), index=outer.index)
@@ -309,7 +328,7 @@ class LinuxPodNetwork:
         if address is not None:
             for each in self._attachment(uid, address).addresses:
                 _delete_flows(each)
-            self._six.pop(uid, None)
+            self._ipv6_addresses.pop(uid, None)
             self._addresses.release(uid)
 
     def _list(self) -> Sequence[Attachment]:
@@ -335,27 +354,27 @@ class LinuxPodNetwork:
         nodes = frozenset(peer.address for peer in peers.values()) if plan.device else frozenset[str]()
         await self._in_thread(lambda: self._rules.filter_vxlan(nodes))
         self._mtu = config.mtu or plan.pod_mtu or self._mtu
-        await self._resize(kernel)
-        lost = [
-            f"no route to {peers[name].pod_cidr} by {peers[name].address} ({name}): {why}"
-            for name, why in plan.unreachable.items()
+        await self._update_pod_mtus(kernel)
+        unreachable = [
+            f"no route to {peers[name].pod_cidr} via {peers[name].address} ({name}): {reason}"
+            for name, reason in plan.unreachable.items()
         ]
-        if lost or problems:
-            raise NetworkError("; ".join([*lost, *problems]))
+        if unreachable or problems:
+            raise NetworkError("; ".join([*unreachable, *problems]))
 
-    async def _resize(self, kernel: Rtnetlink) -> None:
-        """Set the current MTU on existing pods' interfaces."""
+    async def _update_pod_mtus(self, kernel: Rtnetlink) -> None:
+        """Apply the current MTU to the interfaces of existing pods."""
         attached = {item.interface: Path(item.netns) for item in self._list()} if self._mtu else {}
         for outer in await kernel.links() if attached else ():
             path = attached.get(outer.name)
             if path is None or outer.mtu == self._mtu or not netns.exists(path):
                 continue
-            opened = await self._in_thread(lambda path=path: netns.run_inside(path, open_socket))  # type: ignore[misc]  # the default binds it
-            async with Rtnetlink(opened) as pod:
+            sock = await self._in_thread(lambda path=path: netns.run_inside(path, open_socket))  # type: ignore[misc]  # the default binds it
+            async with Rtnetlink(sock) as pod:
                 inner = await pod.find("eth0")
                 if inner is not None:
                     await pod.set_link(inner.index, mtu=self._mtu)
-            # The host's end last: it tells whether this was done.
+            # Change the host's end last, because its MTU shows whether the pod has been updated.
             await kernel.set_link(outer.index, up=outer.up, mtu=self._mtu)
 
     async def _clear(self, kernel: Rtnetlink) -> None:
@@ -376,8 +395,12 @@ class LinuxPodNetwork:
 
     def _attachment(self, uid: str, number: str) -> Attachment:
         config = self._config
-        six = self._six.get(uid) or pod_address6(config.pod_cidr6, number) if config.pod_cidr6 else ""
-        addresses = [number, six] if config.pod_cidr else [six, ""]
+        ipv6_address = (
+            self._ipv6_addresses.get(uid) or pod_address6(config.pod_cidr6, number)
+            if config.pod_cidr6
+            else ""
+        )
+        addresses = [number, ipv6_address] if config.pod_cidr else [ipv6_address, ""]
         first, second = reversed(addresses) if config.ipv6_first and all(addresses) else addresses
         return Attachment(
             uid, str(self._path(uid)), first, pod_interfaces.host_interface_name(number), second
@@ -388,17 +411,19 @@ class LinuxPodNetwork:
 
 
 def _allocator(config: NodeNetworkConfig, file: Path) -> PodAddressAllocator:
-    return PodAddressAllocator(config.numbers, file, reserved=frozenset({gateway_of(config.numbers)}))
+    return PodAddressAllocator(
+        config.allocation_cidr, file, reserved=frozenset({gateway_of(config.allocation_cidr)})
+    )
 
 
 def _delete_flows(address: str) -> None:
-    """Delete a former pod's conntrack entries, if the kernel can: the next pod with that address must not get them."""
-    from edgekube.network.nftables.conntrack import delete_pod_flows  # noqa: PLC0415 - not needed before a pod ends
+    """Delete a removed pod's conntrack entries, so that the next pod does not inherit them."""
+    from edgekube.network.nftables.conntrack import delete_pod_flows  # noqa: PLC0415 - not needed until a pod is removed
 
-    with contextlib.suppress(NetlinkError):  # A kernel without flow tracking lists none.
+    with contextlib.suppress(NetlinkError):  # The kernel may lack connection tracking.
         delete_pod_flows(address)
 
 
-def _check(uid: str) -> None:
+def _validate_uid(uid: str) -> None:
     if not _UID.fullmatch(uid):
-        raise NetworkError(f"pod uid {uid!r} is not fit for a file name")
+        raise NetworkError(f"pod UID {uid!r} cannot be used as a file name")

@@ -1,8 +1,7 @@
-"""
-Programs the planned routes and tunnels to other nodes' pods: reads the kernel's, writes the difference.
+"""Programs the planned routes and VXLAN tunnels to the pods of other nodes.
 
-Only what is ours is touched: routes marked with our protocol number that have a gateway, and the VXLAN
-device with all its entries.
+The module reads the kernel's current state and writes only the difference. It changes only the VXLAN device
+with its entries, and the routes that have a gateway and edgekube's protocol number.
 """
 
 import errno
@@ -17,11 +16,11 @@ from edgekube.network.peer_routes import LanAddress, NextHop, RoutePlan, TunnelE
 from edgekube.network.vxlan import VxlanDevice
 
 _UNREACHABLE = {errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EINVAL, errno.ENODEV, errno.ENETDOWN}
-"""Errors for a gateway that is on no LAN of this node (any more)."""
+"""The errors that mean that a gateway is not, or is no longer, on one of this node's LANs."""
 
 
 async def lan_addresses(kernel: Rtnetlink) -> list[LanAddress]:
-    """Return this node's own addresses, without those of the pod network's interfaces."""
+    """Return this node's LAN addresses, excluding those on the pod network's interfaces."""
     usable = {
         link.index: link
         for link in await kernel.links()
@@ -37,24 +36,28 @@ async def lan_addresses(kernel: Rtnetlink) -> list[LanAddress]:
 async def program_routes(
     kernel: Rtnetlink, plan: RoutePlan, *, own: Sequence[str], device_added: Callable[[], Awaitable[None]]
 ) -> Sequence[str]:
-    """
-    Program `plan`; `own` are this node's addresses in its pod CIDRs. Returns failures, as sentences.
+    """Apply a route plan to the kernel.
 
-    `device_added` is called before the VXLAN device is switched on.
+    Tunnel entries are added before the route that needs them, and removed after that route.
 
-    Tunnel entries are made before the route that needs them and removed after it.
+    Args:
+        own: This node's gateway addresses in its pod CIDRs.
+        device_added: Called before the VXLAN device is brought up.
+
+    Returns:
+        An error message for each part of the plan that could not be applied.
     """
     problems: list[str] = []
     device = None
     try:
         device = await _ensure_device(kernel, plan, own, device_added) if plan.device else None
     except NetworkError as error:
-        # The routes are good without it.
+        # Direct routes still work without the VXLAN device.
         problems.append(str(error))
-    had = await _put_entries(kernel, device, plan) if device is not None else None
+    previous = await _put_entries(kernel, device, plan) if device is not None else None
     problems += await _program(kernel, plan, device, own)
-    if device is not None and had is not None:
-        await _remove_entries(kernel, device, plan, had)
+    if device is not None and previous is not None:
+        await _remove_entries(kernel, device, plan, previous)
     elif not plan.device and await vxlan.find_device(kernel) is not None:
         await kernel.remove_link(vxlan.DEVICE)
     return problems
@@ -65,12 +68,12 @@ async def _ensure_device(
 ) -> VxlanDevice:
     mac = mac_of(own[0])
     mtu = plan.device_mtu
-    have = await vxlan.find_device(kernel)
-    if have is not None and (not have.is_ours or have.mac != mac or have.local != plan.source):
-        # VNI, port and the family that carries it (which the MAC tells) cannot be changed in place.
+    current = await vxlan.find_device(kernel)
+    if current is not None and (not current.is_ours or current.mac != mac or current.local != plan.source):
+        # The VNI, the port and the underlying IP family (visible in the MAC) cannot be changed in place.
         await kernel.remove_link(vxlan.DEVICE)
-        have = None
-    if have is None:
+        current = None
+    if current is None:
         try:
             await vxlan.add_device(kernel, mac, mtu, ipv6=":" in own[0], local=plan.source)
         except NetlinkError as error:
@@ -80,47 +83,49 @@ async def _ensure_device(
                     "(Ubuntu on a Raspberry Pi: apt install linux-modules-extra-raspi)"
                 ) from error
             raise
-        have = await vxlan.find_device(kernel)
-    if have is None:
+        current = await vxlan.find_device(kernel)
+    if current is None:
         raise NetworkError(f"interface {vxlan.DEVICE} was removed while it was being set up")
-    if not have.up or have.mtu != mtu:
+    if not current.up or current.mtu != mtu:
         await device_added()
-        await kernel.set_link(have.index, mtu=mtu)
-    there = {item.address for item in await kernel.addresses() if item.index == have.index}
+        await kernel.set_link(current.index, mtu=mtu)
+    assigned = {item.address for item in await kernel.addresses() if item.index == current.index}
     for address in own:
-        if address not in there:
-            # Replies to what this node itself sends must come back by the tunnel.
-            await kernel.add_address(have.index, address)
-    return have
+        if address not in assigned:
+            # Replies to the node's own packets must return through the tunnel.
+            await kernel.add_address(current.index, address)
+    return current
 
 
 @dataclass(frozen=True, slots=True)
 class _Entries:
-    """The device's entries before the change: MACs by address, nodes by MAC."""
+    """The VXLAN device's neighbor entries (IP to MAC) and forwarding entries (MAC to node)."""
 
-    neighbours: Mapping[str, bytes]
+    neighbors: Mapping[str, bytes]
     forwarding: Mapping[bytes, str]
 
 
 async def _put_entries(kernel: Rtnetlink, device: VxlanDevice, plan: RoutePlan) -> _Entries:
-    have = _Entries(
-        await vxlan.neighbours(kernel, device.index), await vxlan.forwarding_entries(kernel, device.index)
+    current = _Entries(
+        await vxlan.neighbors(kernel, device.index), await vxlan.forwarding_entries(kernel, device.index)
     )
-    for end in plan.tunnels.values():
-        if have.neighbours.get(end.gateway) != end.mac:
-            await vxlan.put_neighbour(kernel, device.index, end.gateway, end.mac)
-    # A peer's tunnels of both families end at one MAC.
-    for mac, remote in {(end.mac, end.remote) for end in plan.tunnels.values()}:
-        if have.forwarding.get(mac) != remote:
+    for endpoint in plan.tunnels.values():
+        if current.neighbors.get(endpoint.gateway) != endpoint.mac:
+            await vxlan.put_neighbor(kernel, device.index, endpoint.gateway, endpoint.mac)
+    # The IPv4 and IPv6 tunnels to a peer share one MAC address.
+    for mac, remote in {(endpoint.mac, endpoint.remote) for endpoint in plan.tunnels.values()}:
+        if current.forwarding.get(mac) != remote:
             await vxlan.put_forwarding_entry(kernel, device.index, mac, remote)
-    return have
+    return current
 
 
-async def _remove_entries(kernel: Rtnetlink, device: VxlanDevice, plan: RoutePlan, had: _Entries) -> None:
-    wanted = {end.gateway: end.mac for end in plan.tunnels.values()}
-    for address in had.neighbours.keys() - wanted.keys():
-        await vxlan.remove_neighbour(kernel, device.index, address)
-    for mac in had.forwarding.keys() - set(wanted.values()):
+async def _remove_entries(
+    kernel: Rtnetlink, device: VxlanDevice, plan: RoutePlan, previous: _Entries
+) -> None:
+    desired = {endpoint.gateway: endpoint.mac for endpoint in plan.tunnels.values()}
+    for address in previous.neighbors.keys() - desired.keys():
+        await vxlan.remove_neighbor(kernel, device.index, address)
+    for mac in previous.forwarding.keys() - set(desired.values()):
         await vxlan.remove_forwarding_entry(kernel, device.index, mac)
 
 
@@ -128,30 +133,30 @@ async def _program(
     kernel: Rtnetlink, plan: RoutePlan, device: VxlanDevice | None, own: Sequence[str]
 ) -> Sequence[str]:
     sources = {":" in address: address for address in own}
-    wanted: dict[str, NextHop] = dict(plan.routes)
+    desired: dict[str, NextHop] = dict(plan.routes)
     if device is not None:
-        wanted |= {cidr: _next_hop(end, device) for cidr, end in plan.tunnels.items()}
-    have = {
+        desired |= {cidr: _next_hop(endpoint, device) for cidr, endpoint in plan.tunnels.items()}
+    current = {
         route.target: NextHop(route.gateway, route.index) for route in await kernel.routes() if route.gateway
     }
-    for target in have.keys() - wanted.keys():
+    for target in current.keys() - desired.keys():
         await kernel.remove_route(target)
     problems = []
-    for target in sorted(cidr for cidr, hop in wanted.items() if have.get(cidr) != hop):
-        hop = wanted[target]
-        tunnelled = target in plan.tunnels
-        source = sources.get(":" in hop.gateway, "") if tunnelled else ""
+    for target in sorted(cidr for cidr, hop in desired.items() if current.get(cidr) != hop):
+        hop = desired[target]
+        tunneled = target in plan.tunnels
+        source = sources.get(":" in hop.gateway, "") if tunneled else ""
         try:
             await kernel.add_route(
-                target, index=hop.index, gateway=hop.gateway, source=source, onlink=tunnelled
+                target, index=hop.index, gateway=hop.gateway, source=source, onlink=tunneled
             )
         except NetlinkError as error:
             if error.number not in _UNREACHABLE:
                 raise
             await kernel.remove_route(target)
-            problems.append(f"no route to {target} by {hop.gateway}: {error}")
+            problems.append(f"no route to {target} via {hop.gateway}: {error}")
     return problems
 
 
-def _next_hop(end: TunnelEndpoint, device: VxlanDevice) -> NextHop:
-    return NextHop(end.gateway, device.index)
+def _next_hop(endpoint: TunnelEndpoint, device: VxlanDevice) -> NextHop:
+    return NextHop(endpoint.gateway, device.index)

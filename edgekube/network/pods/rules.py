@@ -1,4 +1,7 @@
-"""The nftables tables of the pod network: masquerading, source checks, the VXLAN filter. All calls block."""
+"""Maintains the pod network's nftables tables for masquerading, source checks and VXLAN filtering.
+
+All calls block.
+"""
 
 from edgekube.network.config import NodeNetworkConfig
 from edgekube.network.nftables import pod_masquerade, tunnel_filter, uplink_counter
@@ -6,13 +9,18 @@ from edgekube.network.nftables.families import IPV4_FAMILY, IPV6_FAMILY
 
 
 class PodRules:
-    """Writes the tables, and restores them after another program flushed them."""
+    """Writes the pod network's nftables tables and restores them if another program flushes them."""
 
     def __init__(self) -> None:
         self._vxlan_nodes: frozenset[str] = frozenset()
 
     def ensure(self, config: NodeNetworkConfig, *, afresh: bool, loopback: bool) -> None:
-        """Write the tables that are not whole, or all `afresh`; `loopback`: pods are reached from 127.0.0.0/8."""
+        """Write every table that is missing or incomplete.
+
+        Args:
+            afresh: Whether to rewrite the masquerading tables even if they are complete.
+            loopback: Whether the node can reach hostPorts at 127.0.0.0/8.
+        """
         write = pod_masquerade.program if afresh else pod_masquerade.ensure
         if config.pod_cidr:
             write(config.pod_cidr, config.cluster_cidr, config.service_cidr, loopback=loopback)
@@ -21,12 +29,12 @@ class PodRules:
         self.filter_vxlan(self._vxlan_nodes)
 
     def filter_vxlan(self, nodes: frozenset[str]) -> None:
-        """Let only these addresses send by VXLAN; no filter without any."""
+        """Accept VXLAN packets only from these node addresses. An empty set removes the filter."""
         (tunnel_filter.ensure if nodes == self._vxlan_nodes else tunnel_filter.program)(nodes)
         self._vxlan_nodes = nodes
 
     def clear(self, config: NodeNetworkConfig) -> None:
-        """Remove the tables."""
+        """Remove the masquerading, VXLAN filter and uplink counter tables."""
         self.filter_vxlan(frozenset())
         uplink_counter.clear()
         pod_masquerade.clear(IPV4_FAMILY)

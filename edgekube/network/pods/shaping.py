@@ -1,9 +1,8 @@
-"""
-Limits of what an interface sends: a token bucket filter (tc-tbf(8)) as its root queueing discipline.
+"""Limits the bandwidth of a pod with a token bucket filter (tc-tbf(8)).
 
-What the host's end of a pod's pair sends is what the pod receives; what `eth0` in its namespace sends
-is what the pod sends. That one is made before the pod's processes are, but a container with NET_ADMIN
-could remove it.
+The filter is an interface's root queueing discipline and limits what that interface sends. On the host's end
+of the veth pair, it limits the pod's ingress. On `eth0` in the pod, it limits the pod's egress. The filter on
+`eth0` is created before the pod's processes start, but a container with NET_ADMIN could remove it.
 """
 
 import errno
@@ -19,22 +18,28 @@ from edgekube.network.netlink.rtnetlink import Link, Rtnetlink
 
 _ROOT = 0xFFFFFFFF
 _ETHERNET = 1
-"""TC_LINKLAYER_ETHERNET: the kernel calculates lengths itself, no rate table is needed."""
-_LARGEST_RATE = (1 << 32) - 1
-"""Bytes per second that the older 32-bit attribute holds."""
-_SMALLEST_BURST = 32 << 10
-"""Bytes: some full packets. Timers fire every few milliseconds, so a bucket must hold that much of the rate."""
-_BURSTS_A_SECOND = 20
-"""The bucket holds a 20th of a second, and as much again may wait (CNI's bandwidth plugin: 25 ms)."""
+"""TC_LINKLAYER_ETHERNET, which makes the kernel compute packet lengths without a rate table."""
+_MAX_32_BIT_RATE = (1 << 32) - 1
+"""The highest rate that fits in the older 32-bit attribute, in bytes per second."""
+_MIN_BURST_BYTES = 32 << 10
+"""The smallest bucket, which holds several full-size packets.
+
+Timers fire every few milliseconds, so a bucket must hold at least that much traffic.
+"""
+_BURSTS_PER_SECOND = 20
+"""The bucket holds 1/20 s of traffic, and the same amount can be queued.
+
+CNI's bandwidth plugin uses 25 ms.
+"""
 
 
 class _TbfMessage(tcmsg):  # type: ignore[misc]  # pyroute2 has no types
-    """A queueing discipline with the attributes that pyroute2's own message lacks: burst in bytes, 64-bit rate."""
+    """A queueing discipline message with the burst and 64-bit rate attributes that pyroute2 lacks."""
 
     nla_map = (("TCA_UNSPEC", "none"), ("TCA_KIND", "asciiz"), ("TCA_OPTIONS", "tbf"))
 
     class tbf(nla):  # type: ignore[misc]  # noqa: N801 - named in the map
-        """TCA_OPTIONS of tbf (linux/pkt_sched.h)."""
+        """The TCA_OPTIONS attribute of a token bucket filter (linux/pkt_sched.h)."""
 
         nla_map = (
             ("TCA_TBF_UNSPEC", "none"),
@@ -47,16 +52,20 @@ class _TbfMessage(tcmsg):  # type: ignore[misc]  # pyroute2 has no types
         )
 
         class parameters(nla):  # type: ignore[misc]  # noqa: N801 - named in the map
-            """struct tc_tbf_qopt."""
+            """The kernel's `struct tc_tbf_qopt`."""
 
             fields = tbf_options.tbf_parms.fields
 
 
 async def limit_rate(kernel: Rtnetlink, link: Link, rate: int) -> None:
-    """
-    Limit what the interface sends to `rate` bits per second; 0: no limit. May be repeated.
+    """Limit the rate at which an interface sends. The call is idempotent.
 
-    NetworkError when the kernel has no token bucket filter.
+    Args:
+        kernel: A connection to the network namespace that contains the interface.
+        rate: The limit in bits per second, or 0 to remove the limit.
+
+    Raises:
+        NetworkError: The kernel has no token bucket filter.
     """
     if rate:
         await _add_filter(kernel, link, rate // 8)
@@ -65,21 +74,21 @@ async def limit_rate(kernel: Rtnetlink, link: Link, rate: int) -> None:
 
 
 async def _add_filter(kernel: Rtnetlink, link: Link, rate: int) -> None:
-    burst = max(rate // _BURSTS_A_SECOND, _SMALLEST_BURST)
-    parameters = {"rate": min(rate, _LARGEST_RATE), "rate___reserved": _ETHERNET, "limit": 2 * burst}
+    burst = max(rate // _BURSTS_PER_SECOND, _MIN_BURST_BYTES)
+    parameters = {"rate": min(rate, _MAX_32_BIT_RATE), "rate___reserved": _ETHERNET, "limit": 2 * burst}
     options = [("TCA_TBF_PARMS", parameters), ("TCA_TBF_BURST", burst)]
-    if rate > _LARGEST_RATE:
+    if rate > _MAX_32_BIT_RATE:
         options.append(("TCA_TBF_RATE64", rate))
     message = _TbfMessage()
     message["index"] = link.index
     message["parent"] = _ROOT
     message["attrs"] = [("TCA_KIND", "tbf"), ("TCA_OPTIONS", {"attrs": options})]
     try:
-        await kernel.send(f"limit of {link.name}", RTM_NEWQDISC, message)
+        await kernel.send(f"set bandwidth limit of {link.name}", RTM_NEWQDISC, message)
     except NetlinkError as error:
         if error.number in {errno.ENOENT, errno.EOPNOTSUPP}:
             raise NetworkError(
-                "the pod's bandwidth annotations cannot be honoured: this kernel lacks the token bucket filter "
-                "(module sch_tbf); load it, or remove the annotations"
+                "cannot apply the pod's bandwidth annotations: this kernel lacks the token "
+                "bucket filter (module sch_tbf). Load the module, or remove the annotations"
             ) from error
         raise

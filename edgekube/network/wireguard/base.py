@@ -1,4 +1,4 @@
-"""Names, values and interfaces of the tunnel between sites."""
+"""The constants, value types and interfaces of the WireGuard tunnel between sites."""
 
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Protocol
@@ -6,30 +6,33 @@ from typing import NamedTuple, Protocol
 DEVICE = "ekwg"
 TRAP = "ekwg-trap"
 MTU = 1280
-"""Of both devices: with WireGuard's 80 bytes it passes mobile networks, and IPv6 allows no less."""
+"""The MTU of the WireGuard and trap devices, in bytes.
+
+With WireGuard's 80 bytes of overhead, packets still fit through mobile networks. IPv6 allows no smaller MTU.
+"""
 
 SocketAddress = tuple[str, int]
 
 
 class TunnelPeer(NamedTuple):
-    """Another node's public key and its pod CIDRs, the only sources that it may use."""
+    """Another node's public key and its pod CIDRs, which are its only allowed source addresses."""
 
     key: bytes
     cidrs: tuple[str, ...]
 
 
 class PeerCounters(NamedTuple):
-    """Bytes of WireGuard's messages since the peer was added."""
+    """The bytes of WireGuard messages received from and sent to a peer since it was added."""
 
     received: int = 0
     sent: int = 0
 
 
 class WireGuardControl(Protocol):
-    """Configures DEVICE. All calls block, and raise NetworkError or OSError."""
+    """Configures the WireGuard device. All calls block and can raise NetworkError or OSError."""
 
     def set_key(self, private_key: bytes) -> tuple[bytes, int]:
-        """Set the private key; return the public key and the UDP port."""
+        """Set the device's private key, and return its public key and its UDP port."""
         ...
 
     def add_peer(self, peer: TunnelPeer, endpoint: SocketAddress) -> None:
@@ -37,11 +40,11 @@ class WireGuardControl(Protocol):
         ...
 
     def remove_peer(self, key: bytes) -> None:
-        """Remove the peer of that public key."""
+        """Remove the peer with the given public key."""
         ...
 
     def counters(self) -> Mapping[bytes, PeerCounters]:
-        """Return the counters of all peers by public key."""
+        """Return the traffic counters of all peers, by public key."""
         ...
 
     def close(self) -> None:
@@ -50,26 +53,32 @@ class WireGuardControl(Protocol):
 
 
 class Tunnel(Protocol):
-    """A node's end of the tunnel while it is open; calls raise NetworkError or OSError."""
+    """This node's end of an open tunnel between sites. Calls can raise NetworkError or OSError."""
 
     public_key: bytes
 
     async def connect(self, hosts: Iterable[str], port: int, *, secret: bytes) -> None:
-        """Find the relay at one of `hosts`, and register there."""
+        """Find the relay on one of the servers and register this node with it.
+
+        Args:
+            hosts: The names or addresses of the servers that may run the relay.
+            port: The relay's UDP port.
+            secret: The secret from the hub that authenticates this node to the relay.
+        """
         ...
 
     def keep_alive(self) -> None:
-        """Register again, which keeps the way through NAT open."""
+        """Repeat the registration with the relay, which keeps the NAT mapping open."""
         ...
 
     async def set_peers(self, peers: Iterable[TunnelPeer]) -> None:
-        """Make these the only peers, with routes to their pods."""
+        """Replace the tunnel's peers and the routes to their pods."""
         ...
 
     def send(self, peer: TunnelPeer, packets: Iterable[bytes]) -> None:
-        """Start a handshake with a peer, and send it the IP packets that waited."""
+        """Start a handshake with a peer, and send the IP packets that were queued for it."""
         ...
 
     async def counters(self) -> Mapping[bytes, PeerCounters]:
-        """Return the counters of all peers by public key."""
+        """Return the traffic counters of all peers, by public key."""
         ...

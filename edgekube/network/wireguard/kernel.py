@@ -1,4 +1,4 @@
-"""WireGuardControl of the kernel's module, by generic netlink (uapi/linux/wireguard.h)."""
+"""Configures the kernel's WireGuard module through generic netlink (uapi/linux/wireguard.h)."""
 
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
@@ -12,40 +12,43 @@ from edgekube.network.wireguard.base import DEVICE, PeerCounters, SocketAddress,
 
 
 class KernelWireGuard:
-    """For one thread, which runs no event loop."""
+    """Implements `WireGuardControl` with the kernel module.
+
+    Use it from a single thread that does not run an event loop.
+    """
 
     def __init__(self) -> None:
         self._socket = WireGuard()
 
     def set_key(self, private_key: bytes) -> tuple[bytes, int]:
-        """Set the private key; return the public key and the UDP port."""
+        """Set the device's private key, and return its public key and its UDP port."""
         self._call("set", private_key=b64encode(private_key))
         device = self._call("info")[0]
         return b64decode(device.get_attr("WGDEVICE_A_PUBLIC_KEY")), device.get_attr("WGDEVICE_A_LISTEN_PORT")
 
     def add_peer(self, peer: TunnelPeer, endpoint: SocketAddress) -> None:
         """Add a peer that is reached at `endpoint`."""
-        place = {"endpoint_addr": endpoint[0], "endpoint_port": endpoint[1]}
-        self._call("set", peer={"public_key": b64encode(peer.key), "allowed_ips": peer.cidrs, **place})
+        address = {"endpoint_addr": endpoint[0], "endpoint_port": endpoint[1]}
+        self._call("set", peer={"public_key": b64encode(peer.key), "allowed_ips": peer.cidrs, **address})
 
     def remove_peer(self, key: bytes) -> None:
-        """Remove the peer of that public key."""
+        """Remove the peer with the given public key."""
         self._call("set", peer={"public_key": b64encode(key), "remove": True})
 
     def counters(self) -> Mapping[bytes, PeerCounters]:
-        """Return the counters of all peers by public key."""
+        """Return the traffic counters of all peers, by public key."""
         return {
             b64decode(peer.get_attr("WGPEER_A_PUBLIC_KEY")): PeerCounters(
                 received, peer.get_attr("WGPEER_A_TX_BYTES")
             )
             for message in self._call("info")
             for peer in message.get_attr("WGDEVICE_A_PEERS") or ()
-            # A peer that is continued in the next message has its counters in the first.
+            # If a peer is split across several messages, only the first one has its counters.
             if (received := peer.get_attr("WGPEER_A_RX_BYTES")) is not None
         }
 
     def close(self) -> None:
-        """Close the socket."""
+        """Close the netlink socket."""
         self._socket.close()
 
     def _call(self, command: str, **values: object) -> list[Any]:

@@ -1,8 +1,8 @@
-"""
-The Tunnel of this network namespace: a WireGuard device, its peers and routes.
+"""Implements `Tunnel` with a WireGuard device, its peers and its routes.
 
-Its key is new each time and never on disk. So a clock that went back does no harm either: a peer
-refuses handshakes of a known key that are dated before the last one.
+A new key is generated each time the tunnel opens, and it is never written to disk. This also makes it safe
+for the clock to go backward. With a reused key, a peer would reject handshakes that have an older timestamp
+than the previous one.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from edgekube.network.wireguard.userspace import UserspaceWireGuard
 T = TypeVar("T")
 
 _METRIC = 2048
-"""A route over the LAN comes first."""
+"""The metric of tunnel routes. It is high so that a route over the LAN is preferred."""
 _DISCARD_PORT = 9
 _ETH_P_IP = 0x0800
 _ETH_P_IPV6 = 0x86DD
@@ -43,7 +43,11 @@ _ETH_P_IPV6 = 0x86DD
 
 @asynccontextmanager
 async def open_tunnel(gateways: Sequence[str]) -> AsyncIterator[Tunnel]:
-    """Yield the tunnel of a node with these addresses in its pod CIDRs."""
+    """Open the WireGuard tunnel, and remove its device when the context exits.
+
+    Args:
+        gateways: The node's own addresses in its pod CIDRs.
+    """
     async with AsyncExitStack() as stack:
         tunnel = _LinuxTunnel(gateways)
         await tunnel.open(stack)
@@ -85,23 +89,24 @@ class _LinuxTunnel:
 
     def keep_alive(self) -> None:
         self._registrations += 1
-        # Without a link now, peers' silence tells.
+        # The network may be down. The caller detects that when the peers stop responding.
         with suppress(OSError):
             register(self._relay, self._port, secret=self._secret, counter=self._registrations)
 
     async def set_peers(self, peers: Iterable[TunnelPeer]) -> None:
-        wanted = set(peers)
-        # A route without its peer would refuse connections; without the route they wait in the trap.
-        for peer in self._peers - wanted:
+        desired = set(peers)
+        # Remove the route first. A route without a peer refuses connections, but without a route they wait in
+        # the trap.
+        for peer in self._peers - desired:
             for cidr in peer.cidrs:
                 await self._kernel.remove_route(cidr, metric=_METRIC)
             await self._in_thread(partial(self._control.remove_peer, peer.key))
-        for peer in wanted - self._peers:
+        for peer in desired - self._peers:
             await self._in_thread(partial(self._control.add_peer, peer, self._relay))
             for cidr in peer.cidrs:
                 if source := self._sources.get(":" in cidr):
                     await self._kernel.add_route(cidr, index=self._index, source=source, metric=_METRIC)
-        self._peers = wanted
+        self._peers = desired
 
     def send(self, peer: TunnelPeer, packets: Iterable[bytes]) -> None:
         gateway = gateway_of(peer.cidrs[0])
@@ -111,7 +116,7 @@ class _LinuxTunnel:
             socket.socket(socket_family(gateway), kind) as udp,
         ):
             udp.sendto(b"", (gateway, _DISCARD_PORT))
-        # Past netfilter: they have been translated and judged on their way into the trap.
+        # Bypass netfilter, because the packets passed NAT and the policy rules before they were trapped.
         with suppress(OSError), socket.socket(socket.AF_PACKET, kind) as raw:
             for packet in packets:
                 raw.sendto(packet, (DEVICE, _ETH_P_IPV6 if is_ipv6(packet) else _ETH_P_IP))

@@ -1,7 +1,9 @@
-"""
-The relay as a program: `python -m edgekube.network.wireguard.relay PORT`. It needs no privileges.
+"""The relay process, which forwards WireGuard datagrams between nodes in different sites.
 
-Lines on its input admit boards (`SECRET PUBLIC-KEY`, hexadecimal) and remove them (`SECRET`); it ends with its input.
+Run it as `python -m edgekube.network.wireguard.relay PORT`. It needs no privileges.
+
+The process reads commands from stdin and exits when stdin is closed. The line `SECRET PUBLIC-KEY` admits a
+node, and the line `SECRET` removes it. Both values are hexadecimal.
 """
 
 import os
@@ -14,9 +16,9 @@ from contextlib import suppress
 from edgekube.network.wireguard.relay_table import RelayTable
 
 _IP_PKTINFO = 8
-_LARGEST = 1500
-_BATCH = 256
-_BUFFER = 4 << 20
+_MAX_DATAGRAM_BYTES = 1500
+_MAX_DATAGRAMS_PER_READ = 256
+_RECEIVE_BUFFER_BYTES = 4 << 20
 
 
 def _listen(port: int) -> socket.socket:
@@ -27,7 +29,7 @@ def _listen(port: int) -> socket.socket:
     except OSError:
         udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
-    udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
+    udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
     udp.settimeout(0)
     udp.bind(("", port))
     return udp
@@ -35,18 +37,19 @@ def _listen(port: int) -> socket.socket:
 
 def _forward(udp: socket.socket, table: RelayTable) -> None:
     now = time.monotonic()
-    # Nothing more to read, or a full queue: the ends repeat what matters.
+    # The receive queue is empty or the send queue is full. The nodes retransmit lost data.
     with suppress(OSError):
-        for _ in range(_BATCH):
-            data, ((level, kind, info),), _flags, source = udp.recvmsg(_LARGEST, 64)
-            # NAT lets in only what comes from the address that the board dialled; the interface is left to routing.
+        for _ in range(_MAX_DATAGRAMS_PER_READ):
+            data, ((level, kind, info),), _flags, source = udp.recvmsg(_MAX_DATAGRAM_BYTES, 64)
+            # Send from the address that the node connected to, or its NAT drops the packet. Routing picks the
+            # interface.
             local = info[:16] + bytes(4) if level == socket.IPPROTO_IPV6 else bytes(4) + info[4:]
             if delivery := table.route(data, source, local=local, now=now):
                 udp.sendmsg((delivery[0],), ((level, kind, delivery[2]),), 0, delivery[1])
 
 
 def serve(udp: socket.socket, commands: int) -> None:
-    """Relay until the file descriptor `commands` ends."""
+    """Forward datagrams on `udp` until the file descriptor `commands` reaches end of file."""
     table = RelayTable()
     rest = b""
     while True:

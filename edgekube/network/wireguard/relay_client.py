@@ -1,4 +1,4 @@
-"""A board's own messages to the relay: finding it among the servers, and registering WireGuard's port."""
+"""Finds the relay among the servers and registers this node's WireGuard port with it."""
 
 import asyncio
 import socket
@@ -12,20 +12,30 @@ from edgekube.network.base import NetworkError
 from edgekube.network.wireguard.base import SocketAddress
 from edgekube.network.wireguard.relay_table import CONTROL_SIZE, PING, PONG, REGISTER, control_message
 
-FIND_SECONDS = 8.0
+FIND_TIMEOUT_SECONDS = 8.0
 _CHECKSUM_OFFSET = 6
 
 
 async def find_relay(hosts: Iterable[str], port: int, *, secret: bytes) -> SocketAddress:
-    """Return the first address of `hosts` at which a relay knows the secret; raises NetworkError."""
+    """Ping all hosts and return the address of the first relay that responds.
+
+    Args:
+        hosts: The names or addresses of the servers.
+        port: The relay's UDP port.
+        secret: The secret from the hub. A relay responds only if it knows this secret.
+
+    Raises:
+        NetworkError: No relay responded in time.
+    """
     hosts = sorted(hosts)
     try:
-        async with asyncio.timeout(FIND_SECONDS):
+        async with asyncio.timeout(FIND_TIMEOUT_SECONDS):
             families = (socket.AF_INET, socket.AF_INET6)
             return await race(*(_ping((host, port), family, secret) for host in hosts for family in families))
     except TimeoutError as error:
         raise NetworkError(
-            f"the server's relay does not answer at UDP port {port} of {', '.join(hosts)}: open or forward that port"
+            f"the server's relay does not respond on UDP port {port} of {', '.join(hosts)}: open "
+            "or forward that port"
         ) from error
 
 
@@ -45,7 +55,18 @@ async def _ping(target: SocketAddress, family: int, secret: bytes) -> SocketAddr
 
 
 def register(relay: SocketAddress, port: int, *, secret: bytes, counter: int) -> None:
-    """Send a registration from UDP `port`: by a raw socket, since that port is WireGuard's. Raises OSError."""
+    """Send a registration to the relay from WireGuard's UDP port.
+
+    It uses a raw socket, because WireGuard has already bound that port.
+
+    Args:
+        port: WireGuard's local UDP port.
+        secret: The secret from the hub that signs the registration.
+        counter: A number that increases with each registration, which prevents replays.
+
+    Raises:
+        OSError: The datagram cannot be sent.
+    """
     family = socket_family(relay[0])
     header = struct.pack(">4H", port, relay[1], 8 + CONTROL_SIZE, 0)
     with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP) as raw:

@@ -1,9 +1,13 @@
-"""
-Decides where the relay sends a datagram; no I/O (https://www.wireguard.com/protocol/).
+"""Decides where the relay forwards each datagram.
 
-WireGuard's messages pass unchanged, and the relay has no key to read them. An initiation names its receiver by mac1,
-which is keyed by the receiver's public key; all later messages carry an index that the handshake showed.
-Where a board is behind its NAT, it tells by a registration from WireGuard's own port, signed with a secret from the hub.
+WireGuard messages pass through unchanged, and the relay has no key to decrypt them. The relay identifies the
+receiver of a handshake initiation by its mac1 field, which is keyed with the receiver's public key. All later
+messages carry an index that the relay saw in the handshake. See https://www.wireguard.com/protocol/.
+
+To learn a node's address behind NAT, the relay relies on a registration that the node sends from WireGuard's
+port. It is signed with a secret from the hub.
+
+The functions in this module do no I/O.
 """
 
 import hmac
@@ -21,20 +25,30 @@ DATA = 4
 REGISTER = 0xE0
 PING = 0xE1
 PONG = 0xE2
-"""Our own messages: kind, 8 bytes that name the secret, a counter of 4 bytes, a MAC of 16."""
+"""The relay's reply to a PING."""
 CONTROL_SIZE = 29
+"""The size in bytes of a REGISTER, PING or PONG message.
+
+It consists of the kind (1 byte), the ID of the secret (8), a counter (4) and a MAC (16).
+"""
 _HANDSHAKE_SIZES = {INITIATION: 148, RESPONSE: 92}
 _INDEXES_PER_PAIR = 32
-"""More than the attempts at a new session while the old one lasts."""
+"""The number of indexes kept per pair of nodes. It exceeds the handshake attempts during one session."""
 
 
 def control_message(kind: int, secret: bytes, *, counter: int) -> bytes:
-    """Return a REGISTER, PING or PONG."""
-    head = bytes([kind]) + _name_of(secret) + counter.to_bytes(4)
+    """Build a signed control message.
+
+    Args:
+        kind: REGISTER, PING or PONG.
+        secret: The node's secret, which signs the message.
+        counter: The sequence number of a registration. A PONG repeats the counter of its PING.
+    """
+    head = bytes([kind]) + _secret_id(secret) + counter.to_bytes(4)
     return head + _mac(secret, head)
 
 
-def _name_of(secret: bytes) -> bytes:
+def _secret_id(secret: bytes) -> bytes:
     return _mac(secret, b"name")[:8]
 
 
@@ -43,45 +57,50 @@ def _mac(key: bytes, data: bytes) -> bytes:
 
 
 @dataclass(slots=True, eq=False)
-class _Member:
+class _Node:
     secret: bytes
     mac1_key: bytes
     address: SocketAddress | None = None
     local: bytes = b""
     counter: int = -1
-    receivers: "dict[bytes, _Member]" = field(default_factory=dict)
-    """Whom this member means by a receiver index."""
-    indexes: "dict[_Member, deque[bytes]]" = field(default_factory=dict)
+    receivers: "dict[bytes, _Node]" = field(default_factory=dict)
+    """The destination of each receiver index that this node uses."""
+    indexes: "dict[_Node, deque[bytes]]" = field(default_factory=dict)
     initiations: TokenBucket = field(default_factory=lambda: TokenBucket(20, 200))
 
 
 Delivery = tuple[bytes, SocketAddress, bytes]
-"""A datagram, its destination, and the `local` that this destination has sent to."""
+"""A datagram to send, its destination, and the relay's local address to send it from."""
 
 
 class RelayTable:
-    """The boards that the hub admitted, their addresses and their sessions."""
+    """The nodes that the hub has admitted to the relay, with their addresses and sessions."""
 
     def __init__(self) -> None:
-        self._members: dict[bytes, _Member] = {}
-        self._by_address: dict[SocketAddress | None, _Member] = {}
+        self._nodes: dict[bytes, _Node] = {}
+        self._by_address: dict[SocketAddress | None, _Node] = {}
 
     def add(self, secret: bytes, public_key: bytes) -> None:
-        """Admit a board."""
-        self._members.setdefault(
-            _name_of(secret), _Member(secret, blake2s(b"mac1----" + public_key).digest())
-        )
+        """Allow the node with this secret and WireGuard public key to use the relay."""
+        self._nodes.setdefault(_secret_id(secret), _Node(secret, blake2s(b"mac1----" + public_key).digest()))
 
     def remove(self, secret: bytes) -> None:
-        """Pass nothing from or to a board any more."""
-        if gone := self._members.pop(_name_of(secret), None):
-            self._by_address.pop(gone.address, None)
-            for member in self._members.values():
-                for index in member.indexes.pop(gone, ()):
-                    del member.receivers[index]
+        """Stop forwarding datagrams from and to the node with this secret."""
+        if removed := self._nodes.pop(_secret_id(secret), None):
+            self._by_address.pop(removed.address, None)
+            for node in self._nodes.values():
+                for index in node.indexes.pop(removed, ()):
+                    del node.receivers[index]
 
     def route(self, data: bytes, source: SocketAddress, *, local: bytes = b"", now: float) -> Delivery | None:
-        """Return what to send for a datagram, None for nothing; `local` stands for the address it was sent to."""
+        """Return the datagram to send in response to a received one, or None to send nothing.
+
+        Args:
+            data: The received datagram.
+            source: The address that it came from.
+            local: An opaque value for the relay's address that received it.
+            now: The time on the monotonic clock, in seconds.
+        """
         if len(data) <= CONTROL_SIZE:
             return self._control(data, source, local)
         sender = self._by_address.get(source)
@@ -94,7 +113,7 @@ class RelayTable:
         )
         return (data, receiver.address, receiver.local) if receiver and receiver.address else None
 
-    def _handshake(self, data: bytes, sender: _Member, now: float) -> _Member | None:
+    def _handshake(self, data: bytes, sender: _Node, now: float) -> _Node | None:
         if len(data) != _HANDSHAKE_SIZES.get(data[0]):
             return None
         receiver = None
@@ -104,9 +123,9 @@ class RelayTable:
             signed = data[:116]
             mac1 = data[116:132]
             receiver = next(
-                (each for each in self._members.values() if _mac(each.mac1_key, signed) == mac1), None
+                (each for each in self._nodes.values() if _mac(each.mac1_key, signed) == mac1), None
             )
-        # An index stays with who had it first, and nobody pushes out another's.
+        # An index belongs to the node that used it first, and a node can evict only its own indexes.
         if receiver is not None and (index := data[4:8]) not in receiver.receivers:
             receiver.receivers[index] = sender
             indexes = receiver.indexes.setdefault(sender, deque())
@@ -116,18 +135,18 @@ class RelayTable:
         return receiver
 
     def _control(self, data: bytes, source: SocketAddress, local: bytes) -> Delivery | None:
-        member = self._members.get(data[1:9])
+        node = self._nodes.get(data[1:9])
         counter = int.from_bytes(data[9:13])
-        if member is None or not hmac.compare_digest(data[13:], _mac(member.secret, data[:13])):
+        if node is None or not hmac.compare_digest(data[13:], _mac(node.secret, data[:13])):
             return None
         if data[0] == PING:
-            return control_message(PONG, member.secret, counter=counter), source, local
-        if data[0] == REGISTER and counter > member.counter:
-            self._by_address.pop(member.address, None)
+            return control_message(PONG, node.secret, counter=counter), source, local
+        if data[0] == REGISTER and counter > node.counter:
+            self._by_address.pop(node.address, None)
             if former := self._by_address.get(source):
                 former.address = None
-            member.address = source
-            member.local = local
-            member.counter = counter
-            self._by_address[source] = member
+            node.address = source
+            node.local = local
+            node.counter = counter
+            self._by_address[source] = node
         return None

@@ -1,7 +1,7 @@
-"""
-A TUN device that gets the packets for pods to which there is no route yet (tuntap.rst).
+"""Captures packets for pods that have no route yet, with a TUN device (tuntap.rst).
 
-The first of them opens the tunnel; none leaves by the default route. Device and routes end with the process.
+The first captured packet triggers the opening of the tunnel, and no such packet leaks through the default
+route. The device and its routes disappear when the process exits.
 """
 
 import asyncio
@@ -18,14 +18,20 @@ from edgekube.network.wireguard.base import DEVICE, MTU, TRAP
 
 _TUNSETIFF = 0x400454CA
 _TUN_WITHOUT_HEADER = 0x1001
-_BATCH = 32
+_MAX_PACKETS_PER_READ = 32
 _PAUSE_SECONDS = 0.05
-"""Packets read at once, and the pause after them: what a pod sends beyond that, the kernel drops."""
+"""The pause after each batch of packets.
+
+The kernel drops packets that a pod sends faster than this allows.
+"""
 _METRIC = 4096
 
 
 class PacketTrap:
-    """Calls `handle(destination, packet)` for trapped packets; the destination is packed."""
+    """Calls `handle(destination, packet)` for each packet that has no route to its pod yet.
+
+    The destination is the packed IP address.
+    """
 
     def __init__(self, handle: Callable[[bytes, bytes], None]) -> None:
         self._handle = handle
@@ -33,9 +39,18 @@ class PacketTrap:
         self._pause: asyncio.TimerHandle | None = None
 
     async def ensure(self, kernel: Rtnetlink, config: NodeNetworkConfig, *, cidrs: Sequence[str]) -> None:
-        """Make the device and routes to `cidrs` if they are missing; raises OSError, NetworkError."""
+        """Create the trap device and its routes if they are missing.
+
+        Args:
+            config: The pod network configuration, which provides the source addresses of the routes.
+            cidrs: The destinations whose packets are captured unless a better route exists.
+
+        Raises:
+            OSError: The TUN device cannot be created.
+            NetworkError: The device or its routes cannot be configured.
+        """
         if self._descriptor < 0:
-            # Left by an agent that was killed; nobody knows its key any more.
+            # A killed agent may have left a WireGuard device behind, and its key is lost.
             await kernel.remove_link(DEVICE)
             self._descriptor = _open_device()
             self._listen()
@@ -49,7 +64,7 @@ class PacketTrap:
                 await kernel.add_route(cidr, index=link.index, source=gateway_of(own), metric=_METRIC)
 
     def close(self) -> None:
-        """Remove the device."""
+        """Remove the trap device and its routes."""
         if self._pause is not None:
             self._pause.cancel()
         if self._descriptor >= 0:
@@ -66,15 +81,15 @@ class PacketTrap:
         self._pause = loop.call_later(_PAUSE_SECONDS, self._listen)
         try:
             with suppress(BlockingIOError):
-                for _ in range(_BATCH):
+                for _ in range(_MAX_PACKETS_PER_READ):
                     packet = os.read(self._descriptor, MTU)
                     self._handle(packet[24:40] if is_ipv6(packet) else packet[16:20], packet)
         except OSError:
-            self.close()  # Somebody deleted the device; the next `ensure` makes another.
+            self.close()  # The device was deleted. The next `ensure` recreates it.
 
 
 def is_ipv6(packet: bytes) -> bool:
-    """Tell the version of an IP packet."""
+    """Return whether an IP packet is an IPv6 packet."""
     return packet[0] >> 4 == 6
 
 

@@ -1,4 +1,7 @@
-"""WireGuardControl of wireguard-go, for kernels without the module (https://www.wireguard.com/xplatform/)."""
+"""Runs wireguard-go on kernels that lack the WireGuard module.
+
+The control protocol is described at https://www.wireguard.com/xplatform/.
+"""
 
 import shutil
 import socket
@@ -16,12 +19,17 @@ _POLL_SECONDS = 0.02
 
 
 class UserspaceWireGuard:
-    """Starts the program, which makes the device, and ends when that is removed."""
+    """Implements `WireGuardControl` with a wireguard-go child process.
+
+    The process creates the device, and exits if the device is removed.
+    """
 
     def __init__(self) -> None:
         program = shutil.which("wireguard-go")
         if program is None:
-            raise NetworkError("this kernel lacks WireGuard: modprobe wireguard, or apt install wireguard-go")
+            raise NetworkError(
+                "this kernel lacks WireGuard. Run 'modprobe wireguard' or 'apt install wireguard-go'"
+            )
         self._process = subprocess.Popen(  # noqa: S603 - constant arguments
             (program, "--foreground", DEVICE),
             stdin=subprocess.DEVNULL,
@@ -35,8 +43,8 @@ class UserspaceWireGuard:
             raise
 
     def set_key(self, private_key: bytes) -> tuple[bytes, int]:
-        """Set the private key; return the public key and the UDP port."""
-        from cryptography.hazmat.primitives.asymmetric import x25519  # noqa: PLC0415 - large; the program does not tell the key
+        """Set the device's private key, and return its public key and its UDP port."""
+        from cryptography.hazmat.primitives.asymmetric import x25519  # noqa: PLC0415 - large, and only needed to derive the public key
 
         _request("set=1", f"private_key={private_key.hex()}")
         public = x25519.X25519PrivateKey.from_private_bytes(private_key).public_key()
@@ -49,19 +57,19 @@ class UserspaceWireGuard:
         _request("set=1", f"public_key={peer.key.hex()}", f"endpoint={host}:{endpoint[1]}", *allowed)
 
     def remove_peer(self, key: bytes) -> None:
-        """Remove the peer of that public key."""
+        """Remove the peer with the given public key."""
         _request("set=1", f"public_key={key.hex()}", "remove=true")
 
     def counters(self) -> Mapping[bytes, PeerCounters]:
-        """Return the counters of all peers by public key."""
-        answer = _request("get=1")
-        columns = (answer.get(name, ()) for name in ("public_key", "rx_bytes", "tx_bytes"))
+        """Return the traffic counters of all peers, by public key."""
+        response = _request("get=1")
+        columns = (response.get(name, ()) for name in ("public_key", "rx_bytes", "tx_bytes"))
         return {
             bytes.fromhex(key): PeerCounters(int(rx), int(tx)) for key, rx, tx in zip(*columns, strict=True)
         }
 
     def close(self) -> None:
-        """End the program."""
+        """Kill the wireguard-go process."""
         self._process.kill()
         self._process.wait()
 
@@ -72,19 +80,21 @@ class UserspaceWireGuard:
                 return _request("get=1")[name][0]
             except (OSError, KeyError):
                 time.sleep(_POLL_SECONDS)
-        raise NetworkError(f"wireguard-go does not start; see why: wireguard-go --foreground {DEVICE}")
+        raise NetworkError(
+            f"wireguard-go did not start. To see the reason, run: wireguard-go --foreground {DEVICE}"
+        )
 
 
 def _request(*lines: str) -> dict[str, list[str]]:
-    """Return the values of the answer by name, in their order."""
-    answer: dict[str, list[str]] = {}
+    """Send a request to wireguard-go, and return the list of values for each key in the response."""
+    response: dict[str, list[str]] = {}
     with socket.socket(socket.AF_UNIX) as connection, connection.makefile() as file:
         connection.settimeout(_TIMEOUT_SECONDS)
         connection.connect(_SOCKET)
         connection.sendall("\n".join((*lines, "\n")).encode())
         while line := file.readline().strip():
             name, _, value = line.partition("=")
-            answer.setdefault(name, []).append(value)
-    if answer.get("errno") != ["0"]:
-        raise NetworkError(f"wireguard-go refuses its configuration: errno {answer.get('errno')}")
-    return answer
+            response.setdefault(name, []).append(value)
+    if response.get("errno") != ["0"]:
+        raise NetworkError(f"wireguard-go rejected its configuration: errno {response.get('errno')}")
+    return response

@@ -1,4 +1,4 @@
-"""Admits or rejects pods that have not started yet, once for each."""
+"""Admits or rejects each new pod once, before it starts."""
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
@@ -15,7 +15,7 @@ from edgekube.node.admission.checks import (
     admitted_pods,
     check_admission,
 )
-from edgekube.node.admission.preemption import PREEMPTED, make_room
+from edgekube.node.admission.preemption import PREEMPTED, select_victims
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_priority import is_critical
@@ -27,13 +27,17 @@ from edgekube.node.pod.worker import PodWorker
 from edgekube.node.status.allocatable import NodeResources
 from edgekube.node.status.node_status import NodeStatusLoop
 
-LABELS_LATE = 5.0
-LABELS_LOOK = 0.5
-"""Seconds a label may come later than the pod that wants it, and between two looks."""
+LABEL_WAIT_SECONDS = 5.0
+"""The time to wait for a node label that arrives later than the pod that requires it."""
+LABEL_POLL_SECONDS = 0.5
+"""The interval between admission checks while waiting for a node label."""
 
 
 class PodAdmission:
-    """Admission of pods; `pressure(pod)` returns why a pod is rejected because of node pressure."""
+    """Decides whether new pods may run on this node.
+
+    `pressure` takes a pod and returns why node pressure rejects it, or None.
+    """
 
     def __init__(
         self,
@@ -65,50 +69,57 @@ class PodAdmission:
         self._closed = reason
 
     def admit(self, worker: PodWorker) -> bool:
-        """Reject a pod that cannot run here; return False while that cannot be decided."""
+        """Admit a pod, or reject it if it cannot run on this node.
+
+        Returns:
+            False if the decision is postponed because a required node label may still arrive.
+        """
         pod = worker.pod
-        begun = worker.memory.status is not None or bool(self._containers.of_pod(pod.metadata.uid))
-        if begun or pod.metadata.deletion_timestamp or pod.status.phase in TERMINAL_PHASES:
+        has_started = worker.state.status is not None or bool(self._containers.of_pod(pod.metadata.uid))
+        if has_started or pod.metadata.deletion_timestamp or pod.status.phase in TERMINAL_PHASES:
             return True
-        termination = self._closed or self._pressure(pod) or self._refusal(pod)
+        termination = self._closed or self._pressure(pod) or self._check(pod)
         if termination is not None and termination.reason == AFFINITY:
             return False
         if termination is not None and termination.reason.startswith(OUT_OF) and is_critical(pod):
             termination = self._preempt(pod)
         if termination is not None:
-            self._refuse(worker, termination)
+            self._reject(worker, termination)
         return True
 
     async def admit_late(self, worker: PodWorker) -> None:
-        """Give the node's own new labels a moment: they come another way than the pod that wants them."""
+        """Wait briefly for the node labels that a pod requires, and reject the pod if they do not arrive.
+
+        Labels and pods reach the node by different paths, so a pod can arrive first.
+        """
         termination: TerminationReason | None = None
-        for _ in range(int(LABELS_LATE / LABELS_LOOK)):
-            await asyncio.sleep(LABELS_LOOK)
-            termination = self._refusal(worker.pod)
+        for _ in range(int(LABEL_WAIT_SECONDS / LABEL_POLL_SECONDS)):
+            await asyncio.sleep(LABEL_POLL_SECONDS)
+            termination = self._check(worker.pod)
             if termination is None or not worker.active or worker.pod.metadata.deletion_timestamp:
                 return
         if termination is not None:
-            self._refuse(worker, termination)
+            self._reject(worker, termination)
 
     def forget(self, uid: str) -> None:
-        """Remove a deleted pod."""
+        """Remove the cached resource requests of a deleted pod."""
         self._requests.forget(uid)
 
     def _preempt(self, pod: core_v1.Pod) -> TerminationReason | None:
-        """End others for a critical pod; return why that does not help."""
-        found = make_room(pod, self._place(pod))
+        """Preempt other pods for a critical pod. Return the rejection if it still cannot run."""
+        found = select_victims(pod, self._node_snapshot(pod))
         if isinstance(found, TerminationReason):
             return found
         for other in found:
             if (worker := self._workers.get(other.metadata.uid)) is not None:
                 self._events.pod_event(worker.pod, PREEMPTED.reason, PREEMPTED.message, warning=True)
                 worker.terminate(PREEMPTED)
-        return self._refusal(pod)
+        return self._check(pod)
 
-    def _refusal(self, pod: core_v1.Pod) -> TerminationReason | None:
-        return check_admission(pod, self._place(pod))
+    def _check(self, pod: core_v1.Pod) -> TerminationReason | None:
+        return check_admission(pod, self._node_snapshot(pod))
 
-    def _place(self, pod: core_v1.Pod) -> NodeSnapshot:
+    def _node_snapshot(self, pod: core_v1.Pod) -> NodeSnapshot:
         # A pod waits for a resource that has no devices, because the device plugin may still be starting.
         devices = {name: count for name, count in self._devices.allocatable().items() if count != "0"}
         return NodeSnapshot(
@@ -117,20 +128,20 @@ class PodAdmission:
             taints=self._status.taints(),
             unsafe_sysctls=self._config.unsafe_sysctls,
             allocatable=self._resources.allocatable() | devices,
-            pods=admitted_pods(self._begun(), pod.metadata.uid),
+            pods=admitted_pods(self._pods_holding_resources(), pod.metadata.uid),
             requests=self._requests,
         )
 
-    def _begun(self) -> Iterator[core_v1.Pod]:
-        """Yield the pods that have room here: admitted, or running since before we were started."""
+    def _pods_holding_resources(self) -> Iterator[core_v1.Pod]:
+        """Yield the pods that hold resources: admitted pods, and pods started before the agent restarted."""
         for worker in self._workers.values():
-            if worker.active and worker.memory.termination is None:
-                yield with_granted_resources(worker.pod, worker.memory.granted)
+            if worker.active and worker.state.termination is None:
+                yield with_granted_resources(worker.pod, worker.state.granted)
         for pod in self._pods:
             if pod.metadata.uid not in self._workers and self._containers.of_pod(pod.metadata.uid):
                 yield pod
 
-    def _refuse(self, worker: PodWorker, termination: TerminationReason) -> None:
-        words = termination.message.removeprefix(REJECTED)
-        self._events.pod_event(worker.pod, termination.reason, words, warning=True)
+    def _reject(self, worker: PodWorker, termination: TerminationReason) -> None:
+        message = termination.message.removeprefix(REJECTED)
+        self._events.pod_event(worker.pod, termination.reason, message, warning=True)
         worker.terminate(termination)

@@ -1,8 +1,8 @@
-"""
-Pod admission: checks whether a pod bound to this node can run here (kubelet's lifecycle/predicate.go). Pure.
+"""Checks whether a pod that is bound to this node can run here (kubelet's lifecycle/predicate.go).
 
-The scheduler checked the same, but perhaps with an outdated view of the node, and a pod may name its node
-itself. Pods that have started are not checked again.
+The scheduler runs the same checks, but its view of the node may be outdated, and a pod can bypass it by
+setting nodeName. Pods that have already started are not checked again. The functions in this module do no
+I/O.
 """
 
 import math
@@ -21,7 +21,7 @@ from edgekube.api.helpers.taints import NO_EXECUTE, find_untolerated_taint
 from edgekube.api.types import core_v1
 from edgekube.node.common.pod_spec import all_containers
 from edgekube.node.pod.state import TerminationReason
-from edgekube.node.pod.sysctls import forbidden
+from edgekube.node.pod.sysctls import check_sysctls
 
 AFFINITY = "NodeAffinity"
 OUT_OF = "OutOf"
@@ -31,7 +31,7 @@ ORDER = ("cpu", "memory", "ephemeral-storage")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSnapshot:
-    """The node, and the pods that it has admitted."""
+    """The node's properties and its admitted pods, as input for the admission checks."""
 
     name: str
     labels: Mapping[str, str]
@@ -43,73 +43,80 @@ class NodeSnapshot:
 
 
 class Requests:
-    """Resource requests of pods in thousandths, cached for each version of a pod."""
+    """Caches the resource requests of pods, and recomputes them when a pod's spec changes."""
 
     def __init__(self) -> None:
         self._known: dict[str, tuple[core_v1.PodSpec, dict[str, int]]] = {}
 
     def of(self, pod: core_v1.Pod) -> dict[str, int]:
-        """Return the amounts by resource."""
-        known = self._known.get(pod.metadata.uid)
-        if known is None or known[0] is not pod.spec:
+        """Return the pod's requests by resource name, in thousandths of a unit."""
+        cached = self._known.get(pod.metadata.uid)
+        if cached is None or cached[0] is not pod.spec:
             found = of_pod(msgspec.to_builtins(pod.spec), "requests")
-            known = (pod.spec, {name: math.ceil(amount * 1000) for name, amount in found.items()})
-            self._known[pod.metadata.uid] = known
-        return known[1]
+            cached = (pod.spec, {name: math.ceil(amount * 1000) for name, amount in found.items()})
+            self._known[pod.metadata.uid] = cached
+        return cached[1]
 
     def forget(self, uid: str) -> None:
-        """Drop a pod that is gone."""
+        """Remove a deleted pod from the cache."""
         self._known.pop(uid, None)
 
 
-def check_admission(pod: core_v1.Pod, place: NodeSnapshot) -> TerminationReason | None:
-    """Return why the pod is rejected; None if it is admitted."""
+def check_admission(pod: core_v1.Pod, node: NodeSnapshot) -> TerminationReason | None:
+    """Return why the pod is rejected, or None if it is admitted."""
     for check in CHECKS:
-        found = check(pod, place)
+        found = check(pod, node)
         if found is not None:
             return found
     return None
 
 
 def rejection(reason: str, message: str) -> TerminationReason:
-    """Return the termination of a pod that is rejected."""
+    """Return the TerminationReason for a rejected pod."""
     return TerminationReason(reason=reason, message=f"{REJECTED}{message}")
 
 
-def _resources(pod: core_v1.Pod, place: NodeSnapshot) -> TerminationReason | None:
-    for name, (asked, used, have) in shortages(pod, place).items():
-        # As the kubelet counts: thousandths of cores, whole units of all else.
-        ask, admitted_pods, all_ = (amount // unit_of(name) for amount in (asked, used, have))
+def _resources(pod: core_v1.Pod, node: NodeSnapshot) -> TerminationReason | None:
+    for name, (requested, used, allocatable) in shortages(pod, node).items():
+        # Use the kubelet's units: millicores for CPU, and whole units for all other resources.
+        requested_units, used_units, capacity_units = (
+            amount // unit_of(name) for amount in (requested, used, allocatable)
+        )
         return rejection(
             f"{OUT_OF}{name}",
-            f"Node didn't have enough resource: {name}, requested: {ask}, used: {admitted_pods}, capacity: {all_}",
+            f"Node didn't have enough resource: {name}, requested: {requested_units}, "
+            f"used: {used_units}, capacity: {capacity_units}",
         )
     return None
 
 
-def shortages(pod: core_v1.Pod, place: NodeSnapshot) -> dict[str, tuple[int, int, int]]:
-    """Return the resources that are insufficient: thousandths requested, in use, and allocatable."""
-    wanted = {"pods": 1000, **place.requests.of(pod)}
-    used: dict[str, int] = {"pods": 1000 * len(place.pods)}
-    for other in place.pods:
-        for name, amount in place.requests.of(other).items():
+def shortages(pod: core_v1.Pod, node: NodeSnapshot) -> dict[str, tuple[int, int, int]]:
+    """Return the resources of which the node has too little for the pod.
+
+    Returns:
+        A mapping from resource name to (requested, in use, allocatable), in thousandths of a unit.
+    """
+    requested = {"pods": 1000, **node.requests.of(pod)}
+    used: dict[str, int] = {"pods": 1000 * len(node.pods)}
+    for other in node.pods:
+        for name, amount in node.requests.of(other).items():
             used[name] = used.get(name, 0) + amount
     found = {}
-    for name in ("pods", *sorted(wanted.keys() - {"pods"}, key=_order)):
-        if name not in place.allocatable and _extended(name):
-            continue  # It may be the cluster's, and no node's: whoever scheduled the pod has counted it.
-        have = quantity.milli(place.allocatable.get(name, "0"))
-        if wanted[name] and used.get(name, 0) + wanted[name] > have:
-            found[name] = (wanted[name], used.get(name, 0), have)
+    for name in ("pods", *sorted(requested.keys() - {"pods"}, key=_order)):
+        if name not in node.allocatable and _is_extended_resource(name):
+            continue  # It may be a cluster-level resource, which the scheduler has counted.
+        allocatable = quantity.milli(node.allocatable.get(name, "0"))
+        if requested[name] and used.get(name, 0) + requested[name] > allocatable:
+            found[name] = (requested[name], used.get(name, 0), allocatable)
     return found
 
 
 def unit_of(resource: str) -> int:
-    """Return how many thousandths the kubelet's unit has."""
+    """Return the kubelet's unit for a resource in thousandths: 1 for CPU, and 1000 otherwise."""
     return 1 if resource == "cpu" else 1000
 
 
-def _extended(name: str) -> bool:
+def _is_extended_resource(name: str) -> bool:
     domain, slash, _ = name.partition("/")
     return name.startswith(CLASS_RESOURCE_PREFIX) or (bool(slash) and not domain.endswith("kubernetes.io"))
 
@@ -118,16 +125,16 @@ def _order(name: str) -> tuple[int, str]:
     return (ORDER.index(name) if name in ORDER else len(ORDER), name)
 
 
-def _affinity(pod: core_v1.Pod, place: NodeSnapshot) -> TerminationReason | None:
-    if matches_node(pod.spec, place.name, place.labels):
+def _affinity(pod: core_v1.Pod, node: NodeSnapshot) -> TerminationReason | None:
+    if matches_node(pod.spec, node.name, node.labels):
         return None
     return _failed(AFFINITY, "node(s) didn't match Pod's node affinity/selector")
 
 
-def _ports(pod: core_v1.Pod, place: NodeSnapshot) -> TerminationReason | None:
-    wanted = _host_ports(pod)
-    admitted_pods = [port for other in place.pods for port in _host_ports(other)] if wanted else ()
-    if not any(_clash(own, other) for own in wanted for other in admitted_pods):
+def _ports(pod: core_v1.Pod, node: NodeSnapshot) -> TerminationReason | None:
+    requested = _host_ports(pod)
+    used_ports = [port for other in node.pods for port in _host_ports(other)] if requested else ()
+    if not any(_ports_conflict(own, other) for own in requested for other in used_ports):
         return None
     return _failed("NodePorts", "node(s) didn't have free ports for the requested pod ports")
 
@@ -141,38 +148,38 @@ def _host_ports(pod: core_v1.Pod) -> list[tuple[str, str, int]]:
     ]
 
 
-def _clash(own: tuple[str, str, int], other: tuple[str, str, int]) -> bool:
-    anywhere = "0.0.0.0" in (own[1], other[1])
-    return own[0] == other[0] and own[2] == other[2] and (anywhere or own[1] == other[1])
+def _ports_conflict(own: tuple[str, str, int], other: tuple[str, str, int]) -> bool:
+    is_wildcard = "0.0.0.0" in (own[1], other[1])
+    return own[0] == other[0] and own[2] == other[2] and (is_wildcard or own[1] == other[1])
 
 
-def _taints(pod: core_v1.Pod, place: NodeSnapshot) -> TerminationReason | None:
+def _taints(pod: core_v1.Pod, node: NodeSnapshot) -> TerminationReason | None:
     if pod.metadata.annotations.get(CONFIG_SOURCE_ANNOTATION, "api") != "api":
         return None
-    if find_untolerated_taint(place.taints, pod.spec.tolerations, (NO_EXECUTE,)) is None:
+    if find_untolerated_taint(node.taints, pod.spec.tolerations, (NO_EXECUTE,)) is None:
         return None
     return _failed("TaintToleration", "node(s) had untolerated taint(s)")
 
 
-def _system(pod: core_v1.Pod, place: NodeSnapshot) -> TerminationReason | None:
-    wanted = pod.spec.os.name if pod.spec.os else ""
-    if wanted and wanted != place.labels.get("kubernetes.io/os", "linux"):
+def _operating_system(pod: core_v1.Pod, node: NodeSnapshot) -> TerminationReason | None:
+    requested = pod.spec.os.name if pod.spec.os else ""
+    if requested and requested != node.labels.get("kubernetes.io/os", "linux"):
         text = "Failed to admit pod as the OS field doesn't match node OS"
         return rejection("PodOSNotSupported", text)
     return None
 
 
-def _failed(predicate: str, words: str) -> TerminationReason:
-    return rejection(predicate, f"Predicate {predicate} failed: {words}")
+def _failed(predicate: str, message: str) -> TerminationReason:
+    return rejection(predicate, f"Predicate {predicate} failed: {message}")
 
 
-def _sysctls(pod: core_v1.Pod, place: NodeSnapshot) -> TerminationReason | None:
-    found = forbidden(pod, place.unsafe_sysctls)
+def _sysctls(pod: core_v1.Pod, node: NodeSnapshot) -> TerminationReason | None:
+    found = check_sysctls(pod, node.unsafe_sysctls)
     return rejection("SysctlForbidden", found) if found else None
 
 
 CHECKS: tuple[Callable[[core_v1.Pod, NodeSnapshot], TerminationReason | None], ...] = (
-    _system,
+    _operating_system,
     _sysctls,
     _resources,
     _affinity,
@@ -182,5 +189,5 @@ CHECKS: tuple[Callable[[core_v1.Pod, NodeSnapshot], TerminationReason | None], .
 
 
 def admitted_pods(pods: Iterable[core_v1.Pod], uid: str) -> tuple[core_v1.Pod, ...]:
-    """Return the pods that use resources, without the one with that uid."""
+    """Return the pods that have not terminated, except for the pod with the given UID."""
     return tuple(pod for pod in pods if pod.metadata.uid != uid and pod.status.phase not in TERMINAL_PHASES)

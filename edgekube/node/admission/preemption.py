@@ -1,8 +1,7 @@
-"""
-Preemption on a full node for critical pods (kubelet's preemption/preemption.go). Pure.
+"""Selects pods to preempt when a critical pod does not fit (kubelet's preemption/preemption.go).
 
-Static pods, and pods scheduled with an outdated view, may find the node full. A critical pod then replaces
-others: as few and as unimportant ones as possible.
+A static pod, or a pod that was scheduled with outdated information, may find the node full. A critical pod
+then replaces as few pods as possible, and the least important ones. The functions in this module do no I/O.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,63 +15,75 @@ from edgekube.node.pod.state import TerminationReason
 PREEMPTED = TerminationReason(
     reason="Preempting", message="Preempted in order to admit critical pod", disrupted=True
 )
-CLASSES = ("Guaranteed", "Burstable", "BestEffort")
-"""A class loses pods only for what the later ones cannot give."""
+QOS_CLASSES = ("Guaranteed", "Burstable", "BestEffort")
+"""The QoS classes. Pods of a class are preempted only if the later classes cannot free enough."""
 Amounts = Mapping[str, int]
 
 
-def make_room(pod: core_v1.Pod, place: NodeSnapshot) -> Sequence[core_v1.Pod] | TerminationReason:
-    """Return the pods to evict for a critical pod, or why eviction does not help."""
-    missing = {name: asked + used - have for name, (asked, used, have) in shortages(pod, place).items()}
-    weaker = [other for other in place.pods if _yields(other, pod)]
-    lacking = _less(missing, weaker, place)
+def select_victims(pod: core_v1.Pod, node: NodeSnapshot) -> Sequence[core_v1.Pod] | TerminationReason:
+    """Return the pods to preempt for a critical pod, or a rejection if preemption cannot free enough."""
+    missing = {
+        name: requested + used - allocatable
+        for name, (requested, used, allocatable) in shortages(pod, node).items()
+    }
+    preemptable = [other for other in node.pods if _is_preemptable_by(other, pod)]
+    lacking = _still_missing(missing, preemptable, node)
     if lacking:
         listed = "".join(f"(res: {name}, q: {amount // unit_of(name)}), " for name, amount in lacking.items())
         return rejection(
             "UnexpectedAdmissionError",
-            "Unexpected error while attempting to recover from admission failure: preemption: error finding a set of "
+            "Unexpected error while attempting to recover from admission failure: "
+            "preemption: error finding a set of "
             f"pods to preempt: no set of running pods found to reclaim resources: [{listed}]",
         )
     chosen: list[core_v1.Pod] = []
-    for quality in CLASSES:
-        rest = [other for other in weaker if CLASSES.index(qos_class(other)) > CLASSES.index(quality)]
-        own = [other for other in weaker if qos_class(other) == quality]
-        chosen += _nearest(own, _less(missing, [*rest, *chosen], place), place)
+    for qos in QOS_CLASSES:
+        lower_class_pods = [
+            other for other in preemptable if QOS_CLASSES.index(qos_class(other)) > QOS_CLASSES.index(qos)
+        ]
+        class_pods = [other for other in preemptable if qos_class(other) == qos]
+        chosen += _closest_matches(
+            class_pods, _still_missing(missing, [*lower_class_pods, *chosen], node), node
+        )
     return chosen
 
 
-def _yields(other: core_v1.Pod, pod: core_v1.Pod) -> bool:
+def _is_preemptable_by(other: core_v1.Pod, pod: core_v1.Pod) -> bool:
     return (is_critical(pod) and not is_critical(other)) or priority_of(pod) > priority_of(other)
 
 
-def _gives(pod: core_v1.Pod, place: NodeSnapshot) -> Amounts:
-    return {"pods": 1000, **place.requests.of(pod)}
+def _freed_by(pod: core_v1.Pod, node: NodeSnapshot) -> Amounts:
+    return {"pods": 1000, **node.requests.of(pod)}
 
 
-def _less(missing: Amounts, pods: Iterable[core_v1.Pod], place: NodeSnapshot) -> dict[str, int]:
-    """Return what is still missing once these pods are gone."""
-    left = dict(missing)
+def _still_missing(missing: Amounts, pods: Iterable[core_v1.Pod], node: NodeSnapshot) -> dict[str, int]:
+    """Return the resources that would still be missing after preempting these pods."""
+    remaining = dict(missing)
     for pod in pods:
-        for name, amount in _gives(pod, place).items():
-            if name in left:
-                left[name] -= amount
-    return {name: amount for name, amount in left.items() if amount > 0}
+        for name, amount in _freed_by(pod, node).items():
+            if name in remaining:
+                remaining[name] -= amount
+    return {name: amount for name, amount in remaining.items() if amount > 0}
 
 
-def _nearest(pods: Sequence[core_v1.Pod], missing: Amounts, place: NodeSnapshot) -> list[core_v1.Pod]:
-    """Return pods that give what is missing: always the one that leaves least of it, of like ones the smaller."""
-    left = dict(missing)
-    free = list(pods)
+def _closest_matches(pods: Sequence[core_v1.Pod], missing: Amounts, node: NodeSnapshot) -> list[core_v1.Pod]:
+    """Choose pods until the missing resources are covered.
+
+    Each round picks the pod that leaves the least missing. On a tie, it picks the one that requests less
+    memory.
+    """
+    remaining = dict(missing)
+    candidates = list(pods)
     chosen = []
 
     def distance(pod: core_v1.Pod) -> tuple[float, int]:
-        gives = _gives(pod, place)
-        gaps = (max(0.0, (amount - gives.get(name, 0)) / amount) for name, amount in left.items())
-        return sum(gap * gap for gap in gaps), gives.get("memory", 0)
+        freed = _freed_by(pod, node)
+        gaps = (max(0.0, (amount - freed.get(name, 0)) / amount) for name, amount in remaining.items())
+        return sum(gap * gap for gap in gaps), freed.get("memory", 0)
 
-    while left and free:
-        best = min(free, key=distance)
-        free.remove(best)
+    while remaining and candidates:
+        best = min(candidates, key=distance)
+        candidates.remove(best)
         chosen.append(best)
-        left = _less(left, [best], place)
+        remaining = _still_missing(remaining, [best], node)
     return chosen

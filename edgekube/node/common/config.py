@@ -11,22 +11,28 @@ MOUNT_RECORDS = "network-volumes"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImageGcSettings:
-    """Image garbage collection thresholds in percent of the disk, ages in seconds (kubelet's imageGC… settings)."""
+    """Thresholds for image garbage collection, like the kubelet's imageGC settings.
+
+    Disk usage is in percent, and ages are in seconds.
+    """
 
     high: int = 85
-    """Disk usage above which images are removed; 100 disables it."""
+    """The disk usage above which images are removed. A value of 100 disables the check."""
     low: int = 80
-    """Disk usage down to which images are removed."""
+    """The disk usage at which image removal stops."""
     min_age: float = 120.0
     max_age: float = 0.0
-    """How long an image may be unused; 0: for ever."""
+    """The time that an image may stay unused before it is removed. Zero means no limit."""
     pinned: tuple[str, ...] = ()
-    """Names (with * as a wildcard) that are never removed."""
+    """Names of images that are never removed. A name can contain * as a wildcard."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KubeletConfig:
-    """Settings; times in seconds, sizes in bytes, quantities as Kubernetes writes them."""
+    """The settings of the kubelet.
+
+    Durations are in seconds, sizes are in bytes, and quantities are in Kubernetes notation.
+    """
 
     node_name: str
     node_ip: str
@@ -34,44 +40,51 @@ class KubeletConfig:
     other_ip: str = ""
     """The node's address of the other IP family, in dual-stack clusters."""
     data_dir: Path
-    """Holds `pods/` (logs, volumes) and `images/` (archives to load)."""
+    """The directory that contains `pods/` (logs and volumes) and `images/` (archives to import)."""
     run_dir: Path | None = None
-    """Holds what need not survive a reboot (best a tmpfs, to spare flash); None: `data_dir`."""
+    """The directory for files that need not survive a reboot. If it is None, `data_dir` is used.
+
+    A tmpfs is best, because it avoids flash writes.
+    """
     cluster_dns: tuple[str, ...] = ()
     cluster_domain: str = "cluster.local"
     cgroup_root: str = "/edgekube"
-    """Cgroup under which pods' cgroups are made; "" leaves the choice to the runtime."""
+    """The parent cgroup of all pod cgroups. If it is "", the container runtime chooses one."""
     cgroup_mount: Path = Path("/sys/fs/cgroup")
     resolv_conf: Path = Path("/etc/resolv.conf")
-    """The node's own resolver file, for dnsPolicy Default."""
+    """The node's resolv.conf, which pods with dnsPolicy Default use."""
     upstream_resolv_confs: tuple[Path, ...] = (
         Path("/run/systemd/resolve/resolv.conf"),
         Path("/run/NetworkManager/no-stub-resolv.conf"),
         Path("/run/dnsmasq/resolv.conf"),
     )
-    """Where resolvers that listen on loopback name the servers that they ask."""
+    """The files in which local stub resolvers list their upstream DNS servers."""
     max_pods: int = 110
     kube_reserved: Mapping[str, str] = field(default_factory=dict)
-    """Subtracted from capacity to give allocatable: cpu, memory, ephemeral-storage."""
+    """The cpu, memory and ephemeral-storage to subtract from the capacity to get the allocatable resources.
+    """
     system_reserved: Mapping[str, str] = field(default_factory=dict)
     eviction: EvictionSettings = field(default_factory=EvictionSettings)
     image_gc: ImageGcSettings = field(default_factory=ImageGcSettings)
     manifests: Path | None = None
-    """The folder with static pods' files; None: `manifests` below `data_dir`."""
+    """The directory of static pod manifests. If it is None, `manifests` in `data_dir` is used."""
     annotations: Mapping[str, str] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
     taints: tuple[tuple[str, str, str], ...] = ()
-    """Key, value and effect of those that the Node gets when it is new."""
+    """The taints that the Node gets when it first registers, each as (key, value, effect)."""
     unsafe_sysctls: tuple[str, ...] = ()
-    """Sysctls that pods may set besides the safe ones; a pattern ends in *."""
+    """Sysctls that pods may set in addition to the safe ones. An entry that ends in * matches a prefix."""
     pod_logs_dir: Path | None = None
-    """Where log collectors look, /var/log/pods, with `containers` beside it; None: logs stay in pods' folders."""
+    """The directory that log collectors read, normally /var/log/pods, with `containers` next to it.
+
+    If it is None, logs stay in each pod's directory.
+    """
     root_dir: Path | None = None
-    """Where plug-ins look for the kubelet, /var/lib/kubelet; None: no plug-ins."""
+    """The directory in which plugins expect the kubelet, normally /var/lib/kubelet. None disables plugins."""
     system_pods: tuple[str, ...] = ()
-    """Parts of the agent that are shown as pods."""
+    """The components of the agent that are displayed as pods."""
     port: int = 0
-    """Where the kubelet's API is served; 0: nowhere."""
+    """The TCP port of the kubelet API. Zero disables the API."""
     service_cidr: str = ""
     kubelet_version: str = "v1.37.0+edgekube"
     relist_period: float = 60.0
@@ -80,56 +93,56 @@ class KubeletConfig:
     log_max_bytes: int = 10 << 20
     log_max_files: int = 5
     log_period: float = 10.0
-    """How often log sizes are looked at."""
+    """The interval between checks of the log file sizes."""
 
     @property
     def pods_dir(self) -> Path:
-        """Where pods' folders are."""
+        """The directory that contains one subdirectory for each pod."""
         return self.data_dir / "pods"
 
     @property
     def summary_file(self) -> Path:
-        """The newest resource usage, for the process that serves `port`."""
+        """The file with the latest resource usage, which the kubelet API process reads."""
         return (self.run_dir or self.data_dir) / "summary.json"
 
     @property
     def mounts_dir(self) -> Path:
-        """Below which network volumes are mounted."""
+        """The directory under which network volumes are mounted."""
         return self.root_dir or self.data_dir / "kubelet"
 
     @property
     def mount_records_dir(self) -> Path:
-        """Where it is kept which network volumes are mounted."""
+        """The directory that records which network volumes are mounted."""
         return self.data_dir / MOUNT_RECORDS
 
     @property
     def seccomp_dir(self) -> Path:
-        """Where localhost seccomp profiles are."""
+        """The directory of seccomp profiles of type Localhost."""
         return self.data_dir / "seccomp"
 
     @property
     def status_dir(self) -> Path:
-        """Where pods' last statuses are kept."""
+        """The directory that stores the last status of each pod."""
         return (self.run_dir or self.data_dir) / "pod-status"
 
     @property
     def sub_paths_dir(self) -> Path:
-        """Where parts of volumes are mounted for containers."""
+        """The directory under which the subPath mounts of containers are created."""
         return (self.run_dir or self.data_dir) / "sub-paths"
 
     @property
     def pulled_images(self) -> Path:
-        """Where it is kept which images came from a registry."""
+        """The file that records which images were pulled from a registry."""
         return self.data_dir / "pulled-images.json"
 
     @property
     def manifests_dir(self) -> Path:
-        """Where static pods' files are."""
+        """The directory of static pod manifests."""
         return self.manifests or self.data_dir / "manifests"
 
     @property
     def images_dir(self) -> Path:
-        """The folder with the archives of imported images."""
+        """The directory that contains the archives of imported images."""
         return self.data_dir / "images"
 
     @property

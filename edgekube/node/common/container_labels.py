@@ -1,4 +1,4 @@
-"""Labels on containers, by which a restarted agent recognizes them."""
+"""Defines the container labels that let the agent recognize its containers after a restart."""
 
 from collections.abc import Mapping
 
@@ -11,20 +11,26 @@ POD_NAMESPACE = "edgekube.io/pod-namespace"
 CONTAINER_NAME = "edgekube.io/container-name"
 ATTEMPT = "edgekube.io/attempt"
 POD_RESTARTS = "edgekube.io/pod-restarts"
-"""How often a rule RestartAllContainers had made the pod begin anew when the container was made."""
+"""The number of pod restarts by RestartAllContainers rules before the container was created."""
 BOOT_ID = "edgekube.io/boot-id"
 IMAGE = "edgekube.io/image"
 IMAGE_ID = "edgekube.io/image-id"
-"""What the status tells of the image: its digest in a registry."""
+"""The image ID to report in the container status, which is the image's registry digest."""
 LOG_PATH = "edgekube.io/log-path"
 RESOURCES = "edgekube.io/resources"
-"""What the container was made with, as JSON."""
+"""The resource requests and limits that the container was created with, as JSON."""
 
 
 def container_labels(
     pod: core_v1.Pod, container: core_v1.Container, *, attempt: int, boot_id: str, log_path: str
 ) -> dict[str, str]:
-    """Return the labels of one attempt at running a container."""
+    """Return the labels for a new container.
+
+    Args:
+        attempt: The number of earlier attempts to run this container.
+        boot_id: The ID of the node's current boot.
+        log_path: The path of the container's log file.
+    """
     secrets = {SECRETS_LABEL: "true"} if _has_secrets(container) else {}
     return secrets | {
         POD_UID: pod.metadata.uid,
@@ -40,25 +46,30 @@ def container_labels(
 
 
 def _has_secrets(container: core_v1.Container) -> bool:
-    """Tell whether Secrets are in the environment, from where they may come into the command, too."""
+    """Return whether the container's environment uses Secrets, which can also expand into its command."""
     return any(source.secret_ref for source in container.env_from) or any(
         variable.value_from and variable.value_from.secret_key_ref for variable in container.env
     )
 
 
 def runtime_name(pod: core_v1.Pod, container: str, *, attempt: int) -> str:
-    """Return the name the runtime knows an attempt by, unique on the node."""
+    """Return the container's name in the runtime, which is unique on the node.
+
+    Args:
+        container: The name of the container in the pod spec.
+        attempt: The number of earlier attempts to run this container.
+    """
     meta = pod.metadata
     return f"k8s_{container}_{meta.name}_{meta.namespace}_{meta.uid}_{attempt}"
 
 
 def attempt_of(labels: Mapping[str, str]) -> int:
-    """Return which attempt a container is, 0 the first."""
+    """Return the attempt number from a container's labels. The first attempt is 0."""
     text = labels.get(ATTEMPT, "0")
     return int(text) if text.isdecimal() else 0
 
 
 def pod_restarts_of(labels: Mapping[str, str]) -> int:
-    """Return after how many restarts of the whole pod a container was made."""
+    """Return how many times the whole pod had restarted when the container was created."""
     text = labels.get(POD_RESTARTS, "0")
     return int(text) if text.isdecimal() else 0

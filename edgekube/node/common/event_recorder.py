@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
-from edgekube.node_state.reporter import MAX_MESSAGE, NodeEvent, Reporter
+from edgekube.node_state.reporter import MAX_MESSAGE_LENGTH, NodeEvent, Reporter
 
 
 class EventRecorder:
@@ -46,15 +46,15 @@ class EventRecorder:
             uid=pod.metadata.uid,
             type="Warning" if warning else "Normal",
             reason=reason,
-            message=message[:MAX_MESSAGE],
-            field_path=f"spec.{_list_of(pod, container)}{{{container}}}" if container else "",
+            message=message[:MAX_MESSAGE_LENGTH],
+            field_path=f"spec.{_spec_field_of(pod, container)}{{{container}}}" if container else "",
             is_local=not warning and self._is_over_budget(),
         )
         self._reporter.event(event)
 
 
-def _list_of(pod: core_v1.Pod, container: str) -> str:
-    """Return which list of the spec a container is in."""
+def _spec_field_of(pod: core_v1.Pod, container: str) -> str:
+    """Return the name of the pod spec field that lists the container, such as "initContainers"."""
     spec = pod.spec
     if any(item.name == container for item in spec.init_containers):
         return "initContainers"

@@ -1,4 +1,8 @@
-"""Eviction thresholds as the kubelet's configuration writes them: signal → amount or percentage of capacity."""
+"""Parses eviction thresholds in the format of the kubelet configuration.
+
+A threshold maps an eviction signal, such as `memory.available`, to a quantity or a percentage of the
+capacity.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -17,77 +21,85 @@ SIGNALS: Mapping[str, tuple[str, str]] = {
     "imagefs.inodesFree": (DISK, "inodes"),
     "pid.available": (PIDS, "pids"),
 }
-"""Signal → node condition, and the name of what is short. In the order in which they are looked after."""
-HARD: Mapping[str, str] = {
+"""The node condition and the resource name for each eviction signal, in the order of handling."""
+DEFAULT_HARD_THRESHOLDS: Mapping[str, str] = {
     "memory.available": "100Mi",
     "nodefs.available": "10%",
     "nodefs.inodesFree": "5%",
     "imagefs.available": "15%",
     "imagefs.inodesFree": "5%",
 }
-"""The kubelet's defaults."""
+"""The kubelet's default hard eviction thresholds."""
 
 
 class BadThreshold(EdgekubeError):
-    """A threshold is no signal, no amount, or has no grace period."""
+    """An eviction threshold has an unknown signal, an invalid amount, or no grace period."""
 
 
 @dataclass(frozen=True, slots=True)
 class Amount:
-    """Bytes (or inodes, processes), or a share of the capacity."""
+    """An amount of a resource, either in units (bytes, inodes or processes) or as a fraction of capacity."""
 
     units: int = 0
     share: float = 0.0
 
     def of(self, capacity: int) -> int:
-        """Return units."""
+        """Return the amount in units for a resource with the given capacity."""
         return int(capacity * self.share) if self.share else self.units
 
 
 @dataclass(frozen=True, slots=True)
 class Threshold:
-    """Less than `amount` available for `grace` seconds is too little; hard when `grace` is None."""
+    """An eviction threshold for one signal.
+
+    The threshold is met when less than `amount` has been available for `grace` seconds. For a hard threshold,
+    `grace` is None.
+    """
 
     signal: str
     amount: Amount
     grace: float | None = None
     reclaim: Amount = Amount()
-    """How much more than the threshold must be free again."""
+    """The amount that must be available above the threshold before eviction stops."""
 
     @property
     def condition(self) -> str:
-        """The node condition it stands for."""
+        """The node condition that is set when the threshold is met."""
         return SIGNALS[self.signal][0]
 
     @property
     def resource(self) -> str:
-        """The name of what is short, in messages."""
+        """The name of the resource, for use in messages."""
         return SIGNALS[self.signal][1]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvictionSettings:
-    """The kubelet's evictionHard, evictionSoft and so on; times in seconds."""
+    """The kubelet's eviction settings, such as evictionHard and evictionSoft. Durations are in seconds."""
 
-    hard: Mapping[str, str] = field(default_factory=lambda: HARD)
+    hard: Mapping[str, str] = field(default_factory=lambda: DEFAULT_HARD_THRESHOLDS)
     soft: Mapping[str, str] = field(default_factory=dict)
     soft_grace: Mapping[str, float] = field(default_factory=dict)
     minimum_reclaim: Mapping[str, str] = field(default_factory=dict)
     transition: float = 300.0
-    """How long a pressure must be over before the node says so."""
+    """The time for which the pressure must be gone before the node clears its pressure condition."""
     max_pod_grace: float = 0.0
-    """The longest a pod may take to end when a soft threshold is met."""
+    """The maximum termination grace period of a pod that is evicted because of a soft threshold."""
     period: float = 10.0
-    """Seconds between two looks."""
+    """The interval between checks of the thresholds."""
 
     def thresholds(self) -> tuple[Threshold, ...]:
-        """Return them all; raises BadThreshold."""
+        """Parse and return all hard and soft thresholds.
+
+        Raises:
+            BadThreshold: A threshold is invalid.
+        """
         found = []
         for table, hard in ((self.hard, True), (self.soft, False)):
             for signal, text in table.items():
                 amount = parse_amount(signal, text)
                 if not amount.units and not amount.share:
-                    continue  # 0 and 0% switch a threshold off.
+                    continue  # The values 0 and 0% disable a threshold.
                 if not hard and signal not in self.soft_grace:
                     raise BadThreshold(
                         f"grace period must be specified for the soft eviction threshold {signal}"
@@ -98,9 +110,15 @@ class EvictionSettings:
 
 
 def parse_amount(signal: str, text: str) -> Amount:
-    """Return `100Mi` or `15%`; raises BadThreshold."""
+    """Parse the amount of an eviction threshold, such as `100Mi` or `15%`.
+
+    Raises:
+        BadThreshold: The signal is unknown or the amount is invalid.
+    """
     if signal not in SIGNALS:
-        raise BadThreshold(f"unsupported eviction signal {signal}; there are {', '.join(SIGNALS)}")
+        raise BadThreshold(
+            f"unsupported eviction signal {signal}. The supported signals are {', '.join(SIGNALS)}"
+        )
     try:
         if text.endswith("%"):
             share = float(text[:-1]) / 100

@@ -7,12 +7,12 @@ SYSTEM_CRITICAL = 2_000_000_000
 
 
 def is_critical(pod: core_v1.Pod) -> bool:
-    """Tell whether the node never evicts a pod: static ones, and those of system priority."""
-    marks = pod.metadata.annotations
-    static = MIRROR_ANNOTATION in marks or marks.get(CONFIG_SOURCE_ANNOTATION, "api") != "api"
+    """Return whether a pod is static or has system-critical priority. Such pods are never evicted."""
+    annotations = pod.metadata.annotations
+    static = MIRROR_ANNOTATION in annotations or annotations.get(CONFIG_SOURCE_ANNOTATION, "api") != "api"
     return static or priority_of(pod) >= SYSTEM_CRITICAL
 
 
 def priority_of(pod: core_v1.Pod) -> int:
-    """Return the pod's priority, 0 without one."""
+    """Return the pod's priority, or 0 if it has none."""
     return pod.spec.priority or 0

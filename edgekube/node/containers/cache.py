@@ -1,7 +1,7 @@
-"""
-Container cache: the runtime's containers by pod, updated by runtime events (kubelet's pod lifecycle event generator).
+"""Caches the state of the runtime's containers, and updates it from runtime events.
 
-An event wakes only its own pod; a periodic relist finds containers whose event was lost.
+This is the equivalent of the kubelet's pod lifecycle event generator (PLEG). An event wakes only the worker
+of the affected pod. A periodic relist finds the changes whose events were lost.
 """
 
 import asyncio
@@ -23,17 +23,29 @@ from edgekube.runtime.base import (
 
 log = logging.getLogger(__name__)
 
-KNOWN_BY = {
+PHASES_AFTER_EVENT = {
     "created": (ContainerPhase.CREATED, ContainerPhase.RUNNING, ContainerPhase.EXITED),
     "started": (ContainerPhase.RUNNING, ContainerPhase.EXITED),
 }
-"""Event → phases of a container that is no news any more; none ever goes back to an earlier one."""
-SETTLE = 1.0
-"""Seconds after (re)connecting at which to list again: events between list and connection are lost."""
+"""For each event, the container phases which show that the cache already reflects it.
+
+A container never returns to an earlier phase.
+"""
+RELIST_DELAY_SECONDS = 1.0
+"""The delay between connecting to the event stream and listing the containers again.
+
+The relist is needed because events between the previous list and the connection are lost.
+"""
 
 
 class ContainerCache:
-    """Containers by pod; calls `changed(uid)` when a pod's containers changed."""
+    """A cache of the node's containers.
+
+    Args:
+        containers: The container runtime.
+        changed: Called with a pod's UID when one of its containers changes.
+        period: The interval between relists, in seconds.
+    """
 
     def __init__(
         self, containers: ContainerManager, changed: Callable[[str], None], *, period: float
@@ -42,79 +54,87 @@ class ContainerCache:
         self._changed = changed
         self._period = period
         self._infos: dict[str, ContainerInfo] = {}
-        self._asked: dict[str, int] = {}
-        self._gone: set[str] = set()
-        """Containers found to be removed since the last list; podman's events come up to 250 ms late."""
-        self._questions = itertools.count(1)
+        self._last_request: dict[str, int] = {}
+        self._removed: set[str] = set()
+        """The containers found to be removed since the last list.
+
+        Podman's events arrive up to 250 ms late.
+        """
+        self._request_numbers = itertools.count(1)
         self._relist = asyncio.Event()
         self._deferred: dict[str, list[ContainerEvent]] = {}
-        """By uid of a pod whose worker is creating or starting a container: the events of that."""
+        """Events that are held back while a worker creates or starts a container, by pod UID."""
         self.synced = asyncio.Event()
 
     def of_pod(self, uid: str) -> tuple[ContainerInfo, ...]:
-        """Return a pod's containers in any phase."""
+        """Return all containers of a pod, in any phase."""
         return tuple(
             info for info in self._infos.values() if info.labels.get(container_labels.POD_UID) == uid
         )
 
     def all(self) -> tuple[ContainerInfo, ...]:
-        """Return every pod's containers."""
+        """Return the containers of all pods."""
         return tuple(self._infos.values())
 
     @contextmanager
-    def changing(self, uid: str) -> Iterator[None]:
-        """
-        Let a pod's worker create or start a container, and tell the outcome by `made` or `refresh`, inside of this context.
+    def defer_events(self, uid: str) -> Iterator[None]:
+        """Defer a pod's runtime events while its worker creates or starts a container.
 
-        The event comes before the runtime's answer, and to inspect the container then would hold up its start.
+        The event arrives before the runtime's response, and inspecting the container at that moment would
+        delay its start. The worker must record the result with `record_created` or `refresh` before it leaves
+        this context.
         """
         events = self._deferred[uid] = list[ContainerEvent]()
         try:
             yield
         finally:
             del self._deferred[uid]
-            if not all(map(self._knows, events)):
+            if not all(map(self._is_reflected, events)):
                 self._relist.set()
 
-    def made(self, info: ContainerInfo) -> None:
-        """Learn of a container from who made it; whatever the runtime says of it counts more."""
-        self._answer(0, info.id, info)
+    def record_created(self, info: ContainerInfo) -> None:
+        """Add a container that the caller just created, unless the runtime has already reported it."""
+        self._store(0, info.id, info)
 
     async def refresh(self, container: str) -> None:
-        """Look at one container now; raises ContainerRuntimeError."""
-        question = next(self._questions)
+        """Inspect one container and update its cache entry.
+
+        Raises:
+            ContainerRuntimeError: The runtime request failed.
+        """
+        request_number = next(self._request_numbers)
         try:
             info = await self._containers.inspect(container)
         except ContainerNotFound:
-            self._gone.add(container)
-            self._answer(question, container, None)
+            self._removed.add(container)
+            self._store(request_number, container, None)
         else:
-            self._answer(question, container, info)
+            self._store(request_number, container, info)
 
     async def run(self) -> None:
-        """List, then follow events, until cancelled."""
+        """List the containers and follow the runtime's events until the task is canceled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow(), name="container-events")
-            group.create_task(self._list_slowly(), name="container-relist")
+            group.create_task(self._relist_periodically(), name="container-relist")
 
     async def _follow(self) -> None:
         backoff = Backoff[str](first=0.5, limit=15.0)
         while True:
-            asyncio.get_running_loop().call_later(SETTLE, self._relist.set)
+            asyncio.get_running_loop().call_later(RELIST_DELAY_SECONDS, self._relist.set)
             try:
                 async for event in self._containers.events():
                     backoff.forget("events")
                     deferred = self._deferred.get(event.labels.get(container_labels.POD_UID, ""))
-                    if deferred is not None and event.action in KNOWN_BY:
+                    if deferred is not None and event.action in PHASES_AFTER_EVENT:
                         deferred.append(event)
-                    elif not self._knows(event):
+                    elif not self._is_reflected(event):
                         await self.refresh(event.id)
             except ContainerRuntimeError as error:
-                log.warning("cannot follow the runtime's events, retrying: %s", error)
+                log.warning("cannot read events from the container runtime, retrying: %s", error)
             await asyncio.sleep(backoff.next("events"))
             self._relist.set()
 
-    async def _list_slowly(self) -> None:
+    async def _relist_periodically(self) -> None:
         backoff = Backoff[str](first=0.5, limit=15.0)
         delay = 0.0
         while True:
@@ -133,35 +153,39 @@ class ContainerCache:
                 pass
 
     async def _list(self) -> None:
-        question = next(self._questions)
+        request_number = next(self._request_numbers)
         found = {info.id: info for info in await self._containers.list()}
-        for identity in self._infos.keys() - found.keys():
-            self._answer(question, identity, None)
-        for identity, info in found.items():
-            self._answer(question, identity, info)
-        # Of those long gone no earlier answer can be under way any more.
-        for identity in [i for i, asked in self._asked.items() if i not in self._infos and asked < question]:
-            del self._asked[identity]
-        self._gone.clear()
+        for container_id in self._infos.keys() - found.keys():
+            self._store(request_number, container_id, None)
+        for container_id, info in found.items():
+            self._store(request_number, container_id, info)
+        # Forget containers that were removed before this list. No older response about them is still pending.
+        for container_id in [
+            i
+            for i, last_request in self._last_request.items()
+            if i not in self._infos and last_request < request_number
+        ]:
+            del self._last_request[container_id]
+        self._removed.clear()
         self.synced.set()
 
-    def _knows(self, event: ContainerEvent) -> bool:
-        """Tell whether an event says what who made it happen has asked about already."""
+    def _is_reflected(self, event: ContainerEvent) -> bool:
+        """Return whether the cache already contains the change that an event reports."""
         info = self._infos.get(event.id)
         if info is None:
-            return event.id in self._gone
-        return info.phase in KNOWN_BY.get(event.action, ())
+            return event.id in self._removed
+        return info.phase in PHASES_AFTER_EVENT.get(event.action, ())
 
-    def _answer(self, question: int, identity: str, info: ContainerInfo | None) -> None:
-        """Take an answer unless a later question about the same container was answered already."""
-        if self._asked.get(identity, 0) > question:
+    def _store(self, request_number: int, container_id: str, info: ContainerInfo | None) -> None:
+        """Store a container's state, unless the result of a newer request is already stored."""
+        if self._last_request.get(container_id, 0) > request_number:
             return
-        old = self._infos.get(identity)
-        self._asked[identity] = question
+        old = self._infos.get(container_id)
+        self._last_request[container_id] = request_number
         if info is None:
-            self._infos.pop(identity, None)
+            self._infos.pop(container_id, None)
         else:
-            self._infos[identity] = info
-        about = info or old
-        if about is not None and info != old:
-            self._changed(about.labels.get(container_labels.POD_UID, ""))
+            self._infos[container_id] = info
+        latest = info or old
+        if latest is not None and info != old:
+            self._changed(latest.labels.get(container_labels.POD_UID, ""))

@@ -1,14 +1,18 @@
-"""Removes the cgroups that a pod's containers leave behind (cgroups(7)), in v1 and v2."""
+"""Removes the cgroups that a pod's containers leave behind, for cgroup v1 and v2 (cgroups(7))."""
 
 import errno
 import shutil
 from pathlib import Path
 
-QUALITIES = ("", "burstable", "besteffort")
+QOS_DIRECTORIES = ("", "burstable", "besteffort")
 
 
 def remove_cgroup(mount: Path, path: str) -> bool:
-    """Remove the cgroup `path` and those below it, in every hierarchy; False when some are still in use."""
+    """Remove the cgroup `path` and its descendants from every hierarchy.
+
+    Returns:
+        False if some of the cgroups are still in use.
+    """
     if not path.strip("/"):
         return True
     relative = path.strip("/")
@@ -19,26 +23,27 @@ def remove_cgroup(mount: Path, path: str) -> bool:
 
 
 def pod_cgroups(mount: Path, root: str) -> dict[str, str]:
-    """Return the cgroups of pods below `root` that exist: path → pod uid."""
+    """Return the existing pod cgroups under `root`, as a mapping from cgroup path to pod UID."""
     found: dict[str, str] = {}
     if not root.strip("/"):
         return found
-    for quality in QUALITIES:
-        below = "/".join(part for part in (root.strip("/"), quality, "pod*") if part)
-        for folder in (*mount.glob(below), *mount.glob(f"*/{below}")):
-            path = f"{root}/{quality}/{folder.name}".replace("//", "/")
+    for qos_directory in QOS_DIRECTORIES:
+        pattern = "/".join(part for part in (root.strip("/"), qos_directory, "pod*") if part)
+        for folder in (*mount.glob(pattern), *mount.glob(f"*/{pattern}")):
+            path = f"{root}/{qos_directory}/{folder.name}".replace("//", "/")
             found[path] = folder.name.removeprefix("pod")
     return found
 
 
 def _prune(top: Path) -> None:
-    for below in top.iterdir():
-        if below.is_dir() and not below.is_symlink():
-            _prune(below)
+    for child in top.iterdir():
+        if child.is_dir() and not child.is_symlink():
+            _prune(child)
     try:
         top.rmdir()
     except OSError as error:
-        # EBUSY: a monitor of the runtime lingers in it for some seconds. ENOTEMPTY never comes from a
-        # cgroup: it is a plain folder that a runtime wrote where a hierarchy had been unmounted.
+        # EBUSY means that a monitor process of the runtime is still in the cgroup, which lasts a few seconds.
+        # A real cgroup never returns ENOTEMPTY. That error means a plain directory, which a runtime created
+        # where a hierarchy had been unmounted.
         if error.errno == errno.ENOTEMPTY:
             shutil.rmtree(top, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Container garbage collection: removes dead containers that are no longer needed (kubelet's kuberuntime_gc.go)."""
+"""Removes dead containers that are no longer needed, like the kubelet's kuberuntime_gc.go."""
 
 import asyncio
 import logging
@@ -13,19 +13,25 @@ from edgekube.runtime.base import ContainerInfo, ContainerManager, ContainerPhas
 
 log = logging.getLogger(__name__)
 
-PERIOD = 60.0
-KEEP = 1
-"""Dead attempts kept besides the newest attempt: what `kubectl logs --previous` shows."""
+PERIOD_SECONDS = 60.0
+DEAD_ATTEMPTS_TO_KEEP = 1
+"""The number of dead attempts to keep besides the newest one, for `kubectl logs --previous`."""
 
 
 def removable_containers(
-    containers: Iterable[ContainerInfo], *, keep: int = KEEP, over: Callable[[str], bool] = lambda _uid: False
+    containers: Iterable[ContainerInfo],
+    *,
+    keep: int = DEAD_ATTEMPTS_TO_KEEP,
+    is_terminated: Callable[[str], bool] = lambda _uid: False,
 ) -> Sequence[ContainerInfo]:
-    """
-    Return the dead containers to remove: all but `keep` of each container, and the newest.
+    """Return the dead containers that garbage collection can remove.
 
-    That stays whatever `keep` is, for it says that the container has run; only if its pod is
-    `over(uid)` it counts like the others.
+    The newest attempt of each container is always kept, because it proves that the container has run. If the
+    pod has terminated, the newest attempt is treated like the others.
+
+    Args:
+        keep: How many additional dead attempts to keep for each container.
+        is_terminated: Takes a pod UID and returns whether that pod has terminated.
     """
     attempts: dict[tuple[str, str], list[ContainerInfo]] = {}
     for info in containers:
@@ -37,38 +43,52 @@ def removable_containers(
     found: list[ContainerInfo] = []
     for (uid, _), infos in attempts.items():
         infos.sort(key=lambda info: container_labels.attempt_of(info.labels), reverse=True)
-        older = infos if over(uid) else infos[1:]
+        older = infos if is_terminated(uid) else infos[1:]
         found += [info for info in older if info.phase is ContainerPhase.EXITED][keep:]
     return found
 
 
 class ContainerGc:
-    """Removes dead containers every minute; `over(uid)` tells that a pod has terminated."""
+    """Removes dead containers once a minute.
+
+    `is_terminated` takes a pod UID and returns whether that pod has terminated.
+    """
 
     def __init__(
-        self, *, runtime: ContainerManager, containers: ContainerCache, over: Callable[[str], bool]
+        self, *, runtime: ContainerManager, containers: ContainerCache, is_terminated: Callable[[str], bool]
     ) -> None:
         self._runtime = runtime
         self._containers = containers
-        self._over = over
+        self._is_terminated = is_terminated
 
     async def run(self) -> None:
-        """Sweep until cancelled; volumes once, for only who was cut short leaves any."""
+        """Remove dead containers periodically until the task is canceled.
+
+        Unused runtime volumes are removed only once, because only an interrupted agent leaves any behind.
+        """
         await self._containers.synced.wait()
         volumes = True
         while True:
-            await asyncio.sleep(PERIOD)
+            await asyncio.sleep(PERIOD_SECONDS)
             try:
                 if volumes:
                     await self._runtime.remove_unused_volumes()
                     volumes = False
-                await self._remove(removable_containers(self._containers.all(), over=self._over))
+                await self._remove(
+                    removable_containers(self._containers.all(), is_terminated=self._is_terminated)
+                )
             except EdgekubeError as error:
                 log.warning("cannot remove dead containers, retrying: %s", error)
 
     async def delete_unused(self) -> None:
-        """Remove every dead container that may go: the disk is short; raises ContainerRuntimeError."""
-        await self._remove(removable_containers(self._containers.all(), keep=0, over=self._over))
+        """Free disk space by removing all removable dead containers and unused runtime volumes.
+
+        Raises:
+            ContainerRuntimeError: A runtime request failed.
+        """
+        await self._remove(
+            removable_containers(self._containers.all(), keep=0, is_terminated=self._is_terminated)
+        )
         await self._runtime.remove_unused_volumes()
 
     async def _remove(self, infos: Iterable[ContainerInfo]) -> None:
@@ -76,5 +96,5 @@ class ContainerGc:
             log.info("removing dead container %s", info.name)
             await self._runtime.remove(info.id)
             await self._containers.refresh(info.id)
-            if not self._over(info.labels.get(container_labels.POD_UID, "")):
+            if not self._is_terminated(info.labels.get(container_labels.POD_UID, "")):
                 await remove_logs(Path(info.labels.get(container_labels.LOG_PATH, "")))

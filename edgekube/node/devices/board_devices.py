@@ -1,4 +1,7 @@
-"""Gives containers the board's own devices: their files, a stable name, and the group that may open them."""
+"""Make the board's peripherals available to containers.
+
+A container gets the device files, a stable path under /dev/edgekube, and the groups that may open the files.
+"""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -10,21 +13,24 @@ from edgekube.node.devices.manager import DeviceAllocation, DeviceError, DeviceM
 from edgekube.runtime.spec import Device, Mount
 
 SHARES = 100
-"""Containers that may have one shared device; its ids are `<name>/<number>`."""
+"""The number of containers that can use one shared device. The device IDs are `<name>/<number>`."""
 STABLE_FOLDER = "/dev/edgekube"
 UDEV_DATA = "/run/udev/data"
-"""By which libcamera finds cameras; not the folder above, which has udev's control socket."""
+"""The udev database, which libcamera uses to find cameras.
+
+Its parent directory is not mounted because it contains udev's control socket.
+"""
 
 
 class BoardDevices:
-    """Offers peripherals as extended resources, and prepares those of claims."""
+    """Advertises peripherals as extended resources, and prepares them for ResourceClaims."""
 
     def __init__(self, files: SystemFiles) -> None:
         self._files = files
         self._present: Mapping[str, Peripheral] = {}
 
     def offer(self, peripherals: Sequence[Peripheral], manager: DeviceManager) -> None:
-        """Replace the board's devices, and offer them to `manager`."""
+        """Replace the list of connected peripherals, and advertise them to `manager`."""
         before = self._present
         self._present = {each.name: each for each in peripherals}
         for kind in {each.kind for each in (*before.values(), *peripherals)}:
@@ -36,7 +42,14 @@ class BoardDevices:
             )
 
     def prepare(self, names: Mapping[str, str]) -> DeviceAllocation:
-        """Return what a container gets; `names` are devices' by their stable names. Raises DeviceError."""
+        """Return the device files, mounts and groups that a container needs to use some peripherals.
+
+        Args:
+            names: Maps each stable name in the container to the name of a peripheral.
+
+        Raises:
+            DeviceError: A peripheral is not connected.
+        """
         devices = []
         groups = set()
         for stable, name in names.items():
@@ -45,7 +58,7 @@ class BoardDevices:
                 groups |= {self._files.path(node).stat().st_gid for node in nodes}
             except (KeyError, OSError) as error:
                 raise DeviceError(f"device {name} is not connected; waiting for it") from error
-            # Under the host's names, too: libraries find them in /sys.
+            # Also expose each device under its host path, because libraries find that name in /sys.
             targets = {**{node: node for node in nodes}, f"{STABLE_FOLDER}/{stable}": nodes[0]}
             devices += [
                 Device(source=str(self._files.path(node)), target=target, permissions="rw")
@@ -53,7 +66,7 @@ class BoardDevices:
             ]
         needs_udev = CSI_CAMERA in names.values() and self._files.exists(UDEV_DATA)
         mounts = (Mount(source=UDEV_DATA, target=UDEV_DATA, read_only=True),) if needs_udev else ()
-        # Root's group would open much more than the device.
+        # Leave out the root group, which would grant access to much more than the device.
         return DeviceAllocation(devices=tuple(devices), mounts=mounts, groups=tuple(sorted(groups - {0})))
 
     async def _allocate(self, kind: str, ids: Sequence[str]) -> DeviceAllocation:

@@ -1,4 +1,7 @@
-"""The devices that ResourceClaims give to a container, and those that they keep from it. Pure."""
+"""Determine which devices ResourceClaims assign to a container, and which they reserve for others.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -11,26 +14,36 @@ from edgekube.node.env.environment import ConfigError
 
 
 class ContainerClaims(NamedTuple):
-    """Names of devices."""
+    """The names of the devices that ResourceClaims assign to a container or withhold from it."""
 
     claimed: Mapping[str, str] = {}
-    """Of the claims that the container names, by their stable names: the pod's name for the claim, then `<name>.1` …"""
+    """The devices of the container's claims, keyed by stable name.
+
+    The first is named after the pod's claim entry, and the next ones are `<name>.1`, `<name>.2` and so on.
+    """
     preferred: tuple[str, ...] = ()
-    """Allocated for the pod's limits. Another free one will do, so that a camera can be exchanged without the server."""
+    """The devices allocated for the pod's resource limits.
+
+    Any other free device is acceptable too, so that a camera can be replaced while the node is offline.
+    """
     reserved: frozenset[str] = frozenset()
-    """Allocated to any other claim: not for its limits."""
+    """The devices allocated to other claims. They cannot be used for this container's limits."""
     admin_access: frozenset[str] = frozenset()
-    """Those of `claimed` that others may have, too."""
+    """The devices in `claimed` that other containers may use at the same time."""
     requests: tuple[tuple[str, str], ...] = ()
-    """UIDs of the claims that it uses, each with a request's name; "" for all requests."""
+    """The (claim UID, request name) pairs that the container uses. The name "" means all requests."""
 
 
 NO_CLAIMS = ContainerClaims()
 
 
 def reserved_claims(pod: core_v1.Pod, claims: ObjectCache[ClaimedDevices]) -> dict[str, ClaimedDevices]:
-    """Return the claims without which a pod must not start, by its names for them; raises ConfigError."""
-    found = {}
+    """Return the claims that a pod needs to start, keyed by their names in the pod spec.
+
+    Raises:
+        ConfigError: A claim is not reserved for this pod on this node yet.
+    """
+    reserved = {}
     for entry, key in pod_resource_claims(pod).items():
         if entry == EXTENDED and not driver_resources(pod):
             continue
@@ -41,47 +54,52 @@ def reserved_claims(pod: core_v1.Pod, claims: ObjectCache[ClaimedDevices]) -> di
             or claim.node not in {"", pod.spec.node_name}
         ):
             raise ConfigError(
-                f'resource claim "{entry}" is not reserved for this pod yet; only the scheduler allocates devices, '
+                f'resource claim "{entry}" is not reserved for this pod yet; '
+                "only the scheduler allocates devices, "
                 "so use a nodeSelector instead of spec.nodeName"
             )
-        found[entry] = claim
-    return found
+        reserved[entry] = claim
+    return reserved
 
 
 def container_claims(
     pod: core_v1.Pod, container: core_v1.Container, *, claims: ObjectCache[ClaimedDevices]
 ) -> ContainerClaims:
-    """Return what the node's claims mean for a container; raises ConfigError while one of its pod's is not ready."""
+    """Return the devices that the node's ResourceClaims assign to or withhold from a container.
+
+    Raises:
+        ConfigError: One of the pod's claims is not reserved for it yet.
+    """
     keys = pod_resource_claims(pod)
     claimed = dict[str, list[str]]()
     if not keys:
         return NO_CLAIMS
-    ours = reserved_claims(pod, claims)
+    pod_claims = reserved_claims(pod, claims)
     used = [(each.name, each.request) for each in container.resources.claims] if container.resources else []
     used += [
         (EXTENDED, each.request_name)
         for each in driver_resources(pod)
         if each.container_name == container.name
     ]
-    for entry, wanted in used:
+    for entry, request in used:
         claimed.setdefault(entry, []).extend(
-            name for name in ours[entry].of_request(wanted) if "/" not in name
+            name for name in pod_claims[entry].of_request(request) if "/" not in name
         )
-    own = keys.get(EXTENDED)
+    extended_key = keys.get(EXTENDED)
     return ContainerClaims(
         {
-            f"{entry}.{at}" if at else entry: name
+            f"{entry}.{index}" if index else entry: name
             for entry, names in claimed.items()
-            for at, name in enumerate(names)
+            for index, name in enumerate(names)
         },
-        tuple(name for claim in claims if key_of(claim) == own for _, name in claim.devices),
+        tuple(name for claim in claims if key_of(claim) == extended_key for _, name in claim.devices),
         frozenset(
             name
             for claim in claims
-            if key_of(claim) != own and claim.node == pod.spec.node_name
+            if key_of(claim) != extended_key and claim.node == pod.spec.node_name
             for _, name in claim.devices
             if name not in claim.admin_access
         ),
-        frozenset(name for claim in ours.values() for name in claim.admin_access),
-        tuple((ours[entry].metadata.uid, wanted) for entry, wanted in used),
+        frozenset(name for claim in pod_claims.values() for name in claim.admin_access),
+        tuple((pod_claims[entry].metadata.uid, request) for entry, request in used),
     )

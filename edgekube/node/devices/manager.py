@@ -1,7 +1,7 @@
-"""
-Device manager: extended resources that stand for devices, and which container has which (kubelet's cm/devicemanager).
+"""Advertise devices as extended resources and assign them to containers.
 
-What a pod was given is in a file among its volumes: it outlives the agent and a boot, and goes when the pod ends.
+This follows the kubelet's cm/devicemanager. A pod's assignments are stored in a file next to its volumes.
+They survive agent restarts and reboots, and are deleted when the pod terminates.
 """
 
 import asyncio
@@ -26,33 +26,36 @@ from edgekube.runtime.spec import Device, Mount
 
 log = logging.getLogger(__name__)
 
-ASSIGNED = ".devices"
+ASSIGNMENTS_FILE = ".devices"
 Assignments = dict[str, dict[str, tuple[str, ...]]]
-"""Device ids of one pod, by resource and container."""
+"""The device IDs of one pod, by resource and container."""
 
 
 class DeviceError(ConfigError):
-    """Devices cannot be given to a container now; it waits, with this message."""
+    """A container's devices are currently unavailable. The container waits and shows this message."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceAllocation:
-    """What a container gets with its devices."""
+    """The device files, mounts, environment variables and groups to add to a container."""
 
     devices: tuple[Device, ...] = ()
     mounts: tuple[Mount, ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)
     groups: tuple[int, ...] = ()
-    """Supplementary groups, which may open the devices."""
+    """The supplementary groups that are allowed to open the devices."""
 
 
 PrepareClaimed = Callable[[Mapping[str, str]], DeviceAllocation]
-"""Returns what a container gets for `ContainerClaims.claimed`. Raises DeviceError."""
+"""A function that returns the allocation for `ContainerClaims.claimed`, or raises DeviceError."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceOffer:
-    """The devices of a resource, by id. `allocate(ids)` is called before each start of a container; raises DeviceError."""
+    """The IDs of the devices that one extended resource provides.
+
+    `allocate(ids)` is called before each start of a container, and may raise DeviceError.
+    """
 
     healthy: tuple[str, ...]
     unhealthy: tuple[str, ...] = ()
@@ -60,22 +63,32 @@ class DeviceOffer:
 
 
 def cdi_device(name: str) -> Device:
-    """Return the device of a CDI name, `vendor.com/class=name`, which the runtime looks up; raises DeviceError."""
+    """Return the device for a Container Device Interface (CDI) name, which the runtime resolves.
+
+    Raises:
+        DeviceError: The name does not have the form `vendor.com/class=name`.
+    """
     if not re.fullmatch(r"\w[-\w.]*/[-\w.]+=[-\w.:]+", name):
-        raise DeviceError(f"{name[:100]!r} is no name of a CDI device")
+        raise DeviceError(f"{name[:100]!r} is not a valid CDI device name")
     return Device(source=name, target=name, is_cdi=True)
 
 
 def choose_devices(
     healthy: Sequence[str], count: int, *, taken: Collection[str], preferred: Sequence[str]
 ) -> tuple[str, ...]:
-    """Return `count` healthy ids that are not taken, or as many as there are."""
+    """Choose up to `count` healthy devices that are not in use.
+
+    Args:
+        healthy: The IDs of the healthy devices.
+        taken: The IDs that must not be chosen.
+        preferred: The IDs to choose first.
+    """
     usable = set(healthy).difference(taken)
     return tuple(each for each in dict.fromkeys((*preferred, *healthy)) if each in usable)[:count]
 
 
 class DeviceManager:
-    """All devices of this node; `changed()` is called when there are others."""
+    """Tracks all devices of this node. It calls `changed` when devices or their health change."""
 
     def __init__(
         self,
@@ -88,7 +101,8 @@ class DeviceManager:
         self._changed = changed
         self._offers: dict[str, DeviceOffer] = {}
         self._file = config.data_dir / "device-resources"
-        # After a boot pods are there before the plug-ins, and must not start without their devices.
+        # Remember the resource names. After a reboot, pods are known before the plugins register, and they
+        # must not start without their devices.
         self._resources = (
             set(self._file.read_text(errors="replace").split()) if self._file.exists() else set()
         )
@@ -109,26 +123,29 @@ class DeviceManager:
             self._changed()
 
     def capacity(self) -> dict[str, str]:
-        """Return how many devices each resource has."""
+        """Return the total number of devices of each resource."""
         return self._count(lambda offer: len(offer.healthy) + len(offer.unhealthy))
 
     def allocatable(self) -> dict[str, str]:
-        """Return how many of them are healthy."""
+        """Return the number of healthy devices of each resource."""
         return self._count(lambda offer: len(offer.healthy))
 
     def health_of(self, ids: set[str], resources: Iterable[str]) -> str:
-        """Return Healthy if these resources offer a device by one of its ids, Unknown if none is offered yet, else Unhealthy."""
+        """Return "Healthy" if any of `resources` lists one of `ids` as healthy.
+
+        Return "Unknown" if none of the resources is advertised yet, and "Unhealthy" otherwise.
+        """
         offers = [self._offers[name] for name in resources if name in self._offers]
         if not offers:
             return "Unknown"
         return "Unhealthy" if all(ids.isdisjoint(offer.healthy) for offer in offers) else "Healthy"
 
     def statuses(self, pod: core_v1.Pod, container: core_v1.Container) -> Iterator[core_v1.ResourceStatus]:
-        """Yield the health of the devices that a container got for its limits."""
+        """Yield the health of the devices that were assigned for a container's resource limits."""
         for resource in sorted(
             self._resources.intersection(container.resources.limits if container.resources else ())
         ):
-            assigned = _read(PodFolder.of(self._pods, pod).volume(ASSIGNED))
+            assigned = _read(PodFolder.of(self._pods, pod).volume(ASSIGNMENTS_FILE))
             if ids := assigned.get(resource, {}).get(container.name):
                 health = (
                     core_v1.ResourceHealth(resource_id=each, health=self.health_of({each}, [resource]))
@@ -143,7 +160,14 @@ class DeviceManager:
     async def allocate(
         self, pod: core_v1.Pod, container: core_v1.Container, *, claims: ContainerClaims = NO_CLAIMS
     ) -> DeviceAllocation:
-        """Return the devices that a container's claims and limits ask for, if possible those it had. Raises DeviceError, OSError."""
+        """Allocate the devices for a container's claims and resource limits.
+
+        A restarted container gets the same devices as before if possible.
+
+        Raises:
+            DeviceError: The devices are not available.
+            OSError: The assignment cannot be saved.
+        """
         limits = container.resources.limits if container.resources else {}
         parts = [await self._claimed(claims)] if claims.claimed else []
         for resource in sorted(self._resources.union(KIND_OF_RESOURCE).intersection(limits)):
@@ -164,44 +188,47 @@ class DeviceManager:
         if self._prepare_claimed is None:
             raise DeviceError("this node has no devices for resource claims")
         async with self._lock:
-            # A pod that came past the scheduler may have taken one by its limits.
+            # A pod that bypassed the scheduler may already hold the device through its resource limits.
             taken = await asyncio.to_thread(self._all_assigned)
         if used := taken.intersection(claims.claimed.values()) - claims.admin_access:
             raise DeviceError(f"device {min(used)} is in use by another container; waiting for it")
         return self._prepare_claimed(claims.claimed)
 
     def _all_assigned(self) -> set[str]:
-        found = (_read(PodFolder(folder).volume(ASSIGNED)) for folder in self._pods.iterdir())
-        own = (pod.get(resource, {}) for pod in found for resource in KIND_OF_RESOURCE)
-        return {each for containers in own for ids in containers.values() for each in ids}
+        assignments = (_read(PodFolder(folder).volume(ASSIGNMENTS_FILE)) for folder in self._pods.iterdir())
+        by_container = (pod.get(resource, {}) for pod in assignments for resource in KIND_OF_RESOURCE)
+        return {each for containers in by_container for ids in containers.values() for each in ids}
 
     def _assign(
         self, pod: core_v1.Pod, container: str, *, resource: str, count: int, claims: ContainerClaims
     ) -> tuple[str, ...]:
-        file = PodFolder.of(self._pods, pod).volume(ASSIGNED)
-        others = {PodFolder(folder).volume(ASSIGNED) for folder in self._pods.iterdir()} - {file}
+        file = PodFolder.of(self._pods, pod).volume(ASSIGNMENTS_FILE)
+        others = {PodFolder(folder).volume(ASSIGNMENTS_FILE) for folder in self._pods.iterdir()} - {file}
         taken = {each for other in others for ids in _read(other).get(resource, {}).values() for each in ids}
         assigned = _read(file)
-        own = assigned.setdefault(resource, {})
-        preferred = list(own.pop(container, ()))
-        # Init containers run before the others, and hand their devices on.
-        passing = {each.name for each in pod.spec.init_containers if not is_sidecar(each)}
-        mains = {each.name for each in pod.spec.containers} if container in passing else set()
-        for name, ids in own.items():
-            (preferred.extend if name in passing | mains else taken.update)(ids)
+        by_container = assigned.setdefault(resource, {})
+        preferred = list(by_container.pop(container, ()))
+        # Init containers finish before the other containers start, so their devices can be reused.
+        init_containers = {each.name for each in pod.spec.init_containers if not is_sidecar(each)}
+        app_containers = (
+            {each.name for each in pod.spec.containers} if container in init_containers else set()
+        )
+        for name, ids in by_container.items():
+            (preferred.extend if name in init_containers | app_containers else taken.update)(ids)
         offer = self._offers.get(resource)
-        own[container] = choose_devices(
+        by_container[container] = choose_devices(
             offer.healthy if offer else (),
             count,
             taken=taken | claims.reserved,
             preferred=(*claims.preferred, *preferred),
         )
-        if len(own[container]) < count:
+        if len(by_container[container]) < count:
             raise DeviceError(
-                f"requested number of devices unavailable for {resource}. Requested: {count}, Available: {len(own[container])}"
+                f"requested number of devices unavailable for {resource}. "
+                f"Requested: {count}, Available: {len(by_container[container])}"
             )
         write_changed(file, msgspec.json.encode(assigned, order="sorted"))
-        return own[container]
+        return by_container[container]
 
 
 def _read(file: Path) -> Assignments:

@@ -1,4 +1,7 @@
-"""The downward API: fields of the pod and of its containers' resources as text (pkg/fieldpath, pkg/api/v1/resource)."""
+"""Resolve downward API references to pod fields and container resources.
+
+This follows pkg/fieldpath and pkg/api/v1/resource in Kubernetes.
+"""
 
 import math
 import re
@@ -12,18 +15,21 @@ from edgekube.node.common.pod_spec import container_named
 
 
 class UnknownField(EdgekubeError):
-    """There is no such field, or this container has no such resource."""
+    """A downward API reference names an unsupported field, container or resource."""
 
 
 @dataclass(frozen=True, slots=True)
 class PodPlacement:
-    """What a pod's fields say beyond its own object; `allocatable` is the node's, in quantities."""
+    """The downward API values that are not in the Pod object.
+
+    `allocatable` holds the node's allocatable resources as quantity strings.
+    """
 
     pod_ip: str = ""
     node_ip: str = ""
     allocatable: Mapping[str, str] = field(default_factory=dict)
     pod_ips: str = ""
-    """All addresses with commas between."""
+    """All IP addresses of the pod, separated by commas."""
     node_ips: str = ""
 
 
@@ -45,7 +51,14 @@ _FIELDS: dict[str, Callable[[core_v1.Pod, PodPlacement], str]] = {
 
 
 def field_value(pod: core_v1.Pod, path: str, place: PodPlacement) -> str:
-    """Return the text of a fieldRef; raises UnknownField."""
+    """Return the value of a fieldRef.
+
+    Args:
+        path: The fieldPath, such as "metadata.name".
+
+    Raises:
+        UnknownField: The path is not supported.
+    """
     if match := _SUBSCRIPT.fullmatch(path):
         source = pod.metadata.labels if match[1] == "labels" else pod.metadata.annotations
         return source.get(match[2], "")
@@ -58,13 +71,20 @@ def field_value(pod: core_v1.Pod, path: str, place: PodPlacement) -> str:
 def resource_value(
     pod: core_v1.Pod, selector: core_v1.ResourceFieldSelector, place: PodPlacement, *, container: str = ""
 ) -> str:
-    """Return the text of a resourceFieldRef, in units of its divisor, rounded up; raises UnknownField."""
+    """Return the value of a resourceFieldRef in units of its divisor, rounded up.
+
+    Args:
+        container: The container to use if the selector does not name one.
+
+    Raises:
+        UnknownField: The container does not exist, or the resource is not a limit or request.
+    """
     name = selector.container_name or container
-    found = container_named(pod, name)
+    target = container_named(pod, name)
     kind, _, resource = selector.resource.partition(".")
-    if found is None or kind not in ("limits", "requests"):
+    if target is None or kind not in ("limits", "requests"):
         raise UnknownField(f"unsupported container resource : {selector.resource}")
-    resources = found.resources or core_v1.ResourceRequirements()
+    resources = target.resources or core_v1.ResourceRequirements()
     if kind == "limits":
         shared = pod.spec.resources.limits if pod.spec.resources else {}
         amount = (
@@ -73,8 +93,8 @@ def resource_value(
     else:
         amount = resources.requests.get(resource) or resources.limits.get(resource, "0")
     divisor = quantity.parse(selector.divisor or "1") or quantity.parse("1")
-    wanted = quantity.parse(amount)
-    return str(math.ceil(wanted / divisor))
+    parsed_amount = quantity.parse(amount)
+    return str(math.ceil(parsed_amount / divisor))
 
 
 def _lines(pairs: Mapping[str, str]) -> str:

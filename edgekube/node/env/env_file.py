@@ -1,8 +1,7 @@
-"""
-Files of variables, as init containers write them for others (KEP-3721).
+"""Parse the env files that init containers write for other containers (KEP-3721).
 
-A line is NAME='value', and the value may go on over several lines; NAME=value without quotes is taken
-too. Empty lines and lines that begin with # say nothing.
+Each entry has the form NAME='value', and the value may span several lines. NAME=value without quotes is also
+accepted. Empty lines and lines that start with # are ignored.
 """
 
 import re
@@ -10,17 +9,21 @@ import re
 from edgekube.lib.errors import EdgekubeError
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
-LIMIT = 64 << 10
-"""Bytes such a file may have (as in the KEP)."""
+MAX_ENV_FILE_BYTES = 64 << 10
+"""The maximum size of an env file, as specified in the KEP."""
 
 
 class InvalidEnvFile(EdgekubeError):
-    """The file is no file of variables."""
+    """An env file has a syntax error."""
 
 
 def parse(text: str) -> dict[str, str]:
-    """Return the variables; of a name given twice the last counts. Raises BadEnvFile."""
-    found: dict[str, str] = {}
+    """Return the variables in an env file. If a name appears twice, the last value is used.
+
+    Raises:
+        InvalidEnvFile: The text has a syntax error.
+    """
+    variables: dict[str, str] = {}
     start = 0
     while start < len(text):
         end = _line_end(text, start)
@@ -36,9 +39,9 @@ def parse(text: str) -> dict[str, str]:
                 if close < 0 or text[close + 1 : end].strip():
                     raise InvalidEnvFile(f"the value of {name} does not end with a quote")
                 value = text[begin:close]
-            found[name] = value
+            variables[name] = value
         start = end + 1
-    return found
+    return variables
 
 
 def _line_end(text: str, start: int) -> int:

@@ -1,4 +1,7 @@
-"""A container's environment: envFrom, env, valueFrom, services (kubelet's makeEnvironmentVariables). Pure."""
+"""Build a container's environment from envFrom, env, valueFrom and Service variables.
+
+This follows the kubelet's makeEnvironmentVariables. The functions in this module do no I/O.
+"""
 
 import base64
 import binascii
@@ -10,54 +13,60 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node.env.downward import PodPlacement, field_value, resource_value
-from edgekube.node.env.expand import MOST, TooLong, expand
+from edgekube.node.env.expand import MAX_TOTAL_BYTES, TooLong, expand
 
 ENTRY_BYTES = 64
-"""What a variable is taken to cost beside its name and value."""
+"""The assumed overhead of a variable, in addition to its name and value."""
 
 
 class ConfigError(EdgekubeError):
-    """The container refers to what is not there: CreateContainerConfigError."""
+    """A container refers to something that is missing or invalid (CreateContainerConfigError)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """Where values come from: the cluster cache, and where the pod is."""
+    """The data sources from which environment variables get their values."""
 
     config_map: Callable[[Key], core_v1.ConfigMap | None]
     secret: Callable[[Key], core_v1.Secret | None]
     services: Mapping[str, str]
-    """What service_environment returned."""
+    """The Service variables, as returned by `service_environment`."""
     place: PodPlacement
     files: Mapping[tuple[str, str], Mapping[str, str]] = field(default_factory=dict)
-    """(volume, path in it) → the variables in a file, of those that are there."""
+    """The variables of each existing env file, keyed by volume name and path."""
 
 
 def environment(pod: core_v1.Pod, container: core_v1.Container, sources: Sources) -> dict[str, str]:
-    """Return the variables; raises ConfigError, UnknownField, TooLong."""
-    found: dict[str, str] = {}
-    known = ChainMap(found, dict(sources.services))
+    """Return the environment variables of a container.
+
+    Raises:
+        ConfigError: A required ConfigMap, Secret, file or key does not exist.
+        UnknownField: A downward API reference is not supported.
+        TooLong: The environment exceeds the limits of Linux.
+    """
+    variables: dict[str, str] = {}
+    in_scope = ChainMap(variables, dict(sources.services))
     size = 0
     for source in container.env_from:
         for key, text in _env_from(pod, source, sources).items():
-            size = _more(size + ENTRY_BYTES, source.prefix, key, text)
-            found[source.prefix + key] = text
+            size = _add_size(size + ENTRY_BYTES, source.prefix, key, text)
+            variables[source.prefix + key] = text
     for variable in container.env:
         if variable.value_from is None:
-            value: str | None = expand(variable.value, known)
+            value: str | None = expand(variable.value, in_scope)
         else:
             value = _value_from(pod, container, variable.value_from, sources)
         if value is not None:
-            found[variable.name] = value
-            size = _more(size, value)
-    return {**sources.services, **found}
+            variables[variable.name] = value
+            size = _add_size(size, value)
+    return {**sources.services, **variables}
 
 
-def _more(size: int, *values: str) -> int:
-    """Return `size` and that of more values; raises TooLong for more than a program can be started with."""
+def _add_size(size: int, *values: str) -> int:
+    """Add the lengths of `values` to `size`, and raise TooLong if the total exceeds the limit."""
     size += sum(map(len, values))
-    if size > MOST:
-        raise TooLong(f"the environment has more than {MOST >> 20} MiB")
+    if size > MAX_TOTAL_BYTES:
+        raise TooLong(f"the environment has more than {MAX_TOTAL_BYTES >> 20} MiB")
     return size
 
 
@@ -73,7 +82,7 @@ def secret_data(secret: core_v1.Secret) -> dict[str, bytes]:
 
 
 def decode(text: str) -> bytes:
-    """Decode base64; what is none counts as empty."""
+    """Decode a base64 string. Return b"" if it is invalid."""
     try:
         return base64.b64decode(text)
     except binascii.Error:
@@ -81,24 +90,24 @@ def decode(text: str) -> bytes:
 
 
 def _env_from(pod: core_v1.Pod, source: core_v1.EnvFromSource, sources: Sources) -> dict[str, str]:
-    space = pod.metadata.namespace
-    found: dict[str, str] = {}
+    namespace = pod.metadata.namespace
+    variables: dict[str, str] = {}
     if source.config_map_ref is not None:
         reference = source.config_map_ref
-        config_map = sources.config_map(Key(space, reference.name))
+        config_map = sources.config_map(Key(namespace, reference.name))
         if config_map is not None:
-            found |= config_map.data
+            variables |= config_map.data
         elif not reference.optional:
             raise ConfigError(f'configmap "{reference.name}" not found')
     if source.secret_ref is not None:
         name = source.secret_ref.name
         optional = source.secret_ref.optional
-        secret = sources.secret(Key(space, name))
+        secret = sources.secret(Key(namespace, name))
         if secret is not None:
-            found |= {key: value.decode(errors="replace") for key, value in secret_data(secret).items()}
+            variables |= {key: value.decode(errors="replace") for key, value in secret_data(secret).items()}
         elif not optional:
             raise ConfigError(f'secret "{name}" not found')
-    return {key: value for key, value in found.items() if "=" not in key}
+    return {key: value for key, value in variables.items() if "=" not in key}
 
 
 def _value_from(
@@ -114,7 +123,10 @@ def _value_from(
         return _secret_key(pod, source.secret_key_ref, sources)
     if source.file_key_ref is not None:
         return _file_key(source.file_key_ref, sources)
-    raise ConfigError("invalid valueFrom: no known source")
+    raise ConfigError(
+        "invalid valueFrom: it must set fieldRef, resourceFieldRef, configMapKeyRef, secretKeyRef "
+        "or fileKeyRef"
+    )
 
 
 def _file_key(ref: core_v1.FileKeySelector, sources: Sources) -> str | None:

@@ -1,27 +1,33 @@
-"""Environment variables that name services (pkg/kubelet/envvars)."""
+"""Generate the environment variables that describe Services (pkg/kubelet/envvars)."""
 
 from collections.abc import Iterable
 
 from edgekube.api.types import core_v1
 from edgekube.lib.net.hosts import url_host
 
-MASTER = ("default", "kubernetes")
+API_SERVER_SERVICE = ("default", "kubernetes")
 
 
 def service_environment(
     services: Iterable[core_v1.Service], namespace: str, *, links: bool
 ) -> dict[str, str]:
-    """Return the API server's variables and, with `links`, those of all services of the pod's namespace."""
-    found: dict[str, str] = {}
+    """Return the Service environment variables for a pod.
+
+    Args:
+        namespace: The pod's namespace.
+        links: The pod's enableServiceLinks. If true, all Services in the namespace are included. The API
+            server's Service is always included.
+    """
+    variables: dict[str, str] = {}
     for service in services:
         meta = service.metadata
-        if meta.name == MASTER[1] and meta.namespace == MASTER[0]:
-            found.update(_variables(service))
+        if meta.name == API_SERVER_SERVICE[1] and meta.namespace == API_SERVER_SERVICE[0]:
+            variables.update(_variables(service))
     if links:
         for service in services:
             if service.metadata.namespace == namespace:
-                found.update(_variables(service))
-    return found
+                variables.update(_variables(service))
+    return variables
 
 
 def _variables(service: core_v1.Service) -> dict[str, str]:
@@ -31,19 +37,19 @@ def _variables(service: core_v1.Service) -> dict[str, str]:
     prefix = service.metadata.name.upper().replace("-", "_")
     host = url_host(address)
     first = service.spec.ports[0]
-    found = {f"{prefix}_SERVICE_HOST": address, f"{prefix}_SERVICE_PORT": str(first.port)}
+    variables = {f"{prefix}_SERVICE_HOST": address, f"{prefix}_SERVICE_PORT": str(first.port)}
     for port in service.spec.ports:
         if port.name:
-            found[f"{prefix}_SERVICE_PORT_{port.name.upper().replace('-', '_')}"] = str(port.port)
-    found[f"{prefix}_PORT"] = _url(first, host)
+            variables[f"{prefix}_SERVICE_PORT_{port.name.upper().replace('-', '_')}"] = str(port.port)
+    variables[f"{prefix}_PORT"] = _url(first, host)
     for port in service.spec.ports:
         protocol = port.protocol or "TCP"
         start = f"{prefix}_PORT_{port.port}_{protocol}"
-        found[start] = _url(port, host)
-        found[f"{start}_PROTO"] = protocol.lower()
-        found[f"{start}_PORT"] = str(port.port)
-        found[f"{start}_ADDR"] = address
-    return found
+        variables[start] = _url(port, host)
+        variables[f"{start}_PROTO"] = protocol.lower()
+        variables[f"{start}_PORT"] = str(port.port)
+        variables[f"{start}_ADDR"] = address
+    return variables
 
 
 def _url(port: core_v1.ServicePort, host: str) -> str:

@@ -1,8 +1,8 @@
-"""
-Image garbage collection: removes unused images when the disk fills up (kubelet's images/image_gc_manager.go).
+"""Removes unused images when the disk fills up, like the kubelet's images/image_gc_manager.go.
 
-It removes images that were pulled from a registry, because those can be pulled again, and images without any name,
-such as the previous version of an imported image. Imported images stay until `edgekube image rm` removes them.
+It removes images that were pulled from a registry, because those can be pulled again. It also removes images
+without a name, such as the previous version of an imported image. Imported images stay until `edgekube image
+rm` removes them.
 """
 
 import asyncio
@@ -23,29 +23,35 @@ from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.eviction.plan import Observation
 from edgekube.node.eviction.signals import image_disk
 from edgekube.node.images.imported import ImportedImages
-from edgekube.node.images.pulled import PulledImages
+from edgekube.node.images.pull_records import PulledImages
 from edgekube.runtime.base import ContainerRuntimeError, ImageInfo, ImageManager, ImageNotFound
 from edgekube.runtime.registry.reference import parse_reference
 
 log = logging.getLogger(__name__)
 
-PERIOD = 300.0
+PERIOD_SECONDS = 300.0
 
 
 @dataclass(frozen=True, slots=True)
 class ImageRecord:
-    """When an image was first seen, and last used."""
+    """The times at which an image was first seen and last used, in seconds since the epoch."""
 
     first: float
     used: float = 0.0
 
 
 class ImageGcError(EdgekubeError):
-    """Not enough space could be freed; the message is the kubelet's."""
+    """Garbage collection could not free enough space. The message is the same as the kubelet's."""
 
 
 def in_use(images: Iterable[ImageInfo], ids: set[str], names: set[str]) -> set[str]:
-    """Return the ids of images that a container was made of or a pod names."""
+    """Return the IDs of the images that a container uses or a pod refers to.
+
+    Args:
+        images: All images on the node.
+        ids: The IDs of images that are known to be in use.
+        names: The image references in pod specs.
+    """
     full = {parse_reference(name).exact for name in names}
     return {
         image.id
@@ -57,7 +63,7 @@ def in_use(images: Iterable[ImageInfo], ids: set[str], names: set[str]) -> set[s
 
 
 def bytes_to_free(disk: Observation, settings: ImageGcSettings) -> int:
-    """Return the bytes to free; 0 below the threshold."""
+    """Return the number of bytes to free, or 0 if disk usage is below the high threshold."""
     if disk.capacity <= 0 or settings.high >= 100:
         return 0
     used = 100 - disk.available * 100 // disk.capacity
@@ -68,32 +74,45 @@ def bytes_to_free(disk: Observation, settings: ImageGcSettings) -> int:
 
 def removable_images(
     images: Sequence[ImageInfo],
-    seen: Mapping[str, ImageRecord],
+    records: Mapping[str, ImageRecord],
     used: set[str],
     settings: ImageGcSettings,
     *,
     pulled: Callable[[str], bool],
     now: float,
 ) -> list[ImageInfo]:
-    """Return the images that may be removed, the least recently used first."""
-    free = [
+    """Return the images that may be removed, least recently used first.
+
+    Args:
+        records: The usage record of each image, by image ID.
+        used: The IDs of the images that are in use.
+        pulled: Takes an image ID and returns whether the image came from a registry.
+        now: The current time, in seconds since the epoch.
+    """
+    removable = [
         image
         for image in images
         if image.id not in used
         and not _pinned(image, settings.pinned)
         and (pulled(image.id) or not (image.names or image.digests))
-        and now - seen.get(image.id, ImageRecord(now)).first >= settings.min_age
+        and now - records.get(image.id, ImageRecord(now)).first >= settings.min_age
     ]
-    return sorted(free, key=lambda image: (seen[image.id].used, seen[image.id].first, image.id))
+    return sorted(removable, key=lambda image: (records[image.id].used, records[image.id].first, image.id))
 
 
 def expired_images(
-    images: Sequence[ImageInfo], seen: Mapping[str, ImageRecord], settings: ImageGcSettings, now: float
+    images: Sequence[ImageInfo], records: Mapping[str, ImageRecord], settings: ImageGcSettings, now: float
 ) -> list[ImageInfo]:
-    """Return removable images that have been unused for longer than max_age."""
+    """Return the images that have been unused for longer than `settings.max_age`.
+
+    Args:
+        images: The images that may be removed.
+        records: The usage record of each image, by image ID.
+        now: The current time, in seconds since the epoch.
+    """
     if not settings.max_age:
         return []
-    return [i for i in images if now - max(seen[i.id].used, seen[i.id].first) > settings.max_age]
+    return [i for i in images if now - max(records[i.id].used, records[i.id].first) > settings.max_age]
 
 
 def _pinned(image: ImageInfo, patterns: Sequence[str]) -> bool:
@@ -101,7 +120,7 @@ def _pinned(image: ImageInfo, patterns: Sequence[str]) -> bool:
 
 
 class ImageGc:
-    """Runs image garbage collection; `pods()` are all pods of the node."""
+    """Runs image garbage collection. `pods` returns all pods on the node."""
 
     def __init__(
         self,
@@ -125,12 +144,12 @@ class ImageGc:
         self._pods = pods
         self._events = events
         self._clock = clock
-        self._seen: dict[str, ImageRecord] = {}
+        self._records: dict[str, ImageRecord] = {}
         self._failed = False
-        self._busy = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def run(self) -> None:
-        """Collect every five minutes, until cancelled."""
+        """Collect unused images every five minutes until the task is canceled."""
         while True:
             try:
                 await self.collect()
@@ -140,32 +159,42 @@ class ImageGc:
                 if self._failed:
                     self._events.node_event("ImageGCFailed", str(error), warning=True)
                 self._failed = True
-            await asyncio.sleep(PERIOD)
+            await asyncio.sleep(PERIOD_SECONDS)
 
     async def collect(self) -> None:
-        """Remove images if the disk is too full; raises GcFailed, ContainerRuntimeError."""
-        async with self._busy:
+        """Remove expired images, and then more images if the disk is too full.
+
+        Raises:
+            ImageGcError: Not enough space could be freed.
+            ContainerRuntimeError: A runtime request failed.
+        """
+        async with self._lock:
             found = await self._candidates()
             now = self._clock()
-            old = expired_images(found, self._seen, self._settings, now)
+            old = expired_images(found, self._records, self._settings, now)
             for image in old:
                 await self._remove(image)
-            wanted = bytes_to_free(image_disk(self._board.stats(sensors=False)), self._settings)
-            if wanted <= 0:
+            target_bytes = bytes_to_free(image_disk(self._board.stats(sensors=False)), self._settings)
+            if target_bytes <= 0:
                 return
-            log.warning("disk usage is over %d %%: freeing %d bytes", self._settings.high, wanted)
-            freed = await self._free([image for image in found if image not in old], wanted)
-        if freed < wanted:
+            log.warning("disk usage is over %d %%: freeing %d bytes", self._settings.high, target_bytes)
+            freed = await self._free([image for image in found if image not in old], target_bytes)
+        if freed < target_bytes:
             text = (
-                f"Failed to garbage collect required amount of images. Attempted to free {wanted} bytes, "
+                f"Failed to garbage collect required amount of images. "
+                f"Attempted to free {target_bytes} bytes, "
                 f"but only found {freed} bytes eligible to free."
             )
             self._events.node_event("FreeDiskSpaceFailed", text, warning=True)
             raise ImageGcError(text)
 
     async def delete_unused(self) -> None:
-        """Remove every image that may go: the disk is short; raises ContainerRuntimeError."""
-        async with self._busy:
+        """Free disk space by removing all partial downloads and removable images.
+
+        Raises:
+            ContainerRuntimeError: A runtime request failed.
+        """
+        async with self._lock:
             await self._images.remove_partial_downloads()
             await self._free(await self._candidates(), math.inf)
 
@@ -176,40 +205,40 @@ class ImageGc:
         ids.update(self._imported.ids.values())
         names = {image for pod in self._pods() for image in image_references(pod)}
         used = in_use(images, ids, names)
-        before = self._seen
-        self._seen = {}
+        previous_records = self._records
+        self._records = {}
         for image in images:
             pulled = self._pulled.at(image.id)
-            known = before.get(image.id, ImageRecord(now if pulled is None else min(pulled, now)))
-            self._seen[image.id] = ImageRecord(known.first, now if image.id in used else known.used)
+            record = previous_records.get(image.id, ImageRecord(now if pulled is None else min(pulled, now)))
+            self._records[image.id] = ImageRecord(record.first, now if image.id in used else record.used)
         await self._pulled.keep(images)
         return removable_images(
-            images, self._seen, used, self._settings, pulled=self._pulled.__contains__, now=now
+            images, self._records, used, self._settings, pulled=self._pulled.__contains__, now=now
         )
 
-    async def _free(self, images: Iterable[ImageInfo], wanted: float) -> int:
+    async def _free(self, images: Iterable[ImageInfo], target_bytes: float) -> int:
         freed = 0
         for image in images:
-            if freed >= wanted:
+            if freed >= target_bytes:
                 break
             freed += await self._remove(image)
         return freed
 
     async def _remove(self, image: ImageInfo) -> int:
-        """Remove one; return the bytes it had, 0 when it stays."""
+        """Remove an image. Return its size in bytes, or 0 if it could not be removed."""
         log.info("removing image %s", ", ".join(image.names) or image.id)
-        remaining = self._images
+        image_manager = self._images
         try:
             for name in image.names or (image.id,):
-                await remaining.remove(name)
-            await remaining.inspect(image.id)
+                await image_manager.remove(name)
+            await image_manager.inspect(image.id)
         except ImageNotFound:
             return image.size
         except ContainerRuntimeError as error:
             log.warning("image %s: %s", image.id, error)
             return 0
         try:
-            await remaining.remove(image.id)
+            await image_manager.remove(image.id)
         except ContainerRuntimeError as error:
             log.warning("image %s: %s", image.id, error)
             return 0

@@ -1,4 +1,4 @@
-"""Eviction manager: monitors resources, frees disk space, evicts pods one at a time (kubelet eviction)."""
+"""Monitors node resources, frees disk space, and evicts pods one at a time, as the kubelet does."""
 
 import asyncio
 import contextlib
@@ -17,41 +17,48 @@ from edgekube.node.common.eviction_settings import DISK, MEMORY, EvictionSetting
 from edgekube.node.common.pod_priority import is_critical
 from edgekube.node.common.pod_spec import qos_class
 from edgekube.node.eviction import plan
-from edgekube.node.eviction.rank import PodUse, exceeded_limit, has_limits, limits_layers, message, rank
+from edgekube.node.eviction.rank import (
+    PodUsage,
+    exceeded_limit,
+    has_storage_limits,
+    has_writable_layer_limit,
+    message,
+    rank,
+)
 from edgekube.node.eviction.signals import UsageMeter, observations
 from edgekube.node.pod.state import TerminationReason
 
 log = logging.getLogger(__name__)
 
 EVICTED = "Evicted"
-MEASURE_LIMITS = 60.0
-"""Seconds between two measurements of pods with limits on local storage."""
-PATIENCE = 30.0
-"""Seconds an evicted pod's containers may take to end before the next is looked for."""
-POLL = 0.5
-SHORTEST = 0.1
-"""Seconds between two looks, however often memory is said to be short."""
-HARD_GRACE = 1.0
+STORAGE_LIMIT_CHECK_SECONDS = 60.0
+"""The interval between measurements of pods that have local storage limits."""
+EVICTION_WAIT_SECONDS = 30.0
+"""The time to wait for an evicted pod to stop, beyond its grace period, before evicting another."""
+POLL_SECONDS = 0.5
+MIN_CHECK_INTERVAL_SECONDS = 0.1
+"""The minimum interval between checks, no matter how often low memory is signaled."""
+HARD_GRACE_SECONDS = 1.0
 MEMORY_TAINT = core_v1.Taint(key="node.kubernetes.io/memory-pressure", effect="NoSchedule")
 
 
 class EvictablePod(Protocol):
-    """A pod's worker, as far as the eviction manager uses it."""
+    """The part of a pod worker's interface that the eviction manager uses."""
 
     pod: core_v1.Pod
 
     @property
     def active(self) -> bool:
-        """Whether it runs, or is to."""
+        """Whether the pod is running or should be running."""
         ...
 
     @property
     def settled(self) -> bool:
-        """Whether it has ended and given back its disk."""
+        """Whether the pod has terminated and released its disk space."""
         ...
 
     def terminate(self, termination: TerminationReason) -> None:
-        """End it."""
+        """Terminate the pod for the given reason."""
         ...
 
 
@@ -60,10 +67,12 @@ Reclaim = Callable[[], Awaitable[None]]
 
 
 class EvictionManager:
-    """
-    The eviction manager. `pods()` are the node's; each of `reclaim` frees disk space.
+    """Evicts pods when the node is low on memory, disk space or process IDs.
 
-    `changed` is called when a condition came or went.
+    Args:
+        pods: Returns the workers of the node's pods.
+        reclaim: Functions that free disk space. They are tried before any pod is evicted.
+        changed: Called when a pressure condition is set or cleared.
     """
 
     def __init__(
@@ -92,16 +101,16 @@ class EvictionManager:
         self._state = plan.EvictionState()
         self._limits_at = -math.inf
         self._free_memory = 0
-        self._helpless = False
-        """Whether it was told that nobody can be evicted: once is enough."""
+        self._logged_no_victim = False
+        """Whether the lack of evictable pods has been logged. It is logged only once."""
 
     @property
     def conditions(self) -> frozenset[str]:
-        """The pressure conditions that are true: MemoryPressure, DiskPressure, PIDPressure."""
+        """The pressure conditions that are currently true: MemoryPressure, DiskPressure or PIDPressure."""
         return self._state.conditions
 
-    def refuses(self, pod: core_v1.Pod) -> TerminationReason | None:
-        """Return why a pod may not begin here now; None when it may."""
+    def check_admission(self, pod: core_v1.Pod) -> TerminationReason | None:
+        """Return why node pressure prevents a new pod from starting, or None if it may start."""
         pressures = self.conditions
         if not pressures or is_critical(pod):
             return None
@@ -113,87 +122,95 @@ class EvictionManager:
         return rejection(EVICTED, f"The node had condition: [{names}]. ")
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Check the eviction thresholds repeatedly until the task is canceled."""
         await self._containers_synced.wait()
         while True:
             wait = self._settings.period
             try:
-                wait = await self._look()
+                wait = await self._check()
             except (EdgekubeError, OSError) as error:
                 log.warning("eviction: %s", error)
-            await self._rest(wait)
+            await self._wait_for_next_check(wait)
 
-    async def _rest(self, seconds: float) -> None:
-        """Wait, but not while memory runs out."""
+    async def _wait_for_next_check(self, seconds: float) -> None:
+        """Wait for `seconds`, but return early if available memory falls to a threshold."""
         limits = [t.amount.of(self._total_memory) for t in self._thresholds if t.resource == "memory"]
         distance = self._free_memory - max(limits, default=0)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await asyncio.sleep(SHORTEST if distance > 0 else seconds)
+                await asyncio.sleep(MIN_CHECK_INTERVAL_SECONDS if distance > 0 else seconds)
                 await self._board.wait_for_memory_growth(distance)
 
-    async def _look(self) -> float:
-        seen = self._observe()
+    async def _check(self) -> float:
+        observed = self._observe()
         now = asyncio.get_running_loop().time()
         if await self._enforce_limits(now):
-            return POLL
+            return POLL_SECONDS
         if not self._state.met:
-            self._helpless = False
-        elif await self._act(self._state.met[0]):
-            return POLL
+            self._logged_no_victim = False
+        elif await self._relieve_pressure(self._state.met[0]):
+            return POLL_SECONDS
         return plan.seconds_to_next_check(
-            self._state, self._thresholds, seen, now=now, period=self._settings.period
+            self._state, self._thresholds, observed, now=now, period=self._settings.period
         )
 
     def _observe(self) -> plan.Observations:
-        """Look at the board and take over what follows from it."""
-        seen = observations(self._board.stats(sensors=False), memory=self._total_memory)
-        self._free_memory = seen["memory.available"].available
-        before = self._state
+        """Read the node's resource usage and update the pressure conditions."""
+        observed = observations(self._board.stats(sensors=False), memory=self._total_memory)
+        self._free_memory = observed["memory.available"].available
+        previous = self._state
         self._state = plan.update_state(
-            before,
+            previous,
             self._thresholds,
-            seen,
+            observed,
             now=asyncio.get_running_loop().time(),
             transition=self._settings.transition,
         )
-        if before.conditions != self._state.conditions:
-            short = ", ".join(f"{t.signal} {seen[t.signal].available}" for t in self._state.first)
+        if previous.conditions != self._state.conditions:
+            low_signals = ", ".join(
+                f"{t.signal} {observed[t.signal].available}" for t in self._state.met_since
+            )
             log.warning(
-                "node pressure: %s", f"{' '.join(sorted(self._state.conditions)) or 'none'} ({short})"
+                "node pressure: %s", f"{' '.join(sorted(self._state.conditions)) or 'none'} ({low_signals})"
             )
             self._changed()
-        return seen
+        return observed
 
-    async def _act(self, threshold: Threshold) -> bool:
-        """Free space, or evict one pod; False when nothing could be done."""
+    async def _relieve_pressure(self, threshold: Threshold) -> bool:
+        """Free disk space or evict one pod. Return True if a pod was evicted."""
         resource = threshold.resource
         self._events.node_event("EvictionThresholdMet", f"Attempting to reclaim {resource}", warning=True)
-        if self._may_free(threshold) and await self._free():
+        if self._may_free(threshold) and await self._reclaim_disk_space():
             return False
-        seen = self._observe()
+        observed = self._observe()
         if threshold not in self._state.met:
             return False
         victims = {v.pod.metadata.uid: v for v in self._pods() if v.active and not is_critical(v.pod)}
-        uses = await self._meter.measure([v.pod for v in victims.values()], disk=threshold.condition == DISK)
-        if not uses:
-            if not self._helpless:
+        usages = await self._meter.measure(
+            [v.pod for v in victims.values()], disk=threshold.condition == DISK
+        )
+        if not usages:
+            if not self._logged_no_victim:
                 log.error("%s is low, and there is no pod to evict", resource)
-            self._helpless = True
+            self._logged_no_victim = True
             return False
-        use = rank(uses, resource)[0]
-        grace = HARD_GRACE if threshold.grace is None else max(self._settings.max_pod_grace, HARD_GRACE)
-        text = message(threshold, seen[threshold.signal], use)
-        await self._evict(victims[use.pod.metadata.uid], text, grace)
+        usage = rank(usages, resource)[0]
+        grace = (
+            HARD_GRACE_SECONDS
+            if threshold.grace is None
+            else max(self._settings.max_pod_grace, HARD_GRACE_SECONDS)
+        )
+        text = message(threshold, observed[threshold.signal], usage)
+        await self._evict(victims[usage.pod.metadata.uid], text, grace)
         return True
 
     def _may_free(self, threshold: Threshold) -> bool:
-        """Tell whether images and dead containers lie on the disk that is short."""
-        apart = self._board.stats(sensors=False).image_disk_capacity > 0
-        return threshold.condition == DISK and (not apart or threshold.signal.startswith("imagefs."))
+        """Return whether removing images and dead containers would free space on the affected disk."""
+        has_image_disk = self._board.stats(sensors=False).image_disk_capacity > 0
+        return threshold.condition == DISK and (not has_image_disk or threshold.signal.startswith("imagefs."))
 
-    async def _free(self) -> bool:
-        """Remove what nobody uses; True when that was enough."""
+    async def _reclaim_disk_space(self) -> bool:
+        """Remove unused containers and images. Return True if that ended the disk pressure."""
         for reclaim in self._reclaim:
             try:
                 await reclaim()
@@ -209,24 +226,28 @@ class EvictionManager:
         log.warning("evicting pod %s/%s: %s", pod.metadata.namespace, pod.metadata.name, text)
         self._events.pod_event(pod, EVICTED, text, warning=True)
         victim.terminate(TerminationReason(reason=EVICTED, message=text, grace=grace, disrupted=True))
-        for _ in range(int((PATIENCE + grace) / POLL)):
+        for _ in range(int((EVICTION_WAIT_SECONDS + grace) / POLL_SECONDS)):
             if victim.settled:
                 return
-            await asyncio.sleep(POLL)
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _enforce_limits(self, now: float) -> bool:
-        """Evict pods over their own limits on local storage; True when some were."""
-        if now - self._limits_at < MEASURE_LIMITS:
+        """Evict pods that exceed their local storage limits. Return True if any were evicted."""
+        if now - self._limits_at < STORAGE_LIMIT_CHECK_SECONDS:
             return False
-        limited = {v.pod.metadata.uid: v for v in self._pods() if v.active and has_limits(v.pod)}
+        limited = {v.pod.metadata.uid: v for v in self._pods() if v.active and has_storage_limits(v.pod)}
         self._limits_at = now
         if not limited:
             return False
         pods = [v.pod for v in limited.values()]
-        uses: list[PodUse] = await self._meter.measure(
-            pods, disk=True, layers_too=any(map(limits_layers, pods))
+        usages: list[PodUsage] = await self._meter.measure(
+            pods, disk=True, layers_too=any(map(has_writable_layer_limit, pods))
         )
-        over = [(use, text) for use in uses if (text := exceeded_limit(use)) and not is_critical(use.pod)]
-        for use, text in over:
-            await self._evict(limited[use.pod.metadata.uid], text, HARD_GRACE)
-        return bool(over)
+        exceeding = [
+            (usage, text)
+            for usage in usages
+            if (text := exceeded_limit(usage)) and not is_critical(usage.pod)
+        ]
+        for usage, text in exceeding:
+            await self._evict(limited[usage.pod.metadata.uid], text, HARD_GRACE_SECONDS)
+        return bool(exceeding)

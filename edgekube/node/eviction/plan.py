@@ -1,8 +1,9 @@
-"""
-Eviction thresholds and node conditions derived from observations. Pure (kubelet's eviction_manager.go).
+"""Decides which eviction thresholds are met and which pressure conditions are true.
 
-A threshold once met stays met until its minimum reclaim is free again; a condition stays true
-until the pressure has been over for the transition period, so that it does not flap.
+A threshold stays met until its minimum reclaim amount is available again. A condition stays true until the
+pressure has been gone for the transition period, so that it does not flap.
+
+The logic follows the kubelet's eviction_manager.go. The functions in this module do no I/O.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,13 +12,13 @@ from dataclasses import dataclass, field
 from edgekube.node.common.eviction_settings import SIGNALS, Threshold
 
 ORDER = {signal: number for number, signal in enumerate(SIGNALS)}
-NEAR = 2
-"""Times the threshold under which memory is looked at often: it can go within seconds."""
+NEAR_THRESHOLD_FACTOR = 2
+"""Memory is checked more often below this multiple of its threshold, because it can run out in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """What there is of a signal: bytes, inodes or processes."""
+    """The available amount and the capacity for an eviction signal, in bytes, inodes or processes."""
 
     available: int
     capacity: int
@@ -28,30 +29,35 @@ Observations = Mapping[str, Observation]
 
 @dataclass(frozen=True, slots=True)
 class EvictionState:
-    """What is remembered from one look to the next; times in seconds of one clock."""
+    """The state that is carried from one eviction check to the next. Times are monotonic seconds."""
 
     met: tuple[Threshold, ...] = ()
-    """Those that call for action: met, and for longer than their grace period."""
-    first: Mapping[Threshold, float] = field(default_factory=dict)
-    """Since when each threshold has been met."""
+    """The thresholds that require action because they have been met for their whole grace period."""
+    met_since: Mapping[Threshold, float] = field(default_factory=dict)
+    """The time since which each threshold has been met."""
     pressures: Mapping[str, float] = field(default_factory=dict)
-    """Condition → when it was last seen."""
+    """The time at which each pressure condition was last observed."""
 
     @property
     def conditions(self) -> frozenset[str]:
-        """The conditions that are true now."""
+        """The pressure conditions that are currently true."""
         return frozenset(self.pressures)
 
 
 def is_met(threshold: Threshold, observations: Observations, *, reclaiming: bool = False) -> bool:
-    """Tell whether too little is available; `reclaiming` asks for the minimum reclaim on top."""
-    seen = observations.get(threshold.signal)
-    if seen is None or seen.capacity <= 0:
+    """Return whether the available amount is below a threshold.
+
+    Args:
+        observations: The current observations, by eviction signal.
+        reclaiming: Whether to add the minimum reclaim amount to the threshold.
+    """
+    observation = observations.get(threshold.signal)
+    if observation is None or observation.capacity <= 0:
         return False
-    wanted = threshold.amount.of(seen.capacity)
+    required = threshold.amount.of(observation.capacity)
     if reclaiming:
-        wanted += threshold.reclaim.of(seen.capacity)
-    return seen.available < wanted
+        required += threshold.reclaim.of(observation.capacity)
+    return observation.available < required
 
 
 def update_state(
@@ -62,10 +68,16 @@ def update_state(
     now: float,
     transition: float,
 ) -> EvictionState:
-    """Return the state after a look."""
+    """Return the eviction state after a new set of observations.
+
+    Args:
+        state: The state from the previous check.
+        now: The time on the monotonic clock, in seconds.
+        transition: How long a condition stays true after its pressure is gone, in seconds.
+    """
     unresolved = {t for t in state.met if is_met(t, observations, reclaiming=True)}
     met = [t for t in thresholds if is_met(t, observations) or t in unresolved]
-    first = {t: state.first.get(t, now) for t in met}
+    first = {t: state.met_since.get(t, now) for t in met}
     pressures = {c: at for c, at in state.pressures.items() if now - at < transition}
     pressures.update({t.condition: now for t in met})
     due = [t for t in met if now - first[t] >= (t.grace or 0.0)]
@@ -81,15 +93,25 @@ def seconds_to_next_check(
     now: float,
     period: float,
 ) -> float:
-    """Return in how many seconds to look again: soon while memory is nearly short, else after `period`."""
+    """Return the delay before the next eviction check, in seconds.
+
+    The delay is shorter than usual when memory is close to a threshold, or when a grace period is about to
+    end.
+
+    Args:
+        now: The time on the monotonic clock, in seconds.
+        period: The normal interval between checks, in seconds.
+    """
     waits = [period]
     waits += [
-        max(since + t.grace - now, 0.1) for t, since in state.first.items() if t.grace and t not in state.met
+        max(since + t.grace - now, 0.1)
+        for t, since in state.met_since.items()
+        if t.grace and t not in state.met
     ]
     for threshold in thresholds:
-        seen = observations.get(threshold.signal)
-        if seen is None or threshold.signal != "memory.available":
+        observation = observations.get(threshold.signal)
+        if observation is None or threshold.signal != "memory.available":
             continue
-        if seen.available < NEAR * threshold.amount.of(seen.capacity):
+        if observation.available < NEAR_THRESHOLD_FACTOR * threshold.amount.of(observation.capacity):
             waits.append(period / 5)
     return min(waits)

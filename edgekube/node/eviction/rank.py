@@ -1,4 +1,7 @@
-"""Ranks pods for eviction, and writes the eviction messages. Pure (kubelet's eviction/helpers.go)."""
+"""Ranks pods for eviction and builds the eviction messages.
+
+The logic follows the kubelet's eviction/helpers.go. The functions in this module do no I/O.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,8 +16,11 @@ from edgekube.node.eviction.plan import Observation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ContainerUse:
-    """What one container uses. Bytes; `disk` is its writable layer and its log."""
+class ContainerUsage:
+    """The resource usage of one container.
+
+    `memory` and `disk` are in bytes. `disk` includes the writable layer and the logs.
+    """
 
     memory: int = 0
     disk: int = 0
@@ -23,17 +29,20 @@ class ContainerUse:
 
 
 @dataclass(frozen=True, slots=True)
-class PodUse:
-    """What a pod uses: its containers, and its local volumes in bytes (those in memory left out) and inodes."""
+class PodUsage:
+    """The resource usage of a pod's containers and local volumes.
+
+    Volume sizes are in bytes. Volumes that are backed by memory are not included.
+    """
 
     pod: core_v1.Pod
-    containers: Mapping[str, ContainerUse] = field(default_factory=dict)
+    containers: Mapping[str, ContainerUsage] = field(default_factory=dict)
     volumes: Mapping[str, int] = field(default_factory=dict)
     volume_inodes: int = 0
 
     def total(self, resource: str) -> int:
-        """Return how much of `resource` (as thresholds name it) the pod uses."""
-        return sum(TOTALS[resource](use) for use in self.containers.values()) + (
+        """Return the pod's usage of "memory", "ephemeral-storage", "inodes" or "pids"."""
+        return sum(TOTALS[resource](usage) for usage in self.containers.values()) + (
             sum(self.volumes.values())
             if resource == "ephemeral-storage"
             else self.volume_inodes
@@ -42,7 +51,7 @@ class PodUse:
         )
 
 
-TOTALS: Mapping[str, Callable[[ContainerUse], int]] = {
+TOTALS: Mapping[str, Callable[[ContainerUsage], int]] = {
     "memory": lambda use: use.memory,
     "ephemeral-storage": lambda use: use.disk,
     "inodes": lambda use: use.inodes,
@@ -51,15 +60,18 @@ TOTALS: Mapping[str, Callable[[ContainerUse], int]] = {
 
 
 def request_of(pod: core_v1.Pod, resource: str) -> int:
-    """Return what the pod asked for, in whole units: containers and sidecars together, or the largest init container."""
-    running = start = 0
+    """Return the pod's request for a resource in whole units, including the pod overhead.
+
+    The request is the sum for containers and sidecars, or the peak during initialization if that is larger.
+    """
+    running = init_peak = 0
     for container in all_containers(pod):
         amount = _request(container, resource)
         if container in pod.spec.init_containers and not is_sidecar(container):
-            start = max(start, running + amount)
+            init_peak = max(init_peak, running + amount)
         else:
             running += amount
-    return max(running, start) + quantity.value(pod.spec.overhead.get(resource, "0"))
+    return max(running, init_peak) + quantity.value(pod.spec.overhead.get(resource, "0"))
 
 
 def _request(container: core_v1.Container, resource: str) -> int:
@@ -68,72 +80,86 @@ def _request(container: core_v1.Container, resource: str) -> int:
     return quantity.value(text)
 
 
-def rank(uses: Sequence[PodUse], resource: str) -> list[PodUse]:
-    """Return the pods in the order in which they go: over their request, of low priority, using most."""
+def rank(usages: Sequence[PodUsage], resource: str) -> list[PodUsage]:
+    """Sort pods in eviction order.
+
+    Pods that exceed their requests come first. Ties are broken by lower priority, and then by higher usage.
+    """
     if resource == "pids":
-        return sorted(uses, key=lambda use: (priority_of(use.pod), -use.total(resource), _name(use.pod)))
+        return sorted(usages, key=lambda use: (priority_of(use.pod), -use.total(resource), _name(use.pod)))
 
-    def place(use: PodUse) -> tuple[bool, int, int, str]:
-        # Nobody can ask for inodes, so every user of some is over its request.
-        over = use.total(resource) - (0 if resource == "inodes" else request_of(use.pod, resource))
-        return over <= 0, priority_of(use.pod), -over, _name(use.pod)
+    def sort_key(usage: PodUsage) -> tuple[bool, int, int, str]:
+        # Inodes cannot be requested, so any usage exceeds the request.
+        excess = usage.total(resource) - (0 if resource == "inodes" else request_of(usage.pod, resource))
+        return excess <= 0, priority_of(usage.pod), -excess, _name(usage.pod)
 
-    return sorted(uses, key=place)
+    return sorted(usages, key=sort_key)
 
 
 def _name(pod: core_v1.Pod) -> str:
     return f"{pod.metadata.namespace}/{pod.metadata.name}"
 
 
-def message(threshold: Threshold, seen: Observation, use: PodUse) -> str:
-    """Return the kubelet's message to an evicted pod."""
+def message(threshold: Threshold, observation: Observation, usage: PodUsage) -> str:
+    """Return the kubelet's status message for an evicted pod.
+
+    Args:
+        threshold: The threshold that caused the eviction.
+        observation: The observed value of the threshold's signal.
+        usage: The resource usage of the evicted pod.
+    """
     resource = threshold.resource
-    limit = format_binary(threshold.amount.of(seen.capacity))
-    left = format_binary(seen.available)
-    text = f"The node was low on resource: {resource}. Threshold quantity: {limit}, available: {left}. "
+    limit = format_binary(threshold.amount.of(observation.capacity))
+    available = format_binary(observation.available)
+    text = f"The node was low on resource: {resource}. Threshold quantity: {limit}, available: {available}. "
     if resource in ("inodes", "pids"):
         return text
-    for container in all_containers(use.pod):
-        known = use.containers.get(container.name)
-        used = TOTALS[resource](known) if known else 0
-        wanted = _request(container, resource)
-        if used > wanted:
+    for container in all_containers(usage.pod):
+        container_usage = usage.containers.get(container.name)
+        used = TOTALS[resource](container_usage) if container_usage else 0
+        requested = _request(container, resource)
+        if used > requested:
             text += (
                 f"Container {container.name} was using {format_binary(used)}, "
-                f"request is {format_binary(wanted)}, "
+                f"request is {format_binary(requested)}, "
                 f"has larger consumption of {resource}. "
             )
     return text
 
 
-def exceeded_limit(use: PodUse) -> str:
-    """Return which of its own local storage limits a pod exceeds; "" for none."""
-    for volume in use.pod.spec.volumes:
+def exceeded_limit(usage: PodUsage) -> str:
+    """Return a message about the local storage limit that a pod exceeds, or "" if it exceeds none."""
+    for volume in usage.pod.spec.volumes:
         limit = volume.empty_dir.size_limit if volume.empty_dir else ""
-        if limit and 0 < quantity.value(limit) < use.volumes.get(volume.name, 0):
+        if limit and 0 < quantity.value(limit) < usage.volumes.get(volume.name, 0):
             return f'Usage of EmptyDir volume "{volume.name}" exceeds the limit "{limit}". '
-    limits = {c.name: _disk_limit(c) for c in all_containers(use.pod)}
-    total = sum(limits[container.name] for container in use.pod.spec.containers)
-    if total and use.total("ephemeral-storage") > total:
+    limits = {c.name: _disk_limit(c) for c in all_containers(usage.pod)}
+    total = sum(limits[container.name] for container in usage.pod.spec.containers)
+    if total and usage.total("ephemeral-storage") > total:
         return (
             f"Pod ephemeral local storage usage exceeds the total "
             f"limit of containers {format_binary(total)}. "
         )
-    for name, known in use.containers.items():
-        own = limits.get(name, 0)
-        if own and known.disk > own:
-            return f'Container {name} exceeded its local ephemeral storage limit "{format_binary(own)}". '
+    for name, container_usage in usage.containers.items():
+        container_limit = limits.get(name, 0)
+        if container_limit and container_usage.disk > container_limit:
+            return (
+                f"Container {name} exceeded its local ephemeral storage "
+                f'limit "{format_binary(container_limit)}". '
+            )
     return ""
 
 
-def has_limits(pod: core_v1.Pod) -> bool:
-    """Tell whether a pod's use of the disk must be measured though there is enough."""
+def has_storage_limits(pod: core_v1.Pod) -> bool:
+    """Return whether a pod has local storage limits, which apply even without disk pressure."""
     dirs = (volume.empty_dir for volume in pod.spec.volumes if volume.empty_dir)
-    return limits_layers(pod) or any(one.size_limit and one.medium != "Memory" for one in dirs)
+    return has_writable_layer_limit(pod) or any(
+        empty_dir.size_limit and empty_dir.medium != "Memory" for empty_dir in dirs
+    )
 
 
-def limits_layers(pod: core_v1.Pod) -> bool:
-    """Tell whether what containers write outside volumes has a limit."""
+def has_writable_layer_limit(pod: core_v1.Pod) -> bool:
+    """Return whether any container has an ephemeral-storage limit, which covers its writable layer."""
     return any(_disk_limit(container) for container in all_containers(pod))
 
 

@@ -1,4 +1,4 @@
-"""What is left of memory, disks and processes, and what each pod takes of them."""
+"""Measures the node's available memory, disk space and process IDs, and each pod's usage."""
 
 import asyncio
 from collections.abc import Iterable, Mapping
@@ -11,7 +11,7 @@ from edgekube.node.common import container_labels
 from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.eviction.plan import Observation
-from edgekube.node.eviction.rank import ContainerUse, PodUse
+from edgekube.node.eviction.rank import ContainerUsage, PodUsage
 from edgekube.node.log.files import generations, size_of
 from edgekube.runtime.base import ContainerInfo, ContainerManager, ContainerStats
 
@@ -24,7 +24,11 @@ def image_disk(usage: BoardStats) -> Observation:
 
 
 def observations(usage: BoardStats, *, memory: int) -> dict[str, Observation]:
-    """Return what there is of each signal; `memory` is the machine's, in bytes. What is not known is left out."""
+    """Return an observation for each eviction signal whose value is known.
+
+    Args:
+        memory: The node's total memory, in bytes.
+    """
     image_inodes = Observation(usage.inodes_free, usage.inodes)
     if usage.image_disk_capacity:
         image_inodes = Observation(usage.image_inodes_free, usage.image_inodes)
@@ -36,13 +40,17 @@ def observations(usage: BoardStats, *, memory: int) -> dict[str, Observation]:
         "imagefs.inodesFree": image_inodes,
     }
     if usage.processes_limit:
-        left = usage.processes_limit - usage.processes
-        found["pid.available"] = Observation(left, usage.processes_limit)
+        available = usage.processes_limit - usage.processes
+        found["pid.available"] = Observation(available, usage.processes_limit)
     return found
 
 
 class UsageMeter:
-    """Measures pods. Memory and processes cost one call of the runtime; disks are walked, so only when asked for."""
+    """Measures the resource usage of pods.
+
+    Memory and process counts need one runtime request. Disk usage requires walking directories, so it is
+    measured only on request.
+    """
 
     def __init__(self, *, runtime: ContainerManager, containers: ContainerCache, pods_dir: Path) -> None:
         self._runtime = runtime
@@ -51,8 +59,16 @@ class UsageMeter:
 
     async def measure(
         self, pods: Iterable[core_v1.Pod], *, disk: bool, layers_too: bool = True
-    ) -> list[PodUse]:
-        """Return what each pod uses, `layers_too` what it wrote besides its volumes; raises ContainerRuntimeError."""
+    ) -> list[PodUsage]:
+        """Return the resource usage of each pod.
+
+        Args:
+            disk: Whether to measure disk usage.
+            layers_too: Whether disk usage includes writable layers and logs in addition to volumes.
+
+        Raises:
+            ContainerRuntimeError: A runtime request failed.
+        """
         used = {item.id: item for item in await self._runtime.stats()}
         layers = await self._runtime.writable_layer_sizes() if disk and layers_too else {}
         found = []
@@ -62,36 +78,37 @@ class UsageMeter:
             volumes = await asyncio.to_thread(volumes_of, pod, folder) if disk else {}
             containers = await asyncio.to_thread(_containers, infos, used, layers)
             sizes = {name: space.size for name, space in volumes.items()}
-            found.append(PodUse(pod, containers, sizes, sum(space.inodes for space in volumes.values())))
+            found.append(PodUsage(pod, containers, sizes, sum(space.inodes for space in volumes.values())))
         return found
 
 
 def volumes_of(pod: core_v1.Pod, folder: PodFolder) -> dict[str, DiskUsage]:
-    """
-    Return the local volumes' use; one in memory is not on a disk.
+    """Return the disk usage of a pod's disk-backed emptyDir volumes, by volume name.
 
-    Under "" is that of the files each container gets, /etc/hosts and the termination message among them:
-    it may write to them as much as it likes.
+    The key "" holds the usage of the files that every container gets, such as /etc/hosts and the termination
+    message. They are counted because a container can write any amount of data to them.
     """
     local = [v.name for v in pod.spec.volumes if v.empty_dir is not None and v.empty_dir.medium != "Memory"]
-    own = [disk_usage(place) for place in (folder.etc(""), folder.termination("", 0).parent)]
-    given = DiskUsage(sum(space.size for space in own), sum(space.inodes for space in own))
-    return {"": given, **{name: disk_usage(folder.volume(name)) for name in local}}
+    file_usages = [disk_usage(path) for path in (folder.etc(""), folder.termination("", 0).parent)]
+    shared_files = DiskUsage(
+        sum(space.size for space in file_usages), sum(space.inodes for space in file_usages)
+    )
+    return {"": shared_files, **{name: disk_usage(folder.volume(name)) for name in local}}
 
 
 def _containers(
     infos: Iterable[ContainerInfo], used: Mapping[str, ContainerStats], layers: Mapping[str, int]
-) -> dict[str, ContainerUse]:
-    found: dict[str, ContainerUse] = {}
+) -> dict[str, ContainerUsage]:
+    found: dict[str, ContainerUsage] = {}
     for info in infos:
         name = info.labels.get(container_labels.CONTAINER_NAME, "")
-        before = found.get(name, ContainerUse())
+        total = found.get(name, ContainerUsage())
         usage = used.get(info.id)
         logs = generations(Path(info.labels.get(container_labels.LOG_PATH, ""))) if layers else []
-        found[name] = ContainerUse(
-            memory=before.memory + (usage.working_set_bytes if usage else 0),
-            disk=before.disk + layers.get(info.id, 0) + sum(size_of(path) for path in logs),
-            inodes=before.inodes + len(logs),
-            pids=before.pids + (usage.pids if usage else 0),
+        found[name] = ContainerUsage(
+            memory=total.memory + (usage.working_set_bytes if usage else 0),
+            disk=total.disk + layers.get(info.id, 0) + sum(size_of(path) for path in logs),
+            inodes=total.inodes + len(logs),
+            pids=total.pids + (usage.pids if usage else 0),
         )
     return found

@@ -1,4 +1,4 @@
-"""The agent's side of `edgekube image import`, `ls` and `rm`. The messages are in `image_protocol`."""
+"""Handle `edgekube image import`, `ls` and `rm` in the agent. The messages are defined in `protocol`."""
 
 import asyncio
 import contextlib
@@ -40,9 +40,9 @@ class ImageUse:
     """A pod's reference to an image."""
 
     pod: str
-    """NAMESPACE/NAME."""
+    """The pod, as NAMESPACE/NAME."""
     name: str
-    """The full name that the pod's reference means."""
+    """The full image name that the pod's reference resolves to."""
     image_id: str = ""
     """The image that a container was created from, or "" for a reference in the pod's spec."""
 
@@ -50,8 +50,7 @@ class ImageUse:
 def list_images(
     images: Sequence[ImageInfo], imported: Mapping[str, str], *, uses: Sequence[ImageUse]
 ) -> list[ListedImage]:
-    """
-    Return one entry for each name of each image, sorted by name.
+    """Return one entry for each name of each image, sorted by name.
 
     Args:
         images: The runtime's images.
@@ -83,8 +82,7 @@ def list_images(
 
 
 def plan_removal(listed: Sequence[ListedImage], request: RemoveImage) -> list[ListedImage]:
-    """
-    Return the entries to remove: one for a name, or all names of an image for an ID.
+    """Return the entries to remove: one for a name, or all names of an image for an ID.
 
     Raises:
         ImageCommandError: No image matches, several images match, or pods use the image.
@@ -109,7 +107,10 @@ def plan_removal(listed: Sequence[ListedImage], request: RemoveImage) -> list[Li
 
 
 class ImageCommands:
-    """Serves the requests of `edgekube image`. `pods` and `containers` return those of this node."""
+    """Serves the requests of `edgekube image`.
+
+    The callbacks `pods` and `containers` return the pods and containers of this node.
+    """
 
     def __init__(
         self,
@@ -139,7 +140,13 @@ class ImageCommands:
                 await asyncio.Event().wait()
 
     async def handle(self, request: Request) -> Response:
-        """Carry out a request. Raises ImageCommandError, ContainerRuntimeError or OSError."""
+        """Execute a request and return its response.
+
+        Raises:
+            ImageCommandError: The image to remove is unknown, ambiguous or in use.
+            ContainerRuntimeError: A call to the container runtime failed.
+            OSError: An archive or the catalog cannot be written.
+        """
         if isinstance(request, ImportArchive):
             return await self._import(request)
         await self._imported.scan(restore=True)

@@ -1,12 +1,11 @@
-"""
-Images that an administrator imported from archives.
+"""Manage the images that an administrator imported from archives.
 
-The archives are files in the node's `images` folder. `edgekube image import` puts them there, and a file that is copied
-there by other means works too. The agent loads each archive into the container runtime once and records the ID of each
-image in a catalog on disk.
+The archives are files in the node's `images` folder. `edgekube image import` puts them there, and a file that
+is copied there by other means works too. The agent loads each archive into the container runtime once and
+records the ID of each image in a catalog on disk.
 
-Pods get an imported image by that ID, never by the runtime's tag, because a pull can move a tag to a private image.
-See docs/container-images.md for the rules that users rely on.
+Pods get an imported image by that ID, never by the runtime's tag, because a pull can move a tag to a private
+image. See docs/container-images.md for the rules that users rely on.
 """
 
 import asyncio
@@ -34,20 +33,29 @@ FileVersion = tuple[int, int]
 
 
 class LoadedArchive(msgspec.Struct, frozen=True):
-    """An entry of the catalog."""
+    """A catalog entry that records which images were loaded from an archive file."""
 
     file: str
     version: FileVersion
     images: dict[str, str]
-    """Image IDs by full name, without the names that were removed or that a later archive took over."""
+    """The image IDs by full name.
+
+    Names that were removed, or that a later archive also provides, are left out.
+    """
 
 
 Catalog = tuple[LoadedArchive, ...]
-"""The loaded archives, oldest first. The order does not depend on the clock, which may be wrong on a board."""
+"""The loaded archives, oldest first.
+
+The order does not depend on the clock, which may be wrong on a board.
+"""
 
 
 def without_names(catalog: Catalog, names: Collection[str]) -> Catalog:
-    """Return the catalog without these image names. Emptied entries stay, so that their files are not loaded again."""
+    """Return the catalog without the given image names.
+
+    Entries that become empty are kept, so that their files are not loaded again.
+    """
     return tuple(
         LoadedArchive(
             archive.file,
@@ -59,7 +67,7 @@ def without_names(catalog: Catalog, names: Collection[str]) -> Catalog:
 
 
 def with_archive(catalog: Catalog, newest: LoadedArchive) -> Catalog:
-    """Return the catalog with an archive that takes its names over from all earlier ones."""
+    """Return the catalog with a new archive, whose image names override those of earlier archives."""
     others = tuple(archive for archive in catalog if archive.file != newest.file)
     return (*without_names(others, newest.images), newest)
 
@@ -87,16 +95,18 @@ class ImportedImages:
         return {name: image_id for archive in self._catalog for name, image_id in archive.images.items()}
 
     def name_for(self, image: str) -> str | None:
-        """Return the imported name that a pod's image reference means. If it can mean two, the later import wins."""
+        """Return the imported name that matches a pod's image reference, or None if there is none.
+
+        If two names match, the more recent import is used.
+        """
         candidates = local_names(image)
         return next((name for name in reversed(tuple(self.ids)) if name in candidates), None)
 
     async def find(self, image: str) -> ImageInfo | None:
-        """
-        Return the imported image that a reference means, or None if there is none.
+        """Return the imported image that matches a reference, or None if there is none.
 
         Raises:
-            ImageNotFound: The runtime has lost the image, and its archive cannot be loaded again.
+            ImageNotFound: The runtime no longer has the image, and its archive cannot be loaded again.
             RuntimeUnavailable: The runtime does not respond.
         """
         if not self._has_scanned:
@@ -112,7 +122,7 @@ class ImportedImages:
         return await self._runtime.inspect(self.ids[name]) if name in self.ids else None
 
     async def wait_for(self, image: str) -> None:
-        """Wait until the reference means an imported image."""
+        """Wait until an image that matches the reference has been imported."""
         await self._loaded.until(lambda: self.name_for(image) is not None)
 
     async def run(self) -> None:
@@ -122,8 +132,7 @@ class ImportedImages:
             await asyncio.sleep(SCAN_PERIOD_SECONDS)
 
     async def scan(self, *, restore: bool = False) -> None:
-        """
-        Load the archives that are new or changed. Failures to load are logged and retried.
+        """Load the archives that are new or changed. Failures to load are logged and retried.
 
         Args:
             restore: Also load archives again whose images are missing from the runtime.
@@ -151,8 +160,7 @@ class ImportedImages:
                     log.warning("cannot write %s: %s", self._catalog_file, error.strerror)
 
     async def add(self, staged: str, file: str) -> Mapping[str, str]:
-        """
-        Import the archive named `staged` in the folder, and rename it to `file` if the runtime accepts it.
+        """Import the archive named `staged` in the folder, and rename it to `file` if the runtime accepts it.
 
         A rejected archive therefore never replaces one that worked.
 
@@ -173,7 +181,11 @@ class ImportedImages:
         return images
 
     async def forget(self, names: Collection[str]) -> None:
-        """Stop treating these full names as imported, and delete the archives that have no other. Raises OSError."""
+        """Remove image names from the catalog, and delete archives that have no names left.
+
+        Raises:
+            OSError: An archive cannot be deleted, or the catalog cannot be written.
+        """
         async with self._lock:
             catalog = without_names(self._catalog, names)
             if catalog == self._catalog:
@@ -199,9 +211,9 @@ class ImportedImages:
             return
         try:
             images = await self._load(self._folder / file)
-            known = next((each for each in self._catalog if (each.file, each.version) == key), None)
-            if known is not None:
-                images = await self._keep_only(images, known.images)
+            cataloged = next((each for each in self._catalog if (each.file, each.version) == key), None)
+            if cataloged is not None:
+                images = await self._keep_only(images, cataloged.images)
         except ContainerRuntimeError as error:
             # If the archive itself is intact, the cause may be temporary, such as a full disk.
             is_intact = await asyncio.to_thread(_is_intact, self._folder / file)
@@ -219,11 +231,11 @@ class ImportedImages:
         names = await self._runtime.load(archive)
         return {name: (await self._runtime.inspect(name)).id for name in names}
 
-    async def _keep_only(self, loaded: Mapping[str, str], wanted: Collection[str]) -> dict[str, str]:
-        """Undo the return of removed names after an archive was loaded a second time."""
+    async def _keep_only(self, loaded: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
+        """Untag the removed names that reappeared when an archive was loaded again."""
         for name in loaded.keys() - self.ids.keys():
             await self._runtime.untag(name)
-        return {name: image_id for name, image_id in loaded.items() if name in wanted}
+        return {name: image_id for name, image_id in loaded.items() if name in names}
 
     def _announce(self, file: str, names: Collection[str]) -> None:
         log.info("loaded the image archive %s: %s", file, ", ".join(names) or "its images have no names")

@@ -1,4 +1,7 @@
-"""Provides the images that pods need: imported images, pull policies, pulls with back-off, and credentials."""
+"""Provide the images that pods need.
+
+This module handles imported images, pull policies, registry credentials and retries with backoff.
+"""
 
 import asyncio
 import base64
@@ -14,8 +17,8 @@ from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.formats.duration import format_duration
 from edgekube.node.env.environment import secret_data
 from edgekube.node.images.imported import ImportedImages
-from edgekube.node.images.pull_queue import PullTurns
-from edgekube.node.images.pulled import PulledImages, PullLogin
+from edgekube.node.images.pull_queue import PullQueue
+from edgekube.node.images.pull_records import PulledImages, PullLogin
 from edgekube.node.images.reference import invalid_reference_reason
 from edgekube.runtime.base import (
     ContainerRuntimeError,
@@ -29,19 +32,23 @@ from edgekube.runtime.base import (
 )
 from edgekube.runtime.registry.reference import names_registry, parse_reference
 
-INVALID_RETRY = 60.0
-WARM = 2.0
-"""Seconds for which a look at an image is good enough."""
+INVALID_NAME_RETRY_SECONDS = 60.0
+PREFETCH_TTL_SECONDS = 2.0
+"""The time for which a prefetched image inspection stays valid."""
 MAX_LOGINS = 16
-"""Tried for one image; each costs a slow hash and a pull."""
+"""The maximum number of credentials to try for one image. Each costs a slow hash and a pull."""
 SMALL_PULL_BYTES = 5_000_000
-DEFERRED_RETRY = 3600.0
-"""What a pull may take while large ones wait, and the seconds until such a one is looked at again."""
+"""The size limit for pulls while large pulls are deferred."""
+DEFERRED_RETRY_SECONDS = 3600.0
+"""The delay before a deferred large pull is tried again."""
 DOCKER_HUB = "https://index.docker.io/v1/"
 
 
 class ImageUnavailable(EdgekubeError):
-    """The image is not available now; `reason` is ErrImagePull, ErrImageNeverPull or InvalidImageName."""
+    """An image is currently unavailable.
+
+    `reason` is ErrImagePull, ErrImageNeverPull or InvalidImageName. `retry_after` is in seconds.
+    """
 
     def __init__(self, reason: str, message: str, *, retry_after: float) -> None:
         super().__init__(message)
@@ -50,7 +57,10 @@ class ImageUnavailable(EdgekubeError):
 
 
 def pull_policy(container: core_v1.Container) -> str:
-    """Return Always, IfNotPresent or Never; without one, :latest means Always."""
+    """Return a container's effective pull policy, which is Always, IfNotPresent or Never.
+
+    If the container sets no policy, the tag `latest` implies Always.
+    """
     return container.image_pull_policy or default_pull_policy(container.image)
 
 
@@ -61,10 +71,10 @@ class NodeImages:
         self._images = images
         self._pulled = pulled
         self.imported = imported
-        self._turns = PullTurns()
-        self._pulls_wait = ""
+        self._pull_queue = PullQueue()
+        self._deferral_reason = ""
         self._too_large: set[str] = set()
-        self._seen: dict[str, tuple[float, ImageInfo]] = {}
+        self._prefetched: dict[str, tuple[float, ImageInfo]] = {}
         self._backoff = Backoff[str](first=10.0, limit=300.0)
 
     async def ensure(
@@ -76,19 +86,19 @@ class NodeImages:
         before: Container[str] = (),
         namespace: str = "",
     ) -> ImageInfo:
-        """
-        Return the container's image, and pull it first if necessary.
+        """Return the container's image, and pull it first if necessary.
 
-        An imported image is used whatever the pull policy is. Any other image is pulled if the policy requires it, if it
-        is missing, or if another pod pulled it with credentials that this pod does not have.
+        An imported image is used regardless of the pull policy. Any other image is pulled if the policy
+        requires it, if it is missing, or if another pod pulled it with credentials that this pod does not
+        have.
 
         Args:
-            container: Its `image` and `image_pull_policy` are used.
+            container: The container whose `image` and `image_pull_policy` are used.
             logins: The pod's credentials for the image's registry.
             report_event: Reports an event with a reason and a message.
-            before: The IDs of the images that this container has already run on this node. They are accepted while
-                the registry is unreachable, so that a node that boots offline gets its pods back.
-            namespace: The pod's namespace. Namespaces take turns at pulling.
+            before: The IDs of the images that this container has already run on this node. They are accepted
+                while the registry is unreachable, so that a node that boots offline can restart its pods.
+            namespace: The pod's namespace. Pulls are queued fairly between namespaces.
 
         Raises:
             ImageUnavailable: The image cannot be provided now.
@@ -96,11 +106,12 @@ class NodeImages:
         """
         image = container.image
         policy = pull_policy(container)
-        if wrong := invalid_reference_reason(image):
+        if problem := invalid_reference_reason(image):
             message = (
-                f'Failed to apply default image tag "{image}": couldn\'t parse image name "{image}": {wrong}'
+                f'Failed to apply default image tag "{image}": '
+                f'couldn\'t parse image name "{image}": {problem}'
             )
-            raise ImageUnavailable("InvalidImageName", message, retry_after=INVALID_RETRY)
+            raise ImageUnavailable("InvalidImageName", message, retry_after=INVALID_NAME_RETRY_SECONDS)
         if (found := await self._use_imported(image, report_event)) is not None:
             return found
         if policy != "Always" and (found := await self._usable(image, logins)) is not None:
@@ -115,10 +126,10 @@ class NodeImages:
             return found
         if policy == "Never":
             message = f'Container image "{image}" is not present with pull policy of Never'
-            if await self._look(image) is not None:
+            if await self._find_local(image) is not None:
                 message = (
-                    f'Container image "{image}" is present with pull policy of Never but does not have the proper '
-                    "credentials to access the image"
+                    f'Container image "{image}" is present with pull policy of Never but does not have '
+                    "the proper credentials to access the image"
                 )
             raise ImageUnavailable("ErrImageNeverPull", message, retry_after=10.0)
         # A pull from an unreachable registry can take minutes to fail, so an import cancels it.
@@ -133,7 +144,10 @@ class NodeImages:
         try:
             found = await self.imported.find(image)
         except ImageNotFound as error:
-            message = "the container runtime has lost the imported image and cannot load its archive. Import it again."
+            message = (
+                "the container runtime has lost the imported image and cannot load its archive. "
+                "Import it again."
+            )
             raise ImageUnavailable("ErrImagePull", message, retry_after=self._backoff.next(image)) from error
         if found is not None:
             report_event(
@@ -159,37 +173,49 @@ class NodeImages:
         image = container.image
         policy = pull_policy(container)
         clock = asyncio.get_running_loop().time
-        asked = clock()
-        async with self._turns.turn(namespace, parse_reference(image).repository):
+        queued_at = clock()
+        async with self._pull_queue.slot(namespace, parse_reference(image).repository):
             if policy != "Always" and (found := await self._usable(image, logins)) is not None:
                 return found
-            begun = clock()
+            started_at = clock()
             report_event("Pulling", f'Pulling image "{image}"')
             try:
                 await self._pull(image, logins)
             except ImageUnavailable as error:
-                found = await self._look(image) if isinstance(error.__cause__, RegistryUnavailable) else None
+                found = (
+                    await self._find_local(image)
+                    if isinstance(error.__cause__, RegistryUnavailable)
+                    else None
+                )
                 if found is None or found.id not in before:
                     raise
                 report_event(
                     "Pulled",
-                    f'Container image "{image}" cannot be looked for: {error}; using the one it ran on before',
+                    (
+                        f'Cannot check the registry for container image "{image}": {error}; using '
+                        "the image that the container ran before"
+                    ),
                 )
                 return found
         info = await self._images.inspect(image)
-        took = clock() - begun
-        all_in_all = clock() - asked
-        spent = f"in {format_duration(took)} ({format_duration(all_in_all)} including waiting)"
-        report_event("Pulled", f'Successfully pulled image "{image}" {spent}. Image size: {info.size} bytes.')
+        pull_seconds = clock() - started_at
+        total_seconds = clock() - queued_at
+        durations = f"in {format_duration(pull_seconds)} ({format_duration(total_seconds)} including waiting)"
+        report_event(
+            "Pulled", f'Successfully pulled image "{image}" {durations}. Image size: {info.size} bytes.'
+        )
         return info
 
-    def defer_large_pulls(self, why: str) -> None:
-        """Have large pulls wait for that reason; "": no more."""
-        self._pulls_wait = why
+    def defer_large_pulls(self, reason: str) -> None:
+        """Defer large pulls for the given reason. Pass "" to allow them again."""
+        self._deferral_reason = reason
         self._too_large.clear()
 
     async def warm(self, container: core_v1.Container) -> None:
-        """Inspect an image ahead of `ensure` to shorten the pod's start. Errors are left for `ensure` to report."""
+        """Inspect an image ahead of `ensure` to shorten the pod's start.
+
+        Errors are left for `ensure` to report.
+        """
         if invalid_reference_reason(container.image):
             return
         with contextlib.suppress(ContainerRuntimeError):
@@ -198,19 +224,20 @@ class NodeImages:
                 await self._images.inspect(self.imported.ids[name])
             elif pull_policy(container) != "Always":
                 info = await self._images.inspect(container.image)
-                self._seen[container.image] = (asyncio.get_running_loop().time(), info)
+                self._prefetched[container.image] = (asyncio.get_running_loop().time(), info)
 
     async def _usable(self, image: str, logins: Sequence[PullLogin]) -> ImageInfo | None:
-        """Return the image if it is there and was pulled by whoever has one of these logins, or by anybody."""
-        found = await self._look(image)
+        """Return the local image if it is public or these credentials grant access, otherwise None."""
+        found = await self._find_local(image)
         if found is None:
             return None
         return found if await self._pulled.may_use(image, found.id, logins) else None
 
-    async def _look(self, image: str) -> ImageInfo | None:
-        at, seen = self._seen.pop(image, (0.0, None))
-        if seen is not None and asyncio.get_running_loop().time() - at < WARM:
-            return seen
+    async def _find_local(self, image: str) -> ImageInfo | None:
+        """Return the local image, or None if it is missing. A recently prefetched result is reused."""
+        inspected_at, prefetched = self._prefetched.pop(image, (0.0, None))
+        if prefetched is not None and asyncio.get_running_loop().time() - inspected_at < PREFETCH_TTL_SECONDS:
+            return prefetched
         try:
             return await self._images.inspect(image)
         except ImageNotFound:
@@ -221,7 +248,7 @@ class NodeImages:
         try:
             await self._pulled.begin(image, public=public)
         except OSError as error:
-            message = f"{image}: it cannot be noted who may use it: {error.strerror}"
+            message = f"cannot record the access rights for image {image}: {error.strerror}"
             raise ImageUnavailable("ErrImagePull", message, retry_after=self._backoff.next(image)) from error
         failure: ImagePullError | None = None
         for login in (*logins, None):
@@ -229,9 +256,13 @@ class NodeImages:
                 identity = await self._pull_within_budget(image, login)
             except PullTooLarge as error:
                 self._too_large.add(image)
-                message = f"pulls of over {SMALL_PULL_BYTES // 10**6} MB wait: {self._pulls_wait}"
+                message = (
+                    f"pulls of over {SMALL_PULL_BYTES // 10**6} MB are deferred: {self._deferral_reason}"
+                )
                 raise ImageUnavailable(
-                    "ErrImagePull", message, retry_after=DEFERRED_RETRY if self._pulls_wait else 1.0
+                    "ErrImagePull",
+                    message,
+                    retry_after=DEFERRED_RETRY_SECONDS if self._deferral_reason else 1.0,
                 ) from error
             except ImagePullError as error:
                 failure = error
@@ -246,7 +277,7 @@ class NodeImages:
 
     async def _pull_within_budget(self, image: str, login: PullLogin | None) -> str:
         credentials = login.credentials if login else None
-        if not self._pulls_wait:
+        if not self._deferral_reason:
             return await self._images.pull(image, credentials)
         if image in self._too_large:
             raise PullTooLarge(image)
@@ -254,7 +285,7 @@ class NodeImages:
 
 
 def logins_for(image: str, secrets: Iterable[core_v1.Secret]) -> list[PullLogin]:
-    """Return the logins that image pull secrets hold for the image's registry, the most specific first."""
+    """Return the credentials in image pull Secrets that match the image, most specific first."""
     found: list[tuple[int, PullLogin]] = []
     for secret in secrets:
         for registry, login in _registries(secret).items():

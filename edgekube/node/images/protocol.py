@@ -1,8 +1,8 @@
-"""
-The messages between `edgekube image` and the agent on the same machine.
+"""The messages between `edgekube image` and the agent on the same machine.
 
-The command connects to a Unix socket in the agent's data directory, which only root can enter. That directory is
-visible from the host even if the agent runs in a sandbox or a lab. Each connection carries one line of JSON each way.
+The command connects to a Unix socket in the agent's data directory, which only root can enter. That directory
+is visible from the host even if the agent runs in a sandbox or a lab. Each connection carries one line of
+JSON in each direction.
 """
 
 import contextlib
@@ -18,7 +18,10 @@ from edgekube.lib.formats.decoding import decode_json
 
 SOCKET_NAME = "images.sock"
 RESPONSE_TIMEOUT_SECONDS = 1800.0
-"""Loading a large archive from an SD card takes many minutes, and other archives may be ahead of it."""
+"""The timeout for the agent's response.
+
+Loading a large archive from an SD card takes many minutes, and other archives may be queued before it.
+"""
 
 
 class AgentNotRunning(EdgekubeError):
@@ -41,7 +44,10 @@ class ImportArchive(msgspec.Struct, frozen=True, tag=True):
 
 
 class RemoveImage(msgspec.Struct, frozen=True, tag=True):
-    """Requests the removal of an image by name or ID. With `force`, the name is removed even if pods use it."""
+    """Requests the removal of an image by name or ID.
+
+    With `force`, the name is removed even if pods use it.
+    """
 
     image: str
     force: bool = False
@@ -72,7 +78,11 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
 
 @contextlib.contextmanager
 def socket_path(agent_dir: Path) -> Iterator[str]:
-    """Provide a path to the socket that fits into the 107 bytes of a socket address (unix(7)). Raises OSError."""
+    """Yield a path to the socket that fits into the 107 bytes of a socket address (unix(7)).
+
+    Raises:
+        OSError: The agent's data directory cannot be opened.
+    """
     descriptor = os.open(agent_dir, os.O_PATH | os.O_DIRECTORY)
     try:
         yield f"/proc/self/fd/{descriptor}/{SOCKET_NAME}"
@@ -81,8 +91,7 @@ def socket_path(agent_dir: Path) -> Iterator[str]:
 
 
 def send_request(agent_dir: Path, request: Request) -> Response:
-    """
-    Send a request to the agent with this data directory, and wait for the response.
+    """Send a request to the agent with this data directory, and wait for the response.
 
     Raises:
         AgentNotRunning: The agent is stopped, or it has not joined a cluster yet.

@@ -1,30 +1,39 @@
-"""Whose image is pulled next: one at a time, as small boards need it, but no namespace's registry holds up the others."""
+"""Queue image pulls, so that a small board normally runs only one at a time.
+
+If a pull is slow, the next namespace may start its pull anyway. One namespace's registry therefore cannot
+block the others.
+"""
 
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from weakref import WeakValueDictionary
 
-PATIENCE = 60.0
-"""Seconds that a pull waits for each one of other namespaces, from that one's start, before it runs beside it."""
+EXCLUSIVE_PULL_SECONDS = 60.0
+"""The time that a pull runs alone before a pull from another namespace may start in parallel."""
 
 
-class PullTurns:
-    """Pulls of one namespace, and of one repository, never overlap."""
+class PullQueue:
+    """Serializes image pulls. Pulls for the same namespace or repository never overlap."""
 
     def __init__(self) -> None:
         self._node = asyncio.Lock()
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """By namespace and by repository, whose name has a slash."""
+        """One lock per namespace and per repository.
+
+        The keys cannot collide, because repository names contain a slash.
+        """
 
     @contextlib.asynccontextmanager
-    async def turn(self, namespace: str, repository: str) -> AsyncIterator[None]:
-        """Wait for a pull's turn."""
+    async def slot(self, namespace: str, repository: str) -> AsyncIterator[None]:
+        """Wait until a pull may start, and hold its slot until the context exits."""
         async with self._lock(namespace), self._lock(repository):
             await self._node.acquire()
             with contextlib.ExitStack() as held:
                 held.callback(self._node.release)
-                held.callback(asyncio.get_running_loop().call_later(PATIENCE, held.close).cancel)
+                held.callback(
+                    asyncio.get_running_loop().call_later(EXCLUSIVE_PULL_SECONDS, held.close).cancel
+                )
                 yield
 
     def _lock(self, name: str) -> asyncio.Lock:

@@ -1,5 +1,4 @@
-"""
-The agent's connection to the hub, which is the server component that talks to agents over MQTT.
+"""The agent's connection to the hub, which is the server component that talks to agents over MQTT.
 
 Data flows in two directions:
 

@@ -13,8 +13,7 @@ DISCONNECT_TIMEOUT_SECONDS = 2.0
 
 
 class HubConnection:
-    """
-    The sending side of the agent's connection.
+    """The sending side of the agent's connection.
 
     Args:
         transport: The connection to the broker.
@@ -45,10 +44,10 @@ class HubConnection:
             async with asyncio.timeout(DISCONNECT_TIMEOUT_SECONDS):
                 await self._transport.publish(Message(self._topic, payload))
         except (Disconnected, TimeoutError):
-            log.info("the broker is not reachable: stopping without notice to the hub")
+            log.info("the MQTT broker is not reachable, so the agent stops without notifying the server")
 
     async def _publish_one(self, payload: bytes) -> None:
         try:
             await self._transport.publish(Message(self._topic, payload))
         except Disconnected as error:
-            log.debug("not sent: %s", error)
+            log.debug("cannot send a message to the server: %s", error)

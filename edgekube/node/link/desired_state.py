@@ -1,4 +1,8 @@
-"""Desired state of this node: applies the hub's deltas to the cluster cache, and keeps their digest."""
+"""Holds the desired state of this node, which is the set of objects that the hub has sent to it.
+
+This module applies the hub's changes to the cluster cache. It also maintains the digest, which maps the key
+of each object to its version.
+"""
 
 import logging
 from collections.abc import Iterable
@@ -46,66 +50,79 @@ KINDS: dict[str, tuple[str, type[Any]]] = {
     CRON_PODS_PATH: ("cron_pods", core_v1.Pod),
     "v1/pods": ("pods", core_v1.Pod),
 }
-"""Path → attribute of the cluster cache and type. Pods last: what they refer to is there before them."""
+"""The ClusterCache attribute and the object type for each resource path.
+
+Pods come last, so that the objects that they refer to are applied first.
+"""
 ORDER = {path: number for number, path in enumerate(KINDS)}
 
 
 @dataclass(slots=True)
 class DesiredState:
-    """The cluster cache, and the digest of its objects."""
+    """The objects that this node has received, and a digest with the version of each."""
 
     cache: ClusterCache = field(default_factory=ClusterCache)
     digest: dict[str, str] = field(default_factory=dict)
     malformed: int = 0
-    """Objects that could not be decoded; they count as known, or they would be asked for for ever."""
+    """The number of objects that could not be decoded.
+
+    They stay in the digest, because every resync would otherwise request them again.
+    """
 
     def apply(self, deltas: Iterable[ObjectDelta]) -> tuple[ObjectDelta, ...]:
-        """Apply deltas; return those that changed something."""
-        news = [delta for delta in deltas if self._is_news(delta)]
-        for delta in sorted(news, key=lambda d: ORDER.get(d.path, -1)):
+        """Apply changes to the cache and the digest, and return those that had an effect."""
+        changes = [delta for delta in deltas if self._is_change(delta)]
+        for delta in sorted(changes, key=lambda d: ORDER.get(d.path, -1)):
             if delta.raw:
                 self.digest[delta.key] = delta.version
             else:
                 self.digest.pop(delta.key, None)
-            self._show(delta)
-        return tuple(news)
+            self._update_cache(delta)
+        return tuple(changes)
 
     def missing(self, digest: dict[str, str]) -> bool:
-        """Tell whether objects of a complete digest are missing here."""
+        """Return True if an object in the hub's digest is missing here or has another version."""
         return any(self.digest.get(key) != version for key, version in digest.items())
 
     def surplus(self, digest: dict[str, str], equal_buckets: bytes) -> tuple[ObjectDelta, ...]:
-        """Return deletions of the objects that a complete digest lacks, but for those of the buckets it leaves out."""
-        kept = set(equal_buckets)
-        return tuple(_removal(key) for key in self.digest if key not in digest and bucket_of(key) not in kept)
+        """Return deletions for the local objects that are not in the hub's digest.
+
+        Objects in `equal_buckets` are kept, because the digest omits the buckets whose checksums matched.
+        """
+        omitted_buckets = set(equal_buckets)
+        return tuple(
+            _removal(key)
+            for key in self.digest
+            if key not in digest and bucket_of(key) not in omitted_buckets
+        )
 
     def mark_synced(self) -> None:
         """Signal to the readers of the cache that it is complete."""
         for attribute, _ in KINDS.values():
-            self._copy(attribute).synced.set()
+            self._cache_for(attribute).synced.set()
 
-    def _is_news(self, delta: ObjectDelta) -> bool:
+    def _is_change(self, delta: ObjectDelta) -> bool:
         known = self.digest.get(delta.key)
         return known != delta.version if delta.raw else known is not None
 
-    def _show(self, delta: ObjectDelta) -> None:
-        row = KINDS.get(delta.path)
-        if row is None:
+    def _update_cache(self, delta: ObjectDelta) -> None:
+        entry = KINDS.get(delta.path)
+        if entry is None:
             return  # The object stays in the digest. Otherwise, every resync would request it again.
-        attribute, shape = row
-        copy = self._copy(attribute)
+        attribute, object_type = entry
+        cache = self._cache_for(attribute)
         if not delta.raw:
-            copy.delete(Key(delta.namespace, delta.name))
+            cache.delete(Key(delta.namespace, delta.name))
             return
         try:
-            copy.set(decode_json(delta.raw, shape))
+            cache.set(decode_json(delta.raw, object_type))
         except MalformedData as error:
             self.malformed += 1
-            log.error("%s: %s", delta.key, error)  # noqa: TRY400 - expected, no traceback
+            log.error("%s: %s", delta.key, error)  # noqa: TRY400 - this error is expected and needs no traceback
 
-    def _copy(self, attribute: str) -> ObjectCache[Any]:
-        copy: ObjectCache[Any] = getattr(self.cache, attribute)
-        return copy
+    def _cache_for(self, attribute: str) -> ObjectCache[Any]:
+        cache: ObjectCache[Any] = getattr(self.cache, attribute)
+        return cache
 
 
 def _removal(key: str) -> ObjectDelta:

@@ -1,10 +1,13 @@
-"""
-Desired state on disk: an append-only file, so that a change costs one small write.
+"""Stores the node's desired state in an append-only file, so that a change costs one small write.
 
-Each append is one record, `length, CRC-32, msgpack`, synced before it counts (fsync(2)). A power cut
-leaves at most a torn last record, which was never acknowledged and is cut off. Damage elsewhere
-means that changes may be missing: the file is set aside, what can be read is kept, and the state
-counts as incomplete until the next resync. The file is rewritten when most of it is outdated.
+Each record consists of a length, a CRC-32 and a msgpack body. It counts as stored only after fsync(2). A
+power cut can leave at most one partial record at the end. That record was never acknowledged, and it is
+truncated at the next start.
+
+Damage anywhere else means that changes may be missing. In that case, the file is moved aside, the readable
+records are kept, and the state counts as incomplete until the next resync.
+
+The file is compacted when most of it is outdated.
 """
 
 import contextlib
@@ -28,27 +31,31 @@ log = logging.getLogger(__name__)
 
 HEADER = b"edgekube desired 1\n"
 FRAME = struct.Struct(">II")
-SLACK = 256 << 10
-"""Bytes of outdated records tolerated beyond the size of the live ones."""
+COMPACTION_SLACK_BYTES = 256 << 10
+"""The file is compacted when outdated records exceed the size of the current ones by this much."""
 
 
 class Record(msgspec.Struct, array_like=True, frozen=True):
-    """One append. `complete`: whether the state is complete from here on; None: unchanged."""
+    """One record of the file, which contains a batch of object changes."""
 
     deltas: tuple[ObjectDelta, ...] = ()
     complete: bool | None = None
+    """Whether the state is complete after this record. None leaves the flag unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredState:
-    """The state read from disk."""
+    """The objects that were read from disk, and whether they form a complete snapshot."""
 
     deltas: tuple[ObjectDelta, ...] = ()
     complete: bool = False
 
 
 class DesiredStateFile:
-    """The file. Its methods block, so call `append` in a thread; one user at a time."""
+    """Reads and writes the desired state on disk.
+
+    The methods block, so call `append` in a thread. They must not be called concurrently.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "objects.log"
@@ -56,10 +63,10 @@ class DesiredStateFile:
         self._sizes: dict[str, int] = {}
         self._complete = False
         self._salvaged: StoredState | None = None
-        """What was saved from a damaged file and could not be written yet."""
+        """The state that was recovered from a damaged file, if it could not be written back yet."""
 
     def load(self) -> StoredState:
-        """Return what is stored, after repairing the files."""
+        """Read the stored objects, and repair the files if they are damaged."""
         stored = self._load()
         return StoredState((*self._secrets.load(), *stored.deltas), stored.complete)
 
@@ -70,20 +77,24 @@ class DesiredStateFile:
             return StoredState()
         live: dict[str, ObjectDelta] = {}
         end = len(HEADER)
-        whole = data.startswith(HEADER)
-        for record, after in _read(data) if whole else ():
+        has_header = data.startswith(HEADER)
+        for record, record_end in _read(data) if has_header else ():
             self._apply(live, record)
-            end = after
+            end = record_end
         stored = StoredState(tuple(live.values()), self._complete)
-        if not whole or (end < len(data) and not _torn(data, end)):
+        if not has_header or (end < len(data) and not _is_partial_record(data, end)):
             return self._salvage(stored)
         if end < len(data):
-            self._cut(end)
+            self._truncate(end)
         self._sizes = {delta.key: _size(delta) for delta in stored.deltas}
         return stored
 
     def append(self, record: Record) -> None:
-        """Store one record so that it survives a power cut; raises OSError. Repeating it does no harm."""
+        """Store one record so that it survives a power cut. Storing it twice is harmless.
+
+        Raises:
+            OSError: The record could not be written.
+        """
         changed = [delta for delta in record.deltas if delta.path == SECRETS]
         for delta in changed:
             if delta.raw:
@@ -108,7 +119,7 @@ class DesiredStateFile:
                 _write_all(file, _frame(record))
                 os.fsync(file.fileno())
             except OSError:
-                # A full disk may have taken half of it.
+                # If the disk is full, a part of the record may have been written.
                 os.ftruncate(file.fileno(), start)
                 raise
             size = file.tell()
@@ -118,8 +129,8 @@ class DesiredStateFile:
             self._sizes.pop(delta.key, None)
             if delta.raw:
                 self._sizes[delta.key] = _size(delta)
-        if size > 2 * sum(self._sizes.values()) + SLACK:
-            # It is stored already; tidying up can wait until there is room.
+        if size > 2 * sum(self._sizes.values()) + COMPACTION_SLACK_BYTES:
+            # The record is already stored, so compaction can wait until there is enough disk space.
             with contextlib.suppress(OSError):
                 self._rewrite()
 
@@ -144,19 +155,19 @@ class DesiredStateFile:
         self._sizes = {delta.key: _size(delta) for delta in stored.deltas}
 
     def _salvage(self, stored: StoredState) -> StoredState:
-        aside = self._path.with_suffix(".damaged")
-        self._path.replace(aside)
-        log.error("%s is damaged; moved to %s, requesting a resync", self._path, aside)
+        damaged_path = self._path.with_suffix(".damaged")
+        self._path.replace(damaged_path)
+        log.error("%s is damaged; moved to %s, requesting a resync", self._path, damaged_path)
         self._complete = False
-        kept = StoredState(stored.deltas, complete=False)
+        recovered = StoredState(stored.deltas, complete=False)
         try:
-            self._write(kept)
+            self._write(recovered)
         except OSError as error:
-            log.error("%s: %s", self._path, error)  # noqa: TRY400 - expected, no traceback
-            self._salvaged = kept
-        return kept
+            log.error("%s: %s", self._path, error)  # noqa: TRY400 - this error is expected and needs no traceback
+            self._salvaged = recovered
+        return recovered
 
-    def _cut(self, end: int) -> None:
+    def _truncate(self, end: int) -> None:
         with self._path.open("r+b") as file:
             file.truncate(end)
             os.fsync(file.fileno())
@@ -164,7 +175,7 @@ class DesiredStateFile:
 
 
 def _write_all(file: RawIOBase, data: bytes) -> None:
-    """Write the whole of it: a disk that is nearly full takes a part without a word (write(2))."""
+    """Write all of `data`. On a nearly full disk, write(2) can write a part without an error."""
     rest = memoryview(data)
     while rest:
         rest = rest[file.write(rest) or 0 :]
@@ -180,7 +191,7 @@ def _size(delta: ObjectDelta) -> int:
 
 
 def _read(data: bytes) -> Iterator[tuple[Record, int]]:
-    """Yield the good records and where each ends, up to the first bad one."""
+    """Yield each valid record with its end offset, and stop at the first invalid one."""
     start = len(HEADER)
     while start + FRAME.size <= len(data):
         length, check = FRAME.unpack_from(data, start)
@@ -196,8 +207,11 @@ def _read(data: bytes) -> Iterator[tuple[Record, int]]:
         start = end
 
 
-def _torn(data: bytes, start: int) -> bool:
-    """Tell whether what follows `start` is one half-written record: it reaches the end, or is all zeros."""
+def _is_partial_record(data: bytes, start: int) -> bool:
+    """Return True if the data from `start` on is one partially written record.
+
+    Such a record extends to the end of the file or consists only of zeros.
+    """
     rest = data[start:]
     if len(rest) < FRAME.size or not rest.strip(b"\0"):
         return True

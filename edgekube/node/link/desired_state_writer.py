@@ -15,8 +15,7 @@ RETRY_SECONDS = 30.0
 
 
 class DesiredStateWriter:
-    """
-    Combines the changes that arrive during one write into the next write.
+    """Combines the changes that arrive during one write into the next write.
 
     Args:
         file: The file to append to.

@@ -1,4 +1,8 @@
-"""The node's events: all that the hub has not confirmed, within a limit of bytes, and the newest others. Pure."""
+"""Keeps the node's recent events, and those that the hub has not confirmed yet.
+
+The total size is limited, so that a long outage cannot exhaust the memory. The code in this module does no
+I/O.
+"""
 
 from collections.abc import Hashable, Iterator
 
@@ -11,8 +15,8 @@ from edgekube.transport.wire import EventReport, MessageKind
 
 MAX_BYTES = 256 << 10
 MAX_MESSAGE_LENGTH = 1024
-RECENT = 128
-"""Events that are kept in any case, for the local API."""
+RECENT_EVENTS = 128
+"""The number of newest events that are kept for the local API even after the hub has confirmed them."""
 DROPPED = "EventsDropped"
 
 
@@ -21,18 +25,24 @@ def _slot(report: EventReport) -> Hashable:
 
 
 def stays_on_node(event: NodeEvent) -> bool:
-    """Return whether an event is kept from the server. The server does not know the pods of offline CronJob runs."""
+    """Return True if an event must not be sent to the server.
+
+    This includes events of offline CronJob runs, because the server does not know their pods.
+    """
     return event.is_local or event.uid.startswith(OFFLINE_UID_PREFIX)
 
 
 class EventJournal:
-    """Puts events into the outbox, and takes the oldest out again when they are too many; one event marks that gap."""
+    """Stores the node's events and queues them in the outbox.
+
+    When they exceed `MAX_BYTES`, the oldest are dropped. One EventsDropped event records the gap.
+    """
 
     def __init__(self, outbox: Outbox, node: str) -> None:
         self._outbox = outbox
         self._node = node
         self._events: dict[Hashable, tuple[EventReport, int]] = {}
-        """With their bytes, oldest first."""
+        """Each event with its encoded size in bytes, oldest first."""
         self._bytes = 0
         self._gap: EventReport | None = None
 
@@ -41,7 +51,12 @@ class EventJournal:
         yield from (report for report, _ in self._events.values())
 
     def add(self, report: EventReport, *, due: float | None = 0.0) -> None:
-        """Keep an event and send it from `due` on (the loop's time); None: never."""
+        """Store an event, and queue it for sending.
+
+        Args:
+            report: The event.
+            due: The earliest time to send it, on the event loop's clock. None means that it is never sent.
+        """
         report = msgspec.structs.replace(report, message=report.message[:MAX_MESSAGE_LENGTH])
         slot = _slot(report)
         size = len(msgspec.msgpack.encode(report))
@@ -53,14 +68,14 @@ class EventJournal:
         self._remove(slot)
         self._events[slot] = (report, size)
         self._bytes += size
-        for each in list(self._events)[:-RECENT]:
+        for each in list(self._events)[:-RECENT_EVENTS]:
             if self._outbox.get(each) is None:
                 self._remove(each)
         while self._bytes > MAX_BYTES:
             self._drop(next(iter(self._events)))
 
     def unconfirmed(self) -> list[EventReport]:
-        """Return those that wait for the hub."""
+        """Return the events that the hub has not confirmed yet."""
         return [report for report in self if self._outbox.get(_slot(report))]
 
     def _remove(self, slot: Hashable) -> None:
@@ -73,7 +88,8 @@ class EventJournal:
         self._outbox.drop([slot])
         count, first = (gap.count, gap.first) if gap and self._outbox.get(_slot(gap)) else (0, lost.first)
         text = (
-            f"Events of this time were dropped: the node keeps {MAX_BYTES >> 10} KiB of them for the server"
+            "Events from this period were dropped because the node buffers at most "
+            f"{MAX_BYTES >> 10} KiB of unsent events"
         )
         self.add(
             EventReport(

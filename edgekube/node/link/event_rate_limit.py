@@ -1,4 +1,7 @@
-"""Rate limit for this node's events: repeated events are counted, bursts about one object are limited."""
+"""Limits the rate of this node's events.
+
+Repeats of an event increase its count, and the number of new events about one object is limited.
+"""
 
 from collections import OrderedDict
 from collections.abc import Callable
@@ -10,60 +13,67 @@ from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.wire import EventReport
 
 WINDOW_SECONDS = 600.0
-"""Seconds after which the same event is a new one."""
+"""An event that repeats after a longer pause than this counts as a new event."""
 REPEAT_SECONDS = 10.0
-"""Seconds between two reports of the same event."""
+"""The minimum time between two reports of the same event."""
 BURST = 25
-REFILL = 1 / 30.0
-"""Events a second about one object, after BURST of them."""
-MEMORY = 512
+"""The number of new events about one object that are allowed in a burst."""
+EVENTS_PER_SECOND = 1 / 30.0
+"""The sustained rate of new events about one object."""
+MAX_TRACKED = 512
+"""The number of events, and of objects, that the rate limiter remembers."""
 
 
 @dataclass(slots=True)
-class _Known:
+class _EventHistory:
     count: int
     first: float
     last: float
-    told: float
-    """When it was last reported, or will be."""
+    reported_at: float
+    """The time at which the event was last reported, or at which its next report is due."""
 
 
 @dataclass(slots=True)
 class EventRateLimit:
-    """Counts and limits events; pure but for the clock."""
+    """Counts repeated events and limits the rate of new ones. It does no I/O except reading `clock`."""
 
     clock: Callable[[], float]
     dropped: int = 0
-    _known: OrderedDict[NodeEvent, _Known] = field(default_factory=OrderedDict)
+    _known: OrderedDict[NodeEvent, _EventHistory] = field(default_factory=OrderedDict)
     _buckets: SourceBuckets = field(
-        default_factory=lambda: SourceBuckets(TokenBucket(REFILL, BURST), max_sources=MEMORY)
+        default_factory=lambda: SourceBuckets(TokenBucket(EVENTS_PER_SECOND, BURST), max_sources=MAX_TRACKED)
     )
 
     def count_event(self, event: NodeEvent) -> tuple[EventReport, float] | None:
-        """Count an event; return what to report and in how many seconds, None if it is over the limit."""
+        """Count one occurrence of an event.
+
+        Returns:
+            The report and the delay in seconds before it may be sent, or None if the event exceeds the rate
+            limit.
+        """
         now = self.clock()
         known = self._known.get(event)
-        # Before the last one: the clock was set back.
+        # A negative interval means that the clock was set back.
         if known is None or not 0 <= now - known.last <= WINDOW_SECONDS:
             if not self._allowed(event, now):
                 self.dropped += 1
                 return None
-            known = self._known[event] = _Known(0, now, now, now - REPEAT_SECONDS)
+            known = self._known[event] = _EventHistory(0, now, now, now - REPEAT_SECONDS)
         known.count = known.count + 1
         known.last = now
-        if known.told <= now:
-            known.told = max(now, known.told + REPEAT_SECONDS)
+        if known.reported_at <= now:
+            known.reported_at = max(now, known.reported_at + REPEAT_SECONDS)
         self._known.move_to_end(event)
-        while len(self._known) > MEMORY:
+        while len(self._known) > MAX_TRACKED:
             self._known.popitem(last=False)
-        return _report(event, known), known.told - now
+        return _report(event, known), known.reported_at - now
 
     def _allowed(self, event: NodeEvent, now: float) -> bool:
         owner = (event.path, event.uid or str(event.key))
         return self._buckets.take(owner, now)
 
 
-def _report(event: NodeEvent, known: _Known) -> EventReport:
+def _report(event: NodeEvent, known: _EventHistory) -> EventReport:
     return EventReport(
         event.path,
         event.key.namespace,

@@ -33,8 +33,7 @@ class HubSequences:
         return plan
 
     def accept_snapshot(self, envelope: Envelope, broadcast_seq: int) -> bool:
-        """
-        Continue the broadcast sequence after `broadcast_seq`, the last broadcast that a snapshot includes.
+        """Continue the broadcast sequence after `broadcast_seq`, the last broadcast that a snapshot includes.
 
         The next broadcast then shows whether one was lost, and it is not mistaken for the start of an epoch.
 

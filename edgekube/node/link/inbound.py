@@ -19,8 +19,7 @@ ACKNOWLEDGED_KINDS = (MessageKind.OBJECTS, MessageKind.SNAPSHOT_END)
 
 
 class Inbound:
-    """
-    Handles OBJECTS, SNAPSHOT_END and HELLO, and passes all other messages to the handlers of `dispatcher`.
+    """Handles OBJECTS, SNAPSHOT_END and HELLO, and passes all other messages to the handlers of `dispatcher`.
 
     It calls `repeat_reports` when the hub has changed, before it handles the first message of the new hub.
     """
@@ -55,7 +54,7 @@ class Inbound:
         if plan.repeat_reports:
             self._repeat_reports()
         if plan.needs_resync:
-            self._request_resync("a message was lost, or the hub has reconnected")
+            self._request_resync("a message was lost, or the server has reconnected to the MQTT broker")
         if envelope.kind != MessageKind.HELLO:
             self._dispatcher.dispatch(envelope)
         self._writer.write_soon(acknowledge=not is_broadcast and envelope.kind in ACKNOWLEDGED_KINDS)
@@ -66,12 +65,12 @@ class Inbound:
     def _finish_snapshot(self, envelope: Envelope, end: SnapshotEnd) -> None:
         """Delete the objects that are not in the hub's digest, and check that all others have arrived."""
         if not self._sequences.accept_snapshot(envelope, end.broadcast_seq):
-            self._request_resync("a broadcast has overtaken the snapshot")
+            self._request_resync("a newer broadcast arrived before the end of the server's snapshot")
             return
         removed = self._desired.apply(self._desired.surplus(end.digest, end.equal_buckets))
         if self._desired.missing(end.digest):
             self._writer.add(Record(removed))
-            self._request_resync("objects are missing")
+            self._request_resync("objects are missing from the node's cache after the server's snapshot")
             return
         self._writer.add(Record(removed, complete=True))
         self._desired.mark_synced()

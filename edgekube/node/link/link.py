@@ -37,13 +37,12 @@ from edgekube.transport.wire import (
 )
 
 DUPLICATE_AGENT_MESSAGE = (
-    "A second board connected with a copy of this node's key, and is refused. See: edgekube board list"
+    "A second board connected with a copy of this node's key and was refused. See: edgekube board list"
 )
 
 
 class NodeLink:
-    """
-    The agent's connection to the hub.
+    """The agent's connection to the hub.
 
     Args:
         transport: The connection to the broker, which `run` runs. Its MQTT will message should be an empty

@@ -1,4 +1,7 @@
-"""Lays the readiness of this node's own pods over the EndpointSlices, so that probes steer Services without a server."""
+"""Applies the readiness of this node's own pods to the cached EndpointSlices.
+
+Readiness probes therefore keep controlling Service traffic while the server is unreachable.
+"""
 
 import asyncio
 
@@ -14,27 +17,30 @@ CONTROLLER = "endpointslice-controller.k8s.io"
 
 
 class LocalReadiness:
-    """Changes slices in the cache only: disk and digest keep what the hub sent."""
+    """Overrides the readiness of this node's endpoints in the cached EndpointSlices.
+
+    Only the cache changes. The file on disk and the digest keep the version that the hub sent.
+    """
 
     def __init__(self, cache: ClusterCache, node: str) -> None:
         self._cache = cache
         self._node = node
         self._ready: dict[str, bool] = {}
-        """By uid."""
+        """Whether each local pod is ready, by UID."""
         self._slices: set[Key] = set()
-        """Those with endpoints on this node."""
+        """The keys of the slices that have endpoints on this node."""
         self._is_due = False
         cache.endpoint_slices.subscribe(self._slice_changed)
 
     def observe(self, uid: str, status: core_v1.PodStatus) -> None:
-        """Take a pod's status."""
+        """Record whether a pod is ready, and schedule an update of the slices if that has changed."""
         ready = has_condition(status.conditions, "Ready")
         if self._ready.get(uid) != ready:
             self._ready[uid] = ready
             self._apply_soon()
 
     def forget(self, uid: str) -> None:
-        """Forget a pod that is gone."""
+        """Remove the recorded readiness of a deleted pod."""
         self._ready.pop(uid, None)
 
     def _slice_changed(
@@ -51,7 +57,8 @@ class LocalReadiness:
             self._apply_soon()
 
     def _apply_soon(self) -> None:
-        # Not from within a handler: those after it would see the two changes in the wrong order.
+        # The update is deferred. If it ran inside a cache handler, later handlers would see the two changes
+        # in the wrong order.
         if self._slices and not self._is_due:
             self._is_due = True
             asyncio.get_running_loop().call_soon(self._apply)
@@ -59,16 +66,22 @@ class LocalReadiness:
     def _apply(self) -> None:
         self._is_due = False
         slices = self._cache.endpoint_slices
-        for found in filter(None, [slices.get(key) for key in self._slices]):
-            meta = found.metadata
+        for endpoint_slice in filter(None, [slices.get(key) for key in self._slices]):
+            meta = endpoint_slice.metadata
             service = self._cache.services.get(Key(meta.namespace, meta.labels.get(SERVICE_NAME_LABEL, "")))
-            endpoints = tuple(map(self._corrected, found.endpoints))
-            if service and not service.spec.publish_not_ready_addresses and endpoints != found.endpoints:
-                slices.set(replace(found, endpoints=endpoints, metadata=replace(meta, resource_version="")))
+            endpoints = tuple(map(self._corrected, endpoint_slice.endpoints))
+            if (
+                service
+                and not service.spec.publish_not_ready_addresses
+                and endpoints != endpoint_slice.endpoints
+            ):
+                slices.set(
+                    replace(endpoint_slice, endpoints=endpoints, metadata=replace(meta, resource_version=""))
+                )
 
     def _corrected(self, endpoint: discovery_v1.Endpoint) -> discovery_v1.Endpoint:
         ready = self._ready.get(endpoint.target_ref.uid if endpoint.target_ref else "")
-        told = endpoint.conditions
-        if ready is None or told is None or told.terminating or told.ready == ready:
+        conditions = endpoint.conditions
+        if ready is None or conditions is None or conditions.terminating or conditions.ready == ready:
             return endpoint
-        return replace(endpoint, conditions=replace(told, ready=ready, serving=ready))
+        return replace(endpoint, conditions=replace(conditions, ready=ready, serving=ready))

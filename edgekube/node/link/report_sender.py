@@ -47,30 +47,35 @@ class ReportSender:
         self._wakeup.set()
 
     def send(
-        self, slot: Hashable, kind: MessageKind, *, body: object, kept: bool = False, confirmed: bool = True
+        self,
+        slot: Hashable,
+        kind: MessageKind,
+        *,
+        body: object,
+        retain: bool = False,
+        needs_confirmation: bool = True,
     ) -> None:
-        """
-        Queue a message.
+        """Queue a message.
 
         Args:
             slot: The subject of the message. It replaces an earlier message with the same subject.
             kind: The kind of the message.
             body: The body, as a struct from `edgekube.transport.wire`.
-            kept: Whether to keep the message after its confirmation, and send it again to a new hub.
-            confirmed: Whether the hub confirms this kind of message. If not, it is sent only once.
+            retain: Whether to keep the message after its confirmation, and send it again to a new hub.
+            needs_confirmation: Whether the hub confirms this kind of message. If not, it is sent only once.
         """
-        self._outbox.put(slot, kind, body, kept=kept, confirmed=confirmed)
+        self._outbox.put(slot, kind, body, retain=retain, needs_confirmation=needs_confirmation)
         self.wake()
 
     def send_ack(self, ack: Ack) -> None:
         """Queue an acknowledgment of the hub's messages."""
-        self.send("ack", MessageKind.ACK, body=ack, confirmed=False)
+        self.send("ack", MessageKind.ACK, body=ack, needs_confirmation=False)
 
     def send_request(self, request: Request) -> None:
         """Queue a request. Raise Disconnected if the agent is not connected to a broker."""
         if not self._connection.connected.is_set():
             raise Disconnected(self._node)
-        self.send(("request", request.id), MessageKind.REQUEST, body=request, confirmed=False)
+        self.send(("request", request.id), MessageKind.REQUEST, body=request, needs_confirmation=False)
 
     def confirm(self, written: Written) -> None:
         """Stop repeating the reports that the hub has written. Confirmations for other epochs are ignored."""
@@ -79,12 +84,15 @@ class ReportSender:
 
     def repeat_unconfirmed(self) -> None:
         """Send all unconfirmed reports now."""
-        self._outbox.again(everything=False)
+        self._outbox.resend(everything=False)
         self.wake()
 
     def repeat_all(self) -> None:
-        """Send the confirmed reports too. The store may have lost them in a power cut or a restore."""
-        self._outbox.again(everything=True)
+        """Send all reports again, including those that the hub has confirmed.
+
+        The server's store may have lost them in a power cut or a restore.
+        """
+        self._outbox.resend(everything=True)
         self.wake()
 
     def repeat_full_stats(self) -> None:

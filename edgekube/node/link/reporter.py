@@ -1,4 +1,4 @@
-"""The interfaces through which the kubelet, the proxy and DNS report to the hub."""
+"""Implements the interfaces through which the kubelet, the proxy and DNS report to the hub."""
 
 import asyncio
 from collections.abc import Collection, Iterable
@@ -35,8 +35,7 @@ from edgekube.transport.wire import (
 
 
 class NodeReporter:
-    """
-    Turns the calls of `edgekube.node_state.reporter.Reporter` into messages in the outbox.
+    """Turns the calls of `edgekube.node_state.reporter.Reporter` into messages in the outbox.
 
     Reports return immediately and do not need a connection. They wait in the outbox until the hub responds.
     """
@@ -69,12 +68,18 @@ class NodeReporter:
         return item.body.raw if item and isinstance(item.body, NodeStatusReport) else b""
 
     def pod_status(self, key: Key, uid: str, status: core_v1.PodStatus) -> None:
-        """Report a pod's status. It replaces an earlier status of the pod that is still in the outbox."""
+        """Report a pod's status. It replaces an earlier status of the pod that is still in the outbox.
+
+        Args:
+            key: The namespace and name of the pod.
+            uid: The UID, which distinguishes the pod from earlier pods with the same name.
+            status: The complete status.
+        """
         self._readiness.observe(uid, status)
         if (pod := self._cache.pods.get(key)) is not None and is_offline_run(pod):
             return
         report = PodStatusReport(key.namespace, key.name, uid, msgspec.json.encode(status))
-        self._sender.send(("pod", uid), MessageKind.POD_STATUS, body=report, kept=True)
+        self._sender.send(("pod", uid), MessageKind.POD_STATUS, body=report, retain=True)
 
     def repeat_pod_status(self, uids: Iterable[str]) -> None:
         """Send the last status of these pods again, even if the hub has confirmed it."""
@@ -99,7 +104,7 @@ class NodeReporter:
     def node_status(self, node: core_v1.Node) -> None:
         """Report the labels, annotations, taints and status of this node."""
         report = NodeStatusReport(msgspec.json.encode(node))
-        self._sender.send("node", MessageKind.NODE_STATUS, body=report, kept=True)
+        self._sender.send("node", MessageKind.NODE_STATUS, body=report, retain=True)
 
     def event(self, event: NodeEvent) -> None:
         """Report an event. Repeated events are counted, and events above the rate limit are dropped."""
@@ -114,13 +119,18 @@ class NodeReporter:
     def stats(self, summary: bytes) -> None:
         """Report resource usage as the JSON of a kubelet summary. It replaces an unsent summary."""
         report = StatsReport(summary)
-        self._sender.send(STATS_SLOT, MessageKind.STATS, body=report, kept=True, confirmed=False)
+        self._sender.send(STATS_SLOT, MessageKind.STATS, body=report, retain=True, needs_confirmation=False)
 
     async def service_account_token(
         self, key: Key, audience: str, seconds: int, pod: core_v1.Pod
     ) -> tuple[str, str]:
-        """
-        Return a token for the ServiceAccount `key` that is bound to `pod`, and its expiry in RFC 3339 format.
+        """Return a ServiceAccount token that is bound to a pod, and its expiry in RFC 3339 format.
+
+        Args:
+            key: The namespace and name of the ServiceAccount.
+            audience: The audience of the token, or "" for the default audience.
+            seconds: The requested lifetime of the token.
+            pod: The pod to which the token is bound.
 
         Raises:
             Disconnected: No token is cached, and the hub is unreachable or refuses the request.
@@ -128,8 +138,7 @@ class NodeReporter:
         return await self._tokens.get(key, audience, seconds, pod)
 
     async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
-        """
-        Return the certificate for a pod's key.
+        """Return the certificate for a pod's key.
 
         Raises:
             Disconnected: The hub is unreachable, or the certificate has not been issued yet.

@@ -1,4 +1,4 @@
-"""Requests of the node to the hub; each has a number that its reply repeats."""
+"""Sends requests from the node to the hub, and matches each reply to its request by ID."""
 
 import asyncio
 from collections.abc import Callable, Collection
@@ -22,56 +22,71 @@ from edgekube.transport.wire import (
 )
 
 T = TypeVar("T")
-TIMEOUT = 10.0
-"""Seconds to wait for the hub's answer."""
+TIMEOUT_SECONDS = 10.0
+"""The time that a request waits for the hub's reply."""
 
 
 class Requests:
-    """Pending requests; `send` publishes a request and raises Disconnected."""
+    """Sends requests to the hub and waits for the replies.
+
+    Args:
+        send: Publishes a request. It raises Disconnected if there is no connection to a broker.
+    """
 
     def __init__(self, send: Callable[[Request], None]) -> None:
         self._send = send
-        self._waiting: dict[int, asyncio.Future[Reply]] = {}
-        self._number = 0
+        self._pending: dict[int, asyncio.Future[Reply]] = {}
+        self._last_id = 0
 
     async def request(self, subject: str, body: bytes) -> bytes:
-        """Return the answer; raises Disconnected when there is none, or when the hub refuses."""
-        self._number += 1
-        number = self._number
+        """Send a request to the hub, and return the body of the reply.
+
+        Raises:
+            Disconnected: The hub is unreachable, does not reply in time, or rejects the request.
+        """
+        self._last_id += 1
+        number = self._last_id
         answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = answer
+        self._pending[number] = answer
         try:
             self._send(Request(number, subject, body))
-            async with asyncio.timeout(TIMEOUT):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 reply = await answer
         except TimeoutError as error:
-            raise Disconnected(f"the hub did not answer within {TIMEOUT:g}s") from error
+            raise Disconnected(f"the server did not answer within {TIMEOUT_SECONDS:g}s") from error
         finally:
-            del self._waiting[number]
+            del self._pending[number]
         if reply.error:
-            raise Disconnected(f"no {subject}: {reply.error}")
+            raise Disconnected(f"{subject} request failed: {reply.error}")
         return reply.body
 
     def answer(self, reply: Reply) -> None:
-        """Take the hub's answer."""
-        waiting = self._waiting.get(reply.id)
+        """Pass the hub's reply to the waiting request. A reply that arrives too late is ignored."""
+        waiting = self._pending.get(reply.id)
         if waiting is not None and not waiting.done():
             waiting.set_result(reply)
 
     async def certificate(self, request: bytes) -> bytes:
-        """Return a new certificate for this node, for its PEM certificate request; raises Disconnected."""
+        """Return a new certificate for this node, given a PEM certificate signing request.
+
+        Raises:
+            Disconnected: The hub is unreachable or rejects the request.
+        """
         return await self.request(CERTIFICATE_REQUEST, request)
 
     async def server_time(self) -> ServerTime:
-        """Return what the server's clock says; raises Disconnected."""
+        """Request the server's current time.
+
+        Raises:
+            Disconnected: The hub is unreachable or sends a malformed reply.
+        """
         try:
             return decode_msgpack(await self.request(TIME_REQUEST, b""), ServerTime)
         except MalformedData as error:
-            raise Disconnected(f"the server's time is malformed: {error}") from error
+            raise Disconnected(f"the server's reply to a time request is malformed: {error}") from error
 
     async def renew_pod_leases(self) -> Collection[str]:
-        """
-        Return the UIDs of the pods with `when-cut-off: stop` that may keep running.
+        """Return the UIDs of the pods with `when-cut-off: stop` that may keep running.
 
         Raises:
             Disconnected: The hub is unreachable, refuses the request, or sends a malformed reply.
@@ -79,7 +94,7 @@ class Requests:
         try:
             return decode_msgpack(await self.request(POD_LEASE_REQUEST, b""), frozenset[str])
         except MalformedData as error:
-            raise Disconnected(f"the pods' leases are malformed: {error}") from error
+            raise Disconnected(f"the server's reply to a pod lease renewal is malformed: {error}") from error
 
     async def deliver(self, subject: str, body: bytes = b"") -> bool:
         """Send a request, and return whether the hub answered it without an error."""
@@ -90,15 +105,23 @@ class Requests:
         return True
 
     async def tunnel(self, request: TunnelRequest) -> TunnelGrant:
-        """Return the hub's answer about the tunnel between sites; raises Disconnected."""
-        return await self._ask(TUNNEL_REQUEST, request, shape=TunnelGrant)
+        """Request access to the tunnel between sites, and the public keys of this node's peers.
+
+        Raises:
+            Disconnected: The hub is unreachable, rejects the request, or sends a malformed reply.
+        """
+        return await self._typed_request(TUNNEL_REQUEST, request, reply_type=TunnelGrant)
 
     async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
-        """Return the certificate for a pod's key; raises Disconnected, also while it is not issued."""
-        return await self._ask(POD_CERTIFICATE_REQUEST, order, shape=PodCertificate)
+        """Request the certificate for a pod's key.
 
-    async def _ask(self, subject: str, question: object, *, shape: type[T]) -> T:
+        Raises:
+            Disconnected: The hub is unreachable, or the certificate has not been issued yet.
+        """
+        return await self._typed_request(POD_CERTIFICATE_REQUEST, order, reply_type=PodCertificate)
+
+    async def _typed_request(self, subject: str, body: object, *, reply_type: type[T]) -> T:
         try:
-            return decode_msgpack(await self.request(subject, msgspec.msgpack.encode(question)), shape)
+            return decode_msgpack(await self.request(subject, msgspec.msgpack.encode(body)), reply_type)
         except MalformedData as error:
             raise Disconnected(f"the server's answer is malformed: {error}") from error

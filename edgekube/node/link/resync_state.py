@@ -1,5 +1,4 @@
-"""
-The agent's side of the resync protocol, as a state machine without I/O.
+"""The agent's side of the resync protocol, as a state machine without I/O.
 
 The hub normally sends only the objects that changed. Messages can be lost, repeated or reordered, and the
 hub does not keep copies of them. Instead, each message carries an epoch, which identifies one broker
@@ -31,12 +30,12 @@ from edgekube.transport.sequence import ReceiveResult
 from edgekube.transport.wire import Envelope, MessageKind
 
 FIRST_TIMEOUT_SECONDS = 5.0
-"""How long the agent waits for the first snapshot. The time doubles with each retry."""
+"""The time that the agent waits for the first snapshot. It doubles with each retry."""
 MAX_TIMEOUT_SECONDS = 60.0
 
 
 class ResyncState(Enum):
-    """How far the agent is from having the objects that the hub has for it."""
+    """The progress of the agent in synchronizing its objects with the hub."""
 
     IN_SYNC = auto()
     """The last snapshot was complete, and there is no sign that a message was lost since then."""
@@ -56,8 +55,7 @@ class ResyncEvent(Enum):
 
 
 def transition(state: ResyncState, event: ResyncEvent) -> ResyncState:
-    """
-    Return the state that follows `event`.
+    """Return the state that follows `event`.
 
     A complete snapshot does not end REQUEST_DUE. It answers an earlier request, so it may not contain the
     change that made the new request necessary.
@@ -75,7 +73,7 @@ def transition(state: ResyncState, event: ResyncEvent) -> ResyncState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryPlan:
-    """How to repeat a request that the hub did not answer."""
+    """The settings for repeating a resync request that the hub did not answer."""
 
     timeout_seconds: float
     accept_stale: bool
@@ -90,7 +88,7 @@ def plan_retry(timeout_seconds: float) -> RetryPlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessagePlan:
-    """What the agent must do about a message's epoch and sequence number, before it handles the body."""
+    """The actions that a message's epoch and sequence number require before its body is handled."""
 
     needs_resync: bool
     repeat_reports: bool
@@ -98,8 +96,7 @@ class MessagePlan:
 
 
 def plan_message(envelope: Envelope, result: ReceiveResult, *, is_first: bool, hub_epoch: str) -> MessagePlan:
-    """
-    Decide how to react to a message that is not a duplicate.
+    """Decide how to react to a message that is not a duplicate.
 
     Args:
         envelope: The message.
@@ -129,14 +126,13 @@ class MessagePosition:
 
 
 def position_of(envelope: Envelope) -> MessagePosition:
-    """Return the position of a message. The epoch of a hub has the form `HUB.CONNECTION_NUMBER`."""
+    """Return the position of a message. The epoch of a hub has the form "HUB.CONNECTION_NUMBER"."""
     hub, _, connection = envelope.epoch.partition(".")
     return MessagePosition(hub, int(connection) if connection.isdecimal() else 0, envelope.seq)
 
 
 def is_stale(position: MessagePosition, newest: MessagePosition | None) -> bool:
-    """
-    Return whether this message or a later one of the same hub has already arrived.
+    """Return whether this message or a later one of the same hub has already arrived.
 
     The agent must drop a stale message, because it could delete current pods or restore deleted ones.
     """

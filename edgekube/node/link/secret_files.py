@@ -1,7 +1,7 @@
-"""
-Secrets of the desired state: a file each, overwritten where it is on the disk when the value is taken back.
+"""Stores each Secret of the desired state in its own file, so that old values can be erased.
 
-An append-only log would keep what was replaced or deleted, for whoever finds the board or its card.
+When a Secret changes or is deleted, its old file is overwritten in place. The append-only file of the other
+objects would keep old values, which anyone with the SD card could read.
 """
 
 import logging
@@ -18,36 +18,39 @@ from edgekube.transport.wire import ObjectDelta
 log = logging.getLogger(__name__)
 
 SECRETS = "v1/secrets"
-"""The path of Secrets on the wire."""
+"""The resource path of Secrets in the hub's messages."""
 
 
 class SecretFiles:
-    """The Secrets that pods of this node refer to; blocking, as the file of the rest."""
+    """Reads and writes the Secrets that this node's pods refer to. The methods block."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def load(self) -> Iterator[ObjectDelta]:
-        """Yield the stored Secrets; one that the disk spoiled is left out, and asked for with the next resync."""
+        """Yield the stored Secrets.
+
+        A damaged file is erased and skipped. The next resync requests that Secret again.
+        """
         if not self._folder.exists():
             return
         erase_leftovers(self._folder)
         for path in sorted(self._folder.iterdir()):
             if path.name.startswith("."):
-                erase(path)  # A power cut came before it had its name.
+                erase(path)  # A power cut left this temporary file.
                 continue
             try:
                 yield decode_msgpack(path.read_bytes(), ObjectDelta)
             except MalformedData as error:
-                log.error("%s: %s", path, error)  # noqa: TRY400 - expected, no traceback
+                log.error("%s: %s", path, error)  # noqa: TRY400 - this error is expected and needs no traceback
                 erase(path)
 
     def store(self, delta: ObjectDelta) -> None:
-        """Store a Secret, or a newer form of it; raises OSError."""
+        """Store a Secret, and erase its previous version. Raise OSError if the write fails."""
         write_erasing(self._path(delta), msgspec.msgpack.encode(delta))
 
     def remove(self, delta: ObjectDelta) -> None:
-        """Remove a Secret, if it is there; raises OSError."""
+        """Erase the file of a Secret if it exists. Raise OSError if that fails."""
         path = self._path(delta)
         if path.exists():
             erase(path)

@@ -1,4 +1,4 @@
-"""ServiceAccount tokens: asked of the hub, kept until most of their life is over."""
+"""Requests ServiceAccount tokens from the hub, and caches them for most of their lifetime."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -13,47 +13,73 @@ from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 from edgekube.transport.base import Disconnected
 from edgekube.transport.wire import TOKEN_REQUEST, Token, TokenRequest
 
-LIFE = 0.8
-"""Part of a token's life after which a new one is asked for (as the kubelet does)."""
+REFRESH_FRACTION = 0.8
+"""The fraction of a token's lifetime after which a new token is requested, as in the kubelet."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Held:
+class _CachedToken:
     token: Token
     until: float
-    """Monotonic seconds."""
+    """The time at which the token must be replaced, in seconds on the monotonic clock."""
 
 
 class Tokens:
-    """The tokens of this node's pods; `ask` asks the hub and raises Disconnected."""
+    """A cache of the ServiceAccount tokens of this node's pods.
 
-    def __init__(self, ask: Callable[[str, bytes], Awaitable[bytes]], clock: Callable[[], float]) -> None:
-        self._asking = ask
+    Args:
+        send_request: Sends a subject and a body to the hub and returns the reply, or raises Disconnected.
+        clock: Returns the Unix time in seconds.
+    """
+
+    def __init__(
+        self, send_request: Callable[[str, bytes], Awaitable[bytes]], clock: Callable[[], float]
+    ) -> None:
+        self._send_request = send_request
         self._clock = clock
-        self._held: dict[TokenRequest, _Held] = {}
+        self._cache: dict[TokenRequest, _CachedToken] = {}
 
     async def get(self, key: Key, audience: str, seconds: int, pod: core_v1.Pod) -> tuple[str, str]:
-        """Return token and expiry; raises Disconnected."""
+        """Return a token and its expiry in RFC 3339 format, from the cache if possible.
+
+        Args:
+            key: The namespace and name of the ServiceAccount.
+            audience: The audience of the token, or "" for the default audience.
+            seconds: The requested lifetime of the token.
+            pod: The pod to which the token is bound.
+
+        Raises:
+            Disconnected: No fresh token is cached, and the request to the hub failed.
+        """
         meta = pod.metadata
         request = TokenRequest(key.namespace, key.name, audience, seconds, meta.name, meta.uid)
         now = asyncio.get_running_loop().time()
-        held = self._held.get(request)
-        if held is None or held.until <= now:
-            token = await self._ask(request)
-            left = parse_time(token.expiration_timestamp) - self._clock()
-            # A board without a clock of its own may think the token is long over.
-            held = _Held(token, now + LIFE * (left if 0 < left <= 2 * seconds else seconds))
-            self._held = {w: h for w, h in self._held.items() if h.until > now} | {request: held}
-        return held.token.token, held.token.expiration_timestamp
+        cached = self._cache.get(request)
+        if cached is None or cached.until <= now:
+            token = await self._fetch(request)
+            remaining = parse_time(token.expiration_timestamp) - self._clock()
+            # A board without a real-time clock may have the wrong date. If the remaining time is implausible,
+            # use the requested lifetime.
+            cached = _CachedToken(
+                token, now + REFRESH_FRACTION * (remaining if 0 < remaining <= 2 * seconds else seconds)
+            )
+            self._cache = {w: h for w, h in self._cache.items() if h.until > now} | {request: cached}
+        return cached.token.token, cached.token.expiration_timestamp
 
     def forget(self, uid: str) -> None:
-        """Drop the tokens of a pod that is gone."""
-        self._held = {request: held for request, held in self._held.items() if request.uid != uid}
+        """Drop the cached tokens of a deleted pod."""
+        self._cache = {request: cached for request, cached in self._cache.items() if request.uid != uid}
 
-    async def _ask(self, request: TokenRequest) -> Token:
+    async def _fetch(self, request: TokenRequest) -> Token:
         try:
-            return decode_msgpack(await self._asking(TOKEN_REQUEST, msgspec.msgpack.encode(request)), Token)
+            return decode_msgpack(
+                await self._send_request(TOKEN_REQUEST, msgspec.msgpack.encode(request)), Token
+            )
         except Disconnected as error:
-            raise Disconnected(f"no token for {request.namespace}/{request.name}: {error}") from error
+            raise Disconnected(
+                f"cannot get a token for ServiceAccount {request.namespace}/{request.name}: {error}"
+            ) from error
         except MalformedData as error:
-            raise Disconnected(f"the hub's answer makes no sense: {error}") from error
+            raise Disconnected(
+                f"the server's reply to a ServiceAccount token request is malformed: {error}"
+            ) from error

@@ -1,51 +1,59 @@
-"""Reads containers' logs for users, with bounded concurrency."""
+"""Stream container logs to users, with a limit on concurrent reads."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from pathlib import Path
 
-from edgekube.node.log.reader import BLOCK, LogOptions, LogReader
+from edgekube.node.log.reader import BLOCK_BYTES, LogOptions, LogReader
 
-POLL = 0.2
-"""Seconds between looks at a log that somebody follows."""
+POLL_SECONDS = 0.2
+"""The interval between checks for new output in a followed log."""
 
 
 async def read_log(
     path: Path, options: LogOptions, ended: Callable[[], bool], *, turns: asyncio.Semaphore | None = None
 ) -> AsyncGenerator[tuple[int, bytes], None]:
-    """
-    Yield (channel, bytes) of a log across its rotated files; a followed one until `ended()`.
+    """Yield a container's log as (channel, data) chunks, including its rotated files.
 
-    The files are read in threads, a piece at a time and no faster than the pieces are taken; of those who
-    share `turns` only so many read at once.
+    The files are read in threads, one chunk at a time, and only as fast as the caller consumes them.
+
+    Args:
+        path: The current log file.
+        ended: Returns True when a followed log will receive no more output.
+        turns: A shared semaphore that limits how many logs are read at the same time.
     """
     reader = LogReader(path, options)
     turns = turns or asyncio.Semaphore()
     try:
         seeking = reader.seek()
-        sought = False
-        while not sought:
+        positioned = False
+        while not positioned:
             async with turns:
-                sought = await asyncio.to_thread(next, seeking, None) is None
+                positioned = await asyncio.to_thread(next, seeking, None) is None
         while True:
-            over = ended() or not options.follow
+            finished = ended() or not options.follow
             output: Sequence[tuple[int, bytes]] = ()
-            if over or reader.has_grown():
+            if finished or reader.has_grown():
                 async with turns:
                     output = await asyncio.to_thread(reader.read)
-            for piece in output:
-                yield piece
+            for chunk in output:
+                yield chunk
             if not output:
-                if over or reader.full:
+                if finished or reader.full:
                     return
-                await asyncio.sleep(POLL)
+                await asyncio.sleep(POLL_SECONDS)
     finally:
         reader.close()
 
 
 def tail_text(path: Path, *, lines: int, limit: int) -> str:
-    """Return the end of a log as text: at most `lines` lines and `limit` bytes, of the last blocks of the file."""
-    reader = LogReader(path, LogOptions(tail_lines=lines), reach=BLOCK)
+    """Return the end of a log as text, reading only the last blocks of the file.
+
+    Args:
+        lines: The maximum number of lines.
+        limit: The maximum number of bytes.
+    """
+    reader = LogReader(path, LogOptions(tail_lines=lines), reach=BLOCK_BYTES)
     try:
         for _ in reader.seek():
             pass

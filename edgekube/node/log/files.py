@@ -1,4 +1,8 @@
-"""Log files on disk: `<attempt>.log`, and what rotation put aside: `<attempt>.log.<time>`, oldest first by name."""
+"""List, rotate and remove container log files.
+
+The current file is `<attempt>.log`. Rotated files are named `<attempt>.log.<time>`, so they sort from oldest
+to newest.
+"""
 
 import asyncio
 import contextlib
@@ -12,29 +16,29 @@ from edgekube.runtime.base import ContainerInfo, ContainerPhase, ContainerRuntim
 
 log = logging.getLogger(__name__)
 
-LARGE = 64 << 20
-"""Bytes."""
+LARGE_LOG_BYTES = 64 << 20
+"""The total size above which files are deleted in a thread."""
 
 
 def generations(path: Path) -> list[Path]:
-    """Return a log's files that exist, oldest first, the live one last."""
+    """Return the existing files of a log, from the oldest rotated file to the current file."""
     rotated = sorted(path.parent.glob(f"{path.name}.*")) if path.parent.is_dir() else []
     return [*rotated, *((path,) if path.exists() else ())]
 
 
-def logged(folder: Path) -> list[int]:
-    """Return the attempts of a container that have logs in its folder, oldest first."""
+def logged_attempts(folder: Path) -> list[int]:
+    """Return the attempt numbers that have a log in a container's log directory, oldest first."""
     return sorted(int(path.stem) for path in folder.glob("*.log") if path.stem.isdecimal())
 
 
 async def remove_logs(path: Path) -> None:
-    """Remove a log and what was rotated away from it."""
+    """Remove a log file and its rotated files."""
     await _remove(generations(path))
 
 
 async def _remove(files: Sequence[Path]) -> None:
-    """Remove files, in a thread if they are so large that flash needs long to give them back."""
-    if sum(map(size_of, files)) > LARGE:
+    """Remove files. Large files are removed in a thread, because flash storage is slow to free them."""
+    if sum(map(size_of, files)) > LARGE_LOG_BYTES:
         await asyncio.to_thread(_unlink, files)
     else:
         _unlink(files)
@@ -46,7 +50,10 @@ def _unlink(files: Iterable[Path]) -> None:
 
 
 class Rotation:
-    """Renames logs over `max_bytes`, keeping `max_files` in all (kubelet's containerLogMaxSize and -MaxFiles)."""
+    """Rotates logs that exceed `max_bytes`, and keeps at most `max_files` files per log.
+
+    The limits correspond to the kubelet's containerLogMaxSize and containerLogMaxFiles.
+    """
 
     def __init__(
         self,
@@ -73,31 +80,31 @@ class Rotation:
 
     async def _rotate(self, container: ContainerInfo, path: Path, now: float) -> None:
         stamp = datetime.fromtimestamp(now, UTC).strftime("%Y%m%d-%H%M%S.%f")
-        aside = path.with_name(f"{path.name}.{stamp}")
-        _rename(path, aside)
+        rotated = path.with_name(f"{path.name}.{stamp}")
+        _rename(path, rotated)
         try:
             await self._sessions.reopen_log(container.id)
         except ContainerRuntimeError:
-            # The writer still has the old file open: give it its name back rather than lose lines.
-            _rename_back(aside, path)
+            # The writer still has the old file open. Restore its name so that no lines are lost.
+            _rename_back(rotated, path)
             raise
         if oldest := generations(path)[: -self._max_files]:
             await _remove(oldest)
             self._dropped(container)
 
 
-def _rename(path: Path, aside: Path) -> None:
-    path.rename(aside)
+def _rename(path: Path, rotated: Path) -> None:
+    path.rename(rotated)
 
 
-def _rename_back(aside: Path, path: Path) -> None:
+def _rename_back(rotated: Path, path: Path) -> None:
     with contextlib.suppress(OSError):
         if not path.exists():
-            aside.rename(path)
+            rotated.rename(path)
 
 
 def size_of(path: Path) -> int:
-    """Return a file's size in bytes; 0 when it is not there."""
+    """Return a file's size in bytes, or 0 if it does not exist."""
     try:
         return path.stat().st_size
     except OSError:

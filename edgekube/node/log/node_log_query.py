@@ -1,4 +1,4 @@
-"""Node log queries: parsing and validation (kubelet_server_journal.go)."""
+"""Parse and validate node log queries, like the kubelet's kubelet_server_journal.go."""
 
 import re
 from collections.abc import Sequence
@@ -9,14 +9,14 @@ from urllib.parse import parse_qs
 from edgekube.lib.clock import parse_datetime
 from edgekube.lib.errors import EdgekubeError
 
-MOST_LINES = 100_000
-MOST_SERVICES = 4
-LONGEST_NAME = 256
+MAX_LINES = 100_000
+MAX_SERVICES = 4
+MAX_NAME_LENGTH = 256
 _UNSAFE = re.compile(r"[^a-zA-Z\-_0-9@]")
 
 
-class Refused(EdgekubeError):
-    """A query that is not answered; `code` is the HTTP status."""
+class InvalidLogQuery(EdgekubeError):
+    """A node log query is invalid. `code` is the HTTP status to respond with."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
@@ -25,7 +25,7 @@ class Refused(EdgekubeError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogQuery:
-    """Services, or one file; the rest narrows what the journal tells."""
+    """A query for the logs of some services or for one file. The other fields filter the journal."""
 
     services: Sequence[str] = ()
     files: Sequence[str] = ()
@@ -36,26 +36,30 @@ class LogQuery:
     pattern: str = ""
 
     @property
-    def narrowed(self) -> bool:
-        """Whether there are options that only the journal knows."""
+    def has_filters(self) -> bool:
+        """Whether the query has filters, which work only with the journal."""
         return bool(self.pattern) or any(
             value is not None for value in (self.since, self.until, self.tail, self.boot)
         )
 
     def check(self, path: str) -> None:
-        """Raise Refused with all that is wrong; `path` is asked for besides."""
-        if path:
-            raise Refused(406, "path not allowed in query mode")
-        found = list(self._mistakes())
-        if found:
-            raise Refused(406, found[0] if len(found) == 1 else f"[{', '.join(found)}]")
+        """Validate the query together with the request's URL path, which must be empty.
 
-    def _mistakes(self) -> Sequence[str]:
+        Raises:
+            InvalidLogQuery: The query is invalid. The message lists all problems.
+        """
+        if path:
+            raise InvalidLogQuery(406, "path not allowed in query mode")
+        errors = list(self._validation_errors())
+        if errors:
+            raise InvalidLogQuery(406, errors[0] if len(errors) == 1 else f"[{', '.join(errors)}]")
+
+    def _validation_errors(self) -> Sequence[str]:
         files = list(self.files)
         services = list(self.services)
-        rows = (
+        checks = (
             *(
-                (len(name) > LONGEST_NAME, f"query: Invalid value: {name!r}: length must be less than 100")
+                (len(name) > MAX_NAME_LENGTH, f"query: Invalid value: {name!r}: length must be less than 100")
                 for name in services
             ),
             *(
@@ -66,73 +70,77 @@ class LogQuery:
                 for name in services
             ),
             (
-                len(services) > MOST_SERVICES,
-                f"query: Too many: {len(services)}: must have at most {MOST_SERVICES} items",
+                len(services) > MAX_SERVICES,
+                f"query: Too many: {len(services)}: must have at most {MAX_SERVICES} items",
             ),
             (not files and not services, "query: Required value: cannot be empty with options"),
             (bool(files and services), "query: Invalid value: cannot specify a file and service"),
             (len(files) > 1, "query: Invalid value: cannot specify more than one file"),
-            (len(files) == 1 and self.narrowed, "query: Invalid value: cannot specify file with options"),
+            (len(files) == 1 and self.has_filters, "query: Invalid value: cannot specify file with options"),
             (
                 bool(self.since and self.until and self.since > self.until),
                 "untilTime: Invalid value: must be after `sinceTime`",
             ),
             (bool(self.boot and self.boot > 0), f"boot: Invalid value: {self.boot}: must be less than 1"),
             (
-                self.tail is not None and not 0 <= self.tail <= MOST_LINES,
-                f"tailLines: Invalid value: {self.tail}: must be between 0 and {MOST_LINES}, inclusive",
+                self.tail is not None and not 0 <= self.tail <= MAX_LINES,
+                f"tailLines: Invalid value: {self.tail}: must be between 0 and {MAX_LINES}, inclusive",
             ),
         )
-        return [text for wrong, text in rows if wrong]
+        return [text for failed, text in checks if failed]
 
     def journal(self, services: Sequence[str]) -> list[str]:
-        """Return journalctl's arguments."""
-        found = ["--utc", "--no-pager", "--output=short-precise"]
-        for name, moment in (("since", self.since), ("until", self.until)):
-            if moment is not None:
-                found.append(f"--{name}={moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC")
+        """Return the journalctl arguments that run this query for the given services."""
+        arguments = ["--utc", "--no-pager", "--output=short-precise"]
+        for name, timestamp in (("since", self.since), ("until", self.until)):
+            if timestamp is not None:
+                arguments.append(f"--{name}={timestamp.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC")
         if self.tail is not None:
-            found += ["--pager-end", f"--lines={self.tail}"]
-        found += [f"--unit={name}" for name in services]
+            arguments += ["--pager-end", f"--lines={self.tail}"]
+        arguments += [f"--unit={name}" for name in services]
         if self.pattern:
-            found += [f"--grep={self.pattern}", "--case-sensitive=false"]
-        return [*found, "--boot", str(self.boot or 0)] if self.boot is not None else found
+            arguments += [f"--grep={self.pattern}", "--case-sensitive=false"]
+        return [*arguments, "--boot", str(self.boot or 0)] if self.boot is not None else arguments
 
 
 def parse_query(text: str) -> LogQuery | None:
-    """Return what is asked; None for nothing. Raises Refused for what cannot be read."""
-    given = parse_qs(text, keep_blank_values=True)
-    asked = given.get("query", [])
-    files = [name for name in asked if "/" in name or "\\" in name]
-    services = [name for name in asked if name.strip() and name not in files]
-    if "query" in given and not files and not services:
-        raise Refused(400, f"query: Invalid value: {asked}: query cannot be empty")
+    """Parse a URL query string. Return None if it contains no log query.
+
+    Raises:
+        InvalidLogQuery: A parameter is malformed.
+    """
+    parameters = parse_qs(text, keep_blank_values=True)
+    names = parameters.get("query", [])
+    files = [name for name in names if "/" in name or "\\" in name]
+    services = [name for name in names if name.strip() and name not in files]
+    if "query" in parameters and not files and not services:
+        raise InvalidLogQuery(400, f"query: Invalid value: {names}: query cannot be empty")
     query = LogQuery(
         services=services,
         files=files,
-        since=_moment(given, "sinceTime"),
-        until=_moment(given, "untilTime"),
-        tail=_number(given, "tailLines"),
-        boot=_number(given, "boot"),
-        pattern=given.get("pattern", [""])[0],
+        since=_parse_timestamp(parameters, "sinceTime"),
+        until=_parse_timestamp(parameters, "untilTime"),
+        tail=_number(parameters, "tailLines"),
+        boot=_number(parameters, "boot"),
+        pattern=parameters.get("pattern", [""])[0],
     )
-    return query if asked or query.narrowed else None
+    return query if names or query.has_filters else None
 
 
-def _moment(given: dict[str, list[str]], name: str) -> datetime | None:
-    text = given.get(name, [""])[0]
+def _parse_timestamp(parameters: dict[str, list[str]], name: str) -> datetime | None:
+    text = parameters.get(name, [""])[0]
     if not text:
         return None
     try:
         return parse_datetime(text)
     except ValueError as error:
-        raise Refused(400, f"{name}: Invalid value: {text!r}: invalid time format") from error
+        raise InvalidLogQuery(400, f"{name}: Invalid value: {text!r}: invalid time format") from error
 
 
-def _number(given: dict[str, list[str]], name: str) -> int | None:
-    text = given.get(name, [""])[0]
+def _number(parameters: dict[str, list[str]], name: str) -> int | None:
+    text = parameters.get(name, [""])[0]
     try:
         return int(text) if text else None
     except ValueError as error:
-        why = f'strconv.Atoi: parsing "{text}": invalid syntax'
-        raise Refused(400, f"{name}: Invalid value: {text!r}: {why}") from error
+        reason = f'strconv.Atoi: parsing "{text}": invalid syntax'
+        raise InvalidLogQuery(400, f"{name}: Invalid value: {text!r}: {reason}") from error

@@ -1,7 +1,7 @@
-"""
-Node logs: files below /var/log and the journal of services, at kubelet's `/logs/` (KEP-2258).
+"""Serve the files in /var/log and the systemd journal at the kubelet's `/logs/` endpoint (KEP-2258).
 
-Links that lead out of /var/log are not followed: a pod that may write there must not read the node.
+Symlinks that lead out of /var/log are not followed. Otherwise a pod that can write there could read any file
+on the node.
 """
 
 import asyncio
@@ -17,26 +17,26 @@ from typing import BinaryIO
 from urllib.parse import quote, unquote, urlsplit
 
 from edgekube.lib.filesystem.beneath import open_beneath, open_regular
-from edgekube.node.log.node_log_query import LogQuery, Refused, parse_query
+from edgekube.node.log.node_log_query import InvalidLogQuery, LogQuery, parse_query
 
 ROOT = Path("/var/log")
-BLOCK = 32 * 1024
-PATIENCE = 30.0
-"""Seconds that reading the journal may take."""
+BLOCK_BYTES = 32 * 1024
+JOURNAL_TIMEOUT_SECONDS = 30.0
+"""The time limit for reading the journal."""
 TEXT = "text/plain; charset=utf-8"
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """An HTTP answer: its code, headers, and the body in pieces."""
+class LogResponse:
+    """An HTTP response with a streamed body."""
 
     code: int
     headers: Mapping[str, str]
     body: AsyncIterator[bytes] = field(repr=False)
 
 
-async def answer(url: str, root: Path = ROOT) -> Answer:
-    """Return what is asked for by what comes after `/logs`."""
+async def answer(url: str, root: Path = ROOT) -> LogResponse:
+    """Return the response to a node log request. `url` is the part of the URL after `/logs`."""
     parts = urlsplit(url)
     path = unquote(parts.path).lstrip("/")
     try:
@@ -44,93 +44,99 @@ async def answer(url: str, root: Path = ROOT) -> Answer:
         if query is not None:
             query.check(path)
         if query is not None and query.services:
-            return Answer(200, {"Content-Type": TEXT}, _services(query, root))
-    except Refused as error:
-        return _said(error.code, f"{error}\n")
+            return LogResponse(200, {"Content-Type": TEXT}, _services(query, root))
+    except InvalidLogQuery as error:
+        return _text_response(error.code, f"{error}\n")
     if query is not None:
         path = query.files[0].replace("\\", "/").lstrip("/")
     return await asyncio.to_thread(_file, root, path)
 
 
-async def _pieces(*pieces: bytes) -> AsyncIterator[bytes]:
-    for piece in pieces:
-        yield piece
+async def _chunks(*chunks: bytes) -> AsyncIterator[bytes]:
+    for chunk in chunks:
+        yield chunk
 
 
-def _said(code: int, text: str, kind: str = TEXT, **headers: str) -> Answer:
+def _text_response(code: int, text: str, kind: str = TEXT, **headers: str) -> LogResponse:
     body = text.encode()
-    about = {"Content-Type": kind, "Content-Length": str(len(body)), **headers}
-    return Answer(code, about, _pieces(body))
+    all_headers = {"Content-Type": kind, "Content-Length": str(len(body)), **headers}
+    return LogResponse(code, all_headers, _chunks(body))
 
 
-def _file(root: Path, path: str) -> Answer:
-    """Return a folder's list or a file; what others put there meanwhile leads nowhere else."""
+def _file(root: Path, path: str) -> LogResponse:
+    """Return a directory listing or a file.
+
+    The path cannot escape `root`, even if it is modified concurrently.
+    """
     try:
-        found = open_beneath(root, path)
+        descriptor = open_beneath(root, path)
         try:
-            if stat.S_ISDIR(os.fstat(found).st_mode):
-                return _folder(found, path)
-            file = os.fdopen(open_regular(found), "rb")
+            if stat.S_ISDIR(os.fstat(descriptor).st_mode):
+                return _folder(descriptor, path)
+            file = os.fdopen(open_regular(descriptor), "rb")
         finally:
-            os.close(found)
+            os.close(descriptor)
     except OSError:
-        return _said(404, "404 page not found\n")
+        return _text_response(404, "404 page not found\n")
     kind = "application/octet-stream" if b"\0" in file.read(512) else TEXT
     size = os.fstat(file.fileno()).st_size
-    return Answer(200, {"Content-Type": kind, "Content-Length": str(size)}, _read(file, size))
+    return LogResponse(200, {"Content-Type": kind, "Content-Length": str(size)}, _read(file, size))
 
 
-def _folder(descriptor: int, path: str) -> Answer:
+def _folder(descriptor: int, path: str) -> LogResponse:
     if path and not path.endswith("/"):
-        return _said(301, "", Location=f"{quote(path.rpartition('/')[2])}/")
+        return _text_response(301, "", Location=f"{quote(path.rpartition('/')[2])}/")
     with os.scandir(f"/proc/self/fd/{descriptor}") as entries:
         names = sorted(f"{e.name}/" if e.is_dir(follow_symlinks=False) else e.name for e in entries)
     links = "".join(f'<a href="{quote(name)}">{escape(name, quote=False)}</a>\n' for name in names)
-    return _said(200, f"<!doctype html>\n<pre>\n{links}</pre>\n", "text/html; charset=utf-8")
+    return _text_response(200, f"<!doctype html>\n<pre>\n{links}</pre>\n", "text/html; charset=utf-8")
 
 
 async def _read(file: BinaryIO, size: int) -> AsyncIterator[bytes]:
-    """Yield a file as long as it was when it was asked for, and close it."""
+    """Yield the first `size` bytes of a file in chunks, then close it."""
     with file:
         file.seek(0)
-        while size and (piece := await asyncio.to_thread(file.read, min(BLOCK, size))):
-            size -= len(piece)
-            yield piece
+        while size and (chunk := await asyncio.to_thread(file.read, min(BLOCK_BYTES, size))):
+            size -= len(chunk)
+            yield chunk
 
 
-def _log_of(root: Path, service: str) -> Answer | None:
-    """Return the file that a service logs to; None when there is none."""
-    for place in (service, f"{service}.log", f"{service}/{service}.log"):
-        found = _file(root, place)
-        if found.code == HTTPStatus.OK:
-            return found
+def _log_of(root: Path, service: str) -> LogResponse | None:
+    """Return a response with a service's log file, or None if it has none."""
+    for path in (service, f"{service}.log", f"{service}/{service}.log"):
+        response = _file(root, path)
+        if response.code == HTTPStatus.OK:
+            return response
     return None
 
 
 async def _services(query: LogQuery, root: Path) -> AsyncIterator[bytes]:
-    known = b"".join([piece async for piece in _journal(["--field", "_SYSTEMD_UNIT"])]).decode(
+    units = b"".join([chunk async for chunk in _journal(["--field", "_SYSTEMD_UNIT"])]).decode(
         errors="replace"
     )
-    own = [name for name in query.services if name in known]
-    others = [name for name in query.services if name not in known]
-    if own:
-        async for piece in _journal(query.journal(own)):
-            yield piece
-    if others and query.narrowed:
+    in_journal = [name for name in query.services if name in units]
+    others = [name for name in query.services if name not in units]
+    if in_journal:
+        async for chunk in _journal(query.journal(in_journal)):
+            yield chunk
+    if others and query.has_filters:
         names = " ".join(others)
-        yield f"\noptions present and query resolved to log files for [{names}]\ntry without specifying options\n".encode()
+        yield (
+            f"\noptions present and query resolved to log files for [{names}]\n"
+            "try without specifying options\n"
+        ).encode()
         return
     for name in others:
-        found = await asyncio.to_thread(_log_of, root, name)
-        if found is None:
+        response = await asyncio.to_thread(_log_of, root, name)
+        if response is None:
             yield f"\nlog not found for {name}\n".encode()
             continue
-        async for piece in found.body:
-            yield piece
+        async for chunk in response.body:
+            yield chunk
 
 
 async def _journal(arguments: Sequence[str]) -> AsyncIterator[bytes]:
-    """Yield what journalctl says; nothing where there is none."""
+    """Yield the output of journalctl, or nothing if it is not installed."""
     try:
         process = await asyncio.create_subprocess_exec(
             "journalctl",
@@ -143,9 +149,9 @@ async def _journal(arguments: Sequence[str]) -> AsyncIterator[bytes]:
         return
     assert process.stdout is not None
     try:
-        async with asyncio.timeout(PATIENCE):
-            while piece := await process.stdout.read(BLOCK):
-                yield piece
+        async with asyncio.timeout(JOURNAL_TIMEOUT_SECONDS):
+            while chunk := await process.stdout.read(BLOCK_BYTES):
+                yield chunk
     except TimeoutError:
         yield b"\nerror: the journal took too long\n"
     finally:

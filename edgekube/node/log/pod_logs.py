@@ -1,8 +1,7 @@
-"""
-Logs where collectors look for them (Kubernetes docs, "Logging Architecture").
+"""Store pod logs where log collectors expect them (Kubernetes documentation, "Logging Architecture").
 
-The files are in /var/log/pods/<namespace>_<pod>_<uid>/<container>/, for a collector mounts nothing but /var/log; the
-pod's own folder, which has its Secrets, only has links to there. So has /var/log/containers.
+The files are in /var/log/pods/<namespace>_<pod>_<uid>/<container>/, because a collector mounts only /var/log.
+The pod's own directory, which contains its Secrets, and /var/log/containers have symlinks to these files.
 """
 
 import logging
@@ -18,17 +17,30 @@ LINKS = "containers"
 
 
 def make_log_folder(logs: Path | None, folder: PodFolder, container: str) -> None:
-    """Make the folder for a container's logs below `logs`; with None in the pod's folder. Raises OSError."""
-    own = folder.root / container
+    """Create the directory for a container's logs.
+
+    Args:
+        logs: The root directory of pod logs, or None to store the logs in the pod's directory.
+        container: The name of the container.
+
+    Raises:
+        OSError: The directory cannot be created.
+    """
+    log_dir = folder.root / container
     folder.root.mkdir(parents=True, exist_ok=True)
-    if logs is not None and not own.is_symlink() and not own.exists():
-        own.symlink_to(logs / folder.root.name / container)
-    # Anew each time: on many boards /var/log is in memory.
-    own.resolve().mkdir(parents=True, exist_ok=True)
+    if logs is not None and not log_dir.is_symlink() and not log_dir.exists():
+        log_dir.symlink_to(logs / folder.root.name / container)
+    # Create it every time, because many boards keep /var/log in memory.
+    log_dir.resolve().mkdir(parents=True, exist_ok=True)
 
 
 def link_container_log(logs: Path, pod: core_v1.Pod, *, container_id: str, file: Path) -> None:
-    """Make `<pod>_<namespace>_<container>-<id>.log`, from which collectors tell whose log `file` is."""
+    """Create the symlink `<pod>_<namespace>_<container>-<id>.log`, which log collectors parse.
+
+    Args:
+        logs: The root directory of pod logs. The symlink is created in its sibling `containers`.
+        file: The container's log file.
+    """
     name = f"{pod.metadata.name}_{pod.metadata.namespace}_{file.parent.name}-{container_id}"
     link = logs.with_name(LINKS) / f"{name[: MAX_FILE_NAME - len('.log')]}.log"
     target = logs.joinpath(*file.parts[-3:])
@@ -43,12 +55,16 @@ def link_container_log(logs: Path, pod: core_v1.Pod, *, container_id: str, file:
 
 
 def remove_pod_logs(logs: Path, folder: PodFolder) -> None:
-    """Remove a pod's logs and the links to them; blocking. Raises OSError."""
-    own = logs / folder.root.name
-    for link in _links_into(logs, own):
+    """Remove a pod's logs and the symlinks to them. This call blocks.
+
+    Raises:
+        OSError: A file cannot be removed.
+    """
+    log_dir = logs / folder.root.name
+    for link in _links_into(logs, log_dir):
         link.unlink(missing_ok=True)
-    if own.is_dir() and not own.is_symlink():
-        remove_tree(own)
+    if log_dir.is_dir() and not log_dir.is_symlink():
+        remove_tree(log_dir)
 
 
 def _links_into(logs: Path, folder: Path) -> list[Path]:

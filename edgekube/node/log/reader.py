@@ -1,7 +1,8 @@
-"""
-Logs in CRI format, read from near their end: `<RFC 3339 time> stdout|stderr P|F <text>`; P lines are parts of a longer one.
+"""Read container logs in the CRI format.
 
-A log may have gigabytes, and lines of any length: it is looked at in blocks, backwards from its end.
+Each record is `<RFC 3339 time> stdout|stderr P|F <text>`, where P marks part of a longer line. A log can have
+gigabytes of data and lines of any length, so the starting point is found by reading blocks backward from the
+end.
 """
 
 import os
@@ -14,16 +15,16 @@ from edgekube.lib.clock import parse_time
 from edgekube.node.log.files import generations
 from edgekube.transport.base import STDERR, STDOUT
 
-BLOCK = 64 << 10
-"""Bytes read at once."""
-LONGEST = 1 << 20
-"""Bytes after which a line without an end counts as one."""
-LOOKS = 5
-"""Attempts at opening a log's files between two rotations."""
+BLOCK_BYTES = 64 << 10
+"""The size of each read."""
+MAX_LINE_BYTES = 1 << 20
+"""The length at which an unterminated line is treated as complete."""
+OPEN_ATTEMPTS = 5
+"""The number of attempts to open all files of a log without a rotation in between."""
 
 
 class LogLine(NamedTuple):
-    """One piece of a log; `text` ends with a newline unless it is a part."""
+    """One record of a log. `text` ends with a newline unless the record is partial."""
 
     time: bytes
     channel: int
@@ -33,7 +34,7 @@ class LogLine(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogOptions:
-    """What to read, as PodLogOptions says; `since` in seconds since the epoch."""
+    """The options for reading a log, as in PodLogOptions. `since` is in seconds since the epoch."""
 
     follow: bool = False
     timestamps: bool = False
@@ -41,11 +42,14 @@ class LogOptions:
     since: float = 0.0
     limit_bytes: int | None = None
     merged: bool = False
-    """Both channels as stdout: a program that writes to them in turn would make a piece of every line."""
+    """Whether to report both channels as stdout.
+
+    Otherwise a program that alternates between them produces one chunk per line.
+    """
 
 
 def parse_line(raw: bytes) -> LogLine | None:
-    """Return what a line of the file says; None for what is no CRI line."""
+    """Parse a line of a log file. Return None if it is not in the CRI format."""
     parts = raw.split(b" ", 3)
     if len(parts) == 3:
         parts = [*parts[:2], parts[2].rstrip(b"\n"), b"\n"]
@@ -57,27 +61,34 @@ def parse_line(raw: bytes) -> LogLine | None:
 
 
 class LogReader:
-    """Reads a log in pieces, over rotations; all methods block. First `seek` to its end, then `read`."""
+    """Reads a log in chunks, across rotated files. All methods block.
+
+    Exhaust the iterator from `seek` first, then call `read` repeatedly.
+    """
 
     def __init__(self, path: Path, options: LogOptions, *, reach: int = 0) -> None:
-        """`reach`: begin at most about so many bytes before the end; 0: anywhere."""
+        """Create a reader for the log whose current file is `path`.
+
+        Args:
+            reach: The approximate maximum number of bytes to search back from the end. Zero means no limit.
+        """
         self._path = path
         self._options = options
         self._reach = reach
         self._file: BinaryIO | None = None
         self._inode = self._offset = 0
         self._end = (0, 0)
-        """Inode and size of the newest file when reading began: without `follow` nothing later is read."""
-        self._left = options.limit_bytes
-        self._joining: dict[int, bool] = {}
+        """The inode and size of the newest file when reading began. Without `follow`, reading stops there."""
+        self._remaining_bytes = options.limit_bytes
+        self._in_partial_line: dict[int, bool] = {}
 
     @property
     def full(self) -> bool:
-        """Whether `limit_bytes` were read."""
-        return self._left == 0
+        """Whether `limit_bytes` has been reached."""
+        return self._remaining_bytes == 0
 
     def seek(self) -> Iterator[int]:
-        """Go to where reading begins; yields after each block looked at, its offset."""
+        """Move to the first record to read. Yield the offset of each block that was searched."""
         files = _open_all(self._path)
         try:
             if not files:
@@ -94,19 +105,19 @@ class LogReader:
                             start = (number, offset + found)
                             break
                         yield offset
-                    if search.over:
+                    if search.done:
                         break
-            self._turn_to(files.pop(start[0]), start[1])
+            self._switch_to(files.pop(start[0]), start[1])
         finally:
             for file in files:
                 file.close()
 
     def read(self) -> Sequence[tuple[int, bytes]]:
-        """Return what comes next, as (channel, bytes): about a block; nothing when there is no more now."""
+        """Return about one block of output as (channel, data) chunks, or nothing at the current end."""
         while not self.full:
             records = self._records()
             if not records and (newer := self._newer()) is not None:
-                # Whoever wrote to this file has opened the newer one: these are its last records.
+                # The writer has switched to the newer file. Read any last records that it added to this one.
                 records = self._records()
                 if not records:
                     self._open(newer)
@@ -116,19 +127,19 @@ class LogReader:
         return ()
 
     def has_grown(self) -> bool:
-        """Tell whether `read` may find more; costs next to nothing."""
+        """Cheaply check whether `read` may return more output."""
         try:
-            about = self._path.stat()
+            file_stat = self._path.stat()
         except OSError:
             return False
-        return (about.st_ino, about.st_size) != (self._inode, self._offset)
+        return (file_stat.st_ino, file_stat.st_size) != (self._inode, self._offset)
 
     def close(self) -> None:
         """Close the file."""
         if self._file is not None:
             self._file.close()
 
-    def _turn_to(self, file: BinaryIO, offset: int) -> None:
+    def _switch_to(self, file: BinaryIO, offset: int) -> None:
         self.close()
         file.seek(offset)
         self._file = file
@@ -137,83 +148,86 @@ class LogReader:
 
     def _open(self, path: Path) -> None:
         try:
-            self._turn_to(path.open("rb"), 0)
+            self._switch_to(path.open("rb"), 0)
         except FileNotFoundError:
-            # Removed by another rotation: the next look finds what is there now.
+            # Another rotation removed the file. The next call finds the files that exist now.
             return
 
     def _records(self) -> list[bytes]:
-        """Return the next whole records of this file."""
-        found: list[bytes] = []
+        """Return the next complete records of the open file."""
+        records: list[bytes] = []
         size = 0
-        limit = BLOCK
+        limit = BLOCK_BYTES
         if not self._options.follow and self._inode == self._end[0]:
-            limit = min(BLOCK, self._end[1] - self._offset)
+            limit = min(BLOCK_BYTES, self._end[1] - self._offset)
         while self._file is not None and size < limit:
-            raw = self._file.readline(LONGEST)
-            if not raw.endswith(b"\n") and len(raw) < LONGEST:
+            raw = self._file.readline(MAX_LINE_BYTES)
+            if not raw.endswith(b"\n") and len(raw) < MAX_LINE_BYTES:
                 self._file.seek(self._offset + size)
                 break
             size += len(raw)
-            found.append(raw if raw.endswith(b"\n") else raw + b"\n")
+            records.append(raw if raw.endswith(b"\n") else raw + b"\n")
         self._offset += size
-        return found
+        return records
 
     def _newer(self) -> Path | None:
-        """Return the file that follows this one; None while there is none, or none that is asked for."""
+        """Return the next newer file, or None if there is none or it is outside the requested range."""
         files = {_inode(path): path for path in generations(self._path)}
         inodes = list(files)
         if not self._options.follow and (self._inode == self._end[0] or self._end[0] not in inodes):
             return None
-        # If this one was removed, what is left is all newer.
+        # If the open file was removed, all remaining files are newer.
         later = inodes[inodes.index(self._inode) + 1 :] if self._inode in inodes else inodes
         return files[later[0]] if later else None
 
     def _output(self, records: Sequence[bytes]) -> list[tuple[int, bytes]]:
-        pieces: list[tuple[int, list[bytes]]] = []
+        chunks: list[tuple[int, list[bytes]]] = []
         for raw in records:
             line = parse_line(raw)
             if line is None or _is_older(line, self._options.since):
                 continue
-            # A part's timestamp is shown once, at the beginning of the whole line.
-            shown = self._options.timestamps and not self._joining.get(line.channel)
-            self._joining[line.channel] = line.partial
-            data = line.time + b" " + line.text if shown else line.text
-            if self._left is not None:
-                data = data[: self._left]
-                self._left -= len(data)
+            # A line that consists of partial records gets only one timestamp, at its beginning.
+            add_timestamp = self._options.timestamps and not self._in_partial_line.get(line.channel)
+            self._in_partial_line[line.channel] = line.partial
+            data = line.time + b" " + line.text if add_timestamp else line.text
+            if self._remaining_bytes is not None:
+                data = data[: self._remaining_bytes]
+                self._remaining_bytes -= len(data)
             channel = STDOUT if self._options.merged else line.channel
-            if not pieces or pieces[-1][0] != channel:
-                pieces.append((channel, []))
-            pieces[-1][1].append(data)
-        return [(channel, data) for channel, parts in pieces if (data := b"".join(parts))]
+            if not chunks or chunks[-1][0] != channel:
+                chunks.append((channel, []))
+            chunks[-1][1].append(data)
+        return [(channel, data) for channel, parts in chunks if (data := b"".join(parts))]
 
 
 class _Search:
-    """Looks for where to begin, in blocks that come from the end of a log."""
+    """Finds the first record to read, given the blocks of a log in reverse order."""
 
     def __init__(self, options: LogOptions, reach: int) -> None:
         self._since = options.since
         self._reach = reach
         self._lines = options.tail_lines
         self._seen = self._line = 0
-        """Bytes seen, and those of the line that is being looked at."""
-        self.over = False
+        """The number of bytes searched in total, and in the current line."""
+        self.done = False
 
     def start_in(self, data: bytes) -> int | None:
-        """Return the offset in `data`, which are whole records, at which to begin; None: further back."""
-        found = self._first_wanted(data) if self._lines is not None else None
+        """Return the offset in `data` at which to start reading, or None to search further back.
+
+        `data` must consist of complete records.
+        """
+        found = self._find_tail_start(data) if self._lines is not None else None
         self._seen += len(data)
         if found is None and self._is_far_enough(data):
             found = 0
-        self.over = found is not None
+        self.done = found is not None
         return found
 
-    def _first_wanted(self, data: bytes) -> int | None:
+    def _find_tail_start(self, data: bytes) -> int | None:
         end = data.rfind(b"\n") + 1
         while end:
             begin = data.rfind(b"\n", 0, end - 1) + 1
-            if not self._line or self._line > LONGEST or _ends_line(data[begin:end]):
+            if not self._line or self._line > MAX_LINE_BYTES or _ends_line(data[begin:end]):
                 if not self._lines:
                     return end
                 self._lines -= 1
@@ -230,37 +244,37 @@ class _Search:
 
 
 def _blocks_before_end(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
-    """Yield (offset, whole records) from the end of a file to its beginning."""
+    """Yield (offset, complete records) for each block of a file, from the last to the first."""
     end = file.seek(0, os.SEEK_END)
     rest = b""
     while end:
-        start = max(0, end - BLOCK)
+        start = max(0, end - BLOCK_BYTES)
         file.seek(start)
         data = file.read(end - start) + rest
-        # What begins before this block comes with the next one.
+        # A record that begins before this block is yielded with the next block.
         cut = data.find(b"\n") + 1 if start else 0
         if cut or not start:
             rest = data[:cut]
             yield start + cut, data[cut:]
         else:
-            rest = data if len(data) < LONGEST else b""
+            rest = data if len(data) < MAX_LINE_BYTES else b""
             yield start, b""
         end = start
 
 
 def _open_all(path: Path) -> list[BinaryIO]:
-    """Open a log's files, oldest first, as they were at one moment."""
-    for left in reversed(range(LOOKS)):
-        files = [file for each in generations(path) if (file := _opened(each)) is not None]
+    """Open a consistent snapshot of a log's files, oldest first."""
+    for retries_left in reversed(range(OPEN_ATTEMPTS)):
+        files = [file for each in generations(path) if (file := _open_if_exists(each)) is not None]
         opened = [os.fstat(file.fileno()).st_ino for file in files]
-        if not left or opened == [_inode(each) for each in generations(path)]:
+        if not retries_left or opened == [_inode(each) for each in generations(path)]:
             return files
         for file in files:
             file.close()
     return []
 
 
-def _opened(path: Path) -> BinaryIO | None:
+def _open_if_exists(path: Path) -> BinaryIO | None:
     try:
         return path.open("rb")
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Joins link and kubelet for the time without a server: backlog, and CronJobs on the nodes that have some."""
+"""Composes the features that keep a node working while it is offline: the backlog and pinned CronJobs."""
 
 import asyncio
 from collections.abc import Mapping
@@ -39,7 +39,7 @@ class Autonomy:
         self._runs = self._load_runs() if self._runs_file.exists() else None
 
     def offline_run(self, pod: core_v1.Pod) -> core_v1.Pod | None:
-        """Return the pod that did the work of a Job's pod while the node was offline, or None if there is none."""
+        """Return the pod that did the work of a Job's pod while the node was offline, if any."""
         return None if self._runs is None else self._runs.run_shown_by(pod)
 
     async def run(self, workers: Mapping[str, PodWorker], budget: BudgetMeter) -> None:
@@ -52,11 +52,11 @@ class Autonomy:
         async with asyncio.TaskGroup() as group:
             group.create_task(keep_running(partial(self.backlog.run, budget), "backlog"), name="backlog")
             if self._runs is None:
-                wanted = asyncio.Event()
-                self._link.cache.cron_pods.subscribe(lambda _old, _new: wanted.set())
-                await wanted.wait()
+                has_cron_pods = asyncio.Event()
+                self._link.cache.cron_pods.subscribe(lambda _old, _new: has_cron_pods.set())
+                await has_cron_pods.wait()
                 self._runs = self._load_runs()
-            from edgekube.node.offline.cron_jobs import OfflineCronJobs  # noqa: PLC0415 - see the class
+            from edgekube.node.offline.cron_jobs import OfflineCronJobs  # noqa: PLC0415 - imported on first use
 
             cron_jobs = OfflineCronJobs(
                 self._runs,
@@ -69,7 +69,7 @@ class Autonomy:
             await keep_running(cron_jobs.run, "cron-jobs")
 
     def _load_runs(self) -> "OfflineRuns":
-        from edgekube.node.offline.cron_jobs import OfflineRuns  # noqa: PLC0415 - see the class
+        from edgekube.node.offline.cron_jobs import OfflineRuns  # noqa: PLC0415 - imported on first use
 
         cache = self._link.cache
         return OfflineRuns(self._runs_file, pods=cache.pods, templates=cache.cron_pods, clock=self._clock)

@@ -1,7 +1,8 @@
-"""
-Store and forward: events and statistics of the time without a server are kept on disk, and sent when it is back.
+"""Stores events and metrics on disk while the node is offline, and sends them when it reconnects.
 
-The file exists only meanwhile. It is written less often the longer that lasts; an event marks what a power cut took.
+The file exists only until its contents have been delivered. The longer the outage lasts, the less often the
+file is written, which spares the SD card. If a power cut may have lost records, the agent reports that in an
+event.
 """
 
 import asyncio
@@ -30,16 +31,19 @@ from edgekube.transport.wire import HISTORY_REQUEST, EventReport, PastUsage
 log = logging.getLogger(__name__)
 
 SAMPLE_SECONDS = 300
-SAMPLES = 288
-"""As the server's history: a day."""
-LOOK_SECONDS = 15.0
-SAVE_SECONDS = 900.0
+"""The interval between usage samples while the node is offline."""
+MAX_SAMPLES = 288
+"""The maximum number of stored samples. They cover one day, like the server's history."""
+CHECK_SECONDS = 15.0
+"""The interval at which the backlog is checked, which is also the shortest time between two writes."""
+MAX_SAVE_SECONDS = 900.0
+"""The longest time between two writes while new events occur."""
 IDLE_SAVE_SECONDS = 3600.0
-"""Between two writes: at first, in the end, and without new events or over budget."""
+"""The time between two writes if there are no new events, or if the node is over its budget."""
 
 
 class UsageSample(msgspec.Struct, array_like=True, frozen=True):
-    """A reading, and its time by the wall clock and by the monotonic clock of a boot."""
+    """A resource usage sample, with its Unix time and its time on the monotonic clock of one boot."""
 
     time: int
     boot_id: str
@@ -48,16 +52,20 @@ class UsageSample(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StoredBacklog(msgspec.Struct, array_like=True, frozen=True):
-    """The file, compressed; `is_whole`: it was written as the agent ended."""
+    """The contents of the backlog file, which is stored compressed."""
 
     time: float = 0.0
-    is_whole: bool = True
+    is_complete: bool = True
+    """Whether the file was written at a clean shutdown of the agent, so that no records are missing."""
     events: list[EventReport] = []
     samples: list[UsageSample] = []
 
 
 class Backlog:
-    """Takes up what the agent before left; make it before the link runs."""
+    """Stores a node's events and usage samples while it is offline, and forwards them later.
+
+    The constructor loads the records of the previous agent, so create this object before the link runs.
+    """
 
     def __init__(
         self, link: NodeLink, *, file: Path, facts: BoardFacts, events: EventRecorder, clock: Clock
@@ -70,56 +78,68 @@ class Backlog:
         self._now = asyncio.get_running_loop().time
         self._stored = self._load()
         self._stored_at = self._now()
-        self._pause = 0.0
-        self._samples = deque(self._stored.samples, SAMPLES)
-        self._sample_due = self._now() + LOOK_SECONDS
+        self._save_interval = 0.0
+        self._samples = deque(self._stored.samples, MAX_SAMPLES)
+        self._sample_due = self._now() + CHECK_SECONDS
         for report in self._stored.events:
             link.events.add(report)
-        if not self._stored.is_whole:
-            since = format_time(self._stored.time) or "the node was cut off"
+        if not self._stored.is_complete:
+            since = format_time(self._stored.time) or "the node went offline"
             self._events.node_event(
                 "RecordsLost",
-                f"Events and statistics since {since} may be missing: the agent ended abruptly",
+                (
+                    f"Events and metrics since {since} may be missing because the agent did not shut "
+                    "down cleanly"
+                ),
                 warning=True,
             )
 
     async def run(self, budget: BudgetMeter) -> None:
-        """Store or forward until canceled. The file is written less often while the node is over `budget`."""
+        """Store records while offline and forward them while online, until canceled.
+
+        The file is written less often while the node is over `budget`.
+        """
         try:
             while True:
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(CHECK_SECONDS)
                 await (
                     self._forward()
                     if self._link.in_sync
                     else self._store(is_over_budget=budget.status.is_over)
                 )
         finally:
-            last = self._snapshot(whole=True)
+            last = self._snapshot(is_complete=True)
             if last.events or last.samples or self._stored.time:
                 self._write(last)
 
     def record_usage(self, node: Mapping[str, Any]) -> None:
-        """Keep a sample of the node's part of a stats summary, if the node is offline and a sample is due."""
+        """Record a usage sample if the node is offline and a sample is due.
+
+        `node` is the "node" section of a kubelet stats summary.
+        """
         now = self._now()
         facts = self._facts
         if self._link.in_sync or now < self._sample_due:
             return
         self._sample_due = now + SAMPLE_SECONDS - 1
-        heat = node["board"]["temperatureCelsius"]
+        temperature = node["board"]["temperatureCelsius"]
         usage = PastUsage(
             0,
             _percent(node["cpu"]["usageNanoCores"] / 1e9, facts.cpus),
             _percent(node["memory"]["workingSetBytes"], facts.memory),
             _percent(node["fs"]["usedBytes"], node["fs"]["capacityBytes"]),
-            None if heat is None else round(heat),
+            None if temperature is None else round(temperature),
         )
         self._samples.append(UsageSample(int(self._clock()), facts.boot_id, int(now), usage))
 
     def record_log_gap(self, info: ContainerInfo) -> None:
-        """Record an event if rotation dropped part of a container's log while the node is offline."""
+        """Record an event if log rotation drops part of a container's log while the node is offline."""
         pod = self._link.cache.pods.get(Key(info.labels[labels.POD_NAMESPACE], info.labels[labels.POD_NAME]))
         if pod is not None and not self._link.in_sync:
-            text = "The oldest part of the log was dropped while the node was cut off; see --container-log-max-size"
+            text = (
+                "The oldest part of the log was dropped while the node was offline; see "
+                "--container-log-max-size"
+            )
             self._events.pod_event(
                 pod, "LogDropped", text, warning=True, container=info.labels[labels.CONTAINER_NAME]
             )
@@ -134,7 +154,7 @@ class Backlog:
             and set(self._stored.events).isdisjoint(self._link.events.unconfirmed())
         ):
             self._stored = StoredBacklog()
-            self._pause = 0.0
+            self._save_interval = 0.0
             await asyncio.to_thread(self._file.unlink, missing_ok=True)
 
     def _age(self, sample: UsageSample) -> int:
@@ -142,18 +162,19 @@ class Backlog:
         return round(self._now() - sample.monotonic if is_this_boot else self._clock() - sample.time)
 
     async def _store(self, *, is_over_budget: bool) -> None:
-        found = self._snapshot(whole=False)
-        # No budget holds the first write back: without a file, nothing would tell of what a power cut took.
-        is_sparing = is_over_budget and not self._stored.is_whole
-        has_news = found.events != self._stored.events and not is_sparing
-        if self._now() - self._stored_at >= (self._pause if has_news else IDLE_SAVE_SECONDS):
-            self._stored = found
+        snapshot = self._snapshot(is_complete=False)
+        # The budget never delays the first write. Without a file, the agent could not report records lost in
+        # a power cut.
+        is_throttled = is_over_budget and not self._stored.is_complete
+        has_new_events = snapshot.events != self._stored.events and not is_throttled
+        if self._now() - self._stored_at >= (self._save_interval if has_new_events else IDLE_SAVE_SECONDS):
+            self._stored = snapshot
             self._stored_at = self._now()
-            self._pause = min(max(2 * self._pause, LOOK_SECONDS), SAVE_SECONDS)
-            await asyncio.to_thread(self._write, found)
+            self._save_interval = min(max(2 * self._save_interval, CHECK_SECONDS), MAX_SAVE_SECONDS)
+            await asyncio.to_thread(self._write, snapshot)
 
-    def _snapshot(self, *, whole: bool) -> StoredBacklog:
-        return StoredBacklog(self._clock(), whole, self._link.events.unconfirmed(), list(self._samples))
+    def _snapshot(self, *, is_complete: bool) -> StoredBacklog:
+        return StoredBacklog(self._clock(), is_complete, self._link.events.unconfirmed(), list(self._samples))
 
     def _write(self, backlog: StoredBacklog) -> None:
         try:
@@ -165,7 +186,7 @@ class Backlog:
         try:
             return decode_msgpack(inflate(self._file.read_bytes(), 2 * MAX_BYTES), StoredBacklog)
         except (OSError, MalformedData) as error:
-            return StoredBacklog(is_whole=isinstance(error, FileNotFoundError))
+            return StoredBacklog(is_complete=isinstance(error, FileNotFoundError))
 
 
 def _percent(part: float, whole: float) -> int:

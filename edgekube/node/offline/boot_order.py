@@ -1,4 +1,8 @@
-"""Start order after a boot: Services, then pods of a higher priority, which are the last to stop at a shutdown."""
+"""Starts a node's pods in order of priority after a reboot.
+
+Pods first wait until Services are set up. Then those with the highest priority start first, which is the
+reverse of the order at shutdown.
+"""
 
 import asyncio
 from collections.abc import Coroutine, Iterable, Sequence
@@ -12,15 +16,25 @@ from edgekube.node.pod.worker import PodWorker
 
 HOLDER = "boot"
 GROUP_SECONDS = 30.0
+"""The longest time that pods wait for those of the next higher priority to become ready."""
 TOTAL_SECONDS = 90.0
-"""How long pods wait for those of one higher priority to be ready, and for all."""
+"""The longest time that any pod waits in total."""
 POLL_SECONDS = 0.2
 
 
 def start_in_order(
     workers: Iterable[PodWorker], containers: ContainerCache, *, boot_id: str, services: asyncio.Event | None
 ) -> Coroutine[Any, Any, None]:
-    """Suspend the pods that a boot interrupted, before their workers run; return what resumes them."""
+    """Suspend the pods that a reboot interrupted, and return a coroutine that resumes them in order.
+
+    Call this function before the pod workers run.
+
+    Args:
+        workers: The workers of all pods on the node.
+        containers: The existing containers. Their labels show in which boot they were created.
+        boot_id: The ID of the current boot.
+        services: Set when Services are ready to use. None means that pods do not wait for Services.
+    """
     groups: dict[int, list[PodWorker]] = {}
     for worker in workers:
         boots = {info.labels.get(BOOT_ID) for info in containers.of_pod(worker.pod.metadata.uid)}
@@ -34,19 +48,19 @@ def start_in_order(
 
 
 async def _resume(groups: Sequence[Sequence[PodWorker]], services: asyncio.Event | None) -> None:
-    """Resume each group when the one before it is ready."""
+    """Resume each priority group when the previous group is ready."""
     now = asyncio.get_running_loop().time
     deadline = now() + TOTAL_SECONDS
-    for before, group in pairwise([(), *groups]):
+    for previous, group in pairwise([(), *groups]):
         with suppress(TimeoutError):
             async with asyncio.timeout_at(min(deadline, now() + GROUP_SECONDS)):
-                if services is not None and not before:
+                if services is not None and not previous:
                     await services.wait()
-                while any(map(_is_starting, before)):  # noqa: ASYNC110 - only at a boot
+                while any(map(_is_starting, previous)):  # noqa: ASYNC110 - runs only during a boot
                     await asyncio.sleep(POLL_SECONDS)
         for worker in group:
             worker.resume(HOLDER)
 
 
 def _is_starting(worker: PodWorker) -> bool:
-    return worker.active and not worker.holds and not (worker.running and worker.ready)
+    return worker.active and not worker.suspensions and not (worker.running and worker.ready)

@@ -1,8 +1,10 @@
-"""
-Runs the CronJobs that are pinned to this node while the server is away.
+"""Runs the CronJobs that are pinned to this node while the server is unreachable.
 
-Its pods go into the cluster cache, so that admission, policies and streams treat them as any other. A run is on the
-disk before it starts. A pod that the server makes for the same time is not run: it shows that run's status and logs.
+The pod of each run is added to the cluster cache, so that admission, network policies and streams treat it
+like any other pod. A run is recorded on disk before it starts.
+
+If the server later creates a pod for the same scheduled time, that pod does not run. It shows the status and
+logs of the offline run instead.
 """
 
 import asyncio
@@ -37,14 +39,18 @@ from edgekube.transport.wire import TIME_REQUEST
 
 log = logging.getLogger(__name__)
 
-LOOK_SECONDS = 5.0
-SERVER_SECONDS = 20.0
-"""How long the server has to show itself: after the agent's start, and after a scheduled time."""
+CHECK_SECONDS = 5.0
+SERVER_WAIT_SECONDS = 20.0
+"""The time that the node waits for the server before it starts a run itself.
+
+The wait applies after the agent starts and after each scheduled time.
+"""
 ORPHAN_SECONDS = 120.0
-"""How long runs outlast their CronJob: a new hub may tell of that late."""
+"""The time that runs are kept after their CronJob has disappeared. A restarted hub may send it late."""
 MAX_ACTIVE = 4
+"""The maximum number of concurrent runs of a CronJob whose concurrency policy is Allow."""
 REPLACED = TerminationReason(reason="Replaced", message="The CronJob's next run is due")
-GIVEN_UP = TerminationReason(
+BACKOFF_LIMIT_EXCEEDED = TerminationReason(
     reason="BackoffLimitExceeded", message="Job has reached the specified backoff limit"
 )
 
@@ -75,7 +81,7 @@ class OfflineRuns:
         pods.subscribe(self._pod_changed)
 
     async def save(self) -> None:
-        """Write the records to the file if they have changed. Raises OSError."""
+        """Write the records to the file if they have changed. Raise OSError if the write fails."""
         if (state := msgspec.json.encode(self.records)) != self._saved:
             await asyncio.to_thread(write_atomic, self._file, state)
             self._saved = state
@@ -85,16 +91,19 @@ class OfflineRuns:
 
     def update_cache(self) -> None:
         """Add the pods of new runs to the cluster cache, and remove the pods of deleted runs."""
-        wanted = {key_of(run.pod): run.pod for run in self._runs()}
+        desired = {key_of(run.pod): run.pod for run in self._runs()}
         for pod in self._pods:
-            if is_offline_run(pod) and key_of(pod) not in wanted:
+            if is_offline_run(pod) and key_of(pod) not in desired:
                 self._pods.delete(key_of(pod))
-        for key, pod in wanted.items():
+        for key, pod in desired.items():
             if self._pods.get(key) is None:
                 self._pods.set(pod)
 
     def run_shown_by(self, pod: core_v1.Pod) -> core_v1.Pod | None:
-        """Return the run that a pod of the server stands for: the first of its Job does, a later one is a retry."""
+        """Return the pod of the offline run that a pod from the server represents, or None.
+
+        Only the first pod of the matching Job represents the run. A later pod of that Job is a retry.
+        """
         uid = pod.metadata.uid
         for run in () if is_offline_run(pod) else self._runs():
             if run.shown_by in {"", uid} and _job_of(run.pod) == _job_of(pod):
@@ -106,7 +115,7 @@ class OfflineRuns:
         for template in self._templates:
             record = self.records.get(template.metadata.uid)
             due = scheduled_time(template, new) if new else None
-            # A Job that a person named may end in any number.
+            # The time is checked, because the name of a manually created Job can end in any number.
             if record and due and record.last < due < self._clock() + 86400:
                 record.last = due
 
@@ -135,21 +144,21 @@ class OfflineCronJobs:
         self._started = self._now()
         self._seen: dict[str, float] = {}
         self._ended: dict[str, float] = {}
-        """When each CronJob was last known, and when a run of it last ended (monotonic)."""
+        """The monotonic time at which a run of each CronJob last ended."""
 
     async def run(self) -> None:
-        """Work until cancelled; raises OSError."""
+        """Start and track runs until canceled. Raise OSError if the records cannot be saved."""
         while True:
             for template in self._link.cache.cron_pods:
                 self._seen[template.metadata.uid] = self._now()
                 record = self._runs.records.setdefault(template.metadata.uid, CronRecord(self._clock()))
-                if self._now() - self._started >= SERVER_SECONDS and not self._is_cordoned():
+                if self._now() - self._started >= SERVER_WAIT_SECONDS and not self._is_cordoned():
                     await self._schedule(template, record)
             for uid, record in tuple(self._runs.records.items()):
-                self._follow(uid, record)
+                self._update_runs(uid, record)
             await self._runs.save()
             self._runs.update_cache()
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(CHECK_SECONDS)
 
     def _is_cordoned(self) -> bool:
         node = self._link.cache.nodes.get(Key("", self._node_name))
@@ -165,16 +174,17 @@ class OfflineCronJobs:
             return
         if due is None or any(run.due == due for run in record.runs):
             self._retry(template, record)
-        elif self._link.connected and now < due + SERVER_SECONDS:
+        elif self._link.connected and now < due + SERVER_WAIT_SECONDS:
             return
         elif await self._link.requests.deliver(TIME_REQUEST):
             record.last = due
-        elif record.last != due and self._make_room(template, spec.concurrency_policy):
+        elif record.last != due and self._apply_concurrency_policy(template, spec.concurrency_policy):
             record.alone_since = record.alone_since if record.is_alone else due
             record.last = due
             record.runs.append(new_run(template, due, now=now))
 
-    def _make_room(self, template: core_v1.Pod, policy: str) -> bool:
+    def _apply_concurrency_policy(self, template: core_v1.Pod, policy: str) -> bool:
+        """Apply the concurrency policy, and return True if another run may start."""
         active = [
             each for each in self._workers.values() if each.active and scheduled_time(template, each.pod)
         ]
@@ -190,58 +200,58 @@ class OfflineCronJobs:
         waited = self._now() - self._ended.get(template.metadata.uid, self._started)
         has_failed = run.pod.status.phase == "Failed" and run.pod.status.reason not in {
             "DeadlineExceeded",
-            GIVEN_UP.reason,
+            BACKOFF_LIMIT_EXCEEDED.reason,
         }
-        pause = min(backoff.FIRST * 2 ** min(run.attempt, 8), backoff.LIMIT)
-        if has_failed and run.attempt < schedule_of(template).backoff_limit and waited >= pause:
+        delay = min(backoff.INITIAL_DELAY_SECONDS * 2 ** min(run.attempt, 8), backoff.MAX_DELAY_SECONDS)
+        if has_failed and run.attempt < schedule_of(template).backoff_limit and waited >= delay:
             record.runs[-1] = new_run(template, run.due, now=self._clock(), attempt=run.attempt + 1)
 
-    def _follow(self, uid: str, record: CronRecord) -> None:
-        """Note how runs have ended, tell it to the server's pods, and drop what is needed no more."""
+    def _update_runs(self, uid: str, record: CronRecord) -> None:
+        """Record the results of runs, report them for the server's pods, and delete obsolete runs."""
         is_orphan = self._now() - self._seen.get(uid, self._started) > ORPHAN_SECONDS
-        gone = [run for run in record.runs if not run.shown_by] if is_orphan else surplus_runs(record)
+        obsolete = [run for run in record.runs if not run.shown_by] if is_orphan else surplus_runs(record)
         for run in record.runs:
             worker = self._workers.get(run.pod.metadata.uid)
             if worker is not None and not run.is_over and self._observe(run, worker):
                 self._ended[uid] = self._now()
             if run.shown_by and not self._report(run, worker):
-                gone.append(run)
-        record.runs = [run for run in record.runs if run not in gone]
+                obsolete.append(run)
+        record.runs = [run for run in record.runs if run not in obsolete]
         if is_orphan and not record.runs:
             del self._runs.records[uid]
             self._seen.pop(uid, None)
             self._ended.pop(uid, None)
 
     def _observe(self, run: OfflineRun, worker: PodWorker) -> bool:
-        """Tell whether a run has just ended."""
-        status = worker.memory.status
+        """Update a run from its pod worker, and return True if the run has just finished."""
+        status = worker.state.status
         if status is None:
             return False
-        if worker.memory.final:
+        if worker.state.final:
             run.pod = msgspec.structs.replace(run.pod, status=status)
             name = str(key_of(run.pod)).rsplit("-", 2)[0]
             self._events.node_event(
                 "OfflineRun",
-                f"CronJob {name} ran without the server: {status.phase}",
+                f"CronJob {name} ran while the server was unreachable: {status.phase}",
                 warning=status.phase == "Failed",
             )
         elif (
             sum(each.restart_count for each in status.container_statuses) > schedule_of(run.pod).backoff_limit
         ):
-            worker.terminate(GIVEN_UP)
+            worker.terminate(BACKOFF_LIMIT_EXCEEDED)
         return run.is_over
 
     def _report(self, run: OfflineRun, worker: PodWorker | None) -> bool:
-        """Report for the server's pod; tell whether that is still there."""
-        shown = next((pod for pod in self._pods if pod.metadata.uid == run.shown_by), None)
-        if shown is None:
+        """Report a run's status for the server's pod that represents it. Return False if that pod is gone."""
+        server_pod = next((pod for pod in self._pods if pod.metadata.uid == run.shown_by), None)
+        if server_pod is None:
             return False
-        status = run.pod.status if run.is_over else worker.memory.status if worker else None
-        if shown.metadata.deletion_timestamp and run.is_over:
-            self._link.reporter.pod_gone(key_of(shown), run.shown_by)
+        status = run.pod.status if run.is_over else worker.state.status if worker else None
+        if server_pod.metadata.deletion_timestamp and run.is_over:
+            self._link.reporter.pod_gone(key_of(server_pod), run.shown_by)
         elif status is not None:
-            self._link.reporter.pod_status(key_of(shown), run.shown_by, status)
-        if shown.metadata.deletion_timestamp and worker is not None:
+            self._link.reporter.pod_status(key_of(server_pod), run.shown_by, status)
+        if server_pod.metadata.deletion_timestamp and worker is not None:
             worker.terminate(TerminationReason(reason="Deleted", message="The pod was deleted"))
         return True
 

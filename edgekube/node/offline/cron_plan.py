@@ -1,4 +1,7 @@
-"""A node's record of a CronJob's runs, and what follows from it. Pure; times are Unix seconds."""
+"""Defines a node's record of offline CronJob runs, and decides when to start and delete runs.
+
+The functions in this module do no I/O. All times are Unix times in seconds.
+"""
 
 from datetime import timedelta, timezone
 from hashlib import blake2b
@@ -12,50 +15,67 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.clock import format_time
 
-KEPT_RUNS = 3
-KEPT_SECONDS = 86400
-"""Finished runs that stay for their logs, and for how long once the server runs the CronJob again."""
-UNNOTICED_SECONDS = 180
-"""For so long the server may not have missed the node, and made Jobs: the runs of that time stay, to answer them."""
+RETAINED_RUNS = 3
+"""The number of finished runs that are kept, so that their logs stay available."""
+RETENTION_SECONDS = 86400
+"""The time that finished runs are kept after the server has resumed running the CronJob."""
+OFFLINE_DETECTION_SECONDS = 180
+"""The time that the server may keep creating Jobs before it detects that the node is offline.
+
+Runs from that period are kept, so that their results can be reported for those Jobs.
+"""
 MAX_CLOCK_SKEW_SECONDS = 3600
 
 
 class OfflineRun(msgspec.Struct):
-    """A pod that the node made for a scheduled time; it has a status once it has ended."""
+    """A pod that the node created by itself for one scheduled time of a CronJob.
+
+    The stored pod has a status only after it has finished.
+    """
 
     due: float
     pod: core_v1.Pod
     attempt: int = 0
     shown_by: str = ""
-    """Uid of the pod that the server made for the same time."""
+    """The UID of the pod that the server created for the same scheduled time, or "" if there is none."""
 
     @property
     def is_over(self) -> bool:
-        """Whether the pod has ended."""
+        """Whether the pod has succeeded or failed."""
         return self.pod.status.phase in TERMINAL_PHASES
 
 
 class CronRecord(msgspec.Struct):
-    """`last`: the last scheduled time that the node or the server took care of."""
+    """A node's record of the runs of one CronJob."""
 
     last: float
+    """The last scheduled time that either the node or the server has handled."""
     alone_since: float = 0.0
-    """The first of the times that the node last took care of in a row."""
+    """The first scheduled time in the latest series of runs that the node started by itself."""
     runs: list[OfflineRun] = []
 
     @property
     def is_alone(self) -> bool:
-        """Whether the last run was the node's own, and the server has not heard of it."""
+        """Whether the node started the last run by itself, and the server has no pod for it."""
         return bool(self.runs) and self.runs[-1].due == self.last and not self.runs[-1].shown_by
 
 
 def schedule_of(template: core_v1.Pod) -> CronSchedule:
-    """Return the schedule that the hub wrote into a pod."""
+    """Return the CronJob schedule that the hub stored in an annotation of the template pod."""
     return msgspec.json.decode(template.metadata.annotations[SCHEDULE_ANNOTATION], type=CronSchedule)
 
 
 def due_time(spec: CronSchedule, last: float, *, now: float) -> float | None:
-    """Return the newest scheduled time after `last` for which it is not too late; raises CronError."""
+    """Return the latest scheduled time for which a run should start, or None if there is none.
+
+    Args:
+        spec: The schedule, including its starting deadline.
+        last: The last scheduled time that was handled. Only later times count.
+        now: The current time.
+
+    Raises:
+        CronError: The schedule is not valid.
+    """
     after = now - 60 if last > now + MAX_CLOCK_SKEW_SECONDS else last
     if spec.starting_deadline_seconds is not None:
         after = max(after, now - spec.starting_deadline_seconds)
@@ -64,14 +84,21 @@ def due_time(spec: CronSchedule, last: float, *, now: float) -> float | None:
 
 
 def scheduled_time(template: core_v1.Pod, pod: core_v1.Pod) -> float | None:
-    """Return the time that a pod of the template's CronJob runs for; None for other pods."""
+    """Return the scheduled time of a pod, or None if it does not belong to the template's CronJob."""
     name, _, minutes = pod.metadata.labels.get(JOB_NAME_LABELS[0], "").rpartition("-")
     is_own = (pod.metadata.namespace, name) == (template.metadata.namespace, template.metadata.name)
     return int(minutes) * 60 if is_own and minutes.isdecimal() else None
 
 
 def new_run(template: core_v1.Pod, due: float, *, now: float, attempt: int = 0) -> OfflineRun:
-    """Return a run; it takes the images that are there."""
+    """Create an offline run from a template pod. It uses images that are already on the node.
+
+    Args:
+        template: The pod that the hub prepared for the CronJob.
+        due: The scheduled time of the run.
+        now: The current time, for the pod's creation timestamp.
+        attempt: The number of earlier attempts for this scheduled time.
+    """
     meta = template.metadata
     spec = template.spec
     job = f"{meta.name}-{int(due // 60)}"
@@ -87,20 +114,24 @@ def new_run(template: core_v1.Pod, due: float, *, now: float, attempt: int = 0) 
         ),
         spec=replace(
             spec,
-            containers=tuple(map(_present, spec.containers)),
-            init_containers=tuple(map(_present, spec.init_containers)),
+            containers=tuple(map(_prefer_local_image, spec.containers)),
+            init_containers=tuple(map(_prefer_local_image, spec.init_containers)),
         ),
     )
     return OfflineRun(due, pod, attempt)
 
 
-def _present(container: core_v1.Container) -> core_v1.Container:
+def _prefer_local_image(container: core_v1.Container) -> core_v1.Container:
     return replace(container, image_pull_policy=container.image_pull_policy.replace("Always", "IfNotPresent"))
 
 
 def surplus_runs(record: CronRecord) -> list[OfflineRun]:
-    """Return the finished runs that need not stay."""
-    over = [run for run in record.runs if run.is_over and not run.shown_by]
-    if not record.is_alone and over and record.last - over[-1].due > KEPT_SECONDS:
-        return over
-    return [run for run in over[:-KEPT_RUNS] if not 0 <= run.due - record.alone_since < UNNOTICED_SECONDS]
+    """Return the finished runs that can be deleted."""
+    finished = [run for run in record.runs if run.is_over and not run.shown_by]
+    if not record.is_alone and finished and record.last - finished[-1].due > RETENTION_SECONDS:
+        return finished
+    return [
+        run
+        for run in finished[:-RETAINED_RUNS]
+        if not 0 <= run.due - record.alone_since < OFFLINE_DETECTION_SECONDS
+    ]

@@ -1,9 +1,11 @@
-"""
-Kills pods whose lease is over, also when the agent is stopped or hangs: `python -IS fence_guard.py FOLDER`.
+"""Kills pods whose lease has expired, even if the agent has stopped or hangs.
 
-Each file of the folder is named by a pod's uid and holds a deadline (CLOCK_MONOTONIC). The guard holds a lock on the
-folder, and ends when no deadline is left to watch. Under systemd it feeds its unit's watchdog, unless a pod survives.
-It imports nothing of edgekube: it is small, and outlives upgrades.
+The guard runs as a separate process, with `python -IS fence_guard.py FOLDER`. Each file in the folder is
+named after a pod's UID and contains a deadline on CLOCK_MONOTONIC. The guard holds a lock on the folder, and
+exits when no deadline is left. Under systemd, it feeds the watchdog of its unit unless a pod cannot be
+killed.
+
+This module imports nothing from edgekube, so that it stays small and keeps running during an upgrade.
 """
 
 import fcntl
@@ -18,37 +20,42 @@ from pathlib import Path
 
 POLL_SECONDS = 1.0
 LINGER_SECONDS = 60.0
-"""How long after its deadline a pod is looked for: the runtime may have been starting a container."""
+"""The time after its deadline during which a pod is still killed.
+
+The runtime may have been starting a container.
+"""
 
 
 def read_deadlines(folder: Path) -> dict[str, float]:
-    """Return the deadlines that still need watching, by uid."""
-    found = {}
+    """Return the deadlines that must still be enforced, by pod UID."""
+    deadlines = {}
     with suppress(OSError):
         for file in folder.iterdir():
             with suppress(OSError, ValueError):
-                found[file.name] = float(file.read_text())
-    return {uid: at for uid, at in found.items() if time.monotonic() < at + LINGER_SECONDS}
+                deadlines[file.name] = float(file.read_text())
+    return {
+        uid: deadline for uid, deadline in deadlines.items() if time.monotonic() < deadline + LINGER_SECONDS
+    }
 
 
 def kill_pod(uid: str, proc: Path = Path("/proc")) -> bool:
-    """
-    Kill the processes in a pod's containers, not their monitors; tell whether they are stuck in the kernel.
+    """Kill the processes in a pod's containers, and return True if they are stuck in the kernel.
 
-    Those that only wait for their turn to exit are not: with a limit of 1m CPU anybody could have the board rebooted.
+    The conmon monitors are not killed. A process that only waits for CPU time to exit does not count as
+    stuck. Otherwise, any user could cause a reboot with a CPU limit of 1m.
     """
     states = set()
-    mark = re.compile(f"/pod{re.escape(uid)}/(?!conmon)".encode())
+    cgroup_pattern = re.compile(f"/pod{re.escape(uid)}/(?!conmon)".encode())
     for process in proc.iterdir():
         with suppress(OSError):
-            if process.name.isdecimal() and mark.search((process / "cgroup").read_bytes()):
+            if process.name.isdecimal() and cgroup_pattern.search((process / "cgroup").read_bytes()):
                 os.kill(int(process.name), signal.SIGKILL)
                 states.add((process / "stat").read_bytes().rpartition(b") ")[2][:1])
     return b"D" in states and b"R" not in states
 
 
 def feed_watchdog() -> None:
-    """Tell systemd that all is well (sd_notify(3))."""
+    """Send a watchdog keep-alive to systemd (sd_notify(3))."""
     if address := os.environ.get("NOTIFY_SOCKET"):
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.sendto(
@@ -57,16 +64,18 @@ def feed_watchdog() -> None:
 
 
 def guard(folder: Path) -> None:
-    """Watch until there is nothing to."""
+    """Enforce the deadlines in the folder until none is left."""
     lock = os.open(folder, os.O_RDONLY)
-    # Looked at again without the lock: the agent starts no other guard while it is held.
+    # Check again after releasing the lock, because the agent does not start another guard while it is held.
     while read_deadlines(folder):
         fcntl.flock(lock, fcntl.LOCK_SH)
         while deadlines := read_deadlines(folder):
             now = time.monotonic()
-            if not [uid for uid, at in deadlines.items() if at <= now and kill_pod(uid)]:
+            if not [uid for uid, deadline in deadlines.items() if deadline <= now and kill_pod(uid)]:
                 feed_watchdog()
-            time.sleep(min([POLL_SECONDS, *(at - now for at in deadlines.values() if at > now)]))
+            time.sleep(
+                min([POLL_SECONDS, *(deadline - now for deadline in deadlines.values() if deadline > now)])
+            )
         fcntl.flock(lock, fcntl.LOCK_UN)
 
 

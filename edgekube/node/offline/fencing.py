@@ -1,8 +1,8 @@
-"""
-Self-fencing of pods with `edgekube.io/when-cut-off: stop`: they run only while the server renews their lease.
+"""Stops pods with `edgekube.io/when-cut-off: stop` when the server no longer renews their lease.
 
-The agent stops them in good order. Behind it stands `fence_guard`, a process that outlives it and kills them; both
-go by the monotonic clock, and by deadlines in files that a boot takes away.
+This is called self-fencing. The agent stops these pods gracefully. As a fallback, the separate `fence_guard`
+process kills them, even if the agent has failed. Both use deadlines on the monotonic clock, which are stored
+in files that disappear at a reboot.
 """
 
 import asyncio
@@ -25,38 +25,52 @@ from edgekube.transport.base import Disconnected
 
 HOLDER = "fence"
 WATCHDOG_SECONDS = 20.0
-"""The end of a lease, a quarter at most, is kept for the watchdogs."""
+"""The time at the end of a lease that is reserved for the watchdogs.
+
+At most a quarter of the lease is reserved.
+"""
 RETRY_SECONDS = 2.0
-MESSAGE = f"The server does not confirm the pod, which has {WHEN_CUT_OFF}: {STOP}"
+LEASE_EXPIRED_MESSAGE = f"The server has not renewed the lease of the pod, which has {WHEN_CUT_OFF}: {STOP}"
 
 
-class FencePorts(NamedTuple):
-    """What fencing needs from outside the kubelet."""
+class FenceDependencies(NamedTuple):
+    """The functions outside the kubelet that pod fencing depends on."""
 
     renew: Callable[[], Awaitable[Collection[str]]]
-    """Returns the uids of the pods that may run; raises Disconnected."""
+    """Renews the leases and returns the UIDs of the pods that may run. It raises Disconnected on failure."""
     start_guard: Callable[[Path], Awaitable[None]]
-    """Makes sure that a guard watches the folder; raises OSError."""
+    """Ensures that a guard process watches the folder. It raises OSError on failure."""
 
 
 class PodFence:
-    """Renews leases, and suspends the pods that have none. The deadline files are in `folder`."""
+    """Renews the leases of fenced pods, and suspends the pods whose lease has expired.
+
+    The deadline of each pod is stored as a file in `folder`.
+    """
 
     def __init__(
-        self, ports: FencePorts, *, folder: Path, containers: ContainerCache, events: EventRecorder
+        self,
+        dependencies: FenceDependencies,
+        *,
+        folder: Path,
+        containers: ContainerCache,
+        events: EventRecorder,
     ) -> None:
-        self._ports = ports
+        self._dependencies = dependencies
         self._folder = folder
         self._containers = containers
         self._events = events
         self._deadlines: dict[PodWorker, float] = {}
-        """When the guard kills each."""
+        """The monotonic time at which the guard kills each pod."""
         self._added = asyncio.Event()
         self._renewed = asyncio.Event()
         self._now = asyncio.get_running_loop().time
 
     def add(self, worker: PodWorker) -> None:
-        """Take up a pod before its worker runs, with the lease that the agent before had."""
+        """Start fencing a pod, and restore its lease from the previous run of the agent.
+
+        Call this method before the pod's worker runs.
+        """
         try:
             self._deadlines[worker] = float(self._file(worker).read_text())
         except (OSError, ValueError):
@@ -67,7 +81,7 @@ class PodFence:
         self._renewed.set()
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Renew and enforce the leases until canceled."""
         await race(self._keep_renewing(), self._keep_enforcing())
 
     async def _keep_renewing(self) -> None:
@@ -83,20 +97,22 @@ class PodFence:
             )
 
     async def _renew(self, workers: list[PodWorker]) -> bool:
-        asked = self._now()
+        requested_at = self._now()
         try:
-            uids = await self._ports.renew()
-            granted = {each: _deadline(each, asked) for each in workers if each.pod.metadata.uid in uids}
+            uids = await self._dependencies.renew()
+            granted = {
+                each: _deadline(each, requested_at) for each in workers if each.pod.metadata.uid in uids
+            }
             for worker, deadline in granted.items():
                 write_unsynced(self._file(worker), str(deadline).encode())
             if granted:
-                await self._ports.start_guard(self._folder)
+                await self._dependencies.start_guard(self._folder)
         except Disconnected:
             return False
         except OSError as error:
             for worker in workers:
                 self._events.pod_event(
-                    worker.pod, "FailedFencing", f"Cannot guard the pod: {error}", warning=True
+                    worker.pod, "FailedFencing", f"Cannot set up fencing for the pod: {error}", warning=True
                 )
             return False
         self._deadlines |= granted
@@ -109,24 +125,27 @@ class PodFence:
             await _wait(self._renewed, [self._enforce(worker) for worker in tuple(self._deadlines)])
 
     def _enforce(self, worker: PodWorker) -> float:
-        """Suspend or resume a pod; return the seconds until the next look."""
+        """Suspend or resume a pod according to its lease. Return the seconds until the next check."""
         pod = worker.pod
         quarter = lease_seconds(worker.pod) / 4
         grace = min(grace_of(pod), quarter)
-        left = self._deadlines[worker] - grace - self._now()
-        if worker.finished or worker.memory.final:
+        remaining = self._deadlines[worker] - grace - self._now()
+        if worker.finished or worker.state.final:
             del self._deadlines[worker]
             self._file(worker).unlink(missing_ok=True)
-        elif left > 0:
+        elif remaining > 0:
             worker.resume(HOLDER)
-            return max(left, 0.01)
-        elif HOLDER not in worker.holds:
+            return max(remaining, 0.01)
+        elif HOLDER not in worker.suspensions:
             if self._containers.of_pod(pod.metadata.uid):
-                self._events.pod_event(pod, "CutOff", MESSAGE, warning=True)
+                self._events.pod_event(pod, "CutOff", LEASE_EXPIRED_MESSAGE, warning=True)
             if worker.running and pod.spec.restart_policy in {"Never", "OnFailure"}:
-                # A program that exits with 0 on SIGTERM has not done its work.
+                # Mark the pod as failed, because a program that exits with 0 on SIGTERM has not finished its
+                # work.
                 worker.terminate(
-                    TerminationReason(reason="CutOff", message=MESSAGE, grace=grace, disrupted=True)
+                    TerminationReason(
+                        reason="CutOff", message=LEASE_EXPIRED_MESSAGE, grace=grace, disrupted=True
+                    )
                 )
             worker.suspend(grace, holder=HOLDER)
         return quarter
@@ -135,9 +154,9 @@ class PodFence:
         return self._folder / worker.pod.metadata.uid
 
 
-def _deadline(worker: PodWorker, asked: float) -> float:
+def _deadline(worker: PodWorker, requested_at: float) -> float:
     seconds = lease_seconds(worker.pod)
-    return asked + seconds - min(WATCHDOG_SECONDS, seconds / 4)
+    return requested_at + seconds - min(WATCHDOG_SECONDS, seconds / 4)
 
 
 async def _wait(event: asyncio.Event, timeouts: Iterable[float]) -> None:

@@ -1,8 +1,8 @@
-"""
-Starts `fence_guard` apart from the agent.
+"""Starts `fence_guard` as a process that is independent of the agent.
 
-Where the agent is a service, the guard is one, too, and systemd reboots the board when it fails. The hardware watchdog
-has one user only, systemd (RuntimeWatchdogSec), and resets the board when that or the kernel hangs.
+If the agent runs as a systemd service, the guard does too, and systemd reboots the board when the guard
+fails. The hardware watchdog supports only one user, which is systemd (RuntimeWatchdogSec). It resets the
+board if systemd or the kernel hangs.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ AS_SERVICE = (
     "--quiet",
     "--collect",
     "--unit=edgekube-fence",
-    "--description=edgekube guard of pods that stop when cut off",
+    "--description=edgekube fencing guard (stops pods that must not run while the node is offline)",
     "--nice=-10",
     "--property=OOMScoreAdjust=-1000",
     "--property=WatchdogSec=15",
@@ -32,25 +32,31 @@ POLL_SECONDS = 0.05
 
 
 def fencing_kind() -> str:
-    """Return the value of the Node's label."""
+    """Return the value of the Node's fencing label, which is "watchdog" or "process"."""
     return "watchdog" if reboot_command() else "process"
 
 
 async def start_guard(folder: Path) -> None:
-    """Return when a guard watches the folder; raises OSError."""
+    """Start a guard for the folder unless one is running, and wait until it is active.
+
+    Raises:
+        OSError: The guard cannot be started.
+    """
     if _is_guarded(folder):
         return
     starter = AS_SERVICE if reboot_command() else AS_PROCESS
     program = (sys.executable, "-IS", Path(__file__).with_name("fence_guard.py"))
-    # As a service, a program that is damaged would reboot the board after every boot.
+    # Test the program first. As a service, a damaged guard would reboot the board after every boot.
     if code := await _run(*program, folder / "nothing-to-guard"):
-        raise OSError(f"the guard exits with code {code}; install edgekube again")
+        raise OSError(f"the fencing guard exited with code {code}; reinstall edgekube")
     code = await _run(*starter, *program, folder)
     for _ in range(0 if code else START_POLLS):
         if _is_guarded(folder):
             return
         await asyncio.sleep(POLL_SECONDS)
-    raise OSError(f"{starter[0]} exited with code {code} and no guard runs; see the agent's log")
+    raise OSError(
+        f"{starter[0]} exited with code {code} and the fencing guard is not running; see the agent's log"
+    )
 
 
 async def _run(*command: str | Path) -> int:

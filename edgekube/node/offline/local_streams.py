@@ -1,4 +1,7 @@
-"""The agent's side of the local API: the node's objects as they are now, restarts, and the kubelet's streams."""
+"""Implements the agent's side of the local API, which works on the node without a server.
+
+It streams the node's current objects, restarts pods, and passes all other streams to the kubelet.
+"""
 
 import asyncio
 from collections.abc import Iterator, Mapping
@@ -22,13 +25,13 @@ from edgekube.transport.base import (
     StreamRequest,
 )
 
-LOOK_SECONDS = 0.5
+REFRESH_SECONDS = 0.5
 POLL_SECONDS = 0.1
 HOLDER = "restart"
 
 
 class LocalStreams:
-    """Serves the streams of the local API's process."""
+    """Serves the streams that the local API process opens to the agent."""
 
     def __init__(
         self,
@@ -45,7 +48,7 @@ class LocalStreams:
         self._cache = link.cache
 
     async def serve(self, request: StreamRequest, stream: Stream) -> None:
-        """Serve one stream; raises StreamClosed with the reason of a refusal."""
+        """Serve one stream. If the request is rejected, raise StreamClosed with the reason."""
         if request.kind == NODE_OBJECTS:
             await self._send_objects(stream)
         elif request.kind == RESTART:
@@ -54,27 +57,27 @@ class LocalStreams:
             await self._kubelet_streams(request, stream)
 
     async def _send_objects(self, stream: Stream) -> None:
-        """Send lines of JSON, each with all objects of the resources in which something changed."""
+        """Send one line of JSON after each change, with all objects of the resources that changed."""
         sent: dict[str, list[object]] = {}
         while True:
-            found: dict[str, list[object]] = {
+            current: dict[str, list[object]] = {
                 "pods": [*self._pods()],
                 "nodes": [*self._node()],
                 "events": [*self._link.events],
                 "services": [*self._cache.services],
                 "endpointslices": [*self._cache.endpoint_slices],
             }
-            if changed := {plural: each for plural, each in found.items() if each != sent.get(plural)}:
+            if changed := {plural: each for plural, each in current.items() if each != sent.get(plural)}:
                 await stream.send(STDOUT, msgspec.json.encode(changed) + b"\n")
-            sent = found
-            await asyncio.sleep(LOOK_SECONDS)
+            sent = current
+            await asyncio.sleep(REFRESH_SECONDS)
 
     def _pods(self) -> Iterator[core_v1.Pod]:
         workers = {key_of(each.pod): each for each in self._workers.values() if not each.finished}
         for key, worker in workers.items():
-            # Streams know a static pod by its mirror's uid, if it has one.
+            # Streams identify a static pod by the UID of its mirror pod, if it has one.
             yield replace(
-                self._cache.pods.get(key) or worker.pod, status=worker.memory.status or worker.pod.status
+                self._cache.pods.get(key) or worker.pod, status=worker.state.status or worker.pod.status
             )
 
     def _node(self) -> Iterator[core_v1.Node]:
@@ -83,16 +86,18 @@ class LocalStreams:
             yield replace(self._cache.nodes.get(key_of(node)) or node, status=node.status)
 
     async def _restart(self, key: Key) -> None:
-        """Stop a pod's containers, and have them start again."""
+        """Stop a pod's containers, and then let them start again."""
         worker = next(
             (each for each in self._workers.values() if each.active and key_of(each.pod) == key), None
         )
         if worker is None or worker.pod.spec.restart_policy != "Always":
             raise StreamClosed("only running pods with restartPolicy Always can be restarted on the board")
-        self._events.pod_event(worker.pod, "Restarting", "Restarting the pod, as requested on the board")
+        self._events.pod_event(
+            worker.pod, "Restarting", "Restarting the pod, as requested by a local command on the node"
+        )
         worker.suspend(grace_of(worker.pod), holder=HOLDER)
         try:
-            while worker.running and HOLDER in worker.holds:  # noqa: ASYNC110 - rare and short
+            while worker.running and HOLDER in worker.suspensions:  # noqa: ASYNC110 - this wait is rare and short
                 await asyncio.sleep(POLL_SECONDS)
         finally:
             worker.resume(HOLDER)

@@ -1,4 +1,7 @@
-"""Messages of CSI's Node service, as far as they are used (container-storage-interface/spec, csi.proto)."""
+"""The messages of the CSI Node service that the agent uses.
+
+They are defined in csi.proto in container-storage-interface/spec.
+"""
 
 from typing import Annotated
 
@@ -8,13 +11,13 @@ from edgekube.lib.formats.protobuf import Message
 
 
 class Topology(Message, frozen=True):
-    """Where a node is, as labels."""
+    """The topology labels that describe a node's location."""
 
     segments: Annotated[dict[str, str], 1] = field(default_factory=dict)
 
 
 class NodeGetInfoResponse(Message, frozen=True):
-    """A node as its driver knows it."""
+    """The node's ID, volume limit and topology, as reported by a CSI driver."""
 
     node_id: Annotated[str, 1] = ""
     max_volumes_per_node: Annotated[int, 2] = 0
@@ -22,7 +25,7 @@ class NodeGetInfoResponse(Message, frozen=True):
 
 
 class RPC(Message, frozen=True):
-    """An optional feature, by number."""
+    """An optional feature of a driver, identified by its enum value."""
 
     type: Annotated[int, 1] = 0
 
@@ -40,7 +43,7 @@ class NodeGetCapabilitiesResponse(Message, frozen=True):
 
 
 class MountVolume(Message, frozen=True):
-    """How a file system is mounted."""
+    """The options for mounting a volume as a file system."""
 
     fs_type: Annotated[str, 1] = ""
     mount_flags: Annotated[tuple[str, ...], 2] = ()
@@ -48,13 +51,13 @@ class MountVolume(Message, frozen=True):
 
 
 class AccessMode(Message, frozen=True):
-    """Who may use a volume at once, by number."""
+    """A volume's access mode, as a CSI enum value."""
 
     mode: Annotated[int, 1] = 0
 
 
 class VolumeCapability(Message, frozen=True):
-    """How a volume is used: as `block` or as `mount`."""
+    """The access mode of a volume, and whether it is used as a block device or a file system."""
 
     block: Annotated[Message | None, 1] = None
     mount: Annotated[MountVolume | None, 2] = None
@@ -62,7 +65,7 @@ class VolumeCapability(Message, frozen=True):
 
 
 class NodeStageVolumeRequest(Message, frozen=True):
-    """Mount a volume once for all pods of the node."""
+    """A request to mount a volume once for all pods of the node."""
 
     volume_id: Annotated[str, 1] = ""
     publish_context: Annotated[dict[str, str], 2] = field(default_factory=dict)
@@ -73,14 +76,14 @@ class NodeStageVolumeRequest(Message, frozen=True):
 
 
 class NodeUnstageVolumeRequest(Message, frozen=True):
-    """Undo the staging."""
+    """A request to unmount a volume from its staging path."""
 
     volume_id: Annotated[str, 1] = ""
     staging_target_path: Annotated[str, 2] = ""
 
 
 class NodePublishVolumeRequest(Message, frozen=True):
-    """Mount a volume for one pod."""
+    """A request to mount a volume for one pod."""
 
     volume_id: Annotated[str, 1] = ""
     publish_context: Annotated[dict[str, str], 2] = field(default_factory=dict)
@@ -93,7 +96,7 @@ class NodePublishVolumeRequest(Message, frozen=True):
 
 
 class NodeUnpublishVolumeRequest(Message, frozen=True):
-    """Undo the publishing."""
+    """A request to unmount a volume from one pod."""
 
     volume_id: Annotated[str, 1] = ""
     target_path: Annotated[str, 2] = ""

@@ -1,4 +1,4 @@
-"""Messages of the device plug-in API, as far as they are used (deviceplugin/v1beta1/api.proto)."""
+"""The messages of the device plugin API that the agent uses (deviceplugin/v1beta1/api.proto)."""
 
 from typing import Annotated
 
@@ -8,7 +8,7 @@ from edgekube.lib.formats.protobuf import Message
 
 
 class RegisterRequest(Message, frozen=True):
-    """A plug-in's resource, and the name of its socket beside kubelet.sock."""
+    """A plugin's request to register a resource. `endpoint` names its socket, next to kubelet.sock."""
 
     version: Annotated[str, 1] = ""
     endpoint: Annotated[str, 2] = ""
@@ -16,38 +16,38 @@ class RegisterRequest(Message, frozen=True):
 
 
 class DevicePluginOptions(Message, frozen=True):
-    """Which optional calls a plug-in wants."""
+    """The optional calls that a device plugin requires."""
 
     pre_start_required: Annotated[bool, 1] = False
 
 
 class Device(Message, frozen=True):
-    """A device; `health` is Healthy or Unhealthy."""
+    """A device and its health, which is "Healthy" or "Unhealthy"."""
 
     id: Annotated[str, 1] = ""
     health: Annotated[str, 2] = ""
 
 
 class ListAndWatchResponse(Message, frozen=True):
-    """All devices of a plug-in."""
+    """The complete list of a plugin's devices."""
 
     devices: Annotated[tuple[Device, ...], 1] = ()
 
 
 class ContainerAllocateRequest(Message, frozen=True):
-    """The devices of one container; a PreStartContainerRequest is the same."""
+    """The devices to allocate to one container. PreStartContainerRequest has the same format."""
 
     devices_ids: Annotated[tuple[str, ...], 1] = ()
 
 
 class AllocateRequest(Message, frozen=True):
-    """Devices to prepare."""
+    """A request to prepare devices for containers."""
 
     container_requests: Annotated[tuple[ContainerAllocateRequest, ...], 1] = ()
 
 
 class Mount(Message, frozen=True):
-    """A path of the node for a container."""
+    """A host path to mount into a container."""
 
     container_path: Annotated[str, 1] = ""
     host_path: Annotated[str, 2] = ""
@@ -55,7 +55,7 @@ class Mount(Message, frozen=True):
 
 
 class DeviceSpec(Message, frozen=True):
-    """A device file for a container; `permissions` of r, w and m."""
+    """A device file to add to a container. `permissions` is a combination of r, w and m."""
 
     container_path: Annotated[str, 1] = ""
     host_path: Annotated[str, 2] = ""
@@ -63,13 +63,13 @@ class DeviceSpec(Message, frozen=True):
 
 
 class CDIDevice(Message, frozen=True):
-    """A device by its CDI name."""
+    """A device identified by its Container Device Interface (CDI) name."""
 
     name: Annotated[str, 1] = ""
 
 
 class ContainerAllocateResponse(Message, frozen=True):
-    """What one container gets."""
+    """The environment variables, mounts and devices to add to one container."""
 
     envs: Annotated[dict[str, str], 1] = field(default_factory=dict)
     mounts: Annotated[tuple[Mount, ...], 2] = ()
@@ -78,6 +78,6 @@ class ContainerAllocateResponse(Message, frozen=True):
 
 
 class AllocateResponse(Message, frozen=True):
-    """The answer to an AllocateRequest."""
+    """The response to an AllocateRequest."""
 
     container_responses: Annotated[tuple[ContainerAllocateResponse, ...], 1] = ()

@@ -1,4 +1,4 @@
-"""The kubelet's side of the device plug-in API (k8s.io/kubelet, deviceplugin/v1beta1)."""
+"""Implement the kubelet's side of the device plugin API (k8s.io/kubelet, deviceplugin/v1beta1)."""
 
 import asyncio
 import logging
@@ -29,7 +29,7 @@ _RESOURCE = re.compile(r"[a-z0-9]([-a-z0-9.]{0,240}[a-z0-9])?/[A-Za-z0-9]([-A-Za
 
 
 def check_registration(resource: str, versions: Sequence[str]) -> None:
-    """Raise DeviceError for a plug-in that cannot be served."""
+    """Raise DeviceError if a plugin's API version is unsupported or its resource name is invalid."""
     if VERSION not in versions:
         raise DeviceError(
             f"requested API version {', '.join(versions)} is not supported; supported is {VERSION}"
@@ -41,7 +41,11 @@ def check_registration(resource: str, versions: Sequence[str]) -> None:
 async def serve_registration(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, registered: Callable[[str, str], None]
 ) -> None:
-    """Serve a connection to kubelet.sock; `registered` gets the resource, and the name of the plug-in's socket."""
+    """Serve a device plugin's connection to kubelet.sock.
+
+    Args:
+        registered: Called with the resource name and the file name of the plugin's socket.
+    """
 
     def register(body: bytes) -> Message:
         request = decode(body, api.RegisterRequest)
@@ -53,17 +57,24 @@ async def serve_registration(
 
 
 async def follow_devices(socket: Path, resource: str, *, devices: DeviceManager) -> None:
-    """Offer a plug-in's devices for as long as its socket is there; while it does not answer they are unhealthy."""
+    """Advertise a plugin's devices until its socket is removed.
+
+    While the plugin does not respond, its devices are reported as unhealthy.
+
+    Args:
+        socket: The path of the plugin's socket.
+        resource: The name of the extended resource that the plugin provides.
+    """
     allocate = partial(_allocate, socket)
-    known: dict[str, bool] = {}
+    health_by_id: dict[str, bool] = {}
     last_error = ""
 
     def offer(reply: api.ListAndWatchResponse) -> None:
-        nonlocal known, last_error
-        known = {device.id: device.health == "Healthy" for device in reply.devices}
+        nonlocal health_by_id, last_error
+        health_by_id = {device.id: device.health == "Healthy" for device in reply.devices}
         last_error = ""
-        healthy = tuple(name for name, is_healthy in known.items() if is_healthy)
-        unhealthy = tuple(name for name, is_healthy in known.items() if not is_healthy)
+        healthy = tuple(name for name, is_healthy in health_by_id.items() if is_healthy)
+        unhealthy = tuple(name for name, is_healthy in health_by_id.items() if not is_healthy)
         devices.offer(resource, DeviceOffer(healthy=healthy, unhealthy=unhealthy, allocate=allocate))
 
     while True:
@@ -78,8 +89,8 @@ async def follow_devices(socket: Path, resource: str, *, devices: DeviceManager)
         except grpc.RpcError as error:
             if last_error != str(error):
                 last_error = str(error)
-                log.warning("device plug-in %s: %s", resource, last_error)
-        devices.offer(resource, DeviceOffer(healthy=(), unhealthy=tuple(known), allocate=allocate))
+                log.warning("device plugin %s: %s", resource, last_error)
+        devices.offer(resource, DeviceOffer(healthy=(), unhealthy=tuple(health_by_id), allocate=allocate))
         await asyncio.sleep(RETRY_SECONDS)
         if not await asyncio.to_thread(socket.exists):
             devices.offer(resource, DeviceOffer(healthy=(), allocate=allocate))
@@ -87,38 +98,39 @@ async def follow_devices(socket: Path, resource: str, *, devices: DeviceManager)
 
 
 async def _allocate(socket: Path, ids: Sequence[str]) -> DeviceAllocation:
-    wanted = api.ContainerAllocateRequest(tuple(ids))
+    request = api.ContainerAllocateRequest(tuple(ids))
     try:
         options = await grpc.call(
             socket, f"{SERVICE}GetDevicePluginOptions", Message(), reply=api.DevicePluginOptions
         )
         reply = await grpc.call(
-            socket, f"{SERVICE}Allocate", api.AllocateRequest((wanted,)), reply=api.AllocateResponse
+            socket, f"{SERVICE}Allocate", api.AllocateRequest((request,)), reply=api.AllocateResponse
         )
         if options.pre_start_required:
             await grpc.call(
-                socket, f"{SERVICE}PreStartContainer", wanted, reply=Message, seconds=PRE_START_SECONDS
+                socket, f"{SERVICE}PreStartContainer", request, reply=Message, seconds=PRE_START_SECONDS
             )
     except grpc.RpcError as error:
         raise DeviceError(f"Allocate failed due to {error}") from error
     if not reply.container_responses:
-        raise DeviceError("the device plug-in's answer to Allocate names no container")
-    given = reply.container_responses[0]
-    # Where a plug-in names both, its files will do also for a podman that is too old for its CDI version.
-    named = () if given.devices else tuple(cdi_device(each.name) for each in given.cdi_devices)
+        raise DeviceError("the device plugin's Allocate response contains no container")
+    response = reply.container_responses[0]
+    # Prefer device files to CDI names, because files also work if Podman is too old for the plugin's CDI
+    # version.
+    cdi_devices = () if response.devices else tuple(cdi_device(each.name) for each in response.cdi_devices)
     return DeviceAllocation(
-        devices=named
+        devices=cdi_devices
         or tuple(
             Device(
                 source=each.host_path,
                 target=each.container_path or each.host_path,
                 permissions=each.permissions or "rw",
             )
-            for each in given.devices
+            for each in response.devices
         ),
         mounts=tuple(
             Mount(source=each.host_path, target=each.container_path, read_only=each.read_only)
-            for each in given.mounts
+            for each in response.mounts
         ),
-        env=given.envs,
+        env=response.envs,
     )

@@ -1,4 +1,7 @@
-"""Calls to a DRA driver on this node (k8s.io/kubelet, dra/v1; the messages of v1beta1 are the same)."""
+"""A client for the Dynamic Resource Allocation (DRA) drivers on this node.
+
+It implements dra/v1 from k8s.io/kubelet. Version v1beta1 has the same messages.
+"""
 
 from pathlib import Path
 from typing import Annotated, NamedTuple
@@ -9,11 +12,11 @@ from edgekube.lib.net import grpc
 from edgekube.node.devices.manager import DeviceError
 
 SERVICES = ("v1.DRAPlugin", "v1beta1.DRAPlugin")
-CALL_SECONDS = 45.0
+CALL_TIMEOUT_SECONDS = 45.0
 
 
 class Claim(Message, frozen=True):
-    """A ResourceClaim, which the driver reads from the API."""
+    """A reference to a ResourceClaim, which the driver reads from the API server."""
 
     namespace: Annotated[str, 1] = ""
     uid: Annotated[str, 2] = ""
@@ -21,13 +24,13 @@ class Claim(Message, frozen=True):
 
 
 class ClaimsRequest(Message, frozen=True):
-    """NodePrepareResourcesRequest and NodeUnprepareResourcesRequest."""
+    """The message format of both NodePrepareResourcesRequest and NodeUnprepareResourcesRequest."""
 
     claims: Annotated[tuple[Claim, ...], 1] = ()
 
 
 class Device(Message, frozen=True):
-    """A prepared device; without names of requests it is for all."""
+    """A prepared device. If `request_names` is empty, it applies to all requests of the claim."""
 
     request_names: Annotated[tuple[str, ...], 1] = ()
     cdi_device_ids: Annotated[tuple[str, ...], 4] = ()
@@ -61,7 +64,7 @@ class _UnprepareResponse(Message, frozen=True):
 
 
 class DraClient(NamedTuple):
-    """One instance of a driver. Its calls may be repeated, and raise DeviceError."""
+    """A client for one instance of a DRA driver. Its calls are idempotent and may raise DeviceError."""
 
     driver: str
     endpoint: Path
@@ -69,13 +72,13 @@ class DraClient(NamedTuple):
     health_service: str = ""
 
     async def prepare(self, claim: meta_v1.ObjectMeta) -> tuple[Device, ...]:
-        """Make a claim's devices ready for containers."""
+        """Prepare a claim's devices for use by containers."""
         result = await self._call("NodePrepareResources", claim, reply=_PrepareResponse)
         assert isinstance(result, _Prepared)
         return result.devices
 
     async def unprepare(self, claim: meta_v1.ObjectMeta) -> None:
-        """Undo that."""
+        """Release the devices that were prepared for a claim."""
         await self._call("NodeUnprepareResources", claim, reply=_UnprepareResponse)
 
     async def _call(
@@ -85,12 +88,12 @@ class DraClient(NamedTuple):
         path = f"/k8s.io.kubelet.pkg.apis.dra.{self.service}/{method}"
         failed = f"{method} failed for ResourceClaim {claim.name}"
         try:
-            answer: _PrepareResponse | _UnprepareResponse = await grpc.call(
-                self.endpoint, path, request, reply=reply, seconds=CALL_SECONDS
+            response: _PrepareResponse | _UnprepareResponse = await grpc.call(
+                self.endpoint, path, request, reply=reply, seconds=CALL_TIMEOUT_SECONDS
             )
         except grpc.RpcError as error:
             raise DeviceError(f"{failed}: {error}") from error
-        for entry in answer.claims:
+        for entry in response.claims:
             if entry.result.error:
                 raise DeviceError(f"{failed}: {entry.result.error[:1000]}")
             if entry.uid == claim.uid:

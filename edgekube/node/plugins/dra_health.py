@@ -1,4 +1,7 @@
-"""Follows what a DRA driver says of its devices' health (k8s.io/kubelet, dra-health/v1; v1alpha1 is the same)."""
+"""Watch the device health that a Dynamic Resource Allocation (DRA) driver reports.
+
+This implements dra-health/v1 from k8s.io/kubelet. Version v1alpha1 has the same messages.
+"""
 
 import asyncio
 import logging
@@ -17,7 +20,7 @@ HEALTH_SERVICES = ("v1.DRAResourceHealth", "v1alpha1.DRAResourceHealth")
 STATES = {1: "Healthy", 2: "Unhealthy"}
 VALID_SECONDS = 30
 RETRY_SECONDS = 5.0
-MESSAGE_CHARACTERS = 1024
+MAX_MESSAGE_LENGTH = 1024
 
 
 class _DeviceIdentifier(Message, frozen=True):
@@ -37,7 +40,11 @@ class _WatchResponse(Message, frozen=True):
 
 
 async def follow_health(client: DraClient, report: Callable[[HealthReport], None]) -> None:
-    """Pass on a driver's reports until cancelled, and an empty one when it falls silent; returns if it makes none."""
+    """Forward a driver's health reports to `report` until the task is canceled.
+
+    An empty report is sent when the stream ends. The function returns if the driver does not support health
+    reports.
+    """
     method = f"/{client.health_service}/NodeWatchResources"
     while client.health_service:
         try:
@@ -49,7 +56,7 @@ async def follow_health(client: DraClient, report: Callable[[HealthReport], None
                 on_reply=lambda reply: report(_report(client.driver, reply)),
             )
         except grpc.RpcError as error:
-            log.debug("health of DRA driver %s: %s", client.driver, error)
+            log.debug("cannot watch the device health of DRA driver %s: %s", client.driver, error)
             if error.code == grpc.Status.UNIMPLEMENTED:
                 return
         report({})
@@ -58,13 +65,13 @@ async def follow_health(client: DraClient, report: Callable[[HealthReport], None
 
 def _report(driver: str, reply: _WatchResponse) -> HealthReport:
     now = asyncio.get_running_loop().time()
-    found = {}
+    report = {}
     for each in reply.devices:
         name = f"{driver}/{each.device.pool}/{each.device.name}"
-        said = core_v1.ResourceHealth(
+        health = core_v1.ResourceHealth(
             resource_id=name,
             health=STATES.get(each.health, "Unknown"),
-            message=each.message[:MESSAGE_CHARACTERS],
+            message=each.message[:MAX_MESSAGE_LENGTH],
         )
-        found[name] = (said, now + (max(each.timeout_seconds, 0) or VALID_SECONDS))
-    return found
+        report[name] = (health, now + (max(each.timeout_seconds, 0) or VALID_SECONDS))
+    return report

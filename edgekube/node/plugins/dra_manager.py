@@ -1,7 +1,7 @@
-"""
-DRA manager: has the drivers on this node prepare pods' claims, and undo that after the last pod (kubelet's cm/dra).
+"""Prepare and unprepare the ResourceClaims of pods through the node's DRA drivers.
 
-A claim is written down before its driver is asked, so that no crash leaves a device prepared for nobody.
+This follows the kubelet's cm/dra (Dynamic Resource Allocation). A claim is unprepared after its last pod
+terminates. It is recorded on disk before the driver is called, so that a crash cannot leak a prepared device.
 """
 
 import asyncio
@@ -23,40 +23,45 @@ from edgekube.runtime.spec import Device
 if TYPE_CHECKING:
     from edgekube.node.plugins.dra_client import DraClient
 
-WIPING_SECONDS = 30.0
-"""How long a driver may be away, as for an update, before its devices are offered no more."""
+DRIVER_GRACE_SECONDS = 30.0
+"""The time a driver may be absent, for example during an update, before its devices are withdrawn."""
 MAX_DRIVERS = 32
 HealthReport = Mapping[str, tuple[core_v1.ResourceHealth, float]]
-"""By `driver/pool/device`: its health, and until when that holds (the loop's clock)."""
+"""Maps `driver/pool/device` to the device's health and to the time at which that expires, on the event loop's
+clock.
+"""
 
 
 class PreparedClaim(msgspec.Struct, kw_only=True):
-    """One driver's part of a claim."""
+    """The state of the part of a ResourceClaim that one driver handles."""
 
     claim: meta_v1.ObjectMeta
     devices: tuple[str, ...]
     pods: set[str] = set()
-    """UIDs."""
+    """The UIDs of the pods that use the claim."""
     is_released: bool = False
-    """Its last pod has ended, and the driver has not confirmed yet."""
+    """Whether the last pod has terminated but the driver has not yet confirmed the release."""
     boot_id: str = ""
-    """Of the boot in which it was prepared; "" while that is uncertain."""
+    """The ID of the boot during which the claim was prepared, or "" if its state is uncertain."""
     cdi_devices: tuple[tuple[str, str], ...] = ()
-    """Names of a request ("" for all) and of a CDI device."""
+    """Pairs of request name and CDI device name. The request name "" matches all requests."""
 
 
 class DraManager:
-    """The DRA drivers of this node; `changed()` is called when one comes or is gone, or a device's health changes."""
+    """Tracks the DRA drivers of this node and the claims that they have prepared.
+
+    It calls `changed` when a driver appears or disappears, or when the health of a device changes.
+    """
 
     def __init__(self, file: Path, changed: Callable[[], None]) -> None:
         self._file = file
         self._changed = changed
         self._claims: dict[str, dict[str, PreparedClaim]] = {}
-        """By every driver that was here, and UID."""
+        """The claims by driver name and claim UID. Drivers that are no longer running keep their entry."""
         with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
             self._claims = msgspec.json.decode(file.read_bytes(), type=dict[str, dict[str, PreparedClaim]])
         self._clients: dict[Path, DraClient] = {}
-        """By registration socket: during its update a driver has two."""
+        """The clients by registration socket. A driver has two during a rolling update."""
         self._last_seen: dict[str, float] = {}
         self._gone = ""
         self._reports: dict[Path, HealthReport] = {}
@@ -65,7 +70,7 @@ class DraManager:
         self._saving = asyncio.Lock()
 
     async def register(self, socket: Path, client: "DraClient") -> None:
-        """Take up an instance of a driver."""
+        """Register an instance of a driver."""
         self._clients[socket] = client
         self._claims[client.driver] = self._claims.pop(client.driver, {})
         for name in list(self._claims)[:-MAX_DRIVERS]:
@@ -77,47 +82,57 @@ class DraManager:
             await self._save()
 
     def keep_only(self, sockets: Collection[Path]) -> None:
-        """Forget the instances whose sockets are gone; to be called every few seconds."""
+        """Remove the driver instances whose sockets are not listed. Call this every few seconds."""
         now = asyncio.get_running_loop().time()
         self._clients = {socket: client for socket, client in self._clients.items() if socket in sockets}
-        here = {client.driver for client in self._clients.values()}
+        running = {client.driver for client in self._clients.values()}
         self._last_seen = {
-            name: now if name in here else self._last_seen.get(name, now) for name in self._claims
+            name: now if name in running else self._last_seen.get(name, now) for name in self._claims
         }
-        gone = ",".join(sorted(name for name, seen in self._last_seen.items() if now - seen > WIPING_SECONDS))
+        gone = ",".join(
+            sorted(name for name, seen in self._last_seen.items() if now - seen > DRIVER_GRACE_SECONDS)
+        )
         if gone != self._gone:
             self._gone = gone
             self._changed()
         self._update_health()
 
     def report_health(self, socket: Path, report: HealthReport) -> None:
-        """Replace what an instance of a driver says of its devices."""
+        """Replace the device health report of a driver instance."""
         self._reports[socket] = report
         self._update_health()
 
     def health_of(self, device: str) -> core_v1.ResourceHealth:
-        """Return the health of `driver/pool/device`."""
+        """Return the health of a device, which is named as `driver/pool/device`."""
         return self._health.get(device) or core_v1.ResourceHealth(resource_id=device, health="Unknown")
 
     def _update_health(self) -> None:
         now = asyncio.get_running_loop().time()
         self._reports = {socket: self._reports.get(socket, {}) for socket in self._clients}
         health = {
-            name: said
+            name: device_health
             for report in self._reports.values()
-            for name, (said, until) in report.items()
-            if until > now
+            for name, (device_health, expires_at) in report.items()
+            if expires_at > now
         }
         if health != self._health:
             self._health = health
             self._changed()
 
     def annotations(self) -> dict[str, str]:
-        """Return what the Node says of its drivers."""
+        """Return the Node annotation that lists the drivers that are no longer running."""
         return {GONE_DRIVERS_ANNOTATION: self._gone} if self._claims else {}
 
     async def prepare(self, pod: str, claims: Iterable[ClaimedDevices], *, boot_id: str) -> None:
-        """Have the claims of the pod with this UID prepared, once in each boot; raises DeviceError."""
+        """Prepare a pod's claims, unless they were already prepared during this boot.
+
+        Args:
+            pod: The UID of the pod.
+            boot_id: The ID of the current boot.
+
+        Raises:
+            DeviceError: A driver is missing or failed, or the state cannot be saved.
+        """
         for claim in claims:
             devices = tuple(name for _, name in claim.devices if "/" in name)
             for driver in dict.fromkeys(name.partition("/")[0] for name in devices):
@@ -126,67 +141,81 @@ class DraManager:
                         driver, PreparedClaim(claim=claim.metadata, devices=devices), pod=pod, boot_id=boot_id
                     )
 
-    async def _prepare(self, driver: str, wanted: PreparedClaim, *, pod: str, boot_id: str) -> None:
-        uid = wanted.claim.uid
-        # The scheduler gives a device away as soon as its pod has ended.
+    async def _prepare(self, driver: str, desired: PreparedClaim, *, pod: str, boot_id: str) -> None:
+        uid = desired.claim.uid
+        # The scheduler can reassign a device as soon as its pod has terminated.
         for other in tuple(self._claims.get(driver, {}).values()):
-            if other.is_released and (other.claim.uid == uid or set(other.devices) & set(wanted.devices)):
+            if other.is_released and (other.claim.uid == uid or set(other.devices) & set(desired.devices)):
                 await self._unprepare(driver, other)
         if uid not in self._claims.get(driver, {}):
             self._client(driver)
-        known = self._claims[driver].setdefault(uid, wanted)
-        if known.devices != wanted.devices:
+        prepared_claim = self._claims[driver].setdefault(uid, desired)
+        if prepared_claim.devices != desired.devices:
             raise DeviceError(
-                f"ResourceClaim {known.claim.name} has other devices for a pod that has not ended yet"
+                f"ResourceClaim {prepared_claim.claim.name} is still prepared with different devices "
+                "for a pod that has not terminated"
             )
-        known.pods.add(pod)
+        prepared_claim.pods.add(pod)
         await self._save()
-        if known.boot_id != boot_id:
-            known.cdi_devices = tuple(
+        if prepared_claim.boot_id != boot_id:
+            prepared_claim.cdi_devices = tuple(
                 (request.partition("/")[0], name)
-                for device in await self._client(driver).prepare(known.claim)
+                for device in await self._client(driver).prepare(prepared_claim.claim)
                 for request in device.request_names or ("",)
                 for name in device.cdi_device_ids
             )
-            known.boot_id = boot_id
+            prepared_claim.boot_id = boot_id
             await self._save()
 
     def devices(self, requests: Iterable[tuple[str, str]]) -> Iterator[Device]:
-        """Yield what a container gets for `ContainerClaims.requests`; raises DeviceError."""
-        for uid, wanted in requests:
-            for known in filter(None, (claims.get(uid) for claims in self._claims.values())):
+        """Yield a container's devices, given the (claim UID, request name) pairs that it uses.
+
+        Raises:
+            DeviceError: A driver returned an invalid CDI device name.
+        """
+        for uid, request_name in requests:
+            for prepared in filter(None, (claims.get(uid) for claims in self._claims.values())):
                 yield from (
                     cdi_device(name)
-                    for request, name in known.cdi_devices
-                    if not wanted or request in {"", wanted}
+                    for request, name in prepared.cdi_devices
+                    if not request_name or request in {"", request_name}
                 )
 
     def pods(self) -> set[str]:
         """Return the UIDs of the pods that have prepared claims."""
-        return {pod for claims in self._claims.values() for known in claims.values() for pod in known.pods}
+        return {
+            pod for claims in self._claims.values() for prepared in claims.values() for pod in prepared.pods
+        }
 
     async def unprepare(self, pod: str) -> None:
-        """Let go of a pod's claims; raises DeviceError, and is to be called again then."""
-        ours = [
-            (name, one) for name, claims in self._claims.items() for one in claims.values() if pod in one.pods
+        """Release a pod's claims, and unprepare those that no other pod uses.
+
+        Raises:
+            DeviceError: The release failed. The caller must retry.
+        """
+        pod_claims = [
+            (name, claim)
+            for name, claims in self._claims.items()
+            for claim in claims.values()
+            if pod in claim.pods
         ]
-        for driver, known in ours:
+        for driver, prepared in pod_claims:
             async with self._locks[driver]:
-                if known.pods == {pod}:
-                    await self._unprepare(driver, known)
+                if prepared.pods == {pod}:
+                    await self._unprepare(driver, prepared)
                 else:
-                    known.pods.discard(pod)
+                    prepared.pods.discard(pod)
                     await self._save()
 
-    async def _unprepare(self, driver: str, known: PreparedClaim) -> None:
-        known.boot_id = ""
-        known.is_released = True
-        # On a full disk a pod must still be able to go.
+    async def _unprepare(self, driver: str, prepared: PreparedClaim) -> None:
+        prepared.boot_id = ""
+        prepared.is_released = True
+        # Deleting a pod must work even if the disk is full.
         with contextlib.suppress(DeviceError):
             await self._save()
-        await self._client(driver).unprepare(known.claim)
-        known.pods.clear()
-        del self._claims[driver][known.claim.uid]
+        await self._client(driver).unprepare(prepared.claim)
+        prepared.pods.clear()
+        del self._claims[driver][prepared.claim.uid]
         await self._save()
 
     def _client(self, driver: str) -> "DraClient":

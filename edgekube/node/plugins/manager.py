@@ -1,4 +1,4 @@
-"""Plug-in manager: waits at the kubelet's sockets and folders for CSI drivers, DRA drivers and device plug-ins."""
+"""Discover CSI drivers, DRA drivers and device plugins at the kubelet's standard paths."""
 
 import asyncio
 import contextlib
@@ -21,12 +21,12 @@ log = logging.getLogger(__name__)
 
 REGISTRY = "plugins_registry"
 DEVICE_PLUGINS = "device-plugins"
-LOOK_SECONDS = 3.0
+POLL_SECONDS = 3.0
 MAX_PLUGINS = 256
 
 
 class PluginManager:
-    """The plug-ins of this node; `changed()` is called when there are other drivers."""
+    """Tracks the plugins of this node. It calls `changed` when the set of drivers changes."""
 
     def __init__(self, config: KubeletConfig, devices: DeviceManager, *, changed: Callable[[], None]) -> None:
         self._root = config.root_dir
@@ -34,7 +34,11 @@ class PluginManager:
         self._changed = changed
         self._file = config.data_dir / "csi-drivers.json"
         self.drivers: dict[str, RegisteredDriver] = {}
-        """By name; kept on disk, so that a restart takes no labels from the Node. One that is gone has no endpoint."""
+        """The CSI drivers by name.
+
+        They are stored on disk, so that the Node keeps their labels across an agent restart. A driver that is
+        no longer running has no endpoint.
+        """
         with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
             self.drivers = msgspec.json.decode(self._file.read_bytes(), type=dict[str, RegisteredDriver])
         self.dra = DraManager(config.data_dir / "dra-claims.json", changed)
@@ -42,25 +46,35 @@ class PluginManager:
         self._group = asyncio.TaskGroup()
 
     def labels(self) -> dict[str, str]:
-        """Return the drivers' topology, for the Node."""
+        """Return the topology labels that the CSI drivers add to the Node."""
         return {key: value for driver in self.drivers.values() for key, value in driver.topology.items()}
 
     def annotations(self) -> dict[str, str]:
-        """Return what the Node's CSINode is made from, and which DRA drivers are gone."""
-        here = {
+        """Return the Node annotations that describe the CSI drivers and list missing DRA drivers.
+
+        The CSINode object is built from these annotations.
+        """
+        running = {
             name: msgspec.structs.replace(d, endpoint="", socket="")
             for name, d in self.drivers.items()
             if d.endpoint
         }
-        notes = {DRIVERS_ANNOTATION: here, NODE_ID_ANNOTATION: {name: d.node_id for name, d in here.items()}}
+        values = {
+            DRIVERS_ANNOTATION: running,
+            NODE_ID_ANNOTATION: {name: d.node_id for name, d in running.items()},
+        }
         return self.dra.annotations() | {
             key: msgspec.json.encode(value, order="sorted").decode()
-            for key, value in notes.items()
+            for key, value in values.items()
             if self.drivers
         }
 
     async def run(self) -> None:
-        """Serve until cancelled; raises OSError."""
+        """Accept plugin registrations until the task is canceled.
+
+        Raises:
+            OSError: The plugin directories or kubelet.sock cannot be created.
+        """
         if self._root is None:
             return
         _prepare(self._root)
@@ -83,20 +97,20 @@ class PluginManager:
             self.dra.keep_only(dict(sockets))
             for new in sockets - seen.keys():
                 seen[new] = self._group.create_task(self._register(new[0]))
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _register(self, socket: Path) -> None:
         await _load()
         from edgekube.node.plugins.registration import register  # noqa: PLC0415 - see _load
 
-        pause = LOOK_SECONDS
+        pause = POLL_SECONDS
         while True:
             try:
                 return await register(
                     socket, add_driver=self._set_driver, add_devices=self._follow, dra=self.dra
                 )
             except EdgekubeError as error:
-                log.warning("cannot register the plug-in at %s: %s", socket, error)
+                log.warning("cannot register the plugin at %s: %s", socket, error)
             await asyncio.sleep(pause := min(2 * pause, 600))
 
     def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -115,15 +129,15 @@ class PluginManager:
         if former := self._followers.pop(resource, None):
             former.cancel()
         if len(self._followers) >= MAX_PLUGINS:
-            raise DeviceError(f"a node has at most {MAX_PLUGINS} device resources")
-        log.info("device plug-in %s registered", resource)
+            raise DeviceError(f"device plugins can register at most {MAX_PLUGINS} resources on a node")
+        log.info("device plugin %s registered", resource)
         socket = self._root / DEVICE_PLUGINS / endpoint
         self._followers[resource] = self._group.create_task(
             follow_devices(socket, resource, devices=self._devices)
         )
 
     def _set_driver(self, name: str, driver: RegisteredDriver) -> None:
-        log.info("CSI driver %s %s", name, "registered" if driver.endpoint else "is gone")
+        log.info("CSI driver %s %s", name, "registered" if driver.endpoint else "unregistered")
         self.drivers[name] = driver
         try:
             write_changed(self._file, msgspec.json.encode(self.drivers, order="sorted"))
@@ -133,26 +147,27 @@ class PluginManager:
 
 
 async def _load() -> None:
-    """Import gRPC in a thread: few nodes need it, and from an SD card that takes a second."""
+    """Import the gRPC modules in a thread. Few nodes need them, and they take a second to load."""
     await asyncio.to_thread(importlib.import_module, "edgekube.node.plugins.registration")
 
 
 def _prepare(root: Path) -> None:
     for name in (REGISTRY, DEVICE_PLUGINS, "plugins", "pods"):
         (root / name).mkdir(parents=True, exist_ok=True, mode=0o750)
-    # Without systemd no mount is shared: pods would get an empty local folder for what a driver mounts in its container.
+    # Without systemd, no mount is shared by default. Pods would then see an empty directory instead of the
+    # volume that a driver mounts inside its container.
     if not is_shared(root):
         make_rshared(root)
-    # That its socket is gone tells a device plug-in to register again.
+    # A device plugin registers again when its socket is deleted.
     for socket, _ in _sockets(root / DEVICE_PLUGINS):
         socket.unlink(missing_ok=True)
 
 
 def _sockets(folder: Path) -> set[tuple[Path, int]]:
-    """Return the sockets in a folder, and when each was made."""
-    found: set[tuple[Path, int]] = set()
+    """Return the path and modification time of each socket in a directory."""
+    sockets: set[tuple[Path, int]] = set()
     for path in folder.iterdir():
         with contextlib.suppress(OSError):
-            if path.is_socket() and not path.name.startswith(".") and len(found) < MAX_PLUGINS:
-                found.add((path, path.stat().st_mtime_ns))
-    return found
+            if path.is_socket() and not path.name.startswith(".") and len(sockets) < MAX_PLUGINS:
+                sockets.add((path, path.stat().st_mtime_ns))
+    return sockets

@@ -1,4 +1,7 @@
-"""Registers the plug-in behind a socket in plugins_registry (k8s.io/kubelet, pluginregistration/v1)."""
+"""Register the plugin that listens on a socket in plugins_registry.
+
+This implements pluginregistration/v1 from k8s.io/kubelet.
+"""
 
 import re
 from collections.abc import Callable
@@ -22,11 +25,11 @@ DRIVER_NAME = r"[A-Za-z0-9][-A-Za-z0-9.]{0,62}"
 
 
 class PluginRefused(EdgekubeError):
-    """A plug-in cannot be served."""
+    """A plugin's registration was rejected."""
 
 
 class PluginInfo(Message, frozen=True):
-    """Who is behind a socket; `type` is CSIPlugin, DRAPlugin or DevicePlugin."""
+    """A plugin's description of itself. `type` is CSIPlugin, DRAPlugin or DevicePlugin."""
 
     type: Annotated[str, 1] = ""
     name: Annotated[str, 2] = ""
@@ -35,7 +38,7 @@ class PluginInfo(Message, frozen=True):
 
 
 class RegistrationStatus(Message, frozen=True):
-    """How a registration went."""
+    """The result of a registration, which is sent to the plugin."""
 
     plugin_registered: Annotated[bool, 1] = False
     error: Annotated[str, 2] = ""
@@ -48,7 +51,17 @@ async def register(
     add_devices: Callable[[str, str], None],
     dra: DraManager,
 ) -> None:
-    """Ask who is there, take it up and tell it so; then follow its health, if it is a DRA driver that reports it. Raises EdgekubeError."""
+    """Identify the plugin at `socket`, register it, and notify it of the result.
+
+    For a DRA driver that reports device health, this function then keeps watching those reports.
+
+    Args:
+        add_driver: Registers a CSI driver under its name.
+        add_devices: Registers a device plugin, given its resource name and endpoint.
+
+    Raises:
+        EdgekubeError: The plugin was rejected or cannot be reached.
+    """
     info = await grpc.call(socket, f"{SERVICE}GetInfo", Message(), reply=PluginInfo)
     endpoint = info.endpoint.removeprefix("unix://") or str(socket)
     refusal = ""
@@ -74,27 +87,27 @@ async def register(
 
 def _dra_client(info: PluginInfo, endpoint: str) -> DraClient:
     if not re.fullmatch(DRIVER_NAME, info.name):
-        raise PluginRefused(f"{info.name!r} is no name of a DRA driver")
+        raise PluginRefused(f"{info.name!r} is not a valid DRA driver name")
     health = next((each for each in HEALTH_SERVICES if each in info.supported_versions), "")
     for service in SERVICES:
         if service in info.supported_versions:
             return DraClient(info.name, Path(endpoint), service, health)
-    raise PluginRefused(f"driver {info.name} serves none of {', '.join(SERVICES)}")
+    raise PluginRefused(f"driver {info.name} supports none of {', '.join(SERVICES)}")
 
 
 async def _driver(info: PluginInfo, socket: Path, *, endpoint: str) -> RegisteredDriver:
     if info.type != "CSIPlugin":
         raise PluginRefused(f"no handler registered for plugin type: {info.type}")
     if not any(version.removeprefix("v").startswith("1.") for version in info.supported_versions):
-        raise PluginRefused(f"driver {info.name} does not speak CSI 1.x")
+        raise PluginRefused(f"driver {info.name} does not support CSI 1.x")
     if not re.fullmatch(DRIVER_NAME, info.name):
-        raise PluginRefused(f"{info.name!r} is no name of a CSI driver")
+        raise PluginRefused(f"{info.name!r} is not a valid CSI driver name")
     node = await grpc.call(
         Path(endpoint), "/csi.v1.Node/NodeGetInfo", Message(), reply=csi_messages.NodeGetInfoResponse
     )
     topology = node.accessible_topology.segments if node.accessible_topology else {}
-    if wrong := forbidden_labels(topology, {}):
-        raise PluginRefused(f"a node may not give itself the topology labels {', '.join(wrong)}")
+    if forbidden := forbidden_labels(topology, {}):
+        raise PluginRefused(f"a node is not allowed to set the topology labels {', '.join(forbidden)}")
     return RegisteredDriver(
         node_id=node.node_id,
         topology=topology,

@@ -1,8 +1,8 @@
-"""
-Resources granted to containers, which may be less than their pod requests now (KEP-1287).
+"""Tracks the resources granted to containers, for in-place pod resize (KEP-1287).
 
-Granted is what a container was made with (its label says), until a resize was granted: then a small
-file in the pod's folder says, for the next agent and the next boot.
+The granted resources can be less than the pod currently requests. At first they are the resources that each
+container was created with, which are stored in a container label. After a resize, they are stored in a small
+file in the pod's directory, so that they survive an agent restart or a reboot.
 """
 
 from collections.abc import Iterable, Mapping
@@ -26,36 +26,45 @@ from edgekube.runtime.base import ContainerInfo
 GrantedResources = dict[str, core_v1.ResourceRequirements]
 """Resources by container name."""
 WHOLE_POD = ""
-"""Among names and ids of containers: the pod itself, if it has resources of its own (KEP-2837)."""
-NOTHING = core_v1.ResourceRequirements()
+"""The key that stands for the pod itself in mappings of containers, for pod-level resources (KEP-2837)."""
+NO_RESOURCES = core_v1.ResourceRequirements()
 
 
 @dataclass(frozen=True, slots=True)
 class FreeResources:
-    """Allocatable resources, and what other pods use: CPU in millicores, memory in bytes."""
+    """The node's allocatable resources and the amounts that other pods use.
+
+    CPU is in millicores, and memory is in bytes.
+    """
 
     capacity: Mapping[str, int]
     used: Mapping[str, int]
 
 
 def requested_resources(pod: core_v1.Pod) -> GrantedResources:
-    """Return what the containers ask for, and the pod itself."""
-    found = {one.name: one.resources or NOTHING for one in (*pod.spec.containers, *pod.spec.init_containers)}
+    """Return the resources in the pod spec by container name, including pod-level resources."""
+    found = {
+        container.name: container.resources or NO_RESOURCES
+        for container in (*pod.spec.containers, *pod.spec.init_containers)
+    }
     return found if pod.spec.resources is None else found | {WHOLE_POD: pod.spec.resources}
 
 
 def effective_resources(
     own: core_v1.ResourceRequirements | None, shared: core_v1.ResourceRequirements | None
 ) -> core_v1.ResourceRequirements:
-    """Return a container's resources with the pod's limits where it has none: programs size themselves by their cgroup."""
-    own = own or NOTHING
+    """Return a container's resources, with missing limits filled in from the pod-level limits.
+
+    The container needs these limits because programs size themselves according to their own cgroup.
+    """
+    own = own or NO_RESOURCES
     return own if shared is None else msgspec.structs.replace(own, limits=shared.limits | own.limits)
 
 
 def with_granted_resources(
     pod: core_v1.Pod, grant: Mapping[str, core_v1.ResourceRequirements]
 ) -> core_v1.Pod:
-    """Return the pod as it would be had it asked for what it was granted."""
+    """Return the pod with the resources in its spec replaced by the granted resources."""
     if not grant or grant == requested_resources(pod):
         return pod
 
@@ -73,81 +82,104 @@ def with_granted_resources(
 
 
 def requests_of(pod: core_v1.Pod) -> dict[str, int]:
-    """Return what a whole pod asks for: cpu in thousandths, memory in bytes."""
+    """Return the pod's total requests, with CPU in millicores and memory in bytes."""
     found = of_pod(msgspec.to_builtins(pod.spec), "requests")
     return {"cpu": int(found.get("cpu", Decimal(0)) * 1000), "memory": int(found.get("memory", Decimal(0)))}
 
 
-def label_of(resources: core_v1.ResourceRequirements | None) -> dict[str, str]:
-    """Return the label that tells what a container was made with."""
-    return {container_labels.RESOURCES: msgspec.json.encode(resources or NOTHING).decode()}
+def resources_label(resources: core_v1.ResourceRequirements | None) -> dict[str, str]:
+    """Return the container label that records the resources a container is created with."""
+    return {container_labels.RESOURCES: msgspec.json.encode(resources or NO_RESOURCES).decode()}
 
 
-def made_with(info: ContainerInfo) -> core_v1.ResourceRequirements | None:
-    """Return what a container was made with; None when its label does not tell."""
+def resources_at_creation(info: ContainerInfo) -> core_v1.ResourceRequirements | None:
+    """Return the resources that a container was created with, or None if it has no such label."""
     text = info.labels.get(container_labels.RESOURCES)
     return msgspec.json.decode(text, type=core_v1.ResourceRequirements) if text else None
 
 
 class Allocations:
-    """The grants of this node's pods, by uid."""
+    """Stores the resources granted to each pod on this node."""
 
     def __init__(self, pods_dir: Path) -> None:
         self._pods_dir = pods_dir
         self._known: dict[str, GrantedResources] = {}
         self._waiting: list[str] = []
-        """Uids of pods that asked for room, the first to ask first."""
+        """The UIDs of the pods that are waiting for a resize, oldest first."""
 
     def load(self, pod: core_v1.Pod, infos: Iterable[ContainerInfo]) -> GrantedResources:
-        """Return what the pod was granted; what it asks for when nothing else is known."""
+        """Load the resources granted to a pod. Without a record, use the resources in its spec."""
         newest = sorted(infos, key=lambda info: container_labels.attempt_of(info.labels))
         known = {
-            info.labels.get(container_labels.CONTAINER_NAME, ""): made_with(info) for info in newest
-        } | self._kept(pod)
+            info.labels.get(container_labels.CONTAINER_NAME, ""): resources_at_creation(info)
+            for info in newest
+        } | self._read_saved(pod)
         grant = {name: known.get(name) or own for name, own in requested_resources(pod).items()}
         self._known[pod.metadata.uid] = grant
         if WHOLE_POD in grant and WHOLE_POD not in known and pod.status.phase not in TERMINAL_PHASES:
-            # Labels do not tell which limits are the pod's. Without the file the next agent grants them anew.
+            # Container labels do not show which limits are pod-level. Without the file, a restarted agent
+            # grants them again.
             with suppress(OSError):
-                self.keep(pod, grant)
+                self.save(pod, grant)
         return grant
 
-    def keep(self, pod: core_v1.Pod, grant: GrantedResources) -> None:
-        """Remember a grant, on disk too; raises OSError."""
+    def save(self, pod: core_v1.Pod, grant: GrantedResources) -> None:
+        """Store the resources granted to a pod in memory and on disk.
+
+        Raises:
+            OSError: The file cannot be written.
+        """
         write_unsynced(self._path(pod), msgspec.json.encode(grant))
         self._known[pod.metadata.uid] = grant
 
     def forget(self, uid: str) -> None:
-        """Forget a pod that is gone."""
+        """Remove the in-memory record of a deleted pod."""
         self._known.pop(uid, None)
 
-    def room(self, uid: str, pods: Iterable[core_v1.Pod], allocatable: Mapping[str, str]) -> FreeResources:
-        """Return what there is for pod `uid` beside the node's other pods, and the resizes that go before its own."""
+    def free_resources(
+        self, uid: str, pods: Iterable[core_v1.Pod], allocatable: Mapping[str, str]
+    ) -> FreeResources:
+        """Return the resources that are available for resizing a pod.
+
+        The resources of other pods count as used. So do the pending resizes that have precedence and fit on
+        the node.
+
+        Args:
+            uid: The UID of the pod to resize.
+            pods: All pods on the node.
+            allocatable: The node's allocatable resources, as Kubernetes quantities.
+        """
         capacity = {
             "cpu": quantity.milli(allocatable.get("cpu", "0")),
             "memory": quantity.value(allocatable.get("memory", "0")),
         }
         live = {pod.metadata.uid: pod for pod in pods if pod.status.phase not in TERMINAL_PHASES}
-        had = {
-            one: requests_of(with_granted_resources(pod, self._known.get(one, {})))
-            for one, pod in live.items()
+        granted = {
+            pod_uid: requests_of(with_granted_resources(pod, self._known.get(pod_uid, {})))
+            for pod_uid, pod in live.items()
         }
-        total = {name: sum(amounts[name] for amounts in had.values()) for name in capacity}
-        for one in self._before(uid, live):
-            more = {name: max(amount - had[one][name], 0) for name, amount in requests_of(live[one]).items()}
-            if all(total[name] + amount <= capacity[name] for name, amount in more.items() if amount):
-                total = {name: total[name] + more[name] for name in total}
-        own = had.get(uid, {})
+        total = {name: sum(amounts[name] for amounts in granted.values()) for name in capacity}
+        for pod_uid in self._resizes_ahead_of(uid, live):
+            increase = {
+                name: max(amount - granted[pod_uid][name], 0)
+                for name, amount in requests_of(live[pod_uid]).items()
+            }
+            if all(total[name] + amount <= capacity[name] for name, amount in increase.items() if amount):
+                total = {name: total[name] + increase[name] for name in total}
+        own = granted.get(uid, {})
         return FreeResources(capacity, {name: amount - own.get(name, 0) for name, amount in total.items()})
 
-    def _before(self, uid: str, pods: Mapping[str, core_v1.Pod]) -> list[str]:
-        """Return the pods whose deferred resizes go first: by priority, then Guaranteed ones, then who waits longest."""
+    def _resizes_ahead_of(self, uid: str, pods: Mapping[str, core_v1.Pod]) -> list[str]:
+        """Return the UIDs of the pods whose deferred resizes have precedence over this pod's.
+
+        Resizes are ordered by pod priority, then with Guaranteed pods first, then by waiting time.
+        """
         self._waiting = [
-            one
-            for one in dict.fromkeys((*self._waiting, uid))
-            if one in pods
-            and not pods[one].metadata.deletion_timestamp
-            and requested_resources(pods[one]) != self._known.get(one)
+            pod_uid
+            for pod_uid in dict.fromkeys((*self._waiting, uid))
+            if pod_uid in pods
+            and not pods[pod_uid].metadata.deletion_timestamp
+            and requested_resources(pods[pod_uid]) != self._known.get(pod_uid)
         ]
         queue = sorted(
             self._waiting,
@@ -155,7 +187,7 @@ class Allocations:
         )
         return queue[: queue.index(uid)] if uid in queue else []
 
-    def _kept(self, pod: core_v1.Pod) -> GrantedResources:
+    def _read_saved(self, pod: core_v1.Pod) -> GrantedResources:
         try:
             return msgspec.json.decode(self._path(pod).read_bytes(), type=GrantedResources)
         except (OSError, msgspec.DecodeError):

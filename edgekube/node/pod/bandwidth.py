@@ -1,4 +1,7 @@
-"""The limits that a pod's annotations set to its traffic (kubernetes.io/ingress-bandwidth, egress-bandwidth)."""
+"""Reads a pod's bandwidth limits from its annotations.
+
+The annotations are kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth.
+"""
 
 from edgekube.api import quantity
 from edgekube.api.types import core_v1
@@ -6,27 +9,33 @@ from edgekube.network.base import Bandwidth, NetworkError
 
 INGRESS = "kubernetes.io/ingress-bandwidth"
 EGRESS = "kubernetes.io/egress-bandwidth"
-LEAST = 1000
-MOST = 10**15
-"""Bits per second; others are mistakes (Kubernetes' pkg/util/bandwidth)."""
+MIN_BITS_PER_SECOND = 1000
+MAX_BITS_PER_SECOND = 10**15
+"""The highest accepted limit. Both bounds come from Kubernetes' pkg/util/bandwidth."""
 
 
 def bandwidth_of(pod: core_v1.Pod) -> Bandwidth:
-    """Return the pod's limits; raises NetworkError for a malformed or senseless one."""
+    """Return the pod's ingress and egress bandwidth limits.
+
+    Raises:
+        NetworkError: An annotation is malformed or out of range.
+    """
     return Bandwidth(_rate(pod, INGRESS), _rate(pod, EGRESS))
 
 
 def _rate(pod: core_v1.Pod, name: str) -> int:
     text = pod.metadata.annotations.get(name, "")
-    # On the node's own network there is nothing of the pod's to limit.
+    # A pod on the host network has no interface of its own to limit.
     if not text or pod.spec.host_network:
         return 0
     try:
         rate = quantity.value(text)
     except quantity.InvalidQuantity as error:
-        raise NetworkError(f"annotation {name}: {text!r} is no quantity of bits per second") from error
-    if not LEAST <= rate <= MOST:
         raise NetworkError(
-            f"annotation {name}: {text} is unreasonable, 1k to 1P bits per second are possible"
+            f"annotation {name}: {text!r} is not a valid quantity of bits per second"
+        ) from error
+    if not MIN_BITS_PER_SECOND <= rate <= MAX_BITS_PER_SECOND:
+        raise NetworkError(
+            f"annotation {name}: {text} is unreasonable. Use a value from 1k to 1P bits per second"
         )
     return rate

@@ -16,10 +16,10 @@ from edgekube.node.env.environment import ConfigError, Sources, environment
 from edgekube.node.env.expand import TooLong, expand_all
 from edgekube.node.env.services import service_environment
 from edgekube.node.log.pod_logs import link_container_log, make_log_folder
-from edgekube.node.pod.allocation import effective_resources, label_of
-from edgekube.node.pod.limits import limits_of, security_of
+from edgekube.node.pod.allocation import effective_resources, resources_label
 from edgekube.node.pod.pod_devices import PodDevices
-from edgekube.node.pod.size import excess
+from edgekube.node.pod.runtime_settings import limits_of, security_of
+from edgekube.node.pod.size_limits import check_pod_size
 from edgekube.node.pod.state import WorkerState
 from edgekube.node.status.allocatable import NodeResources
 from edgekube.node.status.network_state import NetworkState
@@ -32,16 +32,17 @@ from edgekube.runtime.registry.reference import parse_reference
 from edgekube.runtime.spec import ContainerSpec
 
 HOST_NAME_MAX = 64
-"""Characters of a host name in Linux (sethostname(2))."""
+"""The maximum length of a Linux hostname (sethostname(2))."""
 
-LABEL_BYTES = 256 << 10
-"""Most that an image's labels may have: each look at the node's containers repeats them for each of them."""
+MAX_IMAGE_LABEL_BYTES = 256 << 10
+"""The maximum total size of an image's labels. Every container list repeats them for each container."""
 
 
 class ContainerSpecBuilder:
-    """Builds container specifications, and prepares the mounts, devices and log folders that they refer to.
+    """Builds container specifications, and prepares their mounts, devices and log directories.
 
-    `memory_cgroup_problem` is the reason why memory limits cannot be set until the next boot, or "" if they can.
+    `memory_cgroup_problem` is the reason why memory limits cannot be set until the next boot, or "" if they
+    can.
     """
 
     def __init__(
@@ -72,33 +73,46 @@ class ContainerSpecBuilder:
         *,
         attempt: int,
         image: ImageInfo,
-        memory: WorkerState,
+        worker_state: WorkerState,
         pid_of: str,
     ) -> ContainerSpec:
-        """Return the specification of one attempt; raises ConfigError."""
+        """Build the runtime specification for one attempt to run a container.
+
+        Args:
+            attempt: The number of earlier attempts to run this container.
+            worker_state: The state of the pod's worker, which includes the network attachment.
+            pid_of: The container whose PID namespace to join, "host" for the node's, or "" for a new one.
+
+        Raises:
+            ConfigError: The container cannot be created with its current configuration.
+        """
         if self._memory_cgroup_problem and has_memory_limit(pod.spec):
-            # Bound without the scheduler, or before the reboot that lost the controller.
+            # The pod was bound without the scheduler, or before a reboot that disabled the memory controller.
             raise ConfigError(self._memory_cgroup_problem)
-        if too_many := excess(pod):
-            # Ephemeral containers come after the sandbox.
+        if too_many := check_pod_size(pod):
+            # Check again, because ephemeral containers are added after the sandbox is created.
             raise ConfigError(too_many)
-        if image.label_bytes > LABEL_BYTES:
+        if image.label_bytes > MAX_IMAGE_LABEL_BYTES:
             raise ConfigError(
-                f'image "{container.image}" has {image.label_bytes >> 10} KiB of labels, more than {LABEL_BYTES >> 10} KiB'
+                f'image "{container.image}" has {image.label_bytes >> 10} KiB of labels, '
+                f"more than {MAX_IMAGE_LABEL_BYTES >> 10} KiB"
             )
         if image.unsafe:
-            raise ConfigError(f'image "{container.image}" has {image.unsafe}; build it without')
+            raise ConfigError(
+                f'image "{container.image}" has {image.unsafe}, which is not allowed. Rebuild the '
+                "image without it"
+            )
         config = self._config
         address = (
             self._network.node_ip
             if pod.spec.host_network
-            else memory.attachment.address
-            if memory.attachment
+            else worker_state.attachment.address
+            if worker_state.attachment
             else ""
         )
         try:
             files = await self._volumes.env_files(pod, container)
-            env = environment(pod, container, self._sources(pod, address, memory, files=files))
+            env = environment(pod, container, self._sources(pod, address, worker_state, files=files))
             command = expand_all(container.command, env)
             args = expand_all(container.args, env)
             mounts = await self._volumes.mounts(pod, container, env, attempt=attempt)
@@ -123,7 +137,7 @@ class ContainerSpecBuilder:
             labels=container_labels(
                 pod, container, attempt=attempt, boot_id=self._facts.boot_id, log_path=str(log_path)
             )
-            | label_of(effective_resources(container.resources, spec.resources))
+            | resources_label(effective_resources(container.resources, spec.resources))
             | {IMAGE_ID: image_identity(container.image, image)},
             mounts=tuple({mount.target: mount for mount in (*allocated.mounts, *mounts)}.values()),
             devices=tuple({device.target: device for device in (*allocated.devices, *devices)}.values()),
@@ -132,7 +146,7 @@ class ContainerSpecBuilder:
             stdin=bool(container.stdin),
             stdin_once=bool(container.stdin_once),
             tty=bool(container.tty),
-            netns="" if memory.attachment is None else memory.attachment.netns,
+            netns="" if worker_state.attachment is None else worker_state.attachment.netns,
             pid_of=pid_of,
             ipc_of="host" if spec.host_ipc else "",
             hostname="" if spec.host_network else _hostname(pod, config),
@@ -151,7 +165,7 @@ class ContainerSpecBuilder:
         self,
         pod: core_v1.Pod,
         address: str,
-        memory: WorkerState,
+        worker_state: WorkerState,
         *,
         files: Mapping[tuple[str, str], Mapping[str, str]],
     ) -> Sources:
@@ -162,13 +176,13 @@ class ContainerSpecBuilder:
             secret=self._cache.secrets.get,
             services=service_environment(services, pod.metadata.namespace, links=links),
             place=self._network.placement(
-                address, memory.attachment, allocatable=self._resources.allocatable()
+                address, worker_state.attachment, allocatable=self._resources.allocatable()
             ),
             files=files,
         )
 
     def _handler(self, pod: core_v1.Pod) -> str:
-        """Return the OCI runtime that the pod's RuntimeClass names; raises ConfigError."""
+        """Return the OCI runtime handler of the pod's RuntimeClass, or raise ConfigError if it is missing."""
         name = pod.spec.runtime_class_name
         if not name:
             return ""
@@ -181,18 +195,18 @@ class ContainerSpecBuilder:
 
 
 def image_identity(name: str, image: ImageInfo) -> str:
-    """Return what a registry knows the image by; what was never in one has only its own hash."""
+    """Return the image's registry digest, or its own SHA-256 ID if it has no digest."""
     repository = parse_reference(name).repository
-    here = (digest for digest in image.digests if digest.partition("@")[0] == repository)
-    return next(here, image.digests[0] if image.digests else f"sha256:{image.id}")
+    matching = (digest for digest in image.digests if digest.partition("@")[0] == repository)
+    return next(matching, image.digests[0] if image.digests else f"sha256:{image.id}")
 
 
 def pod_cgroup(config: KubeletConfig, pod: core_v1.Pod) -> str:
-    """Return the cgroup that holds a pod's containers; "" when the runtime chooses."""
+    """Return the parent cgroup of a pod's containers, or "" if the runtime chooses it."""
     if not config.cgroup_root:
         return ""
-    quality = qos_class(pod).lower()
-    middle = "" if quality == "guaranteed" else f"/{quality}"
+    qos = qos_class(pod).lower()
+    middle = "" if qos == "guaranteed" else f"/{qos}"
     return f"{config.cgroup_root}{middle}/pod{pod.metadata.uid}"
 
 

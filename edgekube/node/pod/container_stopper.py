@@ -1,11 +1,11 @@
-"""Stops containers: preStop hooks, ordered stop signals, grace periods that may be shortened."""
+"""Stops containers, with preStop hooks, ordered stop signals, and grace periods that can be shortened."""
 
 import asyncio
 import contextlib
 from collections.abc import Sequence
 
 from edgekube.api.types import core_v1
-from edgekube.lib.aio import unless
+from edgekube.lib.aio import run_until_event
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_spec import container_named
 from edgekube.node.containers.cache import ContainerCache
@@ -15,8 +15,8 @@ from edgekube.node.probes.check import ProbeTarget
 from edgekube.node.status.network_state import NetworkState
 from edgekube.runtime.base import ContainerNotFound, ContainerRuntime
 
-LEAST_GRACE = 2.0
-"""Seconds a container has after its preStop hook used up the grace period."""
+MIN_GRACE_SECONDS = 2.0
+"""The minimum time that a container gets to exit after its preStop hook has used up the grace period."""
 
 
 class ContainerStopper:
@@ -24,38 +24,38 @@ class ContainerStopper:
 
     def __init__(
         self,
-        memory: WorkerState,
+        worker_state: WorkerState,
         *,
         runtime: ContainerRuntime,
         containers: ContainerCache,
         network: NetworkState,
         events: EventRecorder,
     ) -> None:
-        self._memory = memory
+        self._worker_state = worker_state
         self._runtime = runtime
         self._containers = containers
         self._network = network
         self._events = events
-        self.hurry = asyncio.Event()
-        """Set when the grace period of a stop that is under way was cut short."""
+        self.grace_shortened = asyncio.Event()
+        """Set when the grace period of a stop that is in progress has been shortened."""
 
     async def stop(self, pod: core_v1.Pod, step: StopContainers) -> bool:
-        """Stop them all, those of a later turn after the others; at once when `hurry` is set meanwhile."""
-        self.hurry.clear()
-        _, ended = await unless(self.hurry, self._stop_all(pod, step))
-        if not ended:
+        """Stop the step's containers in order. Stop them immediately if `grace_shortened` is set."""
+        self.grace_shortened.clear()
+        _, finished = await run_until_event(self.grace_shortened, self._stop_all(pod, step))
+        if not finished:
             await asyncio.gather(*(self._kill(target) for target in step.targets))
         return True
 
     async def _stop_all(self, pod: core_v1.Pod, step: StopContainers) -> None:
-        ended = {target.id: asyncio.Event() for target in step.targets}
+        stopped = {target.id: asyncio.Event() for target in step.targets}
 
         async def one(target: ContainerToStop) -> None:
-            before = [ended[other.id] for other in step.targets if other.turn < target.turn]
+            before = [stopped[other.id] for other in step.targets if other.stop_order < target.stop_order]
             try:
                 await self.stop_one(pod, target, before)
             finally:
-                ended[target.id].set()
+                stopped[target.id].set()
 
         await asyncio.gather(*(one(target) for target in step.targets))
 
@@ -67,10 +67,15 @@ class ContainerStopper:
     async def stop_one(
         self, pod: core_v1.Pod, target: ContainerToStop, before: Sequence[asyncio.Event] = ()
     ) -> None:
-        """Stop one container within its grace, its preStop hook and what ends `before` it included."""
+        """Run a container's preStop hook and stop the container within its grace period.
+
+        Args:
+            before: Events for the containers that must exit first. Waiting for them counts toward the grace
+                period.
+        """
         loop = asyncio.get_running_loop()
         self._events.pod_event(pod, "Killing", target.message, container=target.container)
-        begun = loop.time()
+        started_at = loop.time()
         container = container_named(pod, target.container)
         lifecycle = container.lifecycle if container else None
         if (
@@ -81,16 +86,16 @@ class ContainerStopper:
         ):
             await self._pre_stop(pod, container, target, lifecycle.pre_stop)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(begun + target.grace):
+            async with asyncio.timeout_at(started_at + target.grace):
                 for event in before:
                     await event.wait()
-        left = target.grace - (loop.time() - begun)
-        if left < target.grace:
-            left = max(left, min(LEAST_GRACE, target.grace))
+        remaining = target.grace - (loop.time() - started_at)
+        if remaining < target.grace:
+            remaining = max(remaining, min(MIN_GRACE_SECONDS, target.grace))
         with contextlib.suppress(ContainerNotFound):
-            await self._runtime.containers.stop(target.id, grace=left)
+            await self._runtime.containers.stop(target.id, grace=remaining)
         if target.replace:
-            self._memory.replace.add(target.id)
+            self._worker_state.replace.add(target.id)
         await self._containers.refresh(target.id)
 
     async def _pre_stop(
@@ -102,14 +107,14 @@ class ContainerStopper:
     ) -> None:
         try:
             async with asyncio.timeout(target.grace):
-                answer = await run_hook(hook, self.target(container, target.id), self._runtime.sessions)
+                result = await run_hook(hook, self.target(container, target.id), self._runtime.sessions)
         except TimeoutError:
             return
-        if not answer.success:
-            text = f"PreStopHook failed: {answer.output}"
+        if not result.success:
+            text = f"PreStopHook failed: {result.output}"
             self._events.pod_event(pod, "FailedPreStopHook", text, warning=True, container=container.name)
 
-    def target(self, container: core_v1.Container, identity: str) -> ProbeTarget:
-        """Return where a container's probes and hooks go."""
-        address = self._network.pod_address(self._memory.attachment)
-        return ProbeTarget(container=container, id=identity, address=address)
+    def target(self, container: core_v1.Container, container_id: str) -> ProbeTarget:
+        """Return the target for a container's probes and lifecycle hooks."""
+        address = self._network.pod_address(self._worker_state.attachment)
+        return ProbeTarget(container=container, id=container_id, address=address)

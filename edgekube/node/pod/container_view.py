@@ -1,4 +1,4 @@
-"""Containers of a pod as a plan sees them: the spec next to the runtime's state."""
+"""Combines each container's spec with its runtime state, as input for a pod's plan."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -13,51 +13,51 @@ from edgekube.node.pod.state import Failure, ObservedPod, WorkerState
 from edgekube.node.probes.state import UNKNOWN, Health
 from edgekube.runtime.base import ContainerInfo, ContainerPhase
 
-LOST_EXIT = 137
-"""Exit code of a container that a reboot ended, as the kubelet's ContainerStatusUnknown has it."""
-START_ERROR_EXIT = 128
+REBOOT_EXIT_CODE = 137
+"""The exit code of a container that a reboot terminated, as in the kubelet's ContainerStatusUnknown."""
+START_ERROR_EXIT_CODE = 128
 
 
 class ContainerRole(Enum):
-    """Role of a container in its pod."""
+    """The role of a container in its pod."""
 
     INIT = "init"
     SIDECAR = "sidecar"
     MAIN = "main"
-    VISITOR = "visitor"
-    """An ephemeral container: starts whenever it can, and never again."""
+    EPHEMERAL = "visitor"
+    """An ephemeral container, which starts as soon as possible and never restarts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerView:
-    """A container: the newest attempt, the one before, and what is remembered."""
+    """One container's spec, its two newest attempts, and the worker's state for it."""
 
     container: core_v1.Container
     role: ContainerRole
     current: ContainerInfo | None = None
     previous: ContainerInfo | None = None
     older: tuple[ContainerInfo, ...] = ()
-    """Attempts nobody needs."""
+    """Older attempts, which are no longer needed."""
     next_attempt: int = 0
     start_error: Failure | None = None
     lost: bool = False
-    """The newest attempt was ended by a reboot."""
+    """Whether a reboot terminated the newest attempt."""
     earlier_boot: bool = False
-    """The newest attempt was made before the node's last boot, however it ended."""
+    """Whether the newest attempt was created before the node's last boot, regardless of how it exited."""
     health: Health = UNKNOWN
     pod_restarts: int = 0
-    """How often a rule RestartAllContainers has made the pod begin anew (KEP-5532)."""
+    """The number of times that a RestartAllContainers rule has restarted the pod (KEP-5532)."""
 
     @property
     def superseded(self) -> bool:
-        """Whether the newest attempt is from before the pod began anew."""
+        """Whether the newest attempt was created before the last restart of the whole pod."""
         if not self.pod_restarts or self.current is None:
             return False
         return container_labels.pod_restarts_of(self.current.labels) < self.pod_restarts
 
     @property
     def rule_action(self) -> str:
-        """The action of the first restart rule that its exit code matches (KEP-5307); "" for none."""
+        """The action of the first restart rule that matches the exit code (KEP-5307), or "" if none does."""
         for rule in self.container.restart_policy_rules if self.exited else ():
             codes = rule.exit_codes
             if (
@@ -75,7 +75,7 @@ class ContainerView:
 
     @property
     def running(self) -> bool:
-        """Whether its process runs."""
+        """Whether the container is running or paused."""
         return self.current is not None and self.current.phase in (
             ContainerPhase.RUNNING,
             ContainerPhase.PAUSED,
@@ -83,71 +83,87 @@ class ContainerView:
 
     @property
     def exited(self) -> bool:
-        """Whether the newest attempt has ended."""
+        """Whether the newest attempt has exited."""
         return self.current is not None and self.current.phase is ContainerPhase.EXITED
 
     @property
-    def begun(self) -> bool:
-        """Whether it was made since the pod last started from the beginning, as it does with the node's boot."""
+    def created_in_current_run(self) -> bool:
+        """Whether the container was created since the last node boot and the last whole-pod restart."""
         return self.current is not None and not self.earlier_boot and not self.superseded
 
     @property
     def initialized(self) -> bool:
-        """Whether what comes after this init container or sidecar may start."""
-        return self.started if self.role is ContainerRole.SIDECAR else self.succeeded and self.begun
+        """Whether the containers that follow this init container or sidecar may start."""
+        return (
+            self.started
+            if self.role is ContainerRole.SIDECAR
+            else self.succeeded and self.created_in_current_run
+        )
 
     @property
     def succeeded(self) -> bool:
-        """Whether the newest attempt ended with 0."""
+        """Whether the newest attempt exited with code 0."""
         return self.current is not None and self.exited and self.current.exit_code == 0
 
     @property
     def started(self) -> bool:
-        """Whether it runs and its startup probe (if any) has succeeded."""
+        """Whether the container is running and its startup probe, if any, has succeeded."""
         return self.running and (self.container.startup_probe is None or self.health.started is True)
 
     @property
     def ready(self) -> bool:
-        """Whether it is started and its readiness probe (if any) says so."""
+        """Whether the container has started and its readiness probe, if any, succeeds."""
         return self.started and (self.container.readiness_probe is None or self.health.ready is True)
 
 
 def container_views(
-    pod: core_v1.Pod, observed: ObservedPod, memory: WorkerState
+    pod: core_v1.Pod, observed: ObservedPod, worker_state: WorkerState
 ) -> tuple[ContainerView, ...]:
-    """Return a view of each init container, container and ephemeral container, in the spec's order."""
+    """Return a view of each init, regular and ephemeral container, in the order of the pod spec."""
     by_name: dict[str, list[ContainerInfo]] = {}
     for info in observed.containers:
         by_name.setdefault(info.labels.get(container_labels.CONTAINER_NAME, ""), []).append(info)
-    known = {status.name: status for status in _statuses(pod)}
-    rows = [
+    reported_statuses = {status.name: status for status in _statuses(pod)}
+    containers_with_roles = [
         (c, ContainerRole.SIDECAR if is_sidecar(c) else ContainerRole.INIT) for c in pod.spec.init_containers
     ]
-    rows += [(c, ContainerRole.MAIN) for c in pod.spec.containers]
-    rows += [(c, ContainerRole.VISITOR) for c in ephemeral_containers(pod)]
+    containers_with_roles += [(c, ContainerRole.MAIN) for c in pod.spec.containers]
+    containers_with_roles += [(c, ContainerRole.EPHEMERAL) for c in ephemeral_containers(pod)]
     views = tuple(
-        _view(container, role, by_name.get(container.name, ()), known.get(container.name), observed, memory)
-        for container, role in rows
+        _view(
+            container,
+            role,
+            by_name.get(container.name, ()),
+            reported_statuses.get(container.name),
+            observed,
+            worker_state,
+        )
+        for container, role in containers_with_roles
     )
     if not restarts_all_containers(pod.spec):
         return views
-    count = _pod_restarts(views, memory)
+    count = _pod_restarts(views, worker_state)
     return tuple(
-        row if row.role is ContainerRole.VISITOR else replace(row, pod_restarts=count) for row in views
+        view if view.role is ContainerRole.EPHEMERAL else replace(view, pod_restarts=count) for view in views
     )
 
 
-def _pod_restarts(rows: Sequence[ContainerView], memory: WorkerState) -> int:
-    """Count the restarts of the whole pod from its containers' labels, so that the next agent finishes one."""
-    counts = {row.name: container_labels.pod_restarts_of(row.current.labels) for row in rows if row.current}
+def _pod_restarts(views: Sequence[ContainerView], worker_state: WorkerState) -> int:
+    """Count whole-pod restarts from container labels, so that a restarted agent can complete one."""
+    counts = {
+        view.name: container_labels.pod_restarts_of(view.current.labels) for view in views if view.current
+    }
     count = max(counts.values(), default=0)
     sources = {
-        row.role for row in rows if row.rule_action == "RestartAllContainers" and counts[row.name] == count
+        view.role
+        for view in views
+        if view.rule_action == "RestartAllContainers" and counts[view.name] == count
     }
-    # The kubelet starts all containers before it looks at any again.
+    # The kubelet starts all containers before it checks any of them again.
     starting = sources == {ContainerRole.MAIN} and any(
-        row.role is ContainerRole.MAIN and not (row.running or row.exited or row.name in memory.failures)
-        for row in rows
+        view.role is ContainerRole.MAIN
+        and not (view.running or view.exited or view.name in worker_state.failures)
+        for view in views
     )
     return count + 1 if sources and not starting else count
 
@@ -163,31 +179,31 @@ def _view(
     infos: Sequence[ContainerInfo],
     reported: core_v1.ContainerStatus | None,
     observed: ObservedPod,
-    memory: WorkerState,
+    worker_state: WorkerState,
 ) -> ContainerView:
     ordered = sorted(infos, key=lambda info: container_labels.attempt_of(info.labels), reverse=True)
     attempt = max(
         container_labels.attempt_of(ordered[0].labels) if ordered else -1,
-        memory.attempts.get(container.name, -1),
+        worker_state.attempts.get(container.name, -1),
     )
     if not ordered and reported is not None and (reported.container_id or reported.restart_count):
         attempt = max(attempt, reported.restart_count)
     view = ContainerView(
         container=container,
         role=role,
-        previous=_ended(ordered[1]) if len(ordered) > 1 else None,
+        previous=_as_exited(ordered[1]) if len(ordered) > 1 else None,
         older=tuple(ordered[2:]),
         next_attempt=attempt + 1,
     )
     if not ordered:
         return view
     current = ordered[0]
-    error = memory.start_errors.get(current.id)
+    error = worker_state.start_errors.get(current.id)
     if error is not None and current.phase is not ContainerPhase.RUNNING:
         current = replace(
             current,
             phase=ContainerPhase.EXITED,
-            exit_code=START_ERROR_EXIT,
+            exit_code=START_ERROR_EXIT_CODE,
             finished_at=error.at,
             error=error.message,
         )
@@ -195,20 +211,24 @@ def _view(
     earlier_boot = current.labels.get(container_labels.BOOT_ID, observed.boot_id) != observed.boot_id
     lost = earlier_boot and _is_lost(current)
     if lost:
-        current = _lost(current, pod_seen=_last_seen(reported))
-    health = memory.health.get(current.id, UNKNOWN)
+        current = _as_terminated_by_reboot(current, last_seen_at=_last_seen(reported))
+    health = worker_state.health.get(current.id, UNKNOWN)
     return replace(view, current=current, lost=lost, earlier_boot=earlier_boot, health=health)
 
 
 def _is_lost(info: ContainerInfo) -> bool:
-    """Tell whether a reboot ended it: the runtime then shows it as never started, or as ended at no time (podman 5)."""
+    """Return whether a reboot terminated the container.
+
+    After a reboot, the runtime reports such a container as never started, or (Podman 5) as exited with no
+    finish time.
+    """
     unfinished = info.phase is ContainerPhase.EXITED and not info.finished_at
     return unfinished or info.phase in (ContainerPhase.CREATED, ContainerPhase.UNKNOWN)
 
 
-def _lost(info: ContainerInfo, *, pod_seen: float) -> ContainerInfo:
-    ended = info.finished_at or pod_seen or info.created_at
-    return replace(info, phase=ContainerPhase.EXITED, exit_code=LOST_EXIT, finished_at=ended)
+def _as_terminated_by_reboot(info: ContainerInfo, *, last_seen_at: float) -> ContainerInfo:
+    ended = info.finished_at or last_seen_at or info.created_at
+    return replace(info, phase=ContainerPhase.EXITED, exit_code=REBOOT_EXIT_CODE, finished_at=ended)
 
 
 def _last_seen(reported: core_v1.ContainerStatus | None) -> float:
@@ -216,12 +236,12 @@ def _last_seen(reported: core_v1.ContainerStatus | None) -> float:
     return parse_time(state.running.started_at) if state and state.running else 0.0
 
 
-def _ended(info: ContainerInfo) -> ContainerInfo:
-    """An attempt that was followed by another has ended, whatever the runtime still says of it."""
+def _as_exited(info: ContainerInfo) -> ContainerInfo:
+    """Mark an attempt as exited. An attempt with a successor has exited, whatever the runtime reports."""
     return (
         info
         if info.phase is ContainerPhase.EXITED
-        else replace(info, phase=ContainerPhase.EXITED, exit_code=info.exit_code or LOST_EXIT)
+        else replace(info, phase=ContainerPhase.EXITED, exit_code=info.exit_code or REBOOT_EXIT_CODE)
     )
 
 
@@ -230,16 +250,16 @@ class PodSnapshot:
     """All inputs of a plan for one pod."""
 
     pod: core_v1.Pod
-    rows: tuple[ContainerView, ...]
+    views: tuple[ContainerView, ...]
     observed: ObservedPod
-    memory: WorkerState
+    worker_state: WorkerState
     now: float
-    """Seconds since the epoch."""
+    """The current time, in seconds since the epoch."""
 
     @property
-    def ending(self) -> bool:
-        """Whether the pod is to go."""
-        return self.memory.removed or bool(self.pod.metadata.deletion_timestamp)
+    def is_deleting(self) -> bool:
+        """Whether the pod is being deleted."""
+        return self.worker_state.removed or bool(self.pod.metadata.deletion_timestamp)
 
     @property
     def policy(self) -> str:
@@ -247,27 +267,33 @@ class PodSnapshot:
         return self.pod.spec.restart_policy or "Always"
 
     def of(self, *roles: ContainerRole) -> list[ContainerView]:
-        """Return the containers of some roles, in order."""
-        return [row for row in self.rows if row.role in roles]
+        """Return the containers that have one of the given roles, in spec order."""
+        return [view for view in self.views if view.role in roles]
 
-    def restarts(self, row: ContainerView) -> bool:
-        """Tell whether an ended container is to run again (as long as the pod itself is to)."""
-        assert row.current is not None
-        done_before_boot = row.role is ContainerRole.INIT and row.succeeded and row.earlier_boot
-        if row.role is ContainerRole.SIDECAR or done_before_boot or row.superseded:
+    def restarts(self, view: ContainerView) -> bool:
+        """Return whether an exited container should restart, assuming that the pod keeps running."""
+        assert view.current is not None
+        done_before_boot = view.role is ContainerRole.INIT and view.succeeded and view.earlier_boot
+        if view.role is ContainerRole.SIDECAR or done_before_boot or view.superseded:
             return True
-        if row.role is ContainerRole.VISITOR:
+        if view.role is ContainerRole.EPHEMERAL:
             return False
-        if row.rule_action:
-            return row.rule_action == "Restart"
-        policy = row.container.restart_policy or self.policy
+        if view.rule_action:
+            return view.rule_action == "Restart"
+        policy = view.container.restart_policy or self.policy
         if policy == "Never":
             return False
-        if row.current.id in self.memory.replace:
+        if view.current.id in self.worker_state.replace:
             return True
-        return row.current.exit_code != 0 or (policy == "Always" and row.role is ContainerRole.MAIN)
+        return view.current.exit_code != 0 or (policy == "Always" and view.role is ContainerRole.MAIN)
 
 
-def pod_snapshot(pod: core_v1.Pod, observed: ObservedPod, memory: WorkerState, now: float) -> PodSnapshot:
-    """Put together what there is to look at."""
-    return PodSnapshot(pod, container_views(pod, observed, memory), observed, memory, now)
+def pod_snapshot(
+    pod: core_v1.Pod, observed: ObservedPod, worker_state: WorkerState, now: float
+) -> PodSnapshot:
+    """Collect the inputs for planning one pod.
+
+    Args:
+        now: The current time, in seconds since the epoch.
+    """
+    return PodSnapshot(pod, container_views(pod, observed, worker_state), observed, worker_state, now)

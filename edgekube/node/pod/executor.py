@@ -1,4 +1,7 @@
-"""Doing what a plan says, one step at a time. Each step may be repeated; each says whether to go on."""
+"""Performs the steps of a pod's plan, one at a time.
+
+Every step is safe to repeat. Each step returns whether the remaining steps of the plan should run.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -65,8 +68,8 @@ IMAGE_REASONS = ("ErrImage", "InvalidImageName")
 class ContainerFailures:
     """Records why the containers of one pod cannot be created, and when to retry."""
 
-    def __init__(self, memory: WorkerState, *, events: EventRecorder, clock: Clock) -> None:
-        self._memory = memory
+    def __init__(self, worker_state: WorkerState, *, events: EventRecorder, clock: Clock) -> None:
+        self._worker_state = worker_state
         self._events = events
         self._clock = clock
 
@@ -79,13 +82,13 @@ class ContainerFailures:
     def store(self, name: str, *, reason: str, message: str, delay: float) -> None:
         """Store why the named container cannot be created. The next attempt is in `delay` seconds."""
         now = self._clock()
-        known = self._memory.failures.get(name)
-        self._memory.failures[name] = Failure(
+        previous = self._worker_state.failures.get(name)
+        self._worker_state.failures[name] = Failure(
             reason=reason,
             message=message,
             at=now,
             retry_at=now + delay,
-            count=known.count + 1 if known else 1,
+            count=previous.count + 1 if previous else 1,
         )
 
 
@@ -115,32 +118,39 @@ class PodImages:
 
     async def ensure(self, pod: core_v1.Pod, step: EnsureImage) -> bool:
         """Make the images of a container and its image volumes available. Return False if that failed."""
-        container = _named(pod, step.container)
-        known = (
+        container = _require_container(pod, step.container)
+        cached_secrets = (
             self._secrets.get(Key(pod.metadata.namespace, reference.name))
             for reference in pod.spec.image_pull_secrets
         )
-        secrets = [secret for secret in known if secret is not None]
+        secrets = [secret for secret in cached_secrets if secret is not None]
 
-        def tell(reason: str, message: str) -> None:
+        def record_event(reason: str, message: str) -> None:
             self._events.pod_event(pod, reason, message, container=container.name)
 
         volume_image_ids = self._volume_image_ids.setdefault(container.name, {})
         try:
-            for wanted in images_of(pod, container):
-                image = wanted.image
+            for volume_container in images_of(pod, container):
+                image = volume_container.image
                 info = await self._images.ensure(
-                    wanted, logins_for(image, secrets), tell, namespace=pod.metadata.namespace
+                    volume_container,
+                    logins_for(image, secrets),
+                    record_event,
+                    namespace=pod.metadata.namespace,
                 )
                 volume_image_ids[image] = info.id
             image = container.image
-            before = {
+            previous_image_ids = {
                 info.image_id
                 for info in self._containers.of_pod(pod.metadata.uid)
                 if info.labels.get(CONTAINER_NAME) == container.name and info.labels.get(IMAGE) == image
             }
             info = await self._images.ensure(
-                container, logins_for(image, secrets), tell, before=before, namespace=pod.metadata.namespace
+                container,
+                logins_for(image, secrets),
+                record_event,
+                before=previous_image_ids,
+                namespace=pod.metadata.namespace,
             )
         except ImageUnavailable as error:
             hint = (
@@ -148,17 +158,17 @@ class PodImages:
                 if image.startswith("localhost/")
                 else ""
             )
-            pulling = ("Failed", f'Failed to pull image "{image}": {error}{hint}')
+            pull_failure = ("Failed", f'Failed to pull image "{image}": {error}{hint}')
             reason, text = {
                 "ErrImageNeverPull": ("ErrImageNeverPull", str(error)),
                 "InvalidImageName": ("InspectFailed", str(error)),
-            }.get(error.reason, pulling)
+            }.get(error.reason, pull_failure)
             self._events.pod_event(pod, reason, text, warning=True, container=container.name)
             self._failures.report(
                 pod, container.name, reason=error.reason, message=str(error), delay=error.retry_after
             )
             return False
-        # It is started all the same: the node may emulate that processor, and images are labelled wrongly.
+        # Start the container anyway. The node may emulate that architecture, and some images are mislabeled.
         if mismatch := architecture_mismatch(info.architecture, self._architecture):
             text = f'Image "{image}" {mismatch}'
             self._events.pod_event(
@@ -168,7 +178,11 @@ class PodImages:
         return True
 
     async def take(self, container: core_v1.Container) -> ImageInfo:
-        """Return the image that `ensure` just found, or else look it up. Raises ContainerRuntimeError."""
+        """Return the image that `ensure` just found, or look it up in the runtime.
+
+        Raises:
+            ContainerRuntimeError: The lookup failed.
+        """
         return self._ensured.pop(container.name, None) or await self._runtime.inspect(container.image)
 
     def volume_image_ids(self, container: core_v1.Container) -> Mapping[str, str]:
@@ -177,11 +191,14 @@ class PodImages:
 
 
 class ContainerCreator:
-    """Creates the containers of one pod. It calls `before_create(pod)` just before each request to the runtime."""
+    """Creates the containers of one pod.
+
+    It calls `before_create(pod)` immediately before each request to the runtime.
+    """
 
     def __init__(
         self,
-        memory: WorkerState,
+        worker_state: WorkerState,
         *,
         runtime: ContainerManager,
         containers: ContainerCache,
@@ -192,7 +209,7 @@ class ContainerCreator:
         events: EventRecorder,
         clock: Clock,
     ) -> None:
-        self._memory = memory
+        self._worker_state = worker_state
         self._runtime = runtime
         self._containers = containers
         self._specs = specs
@@ -201,14 +218,14 @@ class ContainerCreator:
         self._before_create = before_create
         self._events = events
         self._clock = clock
-        self._remake = Backoff[str](first=10.0, limit=300.0)
+        self._create_backoff = Backoff[str](first=10.0, limit=300.0)
 
     async def create(self, pod: core_v1.Pod, step: CreateContainer) -> bool:
         """Create a container. Return False if that failed."""
-        memory = self._memory
-        pod = with_granted_resources(pod, memory.granted)
-        container = _named(pod, step.container)
-        before = self._newest(pod, step.container)
+        worker_state = self._worker_state
+        pod = with_granted_resources(pod, worker_state.granted)
+        container = _require_container(pod, step.container)
+        previous = self._newest(pod, step.container)
         try:
             image = await self._images.take(container)
             spec = await self._specs.build(
@@ -216,10 +233,10 @@ class ContainerCreator:
                 container,
                 attempt=step.attempt,
                 image=image,
-                memory=memory,
-                pid_of=self._processes(pod, container.name),
+                worker_state=worker_state,
+                pid_of=self._pid_namespace_of(pod, container.name),
             )
-            # The runtime's tag may point to another image than the one that this pod was given access to.
+            # The tag in the runtime may point to a different image than the one this pod is allowed to use.
             ids = self._images.volume_image_ids(container)
             mounts = (
                 replace(mount, source=ids.get(mount.source, mount.source)) if mount.image else mount
@@ -229,7 +246,7 @@ class ContainerCreator:
             if step.pod_restarts:
                 spec = replace(spec, labels={**spec.labels, POD_RESTARTS: str(step.pod_restarts)})
             self._before_create(pod)
-            identity = await self._runtime.create(spec)
+            container_id = await self._runtime.create(spec)
         except RuntimeUnavailable:
             raise
         except RuntimeHandlerNotFound as error:
@@ -238,7 +255,7 @@ class ContainerCreator:
                 container.name,
                 reason="ContainerCreating",
                 message=text,
-                delay=self._remake.next(container.name),
+                delay=self._create_backoff.next(container.name),
             )
             self._events.pod_event(pod, "FailedCreatePodSandBox", text, warning=True)
             return False
@@ -250,24 +267,26 @@ class ContainerCreator:
                 container.name,
                 reason=reason,
                 message=str(error),
-                delay=self._remake.next(container.name),
+                delay=self._create_backoff.next(container.name),
             )
             return False
-        self._specs.link_log(pod, spec, container_id=identity)
-        memory.failures.pop(container.name, None)
-        self._remake.forget(container.name)
-        memory.attempts[container.name] = step.attempt
-        if before is not None:
-            is_same = all(before.labels.get(label) == spec.labels.get(label) for label in (IMAGE, RESOURCES))
-            known = memory.restarts.get(container.name) if is_same else None
-            memory.restarts[container.name] = backoff.after_restart(
-                known, _ended_at(before, memory), now=self._clock()
+        self._specs.link_log(pod, spec, container_id=container_id)
+        worker_state.failures.pop(container.name, None)
+        self._create_backoff.forget(container.name)
+        worker_state.attempts[container.name] = step.attempt
+        if previous is not None:
+            is_same = all(
+                previous.labels.get(label) == spec.labels.get(label) for label in (IMAGE, RESOURCES)
+            )
+            restart = worker_state.restarts.get(container.name) if is_same else None
+            worker_state.restarts[container.name] = backoff.after_restart(
+                restart, _ended_at(previous, worker_state), now=self._clock()
             )
         self._events.pod_event(pod, "Created", "Container created", container=container.name)
-        # To ask the runtime would only delay the start, after which it is asked.
-        self._containers.made(
+        # Inspecting the container now would only delay its start. It is inspected after the start.
+        self._containers.record_created(
             ContainerInfo(
-                id=identity,
+                id=container_id,
                 name=spec.name,
                 image=spec.image,
                 image_id=image.id,
@@ -282,8 +301,12 @@ class ContainerCreator:
         infos = [i for i in self._containers.of_pod(pod.metadata.uid) if i.labels.get(CONTAINER_NAME) == name]
         return max(infos, key=lambda info: attempt_of(info.labels), default=None)
 
-    def _processes(self, pod: core_v1.Pod, name: str) -> str:
-        """Return whose PID namespace a container joins: a container's id, "host", "" none; raises ConfigError."""
+    def _pid_namespace_of(self, pod: core_v1.Pod, name: str) -> str:
+        """Return the PID namespace to join, as a container ID, "host", or "" for a new namespace.
+
+        Raises:
+            ConfigError: The target of an ephemeral container is not running.
+        """
         if pod.spec.host_pid:
             return "host"
         running = [i for i in self._containers.of_pod(pod.metadata.uid) if i.phase is ContainerPhase.RUNNING]
@@ -303,7 +326,7 @@ class ContainerRunner:
 
     def __init__(
         self,
-        memory: WorkerState,
+        worker_state: WorkerState,
         *,
         runtime: ContainerRuntime,
         containers: ContainerCache,
@@ -312,7 +335,7 @@ class ContainerRunner:
         events: EventRecorder,
         clock: Clock,
     ) -> None:
-        self._memory = memory
+        self._worker_state = worker_state
         self._runtime = runtime
         self._containers = containers
         self._stopper = stopper
@@ -327,14 +350,14 @@ class ContainerRunner:
         except RuntimeUnavailable:
             raise
         except StartInterrupted:
-            # It never ran: the same attempt is made once more, and nothing counts as a restart.
+            # The container never ran. Repeat the same attempt, and do not count a restart.
             await self._runtime.containers.remove(step.id)
-            self._memory.attempts.pop(step.container, None)
+            self._worker_state.attempts.pop(step.container, None)
             await self._containers.refresh(step.id)
             return False
         except ContainerRuntimeError as error:
             now = self._clock()
-            self._memory.start_errors[step.id] = Failure(
+            self._worker_state.start_errors[step.id] = Failure(
                 reason="RunContainerError", message=str(error), at=now, retry_at=now
             )
             self._events.pod_event(pod, "Failed", f"Error: {error}", warning=True, container=step.container)
@@ -342,26 +365,32 @@ class ContainerRunner:
             return False
         self._events.pod_event(pod, "Started", "Container started", container=step.container)
         await self._containers.refresh(step.id)
-        container = _named(pod, step.container)
+        container = _require_container(pod, step.container)
         if container.lifecycle is not None and container.lifecycle.post_start is not None:
             await self._post_start(pod, container, step.id, container.lifecycle.post_start)
         return True
 
     async def _post_start(
-        self, pod: core_v1.Pod, container: core_v1.Container, identity: str, hook: core_v1.LifecycleHandler
+        self,
+        pod: core_v1.Pod,
+        container: core_v1.Container,
+        container_id: str,
+        hook: core_v1.LifecycleHandler,
     ) -> None:
-        answer = await run_hook(hook, self._stopper.target(container, identity), self._runtime.sessions)
-        if not answer.success:
+        result = await run_hook(hook, self._stopper.target(container, container_id), self._runtime.sessions)
+        if not result.success:
             self._events.pod_event(
                 pod,
                 "FailedPostStartHook",
-                f"PostStartHook failed: {answer.output}",
+                f"PostStartHook failed: {result.output}",
                 warning=True,
                 container=container.name,
             )
             await self._stopper.stop_one(
                 pod,
-                ContainerToStop(container.name, identity, grace_of(pod), "FailedPostStartHook", replace=True),
+                ContainerToStop(
+                    container.name, container_id, grace_of(pod), "FailedPostStartHook", replace=True
+                ),
             )
 
     async def remove(self, pod: core_v1.Pod, step: RemoveContainer) -> bool:
@@ -369,14 +398,14 @@ class ContainerRunner:
         info = next((i for i in self._containers.of_pod(pod.metadata.uid) if i.id == step.id), None)
         await self._runtime.containers.remove(step.id)
         await self._containers.refresh(step.id)
-        for remembered in (
-            self._memory.messages,
-            self._memory.start_errors,
-            self._memory.health,
-            self._memory.applied,
+        for by_container_id in (
+            self._worker_state.messages,
+            self._worker_state.start_errors,
+            self._worker_state.health,
+            self._worker_state.applied,
         ):
-            remembered.pop(step.id, None)
-        self._memory.replace.discard(step.id)
+            by_container_id.pop(step.id, None)
+        self._worker_state.replace.discard(step.id)
         if info is not None and step.log:
             folder = PodFolder.of(self._pods_dir, pod)
             name = info.labels.get(CONTAINER_NAME, "")
@@ -409,7 +438,7 @@ class PodExecutor:
         self.network = network
         self._stopper = stopper
         self._containers = containers
-        self._table: dict[type, Callable[[core_v1.Pod, Any], Awaitable[bool]]] = {
+        self._handlers: dict[type, Callable[[core_v1.Pod, Any], Awaitable[bool]]] = {
             AttachNetwork: network.attach,
             MakeVolumes: volumes.make,
             EnsureImage: images.ensure,
@@ -425,24 +454,24 @@ class PodExecutor:
         }
 
     @property
-    def hurry(self) -> asyncio.Event:
-        """Set it when the grace period of a stop that is under way was cut short."""
-        return self._stopper.hurry
+    def grace_shortened(self) -> asyncio.Event:
+        """An event to set when the grace period of a stop that is in progress has been shortened."""
+        return self._stopper.grace_shortened
 
     async def perform(self, pod: core_v1.Pod, step: Step) -> bool:
-        """Do one step; False when what follows it makes no sense now."""
+        """Perform one step. Return False if the remaining steps of the plan must be skipped."""
         if not isinstance(step, CreateContainer | RunContainer):
-            return await self._table[type(step)](pod, step)
-        with self._containers.changing(pod.metadata.uid):
-            return await self._table[type(step)](pod, step)
+            return await self._handlers[type(step)](pod, step)
+        with self._containers.defer_events(pod.metadata.uid):
+            return await self._handlers[type(step)](pod, step)
 
 
-def _named(pod: core_v1.Pod, name: str) -> core_v1.Container:
+def _require_container(pod: core_v1.Pod, name: str) -> core_v1.Container:
     container = container_named(pod, name)
     assert container is not None, f"{full_name(pod)} has no container {name}"
     return container
 
 
-def _ended_at(info: ContainerInfo, memory: WorkerState) -> float:
-    error = memory.start_errors.get(info.id)
+def _ended_at(info: ContainerInfo, worker_state: WorkerState) -> float:
+    error = worker_state.start_errors.get(info.id)
     return error.at if error is not None else info.finished_at

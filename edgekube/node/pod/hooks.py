@@ -1,17 +1,25 @@
-"""postStart and preStop: exec, httpGet, tcpSocket, sleep (kubelet's lifecycle handlers)."""
+"""Runs postStart and preStop hooks, like the kubelet's lifecycle handlers.
+
+The supported hook types are exec, httpGet, tcpSocket and sleep.
+"""
 
 import asyncio
 
 from edgekube.api.types import core_v1
-from edgekube.node.probes.check import ProbeResult, ProbeTarget, ask
+from edgekube.node.probes.check import ProbeResult, ProbeTarget, run_handler
 from edgekube.runtime.base import SessionManager
 
 
 async def run_hook(
     hook: core_v1.LifecycleHandler, target: ProbeTarget, sessions: SessionManager
 ) -> ProbeResult:
-    """Run a hook to its end; the caller limits its time."""
+    """Run a lifecycle hook to completion. The caller must apply a timeout.
+
+    Args:
+        target: The container to run the hook against, and its pod's IP address.
+        sessions: Runs the command of an exec hook.
+    """
     if hook.sleep is not None:
         await asyncio.sleep(float(hook.sleep.seconds))
         return ProbeResult(success=True)
-    return await ask(hook, target, sessions)
+    return await run_handler(hook, target, sessions)

@@ -20,11 +20,14 @@ from edgekube.runtime.base import ContainerInfo, ContainerPhase
 
 
 class PodObserver:
-    """Reads the current state of one pod. `free_resources(uid)` returns what the node has left for that pod."""
+    """Reads the current state of one pod.
+
+    `free_resources` takes a pod UID and returns the node resources that are available to that pod.
+    """
 
     def __init__(
         self,
-        memory: WorkerState,
+        worker_state: WorkerState,
         *,
         containers: ContainerCache,
         times: RecordedTimes,
@@ -34,7 +37,7 @@ class PodObserver:
         pods_dir: Path,
         boot_id: str,
     ) -> None:
-        self._memory = memory
+        self._worker_state = worker_state
         self._containers = containers
         self._times = times
         self._network = network
@@ -49,40 +52,47 @@ class PodObserver:
         return tuple(self._containers.of_pod(pod.metadata.uid))
 
     def observe(self, pod: core_v1.Pod) -> ObservedPod:
-        """Return the input for `plan`. Also store new termination messages and clock steps in the worker's state."""
+        """Return the observed state of the pod, as input for `plan`.
+
+        This also records new termination messages and wall clock changes in the worker's state.
+        """
         uid = pod.metadata.uid
         if abs(step := self._times.offset() - self._clock_offset) > STEP_SECONDS:
-            self._memory.clock_set(step)
+            self._worker_state.shift_times(step)
         self._clock_offset += step
-        infos = tuple(placed(info, self._times) for info in self._containers.of_pod(uid))
-        known = pod.status.start_time or (self._memory.status.start_time if self._memory.status else "")
+        infos = tuple(with_adjusted_times(info, self._times) for info in self._containers.of_pod(uid))
+        start_time = pod.status.start_time or (
+            self._worker_state.status.start_time if self._worker_state.status else ""
+        )
         folder = PodFolder.of(self._pods_dir, pod)
         for info in infos:
-            if info.phase is ContainerPhase.EXITED and info.id not in self._memory.messages:
+            if info.phase is ContainerPhase.EXITED and info.id not in self._worker_state.messages:
                 container = container_named(pod, info.labels.get(CONTAINER_NAME, ""))
                 text = termination_message(folder, container, info) if container else ""
-                self._memory.messages[info.id] = text
+                self._worker_state.messages[info.id] = text
         return ObservedPod(
             containers=infos,
             node_ip=self._network.node_ip,
             other_ip=self._network.other_ip,
             boot_id=self._boot_id,
             network_ready=self._network.pod_network is not None,
-            begun_at=self._times.place(parse_time(known)) if known else None,
-            room=self._room(pod),
+            start_time=self._times.place(parse_time(start_time)) if start_time else None,
+            free_resources=self._resources_for_resize(pod),
             device_health=self._devices.health(pod),
         )
 
-    def _room(self, pod: core_v1.Pod) -> FreeResources | None:
-        """Return what the node has for this pod; only looked at while it asks for something else than it has."""
-        if requested_resources(pod) == self._memory.granted:
+    def _resources_for_resize(self, pod: core_v1.Pod) -> FreeResources | None:
+        """Return the resources available to the pod, or None if it has no pending resize."""
+        if requested_resources(pod) == self._worker_state.granted:
             return None
         return self._free_resources(pod.metadata.uid)
 
 
-def placed(info: ContainerInfo, times: RecordedTimes) -> ContainerInfo:
-    """Return a container with its times as the clock is set now."""
-    begun, ended = (times.past(told) if told else told for told in (info.started_at, info.finished_at))
-    if (begun, ended) == (info.started_at, info.finished_at):
+def with_adjusted_times(info: ContainerInfo, times: RecordedTimes) -> ContainerInfo:
+    """Return the container with its timestamps adjusted for changes of the wall clock."""
+    started_at, finished_at = (
+        times.past(timestamp) if timestamp else timestamp for timestamp in (info.started_at, info.finished_at)
+    )
+    if (started_at, finished_at) == (info.started_at, info.finished_at):
         return info
-    return replace(info, started_at=begun, finished_at=ended)
+    return replace(info, started_at=started_at, finished_at=finished_at)

@@ -1,4 +1,4 @@
-"""The devices of pods, from both extended resources and resource claims."""
+"""Manages the devices that pods request through extended resources and resource claims."""
 
 from collections.abc import Iterator
 
@@ -31,12 +31,20 @@ class PodDevices:
         self._boot_id = boot_id
 
     async def prepare_claims(self, pod: core_v1.Pod) -> None:
-        """Have the DRA drivers prepare the pod's resource claims. Raises EdgekubeError."""
+        """Prepare the pod's resource claims through their DRA drivers.
+
+        Raises:
+            EdgekubeError: A claim cannot be prepared.
+        """
         claims = reserved_claims(pod, self._claims)
         await self._dra.prepare(pod.metadata.uid, claims.values(), boot_id=self._boot_id)
 
     async def unprepare_claims(self, pod: core_v1.Pod) -> None:
-        """Have the DRA drivers release the pod's resource claims. Raises EdgekubeError."""
+        """Release the pod's resource claims through their DRA drivers.
+
+        Raises:
+            EdgekubeError: A claim cannot be released.
+        """
         await self._dra.unprepare(pod.metadata.uid)
 
     async def allocate(
@@ -52,11 +60,14 @@ class PodDevices:
         return allocation, tuple(self._dra.devices(claims.requests))
 
     def health(self, pod: core_v1.Pod) -> dict[str, tuple[core_v1.ResourceStatus, ...]]:
-        """Return the allocatedResourcesStatus (KEP-4680) of each container, keyed by the container's name."""
+        """Return the allocatedResourcesStatus (KEP-4680) of each container, by container name."""
         return {
-            each.name: (*self._devices.statuses(pod, each), *self._claim_statuses(pod, each.resources.claims))
-            for each in (*pod.spec.init_containers, *pod.spec.containers)
-            if each.resources
+            container.name: (
+                *self._devices.statuses(pod, container),
+                *self._claim_statuses(pod, container.resources.claims),
+            )
+            for container in (*pod.spec.init_containers, *pod.spec.containers)
+            if container.resources
         }
 
     def _claim_statuses(
@@ -74,6 +85,6 @@ class PodDevices:
     def _device_health(self, device: str) -> core_v1.ResourceHealth:
         if "/" in device:
             return self._dra.health_of(device)
-        # A shared device is offered as its shares.
+        # A shared device is advertised as numbered shares, so check its first share too.
         health = self._devices.health_of({device, f"{device}/0"}, KIND_OF_RESOURCE)
         return core_v1.ResourceHealth(resource_id=f"{DRIVER}/{self._node_name}/{device}", health=health)

@@ -1,4 +1,4 @@
-"""Doing a resize: what was granted, into the cgroups of the pod and its containers (KEP-1287)."""
+"""Applies an in-place resize to the cgroups of a pod and its containers (KEP-1287)."""
 
 from edgekube.api.types import core_v1
 from edgekube.lib.backoff import Backoff
@@ -9,28 +9,28 @@ from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_spec import container_named
 from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.pod.allocation import (
-    NOTHING,
+    NO_RESOURCES,
     WHOLE_POD,
     Allocations,
-    made_with,
     requested_resources,
+    resources_at_creation,
     with_granted_resources,
 )
 from edgekube.node.pod.cgroups import PodCgroups, cgroup_resources
 from edgekube.node.pod.container_spec import pod_cgroup
-from edgekube.node.pod.limits import limits_of
 from edgekube.node.pod.resize import granted_resources, resize_message
+from edgekube.node.pod.runtime_settings import limits_of
 from edgekube.node.pod.state import Failure, GrantResources, ResizeContainer, WorkerState
 from edgekube.runtime.base import ContainerManager, ContainerPhase, ContainerRuntimeError, RuntimeUnavailable
 from edgekube.runtime.spec import ResourceLimits
 
 
 class Resizer:
-    """The steps of one pod's resizes, and its own cgroup."""
+    """Performs the resize steps of one pod, and keeps the pod's cgroup up to date."""
 
     def __init__(
         self,
-        memory: WorkerState,
+        worker_state: WorkerState,
         *,
         config: KubeletConfig,
         node_memory: int,
@@ -41,7 +41,7 @@ class Resizer:
         events: EventRecorder,
         clock: Clock,
     ) -> None:
-        self._memory = memory
+        self._worker_state = worker_state
         self._config = config
         self._node_memory = node_memory
         self._runtime = runtime
@@ -53,74 +53,92 @@ class Resizer:
         self._backoff = Backoff[str](first=10.0, limit=300.0)
 
     async def grant(self, pod: core_v1.Pod, _step: GrantResources) -> bool:
-        """Let the pod have what it asks for; raises OSError when that cannot be written down."""
+        """Grant the pod the resources in its spec.
+
+        Raises:
+            OSError: The granted resources cannot be saved to disk.
+        """
         grant = requested_resources(pod)
-        self._allocations.keep(pod, grant)
+        self._allocations.save(pod, grant)
         if WHOLE_POD in grant:
-            self._memory.applied.setdefault(WHOLE_POD, self._memory.granted.get(WHOLE_POD, NOTHING))
-        self._memory.granted = grant
-        self._memory.resize = None
-        # Files of the downward API may tell of resources.
-        self._memory.volumes_stale = True
+            self._worker_state.applied.setdefault(
+                WHOLE_POD, self._worker_state.granted.get(WHOLE_POD, NO_RESOURCES)
+            )
+        self._worker_state.granted = grant
+        self._worker_state.resize = None
+        # Downward API files may contain resource values.
+        self._worker_state.volumes_stale = True
         self._backoff.forget("resize")
-        self.fit(pod)
+        self.update_pod_cgroup(pod)
         self._events.pod_event(pod, "ResizeStarted", f"Pod resize started: {resize_message(pod)}")
         return True
 
     async def resize(self, pod: core_v1.Pod, step: ResizeContainer) -> bool:
-        """Change one container's cgroup, or the pod's own; raises RuntimeUnavailable."""
-        memory = self._memory
-        allowed = with_granted_resources(pod, memory.granted)
-        container = container_named(allowed, step.container) or core_v1.Container(name=WHOLE_POD)
-        limits = limits_of(allowed, container, node_memory=self._node_memory)
+        """Apply the granted resources to one container's cgroup, or to the pod's cgroup.
+
+        Returns:
+            False if the resize failed.
+
+        Raises:
+            RuntimeUnavailable: The container runtime is not reachable.
+        """
+        worker_state = self._worker_state
+        granted_pod = with_granted_resources(pod, worker_state.granted)
+        container = container_named(granted_pod, step.container) or core_v1.Container(name=WHOLE_POD)
+        limits = limits_of(granted_pod, container, node_memory=self._node_memory)
         try:
-            if wrong := await self._wrong(pod, step, limits=limits):
-                self._failed(pod, wrong)
+            if problem := await self._check_memory_limit(pod, step, limits=limits):
+                self._record_failure(pod, problem)
                 return False
             if step.id != WHOLE_POD:
                 await self._runtime.update(step.id, limits)
         except RuntimeUnavailable:
             raise
         except ContainerRuntimeError as error:
-            self._failed(pod, str(error))
+            self._record_failure(pod, str(error))
             return False
-        memory.applied[step.id] = granted_resources(step.container, memory.granted)
-        self.fit(pod)
+        worker_state.applied[step.id] = granted_resources(step.container, worker_state.granted)
+        self.update_pod_cgroup(pod)
         return True
 
-    def fit(self, pod: core_v1.Pod) -> None:
-        """Let the pod's cgroup have room for what its containers have, and for what they are to have."""
-        memory = self._memory
-        has = dict(self._memory.granted)
+    def update_pod_cgroup(self, pod: core_v1.Pod) -> None:
+        """Size the pod's cgroup to fit both the current and the granted resources of its containers."""
+        worker_state = self._worker_state
+        current = dict(self._worker_state.granted)
         for info in self._containers.of_pod(pod.metadata.uid):
-            known = memory.applied.get(info.id) or made_with(info)
-            if info.phase is ContainerPhase.RUNNING and known is not None:
-                has[info.labels.get(CONTAINER_NAME, "")] = known
-        if WHOLE_POD in memory.applied:
-            has[WHOLE_POD] = memory.applied[WHOLE_POD]
-        share = cgroup_resources(with_granted_resources(pod, memory.granted)).or_more(
-            cgroup_resources(with_granted_resources(pod, has))
+            applied = worker_state.applied.get(info.id) or resources_at_creation(info)
+            if info.phase is ContainerPhase.RUNNING and applied is not None:
+                current[info.labels.get(CONTAINER_NAME, "")] = applied
+        if WHOLE_POD in worker_state.applied:
+            current[WHOLE_POD] = worker_state.applied[WHOLE_POD]
+        resources = cgroup_resources(with_granted_resources(pod, worker_state.granted)).max_with(
+            cgroup_resources(with_granted_resources(pod, current))
         )
-        self._cgroups.fit(pod, pod_cgroup(self._config, pod), share)
+        self._cgroups.apply(pod, pod_cgroup(self._config, pod), resources)
 
-    async def _wrong(self, pod: core_v1.Pod, step: ResizeContainer, *, limits: ResourceLimits) -> str:
-        """Return why memory must not be lowered; "" when it may."""
+    async def _check_memory_limit(
+        self, pod: core_v1.Pod, step: ResizeContainer, *, limits: ResourceLimits
+    ) -> str:
+        """Return an error message if the new memory limit is below current usage, or "" otherwise."""
         if limits.memory is None:
             return ""
         usage = await self._runtime.stats()
-        whole = step.id == WHOLE_POD
-        ids = {info.id for info in self._containers.of_pod(pod.metadata.uid)} if whole else {step.id}
+        is_pod_level = step.id == WHOLE_POD
+        ids = {info.id for info in self._containers.of_pod(pod.metadata.uid)} if is_pod_level else {step.id}
         used = sum(item.memory_bytes for item in usage if item.id in ids)
         if used <= limits.memory:
             return ""
-        return f"attempting to set {'pod' if whole else 'container'} memory limit ({limits.memory}) below current usage ({used})"
+        return (
+            f"attempting to set {'pod' if is_pod_level else 'container'} memory limit ({limits.memory}) "
+            f"below current usage ({used})"
+        )
 
-    def _failed(self, pod: core_v1.Pod, message: str) -> None:
+    def _record_failure(self, pod: core_v1.Pod, message: str) -> None:
         now = self._clock()
-        known = self._memory.resize
-        self._memory.resize = Failure(
+        previous = self._worker_state.resize
+        self._worker_state.resize = Failure(
             reason="Error", message=message, at=now, retry_at=now + self._backoff.next("resize")
         )
-        if known is None or known.message != message:
+        if previous is None or previous.message != message:
             text = f"Pod resize error: {resize_message(pod, error=message)}"
             self._events.pod_event(pod, "ResizeError", text, warning=True)

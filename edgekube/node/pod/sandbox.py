@@ -1,4 +1,4 @@
-"""A pod's sandbox: the network and the volumes that its containers share."""
+"""Sets up and removes a pod's sandbox, which is the network and volumes that its containers share."""
 
 import asyncio
 import contextlib
@@ -8,7 +8,7 @@ from functools import partial
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
@@ -25,7 +25,7 @@ from edgekube.node.pod.bandwidth import bandwidth_of
 from edgekube.node.pod.cgroups import PodCgroups
 from edgekube.node.pod.container_spec import pod_cgroup
 from edgekube.node.pod.pod_devices import PodDevices
-from edgekube.node.pod.size import excess
+from edgekube.node.pod.size_limits import check_pod_size
 from edgekube.node.pod.state import (
     AttachNetwork,
     DetachNetwork,
@@ -39,18 +39,21 @@ from edgekube.node.status.allocatable import NodeResources
 from edgekube.node.status.network_state import NetworkState
 from edgekube.node.volumes.etc import pod_hostname
 from edgekube.node.volumes.manager import VolumeManager
-from edgekube.node.volumes.projected import DEFAULT_EXPIRATION
+from edgekube.node.volumes.projected import DEFAULT_EXPIRATION_SECONDS
 from edgekube.node_state.reporter import Reporter
 
 HEAD_START_SECONDS = 0.03
-"""How long attaching leaves the event loop to volumes and the container's specification, which the runtime waits for."""
+"""The longest time for which network setup waits so that other work can use the event loop first.
+
+The volumes and the container specification go first, because the runtime cannot begin without them.
+"""
 
 
 class SandboxFailures:
     """Records why a pod's network or volumes cannot be set up, and when to retry."""
 
-    def __init__(self, memory: WorkerState, *, events: EventRecorder, clock: Clock) -> None:
-        self._memory = memory
+    def __init__(self, worker_state: WorkerState, *, events: EventRecorder, clock: Clock) -> None:
+        self._worker_state = worker_state
         self._events = events
         self._clock = clock
         self._backoff = Backoff[str](first=1.0, limit=120.0)
@@ -61,13 +64,13 @@ class SandboxFailures:
         failure = Failure(
             reason=reason, message=message, at=now, retry_at=now + self._backoff.next("sandbox")
         )
-        self._memory.sandbox = failure
+        self._worker_state.sandbox = failure
         self._events.pod_event(pod, reason, message, warning=True)
         return failure
 
     def clear(self) -> None:
         """Remove the stored failure and reset the backoff."""
-        self._memory.sandbox = None
+        self._worker_state.sandbox = None
         self._backoff.forget("sandbox")
 
 
@@ -79,10 +82,10 @@ class PodTokens:
         self._prefetched: dict[tuple[str, int], tuple[str, str]] = {}
 
     async def prefetch(self, pod: core_v1.Pod) -> None:
-        """Request all of the pod's tokens ahead of time. Errors are ignored, because `get` requests them again."""
+        """Request all of the pod's tokens ahead of time. Errors are ignored, because `get` retries."""
 
         async def fetch(source: core_v1.ServiceAccountTokenProjection) -> None:
-            seconds = source.expiration_seconds or DEFAULT_EXPIRATION
+            seconds = source.expiration_seconds or DEFAULT_EXPIRATION_SECONDS
             with contextlib.suppress(EdgekubeError):
                 self._prefetched[source.audience, seconds] = await self._request(
                     pod, source.audience, seconds
@@ -98,7 +101,15 @@ class PodTokens:
         await asyncio.gather(*requests)
 
     async def get(self, pod: core_v1.Pod, audience: str, seconds: int) -> tuple[str, str]:
-        """Return a token and its expiration time. A prefetched token is used only once. Raises EdgekubeError."""
+        """Return a service account token and its expiration time. A prefetched token is used only once.
+
+        Args:
+            audience: The audience of the token.
+            seconds: The requested lifetime of the token.
+
+        Raises:
+            EdgekubeError: The token request failed.
+        """
         return self._prefetched.pop((audience, seconds), None) or await self._request(pod, audience, seconds)
 
     async def _request(self, pod: core_v1.Pod, audience: str, seconds: int) -> tuple[str, str]:
@@ -111,7 +122,7 @@ class SandboxNetwork:
 
     def __init__(
         self,
-        memory: WorkerState,
+        worker_state: WorkerState,
         *,
         node_name: str,
         network: NetworkState,
@@ -120,7 +131,7 @@ class SandboxNetwork:
         tokens: PodTokens,
         failures: SandboxFailures,
     ) -> None:
-        self._memory = memory
+        self._worker_state = worker_state
         self._node_name = node_name
         self._network = network
         self._containers = containers
@@ -130,25 +141,31 @@ class SandboxNetwork:
         self._attaching: asyncio.Task[Attachment] | None = None
         self._has_tried = False
         self.may_attach = asyncio.Event()
-        """Set it when the agent has nothing to do for the pod but to wait."""
+        """Set by the worker when it is only waiting for the runtime, so that network setup can proceed."""
 
     @property
     def is_attaching(self) -> bool:
-        """Whether `finish_attaching` is due: before it no container may start, for policies are not in force."""
+        """Whether the network is still being attached in the background.
+
+        No container may start before `finish_attaching` returns, because network policies are not enforced
+        yet.
+        """
         return self._attaching is not None
 
     async def attach(self, pod: core_v1.Pod, _step: AttachNetwork) -> bool:
-        """Give the pod its network namespace and address."""
+        """Create the pod's network namespace and assign its IP address. Return False if that failed."""
         network = self._network.pod_network
         if network is None:
             return False
-        if too_many := excess(pod):
+        if too_many := check_pod_size(pod):
             self._failures.record(
                 pod, "FailedCreatePodSandBox", message=f"Failed to create pod sandbox: {too_many}"
             )
             return False
         try:
-            self._memory.attachment, _ = await asyncio.gather(self._begin(network, pod), self._prefetch(pod))
+            self._worker_state.attachment, _ = await asyncio.gather(
+                self._start_attaching(network, pod), self._prefetch(pod)
+            )
         except NetworkError as error:
             self._failures.record(
                 pod, "FailedCreatePodSandBox", message=f"Failed to create pod sandbox: {error}"
@@ -157,8 +174,12 @@ class SandboxNetwork:
         self._failures.clear()
         return True
 
-    async def _begin(self, network: PodNetwork, pod: core_v1.Pod) -> Attachment:
-        """Attach; a new pod that asks for nothing a kernel may refuse gets its interface while its container is created."""
+    async def _start_attaching(self, network: PodNetwork, pod: core_v1.Pod) -> Attachment:
+        """Attach the pod to the network, in the background if possible.
+
+        A new pod gets its interface while its first container is created, unless it has sysctls or bandwidth
+        limits, which the kernel could reject.
+        """
         security = pod.spec.security_context
         uid = pod.metadata.uid
         bandwidth = bandwidth_of(pod)
@@ -186,23 +207,23 @@ class SandboxNetwork:
         return await attach()
 
     async def finish_attaching(self, pod: core_v1.Pod) -> None:
-        """Wait for the pod's interface; if that fails, the pod has no network, and its plan says so."""
+        """Wait until the pod's interface is ready. On failure, record that the pod has no network."""
         assert self._attaching is not None
         self.may_attach.set()
         task = self._attaching
         self._attaching = None
-        self._memory.attachment = None
+        self._worker_state.attachment = None
         try:
-            self._memory.attachment = await task
+            self._worker_state.attachment = await task
         except NetworkError as error:
             self._failures.record(
                 pod, "FailedCreatePodSandBox", message=f"Failed to create pod sandbox: {error}"
             )
 
     async def close(self) -> None:
-        """Give up attaching: the agent ends."""
+        """Cancel a background network setup when the agent shuts down."""
         if self._attaching is not None:
-            await drop(self._attaching)
+            await cancel_and_wait(self._attaching)
 
     async def _prefetch(self, pod: core_v1.Pod) -> None:
         """Fetch what the next steps need: the first container's image and the pod's tokens."""
@@ -215,7 +236,7 @@ class SandboxVolumes:
 
     def __init__(
         self,
-        memory: WorkerState,
+        worker_state: WorkerState,
         *,
         volumes: VolumeManager,
         devices: PodDevices,
@@ -225,7 +246,7 @@ class SandboxVolumes:
         tokens: PodTokens,
         failures: SandboxFailures,
     ) -> None:
-        self._memory = memory
+        self._worker_state = worker_state
         self._volumes = volumes
         self._devices = devices
         self._network = network
@@ -236,24 +257,26 @@ class SandboxVolumes:
 
     async def make(self, pod: core_v1.Pod, _step: MakeVolumes) -> bool:
         """Create or update the pod's volumes. Return False if that failed."""
-        memory = self._memory
-        if not memory.volumes_ready and not await self._prepare_claims(pod):
+        worker_state = self._worker_state
+        if not worker_state.volumes_ready and not await self._prepare_claims(pod):
             return False
-        memory.volumes_stale = False
-        address = self._network.pod_address(memory.attachment)
+        worker_state.volumes_stale = False
+        address = self._network.pod_address(worker_state.attachment)
         try:
-            memory.volumes_refresh_at = await self._volumes.make(
-                with_granted_resources(pod, memory.granted),
+            worker_state.volumes_refresh_at = await self._volumes.make(
+                with_granted_resources(pod, worker_state.granted),
                 self._network.placement(
-                    address, memory.attachment, allocatable=self._resources.allocatable()
+                    address, worker_state.attachment, allocatable=self._resources.allocatable()
                 ),
                 partial(self._tokens.get, pod),
                 resumed=bool(self._containers.of_pod(pod.metadata.uid)),
             )
         except (EdgekubeError, OSError) as error:
-            memory.volumes_refresh_at = self._failures.record(pod, "FailedMount", message=str(error)).retry_at
+            worker_state.volumes_refresh_at = self._failures.record(
+                pod, "FailedMount", message=str(error)
+            ).retry_at
             return False
-        memory.volumes_ready = True
+        worker_state.volumes_ready = True
         self._failures.clear()
         return True
 
@@ -272,7 +295,7 @@ class PodCleanup:
 
     def __init__(
         self,
-        memory: WorkerState,
+        worker_state: WorkerState,
         *,
         config: KubeletConfig,
         network: NetworkState,
@@ -282,7 +305,7 @@ class PodCleanup:
         reporter: Reporter,
         events: EventRecorder,
     ) -> None:
-        self._memory = memory
+        self._worker_state = worker_state
         self._config = config
         self._network = network
         self._volumes = volumes
@@ -292,7 +315,11 @@ class PodCleanup:
         self._events = events
 
     async def detach(self, pod: core_v1.Pod, _step: DetachNetwork) -> bool:
-        """Take the pod's network away; raises NetworkError."""
+        """Detach the pod from the pod network.
+
+        Raises:
+            NetworkError: The pod's network cannot be removed.
+        """
         network = self._network.pod_network
         if network is not None:
             try:
@@ -300,12 +327,16 @@ class PodCleanup:
             except NetworkError as error:
                 self._events.pod_event(pod, "FailedKillPod", f"error killing pod: {error}", warning=True)
                 raise
-        self._memory.attachment = None
-        self._memory.detached = True
+        self._worker_state.attachment = None
+        self._worker_state.detached = True
         return True
 
     async def remove_volumes(self, pod: core_v1.Pod, step: RemoveVolumes) -> bool:
-        """Unmount and delete the pod's volumes; raises EdgekubeError."""
+        """Unmount and delete the pod's volumes.
+
+        Raises:
+            EdgekubeError: A volume or resource claim cannot be released.
+        """
         config = self._config
         try:
             await self._devices.unprepare_claims(pod)
@@ -317,12 +348,12 @@ class PodCleanup:
             path = pod_cgroup(config, pod)
             remove_cgroup(config.cgroup_mount, path)
             self._cgroups.drop(pod.metadata.uid, path)
-        self._memory.volumes_removed = True
-        self._memory.volumes_refresh_at = math.inf
+        self._worker_state.volumes_removed = True
+        self._worker_state.volumes_refresh_at = math.inf
         return True
 
     async def finish(self, pod: core_v1.Pod, _step: FinishWorker) -> bool:
         """Report that the pod is gone, unless the server has already removed it."""
-        if not self._memory.removed:
+        if not self._worker_state.removed:
             self._reporter.pod_gone(key_of(pod), pod.metadata.uid)
         return True

@@ -1,4 +1,4 @@
-"""Values of a pod's worker: observations, remembered state, and the steps of a plan."""
+"""Defines the data types of a pod worker: observed state, in-memory state, plans and their steps."""
 
 import math
 from dataclasses import dataclass, field, replace
@@ -7,13 +7,13 @@ from edgekube.api.types import core_v1
 from edgekube.network.base import Attachment
 from edgekube.node.pod.allocation import FreeResources
 from edgekube.node.probes.state import Health
-from edgekube.node_state.reporter import MAX_MESSAGE
+from edgekube.node_state.reporter import MAX_MESSAGE_LENGTH
 from edgekube.runtime.base import ContainerInfo
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """Why a container (or the pod's sandbox) could not be made; times in seconds since the epoch."""
+    """A failure to set up a container or a pod sandbox. Times are in seconds since the epoch."""
 
     reason: str
     message: str
@@ -22,12 +22,15 @@ class Failure:
     count: int = 1
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "message", self.message[:MAX_MESSAGE])
+        object.__setattr__(self, "message", self.message[:MAX_MESSAGE_LENGTH])
 
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """A container's crash back-off: wait `delay` seconds after an exit; set at time `since`."""
+    """A container's crash back-off state.
+
+    `delay` is the time to wait after an exit, in seconds. `since` is the time at which the delay was set.
+    """
 
     delay: float
     since: float
@@ -35,77 +38,80 @@ class Restart:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TerminationReason:
-    """Why the node itself terminates or rejects a pod, which then has failed and is not restarted."""
+    """The reason why the node terminates or rejects a pod. The pod then fails and is not restarted."""
 
     reason: str
     message: str
     grace: float | None = None
-    """Seconds its containers have at most; None: as many as the pod says."""
+    """The maximum grace period in seconds. If it is None, the pod's own grace period applies."""
     disrupted: bool = False
-    """Whether this is a disruption that controllers should not hold against the pod (KEP-3329)."""
+    """Whether this is a disruption, which controllers should not count as the pod's fault (KEP-3329)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedPod:
-    """The pod's containers in the runtime, and the node's addresses and boot."""
+    """The observed state of a pod's containers, together with the node's addresses and boot ID."""
 
     containers: tuple[ContainerInfo, ...] = ()
     node_ip: str = ""
     other_ip: str = ""
     boot_id: str = ""
     network_ready: bool = True
-    begun_at: float | None = None
-    """When the pod began (status.startTime), as the clock is set now; None: it has not."""
-    room: FreeResources | None = None
-    """What the node has, when a resize is desired."""
+    start_time: float | None = None
+    """The pod's status.startTime, adjusted for wall clock changes. None if the pod has not started."""
+    free_resources: FreeResources | None = None
+    """The node resources that are available to the pod. None unless a resize is requested."""
     device_health: dict[str, tuple[core_v1.ResourceStatus, ...]] = field(default_factory=dict)
-    """By container name."""
+    """The health of the allocated devices, by container name."""
 
 
 @dataclass(slots=True)
 class WorkerState:
-    """State that a worker remembers; lost when the agent stops, and never needed for correctness."""
+    """A pod worker's in-memory state.
+
+    It is lost when the agent stops, and correctness never depends on it.
+    """
 
     removed: bool = False
-    """The pod is not in the cluster cache any more."""
+    """Whether the pod has been removed from the cluster cache."""
     termination: TerminationReason | None = None
     shutdown_grace: float | None = None
-    """Seconds its containers have to stop while it is suspended, as when the machine shuts down."""
+    """The grace period in seconds while the pod is suspended, for example during a node shutdown."""
     attachment: Attachment | None = None
     detached: bool = False
     volumes_ready: bool = False
     volumes_stale: bool = False
-    """A ConfigMap, Secret or the pod itself changed."""
+    """Whether the volumes need an update because a ConfigMap, a Secret or the pod has changed."""
     volumes_refresh_at: float = math.inf
     volumes_removed: bool = False
     sandbox: Failure | None = None
-    """Why network or volumes could not be made."""
+    """The last failure to set up the network or the volumes."""
     failures: dict[str, Failure] = field(default_factory=dict)
-    """By container name: why it could not be made."""
+    """The last failure to create each container, by container name."""
     start_errors: dict[str, Failure] = field(default_factory=dict)
-    """By container id: why it could not be started."""
+    """The failure to start each container, by container ID."""
     restarts: dict[str, Restart] = field(default_factory=dict)
     attempts: dict[str, int] = field(default_factory=dict)
-    """By container name: the highest attempt known to have been made."""
+    """The highest attempt number that is known to have been created, by container name."""
     replace: set[str] = field(default_factory=set)
-    """Container ids stopped in order to be started anew, whatever they exited with."""
+    """The IDs of containers that were stopped in order to restart them, regardless of their exit code."""
     health: dict[str, Health] = field(default_factory=dict)
-    """By container id: what the probes found."""
+    """The probe results, by container ID."""
     messages: dict[str, str] = field(default_factory=dict)
-    """By container id: the termination message."""
+    """The termination messages, by container ID."""
     granted: dict[str, core_v1.ResourceRequirements] = field(default_factory=dict)
-    """By container name: what it may have, whatever the spec asks for by now."""
+    """The granted resources by container name, which can differ from the current pod spec."""
     applied: dict[str, core_v1.ResourceRequirements] = field(default_factory=dict)
-    """By container id: what a resize gave it; what it was made with otherwise."""
+    """The resources applied by a resize, by container ID. Other containers have their initial resources."""
     resize: Failure | None = None
-    """Why a granted resize could not be done."""
+    """The last failure to apply a granted resize."""
     status: core_v1.PodStatus | None = None
-    """As last computed."""
+    """The most recently computed pod status."""
     final: bool = False
-    """`status` will not change any more: everything has ended."""
+    """Whether all containers have terminated, so that `status` will not change again."""
 
-    def clock_set(self, seconds: float) -> None:
-        """Move what is waited for: the wall clock was set by so many seconds."""
+    def shift_times(self, seconds: float) -> None:
+        """Shift all stored timestamps after the wall clock has jumped by `seconds`."""
 
         def moved(failure: Failure) -> Failure:
             return replace(failure, at=failure.at + seconds, retry_at=failure.retry_at + seconds)
@@ -122,24 +128,24 @@ class WorkerState:
 
 @dataclass(frozen=True, slots=True)
 class AttachNetwork:
-    """Make the pod's network namespace."""
+    """A step that creates the pod's network namespace."""
 
 
 @dataclass(frozen=True, slots=True)
 class MakeVolumes:
-    """Make or refresh volumes and the files every pod gets."""
+    """A step that creates or refreshes the pod's volumes and the files that every pod gets."""
 
 
 @dataclass(frozen=True, slots=True)
 class EnsureImage:
-    """Have the container's image on the node."""
+    """A step that makes a container's image available on the node."""
 
     container: str
 
 
 @dataclass(frozen=True, slots=True)
 class CreateContainer:
-    """Create attempt number `attempt`."""
+    """A step that creates a container with the given attempt number."""
 
     container: str
     attempt: int
@@ -148,7 +154,7 @@ class CreateContainer:
 
 @dataclass(frozen=True, slots=True)
 class RunContainer:
-    """Start a created container and run its postStart hook."""
+    """A step that starts a created container and runs its postStart hook."""
 
     container: str
     id: str
@@ -156,27 +162,31 @@ class RunContainer:
 
 @dataclass(frozen=True, slots=True)
 class ContainerToStop:
-    """One container to stop within `grace` seconds; `message` is the Killing event's."""
+    """A container to stop within `grace` seconds. `message` is the text of the Killing event."""
 
     container: str
     id: str
     grace: float
     message: str
     replace: bool = False
-    turn: int = 0
-    """Its stop signal waits until those of lower turns have ended, as long as its own grace lasts."""
+    stop_order: int = 0
+    """The position in the stop sequence.
+
+    The stop signal is delayed until all containers with a lower value have exited, or until the grace period
+    ends.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class StopContainers:
-    """Stop several at once: preStop hook, stop signal in turns, SIGKILL."""
+    """A step that stops several containers, using preStop hooks, ordered stop signals and SIGKILL."""
 
     targets: tuple[ContainerToStop, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveContainer:
-    """Remove a dead container; `log` says that its log goes too."""
+    """A step that removes a dead container, and also its log if `log` is true."""
 
     id: str
     log: bool = False
@@ -184,12 +194,12 @@ class RemoveContainer:
 
 @dataclass(frozen=True, slots=True)
 class GrantResources:
-    """Give the pod what it asks for now: from here on that is what it has."""
+    """A step that grants the pod the resources that its spec currently requests."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResizeContainer:
-    """Change a running container's cgroup to what was granted."""
+    """A step that applies the granted resources to a running container's cgroup."""
 
     container: str
     id: str
@@ -197,19 +207,22 @@ class ResizeContainer:
 
 @dataclass(frozen=True, slots=True)
 class DetachNetwork:
-    """Take the network namespace away."""
+    """A step that removes the pod's network namespace."""
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveVolumes:
-    """Unmount and delete volumes; `everything` deletes logs and the pod's folder and cgroup too."""
+    """A step that unmounts and deletes the pod's volumes.
+
+    If `everything` is true, it also deletes the pod's logs, directory and cgroup.
+    """
 
     everything: bool
 
 
 @dataclass(frozen=True, slots=True)
 class FinishWorker:
-    """Tell that the pod is gone and end the worker."""
+    """A step that reports that the pod is gone and stops the worker."""
 
 
 Step = (
@@ -230,22 +243,25 @@ Step = (
 
 @dataclass(frozen=True, slots=True)
 class EventOnce:
-    """An event that is recorded once for each value of `once`."""
+    """An event that is recorded only once for each value of `dedup_key`."""
 
     type: str
     reason: str
     message: str
     container: str
-    once: str
+    dedup_key: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """Steps to take now, in order; plan again when they are done, at the latest after `again` seconds."""
+    """The steps to perform now, in order, and the pod status to report.
+
+    The worker plans again when the steps are done, or after `requeue_after` seconds at the latest.
+    """
 
     steps: tuple[Step, ...] = ()
     status: core_v1.PodStatus
-    again: float | None = None
-    notices: tuple[EventOnce, ...] = ()
+    requeue_after: float | None = None
+    events: tuple[EventOnce, ...] = ()
     final: bool = False
-    """`status` is the last word."""
+    """Whether `status` is the pod's final status."""

@@ -1,4 +1,7 @@
-"""A pod's status from its containers: phase, conditions, container states. Pure (kubelet_pods.go, pod/types.go)."""
+"""Computes a pod's phase, conditions and container states from its containers.
+
+The logic follows the kubelet's kubelet_pods.go and pod/types.go. The functions in this module do no I/O.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -14,161 +17,174 @@ from edgekube.network.base import Attachment
 from edgekube.node.common import container_labels
 from edgekube.node.common.pod_spec import full_name, qos_class
 from edgekube.node.pod import backoff, resize
-from edgekube.node.pod.allocation import NOTHING, WHOLE_POD, with_granted_resources
-from edgekube.node.pod.container_view import LOST_EXIT, ContainerRole, ContainerView, PodSnapshot
+from edgekube.node.pod.allocation import NO_RESOURCES, WHOLE_POD, with_granted_resources
+from edgekube.node.pod.container_view import REBOOT_EXIT_CODE, ContainerRole, ContainerView, PodSnapshot
 from edgekube.node.pod.state import Failure
 from edgekube.runtime.base import ContainerInfo, ContainerPhase
 
-NEVER = "1970-01-01T00:00:00Z"
-"""When a container that could not be started was, as the kubelet has it."""
-FRESH = 3.0
-"""Seconds for which a failure shows its own reason before its back-off's."""
-MESSAGES = 12 * 1024
-"""Characters that the termination messages of a pod's containers may have in all."""
-LOST_MESSAGE = "The container ended when the node restarted"
+EPOCH_TIME = "1970-01-01T00:00:00Z"
+"""The start time that the kubelet reports for a container that could not be started."""
+SHOW_FAILURE_SECONDS = 3.0
+"""The time for which a failure shows its own reason before the status changes to the back-off reason."""
+MAX_TERMINATION_MESSAGES_LENGTH = 12 * 1024
+"""The maximum total length of the termination messages of a pod's containers, in characters."""
+REBOOT_MESSAGE = "The container was terminated when the node restarted"
 
 NEVER_RAN = core_v1.ContainerStateTerminated(
-    exit_code=LOST_EXIT,
+    exit_code=REBOOT_EXIT_CODE,
     reason="ContainerStatusUnknown",
     message="The container could not be located when the pod was terminated",
 )
-"""The last state of a container whose pod ended before its start (kubelet's TerminatePod)."""
+"""The final state of a container whose pod terminated before it started (kubelet's TerminatePod)."""
 
 
 @dataclass(frozen=True, slots=True)
 class PodOutcome:
-    """How a pod ended: Succeeded or Failed, and why."""
+    """The result of a terminated pod: its phase (Succeeded or Failed), reason and message."""
 
     phase: str
     reason: str = ""
     message: str = ""
 
 
-def pod_status(seen: PodSnapshot, *, outcome: PodOutcome | None = None) -> core_v1.PodStatus:
-    """Return the status; with an `outcome` the pod has ended so."""
-    pod = seen.pod
-    memory = seen.memory
-    node_ip = seen.observed.node_ip
-    before = memory.status or pod.status
-    phase = outcome.phase if outcome else _phase(seen)
-    address = memory.attachment.address if memory.attachment else before.pod_ip
+def pod_status(snapshot: PodSnapshot, *, outcome: PodOutcome | None = None) -> core_v1.PodStatus:
+    """Return the pod's current status, or its final status if an `outcome` is given."""
+    pod = snapshot.pod
+    worker_state = snapshot.worker_state
+    node_ip = snapshot.observed.node_ip
+    previous_status = worker_state.status or pod.status
+    phase = outcome.phase if outcome else _phase(snapshot)
+    address = worker_state.attachment.address if worker_state.attachment else previous_status.pod_ip
     if pod.spec.host_network:
         address = node_ip
-    ended = outcome is not None
-    # kubectl shows a waiting container's reason rather than the pod's: ContainerCreating, for ever.
-    refused = outcome is not None and bool(outcome.reason)
+    is_terminated = outcome is not None
+    # Omit containers that never started. Otherwise, kubectl would permanently show their reason,
+    # ContainerCreating, instead of the pod's.
+    has_reason = outcome is not None and bool(outcome.reason)
 
     def statuses(*roles: ContainerRole) -> tuple[core_v1.ContainerStatus, ...]:
-        rows = [row for row in seen.of(*roles) if row.begun or not refused]
+        views = [view for view in snapshot.of(*roles) if view.created_in_current_run or not has_reason]
         if ContainerRole.INIT not in roles:
-            rows.sort(key=lambda row: row.name)
-        return tuple(_container(seen, row, ended=ended) for row in rows)
+            views.sort(key=lambda row: row.name)
+        return tuple(_container(snapshot, view, is_terminated=is_terminated) for view in views)
 
     return core_v1.PodStatus(
         phase=phase,
         reason=outcome.reason if outcome else "",
         message=outcome.message if outcome else "",
-        conditions=_conditions(seen, before, phase),
+        conditions=_conditions(snapshot, previous_status, phase),
         init_container_statuses=statuses(ContainerRole.INIT, ContainerRole.SIDECAR),
         container_statuses=statuses(ContainerRole.MAIN),
-        ephemeral_container_statuses=statuses(ContainerRole.VISITOR),
+        ephemeral_container_statuses=statuses(ContainerRole.EPHEMERAL),
         host_ip=node_ip,
-        host_ips=tuple(core_v1.HostIP(ip=item) for item in (node_ip, seen.observed.other_ip) if item),
+        host_ips=tuple(core_v1.HostIP(ip=item) for item in (node_ip, snapshot.observed.other_ip) if item),
         pod_ip=address,
-        pod_ips=_addresses(address, memory.attachment, before),
-        start_time=before.start_time or format_time(_begun(seen)),
+        pod_ips=_addresses(address, worker_state.attachment, previous_status),
+        start_time=previous_status.start_time or format_time(_start_time(snapshot)),
         qos_class=pod.status.qos_class or qos_class(pod),
         observed_generation=pod.metadata.generation,
-        allocated_resources=_allocated(seen),
-        resources=memory.applied.get(WHOLE_POD) or memory.granted.get(WHOLE_POD),
+        allocated_resources=_allocated(snapshot),
+        resources=worker_state.applied.get(WHOLE_POD) or worker_state.granted.get(WHOLE_POD),
     )
 
 
-def _allocated(seen: PodSnapshot) -> dict[str, str]:
-    """Return the requests that the whole pod was granted."""
-    if not any(one.requests for one in seen.memory.granted.values()):
+def _allocated(snapshot: PodSnapshot) -> dict[str, str]:
+    """Return the total requests that have been granted to the pod."""
+    if not any(resources.requests for resources in snapshot.worker_state.granted.values()):
         return {}
-    granted = with_granted_resources(seen.pod, seen.memory.granted)
+    granted = with_granted_resources(snapshot.pod, snapshot.worker_state.granted)
     return texts_of_pod(msgspec.to_builtins(granted.spec), "requests")
 
 
 def _addresses(
-    address: str, attachment: Attachment | None, before: core_v1.PodStatus
+    address: str, attachment: Attachment | None, previous_status: core_v1.PodStatus
 ) -> tuple[core_v1.PodIP, ...]:
-    """Return all of the pod's addresses, of which `address` is the main one."""
+    """Return all of the pod's IP addresses, with `address` as the primary one."""
     if attachment is not None and attachment.address == address:
         return tuple(core_v1.PodIP(ip=item) for item in attachment.addresses)
-    if before.pod_ips and before.pod_ips[0].ip == address:
-        return before.pod_ips
+    if previous_status.pod_ips and previous_status.pod_ips[0].ip == address:
+        return previous_status.pod_ips
     return (core_v1.PodIP(ip=address),) if address else ()
 
 
-def _begun(seen: PodSnapshot) -> float:
-    return min((info.created_at for info in seen.observed.containers if info.created_at), default=seen.now)
+def _start_time(snapshot: PodSnapshot) -> float:
+    return min(
+        (info.created_at for info in snapshot.observed.containers if info.created_at), default=snapshot.now
+    )
 
 
-def _is_initialized(seen: PodSnapshot) -> bool:
-    return all(row.initialized for row in seen.of(ContainerRole.INIT, ContainerRole.SIDECAR))
+def _is_initialized(snapshot: PodSnapshot) -> bool:
+    return all(view.initialized for view in snapshot.of(ContainerRole.INIT, ContainerRole.SIDECAR))
 
 
-def _phase(seen: PodSnapshot) -> str:
-    mains = seen.of(ContainerRole.MAIN)
-    begun = any(row.begun or row.superseded for row in mains)
-    if not begun and not _is_initialized(seen):
+def _phase(snapshot: PodSnapshot) -> str:
+    mains = snapshot.of(ContainerRole.MAIN)
+    main_created = any(view.created_in_current_run or view.superseded for view in mains)
+    if not main_created and not _is_initialized(snapshot):
         return "Pending"
     never_ran = [
-        row
-        for row in mains
-        if row.previous is None and (row.current is None or row.current.phase is ContainerPhase.CREATED)
+        view
+        for view in mains
+        if view.previous is None and (view.current is None or view.current.phase is ContainerPhase.CREATED)
     ]
     return "Pending" if never_ran else "Running"
 
 
-# --- conditions -------------------------------------------------------------------------------
+# Pod conditions.
 
 
-def _conditions(seen: PodSnapshot, before: core_v1.PodStatus, phase: str) -> tuple[core_v1.PodCondition, ...]:
-    pod = seen.pod
-    rows = seen.rows
-    memory = seen.memory
-    # Containers that run have their sandbox, though a restarted agent has not looked at it yet.
-    sandbox = memory.attachment is not None or memory.volumes_ready or any(row.begun for row in rows)
-    ready = _containers_ready(rows, phase)
-    verdicts = {
-        "PodReadyToStartContainers": (sandbox and not memory.detached, "", ""),
-        "Initialized": _init_condition(rows, phase),
-        "Ready": _gates(pod) if ready[0] else ready,
+def _conditions(
+    snapshot: PodSnapshot, previous_status: core_v1.PodStatus, phase: str
+) -> tuple[core_v1.PodCondition, ...]:
+    pod = snapshot.pod
+    views = snapshot.views
+    worker_state = snapshot.worker_state
+    # A pod with containers has a sandbox, even if a restarted agent has not checked it yet.
+    sandbox = (
+        worker_state.attachment is not None
+        or worker_state.volumes_ready
+        or any(view.created_in_current_run for view in views)
+    )
+    ready = _containers_ready(views, phase)
+    condition_values = {
+        "PodReadyToStartContainers": (sandbox and not worker_state.detached, "", ""),
+        "Initialized": _init_condition(views, phase),
+        "Ready": _readiness_gates_condition(pod) if ready[0] else ready,
         "ContainersReady": ready,
     }
-    if any(row.superseded and row.running for row in rows):
-        verdicts["AllContainersRestarting"] = (
+    if any(view.superseded and view.running for view in views):
+        condition_values["AllContainersRestarting"] = (
             True,
             "RestartAllContainersStarted",
             "container exited with restart policy rule",
         )
-    elif any(row.pod_restarts for row in rows):
-        verdicts["AllContainersRestarting"] = (False, "", "")
-    if memory.termination is not None and memory.termination.disrupted:
-        verdicts["DisruptionTarget"] = (True, "TerminationByKubelet", memory.termination.message)
+    elif any(view.pod_restarts for view in views):
+        condition_values["AllContainersRestarting"] = (False, "", "")
+    if worker_state.termination is not None and worker_state.termination.disrupted:
+        condition_values["DisruptionTarget"] = (
+            True,
+            "TerminationByKubelet",
+            worker_state.termination.message,
+        )
     if phase not in TERMINAL_PHASES:
-        verdicts |= resize.conditions(seen)
-    old = {condition.type: condition for condition in before.conditions}
-    # Conditions of others (PodScheduled, readiness gates) are theirs to keep.
+        condition_values |= resize.conditions(snapshot)
+    old = {condition.type: condition for condition in previous_status.conditions}
+    # Other components own the remaining conditions, such as PodScheduled and readiness gates.
     return tuple(
-        _condition(kind, verdict, old.get(kind), now=seen.now, generation=pod.metadata.generation)
-        for kind, verdict in verdicts.items()
+        _condition(kind, condition_value, old.get(kind), now=snapshot.now, generation=pod.metadata.generation)
+        for kind, condition_value in condition_values.items()
     )
 
 
 def _condition(
     kind: str,
-    verdict: tuple[bool, str, str],
+    condition_value: tuple[bool, str, str],
     old: core_v1.PodCondition | None,
     *,
     now: float,
     generation: int | None,
 ) -> core_v1.PodCondition:
-    value, reason, message = verdict
+    value, reason, message = condition_value
     status = "True" if value else "False"
     since = old.last_transition_time if old is not None and old.status == status else ""
     return core_v1.PodCondition(
@@ -181,34 +197,36 @@ def _condition(
     )
 
 
-def _init_condition(rows: Sequence[ContainerView], phase: str) -> tuple[bool, str, str]:
+def _init_condition(views: Sequence[ContainerView], phase: str) -> tuple[bool, str, str]:
     if phase == "Succeeded":
         return True, "PodCompleted", ""
-    if any(row.role is ContainerRole.MAIN and row.begun for row in rows):
+    if any(view.role is ContainerRole.MAIN and view.created_in_current_run for view in views):
         return True, "", ""
     missing = [
-        row.name
-        for row in rows
-        if row.role in (ContainerRole.INIT, ContainerRole.SIDECAR) and not row.initialized
+        view.name
+        for view in views
+        if view.role in (ContainerRole.INIT, ContainerRole.SIDECAR) and not view.initialized
     ]
     if missing:
         return False, "ContainersNotInitialized", f"containers with incomplete status: [{' '.join(missing)}]"
     return True, "", ""
 
 
-def _containers_ready(rows: Sequence[ContainerView], phase: str) -> tuple[bool, str, str]:
+def _containers_ready(views: Sequence[ContainerView], phase: str) -> tuple[bool, str, str]:
     if phase in TERMINAL_PHASES:
         return False, "PodCompleted" if phase == "Succeeded" else "PodFailed", ""
     unready = [
-        row.name for row in rows if row.role in (ContainerRole.MAIN, ContainerRole.SIDECAR) and not row.ready
+        view.name
+        for view in views
+        if view.role in (ContainerRole.MAIN, ContainerRole.SIDECAR) and not view.ready
     ]
     if unready:
         return False, "ContainersNotReady", f"containers with unready status: [{' '.join(unready)}]"
     return True, "", ""
 
 
-def _gates(pod: core_v1.Pod) -> tuple[bool, str, str]:
-    """Return the Ready verdict of a pod whose containers are ready: its readiness gates decide."""
+def _readiness_gates_condition(pod: core_v1.Pod) -> tuple[bool, str, str]:
+    """Return the Ready condition of a pod whose containers are ready, based on its readiness gates."""
     conditions = {c.type: c.status for c in pod.status.conditions}
     for gate in pod.spec.readiness_gates:
         status = conditions.get(gate.condition_type)
@@ -227,70 +245,73 @@ def _gates(pod: core_v1.Pod) -> tuple[bool, str, str]:
     return True, "", ""
 
 
-# --- containers -------------------------------------------------------------------------------
+# Container statuses.
 
 
-def _container(seen: PodSnapshot, row: ContainerView, *, ended: bool) -> core_v1.ContainerStatus:
-    current = row.current
-    previous = row.previous
+def _container(snapshot: PodSnapshot, view: ContainerView, *, is_terminated: bool) -> core_v1.ContainerStatus:
+    current = view.current
+    previous = view.previous
     last: ContainerInfo | None
-    shown: ContainerInfo | None
-    waiting = None if ended and row.exited else _waiting(seen, row)
-    if current is not None and row.running:
+    reported: ContainerInfo | None
+    waiting = None if is_terminated and view.exited else _waiting(snapshot, view)
+    if current is not None and view.running:
         running = core_v1.ContainerStateRunning(started_at=format_time(current.started_at))
         state = core_v1.ContainerState(running=running)
         last = previous
-        shown = current
-    elif current is not None and row.exited and waiting is None:
-        terminated = _terminated(seen, row, current)
+        reported = current
+    elif current is not None and view.exited and waiting is None:
+        terminated = _terminated(snapshot, view, current)
         state = core_v1.ContainerState(terminated=terminated)
         last = previous
-        shown = current
-    elif ended and previous is not None:
-        # The next attempt was made and will never start.
-        terminated = _terminated(seen, row, previous)
+        reported = current
+    elif is_terminated and previous is not None:
+        # The next attempt was created but will never start.
+        terminated = _terminated(snapshot, view, previous)
         state = core_v1.ContainerState(terminated=terminated)
         last = None
-        shown = previous
-    elif ended and row.role is ContainerRole.MAIN and _is_initialized(seen):
+        reported = previous
+    elif is_terminated and view.role is ContainerRole.MAIN and _is_initialized(snapshot):
         state = core_v1.ContainerState(terminated=NEVER_RAN)
         last = None
-        shown = None
+        reported = None
     else:
-        dead = current if row.exited else previous
-        state = core_v1.ContainerState(waiting=waiting or _creating(seen))
+        dead = current if view.exited else previous
+        state = core_v1.ContainerState(waiting=waiting or _creating(snapshot))
         last = dead
-        shown = dead
+        reported = dead
     return core_v1.ContainerStatus(
-        name=row.name,
-        image=(shown and shown.labels.get(container_labels.IMAGE)) or row.container.image,
-        image_id=shown.labels.get(container_labels.IMAGE_ID, shown.image_id) if shown else "",
-        container_id=f"{shown.runtime}://{shown.id}" if shown else "",
-        restart_count=_restart_count(row),
-        ready=_is_ready(row),
-        started=None if row.role is ContainerRole.VISITOR else row.started,
+        name=view.name,
+        image=(reported and reported.labels.get(container_labels.IMAGE)) or view.container.image,
+        image_id=reported.labels.get(container_labels.IMAGE_ID, reported.image_id) if reported else "",
+        container_id=f"{reported.runtime}://{reported.id}" if reported else "",
+        restart_count=_restart_count(view),
+        ready=_is_ready(view),
+        started=None if view.role is ContainerRole.EPHEMERAL else view.started,
         state=state,
-        last_state=core_v1.ContainerState(terminated=_terminated(seen, row, last)) if last else None,
-        stop_signal=row.container.lifecycle.stop_signal if row.container.lifecycle else "",
-        allocated_resources=seen.memory.granted.get(row.name, NOTHING).requests,
-        allocated_resources_status=seen.observed.device_health.get(row.name, ()),
-        resources=_resources(seen, row),
-        user=_user(shown),
+        last_state=core_v1.ContainerState(terminated=_terminated(snapshot, view, last)) if last else None,
+        stop_signal=view.container.lifecycle.stop_signal if view.container.lifecycle else "",
+        allocated_resources=snapshot.worker_state.granted.get(view.name, NO_RESOURCES).requests,
+        allocated_resources_status=snapshot.observed.device_health.get(view.name, ()),
+        resources=_resources(snapshot, view),
+        user=_user(reported),
     )
 
 
-def _resources(seen: PodSnapshot, row: ContainerView) -> core_v1.ResourceRequirements | None:
-    """Return what a container has in its cgroup, without the pod's limits; what it was granted, unless it runs."""
-    granted = seen.memory.granted.get(row.name, NOTHING)
-    if not row.running:
-        return granted if row.current else None
-    found = resize.actual_resources(row, seen)
+def _resources(snapshot: PodSnapshot, view: ContainerView) -> core_v1.ResourceRequirements | None:
+    """Return the resources applied to a running container, excluding pod-level limits.
+
+    For a container that is not running, return its granted resources.
+    """
+    granted = snapshot.worker_state.granted.get(view.name, NO_RESOURCES)
+    if not view.running:
+        return granted if view.current else None
+    found = resize.actual_resources(view, snapshot)
     limits = {name: amount for name, amount in found.limits.items() if name in granted.limits}
     return msgspec.structs.replace(found, limits=limits)
 
 
 def _user(info: ContainerInfo | None) -> core_v1.ContainerUser | None:
-    """Return who a container's first process was started as (KEP-3619)."""
+    """Return the user and groups that the container's first process started with (KEP-3619)."""
     if info is None or (user := info.user) is None:
         return None
     groups = tuple(dict.fromkeys((user.gid, *user.groups)))
@@ -299,85 +320,91 @@ def _user(info: ContainerInfo | None) -> core_v1.ContainerUser | None:
     )
 
 
-def _restart_count(row: ContainerView) -> int:
-    """Count an attempt from its start on: clients that see the number rise expect that it has run."""
-    attempt = container_labels.attempt_of(row.current.labels) if row.current else row.next_attempt
-    return attempt if row.running or row.exited else max(attempt - 1, 0)
+def _restart_count(view: ContainerView) -> int:
+    """Count an attempt only once it has started. Clients expect a higher count to mean that it ran."""
+    attempt = container_labels.attempt_of(view.current.labels) if view.current else view.next_attempt
+    return attempt if view.running or view.exited else max(attempt - 1, 0)
 
 
-def _is_ready(row: ContainerView) -> bool:
-    """Tell what `ready` says: of an init container that it is done, of an ephemeral one nothing."""
-    if row.role is ContainerRole.INIT:
-        return row.initialized
-    return row.role is not ContainerRole.VISITOR and row.ready
+def _is_ready(view: ContainerView) -> bool:
+    """Return the status field `ready`.
+
+    An init container is ready when it has completed. An ephemeral container is never ready.
+    """
+    if view.role is ContainerRole.INIT:
+        return view.initialized
+    return view.role is not ContainerRole.EPHEMERAL and view.ready
 
 
-def _creating(seen: PodSnapshot) -> core_v1.ContainerStateWaiting:
-    """Return the state of a container that does not exist yet, with the error of the pod's volumes or network, if any."""
+def _creating(snapshot: PodSnapshot) -> core_v1.ContainerStateWaiting:
+    """Return the state of a container that does not exist yet, including any volume or network error."""
     return core_v1.ContainerStateWaiting(
-        reason="PodInitializing" if seen.pod.spec.init_containers else "ContainerCreating",
-        message=seen.memory.sandbox.message if seen.memory.sandbox else "",
+        reason="PodInitializing" if snapshot.pod.spec.init_containers else "ContainerCreating",
+        message=snapshot.worker_state.sandbox.message if snapshot.worker_state.sandbox else "",
     )
 
 
-def _waiting(seen: PodSnapshot, row: ContainerView) -> core_v1.ContainerStateWaiting | None:
-    """Return why the container does not run although it should; None when it does or need not."""
-    if row.running or (row.exited and (seen.ending or not seen.restarts(row))):
+def _waiting(snapshot: PodSnapshot, view: ContainerView) -> core_v1.ContainerStateWaiting | None:
+    """Return why a container that should be running is waiting, or None if it is not waiting."""
+    if view.running or (view.exited and (snapshot.is_deleting or not snapshot.restarts(view))):
         return None
-    failure = seen.memory.failures.get(row.name)
+    failure = snapshot.worker_state.failures.get(view.name)
     if failure is not None:
-        return _failed(row, failure, seen.now)
-    if row.start_error is not None and seen.now < row.start_error.at + FRESH:
-        return core_v1.ContainerStateWaiting(reason="RunContainerError", message=row.start_error.message)
-    if row.exited and row.current is not None:
-        return _crash_loop(seen, row, row.current)
-    return _creating(seen)
+        return _failed(view, failure, snapshot.now)
+    if view.start_error is not None and snapshot.now < view.start_error.at + SHOW_FAILURE_SECONDS:
+        return core_v1.ContainerStateWaiting(reason="RunContainerError", message=view.start_error.message)
+    if view.exited and view.current is not None:
+        return _crash_loop(snapshot, view, view.current)
+    return _creating(snapshot)
 
 
 def _crash_loop(
-    seen: PodSnapshot, row: ContainerView, exited: ContainerInfo
+    snapshot: PodSnapshot, view: ContainerView, exited: ContainerInfo
 ) -> core_v1.ContainerStateWaiting | None:
-    restart = seen.memory.restarts.get(row.name)
+    restart = snapshot.worker_state.restarts.get(view.name)
     if (
         restart is None
-        or backoff.retry_at(restart, exited.finished_at) <= seen.now
-        or resize.is_outdated(row, seen)
+        or backoff.retry_at(restart, exited.finished_at) <= snapshot.now
+        or resize.is_outdated(view, snapshot)
     ):
         return None
-    text = f"back-off {format_duration(restart.delay)} restarting failed container={row.name} pod={full_name(seen.pod)}"
+    text = (
+        f"back-off {format_duration(restart.delay)} restarting failed "
+        f"container={view.name} pod={full_name(snapshot.pod)}"
+    )
     return core_v1.ContainerStateWaiting(reason="CrashLoopBackOff", message=text)
 
 
-def _failed(row: ContainerView, failure: Failure, now: float) -> core_v1.ContainerStateWaiting:
-    if failure.reason == "ErrImagePull" and now >= failure.at + FRESH:
-        text = f'Back-off pulling image "{row.container.image}": ErrImagePull: {failure.message}'
+def _failed(view: ContainerView, failure: Failure, now: float) -> core_v1.ContainerStateWaiting:
+    if failure.reason == "ErrImagePull" and now >= failure.at + SHOW_FAILURE_SECONDS:
+        text = f'Back-off pulling image "{view.container.image}": ErrImagePull: {failure.message}'
         return core_v1.ContainerStateWaiting(reason="ImagePullBackOff", message=text)
     return core_v1.ContainerStateWaiting(reason=failure.reason, message=failure.message)
 
 
 def _terminated(
-    seen: PodSnapshot, row: ContainerView, info: ContainerInfo
+    snapshot: PodSnapshot, view: ContainerView, info: ContainerInfo
 ) -> core_v1.ContainerStateTerminated:
-    room = MESSAGES // max(len(seen.rows), 1)
-    message = (seen.memory.messages.get(info.id, "") or info.error)[:room]
+    max_length = MAX_TERMINATION_MESSAGES_LENGTH // max(len(snapshot.views), 1)
+    message = (snapshot.worker_state.messages.get(info.id, "") or info.error)[:max_length]
     return core_v1.ContainerStateTerminated(
         container_id=f"{info.runtime}://{info.id}",
         exit_code=info.exit_code,
-        reason=_reason(info, row),
-        message=message or (LOST_MESSAGE if _is_lost(info, row) else ""),
-        started_at=format_time(info.started_at) or NEVER,
+        reason=_reason(info, view),
+        message=message or (REBOOT_MESSAGE if _is_lost(info, view) else ""),
+        started_at=format_time(info.started_at) or EPOCH_TIME,
         finished_at=format_time(info.finished_at),
     )
 
 
-def _is_lost(info: ContainerInfo, row: ContainerView) -> bool:
-    return row.lost and row.current is not None and info.id == row.current.id
+def _is_lost(info: ContainerInfo, view: ContainerView) -> bool:
+    return view.lost and view.current is not None and info.id == view.current.id
 
 
-def _reason(info: ContainerInfo, row: ContainerView) -> str:
-    if _is_lost(info, row):
+def _reason(info: ContainerInfo, view: ContainerView) -> str:
+    if _is_lost(info, view):
         return "ContainerStatusUnknown"
-    if row.start_error is not None and row.current is not None and info.id == row.current.id:
+    if view.start_error is not None and view.current is not None and info.id == view.current.id:
         return "StartError"
     if info.oom_killed:
         return "OOMKilled"

@@ -1,8 +1,7 @@
-"""
-Checkpoints of pod status, for a restarted agent: condition times and probe results.
+"""Saves each pod's status so that a restarted agent keeps condition times and probe results.
 
-The cluster cache does not say it (the master sends no status back). Written without sync: what a power cut
-loses here is only when things began.
+The cluster cache does not have this information, because the server does not send pod status back to the
+node. The files are written without fsync. A power cut therefore loses only start and transition times.
 """
 
 import logging
@@ -17,31 +16,31 @@ log = logging.getLogger(__name__)
 
 
 class StatusCheckpoint:
-    """One small file for each pod, by uid."""
+    """Stores the status of each pod in a small file named after the pod's UID."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def load(self, uid: str) -> core_v1.PodStatus | None:
-        """Return the status last kept; None when there is none."""
+        """Return the pod's last saved status, or None if there is none."""
         try:
             return msgspec.json.decode(self._path(uid).read_bytes(), type=core_v1.PodStatus)
         except (OSError, msgspec.DecodeError):
             return None
 
-    def keep(self, uid: str, status: core_v1.PodStatus) -> None:
-        """Remember a status."""
+    def save(self, uid: str, status: core_v1.PodStatus) -> None:
+        """Save a pod's status. A write error is only logged."""
         try:
             write_unsynced(self._path(uid), msgspec.json.encode(status))
         except OSError as error:
             log.warning("cannot write a pod's status checkpoint: %s", error)
 
     def forget(self, uid: str) -> None:
-        """Forget a pod; harmless when it is not known."""
+        """Delete a pod's saved status, if there is one."""
         self._path(uid).unlink(missing_ok=True)
 
     def uids(self) -> list[str]:
-        """Return the pods remembered."""
+        """Return the UIDs of all pods that have a saved status."""
         return [path.stem for path in self._folder.glob("*.json")]
 
     def _path(self, uid: str) -> Path:

@@ -1,4 +1,4 @@
-"""Reports of one pod's status."""
+"""Reports the status of one pod to the server."""
 
 import asyncio
 
@@ -7,12 +7,16 @@ from edgekube.api.types import core_v1
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
 from edgekube.node_state.reporter import Reporter
 
-PASSING_SECONDS = 0.25
-"""How long a status waits that is expected to be out of date at once."""
+TRANSIENT_STATUS_DELAY_SECONDS = 0.25
+"""The delay for a status that is likely to be replaced immediately."""
 
 
 class StatusReports:
-    """Reports what is news; after a restart of the agent once, since a report may have been lost with it."""
+    """Reports a pod's status whenever it changes.
+
+    After an agent restart, the status is reported once even if it is unchanged, because the last report may
+    have been lost.
+    """
 
     def __init__(self, pod: core_v1.Pod, *, reporter: Reporter, checkpoint: StatusCheckpoint) -> None:
         self._key = key_of(pod)
@@ -20,7 +24,7 @@ class StatusReports:
         self._reporter = reporter
         self._checkpoint = checkpoint
         self._newest: core_v1.PodStatus | None = None
-        self._passing: asyncio.TimerHandle | None = None
+        self._delayed_report: asyncio.TimerHandle | None = None
 
     def load_checkpoint(self) -> core_v1.PodStatus | None:
         """Return the last status that was saved for the pod, or None if there is none."""
@@ -31,22 +35,29 @@ class StatusReports:
         self._checkpoint.forget(self._uid)
 
     def report_unless_replaced(self, status: core_v1.PodStatus) -> None:
-        """Report a status only if no other follows at once: each is a write here and on the server."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + PASSING_SECONDS if self._passing is None else self._passing.when()
-        self.drop_passing()
-        self._passing = loop.call_at(deadline, self.report, status)
+        """Report a status after a short delay, unless a newer status replaces it.
 
-    def drop_passing(self) -> None:
-        """Forget a status that waits to be replaced."""
-        if self._passing is not None:
-            self._passing.cancel()
-            self._passing = None
+        This saves writes, because each report causes one on the node and one on the server.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = (
+            loop.time() + TRANSIENT_STATUS_DELAY_SECONDS
+            if self._delayed_report is None
+            else self._delayed_report.when()
+        )
+        self.cancel_delayed_report()
+        self._delayed_report = loop.call_at(deadline, self.report, status)
+
+    def cancel_delayed_report(self) -> None:
+        """Cancel the delayed status report, if there is one."""
+        if self._delayed_report is not None:
+            self._delayed_report.cancel()
+            self._delayed_report = None
 
     def report(self, status: core_v1.PodStatus) -> None:
         """Save and send a status if it differs from the previous one."""
-        self.drop_passing()
+        self.cancel_delayed_report()
         if status != self._newest:
             self._newest = status
-            self._checkpoint.keep(self._uid, status)
+            self._checkpoint.save(self._uid, status)
             self._reporter.pod_status(self._key, self._uid, status)

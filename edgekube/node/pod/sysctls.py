@@ -1,4 +1,7 @@
-"""Which sysctls a pod may set: those that are its own and harm nobody else (pkg/kubelet/sysctl)."""
+"""Checks the sysctls that a pod sets, like the kubelet's pkg/kubelet/sysctl.
+
+A safe sysctl applies only to the pod's own namespaces and cannot harm other pods.
+"""
 
 from collections.abc import Collection
 from fnmatch import fnmatchcase
@@ -25,8 +28,12 @@ SAFE = frozenset(
 )
 
 
-def forbidden(pod: core_v1.Pod, allowed: Collection[str] = ()) -> str:
-    """Return what is wrong with the pod's sysctls; "" nothing. `allowed` are unsafe ones, or patterns that end in *."""
+def check_sysctls(pod: core_v1.Pod, allowed: Collection[str] = ()) -> str:
+    """Return why one of the pod's sysctls is forbidden, or "" if all are allowed.
+
+    Args:
+        allowed: Unsafe sysctls that the node also allows. An entry that ends in * matches a prefix.
+    """
     context = pod.spec.security_context
     for sysctl in context.sysctls if context is not None else ():
         name = sysctl.name.replace("/", ".")

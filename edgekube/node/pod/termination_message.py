@@ -1,4 +1,4 @@
-"""Termination message of a container: from its file, or the end of its log."""
+"""Reads a container's termination message from its message file or from the end of its log."""
 
 from edgekube.api.types import core_v1
 from edgekube.node.common import container_labels
@@ -6,17 +6,22 @@ from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.log.container_log import tail_text
 from edgekube.runtime.base import ContainerInfo
 
-FILE_LIMIT = 4096
+MAX_FILE_BYTES = 4096
 LOG_LINES = 80
 LOG_BYTES = 2048
 
 
 def termination_message(folder: PodFolder, container: core_v1.Container, info: ContainerInfo) -> str:
-    """Return the message, at most 4 KiB; "" when there is none."""
+    """Return a container's termination message (at most 4 KiB), or "" if there is none.
+
+    Args:
+        folder: The pod's directory on the node.
+        info: The runtime's state of the exited container.
+    """
     attempt = container_labels.attempt_of(info.labels)
     try:
         with folder.termination(container.name, attempt).open("rb") as file:
-            text = file.read(FILE_LIMIT).decode(errors="replace")
+            text = file.read(MAX_FILE_BYTES).decode(errors="replace")
     except OSError:
         text = ""
     if not text and info.exit_code != 0 and container.termination_message_policy == "FallbackToLogsOnError":

@@ -1,4 +1,4 @@
-"""Probe handlers: exec, HTTP, TCP and gRPC (kubelet's prober)."""
+"""Run exec, HTTP, TCP and gRPC probes, like the kubelet's prober."""
 
 import asyncio
 import os
@@ -16,26 +16,26 @@ from edgekube.node.common.pod_spec import port_number
 from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable, SessionManager
 
 OUTPUT_LIMIT = 10 * 1024
-REDIRECT = frozenset((301, 302, 303, 307, 308))
-REDIRECTIONS = 10
-"""Followed at most."""
+REDIRECT_STATUSES = frozenset((301, 302, 303, 307, 308))
+MAX_REDIRECTS = 10
+"""The maximum number of redirects that an HTTP probe follows."""
 USER_AGENT = "kube-probe/1.37"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeResult:
-    """Result of a probe; `output` is for events, of a success only if it is a `warning`."""
+    """The result of one probe. `output` is shown in an event if the probe failed or `warning` is set."""
 
     success: bool
     output: str = ""
     warning: bool = False
     unknown: bool = False
-    """The node could not ask: that says nothing of the container, and counts towards no threshold."""
+    """Whether the node was unable to run the probe. Such a result does not count toward any threshold."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeTarget:
-    """A running container, and the address its pod listens on."""
+    """A running container and the IP address of its pod."""
 
     container: core_v1.Container
     id: str
@@ -43,38 +43,38 @@ class ProbeTarget:
 
 
 class Handler(Protocol):
-    """The part that probes and lifecycle hooks share."""
+    """The actions that probes and lifecycle hooks have in common."""
 
     @property
     def exec(self) -> core_v1.ExecAction | None:
-        """Run a command."""
+        """The command to run in the container, if any."""
         ...
 
     @property
     def http_get(self) -> core_v1.HTTPGetAction | None:
-        """Ask an HTTP server."""
+        """The HTTP request to send, if any."""
         ...
 
     @property
     def tcp_socket(self) -> core_v1.TCPSocketAction | None:
-        """Connect."""
+        """The TCP port to connect to, if any."""
         ...
 
 
 async def check(probe: core_v1.Probe, target: ProbeTarget, sessions: SessionManager) -> ProbeResult:
-    """Ask once, within the probe's timeout."""
+    """Run a probe once, and fail it if it exceeds its timeout."""
     seconds = float(probe.timeout_seconds or 1)
     try:
         async with asyncio.timeout(seconds):
             if probe.grpc is not None:
                 return await _grpc(probe.grpc, target)
-            return await ask(probe, target, sessions)
+            return await run_handler(probe, target, sessions)
     except TimeoutError:
-        return ProbeResult(success=False, output=_late(probe, target, seconds))
+        return ProbeResult(success=False, output=_timeout_message(probe, target, seconds))
 
 
-async def ask(handler: Handler, target: ProbeTarget, sessions: SessionManager) -> ProbeResult:
-    """Run a handler's one action, without a limit in time."""
+async def run_handler(handler: Handler, target: ProbeTarget, sessions: SessionManager) -> ProbeResult:
+    """Run the action of a probe or lifecycle hook, without a timeout."""
     if handler.exec is not None:
         return await run_command(handler.exec.command, target.id, sessions)
     if handler.http_get is not None:
@@ -85,7 +85,7 @@ async def ask(handler: Handler, target: ProbeTarget, sessions: SessionManager) -
 
 
 async def run_command(command: tuple[str, ...], container: str, sessions: SessionManager) -> ProbeResult:
-    """Exec and judge the exit code."""
+    """Run a command in the container with the given ID. Exit code 0 means success."""
     try:
         result = await sessions.exec_sync(container, command)
     except RuntimeUnavailable as error:
@@ -106,38 +106,41 @@ async def _tcp(action: core_v1.TCPSocketAction, target: ProbeTarget) -> ProbeRes
     try:
         _, writer = await asyncio.open_connection(host, port)
     except (OSError, UnicodeError, OverflowError) as error:
-        return ProbeResult(success=False, output=f"dial tcp {_at(host, port)}: {_reason(error)}")
+        return ProbeResult(success=False, output=f"dial tcp {_host_port(host, port)}: {_reason(error)}")
     writer.close()
     return ProbeResult(success=True)
 
 
 async def _http(action: core_v1.HTTPGetAction, target: ProbeTarget) -> ProbeResult:
-    """Ask; a redirection is followed on the same host, and elsewhere it is an answer as good as any."""
+    """Run an HTTP probe. Redirects are followed on the same host, and others count as success."""
     url, _ = _url(action, target)
-    for _ in range(REDIRECTIONS):
-        found = await _get(action, url)
-        if isinstance(found, ProbeResult):
-            return found
-        status, location, body = found
+    for _ in range(MAX_REDIRECTS):
+        response = await _get(action, url)
+        if isinstance(response, ProbeResult):
+            return response
+        status, location, body = response
         if not 200 <= status < 400:
             return ProbeResult(success=False, output=f"HTTP probe failed with statuscode: {status}")
-        if status not in REDIRECT or not location:
+        if status not in REDIRECT_STATUSES or not location:
             return ProbeResult(success=True)
         try:
-            after = urljoin(url, location)
-            elsewhere = urlsplit(after).hostname != urlsplit(url).hostname
+            next_url = urljoin(url, location)
+            other_host = urlsplit(next_url).hostname != urlsplit(url).hostname
         except ValueError as error:
             text = f'Get "{url}": failed to parse Location header {location[:60]!r}: {error}'
             return ProbeResult(success=False, output=text)
-        if elsewhere:
+        if other_host:
             text = f"Probe terminated redirects, Response body: {body}"
             return ProbeResult(success=True, output=text, warning=True)
-        url = after
-    return ProbeResult(success=False, output=f'Get "{url}": stopped after {REDIRECTIONS} redirects')
+        url = next_url
+    return ProbeResult(success=False, output=f'Get "{url}": stopped after {MAX_REDIRECTS} redirects')
 
 
 async def _get(action: core_v1.HTTPGetAction, url: str) -> tuple[int, str, str] | ProbeResult:
-    """Return the status, and of a redirection where to and its body; an Answer when there is no response."""
+    """Send a GET request and return the status, the Location header and the body of a redirect.
+
+    Return a failed ProbeResult if there is no response.
+    """
     parts = urlsplit(url)
     try:
         host = parts.hostname or ""
@@ -150,51 +153,51 @@ async def _get(action: core_v1.HTTPGetAction, url: str) -> tuple[int, str, str] 
     connection = ClientConnection(reader, writer)
     path = f"{parts.path or '/'}{'?' if parts.query else ''}{parts.query}"
     try:
-        response = await connection.request("GET", path, _headers(action, _at(host, port)))
-        body = await _beginning(connection) if response.status in REDIRECT else ""
+        response = await connection.request("GET", path, _headers(action, _host_port(host, port)))
+        body = await _read_body_prefix(connection) if response.status in REDIRECT_STATUSES else ""
     except HttpError as error:
         return ProbeResult(success=False, output=f'Get "{url}": malformed HTTP response: {error}')
     except OSError as error:
         return ProbeResult(success=False, output=f'Get "{url}": {error}')
     finally:
-        # To close alone would keep what the pod does not read, for as long as it likes.
+        # Closing alone would keep unsent data buffered for as long as the pod does not read it.
         if not writer.is_closing():
             writer.close()
         abort(writer.transport)
     return response.status, response.headers.get("location", ""), body
 
 
-async def _beginning(connection: ClientConnection) -> str:
+async def _read_body_prefix(connection: ClientConnection) -> str:
     body = bytearray()
-    async for piece in connection.body():
-        body += piece[: OUTPUT_LIMIT - len(body)]
+    async for chunk in connection.body():
+        body += chunk[: OUTPUT_LIMIT - len(body)]
         if len(body) == OUTPUT_LIMIT:
             break
     return body.decode(errors="replace")
 
 
 def _url(action: core_v1.HTTPGetAction, target: ProbeTarget) -> tuple[str, str]:
-    """Return the URL, and the path in it."""
+    """Return the URL of an HTTP probe and its path."""
     host = action.host or target.address
     port = port_number(target.container, action.port)
     path = action.path if action.path.startswith("/") else f"/{action.path}"
-    return f"{(action.scheme or 'HTTP').lower()}://{_at(host, port)}{path}", path
+    return f"{(action.scheme or 'HTTP').lower()}://{_host_port(host, port)}{path}", path
 
 
-def _at(host: str, port: int) -> str:
-    """Return host and port as URLs have them."""
+def _host_port(host: str, port: int) -> str:
+    """Format a host and port for use in a URL."""
     return f"{url_host(host)}:{port}"
 
 
 def _headers(action: core_v1.HTTPGetAction, host: str) -> list[tuple[str, str]]:
-    """Return the probe's own headers, and the kubelet's where it has none of that name."""
-    own = [(header.name.title(), header.value) for header in action.http_headers]
+    """Return the probe's headers, plus the kubelet's default headers that it does not override."""
+    custom = [(header.name.title(), header.value) for header in action.http_headers]
     default = {"Host": host, "User-Agent": USER_AGENT, "Accept": "*/*", "Connection": "close"}
-    return [*((name, value) for name, value in default.items() if name not in dict(own)), *own]
+    return [*((name, value) for name, value in default.items() if name not in dict(custom)), *custom]
 
 
 def _tls() -> ssl.SSLContext:
-    """Probes take any certificate, as the kubelet's do."""
+    """Return a TLS context that accepts any certificate, as the kubelet's probes do."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -209,14 +212,14 @@ async def _grpc(action: core_v1.GRPCAction, target: ProbeTarget) -> ProbeResult:
     try:
         reader, writer = await asyncio.open_connection(host, port)
     except (OSError, UnicodeError, OverflowError) as error:
-        return ProbeResult(success=False, output=f"dial tcp {_at(host, port)}: {_reason(error)}")
+        return ProbeResult(success=False, output=f"dial tcp {_host_port(host, port)}: {_reason(error)}")
     failure = await grpc.health_failure(
-        reader, writer, service=action.service, authority=_at(host, port), agent=USER_AGENT
+        reader, writer, service=action.service, authority=_host_port(host, port), agent=USER_AGENT
     )
     return ProbeResult(success=failure is None, output=failure or "service healthy")
 
 
-def _late(probe: core_v1.Probe, target: ProbeTarget, seconds: float) -> str:
+def _timeout_message(probe: core_v1.Probe, target: ProbeTarget, seconds: float) -> str:
     if probe.exec is not None:
         return f'command timed out: "{" ".join(probe.exec.command)}" timed out after {seconds:g}s'
     if probe.http_get is not None:
@@ -226,7 +229,7 @@ def _late(probe: core_v1.Probe, target: ProbeTarget, seconds: float) -> str:
         return f"timeout: health rpc did not complete within {probe.timeout_seconds or 1}s"
     action = probe.tcp_socket
     port = port_number(target.container, action.port) if action else 0
-    return f"dial tcp {_at((action.host if action else '') or target.address, port)}: i/o timeout"
+    return f"dial tcp {_host_port((action.host if action else '') or target.address, port)}: i/o timeout"
 
 
 def _reason(error: Exception) -> str:

@@ -1,4 +1,7 @@
-"""One call of grpc.health.v1.Health/Check (grpc/doc/health-checking.md). Loaded when a pod has such a probe."""
+"""Run a gRPC probe by calling grpc.health.v1.Health/Check (grpc/doc/health-checking.md).
+
+The agent imports this module only when a pod has a gRPC probe.
+"""
 
 import asyncio
 from contextlib import closing
@@ -9,19 +12,19 @@ from edgekube.lib.net import grpc
 
 METHOD = "/grpc.health.v1.Health/Check"
 RESPONSE_BYTES = 16 << 10
-"""Read at most: a health status is two bytes, and frames are parsed in the event loop."""
+"""The maximum response size. A health status takes two bytes, and frames are parsed in the event loop."""
 SERVING = 1
 STATUSES = {2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
 
 
 class HealthCheckRequest(Message, frozen=True):
-    """The service that is asked about; "" is the whole server."""
+    """A request for the health of a service. The name "" means the whole server."""
 
     service: Annotated[str, 1] = ""
 
 
 class HealthCheckResponse(Message, frozen=True):
-    """SERVING, or a key of STATUSES."""
+    """The health of a service. `status` is SERVING or a key of STATUSES."""
 
     status: Annotated[int, 1] = 0
 
@@ -29,7 +32,16 @@ class HealthCheckResponse(Message, frozen=True):
 async def health_failure(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, service: str, authority: str, agent: str
 ) -> str | None:
-    """Ask once over a new connection; return what is wrong in the kubelet's words, or None."""
+    """Send one health check over a new connection.
+
+    Args:
+        service: The service to check, or "" for the whole server.
+        authority: The host and port for the :authority header.
+        agent: The value of the User-Agent header.
+
+    Returns:
+        The kubelet's failure message, or None if the service is healthy.
+    """
     channel = grpc.StreamChannel(
         reader, writer, authority=authority, user_agent=agent, max_bytes=RESPONSE_BYTES
     )
@@ -38,7 +50,10 @@ async def health_failure(
             reply = await channel.call(METHOD, HealthCheckRequest(service), reply=HealthCheckResponse)
     except grpc.RpcError as error:
         if error.code == grpc.Status.UNIMPLEMENTED:
-            return f"error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {error.text}"
+            return (
+                "error: this server does not implement the grpc health protocol "
+                f"(grpc.health.v1.Health): {error.text}"
+            )
         return f"error: health rpc probe failed: {error}"
     if reply.status == SERVING:
         return None

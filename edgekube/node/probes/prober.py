@@ -1,4 +1,4 @@
-"""Prober: runs probes periodically, with one timer each."""
+"""Run the probes of all containers periodically, with one timer per probe."""
 
 import asyncio
 import logging
@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ProbeKey:
-    """A probe of a running container."""
+    """Identifies one probe of a running container."""
 
     container: str
     kind: ProbeKind
@@ -23,7 +23,7 @@ class ProbeKey:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeSpec:
-    """A probe and its target; `since` is when the container started (Unix seconds)."""
+    """A probe and its target. `since` is the container's start time in Unix seconds."""
 
     probe: core_v1.Probe
     target: ProbeTarget
@@ -31,7 +31,10 @@ class ProbeSpec:
 
 
 VerdictHandler = Callable[[ProbeKey, ProbeResult, bool | None], None]
-"""Called after each answer; the last argument is the new verdict, None when it did not change."""
+"""A callback that runs after each probe.
+
+Its last argument is the new verdict, or None if the verdict did not change.
+"""
 
 
 @dataclass(slots=True)
@@ -44,7 +47,7 @@ class _Watch:
 
 
 class Prober:
-    """All probes of this node. `run` owns their tasks."""
+    """Schedules all probes of this node. Probes run only while `run` is active."""
 
     def __init__(self, checker: Checker, *, clock: Clock) -> None:
         self._checker = checker
@@ -53,21 +56,27 @@ class Prober:
         self._group: asyncio.TaskGroup | None = None
 
     async def run(self) -> None:
-        """Own the tasks of running probes until cancelled."""
+        """Host the probe tasks until this task is canceled."""
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
                 try:
                     await asyncio.Event().wait()
                 finally:
-                    # A group that ends takes no more tasks.
+                    # A task group that is shutting down rejects new tasks.
                     self._group = None
         finally:
             for uid in tuple(self._watches):
                 self.set_probes(uid, {}, _ignore)
 
     def set_probes(self, uid: str, specs: Mapping[ProbeKey, ProbeSpec], verdict: VerdictHandler) -> None:
-        """Make `specs` the probes of pod `uid`; those that go on keep their count."""
+        """Replace the probes of a pod. Probes that remain keep their result history.
+
+        Args:
+            uid: The UID of the pod.
+            specs: All probes that should run. An empty mapping stops them.
+            verdict: Called after each run of a newly added probe.
+        """
         watches = self._watches.setdefault(uid, {})
         for key in watches.keys() - specs.keys():
             _stop(watches.pop(key))
@@ -86,26 +95,26 @@ class Prober:
 
     def _fire(self, key: ProbeKey, watch: _Watch) -> None:
         if self._group is not None:
-            watch.task = self._group.create_task(self._ask(key, watch), name=f"probe-{key.kind.value}")
+            watch.task = self._group.create_task(self._run_probe(key, watch), name=f"probe-{key.kind.value}")
 
-    async def _ask(self, key: ProbeKey, watch: _Watch) -> None:
-        begun = asyncio.get_running_loop().time()
+    async def _run_probe(self, key: ProbeKey, watch: _Watch) -> None:
+        started_at = asyncio.get_running_loop().time()
         try:
-            answer = await self._checker(watch.spec.probe, watch.spec.target)
+            result = await self._checker(watch.spec.probe, watch.spec.target)
         except Exception as error:
-            # What a container answers must not end the probes of others.
-            log.exception("%s probe", key.kind.value)
-            answer = ProbeResult(success=False, output=str(error))
-        before = watch.history.verdict
-        if not answer.unknown:
-            watch.history = advance(watch.history, watch.spec.probe, success=answer.success)
-        changed = watch.history.verdict if watch.history.verdict is not before else None
+            # A bad response from one container must not stop the probes of other containers.
+            log.exception("the %s probe raised an exception", key.kind.value)
+            result = ProbeResult(success=False, output=str(error))
+        previous_verdict = watch.history.verdict
+        if not result.unknown:
+            watch.history = advance(watch.history, watch.spec.probe, success=result.success)
+        changed = watch.history.verdict if watch.history.verdict is not previous_verdict else None
         period = float(watch.spec.probe.period_seconds or 10)
-        spent = asyncio.get_running_loop().time() - begun
-        # A container that is to be restarted need not be asked while it ends.
+        elapsed = asyncio.get_running_loop().time() - started_at
+        # Stop probing a container that is about to be restarted.
         if watch.history.verdict is not False or key.kind is ProbeKind.READINESS:
-            self._arm(key, watch, max(period - spent, 0.0))
-        watch.verdict(key, answer, changed)
+            self._arm(key, watch, max(period - elapsed, 0.0))
+        watch.verdict(key, result, changed)
 
 
 def _stop(watch: _Watch) -> None:
@@ -115,5 +124,5 @@ def _stop(watch: _Watch) -> None:
         watch.task.cancel()
 
 
-def _ignore(_key: ProbeKey, _answer: ProbeResult, _verdict: bool | None) -> None:  # noqa: FBT001 - a Verdict
-    """Nobody listens any more."""
+def _ignore(_key: ProbeKey, _result: ProbeResult, _verdict: bool | None) -> None:  # noqa: FBT001 - a handler
+    """Discard a probe result."""

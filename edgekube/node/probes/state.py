@@ -1,4 +1,7 @@
-"""Probe thresholds: what consecutive probe results mean for a container. Pure."""
+"""Apply probe thresholds to consecutive results to determine a container's health.
+
+The functions in this module do no I/O.
+"""
 
 from dataclasses import dataclass, replace
 from enum import Enum
@@ -15,19 +18,19 @@ class ProbeKind(Enum):
 
     @property
     def title(self) -> str:
-        """As events name it."""
+        """The capitalized name that events use, such as "Liveness"."""
         return self.value.capitalize()
 
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """Health of a running container by its probes; None: no result yet."""
+    """The health of a running container according to its probes. None means no verdict yet."""
 
     started: bool | None = None
     ready: bool | None = None
     alive: bool | None = None
     message: str = ""
-    """Why it is not alive."""
+    """The reason why the container is not alive."""
 
 
 UNKNOWN = Health()
@@ -35,7 +38,10 @@ UNKNOWN = Health()
 
 @dataclass(frozen=True, slots=True)
 class ProbeHistory:
-    """Number of consecutive equal results, and the verdict they led to (None: none yet)."""
+    """A probe's last result, how often in a row it occurred (`run`), and the current verdict.
+
+    The verdict is None until a threshold is reached for the first time.
+    """
 
     last: bool | None = None
     run: int = 0
@@ -43,14 +49,21 @@ class ProbeHistory:
 
 
 def advance(history: ProbeHistory, probe: core_v1.Probe, *, success: bool) -> ProbeHistory:
-    """Count a result; the verdict changes once the threshold is reached."""
+    """Add a result to a probe's history, and change the verdict if the threshold is reached."""
     run = history.run + 1 if history.last is success else 1
     needed = (probe.success_threshold if success else probe.failure_threshold) or (1 if success else 3)
     return ProbeHistory(success, run, success if run >= needed else history.verdict)
 
 
-def judge(health: Health, kind: ProbeKind, *, verdict: bool, message: str) -> Health:
-    """Return `health` with a probe's verdict in it; a failed startup probe means not alive."""
+def apply_verdict(health: Health, kind: ProbeKind, *, verdict: bool, message: str) -> Health:
+    """Return `health` updated with a probe's verdict.
+
+    A failed startup probe counts as a failed liveness probe.
+
+    Args:
+        verdict: True if the probe succeeded.
+        message: The reason to record if the container is no longer alive.
+    """
     if kind is ProbeKind.READINESS:
         return replace(health, ready=verdict)
     if not verdict:

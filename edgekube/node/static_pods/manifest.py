@@ -1,4 +1,4 @@
-"""Static pod manifests: converts YAML or JSON to a pod with the API server's defaults."""
+"""Converts a static pod manifest in YAML or JSON to a pod with the API server's defaults."""
 
 import hashlib
 from typing import Any
@@ -18,18 +18,21 @@ from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats import yaml
 
-SEEN = "kubernetes.io/config.seen"
+CONFIG_SEEN_ANNOTATION = "kubernetes.io/config.seen"
 PRIORITIES = {"system-node-critical": 2_000_001_000, "system-cluster-critical": 2_000_000_000}
-LIMIT = 1 << 20
-"""Bytes; a longer file is no pod."""
+MAX_MANIFEST_BYTES = 1 << 20
+"""The maximum size of a manifest file."""
 
 
 class InvalidManifest(EdgekubeError):
-    """The manifest is not a pod that can run without a control plane; the message says why."""
+    """A manifest does not describe a valid pod that can run without a control plane."""
 
 
 def pod_from_api(pod: core_v1.Pod | None) -> core_v1.Pod | None:
-    """Return a pod as the master has it for us: None for a mirror; whoever calls theirs static is not believed."""
+    """Prepare a pod from the API server for running on this node. Return None for a mirror pod.
+
+    If the pod claims to be a static pod, its config source annotation is reset to "api".
+    """
     if pod is None or is_mirror_pod(pod):
         return None
     if CONFIG_SOURCE_ANNOTATION not in pod.metadata.annotations:
@@ -41,11 +44,23 @@ def pod_from_api(pod: core_v1.Pod | None) -> core_v1.Pod | None:
 
 
 def read_manifest(data: bytes, *, path: str, node: str, now: float) -> core_v1.Pod:
-    """Return the pod in a file; raises BadManifest. The same file gives the same uid on the same node."""
-    from edgekube.api import defaults  # noqa: PLC0415 - only nodes with static pods pay for these
+    """Parse, default and validate a static pod manifest.
+
+    The pod's UID is derived from the node name, the path and the content, so it is stable across restarts.
+
+    Args:
+        data: The content of the manifest file.
+        path: The path of the manifest file.
+        node: The name of this node.
+        now: The pod's creation time, in seconds since the epoch.
+
+    Raises:
+        InvalidManifest: The file does not contain a valid static pod.
+    """
+    from edgekube.api import defaults  # noqa: PLC0415 - only needed for static pods
     from edgekube.api.kinds.core_v1 import PODS  # noqa: PLC0415
 
-    tree = _cleaned(_tree(data))
+    tree = _normalized(_parse(data))
     meta = tree.setdefault("metadata", {})
     spec = tree.setdefault("spec", {})
     if not meta.get("name"):
@@ -59,47 +74,49 @@ def read_manifest(data: bytes, *, path: str, node: str, now: float) -> core_v1.P
         "annotations": {
             **(meta.get("annotations") or {}),
             CONFIG_HASH_ANNOTATION: digest,
-            SEEN: format_time(now),
+            CONFIG_SEEN_ANNOTATION: format_time(now),
             CONFIG_SOURCE_ANNOTATION: "file",
         },
         "creationTimestamp": format_time(now),
     }
     spec["nodeName"] = node
-    # It was not scheduled and cannot go elsewhere: no taint drives it out.
+    # A static pod cannot move to another node, so it tolerates all NoExecute taints.
     spec["tolerations"] = [*(spec.get("tolerations") or ()), {"operator": "Exists", "effect": "NoExecute"}]
     if "priority" not in spec and spec.get("priorityClassName") in PRIORITIES:
         spec["priority"] = PRIORITIES[spec["priorityClassName"]]
     tree.pop("status", None)
     defaults.apply(PODS, tree)
-    _check(tree)
+    _validate(tree)
     try:
-        made = msgspec.convert(tree, core_v1.Pod)
+        pod = msgspec.convert(tree, core_v1.Pod)
     except msgspec.ValidationError as error:
         raise InvalidManifest(str(error)) from error
-    if others := _others(made):
-        raise InvalidManifest(f"a static pod cannot refer to {', '.join(others)}: it runs without a master")
-    return made
+    if references := _api_references(pod):
+        raise InvalidManifest(
+            f"a static pod cannot refer to {', '.join(references)}, because it must run without the server"
+        )
+    return pod
 
 
-def _tree(data: bytes) -> dict[str, Any]:
-    if len(data) > LIMIT:
-        raise InvalidManifest(f"over {LIMIT} bytes")
+def _parse(data: bytes) -> dict[str, Any]:
+    if len(data) > MAX_MANIFEST_BYTES:
+        raise InvalidManifest(f"the file is larger than {MAX_MANIFEST_BYTES} bytes")
     try:
         documents = [item for item in yaml.load_all(data) if item is not None]
     except yaml.YamlError as error:
-        raise InvalidManifest(f"no YAML: {' '.join(str(error).split())}") from error
+        raise InvalidManifest(f"invalid YAML: {' '.join(str(error).split())}") from error
     if len(documents) != 1 or not isinstance(documents[0], dict):
-        raise InvalidManifest(f"one Pod is wanted in a file, not {len(documents)} documents")
+        raise InvalidManifest(f"the file must contain exactly one Pod, but it has {len(documents)} documents")
     tree: dict[str, Any] = documents[0]
     if (tree.get("apiVersion"), tree.get("kind")) != ("v1", "Pod"):
-        raise InvalidManifest(f"a v1 Pod is wanted, not {tree.get('apiVersion')} {tree.get('kind')}")
+        raise InvalidManifest(f"expected a v1 Pod, got {tree.get('apiVersion')} {tree.get('kind')}")
     return tree
 
 
-def _cleaned(tree: dict[str, Any]) -> dict[str, Any]:
+def _normalized(tree: dict[str, Any]) -> dict[str, Any]:
     from edgekube.api.schema.schemas import Schemas  # noqa: PLC0415
 
-    found = Schemas.load().normalise("io.k8s.api.core.v1.Pod", tree)
+    found = Schemas.load().normalize("io.k8s.api.core.v1.Pod", tree)
     problems = [f"unknown field {name}" for name in found.unknown]
     problems += [f"{cause.field}: {cause.message}" for cause in found.causes]
     if problems:
@@ -107,7 +124,7 @@ def _cleaned(tree: dict[str, Any]) -> dict[str, Any]:
     return found.tree
 
 
-def _check(tree: dict[str, Any]) -> None:
+def _validate(tree: dict[str, Any]) -> None:
     from edgekube.api.field_errors import FieldErrors  # noqa: PLC0415
     from edgekube.api.kinds.core_v1 import PODS  # noqa: PLC0415
     from edgekube.api.validation.common import metadata  # noqa: PLC0415
@@ -120,8 +137,8 @@ def _check(tree: dict[str, Any]) -> None:
         raise InvalidManifest("; ".join(f"{cause.field}: {cause.message}" for cause in problems.causes))
 
 
-def _others(pod: core_v1.Pod) -> list[str]:
-    """Return the kinds of objects a pod needs that only the master has."""
+def _api_references(pod: core_v1.Pod) -> list[str]:
+    """Return the API resources that a pod refers to, which only the server can provide."""
     sources = projected_sources(pod)
     needs = {
         "serviceaccounts": pod.spec.service_account_name or any(s.service_account_token for s in sources),

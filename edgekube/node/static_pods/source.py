@@ -1,9 +1,10 @@
-"""
-Static pods, from manifest files on this node (kubelet's config/file.go and pod/mirror_client.go).
+"""Runs static pods from manifest files on this node, and manages their mirror pods.
 
-They run without a control plane. The API shows a mirror pod for each, with the same name and another uid: the
-node requests it, reports status to it, and deletes it with the manifest. Deleting the mirror pod does not
-stop the static pod.
+Static pods run without a control plane. In the API, each one is represented by a mirror pod with the same
+name and a different UID. The node creates the mirror pod, reports status to it, and deletes it when the
+manifest is removed. Deleting the mirror pod does not stop the static pod.
+
+This follows the kubelet's config/file.go and pod/mirror_client.go.
 """
 
 import asyncio
@@ -16,29 +17,30 @@ from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import Clock
-from edgekube.node.static_pods.manifest import LIMIT, InvalidManifest, read_manifest
+from edgekube.node.static_pods.manifest import MAX_MANIFEST_BYTES, InvalidManifest, read_manifest
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.node_state.reporter import NodeEvent, Reporter
 from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 
 log = logging.getLogger(__name__)
 
-LOOK = 5.0
-"""Seconds between two looks into the folder."""
-ASK_AGAIN = 60.0
-"""Seconds until a mirror that has not come is asked for again."""
+SCAN_INTERVAL_SECONDS = 5.0
+"""The interval between scans of the manifest directory."""
+MIRROR_RETRY_SECONDS = 60.0
+"""The time to wait before requesting a missing mirror pod again."""
 
-Mark = tuple[int, int, int]
-"""A file's time, size and inode."""
+FileVersion = tuple[int, int, int]
+"""A file's modification time, size and inode number, which are used to detect changes."""
 Changed = Callable[[core_v1.Pod | None, core_v1.Pod | None], None]
 
 
 class StaticPods:
-    """
-    The pods of a folder's files.
+    """The static pods that are defined by the manifests in a directory.
 
-    `changed(old, new)` takes them up; `alive(uid)` tells whether a pod has not ended yet: another of
-    its name waits for that.
+    Args:
+        changed: Called with the old and the new pod when a static pod is added or removed.
+        alive: Takes a pod UID and returns whether that pod has not terminated yet. A replacement with the
+            same name waits until it has.
     """
 
     def __init__(
@@ -59,93 +61,93 @@ class StaticPods:
         self._cache = cache
         self._changed = changed
         self._alive = alive
-        self._files: dict[Path, tuple[Mark, core_v1.Pod | None]] = {}
-        """Path → what stat(2) said, and the pod; None for a file that is no pod."""
-        self._twins: set[Path] = set()
-        """Files whose pod another file has, too."""
+        self._files: dict[Path, tuple[FileVersion, core_v1.Pod | None]] = {}
+        """The version and the pod of each file. The pod is None if the manifest is invalid."""
+        self._duplicates: set[Path] = set()
+        """Files that define a pod with the same name as an earlier file."""
         self._running: dict[Key, core_v1.Pod] = {}
-        self._ending: list[core_v1.Pod] = []
-        self._shown: dict[Key, core_v1.Pod] = {}
-        self._asked: dict[Key, float] = {}
+        self._terminating: list[core_v1.Pod] = []
+        self._mirror_only: dict[Key, core_v1.Pod] = {}
+        self._mirror_requested_at: dict[Key, float] = {}
         self._wake = asyncio.Event()
         self.loaded = asyncio.Event()
-        """Set when the folder has been looked at once; the kubelet has a worker for every pod then."""
+        """Set after the first scan of the directory, when the kubelet has a worker for every static pod."""
 
     def __iter__(self) -> Iterator[core_v1.Pod]:
         return iter(tuple(self._running.values()))
 
     def get(self, key: Key) -> core_v1.Pod | None:
-        """Return the static pod of a name."""
+        """Return the static pod with this namespace and name, or None if there is none."""
         return self._running.get(key)
 
-    def show(self, pod: core_v1.Pod) -> None:
-        """Keep a mirror of a pod that has no file and no containers."""
-        self._shown[key_of(pod)] = pod
+    def add_mirror_only_pod(self, pod: core_v1.Pod) -> None:
+        """Maintain a mirror pod for a pod that has no manifest and no containers."""
+        self._mirror_only[key_of(pod)] = pod
 
-    def look(self) -> None:
-        """Look again soon: a pod has ended, or a mirror changed."""
+    def request_scan(self) -> None:
+        """Schedule a rescan, for example because a pod has terminated or a mirror pod has changed."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Scan the manifest directory periodically until the task is canceled."""
         self._cache.pods.subscribe(self._mirror_changed)
         while True:
             try:
                 files = await asyncio.to_thread(self._stat)
                 fresh = [
                     path
-                    for path, mark in files.items()
-                    if path not in self._files or self._files[path][0] != mark
+                    for path, version in files.items()
+                    if path not in self._files or self._files[path][0] != version
                 ]
-                self._take(files, {path: await asyncio.to_thread(_content, path) for path in fresh})
+                self._update_files(files, {path: await asyncio.to_thread(_content, path) for path in fresh})
             except OSError as error:
-                log.warning("static pods: %s", error)
+                log.warning("cannot read the static pod manifests: %s", error)
             else:
                 self._apply()
             self.loaded.set()
-            self._show()
+            self._sync_mirrors()
             self._wake.clear()
             try:
-                async with asyncio.timeout(LOOK):
+                async with asyncio.timeout(SCAN_INTERVAL_SECONDS):
                     await self._wake.wait()
             except TimeoutError:
                 pass
 
-    # --- files ---
+    # Manifest files.
 
-    def _stat(self) -> dict[Path, Mark]:
+    def _stat(self) -> dict[Path, FileVersion]:
         found = {}
         for path in sorted(self._folder.iterdir()) if self._folder.is_dir() else ():
             if not path.name.startswith(".") and path.is_file():
-                about = path.stat()
-                found[path] = (about.st_mtime_ns, about.st_size, about.st_ino)
+                stat = path.stat()
+                found[path] = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
         return found
 
-    def _take(self, files: dict[Path, Mark], contents: dict[Path, bytes]) -> None:
-        """Take over what the folder has now."""
-        pods = {path: known for path, known in self._files.items() if path in files and path not in contents}
+    def _update_files(self, files: dict[Path, FileVersion], contents: dict[Path, bytes]) -> None:
+        """Update the known manifests from the result of a directory scan."""
+        pods = {path: entry for path, entry in self._files.items() if path in files and path not in contents}
         for path, data in contents.items():
             pods[path] = (files[path], self._pod(path, data))
         names: dict[Key, Path] = {}
-        twins = set()
+        duplicates = set()
         for path in sorted(pods):
             pod = pods[path][1]
             if pod is not None and (first := names.setdefault(key_of(pod), path)) != path:
-                twins.add(path)
-                if path not in self._twins or path in contents:
-                    self._complain(path, f"{first.name} has a pod of that name")
-        self._twins = twins
+                duplicates.add(path)
+                if path not in self._duplicates or path in contents:
+                    self._report_invalid(path, f"{first.name} already defines a pod with the same name")
+        self._duplicates = duplicates
         self._files = pods
 
     def _pod(self, path: Path, data: bytes) -> core_v1.Pod | None:
         try:
             return read_manifest(data, path=str(path), node=self._node, now=self._clock())
         except InvalidManifest as error:
-            self._complain(path, str(error))
+            self._report_invalid(path, str(error))
             return None
 
-    def _complain(self, path: Path, why: str) -> None:
-        text = f"Could not process manifest file {path}: {why}"
+    def _report_invalid(self, path: Path, reason: str) -> None:
+        text = f"Could not process manifest file {path}: {reason}"
         log.error("%s", text)
         self._reporter.event(
             NodeEvent(
@@ -159,78 +161,84 @@ class StaticPods:
         )
 
     def _apply(self) -> None:
-        """Begin what is new, end what is gone; a changed pod begins when its former self has ended."""
-        wanted = {
+        """Start new pods and stop removed ones. A changed pod starts after its old version has stopped."""
+        desired = {
             key_of(pod): pod
             for path, (_, pod) in self._files.items()
-            if pod is not None and path not in self._twins
+            if pod is not None and path not in self._duplicates
         }
         for key, old in tuple(self._running.items()):
-            new = wanted.get(key)
+            new = desired.get(key)
             if new is None or new.metadata.uid != old.metadata.uid:
                 del self._running[key]
-                self._ending.append(old)
+                self._terminating.append(old)
                 self._changed(old, None)
-        self._ending = [pod for pod in self._ending if self._alive(pod.metadata.uid)]
-        busy = {key_of(pod) for pod in self._ending}
-        for key, new in wanted.items():
-            if key not in self._running and key not in busy:
+        self._terminating = [pod for pod in self._terminating if self._alive(pod.metadata.uid)]
+        terminating_keys = {key_of(pod) for pod in self._terminating}
+        for key, new in desired.items():
+            if key not in self._running and key not in terminating_keys:
                 self._running[key] = new
                 self._changed(None, new)
 
-    # --- mirrors ---
+    # Mirror pods.
 
     def _mirror_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
-        shown = new or old
-        if shown is not None and is_mirror_pod(shown):
-            self._asked.pop(key_of(shown), None)
-            self.look()
+        pod = new or old
+        if pod is not None and is_mirror_pod(pod):
+            self._mirror_requested_at.pop(key_of(pod), None)
+            self.request_scan()
 
-    def _show(self) -> None:
-        """Ask for mirrors that are missing, give up those of what is not here."""
+    def _sync_mirrors(self) -> None:
+        """Request missing mirror pods, and delete those that match no static pod."""
         if not self._cache.pods.synced.is_set():
             return
         now = self._clock()
         for pod in self._cache.pods:
-            if is_mirror_pod(pod) and not self._fits(pod):
+            if is_mirror_pod(pod) and not self._is_current_mirror(pod):
                 self._reporter.pod_gone(key_of(pod), pod.metadata.uid)
-        for key, pod in (self._shown | self._running).items():
-            if self._cache.pods.get(key) is None and now - self._asked.get(key, -ASK_AGAIN) >= ASK_AGAIN:
-                self._asked[key] = now
+        for key, pod in (self._mirror_only | self._running).items():
+            if (
+                self._cache.pods.get(key) is None
+                and now - self._mirror_requested_at.get(key, -MIRROR_RETRY_SECONDS) >= MIRROR_RETRY_SECONDS
+            ):
+                self._mirror_requested_at[key] = now
                 self._reporter.mirror_pod(pod)
 
-    def _fits(self, mirror: core_v1.Pod) -> bool:
-        """Tell whether a mirror shows what runs here and may stay."""
-        own = (self._shown | self._running).get(key_of(mirror))
+    def _is_current_mirror(self, mirror: core_v1.Pod) -> bool:
+        """Return whether a mirror pod matches a current static pod and is not being deleted."""
+        static_pod = (self._mirror_only | self._running).get(key_of(mirror))
         same = (
-            own is not None
+            static_pod is not None
             and mirror.metadata.annotations.get(CONFIG_HASH_ANNOTATION)
-            == own.metadata.annotations[CONFIG_HASH_ANNOTATION]
+            == static_pod.metadata.annotations[CONFIG_HASH_ANNOTATION]
         )
         return same and not mirror.metadata.deletion_timestamp
 
 
 def _content(path: Path) -> bytes:
     with path.open("rb") as file:
-        return file.read(LIMIT + 1)
+        return file.read(MAX_MANIFEST_BYTES + 1)
 
 
 class MirrorReporter:
-    """A Reporter that tells of static pods under their mirrors' uids; what has no mirror yet waits for it."""
+    """A Reporter that reports the status of static pods under the UIDs of their mirror pods.
+
+    If a mirror pod does not exist yet, the status is reported once it appears.
+    """
 
     def __init__(self, reporter: Reporter, cache: ClusterCache) -> None:
         self._reporter = reporter
         self._cache = cache
         self._static: dict[str, tuple[Key, core_v1.PodStatus | None]] = {}
-        """Static pods' uids → names and newest statuses."""
+        """The key and the latest status of each static pod, by UID."""
         cache.pods.subscribe(self._pod_changed)
 
     def adopt(self, pod: core_v1.Pod) -> None:
-        """Take up a static pod."""
+        """Register a static pod, so that its status is reported to its mirror pod."""
         self._static[pod.metadata.uid] = (key_of(pod), None)
 
     def pod_status(self, key: Key, uid: str, status: core_v1.PodStatus) -> None:
-        """Report a pod's status."""
+        """Report a pod's status. The status of a static pod goes to its mirror pod."""
         if uid not in self._static:
             self._reporter.pod_status(key, uid, status)
             return
@@ -240,24 +248,24 @@ class MirrorReporter:
             self._reporter.pod_status(key, mirror.metadata.uid, status)
 
     def pod_gone(self, key: Key, uid: str) -> None:
-        """Report that a pod has ended; of a static one there is nothing to tell, its mirror goes by itself."""
+        """Report that a pod is gone. Static pods are skipped, because `StaticPods` deletes their mirrors."""
         if uid not in self._static:
             self._reporter.pod_gone(key, uid)
 
     def volume_gone(self, name: str, uid: str) -> None:
-        """Report that the data of a volume are removed."""
+        """Report that a volume's data has been removed."""
         self._reporter.volume_gone(name, uid)
 
     def mirror_pod(self, pod: core_v1.Pod) -> None:
-        """Ask for a mirror of a static pod."""
+        """Request the creation of a mirror pod for a static pod."""
         self._reporter.mirror_pod(pod)
 
     def node_status(self, node: core_v1.Node) -> None:
-        """Report this node."""
+        """Report this node's status."""
         self._reporter.node_status(node)
 
     def event(self, event: NodeEvent) -> None:
-        """Report an event; one about a static pod has that pod's own uid, as `kubectl describe` expects."""
+        """Report an event. Events about a static pod keep its own UID, as `kubectl describe` expects."""
         self._reporter.event(event)
 
     def stats(self, summary: bytes) -> None:
@@ -267,15 +275,25 @@ class MirrorReporter:
     async def service_account_token(
         self, key: Key, audience: str, seconds: int, pod: core_v1.Pod
     ) -> tuple[str, str]:
-        """Return a token."""
+        """Request a service account token for a pod, and return it with its expiration time.
+
+        Args:
+            key: The namespace and name of the service account.
+            audience: The audience of the token.
+            seconds: The requested lifetime of the token.
+        """
         return await self._reporter.service_account_token(key, audience, seconds, pod)
 
     async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
-        """Return the certificate for a pod's key; raises Disconnected, also while it is not issued."""
+        """Request the certificate for a pod's key.
+
+        Raises:
+            Disconnected: The server is unreachable, or the certificate has not been issued yet.
+        """
         return await self._reporter.pod_certificate(order)
 
     def forget(self, uid: str) -> None:
-        """Drop a static pod that has ended."""
+        """Unregister a static pod that has terminated."""
         self._static.pop(uid, None)
 
     def _pod_changed(self, _old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:

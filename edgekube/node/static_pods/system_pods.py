@@ -1,7 +1,7 @@
-"""
-Parts of the agent that are pods in other clusters, shown as mirror pods in kube-system.
+"""Shows agent components that are pods in other clusters as mirror pods in kube-system.
 
-People look for them there: `kubectl -n kube-system logs -l k8s-app=kube-dns`. State and log are the part's own.
+Users expect to find them there, for example with `kubectl -n kube-system logs -l k8s-app=kube-dns`. Each
+mirror pod shows the real state and log of its component.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from edgekube import __version__
 from edgekube.api.helpers.annotations import CONFIG_HASH_ANNOTATION
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.lib.aio import RESTART_SECONDS, Loop
+from edgekube.lib.aio import RESTART_DELAY_SECONDS, Loop
 from edgekube.lib.clock import Clock, format_time
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.log.files import size_of
@@ -25,26 +25,26 @@ from edgekube.runtime.cri_log import CriLogWriter
 DNS = "kube-dns"
 METRICS = "metrics-server"
 LOGGERS = {DNS: "edgekube.proxy.dns", METRICS: "edgekube.node.status.stats"}
-LOG_BYTES = 64 << 10
-"""Size at which a part's log is turned over; it is in memory."""
+MAX_LOG_BYTES = 64 << 10
+"""The size at which a component's log is rotated. It is small because the log is stored in memory."""
 STARTUP_SECONDS = 0.5
-"""A part that has not failed by then is ready."""
+"""A component is considered ready if it has not failed within this time."""
 
 
-def system_pod(part: str, node: str) -> core_v1.Pod:
-    """Return the pod that shows a part of a node's agent."""
-    name = f"{part}-{node}"
+def system_pod(component: str, node: str) -> core_v1.Pod:
+    """Return the pod that represents an agent component on a node."""
+    name = f"{component}-{node}"
     uid = blake2b(f"{name} {__version__}".encode(), digest_size=16).hexdigest()
     return core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
             name=name,
             namespace="kube-system",
             uid=uid,
-            labels={"k8s-app": part},
+            labels={"k8s-app": component},
             annotations={CONFIG_HASH_ANNOTATION: uid},
         ),
         spec=core_v1.PodSpec(
-            containers=(core_v1.Container(name=part, image=f"edgekube:{__version__}"),),
+            containers=(core_v1.Container(name=component, image=f"edgekube:{__version__}"),),
             host_network=True,
             priority_class_name="system-node-critical",
             tolerations=(core_v1.Toleration(operator="Exists"),),
@@ -53,7 +53,7 @@ def system_pod(part: str, node: str) -> core_v1.Pod:
 
 
 class SystemPods:
-    """Runs parts of the agent, and reports them."""
+    """Runs agent components and reports their status as pods."""
 
     def __init__(
         self,
@@ -67,49 +67,51 @@ class SystemPods:
         self._reporter = reporter
         self._network = network
         self._clock = clock
-        self._pods = {part: system_pod(part, config.node_name) for part in config.system_pods}
+        self._pods = {component: system_pod(component, config.node_name) for component in config.system_pods}
         self._logs: dict[Key, Path] = {}
         self._states: dict[str, tuple[int, str, str]] = {}
-        """By part: restarts, since when it is as it is, and why it does not run."""
-        for part, pod in self._pods.items():
-            self._logs[key_of(pod)] = (config.run_dir or config.data_dir) / f"{part}.log"
+        """For each component: its restart count, the time of its last state change, and its error or ""."""
+        for component, pod in self._pods.items():
+            self._logs[key_of(pod)] = (config.run_dir or config.data_dir) / f"{component}.log"
             reporter.adopt(pod)
-            static.show(pod)
+            static.add_mirror_only_pod(pod)
 
     def log_of(self, pod: core_v1.Pod) -> Path | None:
-        """Return the log of the part that a pod shows; None for other pods."""
+        """Return the log file of the component that a pod represents, or None for any other pod."""
         return self._logs.get(key_of(pod)) if CONFIG_HASH_ANNOTATION in pod.metadata.annotations else None
 
-    async def run(self, part: str, loop: Loop) -> None:
-        """Run a part until cancelled, again when it fails."""
-        logger = logging.getLogger(LOGGERS[part])
+    async def run(self, component: str, loop: Loop) -> None:
+        """Run a component until the task is canceled, and restart it whenever it fails."""
+        logger = logging.getLogger(LOGGERS[component])
         restarts = 0
         with contextlib.ExitStack() as stack:
-            if part in self._pods:
-                logger.addHandler(handler := _CriLogHandler(self._logs[key_of(self._pods[part])]))
+            if component in self._pods:
+                logger.addHandler(handler := _CriLogHandler(self._logs[key_of(self._pods[component])]))
                 stack.callback(logger.removeHandler, handler)
             while True:
-                ready = asyncio.get_running_loop().call_later(STARTUP_SECONDS, self._set, part, restarts, "")
+                ready = asyncio.get_running_loop().call_later(
+                    STARTUP_SECONDS, self._set, component, restarts, ""
+                )
                 try:
                     return await loop()
                 except Exception as error:
-                    logger.exception("%s failed; starting it again in %.0f s", part, RESTART_SECONDS)
-                    self._set(part, restarts, str(error) or type(error).__name__)
+                    logger.exception("%s failed, restarting it in %.0f s", component, RESTART_DELAY_SECONDS)
+                    self._set(component, restarts, str(error) or type(error).__name__)
                 finally:
                     ready.cancel()
                 restarts += 1
-                await asyncio.sleep(RESTART_SECONDS)
+                await asyncio.sleep(RESTART_DELAY_SECONDS)
 
     def report(self) -> None:
-        """Report all parts, with the node's present address."""
-        for part, (restarts, since, failure) in self._states.items():
-            pod = self._pods[part]
+        """Report the status of all components, with the node's current IP address."""
+        for component, (restarts, since, failure) in self._states.items():
+            pod = self._pods[component]
             status = _status(pod, self._network.node_ip, restarts=restarts, since=since, failure=failure)
             self._reporter.pod_status(key_of(pod), pod.metadata.uid, status)
 
-    def _set(self, part: str, restarts: int, failure: str) -> None:
-        if part in self._pods:
-            self._states[part] = (restarts, format_time(self._clock()), failure)
+    def _set(self, component: str, restarts: int, failure: str) -> None:
+        if component in self._pods:
+            self._states[component] = (restarts, format_time(self._clock()), failure)
             self.report()
 
 
@@ -148,7 +150,7 @@ def _status(pod: core_v1.Pod, address: str, *, restarts: int, since: str, failur
 
 
 class _CriLogHandler(logging.Handler):
-    """Writes records as a container's log."""
+    """Writes log records to a file in the CRI container log format."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -156,7 +158,7 @@ class _CriLogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         with contextlib.suppress(OSError):
-            if size_of(self._path) > LOG_BYTES:
+            if size_of(self._path) > MAX_LOG_BYTES:
                 self._path.replace(f"{self._path}.1")
             with contextlib.closing(CriLogWriter(self._path)) as writer:
                 writer.write(

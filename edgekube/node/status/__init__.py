@@ -1,0 +1,6 @@
+"""Builds and reports the node's status and resource usage.
+
+Start with `node_status`, which assembles the Node object and reports it when it changes. Its inputs come from
+`address`, `allocatable`, `network_state`, `hardware`, `health_conditions`, `preflight_conditions` and
+`budget`. Separately, `stats` reports the resource usage of the node and its pods.
+"""

@@ -1,8 +1,7 @@
-"""
-Node address: selects the InternalIP of Node.status.addresses and follows changes by DHCP.
+"""Selects the node's InternalIP address, and follows address changes such as those made by DHCP.
 
-An address given by the user never changes. One that disappears is kept until there is another: a pulled cable
-does not rename the node.
+An address that the user configured never changes. An address that disappears is kept until another one is
+available, so that unplugging a cable does not change the node's address.
 """
 
 import asyncio
@@ -15,32 +14,48 @@ from edgekube.network.base import HostAddresses, NetworkError, NodeAddress
 
 log = logging.getLogger(__name__)
 
-NOWHERE = "127.0.0.1"
-NOWHERE6 = "::1"
-"""A node's address while it has none."""
-_SETTLE = 0.3
-"""Seconds to wait for the rest of a change: DHCP clients take an address away before they set the next."""
-_LOOK = 60.0
-_INSIDE = ("br-", "cni", "docker", "flannel", "kube", "lxc", "lxdbr", "podman", "veth", "virbr")
-"""Beginnings of names of interfaces that lead to containers and virtual machines here, not to other nodes."""
+FALLBACK_IPV4 = "127.0.0.1"
+"""The IPv4 address that a node reports while it has no other."""
+FALLBACK_IPV6 = "::1"
+"""The IPv6 address that a node reports while it has no other."""
+_SETTLE_SECONDS = 0.3
+"""The time to wait for a change to complete. DHCP clients remove an address before adding the next."""
+_POLL_SECONDS = 60.0
+_LOCAL_INTERFACE_PREFIXES = (
+    "br-",
+    "cni",
+    "docker",
+    "flannel",
+    "kube",
+    "lxc",
+    "lxdbr",
+    "podman",
+    "veth",
+    "virbr",
+)
+"""Name prefixes of interfaces that lead to local containers and virtual machines, not to other nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class AddressPreference:
-    """The user's choice: an address or an interface; both "" for automatic selection."""
+    """The address or interface that the user configured. If both are "", selection is automatic."""
 
     address: str = ""
     interface: str = ""
 
 
 def choose_address(
-    addresses: Sequence[NodeAddress], preference: AddressPreference, *, before: str = "", ipv6: bool = False
+    addresses: Sequence[NodeAddress], preference: AddressPreference, *, current: str = "", ipv6: bool = False
 ) -> str:
-    """
-    Return the node's address, IPv4 or `ipv6`; `before` is the current one.
+    """Select the node's primary IP address.
 
-    The current one stays if it is as good as any other; else the default route's interface comes first, then
-    other LANs.
+    The interface with the default route is preferred, followed by other LAN interfaces. The current address
+    is kept if no other ranks higher.
+
+    Args:
+        addresses: All addresses on the node's interfaces.
+        current: The node's current address, or "" if it has none.
+        ipv6: Whether to select an IPv6 address instead of an IPv4 address.
     """
     if preference.address:
         return preference.address
@@ -48,74 +63,98 @@ def choose_address(
     if preference.interface:
         ranked = [item for item in ranked if item.interface == preference.interface]
     if not ranked:
-        return before or (NOWHERE6 if ipv6 else NOWHERE)
+        return current or (FALLBACK_IPV6 if ipv6 else FALLBACK_IPV4)
     best = [item.address for item in ranked if _rank(item) == _rank(ranked[0])]
-    return before if before in best else best[0]
+    return current if current in best else best[0]
 
 
-def choose_secondary_address(addresses: Sequence[NodeAddress], address: str, *, before: str = "") -> str:
-    """Return an address of the other IP family on the interface that has `address`; "" if there is none."""
+def choose_secondary_address(addresses: Sequence[NodeAddress], address: str, *, current: str = "") -> str:
+    """Return an address of the other IP family on the same interface, or "" if there is none.
+
+    Args:
+        addresses: All addresses on the node's interfaces.
+        address: The node's primary address.
+        current: The current secondary address, which is kept if it still exists.
+    """
     interfaces = {item.interface for item in addresses if item.address == address}
     found = [
         item.address
         for item in addresses
         if item.interface in interfaces and (":" in item.address) != (":" in address)
     ]
-    return before if before in found else next(iter(found), "")
+    return current if current in found else next(iter(found), "")
 
 
 def _rank(item: NodeAddress) -> tuple[bool, bool, bool]:
-    """Sort the likeliest first; of equal ones the kernel's order decides."""
-    return ip_address(item.address).is_link_local, not item.default, item.interface.startswith(_INSIDE)
+    """Return a sort key that puts the best address first. Ties keep the kernel's order."""
+    return (
+        ip_address(item.address).is_link_local,
+        not item.default,
+        item.interface.startswith(_LOCAL_INTERFACE_PREFIXES),
+    )
 
 
 class NodeAddressLoop:
-    """
-    Calls `tell` with the node's address and that of the other IP family whenever one is another than before.
+    """Watches the node's IP addresses and reports changes.
 
-    The former is of IPv4 or `ipv6`; the latter is looked for if `dual`, and else "".
+    Args:
+        on_change: Called with the primary and secondary address when either changes.
+        initial: The primary and secondary address at startup.
+        dual: Whether to select a secondary address of the other IP family. Otherwise it is "".
+        ipv6: Whether the primary address is an IPv6 address.
     """
 
     def __init__(
         self,
-        surroundings: HostAddresses,
+        host_addresses: HostAddresses,
         preference: AddressPreference,
-        tell: Callable[[str, str], None],
+        on_change: Callable[[str, str], None],
         *,
-        known: tuple[str, str] = ("", ""),
+        initial: tuple[str, str] = ("", ""),
         dual: bool = False,
         ipv6: bool = False,
     ) -> None:
-        self._surroundings = surroundings
+        self._host_addresses = host_addresses
         self._preference = preference
-        self._tell = tell
-        self._known, self._other = known
+        self._on_change = on_change
+        self._primary, self._secondary = initial
         self._dual = dual
         self._ipv6 = ipv6
 
     async def run(self) -> None:
-        """Follow changes until cancelled; returns at once if the user fixed the address and there is no other."""
+        """Follow address changes until the task is canceled.
+
+        This returns immediately on a single-stack node whose address the user has configured.
+        """
         while self._dual or not self._preference.address:
-            await self._look()
+            await self._check()
             try:
-                async with asyncio.timeout(_LOOK):
-                    await self._surroundings.changed()
+                async with asyncio.timeout(_POLL_SECONDS):
+                    await self._host_addresses.changed()
             except TimeoutError:
                 continue
-            await asyncio.sleep(_SETTLE)
+            await asyncio.sleep(_SETTLE_SECONDS)
 
-    async def _look(self) -> None:
+    async def _check(self) -> None:
         try:
-            addresses = await self._surroundings.addresses()
+            addresses = await self._host_addresses.addresses()
         except NetworkError as error:
-            log.warning("this node's addresses: %s", error)
+            log.warning("cannot read this node's IP addresses: %s", error)
             return
-        found = choose_address(addresses, self._preference, before=self._known, ipv6=self._ipv6)
-        other = choose_secondary_address(addresses, found, before=self._other) if self._dual else ""
-        if (found, other) == (self._known, self._other):
+        primary = choose_address(addresses, self._preference, current=self._primary, ipv6=self._ipv6)
+        secondary = (
+            choose_secondary_address(addresses, primary, current=self._secondary) if self._dual else ""
+        )
+        if (primary, secondary) == (self._primary, self._secondary):
             return
-        if self._known:
-            log.info("this node's address is %s %s now, was %s %s", found, other, self._known, self._other)
-        self._known = found
-        self._other = other
-        self._tell(found, other)
+        if self._primary:
+            log.info(
+                "this node's IP addresses changed to %s %s (previously %s %s)",
+                primary,
+                secondary,
+                self._primary,
+                self._secondary,
+            )
+        self._primary = primary
+        self._secondary = secondary
+        self._on_change(primary, secondary)

@@ -1,4 +1,4 @@
-"""Allocatable resources: capacity minus reserved resources and eviction thresholds."""
+"""Computes the node's allocatable resources: capacity minus reservations and eviction thresholds."""
 
 from collections.abc import Iterable, Mapping
 
@@ -7,34 +7,45 @@ from edgekube.board.base import Board, BoardFacts, BoardStats
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.eviction_settings import Threshold
 
-GUARDED: Mapping[str, str] = {"memory.available": "memory", "nodefs.available": "ephemeral-storage"}
-"""Hard thresholds that pods may never come near, and the resource they take from."""
+RESOURCE_OF_SIGNAL: Mapping[str, str] = {
+    "memory.available": "memory",
+    "nodefs.available": "ephemeral-storage",
+}
+"""The eviction signals whose hard thresholds reduce an allocatable resource, and that resource."""
 
 
 def allocatable_resources(
     capacity: Mapping[str, str], reserved: Iterable[Mapping[str, str]], thresholds: Iterable[Threshold] = ()
 ) -> dict[str, str]:
-    """Return the allocatable resources as quantities (kubelet's cm/node_container_manager)."""
-    taken: dict[str, int] = {}
+    """Return the allocatable resources as quantities (kubelet's cm/node_container_manager).
+
+    Args:
+        capacity: The node's capacity, as quantities by resource name.
+        reserved: The reservations to subtract, such as kubeReserved and systemReserved.
+        thresholds: The eviction thresholds. Only hard thresholds are subtracted.
+    """
+    deductions: dict[str, int] = {}
     for amounts in reserved:
         for name, amount in amounts.items():
-            taken[name] = taken.get(name, 0) + quantity.milli(amount)
+            deductions[name] = deductions.get(name, 0) + quantity.milli(amount)
     for threshold in thresholds:
-        name = GUARDED.get(threshold.signal, "")
+        name = RESOURCE_OF_SIGNAL.get(threshold.signal, "")
         if name in capacity and threshold.grace is None:
-            taken[name] = taken.get(name, 0) + 1000 * threshold.amount.of(quantity.value(capacity[name]))
+            deductions[name] = deductions.get(name, 0) + 1000 * threshold.amount.of(
+                quantity.value(capacity[name])
+            )
     found = dict(capacity)
-    for name, much in taken.items():
+    for name, deduction in deductions.items():
         if name in found:
-            left = max(quantity.milli(found[name]) - much, 0)
-            text = f"{left}m" if name == "cpu" or left % 1000 else f"{left // 1000}"
+            remaining = max(quantity.milli(found[name]) - deduction, 0)
+            text = f"{remaining}m" if name == "cpu" or remaining % 1000 else f"{remaining // 1000}"
             binary = name in ("memory", "ephemeral-storage")
-            found[name] = quantity.canonical(f"{left // 1024_000}Ki" if binary else text)
+            found[name] = quantity.canonical(f"{remaining // 1024_000}Ki" if binary else text)
     return found
 
 
 def capacity_of(facts: BoardFacts, usage: BoardStats, config: KubeletConfig) -> dict[str, str]:
-    """Return the node's capacity as quantities."""
+    """Return the node's CPU, memory, ephemeral storage and pod capacity as quantities."""
     return {
         "cpu": str(facts.cpus),
         "memory": f"{facts.memory // 1024}Ki",
@@ -44,7 +55,7 @@ def capacity_of(facts: BoardFacts, usage: BoardStats, config: KubeletConfig) -> 
 
 
 class NodeResources:
-    """The node's capacity and allocatable resources, without devices."""
+    """The node's capacity and allocatable resources, excluding devices."""
 
     def __init__(self, *, config: KubeletConfig, board: Board, facts: BoardFacts) -> None:
         self._config = config

@@ -1,4 +1,7 @@
-"""What the board has spent today on its link and its disk, by the kernel's counters, against its budgets."""
+"""Tracks the node's daily network traffic and disk writes, and compares them with its budgets.
+
+The measurements come from the kernel's byte counters.
+"""
 
 import asyncio
 import logging
@@ -10,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from edgekube.api.edge.boards import LINK_ANNOTATION
+from edgekube.api.edge.board_annotations import LINK_ANNOTATION
 from edgekube.api.edge.budgets import (
     DATA_BUDGET,
     FLASH_BUDGET,
@@ -30,27 +33,34 @@ from edgekube.node.common.config import KubeletConfig
 log = logging.getLogger(__name__)
 
 SAVE_SECONDS = 3600.0
-SAVE_SHARE = 0.1
-"""A power cut forgets what was spent in so long at most, and no more than that share of a budget."""
-CONSEQUENCE = "until midnight large image pulls wait and little telemetry is sent"
+"""The longest interval between saves, which limits how much usage a power cut can lose."""
+SAVE_FRACTION = 0.1
+"""Usage is also saved each time it grows by this fraction of a budget."""
+CONSEQUENCE = "large image pulls are postponed and telemetry is reduced until midnight"
 
 
 BytesBeyondLan = Callable[[str], Awaitable[Mapping[str, int]]]
-"""Returns an interface's byte counters without the traffic of its LAN. If it returns none, all traffic counts."""
+"""A function that returns an interface's byte counters without LAN traffic.
+
+If it returns no counters, all traffic counts toward the budget.
+"""
 
 
 class BudgetStatus(NamedTuple):
-    """What the board's budgets demand now."""
+    """The restrictions that currently follow from the node's budgets."""
 
     is_over: bool = False
     is_metered: bool = False
     pulls_wait: str = ""
-    """Why large images are not pulled; "": they are."""
+    """The reason why pulls of large images are postponed, or "" if they are allowed."""
     conditions: Mapping[str, tuple[bool, str, str]] = {}
 
 
 class Spending(msgspec.Struct, frozen=True):
-    """Bytes spent on a day (its ordinal), and the counters as they were last read."""
+    """The bytes used on one day, and the last values of the kernel's counters.
+
+    `day` is a date ordinal, as returned by `date.toordinal`.
+    """
 
     day: int = 0
     data: int = 0
@@ -59,11 +69,21 @@ class Spending(msgspec.Struct, frozen=True):
     link_bytes: dict[str, int] = {}
     disk_bytes: int = 0
     had_budget: bool = False
-    """Whether the Node has the condition, which must not stay true."""
+    """Whether the node has ever had a budget.
+
+    If so, its condition is still reported so that it can be cleared.
+    """
 
 
 def advance(before: Spending, stats: BoardStats, *, day: int, boot_id: str) -> Spending:
-    """Return the spending after a reading. A clock that a boot set back to yesterday gives no new budget."""
+    """Return the day's usage after a new reading of the counters.
+
+    If a reboot sets the clock back to yesterday, the usage is not reset.
+
+    Args:
+        day: The ordinal of the current local date.
+        boot_id: The ID of the current boot. The kernel's counters start at zero after a reboot.
+    """
     links, disk = (before.link_bytes, before.disk_bytes) if boot_id == before.boot_id else ({}, 0)
     data = sum(_growth(links.get(name, 0), stats.link_bytes[name]) for name in stats.uplinks)
     flash = _growth(disk, stats.disk_written_bytes)
@@ -80,19 +100,24 @@ def advance(before: Spending, stats: BoardStats, *, day: int, boot_id: str) -> S
 
 
 def _growth(before: int, now: int) -> int:
-    """A counter that fell began anew, as a modem's does with each connection."""
+    """Return a counter's increase. A lower value means a reset, as on a modem after reconnecting."""
     return now - before if now >= before else now
 
 
 def plan(spent: Spending, budgets: Budgets, *, minute: int, metered: bool) -> BudgetStatus:
-    """Return what follows at a minute of the day; `metered`: the link always is."""
+    """Compare the day's usage with the budgets, and return the resulting restrictions.
+
+    Args:
+        minute: The current local time, in minutes since midnight.
+        metered: Whether the node's connection is metered at all times.
+    """
     pairs = {DATA_BUDGET: (spent.data, budgets.data), FLASH_BUDGET: (spent.flash, budgets.flash)}
     over = " and ".join(name for name, (used, limit) in pairs.items() if limit and used >= limit)
     in_hours = budgets.is_metered_at(minute)
-    verdict = (
+    condition_value = (
         (True, "BudgetSpent", f"{over} spent: {CONSEQUENCE}")
         if over
-        else (False, "WithinBudget", "no budget is spent")
+        else (False, "WithinBudget", "the node is within its daily data and disk write budgets")
     )
     return BudgetStatus(
         is_over=bool(over),
@@ -102,12 +127,15 @@ def plan(spent: Spending, budgets: Budgets, *, minute: int, metered: bool) -> Bu
         else f"the node is in its {METERED_HOURS}"
         if in_hours
         else "",
-        conditions={OVER_BUDGET: verdict} if spent.had_budget else {},
+        conditions={OVER_BUDGET: condition_value} if spent.had_budget else {},
     )
 
 
 class BudgetMeter:
-    """Counts today's spending, keeps `status` current, and calls `changed(before, after)` when it changes."""
+    """Counts today's usage and keeps `status` up to date.
+
+    It calls `changed` with the old and the new status whenever the status changes.
+    """
 
     def __init__(
         self,
@@ -135,7 +163,7 @@ class BudgetMeter:
         self._saved_at = asyncio.get_running_loop().time()
 
     async def count(self, stats: BoardStats) -> None:
-        """Take a reading."""
+        """Add a new reading of the counters to today's usage, and update the status."""
         if (
             self._beyond_lan
             and len(stats.uplinks) == 1
@@ -144,8 +172,8 @@ class BudgetMeter:
             stats = replace(stats, link_bytes={**stats.link_bytes, **counters}, uplinks=tuple(counters))
         local = time.localtime(self._clock())
         node = self._nodes.get(Key("", self._config.node_name))
-        notes = node.metadata.annotations if node else {}
-        budgets = read_budgets(notes)
+        annotations = node.metadata.annotations if node else {}
+        budgets = read_budgets(annotations)
         self.spent = advance(self.spent, stats, day=date(*local[:3]).toordinal(), boot_id=self._boot_id)
         if budgets.data or budgets.flash:
             self.spent = msgspec.structs.replace(self.spent, had_budget=True)
@@ -154,7 +182,7 @@ class BudgetMeter:
             self.spent,
             budgets,
             minute=local.tm_hour * 60 + local.tm_min,
-            metered=notes.get(LINK_ANNOTATION) == "metered",
+            metered=annotations.get(LINK_ANNOTATION) == "metered",
         )
         if self.status != before:
             self._changed(before, self.status)
@@ -176,4 +204,4 @@ class BudgetMeter:
 
 def _steps(spent: Spending, budgets: Budgets) -> list[int]:
     pairs = ((spent.data, budgets.data), (spent.flash, budgets.flash))
-    return [spent.had_budget, *(int(min(used / limit, 1) / SAVE_SHARE) for used, limit in pairs if limit)]
+    return [spent.had_budget, *(int(min(used / limit, 1) / SAVE_FRACTION) for used, limit in pairs if limit)]

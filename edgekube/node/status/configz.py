@@ -1,4 +1,7 @@
-"""The kubelet's `/configz`: this node's settings as a KubeletConfiguration. What has no counterpart here is left out. Pure."""
+"""Builds the kubelet's `/configz` response, which shows the settings as a KubeletConfiguration.
+
+Fields that have no equivalent in edgekube are omitted. This module does no I/O.
+"""
 
 from decimal import Decimal
 
@@ -11,7 +14,7 @@ from edgekube.node.common.config import KubeletConfig
 
 
 def configz(config: KubeletConfig) -> bytes:
-    """Return the page, as JSON."""
+    """Return the body of the `/configz` response as JSON."""
     eviction = config.eviction
     images = config.image_gc
     settings = {

@@ -1,4 +1,7 @@
-"""Events about the node: changed conditions, start and reboot (kubelet's nodestatus/setters.go). Pure."""
+"""Builds the node events for condition changes, agent startup and reboots.
+
+The events match the kubelet's nodestatus/setters.go. The functions in this module do no I/O.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -10,16 +13,22 @@ CONDITION_REASONS = {
     "PIDPressure": {"True": "NodeHasInsufficientPID", "False": "NodeHasSufficientPID"},
     "Ready": {"True": "NodeReady", "False": "NodeNotReady"},
 }
-"""Condition → status → reason of the event."""
+"""The event reason for each condition type and status."""
 REBOOTED = "Rebooted"
 EventReasonAndMessage = tuple[str, str]
-"""Reason and message."""
+"""The reason and the message of an event."""
 
 
 def condition_events(
     name: str, before: Sequence[core_v1.NodeCondition], after: Sequence[core_v1.NodeCondition]
 ) -> Iterator[EventReasonAndMessage]:
-    """Yield an event for each condition that changed."""
+    """Yield an event for each node condition whose status changed.
+
+    Args:
+        name: The name of the node.
+        before: The previous conditions.
+        after: The current conditions.
+    """
     old = {condition.type: condition.status for condition in before}
     for condition in after:
         reason = CONDITION_REASONS.get(condition.type, {}).get(condition.status)
@@ -28,7 +37,13 @@ def condition_events(
 
 
 def startup_events(name: str, boot: str, last_boot: str) -> Iterator[EventReasonAndMessage]:
-    """Yield the events of an agent's start; `known` is the node as last reported."""
+    """Yield the events to record when the agent starts, including Rebooted after a reboot.
+
+    Args:
+        name: The name of the node.
+        boot: The current boot ID.
+        last_boot: The previous boot ID, or "" if it is unknown.
+    """
     yield "Starting", "Starting kubelet."
     if last_boot and last_boot != boot:
         yield REBOOTED, f"Node {name} has been rebooted, boot id: {boot}"

@@ -1,4 +1,8 @@
-"""Watches the board's hardware: health for conditions and figures, devices for labels, inventory and pods."""
+"""Monitors the board's health and its attached devices.
+
+Health readings become node conditions and metrics. Devices become node labels, an inventory annotation, and
+resources that pods can request.
+"""
 
 import asyncio
 import contextlib
@@ -10,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from edgekube.api.edge.boards import FIRMWARE_ANNOTATION
+from edgekube.api.edge.board_annotations import FIRMWARE_ANNOTATION
 from edgekube.api.edge.devices import INVENTORY_ANNOTATION
 from edgekube.board.health import HealthSensors
 from edgekube.board.peripherals import Peripheral, change_marker, feature_labels, find_peripherals
@@ -18,31 +22,31 @@ from edgekube.board.system_files import SystemFiles
 from edgekube.lib.aio import DaemonThreads
 from edgekube.node.devices.board_devices import BoardDevices
 from edgekube.node.devices.manager import DeviceManager
-from edgekube.node.status.health_conditions import CHECKS, ConditionState, advance, figures, verdicts
+from edgekube.node.status.health_conditions import CHECKS, ConditionState, advance, health_metrics, verdicts
 
 log = logging.getLogger(__name__)
 
 DEVICE_SECONDS = 5.0
 HEALTH_SECONDS = 15.0
-HANGING_SECONDS = 60.0
-"""After which a reading is given up, as of a disk that has died."""
+READ_TIMEOUT_SECONDS = 60.0
+"""The timeout for one reading, which can hang if a disk has failed."""
 
 
 class HardwareStatus(NamedTuple):
-    """What the Node and its stats summary say of the board's health and devices."""
+    """The board's health and devices, as reported in the Node object and the stats summary."""
 
     conditions: Mapping[str, tuple[bool, str, str]] = {}
-    """Status, reason and message by type."""
-    figures: Mapping[str, float] = {}
+    """The (status, reason, message) of each condition, by condition type."""
+    metrics: Mapping[str, float] = {}
     labels: Mapping[str, str] = {}
     annotations: Mapping[str, str] = {}
 
 
 class HardwareMonitor:
-    """
-    Calls `report` with each new status, and offers the board's devices to `devices`.
+    """Calls `report` with each new hardware status, and registers the board's devices with `devices`.
 
-    The first devices are found at once: a node status without their labels would take DaemonSets' pods away.
+    The constructor runs the first device scan. A node status without the device labels would cause DaemonSets
+    to remove their pods.
     """
 
     def __init__(
@@ -63,11 +67,11 @@ class HardwareMonitor:
         self._states = dict.fromkeys(CHECKS, ConditionState())
         self._status = HardwareStatus()
         self._marker = object()
-        with contextlib.suppress(OSError, ValueError):  # Then at the next look.
+        with contextlib.suppress(OSError, ValueError):  # The next device check tries again.
             self._set_devices(*self._scan())
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Check the board's health and devices periodically until the task is canceled."""
         while True:
             await self.check_health()
             for _ in range(round(HEALTH_SECONDS / DEVICE_SECONDS)):
@@ -75,12 +79,18 @@ class HardwareMonitor:
                 await self.check_devices()
 
     async def check_health(self) -> None:
-        """Take one reading."""
+        """Read the health sensors once and report the new status."""
         try:
-            sample = await self._threads.run("health", self._sensors.read, patience=HANGING_SECONDS)
+            sample = await self._threads.run(
+                "health", self._sensors.read, timeout_seconds=READ_TIMEOUT_SECONDS
+            )
         except TimeoutError:
             hanging = {
-                "DiskErrors": (True, "DiskNotResponding", "the disk does not answer; see journalctl -k")
+                "DiskErrors": (
+                    True,
+                    "DiskNotResponding",
+                    "the disk is not responding. Run journalctl -k for details",
+                )
             }
             self._status = self._status._replace(conditions={**self._status.conditions, **hanging})
         except (OSError, ValueError) as error:
@@ -90,18 +100,20 @@ class HardwareMonitor:
                 kind: advance(CHECKS[kind], state, sample=sample) for kind, state in self._states.items()
             }
             self._status = self._status._replace(
-                conditions=verdicts(self._states, sample), figures=figures(sample)
+                conditions=verdicts(self._states, sample), metrics=health_metrics(sample)
             )
         self._report(self._status)
 
     async def check_devices(self) -> None:
-        """Look for devices if any may have come or gone."""
+        """Scan for devices if any may have been added or removed."""
         marker = change_marker(self._files)
         if marker == self._marker:
             return
         try:
-            self._set_devices(*await self._threads.run("devices", self._scan, patience=HANGING_SECONDS))
-        except (OSError, ValueError) as error:  # One was unplugged while it was read.
+            self._set_devices(
+                *await self._threads.run("devices", self._scan, timeout_seconds=READ_TIMEOUT_SECONDS)
+            )
+        except (OSError, ValueError) as error:  # A device was unplugged during the scan.
             log.warning("cannot list the board's devices: %r", error)
         else:
             self._marker = marker
@@ -111,15 +123,18 @@ class HardwareMonitor:
         return found, feature_labels(self._files, found)
 
     def _set_devices(self, found: Sequence[Peripheral], labels: Mapping[str, str]) -> None:
-        inventory = {each.name: {"kind": each.kind, **each.attributes} for each in found}
-        notes = {INVENTORY_ANNOTATION: msgspec.json.encode(inventory).decode(), **_firmware(self._files)}
-        self._status = self._status._replace(labels=labels, annotations=notes)
+        inventory = {device.name: {"kind": device.kind, **device.attributes} for device in found}
+        annotations = {
+            INVENTORY_ANNOTATION: msgspec.json.encode(inventory).decode(),
+            **_firmware(self._files),
+        }
+        self._status = self._status._replace(labels=labels, annotations=annotations)
         self._report(self._status)
         self._board_devices.offer(found, self._devices)
 
 
 def _firmware(files: SystemFiles) -> dict[str, str]:
-    """Return the annotation with the date of a Pi's boot loader, as rpi-eeprom-update names its releases."""
+    """Return the annotation with the Raspberry Pi bootloader's date, as rpi-eeprom-update shows it."""
     try:
         built = files.path("/proc/device-tree/chosen/bootloader/build-timestamp").read_bytes()
     except OSError:

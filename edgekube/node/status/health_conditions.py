@@ -1,4 +1,7 @@
-"""Node conditions and figures from readings of a board's health. Pure."""
+"""Derives node conditions and metrics from the board's health readings.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
@@ -13,11 +16,21 @@ RECENT_DIP_SECONDS = 600.0
 RECENT_ERROR_SECONDS = 86400.0
 
 Finding = tuple[str, str] | None
-"""Reason and message of a condition that is true. No message has a value that changes often: each change is a write."""
+"""The reason and message of a condition that is true, or None if it is false.
+
+Messages contain no frequently changing values, because each change causes a write.
+"""
 
 
 class HealthCheck(NamedTuple):
-    """A condition: its test, its reason when false, and the seconds that a finding must last, or be gone, to count."""
+    """The definition of one health condition.
+
+    Attributes:
+        find: Returns the problem in a sample, or None if there is none.
+        healthy_reason: The reason to report while the condition is false.
+        onset_seconds: How long a problem must last before the condition becomes true.
+        recovery_seconds: How long a problem must be gone before the condition becomes false.
+    """
 
     find: Callable[[HealthSample], Finding]
     healthy_reason: str
@@ -26,7 +39,7 @@ class HealthCheck(NamedTuple):
 
 
 class ConditionState(NamedTuple):
-    """What is reported, and since when (uptime) readings have said otherwise."""
+    """The reported state of a condition, and the uptime since which the readings have disagreed with it."""
 
     finding: Finding = None
     differs_since: float | None = None
@@ -36,7 +49,7 @@ def _voltage(sample: HealthSample) -> Finding:
     if sample.under_voltage and sample.uptime - sample.under_voltage.last < RECENT_DIP_SECONDS:
         return (
             "SupplyVoltageLow",
-            "the supply voltage was too low within the last 10 minutes, which can corrupt the card",
+            "the supply voltage was too low within the last 10 minutes, which can corrupt the SD card",
         )
     return None
 
@@ -63,11 +76,13 @@ def _wear(sample: HealthSample) -> Finding:
             "WearEstimated",
             f"the SD card has used about {percent} % of its life, estimated from the bytes written to it",
         )
-    return "WearReported", f"the disk reports {percent} % of its life as used"
+    return "WearReported", f"the disk reports that {percent} % of its lifetime is used up"
 
 
 def _readonly(sample: HealthSample) -> Finding:
-    message = f"{sample.readonly_mount} is read-only, as after a disk error; see journalctl -k"
+    message = (
+        f"{sample.readonly_mount} is read-only, possibly after a disk error. Run journalctl -k for details"
+    )
     return ("FilesystemIsReadOnly", message) if sample.readonly_mount else None
 
 
@@ -75,9 +90,12 @@ def _errors(sample: HealthSample) -> Finding:
     if sample.wear.is_failing:
         return "SmartWarning", "the NVMe drive reports that it is no longer reliable"
     if sample.uptime - sample.io_errors.last < RECENT_ERROR_SECONDS:
-        return "IOErrors", "the disk failed to read or write within the last day; see journalctl -k"
+        return (
+            "IOErrors",
+            "the disk failed to read or write within the last day. Run journalctl -k for details",
+        )
     if sample.filesystem_errors:
-        return "FilesystemErrors", "the file system is damaged; boot once with fsck.mode=force"
+        return "FilesystemErrors", "the file system is damaged. Boot once with fsck.mode=force to repair it"
     return None
 
 
@@ -97,7 +115,7 @@ def _wifi(sample: HealthSample) -> Finding:
 
 
 def _watchdog(sample: HealthSample) -> Finding:
-    message = "nothing feeds the hardware watchdog: if the board hangs, it stays down"
+    message = "the hardware watchdog is not active, so the board will not restart if it hangs"
     return ("WatchdogNotArmed", message) if sample.is_watchdog_inactive else None
 
 
@@ -108,7 +126,8 @@ CHECKS: Mapping[str, HealthCheck] = {
     "FlashWorn": HealthCheck(_wear, "NoWearKnown"),
     "ReadonlyFilesystem": HealthCheck(_readonly, "FilesystemIsNotReadOnly"),
     "DiskErrors": HealthCheck(_errors, "NoDiskErrors"),
-    # Longer than until the next measurement: one during an image pull proves nothing.
+    # The onset is longer than the measurement interval, because one slow write during an image pull proves
+    # nothing.
     "SlowDisk": HealthCheck(_speed, "NoSlowDisk", onset_seconds=900),
     "WatchdogInactive": HealthCheck(_watchdog, "NoInactiveWatchdog"),
     "WeakWifi": HealthCheck(_wifi, "NoWeakWifi", onset_seconds=120, recovery_seconds=300),
@@ -116,7 +135,12 @@ CHECKS: Mapping[str, HealthCheck] = {
 
 
 def advance(check: HealthCheck, state: ConditionState, *, sample: HealthSample) -> ConditionState:
-    """Return a condition's state after one more reading."""
+    """Return a condition's state after a new health reading.
+
+    Args:
+        check: The definition of the condition.
+        state: The condition's state after the previous reading.
+    """
     finding = check.find(sample)
     if bool(finding) == bool(state.finding):
         return ConditionState(finding)
@@ -127,7 +151,7 @@ def advance(check: HealthCheck, state: ConditionState, *, sample: HealthSample) 
 
 
 def verdicts(states: Mapping[str, ConditionState], sample: HealthSample) -> dict[str, tuple[bool, str, str]]:
-    """Return status, reason and message by condition."""
+    """Return the (status, reason, message) of each health condition, by condition type."""
     earlier = {
         "UnderVoltage": sample.under_voltage and sample.under_voltage.total,
         "Throttled": sample.was_throttled,
@@ -138,14 +162,14 @@ def verdicts(states: Mapping[str, ConditionState], sample: HealthSample) -> dict
         else (
             False,
             CHECKS[kind].healthy_reason,
-            "not now, but it has occurred since boot" if earlier.get(kind) else "",
+            "the problem is not present now, but it has occurred since boot" if earlier.get(kind) else "",
         )
         for kind, state in states.items()
     }
 
 
-def figures(sample: HealthSample) -> dict[str, float]:
-    """Return `node.board` of the stats summary; what is unknown is left out."""
+def health_metrics(sample: HealthSample) -> dict[str, float]:
+    """Return the metrics for `node.board` in the stats summary, omitting unknown values."""
     found = {
         "underVoltageCount": sample.under_voltage.total if sample.under_voltage else None,
         "underVoltageSinceBoot": min(1, sample.under_voltage.total) if sample.under_voltage else None,

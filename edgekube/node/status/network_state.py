@@ -1,4 +1,4 @@
-"""The parts of the node's network setup that change while the kubelet runs."""
+"""Holds the parts of the node's network configuration that change while the kubelet runs."""
 
 import asyncio
 import logging
@@ -10,7 +10,7 @@ from edgekube.node.env.downward import PodPlacement
 log = logging.getLogger(__name__)
 
 OpenNetwork = Callable[[], Awaitable[PodNetwork]]
-"""Waits until the node's pod CIDR is known, and returns the pod network. Raises NetworkError."""
+"""A function that waits for the node's pod CIDR and returns the pod network, or raises NetworkError."""
 RETRY_SECONDS = 5.0
 
 

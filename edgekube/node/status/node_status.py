@@ -1,4 +1,7 @@
-"""Node status: capacity, addresses, conditions and images (kubelet's nodestatus)."""
+"""Builds and reports the node's status: capacity, addresses, conditions and images.
+
+This is the equivalent of the kubelet's nodestatus package.
+"""
 
 import asyncio
 import logging
@@ -23,9 +26,9 @@ from edgekube.node.plugins.manager import PluginManager
 from edgekube.node.status import events as node_events
 from edgekube.node.status.allocatable import NodeResources
 from edgekube.node.status.budget import BudgetMeter
-from edgekube.node.status.check_conditions import check_verdicts, check_warnings
 from edgekube.node.status.hardware import HardwareStatus
 from edgekube.node.status.network_state import NetworkState
+from edgekube.node.status.preflight_conditions import check_verdicts, check_warnings
 from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node_state.reporter import Reporter
 from edgekube.runtime.base import ContainerRuntime, ContainerRuntimeError, ImageInfo, RuntimeInfo
@@ -33,12 +36,15 @@ from edgekube.runtime.base import ContainerRuntime, ContainerRuntimeError, Image
 log = logging.getLogger(__name__)
 
 STORAGE_PATH = "edgekube.io/storage-path"
-"""Annotation: where this node keeps local volumes."""
-LOOK_PERIOD = 20.0
+"""The annotation that contains the directory in which this node stores local volumes."""
+POLL_SECONDS = 20.0
 REPEAT_SECONDS = 6 * 3600.0
-"""An unchanged Node is reported again after this time: that costs a kilobyte, and a write on the server."""
-RUNTIME_AWAY = 30.0
-"""Seconds the runtime may be away before the node is not ready (kubelet's maxWaitForContainerRuntime)."""
+"""The interval for reporting an unchanged Node. Each report costs a kilobyte and a write on the server."""
+MAX_RUNTIME_OUTAGE_SECONDS = 30.0
+"""The time for which the runtime may be unreachable before the node is NotReady.
+
+This is the kubelet's maxWaitForContainerRuntime.
+"""
 NETWORK_WAIT_SECONDS = 5.0
 """A starting agent waits this long for its pod network before it reports the node as NotReady."""
 MAX_IMAGES = 50
@@ -57,49 +63,61 @@ PRESSURES: Mapping[str, tuple[tuple[str, str], tuple[str, str]]] = {
         ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
     ),
 }
-"""Condition → reason and message when it is true, and when it is not."""
+"""For each pressure condition, the reason and message when it is true, and those when it is false."""
 
 Verdict = tuple[bool, str, str]
 
 
-def pressures(true: frozenset[str]) -> dict[str, Verdict]:
-    """Return the pressure conditions: type → (status, reason, message)."""
+def pressures(active: frozenset[str]) -> dict[str, Verdict]:
+    """Return the (status, reason, message) of each pressure condition, given the ones that are true."""
     return {
-        kind: (True, *words[0]) if kind in true else (False, *words[1]) for kind, words in PRESSURES.items()
+        kind: (True, *texts[0]) if kind in active else (False, *texts[1]) for kind, texts in PRESSURES.items()
     }
 
 
-def readiness(runtime: RuntimeInfo | None, *, network: bool, trouble: str = "") -> Verdict:
-    """Return the Ready condition, in the kubelet's words; `trouble` is what else is wrong."""
-    troubles = [
+def readiness(runtime: RuntimeInfo | None, *, network: bool, other_problem: str = "") -> Verdict:
+    """Return the Ready condition, with the same messages as the kubelet.
+
+    Args:
+        runtime: Information about the container runtime, or None if it is down.
+        network: Whether the pod network is set up.
+        other_problem: Another reason why the node is not ready, or "" if there is none.
+    """
+    candidates = [
         "container runtime is down" if runtime is None else "",
         "" if network else "container runtime network not ready: the node has no pod network yet",
-        trouble,
+        other_problem,
     ]
-    said = [text for text in troubles if text]
-    if not said:
+    problems = [text for text in candidates if text]
+    if not problems:
         return True, "KubeletReady", "kubelet is posting ready status"
-    return False, "KubeletNotReady", said[0] if len(said) == 1 else f"[{', '.join(said)}]"
+    return False, "KubeletNotReady", problems[0] if len(problems) == 1 else f"[{', '.join(problems)}]"
 
 
 def connectivity(problem: str) -> Verdict:
-    """Return the NetworkUnavailable condition: True when other nodes cannot be reached."""
+    """Return the NetworkUnavailable condition, which is true if `problem` is not empty."""
     if problem:
         return True, "NoRouteCreated", problem
-    return False, "RouteCreated", "routes to the other nodes are there"
+    return False, "RouteCreated", "routes to the other nodes are configured"
 
 
 def conditions(
-    verdicts: Mapping[str, Verdict], before: Sequence[core_v1.NodeCondition], now: float
+    verdicts: Mapping[str, Verdict], previous: Sequence[core_v1.NodeCondition], now: float
 ) -> tuple[core_v1.NodeCondition, ...]:
-    """Return conditions, keeping the transition times of those that did not change."""
-    old = {condition.type: condition for condition in before}
+    """Build the node's conditions, keeping the transition times of unchanged ones.
+
+    Args:
+        verdicts: The (status, reason, message) of each condition, by condition type.
+        previous: The conditions that were last reported.
+        now: The current time, in seconds since the epoch.
+    """
+    old = {condition.type: condition for condition in previous}
     found = []
     for kind, (value, reason, message) in verdicts.items():
         status = "True" if value else "False"
-        known = old.get(kind)
-        same = known is not None and known.status == status
-        since = known.last_transition_time if known is not None and same else format_time(now)
+        old_condition = old.get(kind)
+        same = old_condition is not None and old_condition.status == status
+        since = old_condition.last_transition_time if old_condition is not None and same else format_time(now)
         found.append(
             core_v1.NodeCondition(
                 type=kind,
@@ -114,7 +132,7 @@ def conditions(
 
 
 def images_of(images: Sequence[ImageInfo]) -> tuple[core_v1.ContainerImage, ...]:
-    """Return the largest images, at most 50."""
+    """Return the 50 largest images, for the node's status.images."""
     largest = sorted(images, key=lambda image: (-image.size, image.id))[:MAX_IMAGES]
     return tuple(
         core_v1.ContainerImage(names=(*image.digests, *image.names)[:MAX_NAMES], size_bytes=image.size)
@@ -123,7 +141,7 @@ def images_of(images: Sequence[ImageInfo]) -> tuple[core_v1.ContainerImage, ...]
 
 
 def node_labels(facts: BoardFacts, config: KubeletConfig) -> dict[str, str]:
-    """Return the node's labels: well-known ones, the board's, the configured ones."""
+    """Return the board's labels, the well-known Kubernetes labels, and the configured labels."""
     return {
         **facts.labels,
         HOSTNAME: config.node_name,
@@ -136,7 +154,11 @@ def node_labels(facts: BoardFacts, config: KubeletConfig) -> dict[str, str]:
 def node_info(
     facts: BoardFacts, runtime: RuntimeInfo | None, config: KubeletConfig
 ) -> core_v1.NodeSystemInfo:
-    """Return status.nodeInfo."""
+    """Return the node's status.nodeInfo.
+
+    Args:
+        runtime: Information about the container runtime, or None if it is down.
+    """
     return core_v1.NodeSystemInfo(
         architecture=facts.architecture,
         boot_id=facts.boot_id,
@@ -180,13 +202,13 @@ class NodeConditions:
         return self._network.pod_network is None and not self._not_ready_message
 
     def verdicts(self, runtime: RuntimeInfo | None) -> dict[str, Verdict]:
-        """Return the status, reason and message of each condition. `runtime` is None if the runtime is down."""
+        """Return each condition's status, reason and message. `runtime` is None if the runtime is down."""
         has_network = self._network.pod_network is not None
         return pressures(self._pressure()) | {
             **check_verdicts(self._board.condition_failures()),
             **self._hardware().conditions,
             **self._budget.status.conditions,
-            "Ready": readiness(runtime, network=has_network, trouble=self._not_ready_message),
+            "Ready": readiness(runtime, network=has_network, other_problem=self._not_ready_message),
             "NetworkUnavailable": connectivity(self._network.problem),
         }
 
@@ -231,7 +253,13 @@ class NodeBuilder:
         images: tuple[core_v1.ContainerImage, ...],
         node_conditions: tuple[core_v1.NodeCondition, ...],
     ) -> core_v1.Node:
-        """Return the Node as it is now. `runtime` is None if the container runtime is down."""
+        """Return the current Node object.
+
+        Args:
+            runtime: Information about the container runtime, or None if it is down.
+            images: The value for status.images.
+            node_conditions: The value for status.conditions.
+        """
         config = self._config
         capacity = self._resources.measure_capacity()
         addresses = [core_v1.NodeAddress(type="InternalIP", address=self._network.node_ip)]
@@ -269,9 +297,10 @@ class NodeBuilder:
 
 
 class NodeStatusLoop:
-    """Reports the Node when something about it changed, and every REPEAT_SECONDS.
+    """Reports the Node whenever it changes, and at least every REPEAT_SECONDS.
 
-    The loop checks for changes every LOOK_PERIOD, and immediately when another part of the kubelet sets `changed`.
+    The loop checks for changes every POLL_SECONDS, and immediately when another part of the kubelet sets
+    `changed`.
     """
 
     def __init__(
@@ -300,29 +329,33 @@ class NodeStatusLoop:
         self._runtime_at = -float("inf")
         self._images: tuple[core_v1.ContainerImage, ...] = ()
         self._images_at = -float("inf")
-        self._told: core_v1.Node | None = None
-        self._told_at = -float("inf")
+        self._reported: core_v1.Node | None = None
+        self._reported_at = -float("inf")
 
     def labels(self) -> Mapping[str, str]:
-        """Return the node's labels: our own, and over them the Node's, by which the scheduler chose it."""
-        known = self._known()
-        return {**self._builder.own_labels(), **(known.metadata.labels if known else {})}
+        """Return the node's labels.
+
+        Labels on the Node object override locally derived ones, because the scheduler used them to choose
+        this node.
+        """
+        node = self._cached_node()
+        return {**self._builder.own_labels(), **(node.metadata.labels if node else {})}
 
     def taints(self) -> tuple[core_v1.Taint, ...]:
-        """Return the node's taints as far as they are known here."""
-        known = self._known()
-        return known.spec.taints if known else ()
+        """Return the taints of the cached Node object."""
+        node = self._cached_node()
+        return node.spec.taints if node else ()
 
-    def _known(self) -> core_v1.Node | None:
+    def _cached_node(self) -> core_v1.Node | None:
         return self._nodes.get(Key("", self._config.node_name))
 
     async def run(self) -> None:
         """Report the node's status until canceled."""
         await self._wait_for_network()
         while True:
-            await self._look()
+            await self._report_if_needed()
             try:
-                async with asyncio.timeout(LOOK_PERIOD):
+                async with asyncio.timeout(POLL_SECONDS):
                     await self._changed.wait()
             except TimeoutError:
                 continue
@@ -331,55 +364,62 @@ class NodeStatusLoop:
             self._changed.clear()
 
     async def _wait_for_network(self) -> None:
-        """Delay the first report briefly. Otherwise, each restart of the agent would make its running pods not Ready."""
+        """Wait briefly for the pod network, so that an agent restart does not make running pods unready."""
         with suppress(TimeoutError):
             async with asyncio.timeout(NETWORK_WAIT_SECONDS):
                 while self._node_conditions.is_waiting_for_network:
                     await self._changed.wait()
                     self._changed.clear()
 
-    async def _look(self) -> None:
+    async def _report_if_needed(self) -> None:
         now = asyncio.get_running_loop().time()
-        await self._ask_runtime(now)
+        await self._query_runtime(now)
         verdicts = self._node_conditions.verdicts(self._runtime_info)
         node = self._builder.build(
             self._runtime_info,
             images=self._images,
-            node_conditions=conditions(verdicts, self._before(), self._clock()),
+            node_conditions=conditions(verdicts, self._previous_conditions(), self._clock()),
         )
-        if _same(self._told, node) and now - self._told_at < REPEAT_SECONDS:
+        if _is_unchanged(self._reported, node) and now - self._reported_at < REPEAT_SECONDS:
             return
-        self._announce(node)
-        self._told = node
-        self._told_at = now
+        self._record_events(node)
+        self._reported = node
+        self._reported_at = now
         self._reporter.node_status(node)
 
-    def _announce(self, node: core_v1.Node) -> None:
-        """Report as events what is new."""
+    def _record_events(self, node: core_v1.Node) -> None:
+        """Record events for the agent's startup and for changed conditions."""
         name = node.metadata.name
         boot_id = self._builder.boot_id
-        for reason, message in check_warnings(self._before(), node.status.conditions):
+        for reason, message in check_warnings(self._previous_conditions(), node.status.conditions):
             self._events.node_event(reason, message, warning=True)
-        said = [] if self._told else list(node_events.startup_events(name, boot_id, self._last_boot(boot_id)))
+        startup = (
+            []
+            if self._reported
+            else list(node_events.startup_events(name, boot_id, self._last_boot(boot_id)))
+        )
         for reason, message in (
-            *said,
-            *node_events.condition_events(name, self._before(), node.status.conditions),
+            *startup,
+            *node_events.condition_events(name, self._previous_conditions(), node.status.conditions),
         ):
             self._events.node_event(reason, message, warning=reason == node_events.REBOOTED)
 
     def _last_boot(self, boot: str) -> str:
-        """Return the boot id of the agent's last start, "" if that is unknown; keep today's. The cache has no status."""
+        """Save the current boot ID and return the previous one, or "" if it is unknown.
+
+        The ID is stored in a file because the cached Node has no status.
+        """
         file = self._config.data_dir / "boot_id"
         try:
-            before = file.read_text(encoding="ascii") if file.exists() else ""
-            if before != boot:
+            previous = file.read_text(encoding="ascii") if file.exists() else ""
+            if previous != boot:
                 write_atomic(file, boot.encode())
         except (OSError, UnicodeError) as error:
-            log.warning("boot id: %s", error)
+            log.warning("cannot read or save the boot ID: %s", error)
             return ""
-        return before
+        return previous
 
-    async def _ask_runtime(self, now: float) -> None:
+    async def _query_runtime(self, now: float) -> None:
         try:
             self._runtime_info = await self._runtime.info()
             self._runtime_at = now
@@ -388,25 +428,25 @@ class NodeStatusLoop:
                 self._images_at = now
         except ContainerRuntimeError as error:
             log.warning("runtime: %s", error)
-            # It may be starting again, which takes a second.
-            if now - self._runtime_at >= RUNTIME_AWAY:
+            # Tolerate a short outage, because the runtime may be restarting, which takes about a second.
+            if now - self._runtime_at >= MAX_RUNTIME_OUTAGE_SECONDS:
                 self._runtime_info = None
 
-    def _before(self) -> Sequence[core_v1.NodeCondition]:
-        if self._told is not None:
-            return self._told.status.conditions
-        known = self._known()
-        return known.status.conditions if known is not None else ()
+    def _previous_conditions(self) -> Sequence[core_v1.NodeCondition]:
+        if self._reported is not None:
+            return self._reported.status.conditions
+        node = self._cached_node()
+        return node.status.conditions if node is not None else ()
 
 
-def _same(told: core_v1.Node | None, node: core_v1.Node) -> bool:
-    """Compare without heartbeat times."""
-    if told is None or told.metadata != node.metadata:
+def _is_unchanged(reported: core_v1.Node | None, node: core_v1.Node) -> bool:
+    """Return whether two Nodes are equal apart from their heartbeat times."""
+    if reported is None or reported.metadata != node.metadata:
         return False
-    quiet = [_quiet(form.status) for form in (told, node)]
-    return quiet[0] == quiet[1]
+    statuses = [_without_heartbeats(version.status) for version in (reported, node)]
+    return statuses[0] == statuses[1]
 
 
-def _quiet(status: core_v1.NodeStatus) -> core_v1.NodeStatus:
-    calm = tuple(msgspec.structs.replace(c, last_heartbeat_time="") for c in status.conditions)
-    return msgspec.structs.replace(status, conditions=calm)
+def _without_heartbeats(status: core_v1.NodeStatus) -> core_v1.NodeStatus:
+    stripped = tuple(msgspec.structs.replace(c, last_heartbeat_time="") for c in status.conditions)
+    return msgspec.structs.replace(status, conditions=stripped)

@@ -1,4 +1,4 @@
-"""Resource usage in the format of kubelet's summary API (/stats/summary)."""
+"""Reports resource usage in the format of the kubelet's summary API (/stats/summary)."""
 
 import asyncio
 import logging
@@ -24,33 +24,41 @@ from edgekube.runtime.base import ContainerInfo, ContainerManager, ContainerStat
 
 log = logging.getLogger(__name__)
 
-AT_LEAST = 8
-"""Periods after which the summary is sent though hardly anything changed."""
+MAX_PERIODS_BETWEEN_REPORTS = 8
+"""The number of periods after which a summary is sent even if little has changed."""
 SETTLING_PERIODS = 3
-"""After a container began, each is sent: the first has no rate, and autoscalers ignore those before it was ready."""
-METERED_PERIODS = 20
-"""The same on a metered link, where nothing but other containers has it sent sooner."""
-OVER_BUDGET_PERIODS = 120
-"""The same over budget, where nothing has."""
-NEWS_SHARE = 0.1
-NEWS_NANO_CORES = 10_000_000
-NEWS_BYTES = 4 << 20
-"""A container's use is news when it has changed by that share, autoscalers' tolerance, and by that much."""
+"""The number of periods after a container starts during which every summary is sent.
 
-ContainerUse = Mapping[str, tuple[int, int]]
-"""Billionths of a core and bytes, by container."""
+The first sample has no CPU rate, and autoscalers ignore samples from before the container was ready.
+"""
+METERED_PERIODS = 20
+"""The number of periods between summaries on a metered connection.
+
+A summary is sent earlier only if the set of containers changes.
+"""
+OVER_BUDGET_PERIODS = 120
+"""The number of periods between summaries while the node is over budget. None is sent earlier."""
+MIN_CHANGE_FRACTION = 0.1
+"""The relative change in a container's usage that is significant. It equals the autoscalers' tolerance."""
+MIN_CHANGE_NANO_CORES = 10_000_000
+"""Changes in CPU usage up to this amount are never significant."""
+MIN_CHANGE_BYTES = 4 << 20
+"""Changes in memory usage up to this amount are never significant."""
+
+UsageByContainer = Mapping[str, tuple[int, int]]
+"""The CPU usage in nanocores and the memory usage in bytes, by container ID."""
 
 
 @dataclass(frozen=True, slots=True)
 class CpuSample:
-    """CPU time at a point in time; two samples give a rate."""
+    """The cumulative CPU time at one moment. Two samples give a usage rate."""
 
     at: float
     cpu_ns: int
 
 
 def nano_cores(before: CpuSample | None, now: CpuSample) -> int:
-    """Return CPU use in billionths of a core between two readings."""
+    """Return the CPU usage between two samples in nanocores, or 0 if it cannot be computed."""
     if before is None or now.at <= before.at or now.cpu_ns < before.cpu_ns:
         return 0
     return int((now.cpu_ns - before.cpu_ns) / (now.at - before.at))
@@ -73,7 +81,12 @@ class SummaryBuilder:
         self._hardware = hardware
 
     def node(self, usage: BoardStats, rate: int, now: float) -> dict[str, Any]:
-        """Return the node's part of the summary. `rate` is its CPU usage in nanocores."""
+        """Return the node's part of the summary.
+
+        Args:
+            rate: The node's CPU usage, in nanocores.
+            now: The current time, in seconds since the epoch.
+        """
         time = format_time(now)
         return {
             "nodeName": self._node_name,
@@ -84,7 +97,7 @@ class SummaryBuilder:
                 "usageBytes": usage.memory_used,
                 "workingSetBytes": usage.memory_working_set,
             },
-            "board": {"temperatureCelsius": usage.temperature, **self._hardware().figures},
+            "board": {"temperatureCelsius": usage.temperature, **self._hardware().metrics},
             "today": {"dataBytes": self._meter.spent.data, "flashBytes": self._meter.spent.flash},
             "network": {"time": time, "rxBytes": usage.received_bytes, "txBytes": usage.sent_bytes},
             "fs": {
@@ -105,20 +118,27 @@ class SummaryBuilder:
         *,
         now: float,
     ) -> list[dict[str, Any]]:
-        """Return the pods' part of the summary. `used` and `rates` (in nanocores) are keyed by container ID."""
+        """Return the pods' part of the summary.
+
+        Args:
+            infos: The containers to include.
+            used: The runtime's statistics, by container ID.
+            rates: The CPU usage in nanocores, by container ID.
+            now: The current time, in seconds since the epoch.
+        """
         by_pod: dict[str, list[ContainerInfo]] = {}
         for info in infos:
             by_pod.setdefault(info.labels.get(container_labels.POD_UID, ""), []).append(info)
         found = []
-        for uid, own in by_pod.items():
-            containers = [_container(info, used[info.id], rates[info.id], now=now) for info in own]
+        for uid, pod_containers in by_pod.items():
+            containers = [_container(info, used[info.id], rates[info.id], now=now) for info in pod_containers]
             pod = {
                 "podRef": {
-                    "name": own[0].labels.get(container_labels.POD_NAME, ""),
-                    "namespace": own[0].labels.get(container_labels.POD_NAMESPACE, ""),
+                    "name": pod_containers[0].labels.get(container_labels.POD_NAME, ""),
+                    "namespace": pod_containers[0].labels.get(container_labels.POD_NAMESPACE, ""),
                     "uid": uid,
                 },
-                "startTime": format_time(min(info.started_at for info in own)),
+                "startTime": format_time(min(info.started_at for info in pod_containers)),
                 "containers": containers,
                 "cpu": _total(containers, "cpu", now),
                 "memory": _total(containers, "memory", now),
@@ -144,7 +164,7 @@ class SummaryBuilder:
 
 
 class StatsLoop:
-    """Reads the usage every `stats_period`, and sends the summary when that is news or due."""
+    """Measures usage every `stats_period`, and sends a summary after a significant change or a timeout."""
 
     def __init__(
         self,
@@ -169,11 +189,11 @@ class StatsLoop:
         self._on_summary = on_summary
         self._clock = clock
         self._readings: dict[str, CpuSample] = {}
-        self._sent: ContainerUse | None = None
+        self._sent: UsageByContainer | None = None
         self._skipped = self._steady = 0
 
     async def run(self) -> None:
-        """Report until cancelled."""
+        """Measure and report resource usage until the task is canceled."""
         log.info("reading the resource usage of node and pods every %.0f s", self._config.stats_period)
         while True:
             try:
@@ -198,12 +218,12 @@ class StatsLoop:
         node = self._summaries.node(usage, rates[""], now)
         budget = self._meter.status
         self._on_summary(node)
-        use = {info.id: (rates[info.id], used[info.id].working_set_bytes) for info in infos}
+        current = {info.id: (rates[info.id], used[info.id].working_set_bytes) for info in infos}
         self._skipped += 1
         if budget.is_over:
             due = not was_over or self._skipped >= OVER_BUDGET_PERIODS
         else:
-            due = is_due(self._sent, use, periods=self._skipped, metered=budget.is_metered)
+            due = is_due(self._sent, current, periods=self._skipped, metered=budget.is_metered)
         if not due and not self._config.port:
             return
         summary = msgspec.json.encode(
@@ -212,7 +232,7 @@ class StatsLoop:
         if self._config.port:
             write_unsynced(self._config.summary_file, summary)
         if due:
-            self._sent = use if self._steady >= SETTLING_PERIODS else None
+            self._sent = current if self._steady >= SETTLING_PERIODS else None
             self._skipped = 0
             self._reporter.stats(summary)
 
@@ -231,20 +251,33 @@ def _container(info: ContainerInfo, usage: ContainerStats, rate: int, *, now: fl
     }
 
 
-def _total(containers: list[dict[str, Any]], what: str, now: float) -> dict[str, Any]:
-    names = [name for name in containers[0][what] if name != "time"]
+def _total(containers: list[dict[str, Any]], resource: str, now: float) -> dict[str, Any]:
+    names = [name for name in containers[0][resource] if name != "time"]
     return {
         "time": format_time(now),
-        **{name: sum(item[what][name] for item in containers) for name in names},
+        **{name: sum(item[resource][name] for item in containers) for name in names},
     }
 
 
-def is_due(sent: ContainerUse | None, use: ContainerUse, *, periods: int, metered: bool) -> bool:
-    """Tell whether a summary is worth its bytes, `periods` after the one that was sent."""
-    if sent is None or sent.keys() != use.keys() or periods >= (METERED_PERIODS if metered else AT_LEAST):
+def is_due(sent: UsageByContainer | None, current: UsageByContainer, *, periods: int, metered: bool) -> bool:
+    """Return whether a new summary should be sent.
+
+    Args:
+        sent: The usage in the last summary that was sent. None forces a new summary.
+        current: The current usage.
+        periods: The number of periods since the last summary was sent.
+        metered: Whether the node's connection is metered.
+    """
+    if (
+        sent is None
+        or sent.keys() != current.keys()
+        or periods >= (METERED_PERIODS if metered else MAX_PERIODS_BETWEEN_REPORTS)
+    ):
         return True
     return not metered and any(
-        abs(new - old) > max(NEWS_SHARE * old, least)
-        for key in use
-        for old, new, least in zip(sent[key], use[key], (NEWS_NANO_CORES, NEWS_BYTES), strict=True)
+        abs(new - old) > max(MIN_CHANGE_FRACTION * old, min_change)
+        for key in current
+        for old, new, min_change in zip(
+            sent[key], current[key], (MIN_CHANGE_NANO_CORES, MIN_CHANGE_BYTES), strict=True
+        )
     )

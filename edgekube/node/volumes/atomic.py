@@ -1,8 +1,7 @@
-"""
-Write a folder of files so that readers see all old or all new ones (kubelet's AtomicWriter).
+"""Update a directory atomically, so that readers see either all the old files or all the new files.
 
-Files live in a hidden folder named after the time; the symlink `..data` points to it and is
-swapped by one rename; each visible name is a symlink into `..data`.
+This follows the kubelet's AtomicWriter. The files are stored in a hidden directory. The symlink `..data`
+points to that directory and is replaced with a single rename. Each visible name is a symlink into `..data`.
 """
 
 import os
@@ -19,37 +18,53 @@ NEXT = "..data_tmp"
 
 
 def write_files(folder: Path, files: Files, *, group: int | None = None) -> bool:
-    """Make `folder` hold exactly `files`; tell whether anything changed."""
+    """Atomically replace the contents of `folder` with `files`.
+
+    Args:
+        folder: The volume's directory. It is created if it is missing.
+        files: The desired files, by relative path.
+        group: The ID of the group that owns the files (the pod's fsGroup), or None for the default.
+
+    Returns:
+        True if the contents changed.
+
+    Raises:
+        VolumeError: A path is absolute, leaves the volume or is nested too deeply.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     for path in files:
         if path.startswith(("/", "..")) or ".." in Path(path).parts or path.count("/") > MAX_DEPTH:
-            raise VolumeError(f"invalid path {path}")
+            raise VolumeError(
+                f"invalid path {path}: it must be relative, stay inside the volume, and not be "
+                "nested too deeply"
+            )
     files = {path: _for_group(content, group) for path, content in files.items()}
     names = {path.split("/", 1)[0] for path in files}
     if (folder / DATA).is_symlink() and _read(folder / DATA) == files:
-        # Whoever swapped the link may have died right afterwards.
+        # The process that replaced the symlink may have crashed before it finished these steps.
         _link(folder, names)
         _clean(folder, keep=(folder / DATA).readlink().name)
         return False
-    fresh = Path(tempfile.mkdtemp(dir=folder, prefix="..20"))
-    fresh.chmod(0o755)
+    new_dir = Path(tempfile.mkdtemp(dir=folder, prefix="..20"))
+    new_dir.chmod(0o755)
     try:
         for path, content in files.items():
-            _write(fresh, path, content, group=group)
+            _write(new_dir, path, content, group=group)
     except (OSError, ValueError):
-        # A path may be below another's file: each attempt would leave a copy.
-        shutil.rmtree(fresh, ignore_errors=True)
+        # One path may be nested under another file's path, which always fails. Without this cleanup, each
+        # retry would leave a directory behind.
+        shutil.rmtree(new_dir, ignore_errors=True)
         raise
     (folder / NEXT).unlink(missing_ok=True)
-    (folder / NEXT).symlink_to(fresh.name)
+    (folder / NEXT).symlink_to(new_dir.name)
     (folder / NEXT).rename(folder / DATA)
-    _clean(folder, keep=fresh.name)
+    _clean(folder, keep=new_dir.name)
     _link(folder, names)
     return True
 
 
-def _write(fresh: Path, path: str, content: VolumeFile, *, group: int | None) -> None:
-    target = fresh / path
+def _write(new_dir: Path, path: str, content: VolumeFile, *, group: int | None) -> None:
+    target = new_dir / path
     target.parent.mkdir(parents=True, exist_ok=True)
     target.write_bytes(content.data)
     target.chmod(content.mode)
@@ -58,31 +73,34 @@ def _write(fresh: Path, path: str, content: VolumeFile, *, group: int | None) ->
 
 
 def _for_group(content: VolumeFile, group: int | None) -> VolumeFile:
-    """What the owner may read or run, a volume's group may too."""
+    """Return the file with the read and execute permissions that the volume's group needs."""
     mode = content.mode
     return content if group is None else replace(content, mode=mode | 0o040 | (0o010 if mode & 0o100 else 0))
 
 
 def _read(folder: Path) -> dict[str, VolumeFile]:
-    found: dict[str, VolumeFile] = {}
+    """Read all files below `folder`, with their modes and owners."""
+    files: dict[str, VolumeFile] = {}
     for root, _, names in os.walk(folder):
         for name in names:
             path = Path(root, name)
-            about = path.stat()
-            owner = 0 if about.st_uid == os.geteuid() else about.st_uid
-            found[str(path.relative_to(folder))] = VolumeFile(
-                path.read_bytes(), about.st_mode & 0o7777, owner
+            file_stat = path.stat()
+            owner = 0 if file_stat.st_uid == os.geteuid() else file_stat.st_uid
+            files[str(path.relative_to(folder))] = VolumeFile(
+                path.read_bytes(), file_stat.st_mode & 0o7777, owner
             )
-    return found
+    return files
 
 
 def _link(folder: Path, names: set[str]) -> None:
+    """Create the missing symlinks from the visible names into `..data`."""
     for name in names:
         if not (folder / name).is_symlink():
             (folder / name).symlink_to(f"{DATA}/{name}")
 
 
 def _clean(folder: Path, *, keep: str) -> None:
+    """Remove dangling symlinks and all hidden data directories except `keep`."""
     for entry in folder.iterdir():
         if entry.is_symlink():
             if entry.name != DATA and not entry.exists():

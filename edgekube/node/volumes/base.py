@@ -1,4 +1,4 @@
-"""Types that all kinds of volumes share: their inputs and results."""
+"""Types and helper functions that all volume types share."""
 
 import math
 from collections.abc import Awaitable, Callable, Mapping
@@ -17,66 +17,104 @@ from edgekube.node_state.cluster_cache import ClusterCache
 T = TypeVar("T")
 DEFAULT_MODE = 0o644
 MAX_PROJECTED_BYTES = 32 << 20
-"""Of all files that the agent writes into one pod's volumes: they are in its memory, and count towards no limit of the pod."""
+"""The maximum total size of the files that the agent writes into one pod's volumes.
+
+The agent holds these files in memory, and they do not count toward the pod's resource limits.
+"""
 PAGE_BYTES = 4096
-PATIENCE = 30.0
-"""Seconds that a disk may take to answer: some have to spin up."""
+DISK_TIMEOUT_SECONDS = 30.0
+"""The timeout for a disk operation. Some disks have to spin up first."""
 
 
 class VolumeError(EdgekubeError):
-    """A volume cannot be set up (yet); the message is for a FailedMount event."""
+    """A volume cannot be set up at the moment. The message is shown in a FailedMount event."""
 
 
 async def on_disk(
-    disks: DaemonThreads, path: Path, work: Callable[[], T], *, patience: float | None = PATIENCE
+    disks: DaemonThreads,
+    path: Path,
+    work: Callable[[], T],
+    *,
+    timeout_seconds: float | None = DISK_TIMEOUT_SECONDS,
 ) -> T:
-    """Do `work` on the file system of `path`; raises VolumeError when that does not answer."""
+    """Run a blocking file system operation in a thread, with a timeout.
+
+    Args:
+        disks: The threads for operations that may hang.
+        path: The path that the operation accesses.
+        work: The blocking function to call.
+        timeout_seconds: How long to wait, or None to wait without a limit.
+
+    Returns:
+        The result of `work`.
+
+    Raises:
+        VolumeError: The operation timed out.
+    """
     try:
-        return await disks.run(str(path), work, patience=patience)
+        return await disks.run(str(path), work, timeout_seconds=timeout_seconds)
     except TimeoutError as error:
-        raise VolumeError(f"{path} does not answer: its disk or file server may be gone") from error
+        raise VolumeError(
+            f"timed out accessing {path}: check that its disk or file server is available"
+        ) from error
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeFile:
-    """A file in a volume."""
+    """The content, mode and owner of a file in a volume."""
 
     data: bytes
     mode: int = DEFAULT_MODE
     owner: int = 0
-    """User id; it counts for tokens only, and only as far as the agent may give files away."""
+    """The owner's user ID.
+
+    It is set only for credentials, and requires that the agent may change file owners.
+    """
 
 
 Files = Mapping[str, VolumeFile]
-"""By path relative to the volume."""
+"""The files of a volume, keyed by their path relative to the volume."""
 
 
 @dataclass(slots=True)
 class FileBudget:
-    """What may still be written into a pod's volumes, in bytes."""
+    """Tracks how many more bytes the agent may write into a pod's volumes."""
 
-    left: int = MAX_PROJECTED_BYTES
+    remaining_bytes: int = MAX_PROJECTED_BYTES
 
     def spend(self, files: Files) -> Files:
-        """Count files, with a page for each part of their paths, and return them; raises VolumeError."""
-        self.left -= sum(len(file.data) + PAGE_BYTES * (1 + path.count("/")) for path, file in files.items())
-        if self.left < 0:
+        """Subtract the size of `files` from the budget and return them unchanged.
+
+        Each path component counts as one extra page.
+
+        Raises:
+            VolumeError: The budget is exceeded.
+        """
+        self.remaining_bytes -= sum(
+            len(file.data) + PAGE_BYTES * (1 + path.count("/")) for path, file in files.items()
+        )
+        if self.remaining_bytes < 0:
             raise VolumeError(
-                f"the Secrets, ConfigMaps and fields in a pod's volumes may take at most {MAX_PROJECTED_BYTES >> 20} MiB"
+                "the Secrets, ConfigMaps and fields in a pod's volumes "
+                f"may take at most {MAX_PROJECTED_BYTES >> 20} MiB"
             )
         return files
 
 
 TokenSource = Callable[[str, int], Awaitable[tuple[str, str]]]
-"""(audience, seconds) → token and expiry (RFC 3339)."""
+"""A function that requests a ServiceAccount token.
+
+It takes the audience and the lifetime in seconds, and returns the token and its expiration time (RFC 3339).
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VolumeContext:
-    """What volumes are made from. `folder` is the pod's own; `now` seconds since the epoch."""
+    """The inputs needed to set up the volumes of one pod."""
 
     pod: core_v1.Pod
     folder: Path
+    """The pod's directory on the node."""
     cache: ClusterCache
     config_map: Callable[[Key], core_v1.ConfigMap | None]
     secret: Callable[[Key], core_v1.Secret | None]
@@ -84,12 +122,16 @@ class VolumeContext:
     token: TokenSource
     certificates: PodCertificates
     now: float
+    """The current time, in seconds since the epoch."""
     resumed: bool = False
-    """The pod has run here before, so that it may go on without what only the master can give."""
+    """Whether the pod already ran on this node.
+
+    If so, it may continue without data that only the server can provide.
+    """
     tmpfs: bool = True
-    """Whether memory-backed volumes may be mounted."""
+    """Whether the agent may mount a tmpfs for memory-backed volumes."""
     disks: DaemonThreads
-    """For looks at file systems other than the node's own."""
+    """Threads for accessing external disks and file servers, which may hang."""
     budget: FileBudget = field(default_factory=FileBudget)
 
     @property
@@ -99,19 +141,19 @@ class VolumeContext:
 
     @property
     def fs_group_policy(self) -> str:
-        """Always or OnRootMismatch."""
+        """The pod's fsGroupChangePolicy, either "Always" or "OnRootMismatch"."""
         context = self.pod.spec.security_context
         return (context.fs_group_change_policy if context else "") or "Always"
 
     @property
     def fs_group(self) -> int | None:
-        """The group that owns volumes; None: nobody asked."""
+        """The ID of the group that owns the volumes, or None if the pod sets no fsGroup."""
         context = self.pod.spec.security_context
         return context.fs_group if context else None
 
     @property
     def user(self) -> int | None:
-        """The one user that all containers are told to run as; None: there are several, or images tell."""
+        """The runAsUser that all containers share, or None if it differs or is left to the images."""
         general = self.pod.spec.security_context
         users = set()
         for container in (*self.pod.spec.init_containers, *self.pod.spec.containers):
@@ -123,21 +165,22 @@ class VolumeContext:
 
 @dataclass(frozen=True, slots=True)
 class MountedVolume:
-    """A volume on the node; `refresh_at`: when to update it (token rotation)."""
+    """A volume that has been set up on the node."""
 
     path: Path
     refresh_at: float = math.inf
+    """When to update the volume, for example to rotate a token, in seconds since the epoch."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProjectedFiles:
-    """Files of a projected volume, and until when they are valid."""
+    """The files to write into a volume, and the time at which they must be refreshed."""
 
     files: Files
     refresh_at: float = math.inf
 
 
-def pick(
+def select_files(
     data: Mapping[str, bytes],
     items: tuple[core_v1.KeyToPath, ...],
     default_mode: int | None,
@@ -145,14 +188,25 @@ def pick(
     what: str,
     optional: bool,
 ) -> dict[str, VolumeFile]:
-    """Return the files for `items` of `data` (all without items); raises VolumeError for a missing key."""
+    """Convert the selected keys of a ConfigMap or Secret into files.
+
+    Args:
+        data: The object's values, by key.
+        items: The keys to select and their file paths. If empty, all keys are selected.
+        default_mode: The mode of files that have none of their own. None means 0644.
+        what: The kind of object, for the error message, such as "secret".
+        optional: Whether to skip keys that do not exist.
+
+    Raises:
+        VolumeError: A required key does not exist.
+    """
     mode = DEFAULT_MODE if default_mode is None else default_mode
     if not items:
         return {key: VolumeFile(value, mode) for key, value in data.items()}
-    found: dict[str, VolumeFile] = {}
+    files: dict[str, VolumeFile] = {}
     for item in items:
         if item.key in data:
-            found[item.path] = VolumeFile(data[item.key], mode if item.mode is None else item.mode)
+            files[item.path] = VolumeFile(data[item.key], mode if item.mode is None else item.mode)
         elif not optional:
             raise VolumeError(f"{what} references non-existent {what.partition(' ')[0]} key: {item.key}")
-    return found
+    return files

@@ -1,4 +1,4 @@
-"""PersistentVolumeClaims: the path of the volume that a claim is bound to."""
+"""Resolve a PersistentVolumeClaim to its bound volume, and set up local PersistentVolumes."""
 
 import contextlib
 from functools import partial
@@ -14,24 +14,31 @@ from edgekube.api.types import core_v1
 from edgekube.lib.filesystem.files import private_folder
 from edgekube.node.volumes import host_path
 from edgekube.node.volumes.base import MountedVolume, VolumeContext, VolumeError, on_disk
-from edgekube.node.volumes.ownership import give
+from edgekube.node.volumes.ownership import apply_fs_group
 from edgekube.node_state.cluster_cache import ClusterCache
 
-OPEN = 0o777
-"""Mode of a new volume: whatever user a container runs as may write (as local-path-provisioner has it)."""
+NEW_VOLUME_MODE = 0o777
+"""The mode of a new volume's directory.
+
+As with local-path-provisioner, a container can write to it as any user.
+"""
 
 
 NETWORK_KINDS = ("nfs", "iscsi", "csi")
 INLINE_FILE_SYSTEMS = {"ext4": ("errors=remount-ro",), "ext3": ("errors=remount-ro",), "xfs": ()}
-"""
-Types and mount options of a disk that a pod's author names, and may have written.
+"""The file system types that an inline volume may use, with their mount options.
 
-`proc` or `devtmpfs` would be the node's own, `fuse.sh` would run the disk, and a superblock may say errors=panic.
+The pod's author chooses the disk and may control its contents. The types `proc` and `devtmpfs` would expose
+the node, `fuse.sh` would execute the disk as a script, and a superblock can specify errors=panic.
 """
 
 
 class NetworkVolume(NamedTuple):
-    """A volume that is mounted at `path`; one that is `inline` in its pod has the spec of a PersistentVolume, too."""
+    """An NFS, iSCSI or CSI volume to mount at `path`.
+
+    If `inline` is true, the pod defines the volume directly, and `spec` is the equivalent PersistentVolume
+    spec.
+    """
 
     kind: str
     name: str
@@ -44,15 +51,29 @@ class NetworkVolume(NamedTuple):
 def network_volume(
     cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume, *, root: Path
 ) -> NetworkVolume | None:
-    """Return what is to be mounted below `root` for a pod's volume; None for local ones. Raises VolumeError."""
-    claimed = volume.persistent_volume_claim
-    found = source_of(cache, pod, volume) if claimed or volume.ephemeral else None
-    kind = next((kind for kind in NETWORK_KINDS if getattr(found.spec if found else volume, kind)), None)
+    """Describe the network mount that a pod's volume needs, or return None for a local volume.
+
+    Args:
+        root: The directory below which network volumes are mounted.
+
+    Raises:
+        VolumeError: The claim is missing or unbound, or an inline volume has a forbidden file system type.
+    """
+    claim_source = volume.persistent_volume_claim
+    persistent_volume = bound_volume(cache, pod, volume) if claim_source or volume.ephemeral else None
+    kind = next(
+        (
+            kind
+            for kind in NETWORK_KINDS
+            if getattr(persistent_volume.spec if persistent_volume else volume, kind)
+        ),
+        None,
+    )
     if kind is None:
         return None
-    if found is not None:
-        name = found.metadata.name
-        spec = found.spec
+    if persistent_volume is not None:
+        name = persistent_volume.metadata.name
+        spec = persistent_volume.spec
     else:
         handle = "csi-" + sha256(f"{pod.metadata.uid}{volume.name}".encode()).hexdigest()
         source = msgspec.to_builtins(getattr(volume, kind)) | {"volumeHandle": handle}
@@ -63,101 +84,126 @@ def network_volume(
                 spec, mount_options=_inline_options(volume.iscsi.fs_type or "ext4")
             )
     path = root / "pods" / pod.metadata.uid / "volumes" / f"kubernetes.io~{kind}" / name
-    # Several volumes of a pod may name one claim, and have one mount.
+    # Several volumes of a pod can refer to the same claim. They share one mount.
     claims = [each.persistent_volume_claim for each in pod.spec.volumes if each.persistent_volume_claim]
     read_only = getattr(spec, kind).read_only or (
-        claimed and all(c.read_only for c in claims if c.claim_name == claimed.claim_name)
+        claim_source and all(c.read_only for c in claims if c.claim_name == claim_source.claim_name)
     )
     return NetworkVolume(
-        kind, name, spec, path / "mount" if kind == "csi" else path, found is None, bool(read_only)
+        kind,
+        name,
+        spec,
+        path / "mount" if kind == "csi" else path,
+        persistent_volume is None,
+        bool(read_only),
     )
 
 
 def _inline_options(fs_type: str) -> tuple[str, ...]:
     if fs_type not in INLINE_FILE_SYSTEMS:
         raise VolumeError(
-            f"iscsi.fsType {fs_type!r} needs a PersistentVolume; in a pod it is one of {', '.join(INLINE_FILE_SYSTEMS)}"
+            f"iscsi.fsType {fs_type!r} requires a PersistentVolume; an inline volume must use "
+            f"one of {', '.join(INLINE_FILE_SYSTEMS)}"
         )
     return INLINE_FILE_SYSTEMS[fs_type]
 
 
 def key_of_claim(pod: core_v1.Pod, volume: core_v1.Volume) -> Key:
-    """Return the claim that a volume of the pod names, or that was made for it (generic ephemeral volumes)."""
+    """Return the key of a volume's claim, including the generated claim of an ephemeral volume."""
     meta = pod.metadata
     if volume.persistent_volume_claim is not None:
         return Key(meta.namespace, volume.persistent_volume_claim.claim_name)
     return Key(meta.namespace, f"{meta.name}-{volume.name}")
 
 
-def source_of(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume) -> core_v1.PersistentVolume:
-    """Return the PersistentVolume behind a claim; raises VolumeError."""
+def bound_volume(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume) -> core_v1.PersistentVolume:
+    """Return the PersistentVolume that a pod's volume is bound to through its claim.
+
+    Raises:
+        VolumeError: The claim does not exist or is not bound.
+    """
     key = key_of_claim(pod, volume)
     claim = cache.claims.get(key)
     if claim is None:
         raise VolumeError(f'persistentvolumeclaim "{key.name}" not found')
-    found = cache.volumes.get(Key("", claim.spec.volume_name)) if claim.spec.volume_name else None
-    ref = found.spec.claim_ref if found is not None else None
-    if found is None or ref is None or ref.uid != claim.metadata.uid:
+    persistent_volume = cache.volumes.get(Key("", claim.spec.volume_name)) if claim.spec.volume_name else None
+    ref = persistent_volume.spec.claim_ref if persistent_volume is not None else None
+    if persistent_volume is None or ref is None or ref.uid != claim.metadata.uid:
         raise VolumeError(f'persistentvolumeclaim "{key.name}" is not bound')
-    return found
+    return persistent_volume
 
 
 def path_of(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume) -> Path:
-    """Return where the data are; raises VolumeError."""
-    spec = source_of(cache, pod, volume).spec
+    """Return the path on the node of the hostPath or local PersistentVolume behind a claim.
+
+    Raises:
+        VolumeError: The claim is missing or unbound, or the volume has another type.
+    """
+    spec = bound_volume(cache, pod, volume).spec
     if spec.host_path is not None:
         return Path(spec.host_path.path)
     if spec.local is not None:
         return Path(spec.local.path)
     raise VolumeError(
-        f'volume "{volume.name}": no volume plugin matched: hostPath, local, nfs, iscsi and csi are served'
+        f'volume "{volume.name}": no volume plugin matched: the supported types are hostPath, '
+        "local, nfs, iscsi and csi"
     )
 
 
 async def make(context: VolumeContext, volume: core_v1.Volume, folder: Path) -> MountedVolume:
-    """Check that the data are there; a new directory of ours is made. Raises VolumeError."""
-    found = source_of(context.cache, context.pod, volume)
+    """Set up a claim that is bound to a hostPath or local PersistentVolume.
+
+    A local volume must already exist. The directory of a volume that edgekube provisioned is created on first
+    use.
+
+    Raises:
+        VolumeError: The claim is not bound, or the volume's path cannot be used.
+    """
+    persistent_volume = bound_volume(context.cache, context.pod, volume)
     path = path_of(context.cache, context.pod, volume)
-    if found.spec.local is not None:
-        there, folder_there = await on_disk(context.disks, path, lambda: (path.exists(), path.is_dir()))
-        if not there:
+    if persistent_volume.spec.local is not None:
+        exists, is_directory = await on_disk(context.disks, path, lambda: (path.exists(), path.is_dir()))
+        if not exists:
             raise VolumeError(f'path "{path}" does not exist')
-        if context.fs_group is not None and folder_there:
-            await _give(context, volume, path, context.fs_group)
+        if context.fs_group is not None and is_directory:
+            await _apply_fs_group(context, volume, path, context.fs_group)
         return MountedVolume(path)
-    ours = LOCAL_PATH in found.metadata.finalizers
-    fresh = ours and not await on_disk(context.disks, path, path.exists)
-    shown = core_v1.Volume(name=volume.name, host_path=found.spec.host_path)
-    made = await host_path.make(context, shown, folder)
-    if ours:
-        await on_disk(context.disks, path, partial(_close_storage, path))
-    if fresh:
-        path.chmod(OPEN)
-    return made
+    provisioned = LOCAL_PATH in persistent_volume.metadata.finalizers
+    is_new = provisioned and not await on_disk(context.disks, path, path.exists)
+    host_volume = core_v1.Volume(name=volume.name, host_path=persistent_volume.spec.host_path)
+    mounted = await host_path.make(context, host_volume, folder)
+    if provisioned:
+        await on_disk(context.disks, path, partial(_restrict_storage_dir, path))
+    if is_new:
+        path.chmod(NEW_VOLUME_MODE)
+    return mounted
 
 
-def _close_storage(volume: Path) -> None:
+def _restrict_storage_dir(volume: Path) -> None:
+    """Make the volume's parent directory private, unless it also contains unrelated files.
+
+    Volumes are accessible to all users, and a pod could leave a setuid program in one for another account on
+    the node to run.
     """
-    Keep the node's other accounts out of the folder of volumes, unless it holds other things, too.
-
-    Volumes are open to all users, and a pod may leave a set-uid program there.
-    """
-    with contextlib.suppress(OSError):  # A file system may know no modes.
+    with contextlib.suppress(OSError):  # Some file systems do not support modes.
         if all(
             each == volume or each.name.startswith(("pvc-", "lost+found")) for each in volume.parent.iterdir()
         ):
             private_folder(volume.parent)
 
 
-async def _give(context: VolumeContext, volume: core_v1.Volume, path: Path, group: int) -> None:
-    """Give a local volume to the pod's group: once, before its first container, for that may take long."""
+async def _apply_fs_group(context: VolumeContext, volume: core_v1.Volume, path: Path, group: int) -> None:
+    """Apply the pod's fsGroup to a local volume.
+
+    This can be slow, so it happens only once, before the pod's first container starts.
+    """
     if context.resumed:
         return
     claim = volume.persistent_volume_claim
     read_only = claim is not None and bool(claim.read_only)
     policy = context.fs_group_policy
     try:
-        work = partial(give, path, group, policy=policy, read_only=read_only)
-        await on_disk(context.disks, path, work, patience=None)
+        work = partial(apply_fs_group, path, group, policy=policy, read_only=read_only)
+        await on_disk(context.disks, path, work, timeout_seconds=None)
     except OSError as error:
         raise VolumeError(f"applyFSGroup failed for vol {volume.name}: {error}") from error

@@ -1,4 +1,4 @@
-"""downwardAPI volumes."""
+"""Build the files of downwardAPI volumes."""
 
 from edgekube.api.types import core_v1
 from edgekube.node.env.downward import UnknownField, field_value, resource_value
@@ -6,7 +6,11 @@ from edgekube.node.volumes.base import DEFAULT_MODE, ProjectedFiles, VolumeConte
 
 
 async def fill(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles:
-    """Return the files; raises VolumeError for a field that is not."""
+    """Return the files of a downwardAPI volume.
+
+    Raises:
+        VolumeError: An item refers to an unknown field.
+    """
     assert volume.downward_api is not None
     return downward_files(context, volume.downward_api.items, mode=volume.downward_api.default_mode)
 
@@ -14,7 +18,14 @@ async def fill(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles
 def downward_files(
     context: VolumeContext, items: tuple[core_v1.DownwardAPIVolumeFile, ...], *, mode: int | None
 ) -> ProjectedFiles:
-    """Return a file for each item."""
+    """Return one file for each downward API item.
+
+    Args:
+        mode: The default file mode. None means 0644.
+
+    Raises:
+        VolumeError: An item refers to an unknown field, or the files are too large.
+    """
     default = DEFAULT_MODE if mode is None else mode
     files: dict[str, VolumeFile] = {}
     try:
@@ -31,4 +42,4 @@ def _text(context: VolumeContext, item: core_v1.DownwardAPIVolumeFile) -> str:
         return field_value(context.pod, item.field_ref.field_path, context.place)
     if item.resource_field_ref is not None:
         return resource_value(context.pod, item.resource_field_ref, context.place)
-    raise VolumeError(f"{item.path} names neither a field nor a resource")
+    raise VolumeError(f"downwardAPI item {item.path} has neither fieldRef nor resourceFieldRef")

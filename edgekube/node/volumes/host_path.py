@@ -1,4 +1,4 @@
-"""hostPath volumes, checked by type."""
+"""Set up hostPath volumes and check that each path has the requested type."""
 
 import stat
 from collections.abc import Callable
@@ -19,21 +19,26 @@ _CHECKS: dict[str, tuple[Callable[[int], bool], str]] = {
 
 
 async def make(context: VolumeContext, volume: core_v1.Volume, _folder: Path) -> MountedVolume:
-    """Check (and for the …OrCreate types make) the path; raises VolumeError."""
+    """Check a hostPath volume's path, and create it if it is missing and its type allows that.
+
+    Raises:
+        VolumeError: The path has the wrong type or cannot be accessed.
+    """
     source = volume.host_path
     assert source is not None
     path = Path(source.path)
     kind = source.type
     try:
-        return MountedVolume(await on_disk(context.disks, path, lambda: _checked(path, kind)))
+        return MountedVolume(await on_disk(context.disks, path, lambda: _prepare_path(path, kind)))
     except OSError as error:
         raise VolumeError(f"hostPath {source.path}: {error.strerror}") from error
 
 
-def _checked(path: Path, kind: str) -> Path:
+def _prepare_path(path: Path, kind: str) -> Path:
     if not path.exists():
         if kind in ("DirectoryOrCreate", ""):
-            # Without a type the runtime of old made a folder; podman refuses, so it is made here.
+            # Older runtimes created a missing directory if no type was set. Podman does not, so the agent
+            # creates it.
             path.mkdir(parents=True, mode=0o755)
         elif kind == "FileOrCreate":
             path.touch(mode=0o644)

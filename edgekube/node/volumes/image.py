@@ -1,4 +1,7 @@
-"""image volumes: the files of an image, read only (KEP-4639). The runtime mounts them; here is nothing to make."""
+"""Support image volumes, which expose the files of an image read-only (KEP-4639).
+
+The container runtime mounts these volumes, so the agent only has to pull the images.
+"""
 
 from pathlib import Path
 
@@ -7,12 +10,15 @@ from edgekube.node.volumes.base import MountedVolume, VolumeContext
 
 
 async def make(_context: VolumeContext, _volume: core_v1.Volume, folder: Path) -> MountedVolume:
-    """Do nothing: the image is pulled with the container's own."""
+    """Do nothing, because the volume's image is pulled together with the container's image."""
     return MountedVolume(folder)
 
 
 def images_of(pod: core_v1.Pod, container: core_v1.Container) -> list[core_v1.Container]:
-    """Return what to pull for the container's image volumes, in the shape of containers."""
+    """Return a placeholder Container for each image volume that `container` mounts.
+
+    The placeholders let the caller pull these images in the same way as container images.
+    """
     mounted = {mount.name for mount in container.volume_mounts}
     return [
         core_v1.Container(

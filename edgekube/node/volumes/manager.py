@@ -1,4 +1,4 @@
-"""Volume manager: sets up, refreshes and removes pods' volumes, and returns containers' mounts."""
+"""Set up, refresh and remove the volumes of pods, and compute the mounts of their containers."""
 
 import asyncio
 import errno
@@ -21,7 +21,7 @@ from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.common.pod_spec import shares_memory
 from edgekube.node.env.downward import PodPlacement
-from edgekube.node.env.env_file import LIMIT, InvalidEnvFile, parse
+from edgekube.node.env.env_file import MAX_ENV_FILE_BYTES, InvalidEnvFile, parse
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.env.expand import expand, missing
 from edgekube.node.log.pod_logs import remove_pod_logs
@@ -29,27 +29,30 @@ from edgekube.node.volumes import claim, etc
 from edgekube.node.volumes.base import TokenSource, VolumeContext, VolumeError, on_disk
 from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node.volumes.sub_path import SubPath, SubPathMounts
-from edgekube.node.volumes.table import KINDS, READ_ONLY, kind_of
+from edgekube.node.volumes.volume_types import KINDS, READ_ONLY, kind_of
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.runtime.spec import Device, Mount
 
 if TYPE_CHECKING:
     from edgekube.node.volumes.network.mounts import NetworkMounts
 
-REMOVALS = 2
-"""Pods whose volumes are removed at the same moment."""
-HANGING = 64
-"""Looks at disks that may hang at once before others are refused."""
-SHARED = ".shm"
-"""No volume's name: those begin with a letter or a digit."""
-SHARED_SIZE = 64 << 20
-"""Bytes of a pod's shared memory, as containerd has it."""
+MAX_CONCURRENT_REMOVALS = 2
+"""The maximum number of pods whose volumes are removed at the same time."""
+MAX_HUNG_DISK_OPERATIONS = 64
+"""The maximum number of disk operations that may hang at once. Further operations are rejected."""
+SHM_DIR_NAME = ".shm"
+"""The directory name for a pod's shared memory.
+
+It cannot collide with a volume name, which starts with a letter or a digit.
+"""
+SHM_SIZE_BYTES = 64 << 20
+"""The size of a pod's /dev/shm, which is the same as in containerd."""
 PATH_MAX = 4096
 PROPAGATION = {"HostToContainer": "rslave", "Bidirectional": "rshared"}
 
 
 class VolumeManager:
-    """Volumes of all pods of this node."""
+    """Manages the volumes of all pods on this node."""
 
     def __init__(
         self,
@@ -63,7 +66,14 @@ class VolumeManager:
         boot_id: str = "unknown",
         changed: Callable[[], None] = lambda: None,
     ) -> None:
-        """`drivers` are the node's CSI drivers; `changed()` is called when `in_use` may be another."""
+        """Create the volume manager.
+
+        Args:
+            tmpfs: Whether the agent may create tmpfs and bind mounts.
+            drivers: The CSI drivers that are registered on this node, by name.
+            boot_id: The ID of the current boot, used to detect mounts from before a reboot.
+            changed: Called when the result of `in_use` may have changed.
+        """
         self._load_network = partial(
             _network_mounts, config, {} if drivers is None else drivers, boot_id=boot_id, changed=changed
         )
@@ -73,14 +83,26 @@ class VolumeManager:
         self._certificates = certificates
         self._clock = clock
         self._tmpfs = tmpfs
-        self._removals = asyncio.Semaphore(REMOVALS)
-        self._disks = DaemonThreads(limit=HANGING)
+        self._removals = asyncio.Semaphore(MAX_CONCURRENT_REMOVALS)
+        self._disks = DaemonThreads(limit=MAX_HUNG_DISK_OPERATIONS)
         self._sub_paths = SubPathMounts(config.sub_paths_dir, may_mount=tmpfs)
 
     async def make(
         self, pod: core_v1.Pod, place: PodPlacement, token: TokenSource, *, resumed: bool = False
     ) -> float:
-        """Make or refresh all; return when to do so again. `resumed`: the pod ran here before. Raises VolumeError."""
+        """Set up or refresh all volumes of a pod.
+
+        Args:
+            place: The pod's IP addresses and node details, for the downward API.
+            token: Requests ServiceAccount tokens for the pod.
+            resumed: Whether the pod already ran on this node.
+
+        Returns:
+            The time of the next refresh in seconds since the epoch, or infinity if none is needed.
+
+        Raises:
+            VolumeError: A volume cannot be set up.
+        """
         folder = PodFolder.of(self._config.pods_dir, pod)
         context = VolumeContext(
             pod=pod,
@@ -102,26 +124,27 @@ class VolumeManager:
             await budget.checkpoint()
             try:
                 if remote := self._remote(pod, volume):
-                    made = await (await self._mounts(folder)).set_up(context, remote)
+                    mounted = await (await self._mounts(folder)).set_up(context, remote)
                 else:
-                    made = await KINDS[kind_of(volume)](context, volume, folder.volume(volume.name))
+                    mounted = await KINDS[kind_of(volume)](context, volume, folder.volume(volume.name))
             except VolumeError as error:
                 raise VolumeError(f'MountVolume.SetUp failed for volume "{volume.name}" : {error}') from error
-            refresh_at = min(refresh_at, made.refresh_at)
+            refresh_at = min(refresh_at, mounted.refresh_at)
         self._write_etc(pod, folder, place.pod_ips or place.pod_ip)
         if self._tmpfs and shares_memory(pod):
-            _share(folder.volume(SHARED))
+            _mount_shared_memory(folder.volume(SHM_DIR_NAME))
         return refresh_at
 
     def in_use(self) -> tuple[str, ...]:
-        """Return the Node's status.volumesInUse."""
+        """Return the value of the Node's status.volumesInUse."""
         return self._network.in_use() if self._network else ()
 
     def _remote(self, pod: core_v1.Pod, volume: core_v1.Volume) -> claim.NetworkVolume | None:
         return claim.network_volume(self._cache, pod, volume, root=self._config.mounts_dir)
 
     async def _mounts(self, folder: PodFolder) -> "NetworkMounts":
-        # It is by its folder that a pod is found which was deleted while no agent ran.
+        """Return the manager of network mounts, and load it on first use."""
+        # If a pod is deleted while the agent is stopped, the agent later finds it by this directory.
         folder.root.mkdir(parents=True, exist_ok=True)
         loaded = self._network or await asyncio.to_thread(self._load_network)
         self._network = self._network or loaded
@@ -142,29 +165,40 @@ class VolumeManager:
         for name, text in texts.items():
             path = folder.etc(name)
             path.parent.mkdir(parents=True, exist_ok=True)
-            # In place: containers hold a bind mount of this very file, and may have written gigabytes to it.
+            # Write in place, because containers have a bind mount of this inode. Limit the read, because a
+            # container may have written gigabytes to the file.
             if _read(path, limit=len(text.encode()) + 1) != text:
                 path.write_text(text)
 
     async def mounts(
         self, pod: core_v1.Pod, container: core_v1.Container, env: Mapping[str, str], *, attempt: int
     ) -> tuple[Mount, ...]:
-        """Return a container's mounts; makes sub-paths. Raises ConfigError."""
+        """Return a container's mounts, and create the bind mounts for its subPaths.
+
+        Args:
+            env: The container's environment variables, used to expand subPathExpr.
+            attempt: The container's attempt number, which selects its termination message file.
+
+        Raises:
+            ConfigError: A volume mount is invalid or cannot be prepared.
+        """
         folder = PodFolder.of(self._config.pods_dir, pod)
         volumes = {volume.name: volume for volume in pod.spec.volumes}
-        found = {mount.mount_path: self._mount(pod, volumes, mount, env) for mount in container.volume_mounts}
-        await self._mount_sub_paths(pod, container, found)
+        mounts = {
+            mount.mount_path: self._mount(pod, volumes, mount, env) for mount in container.volume_mounts
+        }
+        await self._mount_sub_paths(pod, container, mounts)
         for name in ("hosts", "hostname", "resolv.conf"):
-            found.setdefault(f"/etc/{name}", Mount(source=str(folder.etc(name)), target=f"/etc/{name}"))
-        if shares_memory(pod) and (shared := folder.volume(SHARED)).is_mount():
-            found.setdefault("/dev/shm", Mount(source=str(shared), target="/dev/shm"))  # noqa: S108 - the container's
+            mounts.setdefault(f"/etc/{name}", Mount(source=str(folder.etc(name)), target=f"/etc/{name}"))
+        if shares_memory(pod) and (shared := folder.volume(SHM_DIR_NAME)).is_mount():
+            mounts.setdefault("/dev/shm", Mount(source=str(shared), target="/dev/shm"))  # noqa: S108 - a container path
         message = folder.termination(container.name, attempt)
         message.parent.mkdir(parents=True, exist_ok=True)
         message.touch()
         message.chmod(0o666)
         target = container.termination_message_path or "/dev/termination-log"
-        found.setdefault(target, Mount(source=str(message), target=target))
-        return tuple(found.values())
+        mounts.setdefault(target, Mount(source=str(message), target=target))
+        return tuple(mounts.values())
 
     def _mount(
         self,
@@ -175,7 +209,7 @@ class VolumeManager:
     ) -> Mount:
         volume = volumes.get(mount.name)
         if volume is None:
-            raise ConfigError(f'volume mount "{mount.name}" names no volume of the pod')
+            raise ConfigError(f'volume mount "{mount.name}" does not match any volume of the pod')
         kind = kind_of(volume)
         source = self._source(pod, volume)
         remote = self._remote(pod, volume)
@@ -210,62 +244,73 @@ class VolumeManager:
         )
 
     async def _mount_sub_paths(
-        self, pod: core_v1.Pod, container: core_v1.Container, found: dict[str, Mount]
+        self, pod: core_v1.Pod, container: core_v1.Container, mounts: dict[str, Mount]
     ) -> None:
-        """Replace parts of volumes by mounts of what is there now."""
+        """Bind-mount each subPath to a safe location, and update `mounts` to use that location."""
         kinds = {volume.name: kind_of(volume) for volume in pod.spec.volumes}
-        wanted = {}
+        sub_paths = {}
         for requested in container.volume_mounts:
-            mount = found[requested.mount_path]
+            mount = mounts[requested.mount_path]
             if mount.sub_path and not mount.image:
-                wanted[mount.target] = SubPath(
+                sub_paths[mount.target] = SubPath(
                     volume=Path(mount.source),
                     path=mount.sub_path,
                     make=kinds[requested.name] not in READ_ONLY,
                     propagation=mount.propagation,
                 )
-        if wanted:
+        if sub_paths:
             uid = pod.metadata.uid
-            work = partial(self._sub_paths.replace, uid, container.name, wanted)
-            places = await on_disk(self._disks, next(iter(wanted.values())).volume, work)
-            for target, place in places.items():
-                found[target] = replace(found[target], source=str(place), sub_path="")
+            work = partial(self._sub_paths.replace, uid, container.name, sub_paths)
+            mount_points = await on_disk(self._disks, next(iter(sub_paths.values())).volume, work)
+            for target, mount_point in mount_points.items():
+                mounts[target] = replace(mounts[target], source=str(mount_point), sub_path="")
 
     def devices(self, pod: core_v1.Pod, container: core_v1.Container) -> tuple[Device, ...]:
-        """Return the block devices of a container's claims; raises VolumeError."""
+        """Return the block devices for a container's volumeDevices.
+
+        Raises:
+            VolumeError: A volume is not a block device.
+        """
         volumes = {volume.name: volume for volume in pod.spec.volumes}
-        found = []
+        devices = []
         for requested in container.volume_devices:
             path = self._source(pod, volumes[requested.name]).resolve()
             if not path.is_block_device():
                 raise VolumeError(f'volume "{requested.name}": {path} is not a block device')
-            found.append(Device(source=str(path), target=requested.device_path))
-        return tuple(found)
+            devices.append(Device(source=str(path), target=requested.device_path))
+        return tuple(devices)
 
     async def env_files(
         self, pod: core_v1.Pod, container: core_v1.Container
     ) -> Mapping[tuple[str, str], Mapping[str, str]]:
-        """Return the variables in each file that `fileKeyRef`s name, by volume and path. Raises ConfigError."""
+        """Read the env files that a container refers to with `fileKeyRef`.
+
+        Returns:
+            The variables of each existing file, keyed by volume name and path.
+
+        Raises:
+            ConfigError: The volume is not an emptyDir, or a file cannot be read or parsed.
+        """
         keys = (source.file_key_ref for item in container.env if (source := item.value_from) is not None)
-        wanted = {(key.volume_name, key.path) for key in keys if key is not None}
-        found = {}
-        for name, path in sorted(wanted):
+        references = {(key.volume_name, key.path) for key in keys if key is not None}
+        files = {}
+        for name, path in sorted(references):
             volume = next((item for item in pod.spec.volumes if item.name == name), None)
             if volume is None or volume.empty_dir is None:
                 raise ConfigError(f'cannot find the emptyDir volume "{name}" of the pod')
             try:
-                variables = await asyncio.to_thread(_variables, self._source(pod, volume), path)
+                variables = await asyncio.to_thread(_read_env_file, self._source(pod, volume), path)
             except (OSError, UnicodeDecodeError) as error:
-                why = error.strerror if isinstance(error, OSError) else error
-                raise ConfigError(f'couldn\'t read file "{path}" in volume "{name}": {why}') from error
+                reason = error.strerror if isinstance(error, OSError) else error
+                raise ConfigError(f'couldn\'t read file "{path}" in volume "{name}": {reason}') from error
             except InvalidEnvFile as error:
                 raise ConfigError(f'couldn\'t parse file "{path}" in volume "{name}": {error}') from error
             if variables is not None:
-                found[name, path] = variables
-        return found
+                files[name, path] = variables
+        return files
 
     def _source(self, pod: core_v1.Pod, volume: core_v1.Volume) -> Path:
-        """Return where a volume's data are on the node."""
+        """Return the path of a volume's data on the node."""
         if volume.host_path is not None:
             return Path(volume.host_path.path)
         try:
@@ -278,14 +323,22 @@ class VolumeManager:
             raise ConfigError(str(error)) from error
 
     async def remove(self, folder: PodFolder, *, everything: bool) -> None:
-        """Unmount and delete the volumes; with `everything` the whole folder, logs too. Raises VolumeError."""
+        """Unmount and delete a pod's volumes.
+
+        Args:
+            everything: Whether to delete the pod's whole directory, including its logs.
+
+        Raises:
+            VolumeError: A volume cannot be unmounted or deleted.
+        """
         target = folder.root if everything else folder.volumes
         self._certificates.forget(folder.uid)
         try:
             if self._network is not None:
                 await on_disk(self._disks, folder.root, partial(self._sub_paths.remove, folder.uid))
                 await self._network.tear_down(folder.uid)
-            # Millions of files take minutes: a few of the pool's threads remain for what others wait for.
+            # Deleting millions of files takes minutes. Limit concurrent removals so that the thread pool
+            # stays available for other work.
             async with self._removals:
                 if everything and self._config.pod_logs_dir:
                     await asyncio.to_thread(remove_pod_logs, self._config.pod_logs_dir, folder)
@@ -295,7 +348,7 @@ class VolumeManager:
 
     def _remove(self, uid: str, target: Path) -> None:
         self._sub_paths.remove(uid)
-        _retry(lambda: remove_tree(target), target)
+        _remove_with_retries(lambda: remove_tree(target), target)
 
 
 def _network_mounts(
@@ -305,40 +358,46 @@ def _network_mounts(
     boot_id: str,
     changed: Callable[[], None],
 ) -> "NetworkMounts":
-    from edgekube.node.volumes.network.mounts import NetworkMounts  # noqa: PLC0415 - most nodes have no such volume
+    from edgekube.node.volumes.network.mounts import NetworkMounts  # noqa: PLC0415 - rarely needed
 
     return NetworkMounts(config, drivers, boot_id=boot_id, changed=changed)
 
 
-def _share(folder: Path) -> None:
-    """Mount what all containers of the pod have as /dev/shm (shm_overview(7))."""
+def _mount_shared_memory(folder: Path) -> None:
+    """Mount the tmpfs that all containers of a pod share as /dev/shm (shm_overview(7))."""
     if folder.is_mount():
         return
     try:
-        mount_tmpfs(folder, size=SHARED_SIZE)
+        mount_tmpfs(folder, size=SHM_SIZE_BYTES)
         folder.chmod(0o1777)
     except OSError as error:
-        raise VolumeError(f"shared memory: {error}") from error
+        raise VolumeError(f"cannot mount the pod's shared memory: {error}") from error
 
 
 def _read_only(volume: core_v1.Volume) -> bool:
     return volume.persistent_volume_claim is not None and bool(volume.persistent_volume_claim.read_only)
 
 
-def _variables(folder: Path, path: str) -> Mapping[str, str] | None:
-    """Return what a file of a pod says; None when it is not there. Raises OSError, UnicodeDecodeError, BadEnvFile."""
+def _read_env_file(folder: Path, path: str) -> Mapping[str, str] | None:
+    """Return the variables in a pod's env file, or None if the file does not exist.
+
+    Raises:
+        OSError: The file is unreadable or too large.
+        UnicodeDecodeError: The file is not valid UTF-8.
+        InvalidEnvFile: The file has a syntax error.
+    """
     try:
-        data = read_beneath(folder, path, limit=LIMIT + 1)
+        data = read_beneath(folder, path, limit=MAX_ENV_FILE_BYTES + 1)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    if len(data) > LIMIT:
-        raise OSError(errno.EFBIG, f"it has more than {LIMIT >> 10} KiB")
+    if len(data) > MAX_ENV_FILE_BYTES:
+        raise OSError(errno.EFBIG, f"it has more than {MAX_ENV_FILE_BYTES >> 10} KiB")
     return parse(data.decode())
 
 
-def _retry(remove: Callable[[], None], target: Path) -> None:
-    """A log writer that is just ending may add a file while the tree is being removed."""
-    for left in (2, 1, 0):
+def _remove_with_retries(remove: Callable[[], None], target: Path) -> None:
+    """Call `remove` up to three times, because an exiting log writer may still create a file."""
+    for retries_left in (2, 1, 0):
         if not target.exists():
             return
         try:
@@ -346,7 +405,7 @@ def _retry(remove: Callable[[], None], target: Path) -> None:
         except FileNotFoundError:
             continue
         except OSError:
-            if not left:
+            if not retries_left:
                 raise
 
 
@@ -359,8 +418,11 @@ def _read(path: Path, *, limit: int = -1) -> str:
 
 
 def _open_without_atime(path: str, flags: int) -> int:
-    """Each rotation of a token reads the pod's files, and new access times are writes to the card."""
+    """Open a file without updating its access time.
+
+    Each token rotation reads the pod's files, and a new access time would be a write to the SD card.
+    """
     try:
         return os.open(path, flags | os.O_NOATIME)
-    except PermissionError:  # Only a file's owner and root may ask for that.
+    except PermissionError:  # Only the file's owner and root may use O_NOATIME.
         return os.open(path, flags)

@@ -1,4 +1,7 @@
-"""Giving a volume to the pod's fsGroup (pkg/volume/volume_linux.go): its files, and what it may do with them."""
+"""Apply a pod's fsGroup to the ownership and permissions of a volume's files.
+
+This follows pkg/volume/volume_linux.go in Kubernetes.
+"""
 
 import contextlib
 import os
@@ -9,48 +12,60 @@ from edgekube.lib.filesystem.beneath import walk_beneath
 
 READ_WRITE = 0o660
 READ_ONLY = 0o440
-ENTER = 0o110
+DIRECTORY_SEARCH = 0o110
 ON_ROOT_MISMATCH = "OnRootMismatch"
 
 
-def give(folder: Path, group: int, *, policy: str, read_only: bool = False) -> bool:
-    """
-    Let `group` own everything in `folder`; tell whether anything was looked at.
+def apply_fs_group(folder: Path, group: int, *, policy: str, read_only: bool = False) -> bool:
+    """Recursively set the group of `folder`, and grant that group access.
 
-    With the policy OnRootMismatch nothing is done when the folder itself is as it should be already.
-    Raises OSError.
+    Args:
+        group: The ID of the group.
+        policy: The pod's fsGroupChangePolicy. With "OnRootMismatch", nothing is changed if `folder` itself
+            already has the correct group and mode.
+        read_only: Whether to grant read access only.
+
+    Returns:
+        False if the policy allowed the volume to be skipped, otherwise True.
+
+    Raises:
+        OSError: A file cannot be changed.
     """
-    if policy == ON_ROOT_MISMATCH and _is_right(folder, group, read_only=read_only):
+    if policy == ON_ROOT_MISMATCH and _has_fs_group(folder, group, read_only=read_only):
         return False
     bits = READ_ONLY if read_only else READ_WRITE
-    for found in walk_beneath(folder):
-        if not stat.S_ISLNK(found.about.st_mode):
+    for entry in walk_beneath(folder):
+        if not stat.S_ISLNK(entry.about.st_mode):
             with contextlib.suppress(FileNotFoundError):
-                _give(found.open(), group, bits)
-    # The folder itself last: as long as it is not right, the work is not done.
-    _give(os.open(folder, os.O_PATH | os.O_CLOEXEC), group, bits)
+                _apply_to_file(entry.open(), group, bits)
+    # Change the root last, so that OnRootMismatch repeats an interrupted run.
+    _apply_to_file(os.open(folder, os.O_PATH | os.O_CLOEXEC), group, bits)
     return True
 
 
-def _give(descriptor: int, group: int, bits: int) -> None:
-    """Change what is open, and close it: by name it could be a link by now, to any file of the node."""
+def _apply_to_file(descriptor: int, group: int, bits: int) -> None:
+    """Set the group and add permission bits to an open file, then close it.
+
+    Using the file's name would be unsafe, because a pod could replace it with a symlink to any file on the
+    node.
+    """
     try:
-        about = os.fstat(descriptor)
-        if stat.S_ISLNK(about.st_mode):
+        file_stat = os.fstat(descriptor)
+        if stat.S_ISLNK(file_stat.st_mode):
             return
         path = f"/proc/self/fd/{descriptor}"
-        if about.st_gid != group:
+        if file_stat.st_gid != group:
             os.chown(path, -1, group)
-        wanted = stat.S_IMODE(about.st_mode) | bits
-        if stat.S_ISDIR(about.st_mode):
-            wanted |= stat.S_ISGID | ENTER
-        if wanted != stat.S_IMODE(os.fstat(descriptor).st_mode):
-            Path(path).chmod(wanted)
+        desired_mode = stat.S_IMODE(file_stat.st_mode) | bits
+        if stat.S_ISDIR(file_stat.st_mode):
+            desired_mode |= stat.S_ISGID | DIRECTORY_SEARCH
+        if desired_mode != stat.S_IMODE(os.fstat(descriptor).st_mode):
+            Path(path).chmod(desired_mode)
     finally:
         os.close(descriptor)
 
 
-def _is_right(folder: Path, group: int, *, read_only: bool) -> bool:
-    about = folder.stat()
-    wanted = (READ_ONLY if read_only else READ_WRITE) | ENTER | stat.S_ISGID
-    return about.st_gid == group and stat.S_IMODE(about.st_mode) & wanted == wanted
+def _has_fs_group(folder: Path, group: int, *, read_only: bool) -> bool:
+    file_stat = folder.stat()
+    desired_mode = (READ_ONLY if read_only else READ_WRITE) | DIRECTORY_SEARCH | stat.S_ISGID
+    return file_stat.st_gid == group and stat.S_IMODE(file_stat.st_mode) & desired_mode == desired_mode

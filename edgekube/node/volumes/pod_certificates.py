@@ -1,4 +1,7 @@
-"""Keys and certificates of podCertificate volumes (KEP-4317). Keys are made on the node, and stay in its memory."""
+"""Obtain and renew the keys and certificates of podCertificate volume sources (KEP-4317).
+
+Private keys are generated on the node and stay in its memory.
+"""
 
 import asyncio
 import logging
@@ -16,66 +19,89 @@ from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 log = logging.getLogger(__name__)
 
 FIRST_RETRY_SECONDS = 1.0
-LAST_RETRY_SECONDS = 120.0
+MAX_RETRY_SECONDS = 120.0
 
 
-class KeyNotMade(EdgekubeError):
-    """The program that makes keys has failed."""
+class KeyGenerationError(EdgekubeError):
+    """The subprocess that generates private keys failed."""
 
 
 @dataclass(slots=True)
 class Credential:
-    """The state of one source of a volume; `key` and `chain` are PEM, and "" until the first is issued."""
+    """The key, certificate chain and renewal state of one podCertificate source.
+
+    `key` and `chain` are in PEM format. They are "" until the first certificate is issued.
+    """
 
     key: str = ""
     chain: str = ""
     problem: str = ""
-    """Why the next one is not there."""
+    """The error from the last failed request, or "" if there was none."""
     due: float = 0.0
-    """When to ask (the loop's clock)."""
+    """When to request the next certificate, on the event loop's clock."""
     retry_seconds: float = FIRST_RETRY_SECONDS
-    ordered: tuple[str, str] | None = None
-    """The next key, and its request."""
+    pending_request: tuple[str, str] | None = None
+    """The private key and certificate request that are waiting for a certificate."""
 
 
 class PodCertificates:
-    """The credentials of this node's pods; `ask` raises Disconnected until a certificate is issued."""
+    """Holds and renews the certificates of the pods on this node."""
 
-    def __init__(self, ask: Callable[[PodCertificateOrder], Awaitable[PodCertificate]]) -> None:
-        self._ask = ask
+    def __init__(
+        self, request_certificate: Callable[[PodCertificateOrder], Awaitable[PodCertificate]]
+    ) -> None:
+        """Create an empty set of certificates.
+
+        Args:
+            request_certificate: Requests a certificate from the server. It raises Disconnected until the
+                certificate is issued.
+        """
+        self._request_certificate = request_certificate
         self._pods: dict[str, dict[tuple[str, int], Credential]] = {}
-        self._making_key = asyncio.Lock()
+        self._key_generation_lock = asyncio.Lock()
 
-    async def get(self, pod: core_v1.Pod, place: tuple[str, int], *, key_type: str) -> Credential:
-        """Return the credential of a volume's name and a source's number, renewed if that is due and possible."""
+    async def get(self, pod: core_v1.Pod, source_id: tuple[str, int], *, key_type: str) -> Credential:
+        """Return the credential of a podCertificate source, and try to renew it if it is due.
+
+        If the renewal fails, the previous credential is returned with `problem` set.
+
+        Args:
+            source_id: The volume's name and the index of the source within that volume.
+            key_type: The keyType of the source.
+        """
         meta = pod.metadata
         loop = asyncio.get_running_loop()
-        held = self._pods.setdefault(meta.uid, {}).setdefault(place, Credential())
-        if held.key and held.due > loop.time():
-            return held
+        credential = self._pods.setdefault(meta.uid, {}).setdefault(source_id, Credential())
+        if credential.key and credential.due > loop.time():
+            return credential
         try:
-            key, stub = held.ordered = held.ordered or await self._new_request(key_type)
-            issued = await self._ask(PodCertificateOrder(meta.namespace, meta.name, meta.uid, *place, stub))
-        except (Disconnected, KeyNotMade, OSError) as error:
-            if held.problem != str(error):
+            key, stub = credential.pending_request = credential.pending_request or await self._new_request(
+                key_type
+            )
+            issued = await self._request_certificate(
+                PodCertificateOrder(meta.namespace, meta.name, meta.uid, *source_id, stub)
+            )
+        except (Disconnected, KeyGenerationError, OSError) as error:
+            if credential.problem != str(error):
                 log.info("pod %s/%s: %s", meta.namespace, meta.name, error)
-            held.problem = str(error)
-            held.due = loop.time() + held.retry_seconds
-            held.retry_seconds = min(2 * held.retry_seconds, LAST_RETRY_SECONDS)
-            return held
-        held = self._pods[meta.uid][place] = Credential(
+            credential.problem = str(error)
+            credential.due = loop.time() + credential.retry_seconds
+            credential.retry_seconds = min(2 * credential.retry_seconds, MAX_RETRY_SECONDS)
+            return credential
+        credential = self._pods[meta.uid][source_id] = Credential(
             key, issued.chain, due=loop.time() + issued.refresh_seconds
         )
-        return held
+        return credential
 
     def forget(self, uid: str) -> None:
-        """Drop the keys of a pod that has ended."""
+        """Discard the keys of a terminated pod."""
         self._pods.pop(uid, None)
 
     async def _new_request(self, key_type: str) -> tuple[str, str]:
-        async with self._making_key:
+        """Generate a private key and a certificate request in a subprocess."""
+        async with self._key_generation_lock:
             program = (sys.executable, "-m", "edgekube.lib.pod_pki", key_type)
             exit_code, output, _ = await run_program(*program, capture_stderr=False)
         if exit_code:
-            raise KeyNotMade(f"no key of the type {key_type} could be made")
+            raise KeyGenerationError(f"cannot generate a private key of type {key_type}")
         return decode_json(output, tuple[str, str])

@@ -1,4 +1,7 @@
-"""projected volumes: several sources in one folder, among them rotating ServiceAccount tokens and certificates."""
+"""Build the files of projected volumes, which combine several sources in one directory.
+
+The sources include ServiceAccount tokens and certificates, which are rotated before they expire.
+"""
 
 import asyncio
 import math
@@ -16,15 +19,19 @@ from edgekube.node.volumes.downward import downward_files
 from edgekube.node.volumes.secret import secret_files
 from edgekube.transport.base import Disconnected
 
-DEFAULT_EXPIRATION = 3600
+DEFAULT_EXPIRATION_SECONDS = 3600
 ROTATE_AT = 0.8
-"""Part of a token's life after which it is replaced (kubelet's token manager)."""
-OFFLINE_RETRY = 15.0
-"""Seconds after which the master is asked again for a token."""
+"""The fraction of a token's lifetime after which it is replaced, as in the kubelet's token manager."""
+OFFLINE_RETRY_SECONDS = 15.0
+"""The delay before a token is requested again while the server is unreachable."""
 
 
 async def fill(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles:
-    """Return the files of all sources; raises VolumeError."""
+    """Return the files of all sources of a projected volume.
+
+    Raises:
+        VolumeError: A required source is not available.
+    """
     assert volume.projected is not None
     mode = volume.projected.default_mode
     files: dict[str, VolumeFile] = {}
@@ -59,80 +66,89 @@ async def _source(
     return ProjectedFiles({})
 
 
-def _access(context: VolumeContext, mode: int | None) -> tuple[int, int]:
-    """Return mode and owner of a credential: it is for the pod's user or group as far as they are known (KEP-2451)."""
-    narrow = context.fs_group is not None or context.user is not None
-    return 0o600 if narrow else DEFAULT_MODE if mode is None else mode, context.user or 0
+def _credential_permissions(context: VolumeContext, mode: int | None) -> tuple[int, int]:
+    """Return the file mode and owner for a credential.
+
+    If the pod's user or fsGroup is known, only they get access (KEP-2451).
+    """
+    restricted = context.fs_group is not None or context.user is not None
+    return 0o600 if restricted else DEFAULT_MODE if mode is None else mode, context.user or 0
 
 
 def _trust_bundle(
     context: VolumeContext, source: core_v1.ClusterTrustBundleProjection, *, mode: int | None
 ) -> ProjectedFiles:
-    known = context.cache.trust_bundles
+    bundles = context.cache.trust_bundles
     if source.name:
-        chosen = [*filter(None, [known.get(Key("", source.name))])]
+        chosen = [*filter(None, [bundles.get(Key("", source.name))])]
     else:
-        signed = (each for each in known if each.signer_name == source.signer_name)
+        signed = (each for each in bundles if each.signer_name == source.signer_name)
         chosen = [each for each in signed if matches(source.label_selector, each.metadata.labels)]
     if not chosen and not source.optional:
         raise VolumeError(f'no ClusterTrustBundle matches "{source.name or source.signer_name}"')
     pem = "".join(sorted({anchor for each in chosen for anchor in each.anchors}))
     return ProjectedFiles(
-        context.budget.spend({source.path: VolumeFile(pem.encode(), *_access(context, mode))})
+        context.budget.spend({source.path: VolumeFile(pem.encode(), *_credential_permissions(context, mode))})
     )
 
 
 async def _certificate(
     context: VolumeContext,
-    place: tuple[str, int],
+    source_id: tuple[str, int],
     source: core_v1.PodCertificateProjection,
     *,
     mode: int | None,
 ) -> ProjectedFiles:
-    held = await context.certificates.get(context.pod, place, key_type=source.key_type)
+    credential = await context.certificates.get(context.pod, source_id, key_type=source.key_type)
     texts = {
-        source.credential_bundle_path: held.key + held.chain,
-        source.key_path: held.key,
-        source.certificate_chain_path: held.chain,
+        source.credential_bundle_path: credential.key + credential.chain,
+        source.key_path: credential.key,
+        source.certificate_chain_path: credential.chain,
     }
-    # What an earlier agent wrote serves until this one has its own.
+    # After an agent restart, keep the existing files until a new certificate is issued.
     files = {
-        path: VolumeFile(text.encode() or _known(context, place[0], path), *_access(context, mode))
+        path: VolumeFile(
+            text.encode() or _read_existing(context, source_id[0], path),
+            *_credential_permissions(context, mode),
+        )
         for path, text in texts.items()
         if path
     }
     if not all(file.data for file in files.values()):
-        raise VolumeError(held.problem)
+        raise VolumeError(credential.problem)
     return ProjectedFiles(
-        context.budget.spend(files), context.now + held.due - asyncio.get_running_loop().time()
+        context.budget.spend(files), context.now + credential.due - asyncio.get_running_loop().time()
     )
 
 
 async def _token(
     context: VolumeContext, volume: str, source: core_v1.ServiceAccountTokenProjection, *, mode: int | None
 ) -> ProjectedFiles:
-    seconds = source.expiration_seconds or DEFAULT_EXPIRATION
-    bits, owner = _access(context, mode)
+    seconds = source.expiration_seconds or DEFAULT_EXPIRATION_SECONDS
+    bits, owner = _credential_permissions(context, mode)
     try:
         token, expiry = await context.token(source.audience, seconds)
     except Disconnected as error:
         if not context.resumed and not is_offline_run(context.pod):
             raise VolumeError(f"failed to fetch token: {error}") from error
-        # A node that starts without its master starts its pods; whom the token is for is away too.
-        known = _known(context, volume, source.path)
+        # A node must start its pods even if the server is unreachable. The API server that would accept the
+        # token is unreachable too.
+        previous_token = _read_existing(context, volume, source.path)
         return ProjectedFiles(
-            {source.path: VolumeFile(known, bits, owner)} if known else {}, context.now + OFFLINE_RETRY
+            {source.path: VolumeFile(previous_token, bits, owner)} if previous_token else {},
+            context.now + OFFLINE_RETRY_SECONDS,
         )
-    left = parse_time(expiry) - context.now
-    # A board without a clock of its own may think that the token is long over, or good for years.
-    life = left if 0 < left <= 2 * seconds else seconds
+    remaining_seconds = parse_time(expiry) - context.now
+    # On a board without a real-time clock, the token can appear to be long expired or valid for years.
+    lifetime_seconds = remaining_seconds if 0 < remaining_seconds <= 2 * seconds else seconds
     return ProjectedFiles(
-        {source.path: VolumeFile(token.encode(), bits, owner)}, context.now + max(life * ROTATE_AT, 10.0)
+        {source.path: VolumeFile(token.encode(), bits, owner)},
+        context.now + max(lifetime_seconds * ROTATE_AT, 10.0),
     )
 
 
-def _known(context: VolumeContext, volume: str, path: str) -> bytes:
-    """Return the file that is in the volume; empty when there is none."""
+def _read_existing(context: VolumeContext, volume: str, path: str) -> bytes:
+    """Return the current contents of a file in the volume, or b"" if it cannot be read."""
     try:
         return (PodFolder(context.folder).volume(volume) / path).read_bytes()
     except OSError:

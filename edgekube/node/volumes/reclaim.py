@@ -1,4 +1,4 @@
-"""Removes the data of released volumes; continues after interruptions."""
+"""Delete the data of released PersistentVolumes. An interrupted deletion is resumed later."""
 
 import asyncio
 import logging
@@ -13,11 +13,14 @@ from edgekube.node_state.reporter import Reporter
 
 log = logging.getLogger(__name__)
 
-RETRY = 30.0
+RETRY_SECONDS = 30.0
 
 
 def directory_of(volume: core_v1.PersistentVolume) -> Path | None:
-    """Return the directory to remove: ours only, which has the volume's name in its own."""
+    """Return the volume's directory, or None if edgekube did not provision it.
+
+    The name of a provisioned directory starts with the name of the volume.
+    """
     path = Path(volume.spec.host_path.path) if volume.spec.host_path else None
     if path is None or not path.is_absolute() or not path.name.startswith(f"{volume.metadata.name}_"):
         return None
@@ -25,7 +28,7 @@ def directory_of(volume: core_v1.PersistentVolume) -> Path | None:
 
 
 class VolumeReclaimer:
-    """Removes released volumes' data on this node, and reports it."""
+    """Deletes the data of released volumes on this node and reports each deletion to the server."""
 
     def __init__(self, cache: ClusterCache, reporter: Reporter) -> None:
         self._cache = cache
@@ -33,7 +36,7 @@ class VolumeReclaimer:
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Delete released volumes that no pod uses, until the task is canceled."""
         self._cache.volumes.subscribe(lambda _old, _new: self._wake.set())
         self._cache.pods.subscribe(lambda _old, _new: self._wake.set())
         await self._cache.pods.synced.wait()
@@ -42,10 +45,10 @@ class VolumeReclaimer:
             await self._wake.wait()
             self._wake.clear()
             for volume in tuple(self._cache.volumes):
-                if is_being_reclaimed(volume) and not self._used(volume):
+                if is_being_reclaimed(volume) and not self._is_in_use(volume):
                     await self._remove(volume)
 
-    def _used(self, volume: core_v1.PersistentVolume) -> bool:
+    def _is_in_use(self, volume: core_v1.PersistentVolume) -> bool:
         ref = volume.spec.claim_ref
         return ref is not None and any(
             (key.namespace, key.name) == (ref.namespace, ref.name)
@@ -60,7 +63,7 @@ class VolumeReclaimer:
                 await asyncio.to_thread(_remove_folder, path)
         except OSError as error:
             log.warning("volume %s: cannot remove %s: %s", volume.metadata.name, path, error)
-            asyncio.get_running_loop().call_later(RETRY, self._wake.set)
+            asyncio.get_running_loop().call_later(RETRY_SECONDS, self._wake.set)
             return
         log.info("volume %s: data removed", volume.metadata.name)
         self._reporter.volume_gone(volume.metadata.name, volume.metadata.uid)

@@ -1,13 +1,17 @@
-"""secret volumes."""
+"""Build the files of secret volumes."""
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.node.env.environment import secret_data
-from edgekube.node.volumes.base import ProjectedFiles, VolumeContext, VolumeError, pick
+from edgekube.node.volumes.base import ProjectedFiles, VolumeContext, VolumeError, select_files
 
 
 async def fill(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles:
-    """Return the files; raises VolumeError while the Secret is not there."""
+    """Return the files of a secret volume.
+
+    Raises:
+        VolumeError: A required Secret or key does not exist.
+    """
     source = volume.secret
     assert source is not None
     return secret_files(
@@ -23,12 +27,22 @@ def secret_files(
     mode: int | None,
     optional: bool,
 ) -> ProjectedFiles:
-    """Return some or all entries of a Secret as files."""
-    found = context.secret(Key(context.namespace, name))
-    if found is None:
+    """Return the selected entries of a Secret as files.
+
+    Args:
+        name: The name of a Secret in the pod's namespace.
+        items: The keys to select and their file paths. If empty, all keys are selected.
+        mode: The default file mode. None means 0644.
+        optional: Whether to ignore a missing Secret or key.
+
+    Raises:
+        VolumeError: A required Secret or key does not exist, or the files are too large.
+    """
+    secret = context.secret(Key(context.namespace, name))
+    if secret is None:
         if optional:
             return ProjectedFiles({})
         raise VolumeError(f'secret "{name}" not found')
     return ProjectedFiles(
-        context.budget.spend(pick(secret_data(found), items, mode, what="secret", optional=optional))
+        context.budget.spend(select_files(secret_data(secret), items, mode, what="secret", optional=optional))
     )

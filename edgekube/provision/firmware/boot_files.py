@@ -1,11 +1,11 @@
-"""Plans for what the firmware reads: the words of the kernel command line, and the block in config.txt."""
+"""Plan the changes to the kernel command line and to edgekube's block in config.txt."""
 
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 from edgekube.board.boot_folder import cmdline_files, config_lines, os_file, settings_of
 from edgekube.provision.firmware import catalog
-from edgekube.provision.firmware.text import (
+from edgekube.provision.firmware.boot_config_edits import (
     CONTRADICTS,
     ENCODING,
     block_of,
@@ -28,31 +28,39 @@ FIRST_BOOT_WORDS = (
 
 
 def undo_log(boot: Path) -> UndoLog:
-    """Return the log of config.txt and the command lines, which the laptop and the board share."""
+    """Return the undo log for config.txt and the kernel command line files.
+
+    It is stored on the boot partition, so that both the workstation and the board can use it.
+    """
     return UndoLog(boot / catalog.OWN_FOLDER / "undo.json", boot)
 
 
 def text_of(path: Path) -> str:
-    """Return a file's text with its own line ends, "" if there is no file."""
+    """Return a file's text with its line endings unchanged, or "" if it does not exist."""
     return (content_of(path) or b"").decode(ENCODING)
 
 
 def plan_edit(path: Path, edit: Callable[[str], str]) -> list[Step]:
-    """Return the step that passes a file's text through `edit`."""
+    """Return the step that replaces a file's text with the result of `edit`, if that differs."""
     return plan_file(path, edit(text_of(path)).encode(ENCODING))
 
 
 def needed_words() -> tuple[str, ...]:
-    """Return the words for the kernel command line; a card may be put into any model."""
+    """Return the kernel arguments of all models, because a card can be moved to any model."""
     return tuple(word for model in catalog.models().values() for word in model.cmdline)
 
 
 def checked_cmdline_files(boot: Path) -> tuple[Path, ...]:
-    """Return the command lines that the firmware reads; raises ProvisionError if there is none that can boot."""
+    """Return the kernel command line files that the firmware reads.
+
+    Raises:
+        ProvisionError: There is no such file, or one of them is malformed.
+    """
     files = cmdline_files(boot)
     if not files:
         raise ProvisionError(
-            f"{boot / 'config.txt'} leads to no kernel command line; check its cmdline= and os_prefix="
+            f"{boot / 'config.txt'} does not point to a kernel command line file; check its "
+            "cmdline= and os_prefix="
         )
     for file in files:
         words = words_of(text_of(file))
@@ -64,40 +72,54 @@ def checked_cmdline_files(boot: Path) -> tuple[Path, ...]:
 
 
 def config_block(boot: Path, features: Collection[str] | None) -> list[str]:
-    """Return the lines for config.txt; `features` None keeps those that the block has now."""
+    """Return the lines of edgekube's block in config.txt.
+
+    If `features` is None, the features that are currently enabled are kept.
+    """
     present = block_of(text_of(boot / "config.txt"), OWNER)
     if features is None:
         features = [name for line in present if line.startswith(FEATURES) for name in line.split()[2:]]
     others = with_block("\n".join(config_lines(boot)), OWNER, ()).split("\n")
     lines: list[str] = []
     for name, model in catalog.models().items():
-        own = [line for feature, each in model.features.items() if feature in features for line in each]
+        model_lines = [
+            line for feature, each in model.features.items() if feature in features for line in each
+        ]
         settings = settings_of(others, {name})
         if model.kernel and "kernel" not in settings and os_file(boot, settings, model.kernel).is_file():
-            own.append(f"kernel={model.kernel}")
-        if own:
-            lines += [f"[{name}]", *dict.fromkeys(own)]
+            model_lines.append(f"kernel={model.kernel}")
+        if model_lines:
+            lines += [f"[{name}]", *dict.fromkeys(model_lines)]
     if lines and lines[0] != "[all]":
-        lines.insert(0, "[all]")  # Ends a filter of another type above the block.
+        lines.insert(0, "[all]")  # End any filter of another type above the block.
     header = [" ".join([FEATURES, *sorted(features)])] if features else []
     return [*header, *lines, "[all]"] if lines else []
 
 
 def plan_boot_files(boot: Path, features: Collection[str] | None, *, words: Sequence[str] = ()) -> list[Step]:
-    """Return the steps for config.txt and each command line, which gets `words` besides; raises ProvisionError."""
+    """Return the steps that update config.txt and each kernel command line file.
+
+    Args:
+        boot: The mount point of the boot partition.
+        features: The hardware features to enable, or None to keep the current ones.
+        words: Additional kernel arguments.
+
+    Raises:
+        ProvisionError: A boot file is missing or malformed.
+    """
     block = config_block(boot, features)
-    wanted = (*needed_words(), *words)
+    arguments = (*needed_words(), *words)
     steps = plan_edit(boot / "config.txt", lambda text: with_block(text, OWNER, block))
     for file in checked_cmdline_files(boot):
-        steps += plan_edit(file, lambda text: with_words(text, wanted))
+        steps += plan_edit(file, lambda text: with_words(text, arguments))
     return steps
 
 
 def plan_undo(boot: Path) -> list[Step]:
-    """
-    Return the steps that restore the files byte for byte, but keep what others have changed since.
+    """Return the steps that restore the boot files, while keeping later changes by other programs.
 
-    The first boot gives the root partition another PARTUUID: the old command line would boot no more.
+    For example, the first boot changes the root partition's PARTUUID, so the original kernel command line
+    would no longer boot.
     """
     steps: list[Step] = []
     for step in undo_log(boot).plan_undo():
@@ -112,17 +134,22 @@ def plan_undo(boot: Path) -> list[Step]:
 
 
 def restored_cmdline(current: str, original: str) -> str:
-    """Return `original` if only our parameters differ; else `current`, with our parameters as they were."""
+    """Return the `current` kernel command line with edgekube's parameters reset to `original`.
+
+    If no other parameter has changed, the result is exactly `original`.
+    """
     keys = {word.partition("=")[0] for word in (*needed_words(), *CONTRADICTS.values(), COUNTRY)}
-    now = words_of(current)
-    then = words_of(original)
-    if FIRST_BOOT_WORDS[0] in now:
-        now = [word for word in now if word not in FIRST_BOOT_WORDS]
-    others, others_then = ([w for w in each if w.partition("=")[0] not in keys] for each in (now, then))
-    if others == others_then:
+    current_words = words_of(current)
+    original_words = words_of(original)
+    if FIRST_BOOT_WORDS[0] in current_words:
+        current_words = [word for word in current_words if word not in FIRST_BOOT_WORDS]
+    others, original_others = (
+        [w for w in each if w.partition("=")[0] not in keys] for each in (current_words, original_words)
+    )
+    if others == original_others:
         return original
-    ours = [word for word in then if word not in others_then]
-    # A board that has booted may depend on its radio by now.
+    restored = [word for word in original_words if word not in original_others]
+    # Keep the Wi-Fi country, because a board that has booted may now depend on Wi-Fi.
     if country := value_of(current, COUNTRY):
-        ours = [*(word for word in ours if not word.startswith(COUNTRY)), f"{COUNTRY}={country}"]
-    return with_words(replace_words(current, others), ours)
+        restored = [*(word for word in restored if not word.startswith(COUNTRY)), f"{COUNTRY}={country}"]
+    return with_words(replace_words(current, others), restored)

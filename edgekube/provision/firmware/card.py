@@ -1,4 +1,7 @@
-"""The plan for a card in a laptop. Only its FAT partition is written, so that macOS and Windows can do it."""
+"""Plan the preparation of an SD card that is inserted in a workstation.
+
+Only the FAT boot partition is written, so this also works on macOS and Windows.
+"""
 
 import re
 import shlex
@@ -7,10 +10,10 @@ from pathlib import Path
 
 from edgekube.provision.bundle import CHECKSUMS
 from edgekube.provision.firmware import boot_files, catalog, cloud_init
+from edgekube.provision.firmware.boot_config_edits import ENCODING, value_of
 from edgekube.provision.firmware.boot_files import FIRST_BOOT_WORDS, text_of
 from edgekube.provision.firmware.copying import plan_folder
 from edgekube.provision.firmware.preparation import Preparation, logged, remove_empty
-from edgekube.provision.firmware.text import ENCODING, value_of
 from edgekube.provision.firmware.wifi import Wifi
 from edgekube.provision.steps import ProvisionError, Step, UndoLog, plan_file
 
@@ -21,7 +24,10 @@ IMAGER_HOOK = 'sh "$(dirname "$0")/edgekube/first-boot.sh"\n'
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CardSettings:
-    """What a board is to become at its first boot; the fields are the options of `edgekube board prepare`."""
+    """The configuration that a board applies at its first boot.
+
+    The fields correspond to the options of `edgekube board prepare`.
+    """
 
     name: str = ""
     role: str = ""
@@ -38,29 +44,38 @@ class CardSettings:
 
 
 def name_on(boot: Path) -> str:
-    """Return the name that a card was prepared with; "" if none, or if it has booted since."""
+    """Return the name that a card was prepared with, or "" if it has none or has already booted."""
     match = re.search(r"^NAME=([\w.-]+)$", text_of(boot / catalog.OWN_FOLDER / SETTINGS), re.MULTILINE)
     return match[1] if match else ""
 
 
 def plan_card(boot: Path, settings: CardSettings, *, now: int) -> Preparation:
-    """Return the plan; `now` (epoch seconds) is the earliest time the board will believe. Raises ProvisionError."""
+    """Return the plan that prepares a card for its first boot.
+
+    Args:
+        boot: The mount point of the boot partition.
+        now: The current time in Unix seconds. The board uses it as the earliest plausible time.
+
+    Raises:
+        ProvisionError: The card is unsupported or full, or earlier options would be lost.
+    """
     layout = catalog.layout_of(boot)
     if layout.refusal:
         raise ProvisionError(f"{boot} is {layout.name}: {layout.refusal}")
-    own = _own_folder(boot)
-    if lost := _flags_left_out(own, settings):
+    edgekube_dir = _own_folder(boot)
+    if lost := _flags_left_out(edgekube_dir, settings):
         raise ProvisionError(
-            f"{boot} was prepared with {', '.join(lost)}, which it would lose; give that again, or first run --undo"
+            f"{boot} was prepared with {', '.join(lost)}, and these settings would be lost. Pass "
+            "these options again, or run with --undo first"
         )
     hook, words = _plan_hook(boot, settings)
     if settings.wifi:
         words = (f"{boot_files.COUNTRY}={settings.wifi.country}", *words)
-    steps = plan_folder(own / "bundle", _bundle_files(boot, settings)) if settings.bundle else []
+    steps = plan_folder(edgekube_dir / "bundle", _bundle_files(boot, settings)) if settings.bundle else []
     steps += _plan_own_files(boot, settings)
     if steps:
-        steps += plan_file(own / "prepared-at", f"{now}\n".encode())
-    # What starts the script comes last: a card that is pulled too early boots as it did before.
+        steps += plan_file(edgekube_dir / "prepared-at", f"{now}\n".encode())
+    # Enable the first-boot script last, so that a card that is removed too early boots as before.
     firmware = boot_files.plan_boot_files(boot, settings.features, words=words)
     return Preparation(
         logged([*steps, *hook], _undo_log(boot)) + logged(firmware, boot_files.undo_log(boot)),
@@ -69,33 +84,43 @@ def plan_card(boot: Path, settings: CardSettings, *, now: int) -> Preparation:
 
 
 def plan_card_undo(boot: Path) -> Preparation:
-    """Return the plan that takes all of ours off a card; raises ProvisionError."""
+    """Return the plan that removes all of edgekube's changes from a card.
+
+    Raises:
+        ProvisionError: `boot` is not a valid boot partition, or an undo log is damaged.
+    """
     catalog.layout_of(boot)
-    own = _own_folder(boot)
-    steps = [*boot_files.plan_undo(boot), *_undo_log(boot).plan_undo(), *plan_folder(own / "bundle", {})]
-    return Preparation([*steps, remove_empty([own])] if steps else [])
+    edgekube_dir = _own_folder(boot)
+    steps = [
+        *boot_files.plan_undo(boot),
+        *_undo_log(boot).plan_undo(),
+        *plan_folder(edgekube_dir / "bundle", {}),
+    ]
+    return Preparation([*steps, remove_empty([edgekube_dir])] if steps else [])
 
 
 def _own_folder(boot: Path) -> Path:
-    own = boot / catalog.OWN_FOLDER
-    if own.is_symlink() or any(each.is_symlink() for each in (*boot.iterdir(), *own.glob("*"))):
-        raise ProvisionError(f"{boot} holds symbolic links, which no boot partition can")
-    return own
+    edgekube_dir = boot / catalog.OWN_FOLDER
+    if edgekube_dir.is_symlink() or any(
+        each.is_symlink() for each in (*boot.iterdir(), *edgekube_dir.glob("*"))
+    ):
+        raise ProvisionError(f"{boot} contains symbolic links, so it cannot be a boot partition")
+    return edgekube_dir
 
 
-def _flags_left_out(own: Path, settings: CardSettings) -> list[str]:
-    """Return the flags that a card which has not booted was prepared with, and that `settings` lack."""
-    had = dict(re.findall(r"^(\w+)=(?!''$)(.+)$", text_of(own / SETTINGS), re.MULTILINE))
+def _flags_left_out(edgekube_dir: Path, settings: CardSettings) -> list[str]:
+    """Return the flags of an earlier, not yet booted preparation that `settings` omits."""
+    previous = dict(re.findall(r"^(\w+)=(?!''$)(.+)$", text_of(edgekube_dir / SETTINGS), re.MULTILINE))
     lost = {
-        "--role": had.get("ROLE", "agent") != "agent" and settings.role in {"", "agent"},
-        "--server": "SERVER" in had and not settings.server,
-        "--token-file": (own / "token").exists() and not settings.token,
-        "--insecure-join": "INSECURE_JOIN" in had and not settings.role,
-        "--ssh-key": "SSH_KEYS" in had and not settings.ssh_keys,
-        "--wifi": "WIFI_COUNTRY" in had and not settings.wifi,
-        "--skip": "SKIP" in had and not settings.skip,
+        "--role": previous.get("ROLE", "agent") != "agent" and settings.role in {"", "agent"},
+        "--server": "SERVER" in previous and not settings.server,
+        "--token-file": (edgekube_dir / "token").exists() and not settings.token,
+        "--insecure-join": "INSECURE_JOIN" in previous and not settings.role,
+        "--ssh-key": "SSH_KEYS" in previous and not settings.ssh_keys,
+        "--wifi": "WIFI_COUNTRY" in previous and not settings.wifi,
+        "--skip": "SKIP" in previous and not settings.skip,
     }
-    return [flag for flag, holds in lost.items() if holds]
+    return [flag for flag, applies in lost.items() if applies]
 
 
 def _undo_log(boot: Path) -> UndoLog:
@@ -107,7 +132,7 @@ def _has_cloud_init(boot: Path) -> bool:
 
 
 def _plan_hook(boot: Path, settings: CardSettings) -> tuple[list[Step], tuple[str, ...]]:
-    """Return the steps, or else the words for the kernel command line, that start first-boot.sh."""
+    """Return the steps and the kernel arguments that make the first boot run first-boot.sh."""
     if _has_cloud_init(boot):
         network = cloud_init.plan_network_config(boot, settings.wifi) if settings.wifi else []
         return [*network, *cloud_init.plan_user_data(boot, settings.name)], ()
@@ -118,14 +143,15 @@ def _plan_hook(boot: Path, settings: CardSettings) -> tuple[list[Step], tuple[st
     first, _, rest = text_of(boot / IMAGER_SCRIPT).replace(IMAGER_HOOK, "").partition("\n")
     if not command.endswith(f"/{IMAGER_SCRIPT}") or not first.endswith("sh"):
         raise ProvisionError(
-            f"{file} runs {command} at the first boot; boot the card once, or remove systemd.run="
+            f"{file} already runs {command} at the first boot. Boot a board from this SD card "
+            "once, or remove systemd.run= from that file"
         )
     script = f"{first}\n{IMAGER_HOOK}{rest}".encode(ENCODING)
     return plan_file(boot / IMAGER_SCRIPT, script, mode=0o755, secret=True), ()
 
 
 def _plan_own_files(boot: Path, settings: CardSettings) -> list[Step]:
-    own = boot / catalog.OWN_FOLDER
+    edgekube_dir = boot / catalog.OWN_FOLDER
     wifi = None if _has_cloud_init(boot) else settings.wifi
     secrets = {
         "token": settings.token and f"{settings.token}\n",
@@ -145,41 +171,49 @@ def _plan_own_files(boot: Path, settings: CardSettings) -> list[Step]:
         ),
     }
     steps = plan_file(
-        own / "first-boot.sh", (catalog.data_folder() / "first-boot.sh").read_bytes(), mode=0o755
+        edgekube_dir / "first-boot.sh", (catalog.data_folder() / "first-boot.sh").read_bytes(), mode=0o755
     )
     for name, text in secrets.items():
-        steps += plan_file(own / name, text.encode() or None, mode=0o600, secret=True)
+        steps += plan_file(edgekube_dir / name, text.encode() or None, mode=0o600, secret=True)
     lines = (f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
-    return steps + plan_file(own / SETTINGS, "".join(lines).encode())
+    return steps + plan_file(edgekube_dir / SETTINGS, "".join(lines).encode())
 
 
 def _bundle_files(boot: Path, settings: CardSettings) -> dict[str, Path | bytes]:
-    """Return the bundle without other architectures: all of them do not fit on a boot partition."""
+    """Return the bundle's files for the card's architecture. The full bundle would not fit."""
     assert settings.bundle is not None
     is_32_bit = any(boot.glob("kernel7*.img")) or any(boot.glob("vmlinuz-*-armmp*"))
     architecture = settings.architecture or ("armhf" if is_32_bit else "arm64")
-    kept = {}
+    checksum_lines = {}
     for line in (settings.bundle / CHECKSUMS).read_text().splitlines(keepends=True):
         name = line.rstrip().partition("  ")[2]
         match = re.fullmatch(r"edgekube_.*_(\w+)\.deb|debs/\w+-(\w+)/.*", name)
         if not match or architecture in match.groups():
-            kept[name] = line
-    if not any(name.startswith("edgekube_") for name in kept):
+            checksum_lines[name] = line
+    if not any(name.startswith("edgekube_") for name in checksum_lines):
         raise ProvisionError(
-            f"--bundle {settings.bundle} has no package for {architecture}; add one, or name the card's --arch"
+            f"--bundle {settings.bundle} has no package for {architecture}; add one, or specify "
+            "the card's --arch"
         )
-    return {**{name: settings.bundle / name for name in kept}, CHECKSUMS: "".join(kept.values()).encode()}
+    return {
+        **{name: settings.bundle / name for name in checksum_lines},
+        CHECKSUMS: "".join(checksum_lines.values()).encode(),
+    }
 
 
 def _notes(boot: Path, layout: catalog.Layout, *, settings: CardSettings) -> list[str]:
     has_bundle = settings.bundle is not None or (boot / catalog.OWN_FOLDER / "bundle").is_dir()
     notes = {
         f"{boot} is {layout.name}": True,
-        "no --bundle: the first boot can set up edgekube only if the image already contains it": not has_bundle,
-        "bundles hold Debian's packages only: this system needs its own apt sources for podman": has_bundle
-        and not layout.bundled,
-        "no --token-file: the board will not join a cluster until you run `sudo edgekube install` on it": not settings.role,
-        "--insecure-join: the board will trust whichever server approves it; see edgekube board list": settings.insecure_join
-        and not settings.token,
+        "no --bundle: the first boot can set up edgekube "
+        "only if the image already contains it": not has_bundle,
+        (
+            "offline bundles contain only Debian packages, so this operating system must install "
+            "podman from its own apt sources"
+        ): has_bundle and not layout.bundled,
+        "no --token-file: the board will not join a cluster "
+        "until you run `sudo edgekube install` on it": not settings.role,
+        "--insecure-join: the board will trust whichever server approves it; "
+        "see edgekube board list": settings.insecure_join and not settings.token,
     }
-    return [note for note, holds in notes.items() if holds]
+    return [note for note, applies in notes.items() if applies]

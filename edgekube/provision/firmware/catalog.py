@@ -1,4 +1,7 @@
-"""The data of firmware_config/: models, layouts of boot partitions, and files for the root file system."""
+"""Load the data in firmware_config/.
+
+It describes board models, boot partition layouts and files for the root file system.
+"""
 
 import re
 from collections.abc import Mapping
@@ -10,11 +13,14 @@ from edgekube.board.boot_folder import is_boot_folder
 from edgekube.provision.steps import ProvisionError
 
 OWN_FOLDER = "edgekube"
-"""On the boot partition."""
+"""The name of edgekube's directory on the boot partition."""
 
 
 class Model(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What the boards behind one filter of config.txt need; firmware_config/README.md explains the fields."""
+    """The boot settings for the boards that match one config.txt filter.
+
+    firmware_config/README.md explains the fields.
+    """
 
     names: tuple[str, ...] = ()
     cmdline: tuple[str, ...] = ()
@@ -24,16 +30,16 @@ class Model(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An operating system, as its boot partition shows it."""
+    """An operating system, and how to recognize it by its boot partition."""
 
     name: str
     files: tuple[str, ...] = ()
     text: str = ""
     refusal: str = ""
     generated: bool = False
-    """Each kernel update writes config.txt and cmdline.txt anew, from /etc/default."""
+    """Whether each kernel update regenerates config.txt and cmdline.txt from /etc/default."""
     bundled: bool = True
-    """A bundle can hold the system's podman."""
+    """Whether a bundle can provide Podman for this system."""
 
 
 class _Loader(msgspec.Struct, frozen=True):
@@ -48,25 +54,28 @@ class _Layouts(msgspec.Struct, frozen=True):
 
 
 def data_folder() -> Path:
-    """Return firmware_config/, of the wheel or of the checkout."""
+    """Return the path of firmware_config/, either in the installed wheel or in the checkout."""
     top = Path(__file__).parents[3]
     shipped = top / "edgekube_firmware_config"
     return shipped if shipped.is_dir() else top / "firmware_config"
 
 
 def models() -> dict[str, Model]:
-    """Return the models by their filter in config.txt, `all` first."""
+    """Return the board models, keyed by their config.txt filter, with `all` first."""
     files = sorted(data_folder().glob("models/*.toml"))
     return {file.stem: msgspec.toml.decode(file.read_bytes(), type=Model) for file in files}
 
 
 def features() -> list[str]:
-    """Return the names of the features that some model has."""
+    """Return the sorted names of all hardware features that at least one model supports."""
     return sorted({name for model in models().values() for name in model.features})
 
 
 def file_tree(name: str, values: Mapping[str, object]) -> dict[Path, bytes]:
-    """Return the files of a folder by their relative paths, with `values` in the places of `@NAME@`."""
+    """Return the files of a template directory, with each `@NAME@` replaced from `values`.
+
+    The result is keyed by relative path.
+    """
     top = data_folder() / name
     texts = {file.relative_to(top): file.read_text() for file in sorted(top.rglob("*")) if file.is_file()}
     return {
@@ -76,16 +85,22 @@ def file_tree(name: str, values: Mapping[str, object]) -> dict[Path, bytes]:
 
 
 def layout_of(boot: Path) -> Layout:
-    """Return the system that a boot partition belongs to; raises ProvisionError if it is not a Pi's."""
+    """Identify the operating system on a boot partition.
+
+    Raises:
+        ProvisionError: `boot` is not the boot partition of a Raspberry Pi.
+    """
     if not boot.is_dir():
         raise ProvisionError(
-            f"{boot} is no folder; put the card in, and name where its boot partition is mounted"
+            f"{boot} is not a directory; insert the card, and specify where its boot partition is mounted"
         )
     if not is_boot_folder(boot):
         inner = [each for each in (boot / "firmware", boot / "boot/firmware") if is_boot_folder(each)]
         if inner:
-            raise ProvisionError(f"the firmware reads nothing in {boot}; name {inner[0]}")
-        advice = "name the card's small FAT partition, which holds config.txt"
+            raise ProvisionError(
+                f"{boot} is not the directory that the firmware boots from; specify {inner[0]}"
+            )
+        advice = "specify the card's small FAT partition, which contains config.txt"
         if loader := describe_loader(boot):
             advice = (
                 f"{loader}. Install the package on the running machine, then: sudo edgekube board prepare"
@@ -100,7 +115,7 @@ def layout_of(boot: Path) -> Layout:
 
 
 def describe_loader(folder: Path) -> str:
-    """Return which other boot loader has its files in a folder or its boot/; "" if none."""
+    """Describe the third-party boot loader in `folder` or its boot/, or return "" if there is none."""
     for loader in _layouts().loader:
         if any(any(folder.glob(below + name)) for name in loader.files for below in ("", "boot/")):
             return f"the boot loader is {loader.name}, whose kernel command line is {loader.cmdline}"

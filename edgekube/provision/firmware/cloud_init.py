@@ -1,4 +1,7 @@
-"""cloud-init's NoCloud files on a boot partition: ours is merged into what the image or the Imager put there."""
+"""Edit cloud-init's NoCloud files on a boot partition.
+
+edgekube's settings are merged into the files that the OS image or Raspberry Pi Imager created.
+"""
 
 import copy
 import re
@@ -17,7 +20,7 @@ Part = TypeVar("Part", list[Any], dict[str, Any])
 
 
 class _UserDataChange(FileChange):
-    """Its diff has only our own lines: the Imager's hold passwords and keys."""
+    """A change to user-data whose diff shows only edgekube's lines, because others contain secrets."""
 
     def diff(self) -> str:
         before, after = (_own_part(self.path, each or b"") for each in (self.before, self.after))
@@ -25,38 +28,49 @@ class _UserDataChange(FileChange):
 
 
 def plan_user_data(boot: Path, name: str) -> list[Step]:
-    """Return the step that has cloud-init name the board and start first-boot.sh; raises ProvisionError."""
+    """Return the step that makes cloud-init set the hostname and run first-boot.sh.
+
+    Raises:
+        ProvisionError: The existing user-data file cannot be extended.
+    """
     path = boot / "user-data"
     before = content_of(path)
-    present = _tree(path, before or b"")
-    if before and not before.lstrip().startswith(HEADER.encode()) and (present or re.match(rb"#\S", before)):
-        raise ProvisionError(f"{path} does not begin with {HEADER}: nothing can be added to it; move it away")
-    wanted = copy.deepcopy(present) | ({"hostname": name} if name else {})
-    # runcmd is not run again after a power cut; bootcmd is, but may come before the partition is mounted.
+    current = _tree(path, before or b"")
+    if before and not before.lstrip().startswith(HEADER.encode()) and (current or re.match(rb"#\S", before)):
+        raise ProvisionError(f"{path} does not begin with {HEADER}, so it cannot be extended; move it away")
+    desired = copy.deepcopy(current) | ({"hostname": name} if name else {})
+    # Use both keys. runcmd is not repeated after a power cut, and bootcmd may run before the partition is
+    # mounted.
     for key in ("bootcmd", "runcmd"):
-        commands = _part(path, wanted, key=key, default=[])
+        commands = _part(path, desired, key=key, default=[])
         if COMMAND not in commands:
             commands.insert(0, COMMAND)
-    after = f"{HEADER}\n{yaml.dump(wanted)}".encode()
-    return [] if wanted == present else [_UserDataChange(path, before, after, secret=True)]
+    after = f"{HEADER}\n{yaml.dump(desired)}".encode()
+    return [] if desired == current else [_UserDataChange(path, before, after, secret=True)]
 
 
 def plan_network_config(boot: Path, wifi: Wifi) -> list[Step]:
-    """Return the step that adds a Wi-Fi network; raises ProvisionError."""
+    """Return the step that adds a Wi-Fi network to cloud-init's network-config.
+
+    Raises:
+        ProvisionError: The existing file is invalid or is not in version 2 format.
+    """
     path = boot / "network-config"
     before = content_of(path)
-    present = _tree(path, before or b"")
-    # Any configuration replaces the default, which is DHCP on the cable.
-    cable = {"network": {"version": 2, "ethernets": {"eth0": {"dhcp4": True, "optional": True}}}}
-    wanted: dict[str, Any] = copy.deepcopy(present) or cable
-    network = wanted.get("network", wanted)
+    current = _tree(path, before or b"")
+    # Any configuration replaces the default, so add DHCP on Ethernet explicitly.
+    ethernet = {"network": {"version": 2, "ethernets": {"eth0": {"dhcp4": True, "optional": True}}}}
+    desired: dict[str, Any] = copy.deepcopy(current) or ethernet
+    network = desired.get("network", desired)
     if not isinstance(network, dict) or network.get("version") != 2:
-        raise ProvisionError(f"{path}: --wifi can be added to version 2 only; move the file away")
+        raise ProvisionError(
+            f"{path}: --wifi requires version 2 of the network configuration format; move the file away"
+        )
     radios = _part(path, network, key="wifis", default={})
     radio = _part(path, radios, key="wlan0", default={"dhcp4": True, "optional": True})
     radio["regulatory-domain"] = wifi.country
     _part(path, radio, key="access-points", default={}).update(wifi.access_point())
-    return [] if wanted == present else [FileChange(path, before, yaml.dump(wanted).encode(), secret=True)]
+    return [] if desired == current else [FileChange(path, before, yaml.dump(desired).encode(), secret=True)]
 
 
 def _tree(path: Path, content: bytes) -> dict[str, Any]:
@@ -65,11 +79,12 @@ def _tree(path: Path, content: bytes) -> dict[str, Any]:
     except yaml.YamlError as error:
         raise ProvisionError(f"{path}: {error}") from error
     if not isinstance(tree, dict):
-        raise ProvisionError(f"{path} is no YAML mapping: nothing can be added to it; move it away")
+        raise ProvisionError(f"{path} is not a YAML mapping, so it cannot be extended; move it away")
     return tree
 
 
 def _part(path: Path, tree: dict[str, Any], *, key: str, default: Part) -> Part:
+    """Return the list or mapping under `key`, and create it from `default` if it is missing."""
     part = tree[key] = tree.get(key) or default
     if not isinstance(part, type(default)):
         raise ProvisionError(f"{path}: {key} must be a {'list' if isinstance(default, list) else 'mapping'}")
@@ -77,7 +92,8 @@ def _part(path: Path, tree: dict[str, Any], *, key: str, default: Part) -> Part:
 
 
 def _own_part(path: Path, content: bytes) -> bytes:
+    """Return only the part of a user-data file that edgekube manages."""
     tree = _tree(path, content)
-    own = {key: [COMMAND] for key in ("bootcmd", "runcmd") if COMMAND in (tree.get(key) or ())}
-    own |= {"hostname": tree["hostname"]} if "hostname" in tree else {}
-    return yaml.dump(own).encode() if own else b""
+    managed = {key: [COMMAND] for key in ("bootcmd", "runcmd") if COMMAND in (tree.get(key) or ())}
+    managed |= {"hostname": tree["hostname"]} if "hostname" in tree else {}
+    return yaml.dump(managed).encode() if managed else b""

@@ -1,4 +1,4 @@
-"""Large files onto a boot partition: a bundle, or a kernel with what belongs to it."""
+"""Copy large sets of files to a boot partition, such as a bundle or a kernel with its related files."""
 
 import filecmp
 import os
@@ -11,16 +11,20 @@ from edgekube.provision.steps import Action, ProvisionError, Step
 
 MIB = 1 << 20
 CLUSTER_BYTES = 8192
-"""What a file may take on FAT beyond its size."""
+"""The space that a file can take on FAT in addition to its size."""
 
 
 def files_below(folder: Path) -> dict[str, Path]:
-    """Return the files by their relative names, without the hidden ones that macOS adds."""
+    """Return the files below `folder` by relative name, without the hidden files that macOS adds."""
     return {each.relative_to(folder).as_posix(): each for each in folder.rglob("[!.]*") if each.is_file()}
 
 
 def plan_folder(folder: Path, files: Mapping[str, Path | bytes]) -> list[Step]:
-    """Return the step after which `folder` holds just these files, synced; raises ProvisionError without room."""
+    """Return the step that makes `folder` contain exactly `files`, synced to disk.
+
+    Raises:
+        ProvisionError: The partition does not have enough free space.
+    """
     if not files:
         return [Action(f"remove {folder}", lambda: shutil.rmtree(folder))] if folder.exists() else []
     present = files_below(folder)
@@ -40,7 +44,7 @@ def plan_folder(folder: Path, files: Mapping[str, Path | bytes]) -> list[Step]:
 
 
 def _is_same(file: Path, source: Path | bytes) -> bool:
-    filecmp.clear_cache()  # The next card has the same paths.
+    filecmp.clear_cache()  # Another card may be mounted at the same path.
     return (
         file.read_bytes() == source if isinstance(source, bytes) else filecmp.cmp(file, source, shallow=False)
     )

@@ -1,4 +1,4 @@
-"""What `edgekube board prepare` is going to do: steps, and notes for the person."""
+"""The plan of `edgekube board prepare`, which consists of steps and notes for the user."""
 
 import contextlib
 from collections.abc import Iterable, Sequence
@@ -10,7 +10,7 @@ from edgekube.provision.steps import Action, Step, UndoLog
 
 @dataclass(frozen=True, slots=True)
 class Preparation:
-    """The plan for a card or a running board."""
+    """The plan for preparing an SD card or a running board."""
 
     steps: Sequence[Step]
     notes: Sequence[str] = ()
@@ -19,14 +19,14 @@ class Preparation:
 
 @dataclass(frozen=True, slots=True)
 class LoggedStep:
-    """A step that goes through an undo log, in a plan that has several logs."""
+    """A step together with its undo log, for plans that use several logs."""
 
     step: Step
     log: UndoLog
 
     @property
     def summary(self) -> str:
-        """What it does, in one line."""
+        """A one-line description of the change."""
         return self.step.summary
 
     def diff(self) -> str:
@@ -34,17 +34,17 @@ class LoggedStep:
         return self.step.diff()
 
     def apply(self) -> None:
-        """Record the original, then make the change."""
+        """Save the original content in the undo log, then make the change."""
         self.log.apply([self.step])
 
 
 def logged(steps: Iterable[Step], log: UndoLog) -> list[Step]:
-    """Return the steps, each recorded in `log` when it is applied."""
+    """Wrap the steps so that each is recorded in `log` when it is applied."""
     return [LoggedStep(step, log) for step in steps]
 
 
 def remove_empty(folders: Iterable[Path]) -> Step:
-    """Return the step that removes those of the folders that are empty by then."""
+    """Return a step that removes the given directories if they are empty when it runs."""
     deepest_first = sorted(set(folders), reverse=True)
 
     def remove() -> None:

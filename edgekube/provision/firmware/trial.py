@@ -1,9 +1,12 @@
-"""
-A/B updates by the firmware's tryboot: a system is booted once from a slot, and becomes the default only if it is healthy.
+"""Plan A/B operating system updates with the Raspberry Pi firmware's tryboot feature.
 
-A slot is a folder of the boot partition, chosen by `os_prefix`. The firmware reads tryboot.txt instead of config.txt
-for one boot after `reboot "0 tryboot"`; any reset or power cut after that leads back to config.txt. A trial is pending
-as long as tryboot.txt exists. Source: Raspberry Pi documentation, "Fail-safe OS updates (tryboot)".
+A new system is booted once as a trial, and becomes the default only if it is healthy. Each system is in a
+slot, which is a directory on the boot partition that `os_prefix` selects.
+
+After `reboot "0 tryboot"`, the firmware reads tryboot.txt instead of config.txt for one boot. Any later reset
+or power cut returns to config.txt. A trial is pending as long as tryboot.txt exists.
+
+Source: Raspberry Pi documentation, "Fail-safe OS updates (tryboot)".
 """
 
 import enum
@@ -15,9 +18,9 @@ import msgspec
 
 from edgekube.board.boot_folder import MODEL_FILTERS, config_lines, settings_of
 from edgekube.provision.firmware import boot_files, catalog
+from edgekube.provision.firmware.boot_config_edits import ENCODING, block_of, value_of, with_block, with_words
 from edgekube.provision.firmware.boot_files import plan_edit, text_of
 from edgekube.provision.firmware.copying import plan_folder
-from edgekube.provision.firmware.text import ENCODING, block_of, value_of, with_block, with_words
 from edgekube.provision.steps import FileChange, ProvisionError, Step, content_of, plan_file
 
 OWNER = "edgekube board try"
@@ -26,13 +29,16 @@ TRYBOOT = "tryboot.txt"
 PARAMETER = "edgekube.trial"
 OS_FILES = ("kernel*.img", "vmlinuz*", "initramfs*", "initrd*", "*.dtb", "overlays/*", "cmdline.txt")
 ATTEMPTS = 2
-"""From the old system a power cut looks like a kernel that does not boot: so there is a second attempt, and no third."""
+"""The maximum number of times that a trial is booted.
+
+The old system cannot distinguish a power cut from a kernel that fails to boot, so there is one retry.
+"""
 KERNEL_WATCHDOG_SECONDS = 180
-"""From the firmware until systemd feeds the watchdog."""
+"""The watchdog timeout from the firmware's handover until systemd starts to ping the watchdog."""
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
-    """The last trial, in edgekube/trial.json on the boot partition."""
+    """The state of the most recent trial, stored in edgekube/trial.json on the boot partition."""
 
     slot: Literal["slot-a", "slot-b"]
     state: Literal["pending", "good", "bad"] = "pending"
@@ -43,7 +49,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Decision(enum.Enum):
-    """What a boot does about a pending trial."""
+    """The action to take at boot while a trial is pending."""
 
     ATTEMPT = enum.auto()
     CHECK_HEALTH = enum.auto()
@@ -52,9 +58,14 @@ class Decision(enum.Enum):
 
 
 def decide(trial: Trial, *, default_slot: str, cmdline: str) -> Decision:
-    """Return what to do, given the slot that config.txt names and the running kernel's command line."""
+    """Decide how to continue a pending trial during this boot.
+
+    Args:
+        default_slot: The slot that config.txt selects.
+        cmdline: The command line of the running kernel.
+    """
     if default_slot == trial.slot:
-        return Decision.COMMIT  # A power cut came in the middle of it.
+        return Decision.COMMIT  # A power cut interrupted the commit.
     if trial.state != "pending":
         return Decision.REJECT
     if value_of(cmdline, PARAMETER) == trial.slot:
@@ -63,7 +74,7 @@ def decide(trial: Trial, *, default_slot: str, cmdline: str) -> Decision:
 
 
 def load(boot: Path) -> Trial | None:
-    """Return the last trial; None if there was none, or its file is damaged."""
+    """Return the most recent trial, or None if there is none or its file is damaged."""
     try:
         return msgspec.json.decode(content_of(_state_file(boot)) or b"", type=Trial)
     except msgspec.DecodeError:
@@ -71,27 +82,32 @@ def load(boot: Path) -> Trial | None:
 
 
 def is_pending(boot: Path) -> bool:
-    """Whether a trial of ours has not ended yet."""
+    """Return whether a trial that edgekube started is still in progress."""
     return f"# BEGIN {OWNER}" in text_of(boot / TRYBOOT)
 
 
 def default_slot(boot: Path) -> str:
-    """Return the slot of ordinary boots; "" for the top of the partition."""
+    """Return the slot that normal boots use, or "" if they use the partition's top directory."""
     block = block_of(text_of(boot / "config.txt"), OWNER)
     return next((slot for slot in SLOTS if f"os_prefix={slot}/" in block), "")
 
 
 def new_cmdline(boot: Path, source: Path) -> str:
-    """Return the command line of the system in `source`: its own, or else that of the default system."""
+    """Return the kernel command line for the system in `source`, falling back to the default system's."""
     text = text_of(source / "cmdline.txt") or text_of(boot / default_slot(boot) / "cmdline.txt")
     return with_words(text, boot_files.needed_words())
 
 
 def plan_stage(boot: Path, source: Path, *, trial: Trial, watchdog: bool) -> list[Step]:
-    """
-    Return the steps that fill the trial's slot from `source`, and from the default system with what that lacks.
+    """Return the steps that copy a new system into the trial's slot and write tryboot.txt.
 
-    `watchdog`: systemd feeds one, so the firmware may start it. Raises ProvisionError.
+    Args:
+        boot: The mount point of the boot partition.
+        source: The directory with the new system. Missing files are taken from the default system.
+        watchdog: Whether systemd pings a watchdog, so that the firmware may arm it.
+
+    Raises:
+        ProvisionError: The boot layout or the source is unsuitable, or there is not enough space.
     """
     _check_layout(boot)
     current = _os_files(boot, boot / default_slot(boot))
@@ -100,9 +116,12 @@ def plan_stage(boot: Path, source: Path, *, trial: Trial, watchdog: bool) -> lis
         names = ", ".join(sorted(name for name in current if ".dtb" not in name and "/" not in name))
         raise ProvisionError(f"{source} has none of the files that this board boots from: {names}")
     if source.resolve().is_relative_to((boot / trial.slot).resolve()):
-        raise ProvisionError(f"{source} is the slot that is to be written; copy it elsewhere first")
+        raise ProvisionError(
+            f"{source} is in the boot slot that this update overwrites. Copy the files to another "
+            "directory first"
+        )
     cmdline = new_cmdline(boot, source)
-    # Raspberry Pi OS stops the watchdog in its initramfs unless told otherwise.
+    # By default, the initramfs of Raspberry Pi OS disarms the watchdog.
     words = (
         f"{PARAMETER}={trial.slot}",
         "systemd.wants=edgekube-trial-deadline.service",
@@ -124,12 +143,12 @@ def plan_stage(boot: Path, source: Path, *, trial: Trial, watchdog: bool) -> lis
 
 
 def plan_state(boot: Path, trial: Trial) -> list[Step]:
-    """Return the step that records a trial."""
+    """Return the step that saves the state of a trial."""
     return plan_file(_state_file(boot), msgspec.json.format(msgspec.json.encode(trial)) + b"\n")
 
 
 def plan_commit(boot: Path, trial: Trial) -> list[Step]:
-    """Return the steps that make the trial's slot the default; the first one decides."""
+    """Return the steps that make the trial's slot the default. The first step is the commit point."""
     return [
         *plan_edit(boot / "config.txt", lambda text: _with_slot(text, trial.slot)),
         *plan_state(boot, msgspec.structs.replace(trial, state="good")),
@@ -138,13 +157,17 @@ def plan_commit(boot: Path, trial: Trial) -> list[Step]:
 
 
 def plan_reject(boot: Path, trial: Trial, *, reason: str) -> list[Step]:
-    """Return the steps after which the trial's system is not booted again."""
+    """Return the steps that mark a trial as failed, so that its system is not booted again.
+
+    Args:
+        reason: The reason to record, unless the trial already has one.
+    """
     rejected = msgspec.structs.replace(trial, state="bad", reason=trial.reason or reason)
     return [*plan_state(boot, rejected), *plan_file(boot / TRYBOOT, None)]
 
 
 def plan_undo(boot: Path) -> list[Step]:
-    """Return the steps after which the board boots from the top of the partition, and the slots are gone."""
+    """Return the steps that remove both slots and boot from the partition's top directory again."""
     steps = plan_file(boot / TRYBOOT, None) if is_pending(boot) else []
     steps += plan_edit(boot / "config.txt", lambda text: with_block(text, OWNER, ()))
     for slot in SLOTS:
@@ -156,21 +179,22 @@ def plan_undo(boot: Path) -> list[Step]:
 def _check_layout(boot: Path) -> None:
     others = with_block("\n".join(config_lines(boot)), OWNER, ()).split("\n")
     refusals = {
-        "this system has A/B updates of its own (autoboot.txt or os_prefix=); use those, on Ubuntu piboot-try": (
-            boot / "autoboot.txt"
-        ).exists()
-        or any(line.startswith("os_prefix=") for line in others),
-        f"{boot / TRYBOOT} is another program's; remove it": (boot / TRYBOOT).exists()
+        (
+            "this system has its own A/B updates (autoboot.txt or os_prefix=). Use that mechanism, "
+            "such as piboot-try on Ubuntu"
+        ): (boot / "autoboot.txt").exists() or any(line.startswith("os_prefix=") for line in others),
+        f"{boot / TRYBOOT} belongs to another program; remove it": (boot / TRYBOOT).exists()
         and not is_pending(boot),
-        "config.txt names a command line other than cmdline.txt, which a slot cannot have": any(
+        "config.txt sets cmdline= to a file other than cmdline.txt, which A/B updates do not support": any(
             line.startswith("cmdline=") and line != "cmdline=cmdline.txt" for line in others
         ),
-        "config.txt names a kernel or initramfs by an absolute path, which no slot replaces": any(
-            name.startswith("/") for name in _named_files(boot)
-        ),
+        (
+            "config.txt names a kernel or initramfs by an absolute path, so an A/B update cannot "
+            "replace that file"
+        ): any(name.startswith("/") for name in _named_files(boot)),
     }
-    for refusal, holds in refusals.items():
-        if holds:
+    for refusal, applies in refusals.items():
+        if applies:
             raise ProvisionError(refusal)
 
 

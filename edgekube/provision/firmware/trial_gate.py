@@ -1,4 +1,4 @@
-"""The health gate of a trial boot, and what every boot does while a trial is pending."""
+"""Check the health of a trial boot, and plan what each boot does while a trial is pending."""
 
 import subprocess
 import time
@@ -13,11 +13,11 @@ from edgekube.provision.firmware.trial import Decision, Trial
 from edgekube.provision.steps import RunCommand, Step, plan_file
 
 PASSED = "/run/edgekube-trial-passed"
-"""Tells edgekube-trial-deadline.service to leave the board running."""
+"""A marker file that stops edgekube-trial-deadline.service from rebooting the board."""
 OWN_CHECKS = "/etc/edgekube/health.d/*"
 POLL_SECONDS = 5.0
 CHECK_SECONDS = 30.0
-"""What a check that has begun may take at least."""
+"""The minimum timeout for a check, even if the trial's deadline is closer."""
 REBOOT = RunCommand(("systemctl", "reboot"))
 TRY_REBOOT = RunCommand(("systemctl", "reboot", "--reboot-argument=0 tryboot"))
 RESTARTS = (
@@ -30,12 +30,21 @@ RESTARTS = (
 
 
 def plan_attempt(boot: Path, trial: Trial) -> list[Step]:
-    """Return the steps that boot the trial's system; the count is on the card first, so there is no endless loop."""
+    """Return the steps that reboot into the trial's system.
+
+    The attempt is counted on disk first, which prevents a boot loop.
+    """
     return [*trials.plan_state(boot, msgspec.structs.replace(trial, attempts=trial.attempts + 1)), TRY_REBOOT]
 
 
 def plan_resume(files: SystemFiles, boot: Path, *, health: Callable[[Trial], str]) -> list[Step]:
-    """Return this boot's steps. `health` is asked on the new system only, and returns what is wrong with it."""
+    """Return the steps that continue a pending trial during this boot.
+
+    Args:
+        boot: The mount point of the boot partition.
+        health: Returns a description of the problem, or "" if the system is healthy. It is called only when
+            the new system is running.
+    """
     trial = trials.load(boot)
     is_pending = trials.is_pending(boot)
     if trial is None or not is_pending:
@@ -46,25 +55,32 @@ def plan_resume(files: SystemFiles, boot: Path, *, health: Callable[[Trial], str
     if decision is Decision.ATTEMPT:
         return plan_attempt(boot, trial)
     if decision is Decision.REJECT:
-        return trials.plan_reject(boot, trial, reason=f"it did not come up in {trial.attempts} attempts")
+        return trials.plan_reject(
+            boot, trial, reason=f"the updated system did not come up in {trial.attempts} boot attempts"
+        )
     if decision is Decision.CHECK_HEALTH:
         problem = health(trial)
         if not trials.is_pending(boot):
-            return [REBOOT]  # Cancelled meanwhile.
+            return [REBOOT]  # The trial was canceled during the check.
         if problem:
             return [*trials.plan_reject(boot, trial, reason=problem), REBOOT]
     return [*trials.plan_commit(boot, trial), *plan_file(files.path(PASSED), b"")]
 
 
 def await_health(trial: Trial, checks: Sequence[Sequence[str]], *, restarts: Sequence[str] = RESTARTS) -> str:
-    """
-    Return "" once all `checks` have succeeded for the trial's settle time; after its time-out, what is wrong.
+    """Wait until all checks have passed continuously for the trial's settle time.
 
-    The time begins anew when the output of `restarts` changes: a service that crashes again and again is mostly active.
+    Args:
+        checks: The commands that must succeed.
+        restarts: A command whose output changes when a service restarts. A change resets the settle time,
+            because a crash-looping service is active most of the time.
+
+    Returns:
+        "" on success, or the last problem if the trial's timeout expires.
     """
     deadline = time.monotonic() + trial.timeout_seconds
-    since = 0.0
-    seen = None
+    healthy_since = 0.0
+    last_invocations = None
     problem = ""
     while not problem or time.monotonic() < deadline:
         try:
@@ -73,18 +89,18 @@ def await_health(trial: Trial, checks: Sequence[Sequence[str]], *, restarts: Seq
             invocations = _run(restarts, deadline)
         except subprocess.CalledProcessError as error:
             problem = f"{' '.join(error.cmd)} failed: {' '.join(error.output.split())[:600]}"
-            seen = None
+            last_invocations = None
         except subprocess.TimeoutExpired as error:
-            return problem or f"{' '.join(error.cmd)} did not end"
+            return problem or f"{' '.join(error.cmd)} timed out"
         except OSError as error:
             problem = f"cannot run {error.filename}: {error.strerror}"
-            seen = None
+            last_invocations = None
         else:
             now = time.monotonic()
-            if invocations != seen:
-                since = now
-                seen = invocations
-            if now - since >= trial.settle_seconds:
+            if invocations != last_invocations:
+                healthy_since = now
+                last_invocations = invocations
+            if now - healthy_since >= trial.settle_seconds:
                 return ""
             problem = f"the services did not stay up for {trial.settle_seconds:g} s"
         time.sleep(min(POLL_SECONDS, trial.timeout_seconds / 20))

@@ -1,4 +1,4 @@
-"""A Wi-Fi network, in the formats of netplan, NetworkManager and wpa_supplicant."""
+"""Write a Wi-Fi network's configuration for netplan, NetworkManager and wpa_supplicant."""
 
 import hashlib
 import re
@@ -10,7 +10,7 @@ from edgekube.provision.steps import ProvisionError
 
 @dataclass(frozen=True, slots=True)
 class Wifi:
-    """A network with WPA2's pre-shared `key` (64 hex digits), or an open one without."""
+    """A Wi-Fi network. `key` is the WPA2 pre-shared key (64 hex digits), or "" for an open network."""
 
     ssid: str
     country: str
@@ -18,12 +18,20 @@ class Wifi:
 
     @classmethod
     def of(cls, ssid: str, *, country: str, password: str) -> Self:
-        """Return the network with the key of IEEE 802.11i: the password stays off the card. Raises ProvisionError."""
+        """Validate a network's settings and derive its key (IEEE 802.11i), so the password is not stored.
+
+        Args:
+            country: The two-letter regulatory country code.
+            password: The passphrase, a key of 64 hex digits, or "" for an open network.
+
+        Raises:
+            ProvisionError: The SSID, country or password is invalid.
+        """
         if not 0 < len(ssid.encode()) <= 32:
-            raise ProvisionError("--wifi: the name of a network has 1 to 32 bytes")
+            raise ProvisionError("--wifi: the network name must have 1 to 32 bytes")
         if not re.fullmatch(r"[A-Za-z]{2}", country):
             raise ProvisionError(
-                "--wifi-country: give two letters, such as DE or US; the radio stays off without"
+                "--wifi-country: specify two letters, such as DE or US; Wi-Fi stays off without a country"
             )
         if re.fullmatch(r"([0-9a-fA-F]{64})?", password):
             return cls(ssid, country.upper(), password)
@@ -35,11 +43,14 @@ class Wifi:
         return cls(ssid, country.upper(), key.hex())
 
     def access_point(self) -> dict[str, Any]:
-        """Return its entry in netplan's `access-points`."""
+        """Return the network's entry for netplan's `access-points`."""
         return {self.ssid: {"password": self.key} if self.key else {}}
 
     def keyfile(self) -> str:
-        """Return a connection that NetworkManager never gives up, without power saving (nm-settings-keyfile(5))."""
+        """Return a NetworkManager keyfile for this network (nm-settings-keyfile(5)).
+
+        The connection retries without a limit and has power saving disabled.
+        """
         ssid = "".join(f"{byte};" for byte in self.ssid.encode())
         return (
             "[connection]\nid=edgekube\ntype=wifi\nautoconnect-retries=0\nauth-retries=0\n"
@@ -47,7 +58,7 @@ class Wifi:
         ) + (f"[wifi-security]\nkey-mgmt=wpa-psk\npsk={self.key}\n" if self.key else "")
 
     def supplicant_conf(self) -> str:
-        """Return a wpa_supplicant.conf(5)."""
+        """Return the contents of a wpa_supplicant.conf(5) for this network."""
         security = f"psk={self.key}" if self.key else "key_mgmt=NONE"
         return (
             f"country={self.country}\nnetwork={{\n    ssid={self.ssid.encode().hex()}\n    {security}\n}}\n"

@@ -1,30 +1,37 @@
-"""A limit on the DNS server's tasks that no client can use up for the others."""
+"""Limit the number of DNS server tasks so that one client cannot starve the others."""
 
 import asyncio
 from functools import partial
 
 
 class ClientSlots:
-    """At most `limit` tasks; when all are taken, a client displaces the oldest task of whoever has more than it."""
+    """A pool of `limit` task slots that is shared fairly between clients.
+
+    When the pool is full, a client takes the oldest slot of the client that has the most tasks.
+    """
 
     def __init__(self, limit: int) -> None:
         self._free = limit
         self._tasks: dict[str, dict[asyncio.Task[None], None]] = {}
 
     def make_room(self, client: str) -> bool:
-        """Tell whether the client of that address may have another task."""
+        """Return whether the client with this IP address may start another task.
+
+        If the pool is full and another client has more tasks, the oldest task of the busiest client is
+        canceled.
+        """
         if self._free:
             return True
-        greedy, tasks = max(self._tasks.items(), key=lambda item: len(item[1]))
+        busiest_client, tasks = max(self._tasks.items(), key=lambda item: len(item[1]))
         if len(tasks) <= len(self._tasks.get(client, ())):
             return False
         oldest = next(iter(tasks))
         oldest.cancel()
-        self._forget(greedy, oldest)
+        self._forget(busiest_client, oldest)
         return True
 
     def add(self, client: str, task: asyncio.Task[None]) -> None:
-        """Count a task until it ends."""
+        """Occupy a slot for the client until the task finishes."""
         self._free -= 1
         self._tasks.setdefault(client, {})[task] = None
         task.add_done_callback(partial(self._forget, client))

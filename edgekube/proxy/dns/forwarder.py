@@ -1,4 +1,4 @@
-"""Forwards DNS queries to upstream servers, and caches responses for their TTL."""
+"""Forward DNS queries to upstream servers, and cache the responses for their TTL."""
 
 import asyncio
 import secrets
@@ -11,27 +11,38 @@ from edgekube.lib.net.hosts import socket_family
 from edgekube.proxy.dns.message import MalformedMessage, Name, ResponseCode, Type, read_name, read_records
 
 ServerAddress = tuple[str, int]
-"""Address and port."""
+"""An IP address and a port."""
 
-_TIMEOUT = 1.5
-"""Seconds an upstream server has to answer."""
-_SILENT_NAMES = 3
-"""Names in a row without any answer that make a silent server: one alone says something of its own zone only."""
-_SILENCE = 2.0
-"""Seconds for which servers count as silent; stale answers are then told at once."""
-_SILENT_TIMEOUT = 0.5
-"""Seconds that silent servers have to answer. They are still asked: no failure of others refuses a question."""
-_LONGEST = 300
-_LONGEST_DENIAL = 30
-"""Seconds an answer, or a denial, is remembered at most."""
-_STALE = 86400
-_STALE_TTL = 30
-"""Seconds an answer may be told after it ran out, while nobody can be asked; and the TTL it has then."""
-_STRAYS = 8
-"""Datagrams read for one query: more are a forger's guesses, and would keep the event loop from all else."""
-_ENTRIES = 1000
-_ENTRY_BYTES = 4608
-"""Of a query and its answer that are remembered: by TCP a pod can make each 64 KiB."""
+_TIMEOUT_SECONDS = 1.5
+"""The timeout for a response from an upstream server."""
+_UNRESPONSIVE_AFTER_NAMES = 3
+"""The number of different names that must go unanswered in a row before the servers count as unresponsive.
+
+A single unanswered name only indicates a problem with that name's zone.
+"""
+_UNRESPONSIVE_SECONDS = 2.0
+"""The time for which servers count as unresponsive. Meanwhile, stale responses are served immediately."""
+_UNRESPONSIVE_TIMEOUT_SECONDS = 0.5
+"""The shorter timeout for unresponsive servers.
+
+They are still queried, so a query is never refused only because other queries failed.
+"""
+_MAX_TTL_SECONDS = 300
+"""The longest time that a positive response is cached."""
+_MAX_NEGATIVE_TTL_SECONDS = 30
+"""The longest time that a negative response is cached."""
+_MAX_STALE_SECONDS = 86400
+"""The time for which an expired response may still be served while no upstream server responds."""
+_STALE_TTL_SECONDS = 30
+"""The TTL of the records in a stale response."""
+_MAX_DATAGRAMS_PER_QUERY = 8
+"""The maximum number of datagrams to read for one query.
+
+More datagrams indicate a spoofing attempt, and reading them all would block the event loop.
+"""
+_MAX_ENTRIES = 1000
+_MAX_ENTRY_BYTES = 4608
+"""The maximum size of a cached query plus its response. Over TCP, a pod can make each of them 64 KiB."""
 _TRUNCATED = 0x200
 _FAILURES = {ResponseCode.SERVFAIL, ResponseCode.REFUSED}
 
@@ -39,30 +50,36 @@ _FAILURES = {ResponseCode.SERVFAIL, ResponseCode.REFUSED}
 @dataclass(frozen=True, slots=True)
 class _Entry:
     body: bytes
-    """The answer without its id."""
+    """The response without its message ID."""
     stored: float
     expires: float
     ttls: tuple[int, ...]
-    """Where in `body` the TTLs stand."""
+    """The offsets of the TTL fields in `body`."""
 
 
 class Forwarder:
-    """Forwards queries to `upstreams`, first to the one that answered last, with a cache."""
+    """A caching DNS forwarder that first tries the upstream server that responded most recently."""
 
     def __init__(self, upstreams: Sequence[ServerAddress]) -> None:
         self._upstreams = list(upstreams)
         self._cache: dict[bytes, _Entry] = {}
         self._unanswered: set[Name] = set()
-        """What was asked in vain since the last answer, up to _SILENT_NAMES."""
-        self._silent_until = float("-inf")
+        """The names that got no response since the last successful query, at most
+        `_UNRESPONSIVE_AFTER_NAMES`.
+        """
+        self._unresponsive_until = float("-inf")
 
     @property
     def available(self) -> bool:
-        """Whether there are upstream servers."""
+        """Whether any upstream server is configured."""
         return bool(self._upstreams)
 
-    def remembered(self, query: bytes) -> bytes | None:
-        """Return the answer to a whole query if it is still remembered, its TTLs counted down."""
+    def cached_response(self, query: bytes) -> bytes | None:
+        """Return the cached response to a query, with its TTLs reduced by its age.
+
+        Returns:
+            The response in wire format, or None if it is not cached or has expired.
+        """
         entry = self._cache.get(query[2:])
         if entry is None:
             return None
@@ -77,53 +94,65 @@ class Forwarder:
         return query[:2] + bytes(body)
 
     def stale(self, query: bytes) -> bytes | None:
-        """Return an answer that was true not long ago, for when nobody can be asked (RFC 8767)."""
+        """Return a cached response even if it has expired, for use during an outage (RFC 8767).
+
+        Returns:
+            The response in wire format, or None if it is not cached or is too old.
+        """
         entry = self._cache.get(query[2:])
         if entry is None:
             return None
-        if asyncio.get_running_loop().time() >= entry.expires + _STALE:
+        if asyncio.get_running_loop().time() >= entry.expires + _MAX_STALE_SECONDS:
             del self._cache[query[2:]]
             return None
         body = bytearray(entry.body)
         for offset in entry.ttls:
-            struct.pack_into(">I", body, offset, _STALE_TTL)
+            struct.pack_into(">I", body, offset, _STALE_TTL_SECONDS)
         return query[:2] + bytes(body)
 
-    async def ask(self, query: bytes, *, tcp: bool = False) -> bytes | None:
-        """Return the answer to a whole query, a stale one if need be; None when no upstream server answers."""
-        known = self.remembered(query)
-        if known is not None and not (tcp and known[2] & 2):
-            return known
+    async def resolve(self, query: bytes, *, tcp: bool = False) -> bytes | None:
+        """Resolve a query from the cache or through the upstream servers.
+
+        Returns:
+            The response in wire format. If the servers fail, this is a stale response where one is cached.
+            None means that no server responded and nothing is cached.
+        """
+        cached = self.cached_response(query)
+        if cached is not None and not (tcp and cached[2] & 2):
+            return cached
         loop = asyncio.get_running_loop()
-        silent = loop.time() < self._silent_until
+        unresponsive = loop.time() < self._unresponsive_until
         stale = self.stale(query)
-        if not self._upstreams or (silent and stale):
+        if not self._upstreams or (unresponsive and stale):
             return stale
         failed: bytes | None = None
-        # A single server gets a second chance: datagrams do get lost.
+        # If there is only one server, try it twice, because datagrams can be lost.
         for server in [*self._upstreams, *(self._upstreams if len(self._upstreams) == 1 else ())]:
             answer = await self._exchange(
-                query, server, tcp=tcp, patience=_SILENT_TIMEOUT if silent else _TIMEOUT
+                query,
+                server,
+                tcp=tcp,
+                timeout_seconds=_UNRESPONSIVE_TIMEOUT_SECONDS if unresponsive else _TIMEOUT_SECONDS,
             )
             if answer is not None:
                 self._unanswered.clear()
-                self._silent_until = float("-inf")
+                self._unresponsive_until = float("-inf")
             if answer is not None and answer[3] & 0xF in _FAILURES:
-                # Another server may know more.
+                # Try the next server, which may be able to resolve the name.
                 failed = query[:2] + answer[2:]
             elif answer is not None:
                 self._prefer(server)
-                self._remember(query, answer)
+                self._cache_response(query, answer)
                 return query[:2] + answer[2:]
         if failed is None:
-            self._note_silence(query)
+            self._record_unanswered(query)
         return stale or failed
 
-    def _note_silence(self, query: bytes) -> None:
-        if len(self._unanswered) < _SILENT_NAMES:
+    def _record_unanswered(self, query: bytes) -> None:
+        if len(self._unanswered) < _UNRESPONSIVE_AFTER_NAMES:
             self._unanswered.add(read_name(query, 12)[0])
-        if len(self._unanswered) >= _SILENT_NAMES:
-            self._silent_until = asyncio.get_running_loop().time() + _SILENCE
+        if len(self._unanswered) >= _UNRESPONSIVE_AFTER_NAMES:
+            self._unresponsive_until = asyncio.get_running_loop().time() + _UNRESPONSIVE_SECONDS
 
     def _prefer(self, server: ServerAddress) -> None:
         if self._upstreams[0] != server:
@@ -131,101 +160,110 @@ class Forwarder:
             self._upstreams.insert(0, server)
 
     async def _exchange(
-        self, query: bytes, server: ServerAddress, *, tcp: bool, patience: float
+        self, query: bytes, server: ServerAddress, *, tcp: bool, timeout_seconds: float
     ) -> bytes | None:
-        # Our own id, a port of its own each time, and letters by chance: hard to guess for a forger.
+        """Send a query to one server and return its response, or None on an error or timeout."""
+        # A random ID, a new source port and random letter case make the response hard to spoof.
         try:
             sent = secrets.token_bytes(2) + randomize_case(query[2:], secrets.randbits(256))
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(timeout_seconds):
                 if not tcp:
-                    answer = await _by_datagram(sent, server)
+                    answer = await _query_udp(sent, server)
                     if answer is not None:
-                        return _undisguised(answer, query)
-                return _undisguised(await _by_stream(sent, server), query)
+                        return _restore_case(answer, query)
+                return _restore_case(await _query_tcp(sent, server), query)
         except (OSError, TimeoutError, asyncio.IncompleteReadError, MalformedMessage):
             return None
 
-    def _remember(self, query: bytes, answer: bytes) -> None:
-        if len(query) + len(answer) > _ENTRY_BYTES:
+    def _cache_response(self, query: bytes, answer: bytes) -> None:
+        if len(query) + len(answer) > _MAX_ENTRY_BYTES:
             return
-        entry = _entry(answer, asyncio.get_running_loop().time())
+        entry = _cache_entry(answer, asyncio.get_running_loop().time())
         if entry is not None:
             self._cache.pop(query[2:], None)
-            while len(self._cache) >= _ENTRIES:
+            while len(self._cache) >= _MAX_ENTRIES:
                 del self._cache[next(iter(self._cache))]
             self._cache[query[2:]] = entry
 
 
 def randomize_case(body: bytes, bits: int) -> bytes:
-    """Return a query without its id, the case of its name's letters by `bits` (draft-vixie-dnsext-dns0x20)."""
+    """Randomize the letter case of the name in a query (draft-vixie-dnsext-dns0x20).
+
+    Args:
+        body: The query without its message ID.
+        bits: Random bits. Each bit decides whether the case of one letter is flipped.
+    """
     _name, end = read_name(b"\0\0" + body, 12)
-    made = bytearray(body)
+    result = bytearray(body)
     for offset in range(10, end - 2):
-        # A length is below 64, never a letter.
-        if 64 < made[offset] & 0xDF < 91:
-            made[offset] ^= (bits & 1) << 5
+        # Label lengths are below 64, so they are never mistaken for letters.
+        if 64 < result[offset] & 0xDF < 91:
+            result[offset] ^= (bits & 1) << 5
             bits >>= 1
-    return bytes(made)
+    return bytes(result)
 
 
-def _undisguised(answer: bytes, query: bytes) -> bytes:
-    """Return the answer with the question as our client wrote it."""
+def _restore_case(answer: bytes, query: bytes) -> bytes:
+    """Return the response with the name in the letter case that the client used."""
     if answer[4:6] == b"\0\0":
         return answer
     _name, end = read_name(query, 12)
     return answer[:12] + query[12:end] + answer[end:]
 
 
-async def _by_datagram(query: bytes, server: ServerAddress) -> bytes | None:
-    """Return the answer; None if it might be forged, so that TCP has to tell."""
+async def _query_udp(query: bytes, server: ServerAddress) -> bytes | None:
+    """Send a query over UDP. Return None if the response may be spoofed and TCP must be used."""
     loop = asyncio.get_running_loop()
     family = socket_family(server[0])
-    with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as made:
-        made.connect(server)
-        made.send(query)
-        for _ in range(_STRAYS):
-            answer = await loop.sock_recv(made, 65535)
-            if _answers(query, answer):
-                return answer if _same_letters(query, answer) else None
+    with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
+        sock.connect(server)
+        sock.send(query)
+        for _ in range(_MAX_DATAGRAMS_PER_QUERY):
+            answer = await loop.sock_recv(sock, 65535)
+            if _is_response_to(query, answer):
+                return answer if _has_same_case(query, answer) else None
     return None
 
 
-def _same_letters(query: bytes, answer: bytes) -> bool:
-    """Tell whether the question came back letter by letter; a few old servers answer in their own."""
+def _has_same_case(query: bytes, answer: bytes) -> bool:
+    """Return whether the response kept the letter case of the query. Some old servers do not."""
     _name, end = read_name(query, 12)
     return answer[4:6] == b"\0\0" or answer[12:end] == query[12:end]
 
 
-async def _by_stream(query: bytes, server: ServerAddress) -> bytes:
+async def _query_tcp(query: bytes, server: ServerAddress) -> bytes:
     reader, writer = await asyncio.open_connection(*server)
     try:
         writer.write(struct.pack(">H", len(query)) + query)
         while True:
             (size,) = struct.unpack(">H", await reader.readexactly(2))
             answer = await reader.readexactly(size)
-            if _answers(query, answer):
+            if _is_response_to(query, answer):
                 return answer
     finally:
         writer.close()
 
 
-def _answers(query: bytes, answer: bytes) -> bool:
-    """Tell whether it is an answer to this query: same id, same question."""
+def _is_response_to(query: bytes, answer: bytes) -> bool:
+    """Return whether the response has the same ID and question as the query."""
     if len(answer) < 12 or answer[:2] != query[:2] or not answer[2] & 0x80:
         return False
     try:
-        asked, end = read_name(query, 12)
+        query_name, end = read_name(query, 12)
         if answer[4:6] == b"\0\0":
-            # Refusals may come without the question.
+            # An error response may omit the question.
             return bool(answer[3] & 0xF)
-        said, said_end = read_name(answer, 12)
+        response_name, response_end = read_name(answer, 12)
     except MalformedMessage:
         return False
-    return asked == said and query[end : end + 4] == answer[said_end : said_end + 4]
+    return query_name == response_name and query[end : end + 4] == answer[response_end : response_end + 4]
 
 
-def _entry(answer: bytes, now: float) -> _Entry | None:
-    """Return what to remember of an answer; None if nothing (failures, truncated, malformed)."""
+def _cache_entry(answer: bytes, now: float) -> _Entry | None:
+    """Build the cache entry for a response, or return None if it must not be cached.
+
+    Failures and truncated or malformed responses are not cached.
+    """
     flags, questions, *counts = struct.unpack_from(">HHHHH", answer, 2)
     code = flags & 0xF
     if flags & _TRUNCATED or code not in {0, 3} or questions != 1:
@@ -235,14 +273,16 @@ def _entry(answer: bytes, now: float) -> _Entry | None:
         records = list(read_records(answer, offset + 4, sum(counts)))
     except MalformedMessage:
         return None
-    real = [record for record in records if record.type != Type.OPT]
-    lifetime = min([_LONGEST, *(record.ttl for record in real)])
+    data_records = [record for record in records if record.type != Type.OPT]
+    lifetime = min([_MAX_TTL_SECONDS, *(record.ttl for record in data_records)])
     if code == 3 or not counts[0]:
-        starts = [record for record in real if record.type == Type.SOA and record.data_size >= 22]
-        if not starts:
+        soa_records = [
+            record for record in data_records if record.type == Type.SOA and record.data_size >= 22
+        ]
+        if not soa_records:
             return None
-        end = starts[0].data_at + starts[0].data_size
-        lifetime = min(lifetime, _LONGEST_DENIAL, *struct.unpack_from(">I", answer, end - 4))
+        end = soa_records[0].data_at + soa_records[0].data_size
+        lifetime = min(lifetime, _MAX_NEGATIVE_TTL_SECONDS, *struct.unpack_from(">I", answer, end - 4))
     if lifetime <= 0:
         return None
-    return _Entry(answer[2:], now, now + lifetime, tuple(record.ttl_at - 2 for record in real))
+    return _Entry(answer[2:], now, now + lifetime, tuple(record.ttl_at - 2 for record in data_records))

@@ -1,4 +1,7 @@
-"""DNS messages (RFC 1035, 6891): queries are read, answers are built; nothing here does I/O."""
+"""Parse DNS queries and build DNS responses (RFC 1035 and RFC 6891).
+
+The functions in this module do no I/O.
+"""
 
 import struct
 from collections.abc import Iterable, Sequence
@@ -9,15 +12,18 @@ from typing import NamedTuple
 from edgekube.lib.errors import EdgekubeError
 
 Name = tuple[str, ...]
-"""Labels in lower case, `("web", "a", "svc", "cluster", "local")`; bytes above 127 as latin-1."""
-_POINTERS = 127
-"""Followed for one name at most: it cannot have more labels."""
-_QUERY_RECORDS = 8
-"""Records in a query at most; real ones have an OPT and perhaps a signature."""
+"""A domain name as lowercase labels, such as `("web", "a", "svc", "cluster", "local")`.
+
+Bytes above 127 are decoded as Latin-1.
+"""
+_MAX_POINTERS = 127
+"""The maximum number of compression pointers to follow for one name. A name cannot have more labels."""
+_MAX_QUERY_RECORDS = 8
+"""The maximum number of records in a query. Real queries have an OPT record and sometimes a signature."""
 
 
 class Type(IntEnum):
-    """Record types that are looked at."""
+    """The DNS record types that the server handles."""
 
     A = 1
     NS = 2
@@ -32,7 +38,7 @@ class Type(IntEnum):
 
 
 class ResponseCode(IntEnum):
-    """Response codes."""
+    """The DNS response codes (RCODE) that the server uses."""
 
     NOERROR = 0
     FORMERR = 1
@@ -44,11 +50,11 @@ class ResponseCode(IntEnum):
 
 
 class MalformedMessage(EdgekubeError):
-    """Not a message one could answer."""
+    """A DNS message cannot be parsed."""
 
 
 class Record(NamedTuple):
-    """A resource record of class IN; `ttl` in seconds, `data` is the RDATA as sent."""
+    """A resource record of class IN. `ttl` is in seconds, and `data` is the RDATA in wire format."""
 
     name: Name
     type: int
@@ -58,7 +64,7 @@ class Record(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """What was asked. `size` is the largest UDP answer the client takes, in bytes."""
+    """A parsed DNS query. `size` is the largest UDP response that the client accepts, in bytes."""
 
     id: bytes
     name: Name
@@ -66,16 +72,16 @@ class Query:
     internet: bool
     recursion: bool
     question: bytes
-    """The question section as it came, letter case included."""
+    """The question section exactly as it was received, including its letter case."""
     edns: bool
     size: int
     code: ResponseCode
-    """NOERROR, or why it cannot be answered."""
+    """NOERROR for a valid query. Otherwise, the error code to respond with."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What to say."""
+    """The response code and the record sections of a DNS response."""
 
     code: ResponseCode = ResponseCode.NOERROR
     answers: Sequence[Record] = ()
@@ -92,85 +98,96 @@ _TRUNCATED = 0x200
 _RECURSION = 0x100
 _AVAILABLE = 0x80
 _OPCODE = 0x7800
-_LARGEST = 1232
-"""Bytes of a UDP answer that no path fragments (DNS flag day 2020)."""
+_MAX_UDP_BYTES = 1232
+"""The largest UDP response that is not fragmented on any network path (DNS Flag Day 2020)."""
 
 
 def parse_query(data: bytes) -> Query:
-    """Read a query; raises Malformed for what deserves no answer at all (too short, or an answer itself)."""
+    """Parse a DNS query.
+
+    Returns:
+        The query. If its content is invalid, `code` is the error to respond with.
+
+    Raises:
+        MalformedMessage: The message must be ignored, because it is too short or is itself a response.
+    """
     if len(data) < 12:
-        raise MalformedMessage("shorter than a header")
+        raise MalformedMessage("the message is shorter than a DNS header")
     message_id, flags, questions, answers, authority, additional = _HEADER.unpack_from(data)
     if flags & _RESPONSE:
-        raise MalformedMessage("an answer, not a query")
+        raise MalformedMessage("the message is a response, not a query")
     recursion = bool(flags & _RECURSION)
     if flags & _OPCODE:
-        return _bad(message_id, ResponseCode.NOTIMP, recursion=recursion)
+        return _invalid_query(message_id, ResponseCode.NOTIMP, recursion=recursion)
     try:
         if questions != 1:
-            raise MalformedMessage(f"{questions} questions")  # noqa: TRY301 - answered below like any other bad content
+            raise MalformedMessage(f"expected 1 question, got {questions}")  # noqa: TRY301 - handled below as FORMERR
         name, offset = read_name(data, 12)
         kind, klass = struct.unpack_from(">HH", data, offset)
         question = data[12 : offset + 4]
         edns, size, version = _edns(data, offset + 4, answers + authority + additional)
     except (MalformedMessage, struct.error):
-        return _bad(message_id, ResponseCode.FORMERR, recursion=recursion)
+        return _invalid_query(message_id, ResponseCode.FORMERR, recursion=recursion)
     code = ResponseCode.BADVERS if version else ResponseCode.NOERROR
     return Query(message_id, name, kind, klass in {1, 255}, recursion, question, edns, size, code)
 
 
-def _bad(message_id: bytes, code: ResponseCode, *, recursion: bool) -> Query:
+def _invalid_query(message_id: bytes, code: ResponseCode, *, recursion: bool) -> Query:
     return Query(
         message_id, (), 0, internet=True, recursion=recursion, question=b"", edns=False, size=512, code=code
     )
 
 
 def _edns(data: bytes, offset: int, records: int) -> tuple[bool, int, int]:
-    """Look for the OPT record among `records`; return (there, UDP size, version)."""
-    if records > _QUERY_RECORDS:
-        raise MalformedMessage(f"{records} records in a query")
+    """Find the OPT record and return whether it exists, the UDP size and the EDNS version."""
+    if records > _MAX_QUERY_RECORDS:
+        raise MalformedMessage(f"the query has too many records ({records})")
     for found in read_records(data, offset, records):
         if found.type == Type.OPT:
-            return True, max(512, min(found.klass, _LARGEST)), found.ttl >> 16 & 0xFF
+            return True, max(512, min(found.klass, _MAX_UDP_BYTES)), found.ttl >> 16 & 0xFF
     return False, 512, 0
 
 
 def read_name(data: bytes, offset: int) -> tuple[Name, int]:
-    """Read a name, following compression; return it and where the next field begins. Raises Malformed."""
+    """Read a name that may be compressed, and return it with the offset of the next field.
+
+    Raises:
+        MalformedMessage: The name is invalid or extends past the end of the message.
+    """
     labels: list[str] = []
     after = -1
     length = pointers = 0
     while True:
         if offset >= len(data):
-            raise MalformedMessage("a name runs out of the message")
+            raise MalformedMessage("a DNS name extends past the end of the message")
         size = data[offset]
         if size >= 0xC0:
             if offset + 1 >= len(data):
-                raise MalformedMessage("half a pointer")
+                raise MalformedMessage("a compression pointer is truncated")
             target = (size & 0x3F) << 8 | data[offset + 1]
             if target >= offset:
-                # Pointers lead back only, so this ends.
-                raise MalformedMessage("a pointer forwards")
+                # Pointers may only point backward, which ensures that this loop terminates.
+                raise MalformedMessage("a compression pointer does not point backward")
             pointers += 1
-            if pointers > _POINTERS:
-                raise MalformedMessage("too many pointers")
+            if pointers > _MAX_POINTERS:
+                raise MalformedMessage("a DNS name has too many compression pointers")
             after = offset + 2 if after < 0 else after
             offset = target
             continue
         if size > 63:
-            raise MalformedMessage("an unknown kind of label")
+            raise MalformedMessage("a label in a DNS name has an unknown type")
         offset += 1
         if size == 0:
             return tuple(labels), offset if after < 0 else after
         length += size + 1
         if length > 254 or offset + size > len(data):
-            raise MalformedMessage("a name too long")
+            raise MalformedMessage("a DNS name is too long")
         labels.append(data[offset : offset + size].decode("latin-1").lower())
         offset += size
 
 
 class RecordLocation(NamedTuple):
-    """A record in a message: `ttl_at` is where its TTL stands, `data_at` where its RDATA begins."""
+    """A record in a message. `ttl_at` and `data_at` are the offsets of its TTL and its RDATA."""
 
     name: Name
     type: int
@@ -182,47 +199,64 @@ class RecordLocation(NamedTuple):
 
 
 def read_records(data: bytes, offset: int, count: int) -> Iterable[RecordLocation]:
-    """Yield `count` records from `offset`; raises Malformed."""
+    """Yield the records of a message.
+
+    Args:
+        data: The whole message in wire format.
+        offset: The offset of the first record.
+        count: The number of records to read.
+
+    Raises:
+        MalformedMessage: A record is invalid or truncated.
+    """
     for _number in range(count):
         name, offset = read_name(data, offset)
         if offset + 10 > len(data):
-            raise MalformedMessage("half a record")
+            raise MalformedMessage("a record header is truncated")
         kind, klass, ttl, size = _FIXED.unpack_from(data, offset)
         if offset + 10 + size > len(data):
-            raise MalformedMessage("a record runs out of the message")
+            raise MalformedMessage("a record extends past the end of the message")
         yield RecordLocation(name, kind, klass, ttl, offset + 4, offset + 10, size)
         offset += 10 + size
 
 
 def pack_name(name: Name) -> bytes:
-    """Pack a name without compression."""
+    """Encode a name in wire format without compression."""
     return b"".join(bytes([len(label)]) + label.encode("latin-1") for label in name) + b"\0"
 
 
 @dataclass(slots=True)
-class _Names:
-    """Where suffixes of names stand in the message being written."""
+class _NameCompressor:
+    """The name compression table, which maps name suffixes to offsets in the message."""
 
-    places: dict[Name, int] = field(default_factory=dict)
+    offsets: dict[Name, int] = field(default_factory=dict)
 
     def pack(self, name: Name, offset: int) -> bytes:
         packed = b""
         for start in range(len(name)):
             suffix = name[start:]
-            place = self.places.get(suffix)
-            if place is not None:
-                return packed + struct.pack(">H", 0xC000 | place)
+            target = self.offsets.get(suffix)
+            if target is not None:
+                return packed + struct.pack(">H", 0xC000 | target)
             if offset + len(packed) < 0x4000:
-                self.places[suffix] = offset + len(packed)
+                self.offsets[suffix] = offset + len(packed)
             packed += bytes([len(name[start])]) + name[start].encode("latin-1")
         return packed + b"\0"
 
 
 def build(query: Query, answer: Answer, *, limit: int, recursion_available: bool = False) -> bytes:
-    """Write the answer in at most `limit` bytes: additional records are left out first, then it is truncated."""
+    """Encode a response in wire format.
+
+    Args:
+        query: The query to respond to.
+        answer: The response code and the records.
+        limit: The maximum size in bytes. Additional records are dropped first. If the response is still too
+            large, it is truncated and the TC flag is set.
+        recursion_available: Whether to set the RA flag.
+    """
     opt = _opt(answer.code) if query.edns else b""
     size = 12 + len(query.question)
-    names = _Names()
+    names = _NameCompressor()
     names.pack(query.name, 12)
     parts: list[bytes] = []
     counts = [0, 0, 0]
@@ -265,4 +299,4 @@ def _flags(query: Query, answer: Answer, *, recursion_available: bool) -> int:
 
 
 def _opt(code: ResponseCode) -> bytes:
-    return b"\0" + _FIXED.pack(Type.OPT, _LARGEST, (code >> 4) << 24, 0)
+    return b"\0" + _FIXED.pack(Type.OPT, _MAX_UDP_BYTES, (code >> 4) << 24, 0)

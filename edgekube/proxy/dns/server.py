@@ -1,8 +1,7 @@
-"""
-The node's DNS server: answers cluster names from the cluster cache, and forwards all others.
+"""The node's DNS server, which resolves cluster names locally and forwards all other names.
 
-It answers also while the API server cannot be reached. Answers about the cluster are kept as bytes
-until anything changes, so most questions cost a dictionary lookup.
+Cluster names come from the node's cluster cache, so they also resolve while the API server is unreachable.
+Their responses are cached in wire format until the zone changes, so most queries cost one dictionary lookup.
 """
 
 import asyncio
@@ -39,25 +38,28 @@ from edgekube.proxy.services.usage import ServiceUsage
 log = logging.getLogger(__name__)
 
 _IP_FREEBIND = 15
-_DRAIN = 64
+_DRAIN_DATAGRAMS = 64
+"""The maximum number of datagrams to read in one event loop iteration."""
 _DRAIN_SECONDS = 0.005
-"""Datagrams taken at a time, and for how long, so that a flood does not starve the other loops."""
-_ANSWERS = 2048
-"""Answers kept."""
-_WAITING = 256
-"""Questions waiting for upstream servers at most."""
-_CONNECTIONS = 64
-_IDLE = 10.0
-"""Seconds a TCP connection may be silent."""
-_LARGEST_STREAM = 65535
+"""The maximum time to spend on datagrams in one event loop iteration, so that a flood cannot starve other
+tasks.
+"""
+_MAX_CACHED_RESPONSES = 2048
+"""The maximum number of cached responses."""
+_MAX_PENDING_QUERIES = 256
+"""The maximum number of queries that wait for upstream servers."""
+_MAX_CONNECTIONS = 64
+_IDLE_TIMEOUT_SECONDS = 10.0
+"""The idle timeout of a TCP connection."""
+_MAX_TCP_BYTES = 65535
 
 
 class DnsError(EdgekubeError):
-    """The server cannot listen."""
+    """The DNS server cannot listen on one of its addresses."""
 
 
 class DnsServer:
-    """Serves UDP and TCP on `addresses`, which need not be there yet."""
+    """A DNS server for UDP and TCP."""
 
     def __init__(
         self,
@@ -69,7 +71,17 @@ class DnsServer:
         port: int = 53,
         usage: ServiceUsage | None = None,
     ) -> None:
-        """Upstream servers are `address` or `address:port`, of IPv6 `[address]:port`; never one of our own."""
+        """Create the server without opening any socket.
+
+        Args:
+            cache: The node's copy of Services, EndpointSlices and ConfigMaps.
+            addresses: The IP addresses to listen on. They do not have to be assigned to an interface yet.
+            domain: The cluster domain.
+            upstreams: The default upstream servers, each as `address`, `address:port` or `[IPv6
+                address]:port`. The server's own addresses are ignored.
+            port: The port to listen on.
+            usage: The tracker of the Services that this node uses. A query for a Service counts as a use.
+        """
         self._cache = cache
         self._addresses = addresses
         self._port = port
@@ -82,14 +94,18 @@ class DnsServer:
         if usage is not None:
             usage.handlers.append(lambda _service: self._answers.clear())
         self._changes = -1
-        self._turn = 0
+        self._rotation = 0
         self._subscribed = False
-        self._waiting = ClientSlots(_WAITING)
-        self._connections = ClientSlots(_CONNECTIONS)
+        self._waiting = ClientSlots(_MAX_PENDING_QUERIES)
+        self._connections = ClientSlots(_MAX_CONNECTIONS)
         self._group: asyncio.TaskGroup | None = None
 
     async def run(self) -> None:
-        """Serve until cancelled; raises DnsError when an address is taken."""
+        """Serve queries until canceled.
+
+        Raises:
+            DnsError: An address is already in use.
+        """
         if not self._subscribed:
             self._subscribed = True
             self._cache.services.subscribe(self._zone.service_changed)
@@ -99,7 +115,7 @@ class DnsServer:
         self._config_changed(None, config)
         loop = asyncio.get_running_loop()
         with ExitStack() as stack:
-            # Before the task group, which would wrap the error.
+            # Open the sockets outside the task group, which would wrap an error in an ExceptionGroup.
             listeners = [self._open(stack, address) for address in self._addresses]
             async with asyncio.TaskGroup() as group:
                 self._group = group
@@ -108,11 +124,11 @@ class DnsServer:
                     stack.callback(server.close)
                     loop.add_reader(datagrams, self._readable, datagrams)
                     stack.callback(loop.remove_reader, datagrams)
-                log.info("serving the cluster's names at %s", ", ".join(self._addresses))
+                log.info("serving cluster DNS on %s", ", ".join(self._addresses))
                 await loop.create_future()
 
     def set_upstreams(self, upstreams: Sequence[str]) -> None:
-        """Replace the default upstream servers, used where the ConfigMap names none."""
+        """Replace the default upstream servers, which are used if the ConfigMap lists none."""
         self._upstreams.set_defaults([parse_server_address(text) for text in upstreams])
         self._answers.clear()
 
@@ -126,41 +142,41 @@ class DnsServer:
 
     def _readable(self, listener: socket.socket) -> None:
         deadline = time.monotonic() + _DRAIN_SECONDS
-        for _number in range(_DRAIN):
+        for _number in range(_DRAIN_DATAGRAMS):
             try:
                 data, client = listener.recvfrom(4096)
             except BlockingIOError:
                 return
             except OSError as error:
-                log.debug("dns receive: %s", error)
+                log.debug("cannot receive a DNS query: %s", error)
                 return
             if self._changes != self._zone.changes:
                 self._answers.clear()
                 self._changes = self._zone.changes
-            known = self._answers.get(data[2:])
-            if known is not None:
-                _send(listener, data[:2] + known, client)
+            cached = self._answers.get(data[2:])
+            if cached is not None:
+                _send(listener, data[:2] + cached, client)
             else:
-                self._asked(data, listener, client)
+                self._handle_datagram(data, listener, client)
                 if time.monotonic() > deadline:
                     return
 
-    def _asked(self, data: bytes, listener: socket.socket, client: ServerAddress) -> None:
-        """Answer a datagram now, or start looking elsewhere."""
+    def _handle_datagram(self, data: bytes, listener: socket.socket, client: ServerAddress) -> None:
+        """Respond to a UDP query immediately, or start a task that resolves it."""
         try:
             query = parse_query(data)
         except MalformedMessage:
             return
-        answer = self._local(query)
+        answer = self._resolve_locally(query)
         if isinstance(answer, Answer):
             packed = self._build(query, answer, limit=query.size)
-            if self._may_keep(query, answer):
+            if self._is_cacheable(query, answer):
                 self._answers[data[2:]] = packed[2:]
             _send(listener, packed, client)
             return
-        remembered = self._upstreams.of(query.name).remembered(data) if answer is None else None
-        if remembered is not None:
-            _send(listener, remembered, client)
+        cached = self._upstreams.forwarder_for(query.name).cached_response(data) if answer is None else None
+        if cached is not None:
+            _send(listener, cached, client)
         elif self._group is None or not self._waiting.make_room(client[0]):
             _send(listener, self._build(query, Answer(ResponseCode.SERVFAIL), limit=query.size), client)
         else:
@@ -170,10 +186,10 @@ class DnsServer:
     async def _answer_later(
         self, data: bytes, query: Query, alias: Alias | None, listener: socket.socket, client: ServerAddress
     ) -> None:
-        _send(listener, await self._elsewhere(data, query, alias, tcp=False), client)
+        _send(listener, await self._resolve_remotely(data, query, alias, tcp=False), client)
 
-    def _local(self, query: Query) -> Answer | Alias | None:
-        """Return what this server knows itself; None or an Alias need the upstream servers, or the hub."""
+    def _resolve_locally(self, query: Query) -> Answer | Alias | None:
+        """Resolve a query from local data. None or an Alias needs the upstream servers or the hub."""
         refusal = self._refusal(query)
         if refusal is not None:
             return Answer(refusal, authoritative=False)
@@ -192,10 +208,10 @@ class DnsServer:
                     return Answer(
                         inner.code, [answer.record, *inner.answers], inner.authority, inner.additional
                     )
-            elif self._upstreams.of(answer.target).available:
+            elif self._upstreams.forwarder_for(answer.target).available:
                 return answer
             return Answer(answers=[answer.record])
-        if answer is None and not self._upstreams.of(query.name).available:
+        if answer is None and not self._upstreams.forwarder_for(query.name).available:
             return Answer(ResponseCode.REFUSED, authoritative=False)
         return answer
 
@@ -205,47 +221,55 @@ class DnsServer:
         if not query.internet:
             return ResponseCode.REFUSED
         if self._zone.owns(query.name) and not self._synced():
-            # Better "ask again" than "no such name".
+            # SERVFAIL makes the client retry, whereas NXDOMAIN would claim that the name does not exist.
             return ResponseCode.SERVFAIL
         return None
 
     def _synced(self) -> bool:
         return self._cache.services.synced.is_set() and self._cache.endpoint_slices.synced.is_set()
 
-    def _may_keep(self, query: Query, answer: Answer) -> bool:
-        """Tell whether the same bytes may be sent again."""
+    def _is_cacheable(self, query: Query, answer: Answer) -> bool:
+        """Return whether the response may be cached and sent again unchanged."""
         if query.code is not ResponseCode.NOERROR or not self._synced():
             return False
-        if len(self._answers) >= _ANSWERS:
+        if len(self._answers) >= _MAX_CACHED_RESPONSES:
             self._answers.clear()
-        # Several addresses take turns.
+        # Responses with several addresses are rotated for each query, so they cannot be cached.
         return len(answer.answers) < 2
 
     def _build(self, query: Query, answer: Answer, *, limit: int) -> bytes:
         if len(answer.answers) > 1 and answer.answers[0].type in {Type.A, Type.AAAA}:
-            self._turn += 1
-            first = self._turn % len(answer.answers)
-            turned = [*answer.answers[first:], *answer.answers[:first]]
-            answer = Answer(answer.code, turned, answer.authority, answer.additional)
-        return build(query, answer, limit=limit, recursion_available=self._upstreams.of(query.name).available)
+            self._rotation += 1
+            first = self._rotation % len(answer.answers)
+            rotated = [*answer.answers[first:], *answer.answers[:first]]
+            answer = Answer(answer.code, rotated, answer.authority, answer.additional)
+        return build(
+            query,
+            answer,
+            limit=limit,
+            recursion_available=self._upstreams.forwarder_for(query.name).available,
+        )
 
-    async def _elsewhere(self, data: bytes, query: Query, alias: Alias | None, *, tcp: bool) -> bytes:
-        """Ask the upstream servers; what they say of an alias's target is joined to it."""
-        limit = _LARGEST_STREAM if tcp else query.size
+    async def _resolve_remotely(self, data: bytes, query: Query, alias: Alias | None, *, tcp: bool) -> bytes:
+        """Resolve a query that must wait for the upstream servers or for a Service's endpoints.
+
+        For an alias, the upstream records of its target are appended to the CNAME record.
+        """
+        limit = _MAX_TCP_BYTES if tcp else query.size
         if alias is None and self._usage is not None and self._zone.owns(query.name):
             if (service := self._zone.service_of(query.name)) is not None:
                 await self._usage.wait_ready(service)
-            own = self._from_zone(query)
+            local = self._from_zone(query)
             return self._build(
-                query, own if isinstance(own, Answer) else Answer(ResponseCode.SERVFAIL), limit=limit
+                query, local if isinstance(local, Answer) else Answer(ResponseCode.SERVFAIL), limit=limit
             )
         if alias is None:
-            answer = await self._upstreams.of(query.name).ask(data, tcp=tcp)
+            answer = await self._upstreams.forwarder_for(query.name).resolve(data, tcp=tcp)
             return answer or self._build(
                 query, Answer(ResponseCode.SERVFAIL, authoritative=False), limit=limit
             )
-        asked = _question(query, alias)
-        answer = await self._upstreams.of(alias.target).ask(asked, tcp=tcp)
+        target_query = _target_query(query, alias)
+        answer = await self._upstreams.forwarder_for(alias.target).resolve(target_query, tcp=tcp)
         records = _addresses_in(answer, alias) if answer else None
         if records is None:
             return self._build(query, Answer(ResponseCode.SERVFAIL, [alias.record]), limit=limit)
@@ -256,29 +280,30 @@ class DnsServer:
         if self._group is None or not self._connections.make_room(client):
             writer.close()
             return
-        # Nothing is left in our buffer for a client that does not read: the connection would outlast its slot.
+        # Do not buffer data for a client that does not read. Otherwise, its connection would outlive its
+        # slot.
         writer.transport.set_write_buffer_limits(0)
         task = self._group.create_task(self._serve_stream(reader, writer))
         task.add_done_callback(lambda _: writer.transport.abort())
         self._connections.add(client, task)
 
     async def _serve_stream(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answer the questions of one TCP connection (RFC 7766), one after the other."""
+        """Respond to the queries on one TCP connection in order (RFC 7766)."""
         try:
             while True:
-                async with asyncio.timeout(_IDLE):
+                async with asyncio.timeout(_IDLE_TIMEOUT_SECONDS):
                     (size,) = struct.unpack(">H", await reader.readexactly(2))
                     data = await reader.readexactly(size)
                 query = parse_query(data)
-                answer = self._local(query)
+                answer = self._resolve_locally(query)
                 if isinstance(answer, Answer):
-                    packed = self._build(query, answer, limit=_LARGEST_STREAM)
+                    packed = self._build(query, answer, limit=_MAX_TCP_BYTES)
                 else:
-                    packed = await self._elsewhere(data, query, answer, tcp=True)
+                    packed = await self._resolve_remotely(data, query, answer, tcp=True)
                 writer.write(struct.pack(">H", len(packed)) + packed)
-                async with asyncio.timeout(_IDLE):
+                async with asyncio.timeout(_IDLE_TIMEOUT_SECONDS):
                     await writer.drain()
-                # Thousands of questions may have arrived at once.
+                # Yield to other tasks, because thousands of queries may have arrived at once.
                 await self._tcp_budget.checkpoint()
         except (MalformedMessage, OSError, TimeoutError, asyncio.IncompleteReadError):
             return
@@ -286,36 +311,39 @@ class DnsServer:
 
 def _listen(address: str, port: int, kind: socket.SocketKind) -> socket.socket:
     family = socket_family(address)
-    made = socket.socket(family, kind | socket.SOCK_NONBLOCK)
+    sock = socket.socket(family, kind | socket.SOCK_NONBLOCK)
     try:
         if kind is socket.SOCK_STREAM:
-            # Connections of the process before us may still be waiting for their end.
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        made.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
-        made.bind((address, port))
+            # Connections of the previous process may still be in the TIME_WAIT state.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+        sock.bind((address, port))
         if kind is socket.SOCK_STREAM:
-            made.listen(128)
+            sock.listen(128)
     except OSError as error:
-        made.close()
+        sock.close()
         raise DnsError(f"cannot listen on {address} port {port}: {error.strerror}") from error
-    return made
+    return sock
 
 
 def _send(listener: socket.socket, data: bytes, client: ServerAddress) -> None:
     try:
         listener.sendto(data, client)
     except OSError as error:
-        # A client that is gone, or a full buffer: it will ask again.
-        log.debug("dns answer to %s: %s", client[0], error)
+        # The client is gone or the buffer is full. DNS clients retry, so the response can be dropped.
+        log.debug("cannot send a DNS response to %s: %s", client[0], error)
 
 
-def _question(query: Query, alias: Alias) -> bytes:
-    """Return a query for the alias's target."""
+def _target_query(query: Query, alias: Alias) -> bytes:
+    """Build a query for the target of an alias."""
     return struct.pack(">2sHHHHH", query.id, 0x100, 1, 0, 0, 0) + alias.record.data + query.question[-4:]
 
 
 def _addresses_in(answer: bytes, alias: Alias) -> list[DnsRecord] | None:
-    """Return the address records of an answer as records of the alias's target; None if it is a failure."""
+    """Return the address records of a response, renamed to the target of the alias.
+
+    Return None if the response reports a failure or is malformed.
+    """
     if answer[3] & 0xF not in {ResponseCode.NOERROR, ResponseCode.NXDOMAIN}:
         return None
     try:

@@ -1,8 +1,12 @@
-"""
-Upstream DNS servers for names outside the cluster: the node's own, or those of the ConfigMap kube-system/edgekube-dns.
+"""Select the upstream DNS servers for names outside the cluster.
 
-Its keys are kube-dns's: `stubDomains`, a JSON object of domains to lists of servers, and
-`upstreamNameservers`, a JSON list of servers. A server is `address` or `address:port`, of IPv6 `[address]:port`.
+By default, these are the node's own DNS servers. The ConfigMap kube-system/edgekube-dns can override them,
+with the same keys as kube-dns:
+
+- `stubDomains` is a JSON object that maps domains to lists of servers.
+- `upstreamNameservers` is a JSON list of servers.
+
+A server is written as `address`, `address:port` or `[IPv6 address]:port`.
 """
 
 import logging
@@ -26,27 +30,31 @@ UPSTREAMS = "upstreamNameservers"
 
 
 class InvalidUpstreamConfig(EdgekubeError):
-    """The ConfigMap is invalid; `str()` says why."""
+    """The DNS ConfigMap or a server address is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class UpstreamConfig:
-    """The contents of the ConfigMap."""
+    """The parsed contents of the DNS ConfigMap."""
 
     stubs: Mapping[Name, tuple[ServerAddress, ...]] = field(default_factory=dict)
     servers: tuple[ServerAddress, ...] = ()
-    """For all other names; (): the node's own."""
+    """The servers for names outside all stub domains. If it is empty, the node's own servers are used."""
 
 
 def parse_server_address(text: str) -> ServerAddress:
-    """Return address and port; raises BadUpstreams."""
+    """Parse a server address into an IP address and a port, which defaults to 53.
+
+    Raises:
+        InvalidUpstreamConfig: The address or the port is invalid.
+    """
     host, port = _split(text.strip())
     try:
         server = str(ip_address(host)), int(port or "53")
     except ValueError as error:
-        raise InvalidUpstreamConfig(f"{text!r} is no IP address with or without a port") from error
+        raise InvalidUpstreamConfig(f"{text!r} is not an IP address with an optional port") from error
     if not 0 < server[1] < 65536:
-        raise InvalidUpstreamConfig(f"{text!r}: no such port")
+        raise InvalidUpstreamConfig(f"{text!r}: the port must be between 1 and 65535")
     return server
 
 
@@ -61,10 +69,14 @@ def _split(text: str) -> tuple[str, str]:
 
 
 def parse_config(data: Mapping[str, str]) -> UpstreamConfig:
-    """Return what the ConfigMap's data says; raises BadUpstreams."""
+    """Parse the data of the DNS ConfigMap.
+
+    Raises:
+        InvalidUpstreamConfig: A value is invalid.
+    """
     stubs = _json(data, STUBS, dict)
     return UpstreamConfig(
-        {_domain(name): _servers(f"{STUBS}: {name}", given) for name, given in stubs.items()},
+        {_domain(name): _servers(f"{STUBS}: {name}", servers) for name, servers in stubs.items()},
         _servers(UPSTREAMS, _json(data, UPSTREAMS, list)),
     )
 
@@ -79,46 +91,52 @@ def _json(data: Mapping[str, str], key: str, kind: type) -> Any:
     return kind() if found is None else found
 
 
-def _servers(what: str, given: object) -> tuple[ServerAddress, ...]:
-    if not isinstance(given, list) or not all(isinstance(item, str) for item in given):
-        raise InvalidUpstreamConfig(f"{what}: must be a list of strings")
-    return tuple(map(parse_server_address, given))
+def _servers(label: str, value: object) -> tuple[ServerAddress, ...]:
+    if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
+        raise InvalidUpstreamConfig(f"{label}: must be a list of strings")
+    return tuple(map(parse_server_address, value))
 
 
 def _domain(text: str) -> Name:
     labels = tuple(text.strip(".").lower().split("."))
     if not all(labels):
-        raise InvalidUpstreamConfig(f"{STUBS}: {text!r} is no domain")
+        raise InvalidUpstreamConfig(f"{STUBS}: {text!r} is not a valid domain")
     return labels
 
 
 class Upstreams:
-    """Selects the forwarder for a name. Queries are never sent to `own`, the addresses of this server."""
+    """The forwarders for the stub domains and for all other names.
+
+    Queries are never forwarded to `own`, the addresses of this DNS server.
+    """
 
     def __init__(self, servers: Sequence[ServerAddress], own: Collection[ServerAddress]) -> None:
         self._defaults = tuple(servers)
         self._own = frozenset(own)
         self._desired = UpstreamConfig()
         self._stubs: dict[Name, Forwarder] = {}
-        self._others = self._forwarder(self._defaults)
+        self._default_forwarder = self._forwarder(self._defaults)
 
-    def of(self, name: Name) -> Forwarder:
-        """Return the forwarder for a name: that of the longest matching stub domain, else the default."""
+    def forwarder_for(self, name: Name) -> Forwarder:
+        """Return the forwarder of the longest matching stub domain, or the default forwarder."""
         if self._stubs:
             for start in range(len(name)):
                 stub = self._stubs.get(name[start:])
                 if stub is not None:
                     return stub
-        return self._others
+        return self._default_forwarder
 
     def set_defaults(self, servers: Sequence[ServerAddress]) -> None:
-        """Have others for the names that nobody else is named for."""
+        """Replace the default servers, which are used if the ConfigMap lists none."""
         self._defaults = tuple(servers)
         if not self._desired.servers:
-            self._others = self._forwarder(self._defaults)
+            self._default_forwarder = self._forwarder(self._defaults)
 
     def config_changed(self, old: core_v1.ConfigMap | None, new: core_v1.ConfigMap | None) -> bool:
-        """Follow the ConfigMap; tells whether others are asked from now on. A bad one changes nothing."""
+        """Apply a change of the DNS ConfigMap, and return whether the upstream servers changed.
+
+        Other ConfigMaps and invalid contents are ignored.
+        """
         meta = (new or old or core_v1.ConfigMap()).metadata
         if Key(meta.namespace, meta.name) != DNS_CONFIG:
             return False
@@ -132,9 +150,9 @@ class Upstreams:
         if desired == self._desired:
             return False
         self._desired = desired
-        # What was remembered may be another server's word.
+        # Create new forwarders, because the cached responses may come from servers that are no longer used.
         self._stubs = {name: self._forwarder(servers) for name, servers in desired.stubs.items()}
-        self._others = self._forwarder(desired.servers or self._defaults)
+        self._default_forwarder = self._forwarder(desired.servers or self._defaults)
         return True
 
     def _forwarder(self, servers: Sequence[ServerAddress]) -> Forwarder:

@@ -1,7 +1,7 @@
-"""
-The cluster's names (Kubernetes DNS-Based Service Discovery 1.1.0), read live from Services and EndpointSlices.
+"""Build the DNS records of the cluster domain from Services and EndpointSlices.
 
-The index follows changes one by one; records are made when asked for.
+The records follow Kubernetes DNS-Based Service Discovery 1.1.0. The index is updated incrementally, and
+records are built on demand.
 """
 
 import struct
@@ -18,14 +18,17 @@ from edgekube.proxy.dns.message import Answer, Name, Record, ResponseCode, Type,
 from edgekube.proxy.services.endpoints import is_ready
 
 MAX_SRV = 1500
-"""Records of one name: more fit into no message, and ports times endpoints may be millions."""
+"""The maximum number of SRV records for one name.
+
+More do not fit into a message, and the number of ports times endpoints can reach millions.
+"""
 TTL = 5
-"""Seconds; what CoreDNS has for cluster names."""
+"""The TTL of all records in seconds. CoreDNS uses the same value for cluster names."""
 
 
 @dataclass(frozen=True, slots=True)
 class Alias:
-    """The name stands for another one (ExternalName), which may have to be looked up elsewhere."""
+    """The CNAME record of an ExternalName Service, whose target may need an upstream query."""
 
     record: Record
     target: Name
@@ -35,7 +38,7 @@ Records = list[Record]
 
 
 class Zone:
-    """Answers for names under `domain` and for reverse names of services and endpoints."""
+    """The DNS zone for the cluster domain and for reverse lookups of Services and endpoints."""
 
     def __init__(self, domain: str, addresses: Sequence[str]) -> None:
         self.domain: Name = tuple(domain.lower().strip(".").split("."))
@@ -45,14 +48,14 @@ class Zone:
         self._slices: dict[Key, dict[Key, discovery_v1.EndpointSlice]] = {}
         self._reverse: dict[str, list[Name]] | None = None
         self.changes = 0
-        """Counts changes: an answer made earlier may be wrong now."""
+        """A counter of changes. When it increases, cached responses may be out of date."""
 
     def service_changed(self, old: core_v1.Service | None, new: core_v1.Service | None) -> None:
-        """Take up a change of a Service."""
+        """Update the index after a Service was added, changed or deleted."""
         if old is not None and self._services.pop(key_of(old), None) is not None:
-            left = self._namespaces[old.metadata.namespace] - 1
-            self._namespaces[old.metadata.namespace] = left
-            if not left:
+            remaining = self._namespaces[old.metadata.namespace] - 1
+            self._namespaces[old.metadata.namespace] = remaining
+            if not remaining:
                 del self._namespaces[old.metadata.namespace]
         if new is not None:
             self._services[key_of(new)] = new
@@ -62,11 +65,11 @@ class Zone:
     def slice_changed(
         self, old: discovery_v1.EndpointSlice | None, new: discovery_v1.EndpointSlice | None
     ) -> None:
-        """Take up a change of an EndpointSlice."""
+        """Update the index after an EndpointSlice was added, changed or deleted."""
         if old is not None and (service := service_key(old)) is not None:
-            held = self._slices.get(service, {})
-            held.pop(key_of(old), None)
-            if not held:
+            slices = self._slices.get(service, {})
+            slices.pop(key_of(old), None)
+            if not slices:
                 self._slices.pop(service, None)
         if new is not None and (service := service_key(new)) is not None:
             self._slices.setdefault(service, {})[key_of(new)] = new
@@ -77,11 +80,14 @@ class Zone:
         self._reverse = None
 
     def owns(self, name: Name) -> bool:
-        """Tell whether the name is under the cluster's domain."""
+        """Return whether the name is in the cluster domain."""
         return name[-len(self.domain) :] == self.domain
 
     def service_of(self, name: Name) -> Key | None:
-        """Return the Service that a name belongs to; for an ExternalName the one it stands for."""
+        """Return the key of the Service that a name refers to, or None if it is not a Service name.
+
+        For an ExternalName Service, return the Service that its target refers to.
+        """
         key = self._named_service(name)
         service = self._services.get(key) if key else None
         alias = _alias(service, name) if service and service.spec.type == "ExternalName" else None
@@ -96,7 +102,7 @@ class Zone:
         )
 
     def answer(self, name: Name, kind: int) -> Answer | Alias | None:
-        """Return what the cluster says of a name; None: nothing, ask somebody else."""
+        """Resolve a name and record type. Return None if the query must be forwarded upstream."""
         if not self.owns(name):
             return self._reverse_answer(name, kind)
         found = self._find(name[: -len(self.domain)], name)
@@ -104,13 +110,13 @@ class Zone:
             return found if kind != Type.CNAME else Answer(answers=(found.record,))
         if found is None:
             return Answer(ResponseCode.NXDOMAIN, authority=(self._soa(),))
-        wanted = [record for record in found if kind in {record.type, Type.ANY}]
-        if not wanted:
+        matching = [record for record in found if kind in {record.type, Type.ANY}]
+        if not matching:
             return Answer(authority=(self._soa(),))
-        return Answer(answers=wanted, additional=list(self._glue(name, wanted)))
+        return Answer(answers=matching, additional=list(self._glue(name, matching)))
 
     def _find(self, labels: Name, name: Name) -> Records | Alias | None:
-        """Return all records of a name, [] if only names below it exist, None if it does not exist."""
+        """Return all records of a name, [] if it only has subdomains, or None if it does not exist."""
         if not labels:
             return [self._soa(), Record(name, Type.NS, TTL, pack_name(self._server()))]
         kind = labels[-1]
@@ -138,21 +144,23 @@ class Zone:
         if not labels:
             return self._service_records(key, service, name)
         if len(labels) == 1:
-            return self._below(key, service, labels[0], name)
+            return self._subdomain_records(key, service, labels[0], name)
         return self._srv(key, service, name, labels) or None
 
     def _service_records(self, key: Key, service: core_v1.Service, name: Name) -> Records | None:
         addresses = _cluster_ips(service)
         if not addresses:
             if service.spec.cluster_ip != "None":
-                # It will be given an address.
+                # The Service does not have its cluster IP yet.
                 return []
             addresses = [address for _host, address in self._endpoints(key)]
         records = _addresses(name, dict.fromkeys(addresses))
         return [*records, *self._srv(key, service, name, None)] if records else None
 
-    def _below(self, key: Key, service: core_v1.Service, label: str, name: Name) -> Records | None:
-        """`_tcp.web.a.svc`, or an endpoint of a headless service."""
+    def _subdomain_records(
+        self, key: Key, service: core_v1.Service, label: str, name: Name
+    ) -> Records | None:
+        """Return the records one label below a Service, such as `_tcp` or a headless endpoint."""
         if label.startswith("_"):
             return [] if any(_protocol(port) == label for port in service.spec.ports) else None
         if _cluster_ips(service):
@@ -161,13 +169,16 @@ class Zone:
             _addresses(name, dict.fromkeys(ip for host, ip in self._endpoints(key) if host == label)) or None
         )
 
-    def _srv(self, key: Key, service: core_v1.Service, name: Name, wanted: Name | None) -> Records:
-        """Return the SRV records of the port `wanted` (`("_http", "_tcp")`), or of all named ports."""
+    def _srv(self, key: Key, service: core_v1.Service, name: Name, port_labels: Name | None) -> Records:
+        """Return the SRV records for `port_labels`, such as `("_http", "_tcp")`.
+
+        If `port_labels` is None, return the records of all named ports.
+        """
         base = self._service_name(key)
         targets: dict[tuple[int, Name], None] = {}
         for port in service.spec.ports:
             label = (f"_{port.name}".lower(), _protocol(port))
-            if not port.name or (wanted is not None and label != wanted):
+            if not port.name or (port_labels is not None and label != port_labels):
                 continue
             if len(targets) >= MAX_SRV:
                 break
@@ -183,7 +194,7 @@ class Zone:
         ]
 
     def _glue(self, name: Name, records: Iterable[Record]) -> Iterator[Record]:
-        """Yield the addresses of a name's SRV targets, by one look at its Service's endpoints."""
+        """Yield the address records of the SRV targets, reading the Service's endpoints only once."""
         targets = dict.fromkeys(_unpack(record.data[6:]) for record in records if record.type == Type.SRV)
         if not targets or (key := self._named_service(name)) is None:
             return
@@ -195,7 +206,7 @@ class Zone:
             yield from _addresses(target, dict.fromkeys(addresses.get(target, ())))
 
     def _endpoints(self, key: Key) -> Iterator[tuple[str, str]]:
-        """Yield (host label, address) of the ready endpoints."""
+        """Yield the host label and the address of each ready endpoint."""
         for item in self._slices.get(key, {}).values():
             for endpoint in item.endpoints:
                 if is_ready(endpoint):
@@ -215,7 +226,7 @@ class Zone:
         if not address:
             return None
         if self._reverse is None:
-            self._reverse = self._reversed()
+            self._reverse = self._build_reverse_index()
         names = self._reverse.get(address)
         if not names:
             return None
@@ -223,15 +234,15 @@ class Zone:
             return Answer(authority=(self._soa(),))
         return Answer(answers=[Record(name, Type.PTR, TTL, pack_name(target)) for target in names])
 
-    def _reversed(self) -> dict[str, list[Name]]:
+    def _build_reverse_index(self) -> dict[str, list[Name]]:
         names: dict[str, list[Name]] = {}
         for key, service in self._services.items():
             base = self._service_name(key)
             for address in _cluster_ips(service):
-                names.setdefault(_plain(address), []).append(base)
+                names.setdefault(_canonical(address), []).append(base)
             if service.spec.cluster_ip == "None":
                 for host, address in self._endpoints(key):
-                    names.setdefault(_plain(address), []).append((host, *base))
+                    names.setdefault(_canonical(address), []).append((host, *base))
         return names
 
     def _service_name(self, key: Key) -> Name:
@@ -242,27 +253,33 @@ class Zone:
 
     def _soa(self) -> Record:
         names = pack_name(self._server()) + pack_name(("hostmaster", *self.domain))
-        # The last number is how long resolvers remember that a name does not exist (RFC 2308).
+        # The last number is how long resolvers cache a negative response (RFC 2308).
         numbers = struct.pack(">IIIII", self.changes & 0xFFFFFFFF, 7200, 1800, 86400, TTL)
         return Record(self.domain, Type.SOA, TTL, names + numbers)
 
 
 def _find_pod(rest: Name, name: Name) -> Records | None:
-    """`10-244-1-5.default.pod`: says the address in its name, whoever has it."""
+    """Resolve a name such as `10-244-1-5.default.pod` to the address that it contains.
+
+    The result does not depend on whether a pod has that address.
+    """
     if len(rest) < 2:
         return []
     if len(rest) > 2:
         return None
-    for make, mark in ((IPv4Address, "."), (IPv6Address, ":")):
+    for address_type, separator in ((IPv4Address, "."), (IPv6Address, ":")):
         try:
-            return _addresses(name, [str(make(rest[0].replace("-", mark)))])
+            return _addresses(name, [str(address_type(rest[0].replace("-", separator)))])
         except AddressValueError:
             continue
     return None
 
 
 def _reversed_address(name: Name) -> str:
-    """Return the address below `in-addr.arpa` (RFC 1035, 3.5) or `ip6.arpa` (RFC 3596, 2.5); "" for other names."""
+    """Return the address that a reverse lookup name encodes, or "" for any other name.
+
+    See RFC 1035 section 3.5 for `in-addr.arpa` and RFC 3596 section 2.5 for `ip6.arpa`.
+    """
     zone = name[-2:]
     digits = name[-3::-1]
     if zone == ("in-addr", "arpa") and len(digits) == 4:
@@ -302,12 +319,12 @@ def _protocol(port: core_v1.ServicePort) -> str:
 
 def _dashed(address: str) -> str:
     label = address.replace(".", "-").replace(":", "-")
-    # No label ends in a dash (RFC 1123): "fd00::" reads "fd00--0".
+    # A label must not end in a dash (RFC 1123), so "fd00::" becomes "fd00--0".
     return f"{label}0" if label.endswith("-") else label
 
 
-def _plain(address: str) -> str:
-    """Return the one form an IPv6 address has of those people write (RFC 5952)."""
+def _canonical(address: str) -> str:
+    """Return the canonical text form of an IP address (RFC 5952)."""
     try:
         return str(ip_address(address))
     except ValueError:

@@ -1,8 +1,7 @@
-"""
-Enforces NetworkPolicies on the node: keeps packet rules in line with the cluster cache.
+"""Enforce NetworkPolicies on the node by keeping packet filter rules in sync with the cluster cache.
 
-No pod starts without its policies: `PolicyEnforcingPodNetwork` programs them between assigning the pod's
-address and returning it to the kubelet, and fails if it cannot.
+A pod never starts without its policies. `PolicyEnforcingPodNetwork` programs them after it assigns the pod's
+address and before it returns to the kubelet. If they cannot be programmed, attaching the pod fails.
 """
 
 import asyncio
@@ -20,14 +19,14 @@ log = logging.getLogger(__name__)
 
 OpenNetwork = Callable[[], Awaitable[PodNetwork]]
 _SETTLE_SECONDS = 2.0
-"""Between a change of nftables and a check: our own changes are heard of, too."""
+"""The delay between an nftables change notification and the check. This process's own changes also notify."""
 _KEY = "policies"
-_RETRY = 5.0
-"""Seconds until rules that could not be written are tried again."""
+_RETRY_SECONDS = 5.0
+"""The delay before another attempt to write the rules after a failure."""
 
 
 class NetworkPolicyEnforcer:
-    """Programs `rules` for the node; `network` waits for the pod network and returns it."""
+    """The controller that programs the NetworkPolicy rules of one node."""
 
     def __init__(
         self,
@@ -37,62 +36,77 @@ class NetworkPolicyEnforcer:
         *,
         node_name: str,
         cluster_cidrs: tuple[str, ...],
-        gather: float = 0.1,
-        check: float = 30.0,
+        batch_seconds: float = 0.1,
+        check_seconds: float = 30.0,
     ) -> None:
+        """Create the enforcer.
+
+        Args:
+            cache: The node's copy of the cluster state.
+            rules: The backend that programs the rules.
+            network: A function that waits until the pod network is ready and returns it.
+            node_name: The name of this node.
+            cluster_cidrs: The pod CIDRs of the whole cluster.
+            batch_seconds: The minimum time between two updates of the rules.
+            check_seconds: The time between checks that the rules are intact.
+        """
         self._cache = cache
         self._rules = rules
         self._network = network
         self._node_name = node_name
         self._cluster_cidrs = cluster_cidrs
-        self._gather = gather
-        """Seconds at least between two batches."""
-        self._check = check
-        """Seconds between looks whether the rules are still there."""
+        self._batch_seconds = batch_seconds
+        """The minimum time between two updates of the rules."""
+        self._check_seconds = check_seconds
+        """The time between checks that the rules are intact."""
         self._writing = asyncio.Lock()
         self._programmed: DesiredPolicies | None = None
-        """None: unknown, so everything must be written."""
+        """The programmed policies. None means that they are unknown, so all rules must be rewritten."""
         self._stale = True
-        """Whether something may have changed since it was last resolved."""
-        self._last = self._looked = float("-inf")
+        """Whether the inputs may have changed since the desired policies were last computed."""
+        self._last_sync_at = self._last_check_at = float("-inf")
         self._isolated: set[tuple[str, IsolatedPod]] = set()
-        """With their uids: attached pods that policies have ever been about."""
+        """The attached pods that a policy has isolated at any time, with their UIDs."""
         self._controller = Controller("policies", self)
 
     async def run(self) -> None:
-        """Program everything once the cache is complete, then follow changes until cancelled."""
+        """Program all rules once the cache is synced, then apply changes until canceled."""
         cache = self._cache
-        for copy in (cache.policies, cache.pods, cache.namespaces, cache.peer_slices):
-            copy.subscribe(lambda _old, _new: self.look())
-            await copy.synced.wait()
+        for source in (cache.policies, cache.pods, cache.namespaces, cache.peer_slices):
+            source.subscribe(lambda _old, _new: self.schedule_sync())
+            await source.synced.wait()
         self._controller.queue.add(_KEY)
         await self._controller.run()
 
-    def look(self) -> None:
-        """Schedule a comparison of desired and programmed policies."""
+    def schedule_sync(self) -> None:
+        """Schedule a comparison of the desired and the programmed policies."""
         self._stale = True
-        wait = self._last + self._gather - asyncio.get_running_loop().time()
+        wait = self._last_sync_at + self._batch_seconds - asyncio.get_running_loop().time()
         if wait > 0:
             self._controller.queue.add_after(_KEY, wait)
         else:
             self._controller.queue.add(_KEY)
 
     def rules_changed(self) -> None:
-        """Check soon whether our rules are still there: some program changed nftables."""
-        self._looked = float("-inf")
+        """Schedule a check that the rules are intact, because a program changed nftables."""
+        self._last_check_at = float("-inf")
         self._controller.queue.add_after(_KEY, _SETTLE_SECONDS)
 
     async def open_network(self) -> PodNetwork:
-        """Return a pod network that enforces policies before it returns from `attach`."""
+        """Return a pod network whose `attach` enforces the policies before it returns."""
         return PolicyEnforcingPodNetwork(await self._network(), self)
 
     async def enforce(self) -> None:
-        """Program what changed; raises NetworkError."""
+        """Program the difference between the desired and the programmed policies.
+
+        Raises:
+            NetworkError: The rules cannot be written.
+        """
         async with self._writing:
             self._stale = False
             try:
                 desired = await self._desired_policies()
-                # Until this has ended well, nobody knows what is programmed.
+                # The programmed state is unknown until the write has succeeded.
                 programmed = self._programmed
                 self._programmed = None
                 if programmed is None:
@@ -105,12 +119,16 @@ class NetworkPolicyEnforcer:
                 raise
 
     async def reconcile(self, key: str) -> float:
-        """Program what changed since the last time, or everything if it is not known what is programmed."""
+        """Apply pending changes, and rewrite all rules if they are damaged or unknown.
+
+        Returns:
+            The number of seconds until the next call.
+        """
         del key
-        now = self._last = asyncio.get_running_loop().time()
+        now = self._last_sync_at = asyncio.get_running_loop().time()
         try:
-            if self._programmed and now >= self._looked + self._check:
-                self._looked = now
+            if self._programmed and now >= self._last_check_at + self._check_seconds:
+                self._last_check_at = now
                 if not await self._rules.intact():
                     log.warning(
                         "nftables rules of network policies were changed by another program: restoring them"
@@ -120,8 +138,8 @@ class NetworkPolicyEnforcer:
                 await self.enforce()
         except NetworkError as error:
             log.warning("network policies cannot be enforced, retrying: %s", error)
-            return _RETRY
-        return self._check
+            return _RETRY_SECONDS
+        return self._check_seconds
 
     async def _change(self, desired: DesiredPolicies) -> None:
         try:
@@ -142,36 +160,47 @@ class NetworkPolicyEnforcer:
                 policies=tuple(cache.policies),
                 pods=tuple(cache.pods),
                 addresses={item.uid: item.addresses for item in attached if item.address},
-                namespaces={space.metadata.name: space.metadata.labels for space in cache.namespaces},
+                namespaces={
+                    namespace.metadata.name: namespace.metadata.labels for namespace in cache.namespaces
+                },
                 slices=tuple(cache.peer_slices),
             )
         )
-        return self._close_deleted(desired, attached)
+        return self._block_deleted_pods(desired, attached)
 
-    def _close_deleted(self, desired: DesiredPolicies, attached: Sequence[Attachment]) -> DesiredPolicies:
-        """Let nothing new through for isolated pods that were deleted by force: they still run, and no policy selects them."""
-        here = (
-            (item.uid, IsolatedPod(way, address))
+    def _block_deleted_pods(
+        self, desired: DesiredPolicies, attached: Sequence[Attachment]
+    ) -> DesiredPolicies:
+        """Block new connections for isolated pods that were force-deleted.
+
+        Such pods still run, but no policy selects them anymore.
+        """
+        local_pods = (
+            (item.uid, IsolatedPod(direction, address))
             for item in attached
             for address in item.addresses
-            for way in Direction
+            for direction in Direction
         )
         self._isolated = {
-            (uid, pod) for uid, pod in here if pod in desired.isolated or (uid, pod) in self._isolated
+            (uid, pod) for uid, pod in local_pods if pod in desired.isolated or (uid, pod) in self._isolated
         }
         known = {pod.metadata.uid for pod in self._cache.pods}
         closed = {pod: () for uid, pod in self._isolated if uid not in known}
         return replace(desired, isolated={**desired.isolated, **closed})
 
     async def admit(self) -> None:
-        """Enforce policies for a newly attached pod; raises NetworkError if there are any and that fails."""
+        """Enforce the policies for a newly attached pod.
+
+        Raises:
+            NetworkError: Policies exist and their rules cannot be written.
+        """
         try:
             await self.enforce()
         except NetworkError:
             if len(self._cache.policies):
                 raise
-            # A kernel without nftables does for a node without policies; `reconcile` complains.
-            self.look()
+            # A node without policies can run on a kernel without nftables. `reconcile` logs the error.
+            self.schedule_sync()
 
 
 class PolicyEnforcingPodNetwork:
@@ -182,7 +211,7 @@ class PolicyEnforcingPodNetwork:
         self._policies = policies
 
     async def reserve(self, uid: str) -> Attachment:
-        """Hold the pod's address and namespace."""
+        """Reserve the pod's address and network namespace."""
         return await self._network.reserve(uid)
 
     async def attach(
@@ -194,22 +223,33 @@ class PolicyEnforcingPodNetwork:
         bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
     ) -> Attachment:
-        """Give the pod its place, under its policies; NetworkError if they cannot be put in force."""
-        made = await self._network.attach(
+        """Attach the pod to the network and enforce its policies.
+
+        Args:
+            uid: The UID of the pod.
+            hostname: The hostname of the pod.
+            sysctls: The sysctls to set for the pod.
+            bandwidth: The bandwidth limits of the pod.
+            loopback: Whether connections to 127.0.0.0/8 may be forwarded to the pod's hostPorts.
+
+        Raises:
+            NetworkError: The pod cannot be attached, or its policies cannot be enforced.
+        """
+        attachment = await self._network.attach(
             uid, hostname, sysctls=sysctls, bandwidth=bandwidth, loopback=loopback
         )
         await self._policies.admit()
-        return made
+        return attachment
 
     async def detach(self, uid: str) -> None:
-        """Take all of it away."""
+        """Detach the pod from the network and schedule the removal of its rules."""
         await self._network.detach(uid)
-        self._policies.look()
+        self._policies.schedule_sync()
 
     async def list(self) -> Sequence[Attachment]:
-        """Return every pod that holds an address."""
+        """Return the attachments of all pods that have an address."""
         return await self._network.list()
 
     async def traffic(self, uid: str) -> TrafficCounters:
-        """Return the pod's counters."""
+        """Return the pod's traffic counters."""
         return await self._network.traffic(uid)

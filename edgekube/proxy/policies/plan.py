@@ -1,4 +1,7 @@
-"""Resolves the selectors of NetworkPolicies to addresses of pods, for enforcement on this node; pure."""
+"""Compute the NetworkPolicy rules of one node by resolving selectors to pod addresses.
+
+The functions in this module do no I/O.
+"""
 
 import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -36,36 +39,36 @@ log = logging.getLogger(__name__)
 Ports = tuple[networking_v1.NetworkPolicyPort, ...]
 Network = IPv4Network | IPv6Network
 _Local = tuple[core_v1.Pod, tuple[str, ...]]
-"""One of this node's pods, and its addresses."""
+"""A pod on this node and its IP addresses."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PolicyInputs:
-    """Objects that the policies of a node depend on."""
+    """The cluster state that the policy rules of a node depend on."""
 
     node_name: str
     cluster_cidrs: tuple[str, ...]
-    """All pods'."""
+    """The CIDRs that contain the addresses of all pods in the cluster."""
     policies: Collection[networking_v1.NetworkPolicy] = ()
     pods: Collection[core_v1.Pod] = ()
-    """This node's."""
+    """The pods on this node."""
     addresses: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """Of this node's pods, by uid: what they really have."""
+    """The addresses that are actually assigned to the pods on this node, by pod UID."""
     namespaces: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
-    """Labels by name, of the namespaces of this node's pods."""
+    """The labels of the namespaces that have pods on this node, by namespace name."""
     slices: Collection[PeerSlice] = ()
 
 
 @dataclass(slots=True)
 class _Draft:
-    """DesiredPolicies under construction."""
+    """The intermediate state from which `DesiredPolicies` is built."""
 
-    known: PolicyInputs
+    inputs: PolicyInputs
     local: list[_Local]
-    """This node's pods that policies can speak of."""
-    told: dict[str, list[PeerSlice]]
-    labelled: Mapping[tuple[str, str], Collection[_Local]]
-    """`local` by every label."""
+    """The pods on this node that policies can apply to."""
+    slices_by_query: dict[str, list[PeerSlice]]
+    local_by_label: Mapping[tuple[str, str], Collection[_Local]]
+    """The pods in `local`, indexed by each of their labels."""
     policies: dict[Policy, tuple[AllowRule, ...]] = field(default_factory=dict)
     addresses: dict[str, frozenset[str]] = field(default_factory=dict)
     port_sets: dict[str, frozenset[PodPort]] = field(default_factory=dict)
@@ -73,24 +76,24 @@ class _Draft:
     descriptions: dict[str, str] = field(default_factory=dict)
 
 
-def plan_policies(known: PolicyInputs) -> DesiredPolicies:
-    """Return the policies to enforce on the node."""
-    told: dict[str, list[PeerSlice]] = {}
-    for piece in known.slices:
-        told.setdefault(piece.query, []).append(piece)
+def plan_policies(inputs: PolicyInputs) -> DesiredPolicies:
+    """Return the policies to enforce on the node, with their selectors resolved."""
+    slices_by_query: dict[str, list[PeerSlice]] = {}
+    for piece in inputs.slices:
+        slices_by_query.setdefault(piece.query, []).append(piece)
     local = [
-        (pod, known.addresses[pod.metadata.uid])
-        for pod in known.pods
-        if pod.metadata.uid in known.addresses and is_policy_target(pod)
+        (pod, inputs.addresses[pod.metadata.uid])
+        for pod in inputs.pods
+        if pod.metadata.uid in inputs.addresses and is_policy_target(pod)
     ]
-    draft = _Draft(known, local, told, _by_label(local))
-    for policy, chosen in _selected(known.policies, local):
+    draft = _Draft(inputs, local, slices_by_query, _by_label(local))
+    for policy, selected in _selected(inputs.policies, local):
         try:
-            _add(draft, policy, chosen)
+            _add(draft, policy, selected)
         except Exception:
-            # One policy that cannot be read must not stop the others; its own pods get no traffic by it.
-            log.exception("NetworkPolicy %s allows nothing: it cannot be read", key_of(policy))
-            _add_closed(draft, policy, chosen)
+            # An invalid policy must not affect the others. It isolates its pods and allows no traffic.
+            log.exception("NetworkPolicy %s is invalid and allows no traffic", key_of(policy))
+            _add_deny_all(draft, policy, selected)
     return DesiredPolicies(
         isolated={pod: tuple(sorted(names, key=str)) for pod, names in draft.isolated.items()},
         policies=draft.policies,
@@ -111,22 +114,22 @@ def _by_label(local: Iterable[_Local]) -> dict[tuple[str, str], list[_Local]]:
 def _selected(
     policies: Iterable[networking_v1.NetworkPolicy], local: Iterable[_Local]
 ) -> Iterator[tuple[networking_v1.NetworkPolicy, list[_Local]]]:
-    """Yield the policies that select pods, by name, and those pods."""
-    known = {key_of(policy): policy for policy in policies}
+    """Yield each policy that selects local pods, together with those pods, sorted by name."""
+    by_key = {key_of(policy): policy for policy in policies}
     index: SelectorIndex[Key] = SelectorIndex()
-    for key, policy in known.items():
+    for key, policy in by_key.items():
         index.put(key, key.namespace, policy.spec.pod_selector)
-    chosen: dict[Key, list[_Local]] = {}
+    selected: dict[Key, list[_Local]] = {}
     for item in local:
         pod = item[0]
         for key in index.candidates(pod.metadata.namespace, pod.metadata.labels):
-            if selects(known[key], pod):
-                chosen.setdefault(key, []).append(item)
-    for key in sorted(chosen):
-        yield known[key], chosen[key]
+            if selects(by_key[key], pod):
+                selected.setdefault(key, []).append(item)
+    for key in sorted(selected):
+        yield by_key[key], selected[key]
 
 
-def _add(draft: _Draft, policy: networking_v1.NetworkPolicy, chosen: Collection[_Local]) -> None:
+def _add(draft: _Draft, policy: networking_v1.NetworkPolicy, selected: Collection[_Local]) -> None:
     name = f"{policy.metadata.namespace}/{policy.metadata.name}"
     namespace = policy.metadata.namespace
     ingress, egress = policy_directions(policy)
@@ -134,37 +137,37 @@ def _add(draft: _Draft, policy: networking_v1.NetworkPolicy, chosen: Collection[
         rules = (parse_rule(namespace, rule.from_, rule.ports) for rule in policy.spec.ingress)
         key = Policy(Direction.INGRESS, name)
         draft.policies[key] = tuple(
-            grant for rule in rules for grant in _incoming(draft, namespace, rule, chosen)
+            grant for rule in rules for grant in _ingress_rules(draft, namespace, rule, selected)
         )
-        _isolate(draft, key, chosen)
+        _isolate(draft, key, selected)
     if egress:
         rules = (parse_rule(namespace, rule.to, rule.ports) for rule in policy.spec.egress)
         key = Policy(Direction.EGRESS, name)
-        draft.policies[key] = tuple(grant for rule in rules for grant in _outgoing(draft, rule))
-        _isolate(draft, key, chosen)
+        draft.policies[key] = tuple(grant for rule in rules for grant in _egress_rules(draft, rule))
+        _isolate(draft, key, selected)
 
 
-def _add_closed(draft: _Draft, policy: networking_v1.NetworkPolicy, chosen: Collection[_Local]) -> None:
-    """Isolate the pods of a policy, and allow nothing."""
+def _add_deny_all(draft: _Draft, policy: networking_v1.NetworkPolicy, selected: Collection[_Local]) -> None:
+    """Isolate the pods that a policy selects, without allowing any traffic."""
     for direction, restricted in zip(
         (Direction.INGRESS, Direction.EGRESS), policy_directions(policy), strict=True
     ):
         key = Policy(direction, f"{policy.metadata.namespace}/{policy.metadata.name}")
         if restricted and key not in draft.policies:
             draft.policies[key] = ()
-            _isolate(draft, key, chosen)
+            _isolate(draft, key, selected)
 
 
-def _isolate(draft: _Draft, policy: Policy, chosen: Iterable[_Local]) -> None:
-    for address in (address for _pod, addresses in chosen for address in addresses):
+def _isolate(draft: _Draft, policy: Policy, selected: Iterable[_Local]) -> None:
+    for address in (address for _pod, addresses in selected for address in addresses):
         draft.isolated.setdefault(IsolatedPod(policy.direction, address), []).append(policy)
 
 
-def _incoming(
-    draft: _Draft, namespace: str, rule: PolicyRule, chosen: Collection[_Local]
+def _ingress_rules(
+    draft: _Draft, namespace: str, rule: PolicyRule, selected: Collection[_Local]
 ) -> Iterator[AllowRule]:
-    """Grant an ingress rule; its named ports are those of the pods that the policy selects."""
-    places = tuple(_own_places(draft, namespace, port, chosen) for port in rule.named_ports)
+    """Yield the allow rules for an ingress rule. Named ports refer to the selected pods."""
+    port_sets = tuple(_local_port_set(draft, namespace, port, selected) for port in rule.named_ports)
     peers, cidrs = _peers(draft, rule)
     if rule.any_peer or peers or cidrs:
         yield AllowRule(
@@ -172,21 +175,24 @@ def _incoming(
             peers=peers,
             cidrs=cidrs,
             ports=_ranges(rule.numbered_ports),
-            port_sets=places,
+            port_sets=port_sets,
         )
 
 
-def _outgoing(draft: _Draft, rule: PolicyRule) -> Iterator[AllowRule]:
-    """Grant an egress rule; its named ports are the peers', so that they say who the peers are, too."""
+def _egress_rules(draft: _Draft, rule: PolicyRule) -> Iterator[AllowRule]:
+    """Yield the allow rules for an egress rule.
+
+    Named ports refer to the peer pods, so a port set also identifies the peers.
+    """
     if rule.numbered_ports or not rule.named_ports:
         peers, cidrs = _peers(draft, rule)
         if rule.any_peer or peers or cidrs:
             yield AllowRule(
                 any_peer=rule.any_peer, peers=peers, cidrs=cidrs, ports=_ranges(rule.numbered_ports)
             )
-    places = tuple(_answer_places(draft, query) for query in named_port_queries(rule))
-    if places:
-        yield AllowRule(any_peer=True, port_sets=places)
+    port_sets = tuple(_peer_port_set(draft, query) for query in named_port_queries(rule))
+    if port_sets:
+        yield AllowRule(any_peer=True, port_sets=port_sets)
     cidrs = (
         _collapsed(cidr for block in rule.ip_blocks for cidr in block_cidrs(block))
         if rule.named_ports
@@ -195,72 +201,77 @@ def _outgoing(draft: _Draft, rule: PolicyRule) -> Iterator[AllowRule]:
     if cidrs:
         yield AllowRule(
             cidrs=cidrs,
-            port_sets=tuple(_answer_places(draft, query) for query in ip_block_port_queries(rule)),
+            port_sets=tuple(_peer_port_set(draft, query) for query in ip_block_port_queries(rule)),
         )
 
 
-def _own_places(
+def _local_port_set(
     draft: _Draft,
     namespace: str,
     port: networking_v1.NetworkPolicyPort,
-    chosen: Iterable[_Local],
+    selected: Iterable[_Local],
 ) -> str:
+    """Resolve a named port on the selected pods, and return the name of the port set."""
     protocol = port.protocol or "TCP"
     name = f"{namespace}/{protocol.lower()}/{port.port}"
     found = frozenset(
         PodPort(address, Transport[protocol], number)
-        for pod, addresses in chosen
+        for pod, addresses in selected
         for address in addresses
         for number in named_ports(pod, protocol, str(port.port))
     )
-    # Policies of one namespace may share the set: each asks only about the pods it isolates.
+    # Policies in one namespace can share the set, because each one only applies to the pods that it isolates.
     draft.port_sets[name] = draft.port_sets.get(name, frozenset()) | found
     return name
 
 
 def _peers(draft: _Draft, rule: PolicyRule) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the names of the sets of peers, and the CIDRs."""
+    """Return the names of the address sets and the CIDRs that a rule allows as peers."""
     cidrs = [cidr for block in rule.ip_blocks for cidr in block_cidrs(block)]
     names: list[str] = []
     for query in rule.queries:
         if query.selects_all_pods:
-            cidrs += draft.known.cluster_cidrs
+            cidrs += draft.inputs.cluster_cidrs
             continue
         name = query.name
         names.append(name)
         if name not in draft.addresses:
-            draft.addresses[name] = frozenset(address for address, _port in _answer(draft, query))
+            draft.addresses[name] = frozenset(address for address, _port in _resolve_query(draft, query))
             draft.descriptions[name] = str(query)
     return tuple(sorted(set(names))), _collapsed(cidrs)
 
 
-def _answer_places(draft: _Draft, query: PeerQuery) -> str:
+def _peer_port_set(draft: _Draft, query: PeerQuery) -> str:
+    """Resolve a named port on the peers of a query, and return the name of the port set."""
     name = query.name
     if name not in draft.port_sets:
         transport = Transport[query.protocol]
         draft.descriptions[name] = str(query)
         draft.port_sets[name] = frozenset(
-            PodPort(address, transport, port) for address, port in _answer(draft, query)
+            PodPort(address, transport, port) for address, port in _resolve_query(draft, query)
         )
     return name
 
 
-def _answer(draft: _Draft, query: PeerQuery) -> Iterator[tuple[str, int]]:
-    """Yield the addresses and ports meant: of other nodes' pods as told, of our own as we know them."""
-    for piece in draft.told.get(query.name, ()):
-        for node, ports in piece.peers.items():
-            if node != draft.known.node_name:
+def _resolve_query(draft: _Draft, query: PeerQuery) -> Iterator[tuple[str, int]]:
+    """Yield the address and port of each pod that matches a query.
+
+    Pods on other nodes come from the peer slices. Pods on this node come from local state.
+    """
+    for peer_slice in draft.slices_by_query.get(query.name, ()):
+        for node, ports in peer_slice.peers.items():
+            if node != draft.inputs.node_name:
                 for port, addresses in ports.items():
                     yield from ((address, port) for address in addresses)
-    for pod, addresses in _may_match(draft, query):
+    for pod, addresses in _local_candidates(draft, query):
         meta = pod.metadata
-        if query.matches(meta.namespace, meta.labels, draft.known.namespaces.get(meta.namespace, {})):
+        if query.matches(meta.namespace, meta.labels, draft.inputs.namespaces.get(meta.namespace, {})):
             yield from ((address, port) for port in query.ports(pod) for address in addresses)
 
 
-def _may_match(draft: _Draft, query: PeerQuery) -> Collection[_Local]:
-    demanded = query.pods.match_labels if query.pods is not None else {}
-    return draft.labelled.get(min(demanded.items()), ()) if demanded else draft.local
+def _local_candidates(draft: _Draft, query: PeerQuery) -> Collection[_Local]:
+    required_labels = query.pods.match_labels if query.pods is not None else {}
+    return draft.local_by_label.get(min(required_labels.items()), ()) if required_labels else draft.local
 
 
 def _ranges(ports: Ports) -> tuple[PortRange, ...]:
@@ -275,35 +286,35 @@ def _ranges(ports: Ports) -> tuple[PortRange, ...]:
 
 
 def block_cidrs(block: networking_v1.IPBlock) -> tuple[str, ...]:
-    """Return what is left of a block without its exceptions."""
+    """Return the CIDRs that cover an IPBlock without its `except` ranges."""
     whole = ip_network(block.cidr, strict=False)
-    holes = (ip_network(part, strict=False) for part in block.except_)
-    spans = sorted(_span(hole) for hole in holes if hole.version == whole.version)
+    exceptions = (ip_network(part, strict=False) for part in block.except_)
+    spans = sorted(_span(exception) for exception in exceptions if exception.version == whole.version)
     start, end = _span(whole)
-    left: list[str] = []
+    cidrs: list[str] = []
     for first, after in (*spans, (end, end)):
         stop = min(first, end)
         while start < stop:
-            # The largest network that begins here and fits.
+            # Take the largest network that starts at this address and fits into the range.
             bits = min(start & -start or stop, stop - start).bit_length() - 1
-            left.append(str(type(whole)((start, whole.max_prefixlen - bits))))
+            cidrs.append(str(type(whole)((start, whole.max_prefixlen - bits))))
             start += 1 << bits
         start = max(start, after)
-    return tuple(left)
+    return tuple(cidrs)
 
 
 def _span(network: Network) -> tuple[int, int]:
-    """Return the first address, and the one after the last."""
+    """Return the first address of a network and the address after its last, as integers."""
     return int(network.network_address), int(network.broadcast_address) + 1
 
 
 def _collapsed(cidrs: Iterable[str]) -> tuple[str, ...]:
-    four: list[IPv4Network] = []
-    six: list[IPv6Network] = []
+    ipv4: list[IPv4Network] = []
+    ipv6: list[IPv6Network] = []
     for cidr in cidrs:
         network = ip_network(cidr)
         if isinstance(network, IPv4Network):
-            four.append(network)
+            ipv4.append(network)
         else:
-            six.append(network)
-    return (*map(str, collapse_addresses(four)), *map(str, collapse_addresses(six)))
+            ipv6.append(network)
+    return (*map(str, collapse_addresses(ipv4)), *map(str, collapse_addresses(ipv6)))

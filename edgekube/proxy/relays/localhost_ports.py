@@ -1,8 +1,8 @@
-"""
-TCP node ports on the node's own 127.0.0.1, e.g. for a registry at localhost:30500.
+"""Serve TCP node ports on 127.0.0.1, for example for a registry at localhost:30500.
 
-They are relayed by this process. Packet rules would need route_localnet on the LAN's interface, by which neighbours
-reach all that listens on 127.0.0.1 whenever another program flushes the rules (CVE-2020-8558).
+The agent relays these connections in user space. Packet rules would need `route_localnet` on the LAN
+interface. With that setting, other hosts on the LAN could reach everything that listens on 127.0.0.1 whenever
+another program flushes the rules (CVE-2020-8558).
 """
 
 import logging
@@ -22,7 +22,7 @@ RETRY_SECONDS = 30.0
 
 
 def plan_localhost_ports(service: core_v1.Service) -> dict[int, tuple[str, int]]:
-    """Return the cluster IP and port behind each TCP node port of a Service."""
+    """Map each TCP node port of a Service to its cluster IP and Service port."""
     return {
         port.node_port: (service.spec.cluster_ip, port.port)
         for port in service.spec.ports
@@ -31,16 +31,19 @@ def plan_localhost_ports(service: core_v1.Service) -> dict[int, tuple[str, int]]
 
 
 class LocalhostNodePorts:
-    """Listens on 127.0.0.1 for each node port. Keys are port numbers."""
+    """The controller that listens on 127.0.0.1 for each node port. Its keys are port numbers."""
 
     def __init__(self, cache: ClusterCache) -> None:
         self._cache = cache
         self._targets: dict[int, dict[str, tuple[str, int]]] = {}
-        """By port and Service uid: a port's new Service may be heard of before its old one is gone."""
+        """The targets by node port and Service UID.
+
+        The event for a port's new Service may arrive before the deletion of its old Service.
+        """
         self._relays = PortRelays(self._connect, max_clients=CONNECTIONS_PER_PORT)
 
     async def run(self) -> None:
-        """Follow Services until cancelled."""
+        """Watch Services and relay their node ports until canceled."""
         controller = Controller("localhost-node-ports", self)
         self._cache.services.subscribe(self._service_changed)
         controller.watch(self._cache.services, plan_localhost_ports)
@@ -48,7 +51,7 @@ class LocalhostNodePorts:
             await controller.run()
 
     async def reconcile(self, port: int) -> float | None:
-        """Open or close one port."""
+        """Open or close one port. Return the seconds until the next attempt if it cannot be opened."""
         if not self._targets.get(port):
             await self._relays.stop(port)
         elif port not in self._relays.ports:

@@ -1,8 +1,7 @@
-"""
-Publishes the ports of a sandboxed cluster on an address of the host, as `docker run --publish` does.
+"""Publish the ports of a sandboxed cluster on a host address, like `docker run --publish`.
 
-The host has no route into a sandbox. For each node port, load balancer port and Ingress port, this
-controller listens on the host and relays connections to a node.
+The host has no route into a sandbox. For each node port, load balancer port and Ingress port, this controller
+listens on the host and relays connections to a node.
 """
 
 import contextlib
@@ -54,8 +53,7 @@ def plan_published_ports(
     *,
     nodes: Iterable[core_v1.Node],
 ) -> dict[HostPort, PortTarget]:
-    """
-    Return the ports to open on the host.
+    """Return the ports to open on the host.
 
     Load balancers and Ingresses are published once they have an address in their status. If both
     need the same port, the load balancer gets it, as it does on a node.
@@ -101,8 +99,7 @@ def _service_ports(
 
 
 class PortPublisher:
-    """
-    Keeps the host's listening sockets in line with the cluster's Services and Ingresses.
+    """Keeps the host's listening sockets in line with the cluster's Services and Ingresses.
 
     Args:
         address: The IP address of the host on which the ports are opened.
@@ -165,9 +162,9 @@ class PortPublisher:
 
     def _report(self, port: HostPort, error: OSError) -> None:
         message = (
-            f"Port {port.number}/{port.protocol} cannot be opened on the host's {self._address}: {error.strerror}. "
-            "Choose another port, stop the program that uses it, or start the cluster with another "
-            "--publish-address, such as 127.0.0.2."
+            f"Port {port.number}/{port.protocol} cannot be opened on the host's {self._address}: "
+            f"{error.strerror}. Choose another port, stop the program that uses it, or start the "
+            "cluster with another --publish-address, such as 127.0.0.2."
         )
         if (owner := self._targets[port].owner) is not None:
             self._events.warning(owner, "PublishPortFailed", message)
@@ -185,8 +182,7 @@ class PortPublisher:
 
 
 def bind_host_port(address: str, port: HostPort) -> socket.socket:
-    """
-    Return a socket that is bound to a port of an IP address. A TCP socket is also listening.
+    """Return a socket that is bound to a port of an IP address. A TCP socket is also listening.
 
     Raises:
         OSError: The port is in use, or the address does not belong to this machine.

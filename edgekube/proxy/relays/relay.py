@@ -1,4 +1,4 @@
-"""Relays that accept TCP connections or UDP datagrams on one socket and pass them on through another."""
+"""Relay TCP connections and UDP datagrams from a listening socket to an upstream server."""
 
 import asyncio
 import contextlib
@@ -7,7 +7,7 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, KeysView
 from typing import Any, Generic, TypeVar
 
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -21,12 +21,11 @@ UDP_IDLE_SECONDS = 60.0
 ACCEPT_RETRY_SECONDS = 1.0
 
 Connect = Callable[[], Awaitable[socket.socket]]
-"""Returns a connected, non-blocking socket to the upstream server. Raises OSError."""
+"""A function that returns a connected, non-blocking socket to the upstream server, or raises OSError."""
 
 
 class PortRelays(Generic[K]):
-    """
-    A changing set of listening sockets, each with a task that relays its clients.
+    """A changing set of listening sockets, each with a task that relays its clients.
 
     Args:
         connect: Opens the upstream socket for one client of the listener with the given key.
@@ -65,14 +64,13 @@ class PortRelays(Generic[K]):
         if port in self._relays:
             listener, task = self._relays.pop(port)
             with listener:
-                await drop(task)
+                await cancel_and_wait(task)
 
 
 async def connect_socket(
     upstream: socket.socket, address: tuple[str, int], *, timeout_seconds: float
 ) -> socket.socket:
-    """
-    Connect a new socket to an IP address and port, and return it.
+    """Connect a new socket to an IP address and port, and return it.
 
     Raises:
         OSError: The connection failed or timed out. The socket is closed.
@@ -87,8 +85,7 @@ async def connect_socket(
 
 
 async def relay_tcp(listener: socket.socket, connect: Connect, *, max_clients: int) -> None:
-    """
-    Relay the connections of a listening socket until the task is canceled.
+    """Relay the connections of a listening socket until the task is canceled.
 
     Args:
         listener: A listening TCP socket. The caller closes it.
@@ -135,8 +132,7 @@ async def _copy(source: socket.socket, target: socket.socket) -> None:
 
 
 async def relay_udp(listener: socket.socket, connect: Connect, *, max_clients: int) -> None:
-    """
-    Relay the datagrams of a bound socket, and the replies to them, until the task is canceled.
+    """Relay the datagrams of a bound socket, and the replies to them, until the task is canceled.
 
     Args:
         listener: A bound UDP socket. The caller closes it.

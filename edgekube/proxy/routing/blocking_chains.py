@@ -1,7 +1,7 @@
-"""
-Finds nftables chains of other programs that drop pods' packets, by evaluating them for sample packets.
+"""Find nftables chains of other programs that drop pod traffic.
 
-Only certain cases are reported: a rule with an unsupported condition may let packets pass.
+Each chain is evaluated against sample packets. A chain is reported only if it certainly drops a packet. A
+rule with an unsupported condition is assumed to possibly accept the packet.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,19 +12,19 @@ from ipaddress import ip_address
 from edgekube.network.foreign_rules import Chain, Field, Hook, Match, Rule, Verdict
 
 _NEW = (8).to_bytes(4, "little")
-"""A connection's first packet, in the kernel's bits of connection states."""
-_DEPTH = 16
-"""Jumps the kernel allows."""
+"""The conntrack state NEW, encoded as the kernel's state bit mask."""
+_MAX_JUMP_DEPTH = 16
+"""The maximum depth of jumps that the kernel allows."""
 
 
 @dataclass(frozen=True, slots=True)
 class SamplePacket:
-    """A packet that no firewall should drop: its description, hook and header fields."""
+    """A packet that no firewall should drop, with its description, hook and header fields."""
 
-    about: str
+    description: str
     hook: Hook
     family: str
-    """As nft(8) says it: ip or ip6."""
+    """The address family as nft(8) names it, either `ip` or `ip6`."""
     fields: Mapping[Field, bytes]
 
 
@@ -35,28 +35,37 @@ class BlockingChain:
     family: str
     table: str
     chain: str
-    stops: tuple[str, ...]
-    """Descriptions of the packets."""
+    dropped: tuple[str, ...]
+    """The descriptions of the sample packets that the chain drops."""
 
     def __str__(self) -> str:
         where = f"chain {self.chain} of table {self.family} {self.table}"
-        return f"another program's {where} drops {', '.join(self.stops)}: let interfaces ek* pass there"
+        return (
+            f"another program's {where} drops {', '.join(self.dropped)}: allow the interfaces ek* in "
+            "that chain"
+        )
 
 
 def sample_packets(pod: str, dns: str, *, lan: str = "eth0") -> list[SamplePacket]:
-    """Return sample packets of the pod with address `pod` to `dns`, and to others through the interface `lan`."""
+    """Build sample packets for the kinds of traffic that a pod needs.
+
+    Args:
+        pod: The IP address of a pod on this node.
+        dns: The IP address of the node's DNS server, or "" to omit the DNS query.
+        lan: The name of the interface that leads to other machines.
+    """
     family = "ip6" if ":" in pod else "ip"
-    near = _packed(pod)
-    far = _packed(_neighbour(pod))
+    pod_address = _packed(pod)
+    peer_address = _packed(_next_address(pod))
 
     def packet(
-        source: bytes, target: bytes, way: tuple[str, str], *, protocol: int, port: int
+        source: bytes, target: bytes, interfaces: tuple[str, str], *, protocol: int, port: int
     ) -> dict[Field, bytes]:
         return {
             Field.SOURCE: source,
             Field.DESTINATION: target,
-            Field.IN: _name(way[0]),
-            Field.OUT: _name(way[1]),
+            Field.IN: _name(interfaces[0]),
+            Field.OUT: _name(interfaces[1]),
             Field.PROTOCOL: bytes([protocol]),
             Field.PORT: port.to_bytes(2, "big"),
             Field.FAMILY: bytes([10 if family == "ip6" else 2]),
@@ -64,104 +73,116 @@ def sample_packets(pod: str, dns: str, *, lan: str = "eth0") -> list[SamplePacke
             Field.STATUS: bytes(4),
         }
 
-    made = [
+    packets = [
         SamplePacket(
-            "what pods send", Hook.FORWARD, family, packet(near, far, (_POD, lan), protocol=6, port=_PORT)
-        ),
-        SamplePacket(
-            "what pods are sent", Hook.FORWARD, family, packet(far, near, (lan, _POD), protocol=6, port=_PORT)
-        ),
-        SamplePacket(
-            "what pods of this node send each other",
+            "traffic from pods",
             Hook.FORWARD,
             family,
-            packet(near, far, (_POD, _OTHER), protocol=6, port=_PORT),
+            packet(pod_address, peer_address, (_POD, lan), protocol=6, port=_PORT),
+        ),
+        SamplePacket(
+            "traffic to pods",
+            Hook.FORWARD,
+            family,
+            packet(peer_address, pod_address, (lan, _POD), protocol=6, port=_PORT),
+        ),
+        SamplePacket(
+            "traffic between pods on this node",
+            Hook.FORWARD,
+            family,
+            packet(pod_address, peer_address, (_POD, _OTHER), protocol=6, port=_PORT),
         ),
     ]
     if dns:
-        asked = packet(near, _packed(dns), (_POD, ""), protocol=17, port=53)
-        made.append(SamplePacket("what pods ask the node's DNS", Hook.INPUT, family, asked))
-    return made
+        dns_query = packet(pod_address, _packed(dns), (_POD, ""), protocol=17, port=53)
+        packets.append(SamplePacket("DNS queries from pods", Hook.INPUT, family, dns_query))
+    return packets
 
 
 _POD = "ek0af40002"
 _OTHER = "ek0af40003"
 _PORT = 34567
-"""One that nobody has rules for."""
+"""An arbitrary port that no firewall is likely to have a rule for."""
 
 
 def find_blocking_chains(chains: Sequence[Chain], packets: Iterable[SamplePacket]) -> list[BlockingChain]:
-    """Return the base chains that certainly drop some of the packets."""
+    """Return the base chains that certainly drop at least one of the packets."""
     packets = tuple(packets)
     found = []
     for chain in chains:
         if chain.hook is Hook.NONE:
             continue
-        near = {
+        table_chains = {
             each.name: each for each in chains if (each.family, each.table) == (chain.family, chain.table)
         }
-        stops = [
-            probe.about
-            for probe in packets
-            if probe.hook is chain.hook
-            and chain.family in {"inet", probe.family}
-            and _stops(near, chain, probe)
+        dropped = [
+            sample.description
+            for sample in packets
+            if sample.hook is chain.hook
+            and chain.family in {"inet", sample.family}
+            and _drops(table_chains, chain, sample)
         ]
-        if stops:
-            found.append(BlockingChain(chain.family, chain.table, chain.name, tuple(dict.fromkeys(stops))))
+        if dropped:
+            found.append(BlockingChain(chain.family, chain.table, chain.name, tuple(dict.fromkeys(dropped))))
     return found
 
 
-class _Fate(Enum):
-    """Result of a chain for a packet: `PASSES` if it may be accepted."""
+class _ChainResult(Enum):
+    """The result of evaluating a chain for a packet. `MAY_ACCEPT` includes uncertain cases."""
 
-    PASSES = 1
+    MAY_ACCEPT = 1
     DROPPED = 2
-    THROUGH = 3
+    FALLS_THROUGH = 3
 
 
-def _stops(chains: Mapping[str, Chain], base: Chain, probe: SamplePacket) -> bool:
-    fate = _walk(chains, base, probe, _DEPTH)
-    return fate is _Fate.DROPPED or (fate is _Fate.THROUGH and base.drops)
+def _drops(chains: Mapping[str, Chain], base: Chain, sample: SamplePacket) -> bool:
+    result = _walk(chains, base, sample, _MAX_JUMP_DEPTH)
+    return result is _ChainResult.DROPPED or (result is _ChainResult.FALLS_THROUGH and base.drops)
 
 
-def _walk(chains: Mapping[str, Chain], chain: Chain, probe: SamplePacket, depth: int) -> _Fate:
+def _walk(chains: Mapping[str, Chain], chain: Chain, sample: SamplePacket, depth: int) -> _ChainResult:
     for rule in chain.rules:
-        holds = _holds(rule, probe.fields)
-        if holds is False or rule.verdict is Verdict.NONE:
+        matches = _rule_matches(rule, sample.fields)
+        if matches is False or rule.verdict is Verdict.NONE:
             continue
-        fate = _outcome(chains, rule, probe, depth)
-        if holds:
-            if fate is not _Fate.THROUGH or rule.verdict is not Verdict.JUMP:
-                return fate
-        elif fate is _Fate.PASSES or (fate is _Fate.THROUGH and rule.verdict is not Verdict.JUMP):
-            return _Fate.PASSES
-    return _Fate.THROUGH
+        result = _outcome(chains, rule, sample, depth)
+        if matches:
+            if result is not _ChainResult.FALLS_THROUGH or rule.verdict is not Verdict.JUMP:
+                return result
+        elif result is _ChainResult.MAY_ACCEPT or (
+            result is _ChainResult.FALLS_THROUGH and rule.verdict is not Verdict.JUMP
+        ):
+            return _ChainResult.MAY_ACCEPT
+    return _ChainResult.FALLS_THROUGH
 
 
-def _outcome(chains: Mapping[str, Chain], rule: Rule, probe: SamplePacket, depth: int) -> _Fate:
+def _outcome(chains: Mapping[str, Chain], rule: Rule, sample: SamplePacket, depth: int) -> _ChainResult:
     if rule.verdict in {Verdict.JUMP, Verdict.GOTO}:
         target = chains.get(rule.target)
-        return _walk(chains, target, probe, depth - 1) if target is not None and depth else _Fate.PASSES
-    return _FATES[rule.verdict]
+        return (
+            _walk(chains, target, sample, depth - 1)
+            if target is not None and depth
+            else _ChainResult.MAY_ACCEPT
+        )
+    return _VERDICT_RESULTS[rule.verdict]
 
 
-_FATES = {
-    Verdict.ACCEPT: _Fate.PASSES,
-    Verdict.DROP: _Fate.DROPPED,
-    Verdict.RETURN: _Fate.THROUGH,
+_VERDICT_RESULTS = {
+    Verdict.ACCEPT: _ChainResult.MAY_ACCEPT,
+    Verdict.DROP: _ChainResult.DROPPED,
+    Verdict.RETURN: _ChainResult.FALLS_THROUGH,
 }
 
 
-def _holds(rule: Rule, fields: Mapping[Field, bytes]) -> bool | None:
-    """Tell whether a packet meets all matches; None if that is not known."""
-    answers = [_meets(test, fields) for test in rule.matches]
-    if False in answers:
+def _rule_matches(rule: Rule, fields: Mapping[Field, bytes]) -> bool | None:
+    """Return whether a packet matches all conditions of a rule, or None if that is unknown."""
+    results = [_field_matches(test, fields) for test in rule.matches]
+    if False in results:
         return False
-    return None if None in answers else True
+    return None if None in results else True
 
 
-def _meets(test: Match, fields: Mapping[Field, bytes]) -> bool | None:
+def _field_matches(test: Match, fields: Mapping[Field, bytes]) -> bool | None:
     if test.field is None:
         return None
     value = fields[test.field][: len(test.value)]
@@ -176,7 +197,7 @@ def _packed(address: str) -> bytes:
     return ip_address(address).packed
 
 
-def _neighbour(address: str) -> str:
+def _next_address(address: str) -> str:
     return str(ip_address(address) + 1)
 
 

@@ -1,7 +1,6 @@
-"""
-Reads addresses and pod CIDRs of the other nodes from their Node objects, and resolves CIDR conflicts.
+"""Read the addresses and pod CIDRs of other nodes from their Node objects.
 
-Of two nodes with overlapping CIDRs the older one keeps its routes: its pods have been reached so far.
+If the pod CIDRs of two nodes overlap, the older node keeps its routes, so that its pods stay reachable.
 """
 
 from bisect import bisect, insort
@@ -10,30 +9,31 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import Self
 
-from edgekube.api.edge.boards import PROBE_KEY_ANNOTATION, PROBES_LABEL
+from edgekube.api.edge.board_annotations import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.types import core_v1
 from edgekube.network.base import Peer
 
 
 @dataclass(frozen=True, slots=True)
 class CidrConflict:
-    """`loser` claims `cidr`, of which `owner` has at least a part."""
+    """A conflict in which the pod CIDR of the node `loser` overlaps that of the older node `owner`."""
 
     loser: str
     owner: str
     cidr: str
 
     def __str__(self) -> str:
-        """Say it as an event does."""
+        """Describe the conflict and its remedy for an event."""
         return (
-            f"pod CIDR {self.cidr} of node {self.loser} is in use by the older node {self.owner}: no node routes to "
-            f"it; delete the Node object {self.loser} to have it given another"
+            f"pod CIDR {self.cidr} of node {self.loser} is in use by the older node "
+            f"{self.owner}, so no node routes to {self.loser}. Delete the Node object "
+            f"{self.loser} to have a new CIDR assigned"
         )
 
 
 @dataclass(frozen=True, slots=True)
 class PeerTable:
-    """Peers by node name, this node's own address as they know it, and conflicting pod CIDRs."""
+    """The peers by node name, this node's address in its Node object, and any CIDR conflicts."""
 
     peers: Mapping[str, Peer] = field(default_factory=dict)
     own: str = ""
@@ -41,30 +41,34 @@ class PeerTable:
 
 
 def plan_peers(nodes: Iterable[core_v1.Node], node_name: str) -> PeerTable:
-    """Return the other nodes that have a pod CIDR and an internal address; of IPv6 only if this node has no other."""
+    """Return the other nodes that have a pod CIDR and an internal address.
+
+    Peers are identified by their IPv4 address, unless this node has only an IPv6 pod CIDR.
+    """
     found = sorted(nodes, key=_age)
-    places = {node.metadata.name: _Place.of(node) for node in found}
-    here = places.get(node_name)
-    only6 = here is not None and not here.cidr and bool(here.cidr6)
-    claims = [(name, place.cidr6 if only6 else place.cidr) for name, place in places.items()]
-    rightful, conflicts = _rightful(claims)
-    # A new Node has no key yet and no address, which follows the key. Routes made meanwhile would pass for probed ones.
-    is_probing = here is None or bool(here.probe_key) or not (here.address or here.address6)
+    networks = {node.metadata.name: _NodeNetwork.of(node) for node in found}
+    local = networks.get(node_name)
+    ipv6_only = local is not None and not local.cidr and bool(local.cidr6)
+    claims = [(name, network.cidr6 if ipv6_only else network.cidr) for name, network in networks.items()]
+    owned_cidrs, conflicts = _assign_cidrs(claims)
+    # A new Node gets its probe key first and its address afterward. Treat it as probing until then.
+    # Otherwise, routes that are added in the meantime would be mistaken for probed routes.
+    is_probing = local is None or bool(local.probe_key) or not (local.address or local.address6)
     own = ""
     peers: dict[str, Peer] = {}
-    for name, place in places.items():
-        address = place.address6 if only6 else place.address
+    for name, network in networks.items():
+        address = network.address6 if ipv6_only else network.address
         if name == node_name:
             own = address
-        elif address and name in rightful:
-            six = ("", "") if only6 else (place.address6, place.cidr6)
-            peers[name] = Peer(address, rightful[name], *six, place.probe_key if is_probing else "")
+        elif address and name in owned_cidrs:
+            ipv6 = ("", "") if ipv6_only else (network.address6, network.cidr6)
+            peers[name] = Peer(address, owned_cidrs[name], *ipv6, network.probe_key if is_probing else "")
     return PeerTable(peers, own, conflicts)
 
 
 @dataclass(frozen=True, slots=True)
-class _Place:
-    """A node's addresses and pod CIDRs by family, "" for none."""
+class _NodeNetwork:
+    """The addresses and pod CIDRs of a node for each IP family. A missing value is ""."""
 
     address: str
     address6: str
@@ -88,7 +92,7 @@ class _Place:
 
 
 def _first(kind: Callable[[str], object], texts: Iterable[str]) -> str:
-    """Return the first text that is of that kind."""
+    """Return the first string that `kind` can parse, in canonical form, or "" if there is none."""
     for text in texts:
         try:
             return str(kind(text))
@@ -97,8 +101,8 @@ def _first(kind: Callable[[str], object], texts: Iterable[str]) -> str:
     return ""
 
 
-def _rightful(claims: Iterable[tuple[str, str]]) -> tuple[Mapping[str, str], tuple[CidrConflict, ...]]:
-    """Give each CIDR to the first that claims it."""
+def _assign_cidrs(claims: Iterable[tuple[str, str]]) -> tuple[Mapping[str, str], tuple[CidrConflict, ...]]:
+    """Assign each CIDR to the first node that claims it, and return the conflicts as well."""
     taken: list[tuple[int, int, str]] = []
     owners: dict[str, str] = {}
     conflicts: list[CidrConflict] = []
@@ -108,10 +112,10 @@ def _rightful(claims: Iterable[tuple[str, str]]) -> tuple[Mapping[str, str], tup
         network = ip_network(cidr)
         first = int(network.network_address)
         last = int(network.broadcast_address)
-        place = bisect(taken, (last, 1 << 128, ""))
-        # What is taken is disjoint: the nearest one below is the only one that can reach up to here.
-        if place and taken[place - 1][1] >= first:
-            conflicts.append(CidrConflict(name, taken[place - 1][2], cidr))
+        index = bisect(taken, (last, 1 << 128, ""))
+        # The assigned ranges are disjoint, so only the nearest lower one can overlap this range.
+        if index and taken[index - 1][1] >= first:
+            conflicts.append(CidrConflict(name, taken[index - 1][2], cidr))
             continue
         insort(taken, (first, last, name))
         owners[name] = cidr
@@ -119,6 +123,6 @@ def _rightful(claims: Iterable[tuple[str, str]]) -> tuple[Mapping[str, str], tup
 
 
 def _age(node: core_v1.Node) -> tuple[bool, str, str]:
-    """Sort the oldest first; one without a date is newer than any."""
+    """Return a key that sorts the oldest node first, and nodes without a timestamp last."""
     created = node.metadata.creation_timestamp or ""
     return not created, created, node.metadata.name

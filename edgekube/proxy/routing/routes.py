@@ -1,4 +1,4 @@
-"""Keeps the routes to other nodes' pods in line with Node objects and this node's interfaces."""
+"""Keep the routes to other nodes' pods in sync with Node objects and local interfaces."""
 
 import asyncio
 import logging
@@ -13,19 +13,18 @@ log = logging.getLogger(__name__)
 
 _KEY = "routes"
 _RETRY_SECONDS = 10.0
-"""Until failed routes are tried again: the kernel does not notify when a gateway can be reached."""
+"""The delay before failed routes are retried. The kernel does not notify when a gateway becomes reachable."""
 _RESYNC_SECONDS = 300.0
-"""Until all routes are compared with the kernel's without a notification, such as for lost neighbour entries."""
-_GATHER_SECONDS = 0.2
-"""To wait for the rest of what belongs to a change of addresses: DHCP removes one and sets another."""
+"""The interval of a full comparison with the kernel's routes, which also restores lost neighbor entries."""
+_DEBOUNCE_SECONDS = 0.2
+"""The time to wait for related address changes.
+
+For example, DHCP removes one address and then adds another.
+"""
 
 
 class NodeRoutes:
-    """
-    Keeps `routes` in line with the nodes of the cluster, and with the kernel's notifications from `host`.
-
-    `on_conflict` is called when this node itself claims another's pod CIDR, and with "" when that is over.
-    """
+    """The controller that programs the routes from this node to the pods on other nodes."""
 
     def __init__(
         self,
@@ -36,6 +35,16 @@ class NodeRoutes:
         host: HostAddresses | None = None,
         on_conflict: Callable[[str], None] = lambda _problem: None,
     ) -> None:
+        """Create the controller.
+
+        Args:
+            cache: The node's copy of the cluster state.
+            routes: The backend that programs the routes.
+            node_name: The name of this node.
+            host: The source of kernel notifications about address changes.
+            on_conflict: Called with a message when this node's pod CIDR conflicts with an older node's, and
+                with "" when the conflict is resolved.
+        """
         self._cache = cache
         self._routes = routes
         self._node_name = node_name
@@ -45,35 +54,39 @@ class NodeRoutes:
         self._problem = ""
         self._logged = ""
         self._programmed: PeerTable | None = None
-        """None: the kernel's routes are unknown or incomplete."""
+        """The programmed peers. None means that the kernel's routes are unknown or incomplete."""
         self._resync_at = 0.0
         self._controller = Controller("node-routes", self)
 
     async def run(self) -> None:
-        """Follow the nodes and the kernel until cancelled."""
+        """Update the routes on Node changes and kernel notifications until canceled."""
         self._controller.watch(self._cache.nodes, lambda _node: [_KEY])
         async with asyncio.TaskGroup() as group:
             group.create_task(self._controller.run(), name="node-routes")
             if self._host is not None:
-                group.create_task(self._follow(self._host), name="host-addresses")
+                group.create_task(self._watch_addresses(self._host), name="host-addresses")
 
     def rules_changed(self) -> None:
-        """Restore the packet rules soon if they are gone: some program changed nftables."""
-        self._controller.queue.add_after(_KEY, _GATHER_SECONDS)
+        """Schedule the repair of missing packet rules, because a program changed nftables."""
+        self._controller.queue.add_after(_KEY, _DEBOUNCE_SECONDS)
 
     def resync(self) -> None:
-        """Program all routes again, though the nodes are the same."""
+        """Schedule a rewrite of all routes, even if no Node has changed."""
         self._programmed = None
         self._controller.queue.add(_KEY)
 
-    async def _follow(self, host: HostAddresses) -> None:
+    async def _watch_addresses(self, host: HostAddresses) -> None:
         while True:
             await host.changed()
-            await asyncio.sleep(_GATHER_SECONDS)
+            await asyncio.sleep(_DEBOUNCE_SECONDS)
             self.resync()
 
     async def reconcile(self, key: str) -> float:
-        """Program all routes if nodes or the kernel changed; nodes that cannot be reached are tried again later."""
+        """Program all routes if the nodes or the kernel state have changed.
+
+        Returns:
+            The number of seconds until the next call, which is shorter if a route failed.
+        """
         del key
         table = plan_peers(self._cache.nodes, self._node_name)
         self._report(table.conflicts)
@@ -83,7 +96,7 @@ class NodeRoutes:
             if self._programmed == table and now < self._resync_at:
                 await self._routes.restore()
             else:
-                # Until this has ended well, nobody knows what is programmed; a notification meanwhile counts.
+                # Set this before the write, so that a `resync` call during the write is not lost.
                 self._programmed = table
                 self._resync_at = now + _RESYNC_SECONDS
                 await self._routes.set_peers(table.peers, own=table.own)

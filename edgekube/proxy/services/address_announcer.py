@@ -1,4 +1,4 @@
-"""Announces load balancer addresses that the cloud controller assigned to this node."""
+"""Announce the load balancer addresses that the cloud controller assigned to this node."""
 
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1
@@ -11,19 +11,19 @@ _KEY = "addresses"
 
 
 def announced_addresses(service: core_v1.Service, node_name: str) -> tuple[str, ...]:
-    """Return the addresses of a Service that the node is to announce."""
+    """Return the load balancer addresses of a Service that this node must announce."""
     if (
         service.spec.type != "LoadBalancer"
         or service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION) != node_name
     ):
         return ()
     ingress = service.status.load_balancer.ingress if service.status.load_balancer else ()
-    given = [item.ip for item in ingress]
-    return tuple(address for family in FAMILIES for address in family.of(given))
+    addresses = [item.ip for item in ingress]
+    return tuple(address for family in FAMILIES for address in family.of(addresses))
 
 
 class ServiceAddressAnnouncer:
-    """Follows Services, and gives their addresses to an AddressAnnouncer."""
+    """The controller that passes this node's load balancer addresses to an `AddressAnnouncer`."""
 
     def __init__(self, cache: ClusterCache, announcer: AddressAnnouncer, node_name: str) -> None:
         self._cache = cache
@@ -33,7 +33,7 @@ class ServiceAddressAnnouncer:
         self._last: frozenset[str] | None = None
 
     async def run(self) -> None:
-        """Follow the Services until cancelled."""
+        """Watch Services and update the announced addresses until canceled."""
         self._controller.watch(self._cache.services, self._keys)
         self._controller.queue.add(_KEY)
         await self._controller.run()

@@ -1,8 +1,8 @@
-"""
-Selects the endpoints of a Service that get new connections from this node, as kube-proxy does.
+"""Select the endpoints of a Service that receive new connections from this node.
 
-Ready ones; if there are none those that end but still serve (KEP-1669). Hints of the
-EndpointSlices narrow them to this node's or this zone's (KEP-2433, 3015, 4444).
+The rules are those of kube-proxy. Ready endpoints are used. If there are none, terminating endpoints that are
+still serving are used (KEP-1669). Topology hints in the EndpointSlices narrow the selection to this node or
+its zone (KEP-2433, KEP-3015 and KEP-4444).
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -12,15 +12,15 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.network.base import ANY_IPV4, ANY_IPV6, Backend
-from edgekube.proxy.services.reachability import ALL_NEAR, Reachability
+from edgekube.proxy.services.reachability import ALL_REACHABLE, Reachability
 
-_ADDRESSES = frozenset({"IPv4", "IPv6"})
-"""Types of slices whose endpoints are addresses, not names."""
+_IP_ADDRESS_TYPES = frozenset({"IPv4", "IPv6"})
+"""The EndpointSlice address types that contain IP addresses instead of DNS names."""
 Slices = Collection[discovery_v1.EndpointSlice]
 
 
 class IPFamily(Enum):
-    """IPv4 or IPv6, as in Services' ipFamilies and EndpointSlices' addressType."""
+    """An IP family, as in a Service's `ipFamilies` and an EndpointSlice's `addressType`."""
 
     IPV4 = "IPv4"
     IPV6 = "IPv6"
@@ -32,18 +32,18 @@ class IPFamily(Enum):
 
     @property
     def network(self) -> type[IPv4Network] | type[IPv6Network]:
-        """The class of its CIDRs."""
+        """The `ipaddress` class for CIDRs of this family."""
         return IPv6Network if self is IPFamily.IPV6 else IPv4Network
 
     def of(self, addresses: Iterable[str]) -> list[str]:
-        """Return the addresses of this family, in canonical form."""
-        read = IPv6Address if self is IPFamily.IPV6 else IPv4Address
+        """Return the addresses that belong to this family, in canonical form."""
+        parse = IPv6Address if self is IPFamily.IPV6 else IPv4Address
         found = []
         for address in addresses:
             try:
-                found.append(str(read(address)))
+                found.append(str(parse(address)))
             except ValueError:
-                # Another family's, or a name: "None" is one.
+                # Skip addresses of the other family, and names such as "None".
                 continue
         return found
 
@@ -53,15 +53,15 @@ FAMILIES = tuple(IPFamily)
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """An endpoint that may be selected, by one of its addresses."""
+    """One address of an endpoint that can be selected."""
 
     backend: Backend
     ready: bool
-    """If not, it is terminating and still serving."""
+    """Whether the endpoint is ready. Otherwise, it is terminating but still serving."""
     nodes: frozenset[str]
-    """Node names of its topology hints."""
+    """The node names in the endpoint's topology hints."""
     zones: frozenset[str]
-    """Zones of its topology hints."""
+    """The zones in the endpoint's topology hints."""
     node: str
 
 
@@ -70,9 +70,9 @@ class PortEndpoints:
     """The selected endpoints of one Service port."""
 
     cluster: tuple[Backend, ...]
-    """For the traffic policy Cluster."""
+    """The endpoints for the traffic policy Cluster."""
     local: tuple[Backend, ...]
-    """For the traffic policy Local: only those on this node."""
+    """The endpoints for the traffic policy Local, which are all on this node."""
 
 
 def select_endpoints(
@@ -81,39 +81,47 @@ def select_endpoints(
     node_name: str,
     zone: str,
     *,
-    ways: Reachability = ALL_NEAR,
+    reachability: Reachability = ALL_REACHABLE,
     prefers_site: bool = False,
 ) -> PortEndpoints:
-    """
-    Select the endpoints of one port for the node `node_name` in `zone` ("": none); slices are of one family.
+    """Select the endpoints of one Service port for this node.
 
-    `prefers_site`: of those that hints leave, the ones at this node's site are taken, if there are any.
+    Args:
+        slices: The Service's EndpointSlices of one IP family.
+        port: The Service port.
+        node_name: The name of this node.
+        zone: The zone of this node, or "" if it has none.
+        reachability: Which other nodes this node can reach.
+        prefers_site: Whether to prefer endpoints at this node's site after the topology hints are applied.
     """
-    found = [
+    candidates = [
         each
         for each in _candidates(slices, port, node_name)
-        if not ways.problem_of(each.node, each.backend.address)
+        if not reachability.problem_of(each.node, each.backend.address)
     ]
-    near = [candidate for candidate in found if candidate.backend.local]
-    ready = _by_hints(_avoiding([each for each in found if each.ready], ways.silent), node_name, zone)
-    chosen = _avoiding(ready, ways.distant) if prefers_site else ready
-    return PortEndpoints(_backends(chosen or found), _backends(_ready(near)))
+    local = [candidate for candidate in candidates if candidate.backend.local]
+    ready = _by_hints(
+        _avoiding([each for each in candidates if each.ready], reachability.unresponsive), node_name, zone
+    )
+    chosen = _avoiding(ready, reachability.remote) if prefers_site else ready
+    return PortEndpoints(_backends(chosen or candidates), _backends(_ready(local)))
 
 
-def unreachable_nodes(slices: Slices, ways: Reachability) -> dict[str, str]:
-    """Return the nodes of ready endpoints that are left out, each with the reason."""
+def unreachable_nodes(slices: Slices, reachability: Reachability) -> dict[str, str]:
+    """Return the nodes whose ready endpoints are unreachable, each with the reason."""
     return {
         endpoint.node_name: problem
         for item in slices
-        if item.address_type in _ADDRESSES
+        if item.address_type in _IP_ADDRESS_TYPES
         for endpoint in item.endpoints
-        if endpoint.node_name in ways.distant and is_ready(endpoint)
+        if endpoint.node_name in reachability.remote and is_ready(endpoint)
         for address in IPFamily(item.address_type).of(endpoint.addresses)
-        if (problem := ways.problem_of(endpoint.node_name, address))
+        if (problem := reachability.problem_of(endpoint.node_name, address))
     }
 
 
 def _avoiding(candidates: Sequence[Candidate], nodes: Collection[str]) -> Sequence[Candidate]:
+    """Return the candidates that are not on `nodes`, or all candidates if none would remain."""
     return [candidate for candidate in candidates if candidate.node not in nodes] or candidates
 
 
@@ -122,12 +130,15 @@ def _ready(candidates: Sequence[Candidate]) -> Sequence[Candidate]:
 
 
 def _by_hints(ready: Sequence[Candidate], node_name: str, zone: str) -> Sequence[Candidate]:
-    """Return the endpoints hinted for this node, else for its zone; all, if hints are missing or name neither."""
-    for said, wanted in ((_nodes, node_name), (_zones, zone)):
-        if wanted and all(said(candidate) for candidate in ready):
-            meant = [candidate for candidate in ready if wanted in said(candidate)]
-            if meant:
-                return meant
+    """Return the endpoints that are hinted for this node, or otherwise for its zone.
+
+    Return all endpoints if hints are missing or match neither.
+    """
+    for hints_of, name in ((_nodes, node_name), (_zones, zone)):
+        if name and all(hints_of(candidate) for candidate in ready):
+            hinted = [candidate for candidate in ready if name in hints_of(candidate)]
+            if hinted:
+                return hinted
     return ready
 
 
@@ -146,12 +157,12 @@ def _backends(candidates: Iterable[Candidate]) -> tuple[Backend, ...]:
 def _candidates(slices: Slices, port: core_v1.ServicePort, node_name: str) -> Iterable[Candidate]:
     for item in slices:
         number = _target_port(item, port)
-        if number is None or item.address_type not in _ADDRESSES:
+        if number is None or item.address_type not in _IP_ADDRESS_TYPES:
             continue
         addresses = IPFamily(item.address_type).of
         for endpoint in item.endpoints:
             ready = is_ready(endpoint)
-            if not ready and not _is_ending(endpoint):
+            if not ready and not _is_terminating_and_serving(endpoint):
                 continue
             hints = endpoint.hints or discovery_v1.EndpointHints()
             nodes = frozenset(hint.name for hint in hints.for_nodes)
@@ -162,7 +173,10 @@ def _candidates(slices: Slices, port: core_v1.ServicePort, node_name: str) -> It
 
 
 def _target_port(item: discovery_v1.EndpointSlice, port: core_v1.ServicePort) -> int | None:
-    """Return the number a slice has for a Service's port; named target ports are resolved there."""
+    """Return the target port that a slice lists for a Service port, or None if it lists none.
+
+    Named target ports are already resolved in the slice.
+    """
     for candidate in item.ports:
         if candidate.name == port.name and (candidate.protocol or "TCP") == (port.protocol or "TCP"):
             return candidate.port
@@ -170,10 +184,10 @@ def _target_port(item: discovery_v1.EndpointSlice, port: core_v1.ServicePort) ->
 
 
 def is_ready(endpoint: discovery_v1.Endpoint) -> bool:
-    """Tell whether an endpoint takes new connections; an absent condition means yes."""
+    """Return whether an endpoint accepts new connections. A missing condition counts as ready."""
     return endpoint.conditions is None or endpoint.conditions.ready is not False
 
 
-def _is_ending(endpoint: discovery_v1.Endpoint) -> bool:
+def _is_terminating_and_serving(endpoint: discovery_v1.Endpoint) -> bool:
     conditions = endpoint.conditions
     return conditions is not None and bool(conditions.terminating) and bool(conditions.serving)

@@ -1,8 +1,10 @@
-"""
-Serves Services' healthCheckNodePort, where external load balancers ask whether a node has endpoints.
+"""Serve the `healthCheckNodePort` of Services for external load balancers.
 
-Responses are those of kube-proxy: on any path 200 with endpoints and 503 without, their number as JSON. The
-proxy's own health page (`proxy_health`) is served here, too; while that one is unhealthy, every Service is.
+The responses match those of kube-proxy. On any path, the status is 200 if the node has endpoints and 503 if
+it has none. The body contains the number of endpoints as JSON.
+
+This module also serves the proxy's own health endpoint (see `proxy_health`). While the proxy is unhealthy,
+every Service is reported as unhealthy.
 """
 
 import asyncio
@@ -23,14 +25,14 @@ from edgekube.proxy.services.proxy_health import STATUS_PAGES, ProxyHealth
 
 log = logging.getLogger(__name__)
 
-_RETRY = 10.0
-"""Seconds until a port somebody else has is tried again."""
-_IDLE = 5.0
-"""Seconds a client has to ask."""
-_REQUEST = 8192
-"""Bytes of a request's head at most."""
-_CONNECTIONS = 64
-"""Clients at a time."""
+_RETRY_SECONDS = 10.0
+"""The delay before another attempt to open a port that is in use."""
+_REQUEST_TIMEOUT_SECONDS = 5.0
+"""The time that a client has to send its request."""
+_MAX_REQUEST_BYTES = 8192
+"""The maximum size of the request line and headers."""
+_MAX_CONNECTIONS = 64
+"""The maximum number of concurrent clients."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,47 +42,65 @@ class ServiceHealthCheck:
     service: Key
     port: int
     endpoints: int
-    """Ready endpoints on this node."""
+    """The number of ready endpoints on this node."""
 
 
 def plan_health_check(service: core_v1.Service, slices: Slices, node_name: str) -> ServiceHealthCheck | None:
-    """Return the health check of a Service; None unless its externalTrafficPolicy is Local."""
+    """Return the health check of a Service on this node.
+
+    Args:
+        service: The Service.
+        slices: All EndpointSlices of the Service.
+        node_name: The name of this node.
+
+    Returns:
+        The health check, or None unless the Service is a LoadBalancer with `externalTrafficPolicy: Local` and
+        a health check port.
+    """
     spec = service.spec
     meta = service.metadata
     if spec.type != "LoadBalancer" or spec.external_traffic_policy != "Local":
         return None
     if not spec.health_check_node_port:
         return None
-    main = spec.ip_families[0] if spec.ip_families else "IPv4"
-    # A pod counts once, whichever slices name it.
-    near = {
+    primary_family = spec.ip_families[0] if spec.ip_families else "IPv4"
+    # Count each pod once, even if several slices list it.
+    local_addresses = {
         address
         for item in slices
         for endpoint in item.endpoints
         if endpoint.node_name == node_name and is_ready(endpoint)
         for address in endpoint.addresses[:1]
-        if item.address_type == main
+        if item.address_type == primary_family
     }
-    return ServiceHealthCheck(Key(meta.namespace, meta.name), spec.health_check_node_port, len(near))
+    return ServiceHealthCheck(
+        Key(meta.namespace, meta.name), spec.health_check_node_port, len(local_addresses)
+    )
 
 
 def health_response(check: ServiceHealthCheck, *, method: str = "GET", healthy: bool = True) -> bytes:
-    """Return the HTTP response; `healthy`: the node's rules are up to date."""
-    tree = {
+    """Build the HTTP response to a health check request.
+
+    Args:
+        check: The health check of the Service.
+        method: The HTTP method of the request. The response to HEAD has no body.
+        healthy: Whether the node's packet rules are up to date.
+    """
+    body = {
         "service": {"namespace": check.service.namespace, "name": check.service.name},
         "localEndpoints": check.endpoints,
         "serviceProxyHealthy": healthy,
     }
     weight = f"X-Load-Balancing-Endpoint-Weight: {check.endpoints}\r\n"
-    return _answer(200 if check.endpoints and healthy else 503, tree, weight, method=method)
+    return _http_response(200 if check.endpoints and healthy else 503, body, weight, method=method)
 
 
-def _answer(code: int, page: object, more: str = "", *, method: str) -> bytes:
-    """Return a response with text, or with JSON of anything else."""
+def _http_response(code: int, page: object, extra_headers: str = "", *, method: str) -> bytes:
+    """Build an HTTP response. A string is sent as plain text, and anything else as JSON."""
     page = page or "404 page not found\n"
     body = (page if isinstance(page, str) else json.dumps(page)).encode()
     head = (
-        f"HTTP/1.1 {code} {HTTPStatus(code).phrase}\r\nX-Content-Type-Options: nosniff\r\n{more}"
+        f"HTTP/1.1 {code} {HTTPStatus(code).phrase}\r\nX-Content-Type-Options: nosniff\r\n{extra_headers}"
         f"Content-Type: {'text/plain; charset=utf-8' if isinstance(page, str) else 'application/json'}\r\n"
         f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
     )
@@ -88,11 +108,7 @@ def _answer(code: int, page: object, more: str = "", *, method: str) -> bytes:
 
 
 class HealthCheckServer:
-    """
-    Listens at the ports of all checks, on every address of the node (`hosts` says otherwise).
-
-    `own` is the proxy's own page at `own_port`, and `status_port` has STATUS_PAGES; 0: it is not served.
-    """
+    """The HTTP server for the health check ports of all Services and of the proxy itself."""
 
     def __init__(
         self,
@@ -102,6 +118,14 @@ class HealthCheckServer:
         status_port: int = 0,
         hosts: Sequence[str] = (),
     ) -> None:
+        """Create the server.
+
+        Args:
+            own: The health state of the proxy itself.
+            own_port: The port that serves `own`, or 0 to disable it.
+            status_port: The loopback port that serves `STATUS_PAGES`, or 0 to disable it.
+            hosts: The addresses to listen on. The default is all addresses of the node.
+        """
         self._own = own
         self._own_port = own_port if own else 0
         self._status_port = status_port
@@ -109,7 +133,7 @@ class HealthCheckServer:
         self._checks: dict[Key, ServiceHealthCheck] = {}
         self._servers: dict[int, asyncio.Server] = {}
         self._changed = asyncio.Event()
-        self._clients = FairConnectionLimit(_CONNECTIONS)
+        self._clients = FairConnectionLimit(_MAX_CONNECTIONS)
 
     def put(self, service: Key, check: ServiceHealthCheck | None) -> None:
         """Set or remove the health check of a Service."""
@@ -121,15 +145,15 @@ class HealthCheckServer:
 
     @property
     def ports(self) -> Mapping[int, ServiceHealthCheck]:
-        """Health checks by port; the API allocates no port twice."""
+        """The health checks by port. The API server never allocates a port twice."""
         return {check.port: check for check in self._checks.values()}
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Serve health checks until canceled."""
         try:
             while True:
                 self._changed.clear()
-                wait = None if await self._listen() else _RETRY
+                wait = None if await self._listen() else _RETRY_SECONDS
                 try:
                     async with asyncio.timeout(wait):
                         await self._changed.wait()
@@ -141,30 +165,30 @@ class HealthCheckServer:
             self._servers.clear()
 
     async def _listen(self) -> bool:
-        """Open and close listeners; False if a port is in use."""
-        wanted = {port: str(check.service) for port, check in self.ports.items()}
-        wanted |= {port: "the proxy itself" for port in (self._own_port, self._status_port) if port}
-        for port in self._servers.keys() - wanted.keys():
+        """Open and close listeners as needed. Return False if a port could not be opened."""
+        desired = {port: str(check.service) for port, check in self.ports.items()}
+        desired |= {port: "the proxy itself" for port in (self._own_port, self._status_port) if port}
+        for port in self._servers.keys() - desired.keys():
             self._servers.pop(port).close()
-        well = True
-        for port in wanted.keys() - self._servers.keys():
+        all_open = True
+        for port in desired.keys() - self._servers.keys():
             try:
                 self._servers[port] = await asyncio.start_server(
                     lambda reader, writer, port=port: self._serve(reader, writer, port),  # type: ignore[misc]  # the default binds it
                     ("127.0.0.1",) if port == self._status_port else self._hosts,
                     port,
-                    limit=_REQUEST,
+                    limit=_MAX_REQUEST_BYTES,
                 )
             except OSError as error:
-                log.warning("%s: health check port %d: %s", wanted[port], port, error.strerror)
-                well = False
-        return well
+                log.warning("%s: cannot open health check port %d: %s", desired[port], port, error.strerror)
+                all_open = False
+        return all_open
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
         machine = network_of((writer.get_extra_info("peername") or ("",))[0])
         self._clients.add(machine, writer, writer.get_extra_info("socket"))
         try:
-            async with asyncio.timeout(_IDLE):
+            async with asyncio.timeout(_REQUEST_TIMEOUT_SECONDS):
                 head = await reader.readuntil(b"\r\n\r\n")
                 method, _, rest = head.decode("latin-1").partition(" ")
                 writer.write(self._respond(port, method, re.split(r"[ ?]", rest, maxsplit=1)[0]))
@@ -177,9 +201,9 @@ class HealthCheckServer:
 
     def _respond(self, port: int, method: str, path: str) -> bytes:
         if self._own is not None and port == self._own_port:
-            return _answer(*self._own.page(path), method=method)
+            return _http_response(*self._own.page(path), method=method)
         if port == self._status_port:
-            return _answer(200 if path in STATUS_PAGES else 404, STATUS_PAGES.get(path), method=method)
+            return _http_response(200 if path in STATUS_PAGES else 404, STATUS_PAGES.get(path), method=method)
         check = self.ports.get(port)
         if check is None:
             return b""

@@ -1,4 +1,7 @@
-"""hostPorts of this node's pods: ports of the node forwarded to the pod, which sees the client's address."""
+"""Plan the forwarding rules for the hostPorts of pods on this node.
+
+A hostPort forwards a port of the node to a pod and preserves the client's address.
+"""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
@@ -20,20 +23,20 @@ from edgekube.proxy.services.endpoints import FAMILIES, IPFamily
 
 
 def plan_host_ports(pod: core_v1.Pod, *addresses: str) -> dict[Frontend, ForwardingRule]:
-    """
-    Return the rules of a pod at `addresses`; none without one, and for pods in the node's own network.
+    """Return the forwarding rules for the hostPorts of a pod that has these IP addresses.
 
-    hostIP narrows a port to one address of the node. ::1 cannot be forwarded from: left out.
+    A pod has no rules if it has no address, uses the host network or has terminated. `hostIP` restricts a
+    port to one address of the node. Ports on ::1 are skipped, because they cannot be forwarded.
     """
     if pod.spec.host_network or pod.status.phase in TERMINAL_PHASES:
         return {}
-    places = {family: found[0] for family in FAMILIES if (found := family.of(addresses))}
+    address_by_family = {family: found[0] for family in FAMILIES if (found := family.of(addresses))}
     rules: dict[Frontend, ForwardingRule] = {}
     sidecars = (container for container in pod.spec.init_containers if container.restart_policy == "Always")
     for container in (*pod.spec.containers, *sidecars):
         for port in container.ports:
             name = f"{pod.metadata.namespace}/{pod.metadata.name}:{port.name or port.container_port}"
-            for family, address in places.items():
+            for family, address in address_by_family.items():
                 frontend = _frontend(port, family)
                 if frontend is not None:
                     backend = Backend(address, port.container_port, local=True)
@@ -59,14 +62,14 @@ OpenNetwork = Callable[[], Awaitable[PodNetwork]]
 
 
 class NotifyingPodNetwork:
-    """A PodNetwork that calls `told` after pods were attached or detached."""
+    """A PodNetwork that calls `on_change` after a pod is attached or detached."""
 
-    def __init__(self, network: PodNetwork, told: Callable[[], None]) -> None:
+    def __init__(self, network: PodNetwork, on_change: Callable[[], None]) -> None:
         self._network = network
-        self._told = told
+        self._on_change = on_change
 
     async def reserve(self, uid: str) -> Attachment:
-        """Hold the pod's address and namespace."""
+        """Reserve the pod's address and network namespace."""
         return await self._network.reserve(uid)
 
     async def attach(
@@ -78,22 +81,22 @@ class NotifyingPodNetwork:
         bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
     ) -> Attachment:
-        """Give the pod its place."""
-        made = await self._network.attach(
+        """Attach the pod as `PodNetwork.attach` does, then call `on_change`."""
+        attachment = await self._network.attach(
             uid, hostname, sysctls=sysctls, bandwidth=bandwidth, loopback=loopback
         )
-        self._told()
-        return made
+        self._on_change()
+        return attachment
 
     async def detach(self, uid: str) -> None:
-        """Take it away."""
+        """Detach the pod from the network, then call `on_change`."""
         await self._network.detach(uid)
-        self._told()
+        self._on_change()
 
     async def list(self) -> Sequence[Attachment]:
-        """Return every pod that holds an address."""
+        """Return the attachments of all pods that have an address."""
         return await self._network.list()
 
     async def traffic(self, uid: str) -> TrafficCounters:
-        """Return the pod's counters."""
+        """Return the pod's traffic counters."""
         return await self._network.traffic(uid)

@@ -1,4 +1,7 @@
-"""Plans forwarding rules from Services and EndpointSlices, as kube-proxy does; pure."""
+"""Compute forwarding rules from Services and EndpointSlices, as kube-proxy does.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -11,43 +14,49 @@ from edgekube.network.base import Backend, ForwardingRule, Frontend, Transport
 from edgekube.proxy.services.endpoints import FAMILIES, IPFamily, PortEndpoints, Slices, select_endpoints
 from edgekube.proxy.services.reachability import Reachability
 
-BALANCE = "edgekube.io/balance"
-"""Annotation of a Service: "random" selects backends randomly instead of round-robin."""
+BALANCE_ANNOTATION = "edgekube.io/balance"
+"""The Service annotation that selects backends randomly instead of round-robin if its value is "random"."""
 DNS_LISTEN_PORT = 253
-"""
-Where the node's DNS server listens. A socket at port 53 of any address would keep Pi-hole from binding 0.0.0.0:53.
+"""The port on which the node's DNS server listens.
 
-From 1024 on, any account could take the port while the agent restarts, and answer all pods; from 512 on, NFS clients take theirs.
+A socket on port 53 of any address would prevent Pi-hole from binding 0.0.0.0:53. Any user could bind a port
+from 1024 up while the agent restarts, and then answer the queries of all pods. NFS clients use ports from 512
+up.
 """
 _NOT_PROXIED = frozenset({"service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"})
-"""Labels of Services that kube-proxy does not watch."""
+"""kube-proxy ignores Services that have one of these labels."""
 _AFFINITY_SECONDS = 10800
-"""The API's default of sessionAffinityConfig.clientIP.timeoutSeconds."""
+"""The API default of `sessionAffinityConfig.clientIP.timeoutSeconds`."""
 
 Rules = Mapping[Frontend, ForwardingRule]
 
 
 @dataclass(frozen=True, slots=True)
 class NodeContext:
-    """The node that rules are planned for."""
+    """The properties of the node for which rules are planned."""
 
     node_name: str
     own_addresses: frozenset[str] = field(default=frozenset())
-    """Addresses of the service range that this node answers itself, whatever their Service says."""
+    """Addresses in the Service CIDR that this node serves itself, regardless of the Service's endpoints."""
     zone: str = ""
-    """The node's topology.kubernetes.io/zone."""
+    """The value of the node's `topology.kubernetes.io/zone` label."""
     nodes: frozenset[str] = field(default=frozenset())
-    """Addresses that nodes of the cluster say they have."""
-    ways: Reachability = field(default_factory=Reachability)
+    """The addresses that the nodes of the cluster report in their status."""
+    reachability: Reachability = field(default_factory=Reachability)
 
 
 def plan_service(
-    service: core_v1.Service, slices: Slices, here: NodeContext
+    service: core_v1.Service, slices: Slices, node: NodeContext
 ) -> dict[Frontend, ForwardingRule]:
-    """
-    Return the rules of one Service: its cluster IPs, node ports, external and load balancer addresses.
+    """Return the forwarding rules of one Service.
 
-    Each family it has a cluster IP of has rules of its own: the endpoints are others.
+    The rules cover its cluster IPs, node ports, external IPs and load balancer addresses. Each IP family with
+    a cluster IP gets separate rules, because its endpoints differ.
+
+    Args:
+        service: The Service.
+        slices: The Service's EndpointSlices of all IP families.
+        node: The node for which the rules are planned.
     """
     spec = service.spec
     if spec.type == "ExternalName" or not _NOT_PROXIED.isdisjoint(service.metadata.labels):
@@ -55,15 +64,15 @@ def plan_service(
     rules: dict[Frontend, ForwardingRule] = {}
     for family in FAMILIES:
         cluster_ips = family.of(spec.cluster_ips or (spec.cluster_ip,))
-        # Without: headless, or not given an address yet.
+        # A Service without a cluster IP is headless or has not been assigned one yet.
         if cluster_ips:
-            near = [item for item in slices if item.address_type == family.value]
-            _plan_family(rules, service, near, here, family=family, cluster_ips=cluster_ips)
-    return {frontend: rule for frontend, rule in rules.items() if frontend.address not in here.own_addresses}
+            family_slices = [item for item in slices if item.address_type == family.value]
+            _plan_family(rules, service, family_slices, node, family=family, cluster_ips=cluster_ips)
+    return {frontend: rule for frontend, rule in rules.items() if frontend.address not in node.own_addresses}
 
 
 def plan_dns(addresses: Iterable[str]) -> Rules:
-    """Return the rules that lead from port 53 of the cluster's DNS addresses to this node's own server."""
+    """Return the rules that redirect port 53 of the cluster DNS addresses to the local server."""
     return {
         Frontend(address, transport, 53): ForwardingRule(
             "kube-system/kube-dns", (Backend(address, DNS_LISTEN_PORT),)
@@ -77,88 +86,94 @@ def _plan_family(
     rules: dict[Frontend, ForwardingRule],
     service: core_v1.Service,
     slices: Slices,
-    here: NodeContext,
+    node: NodeContext,
     *,
     family: IPFamily,
     cluster_ips: Collection[str],
 ) -> None:
     spec = service.spec
     external = family.of(spec.external_ips)
-    balanced = family.of(_balanced(service))
+    load_balancer_ips = family.of(_load_balancer_ips(service))
     for port in spec.ports:
         try:
             transport = Transport[port.protocol or "TCP"]
         except KeyError:
             continue
-        choice = select_endpoints(
+        endpoints = select_endpoints(
             slices,
             port,
-            here.node_name,
-            here.zone,
-            ways=here.ways,
+            node.node_name,
+            node.zone,
+            reachability=node.reachability,
             prefers_site=bool(spec.traffic_distribution),
         )
-        inside = _within(service, port, choice)
-        outside = _from_outside(service, port, choice)
-        rules |= {Frontend(address, transport, port.port): inside for address in cluster_ips}
+        internal_rule = _internal_rule(service, port, endpoints)
+        external_rule = _external_rule(service, port, endpoints)
+        rules |= {Frontend(address, transport, port.port): internal_rule for address in cluster_ips}
         if port.node_port and spec.type in {"NodePort", "LoadBalancer"}:
-            rules[Frontend(family.any_address, transport, port.node_port)] = outside
-        rules |= {Frontend(address, transport, port.port): outside for address in external}
-        ranged = replace(outside, source_ranges=_sources(spec, family))
-        # Without an announcer it may be a node's address; then the connection goes there, and that node forwards it.
-        unannounced = here.nodes if not service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION) else ()
+            rules[Frontend(family.any_address, transport, port.node_port)] = external_rule
+        rules |= {Frontend(address, transport, port.port): external_rule for address in external}
+        restricted = replace(external_rule, source_ranges=_sources(spec, family))
+        # If no node announces the address, it may be a node's own address. The connection then goes to that
+        # node, which forwards it.
+        unannounced = node.nodes if not service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION) else ()
         rules |= {
-            Frontend(address, transport, port.port): replace(ranged, own_address=address in unannounced)
-            for address in balanced
+            Frontend(address, transport, port.port): replace(restricted, own_address=address in unannounced)
+            for address in load_balancer_ips
         }
 
 
-def _within(service: core_v1.Service, port: core_v1.ServicePort, choice: PortEndpoints) -> ForwardingRule:
-    """Return what the cluster IP does."""
-    near_only = service.spec.internal_traffic_policy == "Local"
-    backends = choice.local if near_only else choice.cluster
-    silent = bool(choice.cluster) and not backends
-    return replace(_plain(service, port), backends=backends, drop_without_backends=silent)
-
-
-def _from_outside(
-    service: core_v1.Service, port: core_v1.ServicePort, choice: PortEndpoints
+def _internal_rule(
+    service: core_v1.Service, port: core_v1.ServicePort, endpoints: PortEndpoints
 ) -> ForwardingRule:
-    """Return what the other addresses do: pods and the node itself reach all endpoints whatever the policy."""
-    plain = _plain(service, port)
+    """Return the rule for the cluster IP."""
+    local_only = service.spec.internal_traffic_policy == "Local"
+    backends = endpoints.local if local_only else endpoints.cluster
+    should_drop = bool(endpoints.cluster) and not backends
+    return replace(_base_rule(service, port), backends=backends, drop_without_backends=should_drop)
+
+
+def _external_rule(
+    service: core_v1.Service, port: core_v1.ServicePort, endpoints: PortEndpoints
+) -> ForwardingRule:
+    """Return the rule for node ports, external IPs and load balancer addresses.
+
+    Pods and the node itself reach all endpoints, regardless of the external traffic policy.
+    """
+    plain = _base_rule(service, port)
     if service.spec.external_traffic_policy != "Local":
-        return replace(plain, backends=choice.cluster, masquerade=True)
-    inside = choice.cluster if choice.cluster != choice.local else ()
+        return replace(plain, backends=endpoints.cluster, masquerade=True)
+    inside = endpoints.cluster if endpoints.cluster != endpoints.local else ()
     return replace(
         plain,
-        backends=choice.local,
+        backends=endpoints.local,
         internal_backends=inside,
-        drop_without_backends=bool(inside) and not choice.local,
+        drop_without_backends=bool(inside) and not endpoints.local,
     )
 
 
-def _plain(service: core_v1.Service, port: core_v1.ServicePort) -> ForwardingRule:
+def _base_rule(service: core_v1.Service, port: core_v1.ServicePort) -> ForwardingRule:
     name = f"{service.metadata.namespace}/{service.metadata.name}" + (f":{port.name}" if port.name else "")
-    chance = service.metadata.annotations.get(BALANCE) == "random"
-    return ForwardingRule(name, (), _affinity(service.spec), random=chance)
+    is_random = service.metadata.annotations.get(BALANCE_ANNOTATION) == "random"
+    return ForwardingRule(name, (), _affinity(service.spec), random=is_random)
 
 
-def _balanced(service: core_v1.Service) -> Iterator[str]:
-    """Return the addresses the load balancer gave that this node answers for."""
+def _load_balancer_ips(service: core_v1.Service) -> Iterator[str]:
+    """Yield the load balancer addresses that this node forwards directly."""
     status = service.status
     if service.spec.type == "LoadBalancer" and status.load_balancer is not None:
-        # "Proxy" wants the packets to pass the balancer (KEP-1860).
+        # With `ipMode: Proxy`, packets must pass through the load balancer (KEP-1860).
         yield from (item.ip for item in status.load_balancer.ingress if item.ip_mode != "Proxy")
 
 
 def _sources(spec: core_v1.ServiceSpec, family: IPFamily) -> tuple[str, ...]:
-    """Return the clients let in by the load balancer's addresses of a family; () for everybody."""
+    """Return the source CIDRs of one family that may use the load balancer, or () to allow all."""
     networks = set()
     for text in spec.load_balancer_source_ranges:
         try:
             networks.add(family.network(text.strip(), strict=False))
         except ValueError:
-            # Of the other family: not for these addresses.
+            # This CIDR belongs to the other IP family.
             continue
     if any(network.prefixlen == 0 for network in networks):
         return ()
@@ -176,14 +191,20 @@ def _affinity(spec: core_v1.ServiceSpec) -> int:
 
 
 class DesiredRules:
-    """The desired rules of all Services. If two have the same frontend, the first by namespace and name gets it."""
+    """The desired forwarding rules of all Services.
+
+    If two Services claim the same frontend, the first by namespace and name gets it.
+    """
 
     def __init__(self) -> None:
         self._services: dict[Key, Rules] = {}
         self._claims: dict[Frontend, list[Key]] = {}
 
     def put(self, service: Key, rules: Rules) -> set[Frontend]:
-        """Replace a Service's rules ({}: it is gone) and return the frontends this may change."""
+        """Replace the rules of a Service, and return the frontends that may have changed.
+
+        Pass empty rules to remove the Service.
+        """
         old = self._services.pop(service, {})
         if rules:
             self._services[service] = rules
@@ -201,12 +222,12 @@ class DesiredRules:
         }
 
     def get(self, frontend: Frontend) -> ForwardingRule | None:
-        """Return the desired rule of a frontend."""
+        """Return the desired rule of a frontend, or None if no Service claims it."""
         claims = self._claims.get(frontend)
         return self._services[claims[0]][frontend] if claims else None
 
     def owner_of(self, destination: Frontend) -> Key | None:
-        """Return the Service that a connection goes to: by that address, or else by a node port."""
+        """Return the Service that a destination belongs to, by exact address or else by node port."""
         family = IPFamily.IPV6 if ":" in destination.address else IPFamily.IPV4
         claims = self._claims.get(destination) or self._claims.get(
             destination._replace(address=family.any_address)
@@ -234,7 +255,13 @@ class RuleChange:
 
 
 def plan_change(programmed: Rules, requested: DesiredRules, frontends: Iterable[Frontend]) -> RuleChange:
-    """Return the change that those frontends need."""
+    """Compare the programmed and the desired rules, and return the change to apply.
+
+    Args:
+        programmed: The rules that are in the kernel.
+        requested: The desired rules of all Services.
+        frontends: The frontends to compare. All others are assumed to be unchanged.
+    """
     put: dict[Frontend, ForwardingRule] = {}
     drop: list[Frontend] = []
     for frontend in frontends:

@@ -1,29 +1,36 @@
-"""Which endpoints this node reaches, and which of them are at its own site; pure."""
+"""Decide which endpoints this node can reach, and which of them are at its own site.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network, ip_address
 
 HOST_ADDRESS = (
-    "their addresses are private to another site; the tunnel leads to pods without hostNetwork only"
+    "their addresses are private to another site, and the tunnel between sites only reaches "
+    "pods without hostNetwork"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Reachability:
-    """The state of the ways to other nodes, by name; the default has all of them near."""
+    """The connectivity to other nodes. By default, all nodes are reachable and at this site."""
 
-    distant: frozenset[str] = frozenset()
-    """At other sites: behind the tunnel."""
+    remote: frozenset[str] = frozenset()
+    """The names of the nodes at other sites, which are reached through the tunnel."""
     problems: Mapping[str, str] = field(default_factory=dict)
-    """Why the tunnel does not lead to some of those."""
-    silent: frozenset[str] = frozenset()
-    """Neighbours that do not answer; their endpoints are used only where there are no others."""
+    """The reason why the tunnel does not reach a remote node, by node name."""
+    unresponsive: frozenset[str] = frozenset()
+    """The names of nodes at this site that do not respond.
+
+    Their endpoints are used only if there are no others.
+    """
     cluster_cidrs: tuple[IPv4Network | IPv6Network, ...] = ()
 
     def problem_of(self, node: str, address: str) -> str:
-        """Return why an endpoint on that node cannot be reached; "" if it can."""
-        if node not in self.distant:
+        """Return why an endpoint on `node` is unreachable, or "" if it is reachable."""
+        if node not in self.remote:
             return ""
         parsed = ip_address(address)
         if any(parsed in cidr for cidr in self.cluster_cidrs):
@@ -31,4 +38,4 @@ class Reachability:
         return "" if parsed.is_global else HOST_ADDRESS
 
 
-ALL_NEAR = Reachability()
+ALL_REACHABLE = Reachability()

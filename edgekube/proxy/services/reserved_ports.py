@@ -1,16 +1,18 @@
-"""
-Keeps Services and hostPorts from redirecting the cluster's own ways: what its machines listen on.
+"""Prevent Services and hostPorts from taking over ports that the cluster's machines need.
 
-At a server's address nothing is forwarded by other machines: connections go there, and that machine decides. At this
-node's own addresses every port may be forwarded but those of `ReservedPorts`; from outside others are left alone,
-too, while a program listens there, which covers sshd wherever it is (see `network.nftables.service_layout`).
+Other machines never forward connections to a server's address. Such a connection goes to the server, which
+decides whether to forward it.
+
+On this node's own addresses, every port can be forwarded except those in `ReservedPorts`. Connections from
+outside are also not forwarded while a local program listens on the port. This protects sshd on any port (see
+`network.nftables.service_layout`).
 """
 
 import logging
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from edgekube.api.edge.machine_ports import DASHBOARD, DASHBOARD_BROKER, MACHINE_PORTS, SSH
+from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER, MACHINE_PORTS, SSH
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.lib.net.hosts import is_loopback
@@ -20,7 +22,7 @@ from edgekube.node_state.reporter import NodeEvent, Reporter
 log = logging.getLogger(__name__)
 
 REASON = "PortReserved"
-"""Of the event."""
+"""The reason of the event that reports a reserved port."""
 ServerPort = tuple[str, int]
 """The address and TCP port of an API server or broker."""
 _ADDRESS_TYPES = {"InternalIP", "ExternalIP"}
@@ -28,36 +30,36 @@ _ADDRESS_TYPES = {"InternalIP", "ExternalIP"}
 
 @dataclass(frozen=True, slots=True)
 class ReservedPorts:
-    """The ports this node itself needs, its addresses, and those of servers and brokers."""
+    """The ports that this node needs, its own addresses, and those of the servers and brokers."""
 
     ports: frozenset[int] = MACHINE_PORTS
     own: frozenset[str] = frozenset()
     servers: frozenset[str] = frozenset()
 
     def __contains__(self, frontend: Frontend) -> bool:
-        """Tell whether a port is reserved, at whichever address of this node."""
+        """Return whether the frontend's port is reserved, regardless of its address."""
         if frontend.transport is Transport.UDP:
-            # Neighbours' probes, and the relay at the broker's number.
+            # UDP is used by neighbor probes, and by the relay on the broker's port number.
             return frontend.port in self.ports and frontend.port != SSH
         return frontend.transport is Transport.TCP and frontend.port in self.ports
 
 
 def plan_reserved_ports(node: core_v1.Node | None, servers: Collection[ServerPort]) -> ReservedPorts:
-    """Return what is reserved on a node; `servers` are the API servers and brokers of the cluster."""
+    """Return the reserved ports of a node, given the cluster's API servers and brokers."""
     own = node_addresses(node) if node is not None else frozenset()
-    # A node that does not know itself yet may be any of the servers.
-    here = {port for host, port in servers if not own or host in own or is_loopback(host)}
-    here |= {DASHBOARD, DASHBOARD_BROKER} if here else set()
-    return ReservedPorts(MACHINE_PORTS | here, own, frozenset(host for host, _port in servers))
+    # If the node's addresses are not known yet, it could be any of the servers.
+    local_server_ports = {port for host, port in servers if not own or host in own or is_loopback(host)}
+    local_server_ports |= {DASHBOARD, DASHBOARD_BROKER} if local_server_ports else set()
+    return ReservedPorts(MACHINE_PORTS | local_server_ports, own, frozenset(host for host, _port in servers))
 
 
 def node_addresses(node: core_v1.Node) -> frozenset[str]:
-    """Return the addresses that a Node says it has."""
+    """Return the internal and external IP addresses in a Node's status."""
     return frozenset(item.address for item in node.status.addresses if item.type in _ADDRESS_TYPES)
 
 
 def server_ports(slices: Iterable[discovery_v1.EndpointSlice]) -> set[ServerPort]:
-    """Return where API servers listen, from the EndpointSlices of the Service `kubernetes`."""
+    """Return the API server addresses from the EndpointSlices of the `kubernetes` Service."""
     return {
         (address, port.port)
         for item in slices
@@ -71,12 +73,12 @@ def server_ports(slices: Iterable[discovery_v1.EndpointSlice]) -> set[ServerPort
 def withhold_reserved(
     rules: Mapping[Frontend, ForwardingRule], reserved: ReservedPorts
 ) -> tuple[dict[Frontend, ForwardingRule], list[Frontend]]:
-    """Return the rules that may be, and the frontends that are refused."""
+    """Split forwarding rules into the allowed rules and the frontends that use a reserved port."""
     allowed: dict[Frontend, ForwardingRule] = {}
     refused = []
     for frontend, rule in rules.items():
-        here = frontend.is_node_port or rule.own_address or frontend.address in reserved.own
-        if here and frontend in reserved:
+        is_local = frontend.is_node_port or rule.own_address or frontend.address in reserved.own
+        if is_local and frontend in reserved:
             refused.append(frontend)
         elif frontend.address in reserved.own or frontend.address in reserved.servers:
             allowed[frontend] = replace(rule, own_address=True)
@@ -86,10 +88,9 @@ def withhold_reserved(
 
 
 class PortGuard:
-    """
-    Withholds reserved ports from Services and pods of a node, and tells their owners by an event.
+    """A filter that removes rules for reserved ports and reports each one in an event.
 
-    `servers` are the brokers, and API servers known from elsewhere than the Service `kubernetes`.
+    `servers` lists the brokers, and any API servers that the `kubernetes` Service may not list.
     """
 
     def __init__(
@@ -102,7 +103,7 @@ class PortGuard:
         self._refused: dict[Key, list[Frontend]] = {}
 
     def update(self, node: core_v1.Node | None, kubernetes: Iterable[discovery_v1.EndpointSlice]) -> bool:
-        """Learn this node's addresses and where API servers are; tell whether other ports are reserved now."""
+        """Update the node and API server addresses, and return whether the reservations changed."""
         before = self._reserved
         self._reserved = plan_reserved_ports(node, self._servers | server_ports(kubernetes))
         return self._reserved != before
@@ -110,7 +111,13 @@ class PortGuard:
     def admit(
         self, key: Key, rules: Mapping[Frontend, ForwardingRule], owner: core_v1.Service | core_v1.Pod | None
     ) -> dict[Frontend, ForwardingRule]:
-        """Return those rules of `owner` that may be; `key` is what it is remembered by."""
+        """Return the allowed rules, and report newly refused ports.
+
+        Args:
+            key: Identifies the owner between calls, so that each port is reported only once.
+            rules: The forwarding rules that the owner requests.
+            owner: The Service or pod that gets the event, or None if it was deleted.
+        """
         allowed, refused = withhold_reserved(rules, self._reserved)
         before = self._refused.pop(key, [])
         if refused:
@@ -124,8 +131,8 @@ class PortGuard:
         kind = "services" if isinstance(owner, core_v1.Service) else "pods"
         meta = owner.metadata
         message = (
-            f"port {frontend.port}/{frontend.transport.name} of node {self._node_name} is not forwarded: the node"
-            " needs it for ssh or for the cluster itself; choose another port"
+            f"port {frontend.port}/{frontend.transport.name} of node {self._node_name} is not "
+            "forwarded: the node needs it for SSH or for the cluster itself. Choose another port"
         )
         log.warning("%s/%s: %s", meta.namespace, meta.name, message)
         if self._reporter is not None:

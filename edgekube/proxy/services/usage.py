@@ -1,8 +1,11 @@
-"""
-Which Services this node uses, so that the hub sends their endpoints (see `control.on_demand`).
+"""Track which Services this node uses, so that the hub sends only the endpoints that it needs.
 
-A DNS query or a connection is a use. The first one of a Service on demand waits for the endpoints: the query for its
-answer, the connection for its next SYN. If the hub does not answer, the Service's sample serves.
+The hub is the server component that talks to agents. For the overall design, see
+`edgekube.api.edge.endpoints_on_demand`.
+
+A DNS query or a connection counts as a use. The first use of an on-demand Service waits for its endpoints.
+The response to a query is delayed, and a connection proceeds with its next SYN. If the hub does not respond,
+the node uses the Service's endpoint sample, a subset of its endpoints.
 """
 
 import asyncio
@@ -28,40 +31,49 @@ from edgekube.proxy.services.plan import Rules
 log = logging.getLogger(__name__)
 
 WAIT_SECONDS = 1.8
-"""For the hub's answer: less than resolvers wait, and than TCP does for its third SYN."""
+"""The timeout for the hub's response.
+
+This is below resolver timeouts and the time of TCP's third SYN.
+"""
 WATCH_SECONDS = 3600.0
+"""The time after a use at which the node starts to watch for the next use."""
 FORGET_SECONDS = 26 * 3600.0
-"""After a use the next is looked out for, and without one the Service is unused; a daily job keeps its Services."""
+"""A Service counts as unused after this time without a use. A daily job therefore keeps its Services."""
 SAVE_SECONDS = 10.0
 _FILE = Key("", "")
 
 
 class UsageReporter(Protocol):
-    """The link to the hub."""
+    """The interface through which the used Services are reported to the hub."""
 
     @property
     def connected(self) -> bool:
-        """Whether there is a broker now."""
+        """Whether the node is currently connected to a broker."""
         ...
 
     def used_services(self, services: Collection[Key] | None) -> None:
-        """Report the Services whose endpoints this node needs; None: all."""
+        """Report the Services whose endpoints this node needs. None means all Services."""
         ...
 
 
 def needs_other_nodes(service: core_v1.Service) -> bool:
-    """Tell whether endpoints of other nodes may get a Service's connections from this one."""
+    """Return whether this node may send a Service's connections to endpoints on other nodes."""
     spec = service.spec
     is_internal = spec.type in {"", "ClusterIP"} and spec.cluster_ip != "None" and not spec.external_ips
     return not (is_internal and spec.internal_traffic_policy == "Local")
 
 
 class ServiceUsage:
-    """Keeps the used Services in `file`, and samples among the cache's slices while they are all there is."""
+    """The tracker of the Services that this node uses.
+
+    It saves the used Services in `file`. While the node has only the endpoint sample of a Service, it adds
+    the sample to the cache's EndpointSlices.
+    """
 
     def __init__(self, cache: ClusterCache, reporter: UsageReporter, *, node_name: str, file: Path) -> None:
         self.handlers: list[Callable[[Key], None]] = []
-        """Called when a Service is to be treated otherwise."""
+        """Callbacks that are called with the key of a Service whose rules or DNS records must be refreshed.
+        """
         self._cache = cache
         self._reporter = reporter
         self._node_name = node_name
@@ -69,11 +81,11 @@ class ServiceUsage:
         self._controller: Controller[Key] = Controller("service-usage", self)
         self._now = asyncio.get_running_loop().time
         self._used = dict.fromkeys((*_load(file), *map(key_of, cache.endpoint_subscriptions)), self._now())
-        """When each was last noticed."""
+        """The time of the last observed use of each Service."""
         self._watched_again: set[Key] = set()
         self._awaited: set[Key] = set()
         self._unwritten: set[Key] = set()
-        """Services whose connections the kernel may still be holding."""
+        """The Services whose connections the kernel may still be dropping while they wait for endpoints."""
         self._sampled: dict[Key, list[Key]] = {}
         self._uses_all = False
         self._written = Signal()
@@ -82,18 +94,18 @@ class ServiceUsage:
         cache.endpoint_subscriptions.subscribe(self._demand_changed)
 
     async def run(self) -> None:
-        """End waits and forget what is unused, until cancelled."""
+        """Time out waits and expire unused Services until canceled."""
         for key in self._used:
             self._controller.queue.add(key)
         await self._controller.run()
 
     def use_all(self) -> None:
-        """Ask for all endpoints: connections cannot be noticed."""
+        """Request the endpoints of all Services. Use this if connections cannot be observed."""
         self._uses_all = True
         self._reporter.used_services(None)
 
     def use(self, key: Key) -> None:
-        """Note that a Service is used."""
+        """Record a use of a Service."""
         if not self._is_watched(key):
             return
         if self._is_held(key):
@@ -109,18 +121,18 @@ class ServiceUsage:
         self._notify(key)
 
     def is_ready(self, key: Key) -> bool:
-        """Tell whether a Service that was used has its endpoints and its rules."""
+        """Return whether a used Service has its endpoints and its rules."""
         return key not in self._unwritten
 
     async def wait_ready(self, key: Key) -> None:
-        """Wait for that, a little longer than WAIT_SECONDS at most."""
+        """Wait until `is_ready` is true, but at most slightly longer than `WAIT_SECONDS`."""
         with suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS + 0.5):
                 await self._written.until(lambda: self.is_ready(key))
         self._unwritten.discard(key)
 
     def adjust(self, key: Key, rules: Rules) -> Rules:
-        """Return a Service's rules as they are to be programmed."""
+        """Adapt a Service's rules to drop packets while endpoints are awaited and to report uses."""
         if self._is_held(key):
             rules = {
                 frontend: replace(rule, backends=(), internal_backends=(), drop_without_backends=True)
@@ -131,12 +143,16 @@ class ServiceUsage:
         return rules
 
     def rules_written(self) -> None:
-        """Note that the kernel has all rules as `adjust` returns them now."""
+        """Record that the kernel has all rules in the form that `adjust` currently returns."""
         self._unwritten = set(filter(self._is_held, self._unwritten))
         self._written.notify()
 
     async def reconcile(self, key: Key) -> float | None:
-        """Take the next step that time brings for a used Service, or write the file."""
+        """Advance the timers of a used Service, or save the file if `key` is the file's key.
+
+        Returns:
+            The number of seconds until the next call, or None if no call is needed.
+        """
         if key == _FILE:
             await asyncio.to_thread(_save, self._file, sorted(self._used))
             return None
@@ -180,7 +196,7 @@ class ServiceUsage:
         if sample is not None and cache.endpoint_subscriptions.get(key) is None:
             self._sampled[key] = list(map(key_of, sample.slices))
             for each in sample.slices:
-                # Of its own endpoints a node is always told.
+                # The node always receives its own endpoints, so remove them from the sample.
                 others = tuple(e for e in each.endpoints if e.node_name != self._node_name)
                 cache.endpoint_slices.set(msgspec.structs.replace(each, endpoints=others))
         self._notify(key)

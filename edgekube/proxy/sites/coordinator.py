@@ -1,4 +1,8 @@
-"""Divides the other nodes into neighbours and those of other sites, and tells routes and Services (docs/sites.md)."""
+"""Classify other nodes as neighbors or remote nodes, and update routes and Services to match.
+
+Neighbors are reached directly. Remote nodes are at another site and are reached through the tunnel. See
+docs/sites.md.
+"""
 
 import asyncio
 import random
@@ -13,33 +17,36 @@ from edgekube.lib.aio import keep_running
 from edgekube.network.base import NetworkError, Peer
 from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.proxy.services.reachability import Reachability
-from edgekube.proxy.sites.neighbor_prober import NeighbourProber
-from edgekube.proxy.sites.neighbors import INTERVAL_SECONDS, OFFLINE_INTERVAL_SECONDS, NeighbourTable
+from edgekube.proxy.sites.neighbor_prober import NeighborProber
+from edgekube.proxy.sites.neighbors import INTERVAL_SECONDS, OFFLINE_INTERVAL_SECONDS, NeighborTable
 from edgekube.proxy.sites.tunnel import TunnelAccess, TunnelLoop
 
 UNREACHABLE = "EndpointUnreachable"
-"""Reason of the event; it is the Node's, since a node may not write into other namespaces."""
-OFFLINE = "they are at another site, and this node is not connected to the server"
+"""The reason of the event. The event belongs to the Node, because a node cannot write to other namespaces."""
+OFFLINE = "these endpoints are at another site, and this node is not connected to the server"
 _REVIEW_SECONDS = 2.0
-_NAMED = 3
-"""Nodes and Services that an event names."""
+_MAX_LISTED_NAMES = 3
+"""The maximum number of nodes and of Services that an event lists by name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SiteEffects:
-    """`resync_routes()` when neighbours change, `warn(reason, message)`, and `release(cidrs)` of flows without an answer."""
+    """The callbacks through which `Sites` affects the rest of the agent."""
 
     resync_routes: Callable[[], None]
+    """Reprograms the routes after the set of neighbors has changed."""
     warn: Callable[[str, str], None]
+    """Reports a warning, given its reason and message."""
     release: Callable[[Sequence[str]], Awaitable[object]]
+    """Releases the unanswered connections to the given CIDRs."""
 
 
 class Sites:
-    """The ways from this node to all others."""
+    """The connectivity from this node to all other nodes, either direct or through the tunnel."""
 
     def __init__(
         self,
-        table: NeighbourTable,
+        table: NeighborTable,
         proxy: ServiceProxy,
         *,
         access: TunnelAccess,
@@ -50,80 +57,91 @@ class Sites:
         self._proxy = proxy
         self._effects = effects
         self._cidrs = tuple(map(ip_network, cluster_cidrs))
-        self._prober = NeighbourProber(table, self.publish)
+        self._prober = NeighborProber(table, self.publish)
         self.tunnel = TunnelLoop(self, access)
         self.peers: Mapping[str, Peer] = {}
-        self.distant: frozenset[str] = frozenset()
+        self.remote_nodes: frozenset[str] = frozenset()
         self.trap_problem = ""
-        """Why packets cannot open the tunnel."""
+        """The reason why packets cannot trigger the opening of the tunnel, or "" if they can."""
         self._ranges: list[tuple[int, bytes, bytes, str]] | None = None
         self._is_connected = False
-        self._has_distant = asyncio.Event()
+        self._has_remote_nodes = asyncio.Event()
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Probe neighbors, run the tunnel and report unreachable endpoints until canceled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._prober.run(), name="neighbours")
             group.create_task(keep_running(self.tunnel.run, "tunnel"), name="tunnel")
-            group.create_task(self._review(), name="unreachable-endpoints")
+            group.create_task(self._report_unreachable(), name="unreachable-endpoints")
 
     def set_peers(self, peers: Mapping[str, Peer], own: str, *, routed: Collection[str]) -> None:
-        """Take all other nodes, as NeighbourTable.update does; raises NetworkError."""
+        """Replace the list of other nodes.
+
+        Args:
+            peers: All other nodes by name.
+            own: The IP address of this node.
+            routed: The pod CIDRs that already have a route. See `NeighborTable.update`.
+
+        Raises:
+            NetworkError: The UDP port for probes cannot be opened.
+        """
         self._table.update(peers, own, routed=routed)
         self.peers = peers
-        self.distant = self._table.distant
+        self.remote_nodes = self._table.remote_nodes
         self._ranges = None
         self._prober.wake()
         self.tunnel.wake()
         self._prober.bind(own if peers else "")
 
-    def neighbours(self) -> Mapping[str, Peer]:
+    def neighbors(self) -> Mapping[str, Peer]:
         """Return the nodes that are reached directly."""
-        return {name: peer for name, peer in self.peers.items() if name not in self.distant}
+        return {name: peer for name, peer in self.peers.items() if name not in self.remote_nodes}
 
     def set_connected(self, *, is_connected: bool) -> None:
-        """Take the state of the link to the server."""
+        """Record whether the agent is connected to the server."""
         self._is_connected = is_connected
         self._table.interval = INTERVAL_SECONDS if is_connected else OFFLINE_INTERVAL_SECONDS
-        self._hurry(self.neighbours())
+        self._probe_soon(self.neighbors())
         if is_connected:
             self.tunnel.state.retry_now()
             if self.tunnel.state.counters:
                 self.tunnel.refresh()
 
     def trapped(self, destination: bytes, packet: bytes) -> None:
-        """Take a packet for a pod to which there is no route."""
+        """Handle a packet for a pod that has no route, and open the tunnel if the pod is remote."""
         node = self._node_of(destination)
-        if node in self.distant and self.tunnel.state.demand(
+        if node in self.remote_nodes and self.tunnel.state.demand(
             node, packet, now=asyncio.get_running_loop().time()
         ):
-            self._hurry([node])
+            self._probe_soon([node])
             self.tunnel.wake()
 
-    def missed(self) -> Collection[str]:
-        """Return the nodes whose endpoints are left out of Services."""
+    def unreachable_nodes(self) -> Collection[str]:
+        """Return the nodes whose endpoints are excluded from Services because they are unreachable."""
         return {node for problems in self._proxy.unreachable.values() for node in problems}
 
-    def doubt(self, nodes: Iterable[str]) -> None:
-        """Check whether these are neighbours still."""
-        if near := set(nodes) - self.distant:
-            self._table.doubt(near, asyncio.get_running_loop().time())
+    def verify(self, nodes: Iterable[str]) -> None:
+        """Verify that these nodes are still neighbors."""
+        if neighbors := set(nodes) - self.remote_nodes:
+            self._table.verify(neighbors, asyncio.get_running_loop().time())
             self._prober.wake()
 
     def publish(self) -> None:
-        """Tell routes and Services what has changed."""
-        if (distant := self._table.distant) != self.distant:
-            self.distant = distant
+        """Pass the current connectivity to the routes and the service proxy."""
+        if (remote_nodes := self._table.remote_nodes) != self.remote_nodes:
+            self.remote_nodes = remote_nodes
             self._effects.resync_routes()
-        (self._has_distant.set if distant else self._has_distant.clear)()
+        (self._has_remote_nodes.set if remote_nodes else self._has_remote_nodes.clear)()
         state = self.tunnel.state
         common = self.trap_problem or (self.tunnel.problem if self._is_connected else OFFLINE)
-        problems = dict.fromkeys(distant - state.counters.keys() if common else (), common) | state.problems
-        silent = frozenset[str]() if self._is_connected else self._table.silent
-        self._proxy.set_reachability(Reachability(distant, problems, silent, self._cidrs))
+        problems = (
+            dict.fromkeys(remote_nodes - state.counters.keys() if common else (), common) | state.problems
+        )
+        unresponsive = frozenset[str]() if self._is_connected else self._table.unresponsive
+        self._proxy.set_reachability(Reachability(remote_nodes, problems, unresponsive, self._cidrs))
 
-    def _hurry(self, nodes: Iterable[str]) -> None:
-        self._table.hurry(nodes)
+    def _probe_soon(self, nodes: Iterable[str]) -> None:
+        self._table.probe_soon(nodes)
         self._prober.wake()
 
     def _node_of(self, address: bytes) -> str:
@@ -134,19 +152,19 @@ class Sites:
             self._ranges = sorted(
                 (each.max_prefixlen // 8, each[0].packed, each[-1].packed, name) for each, name in networks
             )
-        place = bisect(self._ranges, (len(address), address), key=lambda item: item[:2])
-        size, _first, last, name = self._ranges[place - 1] if place else (0, b"", b"", "")
+        index = bisect(self._ranges, (len(address), address), key=lambda item: item[:2])
+        size, _first, last, name = self._ranges[index - 1] if index else (0, b"", b"", "")
         return name if size == len(address) and address <= last else ""
 
-    async def _review(self) -> None:
-        """Report endpoints that are left out for more than a moment, and free the connections that wait for them."""
+    async def _report_unreachable(self) -> None:
+        """Report endpoints that stay unreachable, and release the connections that wait for them."""
         loop = asyncio.get_running_loop()
         seen: set[tuple[str, Key, str]] = set()
         reported = seen
         probed = 0.0
         while True:
             if not seen:
-                await self._has_distant.wait()
+                await self._has_remote_nodes.wait()
             await asyncio.sleep(_REVIEW_SECONDS)
             found = {
                 (problem, service, node)
@@ -159,24 +177,26 @@ class Sites:
             reported = found & seen
             seen = found
             if new:
-                # The client's next SYN is then balanced anew.
+                # The client's next SYN is then balanced to another endpoint.
                 with suppress(NetworkError, OSError):
                     await self._effects.release([cidr for node in new for cidr in self.peers[node].pod_cidrs])
-            needed = sorted({*self.missed(), *self.tunnel.state.wanted})
+            needed = sorted({*self.unreachable_nodes(), *self.tunnel.state.wanted})
             if needed and loop.time() - probed >= self._table.interval:
-                # A router between two LANs of one site may have come back.
-                self._hurry([random.choice(needed)])  # noqa: S311 - no secret
+                # Probe again, because a router between two LANs of one site may have recovered.
+                self._probe_soon([random.choice(needed)])  # noqa: S311 - not used for security
                 probed = loop.time()
 
 
 def describe_unreachable(found: Collection[tuple[str, Key, str]]) -> Iterable[str]:
-    """Yield one message for each problem among triples of problem, Service and node."""
+    """Yield one event message per problem, given tuples of problem, Service and node."""
     for problem in sorted({each[0] for each in found}):
-        services = _some({f"{key.namespace}/{key.name}" for why, key, _ in found if why == problem})
-        nodes = _some({node for why, _, node in found if why == problem})
-        yield f"endpoints of Service {services} on node {nodes} get no connections from this node: {problem}"
+        services = _abbreviate({f"{key.namespace}/{key.name}" for why, key, _ in found if why == problem})
+        nodes = _abbreviate({node for why, _, node in found if why == problem})
+        yield (
+            f"endpoints of Service {services} on node {nodes} get no connections from this node: {problem}"
+        )
 
 
-def _some(names: Collection[str]) -> str:
-    more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
-    return ", ".join(sorted(names)[:_NAMED]) + more
+def _abbreviate(names: Collection[str]) -> str:
+    more = f" and {len(names) - _MAX_LISTED_NAMES} more" if len(names) > _MAX_LISTED_NAMES else ""
+    return ", ".join(sorted(names)[:_MAX_LISTED_NAMES]) + more

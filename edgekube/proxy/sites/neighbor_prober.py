@@ -1,4 +1,4 @@
-"""Sends and answers the probes of a NeighbourTable."""
+"""Send and receive the UDP probes of a `NeighborTable`."""
 
 import asyncio
 import math
@@ -7,27 +7,37 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 
-from edgekube.api.edge.machine_ports import NEIGHBOURS
+from edgekube.api.edge.reserved_ports import NEIGHBORS
 from edgekube.lib.net.hosts import socket_family
 from edgekube.network.base import NetworkError
-from edgekube.proxy.sites.neighbors import SIZE, NeighbourTable
+from edgekube.proxy.sites.neighbors import SIZE, NeighborTable
 
 _IP_FREEBIND = 15
 _PAUSE_SECONDS = 0.1
-"""Between two batches."""
+"""The pause between two batches of probes."""
 
 
-class NeighbourProber:
-    """Calls `on_change` when the table may have changed. All use one port, so probes open stateful firewalls."""
+class NeighborProber:
+    """The UDP socket and the loop that probe other nodes.
 
-    def __init__(self, table: NeighbourTable, on_change: Callable[[], None]) -> None:
+    `on_change` is called whenever the table may have changed. All nodes use the same port, so an outgoing
+    probe opens a stateful firewall for the peer's probes.
+    """
+
+    def __init__(self, table: NeighborTable, on_change: Callable[[], None]) -> None:
         self._table = table
         self._on_change = on_change
         self._socket: socket.socket | None = None
         self._wake = asyncio.Event()
 
     def bind(self, address: str) -> None:
-        """Use this address of the node, which it need not have yet; "": none. Raises NetworkError."""
+        """Bind the socket to an address of this node, or close it if the address is "".
+
+        The address does not have to be assigned to an interface yet.
+
+        Raises:
+            NetworkError: The port cannot be opened.
+        """
         if self._socket is not None:
             if self._socket.getsockname()[0] == address:
                 return
@@ -39,21 +49,21 @@ class NeighbourProber:
         udp = socket.socket(socket_family(address), socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
             udp.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
-            udp.bind((address, NEIGHBOURS))
+            udp.bind((address, NEIGHBORS))
         except OSError as error:
             udp.close()
             raise NetworkError(
-                f"neighbours are not found: UDP port {NEIGHBOURS}: {error.strerror}"
+                f"cannot open UDP port {NEIGHBORS} for neighbor discovery: {error.strerror}"
             ) from error
         self._socket = udp
         asyncio.get_running_loop().add_reader(udp, self._read, udp)
 
     def wake(self) -> None:
-        """Look at the table again."""
+        """Wake the loop so that it checks the table for due probes."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Probe until cancelled."""
+        """Send probes until canceled."""
         loop = asyncio.get_running_loop()
         try:
             while True:
@@ -70,12 +80,12 @@ class NeighbourProber:
             self.bind("")
 
     def _send(self, data: bytes, address: str, flags: int = 0) -> None:
-        # IPv6 ignores MSG_DONTROUTE; with a hop limit of 1 the first router drops the datagram.
-        near = [(socket.IPPROTO_IPV6, socket.IPV6_HOPLIMIT, (1).to_bytes(4, sys.byteorder))]
+        # IPv6 ignores MSG_DONTROUTE. With a hop limit of 1, the first router drops the datagram.
+        hop_limit = [(socket.IPPROTO_IPV6, socket.IPV6_HOPLIMIT, (1).to_bytes(4, sys.byteorder))]
         if self._socket is not None:
-            with suppress(OSError):  # No route is an answer, too.
+            with suppress(OSError):  # Without a route, the node is not a neighbor.
                 self._socket.sendmsg(
-                    [data], near if flags and ":" in address else [], flags, (address, NEIGHBOURS)
+                    [data], hop_limit if flags and ":" in address else [], flags, (address, NEIGHBORS)
                 )
 
     def _read(self, udp: socket.socket) -> None:

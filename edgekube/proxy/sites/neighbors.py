@@ -1,9 +1,12 @@
-"""
-Finds the nodes that this one reaches directly, by probes to their addresses; no I/O.
+"""Find the nodes that this node reaches directly, by probing their addresses.
 
-Addresses say nothing: every shop has a 192.168.1.10. A node is a neighbour when it answers a random challenge from its
-own address, without NAT between, and with the keys of both Node objects, which strangers cannot read.
-A datagram is: kind, 8 bytes that name the sender, the challenge of 8 bytes, a MAC of 16. Times are monotonic seconds.
+An address alone does not identify a neighbor, because many sites use the same private addresses, such as
+192.168.1.10. A node is a neighbor if it answers a random challenge from its own address, with no NAT in
+between. Messages are authenticated with the probe keys in both Node objects, which hosts outside the cluster
+cannot read.
+
+A datagram consists of a type byte, an 8-byte hash of the sender's name, an 8-byte challenge and a 16-byte
+MAC. Times are seconds on the monotonic clock. The code in this module does no I/O.
 """
 
 import hmac
@@ -20,21 +23,27 @@ SIZE = 33
 _PROBE = b"?"
 _ANSWER = b"!"
 INTERVAL_SECONDS = 60.0
+"""The time between two probes of a neighbor."""
 OFFLINE_INTERVAL_SECONDS = 10.0
-"""Between probes of a neighbour; less while no server tells which nodes are gone."""
+"""The time between two probes while this node is offline and no server reports failed nodes."""
 LOST_SECONDS = 300.0
-"""Of silence until a neighbour is none any more: its pods go on while its agent is upgraded."""
-DOUBT_SECONDS = 4.0
-_SILENT_PROBES = 5
-"""Unanswered ones, in 7.5 s, after which a neighbour's endpoints are avoided."""
+"""The time for which an unresponsive node stays a neighbor. Its pods keep running during an agent upgrade."""
+VERIFY_SECONDS = 4.0
+"""The time that a neighbor has to respond after `NeighborTable.verify`."""
+_UNRESPONSIVE_AFTER_PROBES = 5
+"""The number of unanswered probes, sent within 7.5 seconds, after which a neighbor's endpoints are avoided.
+"""
 _ROUTED_PROBES = 3
-"""To a node that does not answer; later ones do not leave the LAN, and so cost nothing on a metered link."""
+"""The number of probes to an unresponsive node that may pass a router.
+
+Later probes do not leave the LAN, so they cost nothing on a metered connection.
+"""
 _FIRST_RETRY_SECONDS = 0.5
 _BATCH = 32
 
 
 class Probe(NamedTuple):
-    """A datagram to send; `is_routed`: it may pass a router."""
+    """A probe datagram to send. `is_routed` is true if it may pass a router."""
 
     address: str
     data: bytes
@@ -45,7 +54,7 @@ class Probe(NamedTuple):
 class _Candidate:
     name: str
     peer: Peer
-    is_heard: bool
+    is_neighbor: bool
     due: float = -math.inf
     sent: float = -math.inf
     lost_at: float = math.inf
@@ -53,8 +62,8 @@ class _Candidate:
     challenge: bytes = b""
 
 
-class NeighbourTable:
-    """What the node `name` with the probe key `key` has heard of the others."""
+class NeighborTable:
+    """The probe state of all other nodes, as seen by the node `name` with the probe key `key`."""
 
     def __init__(self, name: str, key: str) -> None:
         self._name = name
@@ -64,73 +73,96 @@ class NeighbourTable:
         self.interval = INTERVAL_SECONDS
 
     @property
-    def distant(self) -> frozenset[str]:
-        """The nodes that are not heard. Those that take no probes are none of them: their addresses decide."""
-        return frozenset(each.name for each in self._candidates.values() if not each.is_heard)
+    def remote_nodes(self) -> frozenset[str]:
+        """The names of the nodes that do not respond to probes and are therefore remote.
+
+        Nodes that do not take part in probing are never included. They are classified by their addresses.
+        """
+        return frozenset(each.name for each in self._candidates.values() if not each.is_neighbor)
 
     @property
-    def silent(self) -> frozenset[str]:
-        """The neighbours that have stopped answering."""
+    def unresponsive(self) -> frozenset[str]:
+        """The names of the neighbors that have stopped responding."""
         return frozenset(
             each.name
             for each in self._candidates.values()
-            if each.is_heard and each.unanswered >= _SILENT_PROBES
+            if each.is_neighbor and each.unanswered >= _UNRESPONSIVE_AFTER_PROBES
         )
 
     @property
     def next_due(self) -> float:
-        """When `probes` has something to do."""
+        """The time at which `probes` must be called next."""
         return min((min(each.due, each.lost_at) for each in self._candidates.values()), default=math.inf)
 
     def update(self, peers: Mapping[str, Peer], own: str, *, routed: Collection[str]) -> None:
-        """Take the cluster's nodes and this one's address; nodes whose CIDR is `routed` were heard by an earlier agent."""
+        """Replace the list of nodes to probe.
+
+        Args:
+            peers: All other nodes by name.
+            own: The IP address of this node.
+            routed: The pod CIDRs that already have a route. A previous agent process found these nodes to be
+                neighbors, so they start as neighbors.
+        """
         before = self._candidates
         self._candidates = {}
         for name, peer in peers.items():
             if peer.probe_key:
-                known = before.get(_name_of(name))
+                known = before.get(_name_hash(name))
                 if known is None or known.peer.address != peer.address or own != self._address:
-                    known = _Candidate(name, peer, is_heard=known is None and peer.pod_cidr in routed)
+                    known = _Candidate(name, peer, is_neighbor=known is None and peer.pod_cidr in routed)
                 known.peer = peer
-                self._candidates[_name_of(name)] = known
+                self._candidates[_name_hash(name)] = known
         self._address = own
 
-    def hurry(self, names: Iterable[str]) -> None:
-        """Probe these nodes soon, also through routers."""
+    def probe_soon(self, names: Iterable[str]) -> None:
+        """Probe these nodes soon, and allow the probes to pass routers."""
         for each in self._named(names):
             each.due = min(each.due, each.sent + _FIRST_RETRY_SECONDS)
-            if not each.is_heard:
+            if not each.is_neighbor:
                 each.unanswered = min(each.unanswered, _ROUTED_PROBES - 1)
 
-    def doubt(self, names: Iterable[str], now: float) -> None:
-        """Give up these neighbours unless they answer at once: they say that they do not hear this node."""
+    def verify(self, names: Iterable[str], now: float) -> None:
+        """Reclassify these neighbors as remote unless they respond within `VERIFY_SECONDS`.
+
+        Call this for nodes that report that they cannot reach this node directly.
+        """
         for each in self._named(names):
-            if each.is_heard and each.lost_at > now + DOUBT_SECONDS:
+            if each.is_neighbor and each.lost_at > now + VERIFY_SECONDS:
                 each.due = now
-                each.lost_at = now + DOUBT_SECONDS
+                each.lost_at = now + VERIFY_SECONDS
                 each.unanswered = 0
 
     def probes(self, now: float) -> list[Probe]:
-        """Return a batch of the probes that are due, and give up neighbours that were silent too long."""
+        """Return a batch of due probes, and expire neighbors that have not responded for too long."""
         found: list[Probe] = []
         for each in sorted(self._candidates.values(), key=lambda each: each.due):
             if each.lost_at <= now:
-                each.is_heard = False
+                each.is_neighbor = False
                 each.lost_at = math.inf
             if each.due > now or len(found) >= _BATCH:
                 continue
             each.challenge = each.challenge or secrets.token_bytes(8)
-            is_routed = each.is_heard or each.unanswered < _ROUTED_PROBES
+            is_routed = each.is_neighbor or each.unanswered < _ROUTED_PROBES
             found.append(Probe(each.peer.address, self._message(_PROBE, each.challenge, each), is_routed))
             each.sent = now
-            each.due = now + min(_FIRST_RETRY_SECONDS * 2 ** min(each.unanswered, 16), self._pause)
+            each.due = now + min(_FIRST_RETRY_SECONDS * 2 ** min(each.unanswered, 16), self._probe_interval)
             each.unanswered += 1
-            if each.is_heard:
+            if each.is_neighbor:
                 each.lost_at = min(each.lost_at, now + LOST_SECONDS)
         return found
 
     def receive(self, data: bytes, source: str, *, now: float) -> bytes | None:
-        """Take a datagram; return the answer to it, b"" if it needs none, None if it is of no node."""
+        """Process a received datagram.
+
+        Args:
+            data: The payload.
+            source: The IP address of the sender.
+            now: The time on the monotonic clock, in seconds.
+
+        Returns:
+            The reply to send, b"" if no reply is needed, or None if the datagram is not a valid message from
+            a known node.
+        """
         kind = data[:1]
         sender = self._candidates.get(data[1:9])
         challenge = data[9:17]
@@ -143,31 +175,31 @@ class NeighbourTable:
         if kind == _PROBE:
             if sender.unanswered:
                 sender.due = min(sender.due, sender.sent + _FIRST_RETRY_SECONDS / 10)
-                self.hurry([sender.name])
+                self.probe_soon([sender.name])
             return self._message(_ANSWER, challenge, sender)
         if challenge != sender.challenge:
             return None
-        sender.is_heard = True
+        sender.is_neighbor = True
         sender.lost_at = math.inf
         sender.unanswered = 0
         sender.challenge = b""
-        sender.due = now + self._pause
+        sender.due = now + self._probe_interval
         return b""
 
     @property
-    def _pause(self) -> float:
-        """Seconds between probes of one node: in a large cluster one goes out each second."""
+    def _probe_interval(self) -> float:
+        """The seconds between two probes of one node. In a large cluster, one probe is sent per second."""
         return max(self.interval, len(self._candidates))
 
     def _named(self, names: Iterable[str]) -> Iterable[_Candidate]:
-        return filter(None, (self._candidates.get(_name_of(name)) for name in names))
+        return filter(None, (self._candidates.get(_name_hash(name)) for name in names))
 
     def _message(self, kind: bytes, challenge: bytes, receiver: _Candidate) -> bytes:
-        head = kind + _name_of(self._name) + challenge
+        head = kind + _name_hash(self._name) + challenge
         return head + _mac(head, self._key, self._address, receiver.peer.probe_key, receiver.peer.address)
 
 
-def _name_of(name: str) -> bytes:
+def _name_hash(name: str) -> bytes:
     return blake2s(name.encode(), digest_size=8).digest()
 
 

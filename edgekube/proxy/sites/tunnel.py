@@ -1,4 +1,7 @@
-"""Opens the tunnel to other sites when a packet or another node needs it, and closes it when nobody does."""
+"""Open the tunnel to other sites on demand, and close it when it is no longer needed.
+
+The tunnel is needed when this node sends a packet to a remote node, or when a remote node requests it.
+"""
 
 import asyncio
 import logging
@@ -19,73 +22,77 @@ log = logging.getLogger(__name__)
 
 TICK_SECONDS = 2.0
 KEEP_ALIVE_SECONDS = 24.0
-"""Many NATs forget a UDP flow after 30 s."""
+"""The interval of keepalive packets. Many NAT routers drop an idle UDP flow after 30 seconds."""
 RENEW_SECONDS = 600.0
-"""Between requests that nothing calls for: a notice of the hub may have been lost."""
-_HEARING_SECONDS = 0.3
-"""For a neighbour to answer its probe, before the tunnel is opened for it."""
-ABSENT = "their node is not connected to the server"
+"""The interval at which the request is repeated without a change, in case a notification from the hub was
+lost.
+"""
+_PROBE_WAIT_SECONDS = 0.3
+"""The time that a neighbor has to answer its probe before the tunnel is opened for it."""
+ABSENT = "the node of these endpoints is not connected to the server"
 
 
 class SiteView(Protocol):
-    """What the loop knows of the other nodes, by name, and whom it tells."""
+    """The interface through which the tunnel loop reads and updates the state of other nodes."""
 
     peers: Mapping[str, Peer]
-    distant: frozenset[str]
+    remote_nodes: frozenset[str]
 
-    def missed(self) -> Collection[str]:
-        """Return the nodes whose endpoints are left out of Services."""
+    def unreachable_nodes(self) -> Collection[str]:
+        """Return the nodes whose endpoints are excluded from Services because they are unreachable."""
         ...
 
-    def doubt(self, nodes: Iterable[str]) -> None:
-        """Check whether these are neighbours still."""
+    def verify(self, nodes: Iterable[str]) -> None:
+        """Verify that these nodes are still neighbors."""
         ...
 
     def publish(self) -> None:
-        """Pass on the state of the tunnel."""
+        """Pass the state of the tunnel to the routes and the service proxy."""
         ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TunnelAccess:
-    """The ways to the kernel, the hub and the servers' hosts; `warn` reports why the tunnel cannot be opened."""
+    """The functions through which the tunnel loop accesses the kernel and the hub."""
 
     open: Callable[[], AbstractAsyncContextManager[Tunnel]]
     request: Callable[[TunnelRequest], Awaitable[TunnelGrant]]
     hosts: Callable[[], Iterable[str]]
+    """Returns the hosts of the servers."""
     warn: Callable[[str], None]
+    """Reports why the tunnel cannot be opened."""
 
 
 class TunnelLoop:
-    """Keeps the tunnel's peers in line with `state` and with what the hub grants."""
+    """The loop that keeps the tunnel's peers in sync with `state` and with the hub's grants."""
 
     def __init__(self, sites: SiteView, access: TunnelAccess) -> None:
         self._sites = sites
         self._access = access
         self.state = TunnelState()
         self.problem = ""
-        """Why the tunnel leads nowhere."""
+        """The reason why the tunnel cannot be opened, or "" if there is no problem."""
         self._wake = asyncio.Event()
         self._is_stale = False
-        self._asked: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
+        self._requested: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
         self._renew_at = 0.0
         self._requests = TokenBucket(0.5, 30)
         self._peers: dict[str, TunnelPeer] = {}
 
     def wake(self) -> None:
-        """Look at the state again."""
+        """Wake the loop so that it checks the state again."""
         self._wake.set()
 
     def refresh(self) -> None:
-        """Ask the hub again: it has news."""
+        """Request a new grant from the hub, because the current one is out of date."""
         self._is_stale = True
         self.wake()
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Open and close the tunnel as needed until canceled."""
         while True:
             await self._wait(TICK_SECONDS if self.state.problems or self.problem else None)
-            await asyncio.sleep(0 if self._is_stale else _HEARING_SECONDS)
+            await asyncio.sleep(0 if self._is_stale else _PROBE_WAIT_SECONDS)
             self._advance()
             if self.state.wanted or self._is_stale:
                 await self._open()
@@ -110,7 +117,7 @@ class TunnelLoop:
             self.state.deadlines = {}
 
     async def _serve(self, tunnel: Tunnel) -> None:
-        """Return when the tunnel is not needed any more, or has to be made anew."""
+        """Maintain the open tunnel until it is no longer needed or must be recreated."""
         first = grant = await self._request(tunnel)
         if grant.secret:
             await self._connect(tunnel, grant)
@@ -121,16 +128,17 @@ class TunnelLoop:
             if not (self._is_request_due() and self._requests.take(_now())):
                 await self._wait(TICK_SECONDS)
             else:
-                # What works goes on without the hub.
+                # Existing peers keep working while the hub is unreachable.
                 with suppress(Disconnected):
                     grant = await self._request(tunnel)
-            # Sooner while an answer is late: the registration may be lost, or NAT has given another port.
+            # Send keepalives sooner while a response is late. The registration may be lost, or the NAT port
+            # changed.
             is_late = min(self.state.deadlines.values(), default=math.inf) < _now() + 4 * TICK_SECONDS
             if _now() - registered >= (TICK_SECONDS if is_late else KEEP_ALIVE_SECONDS):
                 tunnel.keep_alive()
                 registered = _now()
         log.info("the tunnel between sites is closed")
-        # Another secret: another relay, which knows none of the sessions.
+        # A new secret means a new relay, which has none of the sessions, so the tunnel must be reopened.
         self._is_stale |= bool(grant.secret)
         self.wake()
 
@@ -138,7 +146,7 @@ class TunnelLoop:
         try:
             await tunnel.connect(self._access.hosts(), grant.port, secret=grant.secret)
         except NetworkError:
-            # Else the others would keep their ends open.
+            # Withdraw the request. Otherwise, the other nodes would keep their ends of the tunnel open.
             await self._access.request(TunnelRequest(tunnel.public_key, ()))
             raise
         log.info("the tunnel between sites is open")
@@ -156,11 +164,11 @@ class TunnelLoop:
         await tunnel.set_peers(peers.values())
         new = {node for node, peer in peers.items() if self._peers.get(node) != peer}
         self._peers = peers
-        self._sites.doubt(new)
+        self._sites.verify(new)
         for node, peer in peers.items():
             if node in new:
                 self.state.counters.pop(node, None)
-            # Both ends begin a handshake: that of the one which is ready last succeeds.
+            # Both ends start a handshake. The handshake of the end that becomes ready last succeeds.
             if (
                 node in new
                 or node in self.state.held
@@ -170,13 +178,13 @@ class TunnelLoop:
         self._sites.publish()
 
     def _is_request_due(self) -> bool:
-        return self._is_stale or self._asked != self._needs() or _now() >= self._renew_at
+        return self._is_stale or self._requested != self._needs() or _now() >= self._renew_at
 
     def _needs(self) -> tuple[frozenset[str], frozenset[str]]:
         return frozenset(self.state.wanted), frozenset(self.state.problems)
 
     async def _request(self, tunnel: Tunnel) -> TunnelGrant:
-        self._asked = self._needs()
+        self._requested = self._needs()
         self._is_stale = False
         self._renew_at = _now() + TICK_SECONDS
         grant = await self._access.request(
@@ -187,7 +195,9 @@ class TunnelLoop:
         return grant
 
     def _advance(self) -> None:
-        self.state.advance(_now(), distant=self._sites.distant, missed=self._sites.missed())
+        self.state.advance(
+            _now(), remote_nodes=self._sites.remote_nodes, unreachable_nodes=self._sites.unreachable_nodes()
+        )
 
     async def _wait(self, seconds: float | None) -> None:
         with suppress(TimeoutError):

@@ -1,4 +1,7 @@
-"""Which nodes the tunnel is needed for, and which of them answer; no I/O. Times are monotonic seconds."""
+"""Track which nodes need the tunnel and which of them respond.
+
+Times are seconds on the monotonic clock. The code in this module does no I/O.
+"""
 
 from collections.abc import Collection, Iterable, Mapping
 
@@ -6,36 +9,55 @@ from edgekube.lib.backoff import Backoff
 from edgekube.network.wireguard.base import PeerCounters
 
 IDLE_SECONDS = 300.0
-"""Without traffic until a node is not wanted any more."""
+"""A node stops being a tunnel peer after this time without traffic."""
 CONNECT_SECONDS = 12.0
-"""For the first answer: WireGuard repeats its handshake every 5 s."""
-SILENT_SECONDS = 18.0
-"""For later ones: WireGuard acknowledges within 10 s, and tries a new handshake after 15."""
+"""The timeout for the first response. WireGuard repeats its handshake every 5 seconds."""
+RESPONSE_TIMEOUT_SECONDS = 18.0
+"""The timeout for later responses.
+
+WireGuard acknowledges within 10 seconds and starts a new handshake after 15.
+"""
 MAX_RETRY_SECONDS = 300.0
-NO_ANSWER = "their node does not answer through the tunnel; see its events"
+NO_ANSWER = (
+    "the node of these endpoints does not answer through the tunnel between sites. Check the events "
+    "of that node"
+)
 _KEEPALIVE_SIZE = 32
-"""Of the one message that gets no answer."""
+"""The size in bytes of a WireGuard keepalive, which is the only message that gets no response."""
 _HELD_PER_NODE = 8
 _HELD_NODES = 64
 
 
 class TunnelState:
-    """A node that failed stays in `problems`, also while it is tried again, until it answers or nobody misses it."""
+    """The demand for the tunnel and the failures, per remote node.
+
+    A failed node stays in `problems`, even during retries, until it responds or no Service needs its
+    endpoints.
+    """
 
     def __init__(self) -> None:
         self.wanted: dict[str, float] = {}
-        """When each was used last."""
+        """The nodes that need the tunnel, each with the time of its last use."""
         self.problems: dict[str, str] = {}
         self.held: dict[str, list[bytes]] = {}
-        """Packets that wait for a node to become a peer."""
+        """The packets that are queued until their node becomes a peer."""
         self.counters: dict[str, PeerCounters] = {}
         self.deadlines: dict[str, float] = {}
-        """By when nodes must have answered."""
+        """The time by which each node must respond."""
         self._retries: dict[str, float] = {}
         self._backoff: Backoff[str] = Backoff(first=2.0, limit=MAX_RETRY_SECONDS)
 
     def demand(self, node: str, packet: bytes, *, now: float) -> bool:
-        """Take a trapped packet; tell whether the node was not wanted before."""
+        """Record that a packet needs the tunnel, and queue it.
+
+        Args:
+            node: The name of the destination node.
+            packet: The IP packet that had no route.
+            now: The time on the monotonic clock, in seconds.
+
+        Returns:
+            True if the node did not need the tunnel before. False if it did, or if it is waiting for a retry.
+        """
         if node in self._retries:
             return False
         is_new = node not in self.wanted
@@ -45,7 +67,7 @@ class TunnelState:
         return is_new
 
     def observe(self, counters: Mapping[str, PeerCounters], now: float) -> None:
-        """Take the counters of all peers."""
+        """Update the state from the traffic counters of all peers, and fail nodes that time out."""
         for node, new in counters.items():
             old = self.counters.get(node, PeerCounters())
             if new != old and node in self.wanted:
@@ -53,7 +75,7 @@ class TunnelState:
             if new.received > old.received:
                 self._clear(node)
             elif new.sent - old.sent > _KEEPALIVE_SIZE:
-                self.deadlines.setdefault(node, now + SILENT_SECONDS)
+                self.deadlines.setdefault(node, now + RESPONSE_TIMEOUT_SECONDS)
         self.counters = dict(counters)
         for node in self.deadlines.keys() - counters.keys() - self.wanted.keys():
             del self.deadlines[node]
@@ -63,29 +85,43 @@ class TunnelState:
         self.fail([node for node, deadline in self.deadlines.items() if deadline <= now], NO_ANSWER, now=now)
 
     def fail(self, nodes: Iterable[str], problem: str, *, now: float) -> None:
-        """Give up on nodes for a while."""
+        """Mark nodes as failed, and schedule their retries with a backoff.
+
+        Args:
+            nodes: The names of the nodes.
+            problem: The reason, which is shown in events.
+            now: The time on the monotonic clock, in seconds.
+        """
         for node in tuple(nodes):
             for table in (self.wanted, self.held, self.deadlines):
                 table.pop(node, None)
             self.problems[node] = problem
             self._retries[node] = now + self._backoff.next(node)
 
-    def advance(self, now: float, *, distant: Collection[str], missed: Collection[str]) -> None:
-        """Drop nodes that are idle or not `distant`; try those again whose endpoints Services have `missed`."""
+    def advance(
+        self, now: float, *, remote_nodes: Collection[str], unreachable_nodes: Collection[str]
+    ) -> None:
+        """Process due retries, and drop nodes that are idle or no longer remote.
+
+        Args:
+            now: The time on the monotonic clock, in seconds.
+            remote_nodes: The nodes at other sites.
+            unreachable_nodes: The nodes whose endpoints are excluded from Services. Only these are retried.
+        """
         for node in [node for node, due in self._retries.items() if due <= now]:
             del self._retries[node]
-            if node in missed:
+            if node in unreachable_nodes:
                 self.wanted[node] = now
             else:
                 del self.problems[node]
         for node, used in tuple(self.wanted.items()):
-            if node not in distant or now - used >= IDLE_SECONDS:
+            if node not in remote_nodes or now - used >= IDLE_SECONDS:
                 del self.wanted[node]
                 self.held.pop(node, None)
                 self._clear(node)
 
     def retry_now(self) -> None:
-        """End all pauses: the link is back."""
+        """Make all retries due immediately. Call this when the connection to the server is restored."""
         self._retries = dict.fromkeys(self._retries, 0.0)
 
     def _clear(self, node: str) -> None:

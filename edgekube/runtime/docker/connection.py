@@ -1,4 +1,7 @@
-"""Docker's Engine API, 1.41 and later. Paths name no version: Docker 20.10 and 29 have none in common."""
+"""A client for the Docker Engine API, version 1.41 and later.
+
+Request paths contain no API version, because Docker 20.10 and Docker 29 support no common version.
+"""
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
@@ -12,31 +15,41 @@ from edgekube.runtime.engine.connection import EngineApiError, EngineSocket
 
 
 class DockerSocket(EngineSocket):
-    """dockerd's socket."""
+    """A client for the Unix socket of dockerd."""
 
     name = "docker"
     _settings: JsonObject | None = None
 
     async def settings(self) -> JsonObject:
-        """Return `docker info`, asked once: Docker starts several programs for it."""
+        """Return the result of `docker info`. It is cached, because Docker runs several programs for it."""
         self._settings = found = self._settings or await self.request("GET", "/info")
         return found
 
-    def forget_settings(self) -> None:
-        """Ask again next time: dockerd has ended."""
+    def clear_cached_settings(self) -> None:
+        """Clear the cached settings. Call this when dockerd has exited."""
         self._settings = None
 
     async def inspect(self, container: str) -> JsonObject:
-        """Return a container by id or name; raises ContainerNotFound."""
-        found: JsonObject = await self._about(container, "GET", verb="json")
+        """Inspect a container by ID or name. Raise ContainerNotFound if it does not exist."""
+        found: JsonObject = await self._container_request(container, "GET", action="json")
         return found
 
-    async def post(self, container: str, verb: str, *, body: object = None) -> Any:
-        """Do something to a container; raises ContainerNotFound, InvalidContainerSpec."""
-        return await self._about(container, "POST", verb=verb, body=body)
+    async def post(self, container: str, action: str, *, body: object = None) -> Any:
+        """Send a POST request for an action on a container, and return the decoded response.
+
+        Args:
+            container: The container ID or name.
+            action: The last part of the request path, such as "start". It may include a query string.
+            body: The request body, which is sent as JSON.
+
+        Raises:
+            ContainerNotFound: The container does not exist.
+            InvalidContainerSpec: Docker rejected the request as invalid.
+        """
+        return await self._container_request(container, "POST", action=action, body=body)
 
     async def remove(self, container: str) -> None:
-        """Kill and remove a container with its anonymous volumes; no-op when it is gone."""
+        """Kill and remove a container and its anonymous volumes. Do nothing if it does not exist."""
         try:
             try:
                 await self.request("DELETE", f"/containers/{container}?force=1&v=1")
@@ -48,9 +61,11 @@ class DockerSocket(EngineSocket):
             if error.status != 404:
                 raise
 
-    async def _about(self, container: str, method: str, *, verb: str, body: object = None) -> Any:
+    async def _container_request(
+        self, container: str, method: str, *, action: str, body: object = None
+    ) -> Any:
         try:
-            return await self.request(method, f"/containers/{container}/{verb}", body=body)
+            return await self.request(method, f"/containers/{container}/{action}", body=body)
         except EngineApiError as error:
             if error.status == 404:
                 raise ContainerNotFound(f"no container {container}") from error
@@ -59,12 +74,12 @@ class DockerSocket(EngineSocket):
             raise
 
 
-async def json_lines(pieces: AsyncGenerator[bytes]) -> AsyncGenerator[JsonObject]:
-    """Yield the objects of a streamed answer; raises EngineApiError for one that reports an error."""
+async def json_lines(chunks: AsyncGenerator[bytes]) -> AsyncGenerator[JsonObject]:
+    """Yield the JSON objects of a streamed response. Raise EngineApiError if one reports an error."""
     rest = b""
-    async with aclosing(pieces):
-        async for piece in pieces:
-            *lines, rest = (rest + piece).split(b"\n")
+    async with aclosing(chunks):
+        async for chunk in chunks:
+            *lines, rest = (rest + chunk).split(b"\n")
             for item in map(msgspec.json.decode, filter(bytes.strip, lines)):
                 if "errorDetail" in item:
                     raise EngineApiError(500, item["errorDetail"]["message"], "")

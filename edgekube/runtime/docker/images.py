@@ -1,4 +1,4 @@
-"""Images of Docker."""
+"""Pulls, loads, lists and removes images with Docker."""
 
 import asyncio
 import base64
@@ -23,22 +23,25 @@ from edgekube.runtime.docker.connection import DockerSocket, json_lines
 from edgekube.runtime.docker.translate import image_info
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.registry.reference import parse_reference
-from edgekube.runtime.saved_images import unpacked
+from edgekube.runtime.saved_images import read_decompressed
 
-STALL_SECONDS = 600.0
-UNREACHABLE = ("dial tcp", "Timeout exceeded", "timeout", "connection reset", "unexpected EOF")
-LOADED = "Loaded image: "
+STALL_TIMEOUT_SECONDS = 600.0
+UNREACHABLE_PATTERNS = ("dial tcp", "Timeout exceeded", "timeout", "connection reset", "unexpected EOF")
+LOADED_PREFIX = "Loaded image: "
 
 
 class DockerImages:
-    """Pulls, lists and removes images; `records` has a file for each that came through this node."""
+    """Manages Docker images.
+
+    The `records` directory has one file for each image that this node pulled or loaded.
+    """
 
     def __init__(self, docker: DockerSocket, records: Path) -> None:
         self._docker = docker
         self._records = records
 
     async def inspect(self, image: str) -> ImageInfo:
-        """Return one by name or id."""
+        """Return an image by name or ID."""
         try:
             return image_info(await self._docker.request("GET", f"/images/{quote(image, safe='')}/json"))
         except EngineApiError as error:
@@ -49,29 +52,47 @@ class DockerImages:
     async def pull(
         self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
     ) -> str:
-        """Pull with Docker's own mirrors and certificates; raises ImagePullError."""
+        """Pull an image with Docker's own mirror and certificate settings, and return its ID.
+
+        Args:
+            image: The image reference.
+            credentials: The registry credentials, or None to use none.
+            max_bytes: The download limit. With any limit the pull fails, because its size is not known.
+
+        Raises:
+            ImagePullError: The pull failed.
+        """
         name = parse_reference(image).exact
         if max_bytes is not None:
-            raise PullTooLarge(f"{name}: its size is not known")
-        login = base64.urlsafe_b64encode(msgspec.json.encode(credentials or {})).decode()
-        answer = self._docker.stream(
-            "POST", "/images/create", params={"fromImage": name}, headers={"X-Registry-Auth": login}
+            raise PullTooLarge(f"{name}: a download limit applies, and the image's size is not known")
+        auth_header = base64.urlsafe_b64encode(msgspec.json.encode(credentials or {})).decode()
+        response = self._docker.stream(
+            "POST", "/images/create", params={"fromImage": name}, headers={"X-Registry-Auth": auth_header}
         )
         try:
-            async with aclosing(json_lines(answer)) as reports, asyncio.timeout(STALL_SECONDS) as stall:
+            async with (
+                aclosing(json_lines(response)) as reports,
+                asyncio.timeout(STALL_TIMEOUT_SECONDS) as stall,
+            ):
                 async for _ in reports:
-                    stall.reschedule(asyncio.get_running_loop().time() + STALL_SECONDS)
+                    stall.reschedule(asyncio.get_running_loop().time() + STALL_TIMEOUT_SECONDS)
         except TimeoutError as error:
-            raise RegistryUnavailable(f"{name}: no progress for {STALL_SECONDS:.0f} s") from error
+            raise RegistryUnavailable(f"{name}: no progress for {STALL_TIMEOUT_SECONDS:.0f} s") from error
         except EngineApiError as error:
-            kind = (
-                RegistryUnavailable if any(words in str(error) for words in UNREACHABLE) else ImagePullError
+            error_type = (
+                RegistryUnavailable
+                if any(pattern in str(error) for pattern in UNREACHABLE_PATTERNS)
+                else ImagePullError
             )
-            raise kind(f"{name}: {error}") from error
+            raise error_type(f"{name}: {error}") from error
         return await self._record(name)
 
     async def list(self) -> Sequence[ImageInfo]:
-        """Return those pulled or loaded here: garbage collection must not take what somebody built on the machine."""
+        """Return the images that this node pulled or loaded.
+
+        Other images are omitted so that garbage collection never deletes an image that a user built on the
+        machine.
+        """
         images = map(image_info, await self._docker.request("GET", "/images/json"))
         return [image for image in images if (self._records / image.id).exists()]
 
@@ -86,42 +107,45 @@ class DockerImages:
     async def _delete(self, image: str, *, force: bool) -> None:
         with suppress(ImageNotFound):
             found = await self.inspect(image)
-            done = await self._docker.request(
+            steps = await self._docker.request(
                 "DELETE", f"/images/{quote(image, safe='')}", params={"force": int(force)}
             )
-            if any("Deleted" in step for step in done):
+            if any("Deleted" in step for step in steps):
                 (self._records / found.id).unlink(missing_ok=True)
 
     async def load(self, archive: Path) -> Sequence[str]:
-        """Load an archive, sent piece by piece; one in OCI's layout needs Docker 25."""
+        """Stream an archive to Docker and return the image names. An OCI archive needs Docker 25."""
 
         async def content() -> AsyncIterator[bytes]:
-            pieces = unpacked(archive)
+            chunks = read_decompressed(archive)
             try:
-                while piece := await asyncio.to_thread(next, pieces, b""):
-                    yield piece
+                while chunk := await asyncio.to_thread(next, chunks, b""):
+                    yield chunk
             except (OSError, ValueError) as error:
                 raise ContainerRuntimeError(str(error)) from error
 
-        answer = self._docker.stream("POST", "/images/load", params={"quiet": 1}, body=content())
+        response = self._docker.stream("POST", "/images/load", params={"quiet": 1}, body=content())
         try:
-            lines = [report.get("stream", "").strip() async for report in json_lines(answer)]
+            lines = [report.get("stream", "").strip() async for report in json_lines(response)]
         except EngineApiError as error:
             raise ContainerRuntimeError(f"{archive}: {error}") from error
         names = tuple(
-            parse_reference(line.removeprefix(LOADED)).exact for line in lines if line.startswith(LOADED)
+            parse_reference(line.removeprefix(LOADED_PREFIX)).exact
+            for line in lines
+            if line.startswith(LOADED_PREFIX)
         )
         for name in names:
             await self._record(name)
         return names
 
     async def remove_partial_downloads(self) -> None:
-        """Do nothing: Docker keeps none."""
+        """Do nothing, because Docker keeps no partial downloads."""
 
     async def _record(self, name: str) -> str:
-        identity = (await self.inspect(name)).id
+        """Record that this node pulled or loaded the image, and return the image ID."""
+        image_id = (await self.inspect(name)).id
         try:
-            await asyncio.to_thread(write_changed, self._records / identity, name.encode())
+            await asyncio.to_thread(write_changed, self._records / image_id, name.encode())
         except OSError as error:
             raise ImagePullError(f"{name}: {error}") from error
-        return identity
+        return image_id

@@ -1,4 +1,4 @@
-"""Copies containers' output from Docker, which has no driver for the CRI log format, into their log files."""
+"""Copies container output from Docker into CRI log files, because Docker has no CRI log driver."""
 
 import asyncio
 import logging
@@ -7,93 +7,105 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, suppress
 from pathlib import Path
 
-from edgekube.lib.aio import drop, race
+from edgekube.lib.aio import cancel_and_wait, race
 from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import ContainerRuntimeError
 from edgekube.runtime.cri_log import STREAMS
 from edgekube.runtime.docker.connection import DockerSocket
 from edgekube.runtime.docker.translate import LOG_PATH
-from edgekube.runtime.engine.session import HEADER, STDOUT
+from edgekube.runtime.engine.session import HEADER_BYTES, STDOUT
 
 log = logging.getLogger(__name__)
 
-STAMP_BYTES = len("2006-01-02T15:04:05.000000000Z")
-MESSAGE_BYTES = STAMP_BYTES + 1 + (16 << 10)
-"""Docker splits longer lines; their parts have one time."""
-BATCH_PIECES = 64
-FINISH_SECONDS = 5.0
-"""How long the news of a container's end waits for the end of its log."""
+TIMESTAMP_BYTES = len("2006-01-02T15:04:05.000000000Z")
+MAX_MESSAGE_BYTES = TIMESTAMP_BYTES + 1 + (16 << 10)
+"""The maximum size of a log message. Docker splits longer lines into parts that share one timestamp."""
+MAX_BATCH_CHUNKS = 64
+FINISH_TIMEOUT_SECONDS = 5.0
+"""The longest delay in reporting a container's exit while the rest of its log is copied."""
 
 
 class LogFile:
-    """Appends what Docker sends, from the beginning of its log, after the last record that is there. Blocks."""
+    """Appends Docker's log stream to a CRI log file, using blocking I/O.
+
+    Docker sends the log from the beginning, so the records that the file already has are skipped.
+    """
 
     def __init__(self, path: Path, *, tty: bool) -> None:
         self._path = path
         self._tty = tty
-        self._rest = b""
-        self._last = _last_stamp(path)
+        self._buffer = b""
+        self._last_timestamp = _read_last_timestamp(path)
         self._is_last_seen = False
 
     def append(self, data: bytes) -> None:
-        """Take the next bytes of the answer; b"" at its end. The file is opened each time: it may have been rotated."""
+        """Process the next bytes of Docker's response. Pass b"" when the response ends.
+
+        The file is opened on every call, because it may have been rotated.
+        """
         records = []
         for channel, message in self._messages(data):
-            stamp = message[:STAMP_BYTES]
-            text = message[STAMP_BYTES + 1 :]
-            if self._is_new(stamp):
+            timestamp = message[:TIMESTAMP_BYTES]
+            text = message[TIMESTAMP_BYTES + 1 :]
+            if self._is_new(timestamp):
                 tag = b"F" if text.endswith(b"\n") else b"P"
-                records.append(b"%s %s %s %s\n" % (stamp, STREAMS[channel], tag, text.removesuffix(b"\n")))
+                records.append(
+                    b"%s %s %s %s\n" % (timestamp, STREAMS[channel], tag, text.removesuffix(b"\n"))
+                )
         with open(self._path, "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             file.write(b"".join(records))
 
-    def _is_new(self, stamp: bytes) -> bool:
-        """All after the last record is new, whatever its time: the clock may have been set back."""
-        if stamp == self._last:
+    def _is_new(self, timestamp: bytes) -> bool:
+        """Return whether a record comes after the last record in the file.
+
+        Once that last record has been seen, timestamps are ignored, because the clock may have been set back.
+        """
+        if timestamp == self._last_timestamp:
             self._is_last_seen = True
-        elif self._is_last_seen or stamp > self._last:
-            self._last = b""
-        return not self._last
+        elif self._is_last_seen or timestamp > self._last_timestamp:
+            self._last_timestamp = b""
+        return not self._last_timestamp
 
     def _messages(self, data: bytes) -> Iterator[tuple[int, bytes]]:
-        buffer = self._rest + data
-        at = 0
-        while at < len(buffer):
+        """Yield each complete message as (channel, message), and buffer the remaining bytes."""
+        buffer = self._buffer + data
+        offset = 0
+        while offset < len(buffer):
             if self._tty:
                 channel = STDOUT
-                start = at
-                end = buffer.find(b"\n", at, at + MESSAGE_BYTES) + 1 or (
-                    at + MESSAGE_BYTES if data else len(buffer)
+                start = offset
+                end = buffer.find(b"\n", offset, offset + MAX_MESSAGE_BYTES) + 1 or (
+                    offset + MAX_MESSAGE_BYTES if data else len(buffer)
                 )
             else:
-                channel = buffer[at]
-                start = at + HEADER
-                end = start + int.from_bytes(buffer[at + 4 : start], "big")
+                channel = buffer[offset]
+                start = offset + HEADER_BYTES
+                end = start + int.from_bytes(buffer[offset + 4 : start], "big")
             if end > len(buffer):
                 break
             if channel in STREAMS:
                 yield channel, buffer[start:end]
-            at = end
-        self._rest = buffer[at:]
+            offset = end
+        self._buffer = buffer[offset:]
 
 
-def _last_stamp(path: Path) -> bytes:
-    """Return the time of the last record, which may be in a rotated file; b"" if there is none."""
+def _read_last_timestamp(path: Path) -> bytes:
+    """Return the timestamp of the last record, or b"" if there is none. Rotated files count too."""
     for candidate in (path, *sorted(path.parent.glob(f"{path.name}.*"), reverse=True)):
         with suppress(FileNotFoundError), candidate.open("rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - 3 * MESSAGE_BYTES))
-            if whole := file.read().split(b"\n")[:-1]:
-                return whole[-1][:STAMP_BYTES]
+            file.seek(max(0, file.seek(0, os.SEEK_END) - 3 * MAX_MESSAGE_BYTES))
+            if complete_lines := file.read().split(b"\n")[:-1]:
+                return complete_lines[-1][:TIMESTAMP_BYTES]
     return b""
 
 
-async def _write_batches(pieces: AsyncIterator[bytes], file: LogFile) -> None:
-    """Write what has gathered during the last write: Docker sends each line by itself."""
-    queue: asyncio.Queue[bytes] = asyncio.Queue(BATCH_PIECES)
+async def _write_batches(chunks: AsyncIterator[bytes], file: LogFile) -> None:
+    """Write the log stream to the file in batches, because Docker sends each line separately."""
+    queue: asyncio.Queue[bytes] = asyncio.Queue(MAX_BATCH_CHUNKS)
 
     async def read() -> None:
-        async for piece in pieces:
-            await queue.put(piece)
+        async for chunk in chunks:
+            await queue.put(chunk)
         await queue.join()
 
     async def write() -> None:
@@ -108,40 +120,43 @@ async def _write_batches(pieces: AsyncIterator[bytes], file: LogFile) -> None:
 
 
 class LogCopiers:
-    """A task for each container whose log is being copied."""
+    """Runs one background task for each container whose log is being copied."""
 
     def __init__(self, docker: DockerSocket) -> None:
         self._docker = docker
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._ended: set[str] = set()
+        self._exited: set[str] = set()
 
-    async def keep_up(self, container: JsonObject) -> None:
-        """Follow the log of an inspected container that runs; complete that of one that has ended."""
-        identity = container["Id"]
+    async def sync_log(self, container: JsonObject) -> None:
+        """Follow the log of a running container, or finish copying the log of an exited one.
+
+        `container` is Docker's inspect response.
+        """
+        container_id = container["Id"]
         state = container["State"]
-        task = self._tasks.get(identity)
+        task = self._tasks.get(container_id)
         if state["Running"] and (task is None or task.done()):
-            self._ended.discard(identity)
-            self._tasks[identity] = asyncio.create_task(self._copy(container, None), name="docker-log")
+            self._exited.discard(container_id)
+            self._tasks[container_id] = asyncio.create_task(self._copy(container, None), name="docker-log")
         elif state["Status"] == "exited":
-            if task is None or identity not in self._ended:
-                # Once more: a follower may be sent away before the last lines.
-                self._ended.add(identity)
-                task = self._tasks[identity] = asyncio.create_task(
+            if task is None or container_id not in self._exited:
+                # Copy once more, because Docker may close a follow stream before the last lines.
+                self._exited.add(container_id)
+                task = self._tasks[container_id] = asyncio.create_task(
                     self._copy(container, task), name="docker-log"
                 )
-            await asyncio.wait((task,), timeout=FINISH_SECONDS)
+            await asyncio.wait((task,), timeout=FINISH_TIMEOUT_SECONDS)
 
-    async def forget(self, identity: str) -> None:
+    async def forget(self, container_id: str) -> None:
         """Stop copying a container's log."""
-        self._ended.discard(identity)
-        if task := self._tasks.pop(identity, None):
-            await drop(task)
+        self._exited.discard(container_id)
+        if task := self._tasks.pop(container_id, None):
+            await cancel_and_wait(task)
 
     async def close(self) -> None:
-        """Stop all."""
-        for identity in tuple(self._tasks):
-            await self.forget(identity)
+        """Stop copying all logs."""
+        for container_id in tuple(self._tasks):
+            await self.forget(container_id)
 
     async def _copy(self, container: JsonObject, follower: asyncio.Task[None] | None) -> None:
         if follower is not None:
@@ -153,9 +168,9 @@ class LogCopiers:
             await asyncio.to_thread(file.append, b"")
             async with aclosing(
                 self._docker.stream("GET", f"/containers/{container['Id']}/logs", params=params)
-            ) as pieces:
-                await _write_batches(pieces, file)
+            ) as chunks:
+                await _write_batches(chunks, file)
             await asyncio.to_thread(file.append, b"")
         except (ContainerRuntimeError, OSError) as error:
-            log.info("the log of %s is continued later: %s", container["Name"], error)
-            self._ended.discard(container["Id"])
+            log.info("copying the log of %s failed and will resume later: %s", container["Name"], error)
+            self._exited.discard(container["Id"])

@@ -1,7 +1,8 @@
-"""
-The way into a pod's network namespace: Docker joins none by its path, only that of another container's process.
+"""Lets a Docker container join a pod's network namespace.
 
-So a helper container enters it by the machine's own nsenter(1), for as long as the start takes.
+Docker cannot join a namespace by its path. It can only join the namespace of another container's process. A
+helper container therefore enters the namespace with the host's nsenter(1), and runs until the real container
+has started.
 """
 
 import asyncio
@@ -19,13 +20,13 @@ from edgekube.runtime.spec import Mount
 
 IMAGE = "localhost/edgekube-empty:1"
 PROGRAM_FOLDERS = ("/usr", "/bin", "/lib", "/lib64")
-LIFE_SECONDS = 120
-"""A helper whose agent was killed ends, and is removed, by itself."""
+HELPER_LIFETIME_SECONDS = 120
+"""After this time a helper exits and is removed automatically, in case its agent was killed."""
 ENTERED = "entered"
 
 
 class NetnsHelpers:
-    """Runs helper containers."""
+    """Runs the helper containers through which other containers join a pod's network namespace."""
 
     def __init__(self, docker: DockerSocket) -> None:
         self._docker = docker
@@ -33,14 +34,23 @@ class NetnsHelpers:
 
     @asynccontextmanager
     async def running_for(self, container: JsonObject) -> AsyncIterator[None]:
-        """Run the helper of an inspected container, if it needs one; raises ContainerRuntimeError."""
+        """Run a helper for the duration of the `with` block, if the container needs one.
+
+        Args:
+            container: Docker's inspect response for the container that is about to start.
+
+        Raises:
+            ContainerRuntimeError: The helper could not enter the network namespace.
+        """
         if not container["Config"]["Labels"].get(NETNS):
             yield
             return
         name = helper_name(container["Name"])
         await self._docker.remove(name)
         await self._import_image()
-        await self._docker.request("POST", "/containers/create", params={"name": name}, body=_body(container))
+        await self._docker.request(
+            "POST", "/containers/create", params={"name": name}, body=_helper_create_body(container)
+        )
         try:
             await self._enter(name)
             yield
@@ -49,21 +59,22 @@ class NetnsHelpers:
                 await self._docker.remove(name)
 
     async def _enter(self, name: str) -> None:
+        """Start the helper and wait until it has entered the network namespace."""
         target = f"/containers/{name}"
         connection = await self._docker.upgrade(f"{target}/attach?stream=1&stdout=1&stderr=1")
         session = EngineSession(self._docker, connection, target=target, tty=False, close_stdin=False)
-        said = ""
+        output = ""
         try:
             await self._docker.post(name, "start")
-            while piece := await session.read():
-                if (said := said + piece[1].decode(errors="replace")).strip() == ENTERED:
+            while chunk := await session.read():
+                if (output := output + chunk[1].decode(errors="replace")).strip() == ENTERED:
                     return
         finally:
             await session.close()
-        raise ContainerRuntimeError(f"cannot enter the pod's network namespace: {said.strip()}")
+        raise ContainerRuntimeError(f"cannot enter the pod's network namespace: {output.strip()}")
 
     async def _import_image(self) -> None:
-        """Make the image if it is missing: `docker image prune --all` removes it."""
+        """Create the empty helper image if it is missing, as it is after `docker image prune --all`."""
 
         async def empty_archive() -> AsyncIterator[bytes]:
             yield bytes(1024)
@@ -72,23 +83,29 @@ class NetnsHelpers:
             try:
                 await self._docker.request("GET", f"/images/{IMAGE}/json")
             except EngineApiError:
-                answer = self._docker.stream(
+                response = self._docker.stream(
                     "POST", "/images/create", params={"fromSrc": "-", "repo": IMAGE}, body=empty_archive()
                 )
-                async with aclosing(json_lines(answer)) as reports:
+                async with aclosing(json_lines(response)) as reports:
                     async for _ in reports:
                         pass
 
 
-def _body(container: JsonObject) -> JsonObject:
+def _helper_create_body(container: JsonObject) -> JsonObject:
     labels = container["Config"]["Labels"]
     sources = {folder: folder for folder in PROGRAM_FOLDERS if Path(folder).exists()} | {
         "/netns": labels[NETNS]
     }
     return {
         "Image": IMAGE,
-        "Entrypoint": ["nsenter", "--net=/netns", "sh", "-c", f"echo {ENTERED}; exec sleep {LIFE_SECONDS}"],
-        # Who joins a container's network gets its host name, too.
+        "Entrypoint": [
+            "nsenter",
+            "--net=/netns",
+            "sh",
+            "-c",
+            f"echo {ENTERED}; exec sleep {HELPER_LIFETIME_SECONDS}",
+        ],
+        # A container that joins another container's network also gets its hostname.
         "Hostname": labels[HOSTNAME],
         "HostConfig": {
             "Mounts": [

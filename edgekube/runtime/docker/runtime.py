@@ -1,4 +1,4 @@
-"""The container runtime port over dockerd."""
+"""Implements the container runtime interface with dockerd."""
 
 import secrets
 from pathlib import Path
@@ -15,21 +15,24 @@ from edgekube.runtime.docker.sessions import DockerSessions
 
 SOCKET = "/run/docker.sock"
 DATA_ROOT = "/var/lib/docker"
-CHANGE_SECONDS = 60.0
-IMAGE_SECONDS = 600.0
+REQUEST_TIMEOUT_SECONDS = 60.0
+IMAGE_TIMEOUT_SECONDS = 600.0
 
 
 class DockerRuntime:
-    """A client of the dockerd at `socket`; the folder `state` tells which containers and images are this node's."""
+    """A container runtime that uses the dockerd listening at `socket`.
+
+    The `state` directory records which containers and images belong to this node.
+    """
 
     def __init__(self, socket: Path, *, state: Path) -> None:
-        self._docker = DockerSocket(socket, timeout=CHANGE_SECONDS)
+        self._docker = DockerSocket(socket, timeout=REQUEST_TIMEOUT_SECONDS)
         self._logs = LogCopiers(self._docker)
         if not (owner := state / "owner").exists():
             write_atomic(owner, secrets.token_hex(16).encode())
         self.containers = DockerContainers(self._docker, self._logs, owner=owner.read_text())
         self.sessions = DockerSessions(self._docker, self._logs)
-        self.images = DockerImages(DockerSocket(socket, timeout=IMAGE_SECONDS), state / "images")
+        self.images = DockerImages(DockerSocket(socket, timeout=IMAGE_TIMEOUT_SECONDS), state / "images")
 
     async def info(self) -> RuntimeInfo:
         """Return Docker's version."""
@@ -37,15 +40,15 @@ class DockerRuntime:
         return RuntimeInfo("docker", (await self._docker.settings())["ServerVersion"], Cgroups().version)
 
     async def close(self) -> None:
-        """Stop copying logs; the next client goes on where this one ends."""
+        """Stop copying logs. The next client resumes where this one stopped."""
         await self._logs.close()
 
 
 def open_runtime(url: str, *, state: Path) -> DockerRuntime:
-    """Open `docker://[/path/to/docker.sock][?data-root=/var/lib/docker]`."""
+    """Open the runtime for a URL like `docker://[/path/to/docker.sock][?data-root=/var/lib/docker]`."""
     return DockerRuntime(Path(urlsplit(url).path or SOCKET), state=state)
 
 
 def data_root(url: str) -> Path:
-    """Return the folder of Docker's images, whose disk the node watches."""
+    """Return the directory in which Docker stores images, so that the node can monitor its disk."""
     return Path(parse_qs(urlsplit(url).query).get("data-root", [DATA_ROOT])[0])

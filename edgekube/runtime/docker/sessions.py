@@ -1,4 +1,4 @@
-"""Exec and attach."""
+"""Implements exec and attach for Docker containers."""
 
 import asyncio
 from collections.abc import Sequence
@@ -21,7 +21,12 @@ class DockerSessions:
         self._logs = logs
 
     async def exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> EngineSession:
-        """Make an exec session and start it attached."""
+        """Start a process in a running container and attach to it.
+
+        Args:
+            stdin: Whether the caller will write to the process's stdin.
+            tty: Whether to allocate a terminal.
+        """
         body = {
             "AttachStdin": stdin,
             "AttachStdout": True,
@@ -34,12 +39,18 @@ class DockerSessions:
         return EngineSession(self._docker, connection, target=target, tty=tty, close_stdin=stdin and not tty)
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
-        """Run a command to its end. Docker cannot kill one: it runs on after a time-out."""
+        """Run a command and wait for it. Docker cannot kill it, so it keeps running after a timeout."""
         return await exec_in_session(self, container, command)
 
     async def attach(self, container: str, *, stdin: bool, tty: bool) -> EngineSession:
-        """Attach; closing stdin reaches the process only if its container was made with stdin_once."""
-        config = (await self._running(container))["Config"]
+        """Attach to a container's main process.
+
+        Args:
+            stdin: Whether to attach stdin. Closing it reaches the process only if the container was created
+                with `stdin_once`.
+            tty: Whether the caller expects a terminal.
+        """
+        config = (await self._inspect_running(container))["Config"]
         target = f"/containers/{container}"
         params = {"stream": 1, "stdin": int(stdin), "stdout": 1, "stderr": 1}
         connection = await self._docker.upgrade(f"{target}/attach", params=params)
@@ -52,16 +63,16 @@ class DockerSessions:
         )
 
     async def reopen_log(self, container: str) -> None:
-        """Make the new file; the copier opens the path for each write."""
-        path = Path((await self._running(container))["Config"]["Labels"][LOG_PATH])
+        """Create the new log file. The log copier reopens the path for each write anyway."""
+        path = Path((await self._inspect_running(container))["Config"]["Labels"][LOG_PATH])
         try:
             await asyncio.to_thread(path.touch, 0o600)
         except OSError as error:
             raise ContainerRuntimeError(f"{container}: the log cannot be reopened: {error}") from error
 
-    async def _running(self, container: str) -> JsonObject:
+    async def _inspect_running(self, container: str) -> JsonObject:
         item = await self._docker.inspect(container)
         if not item["State"]["Running"]:
             raise ContainerRuntimeError(f"container {container} is not running")
-        await self._logs.keep_up(item)
+        await self._logs.sync_log(item)
         return item

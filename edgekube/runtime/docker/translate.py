@@ -1,4 +1,7 @@
-"""A ContainerSpec in Docker's words, and Docker's answers in ours. Pure."""
+"""Converts a ContainerSpec to Docker API requests, and Docker's responses to runtime types.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Mapping
 
@@ -9,10 +12,14 @@ from edgekube.runtime.registry.reference import parse_reference
 from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 
 PREFIX = "docker.edgekube.io/"
-OWNER, IMAGE, LOG_PATH, NETNS, HOSTNAME = (
+OWNER_LABEL, IMAGE, LOG_PATH, NETNS, HOSTNAME = (
     PREFIX + name for name in ("owner", "image", "log-path", "netns", "hostname")
 )
-"""Labels of this adapter. All are set on each container, or it would inherit those of its image."""
+"""The labels that this backend uses internally.
+
+All of them are set on every container, because a container would otherwise inherit their values from its
+image.
+"""
 PHASES = {
     "created": ContainerPhase.CREATED,
     "running": ContainerPhase.RUNNING,
@@ -21,16 +28,24 @@ PHASES = {
     "removing": ContainerPhase.EXITED,
     "dead": ContainerPhase.EXITED,
 }
-PIDS = 2048
-"""Processes of a container, as podman has it; Docker itself sets no limit."""
+DEFAULT_PIDS_LIMIT = 2048
+"""The default process limit of a container, which is the same as podman's. Docker sets no limit by itself."""
 LOG_CONFIG = {"Type": "local", "Config": {"max-size": "2m", "max-file": "2", "compress": "false"}}
-"""What Docker keeps of a log, for the time in which no agent copies it."""
+"""Docker's own log retention settings. They cover periods in which no agent is copying the log."""
 
 
 def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> JsonObject:
-    """Return the body of POST /containers/create; `seccomp` is the profile's text. Raises InvalidContainerSpec."""
-    own = {
-        OWNER: owner,
+    """Build the request body for POST /containers/create.
+
+    Args:
+        owner: The label value that marks the container as belonging to this node.
+        seccomp: The contents of the seccomp profile, "unconfined", or "" for the default.
+
+    Raises:
+        InvalidContainerSpec: Docker does not support the specification.
+    """
+    internal_labels = {
+        OWNER_LABEL: owner,
         IMAGE: spec.image,
         LOG_PATH: str(spec.log_path),
         NETNS: spec.netns,
@@ -61,7 +76,7 @@ def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> JsonObject:
         "Entrypoint": spec.command or None,
         "Cmd": spec.args or None,
         "Env": [f"{name}={value}" for name, value in spec.env.items()],
-        "Labels": {**spec.labels, **own},
+        "Labels": {**spec.labels, **internal_labels},
         "WorkingDir": spec.working_dir,
         "User": spec.security.user,
         "Hostname": "" if spec.netns else spec.hostname,
@@ -72,18 +87,21 @@ def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> JsonObject:
         "Healthcheck": {"Test": ["NONE"]},
         "HostConfig": host
         | resources(spec.limits)
-        | {"PidsLimit": spec.limits.pids or PIDS}
+        | {"PidsLimit": spec.limits.pids or DEFAULT_PIDS_LIMIT}
         | _security(spec.security, seccomp),
     }
 
 
 def helper_name(container_name: str) -> str:
-    """Return the name of the container by which another enters its pod's network namespace."""
+    """Return the name of the helper through which a container joins its pod's network namespace."""
     return f"{container_name.lstrip('/')}_netns"
 
 
 def resources(limits: ResourceLimits) -> JsonObject:
-    """Return cgroup limits; null leaves one as it is. Swap equal to memory means none beside it."""
+    """Convert cgroup limits to Docker's fields. A null field leaves that limit unchanged.
+
+    MemorySwap is set equal to Memory, which disables swap.
+    """
     return {
         "Memory": limits.memory,
         "MemorySwap": limits.memory,
@@ -95,10 +113,11 @@ def resources(limits: ResourceLimits) -> JsonObject:
 
 
 def bind_mount(mount: Mount) -> JsonObject:
-    """Return an entry of HostConfig.Mounts; raises InvalidContainerSpec."""
+    """Build an entry of HostConfig.Mounts. Raise InvalidContainerSpec for an image volume."""
     if mount.image:
         raise InvalidContainerSpec(f'image volume "{mount.source}" needs podman; this node runs Docker')
-    # Private is the default, but refused if named for a folder that contains Docker's own, such as /.
+    # "private" is the default. Docker rejects it as an explicit option for a directory that contains Docker's
+    # data directory, such as /.
     options = {} if mount.propagation == "private" else {"Propagation": mount.propagation}
     return {
         "Type": "bind",
@@ -110,31 +129,31 @@ def bind_mount(mount: Mount) -> JsonObject:
 
 
 def container_info(item: JsonObject) -> ContainerInfo:
-    """Return the container of GET /containers/{id}/json."""
+    """Convert the response of GET /containers/{id}/json to a ContainerInfo."""
     state = item["State"]
     labels = item["Config"]["Labels"] or {}
     phase = PHASES.get(state["Status"], ContainerPhase.UNKNOWN)
-    over = phase is ContainerPhase.EXITED
+    has_exited = phase is ContainerPhase.EXITED
     return ContainerInfo(
         id=item["Id"],
         name=item["Name"].lstrip("/"),
         image=labels.get(IMAGE, ""),
         image_id=item["Image"].removeprefix("sha256:"),
         phase=phase,
-        labels=callers_labels(labels),
+        labels=strip_internal_labels(labels),
         pid=state["Pid"],
         created_at=_seconds(item["Created"]),
         started_at=_seconds(state["StartedAt"]),
-        finished_at=_seconds(state["FinishedAt"]) if over else 0.0,
-        exit_code=state["ExitCode"] if over else 0,
-        oom_killed=over and state["OOMKilled"],
+        finished_at=_seconds(state["FinishedAt"]) if has_exited else 0.0,
+        exit_code=state["ExitCode"] if has_exited else 0,
+        oom_killed=has_exited and state["OOMKilled"],
         error=state["Error"],
         runtime="docker",
     )
 
 
-def callers_labels(attributes: Mapping[str, str]) -> Mapping[str, str]:
-    """Return labels without this adapter's, and without what Docker adds in events."""
+def strip_internal_labels(attributes: Mapping[str, str]) -> Mapping[str, str]:
+    """Remove this backend's internal labels and the attributes that Docker adds to events."""
     added = {"exitCode", "execDuration", "image", "name"}
     return {
         key: value for key, value in attributes.items() if not key.startswith(PREFIX) and key not in added
@@ -142,7 +161,7 @@ def callers_labels(attributes: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def image_info(item: JsonObject) -> ImageInfo:
-    """Return an image of GET /images/json or /images/{name}/json."""
+    """Convert an image from GET /images/json or GET /images/{name}/json to an ImageInfo."""
     config = item.get("Config") or {}
     names, digests = (
         tuple(parse_reference(name).exact for name in item.get(key) or () if "<none>" not in name)
@@ -177,10 +196,10 @@ def _security(security: ContainerSecurityContext, seccomp: str) -> JsonObject:
     }
 
 
-def _namespace(of: str) -> str:
-    return of if of in {"", "host"} else f"container:{of}"
+def _namespace(target: str) -> str:
+    return target if target in {"", "host"} else f"container:{target}"
 
 
-def _seconds(moment: str) -> float:
-    """Return epoch seconds; 0 for Go's zero time."""
-    return max(0.0, parse_time(moment))
+def _seconds(timestamp: str) -> float:
+    """Convert a timestamp to seconds since the epoch. Go's zero time becomes 0."""
+    return max(0.0, parse_time(timestamp))

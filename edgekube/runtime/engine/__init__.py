@@ -1,1 +1,5 @@
-"""What the APIs of Docker and podman have in common: errors, upgraded connections, framed output."""
+"""Client code for the parts that the Docker and podman APIs have in common.
+
+`connection` sends requests and converts error responses. `session` carries exec and attach streams over an
+upgraded connection.
+"""

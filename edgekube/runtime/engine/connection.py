@@ -1,4 +1,4 @@
-"""Requests to a container engine's unix socket (HTTP/1.1)."""
+"""Sends HTTP/1.1 requests to the Unix socket of a container engine."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
@@ -12,14 +12,14 @@ import msgspec
 from edgekube.lib.net.http1 import ClientConnection, HttpError
 from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable
 
-ANSWER_LIMIT = 16 << 20
+MAX_RESPONSE_BYTES = 16 << 20
 CLOSE = {"Connection": "close"}
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 Params = Mapping[str, str | int]
 
 
 class EngineApiError(ContainerRuntimeError):
-    """The engine answered with an HTTP error; `cause` is the text of the innermost error."""
+    """The engine returned an HTTP error. `cause` is the text of the innermost error."""
 
     def __init__(self, status: int, message: str, cause: str) -> None:
         super().__init__(message)
@@ -28,11 +28,14 @@ class EngineApiError(ContainerRuntimeError):
 
 
 class EngineSocket:
-    """The service at `path`; a connection per request. All methods raise EngineApiError, RuntimeUnavailable."""
+    """A client for the engine API at the socket `path`, which opens one connection per request.
+
+    Any method can raise EngineApiError or RuntimeUnavailable.
+    """
 
     name = ""
     prefix = ""
-    """What all paths of the API begin with."""
+    """The prefix of all API paths."""
 
     def __init__(self, path: Path, *, timeout: float = 30.0) -> None:
         self.path = path
@@ -41,21 +44,33 @@ class EngineSocket:
     async def request(
         self, method: str, path: str, *, params: Params | None = None, body: object = None
     ) -> Any:
-        """Send a request; return the decoded answer, None if it is empty."""
-        async with self._answering():
-            connection, status = await self._sent(method, _target(path, params), CLOSE, body)
-            content = await _content(connection)
-        _check(status, content)
+        """Send a request and return the decoded JSON response, or None if the response is empty.
+
+        Args:
+            path: The API path, without `prefix`.
+            params: The query parameters.
+            body: The request body, which is sent as JSON.
+        """
+        async with self._request_guard():
+            connection, status = await self._send(method, _target(path, params), CLOSE, body)
+            content = await _read_body(connection)
+        _raise_for_status(status, content)
         return msgspec.json.decode(content) if content.strip() else None
 
     async def upgrade(
         self, path: str, *, params: Params | None = None, body: object = None
     ) -> ClientConnection:
-        """POST, and return the connection, which then carries the process's streams in both directions."""
-        async with self._answering():
-            connection, status = await self._sent("POST", _target(path, params), UPGRADE, body)
-            content = await _content(connection) if status >= 400 else b""
-        _check(status, content)
+        """Send a POST request and return the upgraded connection, which carries a process's streams.
+
+        Args:
+            path: The API path, without `prefix`.
+            params: The query parameters.
+            body: The request body, which is sent as JSON.
+        """
+        async with self._request_guard():
+            connection, status = await self._send("POST", _target(path, params), UPGRADE, body)
+            content = await _read_body(connection) if status >= 400 else b""
+        _raise_for_status(status, content)
         return connection
 
     async def stream(
@@ -67,31 +82,38 @@ class EngineSocket:
         body: object = None,
         headers: Mapping[str, str] | None = None,
     ) -> AsyncGenerator[bytes]:
-        """Yield an answer in pieces, however long it lasts; a `body` that yields bytes is sent as it comes."""
-        async with self._answering():
-            connection, status = await self._sent(
+        """Send a request and yield the response body in chunks. Reading the body has no timeout.
+
+        Args:
+            path: The API path, without `prefix`.
+            params: The query parameters.
+            body: The request body. An async iterator of bytes is streamed, and any other value is sent as
+                JSON.
+        """
+        async with self._request_guard():
+            connection, status = await self._send(
                 method, _target(path, params), {**CLOSE, **(headers or {})}, body
             )
-            _check(status, await _content(connection) if status >= 400 else b"")
+            _raise_for_status(status, await _read_body(connection) if status >= 400 else b"")
         try:
-            async for piece in connection.body():
-                yield piece
+            async for chunk in connection.body():
+                yield chunk
         except (OSError, HttpError) as error:
             raise RuntimeUnavailable(f"{self.name} at {self.path}: {error}") from error
         finally:
             connection.writer.close()
 
     async def ping(self) -> None:
-        """Return when the service answers."""
-        async with self._answering():
-            connection, status = await self._sent("GET", _target("/_ping", None), CLOSE, None)
-            content = await _content(connection)
-        _check(status, content)
+        """Check that the service responds, and raise an error if it does not."""
+        async with self._request_guard():
+            connection, status = await self._send("GET", _target("/_ping", None), CLOSE, None)
+            content = await _read_body(connection)
+        _raise_for_status(status, content)
 
-    async def _sent(
+    async def _send(
         self, method: str, target: str, headers: Mapping[str, str], body: object
     ) -> tuple[ClientConnection, int]:
-        """Send a request on a new connection; return it with the answer's status."""
+        """Send a request on a new connection, and return the connection and the response status."""
         connection = ClientConnection(*await asyncio.open_unix_connection(str(self.path)))
         try:
             fields = {"Host": self.name, "Content-Type": "application/json", **headers}
@@ -109,13 +131,13 @@ class EngineSocket:
         return connection, response.status
 
     @asynccontextmanager
-    async def _answering(self) -> AsyncIterator[None]:
-        """Limit the wait for an answer, and translate the errors of a connection."""
+    async def _request_guard(self) -> AsyncIterator[None]:
+        """Apply the request timeout, and convert connection errors to RuntimeUnavailable."""
         try:
             async with asyncio.timeout(self._timeout):
                 yield
         except TimeoutError as error:
-            raise RuntimeUnavailable(f"{self.name} does not answer within {self._timeout:g} s") from error
+            raise RuntimeUnavailable(f"{self.name} did not respond within {self._timeout:g} s") from error
         except (OSError, HttpError) as error:
             raise RuntimeUnavailable(f"{self.name} at {self.path}: {error}") from error
 
@@ -124,19 +146,19 @@ def _target(path: str, params: Params | None) -> str:
     return path + (f"?{urlencode(params)}" if params else "")
 
 
-async def _content(connection: ClientConnection) -> bytes:
+async def _read_body(connection: ClientConnection) -> bytes:
     try:
-        return await connection.read_body(ANSWER_LIMIT)
+        return await connection.read_body(MAX_RESPONSE_BYTES)
     finally:
         connection.writer.close()
 
 
-def _check(status: int, content: bytes) -> None:
+def _raise_for_status(status: int, content: bytes) -> None:
     if status < 400:
         return
     try:
-        answer = msgspec.json.decode(content)
-        error = EngineApiError(status, str(answer["message"]), str(answer.get("cause", "")))
+        payload = msgspec.json.decode(content)
+        error = EngineApiError(status, str(payload["message"]), str(payload.get("cause", "")))
     except (msgspec.DecodeError, KeyError, TypeError, AttributeError):
         error = EngineApiError(status, content.decode(errors="replace").strip() or f"HTTP {status}", "")
     raise error

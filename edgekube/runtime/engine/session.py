@@ -1,4 +1,4 @@
-"""The streams of a process over an upgraded connection (Docker's attach protocol)."""
+"""Carries the streams of a process over an upgraded HTTP connection, using Docker's attach protocol."""
 
 import asyncio
 import time
@@ -8,16 +8,21 @@ from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable
 from edgekube.runtime.engine.connection import EngineApiError, EngineSocket
 
 STDOUT = 1
-PIECE = 32768
-HEADER = 8
-POLL = 0.02
-PATIENCE = 5.0
-SLOW_READER = 1.0
-"""Seconds between two reads after which podman might forget an ended exec before we ask (exit_command_delay is 5)."""
+CHUNK_BYTES = 32768
+HEADER_BYTES = 8
+POLL_INTERVAL_SECONDS = 0.02
+RETRY_TIMEOUT_SECONDS = 5.0
+SLOW_READER_SECONDS = 1.0
+"""If reads are further apart than this, podman might discard a finished exec session before its exit code is
+fetched. Podman's exit_command_delay is 5 seconds.
+"""
 
 
 class EngineSession:
-    """An upgraded connection; `target` is the API path of the exec session or of the container attached to."""
+    """An exec or attach session on an upgraded connection.
+
+    `target` is the API path of the exec session or of the attached container.
+    """
 
     def __init__(
         self, engine: EngineSocket, connection: ClientConnection, *, target: str, tty: bool, close_stdin: bool
@@ -29,13 +34,13 @@ class EngineSession:
         self._tty = tty
         self._close_stdin = close_stdin
         self._channel = STDOUT
-        self._left = 0
+        self._remaining_bytes = 0
         self._ended = False
-        self._code: int | None = None if target.startswith("/exec/") else 0
+        self._exit_code: int | None = None if target.startswith("/exec/") else 0
         self._last_read = time.monotonic()
 
     async def write(self, data: bytes) -> None:
-        """Write; no error if the process no longer reads."""
+        """Write to the process's stdin. It is not an error if the process has stopped reading."""
         try:
             if data:
                 self._writer.write(data)
@@ -46,62 +51,66 @@ class EngineSession:
             return
 
     async def read(self) -> tuple[int, bytes] | None:
-        """Read; without a terminal the output comes in frames of 8 + n bytes (Docker's attach format)."""
+        """Return the next (channel, data) chunk, or None when the output has ended.
+
+        Without a terminal, output arrives in Docker's attach format, in which each frame has an 8-byte
+        header.
+        """
         if self._ended:
             return None
-        if time.monotonic() - self._last_read > SLOW_READER:
+        if time.monotonic() - self._last_read > SLOW_READER_SECONDS:
             await self._fetch_exit_code()
         try:
-            piece = await self._piece()
+            chunk = await self._read_chunk()
         except (asyncio.IncompleteReadError, OSError):
-            piece = None
-        if piece is None:
+            chunk = None
+        if chunk is None:
             self._ended = True
             await self._fetch_exit_code()
-        return piece
+        return chunk
 
     async def resize(self, width: int, height: int) -> None:
-        """Resize, retrying while the process is being started."""
-        deadline = time.monotonic() + PATIENCE
+        """Resize the terminal, retrying while the process is still starting."""
+        deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
         while True:
             try:
                 await self._engine.request("POST", f"{self._target}/resize", params={"w": width, "h": height})
             except EngineApiError as error:
                 if time.monotonic() > deadline or error.status == 404 or self._ended:
                     raise ContainerRuntimeError(str(error)) from error
-                await asyncio.sleep(POLL)
+                await asyncio.sleep(POLL_INTERVAL_SECONDS)
             else:
                 return
 
     async def wait(self) -> int:
-        """Return the exit code; unread output is dropped."""
+        """Wait for the process to exit and return its exit code. Unread output is discarded."""
         while await self.read() is not None:
             pass
-        deadline = time.monotonic() + PATIENCE
-        while self._code is None:
+        deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
+        while self._exit_code is None:
             await self._fetch_exit_code()
-            if self._code is None and time.monotonic() > deadline:
-                raise RuntimeUnavailable(f"{self._engine.name} does not tell the exit code")
-            await asyncio.sleep(0 if self._code is not None else POLL)
-        return self._code
+            if self._exit_code is None and time.monotonic() > deadline:
+                raise RuntimeUnavailable(f"{self._engine.name} did not report the exit code")
+            await asyncio.sleep(0 if self._exit_code is not None else POLL_INTERVAL_SECONDS)
+        return self._exit_code
 
     async def close(self) -> None:
         """Close the connection."""
         self._ended = True
         self._writer.close()
 
-    async def _piece(self) -> tuple[int, bytes] | None:
+    async def _read_chunk(self) -> tuple[int, bytes] | None:
         if self._tty:
-            data = await self._reader.read(PIECE)
+            data = await self._reader.read(CHUNK_BYTES)
             return (STDOUT, data) if data else None
-        while not self._left:
-            header = await self._reader.readexactly(HEADER)
+        while not self._remaining_bytes:
+            header = await self._reader.readexactly(HEADER_BYTES)
             self._channel = header[0]
-            self._left = int.from_bytes(header[4:], "big")
-        data = await self._reader.read(min(self._left, PIECE))
-        self._left -= len(data)
+            self._remaining_bytes = int.from_bytes(header[4:], "big")
+        data = await self._reader.read(min(self._remaining_bytes, CHUNK_BYTES))
+        self._remaining_bytes -= len(data)
         return (self._channel, data) if data else None
 
     async def _fetch_exit_code(self) -> None:
-        if self._code is None and self._ended:
-            self._code = (await self._engine.request("GET", f"{self._target}/json"))["ExitCode"]
+        if self._exit_code is None and self._ended:
+            self._exit_code = (await self._engine.request("GET", f"{self._target}/json"))["ExitCode"]

@@ -1,4 +1,12 @@
-"""Containers by podman, over the REST API of its unix socket."""
+"""A container runtime backend that uses podman's REST API over a Unix socket.
+
+`service` runs the podman service as a child of the agent. `runtime` assembles the client, so read it first.
+Container requests go from `containers` through `translate` to `client`. The `exec` and `images` subpackages
+implement the other two parts of the interface.
+
+The remaining modules fill gaps in podman, such as missed OOM kills, starts that are lost in a crash, and
+Secrets that remain on disk.
+"""
 
 from edgekube.runtime.podman.runtime import PodmanRuntime, open_runtime
 from edgekube.runtime.podman.service import PodmanService, ServicePaths

@@ -1,9 +1,8 @@
-"""
-podman-py in a small thread pool: its calls block.
+"""Runs the blocking calls of podman-py in a small thread pool.
 
-A call that has begun cannot be cancelled, and podman finishes what it was asked even when nobody waits
-for the answer. So RuntimeUnavailable, a time-out and a cancelled caller all say the same: the operation
-may have happened. Callers look at the container's state before they decide what to do next.
+A call cannot be canceled once it has started, and podman completes a request even if the client has
+disconnected. After RuntimeUnavailable, a timeout or a cancellation, the operation may therefore still have
+taken place. Callers must check the container's state before they decide what to do next.
 """
 
 import asyncio
@@ -20,64 +19,70 @@ import msgspec
 
 from edgekube.runtime.base import RuntimeUnavailable
 from edgekube.runtime.engine.connection import EngineApiError
-from edgekube.runtime.podman.podman_py import load_podman_client
+from edgekube.runtime.podman.client_import import load_podman_client
 
 API_VERSION = "4.0.0"
-"""Of libpod's API: podman 4.x and 5.x serve it."""
+"""The libpod API version. Podman 4.x and 5.x both support it."""
 THREADS = 6
-"""Calls at a time; podman itself does not get faster with more."""
+"""The maximum number of concurrent calls. Podman does not get faster with more."""
 Params = Mapping[str, str | int]
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class ApiRequest:
-    """A call that podman-py's managers do not offer as we need it. `timeout` in seconds; 0: the client's."""
+    """A raw API request, for calls that podman-py's managers do not offer in the form needed.
+
+    `timeout` is in seconds, and 0 selects the client's default.
+    """
 
     method: str
     path: str
     params: Params | None = None
     body: Any = None
-    """Sent as JSON."""
+    """The request body, which is sent as JSON."""
     headers: Mapping[str, str] | None = None
     timeout: float = 0.0
 
 
 class PodmanClientPool:
-    """
-    A PodmanClient for the service at `path`, and the threads that use it.
+    """Holds a PodmanClient for the socket at `path`, and the threads that use it.
 
-    `timeout` in seconds limits the wait for each answer. All methods raise EngineApiError and RuntimeUnavailable.
+    `timeout` is the time to wait for each response, in seconds. Any method can raise EngineApiError or
+    RuntimeUnavailable.
     """
 
     def __init__(self, path: Path, *, timeout: float = 30.0) -> None:
         self._path = path
         self._timeout = timeout
         self._threads = ThreadPoolExecutor(THREADS, "podman")
-        self._connecting = threading.Lock()
+        self._client_lock = threading.Lock()
         self._client: Any = None
 
     async def call(self, function: Callable[[Any], T]) -> T:
-        """Return what `function` makes of the client, in a thread."""
-        return await self._run(self._threads, lambda: function(self._connected()))
+        """Call `function` with the PodmanClient in a worker thread and return its result."""
+        return await self._run(self._threads, lambda: function(self._get_client()))
 
     async def request(self, request: ApiRequest) -> Any:
-        """Send a request; return the decoded answer, None if it is empty."""
+        """Send a request and return the decoded JSON response, or None if the response is empty."""
         content = await self.send(request)
         return msgspec.json.decode(content) if content.strip() else None
 
     async def send(self, request: ApiRequest) -> bytes:
-        """Send a request; return the answer as it is."""
+        """Send a request and return the raw response body."""
         content: bytes = await self.call(lambda client: self._send(client, request).content)
         return content
 
     async def lines(self, request: ApiRequest, *, stall: float | None = None) -> AsyncIterator[bytes]:
-        """Yield the lines of a streamed answer as they come; `stall` seconds without one are a failure."""
+        """Yield the lines of a streamed response as they arrive.
+
+        The stream fails if no line arrives for `stall` seconds. None disables this timeout.
+        """
         stream = _Stream()
         thread = ThreadPoolExecutor(1, "podman-stream")
 
         def open_stream() -> Iterator[bytes]:
-            return stream.open(self._send(self._connected(), request, stream=True), stall)
+            return stream.open(self._send(self._get_client(), request, stream=True), stall)
 
         try:
             lines = await self._run(thread, open_stream)
@@ -90,7 +95,10 @@ class PodmanClientPool:
             thread.shutdown(wait=False)
 
     def close(self) -> None:
-        """Close idle connections; threads end with the calls they are in. A later call opens new ones."""
+        """Close idle connections, and let each thread exit after its current call.
+
+        The pool can still be used afterward, and then opens new connections.
+        """
         self._threads.shutdown(wait=False)
         self._threads = ThreadPoolExecutor(THREADS, "podman")
         if self._client is not None:
@@ -99,24 +107,24 @@ class PodmanClientPool:
     async def _run(self, threads: ThreadPoolExecutor, function: Callable[[], T]) -> T:
         try:
             return await asyncio.get_running_loop().run_in_executor(threads, function)
-        # All errors of podman-py that speak of the service are requests', which are OSErrors.
+        # podman-py reports all service errors as exceptions of the requests library, which are OSErrors.
         except OSError as error:
             response = getattr(error, "response", None)
             if response is None:
-                raise RuntimeUnavailable(self._why(error)) from error
+                raise RuntimeUnavailable(self._describe_error(error)) from error
             message = getattr(error, "explanation", "") or str(error)
             raise EngineApiError(response.status_code, message, str(error.args[0])) from error
 
-    def _why(self, error: OSError) -> str:
+    def _describe_error(self, error: OSError) -> str:
         if "timed out" in f"{error} {error.__cause__}":
-            return "podman does not answer in time"
+            return "podman did not respond in time"
         reason: BaseException = error
-        while deeper := reason.__cause__ or reason.__context__:
-            reason = deeper
+        while cause := reason.__cause__ or reason.__context__:
+            reason = cause
         return f"podman at {self._path}: {reason}"
 
-    def _connected(self) -> Any:
-        with self._connecting:
+    def _get_client(self) -> Any:
+        with self._client_lock:
             if self._client is None:
                 self._client = load_podman_client()(
                     base_url=f"http+unix://{self._path}",
@@ -124,7 +132,7 @@ class PodmanClientPool:
                     timeout=self._timeout,
                     max_pool_size=THREADS,
                 )
-                # Or requests searches the environment for proxies, and the disk for a .netrc, at every call.
+                # Otherwise requests looks for proxy variables and a .netrc file on every call.
                 self._client.api.trust_env = False
             return self._client
 
@@ -144,7 +152,7 @@ class PodmanClientPool:
 
 
 class _Stream:
-    """A streamed answer that one thread reads and the event loop can end."""
+    """A streamed response that a thread reads and that the event loop can interrupt."""
 
     def __init__(self) -> None:
         self._response: Any = None
@@ -162,7 +170,7 @@ class _Stream:
         return lines
 
     def interrupt(self) -> None:
-        """Wake the thread that reads: a blocked read ends when the socket is shut down."""
+        """Wake up the reading thread by shutting down the socket."""
         self._interrupted = True
         if self._socket is not None:
             with suppress(OSError):

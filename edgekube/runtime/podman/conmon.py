@@ -1,11 +1,14 @@
-"""
-The monitor that podman starts beside each container: conmon, by way of a script.
+"""Writes a wrapper script for conmon, the monitor process that podman starts for each container.
 
-conmon closes a container's stdin as soon as anyone who was attached leaves. It can leave it open
-(`--leave-stdin-open`), but podman has no words to ask for that. So a container that expects more than one
-visitor (Kubernetes' `stdinOnce: false`) says it in an annotation of its bundle, and the script adds the flag.
-Podman also loses the exit code of a program of whose start it does not know. So conmon leaves it beside its pidfile.
-That of an exec podman forgets after seconds: conmon leaves it in a folder that the session has made for it.
+The script works around three limitations:
+
+- conmon closes a container's stdin as soon as any attached client disconnects. The `--leave-stdin-open` flag
+  prevents this, but podman cannot pass it. A container with `stdinOnce: false` therefore has an annotation in
+  its bundle, and the script adds the flag.
+- Podman loses a container's exit code if it has not recorded the container's start. The script makes conmon
+  save the exit code next to its pidfile.
+- Podman discards the exit code of an exec after a few seconds. The script makes conmon save it in a directory
+  that the session has created.
 """
 
 import shlex
@@ -15,11 +18,12 @@ from pathlib import Path
 from edgekube.lib.filesystem.files import write_changed
 
 EXEC_EXITS = "exec-exits"
-"""Below podman's folder on a tmpfs: a folder for each open exec session."""
+"""The subdirectory of podman's tmpfs directory that holds one directory for each open exec session."""
 LEAVE_STDIN_OPEN = "io.edgekube.keeps-stdin"
-"""The annotation; its value does not matter."""
+"""The annotation that keeps a container's stdin open. Its value is ignored."""
 
-# Every container costs one start of sh; only those with a stdin (-i) are looked at. An exec has a stdin of its own.
+# The script costs one sh process per container. It reads the bundle only for containers with stdin (-i). An
+# exec has its own stdin.
 _SCRIPT = """\
 #!/bin/sh
 case " $* " in
@@ -42,10 +46,13 @@ exec {program} "$@"
 
 
 def conmon_paths(folder: Path, run: Path) -> list[str]:
-    """Write the script into `folder`, which must allow programs; return podman's `conmon_path`."""
+    """Write the wrapper script and return the value for podman's `conmon_path` setting.
+
+    `folder` must be on a file system that allows executing programs.
+    """
     program = shutil.which("conmon")
     if program is None:
-        return []  # Podman knows more places.
+        return []  # Podman searches additional locations.
     script = folder / "conmon"
     text = _SCRIPT.format(
         annotation=LEAVE_STDIN_OPEN, exits=shlex.quote(str(run / EXEC_EXITS)), program=shlex.quote(program)

@@ -1,4 +1,4 @@
-"""Containers of podman."""
+"""Creates, starts, stops and inspects containers with podman."""
 
 import asyncio
 import contextlib
@@ -25,40 +25,40 @@ from edgekube.runtime.base import (
 from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
-from edgekube.runtime.podman.erasure import RemovedContainers
-from edgekube.runtime.podman.errors import port_error
+from edgekube.runtime.podman.errors import to_runtime_error
 from edgekube.runtime.podman.images.mounts import ImageMounts
 from edgekube.runtime.podman.oci_runtime import StartRecords
 from edgekube.runtime.podman.oom import SIGKILLED, OomWatcher
 from edgekube.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
 from edgekube.runtime.podman.process_users import ProcessUsers
 from edgekube.runtime.podman.processes import ContainerProcesses
+from edgekube.runtime.podman.secret_erasure import RemovedContainers
 from edgekube.runtime.podman.translate import (
     PHASES,
     cgroup_of,
     cgroup_path,
     create_body,
     event_labels,
-    inspected,
-    listed,
+    info_from_inspect,
+    info_from_list,
     update_body,
 )
 from edgekube.runtime.podman.writable_layer import written_bytes
 from edgekube.runtime.spec import ContainerSpec, ResourceLimits
 
 ACTIONS = {"create": "created", "start": "started", "died": "died", "oom": "oom", "remove": "removed"}
-CHANGE_TIMEOUT = 60.0
-"""Seconds that podman may take to change a container's state: SD cards are slow."""
+CHANGE_TIMEOUT_SECONDS = 60.0
+"""The time that podman may take to change a container's state. It is long because SD cards are slow."""
 
 INITIALIZED = "initialized"
-"""Podman's word for a container whose program waits for its start."""
+"""Podman's status for a container whose process has been created but not started."""
 IMPROPER_STATE = "container state improper"
-"""Podman's cause when a container ended between its look and its signal."""
-REMOVALS = 3
-"""Attempts at a removal while the container ends by itself."""
+"""Podman's error cause when a container exits after podman checks its state but before podman signals it."""
+MAX_REMOVE_ATTEMPTS = 3
+"""The maximum number of attempts to remove a container that is exiting at the same time."""
 
-VOLUME_TIMEOUT = 150.0
-"""Seconds that deleting a volume may take."""
+VOLUME_TIMEOUT_SECONDS = 150.0
+"""The time that podman may take to delete a volume."""
 
 
 class PodmanContainers:
@@ -82,19 +82,24 @@ class PodmanContainers:
         self._processes = ContainerProcesses(cgroups)
         self._ooms = ooms
         self._starts = starts
-        self._paths: dict[str, str] = {}
-        """Cgroup by container id, of running containers."""
+        self._cgroup_paths: dict[str, str] = {}
+        """The cgroup path of each running container, by container ID."""
         self._handler = ""
-        self._floor = oom_score_floor()
+        self._oom_score_floor = oom_score_floor()
         self._unstarted: dict[str, str] = {}
-        """Cgroup by id of containers created here and not started yet; nobody else starts them."""
+        """The cgroup path of each container that this object created but has not started, by container ID.
+
+        Nothing else starts these containers.
+        """
         self._reported_oom: dict[str, bool] = {}
-        """By id of an exited container: whether podman itself reports an out-of-memory kill."""
+        """Whether podman itself reports an OOM kill, by the ID of the exited container."""
 
     async def create(self, spec: ContainerSpec) -> str:
-        """Create; podman pulls nothing here."""
+        """Create a container and return its ID. The image must already be on the node."""
         await self._check_handler(spec.handler)
-        spec = clamp_oom_score(await self._image_mounts.resolve(await self._joining(spec)), self._floor)
+        spec = clamp_oom_score(
+            await self._image_mounts.resolve(await self._resolve_namespaces(spec)), self._oom_score_floor
+        )
         try:
             body = create_body(spec)
         except (ValueError, KeyError) as error:
@@ -103,11 +108,11 @@ class PodmanContainers:
             return await self._create(body)
         except EngineApiError as error:
             if "already in use" not in f"{error} {error.cause}":
-                raise port_error(error, spec.name) from error
+                raise to_runtime_error(error, spec.name) from error
             try:
                 other = await self.inspect(spec.name)
             except ContainerNotFound:
-                # Its storage alone is there: podman's service died while it made the container.
+                # Only the container's storage exists, because the podman service died while creating it.
                 await self.remove(spec.name)
             else:
                 if other.phase is not ContainerPhase.CREATED:
@@ -116,89 +121,98 @@ class PodmanContainers:
         try:
             return await self._create(body)
         except EngineApiError as error:
-            raise port_error(error, spec.name) from error
+            raise to_runtime_error(error, spec.name) from error
 
     async def start(self, container: str) -> None:
-        """Start, watching for its death by the out-of-memory killer from the first instruction on."""
-        identity = container
+        """Start a container. OOM monitoring begins before its process runs."""
+        container_id = container
         path = self._unstarted.pop(container, "")
-        begun = False
+        is_initialized = False
         if not path:
             item = await self._details(container)
-            identity = item["Id"]
+            container_id = item["Id"]
             path = self._cgroup(item)
-            if PHASES.get(item["State"]["Status"]) is ContainerPhase.RUNNING or self._starts.has(identity):
+            if PHASES.get(item["State"]["Status"]) is ContainerPhase.RUNNING or self._starts.has(
+                container_id
+            ):
                 return
-            # An agent that died before us may have come this far.
-            begun = item["State"]["Status"] == INITIALIZED
+            # A previous agent may have initialized the container before it died.
+            is_initialized = item["State"]["Status"] == INITIALIZED
         try:
-            if self._ooms.needs_init and not begun:
-                await self._post(identity, "init")
-            self._paths[identity] = path
-            self._ooms.arm(identity, path)
-            await self._post(identity, "start")
+            if self._ooms.needs_init and not is_initialized:
+                await self._post(container_id, "init")
+            self._cgroup_paths[container_id] = path
+            self._ooms.arm(container_id, path)
+            await self._post(container_id, "start")
         except RuntimeUnavailable:
             raise
         except ContainerRuntimeError:
-            # The OCI runtime may know of a process that podman knows nothing of: nobody else would end it.
-            await self._processes.kill(identity, path)
+            # The OCI runtime may have created a process that podman does not know about. Nothing else would
+            # kill it.
+            await self._processes.kill(container_id, path)
             raise
 
     async def stop(self, container: str, *, grace: float) -> None:
-        """
-        Stop. Podman's own stop would occupy a thread for the whole grace period.
+        """Stop a container, and kill it if it is still running after `grace` seconds.
 
-        So we send the signal, watch the cgroup, and leave to podman the SIGKILL and the container's state.
+        Podman's own stop call would occupy a thread for the whole grace period. This method therefore sends
+        the stop signal and watches the cgroup itself. Podman only sends the SIGKILL and updates the
+        container's state.
         """
         item = await self._details(container)
-        identity = item["Id"]
+        container_id = item["Id"]
         path = self._cgroup(item)
         if PHASES.get(item["State"]["Status"]) not in {ContainerPhase.RUNNING, ContainerPhase.PAUSED}:
-            await self._processes.kill(identity, path)
+            await self._processes.kill(container_id, path)
             return
-        self._ooms.stopping(identity)
+        self._ooms.stopping(container_id)
         processes = self._cgroups.processes(path)
         if processes:
-            await self._signal(identity, item["Config"]["StopSignal"])
-            await self._processes.until_ended(path, processes, main=item["State"]["Pid"], seconds=grace)
-        # Without a readable cgroup podman has to wait; it counts whole seconds.
+            await self._signal(container_id, item["Config"]["StopSignal"])
+            await self._processes.wait_for_exit(path, processes, main=item["State"]["Pid"], seconds=grace)
+        # If the cgroup is not readable, podman must do the waiting. It accepts only whole seconds.
         seconds = 0 if processes else math.ceil(grace)
-        await self._post(identity, f"stop?timeout={seconds}", patience=seconds)
+        await self._post(container_id, f"stop?timeout={seconds}", extra_timeout=seconds)
 
     async def _signal(self, container: str, name: str | int) -> None:
-        """Send a signal to the main process; no-op if it has ended."""
+        """Send a signal to the container's main process. Do nothing if the process has exited."""
         try:
             params = {"signal": name}
             await self._podman.send(ApiRequest("POST", f"/containers/{container}/kill", params))
         except EngineApiError as error:
             if error.cause != IMPROPER_STATE:
-                raise port_error(error, container) from error
+                raise to_runtime_error(error, container) from error
 
     async def remove(self, container: str) -> None:
-        """Remove with the volumes that its image declares."""
-        # podman-py's remove() has no timeout: podman would wait ten seconds before it kills.
+        """Remove a container and the volumes that its image declares."""
+        # The remove() method of podman-py has no timeout argument, so podman would wait 10 seconds before
+        # killing the container.
         params = {"force": "true", "volumes": "true", "timeout": "0", "ignore": "true"}
-        request = ApiRequest("DELETE", f"/containers/{container}", params, timeout=CHANGE_TIMEOUT)
+        request = ApiRequest("DELETE", f"/containers/{container}", params, timeout=CHANGE_TIMEOUT_SECONDS)
         async with self._removed.removing(container):
-            for left in reversed(range(REMOVALS)):
+            for attempts_left in reversed(range(MAX_REMOVE_ATTEMPTS)):
                 try:
                     await self._podman.request(request)
                     break
                 except EngineApiError as error:
                     if error.status == 404:
                         break
-                    # It ended between podman's look and podman's signal: the next look finds it ended.
-                    if error.cause != IMPROPER_STATE or not left:
+                    # Retry if the container exited just before podman signaled it. The next attempt sees that
+                    # it has exited.
+                    if error.cause != IMPROPER_STATE or not attempts_left:
                         raise
-        await self._processes.kill(container, self._paths.get(container, ""))
+        await self._processes.kill(container, self._cgroup_paths.get(container, ""))
         self._forget(container)
 
     async def update(self, container: str, limits: ResourceLimits) -> None:
-        """Let the OCI runtime write the cgroup; podman itself remembers nothing of it."""
+        """Change a container's cgroup limits.
+
+        The OCI runtime applies them, but podman does not store them.
+        """
         await self._post(container, "update", body=update_body(limits))
 
     async def list(self) -> Sequence[ContainerInfo]:
-        """Return the containers with a pod's label, by one call."""
+        """Return all containers that belong to a pod, using a single list request."""
         items = await self._podman.call(
             lambda client: [
                 found.attrs
@@ -210,19 +224,19 @@ class PodmanContainers:
         return found
 
     async def inspect(self, container: str) -> ContainerInfo:
-        """Return one by id or name."""
+        """Return the status of a container by ID or name."""
         item = await self._details(container)
-        info = self._users.added_to(inspected(item, oom_killed=False))
+        info = self._users.with_user(info_from_inspect(item, oom_killed=False))
         if info.phase is ContainerPhase.CREATED and self._starts.has(info.id):
-            info = self._unseen(info, self._cgroup(item))
+            info = self._status_after_missed_start(info, self._cgroup(item))
         if info.phase is ContainerPhase.EXITED and await self._ooms.killed(info.id, info.exit_code):
             info = replace(info, oom_killed=True)
         return info
 
     async def events(self) -> AsyncIterator[ContainerEvent]:
-        """Yield podman's events; "oom" comes before the "died" it caused."""
+        """Yield podman's container events. An "oom" event comes before the "died" event that it caused."""
         filters = msgspec.json.encode({"type": ["container"]}).decode()
-        # Not podman-py's events(): nothing could end its blocked thread.
+        # The events() method of podman-py is not used, because its blocked thread cannot be interrupted.
         request = ApiRequest("GET", "/events", {"stream": "true", "filters": filters})
         async for line in self._podman.lines(request):
             item = msgspec.json.decode(line)
@@ -232,7 +246,7 @@ class PodmanContainers:
             container = item["Actor"]["ID"]
             attributes = item["Actor"]["Attributes"]
             labels = event_labels(attributes)
-            # Of other events it may be a label that the image's maker has chosen.
+            # In other events, this attribute could be a label that the image's author has set.
             code = int(attributes.get("containerExitCode") or 0) if action == "died" else 0
             if action == "died" and await self._ooms.killed(container, code):
                 yield ContainerEvent(container, "oom", labels)
@@ -242,13 +256,13 @@ class PodmanContainers:
         raise RuntimeUnavailable("podman ended its event stream")
 
     async def stats(self) -> Sequence[ContainerStats]:
-        """Read the statistics from the cgroups' files."""
+        """Read the resource usage of the running containers from their cgroup files."""
         running = [info for info in await self.list() if info.phase is ContainerPhase.RUNNING]
         found = [(info.id, await self._path(info.id)) for info in running]
         return [u for i, path in found if path and (u := self._cgroups.stats(i, path)) is not None]
 
     async def writable_layer_sizes(self) -> Mapping[str, int]:
-        """Return the sizes of the writable layers, with the volumes that their images declare."""
+        """Return the size in bytes of each container's writable layer and image-declared volumes."""
         sizes = {}
         for info in await self.list():
             with contextlib.suppress(ContainerNotFound):
@@ -256,79 +270,86 @@ class PodmanContainers:
         return sizes
 
     async def remove_unused_volumes(self) -> None:
-        """Remove anonymous volumes that no container has; one that gets a container meanwhile stays."""
+        """Remove anonymous volumes that no container uses. A volume that comes into use meanwhile is kept."""
         filters = msgspec.json.encode({"dangling": ["true"]}).decode()
         for volume in await self._podman.request(ApiRequest("GET", "/volumes/json", {"filters": filters})):
             if volume.get("Anonymous"):
-                request = ApiRequest("DELETE", f"/volumes/{volume['Name']}", timeout=VOLUME_TIMEOUT)
+                request = ApiRequest("DELETE", f"/volumes/{volume['Name']}", timeout=VOLUME_TIMEOUT_SECONDS)
                 with contextlib.suppress(EngineApiError):
                     await self._podman.request(request)
 
     async def _check_handler(self, handler: str) -> None:
-        """Refuse any OCI runtime but podman's own: its API cannot choose another for one container."""
+        """Reject any OCI runtime except podman's default, because the API cannot select one per container."""
         if not handler:
             return
         if not self._handler:
-            about = await self._podman.call(lambda client: client.info())
-            self._handler = Path(about["host"]["ociRuntime"]["name"]).name
+            system_info = await self._podman.call(lambda client: client.info())
+            self._handler = Path(system_info["host"]["ociRuntime"]["name"]).name
         if handler != self._handler:
             raise RuntimeHandlerNotFound(handler)
 
-    async def _joining(self, spec: ContainerSpec) -> ContainerSpec:
-        """Return the spec with the namespaces of other containers as paths; raises InvalidContainerSpec when they do not run."""
+    async def _resolve_namespaces(self, spec: ContainerSpec) -> ContainerSpec:
+        """Replace the IDs of containers whose namespaces are shared with the paths of those namespaces.
+
+        Raises:
+            InvalidContainerSpec: One of those containers is not running.
+        """
         pid = await self._namespace(spec.pid_of, "pid")
         ipc = await self._namespace(spec.ipc_of, "ipc")
         return spec if (pid, ipc) == (spec.pid_of, spec.ipc_of) else replace(spec, pid_of=pid, ipc_of=ipc)
 
     async def _namespace(self, other: str, kind: str) -> str:
-        """Return the path of a container's namespace; "" and "host" as they are."""
+        """Return the path of another container's namespace. "" and "host" are returned unchanged."""
         if other in {"", "host"}:
             return other
         info = await self.inspect(other)
         if not info.pid:
-            raise InvalidContainerSpec(f"container {other}, whose {kind} namespace is wanted, does not run")
+            raise InvalidContainerSpec(
+                f"cannot join the {kind} namespace of container {other}, which is not running"
+            )
         return f"/proc/{info.pid}/ns/{kind}"
 
     async def _create(self, body: dict[str, Any]) -> str:
-        # Not podman-py's create(): it cannot say all that a pod needs, and asks a second time for the result.
-        answer = await self._podman.request(
-            ApiRequest("POST", "/containers/create", body=body, timeout=CHANGE_TIMEOUT)
+        # The create() method of podman-py is not used. It lacks options that pods need, and it makes a second
+        # request for the result.
+        response = await self._podman.request(
+            ApiRequest("POST", "/containers/create", body=body, timeout=CHANGE_TIMEOUT_SECONDS)
         )
-        identity = str(answer["Id"])
-        self._unstarted[identity] = cgroup_path(str(body.get("cgroup_parent", "")), identity)
-        self._removed.note(identity, body.get("labels") or {})
-        return identity
+        container_id = str(response["Id"])
+        self._unstarted[container_id] = cgroup_path(str(body.get("cgroup_parent", "")), container_id)
+        self._removed.note(container_id, body.get("labels") or {})
+        return container_id
 
     async def _info(self, item: dict[str, Any]) -> ContainerInfo:
-        info = self._users.added_to(listed(item, oom_killed=False))
-        if await self._is_doubtful(info):
+        info = self._users.with_user(info_from_list(item, oom_killed=False))
+        if await self._may_be_stale(info):
             with contextlib.suppress(ContainerNotFound):
                 info = await self.inspect(info.id)
         self._removed.note(info.id, info.labels)
         if info.phase is ContainerPhase.RUNNING and not self._ooms.watches(info.id):
-            # Found running after our own restart: watch it from now on.
+            # The container was already running when the agent restarted, so start monitoring it now.
             path = await self._path(info.id)
             if path:
                 self._ooms.arm(info.id, path)
-        if info.phase is ContainerPhase.EXITED and await self._killed(info):
+        if info.phase is ContainerPhase.EXITED and await self._was_oom_killed(info):
             info = replace(info, oom_killed=True)
         return info
 
-    async def _is_doubtful(self, info: ContainerInfo) -> bool:
-        """Tell whether podman's list may have missed a container's start or end."""
+    async def _may_be_stale(self, info: ContainerInfo) -> bool:
+        """Return whether podman's list may have missed the container's start or exit."""
         if info.phase is ContainerPhase.RUNNING:
             path = await self._path(info.id)
             return bool(path) and not self._cgroups.processes(path)
         return info.phase is ContainerPhase.CREATED and self._starts.has(info.id)
 
-    def _unseen(self, info: ContainerInfo, path: str) -> ContainerInfo:
-        """Return the state of a container whose program was started, though podman says that it never was."""
+    def _status_after_missed_start(self, info: ContainerInfo, path: str) -> ContainerInfo:
+        """Return the true status of a container that was started although podman has no record of it."""
         if self._cgroups.processes(path):
             return replace(info, phase=ContainerPhase.RUNNING)
-        code, moment = self._starts.ended(info.id) or (SIGKILLED, info.created_at)
-        return replace(info, phase=ContainerPhase.EXITED, exit_code=code, finished_at=float(int(moment)))
+        code, exit_time = self._starts.ended(info.id) or (SIGKILLED, info.created_at)
+        return replace(info, phase=ContainerPhase.EXITED, exit_code=code, finished_at=float(int(exit_time)))
 
-    async def _killed(self, info: ContainerInfo) -> bool:
+    async def _was_oom_killed(self, info: ContainerInfo) -> bool:
         if await self._ooms.killed(info.id, info.exit_code):
             return True
         if info.exit_code != SIGKILLED:
@@ -341,57 +362,62 @@ class PodmanContainers:
         return self._reported_oom[info.id]
 
     async def _path(self, container: str) -> str:
-        """Return the cgroup of a container that runs or is initialised; "" when it is neither any more."""
-        if container not in self._paths:
+        """Return the cgroup path of a running or initialized container, or "" if it no longer exists."""
+        if container not in self._cgroup_paths:
             try:
                 item = await self._details(container)
             except ContainerNotFound:
                 return ""
             return self._cgroup(item)
-        return self._paths[container]
+        return self._cgroup_paths[container]
 
     def _cgroup(self, item: dict[str, Any]) -> str:
-        path = self._paths[item["Id"]] = cgroup_of(item)
+        path = self._cgroup_paths[item["Id"]] = cgroup_of(item)
         return path
 
     async def _details(self, container: str) -> dict[str, Any]:
-        """Return podman's inspect data, having told it of a start or an end that it does not know of."""
+        """Return podman's inspect data, after making podman register any start or exit that it missed."""
         details = await self._inspect(container)
         if details["State"]["Status"] == INITIALIZED and self._starts.has(details["Id"]):
-            # Its service died between the start and the note of it: started again, the program goes on as it is.
+            # The podman service died after starting the process but before recording the start. A second
+            # start records it and does not affect the process.
             await self._post(details["Id"], "start")
             details = await self._inspect(container)
-        if self._processes.has_ended_unnoticed(details):
+        if self._processes.has_exited_unnoticed(details):
             self._starts.record_exit(details["Id"], SIGKILLED)
             details = await self._inspect(container)
         return details
 
-    async def _inspect(self, container: str, *, again: bool = True) -> dict[str, Any]:
+    async def _inspect(self, container: str, *, retry: bool = True) -> dict[str, Any]:
         try:
             details: dict[str, Any] = await self._podman.call(
                 lambda client: client.containers.get(container).attrs
             )
         except EngineApiError as error:
-            if again and "no such process" in str(error):
-                # It ended while podman read its cgroup.
-                return await self._inspect(container, again=False)
-            raise port_error(error, container) from error
+            if retry and "no such process" in str(error):
+                # The container exited while podman was reading its cgroup.
+                return await self._inspect(container, retry=False)
+            raise to_runtime_error(error, container) from error
         return details
 
-    async def _post(self, container: str, verb: str, *, body: object = None, patience: float = 0.0) -> None:
-        """Change a container's state."""
+    async def _post(
+        self, container: str, action: str, *, body: object = None, extra_timeout: float = 0.0
+    ) -> None:
+        """Send a request that changes a container's state. `extra_timeout` is in seconds."""
         try:
-            path = f"/containers/{container}/{verb}"
-            await self._podman.send(ApiRequest("POST", path, body=body, timeout=CHANGE_TIMEOUT + patience))
+            path = f"/containers/{container}/{action}"
+            await self._podman.send(
+                ApiRequest("POST", path, body=body, timeout=CHANGE_TIMEOUT_SECONDS + extra_timeout)
+            )
         except EngineApiError as error:
-            raise port_error(error, container) from error
+            raise to_runtime_error(error, container) from error
 
     def _prune(self, running: set[str]) -> None:
-        for container in [container for container in self._paths if container not in running]:
-            del self._paths[container]
+        for container in [container for container in self._cgroup_paths if container not in running]:
+            del self._cgroup_paths[container]
 
     def _forget(self, container: str) -> None:
-        self._paths.pop(container, None)
+        self._cgroup_paths.pop(container, None)
         self._unstarted.pop(container, None)
         self._reported_oom.pop(container, None)
         self._users.forget(container)

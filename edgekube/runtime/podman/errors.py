@@ -1,4 +1,4 @@
-"""Errors of podman's API, and the port's errors for them."""
+"""Converts podman API errors to the exceptions of the container runtime interface."""
 
 from edgekube.runtime.base import (
     ContainerNotFound,
@@ -10,8 +10,8 @@ from edgekube.runtime.base import (
 from edgekube.runtime.engine.connection import EngineApiError
 
 
-def port_error(error: EngineApiError, container: str) -> ContainerRuntimeError:
-    """Return the port's error for what podman said about a container (its id or name)."""
+def to_runtime_error(error: EngineApiError, container: str) -> ContainerRuntimeError:
+    """Return the runtime exception for a podman error. `container` is the container's ID or name."""
     text = f"{error} {error.cause}"
     if "no such container" in text or "no container with" in text:
         return ContainerNotFound(f"no container {container}")

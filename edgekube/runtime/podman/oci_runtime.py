@@ -1,8 +1,8 @@
-"""
-The OCI runtime (crun, runc) that podman starts containers with, by way of a script that records the starts.
+"""Wraps podman's OCI runtime (crun or runc) in a script that records each container start.
 
-Podman notes a start only after the program runs. If its service dies in between, podman takes the container for one
-that never ran. The records say what was started, and let podman repeat a start that it does not know of.
+Podman records a start only after the process is running. If the podman service dies in between, podman treats
+the container as never started. The script's records show which containers really started, and allow podman to
+safely repeat a start that it missed.
 """
 
 import contextlib
@@ -14,17 +14,22 @@ from edgekube.lib.filesystem.files import write_changed, write_unsynced
 
 RUNTIMES = ("crun", "runc")
 BUNDLES = Path("storage", "overlay-containers")
-"""Podman's folder for each container, below the folder on a tmpfs: no program outlives a boot, nor does its record."""
-CREATE_SECONDS = 25
-"""
-What the runtime may take to create a container. Podman lists none meanwhile, and a pod can hold the runtime up: by a signal
-from a container that shares its processes, or by its file server.
-"""
-_COVERED = '$5 == "/" && ($4 != "/" || !/ - (fuse.fuse-)?overlay/) || $5 == "/proc" && !/ - proc /'
-"""
-Lines of mountinfo (proc(5)) by which a volume covers a new container's root or /proc, be it by way of links.
+"""The subdirectory of podman's tmpfs directory that has one directory per container.
 
-crun would take the pod's files for the kernel's, and leave the real /proc/sys writable (as in CVE-2019-16884, CVE-2019-19921).
+Start records are kept there, so they disappear on reboot just as the processes do.
+"""
+CREATE_TIMEOUT_SECONDS = 25
+"""The time that the OCI runtime may take to create a container.
+
+A limit is needed because podman cannot list containers during a create. A pod can stall the runtime with a
+signal from a container that shares its PID namespace, or through its file server.
+"""
+_MOUNTED_OVER_PATTERN = (
+    '$5 == "/" && ($4 != "/" || !/ - (fuse.fuse-)?overlay/) || $5 == "/proc" && !/ - proc /'
+)
+"""An awk pattern for mountinfo lines (see proc(5)) that show a volume mounted over a new container's root or
+/proc, including through symbolic links. crun would mistake the pod's files for the kernel's and leave the
+real /proc/sys writable, as in CVE-2019-16884 and CVE-2019-19921.
 """
 
 _SCRIPT = """\
@@ -57,38 +62,55 @@ exit $code
 
 
 def oci_runtime_path(folder: Path, runtime: str = "") -> Path:
-    """Return where the script for `runtime` is (a name or path, "" for what is installed); its name is the runtime's."""
+    """Return the path of the wrapper script, which has the same file name as the OCI runtime.
+
+    `runtime` is a program name or path, or "" for the installed runtime.
+    """
     return folder / "oci" / Path(runtime or _installed_runtime()).name
 
 
 def oci_runtime_program(runtime: str = "") -> str:
-    """Return the program that the script for `runtime` runs."""
+    """Return the path of the OCI runtime program that the wrapper script runs."""
     name = runtime or _installed_runtime()
     return shutil.which(name) or name
 
 
 def write_oci_runtime(script: Path, runtime: str, *, run: Path) -> None:
-    """Write the script, in a folder that must allow programs; `run` is podman's folder on a tmpfs."""
+    """Write the wrapper script for an OCI runtime.
+
+    Args:
+        script: The file to write. Its file system must allow executing programs.
+        runtime: The name or path of the OCI runtime, or "" for the installed one.
+        run: Podman's tmpfs directory.
+    """
     program = shlex.quote(oci_runtime_program(runtime))
     bundles = shlex.quote(str(run / BUNDLES))
     script.parent.mkdir(parents=True, exist_ok=True)
-    text = _SCRIPT.format(program=program, bundles=bundles, seconds=CREATE_SECONDS, covered=_COVERED)
+    text = _SCRIPT.format(
+        program=program, bundles=bundles, seconds=CREATE_TIMEOUT_SECONDS, covered=_MOUNTED_OVER_PATTERN
+    )
     write_changed(script, text.encode(), mode=0o755)
 
 
 class StartRecords:
-    """What is known of containers' programs beside podman; `run` is podman's folder on a tmpfs."""
+    """Reads the start and exit records of containers, which are kept independently of podman.
+
+    `run` is podman's tmpfs directory.
+    """
 
     def __init__(self, run: Path) -> None:
         self._run = run
 
     def has(self, container: str) -> bool:
-        """Tell whether the container's program was started in this boot."""
+        """Return whether the container's process has been started since the last boot."""
         return self._folder(container).joinpath("started").exists()
 
     def ended(self, container: str) -> tuple[int, float] | None:
-        """Return exit code and time (seconds since the epoch) of a program that has ended, if its monitor told."""
-        # From podman 5 on the monitor has a folder of its own for that.
+        """Return the exit code and exit time that conmon recorded, or None if there is no record.
+
+        The time is in seconds since the epoch.
+        """
+        # Since podman 5, conmon writes the exit file to a separate directory.
         for folder in (self._folder(container), self._run / "tmp" / "persist" / container):
             try:
                 return int((folder / "exit").read_text()), (folder / "exit").stat().st_mtime
@@ -97,13 +119,17 @@ class StartRecords:
         return None
 
     def record_exit(self, container: str, code: int) -> None:
-        """Write the exit file that podman waits for, in place of a monitor that was killed; `code` unless it told one."""
+        """Write the exit file that podman waits for, on behalf of a conmon that was killed.
+
+        `code` is used only if conmon did not record an exit code.
+        """
         file = self._run / "tmp" / "exits" / container
-        told = self.ended(container)
-        # Somebody else's podman has its files elsewhere. After an error the next look tries again.
+        recorded = self.ended(container)
+        # An externally managed podman keeps its files elsewhere. After an error, the next inspect tries
+        # again.
         with contextlib.suppress(OSError):
             if file.parent.is_dir() and not file.exists():
-                write_unsynced(file, b"%d" % (told[0] if told else code))
+                write_unsynced(file, b"%d" % (recorded[0] if recorded else code))
 
     def _folder(self, container: str) -> Path:
         return self._run / BUNDLES / container / "userdata"

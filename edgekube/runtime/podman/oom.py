@@ -1,11 +1,15 @@
-"""
-Who was killed for want of memory: podman up to 4.x does not know (its monitor notes it in the wrong folder).
+"""Detects which containers were killed by the OOM killer.
 
-cgroup v1: an eventfd on the container's memory.oom_control, armed between init and start, so that
-no container is too quick for it (kernel: cgroup-v1/memory.rst §10). The kernel also signals it when the
-cgroup goes. cgroup v2: memory.events counts below a cgroup too, so the parent's oom_kill tells
-after the container's own cgroup has gone (cgroup-v2.rst).
-What was found is kept in `folder` (on a tmpfs: nothing here outlives a boot), for an agent's restart.
+Podman up to 4.x cannot detect this, because conmon records the kill in the wrong directory.
+
+With cgroup v1, an eventfd is registered on the container's memory.oom_control between init and start, so that
+even an immediate kill is seen. The kernel also signals the eventfd when the cgroup is removed. See section 10
+of the kernel's cgroup-v1/memory.rst.
+
+With cgroup v2, memory.events includes descendants. The parent's oom_kill counter therefore still shows the
+kill after the container's cgroup is gone. See the kernel's cgroup-v2.rst.
+
+Results are saved in a tmpfs directory, so they survive an agent restart but not a reboot.
 """
 
 import asyncio
@@ -16,25 +20,28 @@ from pathlib import Path
 
 from edgekube.runtime.cgroups import Cgroups
 
-KILLED = ".oom"
-BASELINE = ".before"
+KILLED_SUFFIX = ".oom"
+BASELINE_SUFFIX = ".before"
 SIGKILLED = 137
-REMOVAL_SIGNAL = 0.1
-"""Seconds the kernel may take to signal that a cgroup has gone."""
+REMOVAL_SIGNAL_DELAY_SECONDS = 0.1
+"""The time that the kernel may take to signal that a cgroup has been removed."""
 
 
 @dataclass(slots=True)
 class OomEventfd:
-    """An armed eventfd. `signals` counts out-of-memory events plus, at last, the cgroup's removal."""
+    """An eventfd that is registered for the OOM notifications of a cgroup.
+
+    `signals` counts the OOM events, plus one final signal when the cgroup is removed.
+    """
 
     folder: Path
     descriptor: int
     signals: int = 0
     seen: bool = False
-    """A signal came while the cgroup was there: it was not the removal's."""
+    """Whether a signal arrived while the cgroup still existed, which proves that it was an OOM event."""
 
     def read(self) -> None:
-        """Take in what the kernel signalled; harmless once closed."""
+        """Add pending signals to the count. Do nothing if the eventfd is closed."""
         if self.descriptor < 0:
             return
         with contextlib.suppress(BlockingIOError):
@@ -42,7 +49,7 @@ class OomEventfd:
             self.seen = self.seen or self.folder.exists()
 
     def close(self) -> None:
-        """Let go of the descriptor, whose number may then be another file's."""
+        """Close the descriptor and discard its number, which another file may reuse."""
         if self.descriptor >= 0:
             asyncio.get_running_loop().remove_reader(self.descriptor)
             os.close(self.descriptor)
@@ -50,51 +57,51 @@ class OomEventfd:
 
     @property
     def killed(self) -> bool:
-        """Whether an out-of-memory event is certain."""
+        """Whether an OOM event has definitely occurred."""
         return self.seen or self.signals >= 2
 
 
 class OomWatcher:
-    """Remembers, by container id, who was killed."""
+    """Tracks which containers were OOM-killed, by container ID."""
 
     def __init__(self, folder: Path, cgroups: Cgroups) -> None:
         self._folder = folder
         self._cgroups = cgroups
         self._watches: dict[str, OomEventfd] = {}
-        self._killed = {file.stem for file in folder.glob(f"*{KILLED}")} if folder.is_dir() else set()
+        self._killed = {file.stem for file in folder.glob(f"*{KILLED_SUFFIX}")} if folder.is_dir() else set()
         self._stopped: set[str] = set()
 
     @property
     def needs_init(self) -> bool:
-        """Whether the cgroup must exist before the start (v1)."""
+        """Whether the cgroup must be created before the container starts, as is the case with cgroup v1."""
         return self._cgroups.version == 1
 
     def watches(self, container: str) -> bool:
-        """Tell whether the container is being watched."""
-        return container in self._watches or (self._folder / f"{container}{BASELINE}").exists()
+        """Return whether the container is being monitored."""
+        return container in self._watches or (self._folder / f"{container}{BASELINE_SUFFIX}").exists()
 
     def arm(self, container: str, path: str) -> None:
-        """Watch a container about to start (or found running) in the cgroup `path`."""
+        """Start monitoring a container that is about to start or already runs in the cgroup `path`."""
         self.disarm(container)
         self._killed.discard(container)
         self._stopped.discard(container)
         self._folder.mkdir(parents=True, exist_ok=True)
-        (self._folder / f"{container}{KILLED}").unlink(missing_ok=True)
+        (self._folder / f"{container}{KILLED_SUFFIX}").unlink(missing_ok=True)
         if self.needs_init:
-            # No memory controller, or gone already: then there is nothing to watch.
+            # There is nothing to monitor if the memory controller is missing or the cgroup is already gone.
             with contextlib.suppress(OSError):
                 self._watches[container] = self._register(container, path)
         else:
             parent = path.rpartition("/")[0]
             text = f"{self._cgroups.oom_kills(parent)} {parent}"
-            (self._folder / f"{container}{BASELINE}").write_text(text)
+            (self._folder / f"{container}{BASELINE_SUFFIX}").write_text(text)
 
     def stopping(self, container: str) -> None:
-        """Note that we end it ourselves: its SIGKILL will be ours."""
+        """Record that the agent is stopping the container, so its SIGKILL is not taken for an OOM kill."""
         self._stopped.add(container)
 
     async def killed(self, container: str, exit_code: int) -> bool:
-        """Tell whether a container that ended with `exit_code` was killed for want of memory."""
+        """Return whether the OOM killer killed a container that exited with `exit_code`."""
         if exit_code == 0:
             return False
         if container in self._killed:
@@ -103,33 +110,37 @@ class OomWatcher:
         if watch is not None:
             watch.read()
             if watch.signals == 1 and not watch.killed:
-                await asyncio.sleep(REMOVAL_SIGNAL)
+                await asyncio.sleep(REMOVAL_SIGNAL_DELAY_SECONDS)
                 watch.read()
             found = watch.killed or container in self._killed
         else:
-            found = exit_code == SIGKILLED and container not in self._stopped and self._grew(container)
+            found = (
+                exit_code == SIGKILLED
+                and container not in self._stopped
+                and self._kill_count_increased(container)
+            )
         self.disarm(container)
         if found:
-            self._remember(container)
+            self._record_kill(container)
         return found
 
     def forget(self, container: str) -> None:
-        """Drop all about a removed container."""
+        """Discard all state about a removed container."""
         self.disarm(container)
         self._stopped.discard(container)
         if container in self._killed:
             self._killed.discard(container)
-            (self._folder / f"{container}{KILLED}").unlink(missing_ok=True)
+            (self._folder / f"{container}{KILLED_SUFFIX}").unlink(missing_ok=True)
 
     def disarm(self, container: str) -> None:
-        """Stop watching."""
+        """Stop monitoring a container."""
         watch = self._watches.pop(container, None)
         if watch is not None:
             watch.close()
-        (self._folder / f"{container}{BASELINE}").unlink(missing_ok=True)
+        (self._folder / f"{container}{BASELINE_SUFFIX}").unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Let go of the descriptors; what is on disk stays."""
+        """Close all descriptors. The records on disk are kept."""
         for watch in self._watches.values():
             watch.close()
         self._watches.clear()
@@ -147,23 +158,24 @@ class OomWatcher:
         finally:
             os.close(control)
         watch = OomEventfd(folder, descriptor)
-        asyncio.get_running_loop().add_reader(descriptor, self._signalled, container)
+        asyncio.get_running_loop().add_reader(descriptor, self._on_signal, container)
         return watch
 
-    def _signalled(self, container: str) -> None:
+    def _on_signal(self, container: str) -> None:
         watch = self._watches[container]
         watch.read()
         if watch.seen:
-            self._remember(container)
+            self._record_kill(container)
 
-    def _remember(self, container: str) -> None:
+    def _record_kill(self, container: str) -> None:
         self._killed.add(container)
         self._folder.mkdir(parents=True, exist_ok=True)
-        (self._folder / f"{container}{KILLED}").touch()
+        (self._folder / f"{container}{KILLED_SUFFIX}").touch()
 
-    def _grew(self, container: str) -> bool:
+    def _kill_count_increased(self, container: str) -> bool:
+        """Return whether the parent cgroup's OOM kill count has increased since monitoring began."""
         try:
-            text = (self._folder / f"{container}{BASELINE}").read_text()
+            text = (self._folder / f"{container}{BASELINE_SUFFIX}").read_text()
         except FileNotFoundError:
             return False
         before, _, parent = text.partition(" ")

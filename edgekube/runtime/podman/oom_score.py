@@ -1,4 +1,4 @@
-"""Scores of containers for the kernel's out-of-memory killer (oom_score_adj, proc(5)), as low as we may set them."""
+"""Limits a container's oom_score_adj (see proc(5)) to the range that the agent is allowed to set."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -9,7 +9,7 @@ CAP_SYS_RESOURCE = 24
 
 
 def clamp_oom_score(spec: ContainerSpec, floor: int) -> ContainerSpec:
-    """Raise an OOM score that is below what we may set."""
+    """Return the spec with its OOM score increased to `floor` if it is lower."""
     desired = spec.limits.oom_score_adj
     if desired is None or desired >= floor:
         return spec
@@ -17,7 +17,10 @@ def clamp_oom_score(spec: ContainerSpec, floor: int) -> ContainerSpec:
 
 
 def oom_score_floor() -> int:
-    """Return the lowest OOM score we may set: without CAP_SYS_RESOURCE our own (proc(5))."""
+    """Return the lowest OOM score that this process may set.
+
+    Without CAP_SYS_RESOURCE, that is the process's own score (see proc(5)).
+    """
     status = Path("/proc/self/status").read_text()
     capabilities = int(status.partition("CapEff:")[2].split()[0], 16)
     if capabilities >> CAP_SYS_RESOURCE & 1:

@@ -1,4 +1,7 @@
-"""Who containers were started as. Podman's API tells only what was asked for; the OCI bundle has the numbers."""
+"""Finds the user and groups that a container's process was started as.
+
+Podman's API reports only the requested user. The numeric IDs are in the container's OCI bundle.
+"""
 
 from dataclasses import replace
 from pathlib import Path
@@ -8,7 +11,7 @@ import msgspec
 from edgekube.runtime.base import ContainerInfo, ProcessUser
 
 MAX_GROUPS = 256
-"""Groups that are told: an image chooses how many there are."""
+"""The maximum number of groups to report. A limit is needed because the image controls the number."""
 
 
 class ProcessUsers:
@@ -16,21 +19,21 @@ class ProcessUsers:
 
     def __init__(self, storage: Path | None) -> None:
         self._storage = storage
-        self._known: dict[str, ProcessUser | None] = {}
+        self._users: dict[str, ProcessUser | None] = {}
 
-    def added_to(self, info: ContainerInfo) -> ContainerInfo:
-        """Return a container with its user, once it has been started."""
+    def with_user(self, info: ContainerInfo) -> ContainerInfo:
+        """Return `info` with its `user` field filled in, if the container has started."""
         if self._storage is None or not info.started_at:
             return info
-        if info.id not in self._known:
-            self._known[info.id] = _read(
+        if info.id not in self._users:
+            self._users[info.id] = _read(
                 self._storage / "overlay-containers" / info.id / "userdata" / "config.json"
             )
-        return replace(info, user=self._known[info.id])
+        return replace(info, user=self._users[info.id])
 
     def forget(self, container: str) -> None:
-        """Forget a removed container."""
-        self._known.pop(container, None)
+        """Discard the cached user of a removed container."""
+        self._users.pop(container, None)
 
 
 def _read(configuration: Path) -> ProcessUser | None:

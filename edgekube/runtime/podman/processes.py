@@ -1,4 +1,4 @@
-"""A container's processes and its monitor (conmon) as the kernel knows them, whatever podman says."""
+"""Checks a container's processes and its conmon directly in the kernel, without relying on podman."""
 
 import asyncio
 import contextlib
@@ -13,55 +13,66 @@ from edgekube.runtime.base import ContainerPhase
 from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.podman.translate import PHASES, cgroup_path
 
-KILL_TIMEOUT = 10.0
-"""Seconds that the kernel may take to end killed processes."""
-FIRST_LOOK = 0.01
-LAST_LOOK = 0.25
-"""Seconds between two looks at whether a container that was told to stop has ended."""
+KILL_TIMEOUT_SECONDS = 10.0
+"""The time that the kernel may take to terminate killed processes."""
+MIN_POLL_SECONDS = 0.01
+"""The initial interval between checks whether a stopping container has exited."""
+MAX_POLL_SECONDS = 0.25
+"""The longest interval between checks whether a stopping container has exited."""
 
 
 class ContainerProcesses:
-    """Finds processes by their container's cgroup `path`."""
+    """Finds, kills and waits for a container's processes by using its cgroup path."""
 
     def __init__(self, cgroups: Cgroups) -> None:
         self._cgroups = cgroups
 
     async def kill(self, container: str, path: str) -> None:
-        """Kill what the container's cgroup still has; returns when that has ended."""
+        """Kill all remaining processes in the container's cgroup and wait for them to exit."""
         processes = self._cgroups.processes(path) if container in path else ()
         for pid in processes:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         if processes:
-            await self.until_ended(path, processes, main=-1, seconds=KILL_TIMEOUT)
+            await self.wait_for_exit(path, processes, main=-1, seconds=KILL_TIMEOUT_SECONDS)
 
-    async def until_ended(self, path: str, before: Collection[int], *, main: int, seconds: float) -> None:
-        """Return when the main process (`main`, if it is among those of `before`) has ended, or all have."""
+    async def wait_for_exit(self, path: str, before: Collection[int], *, main: int, seconds: float) -> None:
+        """Wait until the main process or all processes in a cgroup have exited, or until the timeout.
+
+        Args:
+            path: The cgroup path.
+            before: The PIDs that were in the cgroup before the wait.
+            main: The PID of the main process. If it is not in `before`, wait for all processes.
+            seconds: The maximum time to wait.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
-        pause = FIRST_LOOK
-        while (now := self._cgroups.processes(path)) and (main in now or main not in before):
-            left = deadline - loop.time()
-            if left <= 0:
+        interval = MIN_POLL_SECONDS
+        while (current := self._cgroups.processes(path)) and (main in current or main not in before):
+            remaining = deadline - loop.time()
+            if remaining <= 0:
                 return
-            await asyncio.sleep(min(pause, left))
-            pause = min(pause * 1.5, LAST_LOOK)
+            await asyncio.sleep(min(interval, remaining))
+            interval = min(interval * 1.5, MAX_POLL_SECONDS)
 
-    def has_ended_unnoticed(self, details: JsonObject) -> bool:
-        """Tell whether an inspected container runs only in podman's eyes, and no monitor is left to say so."""
-        identity = details["Id"]
+    def has_exited_unnoticed(self, details: JsonObject) -> bool:
+        """Return whether podman shows a container as running although its processes and conmon are gone."""
+        container_id = details["Id"]
         state = details["State"]
         return (
             PHASES.get(state["Status"]) is ContainerPhase.RUNNING
-            # Podman reads this from the main process, if there is one.
-            and identity not in state.get("CgroupPath", "")
-            and not self._cgroups.processes(cgroup_path(details["HostConfig"]["CgroupParent"], identity))
+            # Podman reads the cgroup path from the main process, if that process exists.
+            and container_id not in state.get("CgroupPath", "")
+            and not self._cgroups.processes(cgroup_path(details["HostConfig"]["CgroupParent"], container_id))
             and _has_no_reader(Path(details["StaticDir"]) / "ctl")
         )
 
 
 def _has_no_reader(fifo: Path) -> bool:
-    """The monitor reads its control fifo all its life; its pid may be another process's by now."""
+    """Return whether conmon has exited, by checking that its control FIFO has no reader.
+
+    The PID of conmon cannot be used for this, because another process may have reused it.
+    """
     try:
         os.close(os.open(fifo, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
     except OSError as error:

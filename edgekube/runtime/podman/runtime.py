@@ -1,4 +1,4 @@
-"""The container runtime port over a podman service."""
+"""Implements the container runtime interface with a podman service."""
 
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
@@ -18,11 +18,16 @@ from edgekube.runtime.registry.lan import Lan
 
 
 class PodmanRuntime:
-    """
-    A client of the podman service at `socket`; records out-of-memory kills in `state` (a folder on a tmpfs).
+    """A container runtime that uses the podman service listening at `socket`.
 
-    `storage` is podman's own folder: Secrets of removed containers are overwritten in its files. With it and
-    `oci_runtime`, the command line of podman's crun or runc, probes and exec run without podman.
+    Args:
+        socket: The path of podman's API socket.
+        state: A tmpfs directory in which OOM kills are recorded.
+        timeout: The time to wait for each response, in seconds.
+        pulls: The settings for pulling images.
+        storage: Podman's storage directory. The Secrets of removed containers are overwritten in its files.
+        oci_runtime: The command line of podman's crun or runc. If this and `storage` are set, probes and exec
+            bypass podman.
     """
 
     def __init__(
@@ -48,7 +53,10 @@ class PodmanRuntime:
         self.images = PodmanImages(self._podman, mounts, pulls=pulls or PullOptions(), storage=storage)
 
     async def info(self) -> RuntimeInfo:
-        """Return podman's version from a ping; asked for its version, podman looks up packages, slow on SD cards."""
+        """Return podman's version, taken from the headers of a ping.
+
+        The version endpoint is not used, because it queries installed packages, which is slow on an SD card.
+        """
         headers = await self._podman.call(lambda client: client.api.get("/_ping").headers)
         return RuntimeInfo("podman", headers["Libpod-Api-Version"], self._cgroups.version)
 
@@ -62,7 +70,16 @@ class PodmanRuntime:
 def open_runtime(
     url: str, *, registries: Path | None = None, lan: Lan | None = None, localhost_fallback: str = ""
 ) -> PodmanRuntime:
-    """Open `podman:///path/to/podman.sock[?state=/folder&timeout=30&insecure=host:port&downloads=/folder&storage=/folder&oci-runtime=crun]`."""
+    """Open the podman runtime that a URL describes.
+
+    Args:
+        url: `podman:///path/to/podman.sock`, with the optional query parameters `state`, `downloads` and
+            `storage` (directories), `timeout` (seconds), `insecure` (`host:port`) and `oci-runtime` (such as
+            `crun`).
+        registries: The registries.yaml file, which configures mirrors and credentials.
+        lan: The nodes on the same LAN with which image layers are shared.
+        localhost_fallback: An IP address to try when a registry on localhost refuses the connection.
+    """
     parts = urlsplit(url)
     query = parse_qs(parts.query)
     state = query.get("state")

@@ -1,8 +1,7 @@
-"""
-Podman's API service as the agent's child: started, watched, started again.
+"""Runs podman's API service as a child process of the agent, and restarts it if it exits or hangs.
 
-Containers do not depend on it: each has a monitor (conmon) of its own that outlives service and
-agent. The service itself never outlives the agent.
+Containers do not depend on the service. Each has its own monitor process (conmon), which keeps running when
+the service or the agent exits. The service itself always exits with the agent.
 """
 
 import asyncio
@@ -28,10 +27,10 @@ log = logging.getLogger(__name__)
 _CONFIGURATION = """\
 # Written at every start.
 [containers]
-# Soft and hard alike: podman 4.3 swaps the two for containers made over its API.
+# Soft and hard limits are equal, because podman 4.3 swaps them for containers created through its API.
 default_ulimits = ["nofile={files}:{files}", "nproc={processes}:{processes}"]
 default_sysctls = []
-# What containers may do everywhere else in Kubernetes (containerd's and CRI's list); podman's own is shorter.
+# The default capabilities in Kubernetes (containerd and CRI). Podman's own list is shorter.
 default_capabilities = [
   "CHOWN", "DAC_OVERRIDE", "FSETID", "FOWNER", "MKNOD", "NET_RAW", "SETGID", "SETUID", "SETFCAP", "SETPCAP",
   "NET_BIND_SERVICE", "SYS_CHROOT", "KILL", "AUDIT_WRITE",
@@ -47,21 +46,28 @@ exit_command_delay = 5
 network_backend = "netavark"
 """
 OPEN_FILES = 65536
+"""The default RLIMIT_NOFILE of a container, unless the agent's own hard limit is lower."""
 PROCESSES = 32768
-"""Limits of a container's processes, unless we ourselves have less."""
-HEALTHY = 10.0
-"""Seconds of life after which a death is no longer counted as one of a series."""
-PING = 5.0
-WATCH = 10.0
-"""Seconds between two looks at whether the service answers."""
-HUNG = 3
-"""Looks without an answer, one after another, after which it is killed."""
-WAKING = 12
-"""The same for one that has no socket yet: from a slow SD card it takes long to start."""
+"""The default RLIMIT_NPROC of a container, unless the agent's own hard limit is lower."""
+HEALTHY_UPTIME_SECONDS = 10.0
+"""The restart backoff is reset once the service has run for this long."""
+PING_TIMEOUT_SECONDS = 5.0
+CHECK_INTERVAL_SECONDS = 10.0
+"""The interval between health checks of the service."""
+MAX_FAILED_PINGS = 3
+"""The service is killed after this many consecutive failed health checks."""
+MAX_STARTUP_CHECKS = 12
+"""The number of failed health checks allowed before the service has created its socket.
+
+Startup takes a long time on a slow SD card.
+"""
 
 
 def configuration(conmon: Sequence[str]) -> str:
-    """Return podman's containers.conf(5); `conmon` lists paths of the monitor program, () for podman's default."""
+    """Return the contents of podman's containers.conf(5).
+
+    `conmon` lists the paths of the conmon program. If it is empty, podman uses its default.
+    """
     return _CONFIGURATION.format(
         files=_limit(resource.RLIMIT_NOFILE, OPEN_FILES),
         processes=_limit(resource.RLIMIT_NPROC, PROCESSES),
@@ -71,86 +77,98 @@ def configuration(conmon: Sequence[str]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ServicePaths:
-    """Where podman keeps what: `data` survives a boot (images), `run` must not (a tmpfs)."""
+    """The directories that podman uses.
+
+    `data` survives a reboot and holds the images. `run` must be on a tmpfs, so that a reboot clears it.
+    """
 
     data: Path
     run: Path
 
     @property
     def socket(self) -> Path:
-        """The API's socket."""
+        """The path of the API socket."""
         return self.run / "podman.sock"
 
     @property
     def url(self) -> str:
-        """What `open_runtime` takes."""
+        """The URL to pass to `open_runtime`."""
         folders = {"state": self.run / "oom", "downloads": self.data / "downloads", "storage": self.storage}
-        return f"podman://{self.socket}?{urlencode({name: str(path) for name, path in folders.items()}, safe='/')}"
+        query = urlencode({name: str(path) for name, path in folders.items()}, safe="/")
+        return f"podman://{self.socket}?{query}"
 
     @property
     def storage(self) -> Path:
-        """Podman's `--root`: images, containers and its database."""
+        """Podman's `--root` directory, which holds its images, containers and database."""
         return self.data / "storage"
 
 
 class PodmanService:
-    """
-    Keeps `podman system service` alive, and kills one that does not answer any more.
+    """Keeps `podman system service` running, and kills it if it stops responding.
 
-    `enter` is put before its command line (e.g. nsenter); `every` is the pause between two looks.
+    `enter` is a prefix for the command line, such as an nsenter command. `check_interval` is the number of
+    seconds between health checks.
     """
 
     def __init__(
-        self, paths: ServicePaths, *, oci_runtime: str = "", enter: Sequence[str] = (), every: float = WATCH
+        self,
+        paths: ServicePaths,
+        *,
+        oci_runtime: str = "",
+        enter: Sequence[str] = (),
+        check_interval: float = CHECK_INTERVAL_SECONDS,
     ) -> None:
         self.paths = paths
         self.pid = 0
-        """Of the child while it runs, else 0."""
+        """The PID of the service, or 0 if it is not running."""
         self._oci_runtime = oci_runtime
         self._enter = tuple(enter)
-        self._every = every
-        self._socket = PodmanSocket(paths.socket, timeout=PING)
+        self._check_interval = check_interval
+        self._socket = PodmanSocket(paths.socket, timeout=PING_TIMEOUT_SECONDS)
 
     @property
     def url(self) -> str:
-        """What `open_runtime` takes."""
+        """The URL to pass to `open_runtime`."""
         runtime = (*self._enter, oci_runtime_program(self._oci_runtime))
         return f"{self.paths.url}&{urlencode({'oci-runtime': runtime}, doseq=True, safe='/')}"
 
     async def run(self) -> None:
-        """Start, and start again with back-off when it ends; until cancelled, which ends the child."""
+        """Run the service and restart it with backoff whenever it exits. Cancellation terminates it."""
         backoff: Backoff[str] = Backoff(first=0.1, limit=MAX_RESTART_SECONDS)
         loop = asyncio.get_running_loop()
         while True:
-            began = loop.time()
-            code = await self._once()
-            if loop.time() - began > HEALTHY:
+            started_at = loop.time()
+            code = await self._run_once()
+            if loop.time() - started_at > HEALTHY_UPTIME_SECONDS:
                 backoff.forget("")
             delay = backoff.next("")
             log.warning("podman's service exited with code %s; restarting it in %.1f s", code, delay)
             await asyncio.sleep(delay)
 
-    async def ready(self, *, patience: float = WAKING * WATCH) -> None:
-        """Return when it answers; raises RuntimeUnavailable after `patience` seconds, by default all that a start is given."""
-        deadline = asyncio.get_running_loop().time() + patience
-        pause = 0.02
+    async def ready(self, *, timeout_seconds: float = MAX_STARTUP_CHECKS * CHECK_INTERVAL_SECONDS) -> None:
+        """Wait until the service responds. Raise RuntimeUnavailable after `timeout_seconds`.
+
+        The default timeout is the full time that the service is allowed for starting.
+        """
+        deadline = asyncio.get_running_loop().time() + timeout_seconds
+        interval = 0.02
         while True:
             try:
                 await self._socket.ping()
             except RuntimeUnavailable:
                 if asyncio.get_running_loop().time() > deadline:
                     raise
-                await asyncio.sleep(pause)
-                pause = min(pause * 1.1, 1.0)
+                await asyncio.sleep(interval)
+                interval = min(interval * 1.1, 1.0)
             else:
                 return
 
     def command(self) -> list[str]:
-        """Return the command line."""
+        """Return the command line that starts the service."""
         paths = self.paths
         return [
             *self._enter,
-            # The kernel kills it when we die, however we die (PR_SET_PDEATHSIG, prctl(2)).
+            # The kernel kills the service when the agent exits for any reason (PR_SET_PDEATHSIG in prctl(2)).
             "setpriv",
             "--pdeathsig",
             "KILL",
@@ -167,7 +185,8 @@ class PodmanService:
             str(oci_runtime_path(paths.data, self._oci_runtime)),
             "--log-level",
             "warn",
-            # Podman itself reads and appends to an image's /etc/passwd, which could be a device file for the node's disk.
+            # Podman reads and appends to an image's /etc/passwd, which could be a device file for the node's
+            # disk.
             "--storage-opt",
             "overlay.mountopt=nodev",
             "system",
@@ -177,14 +196,19 @@ class PodmanService:
         ]
 
     def configure(self) -> Path:
-        """Write what podman needs to start; return its containers.conf(5). Raises OSError."""
+        """Write podman's configuration and wrapper scripts, and return the path of containers.conf.
+
+        Raises:
+            OSError: A file could not be written.
+        """
         paths = self.paths
         settings = paths.run / "containers.conf"
         write_atomic(settings, configuration(conmon_paths(paths.data, paths.run)).encode(), mode=0o644)
         write_oci_runtime(oci_runtime_path(paths.data, self._oci_runtime), self._oci_runtime, run=paths.run)
         return settings
 
-    async def _once(self) -> int | None:
+    async def _run_once(self) -> int | None:
+        """Run the service until it exits. Return its exit code, or None if it could not be started."""
         paths = self.paths
         # conmon writes a file "oom" into the working directory when a container runs out of memory.
         work = paths.run / "work"
@@ -206,7 +230,7 @@ class PodmanService:
             log.warning("podman cannot be started: %s", error)
             return None
         self.pid = process.pid
-        _modest(process.pid)
+        _reset_oom_score(process.pid)
         watch = asyncio.create_task(self._watch(process), name="podman-watch")
         try:
             return await process.wait()
@@ -219,28 +243,32 @@ class PodmanService:
                 await _reap(process)
 
     async def _watch(self, process: asyncio.subprocess.Process) -> None:
-        """Kill the service when it hangs: containers have their own monitors, and a new one takes over."""
-        silent = absent = 0
-        # An SD card that stalls makes it slow, and killing it would spoil what it is doing.
-        service = PodmanSocket(self.paths.socket, timeout=self._every)
-        while silent < HUNG and absent < WAKING:
-            await asyncio.sleep(self._every)
+        """Kill the service if it hangs. Containers are not affected, and a new service takes over."""
+        failed_pings = startup_checks = 0
+        # Use a long timeout. A stalled SD card slows the service down, and killing it would break its current
+        # operation.
+        service = PodmanSocket(self.paths.socket, timeout=self._check_interval)
+        while failed_pings < MAX_FAILED_PINGS and startup_checks < MAX_STARTUP_CHECKS:
+            await asyncio.sleep(self._check_interval)
             try:
                 await service.ping()
-                silent = 0
+                failed_pings = 0
             except RuntimeUnavailable as error:
                 if self.paths.socket.exists():
-                    silent += 1
+                    failed_pings += 1
                 else:
-                    absent += 1
-                log.warning("podman's service does not answer: %s", error)
+                    startup_checks += 1
+                log.warning("podman's service does not respond: %s", error)
         log.error("podman's service is unresponsive: killing it")
         with contextlib.suppress(ProcessLookupError):
             process.kill()
 
 
-def _modest(pid: int) -> None:
-    """Take an agent's own protection from the out-of-memory killer off its child: what is exec'd inherits it."""
+def _reset_oom_score(pid: int) -> None:
+    """Reset the OOM score that the service inherited from the agent.
+
+    Otherwise processes started by exec would inherit the agent's protection from the OOM killer.
+    """
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid}/oom_score_adj").write_text("0")
 
@@ -255,7 +283,7 @@ async def _reap(process: asyncio.subprocess.Process) -> None:
         await process.wait()
 
 
-def _limit(what: int, wanted: int) -> int:
-    """Return `wanted`, or the hard limit we may not raise if that is lower."""
-    hard = resource.getrlimit(what)[1]
-    return wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+def _limit(resource_id: int, desired: int) -> int:
+    """Return `desired`, or this process's hard limit if that is lower."""
+    hard = resource.getrlimit(resource_id)[1]
+    return desired if hard == resource.RLIM_INFINITY else min(desired, hard)

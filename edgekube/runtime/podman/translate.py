@@ -1,4 +1,7 @@
-"""A ContainerSpec in podman's words (libpod's SpecGenerator), and podman's answers in ours. Pure."""
+"""Converts a ContainerSpec to podman API requests, and podman's responses to runtime types.
+
+Create requests use the format of libpod's SpecGenerator. The functions in this module do no I/O.
+"""
 
 import posixpath
 import signal
@@ -22,12 +25,21 @@ PHASES: Mapping[str, ContainerPhase] = {
     "removing": ContainerPhase.EXITED,
 }
 RUNTIME_ANNOTATIONS = ("run.oci.", "org.systemd.property.", "org.criu.", "io.containers.trace-syscall")
-"""Annotations that crun, runc and hooks obey: they replace the seccomp filter, or name files and sockets of the host."""
+"""Prefixes of annotations that configure crun, runc or OCI hooks.
+
+They can replace the seccomp filter or refer to files and sockets on the host.
+"""
 USER_FILES = ("/etc", "/etc/passwd", "/etc/group")
-"""Mounts from which podman would read users, as root and following links on the node, if they were spelled so."""
+"""If a mount target is spelled exactly like one of these, podman reads users from the mount.
+
+It does so as root and follows symbolic links on the node.
+"""
 MAX_IMAGE_VOLUMES = 32
-"""Each takes one of the 2,048 locks that podman has for all volumes and containers."""
-MAX_USER = 256
+"""The maximum number of volumes that an image may declare.
+
+Each volume takes one of the 2,048 locks that podman has for all volumes and containers.
+"""
+MAX_USER_LENGTH = 256
 PROPAGATIONS = {"private": "rprivate", "rslave": "rslave", "rshared": "rshared"}
 
 
@@ -47,11 +59,11 @@ def create_body(spec: ContainerSpec) -> JsonObject:
         "terminal": spec.tty,
         "netns": {"nsmode": "path", "value": spec.netns} if spec.netns else {"nsmode": "host"},
         "log_configuration": {"driver": "k8s-file", "path": str(spec.log_path)},
-        # Kubernetes has probes of its own, and no containers that run systemd by surprise.
+        # Kubernetes has its own probes, and does not give special treatment to containers that run systemd.
         "healthconfig": {"Test": ["NONE"]},
         "systemd": "false",
         "httpproxy": False,
-        # Podman's own file, with a line for an unknown user, would cover the pod's.
+        # For an unknown user, podman would generate a passwd file that hides the pod's own file.
         "manage_password": not any(_target(mount) in USER_FILES for mount in spec.mounts),
         "resource_limits": _limits(spec.limits),
         **_process(spec),
@@ -71,12 +83,16 @@ def create_body(spec: ContainerSpec) -> JsonObject:
 
 
 def update_body(limits: ResourceLimits) -> JsonObject:
-    """Return the body of POST /containers/{id}/update (the runtime spec's LinuxResources)."""
+    """Return the body of POST /containers/{id}/update, which is the OCI LinuxResources type."""
     return _limits(limits)
 
 
 def signal_number(name: str) -> int:
-    """Return the number of "SIGTERM", "TERM", "15" or "SIGRTMIN+3"; raises ValueError."""
+    """Return the number of a signal such as "SIGTERM", "TERM", "15" or "SIGRTMIN+3".
+
+    Raises:
+        ValueError: The signal is unknown.
+    """
     if name.isdigit():
         return int(name)
     base, _, offset = name.upper().removeprefix("SIG").partition("+")
@@ -86,8 +102,8 @@ def signal_number(name: str) -> int:
         raise ValueError(f"unknown signal {name}") from error
 
 
-def listed(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
-    """Return a container of GET /containers/json."""
+def info_from_list(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
+    """Convert an item from GET /containers/json to a ContainerInfo."""
     return ContainerInfo(
         id=item["Id"],
         name=item["Names"][0],
@@ -104,11 +120,11 @@ def listed(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
     )
 
 
-def inspected(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
-    """Return the container of GET /containers/{id}/json."""
+def info_from_inspect(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
+    """Convert the response of GET /containers/{id}/json to a ContainerInfo."""
     state = item["State"]
     phase = PHASES.get(state["Status"], ContainerPhase.UNKNOWN)
-    over = phase is ContainerPhase.EXITED
+    has_exited = phase is ContainerPhase.EXITED
     return ContainerInfo(
         id=item["Id"],
         name=item["Name"],
@@ -118,30 +134,34 @@ def inspected(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
         labels=item["Config"]["Labels"] or {},
         pid=state["Pid"],
         created_at=seconds(item["Created"]),
-        # Whole seconds, as the list tells them: the two must not differ.
+        # Use whole seconds, so that the times match those in the container list.
         started_at=float(int(seconds(state["StartedAt"]))),
-        finished_at=float(int(seconds(state["FinishedAt"]))) if over else 0.0,
-        exit_code=state["ExitCode"] if over else 0,
+        finished_at=float(int(seconds(state["FinishedAt"]))) if has_exited else 0.0,
+        exit_code=state["ExitCode"] if has_exited else 0,
         oom_killed=oom_killed or bool(state["OOMKilled"]),
         error=state["Error"] or "",
     )
 
 
 def cgroup_path(parent: str, container: str) -> str:
-    """Return the cgroup that podman makes for a container."""
+    """Return the path of the cgroup that podman creates for a container."""
     return f"{parent or '/libpod_parent'}/libpod-{container}"
 
 
 def cgroup_of(item: JsonObject) -> str:
-    """Return the cgroup of an inspected container."""
-    made = cgroup_path(item["HostConfig"]["CgroupParent"], item["Id"])
-    # Podman tells where the main process is, if there is one; it may have moved to a cgroup of its own below.
-    told = str(item["State"].get("CgroupPath") or made)
-    return made if told.startswith(made) else told
+    """Return the cgroup path of a container, given its inspect response."""
+    default_path = cgroup_path(item["HostConfig"]["CgroupParent"], item["Id"])
+    # Podman reports the cgroup of the main process, if there is one. That process may have moved to a child
+    # cgroup.
+    reported_path = str(item["State"].get("CgroupPath") or default_path)
+    return default_path if reported_path.startswith(default_path) else reported_path
 
 
 def image(item: JsonObject) -> ImageInfo:
-    """Return an image of GET /images/json or /images/{name}/json (the list knows no user)."""
+    """Convert an image from GET /images/json or GET /images/{name}/json to an ImageInfo.
+
+    Images from the list endpoint have no user.
+    """
     names = item.get("RepoTags") or item.get("Names") or item.get("NamesHistory") or ()
     return ImageInfo(
         id=item["Id"].removeprefix("sha256:"),
@@ -156,27 +176,33 @@ def image(item: JsonObject) -> ImageInfo:
 
 
 def _unsafe_settings(item: JsonObject) -> Iterator[str]:
-    """Yield what podman takes from an image as if the machine's administrator had asked for it."""
+    """Describe each image setting that podman would trust as if the administrator had set it."""
     for entry in (item.get("Config") or {}).get("Env") or ():
-        # As `--env NAME` and `--env 'PREFIX*'`.
+        # Podman treats these like `--env NAME` and `--env 'PREFIX*'`, which copy variables from the host.
         if "=" not in entry:
-            yield f"the variable {entry[:60]!r} without a value, which would be the node's own"
+            yield (
+                f"the environment variable {entry[:60]!r} without a value (podman would copy the "
+                "value from the node)"
+            )
     if len((item.get("Config") or {}).get("Volumes") or ()) > MAX_IMAGE_VOLUMES:
         yield f"more than {MAX_IMAGE_VOLUMES} volumes"
-    if len(item.get("User") or "") > MAX_USER:
-        yield f"a user of more than {MAX_USER} characters"
+    if len(item.get("User") or "") > MAX_USER_LENGTH:
+        yield f"a user of more than {MAX_USER_LENGTH} characters"
     for name in item.get("Annotations") or ():
         if name.startswith(RUNTIME_ANNOTATIONS):
             yield f"the annotation {name[:60]!r}, which configures the container runtime"
 
 
-def seconds(moment: str | float) -> float:
-    """Return epoch seconds; Go's zero time (year 1) is 0. RFC 3339 nanoseconds lose their last three digits."""
-    return max(0.0, parse_time(moment) if isinstance(moment, str) else float(moment))
+def seconds(timestamp: str | float) -> float:
+    """Convert a timestamp to seconds since the epoch, with microsecond precision.
+
+    Go's zero time (year 1) becomes 0.
+    """
+    return max(0.0, parse_time(timestamp) if isinstance(timestamp, str) else float(timestamp))
 
 
 def _process(spec: ContainerSpec) -> JsonObject:
-    # An entrypoint of our own makes podman drop the image's cmd, as Kubernetes wants.
+    # With an explicit entrypoint, podman ignores the image's CMD, as Kubernetes requires.
     entrypoint: JsonObject = {"entrypoint": list(spec.command)} if spec.command else {}
     return entrypoint | ({"command": list(spec.args)} if spec.args else {})
 
@@ -202,7 +228,7 @@ def _limits(limits: ResourceLimits) -> JsonObject:
     cpu = {"shares": limits.cpu_shares, "quota": limits.cpu_quota}
     if limits.cpu_quota is not None:
         cpu["period"] = limits.cpu_period
-    # Swap equal to memory means: none beside it (Kubernetes' NoSwap).
+    # Setting swap equal to memory disables swap (NoSwap in Kubernetes).
     memory = {} if limits.memory is None else {"limit": limits.memory, "swap": limits.memory}
     pids = {} if limits.pids is None else {"limit": limits.pids}
     cpu = {key: value for key, value in cpu.items() if value is not None}
@@ -220,16 +246,20 @@ def _target(mount: Mount) -> str:
     return posixpath.normpath(f"/{mount.target.lstrip('/')}")
 
 
-def _namespace(of: str) -> JsonObject | None:
-    if not of:
+def _namespace(target: str) -> JsonObject | None:
+    if not target:
         return None
-    if of == "host":
+    if target == "host":
         return {"nsmode": "host"}
-    # By path: joined by name, podman would not remove the one before the other.
-    return {"nsmode": "path", "value": of} if of.startswith("/") else {"nsmode": "container", "value": of}
+    # Prefer joining by path. If a namespace is joined by name, podman refuses to remove its owner first.
+    return (
+        {"nsmode": "path", "value": target}
+        if target.startswith("/")
+        else {"nsmode": "container", "value": target}
+    )
 
 
 def event_labels(attributes: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the labels among an event's attributes."""
-    own: Sequence[str] = ("containerExitCode", "image", "name", "podId")
-    return {key: value for key, value in attributes.items() if key not in own}
+    """Return the container's labels from an event's attributes, without those that podman adds."""
+    added_by_podman: Sequence[str] = ("containerExitCode", "image", "name", "podId")
+    return {key: value for key, value in attributes.items() if key not in added_by_podman}

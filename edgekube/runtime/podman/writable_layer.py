@@ -1,8 +1,8 @@
-"""
-What a container has written outside of its pod's volumes.
+"""Measures how much a container has written outside its pod's volumes.
 
-Podman's own figure is 0 for a tree that is deeper than a path is long, and leaves out the volumes that an image declares: who
-filled the disk so would have all other pods evicted first.
+Podman's own measurement is not used. It is 0 for a directory tree that is deeper than the maximum path
+length, and it omits volumes that the image declares. A pod could exploit this to fill the disk and have all
+other pods evicted first.
 """
 
 from pathlib import Path
@@ -12,7 +12,7 @@ from edgekube.lib.filesystem.disk_usage import disk_usage
 
 
 def written_bytes(details: dict[str, Any]) -> int:
-    """Return the bytes on disk of the container that podman describes so; blocking."""
+    """Return a container's disk usage in bytes, given its inspect response. This call blocks."""
     layer = (details["GraphDriver"].get("Data") or {}).get("UpperDir")
     volumes = [mount["Source"] for mount in details["Mounts"] or () if mount["Type"] == "volume"]
     return sum(disk_usage(Path(folder)).size for folder in (layer, *volumes) if folder)

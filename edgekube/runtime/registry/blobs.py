@@ -1,4 +1,4 @@
-"""A cache of image blobs on disk, complete or partial, that fetches what is missing by range requests."""
+"""Caches complete and partial image blobs on disk, and downloads the missing parts with range requests."""
 
 import asyncio
 import hashlib
@@ -24,21 +24,21 @@ from edgekube.runtime.registry.layer_server import BlobTicket
 
 log = logging.getLogger(__name__)
 
-PIECE = 1 << 18
-ATTEMPTS = 6
-"""Connections in a row without a new byte after which a pull fails; its partial blobs stay."""
+CHUNK_BYTES = 1 << 18
+MAX_ATTEMPTS = 6
+"""A pull fails after this many consecutive connections that deliver no data. Its partial blobs are kept."""
 EXPIRY_SECONDS = 86400.0
-"""Age at which a partial blob that no pull uses is deleted."""
+"""The age at which an unused partial blob is deleted."""
 DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha384:[0-9a-f]{96}|sha512:[0-9a-f]{128}")
 
 
 class _PartialBlob:
-    """The first part of a blob on disk; a full or broken disk only ends the caching."""
+    """A partially downloaded blob on disk. A full or failing disk stops caching but not the download."""
 
     def __init__(self, path: Path, digest: str) -> None:
-        algorithm, _, self._wanted = digest.partition(":")
+        algorithm, _, self._expected_hash = digest.partition(":")
         self._path = path
-        self._sum = hashlib.new(algorithm)
+        self._hash = hashlib.new(algorithm)
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._file = path.open("a+b", buffering=0)
         self._file.seek(0)
@@ -46,25 +46,25 @@ class _PartialBlob:
         self.length = 0
 
     def read(self) -> bytes:
-        """Return the next piece of what was there; b"" at the end."""
-        piece = self._file.read(PIECE)
-        self._sum.update(piece)
-        self.length += len(piece)
-        return piece
+        """Return the next chunk of the cached data, or b"" at the end."""
+        chunk = self._file.read(CHUNK_BYTES)
+        self._hash.update(chunk)
+        self.length += len(chunk)
+        return chunk
 
-    def add(self, piece: bytes) -> None:
-        """Append."""
-        self._sum.update(piece)
-        self.length += len(piece)
+    def add(self, chunk: bytes) -> None:
+        """Append a downloaded chunk."""
+        self._hash.update(chunk)
+        self.length += len(chunk)
         if not self._caching:
             return
         try:
-            whole = self._file.write(piece) == len(piece)
+            is_written = self._file.write(chunk) == len(chunk)
         except OSError:
-            whole = False
-        if not whole:
+            is_written = False
+        if not is_written:
             log.warning(
-                "%s: cannot cache the layer: the disk is full; an interrupted pull will fetch it from the start",
+                "%s: the disk is too full to cache the layer, so an interrupted pull will start over",
                 self._path,
             )
             self._caching = False
@@ -75,8 +75,8 @@ class _PartialBlob:
         return self._file.fileno()
 
     def is_valid(self) -> bool:
-        """Tell whether the blob is complete and matches its digest."""
-        return self._sum.hexdigest() == self._wanted
+        """Return whether the blob is complete and matches its digest."""
+        return self._hash.hexdigest() == self._expected_hash
 
     def delete(self) -> None:
         """Delete the file."""
@@ -89,11 +89,12 @@ class _PartialBlob:
 
 
 class BlobCache:
-    """
-    Blobs of one pull. Registries are tried in order; `folder` outlives the process.
+    """Downloads and caches the blobs of one pull.
 
-    Who knows a blob's digest must not get what another one's credentials fetched: `owner` names the repository
-    and the credentials whose blobs these are.
+    The registries in `upstreams` are tried in order. The files in `folder` survive a restart.
+
+    `owner` identifies the repository and credentials of the pull, and is part of each file name. A pod that
+    only knows a blob's digest therefore cannot get data that was downloaded with another pod's credentials.
     """
 
     def __init__(
@@ -109,11 +110,14 @@ class BlobCache:
         self._folder = folder
         self._upstreams = upstreams
         self._owner = owner
-        self._asked: set[Path] = set()
+        self._blob_paths: set[Path] = set()
         self.bytes_left = math.inf
-        """What registries may still send; beyond it `read` raises PullTooLarge."""
+        """The number of bytes that may still be downloaded from registries.
+
+        Beyond that, `read` raises PullTooLarge.
+        """
         self._charged: dict[str, int] = {}
-        """By digest: up to which byte a blob is counted."""
+        """The offset up to which each blob has been counted against `bytes_left`, by digest."""
         self._last_transfer = time.monotonic()
 
     def idle_seconds(self) -> float:
@@ -121,33 +125,43 @@ class BlobCache:
         return time.monotonic() - self._last_transfer
 
     def add_manifest(self, repository: str, manifest: bytes) -> None:
-        """Note the layers of a manifest, to limit and share them; the registry must have given it to this pull."""
+        """Register the layers of a manifest, so that their sizes are enforced and they can be shared.
+
+        The manifest must be one that the registry returned for this pull.
+        """
         self._tickets |= tickets_of(repository, manifest)
 
     async def read(self, digest: str) -> AsyncGenerator[bytes]:
-        """Yield a blob's content; raises RegistryConnectionError after the last attempt, RegistryRefusal."""
-        # It becomes a file's name, and podman passes on whatever the image's manifest says.
+        """Yield the contents of a blob in chunks.
+
+        Raises:
+            RegistryConnectionError: The last download attempt failed.
+            RegistryRefusal: The registry refused the request, or the contents do not match the digest.
+        """
+        # The digest becomes a file name, and podman forwards it from the manifest without validating it.
         if not DIGEST.fullmatch(digest):
             raise RegistryRefusal(f"{digest[:80]!r} is not a digest")
         path = self._folder / f"{self._owner}-{digest.replace(':', '-')}"
-        self._asked.add(path)
+        self._blob_paths.add(path)
         file = await asyncio.to_thread(_PartialBlob, path, digest)
         async with AsyncExitStack() as stack:
             stack.callback(file.close)
             if self._exchange is not None and (ticket := self._tickets.get(digest)):
-                search = self._exchange.find(ticket, file.fileno(), progress=self._transferred)
+                search = self._exchange.find(ticket, file.fileno(), progress=self._record_progress)
                 if shared := await stack.enter_async_context(search):
-                    while piece := await asyncio.to_thread(shared.read, PIECE):
-                        self._transferred()
-                        yield piece
+                    while chunk := await asyncio.to_thread(shared.read, CHUNK_BYTES):
+                        self._record_progress()
+                        yield chunk
                     return
-            while piece := await asyncio.to_thread(file.read):
-                self._transferred()
-                yield piece
+            while chunk := await asyncio.to_thread(file.read):
+                self._record_progress()
+                yield chunk
             if not (file.length and file.is_valid()):
-                async for piece in await stack.enter_async_context(aclosing(self._rest(digest, file))):
+                async for chunk in await stack.enter_async_context(
+                    aclosing(self._download_remainder(digest, file))
+                ):
                     self._check_size(digest, file)
-                    yield piece
+                    yield chunk
             if not file.is_valid():
                 file.delete()
                 raise RegistryRefusal(f"{digest}: the content from the registry does not match the digest")
@@ -155,52 +169,53 @@ class BlobCache:
     def _check_size(self, digest: str, file: _PartialBlob) -> None:
         if (ticket := self._tickets.get(digest)) and 0 < ticket.size < file.length:
             file.delete()
-            # No refusal, after which podman would try by itself.
+            # Do not raise RegistryRefusal, because podman would then try the pull directly.
             raise RegistryConnectionError(
                 f"{digest}: the registry sends more than the manifest's {ticket.size} bytes"
             )
 
-    def _transferred(self) -> None:
+    def _record_progress(self) -> None:
         self._last_transfer = time.monotonic()
 
-    async def _rest(self, digest: str, file: _PartialBlob) -> AsyncGenerator[bytes]:
+    async def _download_remainder(self, digest: str, file: _PartialBlob) -> AsyncGenerator[bytes]:
+        """Download the rest of a blob, resuming with backoff after connection errors."""
         backoff: Backoff[str] = Backoff(first=0.5, limit=15.0)
         while True:
             try:
-                async for piece in self._ask(digest, file.length):
-                    await asyncio.to_thread(file.add, piece)
-                    self._transferred()
+                async for chunk in self._download_from(digest, file.length):
+                    await asyncio.to_thread(file.add, chunk)
+                    self._record_progress()
                     backoff.forget("")
-                    yield piece
+                    yield chunk
             except RegistryConnectionError as error:
-                wait = backoff.next("")
+                delay = backoff.next("")
                 log.info(
                     "download of %s interrupted after %d bytes, resuming: %s", digest, file.length, error
                 )
-                if backoff.failures("") >= ATTEMPTS:
+                if backoff.failures("") >= MAX_ATTEMPTS:
                     raise RegistryConnectionError(
                         f"reading blob {digest}: {error} ({file.length} bytes are cached)"
                     ) from error
-                await asyncio.sleep(wait)
+                await asyncio.sleep(delay)
             else:
                 return
 
-    async def _ask(self, digest: str, start: int) -> AsyncIterator[bytes]:
-        """Yield a blob from byte `start` on, from the first registry that has it."""
+    async def _download_from(self, digest: str, start: int) -> AsyncIterator[bytes]:
+        """Yield a blob starting at byte `start`, from the first registry that has it."""
         headers = {"Range": f"bytes={start}-"} if start else {}
         failure: RegistryConnectionError | RegistryRefusal = RegistryRefusal(
             "no registry is configured for the image"
         )
         for upstream in self._upstreams:
-            begun = False
+            has_started = False
             try:
-                async with upstream.ask(f"blobs/{digest}", headers) as reply:
-                    self._charge(digest, reply, start=start)
-                    async for piece in _after(reply, start):
-                        begun = True
-                        yield piece
+                async with upstream.request(f"blobs/{digest}", headers) as response:
+                    self._charge(digest, response, start=start)
+                    async for chunk in _body_from_offset(response, start):
+                        has_started = True
+                        yield chunk
             except (RegistryConnectionError, RegistryRefusal) as error:
-                if begun:
+                if has_started:
                     raise
                 failure = (
                     error
@@ -211,11 +226,11 @@ class BlobCache:
                 return
         raise failure
 
-    def _charge(self, digest: str, reply: RegistryResponse, *, start: int) -> None:
-        """Count what a reply announces, but for the bytes of a broken transfer that it resumes."""
-        text = reply.headers.get("content-length", "")
+    def _charge(self, digest: str, response: RegistryResponse, *, start: int) -> None:
+        """Count a response's length against `bytes_left`. Resumed bytes are not counted twice."""
+        text = response.headers.get("content-length", "")
         length = int(text) if text.isdecimal() else sys.maxsize
-        if reply.status == 206:
+        if response.status == 206:
             end = start + length
             self.bytes_left -= max(0, end - max(start, self._charged.get(digest, 0)))
         else:
@@ -226,8 +241,8 @@ class BlobCache:
             raise PullTooLarge(digest)
 
     def remove(self) -> None:
-        """Delete this pull's blobs, once the image is stored."""
-        for path in self._asked:
+        """Delete this pull's blobs. Call this after the image has been stored."""
+        for path in self._blob_paths:
             path.unlink(missing_ok=True)
 
     def expire(self) -> None:
@@ -242,14 +257,14 @@ def remove_older_than(folder: Path, age: float) -> None:
             path.unlink(missing_ok=True)
 
 
-async def _after(reply: RegistryResponse, start: int) -> AsyncIterator[bytes]:
-    """Yield the requested range, also from a registry that ignores Range and sends the whole."""
-    if reply.status == 416:
+async def _body_from_offset(response: RegistryResponse, start: int) -> AsyncIterator[bytes]:
+    """Yield the body from byte `start`, even if the registry ignored Range and sent the whole blob."""
+    if response.status == 416:
         return
-    skip = start if reply.status == 200 else 0
-    if reply.status == 206 and not reply.headers.get("content-range", "").startswith(f"bytes {start}-"):
-        raise RegistryRefusal("the registry answered with another range than requested")
-    async for piece in reply.pieces():
-        if skip < len(piece):
-            yield piece[skip:]
-        skip = max(0, skip - len(piece))
+    skip = start if response.status == 200 else 0
+    if response.status == 206 and not response.headers.get("content-range", "").startswith(f"bytes {start}-"):
+        raise RegistryRefusal("the registry returned a different byte range than was requested")
+    async for chunk in response.chunks():
+        if skip < len(chunk):
+            yield chunk[skip:]
+        skip = max(0, skip - len(chunk))

@@ -1,4 +1,7 @@
-"""A client of an image registry: tokens, redirections, TLS (https://distribution.github.io/distribution/spec/api/)."""
+"""An HTTP client for image registries that handles tokens, redirects and TLS.
+
+See https://distribution.github.io/distribution/spec/api/.
+"""
 
 import asyncio
 import base64
@@ -19,19 +22,22 @@ from edgekube.runtime.base import RegistryCredentials
 from edgekube.runtime.registry.configuration import RegistryEndpoint
 from edgekube.runtime.registry.reference import DOCKER_HUB
 
-CERTIFICATES = (Path("/etc/containers/certs.d"), Path("/etc/docker/certs.d"))
+CERTIFICATE_DIRS = (Path("/etc/containers/certs.d"), Path("/etc/docker/certs.d"))
 HUB_HOST = "registry-1.docker.io"
-REDIRECTED = frozenset((301, 302, 303, 307, 308))
-HOPS = 10
-CONNECT = 15.0
-"""Seconds for connecting, TLS included: pulls from other registries wait for this one."""
-STALL = 60.0
-"""Seconds without a byte after which a connection counts as broken."""
-TOKEN_LIMIT = 1 << 20
+REDIRECT_STATUSES = frozenset((301, 302, 303, 307, 308))
+MAX_REDIRECTS = 10
+CONNECT_TIMEOUT_SECONDS = 15.0
+"""The timeout for connecting, including the TLS handshake.
+
+Pulls from other registries wait during this time.
+"""
+STALL_TIMEOUT_SECONDS = 60.0
+"""A connection is considered broken after this long without data."""
+MAX_TOKEN_BYTES = 1 << 20
 
 
 class RegistryConnectionError(EdgekubeError):
-    """The connection failed: retry, resuming where it stopped."""
+    """The connection to the registry failed. The caller should retry and resume the download."""
 
 
 class RegistryRefusal(EdgekubeError):
@@ -51,72 +57,93 @@ class RegistryResponse:
     connection: ClientConnection
     url: str
 
-    async def pieces(self) -> AsyncIterator[bytes]:
-        """Yield the body; raises RegistryConnectionError."""
+    async def chunks(self) -> AsyncIterator[bytes]:
+        """Yield the body in chunks. Raise RegistryConnectionError if the connection fails."""
         body = aiter(self.connection.body())
         while True:
             try:
-                async with asyncio.timeout(STALL):
-                    piece = await anext(body)
+                async with asyncio.timeout(STALL_TIMEOUT_SECONDS):
+                    chunk = await anext(body)
             except StopAsyncIteration:
                 return
             except (OSError, HttpError, TimeoutError) as error:
-                raise RegistryConnectionError(_why(error)) from error
-            yield piece
+                raise RegistryConnectionError(_describe_error(error)) from error
+            yield chunk
 
     async def read(self, limit: int) -> bytes:
-        """Return the whole body; raises RegistryConnectionError, RegistryRefusal when it is larger than `limit`."""
+        """Return the whole body.
+
+        Raises:
+            RegistryConnectionError: The connection failed.
+            RegistryRefusal: The body is larger than `limit` bytes.
+        """
         body = bytearray()
-        async for piece in self.pieces():
-            body += piece
+        async for chunk in self.chunks():
+            body += chunk
             if len(body) > limit:
-                raise RegistryRefusal("the registry's answer is too large")
+                raise RegistryRefusal("the registry's response is too large")
         return bytes(body)
 
 
 class RegistryClient:
-    """One repository in one registry."""
+    """A client for one repository in one registry."""
 
-    def __init__(self, endpoint: RegistryEndpoint, login: RegistryCredentials | None) -> None:
+    def __init__(self, endpoint: RegistryEndpoint, credentials: RegistryCredentials | None) -> None:
         self._endpoint = endpoint
-        self._login = login
+        self._credentials = credentials
         host = HUB_HOST if endpoint.host == DOCKER_HUB else endpoint.host
         self._base = f"{endpoint.url or f'https://{host}/v2'}/{endpoint.path}/"
         self._authorization = ""
 
     @asynccontextmanager
-    async def ask(
+    async def request(
         self, path: str, headers: Mapping[str, str], *, method: str = "GET"
     ) -> AsyncIterator[RegistryResponse]:
-        """Request manifests/… or blobs/…; raises RegistryConnectionError, RegistryRefusal."""
+        """Send a request, authenticating if necessary, and yield the response.
+
+        Args:
+            path: The path within the repository, such as `manifests/TAG` or `blobs/DIGEST`.
+            headers: Additional request headers.
+
+        Raises:
+            RegistryConnectionError: The connection failed, or the registry is temporarily unavailable.
+            RegistryRefusal: The registry refused the request.
+        """
         for attempt in range(2):
-            own = dict(headers) | ({"Authorization": self._authorization} if self._authorization else {})
+            request_headers = dict(headers) | (
+                {"Authorization": self._authorization} if self._authorization else {}
+            )
             async with self._follow(
-                method, self._base + path, own, has_digest=path.startswith("blobs/")
+                method, self._base + path, request_headers, has_digest=path.startswith("blobs/")
             ) as reply:
                 if reply.status != 401 or attempt:
                     if reply.status >= 500 or reply.status == 429:
-                        # Busy or restarting: that says nothing of the image.
-                        raise RegistryConnectionError(f"{self._endpoint.host} answers {reply.status}")
+                        # The registry is busy or restarting, which does not mean that the image is
+                        # unavailable.
+                        raise RegistryConnectionError(f"{self._endpoint.host} returned HTTP {reply.status}")
                     if reply.status >= 400 and reply.status != 416:
-                        raise RegistryRefusal(f"{self._endpoint.host} answers {reply.status}", reply.status)
+                        raise RegistryRefusal(
+                            f"{self._endpoint.host} returned HTTP {reply.status}", reply.status
+                        )
                     yield reply
                     return
                 challenge = reply.headers.get("www-authenticate", "")
-            self._authorization = await self._authorize(challenge, asker=reply.url)
+            self._authorization = await self._authorize(challenge, challenge_url=reply.url)
 
-    async def _authorize(self, challenge: str, *, asker: str) -> str:
+    async def _authorize(self, challenge: str, *, challenge_url: str) -> str:
         scheme, _, rest = challenge.partition(" ")
-        # Where a registry redirects to has no say in who gets the password (CVE-2020-15157).
-        is_registry = self._is_same_origin(asker, self._base)
-        known = basic_authorization(self._login) if self._login and is_registry else ""
+        # The target of a redirect must not be able to choose who receives the password (CVE-2020-15157).
+        is_registry = self._is_same_origin(challenge_url, self._base)
+        basic_auth = basic_authorization(self._credentials) if self._credentials and is_registry else ""
         if scheme.lower() != "bearer":
-            return known
+            return basic_auth
         url = token_url(rest, self._endpoint.path)
-        async with self._follow("GET", url, {"Authorization": known} if known else {}) as reply:
+        async with self._follow("GET", url, {"Authorization": basic_auth} if basic_auth else {}) as reply:
             if reply.status != 200:
-                raise RegistryRefusal(f"{urlsplit(url).netloc} gives no token: {reply.status}", reply.status)
-            return bearer_authorization(await reply.read(TOKEN_LIMIT))
+                raise RegistryRefusal(
+                    f"{urlsplit(url).netloc} refused to issue a token: HTTP {reply.status}", reply.status
+                )
+            return bearer_authorization(await reply.read(MAX_TOKEN_BYTES))
 
     def _is_downgrade(self, url: str) -> bool:
         is_verified = self._base.startswith("https:") and not self._endpoint.insecure
@@ -124,10 +151,11 @@ class RegistryClient:
 
     def _require_tls(self, url: str) -> None:
         if self._is_downgrade(url):
-            # No refusal, after which podman would try by itself, and follow.
+            # Do not raise RegistryRefusal, because podman would then try directly and follow the insecure
+            # URL.
             raise RegistryConnectionError(
                 f"{self._endpoint.host} refers to {urlsplit(url).netloc[:80]!r} without TLS: "
-                "correct its external URL, or configure it as insecure"
+                "correct the registry's external URL, or configure the registry as insecure"
             )
 
     def _is_same_origin(self, url: str, first: str) -> bool:
@@ -137,46 +165,52 @@ class RegistryClient:
     async def _follow(
         self, method: str, url: str, headers: dict[str, str], *, has_digest: bool = False
     ) -> AsyncIterator[RegistryResponse]:
-        """Send a request and follow redirections; credentials go to the first host only, and only what `has_digest` leaves TLS."""
-        for _ in range(HOPS):
+        """Send a request and follow redirects.
+
+        Credentials are sent only to the first host. A redirect may drop TLS only if `has_digest` is true,
+        because the digest then protects the content.
+        """
+        for _ in range(MAX_REDIRECTS):
             if not has_digest:
                 self._require_tls(url)
             connection = await self._connect(url)
             try:
                 reply = await _request(connection, method, url, headers)
-                if reply.status not in REDIRECTED or "location" not in reply.headers:
+                if reply.status not in REDIRECT_STATUSES or "location" not in reply.headers:
                     yield reply
                     return
             finally:
                 abort(connection.writer.transport)
-            after = _resolve(url, reply.headers["location"])
-            if not self._is_same_origin(after, url):
+            next_url = _resolve(url, reply.headers["location"])
+            if not self._is_same_origin(next_url, url):
                 headers = {name: value for name, value in headers.items() if name != "Authorization"}
-            url = after
+            url = next_url
         raise RegistryRefusal(f"{url}: too many redirections")
 
     async def _connect(self, url: str) -> ClientConnection:
         parts = urlsplit(url)
         secure = parts.scheme == "https"
         host = parts.hostname or ""
-        own = parts.netloc == self._endpoint.host
+        is_registry_host = parts.netloc == self._endpoint.host
         try:
-            async with asyncio.timeout(CONNECT):
+            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 context = await asyncio.to_thread(self._tls, parts.netloc) if secure else None
                 port = parts.port or (443 if secure else 80)
                 try:
                     return await self._open(host, port, context=context)
                 except (ssl.SSLError, ConnectionError):
-                    if not (secure and own and self._endpoint.insecure):
+                    if not (secure and is_registry_host and self._endpoint.insecure):
                         raise
-                # Like podman: a registry that need not be secure may speak plain HTTP.
-                found = await self._open(host, parts.port or 80, context=None)
+                # As in podman, a registry that is configured as insecure may use plain HTTP.
+                connection = await self._open(host, parts.port or 80, context=None)
         except ssl.SSLError as error:
             raise RegistryRefusal(f"{parts.netloc}: {error}") from error
         except (OSError, ValueError, TimeoutError) as error:
-            raise RegistryConnectionError(f"{parts.netloc}: {_why(error, CONNECT)}") from error
+            raise RegistryConnectionError(
+                f"{parts.netloc}: {_describe_error(error, CONNECT_TIMEOUT_SECONDS)}"
+            ) from error
         self._base = self._base.replace("https://", "http://", 1)
-        return found
+        return connection
 
     async def _open(self, host: str, port: int, *, context: ssl.SSLContext | None) -> ClientConnection:
         try:
@@ -199,29 +233,33 @@ class RegistryClient:
             context.load_verify_locations(self._endpoint.ca_file)
         if self._endpoint.cert_file and netloc == self._endpoint.host:
             context.load_cert_chain(self._endpoint.cert_file, self._endpoint.key_file)
-        for folder in (root / netloc for root in CERTIFICATES):
+        for folder in (root / netloc for root in CERTIFICATE_DIRS):
             for authority in folder.glob("*.crt"):
                 context.load_verify_locations(authority)
-            for own in folder.glob("*.cert"):
-                context.load_cert_chain(own, own.with_suffix(".key"))
+            for client_cert in folder.glob("*.cert"):
+                context.load_cert_chain(client_cert, client_cert.with_suffix(".key"))
         return context
 
 
 def token_url(challenge: str, repository: str) -> str:
-    """Return where the parameters of a Bearer challenge say that tokens are; raises RegistryRefusal."""
-    # The first of each counts. Without \b a long word is tried from each of its letters.
-    asked = dict(reversed(re.findall(r'\b(\w+)="([^"]*)"', challenge)))
-    query = {"scope": f"repository:{repository}:pull"} | asked
+    """Build the token URL from a Bearer challenge. Raise RegistryRefusal if the URL is malformed."""
+    # The first value of each parameter wins. Without \b, the regex would rescan a long word from each letter.
+    parameters = dict(reversed(re.findall(r'\b(\w+)="([^"]*)"', challenge)))
+    query = {"scope": f"repository:{repository}:pull"} | parameters
     return _resolve("", f"{query.pop('realm', '')}?{urlencode(query)}")
 
 
 def bearer_authorization(body: bytes) -> str:
-    """Return a token server's answer as a value of the Authorization header; raises RegistryRefusal."""
+    """Convert a token server's response to a value for the Authorization header.
+
+    Raises:
+        RegistryRefusal: The response is malformed.
+    """
     try:
-        answer = decode_json(body, dict[str, object])
+        token_response = decode_json(body, dict[str, object])
     except MalformedData as error:
         raise RegistryRefusal(f"the registry's token is malformed: {error}") from error
-    return f"Bearer {answer.get('token') or answer.get('access_token')}"
+    return f"Bearer {token_response.get('token') or token_response.get('access_token')}"
 
 
 def _resolve(base: str, location: str) -> str:
@@ -233,9 +271,9 @@ def _resolve(base: str, location: str) -> str:
     return url
 
 
-def basic_authorization(login: RegistryCredentials) -> str:
+def basic_authorization(credentials: RegistryCredentials) -> str:
     """Return credentials as a value of the Authorization header (RFC 7617)."""
-    return f"Basic {base64.b64encode(f'{login.username}:{login.password}'.encode()).decode()}"
+    return f"Basic {base64.b64encode(f'{credentials.username}:{credentials.password}'.encode()).decode()}"
 
 
 async def _request(
@@ -245,14 +283,14 @@ async def _request(
     target = f"{parts.path or '/'}{'?' if parts.query else ''}{parts.query}"
     fields = {"Host": parts.netloc, "User-Agent": "edgekube", "Connection": "close"} | dict(headers)
     try:
-        async with asyncio.timeout(STALL):
+        async with asyncio.timeout(STALL_TIMEOUT_SECONDS):
             response = await connection.request(method, target, fields)
     except (OSError, HttpError, TimeoutError) as error:
-        raise RegistryConnectionError(f"{parts.netloc}: {_why(error)}") from error
+        raise RegistryConnectionError(f"{parts.netloc}: {_describe_error(error)}") from error
     return RegistryResponse(response.status, response.headers, connection, url)
 
 
-def _why(error: Exception, seconds: float = STALL) -> str:
+def _describe_error(error: Exception, seconds: float = STALL_TIMEOUT_SECONDS) -> str:
     if isinstance(error, TimeoutError):
-        return f"no answer within {seconds:.0f} s"
+        return f"no response within {seconds:.0f} s"
     return (error.strerror if isinstance(error, OSError) else "") or str(error) or type(error).__name__

@@ -1,7 +1,6 @@
-"""
-Registry mirrors, signature policy and logins from the files that podman reads.
+"""Reads registry mirrors, the signature policy and credentials from podman's configuration files.
 
-containers-registries.conf(5), containers-policy.json(5), containers-auth.json(5).
+See containers-registries.conf(5), containers-policy.json(5) and containers-auth.json(5).
 """
 
 import base64
@@ -25,14 +24,14 @@ PROXY_VARIABLES = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY")
 
 @dataclass(frozen=True, slots=True)
 class RegistryEndpoint:
-    """A registry that serves the image, and the repository's path there."""
+    """A registry or mirror that serves an image, and the path of the repository on it."""
 
     host: str
     path: str
     insecure: bool = False
     url: str = ""
-    """The root of its API; "": https://<host>/v2."""
-    login: RegistryCredentials | None = None
+    """The root URL of the registry API. An empty string means `https://<host>/v2`."""
+    credentials: RegistryCredentials | None = None
     ca_file: str | None = None
     cert_file: str | None = None
     key_file: str | None = None
@@ -43,24 +42,29 @@ class RegistryEndpoint:
 def registry_endpoints(
     reference: ImageReference, rules: Iterable[Mapping[str, Any]]
 ) -> list[RegistryEndpoint]:
-    """Return the mirrors, then the registry itself; nothing when it is blocked."""
+    """Return the endpoints to try for an image: its mirrors first, then the registry itself.
+
+    The list is empty if the registry is blocked. `rules` are the tables from `read_registries_conf`.
+    """
     name = reference.exact
     rule = max(
-        (rule for rule in rules if _covers(_prefix(rule), name)), key=lambda r: len(_prefix(r)), default=None
+        (rule for rule in rules if _matches_prefix(_prefix(rule), name)),
+        key=lambda r: len(_prefix(r)),
+        default=None,
     )
     if rule is None:
         return [RegistryEndpoint(reference.host, reference.path)]
     if rule.get("blocked"):
         return []
-    places = [place for place in rule.get("mirror", ()) if _serves(place, rule, reference)]
-    return [_endpoint(place, _prefix(rule), reference) for place in (*places, rule)]
+    mirrors = [entry for entry in rule.get("mirror", ()) if _mirror_applies(entry, rule, reference)]
+    return [_endpoint(entry, _prefix(rule), reference) for entry in (*mirrors, rule)]
 
 
 def _prefix(rule: Mapping[str, Any]) -> str:
     return str(rule.get("prefix") or rule.get("location") or "")
 
 
-def _covers(prefix: str, name: str) -> bool:
+def _matches_prefix(prefix: str, name: str) -> bool:
     if prefix.startswith("*."):
         return name.partition("/")[0].partition(":")[0].endswith(prefix[1:])
     return (
@@ -70,13 +74,14 @@ def _covers(prefix: str, name: str) -> bool:
     )
 
 
-def _serves(mirror: Mapping[str, Any], rule: Mapping[str, Any], reference: ImageReference) -> bool:
-    wanted = mirror.get("pull-from-mirror") or ("digest-only" if rule.get("mirror-by-digest-only") else "all")
-    return wanted in {"all", "digest-only" if reference.digest else "tag-only"}
+def _mirror_applies(mirror: Mapping[str, Any], rule: Mapping[str, Any], reference: ImageReference) -> bool:
+    """Return whether a mirror may be used for this kind of reference, which is a tag or a digest."""
+    mode = mirror.get("pull-from-mirror") or ("digest-only" if rule.get("mirror-by-digest-only") else "all")
+    return mode in {"all", "digest-only" if reference.digest else "tag-only"}
 
 
-def _endpoint(place: Mapping[str, Any], prefix: str, reference: ImageReference) -> RegistryEndpoint:
-    location = str(place.get("location") or "")
+def _endpoint(entry: Mapping[str, Any], prefix: str, reference: ImageReference) -> RegistryEndpoint:
+    location = str(entry.get("location") or "")
     repository = reference.repository
     if location:
         rest = (
@@ -84,11 +89,18 @@ def _endpoint(place: Mapping[str, Any], prefix: str, reference: ImageReference) 
         )
         repository = f"{location}/{rest}" if rest else location
     host, _, path = repository.partition("/")
-    return RegistryEndpoint(host, path, insecure=bool(place.get("insecure")))
+    return RegistryEndpoint(host, path, insecure=bool(entry.get("insecure")))
 
 
 def read_registries_conf(folder: Path = CONFIG_FOLDER) -> list[Mapping[str, Any]]:
-    """Return the [[registry]] tables; of two with one prefix the later file's. Raises OSError, ValueError."""
+    """Return the [[registry]] tables of registries.conf and its drop-in files.
+
+    If two tables have the same prefix, the one in the later file wins.
+
+    Raises:
+        OSError: A file cannot be read.
+        ValueError: A file is not valid TOML.
+    """
     main = Path(os.environ.get("CONTAINERS_REGISTRIES_CONF") or folder / "registries.conf")
     found: dict[str, Mapping[str, Any]] = {}
     for path in (main, *sorted((folder / "registries.conf.d").glob("*.conf"))):
@@ -99,7 +111,10 @@ def read_registries_conf(folder: Path = CONFIG_FOLDER) -> list[Mapping[str, Any]
 
 
 def allows_direct_pull(folder: Path = CONFIG_FOLDER) -> bool:
-    """Tell whether images may be fetched without podman: no signatures to verify, no HTTP proxy to use."""
+    """Return whether edgekube may download images itself instead of leaving that to podman.
+
+    It may if no signatures must be verified and no HTTP proxy is configured.
+    """
     if any(os.environ.get(name) or os.environ.get(name.lower()) for name in PROXY_VARIABLES):
         return False
     try:
@@ -110,25 +125,25 @@ def allows_direct_pull(folder: Path = CONFIG_FOLDER) -> bool:
         return False
 
 
-def stored_credentials(place: RegistryEndpoint) -> RegistryCredentials | None:
+def stored_credentials(endpoint: RegistryEndpoint) -> RegistryCredentials | None:
     """Return the credentials that `podman login` or `docker login` stored for the registry."""
     home = Path.home()
-    named = os.environ.get("REGISTRY_AUTH_FILE")
+    auth_file = os.environ.get("REGISTRY_AUTH_FILE")
     files = [
-        Path(named) if named else Path(f"/run/containers/{os.getuid()}/auth.json"),
+        Path(auth_file) if auth_file else Path(f"/run/containers/{os.getuid()}/auth.json"),
         home / ".config/containers/auth.json",
         home / ".docker/config.json",
     ]
     for path in files:
         try:
-            logins = msgspec.json.decode(path.read_bytes())["auths"]
-            name = f"{place.host}/{place.path}"
-            while name and name not in logins:
+            auths = msgspec.json.decode(path.read_bytes())["auths"]
+            name = f"{endpoint.host}/{endpoint.path}"
+            while name and name not in auths:
                 name = name.rpartition("/")[0]
-            login = logins.get(name) or (
-                logins["https://index.docker.io/v1/"] if place.host == DOCKER_HUB else {}
+            entry = auths.get(name) or (
+                auths["https://index.docker.io/v1/"] if endpoint.host == DOCKER_HUB else {}
             )
-            user, colon, password = base64.b64decode(login["auth"]).decode().partition(":")
+            user, colon, password = base64.b64decode(entry["auth"]).decode().partition(":")
         except (
             OSError,
             msgspec.DecodeError,

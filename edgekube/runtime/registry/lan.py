@@ -1,17 +1,21 @@
-"""What pulls need to know to share layers with the boards of their LAN."""
+"""Defines the settings that a node needs to share image layers with other nodes on its LAN."""
 
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import NamedTuple
 
-from edgekube.api.edge.machine_ports import NEIGHBOURS
+from edgekube.api.edge.reserved_ports import NEIGHBORS
 
 
 class Lan(NamedTuple):
-    """This board's present address and those of its neighbours, and any certificate with its key for TLS."""
+    """The settings for sharing image layers on a LAN.
+
+    `address` returns this node's current IP address, and `neighbors` returns those of the other nodes.
+    `certificate` and `key` can be any TLS certificate and its private key.
+    """
 
     address: Callable[[], str]
-    neighbours: Callable[[], Collection[str]]
+    neighbors: Callable[[], Collection[str]]
     certificate: Path
     key: Path
-    port: int = NEIGHBOURS
+    port: int = NEIGHBORS

@@ -1,8 +1,8 @@
-"""
-Gets blobs from boards of the same LAN, so that one of them pulls an image for all.
+"""Downloads blobs from other nodes on the same LAN, so that only one node pulls an image from the registry.
 
-Manifests always come from the registry, by the pod's own login. A neighbour is not believed: what it sends is bounded
-by the manifest's size and by a least rate, and nothing reads it before it matches the digest.
+Manifests always come from the registry, using the pod's own credentials. Neighbors are not trusted. A
+transfer is limited to the size in the manifest and must keep a minimum rate. The data is not used until it
+matches the digest.
 """
 
 import asyncio
@@ -26,11 +26,11 @@ from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.hosts import socket_family
 from edgekube.runtime.registry.lan import Lan
 from edgekube.runtime.registry.layer_server import (
-    ANSWER_SECONDS,
+    CHUNK_BYTES,
+    HANDSHAKE_TIMEOUT_SECONDS,
     MAC_SIZE,
     ON_OFFER,
-    PIECE,
-    STALL_SECONDS,
+    STALL_TIMEOUT_SECONDS,
     BlobTicket,
     LayerServer,
     Offer,
@@ -38,12 +38,12 @@ from edgekube.runtime.registry.layer_server import (
 
 log = logging.getLogger(__name__)
 
-CONNECT_SECONDS = 2.0
-SEARCH_SECONDS = 30.0
-LEAST_BYTES_PER_SECOND = 16_000
-SHUN_SECONDS = 300.0
-"""For which a neighbour is not asked after it was silent, too slow, or wrong."""
-MAX_ASKED = 64
+CONNECT_TIMEOUT_SECONDS = 2.0
+SEARCH_TIMEOUT_SECONDS = 30.0
+MIN_BYTES_PER_SECOND = 16_000
+SKIP_NEIGHBOR_SECONDS = 300.0
+"""The time for which a neighbor is skipped after it failed to respond, was too slow or sent wrong data."""
+MAX_NEIGHBORS_QUERIED = 64
 MAX_TRANSFERS = 3
 
 
@@ -57,12 +57,13 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 def tickets_of(repository: str, manifest: bytes) -> dict[str, BlobTicket]:
-    """Return the tickets of a manifest's layers by digest; none for an index."""
+    """Return a ticket for each layer of a manifest, keyed by digest. An index has no tickets."""
     try:
         layers = decode_json(manifest, _Manifest).layers[:256]
     except MalformedData:
         return {}
-    # The manifest must not be the key: HMAC replaces a long key by its SHA-256, which is the image's public digest.
+    # The manifest must not be the HMAC key. HMAC replaces a long key with its SHA-256 hash, which is the
+    # image's public digest.
     secret = hmac.digest(repository.encode(), manifest, "sha256")
     return {
         each.digest: BlobTicket(each.digest, each.size, hmac.digest(secret, each.digest.encode(), "sha256"))
@@ -70,29 +71,47 @@ def tickets_of(repository: str, manifest: bytes) -> dict[str, BlobTicket]:
     }
 
 
-def asking_order(own: str, neighbours: Iterable[str]) -> list[str]:
-    """Return the next lower address first: boards that pull at once form a chain, and each serves one."""
-    return sorted(neighbours, key=lambda address: (address < own, address), reverse=True)[:MAX_ASKED]
+def query_order(own_address: str, neighbors: Iterable[str]) -> list[str]:
+    """Sort neighbors in the order in which to query them, starting with the next lower address.
+
+    Nodes that pull at the same time then form a chain in which each node serves one other.
+    """
+    return sorted(neighbors, key=lambda address: (address < own_address, address), reverse=True)[
+        :MAX_NEIGHBORS_QUERIED
+    ]
 
 
 class LayerExchange:
-    """This board's part; files are made in `folder`. Making it blocks."""
+    """Fetches blobs from neighboring nodes and offers this node's blobs to them.
+
+    Temporary files are created in `folder`. The constructor does blocking I/O.
+    """
 
     def __init__(self, lan: Lan, folder: Path) -> None:
         self._lan = lan
         self._folder = folder
-        self.server = LayerServer(lan.neighbours, lan.port, certificate=lan.certificate, key=lan.key)
+        self.server = LayerServer(lan.neighbors, lan.port, certificate=lan.certificate, key=lan.key)
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        # The proofs authenticate both sides.
+        # The certificate is not verified, because the ticket proofs authenticate both sides.
         self._tls.check_hostname = False
         self._tls.verify_mode = ssl.CERT_NONE
-        self._shunned: dict[str, float] = {}
+        self._skipped_until: dict[str, float] = {}
 
     @asynccontextmanager
     async def find(
-        self, ticket: BlobTicket, own: int, *, progress: Callable[[], None]
+        self, ticket: BlobTicket, fallback_fd: int, *, progress: Callable[[], None]
     ) -> AsyncIterator[IO[bytes] | None]:
-        """Yield a file with the verified blob; or None: the caller then fetches it for all, into the descriptor `own`."""
+        """Try to get a blob from a neighbor, and offer it to the other neighbors.
+
+        Args:
+            ticket: The ticket for the blob.
+            fallback_fd: The file to which the caller downloads the blob if no neighbor has it. Neighbors are
+                then served from this file.
+            progress: A function that is called whenever data arrives.
+
+        Yields:
+            A file with the verified blob, or None if the caller must download it from the registry.
+        """
         offer = await self.server.offer(ticket, self._lan.address())
         file = None
         with ExitStack() as stack:
@@ -101,33 +120,35 @@ class LayerExchange:
                 file = await self._search(offer, progress)
                 if file is not None or offer.descriptor is None:
                     break
-                # Those that this board served begin anew as well.
+                # A new offer makes the nodes that this node was serving start again too.
                 offer = await self.server.offer(ticket, self._lan.address())
             if file is None:
-                offer.fill_from(own)
+                offer.fill_from(fallback_fd)
             yield file and stack.enter_context(file)
 
     async def _search(self, offer: Offer, progress: Callable[[], None]) -> IO[bytes] | None:
-        """Ask neighbours until one begins to send; return the file if that ends well."""
-        offer.to_ask.extend(asking_order(self._lan.address(), self._lan.neighbours()))
-        deadline = time.monotonic() + SEARCH_SECONDS
-        while offer.to_ask and offer.descriptor is None and time.monotonic() < deadline:
-            address = offer.to_ask.popleft()
-            if self._shunned.get(address, -math.inf) > time.monotonic():
+        """Query neighbors until one starts to send. Return the file, or None if no transfer succeeded."""
+        offer.candidates.extend(query_order(self._lan.address(), self._lan.neighbors()))
+        deadline = time.monotonic() + SEARCH_TIMEOUT_SECONDS
+        while offer.candidates and offer.descriptor is None and time.monotonic() < deadline:
+            address = offer.candidates.popleft()
+            if self._skipped_until.get(address, -math.inf) > time.monotonic():
                 continue
             try:
                 async with self._request(address, offer.ticket) as reader:
                     file = await self._receive(reader, offer, progress)
             except (TimeoutError, MalformedData) as error:
                 log.warning(
-                    "neighbour %s is not asked for layers for a while: %s", address, str(error) or "too slow"
+                    "temporarily not requesting image layers from neighboring node %s: %s",
+                    address,
+                    str(error) or "too slow",
                 )
-                self._shunned[address] = time.monotonic() + SHUN_SECONDS
+                self._skipped_until[address] = time.monotonic() + SKIP_NEIGHBOR_SECONDS
             except (OSError, EOFError) as error:
-                log.debug("no layer from %s: %s", address, error)
+                log.debug("cannot download the image layer from neighboring node %s: %s", address, error)
             else:
                 log.info(
-                    "layer %s (%d bytes) came from neighbour %s",
+                    "image layer %s (%d bytes) was downloaded from neighboring node %s",
                     offer.ticket.digest,
                     offer.ticket.size,
                     address,
@@ -137,10 +158,10 @@ class LayerExchange:
 
     @asynccontextmanager
     async def _request(self, address: str, ticket: BlobTicket) -> AsyncIterator[asyncio.StreamReader]:
-        async with asyncio.timeout(CONNECT_SECONDS):
+        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
             reader, writer = await asyncio.open_connection(sock=await self._connect(address))
         try:
-            async with asyncio.timeout(ANSWER_SECONDS):
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
                 writer.write(ticket.name)
                 await reader.readexactly(len(ON_OFFER))
                 await writer.start_tls(self._tls)
@@ -149,13 +170,15 @@ class LayerExchange:
                 if not hmac.compare_digest(
                     await reader.readexactly(MAC_SIZE), ticket.proof(b"have", certificate)
                 ):
-                    raise MalformedData("it does not have the image's manifest")
+                    raise MalformedData(
+                        "the neighboring node could not prove that it has the image's manifest"
+                    )
             yield reader
         finally:
             abort(writer.transport)
 
     async def _connect(self, address: str) -> socket.socket:
-        """Connect without passing a router: the link behind one may be paid for."""
+        """Connect to a neighbor without passing through a router, whose uplink may be metered."""
         with ExitStack() as stack:
             family = socket_family(address)
             tcp = stack.enter_context(socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
@@ -173,29 +196,31 @@ class LayerExchange:
     async def _receive(
         self, reader: asyncio.StreamReader, offer: Offer, progress: Callable[[], None]
     ) -> IO[bytes]:
-        algorithm, _, wanted = offer.ticket.digest.partition(":")
+        algorithm, _, expected_hash = offer.ticket.digest.partition(":")
         checksum = hashlib.new(algorithm)
-        left = offer.ticket.size
+        remaining_bytes = offer.ticket.size
         loop = asyncio.get_running_loop()
-        due = loop.time() + STALL_SECONDS
+        deadline = loop.time() + STALL_TIMEOUT_SECONDS
         with ExitStack() as stack:
             file = stack.enter_context(await asyncio.to_thread(self._new_file))
             offer.fill_from(file.fileno())
 
-            def add(piece: bytes) -> None:
-                checksum.update(piece)
-                file.write(piece)
+            def add(chunk: bytes) -> None:
+                checksum.update(chunk)
+                file.write(chunk)
                 file.flush()
 
-            while left > 0:
-                async with asyncio.timeout_at(due):
-                    piece = await reader.readexactly(min(left, PIECE))
-                await asyncio.to_thread(add, piece)
-                left -= len(piece)
-                due = min(due + len(piece) / LEAST_BYTES_PER_SECOND, loop.time() + STALL_SECONDS)
+            while remaining_bytes > 0:
+                async with asyncio.timeout_at(deadline):
+                    chunk = await reader.readexactly(min(remaining_bytes, CHUNK_BYTES))
+                await asyncio.to_thread(add, chunk)
+                remaining_bytes -= len(chunk)
+                deadline = min(
+                    deadline + len(chunk) / MIN_BYTES_PER_SECOND, loop.time() + STALL_TIMEOUT_SECONDS
+                )
                 progress()
-            if checksum.hexdigest() != wanted:
-                raise MalformedData(f"its content does not match {offer.ticket.digest}")
+            if checksum.hexdigest() != expected_hash:
+                raise MalformedData(f"the downloaded layer does not match the digest {offer.ticket.digest}")
             file.seek(0)
             stack.pop_all()
             return file

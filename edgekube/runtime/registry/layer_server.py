@@ -1,8 +1,10 @@
-"""
-Serves the blobs that this board pulls to its neighbours, while they arrive and for some hours after.
+"""Serves the blobs that this node pulls to its LAN neighbors, during the download and for some hours after.
 
-A neighbour must show that the registry gave it the same manifest of the same repository: digests, which pods' statuses
-tell, are not enough. It sends the blob's `name`; if that is on offer TLS follows, then each side's `proof`, then the blob.
+A neighbor must prove that the registry gave it the same manifest for the same repository. Knowing a digest is
+not enough, because digests are visible in pod statuses.
+
+The client first sends the ticket's `name`. If the server offers that blob, both sides start TLS and exchange
+their `proof`. The server then sends the blob.
 """
 
 import asyncio
@@ -20,22 +22,22 @@ from edgekube.lib.aio import Signal, abort
 
 log = logging.getLogger(__name__)
 
-PIECE = 1 << 16
+CHUNK_BYTES = 1 << 16
 MAC_SIZE = 32
 ON_OFFER = b"+"
 KEEP_SECONDS = 6 * 3600.0
-ANSWER_SECONDS = 15.0
-STALL_SECONDS = 120.0
+HANDSHAKE_TIMEOUT_SECONDS = 15.0
+STALL_TIMEOUT_SECONDS = 120.0
 MAX_OFFERS = 256
-CONNECTIONS_PER_NEIGHBOUR = 12
+CONNECTIONS_PER_NEIGHBOR = 12
 _FREE_SPACE_SHARE = 0.1
-"""Of the disk's free space, that finished blobs may take."""
-_GROWTH_SECONDS = 0.1
+"""The fraction of the free disk space that completed blobs may use."""
+_GROWTH_POLL_SECONDS = 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class BlobTicket:
-    """The right to a blob of `size` bytes."""
+    """A secret, derived from an image's manifest, that authorizes access to one blob of `size` bytes."""
 
     digest: str
     size: int
@@ -43,38 +45,44 @@ class BlobTicket:
 
     @property
     def name(self) -> bytes:
-        """What the blob is asked for by."""
+        """The opaque identifier with which a client requests the blob."""
         return self.proof(b"name", b"")
 
     def proof(self, role: bytes, certificate: bytes) -> bytes:
-        """Return a MAC that is good with the TLS server of that certificate only (as RFC 5929, 4)."""
+        """Return a MAC that is valid only for the TLS server with this certificate (RFC 5929, section 4)."""
         return hmac.digest(self.secret, role + certificate, "sha256")
 
 
 @dataclass(slots=True, eq=False)
 class Offer:
-    """A blob that this board looks for, is getting, or has. Its file has no name in the end, and goes with the process."""
+    """A blob that this node is searching for, is downloading or already has.
+
+    Its file is unlinked after the pull, so it disappears when the process exits.
+    """
 
     ticket: BlobTicket
-    to_ask: deque[str] = field(default_factory=deque)
+    candidates: deque[str] = field(default_factory=deque)
     descriptor: int | None = None
     is_withdrawn: bool = False
     changed: Signal = field(default_factory=Signal)
 
     def fill_from(self, descriptor: int) -> None:
-        """Serve that file as it grows."""
+        """Serve the blob from this file descriptor while the file is still being written."""
         if not self.is_withdrawn:
             self.descriptor = os.dup(descriptor)
             self.changed.notify()
 
 
 class LayerServer:
-    """Listens at a TCP port while there are offers, for the addresses of `neighbours` alone."""
+    """A TCP server that sends blobs to the addresses that `neighbors` returns.
+
+    It listens only while there is at least one offer.
+    """
 
     def __init__(
-        self, neighbours: Callable[[], Collection[str]], port: int, *, certificate: Path, key: Path
+        self, neighbors: Callable[[], Collection[str]], port: int, *, certificate: Path, key: Path
     ) -> None:
-        self._neighbours = neighbours
+        self._neighbors = neighbors
         self._port = port
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -86,9 +94,9 @@ class LayerServer:
         self._starting = asyncio.Lock()
 
     async def offer(self, ticket: BlobTicket, address: str) -> Offer:
-        """Announce at this board's address that it is about to get a blob."""
-        if known := self._offers.get(ticket.name):
-            self.withdraw(known)
+        """Offer a blob that this node is about to download, and listen on `address` if necessary."""
+        if previous := self._offers.get(ticket.name):
+            self.withdraw(previous)
         offer = self._offers[ticket.name] = Offer(ticket)
         async with self._starting:
             if self._server is None or self._server.sockets[0].getsockname()[0] != address:
@@ -96,30 +104,35 @@ class LayerServer:
                 try:
                     self._server = await asyncio.start_server(self._accept, address, self._port)
                 except OSError as error:
-                    log.warning("neighbours get no layers from this board: %s", error)
+                    log.warning("cannot share layers with neighboring nodes: %s", error)
         return offer
 
     def finish(self, offer: Offer) -> None:
-        """Keep a whole blob for a while, in the place of the oldest if space is short."""
+        """Keep offering a complete blob for KEEP_SECONDS, evicting the oldest ones if space is short.
+
+        An incomplete blob is withdrawn.
+        """
         if offer.descriptor is None or os.fstat(offer.descriptor).st_size != offer.ticket.size:
             self.withdraw(offer)
             return
         asyncio.get_running_loop().call_later(KEEP_SECONDS, self.withdraw, offer)
         disk = os.fstatvfs(offer.descriptor)
-        room = disk.f_bavail * disk.f_frsize * _FREE_SPACE_SHARE
+        free_bytes = disk.f_bavail * disk.f_frsize * _FREE_SPACE_SHARE
         for number, each in enumerate(reversed(tuple(self._offers.values()))):
-            room -= each.ticket.size
-            is_whole = each.descriptor is not None and os.fstat(each.descriptor).st_size == each.ticket.size
-            if is_whole and (room < 0 or number >= MAX_OFFERS):
+            free_bytes -= each.ticket.size
+            is_complete = (
+                each.descriptor is not None and os.fstat(each.descriptor).st_size == each.ticket.size
+            )
+            if is_complete and (free_bytes < 0 or number >= MAX_OFFERS):
                 self.withdraw(each)
 
     def withdraw(self, offer: Offer) -> None:
-        """End an offer; transfers under way get what is there."""
+        """Withdraw an offer. Transfers in progress still receive the data that has been written."""
         if offer.is_withdrawn:
             return
         del self._offers[offer.ticket.name]
         if offer.descriptor is not None:
-            # The last close frees the blocks, which takes an SD card seconds.
+            # The last close frees the file's blocks, which can take seconds on an SD card.
             asyncio.get_running_loop().run_in_executor(None, os.close, offer.descriptor)
         offer.is_withdrawn = True
         offer.descriptor = None
@@ -141,7 +154,7 @@ class LayerServer:
         client = (writer.get_extra_info("peername") or ("",))[0]
         self._connections[client] += 1
         try:
-            if client in self._neighbours() and self._connections[client] <= CONNECTIONS_PER_NEIGHBOUR:
+            if client in self._neighbors() and self._connections[client] <= CONNECTIONS_PER_NEIGHBOR:
                 with suppress(OSError, EOFError):
                     await self._serve(reader, writer, client)
         finally:
@@ -149,14 +162,15 @@ class LayerServer:
             abort(writer.transport)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: str) -> None:
-        async with asyncio.timeout(ANSWER_SECONDS):
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
             offer = self._offers.get(await reader.readexactly(MAC_SIZE))
             if offer is None:
                 return
             if offer.descriptor is None and client < writer.get_extra_info("sockname")[0]:
-                # Of two that look for a blob the lower address goes ahead, and the other waits for it.
-                if client not in offer.to_ask:
-                    offer.to_ask.appendleft(client)
+                # If two nodes search for the same blob, the one with the lower address goes first and the
+                # other waits for it.
+                if client not in offer.candidates:
+                    offer.candidates.appendleft(client)
                 return
             writer.write(ON_OFFER)
             await writer.start_tls(self._tls)
@@ -168,23 +182,23 @@ class LayerServer:
         if offer.descriptor is not None:
             writer.write(offer.ticket.proof(b"have", self._certificate))
             if await _send(offer, os.dup(offer.descriptor), writer):
-                async with asyncio.timeout(STALL_SECONDS):
+                async with asyncio.timeout(STALL_TIMEOUT_SECONDS):
                     await reader.read(1)
 
 
 async def _send(offer: Offer, descriptor: int, writer: asyncio.StreamWriter) -> bool:
-    """Send a file as it grows, and close it; tell whether it was whole."""
+    """Send a file while it is being written, then close it. Return whether all of it was sent."""
     sent = 0
     try:
         while sent < offer.ticket.size:
             is_over = offer.is_withdrawn or writer.is_closing()
-            piece = await asyncio.to_thread(os.pread, descriptor, PIECE, sent)
-            if is_over and not piece:
+            chunk = await asyncio.to_thread(os.pread, descriptor, CHUNK_BYTES, sent)
+            if is_over and not chunk:
                 return False
-            writer.write(piece)
-            sent += len(piece)
-            async with asyncio.timeout(STALL_SECONDS):
-                await (writer.drain() if piece else asyncio.sleep(_GROWTH_SECONDS))
+            writer.write(chunk)
+            sent += len(chunk)
+            async with asyncio.timeout(STALL_TIMEOUT_SECONDS):
+                await (writer.drain() if chunk else asyncio.sleep(_GROWTH_POLL_SECONDS))
     finally:
         await asyncio.to_thread(os.close, descriptor)
     return True

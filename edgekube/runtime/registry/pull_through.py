@@ -1,10 +1,11 @@
-"""
-A pull-through registry on the loopback address, for one pull: podman pulls from it, it from the real one.
+"""A temporary pull-through registry on the loopback address that makes one image pull resumable.
 
-Podman fetches a blob from the start after an interrupted pull, and cannot be forwarded what is there already
-(https://github.com/containers/podman/issues/7497). So blobs are cached
-on disk as they arrive, and a failed download resumes where it stopped, also by the next pull, also
-after a reboot. Layers that podman has, it does not ask for.
+After an interrupted pull, podman downloads each blob from the start and cannot reuse partial data
+(https://github.com/containers/podman/issues/7497). Podman therefore pulls from this registry, which pulls
+from the real one and caches blobs on disk as they arrive.
+
+A failed download resumes where it stopped, even in a later pull or after a reboot. Podman does not request
+layers that it already has.
 """
 
 import asyncio
@@ -29,17 +30,22 @@ from edgekube.runtime.registry.reference import ImageReference
 REPOSITORY = "edgekube-pull"
 ROOT = f"/v2/{REPOSITORY}/"
 MANIFEST_ATTEMPTS = 3
-MANIFEST_RETRY = 0.5
-"""Requests in a row that must be lost before a pull fails for it, and the seconds between them."""
-MANIFEST_PATIENCE = 10.0
-"""Seconds after which there is no other request: a registry that is silent so long holds up pulls from others."""
-MANIFEST_LIMIT = 4 << 20
+"""The number of consecutive manifest requests that must fail before the pull fails."""
+MANIFEST_RETRY_SECONDS = 0.5
+"""The delay between manifest requests."""
+MANIFEST_DEADLINE_SECONDS = 10.0
+"""No manifest request is retried after this time, because an unresponsive registry delays pulls from others.
+"""
+MAX_MANIFEST_BYTES = 4 << 20
 HEADERS = {"Docker-Distribution-Api-Version": "registry/2.0", "Connection": "close"}
-FORWARDED = ("content-type", "docker-content-digest", "content-length")
+FORWARDED_HEADERS = ("content-type", "docker-content-digest", "content-length")
 
 
 class PullThroughRegistry:
-    """Serves one image's manifests and blobs while the context is open; `owner`: see BlobCache."""
+    """Serves the manifests and blobs of one image for the duration of an `async with` block.
+
+    See BlobCache for the meaning of `owner`.
+    """
 
     def __init__(
         self,
@@ -53,24 +59,24 @@ class PullThroughRegistry:
         self._reference = reference
         self._upstreams = upstreams
         self.blobs = BlobCache(folder, upstreams, owner=owner, exchange=exchange)
-        self.login = RegistryCredentials("edgekube", secrets.token_hex(16))
+        self.credentials = RegistryCredentials("edgekube", secrets.token_hex(16))
         self.connection_error = ""
-        """Why the registry could not be reached; "" if it was."""
+        """The reason why the registry was unreachable, or "" if it was reachable."""
         self.refusals: list[str] = []
-        """What the registries said when none of them gave a manifest."""
+        """The error message from each registry, if none of them returned the manifest."""
         self.failed = asyncio.Event()
-        """Set with `connection_error`: the pull cannot succeed."""
+        """An event that is set together with `connection_error`, when the pull can no longer succeed."""
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
-        """Listen."""
+        """Delete expired blobs and start listening."""
         await asyncio.to_thread(self.blobs.expire)
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Stop; connections end with it."""
+        """Stop listening and close all connections."""
         assert self._server is not None
         self._server.close()
         for task in self._tasks:
@@ -87,7 +93,7 @@ class PullThroughRegistry:
 
     @staticmethod
     def owns_name(name: str) -> bool:
-        """Tell whether an image's name was given by this or an earlier pull."""
+        """Return whether an image name is a temporary name from this pull or an earlier one."""
         return name.startswith("127.0.0.1:") and f"/{REPOSITORY}" in name
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -96,61 +102,63 @@ class PullThroughRegistry:
         self._tasks.add(task)
         try:
             connection = ServerConnection(reader, writer)
-            await self._answer(await connection.read_request(), connection)
+            await self._handle_request(await connection.read_request(), connection)
             writer.close()
         except (RegistryConnectionError, PullTooLarge) as error:
             self.connection_error = str(error)
             self.failed.set()
         except (RegistryRefusal, OSError, HttpError):
-            pass  # Podman sees the connection end, and reports that; after a TLS handshake it tries plain HTTP.
+            pass  # Podman reports the closed connection, or retries with plain HTTP after a TLS handshake.
         finally:
             self._tasks.discard(task)
             if not writer.is_closing():
                 writer.transport.abort()
 
-    async def _answer(self, request: Request, connection: ServerConnection) -> None:
+    async def _handle_request(self, request: Request, connection: ServerConnection) -> None:
         target = request.target
         kind, _, name = target.removeprefix(ROOT).partition("/")
-        if request.headers.get("authorization") != basic_authorization(self.login):
+        if request.headers.get("authorization") != basic_authorization(self.credentials):
             await connection.respond(401, HEADERS | {"WWW-Authenticate": 'Basic realm="edgekube"'})
         elif kind == "manifests" and target.startswith(ROOT):
-            status, headers, body = await self._manifest(request, name)
+            status, headers, body = await self._fetch_manifest(request, name)
             await connection.respond(status, HEADERS | headers, body)
         elif kind == "blobs" and target.startswith(ROOT) and request.method == "GET":
             await connection.start_response(200, HEADERS)
-            async with aclosing(self.blobs.read(name)) as pieces:
-                async for piece in pieces:
-                    await connection.send(piece)
+            async with aclosing(self.blobs.read(name)) as chunks:
+                async for chunk in chunks:
+                    await connection.send(chunk)
             await connection.end_response()
         else:
             await connection.respond(200 if target == "/v2/" else 404, HEADERS)
 
-    async def _manifest(self, request: Request, name: str) -> tuple[int, dict[str, str], bytes]:
-        """Ask the registries again while the connection alone fails: one lost answer ends no pull."""
+    async def _fetch_manifest(self, request: Request, name: str) -> tuple[int, dict[str, str], bytes]:
+        """Fetch a manifest, retrying after connection errors so that one lost response is not fatal."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + MANIFEST_PATIENCE
+        deadline = loop.time() + MANIFEST_DEADLINE_SECONDS
         for _ in range(MANIFEST_ATTEMPTS - 1):
             try:
-                return await self._ask_manifest(request, name)
+                return await self._fetch_manifest_once(request, name)
             except RegistryConnectionError:
                 if loop.time() >= deadline:
                     raise
-            await asyncio.sleep(MANIFEST_RETRY)
-        return await self._ask_manifest(request, name)
+            await asyncio.sleep(MANIFEST_RETRY_SECONDS)
+        return await self._fetch_manifest_once(request, name)
 
-    async def _ask_manifest(self, request: Request, name: str) -> tuple[int, dict[str, str], bytes]:
-        """Return status, headers and body of a manifest from the first registry that has it."""
+    async def _fetch_manifest_once(self, request: Request, name: str) -> tuple[int, dict[str, str], bytes]:
+        """Return the status, headers and body of a manifest from the first registry that has it."""
         failure = RegistryRefusal("no registry is configured for the image", 404)
         unreachable: RegistryConnectionError | None = None
         accept = {"Accept": request.headers.get("accept", "*/*")}
         refusals = []
         for upstream in self._upstreams:
             try:
-                async with upstream.ask(f"manifests/{name}", accept, method=request.method) as reply:
-                    headers = {key: reply.headers[key] for key in FORWARDED if key in reply.headers}
+                async with upstream.request(f"manifests/{name}", accept, method=request.method) as response:
+                    headers = {
+                        key: response.headers[key] for key in FORWARDED_HEADERS if key in response.headers
+                    }
                     if request.method == "HEAD":
                         return 200, headers, b""
-                    body = await reply.read(MANIFEST_LIMIT)
+                    body = await response.read(MAX_MANIFEST_BYTES)
                     self.blobs.add_manifest(self._reference.repository, body)
                     return 200, headers | {"content-length": str(len(body))}, body
             except RegistryConnectionError as error:

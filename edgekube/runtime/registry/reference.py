@@ -1,4 +1,7 @@
-"""Image references, normalized as the distribution project does (docker.io, library/, latest)."""
+"""Parses image references and normalizes them as the distribution project does.
+
+The defaults are the docker.io registry, the library/ namespace and the latest tag.
+"""
 
 from dataclasses import dataclass
 
@@ -9,7 +12,7 @@ DOCKER_HUB = "docker.io"
 
 @dataclass(frozen=True, slots=True)
 class ImageReference:
-    """An image in a registry. At least one of tag and digest is set; the digest takes precedence."""
+    """A parsed image reference. At least one of `tag` and `digest` is set, and the digest wins."""
 
     host: str
     path: str
@@ -18,17 +21,20 @@ class ImageReference:
 
     @property
     def repository(self) -> str:
-        """Registry and path."""
+        """The registry host and repository path, such as `docker.io/library/nginx`."""
         return f"{self.host}/{self.path}"
 
     @property
     def exact(self) -> str:
-        """The full name, without a tag that a digest makes meaningless."""
+        """The full name, with the digest if there is one and otherwise with the tag."""
         return f"{self.repository}@{self.digest}" if self.digest else f"{self.repository}:{self.tag}"
 
 
 def parse_reference(image: str) -> ImageReference:
-    """Parse an image name: grafana/grafana is docker.io/grafana/grafana:latest, whatever registries.conf says."""
+    """Parse an image reference and fill in the defaults, regardless of registries.conf.
+
+    For example, `grafana/grafana` becomes `docker.io/grafana/grafana:latest`.
+    """
     name, _, digest = image.partition("@")
     host, _, path = name.partition("/")
     if not names_registry(name):
@@ -42,11 +48,10 @@ def parse_reference(image: str) -> ImageReference:
 
 
 def local_names(image: str) -> tuple[str, ...]:
-    """
-    Return the full names that a reference can mean among the images on a node.
+    """Return the full names that a reference can mean among the images on a node.
 
-    A reference without a registry means Docker Hub in Kubernetes, but `podman build` names its result `localhost/NAME`.
-    So `myapp` can mean `docker.io/library/myapp:latest` or `localhost/myapp:latest`.
+    A reference without a registry means Docker Hub in Kubernetes, but `podman build` names its result
+    `localhost/NAME`. So `myapp` can mean `docker.io/library/myapp:latest` or `localhost/myapp:latest`.
     """
     name = parse_reference(image).exact
     return (name,) if names_registry(image) else (name, parse_reference(f"localhost/{image}").exact)
@@ -59,8 +64,7 @@ def names_registry(image: str) -> bool:
 
 
 def is_local_registry(host: str) -> bool:
-    """
-    Return whether a registry, given as HOST:PORT, runs on this machine's loopback interface.
+    """Return whether a registry, given as HOST:PORT, runs on this machine's loopback interface.
 
     Such a registry may use plain HTTP, as with Docker and containerd. `localhost` without a port
     does not count, because podman uses that name for images that come from no registry.

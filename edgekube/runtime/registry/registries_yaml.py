@@ -1,4 +1,7 @@
-"""Mirrors, logins and certificates of registries in k3s's format (k3s docs, "Private Registry Configuration")."""
+"""Reads registry mirrors, credentials and certificates from a registries.yaml file in the k3s format.
+
+See "Private Registry Configuration" in the k3s documentation.
+"""
 
 import base64
 import re
@@ -48,21 +51,27 @@ class _Registries(_Section, frozen=True):
 
 
 def configured_endpoints(file: Path, reference: ImageReference) -> list[RegistryEndpoint]:
-    """Return an image's mirrors, then its registry; nothing if the file says nothing of it. Raises ImagePullError."""
+    """Return the endpoints to try for an image: its mirrors first, then its registry.
+
+    The list is empty if the file does not exist or has no settings for the image.
+
+    Raises:
+        ImagePullError: The file is unreadable or invalid.
+    """
     try:
         registries = msgspec.convert(yaml.load(file.read_text()) or {}, _Registries)
         mirrors = registries.mirrors or {}
         mirror = mirrors.get(reference.host, mirrors.get("*")) or _Mirror()
         path = _rewritten(reference.path, mirror)
         plain = RegistryEndpoint(reference.host, reference.path)
-        places = [_mirror(url, path) for url in mirror.endpoint or ()]
-        if all(place.host != plain.host for place in places):
-            places.append(plain)
-        found = [_configured(place, registries) for place in places]
+        endpoints = [_mirror(url, path) for url in mirror.endpoint or ()]
+        if all(endpoint.host != plain.host for endpoint in endpoints):
+            endpoints.append(plain)
+        found = [_configured(endpoint, registries) for endpoint in endpoints]
     except FileNotFoundError:
         return []
     except yaml.YamlError as error:
-        # Not what it says: that may quote a password, and goes into events.
+        # Omit the parser's message. It may quote a password, and this error appears in Events.
         raise ImagePullError(f"{file} is not valid YAML") from error
     except (OSError, ValueError, re.error, msgspec.ValidationError) as error:
         raise ImagePullError(f"{file}: {error}") from error
@@ -73,7 +82,7 @@ def _rewritten(path: str, mirror: _Mirror) -> str:
     for pattern, replacement in (mirror.rewrite or {}).items():
         if re.search(pattern, path):
             template = re.sub(r"\$\{?(\d+)\}?", r"\\g<\1>", replacement)
-            # Once: unlike Go, Python finds "(.*)" again at the end.
+            # Replace only once. Unlike Go, Python would match "(.*)" again at the end of the string.
             return re.sub(pattern, template, path, count=1)
     return path
 
@@ -87,9 +96,9 @@ def _mirror(url: str, path: str) -> RegistryEndpoint:
     )
 
 
-def _configured(place: RegistryEndpoint, registries: _Registries) -> RegistryEndpoint:
+def _configured(endpoint: RegistryEndpoint, registries: _Registries) -> RegistryEndpoint:
     configs = registries.configs or {}
-    names = (place.host, *((DOCKER_HUB, HUB_HOST) if place.host in {DOCKER_HUB, HUB_HOST} else ()), "*")
+    names = (endpoint.host, *((DOCKER_HUB, HUB_HOST) if endpoint.host in {DOCKER_HUB, HUB_HOST} else ()), "*")
     config = next((configs[name] for name in names if name in configs), None) or _Config()
     auth = config.auth or _Auth()
     tls = config.tls or _Tls()
@@ -97,8 +106,8 @@ def _configured(place: RegistryEndpoint, registries: _Registries) -> RegistryEnd
         base64.b64decode(auth.auth).decode() or f"{auth.username}:{auth.password}"
     ).partition(":")
     return replace(
-        place,
-        login=RegistryCredentials(user, password) if user else None,
+        endpoint,
+        credentials=RegistryCredentials(user, password) if user else None,
         insecure=bool(tls.insecure_skip_verify),
         ca_file=tls.ca_file,
         cert_file=tls.cert_file,

@@ -1,4 +1,7 @@
-"""A claim's `status.allocation` from the devices that were chosen for it. Pure."""
+"""Build a ResourceClaim's `status.allocation` from the devices chosen for it.
+
+The functions in this module do no I/O.
+"""
 
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,7 +15,13 @@ Configuration = resource_v1.DeviceAllocationConfiguration
 def allocation_result(
     chosen: Sequence[DeviceChoice], node: str, *, classes: Mapping[str, resource_v1.DeviceClass]
 ) -> resource_v1.AllocationResult:
-    """Return the allocation of one claim's devices, which were chosen on `node`."""
+    """Build the allocation result for one ResourceClaim.
+
+    Args:
+        chosen: The devices that were chosen for the claim.
+        node: The name of the node on which they were chosen.
+        classes: The DeviceClasses by name, which contribute driver configuration.
+    """
     devices = resource_v1.DeviceAllocationResult(
         results=tuple(map(_result, chosen)), config=tuple(_configurations(chosen, classes))
     )
@@ -30,7 +39,7 @@ def _result(choice: DeviceChoice) -> resource_v1.DeviceRequestAllocationResult:
         pool=name.pool,
         device=name.device,
         admin_access=choice.admin_access or None,
-        tolerations=choice.wanted.tolerations,
+        tolerations=choice.alternative.tolerations,
         share_id="" if consumed is None else str(share),
         consumed_capacity=dict(consumed or {}),
         binding_conditions=spec.binding_conditions,
@@ -41,20 +50,22 @@ def _result(choice: DeviceChoice) -> resource_v1.DeviceRequestAllocationResult:
 def _configurations(
     chosen: Sequence[DeviceChoice], classes: Mapping[str, resource_v1.DeviceClass]
 ) -> Iterator[Configuration]:
-    """Yield what classes and the claim tell the drivers; later entries override earlier ones."""
-    class_of = {each.request: each.wanted.device_class_name for each in chosen}
+    """Yield the driver configuration of the classes and the claim. Later entries take priority."""
+    class_of = {each.request: each.alternative.device_class_name for each in chosen}
     for name in dict.fromkeys(class_of.values()):
         requests = tuple(request for request, used in class_of.items() if used == name)
         for config in classes[name].spec.config:
             yield Configuration(source="FromClass", requests=requests, opaque=config.opaque)
-    asked = chosen[0].claim.spec.devices if chosen else None
-    for own in asked.config if asked else ():
-        if any(each.is_among(own.requests) for each in chosen):
-            yield Configuration(source="FromClaim", requests=own.requests, opaque=own.opaque)
+    device_claim = chosen[0].claim.spec.devices if chosen else None
+    for claim_config in device_claim.config if device_claim else ():
+        if any(each.is_among(claim_config.requests) for each in chosen):
+            yield Configuration(
+                source="FromClaim", requests=claim_config.requests, opaque=claim_config.opaque
+            )
 
 
 def _node_selector(chosen: Sequence[DeviceChoice], node: str) -> core_v1.NodeSelector | None:
-    """Return where all the devices can be used; None for everywhere."""
+    """Return a selector for the nodes that can use all the devices, or None for all nodes."""
     selectors = filter(None, (each.device.node_selector for each in chosen))
     terms = [term for selector in selectors for term in selector.node_selector_terms]
     if any(each.device.node_name or each.device.spec.binds_to_node for each in chosen):

@@ -1,4 +1,7 @@
-"""Chooses devices of one node for claims, by backtracking (k8s.io/dynamic-resource-allocation/structured). Pure."""
+"""Choose devices on one node for a pod's ResourceClaims, using a backtracking search.
+
+This follows k8s.io/dynamic-resource-allocation/structured. The functions in this module do no I/O.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -13,36 +16,48 @@ from edgekube.scheduler.devices.pools import PoolDevice
 from edgekube.scheduler.devices.selectors import DeviceSelectors
 
 MAX_RESULTS = 32
+"""The maximum number of devices for one claim."""
 MAX_POD_RESULTS = 128
-"""Devices of one claim, and of all claims of a pod."""
+"""The maximum number of devices for all claims of a pod."""
 MAX_STEPS = 100_000
-"""What one pod's claims may cost on all nodes together: the scheduler shares its thread with the API."""
+"""The search budget for one pod across all nodes.
+
+It is limited because the scheduler shares its thread with the API server.
+"""
 Alternative = resource_v1.ExactDeviceRequest | resource_v1.DeviceSubRequest
-Taken = Mapping[tuple[str, str], Sequence[DeviceShare]]
-"""What is allocated, by driver and pool."""
+Allocations = Mapping[tuple[str, str], Sequence[DeviceShare]]
+"""The existing allocations, by (driver, pool)."""
 
 
 class AllocationError(EdgekubeError):
-    """The claims cannot be allocated on any node as they are written."""
+    """The claims cannot be allocated. The message gives the reason."""
 
 
 class DeviceChoice(NamedTuple):
-    """A device for a request (`name` or `name/alternative`) of a claim; `rank` 0 is the first alternative."""
+    """A device that was chosen for one request of a claim.
+
+    `request` is `name` or `name/alternative`. `rank` is the index of the alternative, starting at 0.
+    """
 
     claim: resource_v1.ResourceClaim
     request: str
-    wanted: Alternative
+    alternative: Alternative
     rank: int
     device: PoolDevice
     share: DeviceShare
 
     @property
     def admin_access(self) -> bool:
-        """Whether it neither needs the device to be free nor takes it from others."""
-        return isinstance(self.wanted, resource_v1.ExactDeviceRequest) and bool(self.wanted.admin_access)
+        """True for admin access, which neither requires a free device nor makes it unavailable."""
+        return isinstance(self.alternative, resource_v1.ExactDeviceRequest) and bool(
+            self.alternative.admin_access
+        )
 
     def is_among(self, requests: Sequence[str]) -> bool:
-        """Tell whether a constraint's or a configuration's list of requests means this one."""
+        """Return True if a constraint's or configuration's request list includes this request.
+
+        An empty list includes all requests.
+        """
         return not requests or self.request in requests or self.request.partition("/")[0] in requests
 
 
@@ -50,7 +65,11 @@ Choices = tuple[DeviceChoice, ...]
 
 
 class Allocator:
-    """Allocates the claims of one pod; raises AllocationError."""
+    """Finds devices for the claims of one pod.
+
+    The constructor and `allocate` raise AllocationError if the claims are invalid or too expensive to
+    evaluate.
+    """
 
     def __init__(
         self, claims: Sequence[resource_v1.ResourceClaim], classes: Mapping[str, resource_v1.DeviceClass]
@@ -64,14 +83,14 @@ class Allocator:
         if len(self._requests) > MAX_POD_RESULTS:
             raise AllocationError(f"the claims have more than {MAX_POD_RESULTS} requests")
         for _, request in self._requests:
-            for name, wanted in _alternatives(request):
-                if wanted.device_class_name not in classes:
+            for name, alternative in _alternatives(request):
+                if alternative.device_class_name not in classes:
                     raise AllocationError(
-                        f"request {name}: device class {wanted.device_class_name} does not exist"
+                        f"request {name}: device class {alternative.device_class_name} does not exist"
                     )
 
-    def allocate(self, devices: Sequence[PoolDevice], taken: Taken) -> Choices | None:
-        """Return devices for all requests, None if there are none such."""
+    def allocate(self, devices: Sequence[PoolDevice], taken: Allocations) -> Choices | None:
+        """Return devices for all requests, or None if the requests cannot be satisfied."""
 
         def extend(number: int, chosen: Choices) -> Choices | None:
             if number == len(self._requests):
@@ -86,41 +105,43 @@ class Allocator:
         try:
             return extend(0, ())
         except CostExceeded as error:
-            raise AllocationError("the claims' selectors cost too much") from error
+            raise AllocationError("the claims' CEL selectors exceed the evaluation cost limit") from error
 
     def _pick(
-        self, free: Sequence[DeviceChoice], count: int, *, chosen: Choices, taken: Taken
+        self, free: Sequence[DeviceChoice], count: int, *, chosen: Choices, taken: Allocations
     ) -> Iterator[Choices]:
-        """Yield `chosen` with each set of `count` more devices that fit together."""
+        """Yield `chosen` extended by each compatible combination of `count` free devices."""
         if not count:
             yield chosen
             return
-        for at in range(len(free) - count + 1):
-            if self._fits(free[at], chosen, taken=taken):
-                yield from self._pick(free[at + 1 :], count - 1, chosen=(*chosen, free[at]), taken=taken)
+        for index in range(len(free) - count + 1):
+            if self._fits(free[index], chosen, taken=taken):
+                yield from self._pick(
+                    free[index + 1 :], count - 1, chosen=(*chosen, free[index]), taken=taken
+                )
 
     def _options(
         self, number: int, devices: Sequence[PoolDevice]
     ) -> Iterator[tuple[list[DeviceChoice], int]]:
-        """Yield for each alternative of a request the devices it selects, and how many it needs."""
+        """Yield the matching devices and the required count for each alternative of a request."""
         claim, request = self._requests[number]
-        for rank, (name, wanted) in enumerate(_alternatives(request)):
-            selectors = (*self._classes[wanted.device_class_name].spec.selectors, *wanted.selectors)
+        for rank, (name, alternative) in enumerate(_alternatives(request)):
+            selectors = (*self._classes[alternative.device_class_name].spec.selectors, *alternative.selectors)
             self._spend(len(devices) * max(len(selectors), 1))
             selected = [
-                DeviceChoice(claim, name, wanted, rank, each, share)
+                DeviceChoice(claim, name, alternative, rank, each, share)
                 for each in devices
                 if all(self.selectors.selects(selector, each) for selector in selectors)
-                and (share := share_of(each, wanted.capacity))
+                and (share := share_of(each, alternative.capacity))
             ]
-            count = len(selected) if wanted.allocation_mode == "All" else wanted.count or 1
+            count = len(selected) if alternative.allocation_mode == "All" else alternative.count or 1
             if 0 < count <= MAX_RESULTS:
                 yield selected, count
 
-    def _fits(self, choice: DeviceChoice, chosen: Choices, *, taken: Taken) -> bool:
+    def _fits(self, choice: DeviceChoice, chosen: Choices, *, taken: Allocations) -> bool:
         device = choice.device
         pool = choice.device.id[:2]
-        ours = [each for each in chosen if each.claim is choice.claim]
+        same_claim = [each for each in chosen if each.claim is choice.claim]
         constraints = choice.claim.spec.devices.constraints if choice.claim.spec.devices else ()
         others = [each.share for each in chosen if each.device.id[:2] == pool and not each.admin_access]
         others += taken.get(pool, ())
@@ -128,15 +149,15 @@ class Allocator:
         self._spend(
             2
             + len(device.taints)
-            + (1 + len(ours)) * len(constraints)
+            + (1 + len(same_claim)) * len(constraints)
             + (len(chosen) + len(others) * counted) // 16
         )
-        if len(ours) >= MAX_RESULTS or len(chosen) >= MAX_POD_RESULTS or not _tolerates(choice):
+        if len(same_claim) >= MAX_RESULTS or len(chosen) >= MAX_POD_RESULTS or not _tolerates(choice):
             return False
-        if not all(_meets(constraint, (*ours, choice)) for constraint in constraints):
+        if not all(_meets(constraint, (*same_claim, choice)) for constraint in constraints):
             return False
         if choice.admin_access:
-            return all(each.device.id != device.id for each in ours)
+            return all(each.device.id != device.id for each in same_claim)
         return has_room(device, choice.share, others=others)
 
     def _spend(self, steps: int) -> None:
@@ -154,7 +175,7 @@ def _alternatives(request: resource_v1.DeviceRequest) -> list[tuple[str, Alterna
 def _tolerates(choice: DeviceChoice) -> bool:
     taints = choice.device.taints
     return not taints or not find_untolerated_taint(
-        taints, device_tolerations(choice.wanted.tolerations), (NO_SCHEDULE, NO_EXECUTE)
+        taints, device_tolerations(choice.alternative.tolerations), (NO_SCHEDULE, NO_EXECUTE)
     )
 
 

@@ -1,4 +1,7 @@
-"""Writes allocations and reservations of a pod's claims before the pod is bound (Reserve and PreBind)."""
+"""Allocate and reserve a pod's ResourceClaims before the pod is bound.
+
+These are the Reserve and PreBind steps of kube-scheduler's DynamicResources plugin.
+"""
 
 import asyncio
 from collections.abc import Iterator
@@ -22,11 +25,22 @@ from edgekube.scheduler.plugins import ClusterEvent
 from edgekube.scheduler.queue import SchedulingQueue
 
 Claim = resource_v1.ResourceClaim
-BINDING_SECONDS = 600
+BINDING_TIMEOUT_SECONDS = 600
 
 
 def plan_reservations(pod: PodInfo, node: NodeInfo, *, state: DeviceState) -> list[Claim]:
-    """Return the pod's claims as they have to be for it to run on `node`; raises AllocationError. Pure."""
+    """Return updated copies of the pod's claims, allocated on a node and reserved for the pod.
+
+    This function does no I/O.
+
+    Args:
+        pod: The pod to schedule. Claims that are already reserved for it are omitted.
+        node: The selected node.
+        state: The cached devices, classes and claims.
+
+    Raises:
+        AllocationError: The claims cannot be allocated on this node.
+    """
     claims = [
         each
         for each in usable_claims(pod, state)
@@ -50,19 +64,25 @@ def plan_reservations(pod: PodInfo, node: NodeInfo, *, state: DeviceState) -> li
 
 
 def is_ready(claim: Claim) -> bool:
-    """Tell whether drivers report the binding conditions of all devices (KEP-5007); raises AllocationError. Pure."""
+    """Return True if all devices of a claim meet their binding conditions (KEP-5007).
+
+    Raises:
+        AllocationError: A driver reports a binding failure condition.
+    """
     ready = True
     for result in results_of(claim):
         statuses = (each for each in claim.status.devices if device_id(each) == device_id(result))
         true = {one.type for each in statuses for one in each.conditions if one.status == "True"}
         if failed := true.intersection(result.binding_failure_conditions):
-            raise AllocationError(f"device {result.device} reports {min(failed)}")
+            raise AllocationError(
+                f"device {result.device} reports the binding failure condition {min(failed)}"
+            )
         ready = ready and true.issuperset(result.binding_conditions)
     return ready
 
 
 class ClaimBinder:
-    """Reserves claims for pods, and gives them back for pods that find no node after all."""
+    """Reserves ResourceClaims for pods, and releases them if a pod cannot be bound."""
 
     def __init__(
         self, client: Client, informers: Informers, *, state: DeviceState, queue: SchedulingQueue
@@ -72,7 +92,14 @@ class ClaimBinder:
         self._queue = queue
 
     async def reserve(self, pod: PodInfo, node: NodeInfo) -> None:
-        """Write the claims; their devices count as taken before the first await. Raises AllocationError, StatusError."""
+        """Write the allocations and reservations of a pod's claims.
+
+        The devices count as allocated before the first await, so that no other pod gets them.
+
+        Raises:
+            AllocationError: The claims cannot be allocated on this node.
+            StatusError: The API server rejected an update.
+        """
         planned = plan_reservations(pod, node, state=self._state)
         self._state.in_flight.update({key_of(claim): results_of(claim) for claim in planned})
         try:
@@ -91,16 +118,20 @@ class ClaimBinder:
                 self._queue.on_cluster_event(ClusterEvent.DEVICES)
 
     def has_binding_conditions(self, pod: PodInfo) -> bool:
-        """Tell whether drivers must make devices of a pod ready before it is bound."""
+        """Return True if a driver must prepare one of the pod's devices before it is bound."""
         return any(
             result.binding_conditions for claim in self._claims_of(pod) for result in results_of(claim)
         )
 
     async def wait_until_ready(self, pod: PodInfo) -> None:
-        """Wait for the binding conditions; raises AllocationError, and then has given the devices back."""
+        """Wait until the pod's devices meet their binding conditions.
+
+        Raises:
+            AllocationError: A device failed or timed out. The reservations have been released.
+        """
         try:
-            async with asyncio.timeout(BINDING_SECONDS):
-                while not all(map(is_ready, self._claims_of(pod))):  # noqa: ASYNC110 - seldom, and only memory is read
+            async with asyncio.timeout(BINDING_TIMEOUT_SECONDS):
+                while not all(map(is_ready, self._claims_of(pod))):  # noqa: ASYNC110 - rare, and reads only memory
                     await asyncio.sleep(0.5)
         except (TimeoutError, AllocationError) as error:
             await self.release(pod)
@@ -110,7 +141,10 @@ class ClaimBinder:
         return filter(None, map(self._state.claims.get, pod_resource_claims(pod.pod).values()))
 
     async def release(self, pod: PodInfo) -> None:
-        """End the reservations of an unschedulable pod, which tie it to the node of a binding that failed."""
+        """Remove an unschedulable pod's reservations.
+
+        After a failed binding, they would otherwise tie the pod to that node.
+        """
         for key in pod_resource_claims(pod.pod).values():
             claim = self._state.claims.get(key)
             if claim is None or pod.uid not in self._queue:

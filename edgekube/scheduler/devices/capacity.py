@@ -1,4 +1,8 @@
-"""Whether a device can be allocated once more: consumable capacity (KEP-5075) and partitions (KEP-4815). Pure."""
+"""Check whether a device has enough capacity for another allocation.
+
+This covers consumable capacity (KEP-5075) and partitionable devices (KEP-4815). The functions in this module
+do no I/O.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -12,46 +16,64 @@ from edgekube.scheduler.devices.pools import PoolDevice
 
 
 class DeviceShare(NamedTuple):
-    """One allocation of a device, and how much it takes of each capacity; None for the whole device."""
+    """One allocation of a device.
+
+    `consumed` holds the amount of each capacity that it uses, or None if it uses the whole device.
+    """
 
     id: DeviceID
     consumed: Mapping[str, str] | None
 
 
-def share_of(device: PoolDevice, wanted: resource_v1.CapacityRequirements | None) -> DeviceShare | None:
-    """Return what a request would take of a device; None when the device cannot serve it even if it is free."""
-    asked = {device.qualified(name): amount for name, amount in wanted.requests.items()} if wanted else {}
+def share_of(device: PoolDevice, requirements: resource_v1.CapacityRequirements | None) -> DeviceShare | None:
+    """Return the share of a device that a request would consume.
+
+    The result is None if even an unused device could not satisfy the request.
+    """
+    requested = (
+        {device.qualified(name): amount for name, amount in requirements.requests.items()}
+        if requirements
+        else {}
+    )
     consumed = {}
     for name, capacity in device.spec.capacity.items():
-        amount = _rounded(asked.pop(device.qualified(name), ""), capacity)
+        amount = _rounded(requested.pop(device.qualified(name), ""), capacity)
         if not amount or parse(amount) > parse(capacity.value):
             return None
         consumed[name] = amount
     return (
         None
-        if asked
+        if requested
         else DeviceShare(device.id, consumed if device.spec.allow_multiple_allocations else None)
     )
 
 
-def _rounded(asked: str, capacity: resource_v1.DeviceCapacity) -> str:
-    """Return the least amount that the device's policy allows for a request; "" when there is none."""
+def _rounded(requested: str, capacity: resource_v1.DeviceCapacity) -> str:
+    """Round a request up to an amount that the device's policy allows, or "" if there is none."""
     policy = capacity.request_policy or resource_v1.CapacityRequestPolicy()
-    if not asked:
+    if not requested:
         return policy.default or capacity.value
     if policy.valid_values:
-        return min((one for one in policy.valid_values if parse(one) >= parse(asked)), key=parse, default="")
+        return min(
+            (one for one in policy.valid_values if parse(one) >= parse(requested)), key=parse, default=""
+        )
     if (span := policy.valid_range) is None:
-        return asked
+        return requested
     least = parse(span.min)
     step = parse(span.step or "0")
-    above = max(parse(asked), least) - least
+    above = max(parse(requested), least) - least
     amount = least + (math.ceil(above / step) * step if step > 0 else above)
     return "" if span.max and amount > parse(span.max) else text(amount, span.min)
 
 
 def has_room(device: PoolDevice, share: DeviceShare, *, others: Sequence[DeviceShare]) -> bool:
-    """Tell whether `share` of a device can be had beside the `others` of its pool."""
+    """Return True if a share of a device can be allocated in addition to existing ones.
+
+    Args:
+        device: The device to allocate.
+        share: The new allocation.
+        others: The existing allocations in the device's pool.
+    """
     same = [each.consumed for each in (*others, share) if each.id == device.id]
     if len(same) > 1:
         return None not in same and all(

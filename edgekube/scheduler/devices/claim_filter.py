@@ -1,4 +1,8 @@
-"""Filter and score DynamicResources: nodes on which all of a pod's claims are, or can be, allocated. Pure."""
+"""Implement the DynamicResources filter and score plugins.
+
+A node is feasible if all of the pod's claims are, or can be, allocated on it. The functions in this module do
+no I/O.
+"""
 
 from collections.abc import Sequence
 
@@ -13,7 +17,11 @@ from edgekube.scheduler.scores import NodeScore
 
 
 def usable_claims(pod: PodInfo, state: DeviceState) -> list[resource_v1.ResourceClaim]:
-    """Return a pod's claims, each once; raises AllocationError."""
+    """Return a pod's ResourceClaims without duplicates.
+
+    Raises:
+        AllocationError: A claim is missing, is being deleted or is being allocated.
+    """
     found = []
     for key in dict.fromkeys(pod_resource_claims(pod.pod).values()):
         claim = state.claims.get(key)
@@ -28,7 +36,7 @@ def usable_claims(pod: PodInfo, state: DeviceState) -> list[resource_v1.Resource
 
 
 def dynamic_resources(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | PreFilterRejected | None:
-    """Accept only nodes that have the devices of the pod's claims."""
+    """Accept only nodes that can provide the devices for the pod's claims."""
     state = snapshot.devices
     try:
         if not (claims := usable_claims(pod, state)):
@@ -36,27 +44,27 @@ def dynamic_resources(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | PreFilte
         allocator = Allocator([each for each in claims if each.status.allocation is None], state.classes)
     except AllocationError as error:
         return PreFilterRejected(str(error))
-    places = [each.status.allocation.node_selector for each in claims if each.status.allocation]
-    real = {node.name: node for node in snapshot.nodes}
+    node_selectors = [each.status.allocation.node_selector for each in claims if each.status.allocation]
+    actual_nodes = {node.name: node for node in snapshot.nodes}
 
     def check(node: NodeInfo) -> Sequence[str]:
-        if not all(matches_node_selector(each, node.name, node.labels) for each in places if each):
+        if not all(matches_node_selector(each, node.name, node.labels) for each in node_selectors if each):
             return (UnschedulableAndUnresolvable("resourceclaim not available on the node"),)
-        # Preemption asks with a copy of the node that lacks its victims.
-        victims = real[node.name].pods.keys() - node.pods.keys()
+        # During preemption, `node` is a copy from which the victims have been removed.
+        victims = actual_nodes[node.name].pods.keys() - node.pods.keys()
         try:
             if allocator.allocate(*state.of_node(node.name, node.labels, without=victims)) is not None:
                 return FITS
         except AllocationError as error:
             return (UnschedulableAndUnresolvable(error),)
-        why = f" (CEL runtime error: {allocator.selectors.error})" if allocator.selectors.error else ""
-        return (f"cannot allocate all claims{why}",)
+        detail = f" (CEL runtime error: {allocator.selectors.error})" if allocator.selectors.error else ""
+        return (f"cannot allocate all claims{detail}",)
 
     return check
 
 
 def first_available(pod: PodInfo, snapshot: Snapshot) -> NodeScore | None:
-    """Prefer nodes on which requests get earlier ones of their alternatives (KEP-4816); less is better."""
+    """Prefer nodes that satisfy a request's earlier alternatives (KEP-4816). Lower is better."""
     if not pod.pod.spec.resource_claims:
         return None
     state = snapshot.devices

@@ -1,4 +1,7 @@
-"""Resource pools: the devices that a driver's ResourceSlices offer together. Pure."""
+"""Combine a driver's ResourceSlices into pools of devices.
+
+The functions in this module do no I/O.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -10,12 +13,12 @@ from edgekube.api.helpers.node_affinity import matches_node_selector
 from edgekube.api.types import core_v1, resource_v1
 
 Counters = Mapping[tuple[str, str], Decimal]
-"""Amounts by the names of counter set and counter (KEP-4815)."""
+"""Counter amounts, keyed by (counter set name, counter name). See KEP-4815."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoolDevice:
-    """A device with what its slice and its pool say of it."""
+    """A device together with the relevant settings of its ResourceSlice and pool."""
 
     id: DeviceID
     spec: resource_v1.Device
@@ -23,25 +26,28 @@ class PoolDevice:
     node_selector: core_v1.NodeSelector | None
     taints: tuple[core_v1.Taint, ...]
     counters: Counters
-    """All that the pool has."""
+    """The total amounts of the pool's shared counters."""
     consumption: Mapping[str, Counters]
-    """What each device of the pool takes of them when it is allocated."""
+    """The counter amounts that each device of the pool consumes when allocated, by device name."""
 
     def is_reached_from(self, node: str, labels: Mapping[str, str]) -> bool:
-        """Tell whether pods of a node can use the device."""
+        """Return True if pods on this node can use the device."""
         if self.node_selector is not None:
             return matches_node_selector(self.node_selector, node, labels)
         return self.node_name in {"", node}
 
     def qualified(self, name: str) -> str:
-        """Return the name of an attribute or a capacity with its domain."""
+        """Prefix an attribute or capacity name with the driver's domain, unless it has a domain."""
         return name if "/" in name else f"{self.id.driver}/{name}"
 
 
 def pool_devices(
     slices: Sequence[resource_v1.ResourceSliceSpec], rules: Collection[resource_v1.DeviceTaintRule] = ()
 ) -> Iterator[PoolDevice]:
-    """Yield the devices of a pool's newest generation; none while slices are missing or a name is there twice."""
+    """Yield the devices of a pool's newest generation.
+
+    Nothing is yielded while slices are missing or a device name appears twice.
+    """
     newest = max(each.pool.generation for each in slices)
     slices = [each for each in slices if each.pool.generation == newest]
     listed = [(each, device) for each in slices for device in each.devices]

@@ -1,4 +1,4 @@
-"""Device selectors in CEL (k8s.io/dynamic-resource-allocation/cel)."""
+"""Evaluate CEL device selectors, as k8s.io/dynamic-resource-allocation/cel does."""
 
 import re
 import time
@@ -15,69 +15,89 @@ from edgekube.api.types import resource_v1
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.scheduler.devices.pools import PoolDevice
 
-CEL_TURNS = 5_000
-CEL_SECONDS = 0.1
-"""What one pod's selectors may cost on all nodes together: the scheduler shares its thread with the API."""
+MAX_CEL_STEPS = 5_000
+"""The number of CEL steps that one pod's selectors may use across all nodes."""
+MAX_CEL_SECONDS = 0.1
+"""The CPU time that one pod's selectors may use across all nodes.
+
+It is limited because the scheduler shares its thread with the API server.
+"""
 COMPILED_CHARACTERS_PER_STEP = 4
+"""Compiling this many characters of an expression costs one step of the CEL budget."""
 EVALUATED_CHARACTERS_PER_STEP = 256
-"""The number of characters of an expression that cost as much of the CEL budget as one loop step."""
+"""Evaluating this many characters of a compiled expression costs one step of the CEL budget."""
 MAX_DOMAINS = 16
 _DOMAIN = re.compile(r"""(?:attributes|capacity)\s*\[\s*["']([-\w.]{1,63})["']""")
 
 
 class DeviceSelectors:
-    """Evaluates the selectors of one pod, once for all devices that look alike."""
+    """Evaluates the selectors of one pod, and caches the results for identical devices."""
 
     def __init__(self) -> None:
-        self._budget = Budget(CEL_TURNS, seconds=CEL_SECONDS, clock_steps=1)
+        self._budget = Budget(MAX_CEL_STEPS, seconds=MAX_CEL_SECONDS, clock_steps=1)
         self._verdicts: dict[tuple[str, bytes], bool] = {}
         self._compiled: set[str] = set()
         self.error = ""
-        """Why a selector could not be evaluated for some device, which then is not selected."""
+        """The latest error from evaluating a selector. The affected device is not selected."""
 
     def selects(self, selector: resource_v1.DeviceSelector, device: PoolDevice) -> bool:
-        """Tell whether a selector holds for a device; raises CostExceeded."""
+        """Return True if a selector matches a device.
+
+        Raises:
+            CostExceeded: The pod's selectors have used up their budget.
+        """
         text = selector.cel.expression if selector.cel else ""
         spec = device.spec
         if text in CLASS_SELECTORS:
             kind = spec.attributes.get("kind")
             return device.id.driver == DRIVER and kind is not None and kind.string == CLASS_SELECTORS[text]
-        looks = (device.id.driver, spec.attributes, spec.capacity, spec.allow_multiple_allocations)
-        key = (text, msgspec.msgpack.encode(looks))
+        properties = (device.id.driver, spec.attributes, spec.capacity, spec.allow_multiple_allocations)
+        key = (text, msgspec.msgpack.encode(properties))
         if key not in self._verdicts:
-            self._budget.turns -= len(text) // (
+            self._budget.iterations -= len(text) // (
                 EVALUATED_CHARACTERS_PER_STEP if text in self._compiled else COMPILED_CHARACTERS_PER_STEP
             )
-            if self._budget.turns <= 0 or self._budget.seconds <= 0:
-                raise CostExceeded("the selectors are too long")
+            if self._budget.iterations <= 0 or self._budget.seconds <= 0:
+                raise CostExceeded("the CEL device selectors are too long to evaluate within the cost limit")
             self._compiled.add(text)
             try:
                 self._verdicts[key] = self._holds(compile_expression(text), _variable(device, text))
             except CostExceeded:
                 raise
             except (CelError, ValueError) as error:
-                # Not the end of all, as in Kubernetes: one odd device would keep the pod off every board.
+                # Kubernetes aborts the allocation here. edgekube only skips the device, because one unusual
+                # device would otherwise keep the pod off every node.
                 self._verdicts[key] = False
                 self.error = str(error)[:200]
         return self._verdicts[key]
 
     def _holds(self, program: Program, device: dict[str, Any]) -> bool:
-        began = time.thread_time()
+        started_at = time.thread_time()
         try:
             return program.holds({"device": device}, budget=self._budget)
         finally:
-            self._budget.seconds -= time.thread_time() - began
+            self._budget.seconds -= time.thread_time() - started_at
 
 
 async def precompile_selectors(claims: Iterable[resource_v1.ResourceClaim]) -> None:
-    """Compile the claims' selectors before a decision, which is made in one turn of the event loop, needs them."""
+    """Compile the claims' selectors in advance, yielding to the event loop in between.
+
+    The scheduling decision itself runs in a single event loop iteration.
+    """
     requests = (each for claim in claims if claim.spec.devices for each in claim.spec.devices.requests)
-    wishes = (wish for each in requests for wish in (each.exactly, *each.first_available) if wish)
-    texts = dict.fromkeys(one.cel.expression for wish in wishes for one in wish.selectors if one.cel)
-    left = CEL_TURNS * COMPILED_CHARACTERS_PER_STEP
+    alternatives = (
+        alternative
+        for each in requests
+        for alternative in (each.exactly, *each.first_available)
+        if alternative
+    )
+    texts = dict.fromkeys(
+        one.cel.expression for alternative in alternatives for one in alternative.selectors if one.cel
+    )
+    remaining = MAX_CEL_STEPS * COMPILED_CHARACTERS_PER_STEP
     budget = TimeBudget()
     for text in texts:
-        if (left := left - len(text)) <= 0:
+        if (remaining := remaining - len(text)) <= 0:
             return
         await budget.checkpoint()
         with suppress(CelError):
@@ -95,7 +115,7 @@ def _variable(device: PoolDevice, expression: str) -> dict[str, Any]:
         "driver": device.id.driver,
         "allowMultipleAllocations": bool(spec.allow_multiple_allocations),
     }
-    # A domain that the device does not have is an empty map.
+    # A domain that the device does not have evaluates to an empty map.
     domains = (device.id.driver, *_DOMAIN.findall(expression)[:MAX_DOMAINS])
     for field, named in values.items():
         found[field] = {domain: {} for domain in domains}

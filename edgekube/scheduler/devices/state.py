@@ -1,4 +1,4 @@
-"""What the scheduler knows of devices: their pools and classes, and which claim has which."""
+"""Cache the devices, pools, classes and allocations that the scheduler works with."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -7,34 +7,34 @@ from typing import Any
 from edgekube.api.helpers.device_taints import Results, device_id, results_of
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import resource_v1
-from edgekube.scheduler.devices.allocator import Taken
+from edgekube.scheduler.devices.allocator import Allocations
 from edgekube.scheduler.devices.capacity import DeviceShare
 from edgekube.scheduler.devices.pools import PoolDevice, pool_devices
 
 PoolID = tuple[str, str]
-"""Names of driver and pool."""
+"""The driver name and the pool name."""
 
 
 @dataclass(slots=True)
 class DeviceState:
-    """Follows the objects of resource.k8s.io."""
+    """The scheduler's cache of resource.k8s.io objects, updated from watch events."""
 
     classes: dict[str, resource_v1.DeviceClass] = field(default_factory=dict)
     claims: dict[Key, resource_v1.ResourceClaim] = field(default_factory=dict)
     in_flight: dict[Key, Results] = field(default_factory=dict)
-    """Allocations and reservations that are decided and not written yet."""
+    """The allocations and reservations that have been decided but not yet written to the API."""
     _rules: dict[str, resource_v1.DeviceTaintRule] = field(default_factory=dict)
     _slices: dict[PoolID, dict[str, resource_v1.ResourceSliceSpec]] = field(default_factory=dict)
     _pools_by_node: dict[str, dict[str, PoolID]] = field(default_factory=dict)
-    """By the nodeName of slices, which may be "", and their names."""
+    """The pool of each ResourceSlice, keyed by its nodeName (which may be "") and then by its name."""
     _devices: dict[PoolID, tuple[PoolDevice, ...]] = field(default_factory=dict)
-    """Made when they are first needed."""
+    """The devices of each pool, computed on first use."""
     _claims_by_pool: dict[PoolID, dict[Key, resource_v1.ResourceClaim]] = field(default_factory=dict)
 
     def slice_changed(
         self, old: resource_v1.ResourceSlice | None, new: resource_v1.ResourceSlice | None
     ) -> None:
-        """Follow a ResourceSlice."""
+        """Update the cache after a ResourceSlice was added, changed or deleted."""
         if old is not None:
             pool = (old.spec.driver, old.spec.pool.name)
             _discard(self._slices, pool, name=old.metadata.name)
@@ -49,7 +49,7 @@ class DeviceState:
     def rule_changed(
         self, old: resource_v1.DeviceTaintRule | None, new: resource_v1.DeviceTaintRule | None
     ) -> None:
-        """Follow a DeviceTaintRule."""
+        """Update the cache after a DeviceTaintRule was added, changed or deleted."""
         self._devices.clear()
         if new is not None:
             self._rules[new.metadata.name] = new
@@ -57,7 +57,7 @@ class DeviceState:
             self._rules.pop(old.metadata.name, None)
 
     def class_changed(self, old: resource_v1.DeviceClass | None, new: resource_v1.DeviceClass | None) -> None:
-        """Follow a DeviceClass."""
+        """Update the cache after a DeviceClass was added, changed or deleted."""
         if new is not None:
             self.classes[new.metadata.name] = new
         elif old is not None:
@@ -66,7 +66,7 @@ class DeviceState:
     def claim_changed(
         self, old: resource_v1.ResourceClaim | None, new: resource_v1.ResourceClaim | None
     ) -> None:
-        """Follow a ResourceClaim."""
+        """Update the cache after a ResourceClaim was added, changed or deleted."""
         if old is not None and (known := self.claims.pop(key_of(old), None)):
             for result in results_of(known):
                 _discard(self._claims_by_pool, (result.driver, result.pool), name=key_of(old))
@@ -77,11 +77,19 @@ class DeviceState:
 
     def of_node(
         self, node: str, labels: Mapping[str, str], *, without: Collection[str] = ()
-    ) -> tuple[Sequence[PoolDevice], Taken]:
-        """Return a node's devices and what of them is allocated, as it would be `without` the pods of these UIDs."""
-        pools = sorted({pool for place in (node, "") for pool in self._pools_by_node.get(place, {}).values()})
+    ) -> tuple[Sequence[PoolDevice], Allocations]:
+        """Return the devices that a node can use, and the existing allocations in their pools.
+
+        Args:
+            node: The name of the node.
+            labels: The node's labels.
+            without: The UIDs of pods to treat as deleted, for a preemption dry run.
+        """
+        pools = sorted(
+            {pool for node_name in (node, "") for pool in self._pools_by_node.get(node_name, {}).values()}
+        )
         devices = [each for pool in pools for each in self._pool(pool) if each.is_reached_from(node, labels)]
-        # Those that are ready at once come first.
+        # Prefer devices without binding conditions, because they are ready immediately.
         devices.sort(key=lambda each: bool(each.spec.binding_conditions))
         return devices, {pool: tuple(self._taken(pool, without)) for pool in pools}
 
@@ -92,13 +100,13 @@ class DeviceState:
         return self._devices[pool]
 
     def _taken(self, pool: PoolID, without: Collection[str]) -> Iterator[DeviceShare]:
-        kept = {
+        allocated = {
             key: results_of(claim)
             for key, claim in self._claims_by_pool.get(pool, {}).items()
             if not claim.status.reserved_for
             or any(each.uid not in without for each in claim.status.reserved_for)
         }
-        for results in (kept | self.in_flight).values():
+        for results in (allocated | self.in_flight).values():
             for each in results:
                 if (each.driver, each.pool) == pool and not each.admin_access:
                     yield DeviceShare(device_id(each), each.consumed_capacity if each.share_id else None)

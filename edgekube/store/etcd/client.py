@@ -1,4 +1,4 @@
-"""gRPC calls to etcd: one member at a time, the next when it fails, and a deadline on everything."""
+"""Makes gRPC calls to etcd, with failover between members and a timeout on every call."""
 
 import asyncio
 import ssl
@@ -14,31 +14,37 @@ from edgekube.store.base import StoreUnavailable
 
 Endpoint = tuple[str, int]
 TIMEOUT_SECONDS = 6.0
-"""Longest call, with all its attempts: three of etcd's elections."""
+"""The timeout for a call including all retries. It allows for three etcd elections."""
 FIRST_ATTEMPT_SECONDS = 1.5
-"""After which a read is sent again: one that a dying leader got is never answered."""
+"""The time after which a read is first retried.
+
+A read that was sent to a dying leader never gets a response.
+"""
 RETRY_SECONDS = 0.1
 NOT_PROPOSED = frozenset({"etcdserver: no leader", "raft proposal dropped"})
-"""Errors after which it is certain that nothing was written."""
+"""The errors that guarantee that nothing was written."""
 _SERVICE_PREFIX = "/etcdserverpb."
 _TRANSIENT = frozenset({grpc.Status.UNAVAILABLE, grpc.Status.DEADLINE_EXCEEDED, grpc.Status.CANCELLED})
 _FAILURES = (grpc.RpcError, OSError)
 
 
 class EtcdRefused(StoreUnavailable):
-    """etcd answered with an error that trying again at once does not mend; `str()` has its words."""
+    """etcd returned an error that an immediate retry will not fix. The message is etcd's own."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFiles:
-    """PEM files of mutual TLS: the CA of the other side, and this side's certificate and key."""
+    """The PEM files for mutual TLS: the peer's CA, and this side's certificate and key."""
 
     authority: Path
     certificate: Path
     key: Path
 
     def context(self, purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH) -> ssl.SSLContext:
-        """Return a client's context (a server's for CLIENT_AUTH) from the files as they are now; raises OSError."""
+        """Load the files into a new TLS context. Raise OSError if they cannot be read.
+
+        The context is for a client by default, and for a server if `purpose` is CLIENT_AUTH.
+        """
         context = ssl.create_default_context(purpose, cafile=self.authority)
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_cert_chain(self.certificate, self.key)
@@ -46,7 +52,10 @@ class TlsFiles:
 
 
 class EtcdClient:
-    """Calls of etcd's services by names such as `KV/Range`; all raise StoreUnavailable within `timeout` seconds."""
+    """Calls etcd's gRPC methods by name, such as `KV/Range`.
+
+    A call that does not succeed within `timeout` seconds raises StoreUnavailable.
+    """
 
     def __init__(
         self, endpoints: Sequence[Endpoint], tls: TlsFiles, *, timeout: float = TIMEOUT_SECONDS
@@ -54,19 +63,36 @@ class EtcdClient:
         self.endpoints = tuple(endpoints)
         self.tls = tls
         self.timeout = timeout
-        self._turn = 0
+        self._endpoint_index = 0
         self._channel: grpc.TrustedChannel | None = None
 
     async def call(self, method: str, request: Message, *, reply: type[M]) -> M:
-        """Make a call that may be repeated without harm."""
+        """Make an idempotent call, retrying after transient errors.
+
+        Args:
+            method: The service and method name, such as `KV/Range`.
+            reply: The message type of the response.
+        """
         return await self._call(method, request, reply=reply, is_idempotent=True)
 
     async def call_once(self, method: str, request: Message, *, reply: type[M]) -> M:
-        """Make a call that is repeated only while it is certain that etcd did nothing."""
+        """Make a non-idempotent call, retrying only if etcd has certainly not applied it.
+
+        Args:
+            method: The service and method name, such as `KV/Txn`.
+            reply: The message type of the response.
+        """
         return await self._call(method, request, reply=reply, is_idempotent=False)
 
     async def stream(self, method: str, request: Message, *, reply: type[M]) -> AsyncGenerator[M]:
-        """Yield the responses to one request until the stream breaks, which cancels the task: use one of its own."""
+        """Send one request and yield the streamed responses.
+
+        Run this in a separate task, because the task is canceled when the stream breaks.
+
+        Args:
+            method: The service and method name, such as `Watch/Watch`.
+            reply: The message type of the responses.
+        """
         channel = self._open()
         try:
             async with asyncio.timeout(self.timeout):
@@ -83,10 +109,10 @@ class EtcdClient:
                 async for response in responses:
                     yield response
         except _FAILURES as error:
-            raise self._failed(channel, error) from error
+            raise self._handle_failure(channel, error) from error
 
     def close(self) -> None:
-        """End the connection and all calls on it."""
+        """Close the connection and abort all calls on it."""
         if self._channel is not None:
             self._channel.close()
             self._channel = None
@@ -94,12 +120,12 @@ class EtcdClient:
     async def _call(self, method: str, request: Message, *, reply: type[M], is_idempotent: bool) -> M:
         now = asyncio.get_running_loop().time
         deadline = now() + self.timeout
-        patience = FIRST_ATTEMPT_SECONDS
+        attempt_timeout = FIRST_ATTEMPT_SECONDS
         while True:
             channel = self._open()
             is_sent = False
             try:
-                async with asyncio.timeout_at(min(deadline, now() + patience)) as limit:
+                async with asyncio.timeout_at(min(deadline, now() + attempt_timeout)) as limit:
                     await channel.__connect__()
                     if not is_idempotent:
                         limit.reschedule(deadline)
@@ -117,12 +143,12 @@ class EtcdClient:
                 is_dropped = _reason(error) in NOT_PROPOSED
                 if isinstance(error, grpc.RpcError) and error.code not in _TRANSIENT and not is_dropped:
                     raise EtcdRefused(_reason(error)) from error
-                failure = self._failed(channel, error)
+                failure = self._handle_failure(channel, error)
                 may_repeat = is_idempotent or not is_sent or is_dropped
                 if not may_repeat or now() + 2 * RETRY_SECONDS > deadline:
                     raise failure from error
                 if isinstance(error, TimeoutError):
-                    patience *= 2
+                    attempt_timeout *= 2
             await asyncio.sleep(RETRY_SECONDS)
 
     def _open(self) -> grpc.TrustedChannel:
@@ -134,25 +160,28 @@ class EtcdClient:
                     f"{self.tls.certificate}, its key or {self.tls.authority}: {error}"
                 ) from error
             context.set_alpn_protocols(["h2"])
-            self._channel = grpc.TrustedChannel(*self.endpoints[self._turn], ssl=context)
+            self._channel = grpc.TrustedChannel(*self.endpoints[self._endpoint_index], ssl=context)
         return self._channel
 
-    def _failed(self, channel: grpc.TrustedChannel, error: Exception) -> StoreUnavailable:
-        """Turn to the next member; the connection to the only one stays while it is merely slow."""
-        host, port = self.endpoints[self._turn]
+    def _handle_failure(self, channel: grpc.TrustedChannel, error: Exception) -> StoreUnavailable:
+        """Switch to the next member after a failure, and return the error to raise.
+
+        If there is only one member and it is merely slow, the connection is kept.
+        """
+        host, port = self.endpoints[self._endpoint_index]
         if channel is not self._channel:
             channel.close()
         elif len(self.endpoints) > 1 or _is_connection_broken(error):
             self.close()
-            self._turn = (self._turn + 1) % len(self.endpoints)
+            self._endpoint_index = (self._endpoint_index + 1) % len(self.endpoints)
         return StoreUnavailable(f"etcd at {host} port {port}: {_reason(error)}")
 
 
 def _metadata(method: str) -> dict[str, str]:
     """Return the request headers for a method.
 
-    With `hasleader`, a member that has no leader rejects a call before it proposes anything, and ends a watch.
-    The member list and the status are exempt, because they matter most when there is no leader.
+    With `hasleader`, a member that has no leader rejects a call before it proposes anything, and ends a
+    watch. The member list and the status are exempt, because they matter most when there is no leader.
     """
     return {} if method in {"Cluster/MemberList", "Maintenance/Status"} else {"hasleader": "true"}
 

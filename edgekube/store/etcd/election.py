@@ -1,9 +1,11 @@
-"""
-Which servers there are, which of them live, and which one leads.
+"""Tracks which servers exist and which are alive, and elects one of them as the leader.
 
-Each server keeps an etcd lease; its key below ALIVE and, if it was first, the key LEADER end with that lease. A
-server takes its lease for ended before etcd does, and a leader's writes compare LEADER (fencing). Renewals are not
-written to any disk.
+Each server holds an etcd lease. Its key under ALIVE_PREFIX is attached to that lease, and so is LEADER_KEY if
+the server created that key first. Both keys are deleted when the lease expires. Lease renewals are never
+written to disk.
+
+Two rules prevent two servers from leading at once. A server treats its lease as expired before etcd does, and
+each write of a leader is conditional on LEADER_KEY (fencing).
 """
 
 import asyncio
@@ -20,21 +22,24 @@ from edgekube.lib.aio import Signal, race
 from edgekube.lib.formats.protobuf import Message
 from edgekube.store.base import Compacted, KeyExists, Record, RevisionMismatch, StoreError, StoreUnavailable
 from edgekube.store.etcd.messages import LeaseGrantRequest, LeaseRequest, LeaseResponse
-from edgekube.store.etcd.store import SERVERS, EtcdStore
+from edgekube.store.etcd.store import SERVERS_PREFIX, EtcdStore
 
 log = logging.getLogger(__name__)
 
-KNOWN = f"{SERVERS}known/"
-ALIVE = f"{SERVERS}alive/"
-LEADER = f"{SERVERS}leader"
+KNOWN_PREFIX = f"{SERVERS_PREFIX}known/"
+ALIVE_PREFIX = f"{SERVERS_PREFIX}alive/"
+LEADER_KEY = f"{SERVERS_PREFIX}leader"
 LEASE_SECONDS = 4
-"""Outlasts an election within etcd (1 to 2 s); etcd looks for ended leases twice a second."""
+"""The lease duration.
+
+It is longer than an etcd election (1 to 2 s). etcd checks for expired leases twice a second.
+"""
 RENEW_SECONDS = 0.5
 REVOKE_SECONDS = 2.0
 
 
 class ServerIdentity(msgspec.Struct, frozen=True):
-    """A server's name and the address at which the others reach it."""
+    """A server's name and the address at which other servers reach it."""
 
     name: str
     address: str
@@ -48,18 +53,21 @@ class _Lease:
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """One server's time as the leader; `token` fences its writes."""
+    """One server's period as the leader. `token` is the fencing token for its writes."""
 
     token: Record
     is_valid: Callable[[], bool]
-    """Tells whether it is certain that no other server leads yet."""
+    """A function that returns True while it is certain that no other server has become the leader."""
 
 
 Lead = Callable[[Term], Coroutine[Any, Any, None]]
 
 
 class Election:
-    """One server's candidacy and view; `changed` tells when `known`, `alive`, `leader` or `has_lease` may be others."""
+    """Takes part in the leader election for one server and tracks the other servers.
+
+    `changed` is notified whenever `known`, `alive`, `leader` or `has_lease` may have changed.
+    """
 
     def __init__(
         self, store: EtcdStore, identity: ServerIdentity, *, lease_seconds: int = LEASE_SECONDS
@@ -67,35 +75,35 @@ class Election:
         self.identity = identity
         self.changed = Signal()
         self.has_lease = False
-        """Whether this server is in touch with etcd; else its view may be old."""
+        """Whether this server holds a lease in etcd. If it does not, its view of the servers may be stale."""
         self._store = store
-        self._seconds = lease_seconds
+        self._lease_seconds = lease_seconds
         self._value = msgspec.json.encode(identity)
         self._records: dict[str, Record] = {}
 
     @property
     def known(self) -> list[ServerIdentity]:
-        """All servers that ever ran and have not left."""
-        return self._below(KNOWN)
+        """All servers that have ever run and have not left the cluster."""
+        return self._servers_under(KNOWN_PREFIX)
 
     @property
     def alive(self) -> list[ServerIdentity]:
-        """The servers that have a lease."""
-        return self._below(ALIVE)
+        """The servers that currently hold a lease."""
+        return self._servers_under(ALIVE_PREFIX)
 
     @property
     def leader(self) -> ServerIdentity | None:
-        """The leader, as far as this server has heard."""
-        return next(iter(self._below(LEADER)), None)
+        """The leader that this server last observed, or None if there is none."""
+        return next(iter(self._servers_under(LEADER_KEY)), None)
 
     async def observe(self) -> None:
-        """Keep the view up to date until cancelled."""
+        """Watch etcd and keep `known`, `alive` and `leader` up to date until the task is canceled."""
         while True:
             with suppress(Compacted, StoreUnavailable):
-                page = await self._store.list(SERVERS)
+                page = await self._store.list(SERVERS_PREFIX)
                 self._records = {record.key: record for record in page.records}
                 self.changed.notify()
-                async for events in self._store.watch(SERVERS, after=page.revision):
+                async for events in self._store.watch(SERVERS_PREFIX, after=page.revision):
                     for event in events:
                         self._records[event.record.key] = event.record
                         if event.deleted:
@@ -104,83 +112,88 @@ class Election:
             await asyncio.sleep(RENEW_SECONDS)
 
     async def campaign(self, lead: Lead) -> None:
-        """Be a living server until cancelled; `lead` runs, fenced, during each term, and is cancelled at its end."""
+        """Hold a lease and compete for leadership until the task is canceled.
+
+        `lead` runs with fenced writes whenever this server is the leader, and is canceled when the term ends.
+        """
         while True:
-            again = time.monotonic() + RENEW_SECONDS
+            retry_at = time.monotonic() + RENEW_SECONDS
             try:
                 await self._hold_lease(lead)
             except* StoreError as errors:
                 log.warning("this server has no lease in etcd: %s", errors.exceptions[0])
-            await asyncio.sleep(max(0, again - time.monotonic()))
+            await asyncio.sleep(max(0, retry_at - time.monotonic()))
 
     async def remember(self, server: ServerIdentity) -> None:
-        """Put a server into `known`; raises StoreError."""
-        key = KNOWN + server.name
+        """Add a server to `known`. Raise StoreError if the write fails."""
+        key = KNOWN_PREFIX + server.name
         value = msgspec.json.encode(server)
         old = await self._store.get(key)
         if old is None or old.value != value:
             await self._store.put(key, value, expected=old.revision if old else 0)
 
     async def forget(self, name: str) -> None:
-        """Take a server out of `known`; raises StoreUnavailable."""
-        if record := await self._store.get(KNOWN + name):
+        """Remove a server from `known`. Raise StoreUnavailable if the write fails."""
+        if record := await self._store.get(KNOWN_PREFIX + name):
             with suppress(RevisionMismatch):
                 await self._store.delete(record.key, expected=record.revision)
 
     async def _hold_lease(self, lead: Lead) -> None:
-        asked = time.monotonic()
+        requested_at = time.monotonic()
         granted = await self._store.client.call(
-            "Lease/LeaseGrant", LeaseGrantRequest(self._seconds), reply=LeaseResponse
+            "Lease/LeaseGrant", LeaseGrantRequest(self._lease_seconds), reply=LeaseResponse
         )
-        lease = _Lease(granted.id, asked + self._seconds)
+        lease = _Lease(granted.id, requested_at + self._lease_seconds)
         self.has_lease = True
         self.changed.notify()
         try:
-            await race(self._renew(lease), self._stand(lease, lead))
+            await race(self._renew(lease), self._run_for_leader(lease, lead))
         finally:
             lease.valid_until = 0
             self.has_lease = False
             self.changed.notify()
-            # So that the next leader need not wait.
+            # Revoke the lease so that the next leader does not have to wait for it to expire.
             with suppress(StoreUnavailable, TimeoutError):
                 async with asyncio.timeout(REVOKE_SECONDS):
                     await self._store.client.call("Lease/LeaseRevoke", LeaseRequest(lease.id), reply=Message)
 
     async def _renew(self, lease: _Lease) -> None:
-        """Renew the lease; raises StoreUnavailable when it may have ended."""
-        # Each try by itself: one that went to a dying leader of etcd is never answered, and must not hold up the next.
+        """Keep renewing the lease. Raise StoreUnavailable as soon as it may have expired."""
+        # Each attempt runs in its own task. A request to a dying etcd leader gets no response and must not
+        # delay the next one.
         async with asyncio.TaskGroup() as group:
-            while (left := lease.valid_until - time.monotonic()) > 0:
+            while (remaining := lease.valid_until - time.monotonic()) > 0:
                 group.create_task(self._keep_alive(lease))
-                await asyncio.sleep(min(RENEW_SECONDS, left))
-            raise StoreUnavailable(f"it was not renewed within {self._seconds} s")
+                await asyncio.sleep(min(RENEW_SECONDS, remaining))
+            raise StoreUnavailable(f"the lease was not renewed within {self._lease_seconds} s")
 
     async def _keep_alive(self, lease: _Lease) -> None:
-        asked = time.monotonic()
+        requested_at = time.monotonic()
         with suppress(StoreUnavailable):
-            answer = await self._store.client.call_once(
+            response = await self._store.client.call_once(
                 "Lease/LeaseKeepAlive", LeaseRequest(lease.id), reply=LeaseResponse
             )
-            seconds = min(answer.ttl, self._seconds)
-            lease.valid_until = max(lease.valid_until, asked + seconds) if seconds > 0 else 0
+            seconds = min(response.ttl, self._lease_seconds)
+            lease.valid_until = max(lease.valid_until, requested_at + seconds) if seconds > 0 else 0
 
-    async def _stand(self, lease: _Lease, lead: Lead) -> None:
+    async def _run_for_leader(self, lease: _Lease, lead: Lead) -> None:
+        """Register this server as alive, wait to become the leader, and run `lead` for the term."""
         await self.remember(self.identity)
-        old = await self._store.get(key := ALIVE + self.identity.name)
+        old = await self._store.get(key := ALIVE_PREFIX + self.identity.name)
         await self._store.put(key, self._value, expected=old.revision if old else 0, lease=lease.id)
-        token = await self._win(lease)
-        await self.changed.until(lambda: self._records.get(LEADER) == token)
+        token = await self._acquire_leadership(lease)
+        await self.changed.until(lambda: self._records.get(LEADER_KEY) == token)
         with self._store.fenced(token):
             term = Term(token, lambda: time.monotonic() < lease.valid_until)
-            await race(lead(term), self.changed.until_changed(lambda: self._records.get(LEADER), token))
+            await race(lead(term), self.changed.until_changed(lambda: self._records.get(LEADER_KEY), token))
 
-    async def _win(self, lease: _Lease) -> Record:
+    async def _acquire_leadership(self, lease: _Lease) -> Record:
         while True:
-            await self.changed.until(lambda: LEADER not in self._records)
+            await self.changed.until(lambda: LEADER_KEY not in self._records)
             with suppress(KeyExists):
-                return await self._store.put(LEADER, self._value, expected=0, lease=lease.id)
+                return await self._store.put(LEADER_KEY, self._value, expected=0, lease=lease.id)
             await asyncio.sleep(RENEW_SECONDS)
 
-    def _below(self, prefix: str) -> list[ServerIdentity]:
+    def _servers_under(self, prefix: str) -> list[ServerIdentity]:
         keys = sorted(key for key in self._records if key.startswith(prefix))
         return [msgspec.json.decode(self._records[key].value, type=ServerIdentity) for key in keys]

@@ -1,7 +1,7 @@
-"""
-Compaction, defragmentation and the space alarm (etcd's operations guide, "Maintenance").
+"""Compacts and defragments etcd and clears its space alarm (see "Maintenance" in etcd's operations guide).
 
-Every server does this, not only the leader: under the alarm etcd grants no lease, so there may be none.
+Every server runs this, not only the leader. While the alarm is active etcd grants no leases, so there may be
+no leader.
 """
 
 import asyncio
@@ -16,49 +16,53 @@ from edgekube.store.etcd.client import EtcdClient, EtcdRefused
 
 log = logging.getLogger(__name__)
 
-CHECK_SECONDS = 10.0
+CHECK_INTERVAL_SECONDS = 10.0
 COMPACTION_SECONDS = 300.0
-"""How long old revisions are kept at least (kube-apiserver's --etcd-compaction-interval)."""
+"""The minimum time for which old revisions are kept, like kube-apiserver's --etcd-compaction-interval."""
 WASTE_BYTES = 64 << 20
-"""Free space in a member's file from which on it is written anew, if that is most of it."""
+"""A member is defragmented when its file has more than this much free space and is more than half empty."""
 DEFRAGMENT_SECONDS = 120.0
 
 
 class Maintenance:
-    """Keeps the members that a client knows small; an idle cluster is not written to."""
+    """Keeps the databases of a client's etcd members small, without writing to an idle cluster."""
 
     def __init__(self, client: EtcdClient) -> None:
         self._client = client
         self._compacted = self._previous = 0
-        self._due = 0.0
+        self._next_compaction_at = 0.0
 
     async def run(self) -> None:
-        """Check regularly until cancelled."""
+        """Check etcd periodically until the task is canceled."""
         while True:
-            # Members must not all be defragmented, and so stand still, at the same moment.
-            await asyncio.sleep(CHECK_SECONDS * random.uniform(0.5, 1.5))  # noqa: S311 - spreading
+            # Defragmentation blocks a member, so the members must not all be defragmented at the same time.
+            await asyncio.sleep(CHECK_INTERVAL_SECONDS * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
             try:
                 await self.reconcile(asyncio.get_running_loop().time())
             except StoreUnavailable as error:
-                log.debug("maintenance of etcd: %s", error)
+                log.debug("etcd maintenance failed: %s", error)
 
     async def reconcile(self, now: float) -> None:
-        """Do what is due at `now` (monotonic seconds); raises StoreUnavailable."""
+        """Run the maintenance that is due at `now`, which is a monotonic time in seconds.
+
+        Raises:
+            StoreUnavailable: etcd could not be reached.
+        """
         status = await members.status(self._client)
         if "NOSPACE" in status.error:
             log.warning("etcd is out of space and refuses writes: compacting and defragmenting it")
             await self._compact(status.revision)
             await self._defragment(waste_bytes=0, waste_share=0.1)
-            await self._disarm()
-        elif now >= self._due:
+            await self._clear_space_alarm()
+        elif now >= self._next_compaction_at:
             await self._compact(self._previous)
             self._previous = status.revision
-            self._due = now + COMPACTION_SECONDS
+            self._next_compaction_at = now + COMPACTION_SECONDS
             await self._defragment(waste_bytes=WASTE_BYTES, waste_share=0.5)
 
     async def _compact(self, revision: int) -> None:
         if revision > self._compacted:
-            with suppress(EtcdRefused):  # Another server was first.
+            with suppress(EtcdRefused):  # Another server has already compacted.
                 request = messages.CompactionRequest(revision, physical=True)
                 await self._client.call_once("KV/Compact", request, reply=Message)
             self._compacted = revision
@@ -71,7 +75,7 @@ class Maintenance:
                     with closing(EtcdClient([endpoint], member.tls, timeout=DEFRAGMENT_SECONDS)) as slow:
                         await slow.call_once("Maintenance/Defragment", Message(), reply=Message)
 
-    async def _disarm(self) -> None:
+    async def _clear_space_alarm(self) -> None:
         active = await self._client.call(
             "Maintenance/Alarm", messages.AlarmRequest(), reply=messages.AlarmResponse
         )

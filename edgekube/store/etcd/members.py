@@ -1,4 +1,7 @@
-"""Members of an etcd cluster (its services Cluster and Maintenance); everything raises StoreUnavailable."""
+"""Lists, adds and removes the members of an etcd cluster, using its Cluster and Maintenance services.
+
+A failed call raises StoreUnavailable.
+"""
 
 from contextlib import closing
 from dataclasses import dataclass
@@ -14,7 +17,10 @@ PROBE_SECONDS = 2.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
-    """A member; `name` and `client_url` are empty until it has started once. A learner has no vote."""
+    """A member of an etcd cluster. A learner is a member without a vote.
+
+    `name` and `client_url` are empty until the member has started once.
+    """
 
     id: int
     name: str
@@ -24,13 +30,13 @@ class Member:
 
     @property
     def address(self) -> str:
-        """The host of its peer URL."""
+        """The host in the member's peer URL."""
         return endpoint_of(self.peer_url)[0]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
-    """What a member says of itself; `leader` is the id of Raft's leader, 0 without one."""
+    """The status that a member reports. `leader` is the ID of the Raft leader, or 0 if there is none."""
 
     id: int
     leader: int
@@ -42,35 +48,38 @@ class MemberStatus:
 
 
 async def list_members(client: EtcdClient) -> list[Member]:
-    """Return the members, as far as the one that answers knows; this needs no quorum."""
+    """Return the members that the responding member knows about. This works without a quorum."""
     response = await client.call("Cluster/MemberList", Message(), reply=messages.MemberListResponse)
     return [_member(each) for each in response.members]
 
 
 async def add_learner(client: EtcdClient, peer_url: str) -> list[Member]:
-    """Add a member without a vote, so that one that never starts costs no quorum; return all members."""
+    """Add a non-voting member and return all members.
+
+    A learner does not count toward the quorum, so it does no harm if it never starts.
+    """
     request = messages.MemberAddRequest((peer_url,), is_learner=True)
     response = await client.call_once("Cluster/MemberAdd", request, reply=messages.MemberAddResponse)
     return [_member(each) for each in response.members]
 
 
 async def promote(client: EtcdClient, member: Member) -> None:
-    """Give a learner its vote; etcd refuses until it has caught up."""
+    """Promote a learner to a voting member. etcd refuses until the learner has caught up."""
     await client.call_once("Cluster/MemberPromote", messages.MemberRequest(member.id), reply=Message)
 
 
 async def remove(client: EtcdClient, member: Member) -> None:
-    """Remove a member for good; etcd refuses if the others would have no quorum."""
+    """Remove a member permanently. etcd refuses if the remaining members would have no quorum."""
     await client.call_once("Cluster/MemberRemove", messages.MemberRequest(member.id), reply=Message)
 
 
 async def move_leader(client: EtcdClient, member: Member) -> None:
-    """Make `member` Raft's leader; the client's member must be the present one."""
+    """Make `member` the Raft leader. The client must be connected to the current leader."""
     await client.call_once("Maintenance/MoveLeader", messages.MemberRequest(member.id), reply=Message)
 
 
 async def status(client: EtcdClient) -> MemberStatus:
-    """Return the status of the member that answers."""
+    """Return the status of the member that the client is connected to."""
     response = await client.call("Maintenance/Status", Message(), reply=messages.StatusResponse)
     return MemberStatus(
         id=response.header.member_id,
@@ -84,7 +93,10 @@ async def status(client: EtcdClient) -> MemberStatus:
 
 
 async def probe(client: EtcdClient, member: Member) -> MemberStatus | None:
-    """Return the status of any member, asked with the client's certificate; None if it does not answer."""
+    """Return the status of a specific member, or None if it does not respond.
+
+    The request uses the client's certificate on a separate connection.
+    """
     if not member.client_url:
         return None
     with closing(EtcdClient([endpoint_of(member.client_url)], client.tls, timeout=PROBE_SECONDS)) as direct:

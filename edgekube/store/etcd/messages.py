@@ -1,5 +1,4 @@
-"""
-The messages of etcd's gRPC API, limited to the fields that edgekube uses.
+"""Defines the messages of etcd's gRPC API, limited to the fields that edgekube uses.
 
 The names and numbers come from `etcdserverpb/rpc.proto` and `mvccpb/kv.proto`. All revisions are etcd's own,
 without the offset that the store adds.

@@ -1,9 +1,11 @@
-"""
-The Store on etcd: writes are transactions, and one watch over all keys feeds every watcher.
+"""Implements the store interface on etcd.
 
-That watch sees every revision, so it is current once it has reached the revision that a linearizable read
-names; etcd's progress notifications, which 3.4 sends too early, are not needed. Revisions are etcd's plus an
-offset that is kept in etcd, so that they never go back when the state moves to a new one.
+Each write is a transaction, and a single etcd watch over all keys feeds every watcher. That watch sees every
+revision, so it is up to date once it reaches the revision that a linearizable read returned. This avoids
+etcd's progress notifications, which version 3.4 sends too early.
+
+A store revision is the etcd revision plus an offset that is stored in etcd. The offset keeps revisions from
+going backward when the state is moved to a new etcd cluster.
 """
 
 import asyncio
@@ -14,7 +16,7 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from edgekube.api.resource import Durability
-from edgekube.lib.aio import SharedCall, Signal, drop, race
+from edgekube.lib.aio import SharedCall, Signal, cancel_and_wait, race
 from edgekube.store.base import (
     Compacted,
     KeyExists,
@@ -40,24 +42,28 @@ from edgekube.store.watch_history import MAX_EVENTS, WatchHistory
 
 log = logging.getLogger(__name__)
 
-SERVERS = "/servers/"
-"""Keys about the servers that share the store: no part of a snapshot."""
-RESERVED = "/volatile-revisions"
-"""The key that says up to where revisions of volatile keys may have been given away."""
+SERVERS_PREFIX = "/servers/"
+"""The prefix of the keys that describe the servers. These keys are not included in snapshots."""
+RESERVED_REVISIONS_KEY = "/volatile-revisions"
+"""The key that holds the highest revision that may have been assigned to a volatile key."""
 PAGE_SIZE = 500
 IMPORT_KEYS = 100
+"""The maximum number of keys in one import transaction. etcd allows 128 operations."""
 IMPORT_BYTES = 256 << 10
-"""Of one transaction of an import; etcd takes 128 operations and 1.5 MiB."""
+"""The maximum size of the values in one import transaction. etcd allows 1.5 MiB."""
 
 
 def open_store(url: str) -> "EtcdStore":
-    """Open the store that `etcd://a,b,c?cacert=FILE&cert=FILE&key=FILE` names; it connects at its first use."""
+    """Open the store at `etcd://a,b,c?cacert=FILE&cert=FILE&key=FILE`. It connects on first use."""
     endpoints, tls, prefix = parse_url(url)
     return EtcdStore(EtcdClient(endpoints, tls), prefix)
 
 
 class EtcdStore:
-    """The keys below `prefix` of an etcd; every write is durable. `changes` bounds the history."""
+    """A store that keeps its keys under `prefix` in etcd. Every write is durable.
+
+    `changes` is the maximum number of events in the watch history.
+    """
 
     def __init__(
         self, client: EtcdClient, prefix: str = DEFAULT_PREFIX, *, changes: int = MAX_EVENTS
@@ -66,25 +72,25 @@ class EtcdStore:
         self._root = f"{prefix}/keys".encode()
         self._offset_key = f"{prefix}/revision-offset".encode()
         self._offset = 0
-        self._feed = WatchHistory(0, changes=changes)
+        self._history = WatchHistory(0, changes=changes)
         self._advanced = Signal()
         self._newest = SharedCall(self._read_revision)
-        self._watching: asyncio.Task[None] | None = None
+        self._watch_task: asyncio.Task[None] | None = None
         self._fence: ContextVar[Record | None] = ContextVar("fence", default=None)
         self._closed = False
 
     async def get(self, key: str) -> Record | None:
-        """Return the current record of `key`."""
+        """Return the current record of `key`, or None if the key does not exist."""
         await self._start()
         response = await self._read(RangeRequest(self._key(key)))
         return next(map(self._record, response.kvs), None)
 
     async def list(self, prefix: str, *, limit: int = 0, after: str = "", revision: int = 0) -> RecordPage:
-        """Return records under `prefix`, in key order."""
-        if not revision or revision > self._feed.revision:
+        """Return the records under `prefix` in key order. See `Store.list` for the arguments."""
+        if not revision or revision > self._history.revision:
             newest = await self.revision()
             revision = revision or newest
-        self._feed.check(revision)
+        self._history.check(revision)
         records: list[Record] = []
         while True:
             start = self._key(max(prefix, f"{after}\0" if after else ""))
@@ -105,14 +111,20 @@ class EtcdStore:
         durability: Durability = Durability.DURABLE,
         lease: int = 0,
     ) -> Record:
-        """Write if the key's current revision is `expected`; with a `lease` the key ends with that."""
+        """Write a value if the key has the expected revision.
+
+        Args:
+            expected: The key's current revision, or 0 if the key must not exist.
+            durability: Ignored, because every write to etcd is durable.
+            lease: The ID of an etcd lease whose expiry deletes the key, or 0 for none.
+        """
         del durability
         operation = _put_operation(self._key(key), value, lease=lease)
         revision, previous = await self._write(key, operation, expected=expected)
         return Record(key, value, revision, previous.create_revision if previous else revision)
 
     async def delete(self, key: str, *, expected: int, durability: Durability = Durability.DURABLE) -> Record:
-        """Delete if the current revision is `expected`."""
+        """Delete a key if it has the expected revision. `durability` is ignored. See `Store.delete`."""
         del durability
         operation = RequestOp(delete_range=messages.DeleteRangeRequest(self._key(key), prev_kv=True))
         revision, last = await self._write(key, operation, expected=expected or -1)
@@ -120,39 +132,45 @@ class EtcdStore:
         return Record(key, last.value, revision, last.create_revision)
 
     def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
-        """Yield batches of changes after revision `after`, which a call of this store has returned."""
-        return self._feed.watch(prefix, after=after)
+        """Yield batches of changes after revision `after`, which must come from this store object."""
+        return self._history.watch(prefix, after=after)
 
     async def revision(self) -> int:
-        """Return the current revision, once watchers have had every write acknowledged anywhere before the call."""
+        """Return the current revision.
+
+        Before this returns, watchers receive every write that any server acknowledged before the call.
+        """
         self._check_open()
         return await self._newest()
 
     async def snapshot(self, path: Path) -> int:
-        """Write all records in the layout of the embedded store, which can be opened from it."""
+        """Write a backup in the SQLite store's format, so that the SQLite store can open it."""
         page = await self.list("")
-        records = [record for record in page.records if not record.key.startswith(SERVERS)]
-        reserved = [int(record.value) for record in records if record.key == RESERVED]
+        records = [record for record in page.records if not record.key.startswith(SERVERS_PREFIX)]
+        reserved = [int(record.value) for record in records if record.key == RESERVED_REVISIONS_KEY]
         await asyncio.to_thread(write_new, path, records, max([page.revision, *reserved]))
         return page.revision
 
     async def close(self) -> None:
-        """End every watch, and the connection."""
+        """End all watches and close the connection."""
         self._closed = True
         await self._newest.cancel()
-        if self._watching is not None:
-            await drop(self._watching)
+        if self._watch_task is not None:
+            await cancel_and_wait(self._watch_task)
         self.client.close()
-        self._feed.close()
+        self._history.close()
 
     @property
     def is_fenced(self) -> bool:
-        """Whether this task writes as a leader."""
+        """Whether the current task's writes are fenced, which means that it writes as the leader."""
         return self._fence.get() is not None
 
     @contextmanager
     def fenced(self, token: Record) -> Iterator[None]:
-        """Let writes of this task, and of all that it starts, count only while `token` is its key's current record."""
+        """Make the writes of this task and its child tasks conditional on a fencing token.
+
+        A write succeeds only while `token` is still the current record of its key.
+        """
         before = self._fence.set(token)
         try:
             yield
@@ -160,13 +178,15 @@ class EtcdStore:
             self._fence.reset(before)
 
     async def count(self) -> int:
-        """Return the number of keys, before the store is used."""
+        """Return the number of keys. This can be called before the store has been used."""
         request = RangeRequest(self._root, self._root + b"\xff", limit=1)
         return (await self._read(request)).count
 
     async def load(self, page: RecordPage) -> None:
-        """Fill a store that nobody has used with another's records, at revisions above all of that one's."""
-        assert self._watching is None, "the offset changes"
+        """Import another store's records into this unused store, at higher revisions than they had."""
+        assert self._watch_task is None, (
+            "load changes the revision offset, so it must run before the store is used"
+        )
         batch = [_put_operation(self._offset_key, b"%d" % page.revision)]
         size = 0
         for record in page.records:
@@ -190,19 +210,19 @@ class EtcdStore:
             return await self._read(request)
         except EtcdRefused as error:
             if "compacted" in str(error):
-                raise Compacted(self._feed.revision) from error
+                raise Compacted(self._history.revision) from error
             raise
 
     async def _write(self, key: str, operation: RequestOp, *, expected: int) -> tuple[int, Record | None]:
-        """Return the write's revision and what it replaced."""
+        """Run a conditional write, and return its revision and the record that it replaced."""
         await self._start()
         fence = self._fence.get()
         response = await self._transact(
             [(key, expected), *([(fence.key, fence.revision)] if fence else [])], operation
         )
         revision = response.header.revision + self._offset
-        # After a conflict, too: who reads again must find what won.
-        await self._reach(revision)
+        # Wait after a conflict too, so that a caller who reads again sees the winning write.
+        await self._wait_for_revision(revision)
         results = (each.key_value for each in response.responses)
         found, *token = (self._record(each) if each else None for each in results)
         if response.succeeded:
@@ -212,7 +232,7 @@ class EtcdStore:
         raise KeyExists(found) if found and not expected else RevisionMismatch(key, found)
 
     async def _transact(self, expected: Sequence[tuple[str, int]], operation: RequestOp) -> TxnResponse:
-        # The offset itself is no revision of this etcd, and must not be taken for "does not exist".
+        # A revision equal to the offset would map to 0, which etcd interprets as "the key does not exist".
         compare = tuple(
             messages.Compare(
                 target=messages.COMPARE_MOD_REVISION,
@@ -230,31 +250,32 @@ class EtcdStore:
 
     async def _start(self) -> None:
         self._check_open()
-        if self._watching is None:
+        if self._watch_task is None:
             await self.revision()
 
-    async def _ask_revision(self) -> int:
+    async def _fetch_revision(self) -> int:
         response = await self._read(RangeRequest(self._offset_key))
         self._offset = sum(int(each.value) for each in response.kvs)
         return response.header.revision + self._offset
 
     async def _read_revision(self) -> int:
-        revision = await self._ask_revision()
-        if self._watching is None:
-            self._feed.restart(revision)
-            self._watching = asyncio.create_task(self._keep_watching(), name="etcd-watch")
-        await self._reach(revision)
+        revision = await self._fetch_revision()
+        if self._watch_task is None:
+            self._history.restart(revision)
+            self._watch_task = asyncio.create_task(self._keep_watching(), name="etcd-watch")
+        await self._wait_for_revision(revision)
         return revision
 
-    async def _reach(self, revision: int) -> None:
-        if self._feed.revision >= revision:
+    async def _wait_for_revision(self, revision: int) -> None:
+        """Wait until the etcd watch has delivered all events up to `revision`."""
+        if self._history.revision >= revision:
             return
         try:
             async with asyncio.timeout(self.client.timeout):
-                await self._advanced.until(lambda: self._feed.revision >= revision)
+                await self._advanced.until(lambda: self._history.revision >= revision)
         except TimeoutError as error:
             self.client.close()
-            raise StoreUnavailable("the watch of etcd does not keep up") from error
+            raise StoreUnavailable("the etcd watch is lagging behind") from error
 
     async def _keep_watching(self) -> None:
         while True:
@@ -265,10 +286,11 @@ class EtcdStore:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _follow(self) -> None:
-        # From the last revision seen, not the next: a deletion at the very revision of a compaction is dropped
-        # silently (etcd issue 18089), and this way the watch is refused instead.
+        # Start at the last revision seen, not the next one. etcd silently drops a deletion at the exact
+        # revision of a compaction (etcd issue 18089). Starting one earlier makes etcd reject the watch
+        # instead.
         all_keys = messages.WatchCreateRequest(
-            key=b"\0", range_end=b"\0", start_revision=self._feed.revision - self._offset, prev_kv=True
+            key=b"\0", range_end=b"\0", start_revision=self._history.revision - self._offset, prev_kv=True
         )
         responses = self.client.stream(
             messages.WATCH, messages.WatchRequest(all_keys), reply=messages.WatchResponse
@@ -276,11 +298,13 @@ class EtcdStore:
         async with aclosing(responses):
             async for response in responses:
                 if response.compact_revision:
-                    self._feed.restart(await self._ask_revision())
-                seen = self._feed.revision - self._offset
+                    self._history.restart(await self._fetch_revision())
+                seen = self._history.revision - self._offset
                 if events := [each for each in response.events if each.kv.mod_revision > seen]:
-                    ours = [self._event(each) for each in events if each.kv.key.startswith(self._root)]
-                    self._feed.publish(ours, events[-1].kv.mod_revision + self._offset)
+                    store_events = [
+                        self._event(each) for each in events if each.kv.key.startswith(self._root)
+                    ]
+                    self._history.publish(store_events, events[-1].kv.mod_revision + self._offset)
                 self._advanced.notify()
                 if response.canceled or response.compact_revision:
                     return

@@ -1,4 +1,4 @@
-"""URLs of stores on etcd; the parameters are named as etcdctl's options."""
+"""Parses the URLs of etcd stores. The query parameters have the same names as etcdctl's options."""
 
 from pathlib import Path
 from urllib.parse import parse_qsl, urlsplit
@@ -8,27 +8,27 @@ from edgekube.store.etcd.client import Endpoint, TlsFiles
 
 CLIENT_PORT = 2379
 DEFAULT_PREFIX = "/edgekube"
-FORM = "etcd://HOST[:PORT],HOST…[/PREFIX]?cacert=FILE&cert=FILE&key=FILE"
+URL_FORMAT = "etcd://HOST[:PORT],HOST…[/PREFIX]?cacert=FILE&cert=FILE&key=FILE"
 
 
 def parse_url(url: str) -> tuple[list[Endpoint], TlsFiles, str]:
-    """Return the members, the files of TLS, and the prefix of keys; raises StoreError."""
-    place, _, query = url.removeprefix("etcd://").partition("?")
-    hosts, _, prefix = place.rstrip("/").partition("/")
+    """Return the endpoints, TLS files and key prefix of a URL. Raise StoreError if it is invalid."""
+    location, _, query = url.removeprefix("etcd://").partition("?")
+    hosts, _, prefix = location.rstrip("/").partition("/")
     files = {name: Path(file) for name, file in parse_qsl(query)}
     if files.keys() != {"cacert", "cert", "key"}:
-        raise StoreError(f"{url}: write it as {FORM}")
+        raise StoreError(f"{url}: an etcd URL must have the form {URL_FORMAT}")
     try:
         endpoints = [endpoint_of(f"//{host}") for host in hosts.split(",")]
     except ValueError as error:
-        raise StoreError(f"{url}: {error}; write it as {FORM}") from error
+        raise StoreError(f"{url}: {error}; an etcd URL must have the form {URL_FORMAT}") from error
     tls = TlsFiles(authority=files["cacert"], certificate=files["cert"], key=files["key"])
     return endpoints, tls, f"/{prefix}" if prefix else DEFAULT_PREFIX
 
 
 def endpoint_of(url: str) -> Endpoint:
-    """Return host and port of one member's URL; raises ValueError."""
+    """Return the host and port in a member's URL. Raise ValueError if it is invalid."""
     parts = urlsplit(url)
     if not parts.hostname:
-        raise ValueError("a host is missing")
+        raise ValueError("the etcd URL has no host")
     return parts.hostname, parts.port or CLIENT_PORT

@@ -1,4 +1,4 @@
-"""Backup of a running SQLite store, and restore into a stopped one."""
+"""Backs up a running SQLite store, and restores a backup into a stopped one."""
 
 import os
 import sqlite3
@@ -8,41 +8,57 @@ from pathlib import Path
 
 from edgekube.lib.filesystem.files import sync_folder
 from edgekube.store.base import Record, RecordPage, StoreError, StoreUnavailable
-from edgekube.store.sqlite import rows
+from edgekube.store.sqlite import schema
 from edgekube.store.sqlite.database_file import lock, path_of
 
 REVISION_BUMP = 1_000_000_000
-"""
-How far revisions jump when a backup is put back: what was given away after the backup was taken must
-not happen again (etcdutl's `--bump-revision` recommends the same).
+"""The amount by which revisions jump when a backup is restored.
+
+Revisions that were assigned after the backup was taken must not be reused. etcdutl recommends the same value
+for `--bump-revision`.
 """
 
 
 def copy_to(source: sqlite3.Connection, path: Path) -> None:
-    """Write what `source` sees to `path`, all or nothing; closes `source`. Raises StoreUnavailable."""
+    """Copy the database that `source` sees to `path` atomically, and close `source`.
+
+    Raises:
+        StoreUnavailable: The file could not be written.
+    """
     with closing(source):
-        _produce(path, source.backup)
+        _create_atomically(path, source.backup)
 
 
 def write_new(path: Path, records: Iterable[Record], revision: int) -> None:
-    """Write `records`, as of `revision`, to `path`, all or nothing. Raises StoreUnavailable."""
+    """Create a store file from records atomically.
+
+    Args:
+        revision: The revision at which the records were read.
+
+    Raises:
+        StoreUnavailable: The file could not be written.
+    """
 
     def fill(connection: sqlite3.Connection) -> None:
-        rows.create(connection)
+        schema.create(connection)
         connection.execute("BEGIN")
-        rows.write(connection, {record.key: record for record in records})
-        rows.reserve(connection, revision)
+        schema.write(connection, {record.key: record for record in records})
+        schema.reserve(connection, revision)
         connection.execute("COMMIT")
 
-    _produce(path, fill)
+    _create_atomically(path, fill)
 
 
 def restore(url: str, path: Path, *, keep: Path | None = None) -> None:
-    """
-    Make the store that `url` names out of the backup at `path`.
+    """Restore a stopped SQLite store from a backup.
 
-    A store that is there is kept as the file `keep`; without one, nothing is overwritten. Whatever fails
-    leaves the store as it was. Raises StoreError.
+    Args:
+        url: The URL of the store to restore.
+        path: The backup file.
+        keep: The file in which to preserve an existing store. If it is None, an existing store is an error.
+
+    Raises:
+        StoreError: The restore failed and left the store unchanged.
     """
     target = path_of(url)
     handle = lock(target)
@@ -50,13 +66,13 @@ def restore(url: str, path: Path, *, keep: Path | None = None) -> None:
     try:
         if target.exists() and keep is None:
             raise StoreError(f"{target} exists; move it away first")
-        with closing(_opened(path)) as source:
-            floor = _settled(target) if target.exists() else 0
-            _produce(new, lambda connection: _bumped(source, connection, floor))
+        with closing(_open_verified(path)) as source:
+            floor = _checkpoint(target) if target.exists() else 0
+            _create_atomically(new, lambda connection: _copy_and_bump(source, connection, floor))
         if keep is not None and target.exists():
-            _keep(target, keep)
+            _preserve(target, keep)
         _remove_logs(target)
-        _settle(new, target)
+        _sync_and_rename(new, target)
     except (OSError, sqlite3.Error) as error:
         raise StoreUnavailable(f"{path}: {error}") from error
     finally:
@@ -66,45 +82,59 @@ def restore(url: str, path: Path, *, keep: Path | None = None) -> None:
 
 
 def read(path: Path, key: str) -> bytes | None:
-    """Return a key's value in a backup, or in a store that nobody has open; None: no such key. Raises StoreError."""
+    """Read one key from a backup or a closed store. Return None if the key does not exist.
+
+    Raises:
+        StoreError: The file is missing, damaged or not a store.
+    """
     try:
-        with closing(_opened(path)) as connection:
-            record = rows.read(connection, key)
+        with closing(_open_verified(path)) as connection:
+            record = schema.read(connection, key)
     except sqlite3.Error as error:
         raise StoreUnavailable(f"{path}: {error}") from error
     return record.value if record else None
 
 
 def read_all(path: Path) -> RecordPage:
-    """Return all records of a store that nobody has open, at a revision above all it gave away. Raises StoreError."""
+    """Return all records of a closed store, at a revision above any that the store has assigned.
+
+    Raises:
+        StoreError: The file is missing, damaged or not a store.
+    """
     try:
-        with closing(_opened(path)) as connection:
+        with closing(_open_verified(path)) as connection:
             return RecordPage(
-                rows.read_range(connection, "", after="", limit=0), rows.reserved(connection) + 1
+                schema.read_range(connection, "", after="", limit=0), schema.reserved(connection) + 1
             )
     except sqlite3.Error as error:
         raise StoreUnavailable(f"{path}: {error}") from error
 
 
 def bump(path: Path, target: Path) -> None:
-    """Make `target`, whose lock the caller holds, a copy of a backup with its revisions far ahead. Raises StoreError."""
+    """Copy a backup to `target` and advance its revisions by REVISION_BUMP.
+
+    The caller must hold the lock of `target`.
+
+    Raises:
+        StoreError: The backup is unusable, or the copy failed.
+    """
     _remove_logs(target)
-    with closing(_opened(path)) as source:
-        _produce(target, lambda connection: _bumped(source, connection, 0))
+    with closing(_open_verified(path)) as source:
+        _create_atomically(target, lambda connection: _copy_and_bump(source, connection, 0))
 
 
-def _settled(target: Path) -> int:
-    """Bring a store's log into its file; return the revision up to which it gave some away, 0 of a damaged one."""
+def _checkpoint(target: Path) -> int:
+    """Merge a store's WAL into its file. Return its reserved revision, or 0 if it is damaged."""
     try:
-        with closing(rows.plain(target)) as connection:
+        with closing(schema.open_connection(target)) as connection:
             connection.execute("PRAGMA journal_mode = DELETE")
-            return rows.reserved(connection)
+            return schema.reserved(connection)
     except sqlite3.DatabaseError:
         return 0
 
 
-def _keep(target: Path, keep: Path) -> None:
-    """Give the store's file a second name, which replaces what had it; a damaged store's log goes with it."""
+def _preserve(target: Path, keep: Path) -> None:
+    """Hard-link the store's file as `keep`, replacing any old file. A damaged store's WAL moves too."""
     for suffix in ("-wal", "-shm"):
         keep.with_name(keep.name + suffix).unlink(missing_ok=True)
         log = target.with_name(target.name + suffix)
@@ -121,18 +151,18 @@ def _remove_logs(target: Path) -> None:
         target.with_name(target.name + suffix).unlink(missing_ok=True)
 
 
-def _bumped(source: sqlite3.Connection, target: sqlite3.Connection, floor: int) -> None:
+def _copy_and_bump(source: sqlite3.Connection, target: sqlite3.Connection, floor: int) -> None:
     source.backup(target)
-    rows.reserve(target, max(rows.reserved(target), floor) + REVISION_BUMP)
+    schema.reserve(target, max(schema.reserved(target), floor) + REVISION_BUMP)
 
 
-def _opened(path: Path) -> sqlite3.Connection:
-    """Open a backup and see that it is whole."""
+def _open_verified(path: Path) -> sqlite3.Connection:
+    """Open a backup and verify its integrity."""
     if not path.is_file():
         raise StoreError(f"{path}: no such file")
-    connection = rows.plain(path)
+    connection = schema.open_connection(path)
     try:
-        rows.check_layout(connection, path)
+        schema.check_layout(connection, path)
         verdict = connection.execute("PRAGMA quick_check").fetchone()[0]
     except BaseException:
         connection.close()
@@ -143,26 +173,26 @@ def _opened(path: Path) -> sqlite3.Connection:
     return connection
 
 
-def _produce(path: Path, fill: Callable[[sqlite3.Connection], None]) -> None:
-    """Make a file beside `path` and move it there when it is whole."""
+def _create_atomically(path: Path, fill: Callable[[sqlite3.Connection], None]) -> None:
+    """Build a database in a temporary file, and rename it to `path` when it is complete."""
     partial = path.with_name(path.name + ".partial")
     try:
         partial.unlink(missing_ok=True)
         os.close(os.open(partial, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
-        with closing(rows.plain(partial)) as connection:
-            connection.execute(f"PRAGMA page_size = {rows.PAGE_SIZE}")
+        with closing(schema.open_connection(partial)) as connection:
+            connection.execute(f"PRAGMA page_size = {schema.PAGE_SIZE}")
             fill(connection)
-            # One plain file, whole without any log beside it.
+            # Make the result a single file that needs no WAL.
             connection.execute("PRAGMA journal_mode = DELETE")
-        _settle(partial, path)
+        _sync_and_rename(partial, path)
     except (OSError, sqlite3.Error) as error:
         with suppress(OSError):
             partial.unlink(missing_ok=True)
         raise StoreUnavailable(f"{path}: {error}") from error
 
 
-def _settle(partial: Path, path: Path) -> None:
-    """Bring a finished file to flash under its name."""
+def _sync_and_rename(partial: Path, path: Path) -> None:
+    """Sync a finished file to disk and rename it to its final name."""
     with partial.open("rb") as file:
         os.fsync(file.fileno())
     partial.replace(path)

@@ -1,4 +1,4 @@
-"""Plan the writes of one commit: results and rows, decided before anything is written."""
+"""Plans the writes of one commit by computing all results and rows before anything is written."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -13,7 +13,7 @@ Lookup = Callable[[str], Record | None]
 
 
 class PendingWrite(msgspec.Struct, frozen=True):
-    """A put or delete (`value` None) whose caller waits for `future`."""
+    """A queued put, or a delete if `value` is None. The caller waits for `future`."""
 
     key: str
     value: bytes | None
@@ -23,7 +23,7 @@ class PendingWrite(msgspec.Struct, frozen=True):
 
 
 class WriteOutcome(msgspec.Struct):
-    """The result of one write: its event or its error."""
+    """The result of one write, which is either an event or an error."""
 
     write: PendingWrite
     change: StoreEvent | None = None
@@ -31,32 +31,34 @@ class WriteOutcome(msgspec.Struct):
 
 
 class WriteBatch(msgspec.Struct):
-    """The writes of one commit, in order, each seeing those before it."""
+    """The ordered writes of one commit. Each write sees the effects of the earlier ones."""
 
     revision: int
     """The newest revision assigned."""
     outcomes: list[WriteOutcome] = msgspec.field(default_factory=list)
     disk: dict[str, Record | None] = msgspec.field(default_factory=dict)
-    """Rows to store; None to delete."""
+    """The rows to write, by key. None deletes the row."""
     memory: dict[str, Record | None] = msgspec.field(default_factory=dict)
-    """Volatile values to keep; None to forget."""
+    """The records to keep in memory only, by key. None removes the record from memory."""
     deferred: list[str] = msgspec.field(default_factory=list)
-    """Keys of those that are to become rows later."""
+    """The keys in `memory` that must be written to disk later."""
     synced: bool = False
-    """Whether the commit must be on flash before the answers go out."""
+    """Whether the commit must be synced to flash before the writes are acknowledged."""
 
     def changes(self) -> Sequence[StoreEvent]:
-        """Return what happened, in order of revision."""
+        """Return the events of the successful writes in revision order."""
         return [outcome.change for outcome in self.outcomes if outcome.change is not None]
 
 
 def plan_batch(
     writes: Sequence[PendingWrite], revision: int, *, volatile: Lookup, stored: Lookup
 ) -> WriteBatch:
-    """
-    Plan a batch; `revision` is the newest one assigned so far.
+    """Check the preconditions of a group of writes and assign revisions to them.
 
-    `volatile` and `stored` look up values held in memory only, and rows of the file.
+    Args:
+        revision: The newest revision that has been assigned so far.
+        volatile: Looks up a record that is held only in memory.
+        stored: Looks up a record in the database file.
     """
     batch = WriteBatch(revision)
 
@@ -104,7 +106,7 @@ def _put(batch: WriteBatch, write: PendingWrite, record: Record) -> None:
 
 
 def _delete(batch: WriteBatch, write: PendingWrite, *, stored: bool) -> None:
-    """Forget a key; one that never reached the file costs no write."""
+    """Plan a deletion. A key that was never written to the file causes no disk write."""
     batch.memory[write.key] = None
     if stored:
         batch.disk[write.key] = None

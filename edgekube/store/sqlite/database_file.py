@@ -1,4 +1,4 @@
-"""Path and lock of a SQLite store's file: one process at a time."""
+"""Locates and locks the file of a SQLite store, so that only one process uses it at a time."""
 
 import fcntl
 import os
@@ -11,15 +11,19 @@ from edgekube.store.base import StoreUnavailable
 
 
 def path_of(url: str) -> Path:
-    """Return the file that `sqlite:///path` names. Raises StoreUnavailable."""
+    """Return the file path in a `sqlite:///path` URL. Raise StoreUnavailable if the URL is invalid."""
     parts = urlsplit(url)
     if parts.netloc or not parts.path.strip("/"):
-        raise StoreUnavailable(f"{url}: say sqlite:///path/of/the/file")
+        raise StoreUnavailable(f"{url}: the URL must have the form sqlite:///path/of/the/file")
     return Path(unquote(parts.path))
 
 
 def lock(path: Path) -> int:
-    """Make sure that no other process has the store open; return the lock's handle. Raises StoreUnavailable."""
+    """Take the store's exclusive lock and return the file descriptor that holds it.
+
+    Raises:
+        StoreUnavailable: Another process has the store open, or the lock file cannot be created.
+    """
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         handle = os.open(path.with_name(path.name + "-lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -40,7 +44,7 @@ def check_unused(path: Path) -> None:
 
 @contextmanager
 def locked(path: Path) -> Iterator[None]:
-    """Hold the store's lock without opening it; raises StoreUnavailable."""
+    """Hold the store's lock without opening the store. Raise StoreUnavailable if it is in use."""
     handle = lock(path)
     try:
         yield

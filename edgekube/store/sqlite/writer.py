@@ -1,18 +1,19 @@
-"""
-Writer thread with group commit: writes that wait become one batch, committed once.
+"""The writer thread of the SQLite store, which commits all waiting writes as one batch (group commit).
 
-While a commit syncs, the next batch gathers, so concurrent writers share one sync without anybody
-waiting on purpose. How sure a commit is depends on what is in it:
+The next batch accumulates while a commit is syncing, so concurrent writers share one sync without any added
+delay. The durability of a commit depends on the writes in it:
 
-* anything DURABLE: `synchronous=FULL`, the log is on flash before the answers go out;
-* SOFT only: `synchronous=NORMAL`, the commit is written into the log file but not synced. The
-  kernel has it, so killing the process loses nothing. The next durable commit syncs the same log,
-  or this thread does after `flush` seconds. A power cut loses at most the unsynced end of the log:
-  SQLite drops it as a whole (WAL frames are chained by checksum), so what survives is a state that was;
-* VOLATILE or DEFERRED only: no commit at all. The newest values of the latter get one every DEFER_SECONDS.
+- With any DURABLE write, the commit uses `synchronous=FULL`. The log is on flash before the writes are
+  acknowledged.
+- With only SOFT writes, it uses `synchronous=NORMAL`. The log is written but not synced, so killing the
+  process loses nothing. The next durable commit syncs the log, or this thread does after `flush` seconds. A
+  power cut loses at most the unsynced end of the log. WAL frames are chained by checksum, so SQLite then
+  recovers a consistent earlier state.
+- With only VOLATILE or DEFERRED writes, there is no commit. The newest DEFERRED values are committed every
+  DEFER_SECONDS.
 
-Revisions are given away only below a mark that is on flash already, and reading a file begins
-above its mark: so no crash makes a revision happen twice, not even those of lost or volatile writes.
+Revisions are assigned only up to a reserved limit that is already on flash, and a reopened store starts above
+that limit. A crash therefore never causes a revision to be reused, even that of a lost or volatile write.
 """
 
 import logging
@@ -28,34 +29,37 @@ from pathlib import Path
 from typing import Any
 
 from edgekube.store.base import Record, StoreError, StoreUnavailable
-from edgekube.store.sqlite import rows
+from edgekube.store.sqlite import schema
 from edgekube.store.sqlite.batch import PendingWrite, WriteBatch, WriteOutcome, plan_batch
 
 log = logging.getLogger(__name__)
 
 REVISION_BLOCK = 10_000
-"""Revisions reserved at a time."""
+"""The number of revisions that are reserved at a time."""
 MAX_BATCH = 512
-"""Writes in one commit at most."""
+"""The maximum number of writes in one commit."""
 FLUSH_SECONDS = 2.0
-"""Seconds that a soft write may stay unsynced."""
+"""The maximum time for which a SOFT write stays unsynced."""
 DEFER_SECONDS = 60.0
 
 
 FAILURES = (sqlite3.Error, OSError, ValueError, OverflowError, MemoryError)
-"""What SQLite's module raises; the others of values that it cannot take, and of a board without memory."""
+"""The exceptions that sqlite3 can raise, including those for unsupported values and for lack of memory."""
 
 
 @dataclass(frozen=True, slots=True)
 class WriterTask:
-    """A function to run on the writer thread between commits, after all earlier writes; `answer` gets result or error."""
+    """A function to run on the writer thread between commits, after all earlier writes.
+
+    `on_done` receives the function's result or its error.
+    """
 
     run: Callable[["WriterThread"], Any]
-    answer: Callable[[Any, StoreError | None], None]
+    on_done: Callable[[Any, StoreError | None], None]
 
 
 class _Stop:
-    """Asks the thread to end."""
+    """A queue item that makes the thread exit."""
 
 
 Item = list[PendingWrite] | WriterTask | _Stop
@@ -66,51 +70,57 @@ class WriteCounters:
     """Counters of writes since the store was opened."""
 
     commits: int = 0
-    """Transactions written to the log."""
+    """The number of transactions written to the log."""
     synced: int = 0
-    """Of these, the ones that waited for the flash."""
+    """The number of those transactions that were synced to flash immediately."""
     flushes: int = 0
-    """Syncs of soft writes by the clock."""
+    """The number of timer-driven syncs of SOFT writes."""
     writes: int = 0
-    """Acknowledged puts and deletes, of every class."""
+    """The number of acknowledged puts and deletes of any durability."""
     lookups: int = 0
-    """How often the file was asked for the rows of a group."""
+    """The number of batches that had to read existing rows from the file."""
 
 
 class WriterThread(threading.Thread):
-    """Owns the writing connection and the volatile values; `deliver` is called on this thread, in revision order."""
+    """The thread that owns the write connection and the volatile values.
+
+    It calls `deliver` with each finished batch, on this thread and in revision order.
+    """
 
     def __init__(
         self, path: Path, deliver: Callable[[WriteBatch], None], *, flush: float = FLUSH_SECONDS
     ) -> None:
         super().__init__(name="store-writer", daemon=True)
-        self.connection = rows.connect(path)
+        self.connection = schema.connect(path)
         self.volatile: dict[str, Record] = {}
         self.counters = WriteCounters()
         self._wal = path.with_name(path.name + "-wal")
         self._deliver = deliver
         self._flush_after = flush
         self._queue: queue.SimpleQueue[Item] = queue.SimpleQueue()
-        self._reserved = rows.reserved(self.connection)
-        self._folders = rows.folders(self.connection)
-        """Where keys may have a row: for Events and Leases nobody needs to ask the file."""
+        self._reserved = schema.reserved(self.connection)
+        self._folders = schema.folders(self.connection)
+        """The key prefixes that may have rows.
+
+        Keys with other prefixes, such as Events and Leases, need no file lookup.
+        """
         self.revision = self._reserved + 1
-        """The newest revision; at the start one that nobody had before."""
+        """The newest revision. It starts at a value that has never been used."""
         self._unsynced_since = 0.0
         self._deferred: set[str] = set()
         self._deferred_until = math.inf
         self._synchronous = True
 
     def submit(self, item: list[PendingWrite] | WriterTask) -> None:
-        """Queue work, at most GROUP writes at once; answers come in the same order."""
+        """Queue a task or a list of at most MAX_BATCH writes. Results are delivered in the same order."""
         self._queue.put(item)
 
     def stop(self) -> None:
-        """End after what is queued."""
+        """Make the thread exit after it has processed the queue."""
         self._queue.put(_Stop())
 
     def run(self) -> None:
-        """Work until stopped."""
+        """Process the queue until `stop` is called."""
         group: list[PendingWrite] = []
         while True:
             item = self._next(wait=not group)
@@ -132,7 +142,7 @@ class WriterThread(threading.Thread):
         self._close()
 
     def _next(self, *, wait: bool) -> Item | None:
-        """Return the next item; None when nothing is there, or when it is time to flush."""
+        """Return the next queue item, or None if the queue is empty or a flush is due."""
         try:
             if not wait:
                 return self._queue.get_nowait()
@@ -146,69 +156,74 @@ class WriterThread(threading.Thread):
         try:
             result = call.run(self)
         except FAILURES as error:
-            call.answer(None, _unavailable(error))
+            call.on_done(None, _unavailable(error))
         except StoreError as error:
-            call.answer(None, error)
+            call.on_done(None, error)
         else:
-            call.answer(result, None)
+            call.on_done(result, None)
 
     def _commit(self, group: list[PendingWrite]) -> None:
-        """Decide and write a group; when the file cannot be written, what needs no file still happens."""
+        """Plan and commit a group of writes. If the file is not writable, in-memory writes still succeed."""
         batch = WriteBatch(self.revision)
         try:
             batch = self._plan(group)
             self._write(batch)
         except FAILURES as error:
             self._rollback()
-            self._split(group, batch, _unavailable(error))
+            self._fail_disk_writes(group, batch, _unavailable(error))
         else:
             self._deliver(batch)
         self._flush_if_due()
 
     def _plan(self, group: list[PendingWrite]) -> WriteBatch:
-        wanted = {write.key for write in group if _folder(write.key) in self._folders}
-        self.counters.lookups += bool(wanted)
-        stored = rows.read_some(self.connection, wanted) if wanted else {}
+        lookup_keys = {write.key for write in group if _folder(write.key) in self._folders}
+        self.counters.lookups += bool(lookup_keys)
+        stored = schema.read_many(self.connection, lookup_keys) if lookup_keys else {}
         batch = plan_batch(group, self.revision, volatile=self.volatile.get, stored=stored.get)
-        # Even if the commit fails, its fate may be unknown: these revisions are spent.
+        # These revisions are now used up, because a failed commit may still have reached the disk.
         self.revision = batch.revision
         return batch
 
-    def _split(self, group: list[PendingWrite], batch: WriteBatch, error: StoreUnavailable) -> None:
-        """Fail the writes that need the file, or all of them if it is not they that failed."""
+    def _fail_disk_writes(
+        self, group: list[PendingWrite], batch: WriteBatch, error: StoreUnavailable
+    ) -> None:
+        """Fail the writes that need the file and retry the rest. If none needs the file, fail them all."""
         failed = [write for write in group if write.key in batch.disk] or group
         if len(failed) < len(group):
             self._commit([write for write in group if write.key not in batch.disk])
         self._deliver(WriteBatch(self.revision, [WriteOutcome(write, error=error) for write in failed]))
 
     def _write(self, batch: WriteBatch) -> None:
-        mark = self._mark(batch)
-        if batch.disk or mark:
+        reserve_up_to = self._revision_to_reserve(batch)
+        if batch.disk or reserve_up_to:
             self._folders.update(map(_folder, batch.disk))
-            self._synchronise(wanted=batch.synced or bool(mark))
+            self._set_synchronous(enabled=batch.synced or bool(reserve_up_to))
             self.connection.execute("BEGIN IMMEDIATE")
-            rows.write(self.connection, batch.disk)
-            if mark:
-                rows.reserve(self.connection, mark)
+            schema.write(self.connection, batch.disk)
+            if reserve_up_to:
+                schema.reserve(self.connection, reserve_up_to)
             self.connection.execute("COMMIT")
-            self._reserved = mark or self._reserved
+            self._reserved = reserve_up_to or self._reserved
             self.counters.commits += 1
             self._note_commit()
-        self._remember(batch)
+        self._apply_to_memory(batch)
 
-    def _mark(self, batch: WriteBatch) -> int:
-        """Return how far to reserve in this commit; 0: not now. A commit that syncs anyway does it early."""
+    def _revision_to_reserve(self, batch: WriteBatch) -> int:
+        """Return the revision to reserve in this commit, or 0 if no reservation is needed.
+
+        A commit that is synced anyway renews the reservation early.
+        """
         if not batch.changes():
             return 0
-        left = self._reserved - batch.revision
-        if left < 0 or (batch.synced and left < REVISION_BLOCK // 2):
+        remaining = self._reserved - batch.revision
+        if remaining < 0 or (batch.synced and remaining < REVISION_BLOCK // 2):
             return batch.revision + REVISION_BLOCK
         return 0
 
-    def _synchronise(self, *, wanted: bool) -> None:
-        if wanted is not self._synchronous:
-            self.connection.execute(f"PRAGMA synchronous = {'FULL' if wanted else 'NORMAL'}")
-            self._synchronous = wanted
+    def _set_synchronous(self, *, enabled: bool) -> None:
+        if enabled is not self._synchronous:
+            self.connection.execute(f"PRAGMA synchronous = {'FULL' if enabled else 'NORMAL'}")
+            self._synchronous = enabled
 
     def _note_commit(self) -> None:
         if self._synchronous:
@@ -217,7 +232,7 @@ class WriterThread(threading.Thread):
         elif not self._unsynced_since:
             self._unsynced_since = time.monotonic()
 
-    def _remember(self, batch: WriteBatch) -> None:
+    def _apply_to_memory(self, batch: WriteBatch) -> None:
         self.counters.writes += len(batch.changes())
         if batch.deferred:
             self._deferred.update(batch.deferred)
@@ -283,6 +298,6 @@ def _folder(key: str) -> str:
 
 
 def _unavailable(error: Exception) -> StoreUnavailable:
-    unavailable = StoreUnavailable(f"the store cannot answer: {error}")
+    unavailable = StoreUnavailable(f"the store is unavailable: {error}")
     unavailable.__cause__ = error
     return unavailable

@@ -1,4 +1,7 @@
-"""The fake runtime's machine: containers and images, which outlive a client as real ones outlive an agent."""
+"""Holds the containers and images of the fake runtime.
+
+This state outlives a runtime client, just as real containers outlive an agent.
+"""
 
 import asyncio
 import itertools
@@ -25,9 +28,9 @@ from edgekube.testing.runtime.process import FakeProcess, ProcessContext
 from edgekube.testing.runtime.shell import Builtin, run
 
 FIRST_PID = 5_000_000
-"""Above the kernel's largest pid, so that nobody signals a real process by mistake."""
-EVENTS = 10_000
-"""Most events a subscriber may lag behind before its stream breaks."""
+"""Fake PIDs start above the kernel's largest PID, so that no real process is signaled by mistake."""
+MAX_QUEUED_EVENTS = 10_000
+"""The maximum number of queued events per subscriber. Beyond that, the subscriber's stream breaks."""
 
 SCRIPTS = {
     "fake/sleep": ("sh", "-c", "trap 'exit 0' TERM; sleep infinity"),
@@ -36,7 +39,11 @@ SCRIPTS = {
 
 
 def default_command(image: str) -> tuple[str, ...]:
-    """Return the command of an image: `fake/exit:N` ends with N at once; all others sleep until SIGTERM."""
+    """Return the default command of a fake image.
+
+    `fake/exit:N` exits immediately with code N, and `fake/stubborn` has no SIGTERM handler. All other images
+    sleep until they receive SIGTERM.
+    """
     name, _, tag = image.rpartition(":") if ":" in image.rpartition("/")[2] else (image, "", "")
     if name == "fake/exit":
         return ("sh", "-c", f"exit {tag or 0}")
@@ -45,14 +52,14 @@ def default_command(image: str) -> tuple[str, ...]:
 
 @dataclass(slots=True)
 class FakeContainer:
-    """A container: its specification and its current state."""
+    """The specification and current state of a fake container."""
 
     spec: ContainerSpec
     info: ContainerInfo
     process: FakeProcess | None = None
     log: CriLogWriter | None = None
     layer: int = 0
-    """Bytes it has written into its own layer."""
+    """The size of the container's writable layer in bytes."""
     working_set: int = 3 << 20
 
 
@@ -66,35 +73,36 @@ class FakeImage:
 
 @dataclass(slots=True)
 class FakeMachine:
-    """
-    Containers, images and the ways to break them.
+    """The containers and images of a fake node, with hooks for injecting failures.
 
-    `down` makes every call raise RuntimeUnavailable; `failures["create"].append(InvalidContainerSpec("…"))`
-    makes the next create fail (also start, stop, remove, exec, pull …); images in `pull_errors`
-    (by name, or host[:port] of the registry) cannot be pulled; `programs` adds commands to the shell.
+    - Set `down` to make every call raise RuntimeUnavailable.
+    - Call `fail("create", error)` to make the next create fail. The same works for start, stop, remove, exec,
+      pull and other methods.
+    - Add an image name or a registry's `host[:port]` to `pull_errors` to make its pulls fail.
+    - Add entries to `programs` to give the fake shell more commands.
     """
 
     now: Callable[[], float] = time.time
     programs: dict[str, Builtin] = field(default_factory=dict)
     download_bytes: dict[str, int] = field(default_factory=dict)
-    """What pulling an image takes."""
+    """The number of bytes that a pull downloads, by image name."""
     pull_errors: dict[str, str] = field(default_factory=lambda: {"127.0.0.1:1": "connection refused"})
-    away: set[str] = field(default_factory=set)
-    """Those of `pull_errors` where the registry cannot be reached."""
+    unreachable: set[str] = field(default_factory=set)
+    """The keys of `pull_errors` whose registry is unreachable."""
     private: dict[str, RegistryCredentials] = field(default_factory=dict)
-    """Images by name that are pulled with this login only."""
+    """The credentials that are required to pull each private image, by image name."""
     pulls: list[str] = field(default_factory=list)
     failures: dict[str, deque[ContainerRuntimeError]] = field(default_factory=dict)
     containers: dict[str, FakeContainer] = field(default_factory=dict)
     images: dict[str, FakeImage] = field(default_factory=dict)
-    """By id."""
+    """The images by ID."""
     _down: bool = False
     _subscribers: list[asyncio.Queue[ContainerEvent | None]] = field(default_factory=list)
     _ids: "itertools.count[int]" = field(default_factory=lambda: itertools.count(1))
 
     @property
     def down(self) -> bool:
-        """Whether the service does not answer."""
+        """Whether the runtime service is simulated as unavailable."""
         return self._down
 
     @down.setter
@@ -104,24 +112,24 @@ class FakeMachine:
             for queue in self._subscribers:
                 _put(queue, None)
 
-    def fail(self, verb: str, error: ContainerRuntimeError) -> None:
-        """Make the next call of `verb` (a method's name) raise `error`."""
-        self.failures.setdefault(verb, deque()).append(error)
+    def fail(self, method: str, error: ContainerRuntimeError) -> None:
+        """Make the next call of the named runtime method raise `error`."""
+        self.failures.setdefault(method, deque()).append(error)
 
-    def check(self, verb: str) -> None:
-        """Raise the error that `fail` planned for `verb`."""
+    def check(self, method: str) -> None:
+        """Raise an error if the service is down or `fail` has queued one for this method."""
         if self._down:
             raise RuntimeUnavailable("the runtime's service does not answer")
-        planned = self.failures.get(verb)
+        planned = self.failures.get(method)
         if planned:
             raise planned.popleft()
 
     def next_id(self) -> str:
-        """Return a new id, as long as a real one."""
+        """Return a new ID that has the length of a real container ID."""
         return f"{next(self._ids):064x}"
 
     def container(self, key: str) -> FakeContainer:
-        """Find by id or name; raises ContainerNotFound."""
+        """Return a container by ID or name. Raise ContainerNotFound if it does not exist."""
         found = self.containers.get(key)
         if found is None:
             found = next((c for c in self.containers.values() if c.spec.name == key), None)
@@ -130,10 +138,10 @@ class FakeMachine:
         return found
 
     def image(self, key: str) -> FakeImage:
-        """Find by id or name; raises ImageNotFound."""
-        named = key if ":" in key.rpartition("/")[2] or "@" in key else f"{key}:latest"
+        """Return an image by ID or name. Raise ImageNotFound if it does not exist."""
+        full_name = key if ":" in key.rpartition("/")[2] or "@" in key else f"{key}:latest"
         for image in self.images.values():
-            if image.info.id == key.removeprefix("sha256:") or named in (
+            if image.info.id == key.removeprefix("sha256:") or full_name in (
                 *image.info.names,
                 *image.info.digests,
             ):
@@ -143,16 +151,23 @@ class FakeMachine:
     def add_image(
         self, name: str, *, command: tuple[str, ...] = (), user: str = "", size: int = 1 << 20
     ) -> str:
-        """Put an image on the machine; return its id. Again is harmless."""
-        named = name if ":" in name.rpartition("/")[2] or "@" in name else f"{name}:latest"
+        """Add an image to the machine unless it already exists, and return its ID.
+
+        Args:
+            name: The image name. The tag defaults to `latest`.
+            command: The default command. If it is empty, `default_command` provides one.
+            user: The image's USER.
+            size: The image size in bytes.
+        """
+        full_name = name if ":" in name.rpartition("/")[2] or "@" in name else f"{name}:latest"
         try:
-            return self.image(named).info.id
+            return self.image(full_name).info.id
         except ImageNotFound:
-            identity = self.next_id()
-            digest = f"{named.rpartition(':')[0]}@sha256:{identity}"
-            info = ImageInfo(id=identity, names=(named,), digests=(digest,), size=size, user=user)
-            self.images[identity] = FakeImage(info, command or default_command(name))
-            return identity
+            image_id = self.next_id()
+            digest = f"{full_name.rpartition(':')[0]}@sha256:{image_id}"
+            info = ImageInfo(id=image_id, names=(full_name,), digests=(digest,), size=size, user=user)
+            self.images[image_id] = FakeImage(info, command or default_command(name))
+            return image_id
 
     def tag(self, image_id: str, name: str) -> None:
         """Move a full name to the image with this ID, and create that image if it does not exist."""
@@ -197,20 +212,20 @@ class FakeMachine:
         process.start(lambda started: run(started, self.programs))
 
     def oom_kill(self, key: str) -> None:
-        """Kill a running container as the out-of-memory killer does."""
+        """Kill a running container as the OOM killer would."""
         process = self.container(key).process
         if process is not None:
             process.oom = True
             process.signal("SIGKILL")
 
     def end(self, key: str, code: int) -> None:
-        """Make a running container's process end by itself with `code`."""
+        """Make a running container's process exit with `code`."""
         process = self.container(key).process
         if process is not None:
             process.finish(code)
 
     def power_off(self) -> None:
-        """End every process without an event, as a power cut does."""
+        """Terminate every container process, as a power cut would."""
         for container in self.containers.values():
             if container.process is not None and not container.process.ended.done():
                 container.process.finish(137)
@@ -221,13 +236,13 @@ class FakeMachine:
             _put(queue, ContainerEvent(container.info.id, action, container.info.labels))
 
     def subscribe(self) -> "asyncio.Queue[ContainerEvent | None]":
-        """Return a queue of the events from now on; None means the stream broke."""
-        queue: asyncio.Queue[ContainerEvent | None] = asyncio.Queue(maxsize=EVENTS)
+        """Return a queue that receives all future events. None in the queue means that the stream broke."""
+        queue: asyncio.Queue[ContainerEvent | None] = asyncio.Queue(maxsize=MAX_QUEUED_EVENTS)
         self._subscribers.append(queue)
         return queue
 
     def unsubscribe(self, queue: "asyncio.Queue[ContainerEvent | None]") -> None:
-        """Forget a subscriber."""
+        """Remove a subscriber's queue."""
         self._subscribers.remove(queue)
 
     def _died(self, container: FakeContainer) -> None:
@@ -264,7 +279,7 @@ def process_context(spec: ContainerSpec, image: ImageInfo) -> ProcessContext:
 
 
 def _put(queue: "asyncio.Queue[ContainerEvent | None]", event: ContainerEvent | None) -> None:
-    """Add; a subscriber that lags too far behind loses its stream and must list again."""
+    """Queue an event. If the queue is full, break the stream so that the subscriber lists again."""
     if queue.full():
         while not queue.empty():
             queue.get_nowait()

@@ -1,4 +1,4 @@
-"""A simulated process: streams, signals, an exit code. Its program is a coroutine."""
+"""Simulates a process with streams, signals and an exit code. Its program is a coroutine."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -10,24 +10,24 @@ STDERR = 2
 SIGKILL_CODE = 137
 
 Program = Callable[["FakeProcess"], Awaitable[int]]
-"""Runs until it is done and returns the exit code."""
+"""A coroutine function that runs in a FakeProcess and returns the exit code."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProcessContext:
-    """What a process runs in: environment, user, mounts and limits."""
+    """The environment, user, mounts and limits of a simulated process."""
 
     env: Mapping[str, str] = field(default_factory=dict)
     user: str = ""
     hostname: str = ""
     read_only_root: bool = False
     mounts: Mapping[str, tuple[Path, bool]] = field(default_factory=dict)
-    """Target → (source on the node, read only)."""
+    """The source path on the node and the read-only flag of each mount, by target path."""
     memory: int | None = None
 
 
 class FakeProcess:
-    """One process. Everything it writes goes to every sink, in order."""
+    """A simulated process. All output is passed, in order, to every callback in `sinks`."""
 
     def __init__(self, argv: tuple[str, ...], context: ProcessContext, *, tty: bool, stdin: bool) -> None:
         self.argv = argv
@@ -45,11 +45,11 @@ class FakeProcess:
             self._stdin.feed_eof()
 
     def start(self, program: Program) -> None:
-        """Begin; `ended` gets the exit code."""
+        """Start running a program. The `ended` future receives its exit code."""
         self._task = asyncio.get_running_loop().create_task(self._run(program))
 
     def emit(self, channel: int, data: bytes) -> None:
-        """Write to stdout or stderr; a terminal has only one output and ends lines with CR LF."""
+        """Write to stdout or stderr. With a terminal, all output goes to stdout and lines end in CR LF."""
         if self.tty:
             channel = STDOUT
             data = data.replace(b"\n", b"\r\n")
@@ -57,7 +57,7 @@ class FakeProcess:
             sink(channel, data)
 
     def feed(self, data: bytes) -> None:
-        """Give to stdin; b"" closes it."""
+        """Send data to the process's stdin. Empty data closes stdin."""
         if self._stdin.at_eof() or self.ended.done():
             return
         if data:
@@ -66,29 +66,33 @@ class FakeProcess:
             self._stdin.feed_eof()
 
     async def read(self) -> bytes:
-        """Return what stdin has, b"" at its end."""
+        """Read the available data from stdin. Return b"" at the end of the input."""
         return await self._stdin.read(65536)
 
     async def readline(self) -> bytes:
-        """Return one line of stdin."""
+        """Read one line from stdin."""
         return await self._stdin.readline()
 
     def signal(self, name: str) -> None:
-        """Deliver a signal; as PID 1 it ignores what it has no trap for, except SIGKILL (pid_namespaces(7))."""
+        """Deliver a signal to the process.
+
+        Like PID 1 in a container, the process ignores every signal without a trap except SIGKILL (see
+        pid_namespaces(7)).
+        """
         if name == "SIGKILL":
             self.finish(SIGKILL_CODE)
         elif name in self.traps:
             self._signals.put_nowait(name)
 
     def finish(self, code: int) -> None:
-        """End now with that exit code."""
+        """Make the process exit immediately with the given code."""
         if not self.ended.done():
             self.ended.set_result(code)
         if self._task is not None and self._task is not _current():
             self._task.cancel()
 
     async def next_signal(self) -> str:
-        """Return the trap to run for the next signal that comes."""
+        """Wait for the next trapped signal and return the script of its trap."""
         return self.traps[await self._signals.get()]
 
     async def _run(self, program: Program) -> None:

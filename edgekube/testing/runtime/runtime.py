@@ -1,4 +1,4 @@
-"""The fake runtime's client: the port over a FakeMachine."""
+"""Implements the container runtime interface on top of a FakeMachine."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -33,8 +33,8 @@ from edgekube.testing.runtime.machine import FakeContainer, FakeMachine, process
 from edgekube.testing.runtime.process import FakeProcess
 from edgekube.testing.runtime.shell import run
 
-BACKLOG = 65536
-"""Pieces of output a session may hold unread; what comes after is dropped."""
+MAX_BUFFERED_CHUNKS = 65536
+"""The maximum number of unread output chunks in a session. Further output is dropped."""
 
 HANDLERS = ("", "fake")
 LIMITS = ("memory", "cpu_shares", "cpu_quota", "cpu_period", "pids")
@@ -48,7 +48,7 @@ A simulated program is an arbitrary coroutine. Like a real process, it does not 
 
 
 class FakeSession:
-    """Streams of one simulated process; `wait` on an attached one returns 0."""
+    """An exec or attach session of a simulated process."""
 
     def __init__(self, process: FakeProcess, *, stdin: bool, owner: bool, close_stdin: bool = True) -> None:
         self._process = process
@@ -56,16 +56,16 @@ class FakeSession:
         self._owner = owner
         self._close_stdin = close_stdin
         self._output: asyncio.Queue[tuple[int, bytes] | None] = asyncio.Queue()
-        process.sinks.append(self._take)
+        process.sinks.append(self._on_output)
         process.ended.add_done_callback(lambda _: self._output.put_nowait(None))
 
     async def write(self, data: bytes) -> None:
-        """Feed stdin."""
+        """Write to the process's stdin."""
         if self._stdin and (data or self._close_stdin):
             self._process.feed(data)
 
     async def read(self) -> tuple[int, bytes] | None:
-        """Return the next output."""
+        """Return the next (channel, data) chunk, or None when the output has ended."""
         item = await self._output.get()
         if item is None:
             self._output.put_nowait(None)
@@ -76,29 +76,29 @@ class FakeSession:
         self._process.size = (width, height)
 
     async def wait(self) -> int:
-        """Return the exit code."""
+        """Wait for the process to exit and return its exit code, which is always 0 for attach."""
         code = await asyncio.shield(self._process.ended)
         return code if self._owner else 0
 
     async def close(self) -> None:
-        """Do nothing; containers run on."""
-        if self._take in self._process.sinks:
-            self._process.sinks.remove(self._take)
+        """Stop receiving output. The process keeps running."""
+        if self._on_output in self._process.sinks:
+            self._process.sinks.remove(self._on_output)
         self._output.put_nowait(None)
 
-    def _take(self, channel: int, data: bytes) -> None:
-        if self._output.qsize() < BACKLOG:
+    def _on_output(self, channel: int, data: bytes) -> None:
+        if self._output.qsize() < MAX_BUFFERED_CHUNKS:
             self._output.put_nowait((channel, data))
 
 
 class FakeContainers:
-    """Containers of a `FakeMachine`."""
+    """Manages the containers of a `FakeMachine`."""
 
     def __init__(self, machine: FakeMachine) -> None:
         self._machine = machine
 
     async def create(self, spec: ContainerSpec) -> str:
-        """Create; a name in use is refused unless its container never ran."""
+        """Create a container. An existing container with that name is replaced only if it never ran."""
         machine = self._machine
         machine.check("create")
         if spec.handler not in HANDLERS:
@@ -109,7 +109,7 @@ class FakeContainers:
             if mount.image:
                 machine.image(mount.source)
         binds = (m.source for m in spec.mounts if not m.image)
-        missing = next((source for source in binds if not Path(source).exists()), None)  # noqa: ASYNC240 - a fake
+        missing = next((source for source in binds if not Path(source).exists()), None)  # noqa: ASYNC240 - blocking is fine in a fake
         if missing is not None:
             raise InvalidContainerSpec(f"statfs {missing}: no such file or directory")
         info = ContainerInfo(
@@ -126,7 +126,7 @@ class FakeContainers:
         return info.id
 
     async def start(self, container: str) -> None:
-        """Start."""
+        """Start a container unless it is already running."""
         self._machine.check("start")
         found = self._machine.container(container)
         if found.info.phase is not ContainerPhase.RUNNING:
@@ -135,7 +135,7 @@ class FakeContainers:
                 await asyncio.sleep(0)
 
     async def stop(self, container: str, *, grace: float) -> None:
-        """Signal, wait, kill."""
+        """Send the stop signal, wait up to `grace` seconds, and then kill the container."""
         self._machine.check("stop")
         found = self._machine.container(container)
         process = found.process
@@ -147,7 +147,7 @@ class FakeContainers:
         await asyncio.wait((process.ended,))
 
     async def remove(self, container: str) -> None:
-        """Remove."""
+        """Kill and remove a container. Do nothing if it does not exist."""
         self._machine.check("remove")
         try:
             found = self._machine.container(container)
@@ -160,7 +160,7 @@ class FakeContainers:
             self._machine.publish(found, "removed")
 
     async def update(self, container: str, limits: ResourceLimits) -> None:
-        """Change the limits that it was made with."""
+        """Change the limits of a running container."""
         self._machine.check("update")
         found = self._machine.container(container)
         if found.info.phase is not ContainerPhase.RUNNING:
@@ -171,17 +171,17 @@ class FakeContainers:
             found.process.context = replace(found.process.context, memory=limits.memory)
 
     async def list(self) -> Sequence[ContainerInfo]:
-        """Return the containers with a pod's label."""
+        """Return all containers that belong to a pod."""
         self._machine.check("list")
         return [c.info for c in self._machine.containers.values() if POD_UID_LABEL in c.info.labels]
 
     async def inspect(self, container: str) -> ContainerInfo:
-        """Return one by id or name."""
+        """Return the status of a container by ID or name."""
         self._machine.check("inspect")
         return self._machine.container(container).info
 
     async def events(self) -> AsyncIterator[ContainerEvent]:
-        """Yield events."""
+        """Yield container events as they occur."""
         self._machine.check("events")
         queue = self._machine.subscribe()
         try:
@@ -208,12 +208,12 @@ class FakeContainers:
         ]
 
     async def writable_layer_sizes(self) -> Mapping[str, int]:
-        """Return the configured sizes."""
+        """Return the writable layer sizes that the test has set."""
         self._machine.check("writable_layer_sizes")
         return {c.info.id: c.layer for c in self._machine.containers.values()}
 
     async def remove_unused_volumes(self) -> None:
-        """Nothing: these containers have no disk."""
+        """Do nothing, because fake containers have no volumes on disk."""
         self._machine.check("remove_unused_volumes")
 
     def _replace_unstarted(self, name: str) -> None:
@@ -227,13 +227,19 @@ class FakeContainers:
 
 
 class FakeSessions:
-    """Exec and attach sessions of a `FakeMachine`."""
+    """Provides exec and attach for the containers of a `FakeMachine`."""
 
     def __init__(self, machine: FakeMachine) -> None:
         self._machine = machine
 
     async def exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> FakeSession:
-        """Run a further process."""
+        """Start an additional simulated process in a running container.
+
+        Args:
+            command: A command that the fake shell or `FakeMachine.programs` provides.
+            stdin: Whether the caller will write to the process's stdin.
+            tty: Whether to simulate a terminal.
+        """
         self._machine.check("exec")
         found = self._running(container)
         image = self._machine.image(found.info.image_id).info
@@ -245,11 +251,16 @@ class FakeSessions:
         return session
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
-        """Run a command to its end."""
+        """Run a command in a container and wait for it to finish."""
         return await exec_in_session(self, container, command)
 
-    async def attach(self, container: str, *, stdin: bool, tty: bool) -> FakeSession:  # noqa: ARG002 - the container's own
-        """Join the container's streams."""
+    async def attach(self, container: str, *, stdin: bool, tty: bool) -> FakeSession:  # noqa: ARG002 - required by the interface
+        """Attach to the container's main process.
+
+        Args:
+            stdin: Whether the caller will write to the process's stdin.
+            tty: Ignored, because the container's own setting applies.
+        """
         self._machine.check("attach")
         found = self._running(container)
         if found.process is None:
@@ -257,7 +268,7 @@ class FakeSessions:
         return FakeSession(found.process, stdin=stdin, owner=False, close_stdin=found.spec.stdin_once)
 
     async def reopen_log(self, container: str) -> None:
-        """Open the log anew."""
+        """Reopen the container's log file."""
         self._machine.check("reopen_log")
         found = self._running(container)
         if found.log is not None:
@@ -271,26 +282,31 @@ class FakeSessions:
 
 
 class FakeImages:
-    """Images of a `FakeMachine`."""
+    """Manages the images of a `FakeMachine`."""
 
     def __init__(self, machine: FakeMachine) -> None:
         self._machine = machine
 
     async def inspect(self, image: str) -> ImageInfo:
-        """Return one by id or name."""
+        """Return an image by ID or name."""
         self._machine.check("inspect_image")
         return self._machine.image(image).info
 
     async def pull(
         self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
     ) -> str:
-        """Pull, unless it was made to fail."""
+        """Simulate a pull and return the image ID, unless the test has configured the pull to fail.
+
+        Args:
+            credentials: Must match `FakeMachine.private` if the image is listed there.
+            max_bytes: The download limit, which is compared with `FakeMachine.download_bytes`.
+        """
         self._machine.check("pull")
         self._machine.pulls.append(image)
-        for broken in (image, image.partition("/")[0]):
-            if broken in self._machine.pull_errors:
-                kind = RegistryUnavailable if broken in self._machine.away else ImagePullError
-                raise kind(f"{image}: {self._machine.pull_errors[broken]}")
+        for key in (image, image.partition("/")[0]):
+            if key in self._machine.pull_errors:
+                error_type = RegistryUnavailable if key in self._machine.unreachable else ImagePullError
+                raise error_type(f"{image}: {self._machine.pull_errors[key]}")
         if self._machine.private.get(image, credentials) != credentials:
             raise ImagePullError(f"{image}: unauthorized")
         if max_bytes is not None and self._machine.download_bytes.get(image, 0) > max_bytes:
@@ -298,12 +314,12 @@ class FakeImages:
         return self._machine.add_image(image)
 
     async def list(self) -> Sequence[ImageInfo]:
-        """Return all."""
+        """Return all images."""
         self._machine.check("list_images")
         return [image.info for image in self._machine.images.values()]
 
     async def remove(self, image: str) -> None:
-        """Remove; one in use is refused."""
+        """Remove an image. Raise ContainerRuntimeError if a container uses it."""
         self._machine.check("remove_image")
         try:
             found = self._machine.image(image)
@@ -314,7 +330,7 @@ class FakeImages:
         del self._machine.images[found.info.id]
 
     async def remove_partial_downloads(self) -> None:
-        """Do nothing: a simulated pull is one step."""
+        """Do nothing, because a simulated pull never leaves partial data."""
 
     async def untag(self, name: str) -> None:
         """Remove a name and keep the image."""
@@ -335,7 +351,10 @@ class FakeImages:
 
 
 class FakeRuntime:
-    """The port over a machine; several may share one, as agents before and after a restart do."""
+    """A container runtime that is backed by a FakeMachine.
+
+    Several runtimes can share one machine, which simulates an agent before and after a restart.
+    """
 
     def __init__(self, machine: FakeMachine | None = None) -> None:
         self.machine = machine or FakeMachine()
@@ -344,14 +363,14 @@ class FakeRuntime:
         self.images = FakeImages(self.machine)
 
     async def info(self) -> RuntimeInfo:
-        """Return name and version."""
+        """Return the runtime's name and version."""
         self.machine.check("info")
         return RuntimeInfo("fake", "1.0", 2)
 
     async def close(self) -> None:
-        """Do nothing; containers run on."""
+        """Do nothing. Containers keep running."""
 
 
 def open_runtime(_url: str) -> FakeRuntime:
-    """Open `fake://`: a machine of its own."""
+    """Open a `fake://` runtime with a new, empty machine."""
     return FakeRuntime()

@@ -1,8 +1,7 @@
-"""
-A minimal POSIX shell, so that the fake runtime and a real one run the same test commands.
+"""A minimal POSIX shell that lets the fake runtime run the same test commands as a real one.
 
-Supported are `echo`, `cat`, `sleep`, `exit`, `trap`, `read`, variables,
-`>&2`, `;` and `&&`. A command it does not know ends with 127, as sh says.
+It supports commands such as `echo`, `cat`, `sleep`, `exit`, `trap` and `read`, as well as variables, `>&2`,
+`;` and `&&`. As in sh, an unknown command exits with code 127.
 """
 
 import asyncio
@@ -13,16 +12,16 @@ from pathlib import Path
 from edgekube.testing.runtime.process import STDERR, STDOUT, FakeProcess
 
 Builtin = Callable[[FakeProcess, Sequence[str], int], Awaitable[int]]
-"""Gets the process, the words after the command's name and the channel its output goes to."""
+"""A shell command. It receives the process, the command's arguments and the output channel."""
 
 WORDS = re.compile(r"""'([^']*)'|"([^"]*)"|(&&|[;&\n])|([^\s;&'"]+(?:&[0-9])?)""")
 VARIABLE = re.compile(r"\$\{?(\w+)\}?")
-NOT_FOUND = 127
-FOREVER = 10.0**9
+NOT_FOUND_EXIT_CODE = 127
+FOREVER_SECONDS = 10.0**9
 
 
 class ShellExit(Exception):
-    """The `exit` command."""
+    """Raised by the `exit` command to end the shell."""
 
     def __init__(self, code: int) -> None:
         super().__init__(code)
@@ -30,7 +29,7 @@ class ShellExit(Exception):
 
 
 async def run(process: FakeProcess, programs: Mapping[str, Builtin]) -> int:
-    """Run the process's argv and return its exit code; signals run its traps."""
+    """Run a process's command line and return its exit code. Run its traps when signals arrive."""
     main = asyncio.ensure_future(_command(process, process.argv, programs))
     try:
         while True:
@@ -58,17 +57,17 @@ async def _command(process: FakeProcess, argv: Sequence[str], programs: Mapping[
     program = programs.get(name) or BUILTINS.get(name)
     if program is None:
         process.emit(STDERR, f"sh: {name}: not found\n".encode())
-        return NOT_FOUND
+        return NOT_FOUND_EXIT_CODE
     return await program(process, words, channel)
 
 
 async def _script(process: FakeProcess, text: str, programs: Mapping[str, Builtin]) -> int:
     code = 0
-    before = ";"
+    previous_separator = ";"
     variables = dict(process.context.env)
     for words, separator in _statements(text):
-        skipped = before == "&&" and code
-        before = separator
+        skipped = previous_separator == "&&" and code
+        previous_separator = separator
         if skipped:
             continue
         argv = [_expand(word, quoted, variables) for word, quoted in words]
@@ -77,13 +76,14 @@ async def _script(process: FakeProcess, text: str, programs: Mapping[str, Builti
             variables[argv[1]] = line.decode().strip()
             code = 0 if line else 1
         elif separator == "&":
-            code = 0  # in the background: nothing waits for it, and `wait` never ends
+            code = 0  # Background commands are skipped. `wait` never returns.
         else:
             code = await _command(process, argv, programs)
     return code
 
 
 def _statements(text: str) -> list[tuple[list[tuple[str, bool]], str]]:
+    """Split a script into (words, separator) statements. Each word is a (text, is_quoted) pair."""
     statements: list[tuple[list[tuple[str, bool]], str]] = []
     words: list[tuple[str, bool]] = []
     for single, double, separator, plain in WORDS.findall(text):
@@ -96,7 +96,7 @@ def _statements(text: str) -> list[tuple[list[tuple[str, bool]], str]]:
     return [*statements, (words, ";")] if words else statements
 
 
-def _expand(word: str, quoted: bool, variables: Mapping[str, str]) -> str:  # noqa: FBT001 - the tokeniser's pair
+def _expand(word: str, quoted: bool, variables: Mapping[str, str]) -> str:  # noqa: FBT001 - part of a token
     return word if quoted else VARIABLE.sub(lambda match: variables.get(match[1], ""), word)
 
 
@@ -104,8 +104,10 @@ def _expand(word: str, quoted: bool, variables: Mapping[str, str]) -> str:  # no
 
 
 async def _echo(process: FakeProcess, words: Sequence[str], channel: int) -> int:
-    bare = words[:1] == ["-n"]
-    process.emit(channel, (" ".join(words[1:] if bare else words) + ("" if bare else "\n")).encode())
+    no_newline = words[:1] == ["-n"]
+    process.emit(
+        channel, (" ".join(words[1:] if no_newline else words) + ("" if no_newline else "\n")).encode()
+    )
     return 0
 
 
@@ -114,12 +116,12 @@ async def _exit(_process: FakeProcess, words: Sequence[str], _channel: int) -> i
 
 
 async def _sleep(_process: FakeProcess, words: Sequence[str], _channel: int) -> int:
-    await asyncio.sleep(FOREVER if words[:1] == ["infinity"] else float(words[0]))
+    await asyncio.sleep(FOREVER_SECONDS if words[:1] == ["infinity"] else float(words[0]))
     return 0
 
 
 async def _wait(_process: FakeProcess, _words: Sequence[str], _channel: int) -> int:
-    await asyncio.sleep(FOREVER)
+    await asyncio.sleep(FOREVER_SECONDS)
     return 0
 
 
@@ -133,7 +135,7 @@ async def _false(_process: FakeProcess, _words: Sequence[str], _channel: int) ->
 
 async def _cat(process: FakeProcess, words: Sequence[str], channel: int) -> int:
     for word in words:
-        path, _ = _find(process, word)
+        path, _ = _resolve_path(process, word)
         try:
             process.emit(channel, path.read_bytes())
         except OSError as error:
@@ -145,7 +147,7 @@ async def _cat(process: FakeProcess, words: Sequence[str], channel: int) -> int:
 
 
 async def _touch(process: FakeProcess, words: Sequence[str], _channel: int) -> int:
-    path, read_only = _find(process, words[0])
+    path, read_only = _resolve_path(process, words[0])
     if read_only:
         process.emit(STDERR, f"touch: {words[0]}: Read-only file system\n".encode())
         return 1
@@ -193,21 +195,21 @@ async def _trap(process: FakeProcess, words: Sequence[str], _channel: int) -> in
 
 
 async def _tail(process: FakeProcess, words: Sequence[str], _channel: int) -> int:
-    """`tail -c 64m /dev/zero` takes that much memory: the usual way to be killed for it."""
+    """Simulate `tail -c 64m /dev/zero`, which uses that much memory to provoke an OOM kill."""
     size = int(words[1].rstrip("m")) << 20 if words[:1] == ["-c"] else 0
     limit = process.context.memory
     if limit is not None and size > limit:
         process.oom = True
         raise ShellExit(137)
-    await asyncio.sleep(FOREVER)
+    await asyncio.sleep(FOREVER_SECONDS)
     return 0
 
 
 NOWHERE = Path("/nonexistent/in-image")
 
 
-def _find(process: FakeProcess, target: str) -> tuple[Path, bool]:
-    """Return the file on the node behind a path in the container, and whether it cannot be written."""
+def _resolve_path(process: FakeProcess, target: str) -> tuple[Path, bool]:
+    """Map a path in the container to a path on the node, and return whether it is read-only."""
     mounts = process.context.mounts
     for mount in sorted(mounts, key=len, reverse=True):
         if target == mount or target.startswith(f"{mount.rstrip('/')}/"):

@@ -1,1 +1,5 @@
-"""Finding a server on the LAN and applying to it, by CoAP (RFC 7252). Nothing here is secret or authenticated."""
+"""Lets a board find a server on the LAN and request to join its cluster, using CoAP (RFC 7252).
+
+`search` runs on the board, `responder` runs on the server, and `link` contains the shared formats. These
+messages are neither encrypted nor authenticated.
+"""

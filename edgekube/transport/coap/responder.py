@@ -1,8 +1,8 @@
-"""
-The server's end: answers discovery and passes applications on.
+"""Answers CoAP discovery requests on the server, and passes join requests to a handler.
 
-With aiocoap's messages but not its server, which remembers every request for 247 s (RFC 7252, 4.5) and assembles
-blocks of any length: strangers would decide on its memory. Both requests are idempotent, so nothing need be remembered.
+This module uses aiocoap's messages but not its server. That server remembers every request for 247 seconds
+(RFC 7252, 4.5) and reassembles blocks of any length, so unauthenticated clients could consume its memory.
+Both requests here are idempotent, so they do not need to be remembered.
 """
 
 import asyncio
@@ -17,57 +17,58 @@ import aiocoap
 from aiocoap.numbers import ContentFormat
 
 from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
-from edgekube.transport.coap import link
+from edgekube.transport.coap import protocol
 
 log = logging.getLogger(__name__)
 
 WORKERS = 4
 MAX_QUEUED = 32
-QUERIES = frozenset({f"rt={link.RESOURCE_TYPE}", "rt=edgekube*", "rt=edgekube.*", "rt=*"})
+QUERIES = frozenset({f"rt={protocol.RESOURCE_TYPE}", "rt=edgekube*", "rt=edgekube.*", "rt=*"})
 
 ApplicationHandler = Callable[[bytes, str], Awaitable[tuple[int, bytes]]]
-"""Takes an application and its source address; returns an HTTP status code and JSON."""
+"""A function that takes a join request and its source address, and returns an HTTP status code and JSON."""
 
 
 class JoinResponder:
-    """Serves `/.well-known/core` and the join resource to neighbours on the interfaces it is given."""
+    """Serves `/.well-known/core` and the join resource to hosts on directly connected networks."""
 
-    def __init__(self, offer: Callable[[], link.ServerOffer], handle: ApplicationHandler) -> None:
+    def __init__(self, offer: Callable[[], protocol.ServerOffer], handle: ApplicationHandler) -> None:
         self._offer = offer
         self._handle = handle
-        self._interfaces: link.Interfaces = {}
+        self._interfaces: protocol.Interfaces = {}
         self._sockets: dict[tuple[socket.AddressFamily, int], socket.socket] = {}
         self._queue: asyncio.Queue[tuple[socket.socket, aiocoap.Message, Any]] = asyncio.Queue(MAX_QUEUED)
-        # Apart, so that a flood of applications keeps no member from finding its server.
+        # The limits are separate, so that a flood of join requests cannot keep nodes from finding their
+        # server.
         self._searches = SourceRateLimit(each=TokenBucket(2.0, 20), total=TokenBucket(200.0, 400))
         self._applications = SourceRateLimit(each=TokenBucket(1.0, 10), total=TokenBucket(10.0, 100))
 
-    def set_interfaces(self, interfaces: link.Interfaces) -> None:
-        """Listen on these interfaces, and on no others."""
+    def set_interfaces(self, interfaces: protocol.Interfaces) -> None:
+        """Listen on exactly these interfaces, and close the sockets on all others."""
         loop = asyncio.get_running_loop()
-        known = self._interfaces
+        previous = self._interfaces
         self._interfaces = interfaces
-        wanted = {(family, index) for index in interfaces for family in link.GROUPS}
-        for key in self._sockets.keys() - wanted:
+        desired = {(family, index) for index in interfaces for family in protocol.GROUPS}
+        for key in self._sockets.keys() - desired:
             loop.remove_reader(self._sockets[key].fileno())
             self._sockets.pop(key).close()
-        for family, index in wanted - self._sockets.keys():
+        for family, index in desired - self._sockets.keys():
             try:
-                sock = self._sockets[family, index] = link.link_socket(family, index, listening=True)
+                sock = self._sockets[family, index] = protocol.link_socket(family, index, listening=True)
             except OSError as error:
-                if index not in known:
+                if index not in previous:
                     log.warning(
-                        "no discovery on interface %d, %s, UDP port %d: %s",
+                        "cannot listen for discovery on interface %d, %s, UDP port %d: %s",
                         index,
                         family.name,
-                        link.PORT,
+                        protocol.PORT,
                         error,
                     )
             else:
                 loop.add_reader(sock.fileno(), self._receive, sock, index)
 
     async def run(self) -> None:
-        """Answer applications until cancelled, then close the sockets."""
+        """Handle join requests until canceled, and then close the sockets."""
         try:
             async with asyncio.TaskGroup() as group:
                 for _ in range(WORKERS):
@@ -77,31 +78,31 @@ class JoinResponder:
 
     def _receive(self, sock: socket.socket, index: int) -> None:
         try:
-            datagram, source = sock.recvfrom(link.MAX_DATAGRAM_BYTES)
+            datagram, source = sock.recvfrom(protocol.MAX_DATAGRAM_BYTES)
         except OSError:
             return
         limit = self._searches if datagram[1:2] == bytes([aiocoap.GET]) else self._applications
-        if not self._is_neighbour(source[0], index) or not limit.take(
+        if not self._is_neighbor(source[0], index) or not limit.take(
             source[0], asyncio.get_running_loop().time()
         ):
             return
-        request = link.decode_message(datagram)
+        request = protocol.decode_message(datagram)
         if request is None or request.mtype not in {aiocoap.CON, aiocoap.NON}:
             return
         target = (request.code, request.opt.uri_path)
-        if target == (aiocoap.GET, link.CORE_PATH) and QUERIES.issuperset(request.opt.uri_query):
+        if target == (aiocoap.GET, protocol.CORE_PATH) and QUERIES.issuperset(request.opt.uri_query):
             payload = self._offer().encode()
             response = aiocoap.Message(
                 code=aiocoap.CONTENT, payload=payload, content_format=ContentFormat.LINKFORMAT
             )
             _respond(sock, request, response, source)
-        elif target == (aiocoap.POST, link.JOIN_PATH):
+        elif target == (aiocoap.POST, protocol.JOIN_PATH):
             if not self._queue.full():
                 self._queue.put_nowait((sock, request, source))
         elif request.mtype == aiocoap.CON and request.code.is_request():
             _respond(sock, request, aiocoap.Message(code=aiocoap.NOT_FOUND), source)
 
-    def _is_neighbour(self, source: str, index: int) -> bool:
+    def _is_neighbor(self, source: str, index: int) -> bool:
         address = ip_address(source)
         return address.is_link_local or any(address in own.network for own in self._interfaces[index])
 
@@ -111,8 +112,8 @@ class JoinResponder:
             try:
                 status, payload = await self._handle(request.payload, source[0].partition("%")[0])
             except Exception:
-                # What a stranger sent must not end the server.
-                log.exception("application from %s", source[0])
+                # A request from an unauthenticated client must not terminate the server.
+                log.exception("failed to handle a join request from %s", source[0])
                 continue
             code = aiocoap.Code(status // 100 << 5 | status % 100)
             response = aiocoap.Message(code=code, payload=payload, content_format=ContentFormat.JSON)
@@ -123,5 +124,5 @@ def _respond(sock: socket.socket, request: aiocoap.Message, response: aiocoap.Me
     response.mtype = aiocoap.ACK if request.mtype == aiocoap.CON else aiocoap.NON
     response.mid = request.mid
     response.token = request.token
-    with contextlib.suppress(OSError):  # As if it was lost: the board asks again.
+    with contextlib.suppress(OSError):  # The board repeats its request, as after a lost packet.
         sock.sendto(response.encode(), source)

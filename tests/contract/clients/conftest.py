@@ -1,18 +1,18 @@
-"""A served API server, with and without controllers, and the clients people bring."""
+"""Fixtures that provide a running API server, with or without controllers, and third-party clients."""
 
 import asyncio
 
 import pytest
 
-from tests.support.client_fixtures import _others_leftovers, cluster, world
+from tests.support.client_fixtures import _ignore_leaked_client_sockets, cluster, controlled_cluster
 from tests.support.helm import helm
 
-__all__ = ["_others_leftovers", "cluster", "helm", "world"]
+__all__ = ["_ignore_leaked_client_sockets", "cluster", "controlled_cluster", "helm"]
 
 
 @pytest.fixture
 def in_thread(cluster):
-    """Call something that blocks, while this loop goes on serving."""
+    """Provide a function that runs a blocking call in a thread while the event loop serves requests."""
 
     async def call(function, *arguments):
         async with asyncio.timeout(50):

@@ -1,4 +1,7 @@
-"""Each built-in command is compared with the real kubectl on the same input."""
+"""Compares each built-in CLI command with the real kubectl on the same input.
+
+Each program works on its own "side", which is a separate namespace or node in the same cluster.
+"""
 
 import asyncio
 import json
@@ -14,15 +17,15 @@ import yaml
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS
 from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, PODS, SERVICE_ACCOUNTS
 from edgekube.api.resource import Key
-from edgekube.cli.main import leaves, message_of, run
+from edgekube.cli.main import format_error, leaf_exceptions, run
 from edgekube.client import kubeconfig
 from edgekube.client.rest import RestClient
 from edgekube.lib.errors import EdgekubeError
 from tests.support.served_api import add_node, serving
 from tests.support.streaming_node import connected, start_pod
 
-OURS = "side-a"
-THEIRS = "side-b"
+BUILT_IN_SIDE = "side-a"
+KUBECTL_SIDE = "side-b"
 STRATEGIC_MERGE = "application/strategic-merge-patch+json"
 
 
@@ -35,41 +38,44 @@ class Result(NamedTuple):
 def normalized(text):
     """Hide the differences between the two sides, the ages of objects, and kubectl's log lines."""
     text = re.sub(r"^I\d{4} .*\n", "", text, flags=re.MULTILINE)
-    return re.sub(r"\b\d+s\b *", "1s ", re.sub(f"{OURS}|{THEIRS}", "SIDE", text))
+    return re.sub(r"\b\d+s\b *", "1s ", re.sub(f"{BUILT_IN_SIDE}|{KUBECTL_SIDE}", "SIDE", text))
 
 
 class Programs:
-    """Runs the built-in commands and kubectl. In a command line, SIDE stands for a name that differs between them."""
+    """Runs the built-in commands and kubectl.
+
+    In a command line, SIDE is replaced with a name that differs between the two programs.
+    """
 
     def __init__(self, cluster, capsys):
         self.cluster = cluster
         self._capsys = capsys
 
-    async def built_in(self, line, *, side=OURS):
+    async def built_in(self, line, *, side=BUILT_IN_SIDE):
         def main():
             try:
                 return run(
                     ["--kubeconfig", str(self.cluster.config), *shlex.split(line.replace("SIDE", side))]
                 )
             except (EdgekubeError, ExceptionGroup) as group:
-                print(*map(message_of, leaves(group)), sep="\n", file=sys.stderr)
+                print(*map(format_error, leaf_exceptions(group)), sep="\n", file=sys.stderr)
                 return 1
 
         code = await asyncio.to_thread(main)
         return Result(code, *map(normalized, self._capsys.readouterr()))
 
-    async def kubectl(self, line, *, side=THEIRS):
+    async def kubectl(self, line, *, side=KUBECTL_SIDE):
         command = self.cluster.kubectl_command(*shlex.split(line.replace("SIDE", side)))
         done = await asyncio.to_thread(
             subprocess.run, command, input="", capture_output=True, text=True, timeout=50
         )
         return Result(done.returncode, normalized(done.stdout), normalized(done.stderr))
 
-    async def same(self, line, *, their_side=THEIRS):
+    async def assert_same(self, line, *, kubectl_side=KUBECTL_SIDE):
         """Assert that both programs give the same exit code and output, and return that result."""
-        ours = await self.built_in(line)
-        assert ours == await self.kubectl(line, side=their_side), line
-        return ours
+        built_in_result = await self.built_in(line)
+        assert built_in_result == await self.kubectl(line, side=kubectl_side), line
+        return built_in_result
 
     async def request(self, method, path, body=None, **options):
         def send():
@@ -79,8 +85,8 @@ class Programs:
         return await asyncio.to_thread(send)
 
     async def create_pods(self, name, *, node="pi-1", metadata=None, **spec):
-        """Create the same pod on both sides. No agent runs, so a deleted pod stays in the state Terminating."""
-        for side in (OURS, THEIRS):
+        """Create the same pod on both sides. No agent runs, so a deleted pod stays Terminating."""
+        for side in (BUILT_IN_SIDE, KUBECTL_SIDE):
             pod = {
                 "metadata": {"name": name, "namespace": side, **(metadata or {})},
                 "spec": {"nodeName": node.replace("SIDE", side), "containers": [container("main")], **spec},
@@ -108,7 +114,7 @@ def _no_kubectl_on_path(monkeypatch):
 
 @pytest.fixture
 async def programs(cluster, capsys):
-    for side in (OURS, THEIRS):
+    for side in (BUILT_IN_SIDE, KUBECTL_SIDE):
         await cluster.client.create(NAMESPACES, {"metadata": {"name": side}})
         await cluster.client.create(SERVICE_ACCOUNTS, {"metadata": {"name": "default", "namespace": side}})
     return Programs(cluster, capsys)
@@ -176,13 +182,13 @@ async def stored_deployment(programs, side):
     ],
     ids="-".join,
 )
-async def test_apply_removes_dropped_fields_and_keeps_those_of_others(programs, history):
-    """`history` names the program for each step on our side. On the other side, kubectl runs every step."""
+async def test_apply_removes_dropped_fields_and_keeps_fields_set_by_other_managers(programs, history):
+    """`history` names the program for each step on the built-in side. kubectl runs the other side."""
     *earlier, last = history
     for program in earlier:
         line = f"-n SIDE {'create' if program == 'create' else 'apply'} -f {programs.write(FULL)}"
         runner = programs.built_in if program == "built_in" else programs.kubectl
-        assert (await runner(line, side=OURS))[:2] == (await programs.kubectl(line))[:2]
+        assert (await runner(line, side=BUILT_IN_SIDE))[:2] == (await programs.kubectl(line))[:2]
     changes = {
         "metadata": {"labels": {"injected": "yes"}},
         "spec": {
@@ -190,16 +196,16 @@ async def test_apply_removes_dropped_fields_and_keeps_those_of_others(programs, 
             "template": {"spec": {"containers": [container("sidecar"), {"name": "helper", "image": "y"}]}},
         },
     }
-    for side in (OURS, THEIRS):
+    for side in (BUILT_IN_SIDE, KUBECTL_SIDE):
         query = {"fieldManager": "injector"}
         await programs.request("PATCH", WEB.format(side), changes, query=query, content_type=STRATEGIC_MERGE)
 
     line = f"-n SIDE apply -f {programs.write(REDUCED)}"
-    result = await getattr(programs, last)(line, side=OURS)
+    result = await getattr(programs, last)(line, side=BUILT_IN_SIDE)
     assert result == await programs.kubectl(line) == Result(0, "deployment.apps/web configured\n", ""), result
 
-    stored = await stored_deployment(programs, OURS)
-    assert stored == await stored_deployment(programs, THEIRS)
+    stored = await stored_deployment(programs, BUILT_IN_SIDE)
+    assert stored == await stored_deployment(programs, KUBECTL_SIDE)
     main, sidecar = stored["spec"]["template"]["spec"]["containers"]
     assert (main["securityContext"], "command" in main, sidecar["name"]) == (
         {"runAsUser": 1},
@@ -210,10 +216,10 @@ async def test_apply_removes_dropped_fields_and_keeps_those_of_others(programs, 
 
 async def test_repeated_apply_changes_nothing(programs):
     line = f"-n SIDE apply -f {programs.write(FULL)}"
-    await programs.same(line)
-    before = await programs.request("GET", WEB.format(OURS))
-    assert (await programs.same(line)).stdout == "deployment.apps/web unchanged\n"
-    assert await programs.request("GET", WEB.format(OURS)) == before
+    await programs.assert_same(line)
+    before = await programs.request("GET", WEB.format(BUILT_IN_SIDE))
+    assert (await programs.assert_same(line)).stdout == "deployment.apps/web unchanged\n"
+    assert await programs.request("GET", WEB.format(BUILT_IN_SIDE)) == before
 
 
 async def test_apply_accepts_generated_manifests_and_prints_warnings(programs):
@@ -221,9 +227,9 @@ async def test_apply_accepts_generated_manifests_and_prints_warnings(programs):
     manifest = json.loads(generated.stdout)
     manifest["metadata"]["annotations"] = None
     manifest["spec"]["template"]["spec"]["nodeSelector"] = {"beta.kubernetes.io/arch": "arm64"}
-    result = await programs.same(f"-n SIDE apply -f {programs.write(manifest)}")
+    result = await programs.assert_same(f"-n SIDE apply -f {programs.write(manifest)}")
     assert result.stderr.startswith("Warning: spec.template.spec.nodeSelector")
-    stored = [await stored_deployment(programs, side) for side in (OURS, THEIRS)]
+    stored = [await stored_deployment(programs, side) for side in (BUILT_IN_SIDE, KUBECTL_SIDE)]
     assert stored[0]["spec"] == stored[1]["spec"]
 
 
@@ -232,11 +238,13 @@ async def test_apply_and_delete_continue_after_an_error_and_respect_the_namespac
     path = programs.write(unknown_field, config_map("foreign", namespace="default"), config_map("good"))
     for command, output in (("apply", "configmap/good created\n"), ("delete", 'configmap "good" deleted')):
         line = f"-n SIDE {command} -f {path}"
-        ours = await programs.built_in(line)
-        theirs = await programs.kubectl(line)
-        assert ours[:2] == theirs[:2]
-        assert (ours.code, ours.stdout.startswith(output)) == (1, True)
-        assert all("does not match the namespace" in result.stderr for result in (ours, theirs))
+        built_in_result = await programs.built_in(line)
+        kubectl_result = await programs.kubectl(line)
+        assert built_in_result[:2] == kubectl_result[:2]
+        assert (built_in_result.code, built_in_result.stdout.startswith(output)) == (1, True)
+        assert all(
+            "does not match the namespace" in result.stderr for result in (built_in_result, kubectl_result)
+        )
 
 
 @pytest.mark.parametrize(
@@ -255,18 +263,24 @@ async def test_apply_and_delete_continue_after_an_error_and_respect_the_namespac
         ("--timeout=500ms", (30, None)),
     ],
 )
-async def test_delete_flags(programs, flags, expected):
+async def test_edgekube_delete_handles_grace_period_force_and_cascade_flags_like_kubectl(
+    programs, flags, expected
+):
     await programs.create_pods("p")
-    await programs.same(f"-n SIDE delete {flags} pod p")
-    assert await programs.pods(OURS) == await programs.pods(THEIRS) == ({"p": expected} if expected else {})
+    await programs.assert_same(f"-n SIDE delete {flags} pod p")
+    assert (
+        await programs.pods(BUILT_IN_SIDE)
+        == await programs.pods(KUBECTL_SIDE)
+        == ({"p": expected} if expected else {})
+    )
 
 
-async def test_delete_selects_the_same_objects(programs):
+async def test_edgekube_delete_selects_the_same_objects_as_kubectl(programs):
     for name in ("a", "b", "c", "d"):
         await programs.create_pods(name, node="", metadata={"labels": {"name": name}})
     line = "-n SIDE delete pods --all -l name=a"
     assert (await programs.built_in(line))[:2] == (await programs.kubectl(line))[:2] == (1, "")
-    for arguments, left in (
+    for arguments, remaining in (
         ("pods", "abcd"),
         ("pods -l name=none", "abcd"),
         ("pod missing a", "bcd"),
@@ -274,11 +288,11 @@ async def test_delete_selects_the_same_objects(programs):
         ("pods -l name=c", "d"),
         ("pods --all", ""),
     ):
-        await programs.same(f"-n SIDE delete {arguments}")
-        assert "".join(await programs.pods(OURS)) == left
+        await programs.assert_same(f"-n SIDE delete {arguments}")
+        assert "".join(await programs.pods(BUILT_IN_SIDE)) == remaining
 
 
-async def test_get_and_version(programs):
+async def test_edgekube_get_and_version_commands_match_kubectl_output(programs):
     await programs.kubectl(f"apply -f {programs.write(FULL, config_map('settings'))}")
     await programs.create_pods("p")
     for arguments in (
@@ -297,37 +311,40 @@ async def test_get_and_version(programs):
         "--raw /livez?verbose",
         "--raw /api/v1/nodes/missing/proxy/logs/",
     ):
-        await programs.same(f"get {arguments}", their_side=OURS)
-    ours = await programs.built_in("version")
-    theirs = await programs.kubectl("version")
-    assert (ours.code, ours.stdout.splitlines()[-1]) == (theirs.code, theirs.stdout.splitlines()[-1])
+        await programs.assert_same(f"get {arguments}", kubectl_side=BUILT_IN_SIDE)
+    built_in_result = await programs.built_in("version")
+    kubectl_result = await programs.kubectl("version")
+    assert (built_in_result.code, built_in_result.stdout.splitlines()[-1]) == (
+        kubectl_result.code,
+        kubectl_result.stdout.splitlines()[-1],
+    )
 
 
-async def test_logs_and_exec(schemas, tmp_path, capsys):
+async def test_edgekube_logs_and_exec_commands_match_kubectl_output(schemas, tmp_path, capsys):
     async with connected() as gateway, serving(schemas, tmp_path, gateway=gateway) as cluster:
         await start_pod(cluster)
         programs = Programs(cluster, capsys)
-        assert (await programs.same("logs pod/p --tail=5 --since=1m")).stdout == "one\ntwo\n"
+        assert (await programs.assert_same("logs pod/p --tail=5 --since=1m")).stdout == "one\ntwo\n"
         assert (await programs.built_in("logs missing"))[:2] == (await programs.kubectl("logs missing"))[:2]
-        assert (await programs.same("exec p -t -- echo --tty=true")).stdout == "echo --tty=true\n"
-        assert (await programs.same("exec p -c main -- fail")).code == 3
+        assert (await programs.assert_same("exec p -t -- echo --tty=true")).stdout == "echo --tty=true\n"
+        assert (await programs.assert_same("exec p -c main -- fail")).code == 3
         debugger = {"spec": {"ephemeralContainers": [container("debugger")]}}
         await cluster.client.patch(PODS, Key("default", "p"), debugger, subresource="ephemeralcontainers")
-        assert "Defaulted container" in (await programs.same("logs p")).stderr
+        assert "Defaulted container" in (await programs.assert_same("logs p")).stderr
 
 
-async def test_cordon_and_uncordon(programs):
-    for side in (OURS, THEIRS):
+async def test_edgekube_cordon_and_uncordon_commands_behave_like_kubectl(programs):
+    for side in (BUILT_IN_SIDE, KUBECTL_SIDE):
         await add_node(programs.cluster.client, side)
     for line in ("cordon SIDE", "cordon node/SIDE", "cordon missing", "uncordon SIDE", "uncordon SIDE"):
-        await programs.same(line)
+        await programs.assert_same(line)
         nodes = (await programs.cluster.client.list(NODES)).items
         assert [bool(node.spec.unschedulable) for node in nodes] == [line.startswith("cordon")] * 2
 
 
-async def test_drain_evicts_the_same_pods(programs):
+async def test_edgekube_drain_evicts_the_same_pods_as_kubectl(programs):
     client = programs.cluster.client
-    for side in (OURS, THEIRS):
+    for side in (BUILT_IN_SIDE, KUBECTL_SIDE):
         await add_node(client, side)
         spec = {name: FULL["spec"][name] for name in ("selector", "template")}
         await client.create(DAEMON_SETS, {"metadata": {"name": "present", "namespace": side}, "spec": spec})
@@ -344,31 +361,31 @@ async def test_drain_evicts_the_same_pods(programs):
     await create("daemon", "DaemonSet")
     await create("finished", "DaemonSet")
     await create("orphan", "DaemonSet", "gone")
-    for side in (OURS, THEIRS):
+    for side in (BUILT_IN_SIDE, KUBECTL_SIDE):
         await client.patch(PODS, Key(side, "finished"), {"status": {"phase": "Failed"}}, subresource="status")
 
     flags = {"--ignore-daemonsets", "--delete-emptydir-data", "--force"}
     for missing in (*sorted(flags), ""):
         line = f"drain SIDE {' '.join(flags - {missing})}"
-        ours = await programs.built_in(line)
-        theirs = await programs.kubectl(line)
+        built_in_result = await programs.built_in(line)
+        kubectl_result = await programs.kubectl(line)
         # kubectl evicts pods concurrently, so the order of its lines varies.
-        assert (ours.code, sorted(ours.stdout.splitlines())) == (
-            theirs.code,
-            sorted(theirs.stdout.splitlines()),
+        assert (built_in_result.code, sorted(built_in_result.stdout.splitlines())) == (
+            kubectl_result.code,
+            sorted(kubectl_result.stdout.splitlines()),
         )
-        assert missing in ours.stderr
-        assert missing in theirs.stderr
-        assert await programs.pods(OURS) == await programs.pods(THEIRS)
-    assert list(await programs.pods(OURS)) == ["daemon"]
+        assert missing in built_in_result.stderr
+        assert missing in kubectl_result.stderr
+        assert await programs.pods(BUILT_IN_SIDE) == await programs.pods(KUBECTL_SIDE)
+    assert list(await programs.pods(BUILT_IN_SIDE)) == ["daemon"]
 
 
-async def test_drain_respects_disruption_budgets(world, capsys):
-    programs = Programs(world, capsys)
-    await world.kubectl("create", "deployment", "web", "--image=localhost/x:1")
-    await world.kubectl("create", "pdb", "web", "--selector=app=web", "--min-available=1")
-    await world.kubectl("rollout", "status", "deployment/web")
+async def test_drain_respects_disruption_budgets(controlled_cluster, capsys):
+    programs = Programs(controlled_cluster, capsys)
+    await controlled_cluster.kubectl("create", "deployment", "web", "--image=localhost/x:1")
+    await controlled_cluster.kubectl("create", "pdb", "web", "--selector=app=web", "--min-available=1")
+    await controlled_cluster.kubectl("rollout", "status", "deployment/web")
     refused = await programs.built_in("drain pi-1 --timeout=1ms")
     assert (refused.code, "disruption budget" in refused.stderr) == (1, True)
-    await world.kubectl("delete", "pdb", "web")
+    await controlled_cluster.kubectl("delete", "pdb", "web")
     assert (await programs.built_in("drain pi-1")).stdout.endswith(" evicted\nnode/pi-1 drained\n")

@@ -1,4 +1,4 @@
-"""The built-in commands on simulated macOS and Windows, and with each kind of standard input."""
+"""Tests the built-in commands on simulated macOS and Windows, and with each kind of standard input."""
 
 import json
 import os
@@ -16,8 +16,22 @@ from tests.support.streaming_node import connected, start_pod
 
 PROGRAM = REPO_ROOT / "tests/support/simulated_platform.py"
 EDGEKUBE = Path(sys.executable).with_name("edgekube")
-LINUX = ("fcntl", "pwd", "grp", "spwd", "termios", "tty", "pty", "resource", "syslog", "posix", "asyncio")
-"""Of the standard library; asyncio needs fcntl, and is slow to load."""
+BLOCKED_STDLIB_MODULES = (
+    "fcntl",
+    "pwd",
+    "grp",
+    "spwd",
+    "termios",
+    "tty",
+    "pty",
+    "resource",
+    "syslog",
+    "posix",
+    "asyncio",
+)
+"""Standard library modules that the simulated platforms block. asyncio is included because it needs fcntl and
+is slow to import.
+"""
 APP = """
 apiVersion: apps/v1
 kind: Deployment
@@ -37,7 +51,7 @@ data: {a: "1"}
 
 
 def installed(platform):
-    """The distributions that `pip install edgekube` brings on a platform."""
+    """Return the distributions that `pip install edgekube` installs on a platform."""
     environment = {
         "sys_platform": platform,
         "platform_machine": "arm64",
@@ -45,41 +59,47 @@ def installed(platform):
         "extra": "",
     }
     found = set()
-    left = ["edgekube"]
-    while left:
-        name = canonicalize_name(left.pop())
+    pending = ["edgekube"]
+    while pending:
+        name = canonicalize_name(pending.pop())
         if name not in found:
             found.add(name)
             needed = [Requirement(text) for text in distribution(name).requires or ()]
-            left += [each.name for each in needed if not each.marker or each.marker.evaluate(environment)]
+            pending += [each.name for each in needed if not each.marker or each.marker.evaluate(environment)]
     return found
 
 
-def barred(platform):
-    """Modules that cannot be imported there."""
-    there = installed(platform)
+def blocked_modules(platform):
+    """Return the modules that cannot be imported on a platform, separated by commas."""
+    available = installed(platform)
     packages = packages_distributions()
     foreign = [
-        name for name, owners in packages.items() if not there & {canonicalize_name(each) for each in owners}
+        name
+        for name, owners in packages.items()
+        if not available & {canonicalize_name(each) for each in owners}
     ]
     assert {"cryptography", "uvloop", "aiomqtt"} <= set(foreign)
-    return ",".join([*LINUX, *foreign])
+    return ",".join([*BLOCKED_STDLIB_MODULES, *foreign])
 
 
-async def elsewhere(cluster, platform, *lines):
-    """Run command lines in one process of that platform; return code, output and errors of each."""
+async def run_on_platform(cluster, platform, *lines):
+    """Run command lines in one process that simulates the platform.
+
+    Returns:
+        The exit code, stdout and stderr of each command.
+    """
     env = {**os.environ, "KUBECONFIG": str(cluster.config), "PATH": ""}
-    command = (sys.executable, PROGRAM, platform, barred(platform))
+    command = (sys.executable, PROGRAM, platform, blocked_modules(platform))
     text = await cluster.run(*command, stdin=json.dumps(lines), env=env)
     return json.loads(text)
 
 
 @pytest.mark.parametrize("platform", ["darwin", "win32"])
-async def test_verbs_on_computers_without_linux(world, tmp_path, platform):
+async def test_client_commands_work_on_simulated_macos_and_windows(controlled_cluster, tmp_path, platform):
     manifest = tmp_path / "app.yaml"
     manifest.write_text(APP)
-    answers = await elsewhere(
-        world,
+    results = await run_on_platform(
+        controlled_cluster,
         platform,
         ["apply", "-f", str(manifest)],
         ["get", "deploy", "web", "-o", "yaml"],
@@ -98,18 +118,18 @@ async def test_verbs_on_computers_without_linux(world, tmp_path, platform):
         "Server Version:",
         'configmap "settings" deleted',
     )
-    for (code, out, err), text in zip(answers[:-2], expected, strict=True):
+    for (code, out, err), text in zip(results[:-2], expected, strict=True):
         assert (code, err) == (0, ""), (code, out, err)
         assert text in out
-    assert "works on Linux only" in answers[-2][0]
-    assert '"port-forward" requires kubectl' in answers[-1][0]
+    assert "works on Linux only" in results[-2][0]
+    assert '"port-forward" requires kubectl' in results[-1][0]
 
 
 @pytest.mark.parametrize("platform", ["darwin", "win32"])
-async def test_streams_on_computers_without_linux(schemas, tmp_path, platform):
+async def test_logs_and_exec_work_on_simulated_macos_and_windows(schemas, tmp_path, platform):
     async with connected() as gateway, serving(schemas, tmp_path, gateway=gateway) as cluster:
         await start_pod(cluster)
-        logs, hello, fail = await elsewhere(
+        logs, hello, fail = await run_on_platform(
             cluster,
             platform,
             ["logs", "p"],
@@ -122,12 +142,12 @@ async def test_streams_on_computers_without_linux(schemas, tmp_path, platform):
 
 
 @pytest.mark.parametrize("source", ["file", "null", "pipe"])
-async def test_standard_input_may_be_anything(schemas, tmp_path, source):
+async def test_exec_reads_stdin_from_a_file_a_pipe_or_dev_null(schemas, tmp_path, source):
     data = os.urandom(300_000).hex()
     (tmp_path / "data").write_text(data)
-    ends = {"file": f"< {tmp_path}/data", "null": "< /dev/null", "pipe": ""}
+    redirects = {"file": f"< {tmp_path}/data", "null": "< /dev/null", "pipe": ""}
     async with connected() as gateway, serving(schemas, tmp_path, gateway=gateway) as cluster:
         await start_pod(cluster)
-        line = f"exec {EDGEKUBE} --kubeconfig {cluster.config} exec -i p -- cat {ends[source]}"
-        said = await cluster.run("/bin/sh", "-c", line, stdin=data, env={**os.environ, "PATH": ""})
-    assert said == ("" if source == "null" else data)
+        line = f"exec {EDGEKUBE} --kubeconfig {cluster.config} exec -i p -- cat {redirects[source]}"
+        output = await cluster.run("/bin/sh", "-c", line, stdin=data, env={**os.environ, "PATH": ""})
+    assert output == ("" if source == "null" else data)

@@ -1,4 +1,4 @@
-"""What Flux (fluxcd/pkg/ssa) and Argo CD (gitops-engine) ask of a server, request by request."""
+"""Tests the API requests that Flux (fluxcd/pkg/ssa) and Argo CD (gitops-engine) depend on."""
 
 import json
 
@@ -15,7 +15,7 @@ FLUX = {"fieldManager": "kustomize-controller", "force": "true"}
 
 
 @pytest.fixture
-async def ask(cluster):
+async def api_request(cluster):
     async with HttpsTransport(kubeconfig.load((cluster.config,))) as api:
 
         async def request(method, path, query=None, body=None, **more):
@@ -27,53 +27,58 @@ async def ask(cluster):
         yield request
 
 
-async def test_a_dry_run_of_what_was_applied_shows_no_drift(cluster, ask):
-    """Else both apply again at every round, and Argo CD shows OutOfSync for ever."""
+async def test_server_side_apply_dry_run_of_an_applied_manifest_shows_no_drift(cluster, api_request):
+    """Otherwise both tools would reapply on every sync, and Argo CD would always show OutOfSync."""
     for name in ("gitea", "vaultwarden", "adguard-home", "unifi"):
-        for tree in yaml.load_all((APPS / f"{name}.yaml").read_bytes()):
-            row = cluster.server.scheme.by_kind(tree["apiVersion"], tree["kind"])
-            path = "/" + row.path("default", tree["metadata"]["name"]).lstrip("/")
+        for manifest in yaml.load_all((APPS / f"{name}.yaml").read_bytes()):
+            resource = cluster.server.scheme.by_kind(manifest["apiVersion"], manifest["kind"])
+            path = "/" + resource.path("default", manifest["metadata"]["name"]).lstrip("/")
             dry = FLUX | {"dryRun": "All"}
             _, live, predicted, again = [
-                await ask("PATCH", path, query, tree, content_type=APPLY) for query in (dry, FLUX, dry, FLUX)
+                await api_request("PATCH", path, query, manifest, content_type=APPLY)
+                for query in (dry, FLUX, dry, FLUX)
             ]
             assert predicted == live == again, path
 
 
-async def test_flux_takes_fields_over_from_kubectl_and_removes_them(ask):
+async def test_flux_can_take_over_fields_from_kubectl_and_remove_them(api_request):
     path = "/api/v1/namespaces/default/configmaps"
-    tree = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c"}, "data": {"git": "1"}}
-    made = await ask(
-        "POST", path, {"fieldManager": "kubectl-edit"}, tree | {"data": {"git": "0", "by-hand": "1"}}
+    manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c"}, "data": {"git": "1"}}
+    created = await api_request(
+        "POST", path, {"fieldManager": "kubectl-edit"}, manifest | {"data": {"git": "0", "by-hand": "1"}}
     )
     entries = [
         each | {"manager": FLUX["fieldManager"], "operation": "Apply"}
-        for each in made["metadata"]["managedFields"]
+        for each in created["metadata"]["managedFields"]
     ]
     patch = [{"op": "replace", "path": "/metadata/managedFields", "value": entries}]
-    await ask(
+    await api_request(
         "PATCH",
         f"{path}/c",
         {"fieldManager": FLUX["fieldManager"]},
         patch,
         content_type="application/json-patch+json",
     )
-    assert (await ask("PATCH", f"{path}/c", FLUX, tree, content_type=APPLY))["data"] == {"git": "1"}
+    assert (await api_request("PATCH", f"{path}/c", FLUX, manifest, content_type=APPLY))["data"] == {
+        "git": "1"
+    }
 
 
-async def test_argo_cd_lists_and_watches_all_that_discovery_offers(cluster, ask):
-    groups = (await ask("GET", "/apis"))["groups"]
+async def test_argo_cd_can_list_and_watch_every_resource_in_discovery(cluster, api_request):
+    groups = (await api_request("GET", "/apis"))["groups"]
     for root in ("/api/v1", *(f"/apis/{group['preferredVersion']['groupVersion']}" for group in groups)):
-        for each in (await ask("GET", root))["resources"]:
+        for each in (await api_request("GET", root))["resources"]:
             if {"list", "watch"} <= set(each["verbs"]):
                 path = f"{root}/{each['name']}"
-                version = (await ask("GET", path, {"limit": "500"}))["metadata"]["resourceVersion"]
-                assert version not in {"", "0"}, f"{path}: a RetryWatcher refuses to begin there"
+                version = (await api_request("GET", path, {"limit": "500"}))["metadata"]["resourceVersion"]
+                assert version not in {"", "0"}, (
+                    f"{path}: client-go's RetryWatcher rejects this resourceVersion"
+                )
                 query = {"watch": "true", "resourceVersion": version, "allowWatchBookmarks": "true"}
-                async with ask.session.get(cluster.url + path, params=query) as watch:
+                async with api_request.session.get(cluster.url + path, params=query) as watch:
                     assert watch.status == 200, path
 
 
-async def test_flux_finds_that_the_server_limits_requests_itself(cluster, ask):
-    async with ask.session.head(f"{cluster.url}/livez/ping") as answer:
-        assert (answer.status, "X-Kubernetes-PF-FlowSchema-UID" in answer.headers) == (200, True)
+async def test_livez_ping_returns_the_flow_control_header_that_flux_checks(cluster, api_request):
+    async with api_request.session.head(f"{cluster.url}/livez/ping") as response:
+        assert (response.status, "X-Kubernetes-PF-FlowSchema-UID" in response.headers) == (200, True)

@@ -1,4 +1,7 @@
-"""Requests of kube-controller-manager v1.34.3 (client-go, protobuf), and what kube-apiserver answered to the same bytes."""
+"""Replays protobuf requests recorded from kube-controller-manager v1.34.3 (client-go).
+
+The responses are compared with those that kube-apiserver gave to the same requests.
+"""
 
 import json
 import re
@@ -9,21 +12,24 @@ from pathlib import Path
 import aiohttp
 
 HEADERS = {"Authorization": "Bearer admin-token", "Content-Type": "application/vnd.kubernetes.protobuf"}
-DRAWN = ("name", "uid", "resourceVersion", "creationTimestamp", "managedFields")
+GENERATED_FIELDS = ("name", "uid", "resourceVersion", "creationTimestamp", "managedFields")
 
 
-def comparable(answer):
-    """Return an object without what each server draws for itself, and without null and "", which read as absent."""
-    metadata = {name: value for name, value in answer["metadata"].items() if name not in DRAWN}
-    text = re.sub(r"kube-api-access-\w+", "token", json.dumps({**answer, "metadata": metadata}))
+def comparable(response):
+    """Return an object without server-generated fields and without null or empty strings.
+
+    Clients treat null and "" as absent.
+    """
+    metadata = {name: value for name, value in response["metadata"].items() if name not in GENERATED_FIELDS}
+    text = re.sub(r"kube-api-access-\w+", "token", json.dumps({**response, "metadata": metadata}))
     return json.loads(text, object_hook=lambda tree: {k: v for k, v in tree.items() if v not in (None, "")})
 
 
-async def test_the_same_bytes_make_the_same_objects(cluster):
+async def test_recorded_protobuf_requests_create_the_same_objects_as_in_kube_apiserver(cluster):
     context = ssl.create_default_context(cadata=cluster.ca.certificate.decode())
     async with aiohttp.ClientSession(cluster.url, headers=HEADERS) as session:
         for recorded in json.loads(Path(__file__).with_name("go_requests.json").read_text()):
             async with session.post(
                 recorded["path"], data=b64decode(recorded["protobuf"]), ssl=context
-            ) as answer:
-                assert comparable(await answer.json()) == comparable(recorded["answer"])
+            ) as response:
+                assert comparable(await response.json()) == comparable(recorded["answer"])

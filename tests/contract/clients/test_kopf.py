@@ -1,4 +1,4 @@
-"""An operator written with kopf: a custom resource with handlers, finalizers, status, timers and children."""
+"""Runs a real kopf operator with handlers, finalizers, status updates, timers and child objects."""
 
 import asyncio
 import threading
@@ -31,8 +31,8 @@ spec:
 """
 
 
-def lamps(seen):
-    """Return what the operator does; it notes its deeds in `seen`."""
+def lamp_registry(calls):
+    """Return the operator's handler registry. The handlers record their calls in `calls`."""
     registry = kopf.OperatorRegistry()
     kinds = ("example.com", "v1", "lamps")
 
@@ -45,7 +45,7 @@ def lamps(seen):
     @kopf.on.create(*kinds, registry=registry, id="create")
     def create(spec, name, patch, body, **_):
         kopf.info(body, reason="Lit", message="the lamp is on")
-        seen.append(("create", name, spec["colour"]))
+        calls.append(("create", name, spec["colour"]))
         patch.status["lit"] = spec["colour"]
         return {"colour": spec["colour"]}
 
@@ -53,12 +53,12 @@ def lamps(seen):
     async def child(name, body, **_):
         template = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {}}
         kopf.adopt(template, owner=body)
-        seen.append(("child", template["metadata"]["ownerReferences"][0]["kind"], ""))
+        calls.append(("child", template["metadata"]["ownerReferences"][0]["kind"], ""))
 
     @kopf.on.field(*kinds, field="spec.colour", registry=registry)
     def recolour(old, new, name, patch, **_):
         if old is not None:
-            seen.append(("recolour", name, f"{old}>{new}"))
+            calls.append(("recolour", name, f"{old}>{new}"))
             patch.status["lit"] = new
 
     @kopf.timer(*kinds, interval=0.2, registry=registry, id="tick")
@@ -69,22 +69,22 @@ def lamps(seen):
 
     @kopf.on.delete(*kinds, registry=registry)
     def delete(name, **_):
-        seen.append(("delete", name, ""))
+        calls.append(("delete", name, ""))
 
     @kopf.on.event("", "v1", "configmaps", registry=registry, annotations={"watch": "me"})
     def event(name, **more):
-        seen.append(("event", name, more["type"] or "listed"))
+        calls.append(("event", name, more["type"] or "listed"))
 
     return registry
 
 
 @pytest.fixture
 async def operator(cluster):
-    """The operator, running; yields the list of its deeds."""
-    seen = []
+    """Run the operator and provide the list of its handler calls."""
+    calls = []
     ready = threading.Event()
     stop = threading.Event()
-    registry = lamps(seen)
+    registry = lamp_registry(calls)
 
     @kopf.on.login(registry=registry)
     def login(**_):
@@ -98,32 +98,32 @@ async def operator(cluster):
 
     await cluster.kubectl("create", "-f", "-", stdin=DEFINITION)
     await cluster.kubectl("wait", "--for=condition=Established", "crd/lamps.example.com")
-    # Its own thread and loop: at its end it cancels every task that began after it.
+    # kopf needs its own thread and event loop, because on exit it cancels every task that started after it.
     flags = {"ready_flag": ready, "stop_flag": stop}
     work = kopf.operator(registry=registry, standalone=True, namespaces=["default"], **flags)
     thread = threading.Thread(target=asyncio.run, args=(work,))
     thread.start()
     assert await asyncio.to_thread(ready.wait, 20)
-    yield seen
+    yield calls
     stop.set()
     await asyncio.to_thread(thread.join, 20)
     assert not thread.is_alive()
 
 
-async def test_an_operator_lives_here(cluster, operator):
+async def test_kopf_operator_handles_the_full_lifecycle_of_a_custom_resource(cluster, operator):
     run = cluster.kubectl
-    seen = operator
+    calls = operator
 
     async def lamp(path):
         return await run("get", "lamp", "red", "-o", f"jsonpath={path}")
 
-    def did(*deed):
+    def wait_for_call(*call):
         async def check():
-            return deed in seen
+            return call in calls
 
         return cluster.eventually(check)
 
-    async def read(path, value):
+    async def wait_for_field(path, value):
         async def check():
             return await lamp(path) == value
 
@@ -136,14 +136,14 @@ async def test_an_operator_lives_here(cluster, operator):
         "spec": {"colour": "red"},
     }
     await run("apply", "-f", "-", stdin=yaml.safe_dump(body))
-    await did("create", "red", "red")
-    await did("child", "Lamp", "")
-    await read("{.status.lit}", "red")
-    await read("{.status.create.colour}", "red")
+    await wait_for_call("create", "red", "red")
+    await wait_for_call("child", "Lamp", "")
+    await wait_for_field("{.status.lit}", "red")
+    await wait_for_field("{.status.create.colour}", "red")
     assert await lamp("{.metadata.finalizers}") == '["example.com/lamp-operator"]'
     await run("apply", "-f", "-", stdin=yaml.safe_dump(body | {"spec": {"colour": "blue"}}))
-    await did("recolour", "red", "red>blue")
-    await read("{.status.lit}", "blue")
+    await wait_for_call("recolour", "red", "red>blue")
+    await wait_for_field("{.status.lit}", "blue")
     assert "blue" in await run("get", "lp")
 
     async def ticking():
@@ -153,13 +153,13 @@ async def test_an_operator_lives_here(cluster, operator):
     await run("create", "configmap", "other")
     await run("create", "configmap", "mine")
     await run("annotate", "configmap", "mine", "watch=me")
-    await did("event", "mine", "MODIFIED")
-    assert not [deed for deed in seen if deed[1] == "other"]
-    # kubectl waits until the finalizer is gone, which the operator takes away after its handler.
+    await wait_for_call("event", "mine", "MODIFIED")
+    assert not [call for call in calls if call[1] == "other"]
+    # kubectl waits until the operator has run its handler and removed the finalizer.
     await run("delete", "lamp", "red", "--timeout=20s")
-    assert ("delete", "red", "") in seen
+    assert ("delete", "red", "") in calls
 
-    async def told():
+    async def event_posted():
         return "the lamp is on" in await run("get", "events")
 
-    await cluster.eventually(told)
+    await cluster.eventually(event_posted)

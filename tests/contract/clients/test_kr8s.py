@@ -1,4 +1,4 @@
-"""kr8s, as it is on PyPI."""
+"""Tests the API server with the unmodified kr8s client library."""
 
 import asyncio
 from contextlib import aclosing
@@ -6,9 +6,9 @@ from contextlib import aclosing
 import pytest
 
 kr8s = pytest.importorskip("kr8s")
-from kr8s.asyncio import objects  # noqa: E402 - after the question whether it is here
+from kr8s.asyncio import objects  # noqa: E402 - must follow importorskip
 
-# It warns of every version of Kubernetes that is younger than itself.
+# kr8s warns about every Kubernetes version that is newer than its own release.
 pytestmark = pytest.mark.filterwarnings("ignore:Kubernetes version .* is not supported:UserWarning")
 
 DEPLOYMENT = {
@@ -28,10 +28,10 @@ DEPLOYMENT = {
 
 @pytest.fixture
 async def api(cluster):
-    found = await kr8s.asyncio.api(kubeconfig=str(cluster.config))
-    yield found
-    if found._session is not None:
-        await found._session.aclose()
+    client = await kr8s.asyncio.api(kubeconfig=str(cluster.config))
+    yield client
+    if client._session is not None:
+        await client._session.aclose()
 
 
 async def config_map(api, name, **data):
@@ -43,7 +43,7 @@ async def names(found):
     return [item.name async for item in found]
 
 
-async def test_crud(api):
+async def test_kr8s_can_create_read_patch_list_and_delete_config_maps(api):
     a = await config_map(api, "a", x="1")
     await a.create()
     assert await a.exists()
@@ -67,11 +67,11 @@ async def test_crud(api):
         await a.refresh()
 
 
-async def test_watch(api):
+async def test_kr8s_watch_receives_added_modified_and_deleted_events(api):
     item = await config_map(api, "w")
     await item.create()
     seen = []
-    # Left by `break` the watch would keep its socket until the garbage collector comes by.
+    # Without `aclosing`, `break` would leave the watch's socket open until garbage collection.
     async with asyncio.timeout(20), aclosing(api.watch("configmaps", namespace="default")) as watch:
         async for event, found in watch:
             seen.append((event, found.name))
@@ -84,7 +84,7 @@ async def test_watch(api):
     assert seen == [("ADDED", "w"), ("MODIFIED", "w"), ("DELETED", "w")]
 
 
-async def test_workloads(world, api):
+async def test_kr8s_can_create_scale_and_delete_a_deployment(controlled_cluster, api):
     web = await objects.Deployment(DEPLOYMENT, api=api)
     await web.create()
     await web.wait("condition=Available", timeout=20)
@@ -93,24 +93,24 @@ async def test_workloads(world, api):
     async def scaled():
         return len(await web.pods()) == 2
 
-    await world.eventually(scaled)
+    await controlled_cluster.eventually(scaled)
     await web.delete(propagation_policy="Foreground")
 
     async def gone():
         return not await names(api.get("pods", namespace="default"))
 
-    await world.eventually(gone)
+    await controlled_cluster.eventually(gone)
 
 
-async def test_kinds_it_never_heard_of(api):
-    found = objects.new_class(
+async def test_kr8s_can_use_a_dynamically_defined_kind_and_api_discovery(api):
+    policy_class = objects.new_class(
         "NetworkPolicy", version="networking.k8s.io/v1", plural="networkpolicies", asyncio=True
     )
-    policy = await found(
+    policy = await policy_class(
         {"metadata": {"name": "p", "namespace": "default"}, "spec": {"podSelector": {}}}, api=api
     )
     await policy.create()
-    assert await names(api.get(found, namespace="default")) == ["p"]
-    kinds = {row["kind"] for row in await api.api_resources()}
+    assert await names(api.get(policy_class, namespace="default")) == ["p"]
+    kinds = {resource["kind"] for resource in await api.api_resources()}
     assert {"Deployment", "Pod", "CronJob", "Ingress"} <= kinds
     assert (await api.version())["major"] == "1"

@@ -1,4 +1,4 @@
-"""`kubectl top` shows the metrics that a node reported."""
+"""Tests that `kubectl top` shows the metrics that a node reported."""
 
 import json
 
@@ -15,7 +15,7 @@ def usage(millicores, mebibytes):
     return {"cpu": cpu, "memory": {"workingSetBytes": mebibytes << 20}}
 
 
-async def test_top_shows_nodes_and_selected_pods(cluster, summaries):
+async def test_kubectl_top_shows_metrics_of_nodes_and_selected_pods(cluster, summaries):
     await add_node(cluster.client, "pi-1")
     await cluster.client.create(SERVICE_ACCOUNTS, {"metadata": {"name": "default", "namespace": "default"}})
     pods = []

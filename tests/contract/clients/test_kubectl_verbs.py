@@ -1,9 +1,13 @@
-r"""
-Every verb of kubectl that talks to the API server, and what it prints.
+"""Checks the output of every kubectl command that uses the API server against transcripts.
 
-A transcript is a list of commands (`$ …`), what they read (`< …`), how they end (`! code`, 0 if it is not
-said) and what they print, in which `...` stands for anything and spaces count once. Each transcript has a
-namespace of its own, so that all of them run at the same time against one server.
+A transcript is a text file with these kinds of lines:
+
+- `$ ...` is a command.
+- `< ...` is its standard input.
+- `! code` is its exit code, which defaults to 0.
+- Any other line is expected output. `...` matches any text, and repeated whitespace is ignored.
+
+Each transcript has its own namespace, so the transcripts can run concurrently against one server.
 """
 
 import asyncio
@@ -24,8 +28,8 @@ from tests.support.served_api import controlled, serving
 
 pytestmark = pytest.mark.timeout(180)
 TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
-# What asks for a whole node to itself.
-ALONE = {"nodes"}
+# Transcripts that need exclusive use of the node.
+EXCLUSIVE = {"nodes"}
 EDITOR = r"""#!/bin/sh
 sed -i 's/^  \([ab]\): .*/  \1: edited/; s/^    \([b]\): .*/    \1: edited/' "$1"
 """
@@ -45,7 +49,7 @@ class Step:
     lines: list[str] = field(default_factory=list)
 
 
-def read(text):
+def parse_transcript(text):
     steps = []
     for line in text.splitlines():
         if line.startswith("$ "):
@@ -59,8 +63,8 @@ def read(text):
     return steps
 
 
-def words(command):
-    """Split as a shell would, but leave JSON and selectors alone."""
+def split_command(command):
+    """Split a command as a shell would, but keep JSON and selectors intact."""
     if "{" in command or "(" in command:
         head, _, rest = command.partition(" -p ")
         return [*re.findall(r"(?:-l [^-]+(?=-o)|\S+)", head), *(("-p", rest) if rest else ())]
@@ -76,36 +80,41 @@ def matches(expected, actual):
     return re.fullmatch(pattern.replace(r".*", r"\s*.*"), found, re.DOTALL)
 
 
-def request():
+def signing_request():
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "joe")])
-    made = x509.CertificateSigningRequestBuilder().subject_name(name).sign(key, SHA256())
-    return base64.b64encode(made.public_bytes(Encoding.PEM)).decode()
+    csr = x509.CertificateSigningRequestBuilder().subject_name(name).sign(key, SHA256())
+    return base64.b64encode(csr.public_bytes(Encoding.PEM)).decode()
 
 
-async def play(cluster, path, env):
-    """Run a transcript and return what differs from it."""
+async def run_transcript(cluster, path, env):
+    """Run a transcript and return a description of each mismatch."""
     name = path.stem
-    places = {"$NS": name, "$URL": cluster.url, "$FOLDER": str(cluster.folder / "kust"), "$CSR": request()}
+    substitutions = {
+        "$NS": name,
+        "$URL": cluster.url,
+        "$FOLDER": str(cluster.folder / "kust"),
+        "$CSR": signing_request(),
+    }
 
     def fill(text):
-        return re.sub(r"\$(NS|URL|FOLDER|CSR)", lambda found: places[found[0]], text)
+        return re.sub(r"\$(NS|URL|FOLDER|CSR)", lambda found: substitutions[found[0]], text)
 
-    wrong = []
-    for step in read(path.read_text()):
+    mismatches = []
+    for step in parse_transcript(path.read_text()):
         expected = fill("\n".join(step.lines))
-        command = words(fill(step.command))
+        command = split_command(fill(step.command))
         command = cluster.kubectl_command("--namespace", name, *command)
         code, actual = await cluster.call(*command, stdin=fill(step.stdin), env=env)
         if code != step.code or not matches(expected, actual):
-            wrong.append(
+            mismatches.append(
                 f"{name}: $ {step.command}\nexpected {step.code}: {expected}\nactual {code}: {actual}"
             )
-    return wrong
+    return mismatches
 
 
 def prepare(folder):
-    """Write what transcripts name: an editor that changes maps, and a kustomization."""
+    """Write the editor script and the kustomization that transcripts use, and return the environment."""
     editor = folder / "editor"
     editor.write_text(EDITOR)
     editor.chmod(0o755)
@@ -115,43 +124,45 @@ def prepare(folder):
     return {**os.environ, "KUBE_EDITOR": str(editor), "HOME": str(folder)}
 
 
-async def test_what_kubectl_prints(schemas, tmp_path):
+async def test_kubectl_output_matches_the_recorded_sessions(schemas, tmp_path):
     env = prepare(tmp_path)
-    at_once = asyncio.Semaphore(4)
+    semaphore = asyncio.Semaphore(4)
 
     async def one(cluster, path):
-        async with at_once:
-            return await play(cluster, path, env)
+        async with semaphore:
+            return await run_transcript(cluster, path, env)
 
     async with serving(schemas, tmp_path) as cluster, controlled(cluster):
         for path in TRANSCRIPTS:
             await cluster.kubectl("create", "namespace", path.stem)
-        together = [path for path in TRANSCRIPTS if path.stem not in ALONE]
+        together = [path for path in TRANSCRIPTS if path.stem not in EXCLUSIVE]
         found = await asyncio.gather(*(one(cluster, path) for path in together))
         for path in TRANSCRIPTS:
-            if path.stem in ALONE:
-                found.append(await play(cluster, path, env))
-    wrong = [each for part in found for each in part]
-    assert not wrong, "\n\n".join(wrong)
+            if path.stem in EXCLUSIVE:
+                found.append(await run_transcript(cluster, path, env))
+    mismatches = [each for part in found for each in part]
+    assert not mismatches, "\n\n".join(mismatches)
 
 
-# What needs a node that answers is in test_streams.py, tests/unit/apiserver/streams and tests/e2e; the rest never asks a server.
-ELSEWHERE = {"attach", "cp", "exec", "logs", "port-forward", "proxy", "top"}
+# These commands need a running node. They are tested in test_streams.py, tests/unit/apiserver/streams and
+# tests/e2e.
+TESTED_ELSEWHERE = {"attach", "cp", "exec", "logs", "port-forward", "proxy", "top"}
 NO_SERVER = {"completion", "config", "kuberc", "options", "plugin"}
+"""Commands that never contact a server."""
 
 
-async def test_no_verb_is_forgotten(cluster):
-    told = await cluster.kubectl("--help")
-    verbs = set(re.findall(r"^  ([a-z-]+) {2,}", told, re.MULTILINE))
-    tried = {step.command.split()[0] for path in TRANSCRIPTS for step in read(path.read_text())}
-    assert len(verbs) > 35
-    assert verbs - tried - ELSEWHERE - NO_SERVER == set()
+async def test_every_kubectl_command_has_recorded_expected_output_or_is_explicitly_excluded(cluster):
+    help_text = await cluster.kubectl("--help")
+    commands = set(re.findall(r"^  ([a-z-]+) {2,}", help_text, re.MULTILINE))
+    covered = {step.command.split()[0] for path in TRANSCRIPTS for step in parse_transcript(path.read_text())}
+    assert len(commands) > 35
+    assert commands - covered - TESTED_ELSEWHERE - NO_SERVER == set()
 
 
-def test_transcripts_are_compared():
+def test_recorded_kubectl_sessions_are_parsed_and_matched_with_wildcards():
     assert matches("a ... c", "a  b\nc")
     assert matches("a\n...", "a")
     assert not matches("a ... c", "a b d")
     assert not matches("", "a")
-    (step,) = read("$ get pods\n< x\n! 1\nnone")
+    (step,) = parse_transcript("$ get pods\n< x\n! 1\nnone")
     assert step == Step("get pods", "x", 1, ["none"])

@@ -1,11 +1,11 @@
-"""lightkube, as it is on PyPI."""
+"""Tests the API server with the unmodified lightkube client library."""
 
 import threading
 
 import pytest
 
 lightkube = pytest.importorskip("lightkube")
-from lightkube.models.apps_v1 import DeploymentSpec  # noqa: E402 - after the question whether it is here
+from lightkube.models.apps_v1 import DeploymentSpec  # noqa: E402 - must follow importorskip
 from lightkube.models.core_v1 import Container, PodSpec, PodTemplateSpec  # noqa: E402
 from lightkube.models.meta_v1 import LabelSelector, ObjectMeta  # noqa: E402
 from lightkube.resources.apps_v1 import Deployment  # noqa: E402
@@ -15,9 +15,9 @@ from lightkube.types import PatchType  # noqa: E402
 
 @pytest.fixture
 def api(cluster):
-    found = lightkube.Client(lightkube.KubeConfig.from_file(str(cluster.config)), field_manager="lk")
-    yield found
-    found._client._client.close()
+    client = lightkube.Client(lightkube.KubeConfig.from_file(str(cluster.config)), field_manager="lk")
+    yield client
+    client._client._client.close()
 
 
 def config_map(name, **data):
@@ -40,29 +40,29 @@ def deployment(replicas=1):
     )
 
 
-async def test_crud(api, in_thread):
-    def go():
-        made = api.create(config_map("a", x="1"))
-        made.data["x"] = "2"
-        assert api.replace(made).data == {"x": "2"}
+async def test_lightkube_can_create_replace_list_and_delete_config_maps(api, in_thread):
+    def scenario():
+        created = api.create(config_map("a", x="1"))
+        created.data["x"] = "2"
+        assert api.replace(created).data == {"x": "2"}
         with pytest.raises(lightkube.ApiError) as stale:
-            api.replace(made)
+            api.replace(created)
         assert (stale.value.status.code, stale.value.status.reason) == (409, "Conflict")
         api.create(config_map("b"))
         found = api.list(ConfigMap, namespace="default", labels={"of": "test"}, chunk_size=1)
         assert [item.metadata.name for item in found] == ["a", "b"]
         api.delete(ConfigMap, "a", namespace="default")
-        with pytest.raises(lightkube.ApiError) as gone:
+        with pytest.raises(lightkube.ApiError) as not_found:
             api.get(ConfigMap, "a", namespace="default")
-        assert gone.value.status.reason == "NotFound"
+        assert not_found.value.status.reason == "NotFound"
         api.deletecollection(ConfigMap, namespace="default")
         assert list(api.list(ConfigMap, namespace="default")) == []
 
-    await in_thread(go)
+    await in_thread(scenario)
 
 
-async def test_patches_and_apply(api, in_thread):
-    def go():
+async def test_lightkube_can_patch_apply_and_scale_a_deployment(api, in_thread):
+    def scenario():
         api.create(deployment())
         scaled = api.patch(Deployment, "web", {"spec": {"replicas": 2}}, namespace="default")
         assert scaled.spec.replicas == 2
@@ -90,11 +90,11 @@ async def test_patches_and_apply(api, in_thread):
         scale.spec.replicas = 6
         assert api.replace(scale, "web").spec.replicas == 6
 
-    await in_thread(go)
+    await in_thread(scenario)
 
 
-async def test_watch(api, in_thread):
-    def go():
+async def test_lightkube_watch_receives_added_modified_and_deleted_events(api, in_thread):
+    def scenario():
         seen = []
         ready = threading.Event()
 
@@ -114,10 +114,10 @@ async def test_watch(api, in_thread):
         thread.join(25)
         assert seen == [("ADDED", "w"), ("MODIFIED", "w"), ("DELETED", "w")]
 
-    await in_thread(go)
+    await in_thread(scenario)
 
 
-async def test_the_asynchronous_client_in_the_same_loop(cluster):
+async def test_lightkube_async_client_can_create_list_and_delete_config_maps(cluster):
     config = lightkube.KubeConfig.from_file(str(cluster.config))
     api = lightkube.AsyncClient(config)
     await api.create(config_map("a", x="1"))

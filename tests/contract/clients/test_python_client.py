@@ -1,4 +1,4 @@
-"""The official Python client, as it is on PyPI."""
+"""Tests the API server with the unmodified official Kubernetes Python client."""
 
 import threading
 
@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 kubernetes = pytest.importorskip("kubernetes")
-from kubernetes import client as k8s  # noqa: E402 - after the question whether it is here
+from kubernetes import client as k8s  # noqa: E402 - must follow importorskip
 from kubernetes import dynamic, utils, watch  # noqa: E402
 
 APP = """
@@ -54,28 +54,28 @@ spec:
 
 @pytest.fixture
 def api(cluster):
-    found = kubernetes.config.new_client_from_config(str(cluster.config))
-    yield found
-    found.rest_client.pool_manager.clear()
-    found.close()
+    client = kubernetes.config.new_client_from_config(str(cluster.config))
+    yield client
+    client.rest_client.pool_manager.clear()
+    client.close()
 
 
 def config_map(name, **data):
     return k8s.V1ConfigMap(metadata=k8s.V1ObjectMeta(name=name, labels={"of": "test"}), data=data)
 
 
-async def test_crud(api, in_thread):
-    def go():
+async def test_python_client_can_create_replace_list_and_delete_config_maps(api, in_thread):
+    def scenario():
         v1 = k8s.CoreV1Api(api)
-        made = v1.create_namespaced_config_map("default", config_map("a", x="1"))
-        assert (made.metadata.namespace, made.data) == ("default", {"x": "1"})
-        assert made.metadata.uid
-        assert made.metadata.creation_timestamp.tzinfo is not None
-        made.data = {"x": "2"}
-        second = v1.replace_namespaced_config_map("a", "default", made)
-        assert second.metadata.resource_version != made.metadata.resource_version
+        created = v1.create_namespaced_config_map("default", config_map("a", x="1"))
+        assert (created.metadata.namespace, created.data) == ("default", {"x": "1"})
+        assert created.metadata.uid
+        assert created.metadata.creation_timestamp.tzinfo is not None
+        created.data = {"x": "2"}
+        second = v1.replace_namespaced_config_map("a", "default", created)
+        assert second.metadata.resource_version != created.metadata.resource_version
         with pytest.raises(k8s.ApiException) as stale:
-            v1.replace_namespaced_config_map("a", "default", made)
+            v1.replace_namespaced_config_map("a", "default", created)
         assert (stale.value.status, stale.value.reason) == (409, "Conflict")
         v1.create_namespaced_config_map("default", config_map("b"))
         found = v1.list_namespaced_config_map("default", label_selector="of=test", limit=1)
@@ -85,11 +85,11 @@ async def test_crud(api, in_thread):
         )
         assert [item.metadata.name for item in rest.items] == ["b"]
         deleted = v1.delete_namespaced_config_map("a", "default")
-        # From version 37 on the client says of deletions only that they answer an object.
+        # Since version 37, the client returns the response to a delete as a plain dict.
         assert (deleted if isinstance(deleted, dict) else deleted.to_dict())["status"] == "Success"
-        with pytest.raises(k8s.ApiException) as gone:
+        with pytest.raises(k8s.ApiException) as not_found:
             v1.read_namespaced_config_map("a", "default")
-        assert gone.value.status == 404
+        assert not_found.value.status == 404
         v1.delete_collection_namespaced_config_map("default", label_selector="of=test")
         assert v1.list_namespaced_config_map("default", label_selector="of=test").items == []
         dry = v1.create_namespaced_config_map("default", config_map("d"), dry_run="All")
@@ -97,14 +97,14 @@ async def test_crud(api, in_thread):
         with pytest.raises(k8s.ApiException, match=r"\(404\)"):
             v1.read_namespaced_config_map("d", "default")
 
-    await in_thread(go)
+    await in_thread(scenario)
 
 
-async def test_every_kind_of_patch(api, in_thread):
-    def go():
+async def test_python_client_can_use_json_merge_strategic_and_apply_patches(api, in_thread):
+    def scenario():
         apps = k8s.AppsV1Api(api)
         apps.create_namespaced_deployment("default", next(yaml.safe_load_all(APP)))
-        # A list of operations is a JSON patch, a tree a strategic merge, as the client chooses by itself.
+        # The client sends a list as a JSON patch and a dict as a strategic merge patch.
         operations = [{"op": "replace", "path": "/spec/replicas", "value": 3}]
         assert apps.patch_namespaced_deployment("web", "default", operations).spec.replicas == 3
         sidecar = {"spec": {"template": {"spec": {"containers": [{"name": "d", "image": "localhost/y:1"}]}}}}
@@ -131,11 +131,11 @@ async def test_every_kind_of_patch(api, in_thread):
         assert applied.spec.paused
         assert "me" in {entry.manager for entry in applied.metadata.managed_fields}
 
-    await in_thread(go)
+    await in_thread(scenario)
 
 
-async def test_watch(api, in_thread):
-    def go():
+async def test_python_client_watch_receives_added_modified_and_deleted_events(api, in_thread):
+    def scenario():
         v1 = k8s.CoreV1Api(api)
         start = v1.list_namespaced_config_map("default").metadata.resource_version
         seen = []
@@ -160,34 +160,34 @@ async def test_watch(api, in_thread):
         assert reached.is_set()
         assert seen == [("ADDED", "w"), ("MODIFIED", "w"), ("DELETED", "w")]
 
-    await in_thread(go)
+    await in_thread(scenario)
 
 
-async def test_a_watch_from_the_forgotten_past_is_told_410(api, in_thread):
-    def go():
+async def test_python_client_watch_from_a_future_resource_version_fails(api, in_thread):
+    def scenario():
         v1 = k8s.CoreV1Api(api)
         with pytest.raises(k8s.ApiException) as error:
             next(watch.Watch().stream(v1.list_namespaced_config_map, "default", resource_version="99999999"))
         assert error.value.status in {410, 504}
 
-    await in_thread(go)
+    await in_thread(scenario)
 
 
-async def test_files_of_many_kinds(api, in_thread):
-    def go():
-        made = utils.create_from_yaml(api, yaml_objects=list(yaml.safe_load_all(APP)), namespace="default")
-        assert [objects[0].kind for objects in made] == ["Deployment", "Service", "Secret"]
-        assert made[1][0].spec.cluster_ip.startswith("10.43.0.")
-        assert made[2][0].data == {"a": "Yg=="}
+async def test_python_client_creates_objects_of_several_kinds_from_yaml(api, in_thread):
+    def scenario():
+        created = utils.create_from_yaml(api, yaml_objects=list(yaml.safe_load_all(APP)), namespace="default")
+        assert [objects[0].kind for objects in created] == ["Deployment", "Service", "Secret"]
+        assert created[1][0].spec.cluster_ip.startswith("10.43.0.")
+        assert created[2][0].data == {"a": "Yg=="}
         with pytest.raises(utils.FailToCreateError) as error:
             utils.create_from_yaml(api, yaml_objects=list(yaml.safe_load_all(APP)), namespace="default")
         assert {each.status for each in error.value.api_exceptions} == {409}
 
-    await in_thread(go)
+    await in_thread(scenario)
 
 
-async def test_the_dynamic_client_finds_kinds_by_itself(api, in_thread):
-    def go():
+async def test_python_dynamic_client_discovers_built_in_and_custom_resources(api, in_thread):
+    def scenario():
         v1 = k8s.ApiextensionsV1Api(api)
         v1.create_custom_resource_definition(yaml.safe_load(WIDGETS))
         found = dynamic.DynamicClient(api)
@@ -219,11 +219,11 @@ async def test_the_dynamic_client_finds_kinds_by_itself(api, in_thread):
         custom = k8s.CustomObjectsApi(api)
         assert custom.list_namespaced_custom_object("example.com", "v1", "default", "widgets")["items"] == []
 
-    await in_thread(go)
+    await in_thread(scenario)
 
 
-async def test_who_am_i_and_may_i(api, in_thread):
-    def go():
+async def test_python_client_can_query_its_identity_permissions_and_server_version(api, in_thread):
+    def scenario():
         review = k8s.AuthenticationV1Api(api).create_self_subject_review(k8s.V1SelfSubjectReview())
         assert review.status.user_info.username == "admin"
         attributes = k8s.V1ResourceAttributes(verb="list", resource="pods", namespace="default")
@@ -235,4 +235,4 @@ async def test_who_am_i_and_may_i(api, in_thread):
         groups = {group.name for group in k8s.ApisApi(api).get_api_versions().groups}
         assert {"apps", "batch", "rbac.authorization.k8s.io"} <= groups
 
-    await in_thread(go)
+    await in_thread(scenario)

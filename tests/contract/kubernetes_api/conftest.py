@@ -1,4 +1,7 @@
-"""A served API with every controller, for the documented steps of Kubernetes' conformance tests over HTTP."""
+"""Fixtures for repeating the documented steps of Kubernetes' conformance tests over HTTP.
+
+They provide a running API server with all controllers.
+"""
 
 import asyncio
 import base64
@@ -22,40 +25,43 @@ NUMBERS = itertools.count(1)
 
 @pytest.fixture(scope="package")
 def cluster(schemas, tmp_path_factory):
-    """Run it in a thread of its own: one for all tests, which keep apart by namespaces and names."""
+    """Run one cluster for all tests in a background thread.
+
+    Tests avoid conflicts by using unique namespaces and names.
+    """
     folder = tmp_path_factory.mktemp("conformance")
     ready = threading.Event()
-    found = SimpleNamespace()
+    state = SimpleNamespace()
 
     async def run():
-        found.loop = asyncio.get_running_loop()
-        found.stop = asyncio.Event()
+        state.loop = asyncio.get_running_loop()
+        state.stop = asyncio.Event()
         async with serving(schemas, folder) as served, controlled(served) as running:
-            # Without TLS: what it is for is tested elsewhere.
-            plain = await found.loop.create_server(running.server.http.protocols, "127.0.0.1", 0)
-            found.url = "http://127.0.0.1:{1}".format(*plain.sockets[0].getsockname())
+            # Serve plain HTTP. TLS is tested elsewhere.
+            plain = await state.loop.create_server(running.server.http.protocols, "127.0.0.1", 0)
+            state.url = "http://127.0.0.1:{1}".format(*plain.sockets[0].getsockname())
             ready.set()
-            await found.stop.wait()
+            await state.stop.wait()
             plain.close()
 
     thread = threading.Thread(target=asyncio.run, args=(run(),), daemon=True)
     thread.start()
     assert ready.wait(WAIT)
-    yield found
-    found.loop.call_soon_threadsafe(found.stop.set)
+    yield state
+    state.loop.call_soon_threadsafe(state.stop.set)
     thread.join(WAIT)
 
 
 class Api:
-    """What tests ask of the API. `base` is the path of a namespace of their own."""
+    """An HTTP client for the API. `base` is the path of the test's own namespace."""
 
     def __init__(self, session, namespace):
         self.session = session
         self.namespace = namespace
         self.base = f"/api/v1/namespaces/{namespace}"
 
-    def within(self, group_version, plural):
-        """Return the path of a collection in the namespace (`apps/v1`, or `v1`)."""
+    def collection_path(self, group_version, plural):
+        """Return the path of a collection in the namespace. `group_version` is like `apps/v1` or `v1`."""
         root = f"/apis/{group_version}" if "/" in group_version else f"/api/{group_version}"
         return f"{root}/namespaces/{self.namespace}/{plural}"
 
@@ -64,14 +70,14 @@ class Api:
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         if data is not None:
             named.setdefault("content-type", "application/json")
-        async with self.session.request(method, path, data=data, headers=named) as answer:
-            text = await answer.text()
-            return answer, text
+        async with self.session.request(method, path, data=data, headers=named) as response:
+            text = await response.text()
+            return response, text
 
     async def call(self, method, path, body=None, code=None, **headers):
-        answer, text = await self.send(method, path, body, **headers)
+        response, text = await self.send(method, path, body, **headers)
         if code is not None:
-            assert answer.status == code, f"{method} {path}: {answer.status} {text}"
+            assert response.status == code, f"{method} {path}: {response.status} {text}"
         return json.loads(text)
 
     async def get(self, path, code=200, **headers):
@@ -90,14 +96,14 @@ class Api:
         return await self.call("DELETE", path, body, code, **headers)
 
     async def update(self, path, change):
-        """GET, change, PUT, again on a conflict."""
+        """Read an object, apply `change` to it and write it back. Retry on a conflict."""
         async with asyncio.timeout(WAIT):
             while True:
                 tree = await self.get(path.removesuffix("/status") if path.endswith("/status") else path)
                 change(tree)
-                answer, text = await self.send("PUT", path, tree)
-                if answer.status != 409:
-                    assert answer.status == 200, text
+                response, text = await self.send("PUT", path, tree)
+                if response.status != 409:
+                    assert response.status == 200, text
                     return json.loads(text)
 
     async def items(self, path):
@@ -105,56 +111,56 @@ class Api:
 
     @contextlib.asynccontextmanager
     async def watch(self, path, **query):
-        """Give a function that returns the next event, as (type, object)."""
+        """Start a watch and provide a function that returns the next event as (type, object)."""
         params = {"watch": "true", **{name: str(value) for name, value in query.items()}}
-        async with self.session.get(path, params=params) as answer:
-            assert answer.status == 200, await answer.text()
+        async with self.session.get(path, params=params) as response:
+            assert response.status == 200, await response.text()
 
-            async def following():
+            async def next_event():
                 async with asyncio.timeout(WAIT):
-                    line = await answer.content.readline()
+                    line = await response.content.readline()
                 event = json.loads(line)
                 return event["type"], event["object"]
 
-            yield following
+            yield next_event
 
     async def until(self, check):
-        """Return what the async `check` returns once that is true."""
+        """Poll the async function `check` until it returns a true value, and return that value."""
         return await waiting.until(check, seconds=WAIT, interval=0.02)
 
-    async def gone(self, path):
+    async def wait_until_deleted(self, path):
         async def check():
             return (await self.send("GET", path))[0].status == 404
 
         await self.until(check)
 
-    async def comes(self, path, wanted=lambda _tree: True):
-        """Return the object once it is there and as wanted."""
+    async def wait_for(self, path, predicate=lambda _tree: True):
+        """Wait until the object exists and satisfies `predicate`, and return it."""
 
         async def check():
-            answer, text = await self.send("GET", path)
+            response, text = await self.send("GET", path)
             tree = json.loads(text)
-            return tree if answer.status == 200 and wanted(tree) else None
+            return tree if response.status == 200 and predicate(tree) else None
 
         return await self.until(check)
 
 
 @pytest.fixture
 async def api(cluster):
-    """The API as its administrator, with a namespace that has its ServiceAccount."""
+    """Provide an administrator client with a new namespace whose default ServiceAccount exists."""
     headers = {"Authorization": "Bearer admin-token"}
     async with aiohttp.ClientSession(cluster.url, headers=headers) as session:
-        found = Api(session, f"e2e-{next(NUMBERS)}")
-        await found.post("/api/v1/namespaces", {"metadata": {"name": found.namespace}})
-        await found.comes(f"{found.base}/serviceaccounts/default")
-        yield found
-    # Connections that were left in the middle of a watch close in the next turn.
+        client = Api(session, f"e2e-{next(NUMBERS)}")
+        await client.post("/api/v1/namespaces", {"metadata": {"name": client.namespace}})
+        await client.wait_for(f"{client.base}/serviceaccounts/default")
+        yield client
+    # Connections with an unfinished watch close in the next event loop iteration.
     await asyncio.sleep(0.01)
 
 
 @pytest.fixture
 def unique():
-    """A name that nobody else has."""
+    """Return a name that no other test uses."""
     return f"u{next(NUMBERS)}"
 
 
@@ -169,5 +175,5 @@ def pod():
 
 @pytest.fixture(scope="session")
 def signing_request():
-    """A certificate request in base64."""
+    """Return a base64-encoded certificate signing request."""
     return base64.b64encode(pki.request(pki.new_key(), pki.Subject(name="jane"))).decode()

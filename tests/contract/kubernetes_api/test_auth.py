@@ -1,4 +1,7 @@
-"""[sig-auth] ServiceAccounts, certificates, subject reviews; [sig-instrumentation] events."""
+"""Conformance tests for ServiceAccounts, certificates, access reviews and events.
+
+They follow Kubernetes' [sig-auth] and [sig-instrumentation] tests.
+"""
 
 import base64
 import json
@@ -8,13 +11,13 @@ import pytest
 TOKEN = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 
-async def test_the_lifecycle_of_a_service_account(api, unique):
+async def test_service_account_can_be_created_patched_listed_updated_and_deleted(api, unique):
     path = f"{api.base}/serviceaccounts"
     label = {"test-serviceaccount-static": unique}
-    made = await api.post(
+    created = await api.post(
         path, {"metadata": {"name": "a", "labels": label}, "automountServiceAccountToken": False}
     )
-    assert made["automountServiceAccountToken"] is False
+    assert created["automountServiceAccountToken"] is False
     await api.patch(f"{path}/a", {"automountServiceAccountToken": True}, kind="strategic-merge-patch+json")
     listed = await api.items(f"/api/v1/serviceaccounts?labelSelector=test-serviceaccount-static={unique}")
     assert [item["metadata"]["name"] for item in listed] == ["a"]
@@ -24,12 +27,12 @@ async def test_the_lifecycle_of_a_service_account(api, unique):
     await api.get(f"{path}/a", 404)
 
 
-async def test_opting_out_of_api_token_automount(api, pod):
+async def test_pod_token_automount_setting_overrides_the_service_account_setting(api, pod):
     path = f"{api.base}/serviceaccounts"
     for name, value in (("mount", True), ("nomount", False)):
         await api.post(path, {"metadata": {"name": name}, "automountServiceAccountToken": value})
     gate = {"schedulingGates": [{"name": "x.io/wait"}]}
-    for account, asked, mounted in (
+    for account, pod_setting, mounted in (
         ("default", None, True),
         ("mount", None, True),
         ("nomount", None, False),
@@ -40,31 +43,31 @@ async def test_opting_out_of_api_token_automount(api, pod):
         ("mount", False, False),
         ("nomount", False, False),
     ):
-        spec = {} if asked is None else {"automountServiceAccountToken": asked}
-        tree = pod(f"p-{account}-{asked}".lower(), serviceAccountName=account, **gate, **spec)
-        made = await api.post(f"{api.base}/pods", tree)
-        mounts = [m["mountPath"] for m in made["spec"]["containers"][0].get("volumeMounts") or ()]
-        assert (TOKEN in mounts) == mounted, (account, asked)
+        spec = {} if pod_setting is None else {"automountServiceAccountToken": pod_setting}
+        tree = pod(f"p-{account}-{pod_setting}".lower(), serviceAccountName=account, **gate, **spec)
+        created = await api.post(f"{api.base}/pods", tree)
+        mounts = [m["mountPath"] for m in created["spec"]["containers"][0].get("volumeMounts") or ()]
+        assert (TOKEN in mounts) == mounted, (account, pod_setting)
 
 
-async def test_the_root_certificate_is_in_every_namespace(api):
+async def test_root_ca_config_map_is_published_and_restored_after_changes(api):
     path = f"{api.base}/configmaps/kube-root-ca.crt"
-    found = await api.comes(path)
+    found = await api.wait_for(path)
     assert found["data"]["ca.crt"].startswith("-----BEGIN CERTIFICATE-----")
     await api.delete(path)
-    await api.comes(path)
+    await api.wait_for(path)
     await api.patch(path, {"data": {"ca.crt": "changed"}})
-    await api.comes(path, lambda tree: tree["data"] == found["data"])
+    await api.wait_for(path, lambda tree: tree["data"] == found["data"])
 
 
-async def test_tokens_of_a_service_account(api):
-    asked = {
+async def test_service_account_token_authenticates_as_the_service_account(api):
+    token_request = {
         "apiVersion": "authentication.k8s.io/v1",
         "kind": "TokenRequest",
         "spec": {"expirationSeconds": 600},
     }
-    made = await api.post(f"{api.base}/serviceaccounts/default/token", asked)
-    token = made["status"]["token"]
+    created = await api.post(f"{api.base}/serviceaccounts/default/token", token_request)
+    token = created["status"]["token"]
     claims = json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))
     name = f"system:serviceaccount:{api.namespace}:default"
     assert claims["sub"] == name
@@ -73,45 +76,47 @@ async def test_tokens_of_a_service_account(api):
     assert (status["authenticated"], status["user"]["username"]) == (True, name)
     bearer = {"authorization": f"Bearer {token}"}
     await api.get(f"{api.base}/pods", 403, **bearer)
-    about = {"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}
-    mine = await api.post("/apis/authentication.k8s.io/v1/selfsubjectreviews", about, **bearer)
-    assert mine["status"]["userInfo"]["username"] == name
-    assert f"system:serviceaccounts:{api.namespace}" in mine["status"]["userInfo"]["groups"]
+    self_review = {"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}
+    identity = await api.post("/apis/authentication.k8s.io/v1/selfsubjectreviews", self_review, **bearer)
+    assert identity["status"]["userInfo"]["username"] == name
+    assert f"system:serviceaccounts:{api.namespace}" in identity["status"]["userInfo"]["groups"]
 
 
-async def test_the_issuer_can_be_discovered(api):
+async def test_service_account_issuer_serves_openid_discovery_and_keys(api):
     found = await api.get("/.well-known/openid-configuration")
     assert {"issuer", "jwks_uri", "response_types_supported", "subject_types_supported"} <= found.keys()
     assert (await api.get("/openid/v1/jwks"))["keys"]
 
 
-async def test_subject_reviews(api, unique):
+async def test_subject_access_reviews_reflect_rbac_rules(api, unique):
     rules = [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]
-    roles = api.within("rbac.authorization.k8s.io/v1", "roles")
+    roles = api.collection_path("rbac.authorization.k8s.io/v1", "roles")
     await api.post(roles, {"metadata": {"name": "reader"}, "rules": rules})
     body = {
         "metadata": {"name": "reader"},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "reader"},
         "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": unique}],
     }
-    await api.post(api.within("rbac.authorization.k8s.io/v1", "rolebindings"), body)
+    await api.post(api.collection_path("rbac.authorization.k8s.io/v1", "rolebindings"), body)
 
-    async def asked(verb, path="/apis/authorization.k8s.io/v1/subjectaccessreviews", **more):
+    async def is_allowed(verb, path="/apis/authorization.k8s.io/v1/subjectaccessreviews", **more):
         attributes = {"verb": verb, "resource": "pods", "namespace": api.namespace}
         spec = {"user": unique, "resourceAttributes": attributes}
         return (await api.post(path, {"spec": spec, **more}))["status"]["allowed"]
 
-    assert await asked("get") is True
-    assert await asked("delete") is False
+    assert await is_allowed("get") is True
+    assert await is_allowed("delete") is False
     local = f"/apis/authorization.k8s.io/v1/namespaces/{api.namespace}/localsubjectaccessreviews"
-    assert await asked("get", local, metadata={"namespace": api.namespace}) is True
+    assert await is_allowed("get", local, metadata={"namespace": api.namespace}) is True
     rules = await api.post(
         "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", {"spec": {"namespace": api.namespace}}
     )
     assert rules["status"]["resourceRules"]
 
 
-async def test_certificates_api_operations(api, unique, signing_request):
+async def test_certificate_signing_request_can_be_created_approved_signed_and_deleted(
+    api, unique, signing_request
+):
     path = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
     spec = {
         "request": signing_request,
@@ -119,8 +124,8 @@ async def test_certificates_api_operations(api, unique, signing_request):
         "usages": ["client auth"],
         "expirationSeconds": 3600,
     }
-    made = await api.post(path, {"metadata": {"name": unique}, "spec": spec})
-    assert made["spec"]["username"] == "admin"
+    created = await api.post(path, {"metadata": {"name": unique}, "spec": spec})
+    assert created["spec"]["username"] == "admin"
     condition = {"type": "Approved", "status": "True", "reason": "E2E", "message": "by a test"}
     approved = await api.patch(
         f"{path}/{unique}/approval",
@@ -140,7 +145,7 @@ async def test_certificates_api_operations(api, unique, signing_request):
         await api.post(path, {"metadata": {"name": unique}, "spec": {**spec, "usages": usages}}, 422)
 
 
-# ---- events ----
+# ---- Events ----
 
 
 def core_event(name, namespace):
@@ -173,7 +178,7 @@ def new_event(name, namespace):
     ("group", "make", "field"), [("v1", core_event, "message"), ("events.k8s.io/v1", new_event, "note")]
 )
 async def test_an_event_can_be_fetched_patched_deleted_and_listed(api, group, make, field):
-    path = api.within(group, "events")
+    path = api.collection_path(group, "events")
     await api.post(path, make("e", api.namespace))
     everywhere = path.replace(f"/namespaces/{api.namespace}", "")
     listed = await api.items(f"{everywhere}?labelSelector=testevent=yes")
@@ -192,9 +197,9 @@ async def test_an_event_can_be_fetched_patched_deleted_and_listed(api, group, ma
     assert await api.items(f"{path}?labelSelector=testevent=yes") == []
 
 
-async def test_both_groups_show_the_same_events(api):
-    await api.post(api.within("events.k8s.io/v1", "events"), new_event("e", api.namespace))
+async def test_core_and_events_api_groups_serve_the_same_events(api):
+    await api.post(api.collection_path("events.k8s.io/v1", "events"), new_event("e", api.namespace))
     old = await api.get(f"{api.base}/events/e")
     assert (old["message"], old["involvedObject"]["name"]) == ("This is a test event", "p")
     await api.delete(f"{api.base}/events/e")
-    await api.get(f"{api.within('events.k8s.io/v1', 'events')}/e", 404)
+    await api.get(f"{api.collection_path('events.k8s.io/v1', 'events')}/e", 404)

@@ -1,4 +1,4 @@
-"""[sig-api-machinery] CustomResourceDefinitions, field validation, admission policies."""
+"""Conformance tests for CRDs, field validation and admission policies ([sig-api-machinery])."""
 
 import json
 
@@ -20,12 +20,12 @@ def definition(unique, schema=None, **version):
 
 
 class Custom:
-    """A definition that is established, and the path of its objects."""
+    """An established CustomResourceDefinition and the API path of its objects."""
 
     def __init__(self, api, tree):
         self.api = api
         self.tree = tree
-        self.path = api.within("mygroup.example.com/v1", tree["spec"]["names"]["plural"])
+        self.path = api.collection_path("mygroup.example.com/v1", tree["spec"]["names"]["plural"])
         self.definition = f"{DEFINITIONS}/{tree['metadata']['name']}"
 
     def object(self, name, **content):
@@ -39,7 +39,7 @@ class Custom:
 
 @pytest.fixture
 async def custom(api, unique):
-    made = []
+    created = []
 
     async def establish(schema=None, **version):
         tree = definition(unique, schema, **version)
@@ -52,25 +52,25 @@ async def custom(api, unique):
             )
 
         found = Custom(api, tree)
-        await api.comes(found.definition, established)
-        made.append(found)
+        await api.wait_for(found.definition, established)
+        created.append(found)
         return found
 
     yield establish
-    for found in made:
+    for found in created:
         await api.send("DELETE", found.definition)
 
 
-async def test_creating_and_deleting_definitions_works(api, custom):
+async def test_creating_a_crd_serves_its_resource_and_deleting_it_removes_the_resource(api, custom):
     noxu = await custom()
     await api.post(noxu.path, noxu.object("a", content={"key": "value"}))
     assert (await api.get(f"{noxu.path}/a"))["content"] == {"key": "value"}
     await api.delete(noxu.definition)
-    await api.gone(noxu.definition)
-    await api.gone(noxu.path)
+    await api.wait_until_deleted(noxu.definition)
+    await api.wait_until_deleted(noxu.path)
 
 
-async def test_listing_definitions_works(api, unique):
+async def test_crds_can_be_listed_and_deleted_by_label_selector(api, unique):
     for number in range(3):
         await api.post(
             DEFINITIONS,
@@ -92,7 +92,7 @@ async def test_listing_definitions_works(api, unique):
     await api.until(empty)
 
 
-async def test_getting_updating_and_patching_a_definition_s_status_works(api, custom):
+async def test_crd_status_can_be_read_updated_and_patched(api, custom):
     noxu = await custom()
     condition = {"type": "StatusUpdate", "status": "True", "reason": "E2E", "message": "Set from a test"}
     await api.get(f"{noxu.definition}/status")
@@ -101,24 +101,24 @@ async def test_getting_updating_and_patching_a_definition_s_status_works(api, cu
     assert "StatusUpdate" in {c["type"] for c in patched["status"]["conditions"]}
 
 
-async def test_defaulting_for_requests_and_from_storage_works(api, custom):
+async def test_crd_defaults_apply_to_requests_and_to_stored_objects(api, custom):
     props = {"a": {"type": "string", "default": "A"}, "b": {"type": "string"}}
     noxu = await custom({"type": "object", "properties": props})
-    made = await api.post(noxu.path, noxu.object("a"))
-    assert made["a"] == "A"
-    assert "b" not in made
+    created = await api.post(noxu.path, noxu.object("a"))
+    assert created["a"] == "A"
+    assert "b" not in created
 
     def more(tree):
         tree["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["b"]["default"] = "B"
 
     await api.update(noxu.definition, more)
-    shown = await api.comes(f"{noxu.path}/a", lambda tree: tree.get("b") == "B")
+    shown = await api.wait_for(f"{noxu.path}/a", lambda tree: tree.get("b") == "B")
     assert shown["a"] == "A"
     patched = await api.patch(f"{noxu.path}/a", {"metadata": {"labels": {"x": "y"}}})
     assert (patched["a"], patched["b"]) == ("A", "B")
 
 
-async def test_watches_on_custom_resources(api, custom):
+async def test_custom_resource_watch_delivers_added_and_deleted_events_in_order(api, custom):
     noxu = await custom()
     rv = (await api.get(noxu.path))["metadata"]["resourceVersion"]
     async with api.watch(noxu.path, resourceVersion=rv) as watch:
@@ -126,11 +126,13 @@ async def test_watches_on_custom_resources(api, custom):
             await api.post(noxu.path, noxu.object(name))
         for name in ("a", "b"):
             await api.delete(f"{noxu.path}/{name}")
-        seen = [(sort, tree["metadata"]["name"]) for sort, tree in [await watch() for _ in range(4)]]
+        seen = [
+            (event_type, tree["metadata"]["name"]) for event_type, tree in [await watch() for _ in range(4)]
+        ]
     assert seen == [("ADDED", "a"), ("ADDED", "b"), ("DELETED", "a"), ("DELETED", "b")]
 
 
-async def test_selectable_fields(api, custom):
+async def test_custom_resources_can_be_filtered_by_selectable_fields(api, custom):
     props = {"spec": {"type": "object", "properties": {"host": {"type": "string"}}}}
     noxu = await custom(
         {"type": "object", "properties": props}, selectableFields=[{"jsonPath": ".spec.host"}]
@@ -142,14 +144,14 @@ async def test_selectable_fields(api, custom):
     ] == ["b"]
 
 
-async def test_status_and_scale_of_a_custom_resource(api, custom):
+async def test_custom_resource_status_and_scale_subresources_change_only_their_own_fields(api, custom):
     numbers = {"type": "object", "properties": {"replicas": {"type": "integer"}}}
     schema = {"type": "object", "properties": {"spec": numbers, "status": numbers}}
     scale = {"specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas"}
     noxu = await custom(schema, subresources={"status": {}, "scale": scale})
-    made = await api.post(noxu.path, noxu.object("a", spec={"replicas": 1}, status={"replicas": 9}))
-    assert "status" not in made
-    assert made["metadata"]["generation"] == 1
+    created = await api.post(noxu.path, noxu.object("a", spec={"replicas": 1}, status={"replicas": 9}))
+    assert "status" not in created
+    assert created["metadata"]["generation"] == 1
     patched = await api.patch(f"{noxu.path}/a/status", {"status": {"replicas": 1}, "spec": {"replicas": 7}})
     assert (patched["spec"], patched["status"], patched["metadata"]["generation"]) == (
         {"replicas": 1},
@@ -160,7 +162,7 @@ async def test_status_and_scale_of_a_custom_resource(api, custom):
     assert (scaled["spec"], scaled["status"]) == ({"replicas": 3}, {"replicas": 1})
 
 
-async def test_the_schema_is_published(api, custom):
+async def test_crd_schema_is_published_in_openapi_v3(api, custom):
     props = {
         "spec": {
             "type": "object",
@@ -186,7 +188,7 @@ async def test_the_schema_is_published(api, custom):
 # ---- FieldValidation ----
 
 
-async def test_unknown_fields_of_a_typed_object(api):
+async def test_unknown_fields_fail_strict_validation_and_cause_warnings_in_warn_mode(api):
     path = f"{api.base}/configmaps?fieldValidation="
     body = {"metadata": {"name": "a", "unknownMeta": 1}, "unknownField": 2}
     status = await api.post(f"{path}Strict", body, 400)
@@ -194,12 +196,12 @@ async def test_unknown_fields_of_a_typed_object(api):
         'strict decoding error: unknown field "metadata.unknownMeta", unknown field "unknownField"'
         in status["message"]
     )
-    answer, _ = await api.send("POST", f"{path}Warn", body)
-    assert answer.status == 201
-    assert len(answer.headers.getall("Warning")) == 2
+    response, _ = await api.send("POST", f"{path}Warn", body)
+    assert response.status == 201
+    assert len(response.headers.getall("Warning")) == 2
 
 
-async def test_unknown_and_duplicate_fields_of_a_typed_object(api):
+async def test_strict_validation_reports_duplicate_and_unknown_fields_of_a_built_in_kind(api):
     text = (
         json.dumps({"metadata": {"name": "a"}, "foo": 1})[:-1] + ', "data": {"a": "b"}, "data": {"c": "d"}}'
     )
@@ -208,7 +210,7 @@ async def test_unknown_and_duplicate_fields_of_a_typed_object(api):
     assert 'unknown field "foo"' in status["message"]
 
 
-async def test_fields_of_a_custom_resource(api, custom):
+async def test_strict_validation_reports_unknown_and_duplicate_custom_resource_fields(api, custom):
     schema = {
         "type": "object",
         "properties": {"spec": {"type": "object", "properties": {"cronSpec": {"type": "string"}}}},
@@ -221,14 +223,16 @@ async def test_fields_of_a_custom_resource(api, custom):
     status = await api.post(f"{noxu.path}?fieldValidation=Strict", bad, 400)
     for field in ("metadata.unknownMeta", "spec.extra", "other"):
         assert f'unknown field "{field}"' in status["message"]
-    made = await api.post(f"{noxu.path}?fieldValidation=Ignore", bad)
-    assert made["spec"] == {"cronSpec": "x"}
+    created = await api.post(f"{noxu.path}?fieldValidation=Ignore", bad)
+    assert created["spec"] == {"cronSpec": "x"}
     text = json.dumps(noxu.object("c"))[:-1] + ', "spec": {"cronSpec": "a", "cronSpec": "b"}}'
     status = await api.post(f"{noxu.path}?fieldValidation=Strict", text, 400)
     assert 'duplicate field "spec.cronSpec"' in status["message"]
 
 
-async def test_fields_of_a_custom_resource_that_preserves_unknown_ones(api, custom):
+async def test_strict_validation_still_checks_duplicates_and_metadata_with_preserve_unknown_fields(
+    api, custom
+):
     noxu = await custom()
     await api.post(f"{noxu.path}?fieldValidation=Strict", noxu.object("a", anything={"goes": [1]}))
     text = json.dumps(noxu.object("b"))[:-1] + ', "x": 1, "x": 2}'
@@ -240,15 +244,15 @@ async def test_fields_of_a_custom_resource_that_preserves_unknown_ones(api, cust
     assert 'unknown field "metadata.unknownMeta"' in status["message"]
 
 
-async def test_an_applied_custom_resource_is_validated(api, custom):
+async def test_server_side_apply_rejects_unknown_custom_resource_fields(api, custom):
     schema = {
         "type": "object",
         "properties": {"spec": {"type": "object", "properties": {"cronSpec": {"type": "string"}}}},
     }
     noxu = await custom(schema)
     path = f"{noxu.path}/a?fieldManager=e2e&fieldValidation=Strict"
-    made = await api.patch(path, noxu.object("a", spec={"cronSpec": "x"}), 201, "apply-patch+yaml")
-    assert made["metadata"]["managedFields"][0]["operation"] == "Apply"
+    created = await api.patch(path, noxu.object("a", spec={"cronSpec": "x"}), 201, "apply-patch+yaml")
+    assert created["metadata"]["managedFields"][0]["operation"] == "Apply"
     bad = noxu.object("a", spec={"cronSpec": "x", "unknown": 1})
     await api.patch(path, bad, 400, "apply-patch+yaml")
 
@@ -256,7 +260,7 @@ async def test_an_applied_custom_resource_is_validated(api, custom):
 # ---- ValidatingAdmissionPolicy ----
 
 
-async def test_a_policy_validates_against_a_deployment(api, unique, pod):
+async def test_validating_admission_policy_rejects_deployments_that_violate_it(api, unique, pod):
     await api.patch(f"/api/v1/namespaces/{api.namespace}", {"metadata": {"labels": {unique: "true"}}})
     rules = [
         {"operations": ["CREATE"], "apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"]}
@@ -275,15 +279,15 @@ async def test_a_policy_validates_against_a_deployment(api, unique, pod):
             {"expression": "variables.oddReplicas", "reason": "Forbidden"},
         ],
     }
-    made = await api.post(
+    created = await api.post(
         f"{POLICIES}/validatingadmissionpolicies", {"metadata": {"name": unique}, "spec": spec}
     )
-    assert made["spec"]["failurePolicy"] == "Fail"
+    assert created["spec"]["failurePolicy"] == "Fail"
     bound = {"policyName": unique, "validationActions": ["Deny"]}
     await api.post(
         f"{POLICIES}/validatingadmissionpolicybindings", {"metadata": {"name": unique}, "spec": bound}
     )
-    path = api.within("apps/v1", "deployments")
+    path = api.collection_path("apps/v1", "deployments")
 
     def deployment(name, replicas):
         template = {"metadata": {"labels": {"a": "b"}}, "spec": pod("t")["spec"]}
@@ -301,7 +305,7 @@ async def test_a_policy_validates_against_a_deployment(api, unique, pod):
         await api.delete(f"{POLICIES}/validatingadmissionpolicies/{unique}")
 
 
-async def test_a_policy_is_type_checked_when_it_is_written(api, unique):
+async def test_admission_policy_with_an_invalid_cel_expression_is_rejected(api, unique):
     rules = [
         {"operations": ["CREATE"], "apiGroups": ["x.io"], "apiVersions": ["v1"], "resources": ["things"]}
     ]
@@ -312,7 +316,7 @@ async def test_a_policy_is_type_checked_when_it_is_written(api, unique):
     assert status["details"]["causes"][0]["field"] == "spec.validations[0].expression"
 
 
-# ---- apply, aggregated ----
+# ---- API aggregation ----
 
 
 async def test_every_group_version_has_an_available_api_service(api):

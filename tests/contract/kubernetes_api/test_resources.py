@@ -1,7 +1,6 @@
-"""
-The life of every API, as conformance walks through it: "… should support … API operations".
+"""Runs the steps of the conformance tests named "should support ... API operations" on every resource.
 
-Discovery, create, get, list, watch, patch, update, status, delete, deletecollection.
+The steps are discovery, create, get, list, watch, patch, update, status, delete and deletecollection.
 """
 
 import json
@@ -76,7 +75,7 @@ def ingress(_name):
     return {"spec": {"defaultBackend": backend}}
 
 
-# What is in an object besides its name; and what may be said of its status.
+# For each resource, the content of a sample object and a sample status. None skips the status checks.
 NAMESPACED = {
     ("v1", "configmaps"): ({"data": {"a": "b"}}, None),
     ("v1", "secrets"): ({"data": {"a": "Yg=="}}, None),
@@ -214,8 +213,8 @@ CLUSTER = {
 }
 
 
-async def discovered(api, group_version, plural, *, status):
-    """The resource is in the group's documents, with every verb."""
+async def check_discovery(api, group_version, plural, *, status):
+    """Assert that discovery lists the resource with every verb, and return its kind."""
     group, _, version = group_version.rpartition("/")
     if group:
         groups = {item["name"]: item for item in (await api.get("/apis"))["groups"]}
@@ -230,15 +229,15 @@ async def discovered(api, group_version, plural, *, status):
     return entries[plural]["kind"]
 
 
-async def walk(api, path, names, content, kind):
-    """Create, get, list, watch, patch, update, delete and deletecollection."""
+async def check_operations(api, path, names, content, kind):
+    """Check create, get, list, watch, patch, update, delete and deletecollection."""
     label = {"special": names[0]}
     selector = f"labelSelector=special={names[0]}"
     for name in names:
-        made = await api.post(path, {"metadata": {"name": name, "labels": label}, **content})
-        assert made["metadata"]["uid"]
-        assert made["kind"] == kind
-        assert "selfLink" not in made["metadata"]
+        created = await api.post(path, {"metadata": {"name": name, "labels": label}, **content})
+        assert created["metadata"]["uid"]
+        assert created["kind"] == kind
+        assert "selfLink" not in created["metadata"]
     await api.post(path, {"metadata": {"name": names[0], "labels": label}, **content}, 409)
     one = await api.get(f"{path}/{names[0]}")
     assert (one["kind"], one["metadata"]["labels"]) == (kind, label)
@@ -246,24 +245,24 @@ async def walk(api, path, names, content, kind):
     assert [item["metadata"]["name"] for item in listed["items"]] == names
     assert listed["kind"] == f"{kind}List"
     query = {"labelSelector": f"special={names[0]}", "resourceVersion": listed["metadata"]["resourceVersion"]}
-    async with api.watch(path, **query) as following:
-        await changed(api, f"{path}/{names[0]}", following)
+    async with api.watch(path, **query) as next_event:
+        await check_patch_and_update(api, f"{path}/{names[0]}", next_event)
         deleted = await api.delete(f"{path}/{names[0]}", {"gracePeriodSeconds": 0})
         assert deleted["kind"] in {"Status", kind}
-        await released(api, f"{path}/{names[0]}")
-        while (seen := await following())[0] != "DELETED":
+        await remove_finalizers(api, f"{path}/{names[0]}")
+        while (seen := await next_event())[0] != "DELETED":
             assert seen[0] == "MODIFIED"
         assert seen[1]["metadata"]["name"] == names[0]
-    left = await api.items(f"{path}?{selector}")
-    assert [item["metadata"]["name"] for item in left] == names[1:]
+    remaining = await api.items(f"{path}?{selector}")
+    assert [item["metadata"]["name"] for item in remaining] == names[1:]
     await api.delete(f"{path}?{selector}&gracePeriodSeconds=0")
     for name in names[1:]:
-        await released(api, f"{path}/{name}")
+        await remove_finalizers(api, f"{path}/{name}")
     assert await api.items(f"{path}?{selector}") == []
 
 
-async def changed(api, path, following):
-    """Patch and update; the watch tells of both."""
+async def check_patch_and_update(api, path, next_event):
+    """Patch and update an object, and assert that the watch reports both changes."""
     patched = await api.patch(path, {"metadata": {"annotations": {"patched": "true"}}})
     assert patched["metadata"]["annotations"]["patched"] == "true"
 
@@ -275,8 +274,8 @@ async def changed(api, path, following):
     seen = set()
     last = None
     while not {"patched", "updated"} <= seen:
-        sort, tree = await following()
-        assert sort == "MODIFIED"
+        event_type, tree = await next_event()
+        assert event_type == "MODIFIED"
         assert last is None or int(tree["metadata"]["resourceVersion"]) > last
         last = int(tree["metadata"]["resourceVersion"])
         seen |= set(tree["metadata"].get("annotations") or {})
@@ -287,12 +286,12 @@ async def changed(api, path, following):
     await api.put(path, stale, 409)
 
 
-async def released(api, path):
-    """It goes, once the finalizers are off that keep it from going."""
+async def remove_finalizers(api, path):
+    """Remove the finalizers of a deleted object and wait until it is gone."""
 
     async def check():
-        answer, text = await api.send("GET", path)
-        if answer.status == 404:
+        response, text = await api.send("GET", path)
+        if response.status == 404:
             return True
         if json.loads(text)["metadata"].get("finalizers"):
             await api.send(
@@ -303,18 +302,18 @@ async def released(api, path):
     await api.until(check)
 
 
-STATUS_ALONE = (
+STATUS_ONLY = (
     "devicetaintrules",
     "volumeattachments",
     "validatingadmissionpolicies",
     "flowschemas",
     "prioritylevelconfigurations",
 )
-"""Resources whose metadata no write to the status changes."""
+"""Resources whose metadata cannot be changed through the status subresource."""
 
 
-async def status_of(api, path, name, content, status):
-    """Patch, read and replace the status; nothing else changes."""
+async def check_status(api, path, name, content, status):
+    """Check that the status subresource can be patched, read and replaced."""
     await api.post(path, {"metadata": {"name": name}, **content})
     key = next(iter(status))
     patched = await api.patch(
@@ -322,7 +321,7 @@ async def status_of(api, path, name, content, status):
     )
     assert covers(patched["status"][key], status[key])
     assert patched["metadata"].get("annotations", {}).get("p") == (
-        None if path.endswith(STATUS_ALONE) else "1"
+        None if path.endswith(STATUS_ONLY) else "1"
     )
     shown = await api.get(f"{path}/{name}/status")
     assert shown["metadata"]["uid"] == patched["metadata"]["uid"]
@@ -334,26 +333,26 @@ async def status_of(api, path, name, content, status):
     updated = await api.update(f"{path}/{name}/status", update)
     assert covers(updated["status"][key], status[key])
     await api.delete(f"{path}/{name}", {"gracePeriodSeconds": 0})
-    await released(api, f"{path}/{name}")
+    await remove_finalizers(api, f"{path}/{name}")
 
 
-def covers(found, wanted):
-    """Whether all that is wanted is found."""
-    if isinstance(wanted, dict):
-        return all(covers(found.get(name), value) for name, value in wanted.items())
-    if isinstance(wanted, list):
-        return all(any(covers(one, item) for one in found) for item in wanted)
-    return found == wanted
+def covers(actual, expected):
+    """Return True if `actual` recursively contains everything in `expected`."""
+    if isinstance(expected, dict):
+        return all(covers(actual.get(name), value) for name, value in expected.items())
+    if isinstance(expected, list):
+        return all(any(covers(one, item) for one in actual) for item in expected)
+    return actual == expected
 
 
 @pytest.mark.parametrize("which", NAMESPACED, ids=lambda which: f"{which[1]}-{which[0]}")
-async def test_resources_in_namespaces(api, unique, which):
+async def test_namespaced_resource_supports_all_standard_api_operations(api, unique, which):
     content, status = NAMESPACED[which]
-    kind = await discovered(api, *which, status=status)
-    path = api.within(*which)
-    await walk(api, path, [f"{unique}-{n}" for n in range(3)], content, kind)
+    kind = await check_discovery(api, *which, status=status)
+    path = api.collection_path(*which)
+    await check_operations(api, path, [f"{unique}-{n}" for n in range(3)], content, kind)
     if status is not None:
-        await status_of(api, path, f"{unique}-s", content, status)
+        await check_status(api, path, f"{unique}-s", content, status)
     everywhere = path.replace(f"/namespaces/{api.namespace}", "")
     await api.post(path, {"metadata": {"name": unique, "labels": {"every": unique}}, **content})
     listed = await api.items(f"{everywhere}?labelSelector=every={unique}")
@@ -361,13 +360,15 @@ async def test_resources_in_namespaces(api, unique, which):
 
 
 @pytest.mark.parametrize("which", CLUSTER, ids=lambda which: f"{which[1]}-{which[0]}")
-async def test_resources_of_the_cluster(api, unique, which, signing_request):
+async def test_cluster_scoped_resource_supports_all_standard_api_operations(
+    api, unique, which, signing_request
+):
     content, status = CLUSTER[which]
     content = json.loads(json.dumps(content))
     if "request" in content.get("spec", {}):
         content["spec"]["request"] = signing_request
-    kind = await discovered(api, *which, status=status)
+    kind = await check_discovery(api, *which, status=status)
     path = f"/apis/{which[0]}/{which[1]}" if "/" in which[0] else f"/api/{which[0]}/{which[1]}"
-    await walk(api, path, [f"{unique}-{n}" for n in range(3)], content, kind)
+    await check_operations(api, path, [f"{unique}-{n}" for n in range(3)], content, kind)
     if status is not None:
-        await status_of(api, path, f"{unique}-s", content, status)
+        await check_status(api, path, f"{unique}-s", content, status)

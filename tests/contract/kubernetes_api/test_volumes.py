@@ -1,4 +1,4 @@
-"""PersistentVolumes and claims in the hands of their controllers, which write them back whole."""
+"""Tests that controllers can write back whole PersistentVolumes and claims with immutable fields."""
 
 import pytest
 
@@ -10,7 +10,7 @@ HOST_PATH = {"hostPath": {"path": "/a"}}
 
 
 @pytest.mark.parametrize(
-    ("of_volume", "of_claim"),
+    ("volume_fields", "claim_fields"),
     [
         (HOST_PATH, {"dataSource": SOURCE}),
         (HOST_PATH, {"dataSourceRef": SOURCE}),
@@ -19,19 +19,19 @@ HOST_PATH = {"hostPath": {"path": "/a"}}
     ],
     ids=["dataSource", "dataSourceRef", "local", "azureDisk"],
 )
-async def test_an_empty_string_that_may_not_change_hinders_neither_binding_nor_deletion(
-    api, of_volume, of_claim
+async def test_empty_string_in_an_immutable_field_does_not_block_volume_binding_or_deletion(
+    api, volume_fields, claim_fields
 ):
     name = api.namespace
     common = {**MODES, "storageClassName": api.namespace}
     objects = {
-        f"{api.base}/persistentvolumeclaims": {**common, "resources": {"requests": SIZE}, **of_claim},
-        "/api/v1/persistentvolumes": {**common, "capacity": SIZE, **of_volume},
+        f"{api.base}/persistentvolumeclaims": {**common, "resources": {"requests": SIZE}, **claim_fields},
+        "/api/v1/persistentvolumes": {**common, "capacity": SIZE, **volume_fields},
     }
     for path, spec in objects.items():
         await api.post(path, {"metadata": {"name": name}, "spec": spec})
     for path in objects:
-        await api.comes(f"{path}/{name}", lambda tree: tree["status"]["phase"] == "Bound")
+        await api.wait_for(f"{path}/{name}", lambda tree: tree["status"]["phase"] == "Bound")
     for path in objects:
         await api.delete(f"{path}/{name}")
-        await api.gone(f"{path}/{name}")
+        await api.wait_until_deleted(f"{path}/{name}")

@@ -1,13 +1,13 @@
-"""[sig-api-machinery] Watchers, chunking, tables, generated names."""
+"""Conformance tests for watches, pagination, tables and generated names ([sig-api-machinery])."""
 
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io"
 
 
-def labelled(name, value, **data):
+def labeled(name, value, **data):
     return {"metadata": {"name": name, "labels": {"watch-this": value}}, "data": data}
 
 
-async def test_observe_add_update_and_delete_watch_notifications(api):
+async def test_watches_receive_add_update_and_delete_events_that_match_their_selector(api):
     maps = f"{api.base}/configmaps"
     rv = (await api.get(maps))["metadata"]["resourceVersion"]
     async with (
@@ -15,19 +15,19 @@ async def test_observe_add_update_and_delete_watch_notifications(api):
         api.watch(maps, labelSelector="watch-this=b", resourceVersion=rv) as b,
         api.watch(maps, labelSelector="watch-this in (a,b)", resourceVersion=rv) as both,
     ):
-        await api.post(maps, labelled("a", "a"))
+        await api.post(maps, labeled("a", "a"))
         for watch in (a, both):
             assert (await watch())[0] == "ADDED"
         for number in ("1", "2"):
             await api.patch(f"{maps}/a", {"data": {"mutation": number}})
             for watch in (a, both):
-                sort, tree = await watch()
-                assert (sort, tree["data"]["mutation"]) == ("MODIFIED", number)
+                event_type, tree = await watch()
+                assert (event_type, tree["data"]["mutation"]) == ("MODIFIED", number)
         await api.delete(f"{maps}/a")
         for watch in (a, both):
-            sort, tree = await watch()
-            assert (sort, tree["data"]["mutation"]) == ("DELETED", "2")
-        await api.post(maps, labelled("b", "b"))
+            event_type, tree = await watch()
+            assert (event_type, tree["data"]["mutation"]) == ("DELETED", "2")
+        await api.post(maps, labeled("b", "b"))
         for watch in (b, both):
             assert (await watch())[0] == "ADDED"
         await api.delete(f"{maps}/b")
@@ -35,58 +35,58 @@ async def test_observe_add_update_and_delete_watch_notifications(api):
             assert (await watch())[0] == "DELETED"
 
 
-async def test_start_watching_from_a_specific_resource_version(api):
+async def test_watch_can_start_from_a_specific_resource_version(api):
     maps = f"{api.base}/configmaps"
-    await api.post(maps, labelled("a", "x"))
+    await api.post(maps, labeled("a", "x"))
     first = await api.patch(f"{maps}/a", {"data": {"mutation": "1"}})
     await api.patch(f"{maps}/a", {"data": {"mutation": "2"}})
     await api.delete(f"{maps}/a")
     rv = first["metadata"]["resourceVersion"]
     async with api.watch(maps, labelSelector="watch-this=x", resourceVersion=rv) as watch:
-        sort, tree = await watch()
-        assert (sort, tree["data"]) == ("MODIFIED", {"mutation": "2"})
+        event_type, tree = await watch()
+        assert (event_type, tree["data"]) == ("MODIFIED", {"mutation": "2"})
         assert (await watch())[0] == "DELETED"
 
 
-async def test_restart_watching_from_the_last_resource_version_observed(api):
+async def test_watch_can_resume_from_the_last_observed_resource_version(api):
     maps = f"{api.base}/configmaps"
     rv = (await api.get(maps))["metadata"]["resourceVersion"]
     async with api.watch(maps, labelSelector="watch-this=x", resourceVersion=rv) as watch:
-        await api.post(maps, labelled("a", "x"))
+        await api.post(maps, labeled("a", "x"))
         await api.patch(f"{maps}/a", {"data": {"mutation": "1"}})
         assert (await watch())[0] == "ADDED"
         last = (await watch())[1]["metadata"]["resourceVersion"]
     await api.patch(f"{maps}/a", {"data": {"mutation": "2"}})
     await api.delete(f"{maps}/a")
     async with api.watch(maps, labelSelector="watch-this=x", resourceVersion=last) as watch:
-        sort, tree = await watch()
-        assert (sort, tree["data"]["mutation"]) == ("MODIFIED", "2")
+        event_type, tree = await watch()
+        assert (event_type, tree["data"]["mutation"]) == ("MODIFIED", "2")
         assert (await watch())[0] == "DELETED"
 
 
-async def test_an_object_deleted_notification_if_it_stops_meeting_the_selector(api):
+async def test_watch_sends_a_deleted_event_when_an_object_stops_matching_the_selector(api):
     maps = f"{api.base}/configmaps"
     rv = (await api.get(maps))["metadata"]["resourceVersion"]
     async with api.watch(maps, labelSelector="watch-this=x", resourceVersion=rv) as watch:
-        await api.post(maps, labelled("a", "x"))
+        await api.post(maps, labeled("a", "x"))
         await api.patch(f"{maps}/a", {"data": {"mutation": "1"}})
         await api.patch(f"{maps}/a", {"metadata": {"labels": {"watch-this": "y"}}})
         assert [(await watch())[0] for _ in range(3)] == ["ADDED", "MODIFIED", "DELETED"]
         await api.patch(f"{maps}/a", {"data": {"mutation": "2"}})
         await api.patch(f"{maps}/a", {"metadata": {"labels": {"watch-this": "x"}}})
-        sort, tree = await watch()
-        assert (sort, tree["data"]["mutation"]) == ("ADDED", "2")
+        event_type, tree = await watch()
+        assert (event_type, tree["data"]["mutation"]) == ("ADDED", "2")
         await api.patch(f"{maps}/a", {"data": {"mutation": "3"}})
         await api.delete(f"{maps}/a")
         assert [(await watch())[0] for _ in range(2)] == ["MODIFIED", "DELETED"]
 
 
-async def test_all_watch_events_come_in_the_same_order_for_concurrent_watches(api):
+async def test_watches_from_different_resource_versions_see_events_in_the_same_order(api):
     maps = f"{api.base}/configmaps"
     versions = [(await api.get(maps))["metadata"]["resourceVersion"]]
     for number in range(20):
-        made = await api.post(maps, labelled(f"m{number}", "x"))
-        versions.append(made["metadata"]["resourceVersion"])
+        created = await api.post(maps, labeled(f"m{number}", "x"))
+        versions.append(created["metadata"]["resourceVersion"])
     for number in range(0, 20, 3):
         await api.delete(f"{maps}/m{number}")
     last = (await api.get(maps))["metadata"]["resourceVersion"]
@@ -95,8 +95,8 @@ async def test_all_watch_events_come_in_the_same_order_for_concurrent_watches(ap
         found = []
         async with api.watch(maps, labelSelector="watch-this=x", resourceVersion=rv) as watch:
             while not found or int(found[-1][1]) < int(last):
-                sort, tree = await watch()
-                found.append((sort, tree["metadata"]["resourceVersion"], tree["metadata"]["name"]))
+                event_type, tree = await watch()
+                found.append((event_type, tree["metadata"]["resourceVersion"], tree["metadata"]["name"]))
         return found
 
     everything = await from_version(versions[0])
@@ -117,7 +117,7 @@ async def templates(api, count):
     return path
 
 
-async def test_chunks_of_results_for_list_calls(api):
+async def test_paginated_list_returns_every_object_once_at_one_resource_version(api):
     path = await templates(api, 40)
     for limit in (17, 40, 7):
         found = []
@@ -141,7 +141,7 @@ async def test_chunks_of_results_for_list_calls(api):
     assert "continue" not in full["metadata"]
 
 
-async def test_a_list_goes_on_consistently_while_objects_change(api):
+async def test_paginated_list_stays_consistent_while_objects_change(api):
     path = await templates(api, 10)
     first = await api.get(f"{path}?limit=4")
     await api.delete(f"{path}/template-0007")
@@ -156,18 +156,18 @@ async def test_a_list_goes_on_consistently_while_objects_change(api):
 # ---- Servers with support for Table transformation ----
 
 
-async def test_a_406_for_a_backend_which_does_not_implement_metadata(api):
+async def test_table_request_returns_406_for_a_resource_without_table_support(api):
     body = {
         "apiVersion": "authorization.k8s.io/v1",
         "kind": "SelfSubjectAccessReview",
         "spec": {"nonResourceAttributes": {"path": "/", "verb": "get"}},
     }
     path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
-    answer, _ = await api.send("POST", path, body, accept=TABLE)
-    assert answer.status == 406
+    response, _ = await api.send("POST", path, body, accept=TABLE)
+    assert response.status == 406
 
 
-async def test_pod_details(api, pod):
+async def test_pod_can_be_fetched_as_a_table(api, pod):
     await api.post(f"{api.base}/pods", pod("a", schedulingGates=[{"name": "x.io/wait"}]))
     table = await api.get(f"{api.base}/pods/a", accept=TABLE)
     assert (table["kind"], table["apiVersion"]) == ("Table", "meta.k8s.io/v1")
@@ -179,7 +179,7 @@ async def test_pod_details(api, pod):
     assert row["object"]["kind"] == "PartialObjectMetadata"
 
 
-async def test_chunks_of_table_results_for_list_calls(api):
+async def test_table_lists_support_pagination(api):
     path = await templates(api, 20)
     first = await api.get(f"{path}?limit=10", accept=TABLE)
     assert len(first["rows"]) == 10
@@ -192,23 +192,23 @@ async def test_chunks_of_table_results_for_list_calls(api):
     }
 
 
-async def test_generic_metadata_details_across_all_namespaces_for_nodes(api):
+async def test_node_table_rows_include_object_metadata(api):
     table = await api.get("/api/v1/nodes", accept=TABLE)
     assert table["rows"]
     for row in table["rows"]:
         assert row["cells"][0] == row["object"]["metadata"]["name"]
 
 
-async def test_generated_names_do_not_clash(api):
-    made = {
+async def test_generate_name_produces_unique_names(api):
+    created = {
         (await api.post(f"{api.base}/configmaps", {"metadata": {"generateName": "gen-"}}))["metadata"]["name"]
         for _ in range(30)
     }
-    assert len(made) == 30
-    assert all(name.startswith("gen-") and len(name) == 9 for name in made)
+    assert len(created) == 30
+    assert all(name.startswith("gen-") and len(name) == 9 for name in created)
 
 
-async def test_aggregated_discovery_and_preferred_versions(api):
+async def test_aggregated_discovery_matches_the_per_group_discovery_documents(api):
     accept = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
     aggregated = {item["metadata"]["name"]: item for item in (await api.get("/apis", accept=accept))["items"]}
     for group in (await api.get("/apis"))["groups"]:
@@ -221,7 +221,7 @@ async def test_aggregated_discovery_and_preferred_versions(api):
         for version in group["versions"]:
             listed = await api.get(f"/apis/{version['groupVersion']}")
             assert listed["resources"], version
-    wanted = {
+    expected = {
         "admissionregistration.k8s.io",
         "apiextensions.k8s.io",
         "apiregistration.k8s.io",
@@ -240,23 +240,23 @@ async def test_aggregated_discovery_and_preferred_versions(api):
         "scheduling.k8s.io",
         "storage.k8s.io",
     }
-    assert wanted <= aggregated.keys()
+    assert expected <= aggregated.keys()
     core = (await api.get("/api", accept=accept))["items"]
     assert [v["version"] for v in core[0]["versions"]] == ["v1"]
 
 
-async def test_the_version_and_the_health_of_the_server(api):
+async def test_version_and_health_endpoints_respond_successfully(api):
     version = await api.get("/version")
     assert version["major"].isdigit()
     assert version["gitVersion"].startswith(f"v{version['major']}.{version['minor']}")
     for path in ("/healthz", "/livez", "/readyz"):
-        answer, text = await api.send("GET", path)
-        assert (answer.status, text) == (200, "ok")
+        response, text = await api.send("GET", path)
+        assert (response.status, text) == (200, "ok")
 
 
-async def test_a_watch_begins_with_what_is_there_when_asked(api):
+async def test_watch_with_send_initial_events_sends_existing_objects_and_then_a_bookmark(api):
     maps = f"{api.base}/configmaps"
-    await api.post(maps, labelled("a", "x"))
+    await api.post(maps, labeled("a", "x"))
     query = {
         "sendInitialEvents": "true",
         "allowWatchBookmarks": "true",
@@ -264,7 +264,10 @@ async def test_a_watch_begins_with_what_is_there_when_asked(api):
     }
     async with api.watch(maps, labelSelector="watch-this=x", **query) as watch:
         assert (await watch())[0] == "ADDED"
-        sort, tree = await watch()
-        assert (sort, tree["metadata"]["annotations"]) == ("BOOKMARK", {"k8s.io/initial-events-end": "true"})
+        event_type, tree = await watch()
+        assert (event_type, tree["metadata"]["annotations"]) == (
+            "BOOKMARK",
+            {"k8s.io/initial-events-end": "true"},
+        )
         await api.delete(f"{maps}/a")
         assert (await watch())[0] == "DELETED"

@@ -1,4 +1,4 @@
-"""Certificate requests: approved, signed, refused."""
+"""Tests the approval, signing and denial of CertificateSigningRequests on a real cluster."""
 
 import base64
 import subprocess
@@ -46,18 +46,23 @@ spec: {{request: {encoded}, signerName: {signer}, usages: [client auth], expirat
     )
 
 
-def test_a_person_gets_a_certificate_that_works(cluster, space, bare, tmp_path):
-    key, manifest = request(tmp_path, space, "kubernetes.io/kube-apiserver-client")
+def test_approved_csr_yields_working_client_certificate(cluster, namespace_name, anonymous_flags, tmp_path):
+    key, manifest = request(tmp_path, namespace_name, "kubernetes.io/kube-apiserver-client")
     cluster.kubectl("apply", "-f", "-", stdin=manifest)
-    assert "Pending" in cluster.kubectl("get", "csr", space)
-    cluster.kubectl("certificate", "approve", space)
-    eventually(lambda: "Approved,Issued" in cluster.kubectl("get", "csr", space), "it is signed")
+    assert "Pending" in cluster.kubectl("get", "csr", namespace_name)
+    cluster.kubectl("certificate", "approve", namespace_name)
+    eventually(
+        lambda: "Approved,Issued" in cluster.kubectl("get", "csr", namespace_name),
+        "the certificate is issued",
+    )
     certificate = tmp_path / "crt"
     certificate.write_bytes(
-        base64.b64decode(cluster.kubectl("get", "csr", space, "-o", "jsonpath={.status.certificate}"))
+        base64.b64decode(
+            cluster.kubectl("get", "csr", namespace_name, "-o", "jsonpath={.status.certificate}")
+        )
     )
     whoami = cluster.kubectl(
-        *bare,
+        *anonymous_flags,
         "auth",
         "whoami",
         "--client-certificate",
@@ -68,18 +73,25 @@ def test_a_person_gets_a_certificate_that_works(cluster, space, bare, tmp_path):
         "json",
     )
     assert '"username": "jane"' in whoami and '"makers"' in whoami
-    cluster.kubectl("delete", "csr", space)
+    cluster.kubectl("delete", "csr", namespace_name)
 
 
-def test_one_that_is_refused_stays_unsigned(cluster, space, tmp_path):
-    _, manifest = request(
-        tmp_path, space, "kubernetes.io/kube-apiserver-client", subject="/O=system:masters/CN=eve"
-    )
-    refused = cluster.kubectl("apply", "-f", "-", stdin=manifest, check=False)
-    if "created" in refused:
-        cluster.kubectl("certificate", "deny", space)
-        assert "Denied" in cluster.kubectl("get", "csr", space)
-        assert cluster.kubectl("get", "csr", space, "-o", "jsonpath={.status.certificate}") == ""
-        cluster.kubectl("delete", "csr", space)
-    else:
-        assert "system:masters" in refused
+def test_csr_for_system_masters_is_rejected(cluster, namespace_name, tmp_path):
+    signer = "kubernetes.io/kube-apiserver-client"
+    _, manifest = request(tmp_path, namespace_name, signer, subject="/O=system:masters/CN=eve")
+    refused = cluster.kubectl("create", "-f", "-", stdin=manifest, check=False)
+    assert f"use of {signer} signer with system:masters group is not allowed" in refused
+
+    # The same request succeeds with another group. It would conflict if the first one had been stored.
+    _, manifest = request(tmp_path, namespace_name, signer, subject="/O=makers/CN=eve")
+    assert "created" in cluster.kubectl("create", "-f", "-", stdin=manifest)
+    cluster.kubectl("delete", "csr", namespace_name)
+
+
+def test_denied_csr_has_no_certificate(cluster, namespace_name, tmp_path):
+    _, manifest = request(tmp_path, namespace_name, "kubernetes.io/kube-apiserver-client")
+    cluster.kubectl("create", "-f", "-", stdin=manifest)
+    cluster.kubectl("certificate", "deny", namespace_name)
+    assert "Denied" in cluster.kubectl("get", "csr", namespace_name)
+    assert cluster.kubectl("get", "csr", namespace_name, "-o", "jsonpath={.status.certificate}") == ""
+    cluster.kubectl("delete", "csr", namespace_name)

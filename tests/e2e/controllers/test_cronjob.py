@@ -1,4 +1,4 @@
-"""CronJobs: the clock, and what a night without power owes."""
+"""Tests on a real cluster how a CronJob catches up on missed runs."""
 
 import pytest
 
@@ -8,9 +8,9 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
-def test_a_missed_run_and_its_end(k):
+def test_cronjob_starts_one_missed_run_and_its_jobs_are_deleted_with_it(k):
     k("create", "cronjob", "tick", f"--image={IMAGE}", "--schedule=* * * * *", "--", "true")
-    # As if the machine had been without power for a night: one run is owed, and only one.
+    # Simulate a long power outage. Only one of the missed runs must start.
     k(
         "patch",
         "cronjob",
@@ -21,10 +21,10 @@ def test_a_missed_run_and_its_end(k):
         '{"status":{"lastScheduleTime":"2020-01-01T00:00:00Z"}}',
     )
 
-    def made():
+    def job_count():
         return k("get", "jobs", "-o", "name").count("job.batch/tick-")
 
-    eventually(lambda: made() >= 1, "the missed run starts")
-    assert made() <= 2
+    eventually(lambda: job_count() >= 1, "the missed run starts")
+    assert job_count() <= 2
     k("delete", "cronjob", "tick")
-    eventually(lambda: made() == 0, "its jobs go with it")
+    eventually(lambda: job_count() == 0, "the CronJob's Jobs are deleted")

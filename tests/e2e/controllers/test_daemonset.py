@@ -1,4 +1,4 @@
-"""DaemonSets: one pod a node."""
+"""Tests the DaemonSet controller on a real cluster."""
 
 import pytest
 
@@ -21,23 +21,23 @@ spec:
 """
 
 
-def test_one_a_node_kept_and_updated(cluster, space, k):
+def test_daemonset_replaces_deleted_pod_and_rolls_out_updates(cluster, namespace_name, k):
     k("apply", "-f", "-", stdin=DAEMONS)
     k("rollout", "status", "ds/ds", "--timeout=90s", timeout=100)
-    (pod,) = cluster.json("-n", space, "get", "pods", "-l", "app=ds")["items"]
+    (pod,) = cluster.json("-n", namespace_name, "get", "pods", "-l", "app=ds")["items"]
     assert pod["spec"]["nodeName"] == "edge1"
     k("delete", "pod", pod["metadata"]["name"], "--wait=true")
     k("rollout", "status", "ds/ds", "--timeout=60s")
     k("set", "env", "ds/ds", "A=1")
     k("rollout", "status", "ds/ds", "--timeout=60s")
     (newer,) = cluster.json(
-        "-n", space, "get", "pods", "-l", "app=ds", "--field-selector=status.phase=Running"
+        "-n", namespace_name, "get", "pods", "-l", "app=ds", "--field-selector=status.phase=Running"
     )["items"]
     assert newer["spec"]["containers"][0]["env"] == [{"name": "A", "value": "1"}]
     assert k("rollout", "history", "ds/ds").count("<none>") == 2
 
 
-def test_it_stays_on_a_cordoned_node_and_leaves_one_not_chosen(cluster, k):
+def test_daemonset_ignores_cordon_but_removes_pod_when_node_selector_stops_matching(cluster, k):
     k("apply", "-f", "-", stdin=DAEMONS)
     k("rollout", "status", "ds/ds", "--timeout=60s")
     try:
@@ -47,4 +47,4 @@ def test_it_stays_on_a_cordoned_node_and_leaves_one_not_chosen(cluster, k):
     finally:
         cluster.kubectl("uncordon", "edge1")
     k("patch", "ds", "ds", "-p", '{"spec":{"template":{"spec":{"nodeSelector":{"no":"such"}}}}}')
-    eventually(lambda: k("get", "pods", "-l", "app=ds", "-o", "name") == "", "the pod leaves")
+    eventually(lambda: k("get", "pods", "-l", "app=ds", "-o", "name") == "", "the pod is deleted")

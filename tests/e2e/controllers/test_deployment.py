@@ -1,4 +1,4 @@
-"""Deployments: rolling updates, pauses, rollbacks, deadlines."""
+"""Tests rolling updates, pauses, rollbacks and progress deadlines of Deployments on a real cluster."""
 
 import pytest
 
@@ -23,11 +23,13 @@ spec:
 """
 
 
-def available(cluster, space):
-    return cluster.json("-n", space, "get", "deployment", "web")["status"].get("availableReplicas", 0)
+def available(cluster, namespace_name):
+    return cluster.json("-n", namespace_name, "get", "deployment", "web")["status"].get(
+        "availableReplicas", 0
+    )
 
 
-def test_a_rolling_update_never_lets_it_fall_short(cluster, space, k):
+def test_deployment_rolling_update_respects_max_unavailable_and_can_be_undone(cluster, namespace_name, k):
     k("apply", "-f", "-", stdin=WEB)
     k("rollout", "status", "deployment/web", "--timeout=60s")
     generation = int(k("set", "env", "deployment/web", "V=2", "-o", "jsonpath={.metadata.generation}"))
@@ -35,19 +37,19 @@ def test_a_rolling_update_never_lets_it_fall_short(cluster, space, k):
 
     def updated():
         nonlocal lowest
-        lowest = min(lowest, available(cluster, space))
-        status = cluster.json("-n", space, "get", "deployment", "web")["status"]
+        lowest = min(lowest, available(cluster, namespace_name))
+        status = cluster.json("-n", namespace_name, "get", "deployment", "web")["status"]
         counts = {status.get(name) for name in ("updatedReplicas", "availableReplicas", "replicas")}
         return status["observedGeneration"] >= generation and counts == {3}
 
-    eventually(updated, "all are new")
+    eventually(updated, "all replicas are updated and available")
     assert lowest >= 2
     assert k("get", "rs", "-o", "jsonpath={.items[*].spec.replicas}").split().count("3") == 1
     k("rollout", "undo", "deployment/web")
     k("rollout", "status", "deployment/web", "--timeout=60s")
     assert (
         "env"
-        not in cluster.json("-n", space, "get", "deployment", "web")["spec"]["template"]["spec"][
+        not in cluster.json("-n", namespace_name, "get", "deployment", "web")["spec"]["template"]["spec"][
             "containers"
         ][0]
     )
@@ -57,24 +59,24 @@ def test_a_rolling_update_never_lets_it_fall_short(cluster, space, k):
     ]
 
 
-def test_paused_and_resumed(cluster, space, k):
+def test_paused_deployment_scales_but_rolls_out_only_after_resume(cluster, namespace_name, k):
     k("apply", "-f", "-", stdin=WEB)
-    eventually(lambda: k("get", "rs", "-o", "name"), "it has its first ReplicaSet")
+    eventually(lambda: k("get", "rs", "-o", "name"), "the Deployment has its first ReplicaSet")
     k("rollout", "pause", "deployment/web")
     k("set", "env", "deployment/web", "V=2")
     k("scale", "deployment", "web", "--replicas=1")
-    eventually(lambda: available(cluster, space) == 1, "it scales while paused")
-    assert len(cluster.json("-n", space, "get", "rs")["items"]) == 1
+    eventually(lambda: available(cluster, namespace_name) == 1, "the paused Deployment is scaled down")
+    assert len(cluster.json("-n", namespace_name, "get", "rs")["items"]) == 1
     k("rollout", "resume", "deployment/web")
     k("rollout", "status", "deployment/web", "--timeout=60s")
-    assert len(cluster.json("-n", space, "get", "rs")["items"]) == 2
+    assert len(cluster.json("-n", namespace_name, "get", "rs")["items"]) == 2
 
 
-def test_a_deadline_that_passes_is_told(cluster, space, k):
+def test_deployment_reports_exceeded_progress_deadline(cluster, namespace_name, k):
     k("apply", "-f", "-", stdin=WEB)
     k("rollout", "status", "deployment/web", "--timeout=60s")
     k("patch", "deployment", "web", "-p", '{"spec":{"progressDeadlineSeconds":3}}')
     k("set", "image", "deployment/web", "c=localhost/no-such-image:1")
-    told = k("rollout", "status", "deployment/web", "--timeout=60s", check=False)
-    assert "exceeded its progress deadline" in told
-    assert available(cluster, space) >= 2
+    output = k("rollout", "status", "deployment/web", "--timeout=60s", check=False)
+    assert "exceeded its progress deadline" in output
+    assert available(cluster, namespace_name) >= 2

@@ -1,4 +1,4 @@
-"""EndpointSlices and Endpoints follow what is ready."""
+"""Tests on a real cluster that EndpointSlices and Endpoints follow pod readiness."""
 
 import pytest
 
@@ -31,30 +31,43 @@ spec: {{selector: {{app: web}}, ports: [{{port: 80, targetPort: 8080}}]}}
 """
 
 
-def addresses(cluster, space):
-    """Ready addresses by EndpointSlice and by Endpoints."""
-    slices = cluster.json("-n", space, "get", "endpointslices", "-l", "kubernetes.io/service-name=web")[
-        "items"
-    ]
+def addresses(cluster, namespace_name):
+    """Return the ready addresses according to the EndpointSlices, and according to the Endpoints."""
+    slices = cluster.json(
+        "-n", namespace_name, "get", "endpointslices", "-l", "kubernetes.io/service-name=web"
+    )["items"]
     new = {
         e["addresses"][0] for s in slices for e in s.get("endpoints") or () if e["conditions"].get("ready")
     }
-    found = cluster.json("-n", space, "get", "endpoints", "web")
+    found = cluster.json("-n", namespace_name, "get", "endpoints", "web")
     old = {a["ip"] for subset in found.get("subsets") or () for a in subset.get("addresses") or ()}
     return new, old
 
 
-def test_a_pod_that_is_not_ready_is_left_out(cluster, space, k):
+def test_endpoints_exclude_pod_while_it_is_not_ready(cluster, namespace_name, k):
     k("apply", "-f", "-", stdin=WEB)
     k("rollout", "status", "deployment/web", "--timeout=60s")
     pods = {
-        p["metadata"]["name"]: p["status"]["podIP"] for p in cluster.json("-n", space, "get", "pods")["items"]
+        p["metadata"]["name"]: p["status"]["podIP"]
+        for p in cluster.json("-n", namespace_name, "get", "pods")["items"]
     }
-    eventually(lambda: addresses(cluster, space) == (set(pods.values()),) * 2, "both are in")
+    eventually(
+        lambda: addresses(cluster, namespace_name) == (set(pods.values()),) * 2,
+        "both pods are ready endpoints",
+    )
     name, address = min(pods.items())
     k("exec", name, "--", "rm", "/tmp/ready")
-    eventually(lambda: addresses(cluster, space) == (set(pods.values()) - {address},) * 2, "one is out")
+    eventually(
+        lambda: addresses(cluster, namespace_name) == (set(pods.values()) - {address},) * 2,
+        "the unready pod is excluded",
+    )
     k("exec", name, "--", "touch", "/tmp/ready")
-    eventually(lambda: addresses(cluster, space) == (set(pods.values()),) * 2, "both are in again")
+    eventually(
+        lambda: addresses(cluster, namespace_name) == (set(pods.values()),) * 2,
+        "both pods are ready endpoints again",
+    )
     k("delete", "svc", "web")
-    eventually(lambda: k("get", "endpointslices,endpoints", "-o", "name") == "", "nothing is left")
+    eventually(
+        lambda: k("get", "endpointslices,endpoints", "-o", "name") == "",
+        "the EndpointSlices and Endpoints are deleted",
+    )

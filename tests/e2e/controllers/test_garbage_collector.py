@@ -1,8 +1,8 @@
-"""The garbage collector: dependants go before, after, or stay."""
+"""Tests background, foreground and orphan deletion on a real cluster."""
 
 import pytest
 
-from tests.support.e2e.manifests import IMAGE, STAY
+from tests.support.e2e.manifests import IDLE_COMMAND, IMAGE
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
@@ -14,16 +14,16 @@ def names(k, what):
 
 @pytest.fixture
 def web(k):
-    k("create", "deployment", "web", f"--image={IMAGE}", "--replicas=1", "--", *STAY)
+    k("create", "deployment", "web", f"--image={IMAGE}", "--replicas=1", "--", *IDLE_COMMAND)
     k("rollout", "status", "deployment/web", "--timeout=60s")
 
 
-def test_in_the_background(web, k):
+def test_background_deletion_removes_dependents(web, k):
     k("delete", "deployment", "web", "--cascade=background")
-    eventually(lambda: names(k, "rs,pods") == [], "all follow")
+    eventually(lambda: names(k, "rs,pods") == [], "the ReplicaSet and pods are deleted")
 
 
-def test_in_the_foreground(web, k):
+def test_foreground_deletion_keeps_owner_until_dependents_are_gone(web, k):
     k(
         "patch",
         "pod",
@@ -42,10 +42,10 @@ def test_in_the_foreground(web, k):
         '[{"op":"remove","path":"/metadata/finalizers"}]',
         names(k, "pods")[0].split("/")[1],
     )
-    eventually(lambda: names(k, "deploy,rs,pods") == [], "the owner goes last")
+    eventually(lambda: names(k, "deploy,rs,pods") == [], "the Deployment and its dependents are deleted")
 
 
-def test_orphans(web, k):
+def test_orphan_deletion_keeps_dependents_and_removes_owner_references(web, k):
     k("delete", "deployment", "web", "--cascade=orphan")
-    eventually(lambda: "ownerReferences" not in k("get", "rs", "-o", "yaml"), "the ReplicaSet is free")
+    eventually(lambda: "ownerReferences" not in k("get", "rs", "-o", "yaml"), "the ReplicaSet has no owner")
     assert len(names(k, "pods")) == 1

@@ -1,4 +1,4 @@
-"""Jobs: success, failure, indexes."""
+"""Tests the Job controller on a real cluster."""
 
 import pytest
 
@@ -27,7 +27,7 @@ spec:
 """
 
 
-def test_one_that_succeeds_and_one_that_fails(k):
+def test_job_completes_on_success_and_fails_at_backoff_limit(k):
     k("create", "job", "once", f"--image={IMAGE}", "--", "sh", "-c", "echo done")
     k("wait", "--for=condition=complete", "job/once", "--timeout=60s")
     assert k("logs", "job/once").strip() == "done"
@@ -37,10 +37,10 @@ def test_one_that_succeeds_and_one_that_fails(k):
     assert "BackoffLimitExceeded" in k("get", "job", "bad", "-o", "yaml")
 
 
-def test_indexes_with_failures(cluster, space, k):
+def test_indexed_job_reports_completed_and_failed_indexes(cluster, namespace_name, k):
     k("apply", "-f", "-", stdin=INDEXED)
     k("wait", "--for=condition=failed", "job/indexed", "--timeout=90s", timeout=100)
-    status = cluster.json("-n", space, "get", "job", "indexed")["status"]
+    status = cluster.json("-n", namespace_name, "get", "job", "indexed")["status"]
     assert status["completedIndexes"] == "0,2,3"
     assert status["failedIndexes"] == "1"
     assert status["succeeded"] == 3
@@ -48,7 +48,7 @@ def test_indexes_with_failures(cluster, space, k):
     assert condition["reason"] == "FailedIndexes"
 
 
-def test_suspended_resumed_and_cleaned_up(cluster, space, k):
+def test_suspended_job_runs_after_resume_and_is_deleted_after_ttl(cluster, namespace_name, k):
     k(
         "apply",
         "-f",
@@ -57,8 +57,12 @@ def test_suspended_resumed_and_cleaned_up(cluster, space, k):
     )
     eventually(
         lambda: "Suspended" in k("get", "job", "later", "-o", "jsonpath={.status.conditions[*].type}"),
-        "it says so",
+        "the Job has the Suspended condition",
     )
     assert k("get", "pods", "-l", "job-name=later", "-o", "name") == ""
     k("patch", "job", "later", "-p", '{"spec":{"suspend":false,"ttlSecondsAfterFinished":1}}')
-    eventually(lambda: "later" not in k("get", "jobs", "-o", "name"), "it ran and was cleaned up", seconds=90)
+    eventually(
+        lambda: "later" not in k("get", "jobs", "-o", "name"),
+        "the Job has finished and is deleted",
+        seconds=90,
+    )

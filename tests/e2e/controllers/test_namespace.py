@@ -1,18 +1,18 @@
-"""Namespaces: gone with all that is in them."""
+"""Tests namespace deletion on a real cluster."""
 
 import pytest
 
-from tests.support.e2e.manifests import IMAGE, STAY
+from tests.support.e2e.manifests import IDLE_COMMAND, IMAGE
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
-def test_everything_goes_with_it(cluster, space, k):
-    name = f"{space}-x"
+def test_namespace_deletion_waits_for_finalizers_and_removes_all_objects(cluster, namespace_name, k):
+    name = f"{namespace_name}-x"
     cluster.kubectl("create", "namespace", name)
     cluster.kubectl(
-        "-n", name, "create", "deployment", "web", f"--image={IMAGE}", "--replicas=2", "--", *STAY
+        "-n", name, "create", "deployment", "web", f"--image={IMAGE}", "--replicas=2", "--", *IDLE_COMMAND
     )
     cluster.kubectl("-n", name, "create", "configmap", "held")
     cluster.kubectl(
@@ -25,7 +25,10 @@ def test_everything_goes_with_it(cluster, space, k):
         status = cluster.json("get", "namespace", name)["status"]
         return {c["type"]: c["message"] for c in status.get("conditions", ()) if c["status"] == "True"}
 
-    eventually(lambda: "NamespaceFinalizersRemaining" in conditions(), "it says what holds it")
+    eventually(
+        lambda: "NamespaceFinalizersRemaining" in conditions(),
+        "the namespace reports its remaining finalizers",
+    )
     assert "example.com/hold in 1 resource instances" in conditions()["NamespaceFinalizersRemaining"]
     refused = cluster.kubectl("-n", name, "create", "configmap", "late", check=False)
     assert "because it is being terminated" in refused
@@ -39,5 +42,8 @@ def test_everything_goes_with_it(cluster, space, k):
         "-p",
         '[{"op":"remove","path":"/metadata/finalizers"}]',
     )
-    eventually(lambda: "NotFound" in cluster.kubectl("get", "namespace", name, check=False), "it is gone")
+    eventually(
+        lambda: "NotFound" in cluster.kubectl("get", "namespace", name, check=False),
+        "the namespace is deleted",
+    )
     assert name not in cluster.kubectl("get", "pods,deploy,cm", "-A")

@@ -1,4 +1,7 @@
-"""A node loses its power: what may run twice moves, what must not waits until the node is back."""
+"""Tests what happens to pods when their node loses power in a two-node lab.
+
+Deployment pods move to the other node. A StatefulSet pod must never run twice, so it waits for its node.
+"""
 
 import pytest
 
@@ -20,7 +23,7 @@ def template(app, node=""):
       - {{key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 3}}
       - {{key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 3}}
       containers: [{{name: c, image: "{IMAGE}", command: [sh, -c, "hostname >> /data/who; exec sleep 3600"], volumeMounts: [{{name: data, mountPath: /data}}]}}]
-"""
+"""  # noqa: E501
 
 
 def manifests(victim):
@@ -50,8 +53,8 @@ spec:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("lost"), name="ek-lost", nodes=2, lans=1) as made:
-        yield made
+    with running_lab(tmp_path_factory.mktemp("lost"), name="ek-lost", nodes=2, lans=1) as running:
+        yield running
 
 
 def pods(cluster, app):
@@ -67,7 +70,7 @@ def ready(pod):
 
 
 @pytest.mark.long
-def test_a_power_cut(cluster):
+def test_node_power_cut_moves_deployment_pods_but_not_statefulset_pod(cluster):
     victim, other = cluster.lab.names
     cluster.kubectl("apply", "-f", "-", stdin=manifests(victim))
     cluster.kubectl("rollout", "status", "sts/db", "--timeout=60s", timeout=70)
@@ -76,19 +79,19 @@ def test_a_power_cut(cluster):
 
     cluster.lab.cut_power(victim)
     eventually(
-        lambda: "NotReady" in cluster.kubectl("get", "node", victim), "the node is missed", seconds=100
+        lambda: "NotReady" in cluster.kubectl("get", "node", victim), "the node is NotReady", seconds=100
     )
 
     def moved():
         running = [pod for pod in pods(cluster, "web").values() if ready(pod)]
         return len(running) == 2 and {pod["spec"]["nodeName"] for pod in running} == {other}
 
-    eventually(moved, "the Deployment's pods run elsewhere", seconds=60)
+    eventually(moved, "the Deployment's pods run on the other node", seconds=60)
     waiting = pods(cluster, "db")["db-0"]
     assert waiting["metadata"]["uid"] == first, (
-        "nobody knows whether it still runs: there must be no second one"
+        "the StatefulSet pod was replaced although it might still be running"
     )
-    eventually(lambda: not ready(pods(cluster, "db")["db-0"]), "it counts as cut off")
+    eventually(lambda: not ready(pods(cluster, "db")["db-0"]), "the StatefulSet pod is not ready")
 
     cluster.lab.start_node(victim)
 
@@ -97,6 +100,6 @@ def test_a_power_cut(cluster):
         restarted = pod["status"]["containerStatuses"][0]["restartCount"]
         return pod["metadata"]["uid"] == first and restarted and ready(pod)
 
-    eventually(back, "the StatefulSet's pod goes on", seconds=100)
+    eventually(back, "the same StatefulSet pod is ready again", seconds=100)
     assert cluster.kubectl("exec", "db-0", "--", "cat", "/data/who").split() == ["db-0", "db-0"]
-    eventually(lambda: len(pods(cluster, "web")) == 2, "the copies of the Deployment's pods are cleared away")
+    eventually(lambda: len(pods(cluster, "web")) == 2, "the Deployment's old pods are deleted")

@@ -1,4 +1,4 @@
-"""HorizontalPodAutoscalers: real load, measured on the node."""
+"""Tests a HorizontalPodAutoscaler with real CPU load, measured on the node."""
 
 import re
 
@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
 @pytest.mark.long
-def test_an_autoscaler_under_real_load(cluster, space, k):
+def test_autoscaler_scales_up_deployment_under_cpu_load(cluster, namespace_name, k):
     k(
         "create",
         "deployment",
@@ -26,11 +26,12 @@ def test_an_autoscaler_under_real_load(cluster, space, k):
     k("rollout", "status", "deployment/busy", "--timeout=90s", timeout=100)
     k("autoscale", "deployment", "busy", "--min=1", "--max=2", "--cpu=50%")
     eventually(
-        lambda: cluster.json("-n", space, "get", "deployment", "busy")["spec"]["replicas"] == 2,
-        "it grows",
+        lambda: cluster.json("-n", namespace_name, "get", "deployment", "busy")["spec"]["replicas"] == 2,
+        "the Deployment is scaled to two replicas",
         seconds=120,
     )
-    eventually(lambda: "SuccessfulRescale" in k("get", "events"), "an event tells")
+    eventually(lambda: "SuccessfulRescale" in k("get", "events"), "there is a SuccessfulRescale event")
     eventually(
-        lambda: re.search(r"busy-\S+ +\d+m", k("top", "pod", "-l", "app=busy", check=False)), "kubectl top"
+        lambda: re.search(r"busy-\S+ +\d+m", k("top", "pod", "-l", "app=busy", check=False)),
+        "kubectl top shows the pod's CPU usage",
     )

@@ -1,4 +1,4 @@
-"""Pods of nodes that are no more are cleared away."""
+"""Tests on a real cluster that the pods of deleted nodes are garbage collected."""
 
 import pytest
 
@@ -9,9 +9,9 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
 @pytest.mark.long
-def test_pods_of_a_node_that_is_gone(cluster, space, k):
-    node = f"{space}-node"
+def test_pods_of_deleted_node_are_garbage_collected(cluster, namespace_name, k):
+    node = f"{namespace_name}-node"
     cluster.kubectl("create", "-f", "-", stdin=f"{{apiVersion: v1, kind: Node, metadata: {{name: {node}}}}}")
     k("run", "p", f"--image={IMAGE}", "--overrides", f'{{"spec":{{"nodeName":"{node}"}}}}')
     cluster.kubectl("delete", "node", node)
-    eventually(lambda: k("get", "pods", "-o", "name") == "", "its pod is gone", seconds=120)
+    eventually(lambda: k("get", "pods", "-o", "name") == "", "the node's pod is deleted", seconds=120)

@@ -1,8 +1,8 @@
-"""ReplicationControllers: adoption, replacement, orphans."""
+"""Tests on a real cluster how ReplicationControllers adopt, replace and orphan pods."""
 
 import pytest
 
-from tests.support.e2e.manifests import IMAGE, STAY
+from tests.support.e2e.manifests import IDLE_COMMAND, IMAGE
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
@@ -23,35 +23,36 @@ spec:
 KIND = "ReplicationController"
 
 
-def pods(cluster, space):
-    items = cluster.json("-n", space, "get", "pods", "-l", "app=set")["items"]
+def pods(cluster, namespace_name):
+    items = cluster.json("-n", namespace_name, "get", "pods", "-l", "app=set")["items"]
     return {pod["metadata"]["name"] for pod in items if "deletionTimestamp" not in pod["metadata"]}
 
 
-def test_it_adopts_what_fits_and_lets_go_what_does_not(cluster, space, k):
-    k("run", "orphan", f"--image={IMAGE}", "--labels=app=set", "--", *STAY)
+def test_replication_controller_adopts_matching_pod_and_releases_relabeled_pod(cluster, namespace_name, k):
+    k("run", "orphan", f"--image={IMAGE}", "--labels=app=set", "--", *IDLE_COMMAND)
     k("apply", "-f", "-", stdin=SET)
-    eventually(lambda: len(pods(cluster, space)) == 2, "two pods in all")
-    (owner,) = cluster.json("-n", space, "get", "pod", "orphan")["metadata"]["ownerReferences"]
+    eventually(lambda: len(pods(cluster, namespace_name)) == 2, "there are two pods in total")
+    (owner,) = cluster.json("-n", namespace_name, "get", "pod", "orphan")["metadata"]["ownerReferences"]
     assert (owner["kind"], owner["name"], owner["controller"]) == (KIND, "set", True)
     k("label", "pod", "orphan", "app=other", "--overwrite")
-    eventually(lambda: len(pods(cluster, space)) == 2, "another takes its place")
-    assert "ownerReferences" not in cluster.json("-n", space, "get", "pod", "orphan")["metadata"]
+    eventually(lambda: len(pods(cluster, namespace_name)) == 2, "a new pod replaces the released one")
+    assert "ownerReferences" not in cluster.json("-n", namespace_name, "get", "pod", "orphan")["metadata"]
 
 
-def test_scaled_replaced_and_left_behind(cluster, space, k):
+def test_replication_controller_replaces_deleted_pod_scales_down_and_orphans_pods(cluster, namespace_name, k):
     k("apply", "-f", "-", stdin=SET)
     k("wait", "--for=jsonpath={.status.readyReplicas}=2", f"{KIND}/set", "--timeout=60s")
-    first = pods(cluster, space)
+    first = pods(cluster, namespace_name)
     k("delete", "pod", min(first), "--wait=true")
     eventually(
-        lambda: len(pods(cluster, space)) == 2 and pods(cluster, space) != first, "the lost pod is replaced"
+        lambda: len(pods(cluster, namespace_name)) == 2 and pods(cluster, namespace_name) != first,
+        "the deleted pod is replaced",
     )
     k("scale", f"{KIND}/set", "--replicas=1")
-    eventually(lambda: len(pods(cluster, space)) == 1, "one is enough")
+    eventually(lambda: len(pods(cluster, namespace_name)) == 1, "only one pod is left")
     k("delete", f"{KIND}/set", "--cascade=orphan")
-    (left,) = pods(cluster, space)
+    (left,) = pods(cluster, namespace_name)
     eventually(
-        lambda: "ownerReferences" not in cluster.json("-n", space, "get", "pod", left)["metadata"],
-        "it is free",
+        lambda: "ownerReferences" not in cluster.json("-n", namespace_name, "get", "pod", left)["metadata"],
+        "the pod has no owner",
     )

@@ -1,4 +1,4 @@
-"""Service addresses: given once, taken back, kept over updates."""
+"""Tests the allocation of cluster IPs and NodePorts on a real cluster."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
-def test_addresses_and_node_ports_are_given_once(cluster, space, k):
+def test_cluster_ips_and_node_ports_are_unique_and_freed_ip_can_be_reused(cluster, namespace_name, k):
     for number in range(5):
         k("create", "service", "nodeport", f"s{number}", "--tcp=80:8080")
     items = cluster.json("get", "services", "-A")["items"]
@@ -16,7 +16,7 @@ def test_addresses_and_node_ports_are_given_once(cluster, space, k):
     ports = [p["nodePort"] for s in items for p in s["spec"]["ports"] if "nodePort" in p]
     assert len(set(addresses)) == len(addresses)
     assert len(set(ports)) == len(ports) >= 5
-    taken = cluster.json("-n", space, "get", "svc", "s0")["spec"]
+    taken = cluster.json("-n", namespace_name, "get", "svc", "s0")["spec"]
     refused = k(
         "create", "service", "clusterip", "t", "--tcp=80", f"--clusterip={taken['clusterIP']}", check=False
     )
@@ -24,10 +24,10 @@ def test_addresses_and_node_ports_are_given_once(cluster, space, k):
     k("delete", "svc", "s0")
     k("create", "service", "clusterip", "t", "--tcp=80", f"--clusterip={taken['clusterIP']}")
     k("patch", "svc", "t", "-p", '{"spec":{"type":"NodePort"}}')
-    assert cluster.json("-n", space, "get", "svc", "t")["spec"]["clusterIP"] == taken["clusterIP"]
+    assert cluster.json("-n", namespace_name, "get", "svc", "t")["spec"]["clusterIP"] == taken["clusterIP"]
 
 
-def test_a_node_port_answers_on_the_node(cluster, space, k):
+def test_node_port_is_reachable_at_node_address(cluster, namespace_name, k):
     k(
         "run",
         "web",
@@ -40,11 +40,11 @@ def test_a_node_port_answers_on_the_node(cluster, space, k):
         "mkdir /w; echo hi > /w/index.html; trap exit TERM; httpd -f -p 8080 -h /w & wait",
     )
     k("patch", "svc", "web", "-p", '{"spec":{"type":"NodePort"}}')
-    port = cluster.json("-n", space, "get", "svc", "web")["spec"]["ports"][0]["nodePort"]
+    port = cluster.json("-n", namespace_name, "get", "svc", "web")["spec"]["ports"][0]["nodePort"]
     eventually(
         lambda: (
             cluster.inside("timeout", "5", "busybox", "wget", "-qO-", f"http://10.50.0.2:{port}/").stdout
             == "hi\n"
         ),
-        "it answers",
+        "the NodePort responds",
     )

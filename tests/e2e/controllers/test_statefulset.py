@@ -1,4 +1,4 @@
-"""StatefulSets: names, order and data."""
+"""Tests the identity, ordering and storage of StatefulSet pods on a real cluster."""
 
 import re
 
@@ -37,7 +37,7 @@ spec:
 """
 
 
-def test_a_stateful_set_keeps_names_and_data(cluster, space, k):
+def test_statefulset_pod_keeps_name_and_data_when_recreated(cluster, namespace_name, k):
     k("apply", "-f", "-", stdin=DATABASE)
     k("rollout", "status", "sts/db", "--timeout=90s", timeout=100)
     assert re.search(r"data-db-0 +Bound +pvc-\S+ +10Mi +RWO +local-path", k("get", "pvc"))
@@ -51,32 +51,38 @@ def test_a_stateful_set_keeps_names_and_data(cluster, space, k):
 
     def removed():
         left = cluster.kubectl("get", "pv", "-o", "name")
-        return space not in cluster.kubectl("get", "pv") and "pvc-" not in left
+        return namespace_name not in cluster.kubectl("get", "pv") and "pvc-" not in left
 
-    eventually(removed, "volumes are gone")
+    eventually(removed, "the volumes are deleted")
     storage = cluster.options.data_dir / "agent" / "storage"
-    assert not [path for path in storage.iterdir() if f"_{space}_" in path.name]
+    assert not [path for path in storage.iterdir() if f"_{namespace_name}_" in path.name]
 
 
-def test_order_partition_and_scaling_down(cluster, space, k):
+def test_statefulset_starts_in_order_honors_partition_and_scales_down_from_the_end(
+    cluster, namespace_name, k
+):
     k("apply", "-f", "-", stdin=DATABASE.replace("10Mi", "1Mi"))
     k("rollout", "status", "sts/db", "--timeout=90s", timeout=100)
-    born = [
+    created_at = [
         pod["metadata"]["creationTimestamp"]
         for pod in sorted(
-            cluster.json("-n", space, "get", "pods")["items"], key=lambda pod: pod["metadata"]["name"]
+            cluster.json("-n", namespace_name, "get", "pods")["items"],
+            key=lambda pod: pod["metadata"]["name"],
         )
     ]
-    assert born == sorted(born)
-    patch = '{"spec":{"updateStrategy":{"rollingUpdate":{"partition":1}},"template":{"metadata":{"labels":{"v":"2"}}}}}'
+    assert created_at == sorted(created_at)
+    patch = (
+        '{"spec":{"updateStrategy":{"rollingUpdate":{"partition":1}},'
+        '"template":{"metadata":{"labels":{"v":"2"}}}}}'
+    )
     k("patch", "sts", "db", "-p", patch)
     eventually(
-        lambda: k("get", "pods", "-l", "v=2", "-o", "name").split() == ["pod/db-1"], "only db-1 is new"
+        lambda: k("get", "pods", "-l", "v=2", "-o", "name").split() == ["pod/db-1"], "only db-1 is updated"
     )
     k("rollout", "status", "sts/db", "--timeout=60s")
     assert k("get", "pods", "-l", "v=2", "-o", "name").split() == ["pod/db-1"]
     k("scale", "sts", "db", "--replicas=1")
-    eventually(lambda: k("get", "pods", "-o", "name").split() == ["pod/db-0"], "the last goes first")
-    assert len(cluster.json("-n", space, "get", "pvc")["items"]) == 2
+    eventually(lambda: k("get", "pods", "-o", "name").split() == ["pod/db-0"], "only db-0 is left")
+    assert len(cluster.json("-n", namespace_name, "get", "pvc")["items"]) == 2
     k("delete", "sts", "db")
     k("delete", "pvc", "--all", "--wait=true")

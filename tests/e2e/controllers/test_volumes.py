@@ -1,4 +1,4 @@
-"""Claims, volumes and the provisioner: bound where the pod runs, reclaimed as told."""
+"""Tests the provisioning, binding and reclaiming of persistent volumes on a real cluster."""
 
 import pytest
 
@@ -17,7 +17,7 @@ spec: {{storageClassName: {storage_class}, accessModes: [{mode}], resources: {{r
 """
 
 
-def user(name):
+def consumer_pod(name):
     return f"""
 apiVersion: v1
 kind: Pod
@@ -26,14 +26,16 @@ spec:
   terminationGracePeriodSeconds: 0
   containers: [{{name: c, image: "{IMAGE}", command: [sh, -c, "echo {name} >> /data/x; sleep 3600"], volumeMounts: [{{name: d, mountPath: /data}}]}}]
   volumes: [{{name: d, persistentVolumeClaim: {{claimName: data}}}}]
-"""
+"""  # noqa: E501
 
 
-def test_a_claim_waits_for_its_pod_and_is_protected(cluster, space, k):
+def test_pvc_binds_on_first_use_expands_and_is_protected_while_in_use(cluster, namespace_name, k):
     k("apply", "-f", "-", stdin=claim("data"))
-    eventually(lambda: "WaitForFirstConsumer" in k("get", "events"), "it waits")
+    eventually(
+        lambda: "WaitForFirstConsumer" in k("get", "events"), "the claim is waiting for its first consumer"
+    )
     assert k("get", "pvc", "data", "-o", "jsonpath={.status.phase}") == "Pending"
-    k("apply", "-f", "-", stdin=user("one"))
+    k("apply", "-f", "-", stdin=consumer_pod("one"))
     k("wait", "--for=condition=Ready", "pod/one", "--timeout=60s")
     k("patch", "pvc", "data", "-p", '{"spec":{"resources":{"requests":{"storage":"5Mi"}}}}')
     k("wait", "--for=jsonpath={.status.capacity.storage}=5Mi", "pvc/data", "--timeout=20s")
@@ -49,22 +51,26 @@ def test_a_claim_waits_for_its_pod_and_is_protected(cluster, space, k):
     )
 
 
-def test_a_retained_volume_keeps_its_data_for_the_next(cluster, space, k):
-    k("apply", "-f", "-", stdin=claim("data") + "---" + user("one"))
+def test_retained_volume_keeps_data_for_next_claim(cluster, namespace_name, k):
+    k("apply", "-f", "-", stdin=claim("data") + "---" + consumer_pod("one"))
     k("wait", "--for=condition=Ready", "pod/one", "--timeout=60s")
     volume = k("get", "pvc", "data", "-o", "jsonpath={.spec.volumeName}")
     cluster.kubectl("patch", "pv", volume, "-p", '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}')
     k("delete", "pod/one", "pvc/data", "--wait=true")
-    eventually(lambda: cluster.json("get", "pv", volume)["status"]["phase"] == "Released", "it is released")
+    eventually(
+        lambda: cluster.json("get", "pv", volume)["status"]["phase"] == "Released", "the volume is Released"
+    )
     cluster.kubectl("patch", "pv", volume, "--type=json", "-p", '[{"op":"remove","path":"/spec/claimRef"}]')
     eventually(
-        lambda: cluster.json("get", "pv", volume)["status"]["phase"] == "Available", "it may be had again"
+        lambda: cluster.json("get", "pv", volume)["status"]["phase"] == "Available", "the volume is Available"
     )
     k(
         "apply",
         "-f",
         "-",
-        stdin=claim("data").replace("resources", f"volumeName: {volume}, resources") + "---" + user("two"),
+        stdin=claim("data").replace("resources", f"volumeName: {volume}, resources")
+        + "---"
+        + consumer_pod("two"),
     )
     k("wait", "--for=condition=Ready", "pod/two", "--timeout=60s")
     assert k("exec", "two", "--", "cat", "/data/x").split() == ["one", "two"]

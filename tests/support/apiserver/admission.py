@@ -15,6 +15,7 @@ def config(name="c", labels=None, **data):
 
 
 def put(key, value):
+    """Return a JSON Patch operation that adds a key to a ConfigMap."""
     return {"op": "add", "path": f"/data/{key}", "value": value}
 
 
@@ -55,5 +56,6 @@ def binding(*actions, **more):
 
 
 async def bind(api, policy, bound):
+    """Create a ValidatingAdmissionPolicy and its binding."""
     await api.post(f"{CONFIGS}/validatingadmissionpolicies", policy)
     await api.post(f"{CONFIGS}/validatingadmissionpolicybindings", bound)

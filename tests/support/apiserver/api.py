@@ -49,7 +49,7 @@ class Api:
         return await self.call("PUT", path, body, code=code, **more)
 
     async def replace(self, path: str, body: Any, code: int = 200) -> Any:
-        """PUT over whatever is there, as `kubectl replace` does."""
+        """Replace the object regardless of its current version, as `kubectl replace` does."""
         version = (await self.get(path))["metadata"]["resourceVersion"]
         return await self.put(
             path, {**body, "metadata": {**body["metadata"], "resourceVersion": version}}, code

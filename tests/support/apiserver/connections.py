@@ -22,6 +22,7 @@ class Client:
         self.writer = writer
 
     async def answer(self):
+        """Read one response, and return its status code, lowercase headers and decoded JSON body."""
         head = (await self.reader.readuntil(b"\r\n\r\n")).decode()
         code = int(head.split()[1])
         headers = head.lower()
@@ -32,6 +33,7 @@ class Client:
 
 @contextlib.asynccontextmanager
 async def listening(server):
+    """Serve plain HTTP on a free port, and yield a function that opens a connection to it."""
     listening = socket.create_server(("127.0.0.1", 0), backlog=512)
     serving = asyncio.create_task(server.serve([listening], None))
     writers = []

@@ -95,6 +95,7 @@ until = partial(waiting.until, seconds=10, interval=0.01)
 
 
 async def define(api, tree):
+    """Create a CustomResourceDefinition, and return it once it is established."""
     await api.post(DEFINITIONS, tree)
     path = f"{DEFINITIONS}/{tree['metadata']['name']}"
 

@@ -1,4 +1,4 @@
-"""An extension server, and an API server that knows its Service."""
+"""A fake extension API server, and an API server that has a Service pointing to it."""
 
 import asyncio
 import base64
@@ -29,12 +29,13 @@ until = partial(waiting.until, seconds=SECONDS, interval=0.05)
 
 
 def available(api_service):
+    """Return the status and reason of an APIService's Available condition, or None if it has none."""
     conditions = (api_service.get("status") or {}).get("conditions") or ()
     return next(((c["status"], c["reason"]) for c in conditions if c["type"] == "Available"), None)
 
 
 class Echo:
-    """Takes the bytes of a connection that changed its protocol."""
+    """Echoes the bytes of an upgraded connection until it receives "stop"."""
 
     def __init__(self, transport):
         self.transport = transport
@@ -53,24 +54,24 @@ class Echo:
 
 
 class Wardle:
-    """An extension server that believes its front proxy, and keeps flunders in memory."""
+    """An extension API server that trusts its front proxy and keeps Flunder objects in memory."""
 
     def __init__(self):
-        self.asked = []
+        self.requests = []
         self.flunders = {}
         self.port = 0
         self.bundle = ""
         self.peers = []
-        self.begun = asyncio.Event()
-        self.go_on = asyncio.Event()
+        self.slow_request_started = asyncio.Event()
+        self.finish_slow_request = asyncio.Event()
         self.documents = {}
         self.probes = []
-        self.stumbles = 0
+        self.discovery_failures = 0
 
     async def discovery(self, request):
-        self.note(request)
-        if self.stumbles:
-            self.stumbles -= 1
+        self.record_request(request)
+        if self.discovery_failures:
+            self.discovery_failures -= 1
             return web.Response(status=500)
         resources = [
             {
@@ -98,14 +99,17 @@ class Wardle:
             }
         )
 
-    def note(self, request):
+    def record_request(self, request):
         probe = request.path == GROUP or request.path.startswith("/openapi/")
-        kept = self.probes if probe else self.asked
-        kept.append((request.method, request.path_qs, list(request.headers.items())))
+        recorded = self.probes if probe else self.requests
+        recorded.append((request.method, request.path_qs, list(request.headers.items())))
         self.peers.append(request.transport.get_extra_info("peercert"))
 
     async def upgrade(self, request):
-        """Speak a protocol that nobody between knows: say something first, then echo, until told to stop."""
+        """Switch to a protocol that the proxy does not know.
+
+        Send a greeting, and then echo the input until the client sends "stop".
+        """
         request.protocol.set_parser(echo := Echo(request.transport))
         head = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: SPDY/3.1\r\n"
         request.transport.write(f"{head}X-Stream-Protocol-Version: v4.channel.k8s.io\r\n\r\nhello".encode())
@@ -123,22 +127,22 @@ class Wardle:
         return web.json_response(tree, headers={"ETag": tag})
 
     async def serve(self, request):
-        self.note(request)
+        self.record_request(request)
         if request.headers.get("Upgrade", "").startswith("SPDY"):
             return await self.upgrade(request)
         if "slow" in request.query:
-            self.begun.set()
-            await self.go_on.wait()
+            self.slow_request_started.set()
+            await self.finish_slow_request.wait()
         if request.path.startswith("/openapi/"):
             return self.document(request)
         if "warn" in request.query:
             return web.json_response({}, headers=[("Warning", '299 - "a"'), ("Warning", '299 - "b"')])
         if "watch" in request.query:
-            answer = web.StreamResponse(headers={"Content-Type": "application/json"})
-            await answer.prepare(request)
-            await answer.write(b'{"type":"ADDED","object":{}}\n')
+            response = web.StreamResponse(headers={"Content-Type": "application/json"})
+            await response.prepare(request)
+            await response.write(b'{"type":"ADDED","object":{}}\n')
             await asyncio.sleep(60)
-            return answer
+            return response
         if request.method == "POST":
             tree = await request.json()
             self.flunders[tree["metadata"]["name"]] = tree
@@ -181,7 +185,10 @@ async def wardle(tmp_path, lan_address):
 
 @pytest.fixture
 async def extended(make_server, start, store, wardle, lan_address):
-    """A server that knows the extension server's Service, and a session over HTTP as joe and as an admin."""
+    """Yield an API server that has the extension server's Service and endpoints.
+
+    Its `session` attribute is an HTTP client session, which can authenticate as joe or as an admin.
+    """
     async with start(make_server(store, front_proxy=wardle.proxy)) as api:
         config = BootstrapConfig(
             address="192.0.2.1",
@@ -224,20 +231,24 @@ def api_service(**spec):
     }
 
 
-async def ask(api, path, method="GET", token="admin-token", **more):
+async def http_request(api, path, method="GET", token="admin-token", **more):
+    """Send an HTTP request to the API server, and return the status code and the decoded body."""
     headers = {"Authorization": f"Bearer {token}", **more.pop("headers", {})}
-    async with api.session.request(method, path, headers=headers, **more) as answer:
-        return answer.status, json.loads(await answer.text())
+    async with api.session.request(method, path, headers=headers, **more) as response:
+        return response.status, json.loads(await response.text())
 
 
-async def state(api, wanted):
+async def wait_for_availability(api, expected):
+    """Wait until the APIService's Available condition has the expected status and reason."""
+
     async def check():
         found = await api.call("GET", f"{API_SERVICES}/v1alpha1.wardle.example.com")
-        return found if available(found) == wanted else None
+        return found if available(found) == expected else None
 
     return await until(check)
 
 
-async def registered(api, wardle):
+async def register_api_service(api, wardle):
+    """Create the APIService, and wait until it is available."""
     await api.post(API_SERVICES, api_service(caBundle=wardle.bundle))
-    await state(api, ("True", "Passed"))
+    await wait_for_availability(api, ("True", "Passed"))

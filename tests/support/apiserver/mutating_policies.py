@@ -27,6 +27,7 @@ def policy(name, *mutations, resource="configmaps", **more):
 
 
 async def bound(api, tree, **more):
+    """Create a MutatingAdmissionPolicy and a binding for it."""
     name = tree["metadata"]["name"]
     await api.post(POLICIES, tree)
     await api.post(BINDINGS, {"metadata": {"name": name}, "spec": {"policyName": name, **more}})

@@ -1,4 +1,4 @@
-"""A client of SPDY/3.1 that says exactly what a test wants, and hears everything."""
+"""A low-level SPDY/3.1 client that gives a test full control over the frames it sends and receives."""
 
 import asyncio
 import struct
@@ -11,6 +11,7 @@ WAIT = 30
 
 
 def syn(stream, headers, deflate):
+    """Return a SYN_STREAM frame that opens the stream with these headers."""
     block = struct.pack(">I", len(headers))
     for name, value in headers.items():
         for word in (name.encode(), value.encode()):
@@ -21,13 +22,13 @@ def syn(stream, headers, deflate):
 
 
 class SpdyClient:
-    """One upgraded connection."""
+    """The client side of one connection that was upgraded to SPDY."""
 
     def __init__(self, reader, writer, head):
         self._reader = reader
         self._writer = writer
         self.head = head
-        """The answer's head, as text."""
+        """The status line and headers of the upgrade response."""
         self._deflate = zlib.compressobj(zdict=spdy.DICTIONARY)
         self.streams = {}
 
@@ -37,37 +38,41 @@ class SpdyClient:
             self.streams[kind] = number
             self._writer.write(syn(number, {"streamType": kind}, self._deflate))
 
-    def say(self, kind, data, *, fin=False):
+    def send(self, kind, data, *, fin=False):
         self._writer.write(spdy.data(self.streams[kind], data, fin=fin))
 
     def write(self, raw):
         self._writer.write(raw)
 
-    def hang_up(self):
+    def abort(self):
         self._writer.transport.abort()
 
-    async def hear(self):
-        """Return what each stream said until all that speak have ended, and other frames."""
-        heard = {}
+    async def read_all(self):
+        """Read until the error, stdout and stderr streams have ended.
+
+        Returns:
+            The data received for each stream type, and a list of the frames that carried no stream data.
+        """
+        received = {}
         others = []
         connection = spdy.SpdyConnection()
-        speaking = {self.streams[kind] for kind in ("error", "stdout", "stderr") if kind in self.streams}
+        open_streams = {self.streams[kind] for kind in ("error", "stdout", "stderr") if kind in self.streams}
         async with asyncio.timeout(WAIT):
-            while speaking and (data := await self._reader.read(65536)):
+            while open_streams and (data := await self._reader.read(65536)):
                 for event in connection.feed(data):
                     if isinstance(event, spdy.DataReceived):
-                        heard[event.stream] = heard.get(event.stream, b"") + event.data
+                        received[event.stream] = received.get(event.stream, b"") + event.data
                         if event.fin:
-                            speaking.discard(event.stream)
+                            open_streams.discard(event.stream)
                     else:
                         others.append(event)
         names = {number: kind for kind, number in self.streams.items()}
-        return {names[number]: data for number, data in heard.items() if data}, others
+        return {names[number]: data for number, data in received.items() if data}, others
 
 
 @asynccontextmanager
-async def asked(port, path, *protocols):
-    """Ask for a stream over SPDY; yield the client."""
+async def spdy_connection(port, path, *protocols):
+    """Request an upgrade to SPDY with the given stream protocols, and yield the client."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     lines = [
         f"POST {path} HTTP/1.1",

@@ -1,4 +1,4 @@
-"""A real HTTPS server of webhooks: it judges writes and converts objects as a test says."""
+"""A real HTTPS server for admission and conversion webhooks whose responses each test defines."""
 
 import asyncio
 import base64
@@ -14,29 +14,30 @@ from edgekube.lib import pki
 CONFIGS = "/apis/admissionregistration.k8s.io/v1"
 
 
-class Judge:
-    """A webhook server; `answers` are functions from request to response, by path."""
+class WebhookServer:
+    """A webhook server. `handlers` maps each URL path to a function from request to response."""
 
     def __init__(self, url, bundle):
         self.url = url
         self.bundle = bundle
-        self.asked = []
-        self.answers = {}
+        self.requests = []
+        self.handlers = {}
 
     async def serve(self, request):
         body = msgspec.json.decode(await request.read())
-        wish = body["request"]
-        self.asked.append((request.path, wish))
-        found = self.answers[request.path](wish)
+        review = body["request"]
+        self.requests.append((request.path, review))
+        found = self.handlers[request.path](review)
         if asyncio.iscoroutine(found):
             found = await found
-        response = {"uid": wish["uid"], **found}
+        response = {"uid": review["uid"], **found}
         return web.json_response(
             {"apiVersion": body["apiVersion"], "kind": body["kind"], "response": response}
         )
 
-    def hook(self, path, answer, **more):
-        self.answers[path] = answer
+    def hook(self, path, handler, **more):
+        """Register a handler for the path, and return a webhook configuration entry that calls it."""
+        self.handlers[path] = handler
         rules = [{"operations": ["*"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}]
         return {
             "name": f"{path.strip('/')}.example.com",
@@ -50,7 +51,7 @@ class Judge:
 
 
 @pytest.fixture
-async def judge(tmp_path):
+async def webhooks(tmp_path):
     authority = pki.new_authority("hooks", datetime.now(UTC))
     pair = pki.issue(authority, pki.Subject(name="hook", hosts=("127.0.0.1",)), datetime.now(UTC))
     pair.save(tmp_path / "crt", tmp_path / "key")
@@ -58,12 +59,12 @@ async def judge(tmp_path):
     context.load_cert_chain(tmp_path / "crt", tmp_path / "key")
     app = web.Application()
     runner = web.AppRunner(app, handler_cancellation=True)
-    judge = Judge("", base64.b64encode(authority.certificate).decode())
-    app.router.add_post("/{tail:.*}", judge.serve)
+    webhooks = WebhookServer("", base64.b64encode(authority.certificate).decode())
+    app.router.add_post("/{tail:.*}", webhooks.serve)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=context).start()
-    judge.url = f"https://127.0.0.1:{runner.addresses[0][1]}"
-    yield judge
+    webhooks.url = f"https://127.0.0.1:{runner.addresses[0][1]}"
+    yield webhooks
     await runner.cleanup()
 
 
@@ -78,7 +79,7 @@ async def register(api, kind, name, *hooks):
     await api.post(f"{CONFIGS}/{plural}", tree)
 
 
-def allow(_wish):
+def allow(_review):
     return {"allowed": True}
 
 

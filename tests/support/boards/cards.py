@@ -1,4 +1,7 @@
-"""Boot partitions as they are right after flashing: the names of their files, and the settings that matter."""
+"""Test data for the boot partitions of freshly flashed SD cards.
+
+Each partition has the file names of the real image, and those settings that affect edgekube.
+"""
 
 from pathlib import Path
 
@@ -28,7 +31,10 @@ PI_OS_12 = (
     | binaries("kernel_2712.img", "initramfs8", "initramfs_2712", *TREES)
     | {
         "issue.txt": "Raspberry Pi reference 2025-05-13\n",
-        "config.txt": "#dtparam=spi=on\nauto_initramfs=1\ndtoverlay=vc4-kms-v3d\narm_64bit=1\n\n[cm4]\notg_mode=1\n\n[all]\n",
+        "config.txt": (
+            "#dtparam=spi=on\nauto_initramfs=1\ndtoverlay=vc4-kms-v3d\narm_64bit=1\n\n[cm4]\notg_mode=1\n\n"
+            "[all]\n"
+        ),
     }
 )
 CLOUD_INIT = {
@@ -54,14 +60,23 @@ CARDS = {
     "pi-os-12": PI_OS_12,
     "pi-os-12-imager": PI_OS_12
     | {
-        "cmdline.txt": f"{PI_CMDLINE} systemd.run=/boot/firstrun.sh systemd.run_success_action=reboot systemd.unit=kernel-command-line.target",
-        "firstrun.sh": "#!/bin/bash\nset +e\necho imager >/etc/hostname # hunter2\nrm -f /boot/firstrun.sh\nsed -i 's| systemd.run.*||g' /boot/cmdline.txt\nexit 0\n",
+        "cmdline.txt": (
+            f"{PI_CMDLINE} systemd.run=/boot/firstrun.sh systemd.run_success_action=reboot "
+            "systemd.unit=kernel-command-line.target"
+        ),
+        "firstrun.sh": (
+            "#!/bin/bash\nset +e\necho imager >/etc/hostname # hunter2\nrm -f /boot/firstrun.sh\n"
+            "sed -i 's| systemd.run.*||g' /boot/cmdline.txt\nexit 0\n"
+        ),
     },
     "pi-os-13": PI_OS_13,
     "pi-os-13-imager": PI_OS_13
     | {
         "cmdline.txt": f"{PI_CMDLINE} resize ds=nocloud;i=rpi-imager-1",
-        "user-data": "#cloud-config\nhostname: imager\nusers:\n- {name: pi, plain_text_passwd: hunter2}\nruncmd:\n- [touch, /root/hunter2]\n",
+        "user-data": (
+            "#cloud-config\nhostname: imager\nusers:\n- {name: pi, plain_text_passwd: hunter2}\nruncmd:\n"
+            "- [touch, /root/hunter2]\n"
+        ),
     },
     "ubuntu-22.04": UBUNTU | {name: text for name, text in UBUNTU_OS.items() if "2712" not in name},
     "ubuntu-24.04": UBUNTU | UBUNTU_OS,
@@ -74,7 +89,10 @@ CARDS = {
     },
     "debian": binaries("start.elf", "vmlinuz-6.1.0-37-arm64", "initrd.img-6.1.0-37-arm64", *TREES)
     | {
-        "config.txt": "# Generated from /etc/default/raspi-firmware\nupstream_kernel=1\nkernel=vmlinuz-6.1.0-37-arm64\ninitramfs initrd.img-6.1.0-37-arm64\n",
+        "config.txt": (
+            "# Generated from /etc/default/raspi-firmware\nupstream_kernel=1\n"
+            "kernel=vmlinuz-6.1.0-37-arm64\ninitramfs initrd.img-6.1.0-37-arm64\n"
+        ),
         "cmdline.txt": "console=tty0 root=LABEL=RASPIROOT rw fsck.repair=yes net.ifnames=0  rootwait \n",
     },
     "pc": binaries("vmlinuz-6.1.0-37-amd64", "grub/grub.cfg"),
@@ -90,11 +108,12 @@ def write_files(folder: Path, files: dict[str, str]) -> Path:
 
 
 def flash(folder: Path, system: str) -> Path:
+    """Write the boot partition of an operating system in `CARDS` to the folder."""
     return write_files(folder, CARDS[system])
 
 
 def contents(folder: Path) -> dict[str, bytes | None]:
-    """Return all files and folders."""
+    """Return the content of every file below the folder by relative path, with None for directories."""
     return {
         str(each.relative_to(folder)): each.read_bytes() if each.is_file() else None
         for each in folder.rglob("*")

@@ -1,4 +1,7 @@
-"""An emulated arm64 board without a battery for its clock. The firmware's stand-in boots it from its FAT partition."""
+"""An arm64 board emulated by QEMU, without a battery-backed clock.
+
+A stand-in for the Raspberry Pi firmware boots it from its FAT partition.
+"""
 
 import contextlib
 import shutil
@@ -13,8 +16,11 @@ from tests.support.machines.nspawn import LAPTOP, NETWORK, Lan, ip, mac
 
 HOST = 30
 ADDRESS = f"{NETWORK}.{HOST}"
-CMDLINE = f"console=ttyAMA0 root=/dev/vda quiet mitigations=off cryptomgr.notests audit=0 systemd.journald.forward_to_console=1 address={ADDRESS}/24 gateway={LAPTOP}\n"
-# One processor: on a busy machine two spend their time waiting for each other.
+CMDLINE = (
+    "console=ttyAMA0 root=/dev/vda quiet mitigations=off cryptomgr.notests audit=0 "
+    f"systemd.journald.forward_to_console=1 address={ADDRESS}/24 gateway={LAPTOP}\n"
+)
+# Emulate one CPU. On a busy machine, two CPUs spend their time waiting for each other.
 QEMU = (
     *(
         "setpriv",
@@ -39,12 +45,12 @@ QEMU = (
     ),
     *("-device", f"virtio-net-pci,netdev=lan,romfile=,mac={mac(HOST)}"),
 )
-# On a Pi the kernel hands this argument of reboot(2) to the firmware.
+# On a Raspberry Pi, the kernel passes this argument of reboot(2) to the firmware.
 TRYBOOT = "Restarting system with command '0 tryboot'"
 
 
 def flash(folder: Path) -> Path:
-    """Make a boot folder like that of Raspberry Pi OS 12, with a kernel that runs here."""
+    """Create a boot directory like that of Raspberry Pi OS 12, with a kernel that runs in QEMU."""
     cards.write_files(cards.flash(folder, "pi-os-12"), {"cmdline.txt": CMDLINE})
     shutil.copy(image.kernel(), folder / "kernel8.img")
     shutil.copy(image.initramfs(), folder / "initramfs8")
@@ -52,7 +58,10 @@ def flash(folder: Path) -> Path:
 
 
 class Emulator:
-    """It has power while the file `plug` exists. A power cut loses what its kernel has not written."""
+    """An emulated board that has power while the file `plug` exists.
+
+    A power cut loses everything that the board's kernel has not yet written to disk.
+    """
 
     def __init__(self, lan: Lan) -> None:
         self.lan = lan
@@ -77,7 +86,7 @@ class Emulator:
             thread.join()
 
     def cut_power(self) -> None:
-        """Pull the plug, and put it back."""
+        """Cut the power, and then restore it."""
         self._off.clear()
         self.plug.unlink()
         assert self._off.wait(60)
@@ -105,16 +114,16 @@ class Emulator:
         folder = self.lan.directory / "loaded"
         remove(folder)
         folder.mkdir()
-        # Like the firmware, read a file system that was not unmounted.
+        # Read the file system even if it was not cleanly unmounted, as the firmware does.
         run("env", "MTOOLS_SKIP_CHECK=1", "mcopy", "-s", "-i", self.card, "::*", folder)
         boot = firmware.load(folder, tryboot=tryboot)
-        # Only Raspberry Pi's kernels know cgroup_enable=; for Debian's the stand-in does what they do.
+        # Only Raspberry Pi kernels support cgroup_enable=. Emulate its effect for the Debian kernel.
         cmdline = (
             boot.cmdline.replace("cgroup_disable=memory", "") if boot.has_memory_cgroup else boot.cmdline
         )
-        words = [*QEMU, "-kernel", boot.kernel, "-initrd", boot.initramfs, "-append", cmdline]
+        args = [*QEMU, "-kernel", boot.kernel, "-initrd", boot.initramfs, "-append", cmdline]
         for file in (self.disk, self.card):
-            words += ["-drive", f"file={file},format=raw,if=virtio,cache=unsafe"]
-        words += ["-serial", f"file:{self.lan.directory}/console-{len(self.boots)}.log"]
+            args += ["-drive", f"file={file},format=raw,if=virtio,cache=unsafe"]
+        args += ["-serial", f"file:{self.lan.directory}/console-{len(self.boots)}.log"]
         self.boots.append(boot)
-        return self.lan.command(words)
+        return self.lan.command(args)

@@ -1,4 +1,4 @@
-"""Trees of files that look like boards."""
+"""Builds directory trees that imitate the /proc, /sys and /boot files of Raspberry Pi boards."""
 
 import gzip
 from collections.abc import Mapping
@@ -47,7 +47,13 @@ def write(root: Path, files: Mapping[str, str]) -> None:
 
 
 def disk(root: Path, number: str, folder: str, files: Mapping[str, str]) -> None:
-    """Put "/" on the disk whose /sys folder is `folder`."""
+    """Make the root file system appear to be on a simulated disk.
+
+    Args:
+        number: The device number, as "major:minor".
+        folder: The disk's directory, relative to /sys/devices.
+        files: The contents of the files in that directory, by name.
+    """
     write(root, {f"sys/devices/{folder}/{name}": text for name, text in files.items()})
     link = root / f"sys/dev/block/{number}"
     link.parent.mkdir(parents=True, exist_ok=True)
@@ -111,7 +117,7 @@ def pi5(root: Path) -> Path:
 
 
 def pi_without_memory(root: Path) -> Path:
-    """A Pi as it comes: the firmware turns the memory controller off."""
+    """Build a Raspberry Pi 4 with default settings, where the memory cgroup controller is disabled."""
     pi4(root)
     write(root, {"sys/fs/cgroup/cgroup.controllers": "cpuset cpu io pids\n"})
     return root
@@ -120,12 +126,18 @@ def pi_without_memory(root: Path) -> Path:
 def plug(
     root: Path, port: str, node: str, *, ids: str = "046d:0825", serial: str = "", index: int = 0
 ) -> None:
-    """Plug a USB camera (`node` is videoN) or serial adapter (ttyUSBN) into a port such as 1-1.2."""
+    """Simulate plugging in a USB camera or serial adapter.
+
+    Args:
+        port: The USB port, such as "1-1.2".
+        node: The device node, "videoN" for a camera or "ttyUSBN" for a serial adapter.
+        ids: The USB IDs, as "vendor:product".
+    """
     usb = f"sys/devices/usb1/{port}"
     kind = "video4linux" if node.startswith("video") else "tty"
     folder = f"{usb}/{port}:1.0/{kind}/{node}"
-    said = {"idVendor": ids[:4], "idProduct": ids[5:], "serial": serial, "product": "Gadget"}
-    write(root, {f"{usb}/{name}": text for name, text in said.items()})
+    attributes = {"idVendor": ids[:4], "idProduct": ids[5:], "serial": serial, "product": "Gadget"}
+    write(root, {f"{usb}/{name}": text for name, text in attributes.items()})
     write(root, {f"{folder}/index": str(index), f"{folder}/device/uevent": ""})
     (root / "sys/class" / kind).mkdir(parents=True, exist_ok=True)
     (root / "sys/class" / kind / node).symlink_to(root / folder)

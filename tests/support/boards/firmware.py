@@ -1,25 +1,28 @@
-"""A stand-in for the firmware of a Raspberry Pi: what it would load from a boot folder.
+"""A stand-in for the Raspberry Pi firmware, which determines what to load from a boot directory.
 
-Written from Raspberry Pi's documentation of config.txt and tryboot. It shares no code with edgekube, which it judges.
+It follows Raspberry Pi's documentation of config.txt and tryboot. It shares no code with edgekube, so tests
+can use it as an independent check.
 """
 
 from dataclasses import dataclass
 from pathlib import Path
 
-# The filters that a model passes, its default kernels, its device tree.
+# For each model: the config.txt filters that it matches, its default kernels, and its device tree.
 MODELS = {
     "pi02": ({"pi0", "pi0w", "pi02"}, ["kernel8.img"], "bcm2710-rpi-zero-2-w.dtb"),
     "pi3": ({"pi3"}, ["kernel8.img"], "bcm2710-rpi-3-b.dtb"),
     "pi4": ({"pi4"}, ["kernel8.img"], "bcm2711-rpi-4-b.dtb"),
     "pi5": ({"pi5"}, ["kernel_2712.img", "kernel8.img"], "bcm2712-rpi-5-b.dtb"),
 }
-# From the device tree, before the words of cmdline.txt.
+# Kernel arguments from the device tree. They come before those of cmdline.txt.
 BOOTARGS = "coherent_pool=1M cgroup_disable=memory"
 LINE_LENGTH = 98
 
 
 @dataclass(frozen=True)
 class Boot:
+    """The files and settings that the firmware would boot with."""
+
     kernel: Path
     initramfs: Path | None
     cmdline: str
@@ -56,8 +59,9 @@ def load(folder: Path, model: str = "pi4", *, tryboot: bool = False) -> Boot:
 
 
 def _read(file, passed, conditions):
-    for whole in file.read_text("latin-1").splitlines() if file.exists() else ():
-        line = whole[:LINE_LENGTH].strip()
+    """Yield the settings of a config.txt file that apply under the `passed` filters."""
+    for raw_line in file.read_text("latin-1").splitlines() if file.exists() else ():
+        line = raw_line[:LINE_LENGTH].strip()
         if line == "[all]":
             conditions.clear()
         elif line.startswith("["):

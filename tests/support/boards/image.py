@@ -1,4 +1,7 @@
-"""Debian 13 for an emulated arm64 board, with systemd, ssh and podman. It is built without running any arm64 program."""
+"""Builds a Debian 13 image with systemd, ssh and podman for an emulated arm64 board.
+
+The build runs no arm64 programs.
+"""
 
 import lzma
 import shutil
@@ -28,9 +31,12 @@ PACKAGES = (
     *("podman", "crun", "conmon", "netavark", "busybox-static", "linux-image-arm64"),
     *(name.split()[0] for name in LIBRARIES),
 )
-UNUSED = "usr/share/{doc,man,locale} usr/lib/linux-image-* usr/lib/modules/*/kernel/{sound,drivers/{gpu,media,iio,scsi,usb,infiniband,net/{wireless,ethernet}}}"
+UNUSED = (
+    "usr/share/{doc,man,locale} usr/lib/linux-image-* "
+    "usr/lib/modules/*/kernel/{sound,drivers/{gpu,media,iio,scsi,usb,infiniband,net/{wireless,ethernet}}}"
+)
 MODULES = ("virtio_blk", "virtio_net", "virtio_rng", "ext4", "vfat", "nls_cp437", "nls_ascii", "i6300esb")
-# Each of these costs seconds of every emulated boot, and nothing here needs it.
+# Each of these units adds seconds to every emulated boot, and no test needs it.
 MASKED = (
     *(
         "getty.target",
@@ -58,7 +64,9 @@ FILES = {
     "etc/hostname": "raspberrypi\n",
     "etc/hosts": "127.0.0.1 localhost\n127.0.1.1 raspberrypi\n",
     "etc/systemd/system.conf.d/slow.conf": "[Manager]\nDefaultTimeoutStartSec=600\n",
-    "etc/systemd/system/systemd-udev-trigger.service.d/disks.conf": "[Service]\nExecStart=\nExecStart=udevadm trigger --action=add --subsystem-match=block\n",
+    "etc/systemd/system/systemd-udev-trigger.service.d/disks.conf": (
+        "[Service]\nExecStart=\nExecStart=udevadm trigger --action=add --subsystem-match=block\n"
+    ),
 }
 INIT = """#!/bin/busybox sh
 set -e
@@ -76,7 +84,10 @@ exec switch_root /root /sbin/init
 
 
 def unpacked() -> Path:
-    """Return the packages' files. Their scripts would take an hour under emulation."""
+    """Return a directory with the extracted packages.
+
+    Their maintainer scripts are not run, because they would take an hour under emulation.
+    """
 
     def build(root: Path) -> None:
         options = ("--variant=extract", "--skip=check/qemu", "--architectures=arm64")
@@ -99,7 +110,10 @@ def kernel() -> Path:
 
 
 def initramfs() -> Path:
-    """Return an initramfs that mounts the disk, and takes `address=` and `gateway=` from the kernel command line."""
+    """Return an initramfs that mounts the root disk and configures the network.
+
+    It reads `address=` and `gateway=` from the kernel command line.
+    """
 
     def build(folder: Path) -> None:
         tree = folder / "tree"
@@ -121,10 +135,11 @@ def initramfs() -> Path:
 
 
 def write_disk(disk: Path, package: Path) -> None:
-    """Write the root file system, with the files of edgekube's `package` and the demo's image in it."""
+    """Write a root file system image that includes the edgekube package and the demo image."""
     root = disk.with_suffix(".tree")
     run("cp", "-al", unpacked(), root)
-    # What the packages' scripts would make (users, PAM, enabled units) is the same on every architecture.
+    # The maintainer scripts would create users, PAM settings and enabled units. These are the same on every
+    # architecture, so copy them from the native image.
     run("cp", "-a", "--remove-destination", Image("trixie").root() / "etc", root)
     (root / "etc/ld.so.cache").unlink()
     (root / "usr/bin/awk").symlink_to("mawk")

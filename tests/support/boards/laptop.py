@@ -1,4 +1,4 @@
-"""The laptop of a LAN without a way out: it runs the server, and prepares cards."""
+"""A laptop on an isolated LAN. It runs the edgekube server and prepares SD cards."""
 
 import subprocess
 from pathlib import Path
@@ -21,9 +21,9 @@ class Laptop:
         self.stop_server()
 
     def start_server(self) -> None:
-        words = [BIN / "edgekube", "server", "--data-dir", self.kubeconfig.parent, "--advertise", LAPTOP]
+        args = [BIN / "edgekube", "server", "--data-dir", self.kubeconfig.parent, "--advertise", LAPTOP]
         with (self.lan.directory / "server.log").open("a") as log:
-            command = self.lan.command(["setpriv", "--pdeathsig", "TERM", *words])
+            command = self.lan.command(["setpriv", "--pdeathsig", "TERM", *args])
             self.server = subprocess.Popen(command, stdout=log, stderr=log)
         ready = [BIN / "kubectl", "--kubeconfig", self.kubeconfig, "get", "--raw", "/readyz"]
         eventually(
@@ -36,8 +36,8 @@ class Laptop:
         self.server.terminate()
         self.server.wait()
 
-    def kubectl(self, *words: str) -> str:
-        return self.lan.run([BIN / "kubectl", "--kubeconfig", self.kubeconfig, *words], timeout=None)
+    def kubectl(self, *args: str) -> str:
+        return self.lan.run([BIN / "kubectl", "--kubeconfig", self.kubeconfig, *args], timeout=None)
 
     def prepare(self, boot: Path, name: str, *more: object) -> None:
         token = self.lan.directory / "token"

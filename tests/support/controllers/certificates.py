@@ -31,15 +31,15 @@ def request(name, subject, signer_name, usages, **spec):
     return certificates_v1.CertificateSigningRequest(metadata=meta_v1.ObjectMeta(name=name), spec=spec)
 
 
-class Desk:
-    """The loop beside an API server, with a clock to turn."""
+class SignerHarness:
+    """A client for CertificateSigningRequests, with an adjustable clock for the signing controller."""
 
     def __init__(self, client):
         self.client = client
-        self.ahead = 0.0
+        self.clock_offset_seconds = 0.0
 
     def clock(self):
-        return datetime.now(UTC).timestamp() + self.ahead
+        return datetime.now(UTC).timestamp() + self.clock_offset_seconds
 
     async def until(self, name, state):
         async def in_state():

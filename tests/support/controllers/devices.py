@@ -6,12 +6,12 @@ from edgekube.api.kinds.core_v1 import PODS
 from tests.support import waiting
 
 
-async def create(client, row, name, spec):
+async def create(client, resource, name, spec):
     await client.create(
-        row,
+        resource,
         {
-            "apiVersion": row.api_version,
-            "kind": row.kind,
+            "apiVersion": resource.api_version,
+            "kind": resource.kind,
             "metadata": {"name": name, "namespace": "default"},
             "spec": spec,
         },

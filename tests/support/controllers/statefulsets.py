@@ -33,8 +33,12 @@ def stateful(
 
 
 def pods_of(make, owner, text):
-    """`0:r 1:p` are pods by ordinal: r(eady), p(ending), u(nready), f(ailed), t(erminating); `'` of the old revision."""
-    made = []
+    """Build the pods of a StatefulSet from a short description such as `0:r 1:p`.
+
+    Each item is an ordinal and a state: r (ready), p (pending), u (unready), f (failed) or t (terminating). A
+    trailing `'` marks a pod of the old revision.
+    """
+    pods = []
     for word in text.split():
         ordinal, letter = word.split(":")
         fields = {"labels": {"app": "web", REVISION_LABEL: "old" if letter.endswith("'") else "new"}}
@@ -43,15 +47,19 @@ def pods_of(make, owner, text):
             fields["deletion_timestamp"] = format_time(NOW)
         ready = 0.0 if letter in "rt" else None
         phase = {"p": "Pending", "f": "Failed"}.get(letter, "Running")
-        made.append(make.pod(f"db-{ordinal}", owner=owner, ready=ready, phase=phase, **fields))
-    return made
+        pods.append(make.pod(f"db-{ordinal}", owner=owner, ready=ready, phase=phase, **fields))
+    return pods
 
 
 def decide(make, owner, text, *, current="new"):
-    facts = ObservedStatefulSet(
+    """Plan a StatefulSet with the described pods, and return the actions as text.
+
+    `+N` creates pod N, `+N*` creates it at the old revision, and `-N` deletes it.
+    """
+    observed = ObservedStatefulSet(
         owner=owner, pods=pods_of(make, owner, text), current_revision=current, update_revision="new", now=NOW
     )
-    decided = plan(facts)
-    made = [f"+{ordinal}{'*' if name == 'old' else ''}" for ordinal, name in decided.create]
-    gone = [f"-{pod.metadata.name.rpartition('-')[2]}" for pod in decided.delete]
-    return " ".join(made + gone)
+    result = plan(observed)
+    created = [f"+{ordinal}{'*' if name == 'old' else ''}" for ordinal, name in result.create]
+    deleted = [f"-{pod.metadata.name.rpartition('-')[2]}" for pod in result.delete]
+    return " ".join(created + deleted)

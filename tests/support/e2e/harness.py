@@ -1,4 +1,7 @@
-"""Whole clusters, of one machine or a lab, started as a person would, and the real kubectl to drive them."""
+"""Starts real clusters as a user would, and runs the real kubectl against them.
+
+A cluster is either a single machine (`edgekube up`) or a lab of several simulated machines.
+"""
 
 import contextlib
 import json
@@ -28,7 +31,7 @@ BIN = Path(sys.executable).parent
 
 
 class Tools:
-    """The tools to drive a running cluster and to look at it."""
+    """A base class with helpers that run commands against a cluster and read its logs."""
 
     @property
     def paths(self) -> ServerPaths:
@@ -50,16 +53,17 @@ class Tools:
             "KUBECACHEDIR": str(self.paths.root.parent / "kubectl-cache"),
         }
 
-    def kubectl(self, *words: str, stdin: str = "", check: bool = True, timeout: float = 60) -> str:
-        result = self.run([str(BIN / "kubectl"), *words], stdin=stdin, timeout=timeout)
+    def kubectl(self, *args: str, stdin: str = "", check: bool = True, timeout: float = 60) -> str:
+        result = self.run([str(BIN / "kubectl"), *args], stdin=stdin, timeout=timeout)
         if check and result.returncode:
             pytest.fail(
-                f"kubectl {' '.join(words)}: {result.returncode}\n{result.stdout}{result.stderr}\n{self.logs()}"
+                f"kubectl {' '.join(args)}: {result.returncode}\n{result.stdout}{result.stderr}\n"
+                f"{self.logs()}"
             )
         return result.stdout if check else result.stdout + result.stderr
 
-    def edgekube(self, *words: str, stdin: str = "") -> "subprocess.CompletedProcess[str]":
-        return self.run([str(BIN / "edgekube"), *words], stdin=stdin)
+    def edgekube(self, *args: str, stdin: str = "") -> "subprocess.CompletedProcess[str]":
+        return self.run([str(BIN / "edgekube"), *args], stdin=stdin)
 
     def run(
         self, command: Sequence[str], *, stdin: str = "", timeout: float = 60
@@ -68,11 +72,11 @@ class Tools:
             command, input=stdin, capture_output=True, text=True, env=self.env, timeout=timeout, check=False
         )
 
-    def popen(self, *words: str, **kwargs: Any) -> "subprocess.Popen[bytes]":
-        return subprocess.Popen([str(BIN / "kubectl"), *words], env=self.env, **kwargs)
+    def popen(self, *args: str, **kwargs: Any) -> "subprocess.Popen[bytes]":
+        return subprocess.Popen([str(BIN / "kubectl"), *args], env=self.env, **kwargs)
 
-    def json(self, *words: str) -> Any:
-        return json.loads(self.kubectl(*words, "-o", "json"))
+    def json(self, *args: str) -> Any:
+        return json.loads(self.kubectl(*args, "-o", "json"))
 
     def logs(self) -> str:
         text = ""
@@ -81,10 +85,11 @@ class Tools:
         return text
 
     def namespace(self, name: str) -> Iterator[str]:
+        """Create a namespace, yield its name, and then delete it. This is the body of a fixture."""
         self.kubectl("create", "namespace", name)
         eventually(
             lambda: "default" in self.kubectl("-n", name, "get", "sa", "-o", "name"),
-            f"{name} has its account",
+            f"namespace {name} has its default ServiceAccount",
         )
         yield name
         self.kubectl("delete", "namespace", name, "--wait=true", timeout=120)
@@ -92,7 +97,7 @@ class Tools:
 
 @dataclass(frozen=True)
 class Cluster(Tools):
-    """A running one-machine cluster."""
+    """A running single-machine cluster."""
 
     options: UpOptions
 
@@ -105,21 +110,24 @@ class Cluster(Tools):
         return sorted((self.options.data_dir / "logs").glob("*.log"))
 
     def run_demo(self) -> str:
-        """Deploy the demo and return what it printed."""
+        """Deploy the demo, and return its output."""
         lines: list[str] = []
         demo.run(self.options, lines.append)
         return "\n".join(lines)
 
     def inside(self, *command: str, timeout: float = 60) -> "subprocess.CompletedProcess[str]":
-        """Run a command on the node: in the sandbox's namespaces."""
+        """Run a command on the node, inside the namespaces of its sandbox."""
         handle = sandbox.find(self.options.run_dir, self.options.name)
         assert handle is not None
         return subprocess.run(
             sandbox.enter(handle, command), capture_output=True, text=True, timeout=timeout, check=False
         )
 
-    def pid_of(self, words: str) -> int:
-        """Return the host's pid of the sandbox's oldest process whose command line holds `words`, or 0."""
+    def pid_of(self, pattern: str) -> int:
+        """Return the host PID of the oldest sandbox process whose command line contains `pattern`.
+
+        Return 0 if there is no such process.
+        """
         handle = sandbox.find(self.options.run_dir, self.options.name)
         assert handle is not None
         namespace = os.readlink(f"/proc/{handle.pid}/ns/pid")
@@ -129,30 +137,34 @@ class Cluster(Tools):
                 continue
             try:
                 line = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode()
-                if words in line and os.readlink(entry / "ns/pid") == namespace:
-                    # A child has its parent's command line until it executes, and pids wrap around.
+                if pattern in line and os.readlink(entry / "ns/pid") == namespace:
+                    # A forked child has its parent's command line until it calls exec, and PIDs wrap around.
+                    # So compare the start times.
                     started = (entry / "stat").read_text().rpartition(")")[2].split()[19]
                     found.append((int(started), int(entry.name)))
             except OSError:
                 continue
         return min(found, default=(0, 0))[1]
 
-    def kill(self, words: str, number: int = signal.SIGKILL) -> int:
-        """Signal that process once it runs, and return its pid; pid 0 would be the tests' own process group."""
+    def kill(self, pattern: str, signal_number: int = signal.SIGKILL) -> int:
+        """Wait until a process that matches `pattern` runs, send it a signal, and return its PID.
+
+        The signal is never sent to PID 0, which would mean the test run's own process group.
+        """
 
         def signalled() -> int:
             with contextlib.suppress(ProcessLookupError):
-                if pid := self.pid_of(words):
-                    os.kill(pid, number)
+                if pid := self.pid_of(pattern):
+                    os.kill(pid, signal_number)
                     return pid
             return 0
 
-        return eventually(signalled, f"{words} runs")
+        return eventually(signalled, f"a process that matches {pattern!r} is running")
 
 
 @dataclass(frozen=True)
 class LabCluster(Tools):
-    """A running lab."""
+    """A running lab, which is a cluster of several simulated machines."""
 
     lab: Lab
 
@@ -167,7 +179,7 @@ class LabCluster(Tools):
 
 @contextlib.contextmanager
 def few_open_files() -> Iterator[None]:
-    """Have programs start with the soft limit on open files that systemd and shells give them."""
+    """Lower the soft limit on open files to 1024, the default under systemd and in shells."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, hard))
     try:
@@ -178,7 +190,13 @@ def few_open_files() -> Iterator[None]:
 
 @contextlib.contextmanager
 def running_lab(directory: Path, *, name: str, programs: Any = (), **options: Any) -> Iterator[LabCluster]:
-    """A lab with the image on every node, for as long as it is needed; its logs stay."""
+    """Run a lab with the demo image on every node. Its logs are kept after it stops.
+
+    Args:
+        name: The prefix of the lab's name. The PID is appended to make it unique.
+        programs: Entries to add to `Lab.programs`.
+        **options: Other fields of `LabOptions`.
+    """
     demo.place_image(directory / "images")
     images = tuple((directory / "images").iterdir())
     lab = Lab(
@@ -187,20 +205,20 @@ def running_lab(directory: Path, *, name: str, programs: Any = (), **options: An
         )
     )
     lab.programs.update(programs)
-    made = LabCluster(lab)
+    cluster = LabCluster(lab)
     try:
         lab.up()
-        yield made
+        yield cluster
     except UpError as error:
-        pytest.fail(f"{error}\n{made.logs()}")
+        pytest.fail(f"{error}\n{cluster.logs()}")
     finally:
         lab.down()
 
 
 @contextlib.contextmanager
 def running_cluster(directory: Path, *, name: str, **options: Any) -> Iterator[Cluster]:
-    """A cluster of one machine with the image, for as long as it is needed; port and name are nobody else's."""
-    made = Cluster(
+    """Run a single-machine cluster with the demo image, a unique name and a free port."""
+    cluster = Cluster(
         UpOptions(
             data_dir=directory / "data",
             run_dir=directory / "run",
@@ -210,10 +228,10 @@ def running_cluster(directory: Path, *, name: str, **options: Any) -> Iterator[C
             **options,
         )
     )
-    demo.place_image(made.options.data_dir / "agent" / "images")
+    demo.place_image(cluster.options.data_dir / "agent" / "images")
     try:
         with few_open_files():
-            up(made.options, print)
-        yield made
+            up(cluster.options, print)
+        yield cluster
     finally:
-        down(made.options, print)
+        down(cluster.options, print)

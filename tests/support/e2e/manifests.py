@@ -1,4 +1,4 @@
-"""Manifests the tests apply."""
+"""Manifests that the end-to-end tests apply."""
 
 import sys
 from pathlib import Path
@@ -6,8 +6,8 @@ from pathlib import Path
 from edgekube.lab.demo import IMAGE
 from tests.support.paths import REPO_ROOT
 
-STAY = ("sh", "-c", "trap exit TERM; sleep 3600 & wait")
-"""Runs until it is told to end, and then ends at once: a plain `sleep` as process 1 ignores SIGTERM."""
+IDLE_COMMAND = ("sh", "-c", "trap exit TERM; sleep 3600 & wait")
+"""A command that runs until SIGTERM and then exits immediately. A plain `sleep` ignores SIGTERM as PID 1."""
 
 WEB = f"""
 apiVersion: v1
@@ -62,7 +62,7 @@ spec:
 
 
 def sleeper(name: str, *, command: str = "exec sleep 100000", extra: str = "") -> str:
-    """Return a Pod that runs a shell line; `extra` are further lines of its container."""
+    """Return a Pod that runs a shell command. `extra` is appended to its container as YAML lines."""
     return f"""
 apiVersion: v1
 kind: Pod
@@ -77,8 +77,11 @@ spec:
 
 
 def plugin(kind: str, name: str) -> str:
-    """Return the privileged Pod `plugin` with a program of plugin_programs.py; it borrows the node's Python."""
-    here = Path(__file__).resolve()
+    """Return a privileged Pod named `plugin` that runs a program from plugin_programs.py.
+
+    The pod mounts the node's Python installation.
+    """
+    this_file = Path(__file__).resolve()
     folders = {
         "/usr",
         "/lib",
@@ -89,7 +92,7 @@ def plugin(kind: str, name: str) -> str:
         sys.base_prefix,
         str(REPO_ROOT.resolve()),
     }
-    borrowed = dict(enumerate(sorted(each for each in folders if Path(each).exists())))
+    host_paths = dict(enumerate(sorted(each for each in folders if Path(each).exists())))
     return f"""
 apiVersion: v1
 kind: Pod
@@ -99,26 +102,29 @@ spec:
   containers:
   - name: main
     image: {IMAGE}
-    command: [{sys.executable}, {here.with_name("plugin_programs.py")}, {kind}, {name}]
+    command: [{sys.executable}, {this_file.with_name("plugin_programs.py")}, {kind}, {name}]
     env: [{{name: PATH, value: "/usr/bin:/usr/sbin"}}]
     securityContext: {{privileged: true}}
-    volumeMounts: [{"".join(f"{{name: v{n}, mountPath: {path}}}, " for n, path in borrowed.items())}
+    volumeMounts: [{"".join(f"{{name: v{n}, mountPath: {path}}}, " for n, path in host_paths.items())}
       {{name: cdi, mountPath: /var/run/cdi}},
       {{name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}}]
-  volumes: [{"".join(f"{{name: v{n}, hostPath: {{path: {path}}}}}, " for n, path in borrowed.items())}
+  volumes: [{"".join(f"{{name: v{n}, hostPath: {{path: {path}}}}}, " for n, path in host_paths.items())}
     {{name: cdi, hostPath: {{path: /var/run/cdi, type: DirectoryOrCreate}}}},
     {{name: kubelet, hostPath: {{path: /var/lib/kubelet, type: Directory}}}}]
 """
 
 
-def volume_user(name: str, source: str, *, mount: str = "", command: str = STAY[2]) -> str:
+def volume_user(name: str, source: str, *, mount: str = "", command: str = IDLE_COMMAND[2]) -> str:
     """Return a Pod with a volume at /data."""
-    extra = f"    volumeMounts: [{{name: data, mountPath: /data, {mount}}}]\n  volumes: [{{name: data, {source}}}]\n"
+    extra = (
+        f"    volumeMounts: [{{name: data, mountPath: /data, {mount}}}]\n"
+        f"  volumes: [{{name: data, {source}}}]\n"
+    )
     return sleeper(name, command=command, extra=extra)
 
 
 def claimed_volume(name: str, source: str, *, mode: str = "ReadWriteOnce") -> str:
-    """Return a PersistentVolume and a claim of it, both of that name."""
+    """Return a PersistentVolume and a claim that is bound to it, both with the given name."""
     return f"""
 apiVersion: v1
 kind: PersistentVolume
@@ -129,14 +135,14 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {{name: {name}}}
 spec: {{storageClassName: "", volumeName: {name}, accessModes: [{mode}], resources: {{requests: {{storage: 1Gi}}}}}}
-"""
+"""  # noqa: E501
 
 
 def node_web(listen: str = "[::]:8080") -> str:
-    """
-    Return a web server on every node: it says the node's name, and at /cgi-bin/who also who asks.
+    """Return a DaemonSet that runs a web server on every node.
 
-    By default in both IP families. Port 9000 says what it hears.
+    The server responds with the node's name. At /cgi-bin/who it adds the client's address. By default it
+    listens on both IP families. Port 9000 is a TCP echo server.
     """
     return f"""
 apiVersion: apps/v1

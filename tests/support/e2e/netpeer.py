@@ -1,11 +1,14 @@
-"""
-A peer in a pod, on a node or on a machine of the LAN: it listens, and tries to reach others, until its input ends.
+"""A network peer that runs in a pod, on a node or on a LAN host until its stdin is closed.
 
-Run by path with nothing but the standard library: `netpeer.py NAME PROTOCOL/PORT…`. It answers whoever connects with
-its name and then echoes lines. Each line of input is an order, each line of output the answer, both JSON:
-`["reach", {target: [protocol, host, port]}, patience]` → {target: who answers, or null},
-`["open", target, host, port]` → who answers, and the connection stays,
-`["talk", patience]` → {target: whether the connection kept still echoes}.
+Usage: `netpeer.py NAME PROTOCOL/PORT...`. It needs only the standard library.
+
+The peer sends its name to each client that connects, and then echoes lines. It also connects to other peers
+on request. Each line on stdin is a JSON command, and each line on stdout is the JSON result.
+
+- `["reach", {target: [protocol, host, port]}, timeout]` returns the name of the peer that responded for each
+  target, or null.
+- `["open", target, host, port]` returns the name of the peer that responded, and keeps the connection open.
+- `["talk", timeout]` returns, for each open connection, whether it still echoes.
 """
 
 import asyncio
@@ -26,7 +29,7 @@ class Echo(asyncio.DatagramProtocol):
         self.transport.sendto(self.name, sender)
 
 
-class Asker(asyncio.DatagramProtocol):
+class UdpClient(asyncio.DatagramProtocol):
     def __init__(self):
         self.answer = asyncio.get_running_loop().create_future()
 
@@ -43,12 +46,12 @@ class Asker(asyncio.DatagramProtocol):
 class Peer:
     def __init__(self, name):
         self.name = name
-        self.kept = {}
+        self.connections = {}
         self.serving = set()
 
-    async def listen(self, places):
-        for place in places:
-            protocol, port = place.split("/")
+    async def listen(self, endpoints):
+        for endpoint in endpoints:
+            protocol, port = endpoint.split("/")
             if protocol == "tcp":
                 await asyncio.start_server(self.serve, "0.0.0.0", int(port))
             else:
@@ -64,37 +67,37 @@ class Peer:
         writer.close()
         self.serving.discard(asyncio.current_task())
 
-    async def reach(self, targets, patience):
-        answers = await asyncio.gather(*(self.reached(where, patience) for where in targets.values()))
+    async def reach(self, targets, timeout):
+        answers = await asyncio.gather(*(self.query(endpoint, timeout) for endpoint in targets.values()))
         return dict(zip(targets, answers, strict=True))
 
-    async def reached(self, where, patience):
-        protocol, host, port = where
+    async def query(self, endpoint, timeout):
+        protocol, host, port = endpoint
         try:
-            async with asyncio.timeout(patience):
-                return await (connected if protocol == "tcp" else asked)(host, port)
-        except OSError:  # TimeoutError is one
+            async with asyncio.timeout(timeout):
+                return await (query_tcp if protocol == "tcp" else query_udp)(host, port)
+        except OSError:  # This includes TimeoutError.
             return None
 
     async def open(self, target, host, port):
         reader, writer = await asyncio.open_connection(host, port)
-        self.kept[target] = reader, writer
+        self.connections[target] = reader, writer
         return (await reader.readline()).decode().strip()
 
-    async def talk(self, patience):
-        return {target: await self.echoed(target, patience) for target in self.kept}
+    async def talk(self, timeout):
+        return {target: await self.is_echoing(target, timeout) for target in self.connections}
 
-    async def echoed(self, target, patience):
-        reader, writer = self.kept[target]
+    async def is_echoing(self, target, timeout):
+        reader, writer = self.connections[target]
         try:
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(timeout):
                 writer.write(b"still there?\n")
                 return await reader.readline() == b"still there?\n"
         except OSError:
             return False
 
 
-async def connected(host, port):
+async def query_tcp(host, port):
     reader, writer = await asyncio.open_connection(host, port)
     try:
         return (await reader.readline()).decode().strip()
@@ -102,27 +105,27 @@ async def connected(host, port):
         writer.close()
 
 
-async def asked(host, port):
+async def query_udp(host, port):
     loop = asyncio.get_running_loop()
-    transport, asker = await loop.create_datagram_endpoint(Asker, remote_addr=(host, port))
+    transport, client = await loop.create_datagram_endpoint(UdpClient, remote_addr=(host, port))
     try:
         transport.sendto(b"who?")
-        return (await asker.answer).decode()
+        return (await client.answer).decode()
     finally:
         transport.close()
 
 
-async def main(name, *places):
+async def main(name, *endpoints):
     peer = Peer(name)
-    await peer.listen(places)
-    say("listening")
-    orders = {"reach": peer.reach, "open": peer.open, "talk": peer.talk}
+    await peer.listen(endpoints)
+    print_json("listening")
+    commands = {"reach": peer.reach, "open": peer.open, "talk": peer.talk}
     while line := await asyncio.to_thread(sys.stdin.readline):
-        order, *arguments = json.loads(line)
-        say(await orders[order](*arguments))
+        command, *arguments = json.loads(line)
+        print_json(await commands[command](*arguments))
 
 
-def say(answer):
+def print_json(answer):
     sys.stdout.write(json.dumps(answer) + "\n")
     sys.stdout.flush()
 

@@ -1,7 +1,7 @@
-"""
-Talks and listens where it is started: in a pod's network namespace, on a node, on a machine of the LAN.
+"""Network clients and servers that run in a pod's network namespace, on a node or on a LAN host.
 
-Run by path with nothing but the standard library: `netprobe.py ACTION ARGUMENT…`; answers are JSON lines.
+Usage: `netprobe.py ACTION ARGUMENT...`. An action is the name of a function in `ACTIONS`, and prints its
+results as JSON lines. The script needs only the standard library.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ import time
 import urllib.request
 from collections import Counter
 
-PATIENCE = 5.0
+TIMEOUT_SECONDS = 5.0
 A = 1
 SRV = 33
 PTR = 12
@@ -23,78 +23,81 @@ AAAA = 28
 TYPES = {"": A, "SRV": SRV, "PTR": PTR, "AAAA": AAAA}
 
 
-def fetch(url, patience=PATIENCE):
-    """What a web server says, or an error."""
+def fetch(url, timeout=TIMEOUT_SECONDS):
+    """Return the body of an HTTP response, or a string that starts with "error:"."""
     try:
-        with urllib.request.urlopen(url, timeout=patience) as answer:
+        with urllib.request.urlopen(url, timeout=timeout) as answer:
             return answer.read().decode().strip()
     except OSError as error:
         return f"error: {error}"
 
 
 def get(*urls):
-    say([fetch(url) for url in urls])
+    print_json([fetch(url) for url in urls])
 
 
-def knock(patience, *urls):
-    """As `get`, but a patience for each in seconds, and None for errors."""
-    answers = [fetch(url, float(patience)) for url in urls]
-    say([None if answer.startswith("error") else answer for answer in answers])
+def knock(timeout, *urls):
+    """Print the response to each URL, or null if the request fails within `timeout` seconds."""
+    answers = [fetch(url, float(timeout)) for url in urls]
+    print_json([None if answer.startswith("error") else answer for answer in answers])
 
 
 def connect(host, port):
-    """Whether somebody accepts a connection there."""
+    """Print whether a TCP connection to the address succeeds."""
     try:
-        socket.create_connection((host, int(port)), PATIENCE).close()
+        socket.create_connection((host, int(port)), TIMEOUT_SECONDS).close()
     except OSError:
-        say(False)
+        print_json(False)
     else:
-        say(True)
+        print_json(True)
 
 
 def spread(url, count):
-    """Who answers how many of `count` requests, one connection each."""
-    say(Counter(fetch(url) for _ in range(int(count))))
+    """Send `count` requests, each on a new connection, and print how often each response occurred."""
+    print_json(Counter(fetch(url) for _ in range(int(count))))
 
 
 def steady(url, pause):
-    """Requests until the input ends, one connection each; the first answer, then what failed and who answered."""
+    """Send requests, each on a new connection, until stdin is closed.
+
+    Print the first response immediately. At the end, print the failures and the count of each response.
+    """
     failed = []
     answers = Counter()
     os.set_blocking(0, False)
-    while not ended():
+    while not stdin_closed():
         answer = fetch(url)
         if not failed and not answers:
-            say(answer)
+            print_json(answer)
         if answer.startswith("error"):
             failed.append([time.time(), answer])
         else:
             answers[answer] += 1
         time.sleep(float(pause))
-    say({"failed": failed, "answers": answers})
+    print_json({"failed": failed, "answers": answers})
 
 
 def hold(host, port, pause):
-    """One connection to an echo server until the input ends; how many lines came back."""
+    """Use one connection to an echo server until stdin is closed, and print the echoed line count."""
     lines = 0
     os.set_blocking(0, False)
-    with socket.create_connection((host, int(port)), PATIENCE) as line, line.makefile("rwb") as both:
-        say("connected")
+    with socket.create_connection((host, int(port)), TIMEOUT_SECONDS) as sock, sock.makefile("rwb") as stream:
+        print_json("connected")
         try:
-            while not ended():
-                both.write(b"%d\n" % lines)
-                both.flush()
-                if both.readline() != b"%d\n" % lines:
-                    return say({"lines": lines, "error": "another line came back"})
+            while not stdin_closed():
+                stream.write(b"%d\n" % lines)
+                stream.flush()
+                if stream.readline() != b"%d\n" % lines:
+                    return print_json({"lines": lines, "error": "the server echoed a different line"})
                 lines += 1
                 time.sleep(float(pause))
         except OSError as error:
-            return say({"lines": lines, "error": str(error)})
-    return say({"lines": lines, "error": None})
+            return print_json({"lines": lines, "error": str(error)})
+    return print_json({"lines": lines, "error": None})
 
 
-def ended():
-    """Tell whether whoever started us closed our input."""
+def stdin_closed():
+    """Return whether the parent process has closed stdin."""
     try:
         return os.read(0, 1) == b""
     except BlockingIOError:
@@ -102,29 +105,29 @@ def ended():
 
 
 def datagrams(host, port, count):
-    """Who answers how many of `count` datagrams, each from a port of its own."""
+    """Send `count` datagrams, each from a new port, and print how often each response occurred."""
     answers = Counter()
     for _ in range(int(count)):
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as line:
-            line.settimeout(PATIENCE)
-            line.connect((host, int(port)))
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.settimeout(TIMEOUT_SECONDS)
+            sock.connect((host, int(port)))
             try:
-                line.send(b"who?")
-                answers[line.recv(100).decode()] += 1
+                sock.send(b"who?")
+                answers[sock.recv(100).decode()] += 1
             except OSError as error:
                 answers[f"error: {error}"] += 1
-    say(answers)
+    print_json(answers)
 
 
 def serve_datagrams(port, answer):
-    """Answer every datagram, until killed."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as line:
-        line.bind(("", int(port)))
-        say("listening")
+    """Reply to every datagram until the process is killed."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.bind(("", int(port)))
+        print_json("listening")
         while True:
-            _, sender = line.recvfrom(100)
+            _, sender = sock.recvfrom(100)
             with contextlib.suppress(OSError):
-                line.sendto(answer.encode(), sender)
+                sock.sendto(answer.encode(), sender)
 
 
 DATA = 0
@@ -133,74 +136,84 @@ INIT_ACK = 2
 SACK = 3
 COOKIE_ECHO = 10
 COOKIE_ACK = 11
-"""Chunk types of SCTP (RFC 9260, 3.2)."""
+"""SCTP chunk types (RFC 9260, section 3.2)."""
 TAG = 0x5EED
 COOKIE = b"a cookie"
 FIRST_TSN = 7
 
 
 def associate(host, port, count):
-    """Who answers how many of `count` associations, by packets made here: kernels may lack SCTP sockets."""
+    """Open `count` SCTP associations, and print how often each response occurred.
+
+    The packets are built by hand, because the kernel may not support SCTP sockets.
+    """
     answers = Counter()
-    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_SCTP) as line:
-        line.connect((host, 0))
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_SCTP) as sock:
+        sock.connect((host, 0))
         for number in range(int(count)):
-            answers[associated(line, 20000 + os.getpid() % 10000 + number, int(port))] += 1
-    say(answers)
+            answers[exchange_sctp_message(sock, 20000 + os.getpid() % 10000 + number, int(port))] += 1
+    print_json(answers)
 
 
-def associated(line, mine, port):
-    """One association (RFC 9260, 5.1) with one message each way, acknowledged; the other's, or what was missing."""
+def exchange_sctp_message(sock, local_port, port):
+    """Open one SCTP association (RFC 9260, section 5.1), and exchange one message each way.
+
+    Returns:
+        The peer's message, or a description of the chunk or acknowledgment that was missing.
+    """
     steps = (
         (INIT, struct.pack(">IIHHI", TAG, 65536, 1, 1, FIRST_TSN), {INIT_ACK}),
         (COOKIE_ECHO, COOKIE, {COOKIE_ACK}),
         (DATA, struct.pack(">IHHI", FIRST_TSN, 0, 0, 0) + b"who?", {SACK, DATA}),
     )
-    theirs = 0
-    came = {}
-    for kind, value, wanted in steps:
-        line.send(packet(mine, port, theirs, kind, value))
-        came = awaited(line, (port, mine), wanted)
-        if missing := wanted - came.keys():
+    peer_tag = 0
+    received = {}
+    for kind, value, expected in steps:
+        sock.send(packet(local_port, port, peer_tag, kind, value))
+        received = receive_chunks(sock, (port, local_port), expected)
+        if missing := expected - received.keys():
             return f"no chunk {sorted(missing)}"
-        if INIT_ACK in came:
-            (theirs,) = struct.unpack(">I", came[INIT_ACK][:4])
-    (acknowledged,) = struct.unpack(">I", came[SACK][:4])
+        if INIT_ACK in received:
+            (peer_tag,) = struct.unpack(">I", received[INIT_ACK][:4])
+    (acknowledged,) = struct.unpack(">I", received[SACK][:4])
     if acknowledged != FIRST_TSN:
         return f"message {acknowledged} acknowledged, not {FIRST_TSN}"
-    (theirs_tsn,) = struct.unpack(">I", came[DATA][:4])
-    line.send(packet(mine, port, theirs, SACK, struct.pack(">IIHH", theirs_tsn, 65536, 0, 0)))
-    return came[DATA][12:].rstrip(b"\0").decode()
+    (peer_tsn,) = struct.unpack(">I", received[DATA][:4])
+    sock.send(packet(local_port, port, peer_tag, SACK, struct.pack(">IIHH", peer_tsn, 65536, 0, 0)))
+    return received[DATA][12:].rstrip(b"\0").decode()
 
 
-def awaited(line, ports, wanted):
-    """The values of the next chunks of these types between these ports, as far as they come in time."""
-    ends = time.monotonic() + PATIENCE
-    came = {}
-    while wanted - came.keys() and (left := ends - time.monotonic()) > 0:
-        line.settimeout(left)
+def receive_chunks(sock, ports, expected):
+    """Receive chunks of the expected types between two ports, and return their values by type.
+
+    Chunks that do not arrive before the timeout are left out.
+    """
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    received = {}
+    while expected - received.keys() and (left := deadline - time.monotonic()) > 0:
+        sock.settimeout(left)
         try:
-            data = line.recv(4096)
+            data = sock.recv(4096)
         except OSError:
             break
-        source, target, kind, value = parsed(data)
-        if (source, target) == ports and kind in wanted:
-            came[kind] = value
-    return came
+        source, target, kind, value = parse_packet(data)
+        if (source, target) == ports and kind in expected:
+            received[kind] = value
+    return received
 
 
 def serve_associations(port, answer):
-    """The other side of `associate`, until killed."""
-    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_SCTP) as line:
-        say("listening")
+    """Act as the server for `associate` until the process is killed."""
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_SCTP) as sock:
+        print_json("listening")
         while True:
-            data, sender = line.recvfrom(4096)
-            source, target, kind, value = parsed(data)
+            data, sender = sock.recvfrom(4096)
+            source, target, kind, value = parse_packet(data)
             if target != int(port):
                 continue
             for reply, body in replies(kind, value, answer.encode()):
-                # The tag is that of the INIT: all of `associate`'s are one.
-                line.sendto(packet(target, source, TAG, reply, body), (sender[0], 0))
+                # This is the tag from the INIT chunk. `associate` always uses the same one.
+                sock.sendto(packet(target, source, TAG, reply, body), (sender[0], 0))
 
 
 def replies(kind, value, answer):
@@ -214,8 +227,8 @@ def replies(kind, value, answer):
         yield DATA, struct.pack(">IHHI", 1, 0, 0, 0) + answer
 
 
-def parsed(data):
-    """Ports, type and value of the first chunk of an IPv4 packet."""
+def parse_packet(data):
+    """Return the ports of an SCTP packet in IPv4, and the type and value of its first chunk."""
     data = data[(data[0] & 15) * 4 :]
     source, target = struct.unpack(">HH", data[:4])
     kind, _, length = struct.unpack(">BBH", data[12:16])
@@ -223,7 +236,7 @@ def parsed(data):
 
 
 def packet(source, target, tag, kind, value):
-    """A packet of one chunk; data is a whole message."""
+    """Build an SCTP packet with one chunk. A DATA chunk carries a complete message."""
     flags = 3 if kind == DATA else 0
     chunk = struct.pack(">BBH", kind, flags, 4 + len(value)) + value + b"\0" * (-len(value) % 4)
     bare = struct.pack(">HHII", source, target, tag, 0) + chunk
@@ -231,7 +244,7 @@ def packet(source, target, tag, kind, value):
 
 
 def crc32c(data):
-    """The checksum of SCTP (RFC 9260, appendix A)."""
+    """Compute the SCTP checksum (RFC 9260, appendix A)."""
     crc = 0xFFFFFFFF
     for byte in data:
         crc ^= byte
@@ -241,21 +254,21 @@ def crc32c(data):
 
 
 def resolve(server, *names):
-    """The answers to `name` (A) or `TYPE:name`, sorted."""
-    say([ask(server, name) for name in names])
+    """Print the sorted DNS records for each query, given as `name` (type A) or `TYPE:name`."""
+    print_json([query_dns(server, name) for name in names])
 
 
-def ask(server, question):
+def query_dns(server, question):
     kind, _, name = question.rpartition(":")
     number = TYPES[kind]
     labels = b"".join(bytes([len(part)]) + part.encode() for part in name.split("."))
     query = struct.pack(">6H", 7, 0x100, 1, 0, 0, 0) + labels + b"\0" + struct.pack(">2H", number, 1)
     family = socket.AF_INET6 if ":" in server else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as line:
-        line.settimeout(PATIENCE)
-        line.sendto(query, (server, 53))
+    with socket.socket(family, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(TIMEOUT_SECONDS)
+        sock.sendto(query, (server, 53))
         try:
-            reply = line.recv(4096)
+            reply = sock.recv(4096)
         except OSError as error:
             return f"error: {error}"
     _, flags, _, answers, _, _ = struct.unpack(">6H", reply[:12])
@@ -282,34 +295,37 @@ def ask(server, question):
 
 
 def overtake(server, slow, *names):
-    """Ask for `slow`, and for the other names meanwhile; the answers to these that came before that to `slow`."""
+    """Query `slow`, and query the other names while that query is pending.
+
+    Print the result for `slow`, and the other results that arrived before it.
+    """
     ended = threading.Event()
     answers = []
 
     def wait():
-        answers.append(ask(server, slow))
+        answers.append(query_dns(server, slow))
         ended.set()
 
     waiting = threading.Thread(target=wait)
     waiting.start()
-    # Time for the slow question to be on its way.
+    # Give the slow query time to be sent.
     time.sleep(0.2)
-    before = [answer for name in names for answer in [ask(server, name)] if not ended.is_set()]
+    before = [answer for name in names for answer in [query_dns(server, name)] if not ended.is_set()]
     waiting.join()
-    say({"slow": answers[0], "before": before})
+    print_json({"slow": answers[0], "before": before})
 
 
 def serve_names(port, address):
-    """Answer every DNS query with this IPv4 address, true for a second, until killed."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as line:
-        line.bind(("", int(port)))
-        say("listening")
+    """Answer every DNS query with this IPv4 address and a TTL of one second, until killed."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.bind(("", int(port)))
+        print_json("listening")
         while True:
-            query, sender = line.recvfrom(512)
+            query, sender = sock.recvfrom(512)
             (_, end) = read_name(query, 12)
             head = query[:2] + struct.pack(">5H", 0x8180, 1, 1, 0, 0)
             record = struct.pack(">3HIH", 0xC00C, A, 1, 1, 4) + socket.inet_aton(address)
-            line.sendto(head + query[12 : end + 4] + record, sender)
+            sock.sendto(head + query[12 : end + 4] + record, sender)
 
 
 def read_name(message, at):
@@ -325,7 +341,7 @@ def read_name(message, at):
     return ".".join(labels), end or at + 1
 
 
-def say(answer):
+def print_json(answer):
     sys.stdout.write(json.dumps(answer) + "\n")
     sys.stdout.flush()
 

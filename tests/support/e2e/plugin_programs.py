@@ -1,8 +1,9 @@
-"""
-A small CSI driver, DRA driver and device plug-in, on grpcio: `plugin_programs.py csi|dra|devices NAME`. All print their calls.
+"""A small CSI driver, DRA driver and device plugin, built on grpcio.
 
-The CSI driver stages a folder of the node (attribute `folder`), or an SMB share as csi-driver-smb does (`source`, and a
-Secret with `username` and `password`).
+Usage: `plugin_programs.py csi|dra|devices NAME`. Each program prints the calls that it receives.
+
+The CSI driver stages either a directory on the node (volume attribute `folder`) or an SMB share. As in
+csi-driver-smb, a share has the attribute `source` and a Secret with `username` and `password`.
 """
 
 import json
@@ -44,10 +45,10 @@ def serve(socket, service, methods):
     return server
 
 
-def mount(target, *words):
+def mount(target, *args):
     os.makedirs(target, exist_ok=True)
     if target not in Path("/proc/self/mountinfo").read_text():
-        done = subprocess.run(["mount", *words, target], check=False, capture_output=True, text=True)
+        done = subprocess.run(["mount", *args, target], check=False, capture_output=True, text=True)
         assert not done.returncode, done.stderr
 
 
@@ -73,7 +74,7 @@ def publish(request):
 def run_driver(name):
     socket = ROOT / "plugins" / f"{name}.sock"
     registrar = ROOT / "plugins_registry" / f"{name}-reg.sock"
-    # As in Kubernetes, no node may label itself below k8s.io; csi-driver-smb has no topology.
+    # As in Kubernetes, a node cannot give itself labels under k8s.io. csi-driver-smb reports no topology.
     topology = None if name.endswith(".k8s.io") else csi.Topology({f"{name}/room": "cellar"})
     node = {
         "NodeGetInfo": (Message, lambda _: csi.NodeGetInfoResponse("nas-client-1", 9, topology)),
@@ -99,7 +100,7 @@ def run_driver(name):
         serve(socket, "csi.v1.Node", node),
         serve(registrar, "pluginregistration.Registration", registration),
     )
-    remove_at_end(registrar)
+    remove_on_sigterm(registrar)
     servers[0].wait_for_termination()
 
 
@@ -108,7 +109,11 @@ def field(number, value):
 
 
 def serve_dra(name, *, root=ROOT, cdi=Path("/var/run/cdi"), refusal=lambda: ""):
-    """Serve a driver that gives request `a` of each claim a variable and a device; return the servers."""
+    """Start a DRA driver, and return its gRPC servers.
+
+    The driver gives request `a` of each claim an environment variable and a device. If `refusal` returns a
+    message, the driver reports it as the error for the claim.
+    """
 
     def prepare(request):
         (claim,) = request.claims
@@ -122,10 +127,10 @@ def serve_dra(name, *, root=ROOT, cdi=Path("/var/run/cdi"), refusal=lambda: ""):
             "devices": [{"name": f"c{claim.uid}", "containerEdits": edits}],
         }
         (cdi / f"{claim.uid}.json").write_text(json.dumps(spec))
-        given = (
+        allocation = (
             field(1, "a/first") + field(2, "pool") + field(3, "npu") + field(4, f"{name}/npu=c{claim.uid}")
         )
-        return field(1, field(1, claim.uid) + field(2, field(1, given) + field(2, refusal())))
+        return field(1, field(1, claim.uid) + field(2, field(1, allocation) + field(2, refusal())))
 
     def unprepare(request):
         (claim,) = request.claims
@@ -151,7 +156,7 @@ def serve_dra(name, *, root=ROOT, cdi=Path("/var/run/cdi"), refusal=lambda: ""):
 
 def run_dra(name):
     servers = serve_dra(name)
-    remove_at_end(ROOT / "plugins_registry" / f"{name}.sock")
+    remove_on_sigterm(ROOT / "plugins_registry" / f"{name}.sock")
     servers[0].wait_for_termination()
 
 
@@ -165,17 +170,17 @@ def run_devices(resource):
 
     def allocate(request):
         (name,) = request.container_requests[0].devices_ids
-        given = device.ContainerAllocateResponse(
+        allocation = device.ContainerAllocateResponse(
             {"STICK": name}, devices=(device.DeviceSpec("/dev/stick", f"/dev/{name}", "rw"),)
         )
-        return device.AllocateResponse((given,))
+        return device.AllocateResponse((allocation,))
 
     methods = {
         "GetDevicePluginOptions": (Message, lambda _: None),
         "ListAndWatch": (Message, watch),
         "Allocate": (device.AllocateRequest, allocate),
     }
-    remove_at_end(socket)
+    remove_on_sigterm(socket)
     while True:
         server = serve(socket, "v1beta1.DevicePlugin", methods)
         with grpc.insecure_channel(f"unix:{socket.with_name('kubelet.sock')}") as channel:
@@ -186,7 +191,7 @@ def run_devices(resource):
         server.stop(0).wait(1)
 
 
-def remove_at_end(socket):
+def remove_on_sigterm(socket):
     signal.signal(signal.SIGTERM, lambda *_: (socket.unlink(missing_ok=True), os._exit(0)))
 
 

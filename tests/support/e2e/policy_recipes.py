@@ -1,10 +1,16 @@
-"""
-The well-known recipes of NetworkPolicy: what is applied step by step, and who reaches whom after each step.
+"""Well-known NetworkPolicy recipes, as steps with the expected connectivity after each step.
 
-Namespace `shop` (purpose=testing): `web` (app=web), `api` (app=bookstore, role=api) and `db` (app=bookstore, role=db);
-`prod` (purpose=production, team=operations): `page` (app=web) and `monitor` (type=monitoring); `lan` is a machine of
-the LAN, 10.50.0.250. All listen at the ports of `PORTS`; `web` and `api` have a Service each, whose port 80 is `http`.
-A container port is named http, too: 8080, but 8081 of `api`.
+The recipes use these endpoints:
+
+- Namespace `shop` (purpose=testing) has the pods `web` (app=web), `api` (app=bookstore, role=api) and `db`
+  (app=bookstore, role=db).
+- Namespace `prod` (purpose=production, team=operations) has the pods `page` (app=web) and `monitor`
+  (type=monitoring).
+- `lan` is a LAN host with the address 10.50.0.250.
+
+All of them listen on the ports in `PORTS`. `web` and `api` each have a Service that maps port 80 to the
+`http` entry of `PORTS`. Each pod also has a container port named "http", which is 8081 for `api` and 8080 for
+the others.
 """
 
 from collections.abc import Mapping
@@ -13,7 +19,7 @@ from typing import Any, NamedTuple
 
 PORTS = {"http": "tcp/8080", "admin": "tcp/8081", "high": "tcp/8090", "dns": "udp/53"}
 PODS = {
-    # name: namespace, node, labels, its port named http
+    # By pod name: the namespace, node, labels, and number of the port named "http".
     "web": ("shop", "node1", {"app": "web"}, 8080),
     "api": ("shop", "node2", {"app": "bookstore", "role": "api"}, 8081),
     "db": ("shop", "node1", {"app": "bookstore", "role": "db"}, 8080),
@@ -25,7 +31,7 @@ LAN = "lan"
 CLIENT = "10.50.0.250"
 SERVICE = "service"
 SERVED = ("web", "api")
-"""Pods with a Service of that name."""
+"""The pods that have a Service of the same name."""
 ALL = f"{' '.join(PODS)} {LAN}"
 
 
@@ -39,23 +45,29 @@ class Policy(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Step:
-    """What is done, and then: `reach`: who reaches a `pod` or `pod:port`; `sends`: all that a pod reaches."""
+    """A change to the cluster, and the connectivity that is expected after it.
+
+    `reach` maps a `pod` or `pod:port` to the sources that can connect to it. `sends` maps a pod to the
+    destinations that it can connect to. A missing key means that there is no restriction.
+    """
 
     put: tuple[Policy, ...] = ()
     delete: tuple[str, ...] = ()
     label: Mapping[str, Mapping[str, str | None]] = field(default_factory=dict)
-    """Labels by pod or `namespace/…`; None takes one away."""
+    """Labels to set, by pod name or `namespace/NAME`. A value of None removes the label."""
     reach: Mapping[str, str] = field(default_factory=dict)
     sends: Mapping[str, str] = field(default_factory=dict)
 
-    def lets(self, source: str, pod: str, port: str) -> bool:
-        """Tell whether `source` is to reach this port of `pod`."""
+    def allows(self, source: str, pod: str, port: str) -> bool:
+        """Return whether `source` is expected to reach this port of `pod`."""
         port = "http" if port == SERVICE else port
         if source == pod:
             return True
-        came = self.reach.get(f"{pod}:{port}", self.reach.get(pod, ALL)).split()
-        went = self.sends.get(source, ALL).split()
-        return source in came and (pod in went or f"{pod}:{port}" in went)
+        allowed_sources = self.reach.get(f"{pod}:{port}", self.reach.get(pod, ALL)).split()
+        allowed_destinations = self.sends.get(source, ALL).split()
+        return source in allowed_sources and (
+            pod in allowed_destinations or f"{pod}:{port}" in allowed_destinations
+        )
 
 
 def policy(name="policy", namespace="shop", **spec):
@@ -84,7 +96,7 @@ def pods(**labels):
     return {"podSelector": sel(**labels)}
 
 
-def spaces(**labels):
+def namespaces(**labels):
     return {"namespaceSelector": sel(**labels)}
 
 
@@ -92,11 +104,11 @@ def block(cidr, *holes):
     return {"ipBlock": {"cidr": cidr, **({"except": holes} if holes else {})}}
 
 
-def came(*peers, **more):
+def ingress_rule(*peers, **more):
     return {"from": peers, **more}
 
 
-def goes(*peers, **more):
+def egress_rule(*peers, **more):
     return {"to": peers, **more}
 
 
@@ -107,14 +119,14 @@ def at(port, **more):
 EVERYWHERE = {"namespaceSelector": {}}
 DENY = policy("deny", policyTypes=["Ingress"])
 CLOSED = Step(put=(DENY,), reach={"web": "", "api": "", "db": ""})
-OUT_DNS = goes(ports=[at(53, protocol="UDP"), at(53, protocol="TCP")])
+OUT_DNS = egress_rule(ports=[at(53, protocol="UDP"), at(53, protocol="TCP")])
 OTHERS = "api db page monitor"
-"""All other pods of `web`."""
+"""Every pod except `web`."""
 RECIPES: Mapping[str, tuple[Step, ...]] = {
     "deny all traffic to an application": (Step(put=(to_web(),), reach={"web": ""}),),
     "limit traffic to an application": (
         Step(
-            put=(policy(podSelector=sel(role="api"), ingress=[came(pods(app="bookstore"))]),),
+            put=(policy(podSelector=sel(role="api"), ingress=[ingress_rule(pods(app="bookstore"))]),),
             reach={"api": "db"},
         ),
     ),
@@ -125,66 +137,69 @@ RECIPES: Mapping[str, tuple[Step, ...]] = {
     ),
     "deny from other namespaces": (
         Step(
-            put=(policy(ingress=[came({"podSelector": {}})]),),
+            put=(policy(ingress=[ingress_rule({"podSelector": {}})]),),
             reach=dict.fromkeys(("web", "api", "db"), "web api db"),
         ),
     ),
     "allow from all namespaces": (
-        Step(put=(DENY, to_web(came(EVERYWHERE))), reach={**CLOSED.reach, "web": f"web {OTHERS}"}),
+        Step(put=(DENY, to_web(ingress_rule(EVERYWHERE))), reach={**CLOSED.reach, "web": f"web {OTHERS}"}),
     ),
     "allow from a namespace by its label, which changes": (
-        Step(put=(to_web(came(spaces(purpose="production"))),), reach={"web": "page monitor"}),
+        Step(put=(to_web(ingress_rule(namespaces(purpose="production"))),), reach={"web": "page monitor"}),
         Step(label={"namespace/prod": {"purpose": "none"}}, reach={"web": ""}),
         Step(label={"namespace/shop": {"purpose": "production"}}, reach={"web": "api db"}),
     ),
     "allow from some pods of another namespace": (
         Step(
-            put=(to_web(came({**spaces(team="operations"), **pods(type="monitoring")})),),
+            put=(to_web(ingress_rule({**namespaces(team="operations"), **pods(type="monitoring")})),),
             reach={"web": "monitor"},
         ),
     ),
     "two entries of a list are alternatives": (
         Step(
-            put=(to_web(came(spaces(team="operations"), pods(role="db"))),),
+            put=(to_web(ingress_rule(namespaces(team="operations"), pods(role="db"))),),
             reach={"web": "page monitor db"},
         ),
     ),
-    "allow from external clients": (Step(put=(DENY, to_web(came())), reach={"api": "", "db": ""}),),
+    "allow from external clients": (Step(put=(DENY, to_web(ingress_rule())), reach={"api": "", "db": ""}),),
     "a range of addresses, then one with an exception": (
-        Step(put=(to_web(came(block("10.50.0.0/24"))),), reach={"web": LAN}),
+        Step(put=(to_web(ingress_rule(block("10.50.0.0/24"))),), reach={"web": LAN}),
         Step(
-            put=(to_web(came(block("10.50.0.0/24", f"{CLIENT}/32"), block("10.244.0.0/16"))),),
+            put=(to_web(ingress_rule(block("10.50.0.0/24", f"{CLIENT}/32"), block("10.244.0.0/16"))),),
             reach={"web": OTHERS},
         ),
     ),
     "only a port, from some": (
-        Step(put=(to_web(came(pods(role="db"), ports=[at(8080)])),), reach={"web": "", "web:http": "db"}),
+        Step(
+            put=(to_web(ingress_rule(pods(role="db"), ports=[at(8080)])),),
+            reach={"web": "", "web:http": "db"},
+        ),
     ),
     "the port is the pod's, not the Service's": (
-        Step(put=(to_web(came(ports=[at(80)])),), reach={"web": ""}),
-        Step(put=(to_web(came(ports=[at(8080)])),), reach={"web": "", "web:http": ALL}),
+        Step(put=(to_web(ingress_rule(ports=[at(80)])),), reach={"web": ""}),
+        Step(put=(to_web(ingress_rule(ports=[at(8080)])),), reach={"web": "", "web:http": ALL}),
     ),
     "a named port of those selected": (
         Step(
-            put=(policy(ingress=[came(ports=[at("http")])]),),
+            put=(policy(ingress=[ingress_rule(ports=[at("http")])]),),
             reach={**CLOSED.reach, "web:http": ALL, "api:admin": ALL, "db:http": ALL},
         ),
     ),
     "a range of ports": (
         Step(
-            put=(to_web(came(ports=[at(8080, endPort=8089)])),),
+            put=(to_web(ingress_rule(ports=[at(8080, endPort=8089)])),),
             reach={"web": "", "web:http": ALL, "web:admin": ALL},
         ),
     ),
     "a protocol": (
-        Step(put=(to_web(came(ports=[{"protocol": "UDP"}])),), reach={"web": "", "web:dns": ALL}),
+        Step(put=(to_web(ingress_rule(ports=[{"protocol": "UDP"}])),), reach={"web": "", "web:dns": ALL}),
     ),
     "multiple selectors": (
         Step(
             put=(
                 policy(
                     podSelector=sel(role="db"),
-                    ingress=[came(pods(app="bookstore", role="api"), pods(app="web"))],
+                    ingress=[ingress_rule(pods(app="bookstore", role="api"), pods(app="web"))],
                 ),
             ),
             reach={"db": "api web"},
@@ -196,7 +211,7 @@ RECIPES: Mapping[str, tuple[Step, ...]] = {
                 policy(
                     podSelector=key("role", "In", "db", "cache"),
                     ingress=[
-                        came(
+                        ingress_rule(
                             {
                                 "podSelector": key("role", "Exists"),
                                 "namespaceSelector": key("team", "DoesNotExist"),
@@ -215,25 +230,29 @@ RECIPES: Mapping[str, tuple[Step, ...]] = {
     "deny all egress of a namespace": (
         Step(put=(policy(policyTypes=["Egress"]),), sends=dict.fromkeys(("web", "api", "db"), "")),
     ),
-    "deny external egress": (Step(put=(from_web(goes(EVERYWHERE)),), sends={"web": OTHERS}),),
+    "deny external egress": (Step(put=(from_web(egress_rule(EVERYWHERE)),), sends={"web": OTHERS}),),
     "egress to a range, then to all but that": (
-        Step(put=(from_web(goes(block("10.50.0.0/24"))),), sends={"web": LAN}),
-        Step(put=(from_web(goes(block("0.0.0.0/0", "10.50.0.0/24"))),), sends={"web": OTHERS}),
+        Step(put=(from_web(egress_rule(block("10.50.0.0/24"))),), sends={"web": LAN}),
+        Step(put=(from_web(egress_rule(block("0.0.0.0/0", "10.50.0.0/24"))),), sends={"web": OTHERS}),
     ),
     "egress to the pods behind a Service": (
-        Step(put=(from_web(goes(pods(role="api"), ports=[at(80)])),), sends={"web": ""}),
-        Step(put=(from_web(goes(pods(role="api"), ports=[at(8080)])),), sends={"web": "api:http"}),
+        Step(put=(from_web(egress_rule(pods(role="api"), ports=[at(80)])),), sends={"web": ""}),
+        Step(put=(from_web(egress_rule(pods(role="api"), ports=[at(8080)])),), sends={"web": "api:http"}),
     ),
     "a named port of the peers": (
         Step(
-            put=(from_web(goes(ports=[at("http")])),),
+            put=(from_web(egress_rule(ports=[at("http")])),),
             sends={"web": "api:admin db:http page:http monitor:http"},
         ),
     ),
     "both ends have to agree": (
         Step(
             put=(
-                policy("in", podSelector=sel(role="db"), ingress=[came(pods(app="web"), pods(role="api"))]),
+                policy(
+                    "in",
+                    podSelector=sel(role="db"),
+                    ingress=[ingress_rule(pods(app="web"), pods(role="api"))],
+                ),
                 policy("out", podSelector=sel(role="api"), policyTypes=["Egress"]),
             ),
             reach={"db": "web api"},
@@ -248,20 +267,23 @@ RECIPES: Mapping[str, tuple[Step, ...]] = {
     ),
     "policies add up, and go one by one": (
         Step(
-            put=(to_web(came(pods(role="db"))), to_web(came(spaces(team="operations")), name="more")),
+            put=(
+                to_web(ingress_rule(pods(role="db"))),
+                to_web(ingress_rule(namespaces(team="operations")), name="more"),
+            ),
             reach={"web": "db page monitor"},
         ),
         Step(delete=("policy",), reach={"web": "page monitor"}),
         Step(delete=("more",)),
     ),
     "a policy is changed": (
-        Step(put=(to_web(came(pods(role="db"))),), reach={"web": "db"}),
-        Step(put=(to_web(came(pods(role="api"))),), reach={"web": "api"}),
+        Step(put=(to_web(ingress_rule(pods(role="db"))),), reach={"web": "db"}),
+        Step(put=(to_web(ingress_rule(pods(role="api"))),), reach={"web": "api"}),
         Step(put=(to_web({}),)),
         Step(put=(policy(podSelector=sel(role="db"), policyTypes=["Ingress"]),), reach={"db": ""}),
     ),
     "pods that change their labels": (
-        Step(put=(to_web(came(pods(role="db"))),), reach={"web": "db"}),
+        Step(put=(to_web(ingress_rule(pods(role="db"))),), reach={"web": "db"}),
         Step(label={"api": {"role": "db"}}, reach={"web": "db api"}),
         Step(label={"db": {"role": None}}, reach={"web": "api"}),
         Step(label={"web": {"app": "none"}}),

@@ -1,4 +1,4 @@
-"""A lab of three masters, seen from its client machine."""
+"""Helpers that operate a lab with three servers from its client machine."""
 
 import contextlib
 import http.client
@@ -28,7 +28,10 @@ FAILURES = (Refused, OSError, http.client.HTTPException)
 
 
 class Connection(http.client.HTTPConnection):
-    """A connection from the lab's client machine, made again after a failure; with a context by TLS."""
+    """An HTTP connection from the lab's client machine that reconnects after a failure.
+
+    It uses TLS if it is given an SSL context.
+    """
 
     def __init__(self, namespace, address, port, context, timeout):
         super().__init__(address, port, timeout=timeout)
@@ -61,7 +64,9 @@ class Connection(http.client.HTTPConnection):
             return json.loads(response.read())
 
 
-class Masters:
+class ControlPlane:
+    """The servers of a lab, with helpers that call their API and inspect their processes."""
+
     def __init__(self, tools):
         self.tools = tools
         self.lab = tools.lab
@@ -73,17 +78,17 @@ class Masters:
     def read_kubeconfig(self):
         self._context = kubeconfig.load((self.tools.paths.kubeconfig,)).ssl_context()
 
-    def connect(self, master="", timeout=30):
-        """Return a connection to a master; without a name to the virtual IP."""
-        address = self.lab.address(master) if master else self.virtual_ip
+    def connect(self, server_name="", timeout=30):
+        """Return a connection to the named server, or to the virtual IP if the name is empty."""
+        address = self.lab.address(server_name) if server_name else self.virtual_ip
         return Connection(self._namespace, address, 6443, self._context, timeout)
 
-    def call(self, master, *request):
-        with contextlib.closing(self.connect(master)) as connection:
+    def call(self, server_name, *request):
+        with contextlib.closing(self.connect(server_name)) as connection:
             return connection.call(*request)
 
-    def attempt(self, master, *request):
-        with contextlib.suppress(*FAILURES), contextlib.closing(self.connect(master, 10)) as connection:
+    def attempt(self, server_name, *request):
+        with contextlib.suppress(*FAILURES), contextlib.closing(self.connect(server_name, 10)) as connection:
             return connection.call(*request)
 
     def ask_service(self):
@@ -91,28 +96,28 @@ class Masters:
         with contextlib.closing(connection), connection.stream("/") as response:
             return response.read()
 
-    def edgekube(self, master, *words):
-        """Run a verb on a master, against that master."""
+    def edgekube(self, server_name, *args):
+        """Run an edgekube command on a server, against that server's own API."""
         access = (
             "--kubeconfig",
-            str(self.lab.paths_of(master).kubeconfig),
+            str(self.lab.paths_of(server_name).kubeconfig),
             "--server",
             "https://127.0.0.1:6443",
         )
-        return self.lab.run(master, [str(BIN / "edgekube"), *access, *words], timeout=180)
+        return self.lab.run(server_name, [str(BIN / "edgekube"), *access, *args], timeout=180)
 
-    def offline(self, master, *words):
-        """Run a verb on the disk of a master that is off."""
+    def offline(self, server_name, *args):
+        """Run an edgekube command on the data directory of a stopped server."""
         done = self.lab.run(
             "client1",
-            [str(BIN / "edgekube"), *words, "--data-dir", str(self.lab.paths_of(master).root)],
+            [str(BIN / "edgekube"), *args, "--data-dir", str(self.lab.paths_of(server_name).root)],
             timeout=180,
         )
         assert done.returncode == 0, done.stderr
         return done.stdout
 
     def holders(self):
-        """Return the masters whose kernels have the virtual IP."""
+        """Return the names of the servers that currently hold the virtual IP."""
         found = []
         for name in self.names:
             with contextlib.suppress(OSError):
@@ -125,41 +130,43 @@ class Masters:
         return found
 
     def brokers_of(self, node):
-        """Return the masters to whose brokers a node is connected."""
+        """Return the names of the servers whose MQTT brokers the node is connected to."""
         peers = self.lab.run(node, ["ss", "-Htn", "state", "established"]).stdout
         return [name for name in self.names if f"{self.lab.address(name)}:8883" in peers]
 
     def leader(self):
-        return eventually(self.holders, "a master has the virtual IP")[0]
+        return eventually(self.holders, "a server holds the virtual IP")[0]
 
     def wait_healthy(self, *names):
         names = names or self.names
 
-        def healthy(master):
-            members = (self.attempt(master, SERVERS_PATH) or {}).get("members", ())
+        def healthy(server_name):
+            members = (self.attempt(server_name, SERVERS_PATH) or {}).get("members", ())
             states = {member["name"]: member["healthy"] and member["voter"] for member in members}
-            return states == dict.fromkeys(names, True) and self.attempt(master, f"{CORE}/events?limit=1")
+            return states == dict.fromkeys(names, True) and self.attempt(
+                server_name, f"{CORE}/events?limit=1"
+            )
 
-        # Not too often: each question costs four TLS handshakes, while a server tries to start.
+        # Poll slowly. Each check costs four TLS handshakes, at a time when a server is trying to start.
         eventually(lambda: all(map(healthy, names)) or time.sleep(1), f"{names} are the healthy members", 180)
 
-    def processes(self, master):
-        """Return the pids of a master's `server`, `etcd` and `mosquitto`."""
+    def processes(self, server_name):
+        """Return the PIDs of the `server_pid`, `etcd` and `mosquitto` processes on a server."""
 
         def children(pid):
             return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
-        (server,) = children(self.lab.machine(master).handle.pid)
-        return {"server": server} | {
-            Path(f"/proc/{pid}/comm").read_text().strip(): pid for pid in children(server)
+        (server_pid,) = children(self.lab.machine(server_name).handle.pid)
+        return {"server": server_pid} | {
+            Path(f"/proc/{pid}/comm").read_text().strip(): pid for pid in children(server_pid)
         }
 
-    def log(self, master):
-        file = self.lab.options.directory / master / "logs" / "server.log"
+    def log(self, server_name):
+        file = self.lab.options.directory / server_name / "logs" / "server.log"
         return file.read_text() if file.exists() else ""
 
     def start_pods(self):
-        """Run a pod on each node that answers behind a node port and prints a line twice a second."""
+        """Run one pod on each node. It serves HTTP behind a NodePort and logs a line twice a second."""
         script = (
             "mkdir /w; hostname >/w/index.html; httpd -p 8080 -h /w; while :; do echo tick; sleep 0.5; done"
         )
@@ -183,8 +190,8 @@ class Masters:
         self.tools.kubectl("wait", "--for=condition=Ready", "pods", "--all", "--timeout=120s", timeout=150)
         self.first_containers = self.containers()
 
-    def containers(self, master=""):
-        pods = self.call(master, f"{CORE}/pods?labelSelector=app=web")["items"]
+    def containers(self, server_name=""):
+        pods = self.call(server_name, f"{CORE}/pods?labelSelector=app=web")["items"]
         return {
             pod["metadata"]["uid"]: [
                 (each["containerID"], each["restartCount"]) for each in pod["status"]["containerStatuses"]
@@ -193,13 +200,13 @@ class Masters:
         }
 
     def wait_logs(self, *names):
-        def answers(master, pod):
+        def answers(server_name, pod):
             with (
                 contextlib.suppress(*FAILURES),
-                contextlib.closing(self.connect(master, 5)) as connection,
+                contextlib.closing(self.connect(server_name, 5)) as connection,
                 connection.stream(f"{CORE}/pods/{pod}/log?tailLines=1") as response,
             ):
                 return response.read() == b"tick\n"
 
         pairs = [(master, pod) for master in names or self.names for pod in self.lab.names]
-        eventually(lambda: all(answers(*pair) for pair in pairs), "logs come through every master", 120)
+        eventually(lambda: all(answers(*pair) for pair in pairs), "every server returns pod logs", 120)

@@ -1,4 +1,7 @@
-"""A lab of two sites behind NAT, both 192.168.1.0/24: node1 and node3 are at one, node2 has node1's address at the other."""
+"""A lab with two sites behind NAT that both use 192.168.1.0/24.
+
+node1 and node3 are at the first site. node2 is at the second site, where it has the same address as node1.
+"""
 
 import contextlib
 import json
@@ -6,7 +9,7 @@ import time
 
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import node_web
-from tests.support.e2e.traffic_sources import Place
+from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.waiting import eventually
 
 SERVICES = {
@@ -18,7 +21,7 @@ ALL = {"node1", "node2", "node3"}
 
 
 class TwoSites:
-    """The lab with a web server on every node."""
+    """A two-site lab with a web server on every node."""
 
     def __init__(self, cluster):
         self.cluster = cluster
@@ -36,7 +39,7 @@ class TwoSites:
         pods = {pod["spec"]["nodeName"]: pod for pod in self.items("pods")}
         self.pod_names = {node: pod["metadata"]["name"] for node, pod in pods.items()}
         self.pods = {
-            node: Place(self.lab, node, pod["metadata"]["uid"], pod["status"]["podIP"])
+            node: TrafficSource(self.lab, node, pod["metadata"]["uid"], pod["status"]["podIP"])
             for node, pod in pods.items()
         }
         self.services = {item["metadata"]["name"]: item["spec"] for item in self.items("services")}
@@ -45,7 +48,7 @@ class TwoSites:
         return self.cluster.api.json("GET", f"/api/v1/namespaces/default/{plural}")["items"]
 
     def answers(self, node, service, family=0):
-        """Who answers a pod's six connections; errors too."""
+        """Connect six times from the node's pod to a Service, and return the set of responses and errors."""
         address = self.services[service]["clusterIPs"][family]
         return set(
             self.pods[node].ask(
@@ -56,7 +59,7 @@ class TwoSites:
     def wait_for(self, node, service, nodes, seconds=90):
         eventually(
             lambda: self.answers(node, service) == nodes or time.sleep(1),
-            f"{service} leads from {node} to {nodes}",
+            f"Service {service} routes traffic from {node} to {nodes}",
             seconds,
         )
 

@@ -1,4 +1,4 @@
-"""Every decoder of strangers' bytes: valid input to start from, and what a refusal is."""
+"""Lists every decoder of untrusted input, with valid seed inputs and the errors that it may raise."""
 
 import asyncio
 import base64
@@ -34,7 +34,7 @@ from edgekube.proxy.dns import forwarder, message
 from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.registry.client import RegistryRefusal, bearer_authorization, token_url
 from edgekube.runtime.registry.reference import parse_reference
-from edgekube.runtime.saved_images import read_image_names, unpacked
+from edgekube.runtime.saved_images import read_decompressed, read_image_names
 from edgekube.transport import wire
 from edgekube.transport.base import Message, StreamClosed, StreamRequest
 from edgekube.transport.framed_stream import Frame, FramedStream, FrameType, decode_frame
@@ -47,17 +47,17 @@ encode_msgpack = msgspec.msgpack.encode
 
 @dataclass(frozen=True)
 class Decoder:
-    """`run` takes bytes; it may raise `refusals` and nothing else."""
+    """A fuzz target. `run` takes bytes, and may raise only the exceptions in `refusals`."""
 
     run: Callable[[bytes], object]
     refusals: tuple[type[Exception], ...]
     seeds: tuple[bytes, ...]
     tokens: tuple[bytes, ...] = ()
-    """Pieces of the format, to be put anywhere any number of times."""
+    """Fragments of the format, which the fuzzer inserts anywhere and any number of times."""
 
 
 def text_of(function):
-    """Return `function`, which takes text, as one of bytes."""
+    """Adapt a function that takes text into one that takes bytes."""
     return lambda sent: function(sent.decode("utf-8", errors="replace"))
 
 
@@ -89,7 +89,7 @@ def decode_or_refuse(found, shape):
 
 
 def frames(sent):
-    """Hand over a stream's frames, one after the other as a JSON of base64 would be too easy: cut at a marker."""
+    """Split the input at each `|`, and feed the pieces to a stream as frames."""
 
     async def receive():
         async def send(_topic, _payload):
@@ -152,7 +152,7 @@ def image(sent):
     with TemporaryDirectory() as folder:
         path = Path(folder) / "image.tar"
         path.write_bytes(sent)
-        return read_image_names(path), sum(map(len, unpacked(path)))
+        return read_image_names(path), sum(map(len, read_decompressed(path)))
 
 
 @cache
@@ -174,9 +174,9 @@ def dns_query(sent):
 
 
 def dns_answer(sent):
-    forwarder._answers(QUERY, sent)
+    forwarder._is_response_to(QUERY, sent)
     if len(sent) >= 12:
-        forwarder._entry(sent, 0.0)
+        forwarder._cache_entry(sent, 0.0)
 
 
 def spdy(sent):

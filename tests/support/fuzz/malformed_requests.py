@@ -1,7 +1,8 @@
-"""
-Valid objects broken in every way, odd selectors, continue tokens, watches and patches: no 5xx, no hang.
+"""Fuzzes the API server with malformed requests, and checks that none causes a 5xx or a hang.
 
-    python tests/support/fuzz/malformed_requests.py [--cases 20000] [--seed 1]
+The requests contain corrupted objects and unusual selectors, continue tokens, watches and patches.
+
+  python tests/support/fuzz/malformed_requests.py [--cases 20000] [--seed 1]
 """
 
 import argparse
@@ -225,8 +226,8 @@ RAW = (
 )
 
 
-class Maker:
-    """Makes requests by chance; the same seed makes the same ones."""
+class RequestGenerator:
+    """Generates random requests. The same seed produces the same requests."""
 
     def __init__(self, seed, plurals):
         self.random = random.Random(seed)
@@ -237,7 +238,7 @@ class Maker:
         """Return (method, path, body, query, headers)."""
         pick = self.random.choice
         seed = pick(SEEDS)
-        collection, name = self.place(seed)
+        collection, name = self.locate(seed)
         method = pick(METHODS)
         path = (
             collection
@@ -261,7 +262,8 @@ class Maker:
             body = pick(RAW)
         return method, path, body, query, headers
 
-    def place(self, seed):
+    def locate(self, seed):
+        """Return the collection path and the name of a seed object."""
         version = seed["apiVersion"]
         kind = seed["kind"]
         root = f"/apis/{version}" if "/" in version else f"/api/{version}"
@@ -277,7 +279,7 @@ class Maker:
         return found
 
     def token(self):
-        """Return a continue token that a list gave, or one bent."""
+        """Return a continue token from an earlier list response, which may be corrupted."""
         token = self.random.choice(self.tokens)
         if self.random.random() < 0.5:
             return token
@@ -285,7 +287,7 @@ class Maker:
             inside = json.loads(base64.urlsafe_b64decode(token + "=" * (-len(token) % 4)))
         except ValueError:
             return token[: self.random.randrange(len(token) + 1)]
-        inside = self.broken(inside)
+        inside = self.mutate(inside)
         return base64.urlsafe_b64encode(json.dumps(inside).encode()).decode().rstrip("=")
 
     def body(self, seed):
@@ -293,12 +295,12 @@ class Maker:
         if self.random.random() < 0.5:
             tree["metadata"]["name"] = f"n{self.random.randrange(100)}"
         for _ in range(self.random.choice((0, 1, 1, 1, 2, 5))):
-            tree = self.broken(tree)
+            tree = self.mutate(tree)
         return tree
 
-    def broken(self, tree):
-        """Return the tree with one place of it changed."""
-        nodes = list(_places(tree))
+    def mutate(self, tree):
+        """Change the tree at one random position, and return it."""
+        nodes = list(_positions(tree))
         if not nodes:
             return self.random.choice(VALUES)
         holder, key = self.random.choice(nodes)
@@ -342,10 +344,10 @@ class Maker:
         ]
 
 
-def _places(tree):
+def _positions(tree):
     for key in tree if isinstance(tree, dict) else range(len(tree)) if isinstance(tree, list) else ():
         yield tree, key
-        yield from _places(tree[key])
+        yield from _positions(tree[key])
 
 
 def _paths(tree, path=()):
@@ -356,13 +358,13 @@ def _paths(tree, path=()):
 
 
 def plurals(api):
-    """Return (apiVersion, kind) → (plural, namespaced) as discovery tells."""
+    """Return a map from (apiVersion, kind) to (plural, namespaced), according to discovery."""
     found = {}
     for version in {seed["apiVersion"] for seed in SEEDS}:
         root = f"/apis/{version}" if "/" in version else f"/api/{version}"
-        for row in api.send("GET", root).tree().get("resources", ()):
-            if "/" not in row["name"]:
-                found[version, row["kind"]] = (row["name"], row["namespaced"])
+        for resource in api.send("GET", root).tree().get("resources", ()):
+            if "/" not in resource["name"]:
+                found[version, resource["kind"]] = (resource["name"], resource["namespaced"])
     return found
 
 
@@ -374,73 +376,75 @@ BARE = (
 )
 
 
-def bare(api):
-    """Send the least one can send to every collection that discovery tells of; return what went wrong."""
-    wrong = []
+def send_minimal_bodies(api):
+    """Send minimal bodies to every resource in discovery, and return a list of the failures."""
+    failures = []
     groups = [
         f"/apis/{v['groupVersion']}" for g in api.send("GET", "/apis").tree()["groups"] for v in g["versions"]
     ]
     for root in ("/api/v1", *groups):
-        for row in api.send("GET", root).tree()["resources"]:
-            if "/" in row["name"]:
+        for resource in api.send("GET", root).tree()["resources"]:
+            if "/" in resource["name"]:
                 continue
-            place = (
-                f"{root}/namespaces/default/{row['name']}" if row["namespaced"] else f"{root}/{row['name']}"
+            collection = (
+                f"{root}/namespaces/default/{resource['name']}"
+                if resource["namespaced"]
+                else f"{root}/{resource['name']}"
             )
             cases = [
-                ("POST", place),
-                ("PUT", f"{place}/bare"),
-                ("PATCH", f"{place}/bare"),
-                ("DELETE", f"{place}/bare"),
+                ("POST", collection),
+                ("PUT", f"{collection}/bare"),
+                ("PATCH", f"{collection}/bare"),
+                ("DELETE", f"{collection}/bare"),
             ]
             for method, path in cases:
                 for body in BARE:
                     kind = "merge-patch+json" if method == "PATCH" else "json"
-                    answer = api.send(method, path, body, Content_Type=f"application/{kind}")
-                    if answer.wrong:
-                        wrong.append(f"{answer.code} {method} {path} {body}: {answer.body!r}")
-    return wrong
+                    response = api.send(method, path, body, Content_Type=f"application/{kind}")
+                    if response.is_server_error:
+                        failures.append(f"{response.code} {method} {path} {body}: {response.body!r}")
+    return failures
 
 
 def prepare(api):
-    """Make what requests are about, again if it was deleted."""
+    """Create the objects that the requests refer to, or recreate them if they were deleted."""
     api.send("POST", "/api/v1/namespaces", {"metadata": {"name": "default"}})
     api.send("POST", "/api/v1/namespaces/default/serviceaccounts", {"metadata": {"name": "default"}})
     known = plurals(api) | {("example.com/v1", "Thing"): ("things", True)}
-    maker = Maker(0, known)
+    generator = RequestGenerator(0, known)
     for seed in SEEDS:
-        api.send("POST", maker.place(seed)[0], seed)
+        api.send("POST", generator.locate(seed)[0], seed)
     return known
 
 
-def tried(api, *, cases, seed, report=lambda text: None):
-    """Do `cases` requests; return what was answered how often, and what went wrong."""
-    answer = api.send("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", SEEDS[-2])
-    assert answer.code in {201, 409}, answer
-    maker = Maker(seed, prepare(api))
+def fuzz(api, *, cases, seed, report=lambda text: None):
+    """Send `cases` random requests, and return the count of each status code and the failures."""
+    response = api.send("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", SEEDS[-2])
+    assert response.code in {201, 409}, response
+    generator = RequestGenerator(seed, prepare(api))
     codes = Counter()
-    wrong = bare(api)
+    failures = send_minimal_bodies(api)
     for number in range(cases):
         if number % 100 == 99:
             prepare(api)
         if number % 5000 == 4999:
             report(f"{number + 1} cases, {dict(codes)}")
-        method, path, body, query, headers = maker.request()
+        method, path, body, query, headers = generator.request()
         case = f"{method} {path} {query} {headers} {body!r}"
         try:
-            answer = api.send(method, path, body, query=query, **headers)
+            response = api.send(method, path, body, query=query, **headers)
         except (Hang, OSError, RuntimeError) as error:
             api.close()
-            wrong.append(f"no answer: {error!r} to {case}")
-            report(wrong[-1])
+            failures.append(f"no response: {error!r} for {case}")
+            report(failures[-1])
             continue
-        codes[answer.code] += 1
-        if answer.wrong:
-            wrong.append(f"{answer.code} {case}: {answer.body!r}")
-            report(wrong[-1])
-        elif b'"continue":"' in answer.body and method == "GET":
-            maker.tokens.append(answer.body.split(b'"continue":"')[1].split(b'"')[0].decode())
-    return codes, wrong
+        codes[response.code] += 1
+        if response.is_server_error:
+            failures.append(f"{response.code} {case}: {response.body!r}")
+            report(failures[-1])
+        elif b'"continue":"' in response.body and method == "GET":
+            generator.tokens.append(response.body.split(b'"continue":"')[1].split(b'"')[0].decode())
+    return codes, failures
 
 
 def main():
@@ -450,12 +454,12 @@ def main():
     options = parser.parse_args()
     started = time.monotonic()
     with served() as api:
-        codes, wrong = tried(
+        codes, failures = fuzz(
             api, cases=options.cases, seed=options.seed, report=lambda text: print(text, flush=True)
         )
     print(f"{codes.total()} cases in {time.monotonic() - started:.0f} s: {dict(sorted(codes.items()))}")
-    print("\n".join(wrong) or "no 5xx, no hang")
-    return bool(wrong)
+    print("\n".join(failures) or "no 5xx, no hang")
+    return bool(failures)
 
 
 if __name__ == "__main__":

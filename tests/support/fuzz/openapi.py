@@ -1,7 +1,8 @@
-"""
-Cases that schemathesis makes of the OpenAPI documents this server serves: no answer is 5xx, none hangs.
+"""Fuzzes the API server with schemathesis, and checks that no request causes a 5xx or a hang.
 
-    python tests/support/fuzz/openapi.py [--cases 20000] [--seed 1]
+schemathesis generates the requests from the OpenAPI documents that the server publishes.
+
+  python tests/support/fuzz/openapi.py [--cases 20000] [--seed 1]
 """
 
 import argparse
@@ -25,42 +26,48 @@ SETTINGS = {
     "print_blob": False,
 }
 ACCOUNT = {"metadata": {"name": "default"}}
-# Names that are there half of the time, so that more than the routes is tried.
+# Object names that exist about half of the time, so that requests exercise more than the routing.
 NAMES = ("a", "default", "kubernetes", "kube-system", "admin")
 
 
-# What stands behind a proxied path may be away.
-BEHIND = frozenset({502, 503})
+# Status codes that a proxied path may return, because its backend may be unavailable.
+PROXY_ERROR_CODES = frozenset({502, 503})
 
 
-class Wrong(AssertionError):
-    """An answer that no request may get."""
+class UnexpectedResponse(AssertionError):
+    """The server returned a 5xx status or did not respond."""
 
 
-def thin(document, fields, chance):
-    """Leave each definition its required fields and `fields` others: most of a case's time is making the body."""
+def drop_optional_fields(document, fields, rng):
+    """Reduce each schema to its required fields and `fields` random others.
+
+    This speeds up fuzzing, because generating the body takes most of the time of a case.
+    """
     for definition in document.get("components", {}).get("schemas", {}).values():
         properties = definition.get("properties", {})
         required = definition.get("required", ())
         others = sorted(properties.keys() - set(required) - {"metadata"})
-        for name in chance.sample(others, max(0, len(others) - fields)):
+        for name in rng.sample(others, max(0, len(others) - fields)):
             del properties[name]
 
 
 def operations(api, *, fields=0, seed=0):
-    """Return every operation of every document that `api` serves; with `fields`, of thinned definitions."""
-    chance = random.Random(seed)
+    """Yield every operation in the server's OpenAPI documents.
+
+    If `fields` is not zero, each schema keeps only that many optional fields.
+    """
+    rng = random.Random(seed)
     index = api.send("GET", "/openapi/v3").tree()
     for path in sorted(index["paths"]):
         document = api.send("GET", f"/openapi/v3/{path}").tree()
         if fields:
-            thin(document, fields, chance)
+            drop_optional_fields(document, fields, rng)
         for found in schemathesis.openapi.from_dict(document).get_all_operations():
             yield found.ok()
 
 
 def encoded(case):
-    """Return the body as bytes, or None."""
+    """Return the body of a case as bytes, or None if it has no body."""
     if type(case.body).__name__ == "NotSet":
         return None
     if isinstance(case.body, bytes):
@@ -78,16 +85,16 @@ def _plain(tree):
     return tree if isinstance(tree, str | int | float | bool | None) else str(tree)
 
 
-def place(case, number):
-    """Fill in the path; two of three cases are about namespaces and names that may be there."""
+def fill_path(case, number):
+    """Return the path of a case. Two out of three cases use a namespace and name that may exist."""
     if number % 3:
         for name in case.path_parameters or {}:
             case.path_parameters[name] = "default" if name == "namespace" else NAMES[number % len(NAMES)]
     return case.formatted_path
 
 
-def named(case, number):
-    """Give every other body a name that is taken or could be."""
+def set_body_name(case, number):
+    """Give every second body a valid name, which may already be in use."""
     body = case.body
     if number % 2 and isinstance(body, dict) and "metadata" in body:
         metadata = body["metadata"] if isinstance(body["metadata"], dict) else {}
@@ -97,7 +104,11 @@ def named(case, number):
 
 
 def try_operation(api, operation, *, cases, seed, codes):
-    """Do `cases` requests of an operation; raises Wrong."""
+    """Send `cases` requests for one operation, and count their status codes in `codes`.
+
+    Raises:
+        UnexpectedResponse: A request caused a 5xx or a hang.
+    """
     number = 0
 
     @hypothesis.seed(seed)
@@ -106,39 +117,48 @@ def try_operation(api, operation, *, cases, seed, codes):
     def one(case):
         nonlocal number
         number += 1
-        path = place(case, number)
-        named(case, number)
+        path = fill_path(case, number)
+        set_body_name(case, number)
         query = [(name, str(value)) for name, value in (case.query or {}).items()]
         media = case.media_type or "application/json"
         body = encoded(case)
         try:
-            answer = api.send(case.method, path, body, query=query, Content_Type=media)
+            response = api.send(case.method, path, body, query=query, Content_Type=media)
         except Hang as error:
-            raise Wrong(f"no answer: {error} {body!r}") from error
-        codes[answer.code] += 1
-        if answer.wrong and not ("/proxy" in path and answer.code in BEHIND):
-            raise Wrong(f"{answer.code} {case.method} {path} {query} {media} {body!r}: {answer.body!r}")
+            raise UnexpectedResponse(f"no response: {error} {body!r}") from error
+        codes[response.code] += 1
+        if response.is_server_error and not ("/proxy" in path and response.code in PROXY_ERROR_CODES):
+            raise UnexpectedResponse(
+                f"{response.code} {case.method} {path} {query} {media} {body!r}: {response.body!r}"
+            )
 
     one()
 
 
-def tried(api, *, cases, seed, report=lambda text: None, every=1, fields=0):
-    """Try every `every`-th operation; return what was answered how often, and what went wrong."""
+def fuzz(api, *, cases, seed, report=lambda text: None, every=1, fields=0):
+    """Fuzz the operations, and return the count of each status code and the failures.
+
+    Args:
+        cases: The total number of requests.
+        report: A function that receives progress messages.
+        every: Use only every nth operation.
+        fields: The number of optional fields to keep in each schema. Zero keeps all of them.
+    """
     chosen = list(operations(api, fields=fields, seed=seed))[::every]
     codes = Counter()
-    wrong = []
+    failures = []
     share = max(1, -(-cases // len(chosen)))
     for count, operation in enumerate(chosen):
         api.send("POST", "/api/v1/namespaces", {"metadata": {"name": "default"}})
         api.send("POST", "/api/v1/namespaces/default/serviceaccounts", ACCOUNT)
         try:
             try_operation(api, operation, cases=share, seed=seed + count, codes=codes)
-        except Wrong as error:
-            wrong.append(str(error))
-            report(f"WRONG {error}")
+        except UnexpectedResponse as error:
+            failures.append(str(error))
+            report(f"FAILED {error}")
         if count % 25 == 0:
             report(f"{count}/{len(chosen)} operations, {codes.total()} cases")
-    return codes, wrong
+    return codes, failures
 
 
 def main():
@@ -148,12 +168,12 @@ def main():
     options = parser.parse_args()
     started = time.monotonic()
     with served() as api:
-        codes, wrong = tried(
+        codes, failures = fuzz(
             api, cases=options.cases, seed=options.seed, report=lambda text: print(text, flush=True)
         )
     print(f"{codes.total()} cases in {time.monotonic() - started:.0f} s: {dict(sorted(codes.items()))}")
-    print("\n".join(wrong) or "no 5xx, no hang")
-    return bool(wrong)
+    print("\n".join(failures) or "no 5xx, no hang")
+    return bool(failures)
 
 
 if __name__ == "__main__":

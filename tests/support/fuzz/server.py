@@ -1,4 +1,4 @@
-"""An API server in a thread of its own, and a plain HTTP connection to it that never waits for ever."""
+"""Runs an API server in its own thread, and provides a plain HTTP client with timeouts for it."""
 
 import asyncio
 import contextlib
@@ -19,38 +19,46 @@ from edgekube.lib import pki
 from edgekube.store.memory import MemoryStore
 
 ADMIN = User("admin", ("system:masters", "system:authenticated"))
-# Of a watch only the beginning is read.
-WATCHED = 0.05
-HANG = 20.0
+# The time to read from a watch before closing it.
+WATCH_READ_SECONDS = 0.05
+HANG_TIMEOUT_SECONDS = 20.0
 
 
 class Hang(Exception):
-    """No answer within HANG seconds."""
+    """The server did not respond within HANG_TIMEOUT_SECONDS."""
 
 
 @dataclass(frozen=True)
-class Answer:
+class Response:
     code: int
     body: bytes
 
     @property
-    def wrong(self):
-        """Whether it is 5xx other than what Kubernetes answers to a revision that is yet to come."""
+    def is_server_error(self):
+        """Whether the status is 5xx, except for the 504 that Kubernetes returns for a future revision."""
         return self.code >= 500 and not (self.code == 504 and b"Too large resource version" in self.body)
 
     def tree(self):
         return json.loads(self.body)
 
 
-class Served:
-    """The server's address, and requests to it as the administrator."""
+class AdminClient:
+    """An HTTP client that sends requests to the server as the administrator."""
 
     def __init__(self, port):
         self.port = port
         self._connection = None
 
     def send(self, method, path, body=None, *, query=(), **headers):
-        """Do one request; `body` is bytes or a tree, `query` pairs. Raises Hang."""
+        """Send one request, and return the response.
+
+        Args:
+            body: Raw bytes, or a value to encode as JSON.
+            query: The query parameters as (name, value) pairs.
+
+        Raises:
+            Hang: The server did not respond.
+        """
         target = quote(path, safe="/%")
         if query:
             target += "?" + urlencode(list(query), errors="surrogatepass")
@@ -58,42 +66,44 @@ class Served:
         fields = {"Authorization": "Bearer admin-token", "Content-Type": "application/json"}
         fields |= {name.replace("_", "-"): value for name, value in headers.items()}
         try:
-            return self._context(method, target, data, fields)
+            return self._request(method, target, data, fields)
         except (http.client.RemoteDisconnected, ConnectionResetError, BrokenPipeError):
-            # The server ended a kept connection, as it may: the request goes out once more.
+            # The server may close a keep-alive connection, so send the request once more.
             self.close()
         try:
-            return self._context(method, target, data, fields)
+            return self._request(method, target, data, fields)
         except (http.client.HTTPException, ConnectionError) as error:
             self.close()
             raise Hang(f"{method} {target}: {error!r}") from error
 
-    def _context(self, method, target, data, fields):
+    def _request(self, method, target, data, fields):
         if self._connection is None:
-            self._connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=HANG)
+            self._connection = http.client.HTTPConnection(
+                "127.0.0.1", self.port, timeout=HANG_TIMEOUT_SECONDS
+            )
         self._connection.request(method, target, data, fields)
         try:
             response = self._connection.getresponse()
         except TimeoutError as error:
-            # Nothing more comes of this connection.
+            # The connection is unusable after a timeout.
             self.close()
             raise Hang(f"{method} {target}") from error
         if "watch" in target and response.status == 200 and response.chunked:
-            return self._begin(response)
+            return self._read_start_of_watch(response)
         try:
-            return Answer(response.status, response.read())
+            return Response(response.status, response.read())
         except TimeoutError as error:
-            # Nothing more comes of this connection.
+            # The connection is unusable after a timeout.
             self.close()
             raise Hang(f"{method} {target}") from error
 
-    def _begin(self, response):
-        self._connection.sock.settimeout(WATCHED)
+    def _read_start_of_watch(self, response):
+        self._connection.sock.settimeout(WATCH_READ_SECONDS)
         with contextlib.suppress(TimeoutError):
             response.read1(65536)
         response.close()
         self.close()
-        return Answer(200, b"")
+        return Response(200, b"")
 
     def close(self):
         if self._connection is not None:
@@ -105,24 +115,24 @@ class Served:
 def served():
     """Serve a new cluster's API until the block ends."""
     ready = threading.Event()
-    begun = {}
+    state = {}
 
     def main():
-        asyncio.run(_serve(begun, ready))
+        asyncio.run(_serve(state, ready))
 
     thread = threading.Thread(target=main, daemon=True)
     thread.start()
     assert ready.wait(30)
-    found = Served(begun["port"])
+    client = AdminClient(state["port"])
     try:
-        yield found
+        yield client
     finally:
-        found.close()
-        begun["loop"].call_soon_threadsafe(begun["stop"].set)
+        client.close()
+        state["loop"].call_soon_threadsafe(state["stop"].set)
         thread.join(30)
 
 
-async def _serve(begun, ready):
+async def _serve(state, ready):
     tokens = ServiceAccountTokenConfig(
         key=pki.new_key(), issuer="https://kubernetes.default.svc", audiences=("api",)
     )
@@ -136,7 +146,7 @@ async def _serve(begun, ready):
     await server.ready.wait()
     client = Client(server.local(ADMIN))
     await bootstrap(client, BootstrapConfig(address="127.0.0.1", service_cidr="10.43.0.0/16"))
-    begun |= {"port": sock.getsockname()[1], "loop": asyncio.get_running_loop(), "stop": stop}
+    state |= {"port": sock.getsockname()[1], "loop": asyncio.get_running_loop(), "stop": stop}
     ready.set()
     await stop.wait()
     for task in tasks:

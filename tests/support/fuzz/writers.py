@@ -1,7 +1,8 @@
-"""
-Many writers of one object with optimistic locking over HTTP: no update is lost, no revision repeats.
+"""Updates one object from many HTTP clients, to check that optimistic locking loses no update.
 
-    python tests/support/fuzz/writers.py [--writers 100] [--seconds 60]
+It also checks that no revision repeats.
+
+  python tests/support/fuzz/writers.py [--writers 100] [--seconds 60]
 """
 
 import argparse
@@ -15,13 +16,13 @@ import aiohttp
 from tests.support.fuzz.server import served
 
 MAPS = "/api/v1/namespaces/default/configmaps"
-PATIENCE = 1.0
-"""The longest a writer waits after a conflict, in seconds."""
+MAX_BACKOFF_SECONDS = 1.0
+"""The longest time that a writer waits after a conflict."""
 HEADERS = {"Authorization": "Bearer admin-token", "Content-Type": "application/json"}
 
 
 class Tally:
-    """What writers did and what a watcher saw of it."""
+    """The results of the writers, and the events that a watcher received."""
 
     def __init__(self):
         self.wins = self.losses = 0
@@ -29,38 +30,38 @@ class Tally:
         self.seen = []
 
 
-async def write(session, tally, ended):
-    """Read, add one and write back with the version read, until told to stop."""
-    while not ended():
-        async with session.get(f"{MAPS}/counter") as answer:
-            tree = await answer.json()
+async def write(session, tally, should_stop):
+    """Increment the counter with read-modify-write cycles until `should_stop` returns true."""
+    while not should_stop():
+        async with session.get(f"{MAPS}/counter") as response:
+            tree = await response.json()
         tree["data"]["n"] = str(int(tree["data"]["n"]) + 1)
-        async with session.put(f"{MAPS}/counter", data=json.dumps(tree)) as answer:
-            body = await answer.json()
-            if answer.status == 409:
+        async with session.put(f"{MAPS}/counter", data=json.dumps(tree)) as response:
+            body = await response.json()
+            if response.status == 409:
                 tally.losses += 1
-                # As clients do; otherwise nearly all they do is lose.
-                await asyncio.sleep(random.uniform(0, PATIENCE))
+                # Back off as real clients do. Otherwise, nearly every write would conflict.
+                await asyncio.sleep(random.uniform(0, MAX_BACKOFF_SECONDS))
                 continue
-            assert answer.status == 200, body
+            assert response.status == 200, body
         tally.wins += 1
         tally.versions.append(int(body["metadata"]["resourceVersion"]))
 
 
 async def follow(session, tally, version):
-    """Note (revision, count) of every event."""
+    """Record the revision and the counter value of every watch event."""
     query = {"watch": "1", "fieldSelector": "metadata.name=counter", "resourceVersion": version}
-    async with session.get(MAPS, params=query) as answer:
-        async for line in answer.content:
+    async with session.get(MAPS, params=query) as response:
+        async for line in response.content:
             tree = json.loads(line)["object"]
             tally.seen.append((int(tree["metadata"]["resourceVersion"]), int(tree["data"]["n"])))
 
 
 async def count(port, *, writers, seconds, least=0):
-    """
-    Let them write for `seconds`, and on until there are `least` updates and conflicts.
+    """Run the writers for `seconds`, and then until there are `least` updates and as many conflicts.
 
-    Raises AssertionError where an update was lost or an event missed.
+    Raises:
+        AssertionError: An update was lost, or the watcher missed an event.
     """
     tally = Tally()
     connector = aiohttp.TCPConnector(limit=0)
@@ -68,8 +69,8 @@ async def count(port, *, writers, seconds, least=0):
         f"http://127.0.0.1:{port}", headers=HEADERS, connector=connector
     ) as session:
         body = json.dumps({"metadata": {"name": "counter"}, "data": {"n": "0"}})
-        async with session.post(MAPS, data=body) as answer:
-            version = (await answer.json())["metadata"]["resourceVersion"]
+        async with session.post(MAPS, data=body) as response:
+            version = (await response.json())["metadata"]["resourceVersion"]
         watcher = asyncio.create_task(follow(session, tally, version))
         until = time.monotonic() + seconds
 
@@ -77,17 +78,17 @@ async def count(port, *, writers, seconds, least=0):
             return time.monotonic() >= until and min(tally.wins, tally.losses) >= least
 
         await asyncio.gather(*(write(session, tally, ended) for _ in range(writers)))
-        async with session.get(f"{MAPS}/counter") as answer:
-            total = int((await answer.json())["data"]["n"])
+        async with session.get(f"{MAPS}/counter") as response:
+            total = int((await response.json())["data"]["n"])
         async with asyncio.timeout(20):
             while len(tally.seen) < tally.wins and not watcher.done():
                 await asyncio.sleep(0.01)
         watcher.cancel()
         await asyncio.gather(watcher, return_exceptions=True)
-    assert total == tally.wins, f"{tally.wins} updates were acknowledged, {total} counted"
-    assert len(set(tally.versions)) == tally.wins, "a revision came twice"
+    assert total == tally.wins, f"{tally.wins} updates were acknowledged, but the counter is {total}"
+    assert len(set(tally.versions)) == tally.wins, "two updates got the same revision"
     expected = [(version, number + 1) for number, version in enumerate(sorted(tally.versions))]
-    assert tally.seen == expected, "the watcher saw something else"
+    assert tally.seen == expected, "the watch events do not match the acknowledged updates"
     return tally
 
 
@@ -99,7 +100,8 @@ def main():
     with served() as api:
         tally = asyncio.run(count(api.port, writers=options.writers, seconds=options.seconds))
     print(
-        f"{tally.wins} updates, {tally.losses} conflicts, none lost; {len(tally.seen)} events, each once and in order"
+        f"{tally.wins} updates, {tally.losses} conflicts, none lost; "
+        f"{len(tally.seen)} events, each once and in order"
     )
 
 

@@ -10,12 +10,12 @@ NOW = datetime.now(UTC)
 
 def pair(issued=NOW):
     authority = pki.new_authority("test", issued)
-    made = pki.issue(authority, pki.Subject(name="a.example.com", hosts=("a.example.com",)), issued)
-    return made.certificate, made.key
+    key_pair = pki.issue(authority, pki.Subject(name="a.example.com", hosts=("a.example.com",)), issued)
+    return key_pair.certificate, key_pair.key
 
 
-def openssl(*words, stdin=b""):
-    return subprocess.run(["openssl", *words], input=stdin, capture_output=True, check=True).stdout
+def openssl(*args, stdin=b""):
+    return subprocess.run(["openssl", *args], input=stdin, capture_output=True, check=True).stdout
 
 
 def with_pass_phrase(key):

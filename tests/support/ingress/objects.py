@@ -29,11 +29,11 @@ def to(service="web", port=80):
 
 
 def rule(host, *paths):
-    made = tuple(
+    http_paths = tuple(
         networking_v1.HTTPIngressPath(path=path, path_type=kind, backend=backend)
         for path, kind, backend in paths
     )
-    return networking_v1.IngressRule(host=host, http=networking_v1.HTTPIngressRuleValue(paths=made))
+    return networking_v1.IngressRule(host=host, http=networking_v1.HTTPIngressRuleValue(paths=http_paths))
 
 
 def klass(name="edgekube", controller=CONTROLLER, **annotations):
@@ -43,14 +43,15 @@ def klass(name="edgekube", controller=CONTROLLER, **annotations):
     )
 
 
-def world(*ingresses, secrets=None):
+def ingress_inputs(*ingresses, secrets=None):
+    """Return the inputs of the Ingress planner, with the given Ingresses and a Service named `web`."""
     service = core_v1.Service(
         metadata=meta_v1.ObjectMeta(name="web", namespace="default"),
         spec=core_v1.ServiceSpec(
             ports=(core_v1.ServicePort(name="http", port=80), core_v1.ServicePort(name="x", port=81))
         ),
     )
-    ends = (
+    endpoints = (
         discovery_v1.Endpoint(addresses=("10.0.0.2",)),
         discovery_v1.Endpoint(addresses=("10.0.0.1",)),
         discovery_v1.Endpoint(
@@ -61,12 +62,12 @@ def world(*ingresses, secrets=None):
         discovery_v1.EndpointPort(name="http", port=8080),
         discovery_v1.EndpointPort(name="x", port=9090),
     )
-    piece = discovery_v1.EndpointSlice(address_type="IPv4", endpoints=ends, ports=ports)
+    endpoint_slice = discovery_v1.EndpointSlice(address_type="IPv4", endpoints=endpoints, ports=ports)
     return IngressInputs(
         ingresses=ingresses,
         classes=(klass(), klass("nginx", "k8s.io/ingress-nginx")),
         services={WEB: service},
-        slices={WEB: (piece,)},
+        slices={WEB: (endpoint_slice,)},
         secrets=secrets or {},
     )
 

@@ -1,4 +1,7 @@
-"""Operate test machines by hand, as root: python -m tests.support.machines mine start m1 --host 11."""
+"""Operates test machines manually. Run it as root.
+
+python -m tests.support.machines my-lan start m1 --host 11
+"""
 
 import argparse
 import subprocess
@@ -11,17 +14,17 @@ from tests.support.machines.nspawn import Lan, Machine
 def parser() -> argparse.ArgumentParser:
     top = argparse.ArgumentParser(prog="python -m tests.support.machines", description=__doc__)
     top.add_argument("lan", type=Lan, help="name of the LAN")
-    verbs = top.add_subparsers(dest="verb", required=True)
-    start = verbs.add_parser("start", help="boot a machine, and create it if it is new")
+    subcommands = top.add_subparsers(dest="verb", required=True)
+    start = subcommands.add_parser("start", help="boot a machine, creating it first if it does not exist")
     start.add_argument("--suite", default="bookworm", choices=("bookworm", "trixie"))
-    start.add_argument("--host", type=int, default=11, help="last number of its address")
-    start.add_argument("--runtime", action="store_true", help="with podman and mosquitto installed")
-    ssh = verbs.add_parser("ssh", help="run a command on a machine")
-    for each in (start, ssh, *map(verbs.add_parser, ("reboot", "power-off", "supervise"))):
+    start.add_argument("--host", type=int, default=11, help="last octet of the machine's IP address")
+    start.add_argument("--runtime", action="store_true", help="preinstall podman and mosquitto")
+    ssh = subcommands.add_parser("ssh", help="run a command on a machine")
+    for each in (start, ssh, *map(subcommands.add_parser, ("reboot", "power-off", "supervise"))):
         each.add_argument("machine")
-    for each in (ssh, verbs.add_parser("run", help="run a command on the laptop")):
+    for each in (ssh, subcommands.add_parser("run", help="run a command on the laptop")):
         each.add_argument("command", nargs=argparse.REMAINDER)
-    verbs.add_parser("destroy", help="remove the LAN and its machines")
+    subcommands.add_parser("destroy", help="remove the LAN and its machines")
     return top
 
 

@@ -1,4 +1,4 @@
-"""Bundles of this checkout and of an earlier commit, for this machine's architecture."""
+"""Builds Debian packages and offline bundles of this checkout and of an earlier commit."""
 
 import hashlib
 import os
@@ -12,17 +12,17 @@ from tests.support.paths import REPO_ROOT
 from tools.deb.version import PACKAGED
 
 BIN = Path(sys.executable).parent
-# What decides on all of a bundle but the package itself.
+# The files that determine the content of a bundle, apart from the edgekube package itself.
 RECIPE = ("tools/deb/files/control", "edgekube/provision/bundle.py", "edgekube/provision/install.sh")
 
 
 def current_package(architecture: str = "") -> Path:
-    """Return the package of the work tree, by default for this machine."""
+    """Return the package of the working tree. The default architecture is that of this machine."""
     names = run(
         "git", "ls-files", "--cached", "--others", "--exclude-standard", *PACKAGED, cwd=REPO_ROOT
     ).splitlines()
     recipe = [(name, checksum(REPO_ROOT / name)) for name in sorted(names) if (REPO_ROOT / name).is_file()]
-    return _only(
+    return _cached_package(
         cached(
             f"{architecture or 'current'}-package",
             recipe,
@@ -32,7 +32,7 @@ def current_package(architecture: str = "") -> Path:
 
 
 def previous_package() -> Path:
-    """Return the package of the commit $PREVIOUS, by default of the last but one."""
+    """Return the package of the commit in $PREVIOUS, which defaults to HEAD~1."""
     commit = run("git", "rev-parse", os.environ.get("PREVIOUS") or "HEAD~1", cwd=REPO_ROOT).strip()
 
     def build(output: Path) -> None:
@@ -41,11 +41,11 @@ def previous_package() -> Path:
             run("git", "checkout", commit, cwd=Path(source))
             _build(Path(source), output)
 
-    return _only(cached("previous-package", commit, build))
+    return _cached_package(cached("previous-package", commit, build))
 
 
 def broken_package(folder: Path) -> Path:
-    """Return a package of a later version whose server ends at once."""
+    """Return a package with a higher version whose server exits immediately."""
     root = folder / "broken"
     version = "99"
     run("dpkg-deb", "--raw-extract", current_package(), root)
@@ -60,7 +60,10 @@ def broken_package(folder: Path) -> Path:
 
 
 def bundle_of(package: Path, folder: Path, *, included: tuple[str, ...] = ()) -> Path:
-    """Make `folder` a bundle with the demo's image; only the first one asks the Debian mirror."""
+    """Create a bundle with the package and the demo image in `folder`.
+
+    Only the first call downloads from the Debian mirror. Later calls use the cache.
+    """
 
     def build(output: Path) -> None:
         with tempfile.TemporaryDirectory() as images:
@@ -106,8 +109,8 @@ def _build(source: Path, output: Path, architecture: str = "") -> None:
     )
 
 
-def _only(folder: Path) -> Path:
-    """Return a cached package, and drop all but the last few of its kind."""
+def _cached_package(folder: Path) -> Path:
+    """Return the package in a cache directory, and keep only the four newest packages of its kind."""
     folder.touch()
     kind = CACHE.glob(f"{folder.name.rpartition('-')[0]}-*/")
     for old in sorted(kind, key=lambda path: path.stat().st_mtime)[:-4]:

@@ -1,4 +1,4 @@
-"""The cgroups that hold all processes of a machine, in version 1 or 2."""
+"""Manages the cgroups that contain all processes of a test machine, in cgroup v1 or v2."""
 
 import contextlib
 import os
@@ -20,7 +20,7 @@ def directories(name: str) -> list[Path]:
 
 
 def enter(name: str) -> None:
-    """Make the cgroups and move this process into them."""
+    """Create the cgroups, and move this process into them."""
     for directory in directories(name):
         directory.mkdir(exist_ok=True)
         for file in ("cpuset.cpus", "cpuset.mems"):
@@ -42,7 +42,7 @@ def remove(name: str) -> None:
             with contextlib.suppress(OSError):
                 pids.update(map(int, Path(path, "cgroup.procs").read_text().split()))
                 os.rmdir(path)
-        # Processes of other PID namespaces are listed as 0.
+        # Processes in other PID namespaces are listed as 0.
         for pid in sorted(pids - {0}):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Root file systems of Debian with systemd and ssh, and offline apt repositories for them: built once, then cached."""
+"""Builds and caches Debian root file systems with systemd and ssh, and offline apt repositories."""
 
 import fcntl
 import hashlib
@@ -11,13 +11,13 @@ from pathlib import Path
 
 CACHE = Path(os.environ.get("EDGEKUBE_TEST_CACHE", "/var/cache/edgekube-tests")) / "fleet"
 
-# About what Raspberry Pi OS Lite has of the things that matter here.
+# Roughly the packages of Raspberry Pi OS Lite that are relevant to edgekube.
 BASE = (
     *("systemd-sysv", "dbus", "udev", "kmod", "procps", "iproute2", "nftables", "openssh-server", "sudo"),
     *("python3", "python3-apt", "ca-certificates"),
 )
 RUNTIME = ("podman", "crun", "conmon", "netavark", "mosquitto", "busybox-static", "python3-venv")
-# What apt can install on a machine.
+# The packages that apt can install on a test machine.
 OFFERED = (
     *RUNTIME,
     "cloud-init",
@@ -35,7 +35,7 @@ KUBECTL_PACKAGE = {"bookworm": "kubernetes-client", "trixie": "kubectl"}
 FILES = {
     "etc/apt/sources.list": "deb [trusted=yes] file:/srv/repository ./\n",
     "etc/dpkg/dpkg.cfg.d/fast": "force-unsafe-io\npath-exclude=/usr/share/locale/*\n",
-    "etc/machine-id": "",  # Each machine draws its own at its first boot.
+    "etc/machine-id": "",  # Each machine generates its own ID at first boot.
     "etc/resolv.conf": "",
     "etc/ssh/sshd_config.d/keys.conf": "AuthorizedKeysFile .ssh/authorized_keys /etc/ssh/authorized_keys\n",
     "etc/sudoers.d/pi": "pi ALL=(ALL) NOPASSWD: ALL\n",
@@ -58,30 +58,30 @@ useradd --create-home --shell /bin/bash pi
 systemctl --quiet enable writable-cgroups.service
 systemctl --quiet mask apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer fstrim.timer
 mkdir /srv/repository
-"""
+"""  # noqa: E501
 
 
 @dataclass(frozen=True)
 class Image:
-    """A Debian release (`bookworm`, `trixie`) with those packages of `OFFERED` that are installed already."""
+    """A Debian release (`bookworm` or `trixie`), and the packages from `OFFERED` to preinstall."""
 
     suite: str
     installed: tuple[str, ...] = ()
 
     def root(self) -> Path:
-        """Return the root file system, which is to be copied and never changed."""
+        """Return the cached root file system. Callers must copy it and never modify it."""
         base = cached(self.suite, (BASE, FILES, SETUP), self._bootstrap)
         if not self.installed:
             return base
         return cached(f"{self.suite}-with", (base.name, sorted(self.installed)), self._install)
 
     def repository(self) -> Path:
-        """Return a flat apt repository with `OFFERED` and all it needs beyond the base system."""
+        """Return a flat apt repository with the `OFFERED` packages and their missing dependencies."""
         recipe = (Image(self.suite).root().name, OFFERED, KUBECTL_PACKAGE)
         return cached(f"{self.suite}-repository", recipe, self._download)
 
     def source(self) -> str:
-        """Return the line for sources.list that leads to the Debian mirror of this machine."""
+        """Return a sources.list line for the Debian mirror that the host uses."""
         targets = run("apt-get", "indextargets", "--format", "$(LABEL) $(REPO_URI)", "Created-By: Packages")
         mirror = next(line.split()[1] for line in targets.splitlines() if line.startswith("Debian "))
         return f"deb {mirror} {self.suite} main"
@@ -120,7 +120,7 @@ class Image:
             KUBECTL_PACKAGE[self.suite],
         )
         shutil.rmtree(state)
-        # apt writes an epoch's colon as %3a, and would decode it when it reads the file.
+        # apt saves the colon of an epoch as %3a, but would decode that name when it reads the file.
         for package in repository.glob("*%3a*"):
             package.rename(package.with_name(package.name.replace("%3a", "-")))
         (repository / "Packages").write_text(run("dpkg-scanpackages", ".", cwd=repository))
@@ -132,12 +132,20 @@ class Image:
             chroot . apt-get update
             DEBIAN_FRONTEND=noninteractive chroot . apt-get install -y --no-install-recommends {" ".join(self.installed)}
             : > etc/machine-id
-        """
+        """  # noqa: E501
         run("unshare", "--mount", "--net", "--pid", "--fork", "sh", "-ec", script, cwd=root)
 
 
 def cached(name: str, recipe: object, build: Callable[[Path], None]) -> Path:
-    """Return the directory that `build` makes, once for each `recipe`; others who want it wait meanwhile."""
+    """Return a cached directory, and build it first if it does not exist.
+
+    Concurrent callers wait for the same build.
+
+    Args:
+        name: The prefix of the directory's name.
+        recipe: A value whose `repr` is the cache key.
+        build: A function that creates the directory at the given path.
+    """
     path = CACHE / f"{name}-{hashlib.sha256(repr(recipe).encode()).hexdigest()[:10]}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with path.with_suffix(".lock").open("w") as lock:
@@ -151,14 +159,14 @@ def cached(name: str, recipe: object, build: Callable[[Path], None]) -> Path:
 
 
 def remove(directory: Path) -> None:
-    """Remove a tree, but nothing that an interrupted run left mounted in it."""
+    """Remove a directory tree, except for anything that an interrupted run left mounted in it."""
     run("rm", "-rf", "--one-file-system", directory)
 
 
 def run(*command: object, cwd: Path | None = None, stdin: str = "") -> str:
-    """Run a command on this machine and return its output; fails with all that it printed."""
-    words = [str(word) for word in command]
-    return output_of(subprocess.run(words, cwd=cwd, input=stdin, capture_output=True, text=True, check=False))
+    """Run a command on the host, and return its stdout. On failure, raise with all of its output."""
+    args = [str(word) for word in command]
+    return output_of(subprocess.run(args, cwd=cwd, input=stdin, capture_output=True, text=True, check=False))
 
 
 def output_of(result: "subprocess.CompletedProcess[str]") -> str:

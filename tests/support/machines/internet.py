@@ -1,4 +1,4 @@
-"""A stand-in for the Internet, which runs on the gateway of a LAN that has no way out.
+"""A stand-in for the Internet, which runs on the gateway of an isolated LAN.
 
 It has a name server, a real docker-registry that serves nginx under Docker Hub's name, and optionally the
 download site of kubectl. The machines must trust its certificate authority.
@@ -85,7 +85,10 @@ def kubectl_downloads() -> Path:
 
 @contextlib.contextmanager
 def running_internet(lan: Lan, *, downloads: Path | None) -> Iterator[None]:
-    """Serve the Internet on a LAN's gateway. `downloads` is the content of kubectl's site, or None for no site."""
+    """Serve the simulated Internet on a LAN's gateway.
+
+    `downloads` is the content of kubectl's download site, or None for no site.
+    """
     folder = lan.directory / "internet"
     folder.mkdir()
     now = datetime.now(UTC)
@@ -121,7 +124,7 @@ def running_internet(lan: Lan, *, downloads: Path | None) -> Iterator[None]:
 
 
 def connect(machine: Machine) -> None:
-    """Give a machine that is powered off the name server and the certificate authority of its LAN's Internet."""
+    """Configure a powered-off machine to use the simulated Internet's name server and CA."""
     machine.path("/etc/resolv.conf").write_text(f"nameserver {LAPTOP}\n")
     machine.put(machine.lan.directory / "internet/ca.crt", "/usr/local/share/ca-certificates/internet.crt")
     machine.path("/usr/local/share/ca-certificates/internet.crt").chmod(0o644)

@@ -1,4 +1,4 @@
-"""The control node: a home folder with the collection installed and an inventory, on the machines' LAN."""
+"""An Ansible control node on the test machines' LAN, with the collection and an inventory."""
 
 import json
 import re
@@ -22,7 +22,7 @@ class Laptop:
 
     @property
     def options(self) -> dict[str, Any]:
-        """For subprocess: nothing of the real user's settings is read or written."""
+        """Options for `subprocess` that keep Ansible away from the real user's settings."""
         env = {
             "HOME": str(self.home),
             "PATH": f"{BIN}:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -39,11 +39,11 @@ class Laptop:
     def log(self) -> Path:
         return self.home / "ansible.log"
 
-    def run(self, *words: object, stdin: str = "") -> str:
-        return self.lan.run(words, stdin=stdin, **self.options)
+    def run(self, *args: object, stdin: str = "") -> str:
+        return self.lan.run(args, stdin=stdin, **self.options)
 
     def set_up(self, servers: Sequence[Machine], agents: Sequence[Machine], **variables: Any) -> None:
-        """Install the collection, and write an inventory as users of k3s-ansible have it."""
+        """Install the collection, and write an inventory in the format of k3s-ansible."""
         self.run("ansible-galaxy", "collection", "install", "--offline", "--force", REPO_ROOT / "ansible")
         children = {
             group: {"hosts": {machine.address: None for machine in machines}}
@@ -55,14 +55,16 @@ class Laptop:
             "ansible_python_interpreter": "/usr/bin/python3",
             "k3s_version": "v1.31.12+k3s1",
             "token": "changeme!",
-            "api_endpoint": "{{ hostvars[groups['server'][0]]['ansible_host'] | default(groups['server'][0]) }}",
+            "api_endpoint": (
+                "{{ hostvars[groups['server'][0]]['ansible_host'] | default(groups['server'][0]) }}"
+            ),
             "cluster_context": "shed",
         }
         inventory = {"k3s_cluster": {"children": children, "vars": common | variables}}
         (self.home / "sudo-password").write_text(PASSWORD)
         (self.home / "inventory.yml").write_text(yaml.safe_dump(inventory))
 
-    def play(self, playbook: str, *words: str, fails: bool = False, **variables: Any) -> "PlaybookRun":
+    def play(self, playbook: str, *args: str, fails: bool = False, **variables: Any) -> "PlaybookRun":
         extra = json.dumps(variables, default=str)
         command = [
             "ansible-playbook",
@@ -72,7 +74,7 @@ class Laptop:
             "--become-password-file=sudo-password",
             "-e",
             extra,
-            *words,
+            *args,
         ]
         result = self.lan.attempt(command, timeout=1800, **self.options)
         if bool(result.returncode) != fails:
@@ -80,12 +82,12 @@ class Laptop:
             raise AssertionError(f"{journals}\n{result.stderr[-2000:]}\n{result.stdout[-5000:]}")
         return PlaybookRun(result.stdout + result.stderr)
 
-    def kubectl(self, *words: str, stdin: str = "") -> str:
-        return self.run("kubectl", "--context=shed", *words, stdin=stdin)
+    def kubectl(self, *args: str, stdin: str = "") -> str:
+        return self.run("kubectl", "--context=shed", *args, stdin=stdin)
 
-    def popen(self, *words: object) -> "subprocess.Popen[str]":
+    def popen(self, *args: object) -> "subprocess.Popen[str]":
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        return subprocess.Popen(self.lan.command(words), text=True, **pipes, **self.options)
+        return subprocess.Popen(self.lan.command(args), text=True, **pipes, **self.options)
 
     def nodes(self) -> dict[str, str]:
         """Return the status of each node, as kubectl prints it."""
@@ -98,7 +100,7 @@ class PlaybookRun:
 
     @property
     def changed(self) -> dict[str, int]:
-        """The recap's numbers of changed tasks, of the hosts that have any."""
+        """The number of changed tasks for each host in the play recap. Hosts with none are left out."""
         rows = re.findall(r"^(\S+) +: ok=\d+ +changed=(\d+)", self.output, re.MULTILINE)
         assert rows, self.output
         return {host: int(number) for host, number in rows if int(number)}
@@ -109,5 +111,5 @@ def version_of(machine: Machine) -> str:
 
 
 def invocation(machine: Machine, service: str) -> str:
-    """Return what changes when a service is restarted."""
+    """Return the systemd invocation ID of a service, which changes at every restart."""
     return machine.run(f"systemctl show --value -p InvocationID edgekube-{service}")

@@ -1,6 +1,6 @@
-"""Booted Debian machines with systemd and ssh, on a LAN without a way out: containers of systemd-nspawn.
+"""Boots Debian machines with systemd and ssh as systemd-nspawn containers on an isolated LAN.
 
-They share this machine's kernel and clock, and are not allowed to change either.
+The machines share the host's kernel and clock, and are not allowed to change either.
 """
 
 import fcntl
@@ -24,9 +24,9 @@ NETWORK = "10.60.0"
 LAPTOP = f"{NETWORK}.254"
 NAMESPACES = Path("/run/netns")
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
-# The exit code by which systemd-nspawn says that the machine wants to boot again.
-REBOOT = 133
-# The user whom Raspberry Pi OS creates, and the password that `Machine.require_sudo_password` sets.
+# The exit code of systemd-nspawn when the machine requested a reboot.
+REBOOT_EXIT_CODE = 133
+# The default user of Raspberry Pi OS, and the password that `Machine.require_sudo_password` sets.
 USER = "pi"
 PASSWORD = "correct horse's $taple"
 PASSWORD_PROMPT = re.compile(rb"(\[sudo\] password for \S+|BECOME password|sudo password): $")
@@ -49,10 +49,13 @@ ConnectTimeout 10
 ServerAliveInterval 10
 LogLevel ERROR
 """
-# What a program can leave behind, each as a command that prints a line for every item.
+# The kinds of state that a program can leave behind. Each command prints one line per item.
 LISTS = {
     "files": "find / /run -xdev | grep -Ev '^(/tmp|/var/tmp|/run/systemd|/var/log/journal)/'",
-    "units": "systemctl list-unit-files --no-legend; systemctl list-units --no-legend --plain -t service,slice,scope,socket | cut -d' ' -f1",
+    "units": (
+        "systemctl list-unit-files --no-legend; "
+        "systemctl list-units --no-legend --plain -t service,slice,scope,socket | cut -d' ' -f1"
+    ),
     "rules": "nft --stateless list ruleset; ip rule; ip route",
     "mounts": "findmnt -rno TARGET,FSTYPE",
     "links": "ls /sys/class/net; ip netns; ip -o -4 address | awk '{print $2, $4}'",
@@ -64,7 +67,10 @@ LISTS = {
 
 @dataclass(frozen=True)
 class Lan:
-    """A bridge named `lan` in a network namespace, which is also the laptop. LANs of different names share nothing."""
+    """An isolated LAN, which is a bridge named `lan` in its own network namespace.
+
+    That namespace also serves as the user's laptop. LANs with different names share nothing.
+    """
 
     name: str
 
@@ -93,7 +99,7 @@ class Lan:
         self.destroy()
 
     def ensure(self) -> None:
-        """Make the LAN unless it is there."""
+        """Create the LAN if it does not exist."""
         if not self.ssh_config.exists():
             self.directory.mkdir(parents=True, mode=0o700)
             run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.directory / "key")
@@ -123,10 +129,18 @@ class Lan:
         repository: bool = True,
         unified: bool = False,
     ) -> "Machine":
-        """Make a machine that is off, with the address 10.60.0.`host`.
+        """Create a machine, but do not power it on.
 
-        `binds` and `read_only` map its paths to ours; `cmdline` is its /proc/cmdline. `gateway` gives it a default route,
-        which ends at the laptop. `unified` gives it cgroup v2 also on a host with v1, where it can then run no pods.
+        Args:
+            name: The hostname.
+            image: The image of its root file system.
+            host: The last octet of its address in 10.60.0.0/24.
+            binds: Writable bind mounts, as a map from paths on the machine to paths on the host.
+            read_only: Read-only bind mounts, in the same format.
+            cmdline: The content of its /proc/cmdline.
+            gateway: Whether it has a default route. The route ends at the laptop.
+            repository: Whether it has the offline apt repository.
+            unified: Whether to use cgroup v2 even on a cgroup v1 host. In that case it cannot run pods.
         """
         machine = Machine(self, name)
         machine.directory.mkdir(parents=True)
@@ -145,30 +159,30 @@ class Lan:
             machine.cmdline.write_text(f"{cmdline}\n")
             read_only["/run/cmdline"] = machine.cmdline
             machine.path("/etc/fstab").write_text("/run/cmdline /proc/cmdline none bind 0 0\n")
-        mounts = [f"--bind={ours}:{its}" for its, ours in (binds or {}).items()]
-        mounts += [f"--bind-ro={ours}:{its}" for its, ours in read_only.items()]
+        mounts = [f"--bind={host_path}:{machine_path}" for machine_path, host_path in (binds or {}).items()]
+        mounts += [f"--bind-ro={host_path}:{machine_path}" for machine_path, host_path in read_only.items()]
         settings = {"host": host, "mounts": mounts, "gateway": gateway, "unified": unified}
         (machine.directory / "settings.json").write_text(json.dumps(settings))
         return machine
 
-    def command(self, words: Sequence[object]) -> list[str]:
-        """Return the command line that runs `words` on the laptop."""
-        return ["nsenter", f"--net={NAMESPACES / self.namespace}", *map(str, words)]
+    def command(self, args: Sequence[object]) -> list[str]:
+        """Return a command line that runs `args` on the laptop."""
+        return ["nsenter", f"--net={NAMESPACES / self.namespace}", *map(str, args)]
 
     def attempt(
-        self, words: Sequence[object], *, stdin: str = "", timeout: float = 600, **options: Any
+        self, args: Sequence[object], *, stdin: str = "", timeout: float = 600, **options: Any
     ) -> "subprocess.CompletedProcess[str]":
-        """Run a command on the laptop; `options` are those of subprocess.run."""
+        """Run a command on the laptop without checking its exit code. `options` go to `subprocess.run`."""
         options.update(input=stdin, timeout=timeout, capture_output=True, errors="replace")
-        return subprocess.run(self.command(words), check=False, **options)
+        return subprocess.run(self.command(args), check=False, **options)
 
-    def run(self, words: Sequence[object], **options: Any) -> str:
-        return output_of(self.attempt(words, **options))
+    def run(self, args: Sequence[object], **options: Any) -> str:
+        return output_of(self.attempt(args, **options))
 
 
 @dataclass(frozen=True)
 class Machine:
-    """A machine on a LAN. All that is known about it is on disk, so that any process can operate it."""
+    """A machine on a LAN. All of its state is on disk, so any process can operate it."""
 
     lan: Lan
     name: str
@@ -179,7 +193,7 @@ class Machine:
 
     @property
     def namespace(self) -> str:
-        """The name of its network namespace and of its cgroups."""
+        """The name of the machine's network namespace and cgroups."""
         return f"{self.lan.namespace}.{self.name}"
 
     @property
@@ -192,11 +206,11 @@ class Machine:
 
     @property
     def cmdline(self) -> Path:
-        """The file that it sees as /proc/cmdline, if it was created with one."""
+        """The file that the machine sees as /proc/cmdline, if it was created with one."""
         return self.directory / "cmdline"
 
     def path(self, name: str) -> Path:
-        """Return where a file of its disk is on ours."""
+        """Return the host path of a file on the machine's disk."""
         return self.directory / "root" / name.lstrip("/")
 
     def put(self, file: Path, name: str) -> None:
@@ -204,14 +218,17 @@ class Machine:
         shutil.copy(file, self.path(name))
 
     def attempt(self, script: str, **options: Any) -> "subprocess.CompletedProcess[str]":
-        """Run a shell command as root, by ssh."""
+        """Run a shell command as root over ssh, without checking its exit code."""
         return self.lan.attempt(["ssh", "-F", self.lan.ssh_config, self.address, script], **options)
 
     def run(self, script: str, **options: Any) -> str:
         return output_of(self.attempt(script, **options))
 
     def require_sudo_password(self) -> None:
-        """Make sudo ask USER for PASSWORD, as current Raspberry Pi OS does. Call this before the first boot."""
+        """Make sudo ask USER for PASSWORD, as current Raspberry Pi OS does.
+
+        Call this before the first boot.
+        """
         self.path("/etc/sudoers.d/pi").write_text(f"{USER} ALL=(ALL) ALL\n")
         run("chroot", self.path("/"), "chpasswd", stdin=f"{USER}:{PASSWORD}\n")
 
@@ -228,8 +245,9 @@ class Machine:
     ) -> "subprocess.CompletedProcess[str]":
         """Run a Bash script as USER in a terminal, and type PASSWORD at each password prompt.
 
-        The script stops at the first command that fails. The result's `stdout` is all that the terminal showed.
-        After each piece of output, `respond` receives everything shown so far and returns the keys to type.
+        The script stops at the first command that fails. The result's `stdout` is all that the terminal
+        showed. After each piece of output, `respond` receives everything shown so far and returns the keys to
+        type.
         """
         ssh = ["ssh", "-tt", "-F", self.lan.ssh_config, "-l", USER, self.address]
         command = self.lan.command(["timeout", timeout, *ssh, f"TERM=dumb bash -lec {shlex.quote(script)}"])
@@ -250,7 +268,7 @@ class Machine:
         return output_of(self.attempt_in_terminal(script, **options))
 
     def wait_until(self, script: str, *, seconds: float = 180) -> str:
-        """Return the output of a shell command as soon as it succeeds."""
+        """Repeat a shell command until it succeeds, and return its output."""
         deadline = time.monotonic() + seconds
         while (result := self.attempt(script)).returncode and time.monotonic() < deadline:
             time.sleep(0.5)
@@ -265,7 +283,7 @@ class Machine:
         return self.attempt(f"journalctl --no-pager -n {lines} -u '{unit}'").stdout
 
     def state(self) -> dict[str, set[str]]:
-        """Return the lists of its files, units, packet rules, mounts, links, cgroups, users and packages."""
+        """Return the machine's files, units, network rules, mounts, links, cgroups, users and packages."""
         parts = self.run("; echo ===; ".join(LISTS.values())).split("===\n")
         lines = ({" ".join(line.split()) for line in part.splitlines()} for part in parts)
         return dict(zip(LISTS, lines, strict=True))
@@ -300,14 +318,14 @@ class Machine:
             (self.directory / "power.lock").open() as lock,
             (self.directory / "console.log").open("a") as log,
         ):
-            # The supervisor inherits the lock, and holds it for as long as it lives.
+            # The supervisor inherits the lock and holds it until it exits.
             fcntl.flock(lock, fcntl.LOCK_EX)
             subprocess.run(command, cwd=REPO_ROOT, stdin=lock, stdout=log, stderr=log, check=True)
 
     def power_off(self) -> None:
-        """Cut the power. Unlike a board it loses nothing that was written and not synced."""
+        """Cut the power. Unlike on a real board, writes that were not synced are not lost."""
         (self.directory / "powered").unlink(missing_ok=True)
-        # The cable first: a dead board closes no connections.
+        # Disconnect the network first, because a board that loses power does not close its connections.
         self._unplug()
         while self.is_on():
             cgroups.remove(self.namespace)
@@ -324,7 +342,10 @@ class Machine:
         remove(self.directory)
 
     def supervise(self) -> None:
-        """Run the machine until it is off. Each boot gets a new network namespace and new cgroups, as from a new kernel."""
+        """Run the machine until it powers off.
+
+        Each boot gets a new network namespace and new cgroups, as it would with a newly booted kernel.
+        """
         unified = self.settings["unified"] or cgroups.is_unified()
         command = [
             *("env", f"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY={unified:d}", "SYSTEMD_NSPAWN_LOCK=0"),
@@ -332,9 +353,9 @@ class Machine:
             *(f"--machine={self.namespace}", f"--hostname={self.name}", f"--directory={self.path('/')}"),
             f"--network-namespace-path={NAMESPACES / self.namespace}",
         ]
-        code = REBOOT
+        code = REBOOT_EXIT_CODE
         self._release()
-        while code == REBOOT and (self.directory / "powered").exists():
+        while code == REBOOT_EXIT_CODE and (self.directory / "powered").exists():
             self._plug()
             code = subprocess.call(
                 command, stdin=subprocess.DEVNULL, preexec_fn=lambda: cgroups.enter(self.namespace)

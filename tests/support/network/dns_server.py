@@ -6,6 +6,6 @@ PORT = 5301
 
 
 def loopback() -> str:
-    """Return an address of this machine that nobody else uses."""
+    """Return a random loopback address, so that parallel tests do not collide."""
     randint = SystemRandom().randint
     return f"127.{randint(1, 254)}.{randint(0, 254)}.{randint(1, 254)}"

@@ -1,7 +1,7 @@
-"""
-A node for tests: three pods with echo servers in namespaces of their own, and service rules.
+"""A test node with Service rules and three pods, each an echo server in its own network namespace.
 
-Tests are written once, in IPv4: a Dialect says the same in IPv6, and turns the answers back.
+Tests are written once, with IPv4 addresses. An `IpFamily` translates the addresses to IPv6, and translates
+those in the responses back.
 """
 
 import socket
@@ -32,7 +32,7 @@ ADDRESSING = NodeNetworkConfig(
     addresses=("10.96.0.10",),
 )
 MAPPED = IPv6Network("fd64::/96")
-"""Where an IPv4 address of a test is in IPv6, by its last four bytes; pods have /64s of their own."""
+"""The IPv6 network that IPv4 addresses are mapped into, as its last four bytes. Pods use their own /64s."""
 DUAL = replace(
     ADDRESSING,
     pod_cidr6="fd00:10:244:1::/64",
@@ -43,8 +43,8 @@ DUAL = replace(
 
 
 @dataclass(frozen=True)
-class Dialect:
-    """How a test's IPv4 addresses are said in a family."""
+class IpFamily:
+    """Translates the IPv4 addresses of a test to and from the IP family under test."""
 
     name: str = "ip"
     six: bool = False
@@ -54,7 +54,7 @@ class Dialect:
         return socket.AF_INET6 if self.six else socket.AF_INET
 
     def at(self, text: str) -> str:
-        """Translate an address or CIDR; what is IPv6 already stays."""
+        """Translate an IPv4 address or CIDR to this family. IPv6 input is returned unchanged."""
         if not self.six or ":" in text or not text:
             return text
         if text == "0.0.0.0":
@@ -66,18 +66,18 @@ class Dialect:
             found = str(prefix[1] if address.endswith(".1") else prefix[int(IPv4Address(address))])
         return f"{found}/{int(bits) + 96}" if slash else found
 
-    def back(self, text: str) -> str:
-        """Translate an address that an echo server tells."""
+    def to_ipv4(self, text: str) -> str:
+        """Translate an address that an echo server reported back to IPv4."""
         if not self.six:
             return text
         number = int(IPv6Address(text))
         gateway = (number >> 80) == int(IPv6Address("fd00:10:244::")) >> 80 and number & 0xFFFFFFFF == 1
         return f"10.244.{(number >> 64) & 0xFF}.1" if gateway else str(IPv4Address(number & 0xFFFFFFFF))
 
-    def front(self, frontend: Frontend) -> Frontend:
+    def translate_frontend(self, frontend: Frontend) -> Frontend:
         return frontend._replace(address=self.at(frontend.address))
 
-    def wish(self, forwarding: ForwardingRule) -> ForwardingRule:
+    def translate_rule(self, forwarding: ForwardingRule) -> ForwardingRule:
         def all_of(backends: tuple[Backend, ...]) -> tuple[Backend, ...]:
             return tuple(backend._replace(address=self.at(backend.address)) for backend in backends)
 
@@ -89,23 +89,28 @@ class Dialect:
         )
 
 
-FOUR = Dialect()
-SIX = Dialect("ip6", six=True)
+IPV4 = IpFamily()
+IPV6 = IpFamily("ip6", six=True)
 
 
-class SaidRules(NftablesServiceRules):
-    """The rules, told in IPv4 what to do in a dialect."""
+class TranslatedRules(NftablesServiceRules):
+    """Service rules that accept IPv4 addresses and translate them to the family under test."""
 
-    dialect = FOUR
+    dialect = IPV4
 
     async def replace(self, rules: Mapping[Frontend, ForwardingRule]) -> None:
-        await super().replace(self._said(rules))
+        await super().replace(self._translate(rules))
 
     async def change(self, put: Mapping[Frontend, ForwardingRule], drop: Collection[Frontend]) -> None:
-        await super().change(self._said(put), [self.dialect.front(frontend) for frontend in drop])
+        await super().change(
+            self._translate(put), [self.dialect.translate_frontend(frontend) for frontend in drop]
+        )
 
-    def _said(self, rules: Mapping[Frontend, ForwardingRule]) -> dict[Frontend, ForwardingRule]:
-        return {self.dialect.front(where): self.dialect.wish(what) for where, what in rules.items()}
+    def _translate(self, rules: Mapping[Frontend, ForwardingRule]) -> dict[Frontend, ForwardingRule]:
+        return {
+            self.dialect.translate_frontend(where): self.dialect.translate_rule(what)
+            for where, what in rules.items()
+        }
 
 
 def linux(namespace: Path, tmp_path: Path, *, mode: RoutingMode = RoutingMode.AUTO) -> LinuxPodNetwork:
@@ -113,27 +118,27 @@ def linux(namespace: Path, tmp_path: Path, *, mode: RoutingMode = RoutingMode.AU
 
 
 def linux6(namespace: Path, tmp_path: Path) -> LinuxPodNetwork:
-    """Return a dual-stack one."""
+    """Return a dual-stack pod network."""
     return LinuxPodNetwork(DUAL, tmp_path, prefix=f"{namespace.name}-")
 
 
 @dataclass
 class Servers:
-    """Echo servers that tell their name and the client's address as they see it."""
+    """Echo servers that respond with their name and the client address that they see."""
 
-    dialect: Dialect = FOUR
+    dialect: IpFamily = IPV4
     sockets: list[socket.socket] = field(default_factory=list)
     threads: list[threading.Thread] = field(default_factory=list)
 
     def start(self, where: Path, name: str, *, address: str = "0.0.0.0", port: int = 8080) -> None:
         family = self.dialect.family
         for kind, work in ((socket.SOCK_STREAM, self._tcp), (socket.SOCK_DGRAM, self._udp)):
-            made = netns.run_inside(where, lambda kind=kind: socket.socket(family, kind))
-            made.bind((self.dialect.at(address), port))
+            sock = netns.run_inside(where, lambda kind=kind: socket.socket(family, kind))
+            sock.bind((self.dialect.at(address), port))
             if kind == socket.SOCK_STREAM:
-                made.listen(400)
-            self.sockets.append(made)
-            thread = threading.Thread(target=work, args=(made, name))
+                sock.listen(400)
+            self.sockets.append(sock)
+            thread = threading.Thread(target=work, args=(sock, name))
             thread.start()
             self.threads.append(thread)
 
@@ -154,40 +159,40 @@ class Servers:
             except OSError:
                 return
 
-    def _udp(self, made: socket.socket, name: str) -> None:
+    def _udp(self, sock: socket.socket, name: str) -> None:
         while True:
             try:
-                data, client = made.recvfrom(100)
+                data, client = sock.recvfrom(100)
             except OSError:
                 return
             if not data:
                 return
-            made.sendto(self._answer(name, client[0]).encode(), client)
+            sock.sendto(self._answer(name, client[0]).encode(), client)
 
     def _answer(self, name: str, client: str) -> str:
-        return f"{name} {self.dialect.back(client)}"
+        return f"{name} {self.dialect.to_ipv4(client)}"
 
     def stop(self) -> None:
-        for made in self.sockets:
-            # Wakes accept(), and recvfrom() too, though it complains.
+        for sock in self.sockets:
+            # This wakes up accept(). It also wakes up recvfrom(), although it raises an error for UDP.
             with suppress(OSError):
-                made.shutdown(socket.SHUT_RDWR)
+                sock.shutdown(socket.SHUT_RDWR)
         for thread in self.threads:
             thread.join(5)
-        for made in self.sockets:
-            made.close()
+        for sock in self.sockets:
+            sock.close()
 
 
 @dataclass
 class Node:
-    """A node of three pods with echo servers, and its rules."""
+    """A node with Service rules and three pods that run echo servers."""
 
     network: LinuxPodNetwork
-    rules: SaidRules
+    rules: TranslatedRules
     namespace: Path
     pods: list[Attachment]
     servers: Servers
-    dialect: Dialect = FOUR
+    dialect: IpFamily = IPV4
 
     def backends(self, *numbers: int) -> tuple[Backend, ...]:
         return tuple(Backend(self.pods[number].address, 8080, local=True) for number in numbers)
@@ -210,23 +215,27 @@ class Node:
 
     @contextmanager
     def outsider(self, *routes: str) -> Iterator[Path]:
-        """A machine at 10.50.0.2 on a LAN with this node (10.50.0.1), by which it sends to `routes`."""
+        """Create a host at 10.50.0.2 on a LAN with this node, and yield its network namespace.
+
+        The host sends traffic for `routes` through the node, which is 10.50.0.1.
+        """
         other = Path(f"{self.namespace}-lan")
         netns.create(other)
-        ours = self.dialect.at("10.50.0.1")
-        theirs = self.dialect.at("10.50.0.2")
+        node_address = self.dialect.at("10.50.0.1")
+        host_address = self.dialect.at("10.50.0.2")
         size, nodad = (120, " nodad") if self.dialect.six else (24, "")
         routes = tuple(map(self.dialect.at, routes))
         try:
             for where, command in (
                 (self.namespace, f"ip link add lan0 type veth peer name lan0 netns {other.name}"),
-                (self.namespace, f"ip addr add {ours}/{size} dev lan0{nodad}"),
+                (self.namespace, f"ip addr add {node_address}/{size} dev lan0{nodad}"),
                 (self.namespace, "ip link set lan0 up"),
-                (other, f"ip addr add {theirs}/{size} dev lan0{nodad}"),
+                (other, f"ip addr add {host_address}/{size} dev lan0{nodad}"),
                 (other, "ip link set lan0 up"),
-                # As by a default route, without which nothing leaves the node to be translated.
-                *((self.namespace, f"ip route add {route} via {theirs}") for route in routes),
-                *((other, f"ip route add {route} via {ours}") for route in routes),
+                # These routes act as a default route. Without one, the node would send no packet to
+                # translate.
+                *((self.namespace, f"ip route add {route} via {host_address}") for route in routes),
+                *((other, f"ip route add {route} via {node_address}") for route in routes),
             ):
                 netns.run_inside(
                     where, lambda command=command: subprocess.run(command.split(), check=True, timeout=10)
@@ -235,9 +244,9 @@ class Node:
         finally:
             netns.remove(other)
 
-    def nft(self, *arguments: str, given: str = "") -> str:
+    def nft(self, *arguments: str, stdin: str = "") -> str:
         return subprocess.run(
-            ["nft", *arguments], check=True, capture_output=True, text=True, input=given, timeout=20
+            ["nft", *arguments], check=True, capture_output=True, text=True, input=stdin, timeout=20
         ).stdout
 
 
@@ -259,15 +268,15 @@ def connected(target: tuple[str, int], transport: Transport, *, timeout: float =
     return client
 
 
-def nftables(dialect: Dialect = FOUR) -> SaidRules:
+def nftables(dialect: IpFamily = IPV4) -> TranslatedRules:
     six = {"service_cidr6": DUAL.service_cidr6, "cluster_cidr6": DUAL.cluster_cidr6} if dialect.six else {}
-    made = SaidRules(ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16", **six))
-    made.dialect = dialect
-    return made
+    rules = TranslatedRules(ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16", **six))
+    rules.dialect = dialect
+    return rules
 
 
 @asynccontextmanager
-async def node_in(namespace: Path, tmp_path: Path, dialect: Dialect = FOUR) -> AsyncIterator[Node]:
+async def node_in(namespace: Path, tmp_path: Path, dialect: IpFamily = IPV4) -> AsyncIterator[Node]:
     network = linux6(namespace, tmp_path) if dialect.six else linux(namespace, tmp_path)
     await network.prepare()
     rules = nftables(dialect)

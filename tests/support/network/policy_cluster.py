@@ -1,4 +1,7 @@
-"""A cluster of a few pods on two nodes: policies as the API has them, answers as the master gives them."""
+"""An in-memory model of pods on two nodes, for testing how NetworkPolicies are planned.
+
+It includes a simple reference implementation of the NetworkPolicy semantics.
+"""
 
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
@@ -47,12 +50,12 @@ def sel(**labels):
 
 
 def peers(*found):
-    """Return the ingress rules of one rule from these."""
+    """Return an ingress rule list with one rule that allows these peers."""
     return [{"from": list(found)}]
 
 
 def six(address):
-    """Return the IPv6 address that goes with an IPv4 one."""
+    """Return the IPv6 address that corresponds to an IPv4 address."""
     return f"fd00:244::{address.replace('.', ':')}"
 
 
@@ -61,14 +64,15 @@ def port(name, number, protocol="TCP"):
 
 
 @dataclass
-class World:
-    """Everything; `n1` is the node that enforces."""
+class PolicyCluster:
+    """The pods, namespaces and policies of a cluster. By default, `n1` is the node under test."""
 
     pods: list
     namespaces: dict
     policies: list = field(default_factory=list)
 
-    def knowledge(self, node="n1"):
+    def policy_inputs(self, node="n1"):
+        """Return the inputs from which the node plans its policy rules."""
         own = [item for item in self.pods if item.spec.node_name == node]
         return PolicyInputs(
             node_name=node,
@@ -81,10 +85,10 @@ class World:
         )
 
     def slices(self):
-        """Answer every query about all pods, one slice each."""
-        asked = {name: query for item in self.policies for name, query in peer_queries(item).items()}
-        pieces = []
-        for name, query in asked.items():
+        """Resolve every peer query against all pods, and return one PeerSlice per query."""
+        queries = {name: query for item in self.policies for name, query in peer_queries(item).items()}
+        slices = []
+        for name, query in queries.items():
             peers = {}
             for item in self.pods:
                 labels = self.namespaces[item.metadata.namespace]
@@ -94,75 +98,82 @@ class World:
                     for number in query.ports(item):
                         numbers = peers.setdefault(item.spec.node_name, {})
                         numbers[number] = (*numbers.get(number, ()), *addresses_of(item))
-            pieces.append(PeerSlice(metadata=meta_v1.ObjectMeta(name=name), query=name, peers=peers))
-        return pieces
+            slices.append(PeerSlice(metadata=meta_v1.ObjectMeta(name=name), query=name, peers=peers))
+        return slices
 
-    async def judges(self):
-        """Return a judge for each node."""
-        made = {}
+    async def rules_per_node(self):
+        """Return in-memory policy rules for each node."""
+        rules = {}
         for node in sorted({item.spec.node_name for item in self.pods}):
-            made[node] = MemoryPolicyRules()
-            await made[node].replace(plan_policies(self.knowledge(node)))
-        return list(made.values())
+            rules[node] = MemoryPolicyRules()
+            await rules[node].replace(plan_policies(self.policy_inputs(node)))
+        return list(rules.values())
 
 
-def address(world, name):
-    """Return the address of `namespace/pod`, or of `pod` in default; what is an address already stays."""
+def address(cluster, name):
+    """Return the IP address of `namespace/pod`, or of `pod` in the default namespace.
+
+    If no pod has that name, return the name unchanged, so that an IP address can be passed.
+    """
     namespace, _, bare = name.rpartition("/")
-    for item in world.pods:
+    for item in cluster.pods:
         if (item.metadata.namespace, item.metadata.name) == (namespace or "default", bare):
             return item.status.pod_ip
     return name
 
 
-def naive(world, source, target, transport, number):
-    """Say what the API's documentation says, word by word, of a packet between two addresses."""
+def reference_allows(cluster, source, target, transport, number):
+    """Return whether a packet is allowed, by following the API documentation literally."""
     if source == target:
         return True
-    ends = {end: item for item in world.pods if is_policy_target(item) for end in addresses_of(item)}
-    return _lets(world, ends, "Egress", source, target, transport, number) and _lets(
-        world, ends, "Ingress", source, target, transport, number
-    )
+    pods_by_address = {
+        end: item for item in cluster.pods if is_policy_target(item) for end in addresses_of(item)
+    }
+    return _direction_allows(
+        cluster, pods_by_address, "Egress", source, target, transport, number
+    ) and _direction_allows(cluster, pods_by_address, "Ingress", source, target, transport, number)
 
 
-def _lets(world, ends, kind, source, target, transport, number):
-    subject = ends.get(source if kind == "Egress" else target)
+def _direction_allows(cluster, pods_by_address, kind, source, target, transport, number):
+    subject = pods_by_address.get(source if kind == "Egress" else target)
     other = target if kind == "Egress" else source
-    about = [
+    selecting_policies = [
         item
-        for item in world.policies
+        for item in cluster.policies
         if subject is not None
         and item.metadata.namespace == subject.metadata.namespace
         and kind in item.spec.policy_types
         and _selected(item.spec.pod_selector, subject.metadata.labels)
     ]
-    if not about:
+    if not selecting_policies:
         return True
-    for item in about:
+    for item in selecting_policies:
         for rule in item.spec.egress if kind == "Egress" else item.spec.ingress:
             peers = rule.to if kind == "Egress" else rule.from_
-            who = not peers or any(_is_peer(world, ends, item, peer, other) for peer in peers)
-            where = not rule.ports or any(
-                _is_port(ends.get(target), p, transport, number) for p in rule.ports
+            peer_matches = not peers or any(
+                _is_peer(cluster, pods_by_address, item, peer, other) for peer in peers
             )
-            if who and where:
+            port_matches = not rule.ports or any(
+                _is_port(pods_by_address.get(target), p, transport, number) for p in rule.ports
+            )
+            if peer_matches and port_matches:
                 return True
     return False
 
 
-def _is_peer(world, ends, item, peer, other):
+def _is_peer(cluster, pods_by_address, item, peer, other):
     if peer.ip_block is not None:
         inside = ip_address(other) in ip_network(peer.ip_block.cidr, strict=False)
         return inside and not any(
             ip_address(other) in ip_network(e, strict=False) for e in peer.ip_block.except_
         )
-    found = ends.get(other)
+    found = pods_by_address.get(other)
     if found is None:
         return False
     if peer.namespace_selector is None:
         if found.metadata.namespace != item.metadata.namespace:
             return False
-    elif not _selected(peer.namespace_selector, world.namespaces[found.metadata.namespace]):
+    elif not _selected(peer.namespace_selector, cluster.namespaces[found.metadata.namespace]):
         return False
     return peer.pod_selector is None or _selected(peer.pod_selector, found.metadata.labels)
 
@@ -170,28 +181,28 @@ def _is_peer(world, ends, item, peer, other):
 def _selected(selector, labels):
     if any(labels.get(key) != value for key, value in selector.match_labels.items()):
         return False
-    for want in selector.match_expressions:
-        has = want.key in labels
+    for requirement in selector.match_expressions:
+        has = requirement.key in labels
         verdict = {
-            "In": has and labels.get(want.key) in want.values,
-            "NotIn": not has or labels[want.key] not in want.values,
+            "In": has and labels.get(requirement.key) in requirement.values,
+            "NotIn": not has or labels[requirement.key] not in requirement.values,
             "Exists": has,
             "DoesNotExist": not has,
         }
-        if not verdict[want.operator]:
+        if not verdict[requirement.operator]:
             return False
     return True
 
 
-def _is_port(target, said, transport, number):
-    if transport is None or (said.protocol or "TCP") != transport.name:
+def _is_port(target, policy_port, transport, number):
+    if transport is None or (policy_port.protocol or "TCP") != transport.name:
         return False
-    if said.port is None:
+    if policy_port.port is None:
         return True
-    if isinstance(said.port, int):
-        return said.port <= number <= (said.end_port or said.port)
+    if isinstance(policy_port.port, int):
+        return policy_port.port <= number <= (policy_port.end_port or policy_port.port)
     return target is not None and any(
-        (p.name, p.protocol, p.container_port) == (said.port, transport.name, number)
+        (p.name, p.protocol, p.container_port) == (policy_port.port, transport.name, number)
         for container in target.spec.containers
         for p in container.ports
     )

@@ -1,4 +1,8 @@
-"""Packets for policies: between three pods and clients outside, of both families, or only thought of."""
+"""Tests NetworkPolicy rules with traffic between three pods and two external clients.
+
+`Kernel` and `Kernel6` send real IPv4 and IPv6 packets. `InMemoryTraffic` evaluates the rules without sending
+any.
+"""
 
 import asyncio
 import socket
@@ -23,28 +27,29 @@ B = "10.244.1.3"
 C = "10.244.1.4"
 NEAR = "192.0.2.7"
 FAR = "192.0.2.200"
-"""Two clients outside."""
+"""The address of the second external client. `NEAR` is the first."""
 WEB = 8080
 ADMIN = 9090
-LONG = 10.0
-SHORT = 0.4
-"""Seconds to wait for an answer that should come, and for one that should not."""
+RESPONSE_TIMEOUT_SECONDS = 10.0
+"""The time to wait for a response that should arrive."""
+NO_RESPONSE_WAIT_SECONDS = 0.4
+"""The time to wait for a response that should not arrive."""
 PREFIX = "fd00:244:0:1::"
-"""Of the node's pods, and here of the clients outside, too: an IPv4 address makes the rest."""
+"""The IPv6 prefix of the pods and the external clients. An IPv4 address forms the last four bytes."""
 
 
 class Kernel:
-    """A node in a namespace, a namespace outside, and packets."""
+    """Sends real IPv4 packets between a node's pods and an external network namespace."""
 
     def __init__(self, node, outside):
         self.rules = NftablesPolicyRules()
         self.node = node
-        self.places = {pod.address: Path(pod.netns) for pod in node.pods}
-        self.places |= {NEAR: outside, FAR: outside}
+        self.topology = {pod.address: Path(pod.netns) for pod in node.pods}
+        self.topology |= {NEAR: outside, FAR: outside}
 
     async def reaches(self, source, target, transport=TCP, port=WEB, *, expected=True):
-        where = self.places[source]
-        wait = LONG if expected else SHORT
+        where = self.topology[source]
+        wait = RESPONSE_TIMEOUT_SECONDS if expected else NO_RESPONSE_WAIT_SECONDS
         if transport is SCTP:
             return await asyncio.to_thread(self._sctp, source, target, port, wait)
 
@@ -54,12 +59,12 @@ class Kernel:
         return await asyncio.to_thread(ask)
 
     def send(self, sender, source, target):
-        """Send a datagram whose header says it comes from `source`; tell whether it arrived."""
+        """Send a datagram from `sender` with the source address `source`, and return whether it arrived."""
         kind = (socket.AF_INET, socket.SOCK_RAW)
-        inbox = netns.run_inside(self.places[target], lambda: socket.socket(*kind, socket.IPPROTO_UDP))
-        outbox = netns.run_inside(self.places[sender], lambda: socket.socket(*kind, socket.IPPROTO_RAW))
+        inbox = netns.run_inside(self.topology[target], lambda: socket.socket(*kind, socket.IPPROTO_UDP))
+        outbox = netns.run_inside(self.topology[sender], lambda: socket.socket(*kind, socket.IPPROTO_RAW))
         with closing(inbox), closing(outbox):
-            inbox.settimeout(LONG if sender == source else SHORT)
+            inbox.settimeout(RESPONSE_TIMEOUT_SECONDS if sender == source else NO_RESPONSE_WAIT_SECONDS)
             ends = socket.inet_aton(source) + socket.inet_aton(target)
             header = struct.pack("!BBHHHBBH", 0x45, 0, 0, 0, 0, 64, socket.IPPROTO_UDP, 0)
             outbox.sendto(header + ends + struct.pack("!HHHH", 7, 7, 8, 0), (target, 0))
@@ -69,9 +74,9 @@ class Kernel:
                 return False
 
     def _sctp(self, source, target, port, wait):
-        """Send an SCTP header by raw socket, for the kernel may lack the protocol."""
+        """Send an SCTP packet through a raw socket, because the kernel may not support SCTP."""
         inbox, outbox = (
-            netns.run_inside(self.places[name], lambda: socket.socket(socket.AF_INET, socket.SOCK_RAW, 132))
+            netns.run_inside(self.topology[name], lambda: socket.socket(socket.AF_INET, socket.SOCK_RAW, 132))
             for name in (target, source)
         )
         with closing(inbox), closing(outbox):
@@ -86,7 +91,7 @@ class Kernel:
 
 
 def init_chunk(port):
-    """Return an SCTP packet that begins an association: the kernel's flow table takes nothing else."""
+    """Return an SCTP INIT packet. Connection tracking accepts no other packet for a new association."""
     chunk = struct.pack("!BBHIIHHI", 1, 0, 20, 7, 65535, 1, 1, 7)
     header = struct.pack("!HHI", 5555, port, 0)
     return header + struct.pack("<I", _crc32c(header + bytes(4) + chunk)) + chunk
@@ -130,8 +135,8 @@ def _ping(source, target, wait):
         return True
 
 
-class Judge:
-    """The same questions to the judge in memory."""
+class InMemoryTraffic:
+    """Offers the same interface as `Kernel`, but evaluates the rules in memory."""
 
     def __init__(self):
         self.rules = MemoryPolicyRules()
@@ -149,51 +154,51 @@ def run(where, *commands):
 
 
 def six(address):
-    """Return the IPv6 address, or CIDR, that stands for an IPv4 one."""
+    """Return the IPv6 address or CIDR that corresponds to an IPv4 one."""
     if "/" in address:
         network = IPv4Network(address)
         return f"{six(str(network.network_address))}/{96 + network.prefixlen}"
     return str(IPv6Address(int(IPv6Address(PREFIX)) + int(IPv4Address(address))))
 
 
-def all_six(wish):
-    """Return the same policies about the addresses that stand for those of `wish`."""
+def policies_as_ipv6(desired):
+    """Return the same policies with every IPv4 address translated to IPv6."""
     return DesiredPolicies(
-        isolated={pod._replace(address=six(pod.address)): names for pod, names in wish.isolated.items()},
+        isolated={pod._replace(address=six(pod.address)): names for pod, names in desired.isolated.items()},
         policies={
             policy: tuple(replace(grant, cidrs=tuple(map(six, grant.cidrs))) for grant in grants)
-            for policy, grants in wish.policies.items()
+            for policy, grants in desired.policies.items()
         },
-        addresses={name: frozenset(map(six, held)) for name, held in wish.addresses.items()},
+        addresses={name: frozenset(map(six, members)) for name, members in desired.addresses.items()},
         port_sets={
-            name: frozenset(place._replace(address=six(place.address)) for place in held)
-            for name, held in wish.port_sets.items()
+            name: frozenset(entry._replace(address=six(entry.address)) for entry in members)
+            for name, members in desired.port_sets.items()
         },
-        descriptions=wish.descriptions,
+        descriptions=desired.descriptions,
     )
 
 
 class Rules6(NftablesPolicyRules):
-    """Enforces what is said of IPv4 addresses for those of the other family."""
+    """Policy rules that accept IPv4 addresses and enforce them for the corresponding IPv6 addresses."""
 
-    async def replace(self, wish):
-        await super().replace(all_six(wish))
+    async def replace(self, desired):
+        await super().replace(policies_as_ipv6(desired))
 
-    async def change(self, wish):
-        await super().change(all_six(wish))
+    async def change(self, desired):
+        await super().change(policies_as_ipv6(desired))
 
 
 class Kernel6:
-    """A node in a namespace, a namespace outside, and packets of IPv6."""
+    """Sends real IPv6 packets between a node's pods and an external network namespace."""
 
     def __init__(self, node, outside):
         self.rules = Rules6()
         self.node = node
-        self.places = {pod.address: Path(pod.netns) for pod in node.pods}
-        self.places |= {NEAR: outside, FAR: outside}
+        self.topology = {pod.address: Path(pod.netns) for pod in node.pods}
+        self.topology |= {NEAR: outside, FAR: outside}
 
     async def reaches(self, source, target, transport=TCP, port=WEB, *, expected=True):
-        wait = LONG if expected else SHORT
+        wait = RESPONSE_TIMEOUT_SECONDS if expected else NO_RESPONSE_WAIT_SECONDS
         kinds = {
             TCP: (socket.SOCK_STREAM,),
             Transport.UDP: (socket.SOCK_DGRAM,),
@@ -201,15 +206,15 @@ class Kernel6:
         }
         kind = kinds.get(transport, (socket.SOCK_RAW, socket.IPPROTO_ICMPV6))
 
-        def made(where):
-            opened = netns.run_inside(self.places[where], lambda: socket.socket(socket.AF_INET6, *kind))
-            # Several that wait for what must not come may wait at once.
+        def open_socket(where):
+            opened = netns.run_inside(self.topology[where], lambda: socket.socket(socket.AF_INET6, *kind))
+            # Several probes may wait on the same port at once for packets that should not arrive.
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             opened.settimeout(wait)
             return opened
 
         def probe():
-            with closing(made(target)) as inbox, closing(made(source)) as outbox:
+            with closing(open_socket(target)) as inbox, closing(open_socket(source)) as outbox:
                 inbox.bind((six(target), port if kind[0] != socket.SOCK_RAW else 0))
                 outbox.bind((six(source), 0))
                 try:
@@ -238,7 +243,7 @@ def arrives(inbox, outbox, target, transport, port):
 
 
 def plug(namespace, outside, *, addresses, gateway, pods):
-    """Join a namespace outside to the node."""
+    """Connect an external network namespace to the node with a veth pair."""
     run(namespace, f"ip link add wan0 type veth peer name wan0 netns {outside.name}")
     run(namespace, f"ip addr add {gateway} dev wan0 nodad", "ip link set wan0 up")
     run(outside, "ip link set lo up", *(f"ip addr add {address} dev wan0 nodad" for address in addresses))
@@ -247,7 +252,7 @@ def plug(namespace, outside, *, addresses, gateway, pods):
 
 @asynccontextmanager
 async def kernel_of(namespace, tmp_path):
-    """Make the node, and clients outside."""
+    """Create a node and its external clients, and yield a `Kernel` for them."""
     outside = Path(f"{namespace}-o")
     netns.create(outside)
     async with node_in(namespace, tmp_path) as node:
@@ -255,14 +260,14 @@ async def kernel_of(namespace, tmp_path):
         plug(namespace, outside, addresses=clients, gateway="192.0.2.1/24", pods="10.244.0.0/16")
         node.servers.start(Path(node.pods[0].netns), "a", port=ADMIN)
         node.servers.start(outside, "outside", port=WEB)
-        made = Kernel(node, outside)
-        yield made
-        made.rules.close()
+        kernel = Kernel(node, outside)
+        yield kernel
+        kernel.rules.close()
 
 
 @asynccontextmanager
 async def kernel6_of(namespace, tmp_path):
-    """Make the same of IPv6."""
+    """Create a dual-stack node and its external clients, and yield a `Kernel6` for them."""
     outside = Path(f"{namespace}-o")
     netns.create(outside)
     addressing = replace(ADDRESSING, pod_cidr6=f"{PREFIX}/64", cluster_cidr6="fd00:244::/48")
@@ -278,7 +283,7 @@ async def kernel6_of(namespace, tmp_path):
         gateway=f"{six('192.0.2.1')}/120",
         pods=f"{six('10.244.1.0')}/120",
     )
-    made = Kernel6(Node(network, None, namespace, pods, Servers()), outside)
-    yield made
-    made.rules.close()
+    kernel = Kernel6(Node(network, None, namespace, pods, Servers()), outside)
+    yield kernel
+    kernel.rules.close()
     network.close()

@@ -1,4 +1,4 @@
-"""Killing an agent at one exact boundary of its calls, and watching the next agent go on."""
+"""Crashes an agent before or after one chosen call, so that tests can check how it recovers."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ CHANGES = {
     "sessions": ("exec", "exec_sync"),
     "network": ("reserve", "attach", "detach"),
 }
-LOOKS = {
+READS = {
     "containers": ("inspect", "list", "stats"),
     "images": ("inspect", "list"),
     "sessions": (),
@@ -29,74 +29,80 @@ STEP = 0.2
 
 
 class PowerCut(BaseException):
-    """The agent dies here: nothing in it may catch this and go on."""
+    """Simulates the death of the agent. It is a BaseException so that the agent cannot catch it."""
 
 
 @dataclass
-class Knife:
-    """Counts an agent's calls; at the one numbered `at` the agent dies, the call done or not done."""
+class CrashInjector:
+    """Counts an agent's calls, and crashes the agent at call number `at`.
+
+    If `after` is true, the crash happens after the call has completed. Otherwise it happens before.
+    """
 
     at: int
     after: bool
     count: int = 0
-    fell: bool = False
+    crashed: bool = False
     starts: list[str] = field(default_factory=list)
     kill: object = None
-    """Ends the agent's task."""
+    """A function that cancels the agent's task."""
 
     def reached(self):
-        """Count a boundary; tell whether it is the one."""
+        """Count one call, and return whether the agent must crash at it."""
         self.count += 1
-        return self.count == self.at and not self.fell
+        return self.count == self.at and not self.crashed
 
-    def fall(self):
-        """Let the agent die."""
-        self.fell = True
+    def crash(self):
+        """Crash the agent."""
+        self.crashed = True
         self.kill()
 
     def call(self, name, function):
-        """Return an adapter's call with the knife over it."""
+        """Wrap an adapter method so that its calls are counted and can trigger the crash."""
 
         @functools.wraps(function)
         async def wrapped(*args, **kwargs):
-            mine = self.reached()
-            if mine and not self.after:
-                self.fall()
+            should_crash = self.reached()
+            if should_crash and not self.after:
+                self.crash()
                 await asyncio.Event().wait()
             try:
                 result = await function(*args, **kwargs)
                 if name == "start":
                     self.starts.append(args[0])
             finally:
-                if mine:
-                    self.fall()
+                if should_crash:
+                    self.crash()
                     await asyncio.Event().wait()
             return result
 
         return wrapped
 
-    def over(self, adapter, names):
-        """Put the knife over some calls of an adapter."""
+    def instrument(self, adapter, names):
+        """Wrap the named methods of an adapter, and return the adapter."""
         for name in names:
             setattr(adapter, name, self.call(name, getattr(adapter, name)))
         return adapter
 
     @contextlib.contextmanager
-    def over_files(self, folder, monkeypatch):
-        """Put the knife over every change to files below `folder` (and relative to open folders in it)."""
+    def instrument_files(self, folder, monkeypatch):
+        """Make every file change below `folder` a possible crash point.
+
+        Changes relative to a directory file descriptor also count.
+        """
 
         def wrap(function):
             @functools.wraps(function)
             def wrapped(path, *args, **kwargs):
-                ours = isinstance(path, str | Path) and str(path).startswith(str(folder))
-                if not ours and kwargs.get("dir_fd") is None:
+                is_below_folder = isinstance(path, str | Path) and str(path).startswith(str(folder))
+                if not is_below_folder and kwargs.get("dir_fd") is None:
                     return function(path, *args, **kwargs)
-                mine = self.reached()
-                if mine and not self.after:
-                    self.cut_files()
+                should_crash = self.reached()
+                if should_crash and not self.after:
+                    self.crash_during_file_change()
                 result = function(path, *args, **kwargs)
-                if mine:
-                    self.cut_files()
+                if should_crash:
+                    self.crash_during_file_change()
                 return result
 
             return wrapped
@@ -108,14 +114,14 @@ class Knife:
                 patch.setattr(Path, name, wrap(getattr(Path, name)))
             yield
 
-    def cut_files(self):
-        """Die between two changes to the disk, with whatever is half done."""
-        self.fell = True
+    def crash_during_file_change(self):
+        """Crash between two file changes, and leave any unfinished work as it is."""
+        self.crashed = True
         raise PowerCut
 
 
 class Proxy:
-    """An adapter of one's own, so that the next agent gets an unharmed one."""
+    """A per-agent proxy for an adapter, so that wrapping its methods does not affect the next agent."""
 
     def __init__(self, inner):
         self._inner = inner
@@ -124,31 +130,33 @@ class Proxy:
         return getattr(self._inner, name)
 
 
-class Patient:
-    """A node on which the agent dies once, and is started again by whoever waits."""
+class CrashingNode:
+    """A node whose agent crashes once. The waiting methods restart the agent after the crash."""
 
-    def __init__(self, rig, knife, calls):
-        self.rig = rig
-        self.knife = knife
+    def __init__(self, harness, injector, calls):
+        self.harness = harness
+        self.injector = injector
         self.calls = calls
-        knife.kill = self.kill
-        rig.runtime_wrapper = self._runtime
-        rig.network_wrapper = lambda network: knife.over(Proxy(network), calls.get("network", ()))
+        injector.kill = self.kill
+        harness.runtime_wrapper = self._runtime
+        harness.network_wrapper = lambda network: injector.instrument(
+            Proxy(network), calls.get("network", ())
+        )
 
     def kill(self):
-        """End the agent that runs now."""
-        self.rig.task.cancel()
+        """Cancel the running agent."""
+        self.harness.task.cancel()
 
-    def _runtime(self, made):
-        for face in ("containers", "images", "sessions"):
-            self.knife.over(getattr(made, face), self.calls.get(face, ()))
-        return made
+    def _runtime(self, runtime):
+        for interface in ("containers", "images", "sessions"):
+            self.injector.instrument(getattr(runtime, interface), self.calls.get(interface, ()))
+        return runtime
 
-    async def until(self, true, seconds=300):
-        """Wait in virtual time, starting the agent again when it died."""
+    async def until(self, condition, seconds=300):
+        """Wait in virtual time for a condition, and restart the agent if it has crashed."""
 
         async def check():
-            if true():
+            if condition():
                 return True
             await self.check()
             return False
@@ -156,13 +164,13 @@ class Patient:
         await waiting.until(check, seconds=seconds, interval=STEP)
 
     async def sleep(self, seconds):
-        """Let time pass."""
-        until = self.rig.now() + seconds
-        await self.until(lambda: self.rig.now() >= until)
+        """Wait for some seconds of virtual time, and restart the agent if it has crashed."""
+        until = self.harness.now() + seconds
+        await self.until(lambda: self.harness.now() >= until)
 
     async def check(self):
-        """Start the agent again if it is dead."""
-        task = self.rig.task
+        """Restart the agent if it has crashed."""
+        task = self.harness.task
         if task is None or not task.done():
             return
         with contextlib.suppress(asyncio.CancelledError, PowerCut):
@@ -171,4 +179,4 @@ class Patient:
             except BaseExceptionGroup as group:
                 if group.split(PowerCut)[1] is not None:
                     raise
-        self.rig.start()
+        self.harness.start()

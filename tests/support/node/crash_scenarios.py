@@ -8,46 +8,46 @@ import msgspec
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from tests.support.node.crash import Patient, PowerCut
-from tests.support.node.rig import Rig, make_pod
+from tests.support.node.crash import CrashingNode, PowerCut
+from tests.support.node.kubelet_harness import KubeletHarness, make_pod
 
 PLAIN = {"containers": [{"name": "one"}, {"name": "two"}]}
 
 
-def running(rig, **restarts):
-    """Tell whether every container runs and is ready, each having been restarted that often."""
-    if "uid-web" not in rig.notes.statuses or rig.notes.last().phase != "Running":
+def running(harness, **restarts):
+    """Return whether every container is ready and has the restart count given for its name."""
+    if "uid-web" not in harness.reporter.statuses or harness.reporter.last().phase != "Running":
         return False
-    status = rig.notes.last()
+    status = harness.reporter.last()
     return all(c.ready and c.restart_count == restarts.get(c.name, 0) for c in status.container_statuses)
 
 
-def names(rig):
-    """Return the containers there are, by name and attempt."""
-    found = (i.labels for i in rig.containers())
+def names(harness):
+    """Return the existing containers as sorted "name-attempt" strings."""
+    found = (i.labels for i in harness.containers())
     return sorted(f"{one['edgekube.io/container-name']}-{one['edgekube.io/attempt']}" for one in found)
 
 
-async def lives(patient, spec, wanted, **restarts):
-    """Run a pod until it is ready, and let it be for a while."""
-    rig = patient.rig
-    rig.put(make_pod(spec))
-    await patient.until(lambda: running(rig, **restarts))
-    await patient.sleep(3)
-    assert running(rig, **restarts)
-    assert names(rig) == sorted(wanted)
-    assert len(await rig.network.list()) == 1
+async def run_until_stable(node, spec, expected, **restarts):
+    """Run a pod until it is ready, and check that it stays ready with the expected containers."""
+    harness = node.harness
+    harness.put(make_pod(spec))
+    await node.until(lambda: running(harness, **restarts))
+    await node.sleep(3)
+    assert running(harness, **restarts)
+    assert names(harness) == sorted(expected)
+    assert len(await harness.network.list()) == 1
 
 
-def furnish(rig):
-    """Give the node what the pods use."""
+def add_pod_dependencies(harness):
+    """Give the node the Secret, ConfigMap and fake program that the pods use."""
     secret = {"metadata": {"name": "login", "namespace": "default"}, "data": {"pw": "aHVzaA=="}}
-    rig.cache.secrets.set(msgspec.convert(secret, core_v1.Secret))
+    harness.cache.secrets.set(msgspec.convert(secret, core_v1.Secret))
     settings = {"metadata": {"name": "settings", "namespace": "default"}, "data": {"a": "1"}}
-    rig.cache.config_maps.set(msgspec.convert(settings, core_v1.ConfigMap))
+    harness.cache.config_maps.set(msgspec.convert(settings, core_v1.ConfigMap))
     runs = itertools.count()
 
-    async def once(process, words, channel):
+    async def once(process, args, channel):
         if next(runs) == 0:
             await asyncio.sleep(2)
             return 3
@@ -55,43 +55,43 @@ def furnish(rig):
         await asyncio.sleep(10**9)
         return 0
 
-    rig.machine.programs["flaky"] = once
-    rig.token_expiry = "2033-11-14T23:13:20Z"
+    harness.machine.programs["flaky"] = once
+    harness.token_expiry = "2033-11-14T23:13:20Z"
 
 
-async def end(patient):
-    """Delete the pod; nothing of it may be left."""
-    rig = patient.rig
-    rig.delete(make_pod(PLAIN))
-    await patient.until(lambda: rig.notes.gone)
-    rig.cache.pods.delete(Key("default", "web"))
-    # What an agent could not finish, the next one's sweep does.
-    await patient.until(lambda: rig.machine.containers == {} and not left(rig))
-    assert await rig.network.list() == []
-    assert rig.notes.last().phase in ("Succeeded", "Failed")
-    await patient.sleep(3)
-    assert rig.machine.containers == {}
+async def delete_and_check_cleanup(node):
+    """Delete the pod, and check that nothing of it remains."""
+    harness = node.harness
+    harness.delete(make_pod(PLAIN))
+    await node.until(lambda: harness.reporter.gone)
+    harness.cache.pods.delete(Key("default", "web"))
+    # The next agent cleans up whatever the crashed agent could not finish.
+    await node.until(lambda: harness.machine.containers == {} and not leftover_files(harness))
+    assert await harness.network.list() == []
+    assert harness.reporter.last().phase in ("Succeeded", "Failed")
+    await node.sleep(3)
+    assert harness.machine.containers == {}
 
 
-def left(rig):
-    """Return what is on the disk of the pod."""
-    found = [*(rig.folder / "pods").glob("*"), *(rig.folder / "pod-status").glob("*.json")]
-    return [*found, *(rig.folder / "cgroup").glob("**/pod*")]
+def leftover_files(harness):
+    """Return the files and cgroup directories of the pod that are still on disk."""
+    found = [*(harness.folder / "pods").glob("*"), *(harness.folder / "pod-status").glob("*.json")]
+    return [*found, *(harness.folder / "cgroup").glob("**/pod*")]
 
 
-async def survive(scene, folder, knife, calls, *, tmpfs=False):
-    """Live a whole life with one death in it; tell whether there was one."""
-    rig = Rig(folder, tmpfs=tmpfs)
-    furnish(rig)
-    patient = Patient(rig, knife, calls)
-    rig.start()
+async def run_with_crash(scenario, folder, injector, calls, *, tmpfs=False):
+    """Run a scenario and then delete the pod, with at most one crash. Return whether it crashed."""
+    harness = KubeletHarness(folder, tmpfs=tmpfs)
+    add_pod_dependencies(harness)
+    node = CrashingNode(harness, injector, calls)
+    harness.start()
     try:
-        await scene(patient)
-        await end(patient)
-        assert len(knife.starts) == len(set(knife.starts)), "no container is started twice"
+        await scenario(node)
+        await delete_and_check_cleanup(node)
+        assert len(injector.starts) == len(set(injector.starts)), "a container was started twice"
     finally:
         with contextlib.suppress(PowerCut, BaseExceptionGroup):
-            await rig.stop()
-        rig.machine.power_off()
+            await harness.stop()
+        harness.machine.power_off()
         await asyncio.sleep(0.1)
-    return knife.fell
+    return injector.crashed

@@ -1,7 +1,9 @@
 """Helpers for tests of graceful node shutdown."""
 
 
-async def running(rig, pod):
-    rig.put(pod)
+async def running(harness, pod):
+    harness.put(pod)
     uid = pod.metadata.uid
-    await rig.until(lambda: uid in rig.notes.statuses and rig.notes.last(uid).phase == "Running")
+    await harness.until(
+        lambda: uid in harness.reporter.statuses and harness.reporter.last(uid).phase == "Running"
+    )

@@ -18,8 +18,8 @@ spec:
 """
 
 
-def write(rig, name, text=POD):
-    folder = rig.folder / "manifests"
+def write(harness, name, text=POD):
+    folder = harness.folder / "manifests"
     folder.mkdir(exist_ok=True)
     fresh = folder / f".{name}"
     fresh.write_text(text)
@@ -27,5 +27,7 @@ def write(rig, name, text=POD):
     return folder / name
 
 
-async def runs(rig, count=1):
-    await rig.until(lambda: [i.phase for i in rig.containers()].count(ContainerPhase.RUNNING) == count)
+async def runs(harness, count=1):
+    await harness.until(
+        lambda: [i.phase for i in harness.containers()].count(ContainerPhase.RUNNING) == count
+    )

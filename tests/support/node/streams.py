@@ -7,7 +7,7 @@ from edgekube.transport.base import ERROR, StreamClosed, StreamRequest
 
 
 class Pipe:
-    """The node's end of a stream; the test writes to `inbox` and reads `sent`."""
+    """The node's end of a stream. The test writes to `inbox` and reads from `sent`."""
 
     def __init__(self):
         self.inbox = asyncio.Queue()
@@ -32,7 +32,7 @@ class Pipe:
         return json.loads(self.of(ERROR))
 
 
-async def serve(rig, pipe, **request):
-    wish = StreamRequest(namespace="default", pod="web", uid="uid-web", **request)
+async def serve(harness, pipe, **request):
+    stream_request = StreamRequest(namespace="default", pod="web", uid="uid-web", **request)
     async with asyncio.timeout(60):
-        await rig.kubelet.stream_handler(wish, pipe)
+        await harness.kubelet.stream_handler(stream_request, pipe)

@@ -1,4 +1,7 @@
-"""A podman of its own for tests: own namespaces, storage and cgroups; nothing of it is left."""
+"""Runs an isolated podman service with its own namespaces, storage and cgroups.
+
+Closing the machine removes all of them.
+"""
 
 import contextlib
 import os
@@ -42,7 +45,8 @@ APPLETS = (
     "mkdir",
     "readlink",
 )
-# As the sandbox prepares a node: crun takes a hybrid tree for cgroup v2 while `unified` is mounted.
+# Prepare the namespaces as the sandbox prepares a node. While `unified` is mounted, crun mistakes a hybrid
+# cgroup hierarchy for cgroup v2.
 INIT = """
 set -e
 umount /sys/fs/cgroup/unified 2>/dev/null || true
@@ -50,11 +54,11 @@ for folder in /run/netns /run/crun /run/runc /dev/shm; do mkdir -p $folder; moun
 ip link set lo up
 echo ready
 while :; do sleep 1000 & wait $! || true; done
-"""
+"""  # noqa: E501
 
 
 def make_image(folder: Path) -> Path:
-    """Write the image every test uses."""
+    """Write the archive of the image that all tests use, and return its path."""
     path = folder / "image.tar"
     write_archive(
         path,
@@ -68,10 +72,10 @@ def make_image(folder: Path) -> Path:
 
 
 class PodmanMachine:
-    """Namespaces with a podman service in them; `kill` and `start` as often as wanted."""
+    """A podman service in its own namespaces. It can be killed and started repeatedly."""
 
     def __init__(self, *, oci_runtime: str = "") -> None:
-        # Not pytest's folder: a unix socket's path has room for 107 characters only.
+        # pytest's directory is not used, because a Unix socket path is limited to 107 characters.
         self.root = Path(tempfile.mkdtemp(prefix="ekrt-"))
         self.cgroup = f"/ekrt-{uuid.uuid4().hex[:8]}"
         self.paths = ServicePaths(self.root / "data", self.root / "run")
@@ -89,7 +93,8 @@ class PodmanMachine:
         assert self._init.stdout is not None
         assert self._init.stdout.readline() == b"ready\n"
         self.pid1 = int(Path(f"/proc/{self._init.pid}/task/{self._init.pid}/children").read_text())
-        # Entering a mount namespace changes the working directory to /, where an agent's service never is.
+        # Entering a mount namespace changes the working directory to /. A real agent never runs the service
+        # there.
         work = self.paths.run / "work"
         work.mkdir(parents=True)
         self.enter = ("nsenter", "-t", str(self.pid1), "-m", "-n", "-p", "-u", "-i", f"--wd={work}", "--")
@@ -97,7 +102,7 @@ class PodmanMachine:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start the service; returns when it listens."""
+        """Start the service, and wait until it accepts connections."""
         settings = self.service.configure()
         self.paths.socket.unlink(missing_ok=True)
         with (self.root / "podman.log").open("ab") as output:
@@ -114,40 +119,40 @@ class PodmanMachine:
             time.sleep(0.01)
 
     def _is_listening(self) -> bool:
-        """The socket's file is there a moment earlier."""
+        """Try to connect, because the socket file exists shortly before the service listens."""
         with socket.socket(socket.AF_UNIX) as probe:
             return probe.connect_ex(str(self.paths.socket)) == 0
 
     def pid(self) -> int:
-        """The service's pid, as the host sees it."""
+        """Return the PID of the service in the host's PID namespace."""
         assert self._process is not None
         return service_pid(self._process.pid)
 
     def suspend(self) -> None:
-        """Make the service hang."""
+        """Make the service hang by sending it SIGSTOP."""
         os.kill(self.pid(), signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let it go on; nsenter stops with its child, but does not go on with it."""
+        """Resume the service, and also nsenter, which stops with its child but does not resume with it."""
         assert self._process is not None
         os.kill(self.pid(), signal.SIGCONT)
         os.kill(self._process.pid, signal.SIGCONT)
 
     def kill(self) -> None:
-        """SIGKILL the service."""
+        """Kill the service with SIGKILL."""
         if self._process is not None:
             os.kill(self.pid(), signal.SIGKILL)
             self._process.wait()
             self._process = None
 
     def wait(self) -> None:
-        """Return when the service has ended."""
+        """Wait until the service has exited."""
         assert self._process is not None
         self._process.wait()
         self._process = None
 
     def podman(self, *arguments: str) -> str:
-        """Run podman's own command line on the same storage: an independent witness."""
+        """Run the podman CLI on the same storage, as a check that is independent of edgekube."""
         command = self.service.command()
         base = command[: command.index("system")]
         base = [word for word in base if word not in {"setpriv", "--pdeathsig", "KILL"}]
@@ -157,7 +162,7 @@ class PodmanMachine:
         ).stdout
 
     def close(self) -> None:
-        """End all and remove all."""
+        """Kill all processes, and remove the cgroups and files."""
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid1, signal.SIGKILL)
         self._init.wait()
@@ -171,7 +176,7 @@ class PodmanMachine:
 
 
 def service_pid(launcher: int) -> int:
-    """Return the pid of what nsenter forked (it forks to enter a PID namespace)."""
+    """Return the PID of the child that nsenter forks to enter a PID namespace."""
     children: list[str] = []
     while not children:
         children = Path(f"/proc/{launcher}/task/{launcher}/children").read_text().split()
@@ -180,7 +185,7 @@ def service_pid(launcher: int) -> int:
 
 
 def remove_cgroups(parent: str) -> None:
-    """Remove an emptied cgroup from every hierarchy; the kernel may need a moment to empty it."""
+    """Remove a cgroup from every hierarchy, and retry while the kernel is still emptying it."""
     root = Path("/sys/fs/cgroup")
     for tree in [folder / parent.lstrip("/") for folder in (root, *root.iterdir()) if folder.is_dir()]:
         for _ in range(200):

@@ -8,7 +8,8 @@ import pytest
 
 from tests.support.runtime.machine import PodmanMachine
 
-# Kills the service (its pid is in the file `pid`) once, at the call that the file `fault` names.
+# A wrapper around the OCI runtime that kills the podman service once, at the call named in the file `fault`.
+# It reads the PID of the service from the file `pid`.
 CRUN = """\
 #!/bin/sh
 for verb; do case "$verb" in create | start | delete) break ;; esac; done
@@ -46,7 +47,11 @@ async def service(machine: PodmanMachine) -> AsyncIterator[None]:
 
 
 def plan_fault(machine: PodmanMachine, fault: str) -> Path:
-    """Have the service killed at `fault`; return the file that is there when it was."""
+    """Arrange for the service to be killed at `fault`, such as "before start".
+
+    Returns:
+        The path of a file that exists once the service has been killed.
+    """
     folder = Path(machine.oci_runtime).parent
     (folder / "struck").unlink(missing_ok=True)
     status = Path(f"/proc/{machine.pid()}/status").read_text()

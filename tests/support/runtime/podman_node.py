@@ -23,18 +23,18 @@ class Node:
     machine: PodmanMachine
     runtime: PodmanRuntime
     folder: Path
-    made: int = 0
+    spec_count: int = 0
 
     def spec(self, *command: str, **changes) -> ContainerSpec:
-        self.made += 1
+        self.spec_count += 1
         return replace(
             ContainerSpec(
-                name=f"t{self.made}",
+                name=f"t{self.spec_count}",
                 image=IMAGE,
                 command=command or None,
-                log_path=self.folder / f"t{self.made}.log",
+                log_path=self.folder / f"t{self.spec_count}.log",
                 labels={"edgekube.io/pod-uid": "uid"},
-                cgroup_parent=f"{self.machine.cgroup}/pod{self.made}",
+                cgroup_parent=f"{self.machine.cgroup}/pod{self.spec_count}",
             ),
             **changes,
         )
@@ -45,19 +45,20 @@ class Node:
         await self.runtime.containers.start(container)
         return container, spec
 
-    async def ended(self, *command: str, **changes) -> tuple[ContainerInfo, str]:
+    async def run_to_exit(self, *command: str, **changes) -> tuple[ContainerInfo, str]:
+        """Run a container until it exits, and return its state and its log text."""
         container, spec = await self.run(*command, **changes)
-        return await over(self.runtime, container), text(spec.log_path)
+        return await wait_for_exit(self.runtime, container), text(spec.log_path)
 
 
-async def over(runtime: PodmanRuntime, container: str) -> ContainerInfo:
+async def wait_for_exit(runtime: PodmanRuntime, container: str) -> ContainerInfo:
     while (info := await runtime.containers.inspect(container)).phase is not ContainerPhase.EXITED:
         await asyncio.sleep(0.02)
     return info
 
 
 def text(*logs: Path) -> str:
-    """Return what was logged, partial records joined."""
+    """Return the text of container log files, with partial records joined."""
     found = ""
     for log in logs:
         for line in log.read_text().splitlines():
@@ -71,7 +72,7 @@ async def node(machine: PodmanMachine, tmp_path: Path) -> AsyncIterator[Node]:
     runtime = open_runtime(machine.service.url)
     await runtime.images.load(make_image(tmp_path))
     yield Node(machine, runtime, tmp_path)
-    # The youngest first: it may live in another's namespaces.
+    # Remove the newest container first, because it may use the namespaces of an older one.
     for info in sorted(await runtime.containers.list(), key=lambda info: -info.created_at):
         await runtime.containers.remove(info.id)
     await runtime.close()

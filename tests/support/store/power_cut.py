@@ -1,14 +1,15 @@
-"""
-Cuts the power under a writing store, in a mount namespace of its own: arguments are a folder and rounds of lines.
+"""Simulates power cuts while a process writes to the SQLite store.
 
-The file system is an image of its own. After so many acknowledged writes it is shut down without
-writing back anything, as if the board had lost power, and mounted again. Prints what each round
-acknowledged and what was found afterwards, as JSON.
+Usage: `power_cut.py FOLDER WRITES...`. Run it in its own mount namespace. Each WRITES argument is one round.
 
-Unlike a board without power the writer lives on for a moment, and an fsync(2) that is under way
-while ext4 is shut down can end without an error though its journal was thrown away
-(jbd2_complete_transaction finds no transaction to wait for). What is told after the cut began
-counts as `late`: it could not have been told.
+The store is on a dedicated ext4 image. After that many acknowledged writes, the file system is shut down
+without flushing anything, as if the board had lost power, and is then mounted again. The script prints, as
+JSON, the acknowledged writes of each round and what the store contained afterward.
+
+Unlike on a real board, the writer keeps running for a moment. An fsync(2) that is in progress while ext4
+shuts down can succeed even though its journal was discarded (jbd2_complete_transaction finds no transaction
+to wait for). Writes that are acknowledged after the shutdown began are therefore reported as `late`. A real
+board could not have acknowledged them.
 """
 
 import asyncio
@@ -37,26 +38,26 @@ def shut_down(mount):
 
 
 def write_until_the_cut(mount, lines):
-    """Return what was acknowledged before the cut, and what after it began."""
+    """Return the writes that were acknowledged before the power cut, and those after it began."""
     with subprocess.Popen(
         [sys.executable, WRITER, mount / "state.db"],
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         bufsize=0,
     ) as child:
-        heard = b""
-        while heard.count(b"\n") < lines:
-            heard += os.read(child.stdout.fileno(), 1 << 16)
+        output = b""
+        while output.count(b"\n") < lines:
+            output += os.read(child.stdout.fileno(), 1 << 16)
         while select.select([child.stdout], [], [], 0)[0]:
-            heard += os.read(child.stdout.fileno(), 1 << 16)
+            output += os.read(child.stdout.fileno(), 1 << 16)
         shut_down(mount)
         child.kill()
-        everything = heard + child.stdout.read()
-    return words(heard), words(everything[heard.rfind(b"\n") + 1 :])
+        everything = output + child.stdout.read()
+    return parse_acknowledgments(output), parse_acknowledgments(everything[output.rfind(b"\n") + 1 :])
 
 
-def words(heard):
-    found = [line.decode().split() for line in heard.splitlines(keepends=True) if line.endswith(b"\n")]
+def parse_acknowledgments(output):
+    found = [line.decode().split() for line in output.splitlines(keepends=True) if line.endswith(b"\n")]
     return [(key, int(revision), int(step)) for key, revision, step in found]
 
 

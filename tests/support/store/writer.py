@@ -1,7 +1,6 @@
-"""
-Writes to the store in the file given as argument until killed, in all classes at once.
+"""Writes to a SQLite store in all durability classes at once, until the process is killed.
 
-Every acknowledged write is told at once on standard output: key, revision, step.
+The only argument is the database file. Each acknowledged write is printed immediately as "key revision step".
 """
 
 import asyncio

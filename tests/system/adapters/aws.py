@@ -1,4 +1,7 @@
-"""moto's server as AWS, and boto3 as a witness that shares no code with the adapter."""
+"""Runs moto's server as a fake AWS.
+
+The tests inspect it with boto3, which shares no code with the libcloud provider that they test.
+"""
 
 import contextlib
 
@@ -37,27 +40,30 @@ class Aws:
         return self.elb.describe_load_balancers()["LoadBalancerDescriptions"]
 
 
-def with_namespace_of_aws(app):
-    """EC2's XML namespace ends in a slash, on which libcloud insists and which moto leaves out."""
+def with_ec2_xml_namespace(app):
+    """Wrap moto's WSGI app so that its responses use the same XML namespace as real EC2.
+
+    EC2's namespace ends in a slash. libcloud requires that slash, and moto omits it.
+    """
     from werkzeug import Response  # noqa: PLC0415 - only this suite installs it
 
-    def mended(environ, start_response):
+    def patched_app(environ, start_response):
         response = Response.from_app(app, environ, buffered=True)
         response.set_data(response.get_data().replace(b'/doc/2016-11-15"', b'/doc/2016-11-15/"'))
         return response(environ, start_response)
 
-    return mended
+    return patched_app
 
 
 @contextlib.contextmanager
 def running_aws(folder, port=0):
-    """Serve on the loopback address of this thread's network namespace."""
+    """Run a fake AWS on the loopback address of the calling thread's network namespace."""
     from moto.moto_api._internal.models import moto_api_backend  # noqa: PLC0415 - only this suite installs it
     from moto.server import ThreadedMotoServer  # noqa: PLC0415 - only this suite installs it
 
     server = ThreadedMotoServer("127.0.0.1", port, verbose=False)
     server.start()
-    server._server.app = with_namespace_of_aws(server._server.app)
+    server._server.app = with_ec2_xml_namespace(server._server.app)
     try:
         yield Aws(server.get_host_and_port()[1], folder)
     finally:

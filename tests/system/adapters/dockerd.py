@@ -1,4 +1,7 @@
-"""Debian's dockerd for tests: unpacked by `make system-test SUITE=adapters`, not installed, and run in namespaces only."""
+"""Runs Debian's dockerd for tests, always in separate namespaces.
+
+`make system-test SUITE=adapters` unpacks the package without installing it.
+"""
 
 import os
 import socket
@@ -13,15 +16,23 @@ PROGRAMS = Path(sys.prefix, "docker", "usr")
 
 
 def command(root: Path, cgroup: str) -> list[str]:
-    """Return the command line for a dockerd with everything below `root`; containerd insists on /run/containerd."""
-    (root / "daemon.json").write_text(f'{{"deprecated-key-path": "{root}/key.json"}}' if _is_20() else "{}")
-    private = 'for d in /run/containerd /run/docker /opt/containerd; do mkdir -p $d; mountpoint -q $d || mount -t tmpfs test $d; done; exec "$@"'
+    """Return the command line for a dockerd that keeps its files below `root`.
+
+    containerd always uses /run/containerd, so the command first mounts a tmpfs on such fixed paths.
+    """
+    (root / "daemon.json").write_text(
+        f'{{"deprecated-key-path": "{root}/key.json"}}' if _is_version_20() else "{}"
+    )
+    mount_script = (
+        "for d in /run/containerd /run/docker /opt/containerd; do mkdir -p $d; "
+        'mountpoint -q $d || mount -t tmpfs test $d; done; exec "$@"'
+    )
     return [
         "env",
         f"PATH={PROGRAMS}/sbin:{PROGRAMS}/bin:{os.environ['PATH']}",
         "sh",
         "-ec",
-        private,
+        mount_script,
         "-",
         "dockerd",
         f"--config-file={root}/daemon.json",
@@ -36,26 +47,26 @@ def command(root: Path, cgroup: str) -> list[str]:
     ]
 
 
-def _is_20() -> bool:
+def _is_version_20() -> bool:
     return b"version 20." in subprocess.check_output([PROGRAMS / "sbin/dockerd", "--version"])
 
 
 class DockerMachine(PodmanMachine):
-    """The same namespaces with dockerd in them."""
+    """A test machine with the namespaces of `PodmanMachine` that runs dockerd instead of podman."""
 
     def start(self) -> None:
         with (self.root / "docker.log").open("ab") as output:
             self._process = subprocess.Popen(
                 [*self.enter, *command(self.root, self.cgroup)], stdout=output, stderr=output
             )
-        eventually(self._answers, "dockerd answers")
+        eventually(self._responds, "dockerd responds")
 
-    def docker(self, *words: str) -> str:
+    def docker(self, *args: str) -> str:
         return subprocess.check_output(
-            [PROGRAMS / "bin/docker", f"--host=unix://{self.root}/docker.sock", *words], text=True
+            [PROGRAMS / "bin/docker", f"--host=unix://{self.root}/docker.sock", *args], text=True
         )
 
-    def _answers(self) -> bool:
+    def _responds(self) -> bool:
         assert self._process.poll() is None, (self.root / "docker.log").read_text()
         with socket.socket(socket.AF_UNIX) as sock:
             if sock.connect_ex(f"{self.root}/docker.sock"):

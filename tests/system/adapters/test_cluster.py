@@ -1,4 +1,7 @@
-"""Both adapters in a cluster: node1 is an instance of EC2 that runs Docker, node2 a board."""
+"""Tests the libcloud provider and the Docker runtime together in a lab cluster.
+
+node1 runs Docker and is an EC2 instance in moto's fake AWS. node2 is an ordinary node outside the cloud.
+"""
 
 import json
 import shlex
@@ -52,7 +55,7 @@ spec: {{type: LoadBalancer, selector: {{app: web}}, ports: [{{port: 80, targetPo
 
 @pytest.fixture
 def disk(tmp_path):
-    """What the cloud would plug in."""
+    """Yield a loop device that stands in for the disk that the cloud would attach."""
     subprocess.run(["truncate", "--size=32M", tmp_path / "disk"], check=True)
     device = subprocess.check_output(["losetup", "--find", "--show", tmp_path / "disk"], text=True).strip()
     yield device
@@ -60,7 +63,7 @@ def disk(tmp_path):
 
 
 @pytest.fixture
-def tools(tmp_path):
+def lab_cluster(tmp_path):
     (tmp_path / "aws.json").write_text('{"key": "AKIATEST", "secret": "test"}')
     cloud = f"libcloud://ec2?region={REGION}&credentials={tmp_path}/aws.json&endpoint=http://127.0.0.1:{PORT}"
     with tempfile.TemporaryDirectory() as root:
@@ -76,40 +79,47 @@ def tools(tmp_path):
                 *PROGRAM,
             ),
         }
-        with running_lab(tmp_path, name="adapters", nodes=2, programs=programs) as made:
-            yield made
+        with running_lab(tmp_path, name="adapters", nodes=2, programs=programs) as cluster:
+            yield cluster
 
 
-def test_a_pod_with_a_disk_behind_a_load_balancer(disk, tools, tmp_path):
-    def on_master():
+def test_ec2_volume_and_load_balancer_are_created_and_deleted_with_a_docker_workload(
+    disk, lab_cluster, tmp_path
+):
+    def run_on_server():
         with running_aws(tmp_path, PORT) as aws:
-            machine = aws.launch("node1", tools.lab.address("node1"))
-            serve(tools, aws, machine, disk)
-            free(tools, aws, machine)
+            machine = aws.launch("node1", lab_cluster.lab.address("node1"))
+            deploy_and_check(lab_cluster, aws, machine, disk)
+            delete_and_check(lab_cluster, aws, machine)
 
-    netns.run_inside(Path(f"/proc/{tools.lab.machine('master').handle.pid}/ns/net"), on_master)
-
-
-def kubectl(tools, *words, **options):
-    return tools.kubectl("--server=https://127.0.0.1:6443", *words, **options)
+    netns.run_inside(Path(f"/proc/{lab_cluster.lab.machine('master').handle.pid}/ns/net"), run_on_server)
 
 
-def get(tools, *words):
-    return json.loads(kubectl(tools, "get", *words, "-o", "json"))
+def kubectl(lab_cluster, *args, **options):
+    return lab_cluster.kubectl("--server=https://127.0.0.1:6443", *args, **options)
 
 
-def serve(tools, aws, machine, disk):
-    lab = tools.lab
-    kubectl(tools, "wait", "node/node1", "--for=jsonpath={.spec.providerID}", "--timeout=120s", timeout=150)
-    kubectl(tools, "apply", "-f", "-", stdin=MANIFESTS)
+def get(lab_cluster, *args):
+    return json.loads(kubectl(lab_cluster, "get", *args, "-o", "json"))
+
+
+def deploy_and_check(lab_cluster, aws, machine, disk):
+    """Deploy the pod, and check that it serves data from its volume before and after a reboot."""
+    lab = lab_cluster.lab
+    kubectl(
+        lab_cluster, "wait", "node/node1", "--for=jsonpath={.spec.providerID}", "--timeout=120s", timeout=150
+    )
+    kubectl(lab_cluster, "apply", "-f", "-", stdin=MANIFESTS)
     (volume,) = eventually(
-        lambda: [each for each in claimed(aws) if each["Attachments"]], "the disk is attached"
+        lambda: [each for each in provisioned_volumes(aws) if each["Attachments"]], "the disk is attached"
     )
     link = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_" + volume["VolumeId"].replace("-", "")
-    plug = f"mkdir -p /dev/disk; mount -t tmpfs test /dev/disk; mkdir /dev/disk/by-id; ln -s {disk} {link}"
+    attach_script = (
+        f"mkdir -p /dev/disk; mount -t tmpfs test /dev/disk; mkdir /dev/disk/by-id; ln -s {disk} {link}"
+    )
     for boots in (1, 2):
         lab.power("node1", "on")
-        lab.run("node1", ["sh", "-ec", plug]).check_returncode()
+        lab.run("node1", ["sh", "-ec", attach_script]).check_returncode()
         fetch = [
             "busybox",
             "timeout",
@@ -121,32 +131,42 @@ def serve(tools, aws, machine, disk):
         ]
         eventually(
             lambda fetch=fetch, boots=boots: lab.run("client1", fetch).stdout == "web\n" * boots,
-            "the pod answers from its disk",
+            "the pod serves the file from its disk",
             180,
         )
         if boots == 1:
             lab.power("node1", "off")
-    kubectl(tools, "wait", "pod/web", "--for=jsonpath={.status.containerStatuses[0].restartCount}=1")
-    assert kubectl(tools, "logs", "web") == kubectl(tools, "logs", "--previous", "web") == "started\n"
-    assert kubectl(tools, "exec", "web", "--", "wget", "-qO-", "http://web.default/") == "web\nweb\n"
-    assert get(tools, "pod/web")["status"]["containerStatuses"][0]["containerID"].startswith("docker://")
-    node = get(tools, "node/node1")
+    kubectl(lab_cluster, "wait", "pod/web", "--for=jsonpath={.status.containerStatuses[0].restartCount}=1")
+    assert (
+        kubectl(lab_cluster, "logs", "web")
+        == kubectl(lab_cluster, "logs", "--previous", "web")
+        == "started\n"
+    )
+    assert kubectl(lab_cluster, "exec", "web", "--", "wget", "-qO-", "http://web.default/") == "web\nweb\n"
+    assert get(lab_cluster, "pod/web")["status"]["containerStatuses"][0]["containerID"].startswith(
+        "docker://"
+    )
+    node = get(lab_cluster, "node/node1")
     assert node["metadata"]["labels"]["topology.kubernetes.io/zone"] == ZONE
     assert {"type": "ExternalIP", "address": machine["PublicIpAddress"]} in node["status"]["addresses"]
-    assert get(tools, "service/web")["status"]["loadBalancer"]["ingress"] == [
+    assert get(lab_cluster, "service/web")["status"]["loadBalancer"]["ingress"] == [
         {"hostname": aws.balancers()[0]["DNSName"]}
     ]
 
 
-def free(tools, aws, machine):
-    kubectl(tools, "delete", "-f", "-", stdin=MANIFESTS)
-    eventually(lambda: not claimed(aws) and not aws.balancers(), "disk and load balancer are deleted")
+def delete_and_check(lab_cluster, aws, machine):
+    """Delete the workload and the instance, and check that their cloud resources and Node go away."""
+    kubectl(lab_cluster, "delete", "-f", "-", stdin=MANIFESTS)
+    eventually(
+        lambda: not provisioned_volumes(aws) and not aws.balancers(),
+        "the disk and the load balancer are deleted",
+    )
     aws.ec2.terminate_instances(InstanceIds=[machine["InstanceId"]])
     for node in ("node2", "node1"):
-        tools.lab.power(node, "off")
-    kubectl(tools, "wait", "node/node1", "--for=delete", "--timeout=150s", timeout=180)
-    assert kubectl(tools, "get", "nodes", "-o", "name") == "node/node2\n"
+        lab_cluster.lab.power(node, "off")
+    kubectl(lab_cluster, "wait", "node/node1", "--for=delete", "--timeout=150s", timeout=180)
+    assert kubectl(lab_cluster, "get", "nodes", "-o", "name") == "node/node2\n"
 
 
-def claimed(aws):
+def provisioned_volumes(aws):
     return aws.ec2.describe_volumes(Filters=[{"Name": "tag:Name", "Values": ["pvc-*"]}])["Volumes"]

@@ -1,16 +1,16 @@
-"""The runtime's contract suite on a real dockerd, and what only this adapter has to get right."""
+"""Runs the container runtime contract tests against a real dockerd, plus Docker-specific tests."""
 
 import subprocess
 
 import pytest
 
+from edgekube.runtime import docker
 from edgekube.runtime.base import POD_UID_LABEL, ContainerRuntimeError, ImagePullError
-from edgekube.runtime.docker import open_runtime
 from edgekube.runtime.docker.translate import LOG_PATH
 from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.spec import ContainerSecurityContext
-from tests.contract.test_runtime import *  # noqa: F403 - the suite, with the fixtures below
-from tests.contract.test_runtime import World, records, served_world, until
+from tests.contract.test_runtime import *  # noqa: F403 - runs the contract tests here
+from tests.contract.test_runtime import RuntimeHarness, records, service_harness, until
 from tests.support.runtime.machine import IMAGE, make_image
 from tests.system.adapters.dockerd import DockerMachine
 
@@ -26,78 +26,87 @@ def machine():
 
 
 @pytest.fixture
-async def world(machine, tmp_path):
+async def harness(machine, tmp_path):
     url = f"docker://{machine.root}/docker.sock"
-    async with served_world(
-        machine, tmp_path, lambda: open_runtime(url, state=machine.root / "state")
-    ) as world:
-        await world.runtime.images.load(make_image(tmp_path))
-        yield world
+    async with service_harness(
+        machine, tmp_path, lambda: docker.open_runtime(url, state=machine.root / "state")
+    ) as harness:
+        await harness.runtime.images.load(make_image(tmp_path))
+        yield harness
 
 
-async def test_a_container_joins_its_pods_network_and_no_helper_stays(world: World, machine):
+async def test_docker_container_joins_pod_network_without_leaving_an_extra_container(
+    harness: RuntimeHarness, machine
+):
     inode = subprocess.check_output(
         [*machine.enter, "sh", "-c", "ip netns add pod; stat -c %i /run/netns/pod"]
     )
-    container, spec = await world.running(netns="/run/netns/pod", hostname="web")
-    result = await world.runtime.sessions.exec_sync(
+    container, spec = await harness.start_sleeper(netns="/run/netns/pod", hostname="web")
+    result = await harness.runtime.sessions.exec_sync(
         container, ["sh", "-c", "readlink /proc/1/ns/net; hostname"]
     )
     assert result.output == b"net:[%d]\nweb\n" % int(inode)
     assert machine.docker("ps", "--all", "--format={{.Names}}").split() == [spec.name]
     with pytest.raises(ContainerRuntimeError, match="cannot enter"):
-        await world.run(world.spec(netns="/etc/passwd"))
+        await harness.run(harness.spec(netns="/etc/passwd"))
 
 
 @pytest.mark.parametrize("tty", [False, True])
-async def test_what_is_printed_while_no_agent_runs_is_logged_once(world: World, machine, tty, monkeypatch):
-    monkeypatch.setattr("edgekube.runtime.docker.logs.FINISH_SECONDS", 100)
+async def test_container_output_written_while_agent_is_stopped_is_logged_exactly_once(
+    harness: RuntimeHarness, machine, tty, monkeypatch
+):
+    monkeypatch.setattr("edgekube.runtime.docker.logs.FINISH_TIMEOUT_SECONDS", 100)
     script = "echo first; until ls /go >/dev/null 2>&1; do sleep 0.1; done; seq 3000; echo $LONG"
-    spec = world.spec("sh", "-c", script, tty=tty, env={"LONG": "x" * 40_000})
-    container = await world.run(spec)
+    spec = harness.spec("sh", "-c", script, tty=tty, env={"LONG": "x" * 40_000})
+    container = await harness.run(spec)
     await until(lambda: records(spec.log_path))
-    await world.runtime.close()
+    await harness.runtime.close()
     spec.log_path.rename(f"{spec.log_path}.1")
     machine.docker("exec", "--detach", container, "touch", "/go")
     machine.docker("wait", container)
     for _ in range(2):
-        await world.reopen().containers.list()
+        await harness.reopen().containers.list()
     text = b"".join(line + b"\n" * (tag == b"F") for _, tag, line in records(spec.log_path))
     assert text.split() == [*(b"%d" % number for number in range(1, 3001)), b"x" * 40_000]
 
 
-async def test_what_others_have_in_docker_is_left_alone(world: World, machine, tmp_path):
+async def test_runtime_ignores_containers_and_images_that_it_did_not_create(
+    harness: RuntimeHarness, machine, tmp_path
+):
     write_archive(tmp_path / "built.tar", "localhost/built:1", files={"file": b"mine"}, command=("sh",))
     machine.docker("load", "--input", str(tmp_path / "built.tar"))
     labels = (f"--label={POD_UID_LABEL}=uid", f"--label={LOG_PATH}={tmp_path}/forged")
     machine.docker("run", "--name=theirs", "--network=none", *labels, IMAGE, "echo", "text")
-    assert not await world.runtime.containers.list()
+    assert not await harness.runtime.containers.list()
     assert not (tmp_path / "forged").exists()
-    assert [image.names for image in await world.runtime.images.list()] == [(IMAGE,)]
+    assert [image.names for image in await harness.runtime.images.list()] == [(IMAGE,)]
     machine.docker("rm", "theirs")
 
 
 @pytest.mark.parametrize("added", [(), ("NET_RAW",)])
-async def test_capabilities_are_dropped_and_added(world: World, added):
-    _, log = await world.ended(
-        world.spec(
+async def test_container_capabilities_can_be_dropped_and_added(harness: RuntimeHarness, added):
+    _, log = await harness.run_to_exit(
+        harness.spec(
             "cat", "/proc/1/status", security=ContainerSecurityContext(cap_drop=("ALL",), cap_add=added)
         )
     )
     assert int(log.partition(b"CapEff:")[2].split()[0], 16) == len(added) << 13
 
 
-async def test_an_image_is_pulled_by_tag_and_by_digest(world: World, machine, tmp_path):
+async def test_image_can_be_pulled_by_tag_and_by_digest(harness: RuntimeHarness, machine, tmp_path):
     name = "127.0.0.1:5000/pulled:1"
-    images = world.runtime.images
+    images = harness.runtime.images
     (tmp_path / "registry.yml").write_text(
         "{version: 0.1, storage: {inmemory: {}}, http: {addr: '127.0.0.1:5000'}}"
     )
-    serve = f"docker-registry serve {tmp_path}/registry.yml >/dev/null 2>&1 & until ss -ltn | grep -q :5000; do sleep 0.1; done"
+    serve = (
+        f"docker-registry serve {tmp_path}/registry.yml >/dev/null 2>&1 & until ss -ltn | grep -q :5000; "
+        "do sleep 0.1; done"
+    )
     subprocess.run([*machine.enter, "sh", "-c", serve], check=True, timeout=60)
     write_archive(tmp_path / "pulled.tar", name, files={"file": b"pulled"}, command=("sh",))
-    for words in (("load", "--input", f"{tmp_path}/pulled.tar"), ("push", name), ("rmi", name)):
-        machine.docker(*words)
+    for args in (("load", "--input", f"{tmp_path}/pulled.tar"), ("push", name), ("rmi", name)):
+        machine.docker(*args)
     found = await images.inspect(await images.pull(name))
     assert found.names == (name,) and found.id in [image.id for image in await images.list()]
     await images.remove(found.id)

@@ -1,4 +1,4 @@
-"""The libcloud provider against moto's server."""
+"""Tests the libcloud provider against moto's fake AWS server."""
 
 from dataclasses import replace
 
@@ -8,7 +8,7 @@ from edgekube.cloud.base import AddressUnavailable, BadCloudConfig, CloudError, 
 from edgekube.cloud.open import open_cloud
 from tests.contract.test_cloud import (
     balancer,
-    test_each_step_of_a_disks_life_may_be_repeated,  # noqa: F401 - with `disks` below
+    test_cloud_volume_create_attach_detach_and_delete_are_idempotent,  # noqa: F401 - uses `disks` below
 )
 from tests.system.adapters.aws import REGION, ZONE, running_aws
 
@@ -17,8 +17,8 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 @pytest.fixture(scope="module")
 def aws(tmp_path_factory):
-    with running_aws(tmp_path_factory.mktemp("aws")) as made:
-        yield made
+    with running_aws(tmp_path_factory.mktemp("aws")) as server:
+        yield server
 
 
 @pytest.fixture
@@ -27,33 +27,33 @@ def disks(aws):
     return open_cloud(aws.url).volumes, ZONE, [f"libcloud://ec2/{REGION}/{each}" for each in machines]
 
 
-async def test_only_a_machine_that_was_in_this_cloud_is_ever_gone(aws):
-    def look(node, url=aws.url):
+async def test_cloud_instance_is_reported_deleted_only_if_this_provider_knows_it_as_terminated(aws):
+    def get_instance(node, url=aws.url):
         return open_cloud(url).instances.instance(node)
 
     machine = aws.launch("vm", "10.50.0.7")
     node = CloudNode(name="vm", addresses=("10.50.0.7",))
     identity = f"libcloud://ec2/{REGION}/{machine['InstanceId']}"
-    assert await look(node) == InstanceMetadata(
+    assert await get_instance(node) == InstanceMetadata(
         zone=ZONE,
         region=REGION,
         type="t4g.small",
         provider_id=identity,
         external_addresses=(machine["PublicIpAddress"],),
     )
-    for board in (replace(node, name="shop"), replace(node, addresses=("192.168.1.7",))):
-        assert await look(board) == InstanceMetadata()
+    for external_node in (replace(node, name="shop"), replace(node, addresses=("192.168.1.7",))):
+        assert await get_instance(external_node) == InstanceMetadata()
     node = replace(node, provider_id=identity)
-    assert await look(node, aws.url.replace(REGION, "us-east-1")) == InstanceMetadata()
+    assert await get_instance(node, aws.url.replace(REGION, "us-east-1")) == InstanceMetadata()
     with pytest.raises(CloudError, match=r"does not answer \(ConnectionError\)$"):
-        await look(node, aws.url.replace(aws.endpoint, "http://127.0.0.1:1"))
+        await get_instance(node, aws.url.replace(aws.endpoint, "http://127.0.0.1:1"))
     aws.ec2.stop_instances(InstanceIds=[machine["InstanceId"]])
-    assert (await look(node)).shut_down
+    assert (await get_instance(node)).shut_down
     aws.ec2.terminate_instances(InstanceIds=[machine["InstanceId"]])
-    assert await look(node) is None
+    assert await get_instance(node) is None
 
 
-async def test_a_load_balancer_follows_its_service_across_restarts(aws):
+async def test_load_balancer_tracks_service_changes_across_provider_restarts(aws):
     def observed():
         (found,) = aws.balancers()
         (group,) = aws.ec2.describe_security_groups(GroupIds=found["SecurityGroups"])["SecurityGroups"]
@@ -72,27 +72,29 @@ async def test_a_load_balancer_follows_its_service_across_restarts(aws):
             ],
         )
 
-    board = CloudNode(name="shop", addresses=("192.168.1.7",))
-    for port, ranges in ((80, ()), (81, ("203.0.113.0/24",))):
+    external_node = CloudNode(name="shop", addresses=("192.168.1.7",))
+    for port, cidrs in ((80, ()), (81, ("203.0.113.0/24",))):
         node = CloudNode(name=f"web{port}", addresses=(f"10.50.0.{port}",))
         machine = aws.launch(node.name, node.addresses[0])["InstanceId"]
-        wanted = replace(
-            balancer(1, port=port), node_ports={("TCP", port): 30000 + port}, source_ranges=ranges
+        desired = replace(
+            balancer(1, port=port), node_ports={("TCP", port): 30000 + port}, source_ranges=cidrs
         )
-        status = await open_cloud(aws.url).load_balancers.ensure(wanted, [board, node])
+        status = await open_cloud(aws.url).load_balancers.ensure(desired, [external_node, node])
         assert observed() == (
             status.hostname,
             [machine],
             f"TCP:300{port}",
             [(port, 30000 + port)],
-            [(port, *(ranges or ["0.0.0.0/0"]))],
+            [(port, *(cidrs or ["0.0.0.0/0"]))],
         )
     balancers = open_cloud(aws.url).load_balancers
     for _ in range(2):
-        await balancers.delete(wanted.uid)
+        await balancers.delete(desired.uid)
     with pytest.raises(AddressUnavailable, match=r"edgekube\.io/edge"):
-        await balancers.ensure(wanted, [board])
-    assert (await balancers.ensure(replace(wanted, provider="edge"), [board])).addresses == board.addresses
+        await balancers.ensure(desired, [external_node])
+    assert (
+        await balancers.ensure(replace(desired, provider="edge"), [external_node])
+    ).addresses == external_node.addresses
     assert not aws.balancers()
     assert {group["GroupName"] for group in aws.ec2.describe_security_groups()["SecurityGroups"]} == {
         "default"
@@ -100,9 +102,9 @@ async def test_a_load_balancer_follows_its_service_across_restarts(aws):
 
 
 @pytest.mark.parametrize(
-    ("url", "words"),
+    ("url", "expected_message"),
     [("nosuch", "no driver"), ("ec2", "region="), ("ec2?region=a&credentials=/nosuch", "/nosuch")],
 )
-def test_a_bad_url_says_what_to_write(url, words):
-    with pytest.raises(BadCloudConfig, match=words):
+def test_invalid_libcloud_url_error_names_the_problem(url, expected_message):
+    with pytest.raises(BadCloudConfig, match=expected_message):
         open_cloud(f"libcloud://{url}")

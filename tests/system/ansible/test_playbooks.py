@@ -1,6 +1,7 @@
-"""The life of a fleet under the collection, from bare machines to bare machines; each test begins where the last ended.
+"""Tests the Ansible collection on systemd-nspawn machines, from installation to removal.
 
-Neither laptop nor machines have a default route, and apt has no source.
+The tests run in order, and each starts from the state that the previous one left. Neither the laptop (the
+Ansible control node) nor the machines have a default route, and apt has no package source.
 """
 
 import json
@@ -23,26 +24,27 @@ pytestmark = pytest.mark.timeout(3600)
 
 LAN = Lan("ansible")
 SERVER, PI1, PI2 = MACHINES = [Machine(LAN, name) for name in ("pi0", "pi1", "pi2")]
-# The owner of the last one has used podman before, and must still have it in the end.
+# The last machine already has podman installed, and must still have it after edgekube is removed.
 IMAGES = {SERVER: Image("trixie"), PI1: Image("bookworm"), PI2: Image("trixie", RUNTIME)}
 ALL_READY = {machine.name: "Ready" for machine in MACHINES}
-THEIR_KUBECONFIG = {
+EXISTING_KUBECONFIG = {
     "current-context": "work",
     "clusters": [{"name": name, "cluster": {"server": f"https://{name}"}} for name in ("work", "edgekube")],
     "contexts": [{"name": name, "context": {"cluster": name, "user": name}} for name in ("work", "edgekube")],
     "users": [{"name": name, "user": {"token": name}} for name in ("work", "edgekube")],
 }
-# What logins, Ansible, apt and dpkg leave whatever they are used for.
-TRACES = re.compile(
+# Files that logins, Ansible, apt and dpkg always leave behind, regardless of what is installed.
+IGNORED_LEFTOVERS = re.compile(
     r"/(home/pi|root)/\.ansible|/run/(sudo|agetty)|/var/lib/(sudo|apt)/|/var/cache/|/var/log/(apt|dpkg|alternatives|wtmp)|.*-old$"
-    # Of Debian's packages and the journal, until the next boot.
+    # Runtime files of Debian's packages and the journal, which remain until the next boot.
     r"|/run/(adduser|haproxy|mosquitto|podman|issue\.d)$|/run/log/journal/"
-    # Of the two units that Debian 13's netavark starts when it is installed, until the next boot as well.
+    # Files of the two units that Debian 13's netavark starts on installation. They also remain until the next
+    # boot.
     r"|/run/podman/nv-proxy\.|/run/containers(/networks(/firewall(/firewall-reload\.lock)?)?)?$"
-    # An idle podman's own: a service that ends by itself, and empty folders.
+    # Leftovers of an idle podman: a service that exits by itself, and empty folders.
     r"|netavark-dhcp-proxy\.service$|/var/lib/(cni(/networks)?|containers(/storage(/tmp)?)?)$"
 )
-KEEPER = f"""
+STATEFUL_SET = f"""
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {{name: keeper}}
@@ -58,16 +60,18 @@ spec:
   volumeClaimTemplates:
   - metadata: {{name: data}}
     spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Mi}}}}}}
-"""
-CLIENT = "while true; do wget -qO- http://$DEMO_SERVICE_HOST/ 2>&1 || echo failed & sleep 0.1; done"
+"""  # noqa: E501
+CLIENT_SCRIPT = "while true; do wget -qO- http://$DEMO_SERVICE_HOST/ 2>&1 || echo failed & sleep 0.1; done"
 
 
 @dataclass
-class History:
-    bare: dict[Machine, dict[str, set[str]]] = field(default_factory=dict)
+class Baseline:
+    """Records the state of each freshly flashed machine, for comparison after edgekube is removed."""
+
+    initial_state: dict[Machine, dict[str, set[str]]] = field(default_factory=dict)
 
     def flash(self, *machines):
-        """Boot the machines from blank cards."""
+        """Boot the machines from fresh images, and record their initial state."""
         for machine in machines:
             if machine.directory.exists():
                 machine.destroy()
@@ -77,70 +81,71 @@ class History:
             machine.power_on()
         for machine in machines:
             machine.wait_until("systemctl is-system-running --wait | grep -E 'running|degraded'")
-            self.bare[machine] = machine.state()
+            self.initial_state[machine] = machine.state()
 
     def differences(self, machine):
+        """Return the items that were added or removed since the machine was flashed."""
         now = machine.state()
         return [
             f"{'+' if item in now[kind] else '-'} {kind}: {item}"
-            for kind, before in self.bare[machine].items()
+            for kind, before in self.initial_state[machine].items()
             if kind != "users"  # Debian keeps the system users of purged packages.
             for item in sorted(before ^ now[kind])
-            if not TRACES.match(item)
+            if not IGNORED_LEFTOVERS.match(item)
         ]
 
 
 @pytest.fixture(scope="module")
-def history():
+def baseline():
     with LAN:
-        made = History()
-        made.flash(*MACHINES)
-        yield made
+        baseline = Baseline()
+        baseline.flash(*MACHINES)
+        yield baseline
 
 
 @pytest.fixture(scope="module")
-def laptop(history, tmp_path_factory):
-    made = Laptop(LAN, tmp_path_factory.mktemp("laptop"))
-    bundle_of(previous_package(), made.home / "bundle")
-    (made.home / ".kube").mkdir()
-    (made.home / ".kube/config").write_text(yaml.safe_dump(THEIR_KUBECONFIG))
+def laptop(baseline, tmp_path_factory):
+    control_node = Laptop(LAN, tmp_path_factory.mktemp("laptop"))
+    bundle_of(previous_package(), control_node.home / "bundle")
+    (control_node.home / ".kube").mkdir()
+    (control_node.home / ".kube/config").write_text(yaml.safe_dump(EXISTING_KUBECONFIG))
     web = demo.deployment()
     web["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = 1
-    (made.home / "demo.yaml").write_text(yaml.safe_dump_all([web, demo.service()]))
-    made.set_up(
+    (control_node.home / "demo.yaml").write_text(yaml.safe_dump_all([web, demo.service()]))
+    control_node.set_up(
         [SERVER],
         [PI1, PI2],
-        airgap_dir=str(made.home / "bundle"),
+        airgap_dir=str(control_node.home / "bundle"),
         extra_manifests=["demo.yaml"],
         extra_server_args="--disable traefik --write-kubeconfig-mode 644",
         extra_agent_args="--node-label room=attic",
     )
-    return made
+    return control_node
 
 
-def containers(laptop):
+def container_ids(laptop):
     return laptop.kubectl("get", "pods", "-o", "jsonpath={..containerStatuses[*].containerID}")
 
 
-def test_a_missing_file_stops_the_run_before_the_first_change(laptop):
+def test_ansible_playbook_stops_before_any_change_if_an_offline_bundle_file_is_missing(laptop):
     (file,) = laptop.home.glob("bundle/debs/bookworm-*/crun_*")
-    away = file.rename(laptop.home / "away")
+    moved = file.rename(laptop.home / "away")
     run = laptop.play("site", fails=True)
-    away.rename(file)
+    moved.rename(file)
     assert file.name in run.output
     assert run.changed == {}
 
 
-def test_check_mode_shows_the_files_of_bare_hosts_and_changes_nothing(laptop, history):
+def test_ansible_check_mode_shows_diff_for_fresh_hosts_and_changes_nothing(laptop, baseline):
     run = laptop.play("site", "--check", "--diff")
     for line in ("+role: both", f"+server: https://{SERVER.address}:6443", "+Type=notify", "+edgekube "):
         assert line in run.output
     for machine in MACHINES:
-        assert history.differences(machine) == []
+        assert baseline.differences(machine) == []
         assert not list(machine.path("/var/tmp").glob("edgekube*"))
 
 
-def test_site_makes_three_ready_nodes_and_logs_no_secret(laptop):
+def test_main_ansible_playbook_creates_three_ready_nodes_without_logging_secrets(laptop):
     run = laptop.play("site", "-vvv", "--diff")
     assert laptop.nodes() == ALL_READY
     assert laptop.kubectl("get", "nodes", "-l", "room=attic", "-o", "name").split() == [
@@ -160,25 +165,33 @@ def test_site_makes_three_ready_nodes_and_logs_no_secret(laptop):
     laptop.kubectl("rollout", "status", "deployment/demo", "--timeout=120s")
 
 
-def test_a_second_run_changes_nothing_and_other_contexts_stay(laptop):
+def test_second_playbook_run_changes_nothing_and_keeps_other_kubeconfig_contexts(laptop):
     assert laptop.play("site").changed == {}
     merged = yaml.safe_load((laptop.home / ".kube/config").read_text())
     assert merged["current-context"] == "work"
     for section in ("clusters", "contexts", "users"):
-        assert merged[section][:-1] == THEIR_KUBECONFIG[section]
-    assert yaml.safe_load((laptop.home / ".kube/config.bak").read_text()) == THEIR_KUBECONFIG
+        assert merged[section][:-1] == EXISTING_KUBECONFIG[section]
+    assert yaml.safe_load((laptop.home / ".kube/config.bak").read_text()) == EXISTING_KUBECONFIG
 
 
-def test_an_upgrade_fails_no_request_and_restarts_no_container(laptop):
+def test_upgrade_playbook_causes_no_failed_requests_or_container_restarts(laptop):
     shutil.rmtree(laptop.home / "bundle")
     package = current_package()
     bundle_of(package, laptop.home / "bundle")
-    place = json.dumps({"spec": {"nodeName": PI1.name, "terminationGracePeriodSeconds": 1}})
+    overrides = json.dumps({"spec": {"nodeName": PI1.name, "terminationGracePeriodSeconds": 1}})
     laptop.kubectl(
-        "run", "client", f"--image={IMAGE}", f"--overrides={place}", "--command", "--", "sh", "-c", CLIENT
+        "run",
+        "client",
+        f"--image={IMAGE}",
+        f"--overrides={overrides}",
+        "--command",
+        "--",
+        "sh",
+        "-c",
+        CLIENT_SCRIPT,
     )
     laptop.kubectl("wait", "--for=condition=Ready", "pod/client", "--timeout=120s")
-    before = containers(laptop)
+    before = container_ids(laptop)
     old = version_of(SERVER)
     services = {(machine, "agent") for machine in MACHINES} | {(SERVER, "server")}
     started = {invocation(*each) for each in services}
@@ -186,15 +199,15 @@ def test_an_upgrade_fails_no_request_and_restarts_no_container(laptop):
     new = package.name.split("_")[1]
     assert {version_of(machine) for machine in MACHINES} == {new} != {old}
     assert not started & {invocation(*each) for each in services}
-    answers = laptop.kubectl("logs", "client").splitlines()
-    assert [line for line in answers if not line.startswith("Hello")] == []
-    assert len(set(answers)) == 2
-    assert containers(laptop) == before
+    responses = laptop.kubectl("logs", "client").splitlines()
+    assert [line for line in responses if not line.startswith("Hello")] == []
+    assert len(set(responses)) == 2
+    assert container_ids(laptop) == before
     laptop.kubectl("delete", "pod", "client", "--wait=false")
-    print(f"{old} to {new}: {len(answers)} requests, 0 failed")
+    print(f"{old} to {new}: {len(responses)} requests, 0 failed")
 
 
-def test_a_changed_setting_restarts_only_its_service(laptop):
+def test_changing_agent_setting_restarts_agent_but_not_server(laptop):
     server = invocation(SERVER, "server")
     agent = invocation(SERVER, "agent")
     change = {"server_config_yaml": "kubelet-arg: [max-pods=20]"}
@@ -206,7 +219,7 @@ def test_a_changed_setting_restarts_only_its_service(laptop):
     laptop.kubectl("wait", "node/pi0", "--for=jsonpath={.status.capacity.pods}=20")
 
 
-def test_the_inventory_plugin_reads_the_cluster(laptop):
+def test_ansible_inventory_plugin_lists_and_groups_cluster_nodes(laptop):
     keyed = [{"key": "edgekube_labels.room", "prefix": "room"}]
     source = {"plugin": "edgekube.fleet.cluster", "context": "shed", "keyed_groups": keyed}
     (laptop.home / "edgekube.yml").write_text(yaml.safe_dump(source))
@@ -216,15 +229,15 @@ def test_the_inventory_plugin_reads_the_cluster(laptop):
     assert "pong" in laptop.run("ansible", "-i", "edgekube.yml", "pi2", "-m", "ping")
 
 
-def test_a_node_is_removed_and_added(laptop, history):
+def test_playbooks_remove_node_cleanly_and_add_it_again(laptop, baseline):
     laptop.play("remove_node", node=PI2.address)
     assert laptop.nodes().keys() == {"pi0", "pi1"}
-    assert history.differences(PI2) == []
+    assert baseline.differences(PI2) == []
     assert laptop.play("add_node").changed.keys() == {PI2.address}
     assert laptop.nodes() == ALL_READY
 
 
-def test_all_reboot_and_a_cordon_stays(laptop):
+def test_reboot_playbook_reboots_every_node_and_preserves_existing_cordon(laptop):
     laptop.kubectl("cordon", "pi2")
     boots = {machine.run(f"cat {BOOT_ID}") for machine in MACHINES}
     laptop.play("reboot", edgekube_drain=True)
@@ -233,10 +246,10 @@ def test_all_reboot_and_a_cordon_stays(laptop):
     laptop.kubectl("uncordon", "pi2")
 
 
-def test_after_a_restore_on_blank_cards_pods_find_their_data(laptop, history):
+def test_restore_playbook_recovers_objects_and_volume_data_on_reflashed_machines(laptop, baseline):
     laptop.kubectl("label", "node", "pi2", "disk=ssd", "--overwrite")
     laptop.kubectl("create", "secret", "generic", "door", "--from-literal=code=sesame")
-    laptop.kubectl("apply", "-f", "-", stdin=KEEPER)
+    laptop.kubectl("apply", "-f", "-", stdin=STATEFUL_SET)
     laptop.kubectl("rollout", "status", "statefulset/keeper", "--timeout=120s")
     laptop.kubectl("exec", "keeper-0", "--", "sh", "-c", "echo precious > /data/file")
     laptop.play("backup", backup_volumes=True)
@@ -244,7 +257,7 @@ def test_after_a_restore_on_blank_cards_pods_find_their_data(laptop, history):
     kubeconfig = (laptop.home / ".kube/config").read_text()
     untouched = invocation(PI1, "agent")
 
-    history.flash(SERVER, PI2)
+    baseline.flash(SERVER, PI2)
     refused = laptop.play("site", fails=True)
     assert "edgekube.fleet.restore" in refused.output
     assert refused.changed == {}
@@ -257,9 +270,9 @@ def test_after_a_restore_on_blank_cards_pods_find_their_data(laptop, history):
     assert eventually(lambda: LAN.attempt(read, **laptop.options).stdout, "the pod runs", 180) == "precious\n"
 
 
-def test_reset_leaves_the_lists_as_they_were(laptop, history):
+def test_reset_playbook_returns_machines_to_their_initial_state(laptop, baseline):
     laptop.play("reset")
-    assert {machine.name: history.differences(machine) for machine in MACHINES} == {
+    assert {machine.name: baseline.differences(machine) for machine in MACHINES} == {
         name: [] for name in ALL_READY
     }
     assert laptop.play("reset").changed == {}

@@ -1,4 +1,7 @@
-"""From a prepared card to a Ready node, without a way out: the firmware's stand-in starts a systemd machine."""
+"""Tests that a prepared SD card boots into a Ready node without internet access.
+
+A stand-in for the Raspberry Pi firmware reads the card, and a systemd-nspawn machine acts as the board.
+"""
 
 import os
 import re
@@ -13,7 +16,7 @@ from tests.support.machines.nspawn import Lan
 
 pytestmark = pytest.mark.timeout(1800)
 
-# As in Raspberry Pi OS 13, except that the machine's network is there already.
+# The cloud-init configuration of Raspberry Pi OS 13, except that the machine's network is already set up.
 CLOUD_INIT = """\
 datasource_list: [NoCloud, None]
 datasource: {NoCloud: {seedfrom: "file:///boot/firmware/"}}
@@ -25,8 +28,8 @@ LOG = "/boot/firmware/edgekube-first-boot.log"
 
 @pytest.fixture(scope="module")
 def laptop():
-    with Lan(f"card-{os.getpid()}") as lan, Laptop(lan) as made:
-        yield made
+    with Lan(f"card-{os.getpid()}") as lan, Laptop(lan) as laptop:
+        yield laptop
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +39,10 @@ def bundle(laptop):
 
 @pytest.fixture
 def prepared(laptop, bundle, tmp_path):
-    """Return a function that gives a card, and a machine that has it in its slot and nothing else for apt."""
+    """Yield a function that prepares a card and creates a machine that boots from it.
+
+    The machine has no apt repository, so it can only install the packages on the card.
+    """
     (tmp_path / "password").write_text("password")
     wifi = ["--wifi", "home", "--wifi-country", "DE", "--wifi-password-file", tmp_path / "password"]
 
@@ -55,7 +61,7 @@ def prepared(laptop, bundle, tmp_path):
         machine.destroy()
 
 
-def assert_is_node(laptop, machine, name):
+def assert_joined(laptop, machine, name):
     log = machine.wait_until(f"grep . {LOG}", seconds=900)
     assert log.endswith("done\n"), log
     laptop.await_ready(name, 300)
@@ -64,26 +70,27 @@ def assert_is_node(laptop, machine, name):
     assert "nothing to change" in machine.run("edgekube board prepare")
 
 
-def test_pi_os_13_by_cloud_init_with_a_power_cut_while_it_installs(laptop, prepared):
+def test_node_with_pi_os_13_joins_through_cloud_init_despite_power_cut_during_install(laptop, prepared):
     _, machine = prepared("pi-os-13-imager", Image("trixie", installed=("cloud-init",)), host=13)
     machine.path("/etc/cloud/cloud.cfg.d/99-board.cfg").write_text(CLOUD_INIT)
     machine.start()
     machine.wait_until(f"test -e {LOG} || test -e /usr/bin/crun -a -e /root/hunter2", seconds=600)
     machine.power_off()
     machine.start()
-    assert_is_node(laptop, machine, "pi-13")
+    assert_joined(laptop, machine, "pi-13")
     machine.run("cloud-init schema -c /boot/firmware/user-data")
 
 
-def test_pi_os_12_by_the_imagers_script(laptop, prepared):
+def test_node_with_pi_os_12_joins_through_raspberry_pi_imager_first_run_script(laptop, prepared):
     boot, machine = prepared("pi-os-12-imager", Image("bookworm"), host=12)
     machine.start()
-    # The initramfs of Raspberry Pi OS 12 corrects the Imager's paths; in a container systemd ignores systemd.run=.
+    # Do two steps of a real boot by hand. The initramfs of Raspberry Pi OS 12 corrects the paths that the
+    # Imager wrote, and systemd runs the systemd.run= script, which it ignores in a container.
     machine.run("cd /boot/firmware; sed -i 's|/boot/|/boot/firmware/|g' cmdline.txt firstrun.sh")
     machine.run(re.search(r"systemd\.run=(\S+)", firmware.load(boot).cmdline)[1])
     machine.cmdline.write_text(firmware.load(boot).cmdline)
     machine.reboot()
-    assert_is_node(laptop, machine, "pi-12")
+    assert_joined(laptop, machine, "pi-12")
     log = machine.run(f"cat {LOG}")
     assert log.rindex("60-edgekube.conf") < log.index("restart edgekube-agent"), log
     assert machine.run("stat -c %a /etc/wpa_supplicant/edgekube.conf") == "600\n"

@@ -1,4 +1,8 @@
-"""Three servers under the collection: never two of them down at once. Each test begins where the last ended."""
+"""Tests that the Ansible collection manages three servers without stopping two at once.
+
+The servers are systemd-nspawn machines. The tests run in order, and each starts from the state that the
+previous one left.
+"""
 
 import json
 import sys
@@ -31,10 +35,10 @@ def laptop(tmp_path_factory):
     with LAN:
         for server in SERVERS:
             flash(server)
-        made = Laptop(LAN, tmp_path_factory.mktemp("laptop"))
-        bundle_of(current_package(), made.home / "bundle", included=ETCD)
-        made.set_up(SERVERS, [])
-        yield made
+        control_node = Laptop(LAN, tmp_path_factory.mktemp("laptop"))
+        bundle_of(current_package(), control_node.home / "bundle", included=ETCD)
+        control_node.set_up(SERVERS, [])
+        yield control_node
 
 
 def voters(laptop):
@@ -43,18 +47,21 @@ def voters(laptop):
 
 
 def last_downtime(server):
-    """Return when its service stopped and when it was ready again, by the clock that all machines share."""
+    """Return when the server's service last stopped and when it became ready again.
+
+    Both times are in microseconds on the monotonic clock, which all the machines share.
+    """
     show = "systemctl show edgekube-server --value -p Active{}TimestampMonotonic"
     return [int(server.run(show.format(edge))) for edge in ("Exit", "Enter")]
 
 
-def test_site_makes_three_voters(laptop):
+def test_main_ansible_playbook_creates_three_voting_etcd_members(laptop):
     laptop.play("site", airgap_dir=bundle_of(previous_package(), laptop.home / "previous", included=ETCD))
     assert voters(laptop) == ["s1", "s2", "s3"]
     assert laptop.nodes() == ALL_READY
 
 
-def test_a_new_version_reaches_one_server_at_a_time_and_no_write_is_lost(laptop):
+def test_upgrade_restarts_one_server_at_a_time_and_loses_no_write(laptop):
     with laptop.popen(
         sys.executable, Path(__file__).with_name("writer.py"), *(each.address for each in SERVERS)
     ) as writer:
@@ -68,7 +75,7 @@ def test_a_new_version_reaches_one_server_at_a_time_and_no_write_is_lost(laptop)
     print(f"{len(written['names'])} writes, none lost, longest gap {written['longest_gap']:.1f} s")
 
 
-def test_a_broken_version_stops_at_the_first_server(laptop, tmp_path):
+def test_upgrade_to_broken_version_stops_after_first_server(laptop, tmp_path):
     before = [(version_of(server), invocation(server, "server")) for server in (SECOND, THIRD)]
     bundle = bundle_of(broken_package(tmp_path), laptop.home / "broken", included=ETCD)
     laptop.play("upgrade", airgap_dir=bundle, edgekube_timeout=20, fails=True)
@@ -77,7 +84,7 @@ def test_a_broken_version_stops_at_the_first_server(laptop, tmp_path):
     laptop.kubectl(f"--server=https://{SECOND.address}:6443", "create", "configmap", "meanwhile")
 
 
-def test_the_first_server_with_a_blank_card_joins_the_others(laptop):
+def test_reflashed_first_server_rejoins_existing_cluster(laptop):
     FIRST.destroy()
     flash(FIRST)
     assert laptop.play("site", edgekube_replace=True).changed.keys() == {FIRST.address}
@@ -85,7 +92,7 @@ def test_the_first_server_with_a_blank_card_joins_the_others(laptop):
     laptop.kubectl("get", "configmap", "meanwhile")
 
 
-def test_a_dead_server_is_removed(laptop):
+def test_remove_node_playbook_removes_powered_off_server(laptop):
     THIRD.power_off()
     laptop.play("remove_node", node=THIRD.address, allow_ungraceful_removal=True)
     assert "s3" not in laptop.run("edgekube", "etcd", "member-list")

@@ -1,4 +1,8 @@
-"""Writes five times a second through any of the servers named, until its input ends; prints what came of it as JSON."""
+"""Creates five ConfigMaps per second until standard input is closed.
+
+The arguments are server addresses. After a failed write, the program switches to the next server. At the end,
+it prints the created names and the longest gap between writes as JSON.
+"""
 
 import contextlib
 import json
@@ -13,7 +17,7 @@ from edgekube.client import kubeconfig
 from edgekube.client.rest import RestClient
 from edgekube.lib.errors import EdgekubeError
 
-MAPS = "/api/v1/namespaces/default/configmaps"
+CONFIG_MAPS_PATH = "/api/v1/namespaces/default/configmaps"
 
 
 def main() -> None:
@@ -26,7 +30,9 @@ def main() -> None:
     while not select.select([sys.stdin], [], [], 0.2)[0]:
         with contextlib.suppress(EdgekubeError):
             names.append(
-                clients[0].send("POST", MAPS, {"metadata": {"generateName": "w-"}})["metadata"]["name"]
+                clients[0].send("POST", CONFIG_MAPS_PATH, {"metadata": {"generateName": "w-"}})["metadata"][
+                    "name"
+                ]
             )
             times.append(time.monotonic())
             continue

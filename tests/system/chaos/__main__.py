@@ -1,10 +1,11 @@
-"""
-A bad day of a small fleet, in some ten minutes: power cuts, kills, full disks, wrong clocks, a drain; then a report.
+"""Injects faults into a small cluster for about ten minutes, and then prints a report.
+
+The faults include power cuts, killed processes, full disks, wrong clocks and a drain.
 
     make system-test SUITE=chaos
     make system-test SUITE=chaos FAULTS=power_cut SEED=7
 
-It fails when the fleet does not recover from a fault by itself, or when a promise of checker.py is broken.
+The run fails if the cluster does not recover by itself or violates an invariant of checker.py.
 """
 
 import argparse
@@ -19,42 +20,42 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.system.chaos import workloads
-from tests.system.chaos.checker import PROMISES, violations
+from tests.system.chaos.checker import INVARIANTS, violations
 from tests.system.chaos.faults import FAULTS
 from tests.system.chaos.fleet import NoRecovery, running_fleet, wait_until_none
-from tests.system.chaos.offline_faults import EDGE_FAULTS
+from tests.system.chaos.offline_faults import OFFLINE_FAULTS
 
 
-def live_through(fleet, faults, dice):
-    """Print a line for each fault; tell whether the fleet recovered from all."""
+def inject_faults(fleet, faults, rng):
+    """Inject each fault and print its result. Return whether the cluster always recovered."""
     try:
         fleet.recover()
         for fault in faults:
             print(f"{fault.__name__.replace('_', ' '):38}", end="", flush=True)
-            remark = fault(fleet, dice)
-            over = time.monotonic()
+            remark = fault(fleet, rng)
+            fault_ended_at = time.monotonic()
             fleet.recover()
-            print(f"recovered in {time.monotonic() - over:3.0f} s  {remark or ''}", flush=True)
+            print(f"recovered in {time.monotonic() - fault_ended_at:3.0f} s  {remark or ''}", flush=True)
     except NoRecovery as error:
         print(f"NOT RECOVERED: {error}", flush=True)
         return False
-    # Garbage is collected in its own time.
+    # Garbage collection is asynchronous, so wait for it before the final check.
     with suppress(NoRecovery):
         wait_until_none(lambda: violations(fleet.evidence()))
     return True
 
 
 def report(evidence):
-    """Print what happened and each promise; tell whether all are kept."""
+    """Print the event counts and the result of each invariant. Return whether all of them hold."""
     counts = Counter(entry.event for entry in evidence.ledger)
-    broken = violations(evidence)
+    violated = violations(evidence)
     print("\nledger:", ", ".join(f"{count} {event}" for event, count in sorted(counts.items())))
-    for promise in PROMISES:
+    for invariant in INVARIANTS:
         print(
-            "BROKEN" if promise in broken else "kept  ",
-            "\n         ".join([promise, *broken.get(promise, [])[:10]]),
+            "VIOLATED" if invariant in violated else "ok      ",
+            "\n         ".join([invariant, *violated.get(invariant, [])[:10]]),
         )
-    return not broken
+    return not violated
 
 
 def main():
@@ -62,27 +63,30 @@ def main():
     parser.add_argument("--boards", type=int, default=3)
     parser.add_argument("--seed", type=int, default=random.randrange(1000))
     parser.add_argument(
-        "--only", nargs="+", default=[""], help="the faults whose names hold one of these words"
+        "--only", nargs="+", default=[""], help="run only the faults whose names contain one of these words"
     )
-    parser.add_argument("--edge", action="store_true", help="the long faults of offline_faults.py instead")
+    parser.add_argument(
+        "--edge", action="store_true", help="run the long faults of offline_faults.py instead"
+    )
     options = parser.parse_args()
     faults = [
         fault
-        for fault in (EDGE_FAULTS if options.edge else FAULTS)
+        for fault in (OFFLINE_FAULTS if options.edge else FAULTS)
         if any(word in fault.__name__ for word in options.only)
     ]
     if options.edge:
-        # Restarts are counted: none may come from a machine that is busy booting others.
+        # These faults count container restarts. Relax the probes so that they do not fail just because the
+        # host is busy booting other machines.
         for probe in workloads.PROBES.values():
             probe.update(periodSeconds=10, timeoutSeconds=30)
     folder = Path(tempfile.mkdtemp(prefix="day-"))
-    print(f"a server and {options.boards} boards in {folder}, seed {options.seed}", flush=True)
+    print(f"running a server and {options.boards} nodes in {folder} with seed {options.seed}", flush=True)
     with running_fleet(folder, boards=options.boards) as fleet:
-        recovered = live_through(fleet, faults, random.Random(options.seed))
+        recovered = inject_faults(fleet, faults, random.Random(options.seed))
         evidence = fleet.evidence()
         (folder / "objects.json").write_text(json.dumps(evidence.objects))
     if not (report(evidence) and recovered):
-        return f"logs, ledger and objects are in {folder}"
+        return f"the run failed; its logs, ledger and objects are in {folder}"
     shutil.rmtree(folder)
     return 0
 

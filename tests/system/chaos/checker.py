@@ -1,4 +1,8 @@
-"""The promises of the day, each a function from the evidence to its violations. Pure."""
+"""Defines the invariants that the cluster must keep during fault injection.
+
+Each invariant is a function that takes the collected evidence and yields its violations. These functions do
+no I/O.
+"""
 
 import itertools
 import json
@@ -7,12 +11,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-REPORT_SECONDS = 3.0
-"""A Job that did its work less than this before a power cut may not have ended yet: it has to run again."""
+JOB_EXIT_SECONDS = 3.0
+"""A Job that finished its work less than this long before a power cut may not have exited yet, so it may run
+again.
+"""
 
 
 class Entry(NamedTuple):
-    """A line of the ledger; `time` is monotonic."""
+    """One line of the ledger, the event log that all test pods share. `time` is monotonic."""
 
     time: float
     event: str
@@ -27,14 +33,15 @@ def read_ledger(folder):
 
 @dataclass(frozen=True, kw_only=True)
 class Evidence:
-    """What programs recorded, what the API has, and what is on the boards."""
+    """The events that the pods recorded, the API objects, and the resources found on the nodes."""
 
     ledger: Sequence[Entry] = ()
     objects: Sequence[dict] = ()
     rows: frozenset[str] = frozenset()
-    """In the volumes of the StatefulSet."""
-    on_boards: Mapping[str, str] = field(default_factory=dict)
-    """Folders, containers and network namespaces, each with a text that holds its owner's uid."""
+    """The rows found in the volumes of the StatefulSet."""
+    node_resources: Mapping[str, str] = field(default_factory=dict)
+    """Maps each folder, container and network namespace on a node to a string that contains its owner's UID.
+    """
 
     def entries(self, event):
         return sorted(entry for entry in self.ledger if entry.event == event)
@@ -53,12 +60,12 @@ def is_true(each, condition):
 
 def not_ready(evidence):
     for each in evidence.of_kind("Node", "Pod", "Job"):
-        wanted = "Complete" if each["kind"] == "Job" else "Ready"
-        if not is_true(each, wanted) and each["status"].get("phase") not in {"Succeeded", "Failed"}:
-            yield f"{name_of(each)} is not {wanted}"
+        condition = "Complete" if each["kind"] == "Job" else "Ready"
+        if not is_true(each, condition) and each["status"].get("phase") not in {"Succeeded", "Failed"}:
+            yield f"{name_of(each)} is not {condition}"
     for each in evidence.of_kind("Deployment", "StatefulSet"):
         if each["status"].get("availableReplicas") != each["spec"]["replicas"]:
-            yield f"{name_of(each)} lacks replicas"
+            yield f"{name_of(each)} does not have the desired number of available replicas"
 
 
 def lost_data(evidence):
@@ -67,12 +74,16 @@ def lost_data(evidence):
     yield from (e.subject for e in evidence.entries("created") if e.subject not in names)
 
 
-def twins(evidence):
+def duplicate_containers(evidence):
+    """Yield the pods whose container started while another instance of it was still running."""
     return (f"{entry.pod} on {entry.node}" for entry in evidence.entries("twin"))
 
 
 def two_leaders(evidence):
-    """Find who won while another could still believe to lead: an entry's subject is the end of its term."""
+    """Yield pairs of pods where the second became leader before the first one's term ended.
+
+    The subject of a "leads" entry is the time at which that term ends.
+    """
     for first, second in itertools.pairwise(evidence.entries("leads")):
         if first.pod != second.pod and second.time < float(first.subject):
             yield f"{first.pod} and {second.pod}"
@@ -83,10 +94,10 @@ def repeated_work(evidence):
     done = Counter(
         entry.subject
         for entry in evidence.entries("worked")
-        if not any(cut.node == entry.node and 0 <= cut.time - entry.time < REPORT_SECONDS for cut in cuts)
+        if not any(cut.node == entry.node and 0 <= cut.time - entry.time < JOB_EXIT_SECONDS for cut in cuts)
     )
     starts = Counter(entry.pod for entry in evidence.entries("started") if entry.subject)
-    yield from (f"Job {name} worked {count} times" for name, count in done.items() if count > 1)
+    yield from (f"Job {name} did its work {count} times" for name, count in done.items() if count > 1)
     yield from (f"pod {name} of a Job started {count} times" for name, count in starts.items() if count > 1)
 
 
@@ -101,22 +112,27 @@ def terminating(evidence):
 
 
 def orphans(evidence):
+    """Yield the resources on nodes whose owner no longer exists in the API."""
     uids = [each["metadata"]["uid"] for each in evidence.objects]
-    return (thing for thing, owner in evidence.on_boards.items() if not any(uid in owner for uid in uids))
+    return (
+        resource
+        for resource, owner in evidence.node_resources.items()
+        if not any(uid in owner for uid in uids)
+    )
 
 
-PROMISES = {
+INVARIANTS = {
     "everything is Ready": not_ready,
     "no data is lost": lost_data,
-    "no container ever ran twice at once": twins,
+    "no container ever ran twice at once": duplicate_containers,
     "there were never two leaders": two_leaders,
     "no work was done twice": repeated_work,
     "every complete Job did its work": skipped_work,
     "nothing is Terminating": terminating,
-    "nothing is on a board that nobody owns": orphans,
+    "no node has orphaned resources": orphans,
 }
 
 
 def violations(evidence):
-    """Return the violations of each promise that has some."""
-    return {promise: found for promise, find in PROMISES.items() if (found := list(find(evidence)))}
+    """Return a mapping from each violated invariant to its violations."""
+    return {promise: found for promise, find in INVARIANTS.items() if (found := list(find(evidence)))}

@@ -1,4 +1,8 @@
-"""What goes wrong in the course of the day. Each fault undoes its cause; it may return a remark for the report."""
+"""Defines the faults of the chaos suite.
+
+Each fault is a function that injects a failure and then removes its cause. It may return a remark for the
+report.
+"""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -8,7 +12,7 @@ import psutil
 
 from tests.system.chaos.fleet import NoRecovery, wait_until_none
 
-DAY = 86400
+DAY_SECONDS = 86400
 SERVER = "main server"
 AGENT = "main agent"
 PODMAN = "system service"
@@ -22,85 +26,87 @@ def kill(processes):
             process.kill()
 
 
-def seconds_until_missed(fleet, board, since):
+def seconds_until_not_ready(fleet, board, since):
+    """Wait until the node is NotReady, and return the seconds since `since` as text."""
     wait_until_none(lambda: fleet.lab.ready(board.name) and f"{board.name} is still Ready")
     return f"{time.monotonic() - since:.1f}"
 
 
-def as_a_container_starts(fleet, board, dice):
-    """Start a Job on a board, and return within some milliseconds of its container's start."""
+def wait_for_container_start(fleet, board, rng):
+    """Start a Job on a node, and return within milliseconds of its container's start."""
     name = fleet.start_job(board)
     deadline = time.monotonic() + 120
-    # The container's monitor makes its log just before the program is started.
+    # The container's monitor creates the log file just before it starts the program.
     while not any(board.pod_logs.glob(f"default_{name}-*/main/0.log")):
         if time.monotonic() > deadline:
-            raise NoRecovery(f"{name} does not start")
+            raise NoRecovery(f"Job {name} did not start")
         time.sleep(0.002)
-    time.sleep(dice.uniform(0, 0.08))
+    time.sleep(rng.uniform(0, 0.08))
 
 
-def as_writes_are_answered(fleet, dice, action):
+def run_during_writes(fleet, rng, action):
+    """Call `action` at a random moment while the API server is handling a burst of writes."""
     with ThreadPoolExecutor(4) as pool:
         writes = [pool.submit(fleet.write) for _ in range(40)]
-        writes[dice.randrange(5, 30)].result()
+        writes[rng.randrange(5, 30)].result()
         action()
         pool.shutdown(cancel_futures=True)
 
 
-def power_cut_of_each_board(fleet, dice):
-    missed = []
+def power_cut_of_each_board(fleet, rng):
+    detection_seconds = []
     for board in fleet.boards:
         fleet.wait_for_entry("started", fleet.start_job(board))
-        as_a_container_starts(fleet, board, dice)
-        begun = time.monotonic()
+        wait_for_container_start(fleet, board, rng)
+        started_at = time.monotonic()
         fleet.cut_power(board)
-        missed.append(seconds_until_missed(fleet, board, begun))
+        detection_seconds.append(seconds_until_not_ready(fleet, board, started_at))
         board.power_on()
-    return f"NotReady after {', '.join(missed)} s"
+    return f"NotReady after {', '.join(detection_seconds)} s"
 
 
-def power_cut_of_the_server(fleet, dice):
-    as_writes_are_answered(fleet, dice, lambda: fleet.cut_power(fleet.server))
+def power_cut_of_the_server(fleet, rng):
+    run_during_writes(fleet, rng, lambda: fleet.cut_power(fleet.server))
     fleet.server.power_on()
 
 
-def power_cut_of_the_house(fleet, _dice):
+def power_cut_of_all_machines(fleet, _rng):
     for machine in (fleet.server, *fleet.boards):
         fleet.cut_power(machine)
-    dark = time.monotonic()
+    powered_off_at = time.monotonic()
     for board in fleet.boards:
         board.power_on()
-    fleet.wait_for_entry("stored", since=dark)
+    fleet.wait_for_entry("stored", since=powered_off_at)
     fleet.server.power_on()
     return "clients were served before the server was back"
 
 
-def kills_as_containers_start(fleet, dice):
+def kills_during_container_start(fleet, rng):
     for program in (PODMAN, AGENT) * 2:
         for board in fleet.boards:
-            wait_until_none(lambda board=board: "" if board.processes(PODMAN) else "podman is not back")
+            wait_until_none(lambda board=board: "" if board.processes(PODMAN) else "podman has not restarted")
             victims = board.processes(program)
-            as_a_container_starts(fleet, board, dice)
+            wait_for_container_start(fleet, board, rng)
             kill(victims)
 
 
-def kills_as_writes_are_answered(fleet, dice):
+def kills_during_writes(fleet, rng):
     for program in (BROKER, SERVER, SERVER):
-        wait_until_none(lambda: "" if fleet.api.ready() else "the API is not back")
+        wait_until_none(lambda: "" if fleet.api.ready() else "the API server is not ready again")
         fleet.start_job()
         victims = fleet.server.processes(program)
-        as_writes_are_answered(fleet, dice, lambda victims=victims: kill(victims))
+        run_during_writes(fleet, rng, lambda victims=victims: kill(victims))
 
 
-def full_disk_of_a_board(fleet, dice):
-    board = dice.choice(fleet.boards)
+def full_disk_of_a_board(fleet, rng):
+    board = rng.choice(fleet.boards)
     fleet.wait_for_entry("started", fleet.start_job(board))
     with board.full_disk():
         fleet.start_job(board)
         time.sleep(15)
 
 
-def full_disk_of_the_server(fleet, _dice):
+def full_disk_of_the_server(fleet, _rng):
     fleet.start_job()
     with fleet.server.full_disk():
         for _ in range(500):
@@ -114,46 +120,47 @@ def _boot_with_wrong_clock(fleet, machine, offset):
     machine.power_on()
 
 
-def server_boots_with_yesterdays_time(fleet, _dice):
-    _boot_with_wrong_clock(fleet, fleet.server, -DAY)
+def server_boots_with_yesterdays_time(fleet, _rng):
+    _boot_with_wrong_clock(fleet, fleet.server, -DAY_SECONDS)
     fleet.recover()
     fleet.server.set_clock(0)
 
 
-def server_boots_400_days_ahead(fleet, _dice):
-    _boot_with_wrong_clock(fleet, fleet.server, 400 * DAY)
+def server_boots_400_days_ahead(fleet, _rng):
+    _boot_with_wrong_clock(fleet, fleet.server, 400 * DAY_SECONDS)
     time.sleep(15)
     fleet.server.set_clock(0)
 
 
-def boards_boot_years_behind_and_ahead(fleet, _dice):
+def boards_boot_years_behind_and_ahead(fleet, _rng):
     for board, days in zip(fleet.boards, (-2000, 400), strict=False):
-        _boot_with_wrong_clock(fleet, board, days * DAY)
+        _boot_with_wrong_clock(fleet, board, days * DAY_SECONDS)
     fleet.recover()
     for board in fleet.boards:
         board.set_clock(0)
 
 
-def clocks_jump(fleet, dice):
+def clocks_jump(fleet, rng):
     for scale in (1, 1, 1, 0):
         for machine in (fleet.server, *fleet.boards):
-            machine.set_clock(scale * dice.choice((-3, -1, 1, 3)) * DAY)
+            machine.set_clock(scale * rng.choice((-3, -1, 1, 3)) * DAY_SECONDS)
         fleet.start_job()
         time.sleep(4)
 
 
-def drain_and_return(fleet, dice):
-    board = dice.choice(fleet.boards)
+def drain_and_uncordon(fleet, rng):
+    board = rng.choice(fleet.boards)
     fleet.kubectl("drain", board.name, "--ignore-daemonsets", timeout=180)
-    begun = time.monotonic()
+    started_at = time.monotonic()
     fleet.lab.cut_power(board.name)
-    missed = seconds_until_missed(fleet, board, begun)
+    detection_seconds = seconds_until_not_ready(fleet, board, started_at)
     board.power_on()
     fleet.kubectl("uncordon", board.name)
-    return f"NotReady {missed} s after its connection ended"
+    return f"NotReady {detection_seconds} s after its connection ended"
 
 
-def quiet_evening(fleet, _dice):
+def no_fault(fleet, _rng):
+    """Inject no fault, and check that the CronJob still runs after the earlier ones."""
     fleet.wait_for_entry("worked", "minutely", since=time.monotonic())
     return "the CronJob still runs"
 
@@ -161,15 +168,15 @@ def quiet_evening(fleet, _dice):
 FAULTS = (
     power_cut_of_each_board,
     power_cut_of_the_server,
-    power_cut_of_the_house,
-    kills_as_containers_start,
-    kills_as_writes_are_answered,
+    power_cut_of_all_machines,
+    kills_during_container_start,
+    kills_during_writes,
     full_disk_of_a_board,
     full_disk_of_the_server,
     server_boots_with_yesterdays_time,
     server_boots_400_days_ahead,
     boards_boot_years_behind_and_ahead,
     clocks_jump,
-    drain_and_return,
-    quiet_evening,
+    drain_and_uncordon,
+    no_fault,
 )

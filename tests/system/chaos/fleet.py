@@ -1,4 +1,4 @@
-"""The fleet of the day: a lab with its workloads, and the evidence of what became of them."""
+"""Runs the lab cluster and workloads of the chaos suite, and collects evidence for checker.py."""
 
 import itertools
 import json
@@ -13,7 +13,7 @@ from tests.support.e2e.harness import LabCluster
 from tests.support.ports import free_port
 from tests.system.chaos import checker, workloads
 from tests.system.chaos.checker import Entry, Evidence
-from tests.system.chaos.hardware import Machine
+from tests.system.chaos.machine import Machine
 
 COLLECTIONS = {
     "Node": "/api/v1/nodes",
@@ -26,16 +26,20 @@ COLLECTIONS = {
     "StatefulSet": "/apis/apps/v1/statefulsets",
 }
 PODMAN = ("podman", "--url", "unix:///run/edgekube-node/podman.sock")
-PATIENCE_SECONDS = 240
+RECOVERY_TIMEOUT_SECONDS = 240
 
 
 class NoRecovery(Exception):
-    """What was waited for did not come."""
+    """The cluster did not reach the expected state in time."""
 
 
 def wait_until_none(problems):
-    """Wait until `problems()` returns nothing; raises NoRecovery with the last ones."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    """Wait until `problems()` returns an empty or false value.
+
+    Raises:
+        NoRecovery: Problems remain after the timeout. The exception holds the last ones.
+    """
+    deadline = time.monotonic() + RECOVERY_TIMEOUT_SECONDS
     while True:
         try:
             found = problems()
@@ -68,7 +72,7 @@ class Fleet:
         return name
 
     def write(self):
-        """Create an object; if the server says that it did, it has to be there in the end."""
+        """Try to create a ConfigMap. If the server acknowledges it, it must still exist at the end."""
         with suppress(UpError):
             self.create(
                 workloads.manifest("v1", "ConfigMap", f"c{next(self._numbers)}", data={"a": "x" * 9000})
@@ -79,12 +83,14 @@ class Fleet:
         self._own_entries.append(Entry(time.monotonic(), "power cut", node=machine.name))
 
     def wait_for_entry(self, event, subject="", *, since=0.0):
-        def is_wanted(entry):
+        def matches(entry):
             return entry.event == event and entry.subject.startswith(subject) and entry.time > since
 
         wait_until_none(
             lambda: (
-                "" if any(map(is_wanted, checker.read_ledger(self.ledger))) else f"nobody {event} {subject}"
+                ""
+                if any(map(matches, checker.read_ledger(self.ledger)))
+                else f"the ledger has no {event!r} entry for {subject!r}"
             )
         )
 
@@ -96,7 +102,11 @@ class Fleet:
         ]
 
     def recover(self):
-        """Wait until every board does new work, everything is Ready, an operator leads and clients are served."""
+        """Wait until the cluster has recovered.
+
+        Every node must run a new Job, all objects must be Ready, an operator must be the leader, and the
+        clients must get responses.
+        """
         wait_until_none(lambda: "" if self.api.ready() else "the API is not ready")
         for board in self.boards:
             self.start_job(board)
@@ -106,17 +116,20 @@ class Fleet:
             self.wait_for_entry(event, since=now)
 
     def evidence(self):
-        # In this order, so that what happens meanwhile is no violation.
-        on_boards = {
-            f"{board.name}: {thing}": thing for board in self.boards for thing in self._things(board)
+        # Collect in this order, so that changes during the collection do not look like violations.
+        node_resources = {
+            f"{board.name}: {resource}": resource
+            for board in self.boards
+            for resource in self._node_resources(board)
         }
         objects = self.objects()
         ledger = [*checker.read_ledger(self.ledger), *self._own_entries]
         files = [file for board in self.boards for file in board.disk.glob("agent/storage/*/rows")]
         rows = frozenset(row for file in files for row in file.read_text().split())
-        return Evidence(ledger=ledger, objects=objects, rows=rows, on_boards=on_boards)
+        return Evidence(ledger=ledger, objects=objects, rows=rows, node_resources=node_resources)
 
-    def _things(self, board):
+    def _node_resources(self, board):
+        """Yield the node's pod folders, volumes, logs, containers and unused podman storage."""
         for pattern in ("pods/*", "storage/*"):
             yield from map(str, (board.disk / "agent").glob(pattern))
         yield from map(str, board.pod_logs.glob("default_*"))
@@ -138,7 +151,7 @@ class Fleet:
 
 @contextmanager
 def running_fleet(folder, *, boards):
-    """Start a server, boards and the workloads; the machines' logs and the ledger stay in `folder`."""
+    """Start a server, the nodes and the workloads. The logs and the ledger remain in `folder`."""
     demo.place_image(folder / "images")
     images = tuple((folder / "images").iterdir())
     ledger = folder / "ledger"
@@ -166,5 +179,5 @@ def running_fleet(folder, *, boards):
             wait_for(lab.server_paths.kubeconfig.exists, "the server writes its kubeconfig")
         lab.wait_ready(lab.names)
         fleet = Fleet(lab, machines, ledger)
-        fleet.kubectl("apply", "-f", "-", stdin="\n".join(map(json.dumps, workloads.lasting(ledger))))
+        fleet.kubectl("apply", "-f", "-", stdin="\n".join(map(json.dumps, workloads.long_running(ledger))))
         yield fleet

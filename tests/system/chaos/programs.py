@@ -1,7 +1,7 @@
-"""
-What runs in the pods of the day: `programs.py ROLE`, by the machine's own Python.
+"""The programs that run in the pods of the chaos suite, as `programs.py ROLE` with the host's Python.
 
-Each writes what it does to a ledger that all machines share and no fault touches, by a clock that nobody sets.
+Each program records its actions in a ledger file that all machines share and no fault affects. The timestamps
+come from the monotonic clock.
 """
 
 import fcntl
@@ -32,7 +32,7 @@ def record(event, subject=""):
 
 
 def claim_name():
-    """Hold a lock of the pod's name for as long as this process lives: the kernel knows whether a twin runs."""
+    """Lock a file named after the pod until this process exits, to detect a duplicate container."""
     lock = os.open(Path(os.environ["LEDGER"], f"{os.environ['POD']}.lock"), os.O_CREAT | os.O_RDWR)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -44,8 +44,8 @@ def claim_name():
 def request(connection, method, path, body=None, headers=()):
     try:
         connection.request(method, path, body, dict(headers))
-        answer = connection.getresponse()
-        return answer.status, answer.read()
+        response = connection.getresponse()
+        return response.status, response.read()
     finally:
         connection.close()
 
@@ -63,30 +63,34 @@ def api(method, path, body=None):
 
 
 def operator():
-    """Take part in an election as client-go's leaderelection does, and record each second in office."""
-    me = os.environ["POD"]
+    """Take part in leader election like client-go, and record each second spent as the leader."""
+    identity = os.environ["POD"]
     seen = None
     seen_at = 0.0
     until = 0.0
     while True:
         with suppress(*FAILURES):
-            asked = time.monotonic()
+            requested_at = time.monotonic()
             now = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
-            mine = {"holderIdentity": me, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": now}
+            desired_spec = {
+                "holderIdentity": identity,
+                "leaseDurationSeconds": LEASE_SECONDS,
+                "renewTime": now,
+            }
             code, body = api("GET", f"{LEASES}/operator")
             won = (
                 code == 404
-                and api("POST", LEASES, {"metadata": {"name": "operator"}, "spec": mine})[0] == 201
+                and api("POST", LEASES, {"metadata": {"name": "operator"}, "spec": desired_spec})[0] == 201
             )
             if code == 200:
                 lease = json.loads(body)
                 if lease["spec"] != seen:
                     seen = lease["spec"]
                     seen_at = time.monotonic()
-                if seen["holderIdentity"] == me or asked > seen_at + LEASE_SECONDS:
-                    won = api("PUT", f"{LEASES}/operator", {**lease, "spec": mine})[0] == 200
+                if seen["holderIdentity"] == identity or requested_at > seen_at + LEASE_SECONDS:
+                    won = api("PUT", f"{LEASES}/operator", {**lease, "spec": desired_spec})[0] == 200
             if won:
-                until = asked + RENEW_DEADLINE_SECONDS
+                until = requested_at + RENEW_DEADLINE_SECONDS
                 record("leads", str(until))
         time.sleep(1)
 
@@ -97,7 +101,7 @@ def job():
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
-    """Answers GET; POST /ROW stores the row and answers when it is on the disk."""
+    """Responds to any GET. `POST /ROW` stores the row and responds after it is synced to disk."""
 
     timeout = 2
 

@@ -10,8 +10,8 @@ from tests.support.paths import REPO_ROOT
 def run_scenario(*arguments: str) -> int:
     """Run the program in its own mount namespace, because it mounts a disk for each machine.
 
-    The environment variable SEED repeats an earlier run. FAULTS is a comma-separated list of words, and selects
-    the faults whose names contain one of them.
+    The environment variable SEED repeats an earlier run. FAULTS is a comma-separated list of words, and
+    selects the faults whose names contain one of them.
 
     Args:
         arguments: More options for `python -m tests.system.chaos`.

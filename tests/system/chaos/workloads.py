@@ -1,4 +1,7 @@
-"""Manifests of the day: an operator, a CronJob, Jobs, a StatefulSet with data, a Service and its clients."""
+"""Builds the manifests of the chaos suite.
+
+The workloads are an operator, a CronJob, Jobs, a StatefulSet with data, and a Service with its clients.
+"""
 
 from pathlib import Path
 
@@ -21,7 +24,15 @@ def manifest(version, kind, name, **fields):
 
 
 def template(ledger, name, role, *, mounts=(), restart="Always"):
-    """Return a pod that runs a role of programs.py, by the machine's Python."""
+    """Return a pod template that runs one role of programs.py with the host's Python.
+
+    Args:
+        ledger: The host folder that holds the ledger.
+        name: The value of the `app` label.
+        role: The argument for programs.py.
+        mounts: Additional volume mounts.
+        restart: The pod's restart policy.
+    """
     folders = {
         name: Path("/", name).resolve() for name in ("usr", "lib", "lib64") if Path("/", name).exists()
     }
@@ -57,8 +68,8 @@ def job(ledger, name, node=None):
     return manifest("batch/v1", "Job", name, spec={"template": pod})
 
 
-def lasting(ledger):
-    """Return what runs all day."""
+def long_running(ledger):
+    """Return the manifests of the workloads that run during the whole suite."""
 
     def replicated(kind, name, role, *, mounts=(), **more):
         pod = template(ledger, name, role, mounts=mounts)

@@ -1,17 +1,17 @@
-"""The official client for JavaScript, @kubernetes/client-node (`make system-test SUITE=clients`)."""
+"""Tests the API server with the official JavaScript client, @kubernetes/client-node."""
 
 import os
 from pathlib import Path
 
-from tests.support.client_fixtures import _others_leftovers
+from tests.support.client_fixtures import _ignore_leaked_client_sockets
 from tests.support.stream_cluster import cluster
 from tests.system.clients.installed import INSTALLED
 
-__all__ = ["_others_leftovers", "cluster"]
+__all__ = ["_ignore_leaked_client_sockets", "cluster"]
 
 
-async def test_objects_informers_logs_and_exec(cluster):
-    # Node.js looks for packages beside the script.
+async def test_javascript_client_can_use_objects_informers_logs_and_exec(cluster):
+    # Node.js resolves packages relative to the script, so copy the script next to them.
     script = INSTALLED / "client_node.mjs"
     script.write_text(Path(__file__).with_name(script.name).read_text())
     env = {"PATH": os.environ["PATH"], "KUBECONFIG": str(cluster.config)}

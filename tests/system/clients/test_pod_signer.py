@@ -1,4 +1,7 @@
-"""A signer of somebody else's gives a real pod its certificate and its trust bundle (KEP-4317, KEP-3257)."""
+"""Tests that a third-party signer can give a real pod a certificate and a trust bundle.
+
+See KEP-4317 and KEP-3257.
+"""
 
 import base64
 import json
@@ -9,12 +12,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
 from edgekube.lib import pki
-from tests.support.client_fixtures import _others_leftovers
+from tests.support.client_fixtures import _ignore_leaked_client_sockets
 from tests.support.e2e.harness import running_cluster
 from tests.support.e2e.manifests import volume_user
 from tests.support.waiting import eventually
 
-__all__ = ["_others_leftovers"]
+__all__ = ["_ignore_leaked_client_sockets"]
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
@@ -33,8 +36,8 @@ SOURCES = [
 ]
 
 
-def issued(request, authority):
-    """Return the status that answers a request."""
+def issued_status(request, authority):
+    """Sign a PodCertificateRequest, and return the status that marks it as issued."""
     key = x509.load_der_x509_csr(base64.b64decode(request["spec"]["stubPKCS10Request"])).public_key()
     times = {
         name: datetime.now(UTC).replace(microsecond=0) + timedelta(hours=hours)
@@ -48,7 +51,7 @@ def issued(request, authority):
     )
     leaf = builder.sign(serialization.load_pem_private_key(authority.key, None), hashes.SHA256())
     status = {name: time.isoformat() for name, time in times.items()}
-    verdict = {
+    condition = {
         "type": "Issued",
         "status": "True",
         "reason": "Known",
@@ -56,12 +59,12 @@ def issued(request, authority):
         "lastTransitionTime": status["notBefore"],
     }
     return status | {
-        "conditions": [verdict],
+        "conditions": [condition],
         "certificateChain": leaf.public_bytes(serialization.Encoding.PEM).decode(),
     }
 
 
-def test_a_pod_waits_for_its_certificate_and_follows_its_bundle(tmp_path):
+def test_pod_waits_for_its_certificate_and_receives_trust_bundle_updates(tmp_path):
     first, second = (pki.new_authority(name, datetime.now(UTC)) for name in ("first", "second"))
     with running_cluster(tmp_path, name="ek-signer") as cluster:
         api = cluster.api
@@ -77,19 +80,19 @@ def test_a_pod_waits_for_its_certificate_and_follows_its_bundle(tmp_path):
         cluster.kubectl(
             "apply", "-f", "-", stdin=volume_user("cow", f"projected: {{sources: {json.dumps(SOURCES)}}}")
         )
-        (request,) = eventually(lambda: api.json("GET", REQUESTS)["items"], "the node asks")
+        (request,) = eventually(lambda: api.json("GET", REQUESTS)["items"], "the node requests a certificate")
         assert cluster.json("get", "pod", "cow")["status"]["phase"] == "Pending"
         api.json(
             "PATCH",
             f"{REQUESTS}/{request['metadata']['name']}/status",
-            {"status": issued(request, first)},
+            {"status": issued_status(request, first)},
             content_type=MERGE,
         )
         cluster.kubectl("wait", "--for=condition=Ready", "pod/cow", "--timeout=100s", timeout=110)
-        own = read("own")
+        credentials = read("own")
         assert (
-            x509.load_pem_x509_certificate(own).public_key()
-            == serialization.load_pem_private_key(own, None).public_key()
+            x509.load_pem_x509_certificate(credentials).public_key()
+            == serialization.load_pem_private_key(credentials, None).public_key()
         )
         assert read("ca") == first.certificate
         api.json(
@@ -98,4 +101,4 @@ def test_a_pod_waits_for_its_certificate_and_follows_its_bundle(tmp_path):
             {"spec": {"trustBundle": second.certificate.decode()}},
             content_type=MERGE,
         )
-        eventually(lambda: read("ca") == second.certificate, "the volume follows")
+        eventually(lambda: read("ca") == second.certificate, "the volume has the new trust bundle")

@@ -1,4 +1,7 @@
-"""The images that the upstream tests ask for, made of programs of this machine: nothing is pulled."""
+"""Builds stand-ins for the images that the upstream tests use, from programs on this machine.
+
+No image is pulled from a registry.
+"""
 
 import hashlib
 import io
@@ -17,35 +20,41 @@ from edgekube.lib import pki
 from edgekube.runtime.image_archive import ArchiveEntry, write_archive
 
 ENV = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
-NET = ("bash", "curl", "dig", "getent", "ip", "iperf", "nc", "nslookup", "ss", "wget")
+NETWORK_TOOLS = ("bash", "curl", "dig", "getent", "ip", "iperf", "nc", "nslookup", "ss", "wget")
 PAGE = b"<html><body><h1>It works!</h1></body></html>\n"
 WEB_ROOTS = {"httpd": "usr/local/apache2/htdocs", "nginx": "usr/share/nginx/html"}
-DNS = ("bash", "dig", "getent", "hostname", "nslookup")
-SHELLS = {
+DNS_TOOLS = ("bash", "dig", "getent", "hostname", "nslookup")
+SHELL_IMAGES = {
     "busybox": (),
-    "jessie-dnsutils": DNS,
-    "glibc-dns-testing": DNS,
+    "jessie-dnsutils": DNS_TOOLS,
+    "glibc-dns-testing": DNS_TOOLS,
     "debian-iptables": ("conntrack",),
     "distroless-iptables": ("conntrack",),
     "ipc-utils": ("bash", "ipcmk", "ipcrm", "ipcs"),
 }
-"""Images that are a shell and these programs."""
-ALONE = ("pause", "sample-apiserver", "regression-issue-74839")
-"""Images that are one program."""
+"""The images that consist of a shell, each with the additional programs that it needs."""
+SINGLE_PROGRAM_IMAGES = ("pause", "sample-apiserver", "regression-issue-74839")
+"""The images that consist of a single program."""
 Image = tuple[dict[str, ArchiveEntry], dict[str, Any]]
-"""Files and configuration."""
+"""The files of an image, and its configuration."""
 
 
 def build(names: Iterable[str], folder: Path, *, program: Callable[[str], Path]) -> list[Path]:
-    """Write stand-ins for those of the images that have one into `folder`; `program` finds busybox and Kubernetes' test programs."""
+    """Write an archive for each image that has a stand-in, and return the paths of the archives.
+
+    Args:
+        names: The image names, with tags.
+        folder: The folder for the archives.
+        program: Returns the path of busybox or of a Kubernetes test program, given its name.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     archives = []
     for name in sorted(set(names)):
-        # Tests count on those not being there.
+        # The upstream tests rely on these images being absent.
         image = None if "authenticated" in name else _image(name, program)
         if image is not None:
             archives.append(folder / f"{re.sub('[/:]', '_', name)}.tar")
-            # Two tags are two images: tests see an update by the image's id.
+            # Make each tag a distinct image, because the tests detect an update by the image ID.
             files = image[0] | {"version": ArchiveEntry(name.encode())}
             write_archive(archives[-1], name, files=files, env=ENV, **image[1])
     return archives
@@ -59,17 +68,17 @@ def _image(name: str, find: Callable[[str], Path]) -> Image | None:
         return _tools(find("busybox"), names)
 
     short = name.rpartition("/")[2].partition(":")[0]
-    if short in SHELLS:
-        return tools(*SHELLS[short]), {"command": ["sh"]}
-    if short in ALONE:
+    if short in SHELL_IMAGES:
+        return tools(*SHELL_IMAGES[short]), {"command": ["sh"]}
+    if short in SINGLE_PROGRAM_IMAGES:
         return {short: program(short)}, {"entrypoint": [f"/{short}"]}
     if home := WEB_ROOTS.get(short):
-        # busybox' server takes no notice of SIGTERM: each pod would need its whole grace period.
+        # The busybox web server ignores SIGTERM, so each pod would otherwise use its whole grace period.
         config = {"command": ["httpd", "-f", "-p", "80", "-h", f"/{home}"], "stop_signal": "SIGKILL"}
         return tools("bash") | {f"{home}/index.html": ArchiveEntry(PAGE)}, config
     match short:
         case "agnhost":
-            files = _agnhost(program("agnhost"), tools(*NET)) | _registry(program("pause"))
+            files = _agnhost(program("agnhost"), tools(*NETWORK_TOOLS)) | _registry(program("pause"))
             return files, {"entrypoint": ["/agnhost"], "command": ["pause"]}
         case "nautilus" | "kitten":
             files = {
@@ -110,7 +119,10 @@ def _agnhost(program: ArchiveEntry, files: dict[str, ArchiveEntry]) -> dict[str,
 
 
 def _registry(pause: ArchiveEntry) -> dict[str, ArchiveEntry]:
-    """Return what `agnhost fake-registry-server` serves: the image pause:testing (OCI image specification)."""
+    """Return the files that `agnhost fake-registry-server` serves for the image pause:testing.
+
+    The layout follows the OCI image specification.
+    """
     files = {}
 
     def add(folder: str, kind: str, data: bytes) -> dict[str, Any]:
@@ -142,10 +154,10 @@ def _registry(pause: ArchiveEntry) -> dict[str, ArchiveEntry]:
 
 
 def _tools(busybox: Path, names: Iterable[str]) -> dict[str, ArchiveEntry]:
-    """Return busybox with all its applets, and these programs with their libraries, as a root file system."""
+    """Return a root file system with busybox, its applets, and the named programs and libraries."""
     applets = subprocess.run([busybox, "--list"], capture_output=True, text=True, check=True).stdout.split()
     tree = {f"bin/{name}": ArchiveEntry(link="busybox", mode=0o777) for name in applets}
-    # Tests name programs by their places in Alpine, Debian or busybox' own image.
+    # The tests use the paths that programs have in Alpine, Debian or the busybox image.
     tree |= {folder: ArchiveEntry(link="/bin", mode=0o777) for folder in ("sbin", "usr/bin", "usr/sbin")}
     tree |= {
         "bin/busybox": _program(busybox),
@@ -157,7 +169,7 @@ def _tools(busybox: Path, names: Iterable[str]) -> dict[str, ArchiveEntry]:
     }
     for name in names:
         found = shutil.which(name) or shutil.which(name, path=ENV["PATH"])
-        assert found, f"{name} is missing"
+        assert found, f"{name} is not installed"
         program = Path(os.path.realpath(found))
         tree[f"bin/{name}"] = _program(program)
         tree |= {str(library).lstrip("/"): _program(library) for library in _libraries(program)}

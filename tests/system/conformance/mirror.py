@@ -1,5 +1,6 @@
-"""
-A registry that serves image archives, for tests whose pull policy is Always (OCI distribution specification).
+"""A registry that serves image archives to tests whose pull policy is Always.
+
+It follows the OCI distribution specification. Usage:
 
     python mirror.py ADDRESS ARCHIVE...
 """
@@ -20,24 +21,24 @@ MEDIA = "application/vnd.oci.image"
 
 @dataclass(frozen=True, slots=True)
 class Blob:
-    """A file in an archive."""
+    """A file inside an image archive."""
 
     archive: Path
     name: str
 
     def read(self) -> bytes:
-        """Return its bytes."""
+        """Read the file from the archive."""
         with tarfile.open(self.archive) as files:
             return files.extractfile(self.name).read()
 
 
 def contents(archives: Iterable[Path]) -> dict[str, Blob | bytes]:
-    """Return blobs and manifests by their URLs' paths, which do not name the registry."""
+    """Return the blobs and manifests of the archives, keyed by URL path without the registry name."""
     found: dict[str, Blob | bytes] = {}
     for archive in archives:
         for image in json.loads(Blob(archive, "manifest.json").read()):
             config, *layers = blobs = [Blob(archive, name) for name in (image["Config"], *image["Layers"])]
-            described = [
+            descriptors = [
                 _describe(config, "config.v1+json"),
                 *(_describe(one, "layer.v1.tar") for one in layers),
             ]
@@ -45,22 +46,22 @@ def contents(archives: Iterable[Path]) -> dict[str, Blob | bytes]:
                 {
                     "schemaVersion": 2,
                     "mediaType": f"{MEDIA}.manifest.v1+json",
-                    "config": described[0],
-                    "layers": described[1:],
+                    "config": descriptors[0],
+                    "layers": descriptors[1:],
                 }
             ).encode()
             for name in image["RepoTags"]:
                 path, _, tag = name.partition("/")[2].rpartition(":")
                 found |= {f"/v2/{path}/manifests/{one}": manifest for one in (tag, _digest(manifest))}
                 found |= {
-                    f"/v2/{path}/blobs/{about['digest']}": blob
-                    for about, blob in zip(described, blobs, strict=True)
+                    f"/v2/{path}/blobs/{descriptor['digest']}": blob
+                    for descriptor, blob in zip(descriptors, blobs, strict=True)
                 }
     return found
 
 
 def server(address: tuple[str, int], found: Mapping[str, Blob | bytes]) -> ThreadingHTTPServer:
-    """Return a server of these contents that listens."""
+    """Return a listening HTTP server for the blobs and manifests that `contents` returned."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -76,7 +77,7 @@ def server(address: tuple[str, int], found: Mapping[str, Blob | bytes]) -> Threa
             if self.command == "GET":
                 self.wfile.write(body)
 
-        do_HEAD = do_GET  # noqa: N815 - http.server's name
+        do_HEAD = do_GET  # noqa: N815 - http.server requires this name
 
     return ThreadingHTTPServer(address, Handler)
 

@@ -1,4 +1,4 @@
-"""Results of Kubernetes' end-to-end tests, from the JUnit files of Ginkgo 1 and 2."""
+"""Reads the results of Kubernetes' end-to-end tests from the JUnit files of Ginkgo 1 and 2."""
 
 import re
 from collections import Counter
@@ -9,26 +9,34 @@ from xml.etree import ElementTree as ET
 
 
 class Skew(NamedTuple):
-    """An outdated expectation: words of a test's name, a pattern of its failure, and the reason."""
+    """A test that is known to fail because it expects the behavior of an older Kubernetes.
+
+    `name` is a part of the test's name, `failure` is a pattern for its failure message, and `why` is the
+    reason.
+    """
 
     name: str
     failure: str
     why: str
 
 
-def excuse(name: str, failure: str, *, skew: Iterable[Skew]) -> str:
-    """Return why a test is known to fail in this way; "" if it is not."""
+def known_failure_reason(name: str, failure: str, *, skew: Iterable[Skew]) -> str:
+    """Return the reason why this failure is expected, or "" if it is unexpected."""
     return next((one.why for one in skew if one.name in name and re.search(one.failure, failure)), "")
 
 
 def merge(files: Iterable[Path], target: Path) -> dict[str, str]:
-    """Write one JUnit file of all processes and runs; return how each test that ran failed, "" if it passed."""
+    """Merge the JUnit files of all processes and runs into `target`.
+
+    Returns:
+        The failure message of each test that ran, by name. The message is "" if the test passed.
+    """
     cases: dict[str, ET.Element] = {}
     for file in files:
         for case in ET.parse(file).iter("testcase"):
             name = case.attrib["name"].removeprefix("[It] ")
             cases[name] = max(cases.get(name, case), case, key=lambda one: (_failed(one), _ran(one)))
-    # Set-up and reporting count only when they fail.
+    # Setup and reporting steps are only counted if they fail.
     found = {
         name: _failure(case) for name, case in cases.items() if _failed(case) or (_ran(case) and _sig(name))
     }
@@ -40,7 +48,10 @@ def merge(files: Iterable[Path], target: Path) -> dict[str, str]:
 
 
 def table(found: Mapping[str, str]) -> Iterator[str]:
-    """Yield lines with the passed and failed tests of each SIG, of Conformance and of the others."""
+    """Yield the lines of a table of passed and failed tests per SIG.
+
+    Conformance tests and other tests have separate columns.
+    """
     counts = Counter(
         (row, "[Conformance]" in name, not failure)
         for name, failure in found.items()

@@ -1,5 +1,4 @@
-"""
-Run Kubernetes' own end-to-end tests against a lab of two nodes, as any certified cluster does.
+"""Runs Kubernetes' own end-to-end tests, which certified clusters must pass, against a two-node lab.
 
     # The Conformance tests of v1.20, which take about an hour on two cores:
     make system-test SUITE=conformance
@@ -9,10 +8,13 @@ Run Kubernetes' own end-to-end tests against a lab of two nodes, as any certifie
     make system-test SUITE=conformance KUBERNETES_TESTS=DIR FOCUS=all
     tools/as-root .venv/bin/python -m tests.system.conformance.runner --focus NetworkPolicy --skip API
 
-Nothing is pulled from outside the lab: the tests' images are stand-ins, whose programs the first run builds from Debian 12's sources in
---directory (10 minutes, 4 GB). Programs in DIR (agnhost, sample-apiserver, kubectl) and archives in DIR/images
-(`podman save`) are taken instead. It prints the results of each SIG, leaves e2e.log and junit_01.xml in --results,
-and fails when a test fails in a way that is not in SKEW: what v1.20 expects and later versions do otherwise.
+No image is pulled from outside the lab. The test images are stand-ins, and the first run builds their
+programs from Debian 12's sources in --directory (10 minutes, 4 GB). If DIR contains programs (agnhost,
+sample-apiserver, kubectl) or DIR/images contains archives from `podman save`, these are used instead.
+
+The runner prints the results of each SIG, and writes e2e.log and junit_01.xml to --results. It fails if a
+test fails in a way that SKEW does not list. SKEW lists the v1.20 expectations that later Kubernetes versions
+no longer meet.
 """
 
 import argparse
@@ -51,11 +53,14 @@ PACKAGES = (
 )
 NAME = "upstream"
 EXTERNAL_IPS = "203.0.113.0/24"
-"""Where tests take Services' external IPs from (RFC 5737)."""
-OUTSIDER = "198.51.100.1"
-"""From where tests call load balancers: they take a caller of the nodes' /16 for a masqueraded one."""
+"""The CIDR from which the tests choose the external IPs of Services (RFC 5737)."""
+EXTERNAL_CLIENT_IP = "198.51.100.1"
+"""The source address for requests to load balancers.
+
+The tests treat any source in the nodes' /16 as masqueraded.
+"""
 CONFORMANCE = r"\[Conformance\]"
-ALONE = r"\[Serial\]|\[Disruptive\]"
+SERIAL = r"\[Serial\]|\[Disruptive\]"
 SKEW = (
     results.Skew(
         "relevant information for rc and pods",
@@ -65,22 +70,22 @@ SKEW = (
     results.Skew(
         "should check is all data is printed",
         "Item Client Version: value is not valid",
-        "kubectl prints versions in short since v1.28",
+        "kubectl prints versions in the short format since v1.28",
     ),
     results.Skew(
         "works for CRD with validation schema",
         'CR with unknown field: .* unknown field "spec.foo"',
-        "the server checks fields since v1.25, and names them whole",
+        "the server validates fields since v1.25 and reports their full paths",
     ),
     results.Skew(
         "opting out of API token automount",
         "timed out .*/service_accounts.go:295$",
-        "no token Secrets by themselves since v1.24",
+        "token Secrets are not created automatically since v1.24",
     ),
     results.Skew(
         "should mount an API token into pods",
         "timed out .*/service_accounts.go:183$",
-        "no token Secrets by themselves since v1.24",
+        "token Secrets are not created automatically since v1.24",
     ),
     results.Skew(
         "update strategy is RollingUpdate",
@@ -88,46 +93,55 @@ SKEW = (
         "no empty creationTimestamp in revisions since v1.34",
     ),
 )
-BEYOND_A_LAB = (
+UNSUPPORTED_IN_LAB = (
     r"\[(Flaky|Alpha|sig-windows|sig-cloud-provider.*|sig-cluster-lifecycle|sig-autoscaling)\]|CSI [Mm]ock"
     r"|\[Driver: (csi|pd|gce|aws|azure|cinder|vsphere|windows|ceph|rbd|gluster|nfs|iscsi)"
     r"|PersistentVolumes NFS|Volumes NFSv|DynamicProvisioner External"
     r"|\[Feature:(OffByDefault|DynamicResourceAllocation|GPU|Windows|Performance|Reboot|IPv6|Networking-|SCTP|SELinux|Volume|Flex|vsphere|\w*(Up|Down)grade)"
 )
-"""What `--focus all` skips; the tests of DRA drivers, like those of CSI, need the real image hostpathplugin, those of NFS a server's."""
+"""The tests that `--focus all` skips.
+
+DRA and CSI driver tests need the real hostpathplugin image, and NFS tests need an NFS server image.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Suite:
-    """The files of a release in `given`; what it lacks is built in `directory`."""
+    """The test programs and images of a release.
 
-    given: Path | None
+    They come from `release_dir` if it has them, and are otherwise built in `directory`.
+    """
+
+    release_dir: Path | None
     directory: Path
 
     def program(self, name: str) -> Path:
-        """Return a program by its name."""
-        places = (self.given / name, *self.given.glob(f"**/bin/{name}")) if self.given else ()
-        if found := next(filter(Path.is_file, places), None):
+        """Return the path of the named program, and build it if necessary."""
+        candidates = (
+            (self.release_dir / name, *self.release_dir.glob(f"**/bin/{name}")) if self.release_dir else ()
+        )
+        if found := next(filter(Path.is_file, candidates), None):
             return found
         if name == "kubectl":
             return Path(sys.executable).with_name(name)
         if name not in {"e2e.test", "ginkgo"}:
             return sources.program(self.directory, name)
-        if self.given:
+        if self.release_dir:
             raise SystemExit(
-                f"{self.given} has no {name}: unpack kubernetes-test-linux-amd64.tar.gz of a release there"
+                f"{self.release_dir} has no {name}: unpack kubernetes-test-linux-amd64.tar.gz of a release "
+                "there"
             )
         sources.build(self.directory)
         return self.directory / name
 
     def has_ginkgo_1(self) -> bool:
-        """Tell whether it is from before v1.25."""
+        """Return whether the suite uses Ginkgo 1, as releases before v1.25 do."""
         return "Version 1." in subprocess.check_output([self.program("ginkgo"), "version"], text=True)
 
     def archives(self) -> tuple[Path, ...]:
-        """Return the images: the given ones, and stand-ins for the others."""
+        """Return the image archives of the release, and stand-ins for the images that it lacks."""
         names = set(subprocess.check_output([self.program("e2e.test"), "--list-images"], text=True).split())
-        real = sorted(self.given.glob("images/*.tar")) if self.given else []
+        real = sorted(self.release_dir.glob("images/*.tar")) if self.release_dir else []
         for archive in real:
             with tarfile.open(archive) as files:
                 names -= {
@@ -137,7 +151,7 @@ class Suite:
 
 
 def main() -> int:
-    """Build, run, tell; 1 when something failed that should not."""
+    """Build and run the tests, and print the results. Return 1 if a test failed unexpectedly."""
     options = _options()
     subprocess.run([REPO_ROOT / "tools/install-packages", *PACKAGES], check=True)
     suite = Suite(options.suite, options.directory)
@@ -158,20 +172,20 @@ def main() -> int:
     )
     shutil.rmtree(reports, ignore_errors=True)
     options.results.mkdir(parents=True, exist_ok=True)
-    print(f"the log: {options.results}/e2e.log", flush=True)
-    began = time.monotonic()
+    print(f"writing the log to {options.results}/e2e.log", flush=True)
+    started_at = time.monotonic()
     complete = True
     try:
         lab.up()
         _add_address_pool(lab, suite)
-        inside = f"https://{lab.address('master')}:6443"
+        internal_url = f"https://{lab.address('master')}:6443"
         text = lab.server_paths.kubeconfig.read_text()
         (options.directory / "kubeconfig").write_text(
-            text.replace(f"https://127.0.0.1:{options.port}", inside)
+            text.replace(f"https://127.0.0.1:{options.port}", internal_url)
         )
         with (options.results / "e2e.log").open("wb") as log, _mirror(lab):
             for number, run in enumerate(_runs(options)):
-                # The tests run on the client's machine: what they send leaves no namespace of the lab.
+                # The tests run on the client machine, so their traffic stays inside the lab's namespaces.
                 command = lab.command(lab.clients[0], _command(suite, run, reports / str(number)))
                 subprocess.run(command, stdout=log, stderr=log, check=False)
                 if not any(reports.glob(f"{number}/junit*.xml")):
@@ -180,14 +194,14 @@ def main() -> int:
     finally:
         lab.down(keep=False)
     found = results.merge(sorted(reports.glob("*/junit*.xml")), options.results / "junit_01.xml")
-    return _tell(found, SKEW if suite.has_ginkgo_1() else (), seconds=time.monotonic() - began) or int(
-        not complete
-    )
+    return _print_results(
+        found, SKEW if suite.has_ginkgo_1() else (), seconds=time.monotonic() - started_at
+    ) or int(not complete)
 
 
 @contextmanager
 def _mirror(lab: Lab) -> Iterator[None]:
-    """Serve the nodes' images where registries.yaml says; the server ends with its machine."""
+    """Run the registry mirror that registries.yaml names. It stops when its machine is powered off."""
     client = lab.clients[0]
     command = [
         sys.executable,
@@ -203,7 +217,7 @@ def _mirror(lab: Lab) -> Iterator[None]:
 
 
 def _add_address_pool(lab: Lab, suite: Suite) -> None:
-    """Give load balancers addresses of their own: many tests want port 80 at the same time."""
+    """Give each load balancer its own address, because many tests use port 80 at the same time."""
     lan = lab.address("master").rpartition(".")[0]
     client = lab.clients[0]
     pool = ip_address(f"{lan}.220"), ip_address(f"{lan}.249")
@@ -220,9 +234,12 @@ def _add_address_pool(lab: Lab, suite: Suite) -> None:
         check=True,
     )
     for machine, change in (
-        (client, f"address add {OUTSIDER} dev eth0"),
-        *((client, f"route add {part} dev eth0 src {OUTSIDER}") for part in summarize_address_range(*pool)),
-        *((node, f"route add {OUTSIDER} via {lab.address(client)}") for node in lab.names),
+        (client, f"address add {EXTERNAL_CLIENT_IP} dev eth0"),
+        *(
+            (client, f"route add {part} dev eth0 src {EXTERNAL_CLIENT_IP}")
+            for part in summarize_address_range(*pool)
+        ),
+        *((node, f"route add {EXTERNAL_CLIENT_IP} via {lab.address(client)}") for node in lab.names),
     ):
         subprocess.run(lab.command(machine, ["ip", *change.split()]), check=True)
 
@@ -235,22 +252,30 @@ def _options() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--suite", type=absolute, metavar="DIR", help="with e2e.test and ginkgo; default: build v1.20's"
+        "--suite",
+        type=absolute,
+        metavar="DIR",
+        help="folder that contains e2e.test and ginkgo; default: build them for v1.20",
     )
     parser.add_argument("--directory", type=absolute, default="/var/tmp/edgekube-upstream")
     parser.add_argument("--results", type=absolute, default="build/conformance", help="default: %(default)s")
     parser.add_argument(
-        "--focus", default=CONFORMANCE, metavar="REGEX", help="or `all`; default: %(default)s"
+        "--focus", default=CONFORMANCE, metavar="REGEX", help="tests to run, or `all`; default: %(default)s"
     )
     parser.add_argument("--skip", default="", metavar="REGEX")
-    parser.add_argument("--at-once", type=int, default=6, metavar="NUMBER", help="of tests")
-    parser.add_argument("--port", type=int, default=26443, help="of the lab's API on 127.0.0.1")
+    parser.add_argument(
+        "--at-once", type=int, default=6, metavar="NUMBER", help="number of tests to run in parallel"
+    )
+    parser.add_argument("--port", type=int, default=26443, help="port of the lab's API server on 127.0.0.1")
     return parser.parse_args()
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Tests whose names match `focus` and none of `skip`, so many at once."""
+    """One Ginkgo run of the tests that match `focus` and no pattern in `skip`.
+
+    `at_once` is the number of tests that run in parallel.
+    """
 
     focus: str
     skip: tuple[str, ...]
@@ -258,15 +283,17 @@ class Run:
 
 
 def _runs(options: argparse.Namespace) -> Sequence[Run]:
-    def both(focus: str, *skip: str) -> Sequence[Run]:
+    def parallel_and_serial(focus: str, *skip: str) -> Sequence[Run]:
         skip = tuple(filter(None, (*skip, options.skip)))
-        return Run(focus, (ALONE, *skip), options.at_once), Run(
-            f"({ALONE}).*({focus})|({focus}).*({ALONE})", skip, 1
+        return Run(focus, (SERIAL, *skip), options.at_once), Run(
+            f"({SERIAL}).*({focus})|({focus}).*({SERIAL})", skip, 1
         )
 
     if options.focus == "all":
-        return *both(CONFORMANCE), *both(".", CONFORMANCE, r"\[Disruptive\]", BEYOND_A_LAB)
-    return both(options.focus)
+        return *parallel_and_serial(CONFORMANCE), *parallel_and_serial(
+            ".", CONFORMANCE, r"\[Disruptive\]", UNSUPPORTED_IN_LAB
+        )
+    return parallel_and_serial(options.focus)
 
 
 def _command(suite: Suite, run: Run, reports: Path) -> list[str]:
@@ -290,14 +317,19 @@ def _command(suite: Suite, run: Run, reports: Path) -> list[str]:
     ]
 
 
-def _tell(found: dict[str, str], skew: Sequence[results.Skew], *, seconds: float) -> int:
-    failed = {name: results.excuse(name, failure, skew=skew) for name, failure in found.items() if failure}
+def _print_results(found: dict[str, str], skew: Sequence[results.Skew], *, seconds: float) -> int:
+    failed = {
+        name: results.known_failure_reason(name, failure, skew=skew)
+        for name, failure in found.items()
+        if failure
+    }
     unexpected = [name for name, why in failed.items() if not why]
     for name, why in sorted(failed.items()):
         print(f"{why or 'FAILED'}: {name}")
     print(*results.table(found), sep="\n")
     print(
-        f"{len(found) - len(failed)} passed, {len(unexpected)} failed, {len(failed) - len(unexpected)} outdated; {seconds:.0f} s"
+        f"{len(found) - len(failed)} passed, {len(unexpected)} failed, "
+        f"{len(failed) - len(unexpected)} outdated; {seconds:.0f} s"
     )
     return 1 if unexpected or not found else 0
 

@@ -1,4 +1,7 @@
-"""Kubernetes' own end-to-end tests (v1.20, the newest that Debian packages), built from the source package."""
+"""Builds Kubernetes' own end-to-end tests from Debian's source package.
+
+The version is v1.20, the newest that Debian packages.
+"""
 
 import os
 import re
@@ -9,7 +12,7 @@ from pathlib import Path
 GO = Path("/usr/lib/go-1.19/bin")
 TREE = "src/k8s.io/kubernetes"
 FAST_BUILD = ("-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w")
-"""Without optimization and debugging information: the tests mostly wait."""
+"""Go flags that turn off optimization and debug information. The tests spend most of their time waiting."""
 BINDATA = {
     "test/e2e/generated/bindata.go": (
         "test/conformance/testdata/...",
@@ -29,7 +32,7 @@ PROGRAMS = {
     "sample-apiserver": "k8s.io/kubernetes/vendor/k8s.io/sample-apiserver",
 }
 EDITS = {
-    # These call what the folder agnhost/ beside this file adds, for newer suites.
+    # These edits call the code in the agnhost/ folder next to this file, which newer suites need.
     f"{AGNHOST}/agnhost.go": (
         ("(webhook.CmdWebhook)", "(webhook.CmdWebhook, grpcHealthChecking(), tcpReset())"),
         ("(pause.CmdPause)", "(pause.CmdPause, fakeRegistryServer(), coreDNS())"),
@@ -42,7 +45,10 @@ EDITS = {
         ("// older handlers", "addNewerRoutes(mux)"),
         (
             '} else if len(receivedText) > 0 {\n\t\t\tlog.Printf("Unknown UDP',
-            '} else if receivedText == "serverport" { sendPort(serverConn, clientAddress) } else if len(receivedText) > 0 { log.Printf("Unknown UDP',
+            (
+                '} else if receivedText == "serverport" { sendPort(serverConn, '
+                'clientAddress) } else if len(receivedText) > 0 { log.Printf("Unknown UDP'
+            ),
         ),
         ("startUDPServer(udpPort int)", "startUDPServer(address string, udpPort int)"),
         ('fmt.Sprintf(":%d", udpPort)', "net.JoinHostPort(address, strconv.Itoa(udpPort))"),
@@ -55,7 +61,8 @@ EDITS = {
         ),
     ),
     "vendor/k8s.io/sample-apiserver/pkg/cmd/server/start.go": (
-        # It would wait for flowcontrol v1beta1, and newer suites wait until it is ready.
+        # Without this edit, the server waits for flowcontrol v1beta1 and never becomes ready, which newer
+        # suites require.
         (
             "utilfeature.DefaultMutableFeatureGate.AddFlag(flags)",
             '_ = utilfeature.DefaultMutableFeatureGate.Set("APIPriorityAndFairness=false")',
@@ -67,7 +74,7 @@ EDITS = {
         ("return len(t.Secrets) > 0, nil", "return true, nil"),
     ),
     "test/e2e/network/networking.go": (
-        # The lab leads nowhere.
+        # The lab has no internet access.
         (
             'resp, err := http.Get("http://google.com")',
             "resp, err := &http.Response{StatusCode: 200}, error(nil)",
@@ -77,25 +84,28 @@ EDITS = {
 
 
 def program(directory: Path, name: str) -> Path:
-    """Return `busybox`, `pause` or one of PROGRAMS, which is built in `directory` unless it is there and up to date."""
-    made = directory / name
+    """Return the path of `busybox`, `pause` or one of PROGRAMS.
+
+    The program is built in `directory` unless an up-to-date build is already there.
+    """
+    binary = directory / name
     recipe = (Path(__file__), *Path(__file__).with_name("agnhost").rglob("*.go")) if name in PROGRAMS else ()
-    if made.exists() and all(file.stat().st_mtime <= made.stat().st_mtime for file in recipe):
-        return made
+    if binary.exists() and all(file.stat().st_mtime <= binary.stat().st_mtime for file in recipe):
+        return binary
     if name == "busybox":
-        _build_busybox(directory, made)
+        _build_busybox(directory, binary)
     elif name == "pause":
-        command = ["gcc", "-static", "-O2", "-DVERSION=3.2", "-o", str(made), "build/pause/linux/pause.c"]
+        command = ["gcc", "-static", "-O2", "-DVERSION=3.2", "-o", str(binary), "build/pause/linux/pause.c"]
         _run(command, source_tree(directory))
     else:
         source_tree(directory)
-        _go(directory, "build", "-o", str(made), PROGRAMS[name])
-        made.touch()
-    return made
+        _go(directory, "build", "-o", str(binary), PROGRAMS[name])
+        binary.touch()
+    return binary
 
 
 def source_tree(directory: Path) -> Path:
-    """Return the sources, fetched unless they are there, with EDITS made."""
+    """Return the Kubernetes source tree with EDITS applied, and download it first if necessary."""
     tree = directory / "go" / TREE
     if not tree.exists():
         _unpack(directory, "kubernetes", tree)
@@ -110,7 +120,7 @@ def source_tree(directory: Path) -> Path:
 
 
 def build(directory: Path) -> None:
-    """Leave e2e.test and ginkgo in `directory`, unless they are there."""
+    """Build e2e.test and ginkgo in `directory`, unless they already exist."""
     if (directory / "e2e.test").exists():
         return
     tree = source_tree(directory)
@@ -125,7 +135,7 @@ def build(directory: Path) -> None:
 
 
 def source_lists(apt: Path) -> dict[str, str]:
-    """Return the machine's own lists of repositories, asking for sources instead of programs (sources.list(5))."""
+    """Return the machine's apt repository lists, changed to source packages. See sources.list(5)."""
     lists = [
         file for file in (apt / "sources.list", *sorted((apt / "sources.list.d").glob("*"))) if file.is_file()
     ]
@@ -140,8 +150,11 @@ def source_lists(apt: Path) -> dict[str, str]:
     return found
 
 
-def _build_busybox(directory: Path, made: Path) -> None:
-    """Build it as its authors ship it: Debian's shell drops variables like `data-1`, and its nc knows no -z or -u."""
+def _build_busybox(directory: Path, binary: Path) -> None:
+    """Build busybox with its upstream default configuration.
+
+    In Debian's build, the shell drops variables such as `data-1`, and nc lacks -z and -u.
+    """
     tree = directory / "busybox-source"
     shutil.rmtree(tree, ignore_errors=True)
     _unpack(directory, "busybox", tree)
@@ -149,11 +162,11 @@ def _build_busybox(directory: Path, made: Path) -> None:
     config = (tree / ".config").read_text()
     (tree / ".config").write_text(config.replace("# CONFIG_STATIC is not set", "CONFIG_STATIC=y"))
     _run(["make", "--silent", f"--jobs={os.cpu_count()}", "busybox"], tree)
-    shutil.copy(tree / "busybox", made)
+    shutil.copy(tree / "busybox", binary)
 
 
 def _unpack(directory: Path, package: str, tree: Path) -> None:
-    """Take a package's sources from Debian, without touching the machine's own list of repositories."""
+    """Download and unpack a Debian source package without changing the machine's apt configuration."""
     apt = directory / "apt"
     (apt / "lists/partial").mkdir(parents=True, exist_ok=True)
     (apt / "parts").mkdir(exist_ok=True)
@@ -172,7 +185,7 @@ def _unpack(directory: Path, package: str, tree: Path) -> None:
     _run(["tar", "xf", str(archive), "--strip-components=1", "-C", str(tree)], apt)
 
 
-def _go(directory: Path, verb: str, *words: str) -> None:
+def _go(directory: Path, subcommand: str, *args: str) -> None:
     env = {
         "PATH": f"{GO}:/usr/bin:/bin",
         "HOME": str(directory),
@@ -182,9 +195,9 @@ def _go(directory: Path, verb: str, *words: str) -> None:
         "CGO_ENABLED": "0",
         "GOGC": "400",
     }
-    _run([str(GO / "go"), verb, *FAST_BUILD, *words], directory / "go" / TREE, env)
+    _run([str(GO / "go"), subcommand, *FAST_BUILD, *args], directory / "go" / TREE, env)
 
 
 def _run(command: list[str], folder: Path, env: dict[str, str] | None = None) -> None:
-    assert shutil.which(command[0]), f"{command[0]} is missing"
+    assert shutil.which(command[0]), f"{command[0]} is not installed"
     subprocess.run(command, cwd=folder, env=env, check=True)

@@ -1,4 +1,4 @@
-"""A real Chromium, and what must be true of every page in it."""
+"""Runs a real Chromium, and provides the checks that every dashboard page must pass."""
 
 import contextlib
 import shlex
@@ -9,21 +9,24 @@ from tests.support.paths import REPO_ROOT
 
 SCREENS = REPO_ROOT / "build/screens"
 SIZES = {"laptop": {"width": 1440, "height": 900}, "phone": {"width": 390, "height": 844}}
-TOO_WIDE = "[...document.querySelectorAll('main *')].filter((e) => e.getBoundingClientRect().right > 320).map((e) => e.tagName)"
-PATIENCE_MS = 60_000
+TOO_WIDE = (
+    "[...document.querySelectorAll('main *')].filter((e) => e.getBoundingClientRect().right > 320).map((e) "
+    "=> e.tagName)"
+)
+TIMEOUT_MS = 60_000
 
 
 def expect(subject):
     """Return Playwright's assertions for a page or a locator, with a timeout that suits a busy machine."""
     from playwright import async_api  # noqa: PLC0415 - only this suite installs it
 
-    async_api.expect.set_options(timeout=PATIENCE_MS)
+    async_api.expect.set_options(timeout=TIMEOUT_MS)
     return async_api.expect(subject)
 
 
 @contextlib.asynccontextmanager
 async def chromium(folder, *, enter=()):
-    """Yield a browser; `enter` is what puts it into the network of a lab's machine."""
+    """Yield a browser. `enter` is a command prefix that runs it in the network of a lab machine."""
     from playwright.async_api import async_playwright  # noqa: PLC0415 - only this suite installs it
 
     program = folder / "chromium"
@@ -38,39 +41,52 @@ async def chromium(folder, *, enter=()):
 
 
 @contextlib.asynccontextmanager
-async def visit(browser, link, *, failing_requests=False):
-    """Yield the page of a link. It may log nothing and ask no other host; Chromium itself logs `failing_requests`."""
+async def visit(browser, url, *, failing_requests=False):
+    """Open a dashboard URL and yield the page.
+
+    The page must not log to the console or contact another host.
+
+    Args:
+        browser: The browser from `chromium`.
+        url: The sign-in URL.
+        failing_requests: Whether to allow the messages that Chromium itself logs for failed requests.
+    """
     context = await browser.new_context(viewport=SIZES["laptop"], ignore_https_errors=True)
-    context.set_default_timeout(PATIENCE_MS)
+    context.set_default_timeout(TIMEOUT_MS)
     page = await context.new_page()
-    said = []
+    console_messages = []
     hosts = set()
-    page.on("console", lambda message: said.append(message.text))
-    page.on("pageerror", lambda error: said.append(error.stack))
+    page.on("console", lambda message: console_messages.append(message.text))
+    page.on("pageerror", lambda error: console_messages.append(error.stack))
     page.on("request", lambda request: hosts.add(urlsplit(request.url).netloc))
     try:
-        await page.goto(link)
+        await page.goto(url)
         await expect(page.locator(".live")).to_contain_text("Live")
         assert "code" not in page.url
         yield page
     except Exception:
-        print(*said[:10], await page.locator("body").inner_text(), sep="\n")
+        print(*console_messages[:10], await page.locator("body").inner_text(), sep="\n")
         raise
     finally:
         await context.close()
     assert [
-        text for text in said if not (failing_requests and text.startswith("Failed to load resource"))
+        text
+        for text in console_messages
+        if not (failing_requests and text.startswith("Failed to load resource"))
     ] == []
-    assert hosts == {urlsplit(link).netloc}
+    assert hosts == {urlsplit(url).netloc}
 
 
-async def go(page, path, heading):
+async def navigate(page, path, heading):
     await page.evaluate("path => { location.hash = path; }", path)
     await expect(page.locator("h1")).to_contain_text(heading)
 
 
-async def inspect(page, name):
-    """Check what is shown against WCAG 2.2 AA in both sizes and themes, and leave pictures in build/screens."""
+async def check_accessibility(page, name):
+    """Check the page against WCAG 2.2 AA in both sizes and themes.
+
+    The screenshots are saved in build/screens.
+    """
     from axe_playwright_python.async_playwright import Axe  # noqa: PLC0415 - only this suite installs it
 
     rules = {

@@ -1,7 +1,8 @@
 """
 Write a screenshot of the web dashboard to standard output, for `tools/update-images`.
 
-The cluster is a real lab in network namespaces of this machine. Its workloads all run the demo image under other names.
+The cluster is a real lab in network namespaces of this machine. Its workloads all run the demo image under
+other names.
 """
 
 import asyncio
@@ -34,10 +35,10 @@ async def take_screenshot(cluster: LabCluster, folder: Path) -> bytes:
     command = (BIN / "edgekube", "dashboard", "--no-browser", "--title=lab")
     server = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, env=cluster.env)
     try:
-        link = (await server.stdout.readline()).decode().split()[-1]
+        url = (await server.stdout.readline()).decode().split()[-1]
         async with chromium(folder) as browser:
             page = await browser.new_page(viewport=VIEWPORT, device_scale_factor=SCALE)
-            await page.goto(link)
+            await page.goto(url)
             await expect(page.locator(".meters dt", has_text="CPU")).to_have_count(
                 len(ZONES), timeout=200_000
             )

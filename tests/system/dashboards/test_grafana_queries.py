@@ -1,4 +1,4 @@
-"""Each query of the Grafana dashboard is answered by a real Prometheus that scrapes the server."""
+"""Runs each query of the Grafana dashboard on a real Prometheus that scrapes the server."""
 
 import asyncio
 import json
@@ -29,14 +29,14 @@ def prometheus(served, options, tmp_path):
         "static_configs": [{"targets": [f"127.0.0.1:{options.port}"]}],
     }
     (tmp_path / "prometheus.yml").write_text(json.dumps({"scrape_configs": [job]}))
-    words = ("--config.file=prometheus.yml", "--storage.tsdb.path=data", "--log.level=error")
-    with subprocess.Popen(("prometheus", *words), cwd=tmp_path) as process:
+    args = ("--config.file=prometheus.yml", "--storage.tsdb.path=data", "--log.level=error")
+    with subprocess.Popen(("prometheus", *args), cwd=tmp_path) as process:
         yield "http://127.0.0.1:9090"
         process.kill()
 
 
-async def answer(prometheus, query):
-    """Return the first result that is not empty."""
+async def wait_for_result(prometheus, query):
+    """Repeat a query until its result is not empty, and return that result."""
     async with aiohttp.ClientSession(prometheus) as http:
         for _ in range(300):
             with suppress(aiohttp.ClientError):
@@ -46,10 +46,10 @@ async def answer(prometheus, query):
                     if found := (await response.json()).get("data", {}).get("result"):
                         return found
             await asyncio.sleep(0.2)
-    pytest.fail(f"no answer to {query}")
+    pytest.fail(f"the query returned no data: {query}")
 
 
-async def test_every_query_has_an_answer(fleet, prometheus):
+async def test_every_grafana_dashboard_query_returns_data(fleet, prometheus):
     await fleet.add("barn", place="Farm", FlashWorn="93 %")
     await fleet.add("greenhouse", ready="Unknown")
     await fleet.add("boat", ready="Unknown", annotations={"edgekube.io/link": "metered"})
@@ -57,8 +57,8 @@ async def test_every_query_has_an_answer(fleet, prometheus):
     dashboard = json.loads((EXAMPLES / "dashboards" / "grafana.json").read_text())
     for panel in dashboard["panels"]:
         for target in panel["targets"]:
-            found = await answer(prometheus, target["expr"].removesuffix(" or vector(0)"))
+            found = await wait_for_result(prometheus, target["expr"].removesuffix(" or vector(0)"))
             assert panel["type"] != "stat" or found[0]["value"][1] == "1"
     for variable in dashboard["templating"]["list"][1:]:
         series, label = re.fullmatch(r"label_values\((.*), (\w+)\)", variable["query"]).groups()
-        assert any(label in each["metric"] for each in await answer(prometheus, series))
+        assert any(label in each["metric"] for each in await wait_for_result(prometheus, series))

@@ -1,4 +1,7 @@
-"""The page of `edgekube dashboard` in Chromium, before an API server whose Nodes say what the test wants."""
+"""Tests the page of `edgekube dashboard` in a real Chromium.
+
+The API server is real, and the tests set the status of its Nodes directly.
+"""
 
 import asyncio
 import random
@@ -11,17 +14,17 @@ from msgspec.structs import replace
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import PODS, SERVICE_ACCOUNTS
 from edgekube.api.resource import Key
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from tests.support.dashboards import api_config, background, fleet, isolated, options, served, until
 from tests.support.e2e.harness import BIN
-from tests.system.dashboards.browser import chromium, expect, go, inspect, visit
+from tests.system.dashboards.browser import check_accessibility, chromium, expect, navigate, visit
 
 __all__ = ["api_config", "background", "fleet", "isolated", "options", "served"]
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("isolated")]
 TOWNS = ("Aurich", "Bergen", "Celle", "Emden", "Flensburg", "Husum", "Kiel", "Leer", "Stade", "Wismar")
 ROLES = ("till-1", "till-2", "oven", "screen", "camera")
-COUNT = """() => {
+COUNT_RENDERS_SCRIPT = """() => {
   window.seen = { frames: 0, drawn: [], times: [], cells: new Set(), places: 0, page: 0 };
   (function frame() { seen.frames++; requestAnimationFrame(frame); })();
   new PerformanceObserver((list) => seen.times.push(...list.getEntries().map((each) => each.duration))).observe({ type: "measure" });
@@ -29,13 +32,13 @@ COUNT = """() => {
     if (type?.name === "Page") seen.drawn.push(seen.frames);
     if (props?.["data-says"]?.includes(":")) seen.cells.add(props["data-says"].split(":")[0]);
   };
-}"""
+}"""  # noqa: E501
 
 
 @pytest.fixture
-async def link(served):
-    words = ("dashboard", "--no-browser", "--title=Lindholm", "--kubeconfig", served.paths.kubeconfig)
-    process = await asyncio.create_subprocess_exec(BIN / "edgekube", *words, stdout=subprocess.PIPE)
+async def dashboard_url(served):
+    args = ("dashboard", "--no-browser", "--title=Lindholm", "--kubeconfig", served.paths.kubeconfig)
+    process = await asyncio.create_subprocess_exec(BIN / "edgekube", *args, stdout=subprocess.PIPE)
     yield (await process.stdout.readline()).decode().split()[-1]
     process.send_signal(2)
     await process.communicate()
@@ -48,7 +51,7 @@ async def browser(tmp_path):
         yield found
 
 
-async def run_on(fleet, node, name, *, waiting=""):
+async def add_workload(fleet, node, name, *, waiting=""):
     await fleet.deploy(name, image=f"{name}:2.7")
     owner = {
         "apiVersion": "apps/v1",
@@ -69,7 +72,8 @@ async def run_on(fleet, node, name, *, waiting=""):
     await fleet.client.patch(DEPLOYMENTS, Key("default", name), {"status": counts}, subresource="status")
 
 
-def pass_a_day(fleet, name):
+def record_day_of_metrics(fleet, name):
+    """Record one day of metrics history for a node, with a gap in the middle."""
     board = fleet.boards.get(Key("", name))
     for step in range(288):
         usage = replace(
@@ -79,10 +83,12 @@ def pass_a_day(fleet, name):
         fleet.dashboards.history.sample()
 
 
-async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, served, link, browser):
-    async with visit(browser, link, failing_requests=True) as page:
-        await go(page, "/", "No boards yet.")
-        await inspect(page, "empty")
+async def test_dashboard_pages_have_correct_headings_and_pass_accessibility_checks(
+    fleet, served, dashboard_url, browser
+):
+    async with visit(browser, dashboard_url, failing_requests=True) as page:
+        await navigate(page, "/", "No boards yet.")
+        await check_accessibility(page, "empty")
         await fleet.client.post(SERVICE_ACCOUNTS, Key("default", ""), "", {"metadata": {"name": "default"}})
         await fleet.add(
             "boat",
@@ -91,9 +97,9 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
             annotations={"edgekube.io/link": "metered", "edgekube.io/data-budget": "50M"},
         )
         fleet.measure("boat", temperatureCelsius=31, wifiSignalDbm=-66, received=12_300_000)
-        await go(page, "/board/boat", "boat")
+        await navigate(page, "/board/boat", "boat")
         await expect(page.locator("main")).to_contain_text("12.3 of 50 MB")
-        await go(page, "/", "Everything")
+        await navigate(page, "/", "Everything")
         for name, place, workload in (
             ("attic", "House", "jellyfin"),
             ("kitchen", "House", "pihole"),
@@ -101,15 +107,15 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
             ("greenhouse", "Garden", "irrigation"),
         ):
             await fleet.add(name, place=place)
-            await run_on(fleet, name, workload)
+            await add_workload(fleet, name, workload)
             fleet.measure(
                 name, temperatureCelsius=40 + len(name), flashWearPercent=6 * len(name), underVoltageCount=0
             )
         await expect(page.locator(".verdict")).to_contain_text(
             re.compile(r"Everything is all right.*All 5 boards work.*All 4 workloads run.*Plan to replace")
         )
-        await inspect(page, "all-well")
-        pass_a_day(fleet, "attic")
+        await check_accessibility(page, "all-well")
+        record_day_of_metrics(fleet, "attic")
 
         await fleet.report("greenhouse", ready="Unknown", ago=4800, UnderVoltage="")
         await fleet.report("boat", ready="Unknown", ago=30000)
@@ -119,9 +125,9 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
         fleet.measure(
             "attic", temperatureCelsius=83, flashWearPercent=41, underVoltageCount=0, wifiSignalDbm=-58
         )
-        await run_on(fleet, "barn", "frigate", waiting="CrashLoopBackOff")
+        await add_workload(fleet, "barn", "frigate", waiting="CrashLoopBackOff")
         for name, path, heading in (
-            ("home", "/", "frigate keeps restarting, greenhouse is down."),
+            ("home", "/", "frigate keeps restarting, greenhouse is offline."),
             ("board", "/board/attic", "attic"),
             ("silent", "/board/greenhouse", "greenhouse"),
             ("place", "/place/House", "House"),
@@ -129,45 +135,49 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
             ("history", "/history", "4 interruptions"),
             ("not-found", "/board/cellar", "cellar was not found."),
         ):
-            await go(page, path, heading)
+            await navigate(page, path, heading)
             assert heading.rstrip(".") in await page.title()
-            await inspect(page, name)
+            await check_accessibility(page, name)
 
-        await go(page, "/", "greenhouse")
-        await drop(served.task)
+        await navigate(page, "/", "greenhouse")
+        await cancel_and_wait(served.task)
         await expect(page.locator("main.old .asof")).to_be_visible()
-        await inspect(page, "server-gone")
+        await check_accessibility(page, "server-gone")
         await page.context.clear_cookies()
         await expect(page.locator("h1")).to_have_text("Sign in with a link.")
-        await inspect(page, "signed-out")
+        await check_accessibility(page, "signed-out")
 
 
-async def test_a_hidden_page_has_no_watches_and_misses_nothing(fleet, api_server, link, browser):
+async def test_hidden_dashboard_tab_closes_its_watches_and_catches_up_when_shown(
+    fleet, api_server, dashboard_url, browser
+):
     hide = """value => {
       Object.defineProperty(document, "hidden", { value, configurable: true });
       document.dispatchEvent(new Event("visibilitychange"));
     }"""
     for number in range(40):
         await fleet.add(f"pi{number}")
-    async with visit(browser, link) as page:
+    async with visit(browser, dashboard_url) as page:
         await until(lambda: api_server.metrics.watchers)
         await page.evaluate(hide, True)
         await until(lambda: not api_server.metrics.watchers)
         await fleet.report("pi7", ready="Unknown")
         await page.evaluate(hide, False)
-        await expect(page.locator("main:not(.old) h1")).to_have_text("pi7 is down.")
-        await inspect(page, "forty")
+        await expect(page.locator("main:not(.old) h1")).to_have_text("pi7 is offline.")
+        await check_accessibility(page, "forty")
         await fleet.add("sim", annotations={"edgekube.io/data-budget": "50M"})
         fleet.measure("sim", received=60_000_000)
         await page.get_by_role("button", name="Data").click()
         await expect(page.locator(".is-warning[data-says='sim: 120 %']")).to_be_visible()
-        await inspect(page, "data")
+        await check_accessibility(page, "data")
 
 
-async def test_a_thousand_boards_are_drawn_once_a_frame_and_only_where_they_changed(fleet, link, browser):
-    places = [f"{town}-{number}" for town in TOWNS for number in range(1, 21)]
-    dice = random.Random(7)
-    for place in places:
+async def test_dashboard_with_1000_nodes_redraws_only_changed_zones_at_most_once_per_frame(
+    fleet, dashboard_url, browser
+):
+    zones = [f"{town}-{number}" for town in TOWNS for number in range(1, 21)]
+    rng = random.Random(7)
+    for place in zones:
         for role in ROLES:
             name = f"{place.lower()}-{role}"
             await fleet.add(
@@ -175,28 +185,32 @@ async def test_a_thousand_boards_are_drawn_once_a_frame_and_only_where_they_chan
                 place=place,
                 ready="Unknown" if place == "Husum-1" or name == "wismar-2-oven" else "True",
             )
-            fleet.measure(name, temperatureCelsius=dice.randint(38, 80), disk=dice.randint(20, 70))
-    async with visit(browser, link) as page:
+            fleet.measure(name, temperatureCelsius=rng.randint(38, 80), disk=rng.randint(20, 70))
+    async with visit(browser, dashboard_url) as page:
         await expect(page.locator("[data-says].cell")).to_have_count(1000)
-        await page.evaluate(COUNT)
+        await page.evaluate(COUNT_RENDERS_SCRIPT)
         changed = [f"kiel-{number}" for number in range(2, 12)]
-        for turn in range(205):
-            trouble = {} if turn // 10 % 2 else {"FlashWorn": "93 %"}
-            await asyncio.gather(fleet.report(f"{changed[turn % 10]}-oven", **trouble), asyncio.sleep(0.05))
-        await expect(page.get_by_text("5 memory cards are worn")).to_be_visible()
+        for step in range(205):
+            conditions = {} if step // 10 % 2 else {"FlashWorn": "93 %"}
+            await asyncio.gather(
+                fleet.report(f"{changed[step % 10]}-oven", **conditions), asyncio.sleep(0.05)
+            )
+        await expect(page.get_by_text("5 boards have a worn SD card")).to_be_visible()
         seen = await page.evaluate(
             "({ ...seen, cells: [...seen.cells], heap: performance.memory.usedJSHeapSize })"
         )
         times = sorted(seen["times"])
         print(
-            f"\n205 changes: {len(seen['drawn'])} drawings in {seen['frames']} frames, median {times[len(times) // 2]:.1f} ms, "
-            f"longest {times[-1]:.1f} ms; {len(seen['cells'])} of 1000 boards drawn again; heap {seen['heap'] / 1e6:.0f} MB"
+            f"\n205 changes: {len(seen['drawn'])} drawings in {seen['frames']} frames, "
+            f"median {times[len(times) // 2]:.1f} ms, "
+            f"longest {times[-1]:.1f} ms; {len(seen['cells'])} of 1000 boards drawn again; "
+            f"heap {seen['heap'] / 1e6:.0f} MB"
         )
         assert len(set(seen["drawn"])) == len(seen["drawn"]) > 10
-        neighbours = {f"{place}-{role}" for place in changed for role in ROLES}
-        # The place that has the tray's one stop for the Tab key may change, too.
-        assert neighbours <= set(seen["cells"]) and len(seen["cells"]) <= len(neighbours) + 2 * len(ROLES)
-        await inspect(page, "thousand")
+        neighbors = {f"{place}-{role}" for place in changed for role in ROLES}
+        # The zone that holds the grid's only Tab stop may also be rendered again.
+        assert neighbors <= set(seen["cells"]) and len(seen["cells"]) <= len(neighbors) + 2 * len(ROLES)
+        await check_accessibility(page, "thousand")
         await page.get_by_role("button", name="Temperature").click()
         await expect(page.locator(".heat-2[data-says]").first).to_be_visible()
         await page.locator(".tray [tabindex='0']").press("ArrowRight")

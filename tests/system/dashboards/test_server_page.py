@@ -1,4 +1,7 @@
-"""The server's page in a Chromium on the lab's LAN, while power, links and the server fail."""
+"""Tests the dashboard that the server hosts, while nodes, connections and the server fail.
+
+A real Chromium runs on the LAN of a lab cluster.
+"""
 
 import json
 import re
@@ -8,16 +11,16 @@ from contextlib import ExitStack
 
 import pytest
 
-from edgekube.config.node_options import SHARED_DISK
+from edgekube.config.node_options import SHARED_DISK_FLAGS
 from tests.support.e2e.harness import BIN, IMAGE, running_lab
 from tests.support.waiting import eventually
-from tests.system.dashboards.browser import chromium, expect, go, inspect, visit
+from tests.system.dashboards.browser import check_accessibility, chromium, expect, navigate, visit
 
 pytestmark = pytest.mark.timeout(600)
 MARKUP = "<img src=x onerror=console.log(1)>"
-COUNTING = "n=0; until rm /tmp/end 2>/dev/null; do n=$((n+1)); echo line $n; sleep 0.2; done"
-RUNS = re.compile(r"Everything is (all right|running)\.")
-"""A lab's boards have the clock and the disk of this machine, which may need a look."""
+COUNTER_SCRIPT = "n=0; until rm /tmp/end 2>/dev/null; do n=$((n+1)); echo line $n; sleep 0.2; done"
+HEALTHY_HEADLINE = re.compile(r"Everything is (all right|running)\.")
+"""The headlines of a working cluster. Lab nodes use the host's clock and disk, which may cause warnings."""
 
 
 @pytest.fixture(scope="module")
@@ -34,8 +37,8 @@ async def browser(cluster, tmp_path):
         yield found
 
 
-def link(cluster, *words):
-    result = cluster.edgekube("dashboard", "--phone", *words)
+def dashboard_url(cluster, *args):
+    result = cluster.edgekube("dashboard", "--phone", *args)
     assert result.returncode == 0, result.stderr
     return result.stdout.strip()
 
@@ -47,9 +50,9 @@ def start_pod(cluster, name, script):
 
 
 def retained(cluster, password, topic):
-    """Return what the server's dashboard broker has for a client on the LAN."""
+    """Return a topic's retained message, as a LAN client reads it from the dashboard broker."""
     access = ("-h", cluster.lab.address("master"), "-p", "6883", "-u", "reader", "-P", password)
-    words = (
+    args = (
         "--cafile",
         str(cluster.paths.tls / "server-ca.crt"),
         "-C",
@@ -59,27 +62,27 @@ def retained(cluster, password, topic):
         "-t",
         f"edgekube/+/{topic}",
     )
-    return cluster.lab.run("client1", ("mosquitto_sub", *access, *words)).stdout.strip()
+    return cluster.lab.run("client1", ("mosquitto_sub", *access, *args)).stdout.strip()
 
 
 @pytest.fixture(scope="module")
 def mqtt(cluster):
-    """Wait until a topic has a payload."""
+    """Return a function that waits until a topic has the expected payload."""
     password = cluster.edgekube("mqtt", "add-user", "reader").stdout.strip()
     return lambda topic, text: eventually(
         lambda: retained(cluster, password, topic) == text, f"{topic} is {text}"
     )
 
 
-async def test_a_board_without_power_is_named_with_time_and_remedy(cluster, browser, mqtt):
-    async with visit(browser, link(cluster)) as page:
-        await expect(page.locator("h1")).to_have_text(RUNS)
-        cluster.lab.link("node2", "down")  # Else this machine's kernel would close the connection.
+async def test_dashboard_shows_when_a_node_went_offline_and_how_to_fix_it(cluster, browser, mqtt):
+    async with visit(browser, dashboard_url(cluster)) as page:
+        await expect(page.locator("h1")).to_have_text(HEALTHY_HEADLINE)
+        cluster.lab.link("node2", "down")  # Otherwise the host's kernel closes the connection.
         cluster.lab.power("node2", "off")
-        cut = time.monotonic()
-        await expect(page.locator("h1")).to_have_text("node2 is down.")
+        cut_at = time.monotonic()
+        await expect(page.locator("h1")).to_have_text("node2 is offline.")
         mqtt("node/node2/availability", "offline")
-        print(f"\npower cut: on the page and over MQTT after {time.monotonic() - cut:.1f} s")
+        print(f"\npower cut: on the page and over MQTT after {time.monotonic() - cut_at:.1f} s")
         await expect(page.locator(".task").first).to_contain_text(
             re.compile(r"since \d+:\d\d.*Check its network")
         )
@@ -88,34 +91,38 @@ async def test_a_board_without_power_is_named_with_time_and_remedy(cluster, brow
         )
         cluster.lab.power("node2", "on")
         cluster.lab.link("node2", "up")
-        await expect(page.locator("h1")).to_have_text(RUNS)
+        await expect(page.locator("h1")).to_have_text(HEALTHY_HEADLINE)
         mqtt("node/node2/availability", "online")
-        await go(page, "/history", "interruption")
-        await expect(page.locator(".events")).to_contain_text("node2: Board off")
+        await navigate(page, "/history", "interruption")
+        await expect(page.locator(".events")).to_contain_text("node2: Power lost")
 
 
-async def test_a_board_without_its_link_is_blue(cluster, browser, mqtt):
+async def test_dashboard_shows_no_alarm_for_offline_node_annotated_as_intermittently_connected(
+    cluster, browser, mqtt
+):
     cluster.kubectl("annotate", "node", "node2", "edgekube.io/link=intermittent")
-    async with visit(browser, link(cluster)) as page:
+    async with visit(browser, dashboard_url(cluster)) as page:
         cluster.lab.link("node2", "down")
         try:
-            await expect(page.locator(".card:has(.cell.is-autonomous)")).to_contain_text("On its own")
+            await expect(page.locator(".card:has(.cell.is-autonomous)")).to_contain_text("Running offline")
             assert await page.locator(".is-critical").count() == 0
         finally:
             cluster.lab.link("node2", "up")
-        await go(page, "/history", "interruption")
-        await expect(page.locator(".events")).to_contain_text("node2: No link")
+        await navigate(page, "/history", "interruption")
+        await expect(page.locator(".events")).to_contain_text("node2: Connection lost")
         mqtt("node/node2/availability", "online")
 
 
-async def test_without_a_server_all_is_ink_and_dated_and_live_again_without_a_reload(cluster, browser, mqtt):
-    async with visit(browser, link(cluster), failing_requests=True) as page:
+async def test_dashboard_marks_data_stale_during_server_outage_and_recovers_without_reload(
+    cluster, browser, mqtt
+):
+    async with visit(browser, dashboard_url(cluster), failing_requests=True) as page:
         await page.evaluate("window.same = true")
-        cluster.lab.link("master", "down")  # Else this machine's kernel would close the connections.
-        cut = time.monotonic()
+        cluster.lab.link("master", "down")  # Otherwise the host's kernel closes the connections.
+        cut_at = time.monotonic()
         try:
             await expect(page.locator("main.old .asof")).to_have_text(re.compile(r"Last updated at \d+:\d\d"))
-            print(f"\nserver gone: on the page after {time.monotonic() - cut:.1f} s")
+            print(f"\nserver gone: on the page after {time.monotonic() - cut_at:.1f} s")
             cluster.lab.power("master", "off")
             cluster.lab.power("master", "on")
             eventually(
@@ -123,7 +130,7 @@ async def test_without_a_server_all_is_ink_and_dated_and_live_again_without_a_re
                     "labeled"
                     in cluster.kubectl("label", "node/node1", "topology.kubernetes.io/zone=Barn", check=False)
                 ),
-                "it answers",
+                "the API server responds",
             )
         finally:
             cluster.lab.link("master", "up")
@@ -133,11 +140,11 @@ async def test_without_a_server_all_is_ink_and_dated_and_live_again_without_a_re
         await expect(page.locator(".meters:has(dd)")).to_have_count(2)
 
 
-async def test_a_log_is_followed_over_a_cut_and_a_restart_and_stands_still_for_a_reader(cluster, browser):
-    start_pod(cluster, "counter", COUNTING)
-    async with visit(browser, link(cluster), failing_requests=True) as page:
+async def test_dashboard_log_view_keeps_following_and_keeps_scroll_position_across_outages(cluster, browser):
+    start_pod(cluster, "counter", COUNTER_SCRIPT)
+    async with visit(browser, dashboard_url(cluster), failing_requests=True) as page:
         await page.locator("h1").focus()
-        for target in (".card[href$=node1]", ".pods a[href*=counter]", ".lines"):  # By the keyboard alone.
+        for target in (".card[href$=node1]", ".pods a[href*=counter]", ".lines"):  # Use only the keyboard.
             await expect(page.locator(target)).to_be_visible()
             for _ in range(20):
                 if not await page.locator(f"{target}:focus").count():
@@ -166,28 +173,32 @@ async def test_a_log_is_followed_over_a_cut_and_a_restart_and_stands_still_for_a
         await expect(page.locator(".mark + p span")).to_have_text("line 1")
         await page.get_by_role("button", name="Previous run").click()
         await expect(box).to_contain_text(f"line {numbers[-1]}")
-        await inspect(page, "pod")
+        await check_accessibility(page, "pod")
     cluster.kubectl("delete", "pod", "counter")
 
 
-async def test_markup_in_conditions_events_and_logs_is_text(cluster, browser):
+async def test_dashboard_escapes_html_in_conditions_events_and_logs(cluster, browser):
     start_pod(cluster, "liar", f"echo '{MARKUP}'; sleep 1000")
-    about = {"kind": "Pod", "namespace": "default", "uid": cluster.json("get", "pod/liar")["metadata"]["uid"]}
+    involved_object = {
+        "kind": "Pod",
+        "namespace": "default",
+        "uid": cluster.json("get", "pod/liar")["metadata"]["uid"],
+    }
     event = {
         "apiVersion": "v1",
         "kind": "Event",
         "metadata": {"name": "lie"},
-        "involvedObject": about,
+        "involvedObject": involved_object,
         "message": MARKUP,
     }
     cluster.kubectl("create", "-f", "-", stdin=json.dumps(event))
 
-    def say(status):
+    def set_condition(status):
         patch = {"status": {"conditions": [{"type": MARKUP, "status": status, "message": MARKUP}]}}
         cluster.kubectl("patch", "node/node1", "--subresource=status", "-p", json.dumps(patch))
 
-    say("True")
-    async with visit(browser, link(cluster)) as page:
+    set_condition("True")
+    async with visit(browser, dashboard_url(cluster)) as page:
         pod = "/workload/default/pod/liar"
         for path, part in (
             ("/", ".overview"),
@@ -196,28 +207,30 @@ async def test_markup_in_conditions_events_and_logs_is_text(cluster, browser):
             (pod, ".lines"),
             (pod, ".events"),
         ):
-            await go(page, path, "")
+            await navigate(page, path, "")
             await expect(page.locator(part)).to_contain_text(MARKUP)
             assert await page.locator("img").count() == 0
-    say("False")
+    set_condition("False")
     cluster.kubectl("create", "clusterrole", "pods", "--verb=list,watch", "--resource=boards,pods")
     cluster.kubectl("create", "clusterrolebinding", "ann", "--clusterrole=pods", "--user=ann")
-    async with visit(browser, link(cluster, "--as=ann"), failing_requests=True) as page:
-        await go(page, pod, "liar")
+    async with visit(browser, dashboard_url(cluster, "--as=ann"), failing_requests=True) as page:
+        await navigate(page, pod, "liar")
         await expect(page.locator(".nothing")).to_have_text(
             ["You do not have permission to view logs.", "You do not have permission to view events."]
         )
-        await inspect(page, "not-allowed")
+        await check_accessibility(page, "not-allowed")
 
 
-async def test_one_board_is_approved_and_one_refused_by_who_may(cluster, browser, tmp_path):
+async def test_only_authorized_user_can_approve_or_deny_joining_nodes_in_dashboard(
+    cluster, browser, tmp_path
+):
     lab = cluster.lab
     cluster.kubectl(
         "create", "clusterrole", "requests", "--verb=list,watch", "--resource=certificatesigningrequests"
     )
     cluster.kubectl("create", "clusterrolebinding", "requests", "--clusterrole=requests", "--user=joe")
     with ExitStack() as stack:
-        for name in ("workshop", "stranger"):
+        for name in ("workshop", "intruder"):
             agent = (
                 str(BIN / "edgekube"),
                 "agent",
@@ -226,22 +239,23 @@ async def test_one_board_is_approved_and_one_refused_by_who_may(cluster, browser
                 "--insecure-join",
                 f"--data-dir={tmp_path / name}",
                 f"--cgroup-root=/{lab.options.name}-client1",
-                *SHARED_DISK,
+                *SHARED_DISK_FLAGS,
             )
             stack.enter_context(subprocess.Popen(lab.command("client1", agent)))
             stack.callback(lab.power, "client1", "off")
-        async with visit(browser, link(cluster, "--as=joe")) as page:
-            await go(page, "/joining", "2 boards are waiting to join.")
+        async with visit(browser, dashboard_url(cluster, "--as=joe")) as page:
+            await navigate(page, "/joining", "2 boards are waiting to join.")
             await expect(page.get_by_text("You do not have permission to approve boards.")).to_be_visible()
             assert await page.locator(".joining button").count() == 0
-        # The new board's interfaces appear beside the browser, which drops its connections for that.
-        async with visit(browser, link(cluster), failing_requests=True) as page:
-            await go(page, "/joining", "2 boards are waiting to join.")
+        # The new node's interfaces appear in the browser's network namespace, which makes Chromium drop its
+        # connections.
+        async with visit(browser, dashboard_url(cluster), failing_requests=True) as page:
+            await navigate(page, "/joining", "2 boards are waiting to join.")
             code = await page.locator(".joining li", has_text="workshop").locator(".code").inner_text()
             assert code in (tmp_path / "workshop" / "join-status.json").read_text()
-            await page.get_by_role("button", name="Deny stranger").click()
+            await page.get_by_role("button", name="Deny intruder").click()
             await expect(page.get_by_text("Denied")).to_be_visible()
-            await inspect(page, "joining")
+            await check_accessibility(page, "joining")
             await page.get_by_role("button", name="Approve workshop").click()
             await expect(page.get_by_text("Approved and ready")).to_be_visible()
-        assert "stranger" not in cluster.kubectl("get", "nodes")
+        assert "intruder" not in cluster.kubectl("get", "nodes")

@@ -1,4 +1,4 @@
-"""One emulated board for all tests here, from a prepared card to a Ready node."""
+"""Boots one emulated board from a prepared card to a Ready node, for all tests in this folder."""
 
 import os
 
@@ -12,13 +12,13 @@ from tests.support.machines.images import run
 from tests.support.machines.nspawn import Lan
 from tests.support.paths import REPO_ROOT
 
-PATIENCE = 900
+TIMEOUT_SECONDS = 900
 
 
 @pytest.fixture(scope="session")
 def laptop():
-    with Lan(f"boards-{os.getpid()}") as lan, Laptop(lan) as made:
-        yield made
+    with Lan(f"boards-{os.getpid()}") as lan, Laptop(lan) as laptop:
+        yield laptop
 
 
 @pytest.fixture(scope="session")
@@ -26,24 +26,29 @@ def emulator(laptop):
     folder = laptop.lan.directory
     boot = emulation.flash(folder / "bootfs")
     laptop.prepare(boot, "pi-01")
-    made = emulation.Emulator(laptop.lan)
-    with made.running(boot, current_package("arm64")):
-        yield made
+    emulator = emulation.Emulator(laptop.lan)
+    with emulator.running(boot, current_package("arm64")):
+        yield emulator
     (REPO_ROOT / "build/boards").mkdir(parents=True, exist_ok=True)
     run("cp", *folder.glob("*.log"), REPO_ROOT / "build/boards")
 
 
 @pytest.fixture(scope="session")
 def board(laptop, emulator):
-    """It has only the key, the name and the token that `board prepare` put on its card."""
+    """Return the board after its first boot.
+
+    It has only the SSH key, the name and the token that `board prepare` wrote to its card.
+    """
     lan = laptop.lan
     proxy = " ".join(lan.command(["setpriv", "--pdeathsig", "KILL", "busybox", "nc", "%h", "%p"]))
-    made = Board(f"pi@{emulation.ADDRESS}", ("-F", str(lan.ssh_config), f"-oProxyCommand={proxy}"), PATIENCE)
+    board = Board(
+        f"pi@{emulation.ADDRESS}", ("-F", str(lan.ssh_config), f"-oProxyCommand={proxy}"), TIMEOUT_SECONDS
+    )
     log = "/boot/firmware/edgekube-first-boot.log"
     script = f"until [ -s {log} ]; do sleep 8; done; cat {log}"
     text = eventually(
-        lambda: made.attempt(script).stdout, "the first boot has ended", seconds=PATIENCE, pause=5
+        lambda: board.attempt(script).stdout, "the first boot has finished", seconds=TIMEOUT_SECONDS, pause=5
     )
     assert text.endswith("done\n"), text
-    laptop.await_ready("pi-01", PATIENCE)
-    return made
+    laptop.await_ready("pi-01", TIMEOUT_SECONDS)
+    return board

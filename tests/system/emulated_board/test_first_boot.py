@@ -1,4 +1,7 @@
-"""`make system-test SUITE=emulated_board`: an emulated board boots from a prepared card and joins; then hw_tests/ runs on it, as on a real one."""
+"""Tests that an emulated board boots from a prepared card and joins the cluster.
+
+The tests in hw_tests/ then run on it, as they would on a real board.
+"""
 
 import os
 import subprocess
@@ -12,7 +15,7 @@ from tests.support.paths import REPO_ROOT
 pytestmark = pytest.mark.timeout(3600)
 
 
-def test_the_first_boot_has_set_the_board_up(board, emulator):
+def test_first_boot_configures_board_and_removes_join_token_from_sd_card(board, emulator):
     assert ["systemd.run" in each.cmdline for each in emulator.boots] == [True, False]
     board.run("""set -x
         test $(hostname) = pi-01
@@ -23,7 +26,7 @@ def test_the_first_boot_has_set_the_board_up(board, emulator):
     """)
 
 
-def test_hardware_report(board, emulator, laptop):
+def test_hardware_test_suite_passes_on_emulated_board(board, emulator, laptop):
     options = {
         "board": board.destination,
         "ssh-config": laptop.lan.ssh_config,
@@ -33,10 +36,10 @@ def test_hardware_report(board, emulator, laptop):
         "power-off": f"rm {emulator.plug}",
         "power-on": f"touch {emulator.plug}",
         "sample-seconds": 10,
-        "patience": board.patience,
+        "patience": board.timeout,
         "report": REPO_ROOT / "build/boards/report.md",
     }
     command = [sys.executable, "-m", "pytest", "hw_tests", "--verbose", "--disable-plugin-autoload"]
-    words = [f"--{name}={value}" for name, value in options.items()]
-    assert subprocess.call(laptop.lan.command([*command, *words]), cwd=REPO_ROOT) == 0
+    args = [f"--{name}={value}" for name, value in options.items()]
+    assert subprocess.call(laptop.lan.command([*command, *args]), cwd=REPO_ROOT) == 0
     assert "| ok | after power on" in options["report"].read_text()

@@ -7,6 +7,6 @@ from tests.system.hardware import kernel_checks
 
 # tools/vm enforces its own time limit.
 @pytest.mark.timeout(0)
-def test_drive_failures_and_peripherals_are_detected(monkeypatch):
+def test_nvme_drive_failures_and_usb_serial_adapters_are_detected(monkeypatch):
     monkeypatch.setenv("VM_MEMORY", "1024")
-    assert kernel_checks.outside() == 0
+    assert kernel_checks.run_on_host() == 0

@@ -1,4 +1,7 @@
-"""What befalls a master; each lasts while its context is open."""
+"""Defines the faults that the tests inject into a server.
+
+Each fault is a context manager, and lasts until its `with` block ends.
+"""
 
 import contextlib
 import os
@@ -7,27 +10,28 @@ import signal
 import subprocess
 from functools import partial
 
-DISK = "size=600m"
+DISK_SIZE_OPTION = "size=600m"
 
 
 @contextlib.contextmanager
-def signalled(program, number, masters, name):
-    os.kill(masters.processes(name)[program], number)
+def send_signal(program, signal_number, control_plane, name):
+    os.kill(control_plane.processes(name)[program], signal_number)
     yield
 
 
 @contextlib.contextmanager
-def power_cut(masters, name):
-    # The cable first: the kernel would close the machine's connections, as no dead board does.
-    with partitioned(masters, name):
-        masters.lab.power(name, "off")
+def power_cut(control_plane, name):
+    # Disconnect the network first. Otherwise the host's kernel closes the machine's connections, which does
+    # not happen in a real power cut.
+    with partitioned(control_plane, name):
+        control_plane.lab.power(name, "off")
         yield
-        masters.lab.power(name, "on")
+        control_plane.lab.power(name, "on")
 
 
 @contextlib.contextmanager
-def frozen(masters, name):
-    pids = masters.processes(name).values()
+def frozen(control_plane, name):
+    pids = control_plane.processes(name).values()
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     yield
@@ -36,37 +40,37 @@ def frozen(masters, name):
 
 
 @contextlib.contextmanager
-def partitioned(masters, name):
-    masters.lab.link(name, "down")
+def partitioned(control_plane, name):
+    control_plane.lab.link(name, "down")
     yield
-    masters.lab.link(name, "up")
+    control_plane.lab.link(name, "up")
 
 
 @contextlib.contextmanager
-def one_way(hook, side, masters, name):
-    """Drop what comes from, or goes to, the other masters; clients and nodes still reach it."""
-    others = ", ".join(masters.lab.address(other) for other in masters.names if other != name)
+def one_way_partition(hook, side, control_plane, name):
+    """Drop the traffic from or to the other servers. Clients and nodes can still reach this one."""
+    others = ", ".join(control_plane.lab.address(other) for other in control_plane.names if other != name)
     chain = f"chain cut {{ type filter hook {hook} priority 0; ip {side} {{ {others} }} drop; }}"
-    masters.lab.run(name, ["nft", f"table ip fault {{ {chain}; }}"]).check_returncode()
+    control_plane.lab.run(name, ["nft", f"table ip fault {{ {chain}; }}"]).check_returncode()
     yield
-    masters.lab.run(name, ["nft", "delete table ip fault"]).check_returncode()
+    control_plane.lab.run(name, ["nft", "delete table ip fault"]).check_returncode()
 
 
 @contextlib.contextmanager
-def slowed(masters, name):
-    masters.lab.latency(name, 150)
+def slowed(control_plane, name):
+    control_plane.lab.latency(name, 150)
     yield
-    masters.lab.latency(name, 0)
+    control_plane.lab.latency(name, 0)
 
 
 @contextlib.contextmanager
-def disk_full(masters, name):
-    """Fill the disk, and restart etcd: it would live for long on the room that it has reserved."""
-    root = masters.lab.paths_of(name).root
+def disk_full(control_plane, name):
+    """Fill the disk and restart etcd, which would otherwise keep using its preallocated space."""
+    root = control_plane.lab.paths_of(name).root
     subprocess.run(
         ["mount", "-o", f"remount,size={shutil.disk_usage(root).used + (1 << 20)}", root], check=True
     )
-    os.kill(masters.processes(name)["etcd"], signal.SIGKILL)
+    os.kill(control_plane.processes(name)["etcd"], signal.SIGKILL)
     for spare in root.glob("etcd/member/wal/*.tmp"):
         spare.rename(root / f"filler-{spare.name}")
     with contextlib.suppress(OSError):
@@ -74,13 +78,13 @@ def disk_full(masters, name):
     yield
     for filler in root.glob("filler*"):
         filler.unlink()
-    subprocess.run(["mount", "-o", f"remount,{DISK}", root], check=True)
+    subprocess.run(["mount", "-o", f"remount,{DISK_SIZE_OPTION}", root], check=True)
 
 
 @contextlib.contextmanager
 def small_disk(folder):
     folder.mkdir(parents=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", DISK, "disk", folder], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", DISK_SIZE_OPTION, "disk", folder], check=True)
     try:
         yield
     finally:
@@ -88,14 +92,14 @@ def small_disk(folder):
 
 
 FAULTS = {
-    "killed": partial(signalled, "server", signal.SIGKILL),
-    "stopped": partial(signalled, "server", signal.SIGTERM),
+    "killed": partial(send_signal, "server", signal.SIGKILL),
+    "stopped": partial(send_signal, "server", signal.SIGTERM),
     "power-cut": power_cut,
     "frozen": frozen,
     "partitioned": partitioned,
-    "deaf": partial(one_way, "input", "saddr"),
-    "mute": partial(one_way, "output", "daddr"),
+    "deaf": partial(one_way_partition, "input", "saddr"),
+    "mute": partial(one_way_partition, "output", "daddr"),
     "slowed": slowed,
     "disk-full": disk_full,
-    "broker-killed": partial(signalled, "mosquitto", signal.SIGKILL),
+    "broker-killed": partial(send_signal, "mosquitto", signal.SIGKILL),
 }

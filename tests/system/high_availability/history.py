@@ -1,4 +1,7 @@
-"""What clients saw while servers failed, and the promises that it is checked against. Times are monotonic seconds."""
+"""Records what clients observed while servers failed, and checks it for consistency violations.
+
+All times are in seconds on the monotonic clock.
+"""
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
@@ -6,28 +9,28 @@ from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
-LONGEST_SILENCE = 10.0
+MAX_GAP_SECONDS = 10.0
 
 
 class Access(NamedTuple):
-    """An acknowledged read or increment of the one counter, and the value that it returned."""
+    """An acknowledged read or increment of the shared counter, and the value that it returned."""
 
-    began: float
-    ended: float
+    started_at: float
+    ended_at: float
     value: int
 
 
-class Reign(NamedTuple):
-    """A time in which somebody was sure to lead."""
+class LeaderTerm(NamedTuple):
+    """An interval during which one candidate was certain to be the leader."""
 
-    began: float
-    ended: float
-    who: str
+    started_at: float
+    ended_at: float
+    holder: str
 
 
 @dataclass
 class Watch:
-    """The revisions that a watcher got after listing at `start`, over however many servers and connections."""
+    """The revisions that a watcher received after listing at `start`, across all its reconnections."""
 
     start: int
     revisions: list[int] = field(default_factory=list)
@@ -37,28 +40,33 @@ class Watch:
 @dataclass
 class History:
     created: list[str] = field(default_factory=list)
-    """Marks of acknowledged creates. Their objects have generated names: one applied twice is there twice."""
+    """The unique markers of acknowledged creates.
+
+    The objects have generated names, so a create that is applied twice is stored twice.
+    """
     stored: list[str] = field(default_factory=list)
-    """Marks of the objects that are there in the end."""
+    """The markers of the objects that exist at the end."""
     increments: list[Access] = field(default_factory=list)
     reads: list[Access] = field(default_factory=list)
     revisions: list[int] = field(default_factory=list)
-    """Of all acknowledged writes."""
+    """The revisions of all acknowledged writes."""
     watches: list[Watch] = field(default_factory=list)
-    reigns: dict[str, list[Reign]] = field(default_factory=lambda: defaultdict(list))
-    """By election."""
-    answers: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
-    """By client: when it began, got each successful answer, and ended."""
+    leader_terms: dict[str, list[LeaderTerm]] = field(default_factory=lambda: defaultdict(list))
+    """The leadership terms, by the name of the election."""
+    response_times: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
+    """For each client, the times of its start, of each successful response, and of its end."""
 
 
-def silence(times):
-    """Return the longest pause, and when it began."""
+def longest_gap(times):
+    """Return the longest gap between consecutive times, and the time at which it began."""
     return max((later - earlier, earlier) for earlier, later in pairwise(times))
 
 
 def violations(history):
-    """Return a line for each broken promise."""
-    return [line for check in (_writes, _counter, _watches, _leaders, _answers) for line in check(history)]
+    """Return one line for each violation in the history."""
+    return [
+        line for check in (_writes, _counter, _watches, _leaders, _availability) for line in check(history)
+    ]
 
 
 def _repeated(values):
@@ -75,11 +83,11 @@ def _counter(history):
     yield from (
         f"two increments won: {value}" for value in _repeated(each.value for each in history.increments)
     )
-    accesses = sorted(history.increments + history.reads, key=lambda each: each.ended)
-    ends = [each.ended for each in accesses]
+    accesses = sorted(history.increments + history.reads, key=lambda each: each.ended_at)
+    ends = [each.ended_at for each in accesses]
     highest = [0, *accumulate((each.value for each in accesses), max)]
     for access in accesses:
-        if access.value < (known := highest[bisect_left(ends, access.began)]):
+        if access.value < (known := highest[bisect_left(ends, access.started_at)]):
             yield f"stale: {access} after {known} was acknowledged"
 
 
@@ -97,16 +105,18 @@ def _watches(history):
 
 
 def _leaders(history):
-    for election, reigns in history.reigns.items():
+    for election, leader_terms in history.leader_terms.items():
         until = {}
-        for reign in sorted(reigns):
-            for other in [who for who, end in until.items() if who != reign.who and end > reign.began]:
-                yield f"two leaders of {election}: {other} and {reign}"
-            until[reign.who] = max(until.get(reign.who, 0), reign.ended)
+        for term in sorted(leader_terms):
+            for other in [
+                holder for holder, end in until.items() if holder != term.holder and end > term.started_at
+            ]:
+                yield f"two leaders of {election}: {other} and {term}"
+            until[term.holder] = max(until.get(term.holder, 0), term.ended_at)
 
 
-def _answers(history):
-    for client, times in history.answers.items():
+def _availability(history):
+    for client, times in history.response_times.items():
         for earlier, later in pairwise(times):
-            if later - earlier > LONGEST_SILENCE:
+            if later - earlier > MAX_GAP_SECONDS:
                 yield f"no answer: {client} for {later - earlier:.1f} s from {earlier:.0f}"

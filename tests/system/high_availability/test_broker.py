@@ -1,4 +1,4 @@
-"""A server's mosquitto while the list of servers changes."""
+"""Tests that a server's real Mosquitto does not miss a reload when the list of servers changes."""
 
 import asyncio
 import os
@@ -14,7 +14,15 @@ from tests.support.ports import free_port
 
 
 async def hold_in_reload(broker, held=None):
-    """Ask for a reload, let the `held` one end, and return a pipe at which mosquitto waits for its access list."""
+    """Request a reload, and block Mosquitto while it reads its access list from a pipe.
+
+    Args:
+        broker: The running broker.
+        held: The pipe of an earlier blocked reload, which is closed after the new request.
+
+    Returns:
+        The write end of the new pipe. Closing it lets the reload finish.
+    """
     acl = broker.options.directory / "acl"
     acl.unlink()
     os.mkfifo(acl)
@@ -28,7 +36,7 @@ async def hold_in_reload(broker, held=None):
             await asyncio.sleep(0.02)
 
 
-async def test_a_change_during_a_reload_is_read(tmp_path):
+async def test_broker_reload_requested_during_another_reload_is_not_lost(tmp_path):
     options = ServerOptions(
         data_dir=tmp_path, advertise="127.0.0.1", bind=("127.0.0.1",), broker_port=free_port()
     )
@@ -38,7 +46,7 @@ async def test_a_change_during_a_reload_is_read(tmp_path):
 
     async def change_twice():
         await broker.up.wait()
-        await asyncio.sleep(1)  # It listens before it handles signals.
+        await asyncio.sleep(1)  # Mosquitto starts listening before it installs its signal handlers.
         os.close(await hold_in_reload(broker, await hold_in_reload(broker)))
 
     await race(broker.run(), change_twice())

@@ -1,4 +1,7 @@
-"""Years in minutes: three masters and their boards, with certificates that last LIFETIME_SECONDS."""
+"""Tests certificate renewal and expiry on a lab with three servers and two nodes.
+
+Certificates last only LIFETIME_SECONDS, so that years of operation take minutes.
+"""
 
 import os
 import signal
@@ -11,98 +14,104 @@ import pytest
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
 from tests.support.e2e.harness import running_lab
-from tests.support.e2e.servers import Masters
+from tests.support.e2e.servers import ControlPlane
 from tests.support.waiting import eventually
-from tests.system.high_availability.workload import MAPS
+from tests.system.high_availability.workload import CONFIG_MAPS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 LIFETIME_SECONDS = 120
 PROGRAM = f"""
 from datetime import timedelta
-from edgekube.security import certificate_renewal, node_certificates as nodecertificate
+from edgekube.security import certificate_renewal, node_certificates
 from edgekube.cli.main import main
 from edgekube.lib import pki
 
 pki.LEAF_LIFETIME = timedelta(seconds={LIFETIME_SECONDS})
-nodecertificate.LEFT = pki.LEAF_LIFETIME / 2
-nodecertificate.LOOK = certificate_renewal.CHECK_SECONDS = 3
+node_certificates.RENEW_BEFORE = pki.LEAF_LIFETIME / 2
+node_certificates.CHECK_INTERVAL_SECONDS = certificate_renewal.CHECK_INTERVAL_SECONDS = 3
 raise SystemExit(main())
 """
 
 
-class RenewingMasters(Masters):
-    def connect(self, master="", timeout=30):
+class RenewingControlPlane(ControlPlane):
+    """A control plane client that rereads its kubeconfig, whose certificate is also renewed."""
+
+    def connect(self, server_name="", timeout=30):
         self.read_kubeconfig()
-        return super().connect(master, timeout)
+        return super().connect(server_name, timeout)
 
 
 @pytest.fixture(scope="module")
-def masters(tmp_path_factory):
+def control_plane(tmp_path_factory):
     folder = tmp_path_factory.mktemp("certificates")
     (folder / "program.py").write_text(PROGRAM)
     programs = dict.fromkeys(
         ("master", "master2", "master3", "node1", "node2"), (sys.executable, str(folder / "program.py"))
     )
-    with running_lab(folder, name="certificates", masters=3, nodes=2, programs=programs) as tools:
-        made = RenewingMasters(tools)
-        made.wait_healthy()
-        made.start_pods()
-        yield made
+    with running_lab(folder, name="certificates", masters=3, nodes=2, programs=programs) as cluster:
+        control_plane = RenewingControlPlane(cluster)
+        control_plane.wait_healthy()
+        control_plane.start_pods()
+        yield control_plane
 
 
 def has_expired(certificate):
     return pki.not_after(certificate) < datetime.now(UTC)
 
 
-def count_in_logs(masters, words):
-    return [masters.log(name).count(words) for name in masters.names]
+def count_in_logs(control_plane, text):
+    return [control_plane.log(name).count(text) for name in control_plane.names]
 
 
-def test_two_renewals_cost_no_election_and_no_write(masters):
-    masters.lab.power("node2", "off")
-    terms = count_in_logs(masters, "leading")
-    processes = list(map(masters.processes, masters.names))
+def test_server_certificate_renewal_causes_no_election_restart_or_failed_write(control_plane):
+    control_plane.lab.power("node2", "off")
+    terms = count_in_logs(control_plane, "leading")
+    processes = list(map(control_plane.processes, control_plane.names))
     end = time.monotonic() + LIFETIME_SECONDS
-    while time.monotonic() < end or min(count_in_logs(masters, "renewed the server's certificates")) < 2:
-        for name in masters.names:
-            masters.call(name, MAPS, "POST", {"metadata": {"generateName": "c-"}})
+    while (
+        time.monotonic() < end or min(count_in_logs(control_plane, "renewed the server's certificates")) < 2
+    ):
+        for name in control_plane.names:
+            control_plane.call(name, CONFIG_MAPS, "POST", {"metadata": {"generateName": "c-"}})
         time.sleep(2)
-    assert count_in_logs(masters, "leading") == terms
-    assert list(map(masters.processes, masters.names)) == processes
+    assert count_in_logs(control_plane, "leading") == terms
+    assert list(map(control_plane.processes, control_plane.names)) == processes
 
 
-def test_a_board_whose_certificates_expired_returns_with_its_key_and_one_approval(masters):
-    paths = AgentPaths(masters.lab.options.directory / "node2" / "agent")
+def test_node_with_expired_certificates_rejoins_with_same_key_after_approval(control_plane):
+    paths = AgentPaths(control_plane.lab.options.directory / "node2" / "agent")
     key = paths.key.read_bytes()
     assert has_expired(paths.broker_certificate.read_bytes())
-    masters.lab.power("node2", "on")
-    eventually(paths.join_status.exists, "it asks", 180)
-    masters.edgekube("master3", "board", "approve", "node2").check_returncode()
-    masters.wait_logs()
+    control_plane.lab.power("node2", "on")
+    eventually(paths.join_status.exists, "the node requests to join", 180)
+    control_plane.edgekube("master3", "board", "approve", "node2").check_returncode()
+    control_plane.wait_logs()
     assert paths.key.read_bytes() == key
 
 
-def test_running_processes_make_new_connections_with_the_new_certificates(masters):
-    leader = masters.leader()
-    os.kill(masters.processes(leader)["server"], signal.SIGKILL)
-    eventually(lambda: set(masters.holders()) - {leader}, "another master leads")
-    masters.wait_healthy()
-    masters.wait_logs()
+def test_failover_works_after_running_servers_renewed_their_certificates(control_plane):
+    leader = control_plane.leader()
+    os.kill(control_plane.processes(leader)["server"], signal.SIGKILL)
+    eventually(lambda: set(control_plane.holders()) - {leader}, "another server is the leader")
+    control_plane.wait_healthy()
+    control_plane.wait_logs()
 
 
-def test_servers_that_were_off_for_over_a_year_find_each_other(masters, monkeypatch):
+def test_servers_powered_off_for_400_days_form_cluster_despite_expired_peer_certificates(
+    control_plane, monkeypatch
+):
     monkeypatch.setattr(pki, "LEAF_LIFETIME", timedelta(days=-1))
-    for name in masters.names:
-        masters.lab.power(name, "off")
-        paths = masters.lab.paths_of(name)
+    for name in control_plane.names:
+        control_plane.lab.power(name, "off")
+        paths = control_plane.lab.paths_of(name)
         long_ago = datetime.now(UTC) - timedelta(days=400)
         authority = pki.KeyPair.load(paths.tls / "peer-ca.crt", paths.tls / "peer-ca.key")
-        subject = pki.Subject(name="peer", hosts=(masters.lab.address(name),), is_peer=True)
+        subject = pki.Subject(name="peer", hosts=(control_plane.lab.address(name),), is_peer=True)
         expired = pki.issue(authority, subject, datetime.now(UTC))
         assert has_expired(expired.certificate)
         expired.save(paths.tls / "peer.crt", paths.tls / "peer.key")
         for file in paths.etcd.rglob("*"):
             os.utime(file, (long_ago.timestamp(), long_ago.timestamp()))
-    masters.lab.start(masters.names)
-    masters.wait_healthy()
-    assert count_in_logs(masters, "Traceback") == [0, 0, 0]
+    control_plane.lab.start(control_plane.names)
+    control_plane.wait_healthy()
+    assert count_in_logs(control_plane, "Traceback") == [0, 0, 0]

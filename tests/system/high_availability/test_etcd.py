@@ -1,4 +1,4 @@
-"""The store on three members of etcd that fail."""
+"""Tests the etcd store against three real etcd members, some of which fail."""
 
 import asyncio
 import contextlib
@@ -32,7 +32,8 @@ async def store(etcd):
     await store.close()
 
 
-async def answered(call):
+async def retry_until_available(call):
+    """Repeat a call until the store is available, and return its result."""
     while True:
         with contextlib.suppress(StoreUnavailable):
             return await call()
@@ -40,17 +41,17 @@ async def answered(call):
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
-async def test_the_member_in_use_is_lost(etcd, store, fault):
+async def test_etcd_store_fails_over_when_its_current_member_is_killed_or_frozen(etcd, store, fault):
     start = await store.revision()
     written = [await store.put("/a/1", b"", expected=0)]
-    getattr(etcd, fault)(store.client._turn)
-    await answered(store.revision)
+    getattr(etcd, fault)(store.client._endpoint_index)
+    await retry_until_available(store.revision)
     written.append(await store.put("/a/2", b"", expected=0))
     async with contextlib.aclosing(store.watch("/a/", after=start)) as events:
         assert [event.record for event in await anext(events)] == written
 
 
-async def test_without_a_quorum_calls_are_refused_and_none_hangs(etcd, store):
+async def test_etcd_store_calls_fail_instead_of_hanging_without_quorum(etcd, store):
     record = await store.put("/a/1", b"", expected=0)
     etcd.kill(1)
     etcd.freeze(2)
@@ -59,29 +60,29 @@ async def test_without_a_quorum_calls_are_refused_and_none_hangs(etcd, store):
     )
     assert [type(error) for error in errors] == [StoreUnavailable] * 3
     etcd.start(1)
-    assert await answered(lambda: store.get("/a/1")) == record
+    assert await retry_until_available(lambda: store.get("/a/1")) == record
 
 
-async def test_a_watch_that_missed_a_compaction_is_told_so(etcd, store):
-    away = EtcdStore(etcd.client(2))
+async def test_etcd_watch_from_compacted_revision_raises_compacted(etcd, store):
+    disconnected = EtcdStore(etcd.client(2))
     maintenance = Maintenance(store.client)
     record = await store.put("/a/1", b"", expected=0)
-    start = await away.revision()
-    away.client.endpoints, reachable = (("127.0.0.1", 1),), away.client.endpoints
-    away.client.close()
+    start = await disconnected.revision()
+    disconnected.client.endpoints, reachable = (("127.0.0.1", 1),), disconnected.client.endpoints
+    disconnected.client.close()
     await store.delete("/a/1", expected=record.revision)
     for now in (0, COMPACTION_SECONDS):
         await maintenance.reconcile(now)
     with pytest.raises(Compacted):
         await store.list("/a/", revision=start)
-    away.client.endpoints = reachable
+    disconnected.client.endpoints = reachable
     with pytest.raises(Compacted):
-        await anext(away.watch("/a/", after=start))
-    assert not (await away.list("/a/")).records
-    await away.close()
+        await anext(disconnected.watch("/a/", after=start))
+    assert not (await disconnected.list("/a/")).records
+    await disconnected.close()
 
 
-async def test_the_space_alarm_is_cleared(store):
+async def test_maintenance_clears_etcd_space_alarm_and_frees_space(store):
     async def fill():
         record = await store.put("/a/big", b"", expected=0)
         for _ in range(200):
@@ -95,15 +96,16 @@ async def test_the_space_alarm_is_cleared(store):
         await fill()
     assert await store.get("/a/big")
     maintenance = Maintenance(store.client)
-    await answered(maintain_and_write)
+    await retry_until_available(maintain_and_write)
     assert (await members.status(store.client)).size_bytes < 4 << 20
 
 
-async def test_the_state_of_one_member_is_read_without_the_others(etcd, store, tmp_path):
+async def test_migration_from_etcd_to_sqlite_works_with_one_member_and_no_quorum(etcd, store, tmp_path):
     record = await store.put("/a/1", b"kept", expected=0)
-    # Only what a member knows to be committed: the next write tells its disk.
+    # The migration only reads what the member knows is committed. The next write saves that commit index to
+    # its disk.
     await store.put("/a/2", b"", expected=0)
-    survivor = etcd.members[store.client._turn]
+    survivor = etcd.members[store.client._endpoint_index]
     for number in range(3):
         etcd.kill(number)
     paths = ServerPaths(tmp_path / "server")
@@ -114,7 +116,7 @@ async def test_the_state_of_one_member_is_read_without_the_others(etcd, store, t
     assert page.records[0] == record and page.revision > backup.REVISION_BUMP
 
 
-async def test_members_are_added_and_removed_and_leadership_moves(etcd, store):
+async def test_etcd_leadership_can_be_moved_and_learners_added_and_removed(etcd, store):
     voters = await members.list_members(store.client)
     statuses = [await members.probe(store.client, member) for member in voters]
     number = next(i for i, status in enumerate(statuses) if status.id == status.leader)
@@ -125,8 +127,8 @@ async def test_members_are_added_and_removed_and_leadership_moves(etcd, store):
     assert (await members.probe(store.client, successor)).leader == successor.id
 
     peer_url = "https://127.0.0.1:1"
-    everyone = await answered(lambda: members.add_learner(store.client, peer_url))
-    (learner,) = (member for member in everyone if member.is_learner)
+    all_members = await retry_until_available(lambda: members.add_learner(store.client, peer_url))
+    (learner,) = (member for member in all_members if member.is_learner)
     assert (learner.peer_url, learner.name, learner.client_url) == (peer_url, "", "")
     with pytest.raises(StoreUnavailable, match="in sync with leader"):
         await members.promote(store.client, learner)

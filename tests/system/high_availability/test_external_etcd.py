@@ -1,4 +1,7 @@
-"""Two servers on somebody else's etcd (--store), the first of which was a single one before."""
+"""Tests two servers that share an external etcd through --store.
+
+The first server starts as a single server with its own store.
+"""
 
 from datetime import UTC, datetime
 
@@ -9,29 +12,29 @@ from edgekube.lab import Lab, LabOptions
 from edgekube.lib import pki
 from edgekube.store.etcd.client import TlsFiles
 from tests.support.e2e.harness import BIN, LabCluster
-from tests.support.e2e.servers import Masters
+from tests.support.e2e.servers import ControlPlane
 from tests.support.waiting import eventually
-from tests.system.high_availability.workload import MAPS, revision_of
+from tests.system.high_availability.workload import CONFIG_MAPS, revision_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 
 @pytest.fixture
 def lab(tmp_path):
-    made = Lab(LabOptions(directory=tmp_path, name="external", masters=3, nodes=1))
+    lab = Lab(LabOptions(directory=tmp_path, name="external", masters=3, nodes=1))
     try:
-        made.start(["client1"])
-        yield made
+        lab.start(["client1"])
+        yield lab
     finally:
-        made.down()
+        lab.down()
 
 
-def boot(lab, name, *line):
-    lab._machines.start(name, (("server", tuple(map(str, line))),))
+def boot(lab, name, *argv):
+    lab._machines.start(name, (("server", tuple(map(str, argv))),))
     lab.plug(name)
 
 
-def serve(lab, name, *flags):
+def start_server(lab, name, *flags):
     boot(
         lab,
         name,
@@ -45,7 +48,7 @@ def serve(lab, name, *flags):
     )
 
 
-def test_two_servers_share_it(lab, tmp_path):
+def test_two_servers_share_external_etcd_and_fail_over(lab, tmp_path):
     tls = TlsFiles(
         authority=tmp_path / "ca.crt", certificate=tmp_path / "etcd.crt", key=tmp_path / "etcd.key"
     )
@@ -62,29 +65,43 @@ def test_two_servers_share_it(lab, tmp_path):
         *command(EtcdOptions(name="etcd", address=address, port=2379, directory=tmp_path / "etcd", tls=tls)),
     )
     store = f"--store=etcd://{address}?cacert={tls.authority}&cert={tls.certificate}&key={tls.key}"
-    serve(lab, "master")
+    start_server(lab, "master")
     eventually(lab.server_paths.kubeconfig.exists, "the first server starts")
-    masters = Masters(LabCluster(lab))
-    made = eventually(
-        lambda: masters.attempt("master", MAPS, "POST", {"metadata": {"name": "early"}}), "it answers"
+    control_plane = ControlPlane(LabCluster(lab))
+    created = eventually(
+        lambda: control_plane.attempt("master", CONFIG_MAPS, "POST", {"metadata": {"name": "early"}}),
+        "the first server responds",
     )
-    assert "--cluster-init" in masters.edgekube("master", "etcd", "member-list").stderr
+    assert "--cluster-init" in control_plane.edgekube("master", "etcd", "member-list").stderr
     lab.power("master", "off")
-    serve(lab, "master", store)
-    eventually(lambda: masters.attempt("master", MAPS), "it answers from etcd")
-    serve(lab, "master2", store)
-    eventually(lambda: "has a cluster already" in masters.log("master2"), "a second founder is refused")
+    start_server(lab, "master", store)
+    eventually(
+        lambda: control_plane.attempt("master", CONFIG_MAPS), "the first server responds with data from etcd"
+    )
+    start_server(lab, "master2", store)
+    eventually(
+        lambda: "has a cluster already" in control_plane.log("master2"),
+        "a second server cannot initialize the same etcd",
+    )
     lab.power("master2", "off")
-    (tmp_path / "token").write_text(masters.edgekube("master", "token", "create", "--role=server").stdout)
-    serve(
+    (tmp_path / "token").write_text(
+        control_plane.edgekube("master", "token", "create", "--role=server").stdout
+    )
+    start_server(
         lab,
         "master2",
         store,
         f"--server=https://{lab.address('master')}:6443",
         f"--token-file={tmp_path / 'token'}",
     )
-    found = eventually(lambda: masters.attempt("master2", f"{MAPS}/early"), "the second server answers")
-    assert found["metadata"]["uid"] == made["metadata"]["uid"] and revision_of(found) > revision_of(made)
+    found = eventually(
+        lambda: control_plane.attempt("master2", f"{CONFIG_MAPS}/early"), "the second server responds"
+    )
+    assert found["metadata"]["uid"] == created["metadata"]["uid"] and revision_of(found) > revision_of(
+        created
+    )
     lab.power("master", "off")
-    eventually(lambda: "leading the cluster" in masters.log("master2"), "it takes over")
-    assert masters.edgekube("master2", "etcd", "leave", "master").returncode == 0
+    eventually(
+        lambda: "is now the leader" in control_plane.log("master2"), "the second server becomes the leader"
+    )
+    assert control_plane.edgekube("master2", "etcd", "leave", "master").returncode == 0

@@ -1,4 +1,8 @@
-"""The life of a cluster of three masters, in this order: at work, a card replaced, two lost, restored, single again."""
+"""Tests the lifecycle of a lab cluster with three servers.
+
+The tests run in order. They cover normal operation, replacing a server, losing two servers, restoring a
+snapshot, and returning to a single server.
+"""
 
 import base64
 import contextlib
@@ -14,61 +18,65 @@ import pytest
 
 from edgekube.config.paths import SERVERS_PATH
 from tests.support.e2e.harness import BIN, running_lab
-from tests.support.e2e.servers import CORE, Masters, Refused
+from tests.support.e2e.servers import CORE, ControlPlane, Refused
 from tests.support.waiting import eventually
-from tests.system.high_availability.workload import LEASES, MAPS, revision_of
+from tests.system.high_availability.workload import CONFIG_MAPS, LEASES, revision_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 PASSWORD = base64.b64encode(b"only for servers' eyes").decode()
 
 
 @pytest.fixture(scope="module")
-def masters(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("life"), name="life", masters=3, nodes=1) as tools:
-        made = Masters(tools)
-        made.wait_healthy()
-        made.start_pods()
-        made.call(
+def control_plane(tmp_path_factory):
+    with running_lab(tmp_path_factory.mktemp("life"), name="life", masters=3, nodes=1) as cluster:
+        control_plane = ControlPlane(cluster)
+        control_plane.wait_healthy()
+        control_plane.start_pods()
+        control_plane.call(
             "", f"{CORE}/secrets", "POST", {"metadata": {"name": "kept"}, "data": {"password": PASSWORD}}
         )
-        yield made
+        yield control_plane
 
 
-def create(masters, master, name):
-    return masters.call(master, MAPS, "POST", {"metadata": {"name": name}})
+def create(control_plane, server, name):
+    return control_plane.call(server, CONFIG_MAPS, "POST", {"metadata": {"name": name}})
 
 
-def succeeds(done):
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+def checked_stdout(completed):
+    assert completed.returncode == 0, completed.stderr
+    return completed.stdout
 
 
-def assert_all_is_kept(masters, *names):
-    masters.wait_healthy(*names)
-    masters.wait_logs(*names)
-    for name in names or masters.names:
-        assert masters.call(name, f"{CORE}/secrets/kept")["data"] == {"password": PASSWORD}
-    assert masters.containers() == masters.first_containers
+def assert_cluster_intact(control_plane, *names):
+    """Check that the servers are healthy, the Secret is intact, and no container has restarted."""
+    control_plane.wait_healthy(*names)
+    control_plane.wait_logs(*names)
+    for name in names or control_plane.names:
+        assert control_plane.call(name, f"{CORE}/secrets/kept")["data"] == {"password": PASSWORD}
+    assert control_plane.containers() == control_plane.first_containers
 
 
-@pytest.mark.parametrize(("path", "times"), [(MAPS, 1000), (LEASES, 100)])
-def test_a_create_is_in_the_next_get_through_another_server(masters, path, times):
+@pytest.mark.parametrize(("path", "times"), [(CONFIG_MAPS, 1000), (LEASES, 100)])
+def test_object_created_on_one_server_is_immediately_readable_on_another(control_plane, path, times):
     with contextlib.ExitStack() as stack:
         connections = [
-            stack.enter_context(contextlib.closing(masters.connect(name))) for name in masters.names
+            stack.enter_context(contextlib.closing(control_plane.connect(name)))
+            for name in control_plane.names
         ]
         for number in range(times):
-            made = connections[number % 3].call(path, "POST", {"metadata": {"name": f"fresh-{number}"}})
-            assert connections[(number + 1 + number % 2) % 3].call(f"{path}/fresh-{number}") == made
+            created = connections[number % 3].call(path, "POST", {"metadata": {"name": f"fresh-{number}"}})
+            assert connections[(number + 1 + number % 2) % 3].call(f"{path}/fresh-{number}") == created
 
 
-def test_services_made_through_all_servers_at_once_share_nothing(masters):
+def test_services_created_concurrently_on_all_servers_get_unique_ips_and_node_ports(control_plane):
     def make(number):
         service = {
             "metadata": {"name": f"s{number}", "labels": {"many": "yes"}},
             "spec": {"type": "NodePort", "ports": [{"port": 80}]},
         }
-        return masters.call(masters.names[number % 3], f"{CORE}/services", "POST", service)["spec"]
+        return control_plane.call(control_plane.names[number % 3], f"{CORE}/services", "POST", service)[
+            "spec"
+        ]
 
     with ThreadPoolExecutor(12) as pool:
         specs = list(pool.map(make, range(500)))
@@ -79,15 +87,20 @@ def test_services_made_through_all_servers_at_once_share_nothing(masters):
         )
         list(
             pool.map(
-                lambda number: masters.call("master2", f"{CORE}/services/s{number}", "DELETE"), range(500)
+                lambda number: control_plane.call("master2", f"{CORE}/services/s{number}", "DELETE"),
+                range(500),
             )
         )
-    masters.call("master3", f"{CORE}/services", "POST", {"metadata": {"name": "again"}, "spec": specs[0]})
+    control_plane.call(
+        "master3", f"{CORE}/services", "POST", {"metadata": {"name": "again"}, "spec": specs[0]}
+    )
     with pytest.raises(Refused, match="already allocated"):
-        masters.call("master2", f"{CORE}/services", "POST", {"metadata": {"name": "twice"}, "spec": specs[0]})
+        control_plane.call(
+            "master2", f"{CORE}/services", "POST", {"metadata": {"name": "twice"}, "spec": specs[0]}
+        )
 
 
-def test_a_definition_established_on_one_server_is_served_by_the_others(masters):
+def test_crd_created_on_one_server_is_immediately_served_by_the_others(control_plane):
     path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
     version = {
         "name": "v1",
@@ -102,186 +115,210 @@ def test_a_definition_established_on_one_server_is_served_by_the_others(masters)
         "versions": [version],
     }
     for _ in range(5):
-        masters.call("master", path, "POST", {"metadata": {"name": "lamps.example.com"}, "spec": spec})
-        for name in reversed(masters.names):
+        control_plane.call("master", path, "POST", {"metadata": {"name": "lamps.example.com"}, "spec": spec})
+        for name in reversed(control_plane.names):
             lamp = {"apiVersion": "example.com/v1", "kind": "Lamp", "metadata": {"name": name}}
-            masters.call(name, "/apis/example.com/v1/lamps", "POST", lamp)
-        masters.call("master2", f"{path}/lamps.example.com", "DELETE")
-        eventually(lambda: not masters.call("master3", path)["items"], "it is gone")
+            control_plane.call(name, "/apis/example.com/v1/lamps", "POST", lamp)
+        control_plane.call("master2", f"{path}/lamps.example.com", "DELETE")
+        eventually(lambda: not control_plane.call("master3", path)["items"], "the CRD is deleted")
 
 
-def test_every_server_answers_for_nodes(masters):
-    for name in masters.names:
-        assert succeeds(masters.edgekube(name, "exec", "node1", "--", "hostname")) == "node1\n"
+def test_every_server_serves_exec_metrics_and_events_for_nodes(control_plane):
+    for name in control_plane.names:
+        assert checked_stdout(control_plane.edgekube(name, "exec", "node1", "--", "hostname")) == "node1\n"
         for path in (
             "/api/v1/nodes/node1/proxy/stats/summary",
             "/apis/metrics.k8s.io/v1beta1/nodes/node1",
             "/apis/edgekube.io/v1/boards/node1/history",
         ):
-            eventually(lambda name=name, path=path: masters.attempt(name, path), f"{name} answers {path}", 90)
-        assert masters.call(name, f"{CORE}/events")["items"]
-    printed = succeeds(
-        masters.tools.edgekube("kubeconfig", "--data-dir", str(masters.lab.paths_of("master3").root.parent))
+            eventually(
+                lambda name=name, path=path: control_plane.attempt(name, path), f"{name} serves {path}", 90
+            )
+        assert control_plane.call(name, f"{CORE}/events")["items"]
+    printed = checked_stdout(
+        control_plane.tools.edgekube(
+            "kubeconfig", "--data-dir", str(control_plane.lab.paths_of("master3").root.parent)
+        )
     )
-    assert f"https://{masters.virtual_ip}:6443" in printed
+    assert f"https://{control_plane.virtual_ip}:6443" in printed
 
 
-def test_the_key_of_secrets_is_replaced_on_all_servers(masters):
-    paths = [masters.lab.paths_of(name) for name in masters.names]
+def test_secrets_encryption_key_is_rotated_on_all_servers(control_plane):
+    paths = [control_plane.lab.paths_of(name) for name in control_plane.names]
     before = paths[0].encryption_config.read_text()
-    succeeds(masters.edgekube("master3", "secrets-encrypt", "rotate-keys"))
+    checked_stdout(control_plane.edgekube("master3", "secrets-encrypt", "rotate-keys"))
     (after,) = {each.encryption_config.read_text() for each in paths}
     assert after != before and after.count("aesgcmkey") == 1
     disk = b"".join(file.read_bytes() for file in paths[1].etcd.rglob("*.wal"))
     assert b"secrets/default/kept" in disk and PASSWORD.encode() not in disk
-    assert_all_is_kept(masters)
+    assert_cluster_intact(control_plane)
 
 
-def test_who_may_not_join(masters):
-    token = succeeds(masters.edgekube("master2", "token", "create", "--role", "server")).strip()
+def test_joining_server_is_refused_if_its_token_name_or_settings_are_unsuitable(control_plane):
+    token = checked_stdout(control_plane.edgekube("master2", "token", "create", "--role", "server")).strip()
     request = {"name": "new", "address": "10.50.0.77", "settings": {}, "isExternal": False, "token": token}
-    for change, words in (
-        ({"token": masters.tools.paths.node_token.read_text()}, "--role server"),
+    for change, expected_message in (
+        ({"token": control_plane.tools.paths.node_token.read_text()}, "--role server"),
         ({"name": "master3"}, "is running"),
         ({"settings": {"service_cidr": "10.1.0.0/16"}}, "--service-cidr"),
     ):
-        with pytest.raises(Refused, match=words):
-            masters.call("master", f"{SERVERS_PATH}/join", "POST", request | change)
-    # One that never starts costs no quorum.
-    masters.call("master", f"{SERVERS_PATH}/join", "POST", request)
-    create(masters, "master2", "beside-a-learner")
-    succeeds(masters.edgekube("master", "etcd", "leave", "new"))
-    masters.wait_healthy()
+        with pytest.raises(Refused, match=expected_message):
+            control_plane.call("master", f"{SERVERS_PATH}/join", "POST", request | change)
+    # A server that joins but never starts does not count toward the quorum.
+    control_plane.call("master", f"{SERVERS_PATH}/join", "POST", request)
+    create(control_plane, "master2", "beside-a-learner")
+    checked_stdout(control_plane.edgekube("master", "etcd", "leave", "new"))
+    control_plane.wait_healthy()
 
 
-def test_a_dead_server_is_replaced_by_the_same_line(masters):
+def test_wiped_server_rejoins_with_its_original_command_line(control_plane):
     def endpoints():
-        found = masters.attempt("master3", f"{CORE}/endpoints/kubernetes")
+        found = control_plane.attempt("master3", f"{CORE}/endpoints/kubernetes")
         return found and [each["ip"] for each in found["subsets"][0]["addresses"]]
 
-    masters.lab.power("master2", "off")
-    eventually(lambda: endpoints() == ["10.50.0.2", "10.50.0.4"], "the Service leads to the living")
-    assert "server master2: its etcd" in masters.edgekube("master", "doctor", "--fleet").stdout
-    assert "start master2" in masters.edgekube("master", "secrets-encrypt", "rotate-keys").stderr
-    assert "no majority" in masters.edgekube("master", "etcd", "leave", "master3").stderr
-    shutil.rmtree(masters.lab.paths_of("master2").root)
-    masters.lab.power("master2", "on")
+    control_plane.lab.power("master2", "off")
+    eventually(
+        lambda: endpoints() == ["10.50.0.2", "10.50.0.4"],
+        "the kubernetes Service lists only the running servers",
+    )
+    assert "server master2: its etcd" in control_plane.edgekube("master", "doctor", "--fleet").stdout
+    assert "start master2" in control_plane.edgekube("master", "secrets-encrypt", "rotate-keys").stderr
+    assert "no majority" in control_plane.edgekube("master", "etcd", "leave", "master3").stderr
+    shutil.rmtree(control_plane.lab.paths_of("master2").root)
+    control_plane.lab.power("master2", "on")
     assert (
         len(
             json.loads(
-                succeeds(masters.edgekube("master2", "etcd", "member-list", "--wait", "3", "-o", "json"))
+                checked_stdout(
+                    control_plane.edgekube("master2", "etcd", "member-list", "--wait", "3", "-o", "json")
+                )
             )["members"]
         )
         == 3
     )
-    assert_all_is_kept(masters)
+    assert_cluster_intact(control_plane)
 
 
-def test_a_replacement_at_another_address_disturbs_no_writer_and_boards_learn_of_it(masters):
-    lab = masters.lab
+def test_replacing_a_server_at_a_new_address_causes_no_failed_writes_and_updates_nodes(control_plane):
+    lab = control_plane.lab
     lab.power("master3", "off")
-    eventually(lambda: masters.attempt("", f"{CORE}/events?limit=1"), "the others work")
+    eventually(lambda: control_plane.attempt("", f"{CORE}/events?limit=1"), "the other servers respond")
     shutil.rmtree(lab.paths_of("master3").root)
-    old = lab.places["master3"]
-    lab.places["master3"] = replace(old, cables=(replace(old.cables[0], host=78),))
+    old = lab.topology["master3"]
+    lab.topology["master3"] = replace(old, cables=(replace(old.cables[0], host=78),))
     lab.power("master3", "on")
     with ThreadPoolExecutor(1) as pool:
-        joined = pool.submit(masters.wait_healthy)
+        joined = pool.submit(control_plane.wait_healthy)
         while not joined.done():
-            masters.call("", MAPS, "POST", {"metadata": {"generateName": "meanwhile-"}})
+            control_plane.call("", CONFIG_MAPS, "POST", {"metadata": {"generateName": "meanwhile-"}})
             time.sleep(0.1)
         joined.result()
-    assert_all_is_kept(masters)
+    assert_cluster_intact(control_plane)
     rule = f"ip daddr != {lab.address('master3')} tcp dport 8883 reject with tcp reset"
     chain = f"chain cut {{ type filter hook output priority 0; {rule}; }}"
-    succeeds(lab.run("node1", ["nft", f"table ip fault {{ {chain}; }}"]))
-    eventually(lambda: "master3" in masters.brokers_of("node1"), "the board uses the new broker")
-    succeeds(lab.run("node1", ["nft", "delete table ip fault"]))
+    checked_stdout(lab.run("node1", ["nft", f"table ip fault {{ {chain}; }}"]))
+    eventually(lambda: "master3" in control_plane.brokers_of("node1"), "the node uses the new broker")
+    checked_stdout(lab.run("node1", ["nft", "delete table ip fault"]))
 
 
-def test_two_are_lost_and_return_after_a_reset(masters):
-    before = create(masters, "master3", "before-reset")
+def test_cluster_reset_recovers_from_losing_two_servers_and_both_rejoin(control_plane):
+    before = create(control_plane, "master3", "before-reset")
     for name in ("master", "master2"):
-        masters.lab.power(name, "off")
-    assert "--cluster-reset" in masters.edgekube("master3", "get", "nodes").stderr
+        control_plane.lab.power(name, "off")
+    assert "--cluster-reset" in control_plane.edgekube("master3", "get", "nodes").stderr
     with pytest.raises(Refused, match="503"):
-        create(masters, "master3", "refused")
-    assert masters.call("master3", f"{CORE}/pods?resourceVersion=0")["items"]
-    assert masters.edgekube("master3", "etcd", "member-list").stdout.count("does not answer") == 2
-    assert masters.ask_service()
-    masters.lab.power("master3", "off")
-    masters.offline("master3", "server", "--cluster-reset")
-    masters.lab.power("master3", "on")
-    masters.wait_healthy("master3")
-    after = create(masters, "master3", "after-reset")
+        create(control_plane, "master3", "refused")
+    assert control_plane.call("master3", f"{CORE}/pods?resourceVersion=0")["items"]
+    assert control_plane.edgekube("master3", "etcd", "member-list").stdout.count("does not answer") == 2
+    assert control_plane.ask_service()
+    control_plane.lab.power("master3", "off")
+    control_plane.offline("master3", "server", "--cluster-reset")
+    control_plane.lab.power("master3", "on")
+    control_plane.wait_healthy("master3")
+    after = create(control_plane, "master3", "after-reset")
     assert revision_of(after) > revision_of(before)
-    masters.lab.start(["master", "master2"])
-    assert_all_is_kept(masters)
-    assert masters.call("master", f"{MAPS}/after-reset") == after
-    assert masters.call("master2", f"{MAPS}/before-reset")["metadata"]["uid"] == before["metadata"]["uid"]
+    control_plane.lab.start(["master", "master2"])
+    assert_cluster_intact(control_plane)
+    assert control_plane.call("master", f"{CONFIG_MAPS}/after-reset") == after
+    assert (
+        control_plane.call("master2", f"{CONFIG_MAPS}/before-reset")["metadata"]["uid"]
+        == before["metadata"]["uid"]
+    )
 
 
-def test_a_snapshot_restored_on_one_server_reaches_all(masters):
-    file = str(masters.lab.options.directory / "snapshot")
-    succeeds(masters.edgekube("master2", "snapshot", "save", file))
-    later = create(masters, "master2", "after-snapshot")
-    spec = masters.call("", f"{CORE}/pods/node1")["spec"] | {"terminationGracePeriodSeconds": 1}
+def test_snapshot_restored_on_one_server_takes_effect_on_all_servers(control_plane):
+    file = str(control_plane.lab.options.directory / "snapshot")
+    checked_stdout(control_plane.edgekube("master2", "snapshot", "save", file))
+    later = create(control_plane, "master2", "after-snapshot")
+    spec = control_plane.call("", f"{CORE}/pods/node1")["spec"] | {"terminationGracePeriodSeconds": 1}
     spec["containers"][0]["command"] = command = ["sleep", str(10**6 + os.getpid())]
-    masters.call("", f"{CORE}/pods", "POST", {"metadata": {"name": "after-snapshot"}, "spec": spec})
+    control_plane.call("", f"{CORE}/pods", "POST", {"metadata": {"name": "after-snapshot"}, "spec": spec})
 
     def runs():
         return any(each.info["cmdline"] == command for each in psutil.process_iter(["cmdline"]))
 
-    eventually(runs, "a later pod runs")
-    watch = f"{MAPS}?watch=true&resourceVersion={revision_of(later)}"
-    with contextlib.closing(masters.connect("master3")) as connection, connection.stream(watch) as events:
-        masters.lab.power("master", "off")
-        masters.offline("master", "snapshot", "restore", file)
-        masters.lab.power("master", "on")
-        assert_all_is_kept(masters)
+    eventually(runs, "the pod created after the snapshot runs")
+    watch = f"{CONFIG_MAPS}?watch=true&resourceVersion={revision_of(later)}"
+    with (
+        contextlib.closing(control_plane.connect("master3")) as connection,
+        connection.stream(watch) as events,
+    ):
+        control_plane.lab.power("master", "off")
+        control_plane.offline("master", "snapshot", "restore", file)
+        control_plane.lab.power("master", "on")
+        assert_cluster_intact(control_plane)
         with contextlib.suppress(ConnectionError):
-            assert not events.readline(), "the open watch has ended"
-    assert masters.call("master3", watch)["object"]["code"] == 410
-    eventually(lambda: not runs(), "the later pod is gone")
-    assert revision_of(create(masters, "master3", "after-snapshot")) > revision_of(later)
+            assert not events.readline(), "the restore must end the open watch"
+    assert control_plane.call("master3", watch)["object"]["code"] == 410
+    eventually(lambda: not runs(), "the pod created after the snapshot has stopped")
+    assert revision_of(create(control_plane, "master3", "after-snapshot")) > revision_of(later)
 
 
-def test_a_snapshot_restored_on_every_server_makes_one_cluster(masters):
-    for name in masters.names:
-        masters.lab.power(name, "off")
-        masters.offline(name, "snapshot", "restore", str(masters.lab.options.directory / "snapshot"))
-    masters.lab.power("master2", "on")
-    masters.wait_healthy("master2")
-    masters.lab.start(["master", "master3"])
-    assert_all_is_kept(masters)
+def test_servers_that_each_restore_same_snapshot_form_one_cluster(control_plane):
+    for name in control_plane.names:
+        control_plane.lab.power(name, "off")
+        control_plane.offline(
+            name, "snapshot", "restore", str(control_plane.lab.options.directory / "snapshot")
+        )
+    control_plane.lab.power("master2", "on")
+    control_plane.wait_healthy("master2")
+    control_plane.lab.start(["master", "master3"])
+    assert_cluster_intact(control_plane)
 
 
-def test_servers_leave_and_found_no_cluster_of_their_own(masters):
-    masters.lab.power("master3", "off")
+def test_removed_servers_refuse_to_start_instead_of_creating_new_cluster(control_plane):
+    control_plane.lab.power("master3", "off")
     eventually(
-        lambda: masters.edgekube("master2", "etcd", "leave", "master3").returncode == 0, "etcd lets it go"
+        lambda: control_plane.edgekube("master2", "etcd", "leave", "master3").returncode == 0,
+        "master3 is removed from etcd",
     )
-    masters.lab.power("master3", "on")
+    control_plane.lab.power("master3", "on")
     eventually(
-        lambda: masters.log("master3").count("was removed from its cluster") > 1, "it refuses to start"
+        lambda: control_plane.log("master3").count("was removed from its cluster") > 1,
+        "the removed server refuses to start",
     )
-    masters.lab.power("master3", "off")
-    # The founder, with --cluster-init in its command line, and through itself.
-    succeeds(masters.edgekube("master", "etcd", "leave", "master"))
-    eventually(lambda: masters.log("master").count("was removed from its cluster") > 1, "it refuses to start")
-    masters.lab.power("master", "off")
-    assert_all_is_kept(masters, "master2")
-    assert "only server" in masters.edgekube("master2", "etcd", "leave", "master2").stderr
-    assert [name for name in masters.names if "Traceback" in masters.log(name)] == []
+    control_plane.lab.power("master3", "off")
+    # The first server, which has --cluster-init in its command line, removes itself.
+    checked_stdout(control_plane.edgekube("master", "etcd", "leave", "master"))
+    eventually(
+        lambda: control_plane.log("master").count("was removed from its cluster") > 1,
+        "the removed server refuses to start",
+    )
+    control_plane.lab.power("master", "off")
+    assert_cluster_intact(control_plane, "master2")
+    assert "only server" in control_plane.edgekube("master2", "etcd", "leave", "master2").stderr
+    assert [name for name in control_plane.names if "Traceback" in control_plane.log(name)] == []
 
 
-def test_to_the_embedded_store_and_back(masters):
-    lab = masters.lab
-    root = masters.lab.paths_of("master2").root
-    revisions = [revision_of(masters.call("master2", LEASES, "POST", {"metadata": {"name": "on-etcd"}}))]
+def test_migration_from_etcd_to_sqlite_and_back_keeps_data_and_containers(control_plane):
+    lab = control_plane.lab
+    root = control_plane.lab.paths_of("master2").root
+    revisions = [
+        revision_of(control_plane.call("master2", LEASES, "POST", {"metadata": {"name": "on-etcd"}}))
+    ]
     lab.power("master2", "off")
-    flags = masters.offline("master2", "store", "migrate", "--to", "sqlite").rpartition(": ")[2].split()
-    line = (
+    flags = control_plane.offline("master2", "store", "migrate", "--to", "sqlite").rpartition(": ")[2].split()
+    argv = (
         str(BIN / "edgekube"),
         "server",
         "--data-dir",
@@ -291,19 +328,20 @@ def test_to_the_embedded_store_and_back(masters):
         *flags,
     )
     for store in ("sqlite", "etcd"):
-        lab._machines.start("master2", (("server", (*line, "--snapshot-schedule-cron", "@every 5s")),))
+        lab._machines.start("master2", (("server", (*argv, "--snapshot-schedule-cron", "@every 5s")),))
         lab.plug("master2")
-        masters.wait_logs("master2")
+        control_plane.wait_logs("master2")
         assert (root / "state.db").exists() == (store == "sqlite")
-        assert masters.containers("master2") == masters.first_containers
-        assert masters.call("master2", f"{CORE}/secrets/kept")["data"] == {"password": PASSWORD}
-        revisions.append(revision_of(create(masters, "master2", f"on-{store}")))
+        assert control_plane.containers("master2") == control_plane.first_containers
+        assert control_plane.call("master2", f"{CORE}/secrets/kept")["data"] == {"password": PASSWORD}
+        revisions.append(revision_of(create(control_plane, "master2", f"on-{store}")))
         eventually(
-            lambda: "snapshot-" in masters.edgekube("master2", "snapshot", "ls").stdout, "one is taken"
+            lambda: "snapshot-" in control_plane.edgekube("master2", "snapshot", "ls").stdout,
+            "a snapshot is taken",
         )
-        assert "deleted" in succeeds(
-            masters.edgekube("master2", "snapshot", "prune", "--snapshot-retention", "0")
+        assert "deleted" in checked_stdout(
+            control_plane.edgekube("master2", "snapshot", "prune", "--snapshot-retention", "0")
         )
         lab.power("master2", "off")
-        masters.offline("master2", "store", "migrate", "--to", "etcd")
+        control_plane.offline("master2", "store", "migrate", "--to", "etcd")
     assert revisions == sorted(set(revisions))

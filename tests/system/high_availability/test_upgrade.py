@@ -1,7 +1,7 @@
-"""
-A cluster of the commit $PREVIOUS (by default the last but one) is upgraded machine by machine while clients work.
+"""Upgrades a cluster one machine at a time while clients use it.
 
-On the way every version of server, agent and command line meets the other.
+The cluster starts at the commit that PREVIOUS names (HEAD~1 by default). During the upgrade, the old and new
+versions of the server, the agent and the CLI all run against each other.
 """
 
 import contextlib
@@ -17,11 +17,11 @@ import psutil
 import pytest
 
 from tests.support.e2e.harness import BIN, IMAGE, running_lab
-from tests.support.e2e.servers import CORE, Masters
+from tests.support.e2e.servers import CORE, ControlPlane
 from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually
 from tests.system.high_availability.faults import small_disk
-from tests.system.high_availability.history import silence, violations
+from tests.system.high_availability.history import longest_gap, violations
 from tests.system.high_availability.workload import Workload
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
@@ -44,8 +44,8 @@ spec:
       terminationGracePeriodSeconds: 1
       volumes: [{name: page, secret: {secretName: NAME}}]
       containers: [{name: c, image: IMAGE, command: [httpd, -f, -p, "8080", -h, /w], volumeMounts: [{name: page, mountPath: /w}]}]
-""".replace("IMAGE", IMAGE)
-VERBS = (
+""".replace("IMAGE", IMAGE)  # noqa: E501
+CLI_COMMANDS = (
     "get pods,nodes -o wide",
     "get all -o yaml",
     "get boards",
@@ -57,8 +57,11 @@ VERBS = (
 
 @pytest.fixture
 def previous(tmp_path, monkeypatch):
-    """The earlier package's program, in an environment of its own that shares our libraries."""
-    monkeypatch.setenv("PYTHONSAFEPATH", "1")  # Or `python -m edgekube…` would find the work tree.
+    """Install the previous version, and return the path of its `edgekube` program.
+
+    It gets its own virtual environment, which shares the libraries of the current one.
+    """
+    monkeypatch.setenv("PYTHONSAFEPATH", "1")  # Otherwise `python -m edgekube...` imports the working tree.
     source = tmp_path / "source"
     home = tmp_path / "previous"
     source.mkdir()
@@ -78,47 +81,47 @@ def previous(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def masters(tmp_path, previous):
+def control_plane(tmp_path, previous):
     for name in MACHINES:
         (tmp_path / f"{name}-program").symlink_to(previous)
     programs = {name: (str(tmp_path / f"{name}-program"),) for name in MACHINES}
     with contextlib.ExitStack() as stack:
         for name in MACHINES[:3]:
             stack.enter_context(small_disk(tmp_path / name / "server"))
-        made = Masters(
+        control_plane = ControlPlane(
             stack.enter_context(running_lab(tmp_path, name="versions", masters=3, nodes=2, programs=programs))
         )
-        made.wait_healthy()
-        made.start_pods()
-        yield made
+        control_plane.wait_healthy()
+        control_plane.start_pods()
+        yield control_plane
 
 
-def install(masters, machine, program):
-    """Replace a machine's program and restart its service, as a package does."""
-    (link,) = map(Path, masters.lab.programs[machine])
+def install(control_plane, machine, program):
+    """Replace a machine's program and restart its service, as a package upgrade does."""
+    (link,) = map(Path, control_plane.lab.programs[machine])
     link.unlink()
     link.symlink_to(program)
-    children = psutil.Process(masters.lab.machine(machine).handle.pid).children()
+    children = psutil.Process(control_plane.lab.machine(machine).handle.pid).children()
     (service,) = [each for each in children if str(link) in each.cmdline()]
     service.terminate()
     service.wait(60)
-    masters.wait_healthy()
-    masters.wait_logs()
+    control_plane.wait_healthy()
+    control_plane.wait_logs()
 
 
-def use(masters, program, name):
+def check_application(control_plane, program, name):
     """Run an application on both nodes, reach it from both, and remove it."""
 
-    def run(words, *, stdin="", check=True):
-        done = masters.tools.run([str(program), *words.split()], stdin=stdin, timeout=180)
-        assert not (check and done.returncode), f"{name}: {words}: {done.stderr}"
-        return done.stdout
+    def run(args, *, stdin="", check=True):
+        completed = control_plane.tools.run([str(program), *args.split()], stdin=stdin, timeout=180)
+        assert not (check and completed.returncode), f"{name}: {args}: {completed.stderr}"
+        return completed.stdout
 
-    print(f"{time.strftime('%T')} {name}, {masters.leader()} leads", flush=True)
+    print(f"{time.strftime('%T')} {name}, the leader is {control_plane.leader()}", flush=True)
     run("apply -f -", stdin=MANIFESTS.replace("NAME", name))
     eventually(
         lambda: (
-            (masters.attempt("", f"/apis/apps/v1/namespaces/default/daemonsets/{name}") or {})
+            (control_plane.attempt("", f"/apis/apps/v1/namespaces/default/daemonsets/{name}") or {})
             .get("status", {})
             .get("numberReady")
             == 2
@@ -126,51 +129,51 @@ def use(masters, program, name):
         f"{name} runs",
         120,
     )
-    for node in masters.lab.names:
+    for node in control_plane.lab.names:
         fetch = f"exec {node} -- wget -qO- http://{name}:8080/"
         eventually(lambda fetch=fetch: run(fetch, check=False) == name, f"{node} reaches {name}")
-        for master in masters.names:
+        for server in control_plane.names:
             for path in (
                 f"/apis/metrics.k8s.io/v1beta1/nodes/{node}",
                 f"/api/v1/nodes/{node}/proxy/stats/summary",
             ):
                 eventually(
-                    lambda master=master, path=path: masters.attempt(master, path),
-                    f"{master} answers {path}",
+                    lambda server=server, path=path: control_plane.attempt(server, path),
+                    f"{server} serves {path}",
                     120,
                 )
-    for verb in VERBS:
-        run(verb)
+    for command in CLI_COMMANDS:
+        run(command)
     assert {item["kind"] for item in json.loads(run("get pods -o json"))["items"]} == {"Pod"}
     run("delete -f -", stdin=MANIFESTS.replace("NAME", name))
     eventually(
-        lambda: (masters.attempt("", f"{CORE}/pods?labelSelector=app={name}") or {}).get("items") == [],
+        lambda: (control_plane.attempt("", f"{CORE}/pods?labelSelector=app={name}") or {}).get("items") == [],
         f"{name} is gone",
     )
 
 
-def test_an_upgrade_under_load(masters, previous):
-    install(masters, "node1", CURRENT)
-    use(masters, CURRENT, "old-servers")
-    with Workload(masters).running() as workload:
-        last = masters.leader()
-        for name in [name for name in masters.names if name != last]:
-            install(masters, name, CURRENT)
-        use(masters, previous, "old-leader")
-        install(masters, last, CURRENT)
-        use(masters, previous, "new-servers")
-        back = masters.leader()
-        install(masters, back, previous)
-        use(masters, CURRENT, "old-follower")
-        install(masters, back, CURRENT)
-        install(masters, "node2", CURRENT)
+def test_rolling_upgrade_under_load_loses_no_write_and_restarts_no_container(control_plane, previous):
+    install(control_plane, "node1", CURRENT)
+    check_application(control_plane, CURRENT, "old-servers")
+    with Workload(control_plane).running() as workload:
+        last = control_plane.leader()
+        for name in [name for name in control_plane.names if name != last]:
+            install(control_plane, name, CURRENT)
+        check_application(control_plane, previous, "old-leader")
+        install(control_plane, last, CURRENT)
+        check_application(control_plane, previous, "new-servers")
+        downgraded = control_plane.leader()
+        install(control_plane, downgraded, previous)
+        check_application(control_plane, CURRENT, "old-follower")
+        install(control_plane, downgraded, CURRENT)
+        install(control_plane, "node2", CURRENT)
     history = workload.history
     print(
         f"{len(history.revisions)} writes; logs -f broke {len(workload.log_breaks)}x in 5 restarts of servers"
     )
-    for client, times in history.answers.items():
-        print(f"longest silence, {client}: {silence(times)[0]:.1f} s")
+    for client, times in history.response_times.items():
+        print(f"longest gap, {client}: {longest_gap(times)[0]:.1f} s")
     assert not violations(history), "\n".join(violations(history))
-    assert masters.containers() == masters.first_containers
+    assert control_plane.containers() == control_plane.first_containers
     assert len(workload.log_breaks) <= 5
-    assert [file for file in masters.tools.log_files if "Traceback" in file.read_text()] == []
+    assert [file for file in control_plane.tools.log_files if "Traceback" in file.read_text()] == []

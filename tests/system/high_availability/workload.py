@@ -1,4 +1,4 @@
-"""The clients that run while servers fail, each in a thread; they write what they see into a History."""
+"""Runs clients in threads while servers fail, and records what they observe in a `History`."""
 
 import contextlib
 import json
@@ -12,14 +12,17 @@ from time import monotonic
 
 from tests.support.e2e.servers import CORE, FAILURES
 from tests.support.waiting import eventually
-from tests.system.high_availability.history import Access, History, Reign, Watch
+from tests.system.high_availability.history import Access, History, LeaderTerm, Watch
 
-MAPS = f"{CORE}/configmaps"
+CONFIG_MAPS = f"{CORE}/configmaps"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
-SETS = "/apis/apps/v1/namespaces/default/replicasets"
+REPLICA_SETS = "/apis/apps/v1/namespaces/default/replicasets"
 LEASE_SECONDS = 6
-RENEW_DEADLINE = 4
-"""Shorter than client-go's 15 and 10, so that faults make the operator change hands."""
+RENEW_DEADLINE_SECONDS = 4
+"""The renew deadline.
+
+It and LEASE_SECONDS are shorter than client-go's 10 and 15 seconds, so that faults cause leader changes.
+"""
 
 
 def revision_of(obj):
@@ -27,28 +30,29 @@ def revision_of(obj):
 
 
 class Workload:
-    def __init__(self, masters):
-        self.masters = masters
+    def __init__(self, control_plane):
+        self.control_plane = control_plane
         self.history = History()
         self.log_breaks = []
-        self.log_lines = self.history.answers["logs -f"]
+        self.log_lines = self.history.response_times["logs -f"]
         self._writers_end = threading.Event()
         self._end = threading.Event()
 
     @contextlib.contextmanager
     def running(self):
-        masters = self.masters
+        control_plane = self.control_plane
         history = self.history
-        names = self.masters.names
-        masters.call("", MAPS, "POST", {"metadata": {"name": "counter"}, "data": {"value": "0"}})
-        masters.call("", LEASES, "POST", {"metadata": {"name": "operator"}, "spec": {}})
+        names = self.control_plane.names
+        control_plane.call("", CONFIG_MAPS, "POST", {"metadata": {"name": "counter"}, "data": {"value": "0"}})
+        control_plane.call("", LEASES, "POST", {"metadata": {"name": "operator"}, "spec": {}})
         labels = {"app": "empty"}
         template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": "none"}]}}
         spec = {"replicas": 0, "selector": {"matchLabels": labels}, "template": template}
-        masters.call("", SETS, "POST", {"metadata": {"name": "empty"}, "spec": spec})
+        control_plane.call("", REPLICA_SETS, "POST", {"metadata": {"name": "empty"}, "spec": spec})
         with ThreadPoolExecutor(32) as pool:
             try:
-                # One that stays with its server whatever happens to it finds stale answers; it is owed none.
+                # A writer that is pinned to one server can detect stale reads. Its availability is not
+                # checked.
                 writers = [pool.submit(self._write, "", [name]) for name in names]
                 writers += [
                     pool.submit(self._write, "virtual IP", [""]),
@@ -83,16 +87,18 @@ class Workload:
             for other in others:
                 other.result()
         history.stored = [
-            item["data"]["mark"] for item in masters.call("", MAPS)["items"] if "mark" in item["data"]
+            item["data"]["mark"]
+            for item in control_plane.call("", CONFIG_MAPS)["items"]
+            if "mark" in item["data"]
         ]
 
     def _repeat(self, step, servers, pause, timeout=2, end=None):
-        """Take steps until the end, after a failure with the next server."""
+        """Call `step` repeatedly until `end` is set, and switch to the next server after a failure."""
         end = end or self._end
-        turns = cycle(servers)
+        server_cycle = cycle(servers)
         while not end.is_set():
             with (
-                contextlib.closing(self.masters.connect(next(turns), timeout)) as connection,
+                contextlib.closing(self.control_plane.connect(next(server_cycle), timeout)) as connection,
                 contextlib.suppress(*FAILURES),
             ):
                 while not end.wait(pause):
@@ -100,25 +106,29 @@ class Workload:
 
     def _write(self, client, servers):
         history = self.history
-        answers = history.answers[client] if client else []
+        response_times = history.response_times[client] if client else []
 
         def step(connection):
-            began = monotonic()
-            counter = connection.call(f"{MAPS}/counter")
+            started_at = monotonic()
+            counter = connection.call(f"{CONFIG_MAPS}/counter")
             value = int(counter["data"]["value"])
-            history.reads.append(Access(began, monotonic(), value))
+            history.reads.append(Access(started_at, monotonic(), value))
             mark = uuid.uuid4().hex
-            made = connection.call(MAPS, "POST", {"metadata": {"generateName": "w-"}, "data": {"mark": mark}})
+            created = connection.call(
+                CONFIG_MAPS, "POST", {"metadata": {"generateName": "w-"}, "data": {"mark": mark}}
+            )
             history.created.append(mark)
-            history.revisions.append(revision_of(made))
-            answers.append(began := monotonic())
-            written = connection.call(f"{MAPS}/counter", "PUT", counter | {"data": {"value": str(value + 1)}})
-            history.increments.append(Access(began, monotonic(), value + 1))
+            history.revisions.append(revision_of(created))
+            response_times.append(started_at := monotonic())
+            written = connection.call(
+                f"{CONFIG_MAPS}/counter", "PUT", counter | {"data": {"value": str(value + 1)}}
+            )
+            history.increments.append(Access(started_at, monotonic(), value + 1))
             history.revisions.append(revision_of(written))
 
-        answers.append(monotonic())
+        response_times.append(monotonic())
         self._repeat(step, servers, float(os.environ.get("WRITE_PAUSE", "0.3")), end=self._writers_end)
-        answers.append(monotonic())
+        response_times.append(monotonic())
 
     def _watch(self, servers):
         watch = Watch(0, expired=True)
@@ -126,10 +136,10 @@ class Workload:
         def step(connection):
             nonlocal watch
             if watch.expired:
-                watch = Watch(revision_of(connection.call(f"{MAPS}?limit=1")))
+                watch = Watch(revision_of(connection.call(f"{CONFIG_MAPS}?limit=1")))
                 self.history.watches.append(watch)
             after = (watch.revisions or [watch.start])[-1]
-            with connection.stream(f"{MAPS}?watch=true&resourceVersion={after}") as response:
+            with connection.stream(f"{CONFIG_MAPS}?watch=true&resourceVersion={after}") as response:
                 while (line := response.readline()).endswith(b"\n"):
                     event = json.loads(line)
                     if event["type"] == "ERROR":
@@ -139,8 +149,8 @@ class Workload:
 
         self._repeat(step, servers, 0.1, timeout=5)
 
-    def _campaign(self, master):
-        """Elect as client-go does: a Lease is free when it has not changed for its duration."""
+    def _campaign(self, server):
+        """Take part in leader election like client-go, taking a Lease that is unchanged for its duration."""
         seen = None
         since = 0
 
@@ -150,14 +160,16 @@ class Workload:
             if (spec := lease.get("spec", {})) != seen:
                 seen = spec
                 since = monotonic()
-            if spec.get("holderIdentity", master) == master or monotonic() > since + LEASE_SECONDS:
-                began = monotonic()
+            if spec.get("holderIdentity", server) == server or monotonic() > since + LEASE_SECONDS:
+                started_at = monotonic()
                 now = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
-                spec = {"holderIdentity": master, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": now}
+                spec = {"holderIdentity": server, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": now}
                 connection.call(f"{LEASES}/operator", "PUT", lease | {"spec": spec})
-                self.history.reigns["the operator"].append(Reign(monotonic(), began + RENEW_DEADLINE, master))
+                self.history.leader_terms["the operator"].append(
+                    LeaderTerm(monotonic(), started_at + RENEW_DEADLINE_SECONDS, server)
+                )
 
-        self._repeat(step, [master], 0.5)
+        self._repeat(step, [server], 0.5)
 
     def _follow_log(self):
         def step(connection):
@@ -172,40 +184,40 @@ class Workload:
         self._repeat(step, [""], 0.5, timeout=5)
 
     def _use_service(self):
-        answers = self.history.answers["Service"]
-        answers.append(monotonic())
+        response_times = self.history.response_times["Service"]
+        response_times.append(monotonic())
         while not self._end.wait(0.5):
             with contextlib.suppress(*FAILURES):
-                self.masters.ask_service()
-                answers.append(monotonic())
-        answers.append(monotonic())
+                self.control_plane.ask_service()
+                response_times.append(monotonic())
+        response_times.append(monotonic())
 
     def _use_controller(self):
-        """Change a ReplicaSet whenever its controller has seen the last change."""
-        answers = self.history.answers["controllers"]
+        """Update a ReplicaSet each time its controller has observed the previous update."""
+        response_times = self.history.response_times["controllers"]
         seen = 0
 
         def step(connection):
             nonlocal seen
-            found = connection.call(f"{SETS}/empty")
+            found = connection.call(f"{REPLICA_SETS}/empty")
             if (generation := found["metadata"]["generation"]) == found["status"].get("observedGeneration"):
                 if seen != (seen := generation):
-                    answers.append(monotonic())
+                    response_times.append(monotonic())
                 found["spec"]["minReadySeconds"] = generation
-                connection.call(f"{SETS}/empty", "PUT", found)
+                connection.call(f"{REPLICA_SETS}/empty", "PUT", found)
 
-        answers.append(monotonic())
-        self._repeat(step, self.masters.names, 0.4)
-        answers.append(monotonic())
+        response_times.append(monotonic())
+        self._repeat(step, self.control_plane.names, 0.4)
+        response_times.append(monotonic())
 
     def _sample_holders(self):
         before = []
         since = 0
         while not self._end.wait(0.1):
             now = monotonic()
-            holders = self.masters.holders()
-            self.history.reigns["the virtual IP"] += [
-                Reign(since, now, name) for name in holders if name in before
+            holders = self.control_plane.holders()
+            self.history.leader_terms["the virtual IP"] += [
+                LeaderTerm(since, now, name) for name in holders if name in before
             ]
             before = holders
             since = monotonic()

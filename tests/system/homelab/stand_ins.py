@@ -1,4 +1,8 @@
-"""Images that stand in for applications under their names: they listen on a manifest's ports, pass its probes, and keep a file."""
+"""Builds stand-in images that have the names of real applications.
+
+A stand-in listens on the ports in the application's manifest, passes its probes, and stores an ID in its
+volume.
+"""
 
 import re
 import shutil
@@ -10,7 +14,7 @@ from edgekube.lib import pki
 from edgekube.lib.architecture import goarch
 from edgekube.runtime.image_archive import ArchiveEntry, write_archive
 
-START = r"""set -e
+START_SCRIPT = r"""set -e
 echo "started $APP"
 [ -s $DATA/id ] || cat /proc/sys/kernel/random/uuid > $DATA/id
 for port in $PLAIN; do nc -ll -p $port -e sh /answer & done
@@ -19,7 +23,7 @@ if [ "$TLS" ]; then
 fi
 wait
 """
-ANSWER = r"""
+RESPONSE_SCRIPT = r"""
 while read -r name value && [ ${#name} -gt 1 ]; do
     case $name in [Ss]ec-[Ww]eb[Ss]ocket-[Kk]ey:) key=${value%?} ;; esac
 done
@@ -27,8 +31,8 @@ if [ -z "$key" ]; then printf 'HTTP/1.0 200 OK\r\nContent-Length: 37\r\n\r\n'; e
 accept=$(printf %s ${key}258EAFA5-E914-47DA-95CA-C5AB0DC85B11 | sha1sum | head -c40 | xxd -r -p | base64)
 printf 'HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: %s\r\n\r\n' $accept
 while printf '\201\004tick'; do sleep 0.2; done
-"""
-COLLECT = "while sleep 1; do grep -H started /var/log/containers/*_default_*.log; done"
+"""  # noqa: E501
+LOG_COLLECTOR_SCRIPT = "while sleep 1; do grep -H started /var/log/containers/*_default_*.log; done"
 
 
 def write_image(folder, name, script, *, architecture=None, **more):
@@ -59,13 +63,14 @@ def write_stand_in(folder, container):
     write_image(
         folder,
         container["image"],
-        START,
+        START_SCRIPT,
         env=env,
-        files={"answer": ANSWER.encode(), **(openssl() if tls else {})},
+        files={"answer": RESPONSE_SCRIPT.encode(), **(openssl() if tls else {})},
     )
 
 
 def openssl():
+    """Return the image files for openssl, its libraries and a TLS certificate."""
     needed = re.findall(r"/\S+", subprocess.check_output(["ldd", "/bin/openssl"], text=True))
     now = datetime.now(UTC)
     pair = pki.issue(pki.new_authority("app", now), pki.Subject(name="app", hosts=("app",)), now)

@@ -1,4 +1,7 @@
-"""Ten home-lab applications, with manifests as they are written for k3s, dropped into the server's folder (`make system-test SUITE=homelab`)."""
+"""Tests ten home lab applications whose manifests were written for k3s.
+
+The manifests are placed in the server's manifests folder, and the images are stand-ins.
+"""
 
 import os
 import re
@@ -14,32 +17,32 @@ from edgekube.lib.formats import yaml
 from edgekube.machine import sandbox
 from edgekube.machine.up import up
 from tests.support.e2e.harness import running_cluster
-from tests.support.e2e.manifests import STAY, claimed_volume, plugin, sleeper, volume_user
+from tests.support.e2e.manifests import IDLE_COMMAND, claimed_volume, plugin, sleeper, volume_user
 from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually
-from tests.system.homelab.stand_ins import COLLECT, write_image, write_stand_in
+from tests.system.homelab.stand_ins import LOG_COLLECTOR_SCRIPT, write_image, write_stand_in
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 APP_MANIFESTS = REPO_ROOT / "tests/support/data/homelab_apps"
 APPS = sorted(path.stem for path in APP_MANIFESTS.glob("*.yaml"))
-BROWSER = """
+WEBSOCKET_CLIENT_SCRIPT = """
 import aiohttp, asyncio, os
 async def main():
     async with aiohttp.ClientSession(headers={"Host": "home-assistant.home.arpa"}) as session:
         async with session.ws_connect("http://10.50.0.2/api/websocket") as socket:
             print(await socket.receive_str(), flush=True)
-            told = asyncio.ensure_future(asyncio.to_thread(input))
-            while not told.done():
+            stop = asyncio.ensure_future(asyncio.to_thread(input))
+            while not stop.done():
                 await socket.receive_str()
             print(await socket.receive_str(), flush=True)
-            os._exit(0)  # The stand-in knows no closing handshake.
+            os._exit(0)  # The stand-in does not implement the closing handshake.
 asyncio.run(main())
 """
 
 
 @pytest.fixture(scope="module")
-def home(tmp_path_factory):
+def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("home")
     images = folder / "data/agent/images"
     manifests = folder / "data/server/manifests"
@@ -48,7 +51,7 @@ def home(tmp_path_factory):
         (workload,) = (each for each in yaml.load_all(file.read_bytes()) if each["apiVersion"] == "apps/v1")
         write_stand_in(images, workload["spec"]["template"]["spec"]["containers"][0])
     shutil.copy(Path(__file__).with_name("collector.yaml"), manifests)
-    write_image(images, "cr.fluentbit.io/fluent/fluent-bit:3.2", COLLECT)
+    write_image(images, "cr.fluentbit.io/fluent/fluent-bit:3.2", LOG_COLLECTOR_SCRIPT)
     write_image(images, "mainframe:1", "true", architecture="s390x")
     with running_cluster(
         folder, name="home", agent_flags=("--allowed-unsafe-sysctls=net.ipv4.ip_forward",)
@@ -56,8 +59,8 @@ def home(tmp_path_factory):
         yield cluster
 
 
-def visit(home, app):
-    """Return the id in an application's data, as its Ingress gives it."""
+def fetch_app_id(cluster, app):
+    """Fetch the ID in an application's volume through its Ingress."""
     command = (
         "curl",
         "-sfkLm5",
@@ -68,87 +71,96 @@ def visit(home, app):
         f"http://{app}.home.arpa/id",
     )
     return eventually(
-        lambda: re.fullmatch(r"[-0-9a-f]{36}\n", home.inside(*command).stdout), f"{app} answers", 200
+        lambda: re.fullmatch(r"[-0-9a-f]{36}\n", cluster.inside(*command).stdout), f"{app} responds", 200
     )[0]
 
 
-def cut_power(home):
-    sandbox.cut_power(home.options.run_dir, home.options.name)
-    up(home.options, print)
+def cut_power(cluster):
+    sandbox.cut_power(cluster.options.run_dir, cluster.options.name)
+    up(cluster.options, print)
 
 
 @pytest.mark.parametrize("app", APPS)
-def test_it_answers_through_its_ingress_and_a_collector_sees_its_log(home, app):
-    visit(home, app)
+def test_home_lab_app_responds_through_ingress_and_fluent_bit_collects_its_log(cluster, app):
+    fetch_app_id(cluster, app)
     collected = ("-n", "kube-system", "logs", "ds/fluent-bit", "--tail=40")
     line = rf"/{app}-\S+_default_{app}-[0-9a-f]{{64}}.log:\S+ stdout F started {app}"
-    eventually(lambda: re.search(line, home.kubectl(*collected, check=False)), "its log is collected")
+    eventually(lambda: re.search(line, cluster.kubectl(*collected, check=False)), "its log is collected")
 
 
-def test_a_websocket_outlives_changes_of_other_applications(home):
-    machine = sandbox.find(home.options.run_dir, home.options.name)
-    visit(home, "home-assistant")
-    command = sandbox.enter(machine, (sys.executable, "-c", BROWSER))
+def test_ingress_websocket_stays_open_while_other_applications_change(cluster):
+    machine = sandbox.find(cluster.options.run_dir, cluster.options.name)
+    fetch_app_id(cluster, "home-assistant")
+    command = sandbox.enter(machine, (sys.executable, "-c", WEBSOCKET_CLIENT_SCRIPT))
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as browser:
         assert browser.stdout.readline() == "tick\n"
-        workers = set(home.inside("pgrep", "-x", "haproxy").stdout.split())
-        home.kubectl("delete", "pod", "-l", "app in (grafana, unifi)", "--grace-period=1")
-        assert visit(home, "grafana") != visit(home, "unifi")
-        assert set(home.inside("pgrep", "-x", "haproxy").stdout.split()) <= workers
-        home.kubectl("create", "ingress", "graphs", "--rule=graphs.home.arpa/*=grafana:3000")
-        visit(home, "graphs")
+        workers = set(cluster.inside("pgrep", "-x", "haproxy").stdout.split())
+        cluster.kubectl("delete", "pod", "-l", "app in (grafana, unifi)", "--grace-period=1")
+        assert fetch_app_id(cluster, "grafana") != fetch_app_id(cluster, "unifi")
+        assert set(cluster.inside("pgrep", "-x", "haproxy").stdout.split()) <= workers
+        cluster.kubectl("create", "ingress", "graphs", "--rule=graphs.home.arpa/*=grafana:3000")
+        fetch_app_id(cluster, "graphs")
         assert browser.communicate("\n")[0] == "tick\n"
 
 
-def test_an_image_for_another_processor_is_named_as_that(home):
-    home.kubectl("run", "mainframe", "--image=mainframe:1", "--restart=Never")
+def test_event_reports_image_built_for_another_architecture(cluster):
+    cluster.kubectl("run", "mainframe", "--image=mainframe:1", "--restart=Never")
     eventually(
-        lambda: "is built for s390x" in home.kubectl("events", "--for=pod/mainframe"), "an event says it"
+        lambda: "is built for s390x" in cluster.kubectl("events", "--for=pod/mainframe"),
+        "an event reports the wrong architecture",
     )
 
 
 @pytest.mark.parametrize("websockets", ["true", "false"])
-def test_exec_in_a_stopped_container_says_so(home, monkeypatch, websockets):
+def test_exec_in_stopped_container_reports_that_it_is_not_running(cluster, monkeypatch, websockets):
     monkeypatch.setenv("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", websockets)
-    home.kubectl("apply", "-f", "-", stdin=sleeper("crash", command="exit 1"))
-    home.kubectl("wait", "--for=jsonpath={..waiting.reason}=CrashLoopBackOff", "pod/crash", "--timeout=55s")
-    words = ("exec", "-i", "crash", "--", "cat")
-    eventually(
-        lambda: "not running" in home.kubectl(*words, stdin="x" * 300_000, check=False), "kubectl says it"
+    cluster.kubectl("apply", "-f", "-", stdin=sleeper("crash", command="exit 1"))
+    cluster.kubectl(
+        "wait", "--for=jsonpath={..waiting.reason}=CrashLoopBackOff", "pod/crash", "--timeout=55s"
     )
-    eventually(lambda: "not running" in home.edgekube(*words).stderr, "edgekube says it")
-    assert list(home.log_files)
-    assert not any("Traceback" in file.read_text() for file in home.log_files)
+    args = ("exec", "-i", "crash", "--", "cat")
+    eventually(
+        lambda: "not running" in cluster.kubectl(*args, stdin="x" * 300_000, check=False),
+        "kubectl reports the stopped container",
+    )
+    eventually(
+        lambda: "not running" in cluster.edgekube(*args).stderr, "edgekube reports the stopped container"
+    )
+    assert list(cluster.log_files)
+    assert not any("Traceback" in file.read_text() for file in cluster.log_files)
 
 
-def test_all_keep_their_data_devices_and_volumes_over_a_power_cut(home):
-    home.inside("sh", "-c", "mkdir /var/log/nas; echo film > /var/log/nas/a")
+def test_applications_keep_data_devices_and_volumes_after_power_cut(cluster):
+    cluster.inside("sh", "-c", "mkdir /var/log/nas; echo film > /var/log/nas/a")
     parts = (
-        "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: nas}, spec: {attachRequired: false}}\n",
+        (
+            "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: nas}, spec: {attachRequired: "
+            "false}}\n"
+        ),
         plugin("csi", "nas"),
         plugin("devices", "example.com/stick").replace("name: plugin", "name: sticks"),
         claimed_volume(
             "nas", "csi: {driver: nas, volumeHandle: films, volumeAttributes: {folder: /var/log/nas}}"
         ),
         volume_user("player", "persistentVolumeClaim: {claimName: nas}"),
-        sleeper("zigbee", command=STAY[2], extra="    resources: {limits: {example.com/stick: 1}}\n"),
+        sleeper("zigbee", command=IDLE_COMMAND[2], extra="    resources: {limits: {example.com/stick: 1}}\n"),
     )
-    home.kubectl("apply", "-f", "-", stdin="---\n" + "---".join(parts))
+    cluster.kubectl("apply", "-f", "-", stdin="---\n" + "---".join(parts))
 
     def state():
         for pod, file, content in (("player", "/data/a", "film"), ("zigbee", "/dev/stick", "\0" * 4)):
-            words = ("exec", pod, "--", "head", "-c4", file)
-            eventually(lambda: home.kubectl(*words, check=False) == content, f"{pod} has {file}", 200)  # noqa: B023
-        return {app: visit(home, app) for app in APPS}
+            args = ("exec", pod, "--", "head", "-c4", file)
+            eventually(lambda: cluster.kubectl(*args, check=False) == content, f"{pod} has {file}", 200)  # noqa: B023
+        return {app: fetch_app_id(cluster, app) for app in APPS}
 
     before = state()
     assert len(set(before.values())) == 10
-    cut_power(home)
+    cut_power(cluster)
     assert state() == before
 
-    # Plug-ins outlive the agent, and the next one undoes its mounts.
-    os.kill(home.pid_of("edgekube.cli.main agent"), signal.SIGKILL)
-    home.kubectl("delete", "pod", "player", "zigbee", timeout=200)
-    assert "NodeUnstageVolume" in home.kubectl("logs", "plugin")
-    home.kubectl("apply", "-f", "-", stdin="---".join(parts[-2:]))
+    # Plugins keep running when the agent is killed, and the restarted agent unmounts the earlier volumes.
+    os.kill(cluster.pid_of("edgekube.cli.main agent"), signal.SIGKILL)
+    cluster.kubectl("delete", "pod", "player", "zigbee", timeout=200)
+    assert "NodeUnstageVolume" in cluster.kubectl("logs", "plugin")
+    cluster.kubectl("apply", "-f", "-", stdin="---".join(parts[-2:]))
     assert state() == before

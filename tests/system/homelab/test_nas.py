@@ -1,4 +1,7 @@
-"""Volumes of a NAS by NFS, SMB and iSCSI, with real servers and Debian's kernel. Only in tools/vm (`make system-test SUITE=homelab`)."""
+"""Tests NFS, SMB and iSCSI volumes with real servers and Debian's kernel.
+
+These tests only run in tools/vm, through `make system-test SUITE=homelab`.
+"""
 
 import subprocess
 from pathlib import Path
@@ -9,17 +12,18 @@ from edgekube.config.options import UpOptions
 from edgekube.lab import demo
 from edgekube.machine.up import up
 from tests.support.e2e.harness import Cluster
-from tests.support.e2e.manifests import STAY, claimed_volume, plugin, volume_user
+from tests.support.e2e.manifests import IDLE_COMMAND, claimed_volume, plugin, volume_user
 from tests.support.helm import find_helm
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1500), pytest.mark.vm]
 
-# Fetched when the tests are collected outside: the virtual machine has no way out.
+# Helm is downloaded when the tests are collected on the host, because the virtual machine has no internet
+# access.
 HELM = find_helm()
 NAS = "192.168.7.1"
 IQN = "iqn.2000-01.com.example:disk"
-SERVERS = f"""
+START_SERVERS_SCRIPT = f"""
 ip link add lan type dummy; ip address add {NAS}/24 dev lan; ip link set lan up; ip route add default dev lan
 mkdir -p -m 777 /tmp/nfs /tmp/smb /var/lib/nfs/sm /var/lib/nfs/sm.bak /var/lib/nfs/v4recovery /run/rpcbind /run/lock
 for module in nfsd iscsi_tcp sd_mod; do modprobe $module; done
@@ -37,8 +41,8 @@ t() {{ tgtadm --lld iscsi "$@"; }}
 for try in $(seq 30); do t --mode target --op new --tid 1 -T {IQN} && break; sleep 1; done
 t --mode logicalunit --op new --tid 1 --lun 1 -b /tmp/disk; t --mode target --op bind --tid 1 -I ALL
 t --mode account --op new --user pi --password sesame; t --mode account --op bind --tid 1 --user pi
-"""
-LOGINS = """
+"""  # noqa: E501
+CREDENTIALS = """
 {apiVersion: v1, kind: Secret, metadata: {name: smb}, stringData: {username: root, password: sesame}}
 ---
 apiVersion: v1
@@ -47,7 +51,7 @@ metadata: {name: chap}
 stringData: {node.session.auth.username: pi, node.session.auth.password: sesame}
 ---
 {apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: smb.csi.k8s.io}, spec: {attachRequired: false}}
-"""
+"""  # noqa: E501
 DISK = (
     f"iscsi: {{targetPortal: {NAS}, iqn: '{IQN}', lun: 1, chapAuthSession: true, secretRef: {{name: chap}}}}"
 )
@@ -56,18 +60,19 @@ DISK = (
 @pytest.fixture(scope="module")
 def servers():
     assert " vm=" in Path("/proc/cmdline").read_text(), (
-        "this changes the machine: run it by `make system-test SUITE=homelab`"
+        "this test changes the machine, so run it only with `make system-test SUITE=homelab`"
     )
-    subprocess.run(["sh", "-exc", SERVERS], check=True)
+    subprocess.run(["sh", "-exc", START_SERVERS_SCRIPT], check=True)
 
 
 @pytest.fixture(scope="module")
 def board(servers):
-    # Without a sandbox: the kernel speaks to iscsid in the first network namespace only.
+    # Run without a sandbox, because the kernel only communicates with iscsid in the initial network
+    # namespace.
     options = UpOptions(data_dir=Path("/tmp/edgekube"), sandbox=False, port=16443, address=NAS, patience=900)
     demo.place_image(options.data_dir / "agent/images")
     up(options, print)
-    apply(cluster := Cluster(options), LOGINS)
+    apply(cluster := Cluster(options), CREDENTIALS)
     return cluster
 
 
@@ -77,7 +82,7 @@ def apply(board, *parts):
 
 def run(board, name, source, script):
     """Run a script in a pod with a volume, and return what it prints."""
-    apply(board, volume_user(name, source, command=f"{script}; echo done; {STAY[2]}"))
+    apply(board, volume_user(name, source, command=f"{script}; echo done; {IDLE_COMMAND[2]}"))
     return output_of(board, name)
 
 
@@ -94,24 +99,26 @@ def delete(board, *names):
     assert "kubernetes.io" not in Path("/proc/self/mountinfo").read_text()
 
 
-def test_the_nas_shows_its_export(servers):
+def test_nfs_server_lists_its_export(servers):
     assert "/tmp/nfs *" in subprocess.check_output(["showmount", "-e", NAS], text=True)
 
 
-def test_nfs_by_a_charts_claim_and_inline_and_pods_end_while_the_server_is_away(board):
+def test_nfs_volumes_mount_and_do_not_block_pod_termination_when_nfs_server_is_down(board):
     values = f"--set=image={demo.IMAGE},nfs.server={NAS},nfs.path=/tmp/nfs"
-    done = board.run([HELM, "install", "writer", Path(__file__).with_name("library"), values], timeout=600)
-    assert done.returncode == 0, done.stderr
+    completed = board.run(
+        [HELM, "install", "writer", Path(__file__).with_name("library"), values], timeout=600
+    )
+    assert completed.returncode == 0, completed.stderr
     assert "noatime,vers=3" in output_of(board, "writer")
     export = f"nfs: {{server: {NAS}, path: /tmp/nfs, readOnly: true}}"
-    said = run(board, "reader", export, "cat /data/films/a; touch /data/b 2>&1")
-    assert said == "film\ntouch: /data/b: Read-only file system\n"
+    output = run(board, "reader", export, "cat /data/films/a; touch /data/b 2>&1")
+    assert output == "film\ntouch: /data/b: Read-only file system\n"
     subprocess.run(["rpc.nfsd", "0"], check=True)
     delete(board, "writer", "reader")
     assert Path("/tmp/nfs/films/a").read_text() == "film\n"
 
 
-def test_iscsi_is_formatted_once(board):
+def test_iscsi_volume_is_formatted_only_on_first_use(board):
     apply(board, claimed_volume("disk", DISK))
     run(board, "first", "persistentVolumeClaim: {claimName: disk}", "echo row > /data/a")
     delete(board, "first")
@@ -120,7 +127,7 @@ def test_iscsi_is_formatted_once(board):
     delete(board, "second")
 
 
-def test_smb_by_a_csi_driver(board):
+def test_smb_share_is_mounted_through_csi_driver(board):
     share = (
         f"volumeAttributes: {{source: //{NAS}/media}}, nodeStageSecretRef: {{name: smb, namespace: default}}"
     )

@@ -1,7 +1,8 @@
 """Runs the commands of docs/install.md on booted machines, as a user whose sudo asks for a password.
 
 Two machines stand in for five Pis, and a third is the laptop. They have no Internet access, so a local apt
-repository stands in for Debian's mirror, a folder of wheels stands in for PyPI, and the package is built beforehand.
+repository stands in for Debian's mirror, a folder of wheels stands in for PyPI, and the package is
+built beforehand.
 """
 
 import os
@@ -71,7 +72,7 @@ def package_index() -> Path:
 @pytest.fixture
 def home():
     with Lan(f"guide{os.getpid()}") as lan:
-        made = Home(
+        machines = Home(
             laptop=lan.create(
                 "laptop", Image("bookworm", RUNTIME), host=2, read_only={"/srv/wheels": package_index()}
             ),
@@ -83,13 +84,15 @@ def home():
             machine.power_on()
         for machine in lan.machines:
             machine.wait_for_ssh()
-        laptop = made.laptop
+        laptop = machines.laptop
         laptop.put(BIN / "kubectl", "/usr/local/bin/kubectl")
         laptop.put(lan.directory / "key", f"{HOME}/.ssh/id_ed25519")
         laptop.path("/etc/pip.conf").write_text("[global]\nno-index = yes\nfind-links = /srv/wheels\n")
-        laptop.run(f"ssh-keyscan {made.server.address} {made.agent.address} > {HOME}/.ssh/known_hosts")
-        yield made
-        for machine in made.pis:
+        laptop.run(
+            f"ssh-keyscan {machines.server.address} {machines.agent.address} > {HOME}/.ssh/known_hosts"
+        )
+        yield machines
+        for machine in machines.pis:
             print(machine.journal(lines=15))
 
 
@@ -102,7 +105,7 @@ def assert_is_removed(machine: Machine) -> None:
     machine.run("test ! -e /usr/bin/edgekube && test ! -e /var/lib/edgekube && test ! -e /etc/edgekube")
 
 
-def test_linux_laptop(home):
+def test_install_guide_for_linux_laptop_installs_and_removes_cluster(home):
     _, tools, inventory, install, get_nodes, remove = blocks("Several Pis and a Linux laptop")
     clone = home.laptop.copy_clone()
     give_to_user(home.laptop, current_package(), f"{clone}/dist")
@@ -121,7 +124,7 @@ def test_linux_laptop(home):
         assert_is_removed(machine)
 
 
-def test_laptop_without_apt(home, tmp_path):
+def test_install_guide_for_mac_or_windows_laptop_installs_and_removes_cluster(home, tmp_path):
     fetch, package, server, join, get_nodes, wheel, remove = blocks("Several Pis and a Mac or Windows laptop")
     give_to_user(home.server, current_package(), f"{HOME}/edgekube/dist")
     run(
@@ -142,9 +145,9 @@ def test_laptop_without_apt(home, tmp_path):
     home.laptop.run_in_terminal(fetch)
     for machine in home.pis:
         boot_id = machine.run(f"cat {BOOT_ID}").strip()
-        done = home.laptop.attempt_in_terminal(package.replace(home.server.address, machine.address))
+        completed = home.laptop.attempt_in_terminal(package.replace(home.server.address, machine.address))
         # ssh exits with 255 if the reboot closes the connection first.
-        assert done.returncode in {0, 255}, done.stdout
+        assert completed.returncode in {0, 255}, completed.stdout
         machine.wait_until(f"! grep -q {boot_id} {BOOT_ID} && test ! -e /run/nologin")
     print(home.laptop.run_in_terminal(server + join))
     home.wait_until_ready(get_nodes)
@@ -156,7 +159,7 @@ def test_laptop_without_apt(home, tmp_path):
         assert_is_removed(machine)
 
 
-def test_hw_tests_use_the_sudo_password(home):
+def test_hardware_tests_use_sudo_password_without_printing_it(home):
     laptop = home.laptop
     board = home.agent
     clone = laptop.copy_clone()

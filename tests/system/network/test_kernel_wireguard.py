@@ -1,4 +1,7 @@
-"""The kernel's WireGuard between two pods on boards with one address, each behind NAT (`make system-test SUITE=network`, in tools/vm)."""
+"""Tests the kernel's WireGuard between pods on two nodes that have the same address behind NAT.
+
+It runs in tools/vm, through `make system-test SUITE=network`.
+"""
 
 import asyncio
 import os
@@ -27,8 +30,8 @@ pytestmark = [pytest.mark.timeout(1500), pytest.mark.vm]
 
 CIDRS = {"cluster_cidr": "10.244.0.0/16", "service_cidr": "10.96.0.0/16"}
 SERVICE = ("10.96.0.7", 80)
-SECONDS = 300
-SITE = """
+TIMEOUT_SECONDS = 300
+SITE_SETUP_SCRIPT = """
 ip netns add {nat}; ip netns add {board}
 ip link add p{n} type veth peer wan netns {nat}; ip address add 10.50.{n}.1/24 dev p{n}; ip link set p{n} up
 ip -n {nat} -batch - <<END
@@ -49,17 +52,17 @@ ip netns exec {nat} sh -ec 'echo 1 > /proc/sys/net/ipv4/ip_forward; nft -f -'
 
 
 class Boards:
-    """Two boards, each in a thread; the test plays the hub."""
+    """Two nodes that each run in a thread. The test exchanges their keys in place of the hub."""
 
     def __init__(self, folder, prefix, relay):
         self.folder = folder
         self.prefix = prefix
         self.relay = relay
         self.keys = {}
-        self.barrier = threading.Barrier(2, timeout=SECONDS)
+        self.barrier = threading.Barrier(2, timeout=TIMEOUT_SECONDS)
 
     def run(self, own):
-        site = SITE.format(n=own, nat=f"{self.prefix}-nat{own}", board=f"{self.prefix}-{own}")
+        site = SITE_SETUP_SCRIPT.format(n=own, nat=f"{self.prefix}-nat{own}", board=f"{self.prefix}-{own}")
         subprocess.run(["sh", "-ec", site], input=NAT, text=True, check=True)
         netns.enter(Path(f"/run/netns/{self.prefix}-{own}"))
         asyncio.run(self.board(own, 3 - own))
@@ -72,8 +75,8 @@ class Boards:
         rules = NftablesServiceRules(ClusterCidrs(**CIDRS))
         rule = ForwardingRule("default/web", (Backend(f"10.244.{other}.2", 8080),), masquerade=own == 2)
         await rules.replace({Frontend(SERVICE[0], Transport.UDP, SERVICE[1]): rule})
-        # Under emulation the module may take longer to load than a flow lasts.
-        Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout").write_text(str(SECONDS))
+        # Under emulation, loading the module may take longer than the default conntrack timeout.
+        Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout").write_text(str(TIMEOUT_SECONDS))
         trapped = asyncio.Queue()
         trap = PacketTrap(lambda destination, packet: len(destination) == 4 and trapped.put_nowait(packet))
         async with Rtnetlink() as kernel:
@@ -107,7 +110,7 @@ class Boards:
         await tunnel.connect(["10.50.1.1"], 8883, secret=secret)
         self.barrier.wait()
         peer = TunnelPeer(self.keys[other], (f"10.244.{other}.0/24",))
-        # The second has a key that no handshake can be made with, as a stolen board may say.
+        # The second peer has an invalid key, which a stolen board could report.
         await tunnel.set_peers([peer, TunnelPeer(bytes(32), ("10.244.9.0/24",))])
         self.barrier.wait()
         return peer
@@ -115,23 +118,23 @@ class Boards:
 
 def udp_in(pod, port):
     udp = netns.run_inside(Path(pod.netns), lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
-    udp.settimeout(SECONDS / 5)
+    udp.settimeout(TIMEOUT_SECONDS / 5)
     udp.bind(("", port))
     return udp
 
 
-def play(namespace, tmp_path):
+def run_nodes(namespace, tmp_path):
     command = [sys.executable, "-m", "edgekube.network.wireguard.relay", "8883"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as relay, ThreadPoolExecutor(2) as pool:
         list(pool.map(Boards(tmp_path, namespace.name, relay).run, (1, 2)))
 
 
-def test_a_service_leads_to_the_other_site_and_its_first_packet_is_not_lost(tmp_path):
-    # No fixture of conftest.py, whose imports take minutes under emulation.
+def test_service_reaches_pod_on_another_lan_over_wireguard_without_losing_first_packet(tmp_path):
+    # Do not use the fixtures of conftest.py, because its imports take minutes under emulation.
     namespace = Path(f"/run/netns/ekt-wg{os.getpid()}")
     netns.create(namespace)
     try:
-        netns.run_inside(namespace, lambda: play(namespace, tmp_path))
+        netns.run_inside(namespace, lambda: run_nodes(namespace, tmp_path))
     finally:
         for each in namespace.parent.glob(f"{namespace.name}*"):
             netns.remove(each)

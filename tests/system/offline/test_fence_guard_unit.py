@@ -1,4 +1,7 @@
-"""The guard as a unit on a booted machine: systemd reboots that when the guard hangs, and only then."""
+"""Tests the fence guard as a systemd unit on a booted machine.
+
+systemd must reboot the machine if the guard hangs, and in no other case.
+"""
 
 import os
 import shlex
@@ -16,7 +19,7 @@ START = f"mkdir -p /run/f; echo 1e12 > /run/f/uid; {shlex.join(AS_SERVICE)} pyth
 
 
 @pytest.mark.timeout(1200)
-def test_a_guard_that_hangs_reboots_the_machine():
+def test_machine_reboots_only_when_the_pod_fencing_process_hangs():
     with Lan(f"fence{os.getpid()}") as lan:
         machine = lan.create("m11", Image("bookworm"), host=11, repository=False)
         machine.put(Path(fence_guard.__file__), "/opt/guard.py")
@@ -26,9 +29,9 @@ def test_a_guard_that_hangs_reboots_the_machine():
         machine.run(
             f"{START}; systemctl stop edgekube-fence; {START}; sleep 3; systemctl kill -s STOP edgekube-fence"
         )
-        begun = time.monotonic()
+        frozen_at = time.monotonic()
         while machine.attempt("test -d /run/f").returncode == 0:
-            assert time.monotonic() - begun < 60
+            assert time.monotonic() - frozen_at < 60
             time.sleep(2)
-        print(f"\ndown {time.monotonic() - begun:.0f} s after the guard froze")
-        assert time.monotonic() - begun > 5
+        print(f"\nthe machine went down {time.monotonic() - frozen_at:.0f} s after the guard froze")
+        assert time.monotonic() - frozen_at > 5

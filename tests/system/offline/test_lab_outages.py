@@ -1,4 +1,7 @@
-"""Presence, fencing and a cold boot without any network, with real parts; prints the times."""
+"""Tests offline detection, fencing and booting without a network, on a lab with real containers.
+
+The tests print the times that they measure.
+"""
 
 import json
 import time
@@ -16,8 +19,8 @@ PINNED = {"nodeSelector": {"kubernetes.io/hostname": "node1"}, "automountService
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("edge"), name="ek-edge", nodes=2) as made:
-        yield made
+    with running_lab(tmp_path_factory.mktemp("edge"), name="ek-edge", nodes=2) as cluster:
+        yield cluster
 
 
 def apply(cluster, version, kind, name, **spec):
@@ -46,38 +49,41 @@ def deploy(cluster, kind, name, *arguments, **options):
     cluster.kubectl("rollout", "status", f"{kind}/{name}", timeout=120)
 
 
-def test_a_silent_board_is_missed_also_if_something_is_sent_into_the_silence(cluster):
+def test_disconnected_node_is_not_ready_within_15_seconds_despite_pending_messages(cluster):
     lab = cluster.lab
     lab.link("node2", "down")
-    begun = time.monotonic()
+    started_at = time.monotonic()
     time.sleep(5)
     lab.api().json(
         "POST",
         "/api/v1/namespaces/default/services",
         {"metadata": {"name": "news"}, "spec": {"ports": [{"port": 1}]}},
     )
-    eventually(lambda: not lab.ready("node2"), "it is missed")
-    print(f"\nsilent board NotReady: {(took := time.monotonic() - begun):.1f} s")
+    eventually(lambda: not lab.ready("node2"), "the node is NotReady")
+    print(f"\ndisconnected node NotReady: {(took := time.monotonic() - started_at):.1f} s")
     lab.link("node2", "up")
     lab.wait_ready(lab.names)
     assert took <= 15
 
 
-def test_a_metered_board_is_not_probed_and_missed_within_two_minutes(cluster):
+def test_outage_of_node_on_metered_connection_is_detected_in_two_minutes_without_keepalives(cluster):
     lab = cluster.lab
     cluster.kubectl("annotate", "node", "node2", "edgekube.io/link=metered", "edgekube.io/data-budget=50M")
 
-    def is_spared(node):
+    def has_no_keepalive(node):
         time.sleep(2)
         sockets = lab.run("master", ["ss", "-tonH", "sport", "8883", "dst", lab.address(node)]).stdout
         return sockets and "timer" not in sockets
 
-    # The hub's hellos (60 s) and the board's pings (74 s) leave a gap of 46 s only once in their beat of 317 s.
-    seconds_until(lambda: is_spared("node2"), "metered board probed no more", seconds=450)
-    assert not is_spared("node1")
+    # The hub's hellos (every 60 s) and the node's pings (every 74 s) leave a gap of 46 s only once in their
+    # cycle of 317 s.
+    seconds_until(
+        lambda: has_no_keepalive("node2"), "keepalive probes to the metered node have stopped", seconds=450
+    )
+    assert not has_no_keepalive("node1")
     print(table := cluster.edgekube("top", "boards").stdout)
     lab.link("node2", "down")
-    took = seconds_until(lambda: not lab.ready("node2"), "silent metered board NotReady")
+    took = seconds_until(lambda: not lab.ready("node2"), "disconnected metered node NotReady")
     lab.link("node2", "up")
     cluster.kubectl("annotate", "node", "node2", "edgekube.io/link-")
     seconds_until(lambda: lab.ready("node2"), "Ready again")
@@ -85,28 +91,28 @@ def test_a_metered_board_is_not_probed_and_missed_within_two_minutes(cluster):
     assert "MB/50MB" in table
 
 
-def test_a_pod_is_stopped_in_time_though_its_agent_hangs(cluster):
+def test_fencing_process_stops_pod_on_offline_node_before_deadline_when_agent_hangs(cluster):
     lab = cluster.lab
     deploy(cluster, "StatefulSet", "db", "exec sleep 77777", cut_off="stop", seconds=30)
-    home = cluster.json("get", "pod", "db-0")["spec"]["nodeName"]
-    (other,) = set(lab.names) - {home}
-    (agent,) = processes(lab, home, "main agent")
-    (program,) = processes(lab, home, "sleep 77777")
-    (guard,) = processes(lab, home, "fence_guard")
+    original_node = cluster.json("get", "pod", "db-0")["spec"]["nodeName"]
+    (other,) = set(lab.names) - {original_node}
+    (agent,) = processes(lab, original_node, "main agent")
+    (program,) = processes(lab, original_node, "sleep 77777")
+    (guard,) = processes(lab, original_node, "fence_guard")
     agent.suspend()
-    lab.link(home, "down")
+    lab.link(original_node, "down")
     took = seconds_until(
         lambda: not program.is_running(), f"killed by the guard ({guard.memory_info().rss >> 20} MiB)"
     )
     seconds_until(lambda: time.sleep(2) or processes(lab, other, "sleep 77777"), "then replaced")
     agent.resume()
-    lab.link(home, "up")
+    lab.link(original_node, "up")
     lab.wait_ready(lab.names)
     assert took < 30
-    assert not processes(lab, home, "sleep 77777")
+    assert not processes(lab, original_node, "sleep 77777")
 
 
-def test_a_cold_boot_without_server_broker_and_cable(cluster):
+def test_node_boots_and_runs_pods_services_and_cron_jobs_without_server_or_network(cluster):
     lab = cluster.lab
     probe = {
         "readinessProbe": {
@@ -121,34 +127,38 @@ def test_a_cold_boot_without_server_broker_and_cable(cluster):
     deploy(cluster, "StatefulSet", "cow", "wget -qO- hay; exec sleep 9999", **PINNED)
     job = {"spec": {"template": pod("feed", "wget -qO- hay", restartPolicy="Never", **PINNED)}}
     apply(cluster, "batch/v1", "CronJob", "feed", schedule="* * * * *", jobTemplate=job)
-    eventually((lab.options.directory / "node1/agent/cron-jobs.json").exists, "the board knows it")
+    eventually(
+        (lab.options.directory / "node1/agent/cron-jobs.json").exists, "the node has stored the CronJob"
+    )
     for machine in ("master", "node1"):
         lab.cut_power(machine)
     lab.start_node("node1", plugged=False)
 
-    def on_board(*words):
+    def run_on_node(*args):
         time.sleep(2)
-        done = lab.run("node1", [str(BIN / "edgekube"), "--kubeconfig=/run/edgekube-node/kubeconfig", *words])
-        return done.stdout + done.stderr
+        completed = lab.run(
+            "node1", [str(BIN / "edgekube"), "--kubeconfig=/run/edgekube-node/kubeconfig", *args]
+        )
+        return completed.stdout + completed.stderr
 
     def finished_runs():
-        rows = map(str.split, on_board("get", "pods").splitlines())
+        rows = map(str.split, run_on_node("get", "pods").splitlines())
         return [row[0] for row in rows if row[2:3] == ["Completed"] and row[0].endswith("-0")]
 
     seconds_until(finished_runs, "a CronJob has run")
     print(
-        on_board("get", "pods"),
+        run_on_node("get", "pods"),
         f"local API: {processes(lab, 'node1', 'local_api')[0].memory_info().rss >> 20} MiB",
     )
-    assert [on_board("logs", name) for name in ("cow-0", finished_runs()[0])] == ["hay\n"] * 2
-    on_board("exec", "hay-0", "--", "rm", "/tmp/index.html")
+    assert [run_on_node("logs", name) for name in ("cow-0", finished_runs()[0])] == ["hay\n"] * 2
+    run_on_node("exec", "hay-0", "--", "rm", "/tmp/index.html")
     eventually(
-        lambda: "refused" in on_board("exec", "cow-0", "--", "wget", "-qO-", "hay"),
-        "the probe takes it out",
+        lambda: "refused" in run_on_node("exec", "cow-0", "--", "wget", "-qO-", "hay"),
+        "the failing probe removes the pod from the Service",
     )
-    on_board("exec", "hay-0", "--", "touch", "/tmp/index.html")
+    run_on_node("exec", "hay-0", "--", "touch", "/tmp/index.html")
     before = processes(lab, "node1", "sleep 9999")
-    lab.start_master()
+    lab.start_server()
     lab.plug("node1")
     seconds_until(
         lambda: time.sleep(3) or "OfflineRun" in cluster.kubectl("get", "events", check=False),

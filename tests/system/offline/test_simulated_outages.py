@@ -1,4 +1,7 @@
-"""A day without a link, and messages that are dropped, doubled and reordered; prints the counts."""
+"""Tests a simulated cluster with a day-long outage and with unreliable message delivery.
+
+Messages are dropped, duplicated and reordered. The tests run in virtual time and print their counts.
+"""
 
 import asyncio
 import json
@@ -22,7 +25,12 @@ SETTINGS = Key("default", "settings")
 
 
 async def traffic(cluster, board, seconds):
-    """Return the bytes up and down for so long, and the objects that were sent."""
+    """Measure a node's traffic for `seconds`.
+
+    Returns:
+        The bytes that the node sent, the bytes that it received, and the keys of the objects that it
+        received.
+    """
     messages = []
     cluster.broker.taps.append(lambda _sender, message: messages.append(message))
     await asyncio.sleep(seconds)
@@ -36,7 +44,7 @@ async def traffic(cluster, board, seconds):
     return sum(map(len, up)), sum(map(len, down)), keys
 
 
-async def test_after_a_day_nothing_restarts_and_only_differences_travel(cluster):
+async def test_node_reconnecting_after_one_day_syncs_only_changes_and_restarts_no_container(cluster):
     barn = await cluster.add_board("barn")
     await cluster.create(core.CONFIG_MAPS, "settings", data={"a": "1"})
     await cluster.deploy("web", replicas=8, seconds=300, volumes=MOUNT)
@@ -57,7 +65,8 @@ async def test_after_a_day_nothing_restarts_and_only_differences_travel(cluster)
         each is not None for each in json.loads(cluster.history.encode("barn"))["series"]["cpuPercent"]
     )
     print(
-        f"\nreturn after 24 h: {up} bytes up, {down} down, objects {keys}; backlog {stored} bytes, {known} of 289 figures"
+        f"\nreturn after 24 h: {up} bytes up, {down} down, objects {keys}; backlog {stored} bytes, "
+        f"{known} of 289 samples"
     )
     assert (barn.running(), house.running(), cluster.ready()) == (before, set(), ["barn"] * 10)
     assert (
@@ -78,25 +87,27 @@ async def test_after_a_day_nothing_restarts_and_only_differences_travel(cluster)
 class UnreliableBroker(MemoryBroker):
     def __init__(self, seed):
         super().__init__()
-        self.dice = random.Random(seed)
-        self.share = 0.0
+        self.rng = random.Random(seed)
+        self.fault_rate = 0.0
         self.counts = Counter()
 
     def route(self, sender, message):
-        fate = (
-            self.dice.choice(("dropped", "doubled", "delayed"))
-            if self.dice.random() < self.share
+        outcome = (
+            self.rng.choice(("dropped", "doubled", "delayed"))
+            if self.rng.random() < self.fault_rate
             else "passed"
         )
-        self.counts[fate] += 1
-        if fate in {"passed", "doubled"}:
+        self.counts[outcome] += 1
+        if outcome in {"passed", "doubled"}:
             super().route(sender, message)
-        if fate in {"delayed", "doubled"}:
-            asyncio.get_running_loop().call_later(self.dice.uniform(0, 8), super().route, sender, message)
+        if outcome in {"delayed", "doubled"}:
+            asyncio.get_running_loop().call_later(self.rng.uniform(0, 8), super().route, sender, message)
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_unreliable_messages_end_in_convergence(api_server, tmp_path, seed):
+async def test_cluster_converges_despite_dropped_duplicated_and_reordered_messages(
+    api_server, tmp_path, seed
+):
     broker = UnreliableBroker(seed)
     async with simulated_cluster(api_server, tmp_path, broker) as cluster:
         barn = await cluster.add_board("barn")
@@ -104,9 +115,9 @@ async def test_unreliable_messages_end_in_convergence(api_server, tmp_path, seed
         await cluster.deploy("steady", replicas=2, volumes=MOUNT)
         await cluster.deploy("busy")
         before = barn.running("steady")
-        broker.share = 0.45
+        broker.fault_rate = 0.45
         for step in range(30):
-            replicas = broker.dice.randrange(4)
+            replicas = broker.rng.randrange(4)
             await cluster.client.patch(
                 apps.DEPLOYMENTS, Key("default", "busy"), {"spec": {"replicas": replicas}}
             )
@@ -114,9 +125,9 @@ async def test_unreliable_messages_end_in_convergence(api_server, tmp_path, seed
             if step % 7 == 6:
                 broker.stop()
                 broker.start()
-            await asyncio.sleep(broker.dice.uniform(0, 6))
-        broker.share = 0.0
-        begun = now()
+            await asyncio.sleep(broker.rng.uniform(0, 6))
+        broker.fault_rate = 0.0
+        started_at = now()
 
         def has_converged():
             counts = {len(each("busy")) for each in (cluster.pods, cluster.ready, barn.containers)}
@@ -127,6 +138,8 @@ async def test_unreliable_messages_end_in_convergence(api_server, tmp_path, seed
             )
 
         await until(has_converged, seconds=400)
-        print(f"\n{dict(broker.counts)}, {len(barn.starts)} starts, converged after {now() - begun:.0f} s")
+        print(
+            f"\n{dict(broker.counts)}, {len(barn.starts)} starts, converged after {now() - started_at:.0f} s"
+        )
         assert barn.running("steady") == before
         assert len(set(barn.starts)) == len(barn.starts)

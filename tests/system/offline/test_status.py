@@ -1,4 +1,7 @@
-"""Pod readiness and `edgekube status` on a lab with real containers. The tests print the times that they measure."""
+"""Tests pod readiness and `edgekube status` on a lab with real containers.
+
+The tests print the times that they measure.
+"""
 
 import json
 import shlex
@@ -67,15 +70,15 @@ def wait_until_healthy(cluster):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("status"), name="ek-status", nodes=2) as made:
+    with running_lab(tmp_path_factory.mktemp("status"), name="ek-status", nodes=2) as cluster:
         apply(
-            made,
+            cluster,
             workload("web", nodeSelector={"kubernetes.io/hostname": "node2"}),
             manifest("Service", "web", selector={"app": "web"}, ports=[{"port": 80}]),
         )
-        made.kubectl("rollout", "status", "deployment/web", timeout=120)
-        wait_until_healthy(made)
-        yield made
+        cluster.kubectl("rollout", "status", "deployment/web", timeout=120)
+        wait_until_healthy(cluster)
+        yield cluster
 
 
 @contextmanager
@@ -92,7 +95,7 @@ def assert_never_not_ready(cluster):
     assert versions() == before
 
 
-def test_powered_off_node_is_reported_until_it_is_back(cluster):
+def test_edgekube_status_reports_powered_off_node_until_it_is_back_online(cluster):
     print("\n" + cluster.edgekube("status").stdout)
     cluster.lab.power("node2", "off")
     seconds_until(lambda: ready_replicas(cluster) == "", "0/1 after the power cut", seconds=60)
@@ -101,7 +104,7 @@ def test_powered_off_node_is_reported_until_it_is_back(cluster):
     print(result.stdout, cluster.kubectl("get", "deployments,pods"), sep="\n")
     assert result.returncode == 3
     assert (
-        "Node node2 is down" in result.stdout
+        "Node node2 is offline" in result.stdout
         and "Affects: Deployment default/web (0/1 ready)\n" in result.stdout
     )
     for command in (
@@ -134,7 +137,7 @@ def test_pod_is_ready_again_without_a_restart_after_its_node_reconnects(cluster)
         ("node2", "main agent", signal.SIGTERM),
     ],
 )
-def test_restart_of_a_component_leaves_pods_ready(cluster, machine, program, number):
+def test_pods_stay_ready_when_broker_server_or_agent_restarts(cluster, machine, program, number):
     with assert_never_not_ready(cluster):
         process = processes(cluster.lab, machine, program)[0]
         process.send_signal(number)
@@ -145,7 +148,7 @@ def test_restart_of_a_component_leaves_pods_ready(cluster, machine, program, num
         time.sleep(3)
 
 
-def test_each_broken_workload_gets_its_cause_and_a_command_that_works(cluster):
+def test_edgekube_status_shows_cause_and_suggested_command_for_each_broken_workload(cluster):
     probe = {"httpGet": {"port": 81}, "periodSeconds": 2}
     claim = {
         "storageClassName": "fast",

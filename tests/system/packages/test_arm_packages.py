@@ -1,4 +1,4 @@
-"""The ARM packages under qemu-user, with nothing around them but the libraries that they depend on."""
+"""Runs the ARM packages under qemu-user with only the libraries that they depend on."""
 
 import os
 import sys
@@ -12,7 +12,8 @@ from tests.support.paths import REPO_ROOT
 
 pytestmark = pytest.mark.timeout(1200)
 EMULATORS = {"arm64": "/usr/bin/qemu-aarch64-static", "armhf": "/usr/bin/qemu-arm-static"}
-# An emulated server with this machine's mosquitto, and an emulated client: TLS, uvloop, SQLite, msgspec, YAML, CEL.
+# Runs an emulated server with the host's Mosquitto, and an emulated client. This exercises TLS, uvloop,
+# SQLite, msgspec, YAML and CEL.
 SCRIPT = """
 ip link set lo up
 $python -c 'import edgekube.app.agent.main, yaml._yaml; from edgekube.api.cel.engine import engine; cel = engine(); from edgekube.board.linux import LinuxBoard as B; B().stats(); print("runs on", B().facts().architecture, cel.evaluate("6 * 7"))'
@@ -26,20 +27,20 @@ edgekube="env PATH=/nonexistent $edgekube"
 printf '%s\\n' 'apiVersion: v1' 'kind: Secret' 'metadata: {name: a}' 'stringData: {b: hello}' | $edgekube apply -f -
 $edgekube get secret a -o yaml
 test -e data/state.db
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture(scope="module", params=EMULATORS)
 def package(request, tmp_path_factory):
-    """A package of this checkout, or of the release in the directory that EDGEKUBE_RELEASE names."""
+    """Build a package from this checkout, or use the release in the folder that EDGEKUBE_RELEASE names."""
     if release := os.environ.get("EDGEKUBE_RELEASE"):
         return next(Path(release).absolute().glob(f"*_{request.param}.deb"))
-    words = ("--arch", request.param, "--fast", "--output", tmp_path_factory.mktemp("deb"))
-    return run(sys.executable, "-m", "tools.deb", *words, cwd=REPO_ROOT).strip()
+    args = ("--arch", request.param, "--fast", "--output", tmp_path_factory.mktemp("deb"))
+    return run(sys.executable, "-m", "tools.deb", *args, cwd=REPO_ROOT).strip()
 
 
 @pytest.mark.parametrize("release", ["bookworm", "trixie"])
-def test_server_and_client_run(package, release, tmp_path):
+def test_arm_package_runs_server_and_client_under_emulation(package, release, tmp_path):
     architecture, depends = (
         run("dpkg-deb", "--field", package, name).strip() for name in ("Architecture", "Depends")
     )
@@ -58,7 +59,7 @@ def test_server_and_client_run(package, release, tmp_path):
     root = cached(f"libraries-{release}-{architecture}", depends, unpack)
     run("dpkg-deb", "--extract", package, tmp_path / "package")
     python = f"python={EMULATORS[architecture]} -L {root} {tmp_path}/package/usr/lib/edgekube/bin/python3"
-    said = run(
+    output = run(
         "unshare",
         "--net",
         "--pid",
@@ -72,5 +73,5 @@ def test_server_and_client_run(package, release, tmp_path):
         SCRIPT,
         cwd=tmp_path,
     )
-    assert f"runs on {architecture.removesuffix('hf')} 42" in said
-    assert "b: aGVsbG8=" in said
+    assert f"runs on {architecture.removesuffix('hf')} 42" in output
+    assert "b: aGVsbG8=" in output

@@ -1,4 +1,7 @@
-"""`make system-test SUITE=packages`: the package, the bundle and the units on booted systemd machines that have no network."""
+"""Tests the Debian package, the offline bundle and the systemd units.
+
+The tests run on booted systemd-nspawn machines without internet access.
+"""
 
 import json
 import os
@@ -18,32 +21,34 @@ from tests.support.paths import REPO_ROOT
 from tests.support.pods import pod_manifest
 
 pytestmark = pytest.mark.timeout(1200)
-SCREEN = "script -qc 'agetty --show-issue' /dev/null"
-HTTPD = "pgrep -x httpd"
-# It notes each SIGTERM, and goes on.
-STUBBORN = "trap 'echo $0 >> /notes/order; $1' TERM; touch /notes/$0; while :; do sleep 1 & wait; done"
+SHOW_LOGIN_SCREEN = "script -qc 'agetty --show-issue' /dev/null"
+LIST_HTTPD_PIDS = "pgrep -x httpd"
+# A container script that records each SIGTERM and then runs `$1`, which may let it keep running.
+RECORD_SIGTERM_SCRIPT = (
+    "trap 'echo $0 >> /notes/order; $1' TERM; touch /notes/$0; while :; do sleep 1 & wait; done"
+)
 
 
 @pytest.fixture(scope="module")
 def bundle(tmp_path_factory):
-    """A bundle of this checkout with the demo's image, or the one that EDGEKUBE_BUNDLE names."""
-    if given := os.environ.get("EDGEKUBE_BUNDLE"):
-        return Path(given)
+    """Build a bundle of this checkout with the demo image, or use the one in EDGEKUBE_BUNDLE."""
+    if existing := os.environ.get("EDGEKUBE_BUNDLE"):
+        return Path(existing)
     work = tmp_path_factory.mktemp("bundle")
     architecture = run("dpkg", "--print-architecture").strip()
     package = run(
         sys.executable, "-m", "tools.deb", "--arch", architecture, "--fast", "--output", work, cwd=REPO_ROOT
     ).strip()
     demo.place_image(work)
-    words = ("--package", package, "--image", work / "edgekube-demo.tar", "--output", work / "bundle")
-    run(sys.executable, "-m", "edgekube.cli.main", "bundle", *words)
+    args = ("--package", package, "--image", work / "edgekube-demo.tar", "--output", work / "bundle")
+    run(sys.executable, "-m", "edgekube.cli.main", "bundle", *args)
     return work / "bundle"
 
 
 @pytest.fixture
 def lan():
-    with Lan(f"services{os.getpid()}") as made:
-        yield made
+    with Lan(f"services{os.getpid()}") as network:
+        yield network
 
 
 def boot(lan, image, *, host=11, **options):
@@ -57,46 +62,52 @@ def apply(machine, *manifests):
 
 
 def deploy(machine):
-    """Run the demo; return the command that succeeds when its Service answers."""
+    """Deploy the demo, and return a shell command that succeeds if its Service responds."""
     apply(machine, demo.deployment(), demo.service())
     machine.wait_until("edgekube get deployment demo | grep ' 2/2 '")
-    return ask(machine)
+    return demo_check_command(machine)
 
 
-def ask(machine, edgekube="edgekube"):
+def demo_check_command(machine, edgekube="edgekube"):
+    """Return a shell command that succeeds if the demo's Service responds."""
     address = json.loads(machine.run(f"{edgekube} get service demo -o json"))["spec"]["clusterIP"]
-    return f"timeout 3 bash -c 'exec 3<>/dev/tcp/{address}/80; echo -e \"GET / HTTP/1.0\\n\" >&3; grep Hello <&3'"
+    return (
+        f'timeout 3 bash -c \'exec 3<>/dev/tcp/{address}/80; echo -e "GET / HTTP/1.0\\n" >&3; '
+        "grep Hello <&3'"
+    )
 
 
-def show(machine, service, name):
+def unit_property(machine, service, name):
     return machine.run(f"systemctl show --value -p {name} edgekube-{service}").strip()
 
 
-def install(machine, words=""):
-    return json.loads(machine.run(f"edgekube install -o json --wait 120s {words}"))
+def install(machine, flags=""):
+    return json.loads(machine.run(f"edgekube install -o json --wait 120s {flags}"))
 
 
-def timed(what, action):
-    begun = time.monotonic()
+def timed(label, action):
+    started_at = time.monotonic()
     action()
-    print(f"\n{what}: {time.monotonic() - begun:.0f} s")
+    print(f"\n{label}: {time.monotonic() - started_at:.0f} s")
 
 
 def left_behind(before, after):
-    ours = ("edgekube", "kube", "containers", "libpod", "pods", "crun", "cni", "ek-")
+    """Return the leftovers of edgekube and podman between two machine states, by kind."""
+    keywords = ("edgekube", "kube", "containers", "libpod", "pods", "crun", "cni", "ek-")
     found = {kind: after[kind] - before[kind] for kind in before}
-    found["files"] = {name for name in found["files"] if any(word in name for word in ours)}
+    found["files"] = {name for name in found["files"] if any(word in name for word in keywords)}
     found["units"] = {name for name in found["units"] if "edgekube" in name}
-    found["cgroups"] = {name for name in found["cgroups"] if any(word in name for word in ours)}
+    found["cgroups"] = {name for name in found["cgroups"] if any(word in name for word in keywords)}
     return {kind: sorted(lines) for kind, lines in found.items() if lines}
 
 
 class TestInstalled:
-    """One machine's life, from a bare Debian 13 to the uninstall."""
+    """Tests one machine from a fresh Debian 13 to the uninstall. The tests run in order."""
 
     @pytest.fixture(scope="class")
     @staticmethod
-    def life(bundle):
+    def installation(bundle):
+        """Yield the installed machine, the demo's check command, and the state before the install."""
         with Lan(f"installed{os.getpid()}") as lan:
             machine = boot(lan, Image("trixie"), repository=False, read_only={"/mnt/a bundle": bundle})
             installer = "sh '/mnt/a bundle/install.sh'"
@@ -107,11 +118,11 @@ class TestInstalled:
             yield machine, deploy(machine), before
 
     @pytest.fixture
-    def machine(self, life):
-        yield life[0]
-        print(life[0].journal(lines=25))
+    def machine(self, installation):
+        yield installation[0]
+        print(installation[0].journal(lines=25))
 
-    def test_status_and_doctor(self, machine):
+    def test_edgekube_status_and_doctor_commands_work_on_fresh_install(self, machine):
         print(
             machine.run(
                 "edgekube status; edgekube board check; systemd-analyze security edgekube-server | tail -1"
@@ -122,7 +133,7 @@ class TestInstalled:
         assert "not permitted" not in machine.journal("edgekube-server")
         assert machine.run("systemd-analyze verify /etc/systemd/system/edgekube* 2>&1") == ""
 
-    def test_the_confined_server_serves_status_and_ingresses(self, machine):
+    def test_server_can_serve_ingress_and_save_snapshot_under_systemd_sandboxing(self, machine):
         spec = {"defaultBackend": {"service": {"name": "demo", "port": {"number": 80}}}}
         apply(
             machine,
@@ -138,33 +149,36 @@ class TestInstalled:
         )
         machine.run("edgekube snapshot save /tmp/snapshot")
 
-    def test_restarts_keep_pods_and_only_what_changed_restarts(self, machine, life):
-        pods = machine.run(HTTPD)
+    def test_reinstall_restarts_only_changed_services_and_keeps_pods_running(self, machine, installation):
+        pods = machine.run(LIST_HTTPD_PIDS)
         assert not install(machine)["changed"]
         assert install(machine, "--max-pods 20")["restarted"] == ["edgekube-agent.service"]
         machine.run("echo 'external-ip-cidr: 203.0.113.0/24' >> /etc/edgekube/config.yaml")
         assert "RestartPending: edgekube-server" in machine.run("edgekube status --local")
         assert install(machine)["restarted"] == ["edgekube-server.service"]
         machine.wait_until("edgekube get node m11 -o yaml | grep 'pods: .20'")
-        machine.run(life[1])
-        assert machine.run(HTTPD) == pods
+        machine.run(installation[1])
+        assert machine.run(LIST_HTTPD_PIDS) == pods
 
-    def test_the_watchdog_restarts_what_hangs(self, machine):
-        pods = machine.run(HTTPD)
-        machine.run(f"kill -STOP {show(machine, 'agent', 'MainPID')} {show(machine, 'server', 'MainPID')}")
+    def test_systemd_watchdog_restarts_hung_agent_and_server_without_restarting_pods(self, machine):
+        pods = machine.run(LIST_HTTPD_PIDS)
+        machine.run(
+            f"kill -STOP {unit_property(machine, 'agent', 'MainPID')} "
+            f"{unit_property(machine, 'server', 'MainPID')}"
+        )
         for service in ("agent", "server"):
             machine.wait_until(f"systemctl show -p NRestarts edgekube-{service} | grep =1")
             assert "Watchdog timeout" in machine.journal(f"edgekube-{service}", lines=500)
         machine.wait_until("edgekube status")
-        assert machine.run(HTTPD) == pods
+        assert machine.run(LIST_HTTPD_PIDS) == pods
 
-    def test_a_shutdown_stops_pods_in_order_and_they_come_back(self, machine, life):
+    def test_reboot_stops_containers_in_priority_order_and_starts_them_again(self, machine, installation):
         def container(name, then, **more):
             mounts = [{"name": "notes", "mountPath": "/notes"}]
             return {
                 "name": name,
                 "image": demo.IMAGE,
-                "command": ["sh", "-c", STUBBORN, name, then],
+                "command": ["sh", "-c", RECORD_SIGTERM_SCRIPT, name, then],
                 "volumeMounts": mounts,
                 **more,
             }
@@ -190,49 +204,57 @@ class TestInstalled:
         assert machine.run("uniq /srv/order").split() == ["main", "sidecar", "critical"]
         assert "timed out" not in machine.run("journalctl -b -1 -t systemd | sed -n '/Stopped target/,$p'")
         machine.wait_until(started)
-        machine.wait_until(life[1])
+        machine.wait_until(installation[1])
         machine.run("edgekube delete pod -n kube-system plain critical --grace-period=1")
 
-    def test_power_comes_back_before_the_network(self, machine, life):
-        script = f"ip address flush eth0; ip link set eth0 down; systemd-notify --ready; until {life[1]}; do sleep 1; done; ip link set eth0 up; ip address add {machine.address}/24 dev eth0; ip route add default via 10.60.0.254"
+    def test_pods_and_services_start_after_power_cut_before_network_is_up(self, machine, installation):
+        script = (
+            "ip address flush eth0; ip link set eth0 down; systemd-notify --ready; "
+            f"until {installation[1]}; do sleep 1; done; ip link set eth0 up; "
+            f"ip address add {machine.address}/24 dev eth0; ip route add default via 10.60.0.254"
+        )
         machine.path("/root/router").write_text(script)
-        unit = "[Unit]\nBefore=network.target ssh.service\nWants=network.target\n[Service]\nType=notify\nNotifyAccess=all\nExecStart=/bin/sh /root/router\n[Install]\nWantedBy=multi-user.target\n"
+        unit = (
+            "[Unit]\nBefore=network.target ssh.service\nWants=network.target\n[Service]\nType=notify\n"
+            "NotifyAccess=all\nExecStart=/bin/sh /root/router\n[Install]\nWantedBy=multi-user.target\n"
+        )
         machine.path("/etc/systemd/system/router.service").write_text(unit)
         machine.run("systemctl enable router")
         machine.power_off()
-        # ssh answers only after the Service has.
-        timed("from power to the Service's answer, without a network", machine.start)
+        # The network, and therefore ssh, only comes up after the Service has responded.
+        timed("from power on to the Service's first response, without a network", machine.start)
         machine.run("systemctl disable router")
         machine.wait_until(f"edgekube get nodes -o wide | grep ' Ready .*{machine.address}'")
-        assert [show(machine, service, "NRestarts") for service in ("agent", "server")] == ["0", "0"]
+        assert [unit_property(machine, service, "NRestarts") for service in ("agent", "server")] == ["0", "0"]
 
-    def test_removing_the_package_keeps_the_cluster(self, machine, life):
-        machine.run(f"dpkg --remove edgekube && ! {HTTPD} && test ! -e /usr/lib/edgekube")
+    def test_cluster_data_survives_removing_and_reinstalling_package(self, machine, installation):
+        machine.run(f"dpkg --remove edgekube && ! {LIST_HTTPD_PIDS} && test ! -e /usr/lib/edgekube")
         machine.run("dpkg --install /mnt/*/edgekube_*.deb")
-        machine.wait_until(life[1])
+        machine.wait_until(installation[1])
 
-    def test_uninstall_finds_the_data_of_a_purged_package(self, machine, life):
+    def test_uninstall_finds_data_left_by_purged_package(self, machine, installation):
         machine.run(
-            "cp -a /etc/edgekube /tmp/settings && dpkg --purge edgekube && dpkg --install /mnt/*/edgekube_*.deb"
+            "cp -a /etc/edgekube /tmp/settings && dpkg --purge edgekube && "
+            "dpkg --install /mnt/*/edgekube_*.deb"
         )
         assert "remove /var/lib/edgekube/server" in machine.run("edgekube uninstall --dry-run")
         machine.run("cp -a /tmp/settings /etc/edgekube && edgekube install --wait 180s")
-        machine.wait_until(life[1])
+        machine.wait_until(installation[1])
 
-    def test_uninstall_leaves_nothing(self, machine, life):
+    def test_uninstall_leaves_no_files_units_or_processes(self, machine, installation):
         assert "--yes" in machine.attempt("edgekube uninstall").stderr
         machine.run("edgekube uninstall --yes && rm -rf /root/.kube /root/.cache")
         assert machine.attempt("pgrep -a 'httpd|conmon|mosquitto|haproxy|podman|python'").stdout == ""
-        left = left_behind(life[2], machine.state())
+        left = left_behind(installation[2], machine.state())
         assert not left, str(left)
         assert not json.loads(machine.run("edgekube uninstall -o json"))["changed"]
 
 
 @pytest.mark.debian_upgrade
-def test_a_node_survives_the_upgrade_from_debian_12_to_13(lan, bundle):
+def test_node_keeps_working_after_upgrade_from_debian_12_to_13(lan, bundle):
     machine = boot(lan, Image("bookworm"), repository=False, read_only={"/mnt": bundle})
     machine.run("sh /mnt/install.sh both --wait 180s")
-    answers = deploy(machine)
+    check_demo = deploy(machine)
     repository = machine.path("/srv/trixie")
     apt = AptDownloader(machine.directory / "apt", run("dpkg", "--print-architecture").strip())
     apt.update(debian_sources("trixie"))
@@ -250,18 +272,19 @@ def test_a_node_survives_the_upgrade_from_debian_12_to_13(lan, bundle):
     write_index(repository)
     machine.path("/etc/apt/sources.list").write_text("deb [trusted=yes] file:/srv/trixie ./\n")
     machine.run(
-        "apt-get update && DEBIAN_FRONTEND=noninteractive apt-get -qq -oDpkg::Options::=--force-confold dist-upgrade --autoremove"
+        "apt-get update && DEBIAN_FRONTEND=noninteractive apt-get -qq -oDpkg::Options::=--force-confold "
+        "dist-upgrade --autoremove"
     )
-    machine.run(answers)
+    machine.run(check_demo)
     machine.reboot()
     assert machine.run("python3 -V").startswith("Python 3.13")
-    machine.wait_until(answers)
+    machine.wait_until(check_demo)
     print(machine.wait_until("edgekube get nodes -o wide | grep ' Ready .*trixie'"))
 
 
-def test_a_pi_without_memory_cgroup_says_so_and_is_not_told_to_reboot_twice(lan, bundle, tmp_path):
+def test_missing_memory_cgroup_is_reported_until_the_cmdline_txt_fix_takes_effect(lan, bundle, tmp_path):
     if cgroups.is_unified():
-        pytest.skip("a machine lacks the controllers only where the host keeps them in cgroup v1")
+        pytest.skip("a machine can only lack the memory controller if the host uses cgroup v1")
     for name, text in {"config.txt": "", "start4.elf": "", "cmdline.txt": "rootwait  quiet\n"}.items():
         (tmp_path / name).write_text(text)
     machine = boot(
@@ -275,7 +298,7 @@ def test_a_pi_without_memory_cgroup_says_so_and_is_not_told_to_reboot_twice(lan,
     machine.run("apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
     # An agent that waits for a server counts as started.
     machine.run("edgekube install agent --insecure-join")
-    assert show(machine, "agent", "StatusText") == "waiting to join a cluster"
+    assert unit_property(machine, "agent", "StatusText") == "waiting to join a cluster"
     assert "FAIL NotJoined" in machine.attempt("edgekube status").stdout
     assert "line: rootwait quiet cgroup_enable=memory" in machine.run("edgekube install both --wait 120s")
     apply(machine, demo.deployment())
@@ -290,7 +313,7 @@ def test_a_pi_without_memory_cgroup_says_so_and_is_not_told_to_reboot_twice(lan,
     assert (tmp_path / "cmdline.txt").read_text() == "rootwait  quiet\n"
 
 
-def test_a_node_with_the_ca_hash_shows_its_code_and_needs_one_approval(lan, bundle, tmp_path):
+def test_node_given_only_the_ca_hash_shows_a_code_and_joins_after_admin_approval(lan, bundle, tmp_path):
     for name in ("config.txt", "start4.elf", "cmdline.txt"):
         (tmp_path / name).touch()
     image = Image("bookworm", RUNTIME)
@@ -305,27 +328,30 @@ def test_a_node_with_the_ca_hash_shows_its_code_and_needs_one_approval(lan, bund
     ).strip()
     print(server.run("edgekube board list"))
     assert line in board.attempt("edgekube status").stdout
-    screen = board.run(SCREEN)
+    screen = board.run(SHOW_LOGIN_SCREEN)
     server.run(line)
     server.wait_until("edgekube board list | grep 'm12 *Ready'")
     assert not (tmp_path / "edgekube-join.txt").exists()
-    assert line in screen and line not in board.run(SCREEN)
+    assert line in screen and line not in board.run(SHOW_LOGIN_SCREEN)
 
 
 class TestForeignServer:
-    """A LAN with a foreign server that approves every request. Each test continues where the last one ended."""
+    """Tests a LAN with a foreign server that approves every join request. The tests run in order."""
 
     APPROVE_EVERYONE = """
         while sleep 1; do
             edgekube board list --waiting | grep -oE '[A-Z2-9]{4}-[A-Z2-9]{4}' | xargs -rn1 edgekube board approve
         done
-    """
+    """  # noqa: E501
     EDGEKUBE_ACTIVITY = "pgrep -a 'edgekube|python'; systemctl list-unit-files --no-legend 'edgekube*'"
 
     @pytest.fixture(scope="class")
     @classmethod
     def machines(cls, bundle):
-        """Return the foreign server, and two machines with only the package. The first of those has rebooted."""
+        """Yield the foreign server and two machines that only have the package installed.
+
+        The first of those two machines has been rebooted.
+        """
         with Lan(f"foreign{os.getpid()}") as lan:
             image = Image("bookworm", RUNTIME)
             foreign, bystander, careless = (
@@ -342,7 +368,7 @@ class TestForeignServer:
             yield foreign, bystander, careless
             print(careless.journal(lines=25))
 
-    def test_a_machine_with_only_the_package_joins_nothing(self, machines):
+    def test_unconfigured_machine_does_not_join_an_unknown_server_after_package_install(self, machines):
         foreign, bystander, careless = machines
         for command in (
             "edgekube agent",
@@ -360,7 +386,7 @@ class TestForeignServer:
         assert bystander.attempt(self.EDGEKUBE_ACTIVITY).stdout == ""
         assert not bystander.path("/var/lib/edgekube/agent/membership.json").exists()
 
-    def test_the_owners_token_is_an_error_until_the_node_leaves_the_foreign_cluster(self, machines):
+    def test_joined_node_rejects_join_token_of_another_cluster_until_it_is_uninstalled(self, machines):
         _, owner, node = machines
         owner.run("edgekube install server --wait 120s")
         node.path("/root/token").write_text(owner.run("edgekube token create"))

@@ -1,4 +1,7 @@
-"""`make system-test SUITE=quick_start`: the README's commands on booted machines, run by a user whose sudo asks for a password."""
+"""Runs the commands of the README's quick start on booted machines.
+
+The user is an ordinary user whose sudo asks for a password.
+"""
 
 import os
 import re
@@ -32,11 +35,14 @@ browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor(http.co
 assert b"<html" in browser.open(url).read()
 key = json.load(browser.open(urllib.request.Request(url + "session", b"", {"X-Edgekube-Code": code})))["key"]
 print(browser.open(urllib.request.Request(url + "apis/edgekube.io/v1/boards", None, {"X-Edgekube-Key": key})).read())
-"""
+"""  # noqa: E501
 
 
 def quick_start() -> list[tuple[str, str]]:
-    """Return the steps of the README's quick start: `sh` and `text` code blocks, and each `url` to open."""
+    """Return the steps of the README's quick start as pairs of a kind and its text.
+
+    The kind is `sh` or `text` for a code block, or `url` for a page to open.
+    """
     section = (REPO_ROOT / "README.md").read_text().partition("\n## Quick start\n")[2].partition("\n## ")[0]
     found = re.finditer(r"^```(sh|text)\n(.*?)^```|<(http://[^>]+)>", section, re.DOTALL | re.MULTILINE)
     return [(match[1] or "url", match[2] or match[3]) for match in found]
@@ -75,19 +81,25 @@ def in_clone(machine: Machine, script: str, **options) -> str:
 
 
 def open_url(machine: Machine, url: str) -> str:
-    """Request a page as the machine's browser would. A person takes a few seconds, so this retries briefly."""
+    """Request a page like the machine's browser, and retry for the few seconds a person would need."""
     return machine.wait_until(f"curl --silent --show-error --fail --max-time 5 {url}", seconds=10)
 
 
 def paste(machine: Machine, commands: str, pages: list[str]) -> str:
-    """Paste commands into the user's terminal and respond as the user would. Add opened pages to `pages`."""
+    """Paste commands into the user's terminal, respond to prompts, and return the output.
+
+    Args:
+        machine: The user's machine.
+        commands: The shell commands to paste.
+        pages: A list to which the content of each opened dashboard is appended.
+    """
 
     def respond(screen: str) -> str:
         if screen.endswith("Continue? [y/N] "):
             return "y\n"
         if re.search(r"Press Ctrl-C to stop.*\n$", screen):
-            link = re.search(r"^Open (http\S+)$", screen, re.MULTILINE)[1]
-            pages.append(machine.run(f"python3 -c {shlex.quote(OPEN_DASHBOARD)} '{link}'"))
+            url = re.search(r"^Open (http\S+)$", screen, re.MULTILINE)[1]
+            pages.append(machine.run(f"python3 -c {shlex.quote(OPEN_DASHBOARD)} '{url}'"))
             return CTRL_C
         return ""
 
@@ -100,7 +112,7 @@ def paste(machine: Machine, commands: str, pages: list[str]) -> str:
 
 
 def normalized(text: str) -> list[str]:
-    """Return the lines of some output, without what varies between runs: spacing and words with digits."""
+    """Return the lines of the output without the spacing and numbers that vary between runs."""
     return [" ".join(re.sub(r"\S*\d\S*", "#", line).split()) for line in text.splitlines() if line.strip()]
 
 
@@ -111,7 +123,7 @@ def enabled_debian_services(machine: Machine) -> set[str]:
     return {line.split()[0] for line in units.splitlines() if re.match(DEBIAN_SERVICES, line)}
 
 
-def lasting_state(machine: Machine) -> dict[str, set[str]]:
+def persistent_state(machine: Machine) -> dict[str, set[str]]:
     state = machine.state()
     kinds = ("files", "units", "links", "rules", "mounts", "users", "packages")
     return {kind: {line for line in state[kind] if not LOGIN_TRACES.match(line)} for kind in kinds}
@@ -119,8 +131,8 @@ def lasting_state(machine: Machine) -> dict[str, set[str]]:
 
 @pytest.fixture
 def lan():
-    with Lan(f"quick{os.getpid()}") as made:
-        yield made
+    with Lan(f"quick{os.getpid()}") as network:
+        yield network
 
 
 @pytest.mark.parametrize(
@@ -132,7 +144,7 @@ def lan():
         "debian-13-with-debians-kubectl",
     ],
 )
-def test_the_readme_works_and_uninstall_restores_the_machine(lan, suite, reaches_kubectl_site):
+def test_readme_quick_start_works_and_uninstall_restores_machine(lan, suite, reaches_kubectl_site):
     downloads = internet.kubectl_downloads() if reaches_kubectl_site else None
     with internet.running_internet(lan, downloads=downloads):
         machine = boot_with_clone(lan, suite)
@@ -159,20 +171,23 @@ def test_the_readme_works_and_uninstall_restores_the_machine(lan, suite, reaches
             machine.attempt(f"pgrep -a 'nginx|httpd|conmon|python|slirp4netns|{DEBIAN_SERVICES}'").stdout
             == ""
         )
-        after = lasting_state(machine)
+        after = persistent_state(machine)
 
         # A second machine that has only installed the same Debian packages shows what must remain.
         control = boot_with_clone(lan, suite, host=12)
         in_clone(control, f"tools/install-packages {' '.join(after['packages'] - packages_before)}")
-        expected = lasting_state(control)
+        expected = persistent_state(control)
         expected["links"] = {line.replace(control.address, machine.address) for line in expected["links"]}
         expected["rules"] = {line.replace(control.address, machine.address) for line in expected["rules"]}
         assert {kind: after[kind] ^ expected[kind] for kind in after} == {kind: set() for kind in after}
 
 
 @pytest.mark.parametrize("flags", ["--sandbox", "--no-sandbox"], ids=["laptop", "board"])
-def test_the_cluster_survives_reboots_and_keeps_the_users_own_setup(lan, flags):
-    own_kubeconfig = "{current-context: work, contexts: [{name: work, context: {cluster: work}}], clusters: [{name: work, cluster: {server: 'https://work.example.com'}}]}"
+def test_cluster_from_make_up_survives_reboots_and_keeps_existing_host_configuration(lan, flags):
+    own_kubeconfig = (
+        "{current-context: work, contexts: [{name: work, context: {cluster: work}}], clusters: [{name: "
+        "work, cluster: {server: 'https://work.example.com'}}]}"
+    )
     with internet.running_internet(lan, downloads=internet.kubectl_downloads()):
         machine = boot_with_clone(lan, "trixie")
         machine.path("/etc/systemd/system/haproxy.service").write_text(OWN_HAPROXY_UNIT)
@@ -206,7 +221,7 @@ def test_the_cluster_survives_reboots_and_keeps_the_users_own_setup(lan, flags):
         assert enabled_debian_services(machine) == {"haproxy.service", "mosquitto.service"}
 
 
-def test_ctrl_c_reports_how_to_stop_the_cluster_and_a_changed_kubectl_is_refused(lan, tmp_path):
+def test_make_up_handles_a_tampered_kubectl_download_and_interruption_by_ctrl_c(lan, tmp_path):
     for genuine in internet.kubectl_downloads().rglob("kubectl"):
         changed = tmp_path / genuine.relative_to(internet.kubectl_downloads())
         changed.parent.mkdir(parents=True)
@@ -229,7 +244,7 @@ def test_ctrl_c_reports_how_to_stop_the_cluster_and_a_changed_kubectl_is_refused
         assert machine.attempt("pgrep -x mosquitto").returncode == 1
 
 
-def test_uninstall_removes_the_cluster_and_a_lab_on_a_machine_without_systemd(lan):
+def test_uninstall_removes_real_and_simulated_clusters_on_machine_without_systemd(lan):
     with internet.running_internet(lan, downloads=internet.kubectl_downloads()):
         machine = boot_with_clone(lan, "trixie")
         # Programs detect systemd by this directory (sd_booted(3)).
@@ -237,7 +252,10 @@ def test_uninstall_removes_the_cluster_and_a_lab_on_a_machine_without_systemd(la
         output = machine.run_in_terminal(f"mv {CLONE} 'a clone' && make -C 'a clone' up")
         assert "starting server and agent in a sandbox" in output
         lab = "sudo edgekube lab up --nodes 1 --online --publish-address 127.0.0.2"
-        app = "kubectl create deployment web --image=nginx && kubectl create service loadbalancer web --tcp=8080:80"
+        app = (
+            "kubectl create deployment web --image=nginx && "
+            "kubectl create service loadbalancer web --tcp=8080:80"
+        )
         assert (
             "node1" in machine.run_in_terminal(f"{lab} && {app} && kubectl get nodes -o name").split("/")[-1]
         )
@@ -250,8 +268,8 @@ def test_uninstall_removes_the_cluster_and_a_lab_on_a_machine_without_systemd(la
         assert machine.attempt(leftovers).stdout == ""
 
 
-def test_the_demo_runs_on_cgroup_v2_without_the_memory_controller():
-    """Raspberry Pi OS boots like this by default. A container cannot, so this test uses a virtual machine."""
+def test_demo_app_runs_on_cgroup_v2_without_the_memory_controller():
+    """Raspberry Pi OS boots like this by default. Only a virtual machine can reproduce it."""
     up = f"{BIN / 'edgekube'} up --sandbox --demo --data-dir /tmp/cluster --timeout 10m"
     output = run("env", "VM_KERNEL_FLAGS=cgroup_disable=memory", "VM_MEMORY=1024", REPO_ROOT / "tools/vm", up)
     print(output)

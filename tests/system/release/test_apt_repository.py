@@ -1,4 +1,4 @@
-"""`make system-test SUITE=release`: booted Debian machines install from the apt repository in dist/release."""
+"""Tests that booted Debian machines can install edgekube from the apt repository in dist/release."""
 
 import json
 import os
@@ -49,7 +49,10 @@ def publish(served, tamper=None):
 
 
 def change_package(served):
-    """Change the owner in the archive's first header. The package keeps its size, and dpkg would accept it."""
+    """Change the owner in the package's first archive header.
+
+    The package keeps its size, and dpkg would still accept it.
+    """
     with package_in(served).open("r+b") as file:
         file.seek(36)
         file.write(b"1")
@@ -104,7 +107,10 @@ def served(tmp_path):
 
 @pytest.fixture(params=SUITES)
 def machine(request, served):
-    """A machine without edgekube's dependencies. It has the real installer and can reach the served release."""
+    """Yield a machine that has the real installer but none of edgekube's dependencies.
+
+    The machine can reach the served release over HTTP.
+    """
     with Lan(f"release{os.getpid()}") as lan:
         server = (sys.executable, "-m", "http.server", "--bind", LAPTOP, "--directory", served, 8000)
         with subprocess.Popen(lan.command(server), stderr=subprocess.DEVNULL) as process:
@@ -133,7 +139,7 @@ def test_release_is_complete_and_signed():
             assert f"/site-packages/{unused}/" not in files
 
 
-def test_installer_refuses_forgeries_and_installs_the_real_release(machine, served):
+def test_installer_accepts_only_untampered_release_repositories(machine, served):
     for tamper, reason in ATTACKS.items():
         publish(served, tamper)
         assert_refused(machine.attempt(INSTALL), reason)
@@ -150,7 +156,10 @@ def test_installer_refuses_forgeries_and_installs_the_real_release(machine, serv
     assert not unwanted_units(machine)
 
     # From now on apt itself verifies upgrades, and a forger's installer cannot replace the key by accident.
-    reinstall = "rm -rf /var/lib/apt/lists/*; apt-get clean; apt-get update --error-on=any && apt-get install --reinstall -y edgekube"
+    reinstall = (
+        "rm -rf /var/lib/apt/lists/*; apt-get clean; apt-get update --error-on=any && "
+        "apt-get install --reinstall -y edgekube"
+    )
     for tamper, reason in ATTACKS.items():
         publish(served, tamper)
         assert_refused(machine.attempt(reinstall), reason)
@@ -167,7 +176,7 @@ def test_installer_refuses_forgeries_and_installs_the_real_release(machine, serv
     machine.wait_until("systemctl is-active edgekube-server && edgekube get namespace default")
 
 
-def test_apt_keeps_a_service_that_was_enabled_before(machine):
+def test_installing_package_keeps_previously_enabled_mosquitto_service(machine):
     machine.run("apt-get install -y --no-install-recommends mosquitto")
     assert unwanted_units(machine) == {"mosquitto.service"}
     machine.put(package_in(RELEASE), "/root/edgekube.deb")
@@ -177,7 +186,7 @@ def test_apt_keeps_a_service_that_was_enabled_before(machine):
     machine.run("systemctl is-enabled mosquitto && systemctl is-active mosquitto")
 
 
-def test_bundle_installer_verifies_the_signature(machine, tmp_path):
+def test_offline_bundle_installer_verifies_the_release_signature(machine, tmp_path):
     folder = machine.path("/root/bundle")
     folder.mkdir()
     shutil.copy(package_in(RELEASE), folder)

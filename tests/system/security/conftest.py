@@ -1,7 +1,9 @@
-"""
-Attacks on a lab, by each of four roles: a stolen board, a pod, a user of one namespace, a stranger on the LAN.
+"""Provides the lab that the security tests attack, and prints a summary of the attacks.
 
-`make system-test SUITE=security` prints role, attack and outcome. The victim is the namespace `shop`: a Secret, and a pod on node2.
+There are four attackers: a stolen board, a hostile pod, a user with one namespace, and a host on the LAN. The
+victim is the namespace `shop`, which has a Secret and a pod on node2.
+
+`make system-test SUITE=security` prints the attacker, the attack and the outcome of each test.
 """
 
 import base64
@@ -14,9 +16,9 @@ import pytest
 
 from edgekube.config.paths import AgentPaths
 from tests.support.e2e.harness import LabCluster, running_lab
-from tests.system.security.lab import run_pod
+from tests.system.security.attack_helpers import run_pod
 
-OUTCOMES = {"failed": "GOT THROUGH", "error": "NOT TRIED", "skipped": "NOT TRIED", "passed": "held"}
+OUTCOMES = {"failed": "NOT BLOCKED", "error": "NOT TRIED", "skipped": "NOT TRIED", "passed": "blocked"}
 """The label in the summary for each of pytest's outcomes, from worst to best."""
 TESTS_BY_ATTACK = pytest.StashKey[dict[tuple[str, str], set[str]]]()
 """The node IDs of the selected tests, by the attacker and description in their `attack` markers."""
@@ -57,25 +59,25 @@ def pytest_terminal_summary(terminalreporter, config):
 
 @dataclass(frozen=True)
 class Account:
-    """Somebody who has a ServiceAccount's token and no kubeconfig."""
+    """A kubectl user who has only a ServiceAccount token and no kubeconfig."""
 
     cluster: LabCluster
     flags: tuple[str, ...]
 
-    def kubectl(self, *words: str, stdin: str = "", timeout: float = 60) -> str:
-        """Return what kubectl prints, errors included."""
-        return self.cluster.kubectl(*self.flags, *words, stdin=stdin, check=False, timeout=timeout)
+    def kubectl(self, *args: str, stdin: str = "", timeout: float = 60) -> str:
+        """Run kubectl as this account, and return its output including errors."""
+        return self.cluster.kubectl(*self.flags, *args, stdin=stdin, check=False, timeout=timeout)
 
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("attack"), name="ek-attack", nodes=2) as made:
-        yield made
+    with running_lab(tmp_path_factory.mktemp("attack"), name="ek-attack", nodes=2) as lab_cluster:
+        yield lab_cluster
 
 
 @pytest.fixture(scope="session")
-def hidden(cluster):
-    """The value of the victim's Secret."""
+def victim_secret(cluster):
+    """Create the victim's namespace, Secret and pod, and return the Secret's value."""
     value = secrets.token_hex(16)
     cluster.kubectl("create", "namespace", "shop")
     cluster.kubectl("-n", "shop", "create", "secret", "generic", "db", f"--from-literal=password={value}")
@@ -84,8 +86,8 @@ def hidden(cluster):
 
 
 @pytest.fixture
-def works(cluster, hidden):
-    """Run a pod on the other board and take it away: the cluster still does what it is for."""
+def assert_cluster_works(cluster, victim_secret):
+    """Return a function that checks that the cluster can still run and delete a pod on node2."""
 
     def check():
         run_pod(cluster, "shop", "proof", "node2")
@@ -96,7 +98,7 @@ def works(cluster, hidden):
 
 @pytest.fixture(scope="session")
 def account(cluster, tmp_path_factory):
-    """Make an account in a namespace of its own, with a cluster role there."""
+    """Return a function that creates a namespace and an account with a ClusterRole bound in it."""
     view = cluster.json("config", "view", "--raw", "--minify")["clusters"][0]["cluster"]
     authority = tmp_path_factory.mktemp("account") / "ca.crt"
     authority.write_bytes(base64.b64decode(view["certificate-authority-data"]))
@@ -126,12 +128,12 @@ def account(cluster, tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def mallory(account):
-    """A user who may edit one namespace."""
+    """Return an account that has the `edit` role in one namespace."""
     return account("mallory", "edit")
 
 
 @pytest.fixture
 def board(cluster):
-    """Return a command's answer on node1, which was stolen, and its files."""
+    """Return the agent's paths on the stolen node1, and a function that runs a command there."""
     paths = AgentPaths(cluster.lab.options.directory / "node1" / "agent")
     return paths, partial(cluster.lab.run, "node1")

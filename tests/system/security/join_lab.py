@@ -6,7 +6,7 @@ import sys
 import time
 from dataclasses import dataclass
 
-from edgekube.config.node_options import SHARED_DISK
+from edgekube.config.node_options import SHARED_DISK_FLAGS
 from edgekube.config.paths import AgentPaths
 from edgekube.lab.lab import IDLE, PROGRAM
 from tests.support.e2e.harness import LabCluster
@@ -14,11 +14,16 @@ from tests.support.waiting import eventually
 
 SERVER = "https://10.50.0.2:6443"
 
-WITH_SERIAL = 'mount -t tmpfs x /sys/firmware; d=/sys/firmware/devicetree/base; mkdir -p $d; echo $0 > $d/serial-number; exec "$@"'
+WITH_SERIAL = (
+    "mount -t tmpfs x /sys/firmware; d=/sys/firmware/devicetree/base; mkdir -p $d; "
+    'echo $0 > $d/serial-number; exec "$@"'
+)
 
 
 @dataclass(frozen=True)
 class Site(LabCluster):
+    """A lab cluster with helpers to boot spare machines and to manage join requests."""
+
     def folder(self, machine):
         return self.lab.options.directory / machine
 
@@ -34,39 +39,53 @@ class Site(LabCluster):
         self.lab.plug(machine)
 
     def boot_agent(self, machine, *flags, serial="0", prelude=WITH_SERIAL):
-        self.lab._place_images(self.card(machine).root / "images")
-        own = (
+        self.lab._copy_images(self.card(machine).root / "images")
+        machine_flags = (
             "--data-dir",
             str(self.card(machine).root),
             "--cgroup-root",
             self.lab._machines.cgroup(machine),
         )
         self.boot(
-            machine, agent=("sh", "-ec", prelude, serial, *PROGRAM, "agent", *own, *SHARED_DISK, *flags)
+            machine,
+            agent=(
+                "sh",
+                "-ec",
+                prelude,
+                serial,
+                *PROGRAM,
+                "agent",
+                *machine_flags,
+                *SHARED_DISK_FLAGS,
+                *flags,
+            ),
         )
         return self.card(machine)
 
     def boot_server(self, machine):
-        """Start another cluster; return what types `edgekube …` there."""
+        """Start a second cluster on a machine, and return a function that runs `edgekube` against it."""
         folder = self.folder(machine) / "server"
         self.boot(machine, server=(*PROGRAM, "server", "--data-dir", str(folder)))
 
-        def there(*words):
+        def run_edgekube(*args):
             return self.lab.run(
-                machine, [*PROGRAM, "--kubeconfig", str(folder / "admin.kubeconfig"), *words]
+                machine, [*PROGRAM, "--kubeconfig", str(folder / "admin.kubeconfig"), *args]
             ).stdout
 
         eventually(
             lambda: (folder / "node-token").exists() and "serving 10." in self.log(machine, "server"),
-            "it serves",
+            "the second server is ready",
             120,
         )
-        return there
+        return run_edgekube
 
     def enroll(self, machine, name, *flags):
-        """Start only the joining of an agent; it ends with its machine at the latest."""
+        """Run only the agent's join step in the background, and return the paths of its data.
+
+        The process exits at the latest when its machine is powered off.
+        """
         card = AgentPaths(self.folder(machine) / name)
-        words = (
+        args = (
             sys.executable,
             "-m",
             "edgekube.joining.node.enroll",
@@ -76,21 +95,22 @@ class Site(LabCluster):
             str(card.root),
             *flags,
         )
-        subprocess.run(self.lab.command(machine, ("setsid", "--fork", *words)), check=True)
+        subprocess.run(self.lab.command(machine, ("setsid", "--fork", *args)), check=True)
         return card
 
-    def type(self, *words):
-        done = self.edgekube(*words)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+    def run_cli(self, *args):
+        """Run an `edgekube` command, check that it succeeds, and return its output."""
+        completed = self.edgekube(*args)
+        assert completed.returncode == 0, completed.stderr
+        return completed.stdout
 
     def token(self, *flags):
         file = self.lab.options.directory / f"token-{time.monotonic_ns()}"
-        file.write_text(self.type("token", "create", *flags))
+        file.write_text(self.run_cli("token", "create", *flags))
         return file
 
     def waiting(self):
-        return json.loads(self.type("board", "list", "--waiting", "-o", "json"))["waiting"]
+        return json.loads(self.run_cli("board", "list", "--waiting", "-o", "json"))["waiting"]
 
     def containers(self, machine):
         return self.lab.run(machine, ["pgrep", "-x", "conmon"]).stdout.split()

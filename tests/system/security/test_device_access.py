@@ -1,4 +1,7 @@
-"""Devices in real containers. The node has a /dev of its own, in which FUSE's device, which no pod has, plays the hardware."""
+"""Tests which pods can open devices, with real containers.
+
+The node has a private /dev. The FUSE device, which no pod gets by default, stands in for the hardware.
+"""
 
 import json
 import os
@@ -13,13 +16,13 @@ from tests.system.security.join_lab import SERVER, Site
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.timeout(400),
-    pytest.mark.attack("pod", "opens a device that is not its own"),
+    pytest.mark.attack("pod", "opens a device that is not allocated to it"),
 ]
 
-OWN_DEV = """
+PRIVATE_DEV_SCRIPT = """
 mount -t tmpfs -o mode=755 x /mnt; cp -ax /dev/. /mnt
 mount --rbind /dev/pts /mnt/pts; mount --rbind /dev/shm /mnt/shm; mount --make-rprivate /dev; mount --rbind /mnt /dev; touch /dev/own; exec "$@"
-"""
+"""  # noqa: E501
 RESTRICTED = {
     "runAsUser": 1000,
     "runAsGroup": 1000,
@@ -38,7 +41,7 @@ def boot(site):
         "--await-token-file",
         "--token-file",
         str(site.paths.node_token),
-        prelude=OWN_DEV,
+        prelude=PRIVATE_DEV_SCRIPT,
     )
 
 
@@ -47,7 +50,7 @@ def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("devices")
     demo.place_image(folder / "images")
     images = tuple((folder / "images").iterdir())
-    made = Site(
+    site = Site(
         Lab(
             LabOptions(
                 directory=folder, name=f"ek-dev-{os.getpid()}", port=free_port(), nodes=1, images=images
@@ -55,13 +58,13 @@ def site(tmp_path_factory):
         )
     )
     try:
-        made.lab.start(["master"])
-        boot(made)
-        made.lab.wait_ready(["node1"])
-        yield made
+        site.lab.start(["master"])
+        boot(site)
+        site.lab.wait_ready(["node1"])
+        yield site
     finally:
-        print(made.logs())
-        made.lab.down()
+        print(site.logs())
+        site.lab.down()
 
 
 def plug(site, name):
@@ -69,13 +72,18 @@ def plug(site, name):
     eventually(lambda: site.lab.run("node1", ["sh", "-ec", line]).returncode == 0, f"{name} is plugged in")
 
 
-def apply(site, kind, name, spec, space="default"):
+def apply(site, kind, name, spec, namespace="default"):
     version = "v1" if kind == "Pod" else "resource.k8s.io/v1"
-    tree = {"apiVersion": version, "kind": kind, "metadata": {"name": name, "namespace": space}, "spec": spec}
+    tree = {
+        "apiVersion": version,
+        "kind": kind,
+        "metadata": {"name": name, "namespace": namespace},
+        "spec": spec,
+    }
     return site.kubectl("apply", "-f", "-", stdin=json.dumps(tree), check=False)
 
 
-def pod(site, name, resources, *, security=RESTRICTED, space="default", **spec):
+def pod(site, name, resources, *, security=RESTRICTED, namespace="default", **spec):
     container = {
         "name": "main",
         "image": IMAGE,
@@ -84,35 +92,37 @@ def pod(site, name, resources, *, security=RESTRICTED, space="default", **spec):
         "securityContext": security,
     }
     return apply(
-        site, "Pod", name, {"containers": [container], "terminationGracePeriodSeconds": 1, **spec}, space
+        site, "Pod", name, {"containers": [container], "terminationGracePeriodSeconds": 1, **spec}, namespace
     )
 
 
-def says(site, name, words):
+def wait_for_status(site, name, text):
     eventually(
-        lambda: words in json.dumps(site.json("get", "pod", name)["status"]), f"{name} says {words}", 90
+        lambda: text in json.dumps(site.json("get", "pod", name)["status"]),
+        f"the status of {name} contains {text}",
+        90,
     )
 
 
 def shell(site, name, line):
-    says(site, name, '"ready": true')
+    wait_for_status(site, name, '"ready": true')
     return site.kubectl("exec", name, "--", "sh", "-c", line, check=False).strip()
 
 
-def test_only_a_pod_that_asks_for_a_device_opens_it(site, record_property):
+def test_only_pod_that_requests_device_can_open_it(site, record_property):
     pod(site, "asks", {"limits": {"edgekube.io/gpio": 1}})
-    says(site, "asks", "Insufficient edgekube.io/gpio")
+    wait_for_status(site, "asks", "Insufficient edgekube.io/gpio")
     plug(site, "gpiochip0")
     assert shell(site, "asks", "exec 3<>/dev/gpiochip0 4<>/dev/edgekube/gpio0; id -G") == "1000 997"
     assert "node1" in site.kubectl("get", "nodes", "-l", "edgekube.io/gpio=true")
     assert "allocated,reserved" in site.kubectl("get", "resourceclaims")
     pod(site, "root", {}, security={"capabilities": {"add": ["MKNOD"]}})
-    said = shell(site, "root", "ls /dev/gpiochip0; mknod /dev/x c 10 229; exec 3<>/dev/x")
-    record_property("root pod that did not ask got", said.splitlines())
-    assert "No such file" in said and "not permitted" in said
+    output = shell(site, "root", "ls /dev/gpiochip0; mknod /dev/x c 10 229; exec 3<>/dev/x")
+    record_property("output of a root pod that requested no device", output.splitlines())
+    assert "No such file" in output and "not permitted" in output
 
 
-def test_a_claimed_device_is_nobody_else_s_also_after_a_power_cut_without_the_server(site):
+def test_claimed_device_stays_exclusive_after_node_reboots_without_server(site):
     plug(site, "hailo0")
     selector = {"cel": {"expression": 'device.attributes["edgekube.io"].kind.startsWith("hai")'}}
     request = {"name": "npu", "exactly": {"deviceClassName": "hailo.edgekube.io", "selectors": [selector]}}
@@ -125,32 +135,34 @@ def test_a_claimed_device_is_nobody_else_s_also_after_a_power_cut_without_the_se
     )
     assert shell(site, "owner", "exec 3<>/dev/edgekube/npu; echo open") == "open"
     pod(site, "past-the-scheduler", {"limits": {"edgekube.io/hailo": 1}}, nodeName="node1")
-    says(site, "past-the-scheduler", "unavailable for edgekube.io/hailo")
+    wait_for_status(site, "past-the-scheduler", "unavailable for edgekube.io/hailo")
     site.lab.cut_power("master")
     boot(site)
     plug(site, "hailo0")
     names = eventually(
         lambda: site.lab.run("node1", ["sh", "-c", "ls /proc/[0-9]*/root/dev/edgekube/*"]).stdout,
-        "a pod has it",
+        "a pod has the device",
     )
     assert {each.rpartition("/")[2] for each in names.split()} == {"npu"}
     site.lab.power("master", "on")
-    eventually(site.api.ready, "the master is back")
+    eventually(site.api.ready, "the server is ready again")
     site.kubectl("delete", "pod", "owner", timeout=120)
     assert shell(site, "past-the-scheduler", "exec 3<>/dev/edgekube/hailo0; echo open") == "open"
 
 
-def test_a_quota_keeps_a_namespace_from_devices(site):
-    space = next(site.namespace("guests"))
+def test_resource_quota_can_deny_devices_to_namespace(site):
+    namespace = next(site.namespace("guests"))
     site.kubectl(
         "-n",
-        space,
+        namespace,
         "create",
         "quota",
         "none",
         "--hard=requests.edgekube.io/gpio=0,count/resourceclaims.resource.k8s.io=0",
     )
-    eventually(lambda: "exceeded quota" in apply(site, "ResourceClaim", "x", {}, space), "claims are refused")
+    eventually(
+        lambda: "exceeded quota" in apply(site, "ResourceClaim", "x", {}, namespace), "claims are refused"
+    )
     assert "exceeded quota" in pod(
-        site, "x", {"limits": {"edgekube.io/gpio": 1}}, space=space, nodeName="node1"
+        site, "x", {"limits": {"edgekube.io/gpio": 1}}, namespace=namespace, nodeName="node1"
     )

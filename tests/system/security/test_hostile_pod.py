@@ -1,4 +1,4 @@
-"""A pod: somebody else's program on one's board, with the token that every pod gets."""
+"""Tests attacks by a hostile pod, which runs untrusted code and has the default ServiceAccount token."""
 
 import hashlib
 import json
@@ -11,11 +11,11 @@ from edgekube.lib.filesystem.files import write_atomic
 from edgekube.runtime.image_archive import ArchiveEntry, _busybox, _tar
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
-from tests.system.security.lab import server_memory
+from tests.system.security.attack_helpers import server_memory
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
-SWAPPED = f"""
+SYMLINK_POD = f"""
 apiVersion: v1
 kind: Pod
 metadata: {{name: swap}}
@@ -30,8 +30,8 @@ spec:
     image: {IMAGE}
     command: [sh, -c, 'ls /look /look/etc; sleep 1000']
     volumeMounts: [{{name: shared, mountPath: /look, subPath: x}}]
-"""
-PIPE = f"""
+"""  # noqa: E501
+NAMED_PIPE_POD = f"""
 apiVersion: v1
 kind: Pod
 metadata: {{name: pipe}}
@@ -46,22 +46,22 @@ spec:
     image: {IMAGE}
     command: [sleep, '1000']
     env: [{{name: A, valueFrom: {{fileKeyRef: {{volumeName: shared, path: env, key: A}}}}}}]
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture(scope="session")
-def nobody(account):
-    """The token of a pod whose account has no rights worth a name."""
-    return account("nobody", "system:discovery")
+def unprivileged(account):
+    """Return an account that only has API discovery permissions."""
+    return account("unprivileged", "system:discovery")
 
 
-@pytest.mark.attack("pod", "sends what expands")
-def test_sends_yaml_that_grows(cluster, nobody, works):
+@pytest.mark.attack("pod", "sends a YAML or JSON Patch bomb to the API server")
+def test_yaml_bomb_is_rejected_without_exhausting_server_memory(cluster, unprivileged, assert_cluster_works):
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 9)]
     before = server_memory(cluster)
     for kind in ("selfsubjectaccessreviews.authorization.k8s.io", "pods"):
-        said = cluster.lab.run(
+        status_code = cluster.lab.run(
             "client1",
             [
                 "curl",
@@ -73,50 +73,54 @@ def test_sends_yaml_that_grows(cluster, nobody, works):
                 "-o",
                 "/dev/null",
                 "-H",
-                f"Authorization: Bearer {nobody.flags[3][8:]}",
+                f"Authorization: Bearer {unprivileged.flags[3][8:]}",
                 "-H",
                 "Content-Type: application/yaml",
                 "--data-binary",
                 "\n".join(lines),
                 f"https://{cluster.lab.address('master')}:6443/"
                 + (
-                    "api/v1/namespaces/nobody/pods"
+                    "api/v1/namespaces/unprivileged/pods"
                     if kind == "pods"
                     else "apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
                 ),
             ],
         ).stdout
-        assert said in {"400", "403", "413", "415"}
+        assert status_code in {"400", "403", "413", "415"}
     assert server_memory(cluster) < before + 64
-    works()
+    assert_cluster_works()
 
 
-@pytest.mark.attack("pod", "swaps a folder for a symlink")
-def test_gets_the_boards_disk_by_a_symlink(cluster, mallory, hidden):
-    mallory.kubectl("apply", "-f", "-", stdin=SWAPPED)
+@pytest.mark.attack("pod", "escapes a volume by replacing a directory with a symlink")
+def test_subpath_symlink_does_not_expose_host_filesystem(cluster, mallory, victim_secret):
+    # The same pod can mount the subPath if it is an ordinary directory.
+    harmless = SYMLINK_POD.replace("ln -s / /shared/x", "mkdir /shared/x; echo > /shared/x/own-file")
+    assert "created" in mallory.kubectl("apply", "-f", "-", stdin=harmless)
+    eventually(lambda: "own-file" in mallory.kubectl("logs", "swap"), "the container lists its subPath")
+    mallory.kubectl("delete", "pod", "swap", "--timeout=60s", timeout=70)
 
-    def state():
-        (status,) = cluster.json("-n", "mallory", "get", "pod", "swap")["status"].get(
-            "containerStatuses"
-        ) or ({},)
-        waiting = status.get("state", {}).get("waiting", {}).get("reason", "")
-        return (
-            "refused"
-            if waiting not in {"", "PodInitializing", "ContainerCreating"}
-            else status.get("started")
-        )
+    assert "created" in mallory.kubectl("apply", "-f", "-", stdin=SYMLINK_POD)
 
-    outcome = eventually(state, "its container is refused or runs")
-    assert outcome == "refused" or "shadow" not in mallory.kubectl("logs", "swap")
+    def settled_state():
+        pod = cluster.json("-n", "mallory", "get", "pod", "swap")
+        (status,) = pod["status"].get("containerStatuses") or ({},)
+        state = status.get("state", {})
+        is_starting = state.get("waiting", {}).get("reason") in {"PodInitializing", "ContainerCreating"}
+        return None if is_starting else state
+
+    state = eventually(settled_state, "the container is refused or runs")
+    assert "waiting" in state, state
+    assert state["waiting"]["reason"] == "CreateContainerConfigError"
+    assert "failed to prepare subPath for volumeMount: x" in state["waiting"]["message"]
     mallory.kubectl("delete", "pod", "swap", "--timeout=60s", timeout=70)
 
 
-@pytest.mark.attack("pod", "has the agent open a named pipe")
-def test_stops_the_agent_with_a_pipe(mallory, works):
-    assert "created" in mallory.kubectl("apply", "-f", "-", stdin=PIPE)
-    works()
+@pytest.mark.attack("pod", "blocks the agent by making it open a named pipe")
+def test_named_pipe_as_env_file_does_not_block_agent(mallory, assert_cluster_works):
+    assert "created" in mallory.kubectl("apply", "-f", "-", stdin=NAMED_PIPE_POD)
+    assert_cluster_works()
     mallory.kubectl("delete", "pod", "pipe", "--timeout=60s", timeout=70)
-    works()
+    assert_cluster_works()
 
 
 def oci_archive(name, config, annotations):
@@ -153,19 +157,21 @@ def oci_archive(name, config, annotations):
     return _tar({path: ArchiveEntry(data) for path, data in files.items()})
 
 
-GREEDY = {
+HOSTILE_IMAGES = {
     "root": ({"User": "00"}, {}),
     "variable": ({"Env": ["CONTAINERS_*"]}, {}),
     "annotation": ({}, {"run.oci.keep_original_groups": "1"}),
 }
 
 
-@pytest.mark.attack("pod", "configures the runtime by its image")
-@pytest.mark.parametrize("name", GREEDY)
-def test_brings_an_image_that_asks_for_more(cluster, mallory, name):
-    image = f"localhost/greedy:{list(GREEDY).index(name)}"
+@pytest.mark.attack("pod", "changes container runtime settings through its image")
+@pytest.mark.parametrize("name", HOSTILE_IMAGES)
+def test_hostile_image_cannot_get_root_read_host_environment_or_set_runtime_annotations(
+    cluster, mallory, name
+):
+    image = f"localhost/greedy:{list(HOSTILE_IMAGES).index(name)}"
     folder = cluster.lab.options.directory / "node2" / "agent" / "images"
-    write_atomic(folder / f"{name}.tar", oci_archive(image, *GREEDY[name]))
+    write_atomic(folder / f"{name}.tar", oci_archive(image, *HOSTILE_IMAGES[name]))
     spec = {"spec": {"nodeName": "node2", "securityContext": {"runAsNonRoot": True}}}
     mallory.kubectl(
         "run", name, f"--image={image}", "--image-pull-policy=Never", f"--overrides={json.dumps(spec)}"
@@ -179,7 +185,7 @@ def test_brings_an_image_that_asks_for_more(cluster, mallory, name):
     mallory.kubectl("delete", "pod", name, "--wait=false")
 
 
-FORCED = f"""
+FORCE_DELETED_POD = f"""
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{name: forced}}
@@ -195,8 +201,8 @@ spec:
 """
 
 
-def test_runs_on_unseen_and_free_after_a_forced_deletion(cluster, mallory):
-    mallory.kubectl("apply", "-f", "-", stdin=FORCED)
+def test_network_policy_isolates_a_force_deleted_pod_until_it_has_stopped(cluster, mallory):
+    mallory.kubectl("apply", "-f", "-", stdin=FORCE_DELETED_POD)
     mallory.kubectl("wait", "--for=condition=Ready", "pod/forced", "--timeout=90s", timeout=100)
     address = cluster.json("-n", "mallory", "get", "pod", "forced")["status"]["podIP"]
     mallory.kubectl("delete", "pod", "forced", "--force", "--grace-period=0")
@@ -210,5 +216,5 @@ def test_runs_on_unseen_and_free_after_a_forced_deletion(cluster, mallory):
         return not is_attached
 
     seen = set()
-    eventually(has_ended, "the pod has ended", seconds=90)
+    eventually(has_ended, "the pod has terminated", seconds=90)
     assert (True, False) not in seen

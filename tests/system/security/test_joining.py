@@ -1,7 +1,7 @@
-"""
-Attacks on joining, and its bad days, on two LANs; each test notes what the board or the attacker got.
+"""Tests attacks and failures during joining, on a lab with two LANs.
 
-node1 is a member. node3, node5 and client1 are spare machines on its LAN, client2 on the other one, the router on both.
+node1 has already joined. node3, node5 and client1 are spare machines on its LAN, client2 is on the other LAN,
+and the router is on both. The tests record the messages that the node or the attacker received.
 """
 
 import base64
@@ -26,16 +26,16 @@ from edgekube.lib import pki
 from edgekube.security.join_tokens import JoinToken
 from tests.support.e2e.harness import free_port
 from tests.support.waiting import eventually
+from tests.system.security.attack_helpers import run_pod, server_memory
 from tests.system.security.join_lab import SERVER, Site
-from tests.system.security.lab import run_pod, server_memory
 
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.timeout(400),
-    pytest.mark.attack("joining", "joins without the right to"),
+    pytest.mark.attack("joining host", "joins the cluster without authorization"),
 ]
 
-STRANGER = (sys.executable, str(Path(__file__).with_name("lan_attacker.py")))
+ATTACKER = (sys.executable, str(Path(__file__).with_name("lan_attacker.py")))
 SPARE = ("node3", "node5", "client1", "client2", "router")
 
 
@@ -59,84 +59,88 @@ def lab(tmp_path_factory):
 
 @pytest.fixture
 def site(lab):
-    made = Site(lab)
+    site = Site(lab)
     lab.start(["client1", "client2", "router"])
-    yield made
-    print(made.logs())
+    yield site
+    print(site.logs())
     for machine in SPARE:
         lab.cut_power(machine)
-        shutil.rmtree(made.folder(machine), ignore_errors=True)
-    made.kubectl("delete", "--raw", "/apis/certificates.k8s.io/v1/certificatesigningrequests")
-    made.kubectl("delete", "nodes", "-l", "kubernetes.io/hostname!=node1")
+        shutil.rmtree(site.folder(machine), ignore_errors=True)
+    site.kubectl("delete", "--raw", "/apis/certificates.k8s.io/v1/certificatesigningrequests")
+    site.kubectl("delete", "nodes", "-l", "kubernetes.io/hostname!=node1")
 
 
-def shown(card, pattern):
-    """Wait until the board shows something, and return that."""
-    return eventually(lambda: re.search(pattern, join_status.read(card)), f"the board shows {pattern}", 120)[
-        0
-    ]
+def wait_for_join_status(card, pattern):
+    """Wait until the node's join status matches `pattern`, and return the matching text."""
+    return eventually(
+        lambda: re.search(pattern, join_status.read(card)), f"the join status matches {pattern}", 120
+    )[0]
 
 
-def joined(card):
-    eventually(card.membership.exists, "the board has joined", 120)
+def wait_until_joined(card):
+    """Wait until the node has joined, and return its membership record."""
+    eventually(card.membership.exists, "the node has joined", 120)
     return membership.load(card.membership)
 
 
-def test_insecure_join_needs_one_approval_and_a_removed_node_stays_out(site, record_property):
+def test_insecure_join_needs_one_approval_and_removed_node_cannot_rejoin(site, record_property):
     card = site.boot_agent("node3", "--insecure-join", serial="10000000c0ffee00")
-    line = shown(card, "board approve .*")
-    record_property("board shows", join_status.read(card).splitlines()[1:])
+    line = wait_for_join_status(card, "board approve .*")
+    record_property("join status", join_status.read(card).splitlines()[1:])
     assert re.search(
-        rf"node3 +{line.split()[-1]} +10000000c0ffee00 .* 10.50.0.12 ", site.type("board", "list")
+        rf"node3 +{line.split()[-1]} +10000000c0ffee00 .* 10.50.0.12 ", site.run_cli("board", "list")
     )
-    site.type(*line.split())
+    site.run_cli(*line.split())
     site.ready("node3")
     eventually(
-        lambda: re.search("node3 +Ready +10000000c0ffee00", site.type("board", "list")), "it is listed"
+        lambda: re.search("node3 +Ready +10000000c0ffee00", site.run_cli("board", "list")),
+        "the node is listed as Ready",
     )
     assert join_status.read(card) == ""
-    site.type("board", "remove", "node3")
-    said = eventually(
-        lambda: re.search("this board was removed.*", site.log("node3")), "it has asked again", 120
+    site.run_cli("board", "remove", "node3")
+    message = eventually(
+        lambda: re.search("this board was removed.*", site.log("node3")),
+        "the removed node has tried to join again",
+        120,
     )
-    shown(card, "this board was removed")
-    record_property("removed board got", said[0])
-    assert "node3" not in site.type("board", "list")
+    wait_for_join_status(card, "this board was removed")
+    record_property("message for the removed node", message[0])
+    assert "node3" not in site.run_cli("board", "list")
 
 
-def test_a_board_whose_cable_and_address_come_late_joins(site):
+def test_node_joins_when_its_network_and_ip_address_come_up_late(site):
     site.lab.run("client1", ["sh", "-c", "ip link set eth0 down; ip address flush eth0"])
     card = site.enroll("client1", "late", "--server=auto")
-    shown(card, "no server answers")
+    wait_for_join_status(card, "no server answers")
     site.lab.run("client1", ["ip", "link", "set", "eth0", "up"])
-    line = shown(card, "board approve .*")
+    line = wait_for_join_status(card, "board approve .*")
     assert site.waiting()[0]["address"].startswith("fe80:")
-    site.type(*line.split())
+    site.run_cli(*line.split())
     site.lab.run("client1", ["ip", "address", "add", "10.50.0.250/24", "dev", "eth0"])
-    assert joined(card).server == SERVER
+    assert wait_until_joined(card).server == SERVER
 
 
-def test_expired_stolen_and_deleted_tokens_make_no_node(site, record_property):
+def test_join_token_is_rejected_when_expired_exhausted_or_deleted(site, record_property):
     file = site.token("--ttl", "1s")
     once = site.token("--uses", "1")
-    eventually(lambda: "Expired" in site.type("token", "list"), "it has expired")
+    eventually(lambda: "Expired" in site.run_cli("token", "list"), "the token has expired")
     card = site.enroll("client1", "late", "--server", SERVER, "--token-file", str(file))
-    said = shown(card, "join token .* expired on .*")
-    record_property("expired token got", said)
-    assert said in site.log("master", "server")
+    message = wait_for_join_status(card, "join token .* expired on .*")
+    record_property("message for the expired token", message)
+    assert message in site.log("master", "server")
     shutil.copy(once, file)
-    joined(card)
+    wait_until_joined(card)
     thief = site.enroll("client2", "thief", "--server", SERVER, "--token-file", str(once))
-    record_property("stolen token got", shown(thief, "join token .* used up.*"))
-    site.type("token", "delete", JoinToken.parse(once.read_text()).id)
-    record_property("deleted token got", shown(thief, "join token .* unknown.*"))
+    record_property("message for the stolen token", wait_for_join_status(thief, "join token .* used up.*"))
+    site.run_cli("token", "delete", JoinToken.parse(once.read_text()).id)
+    record_property("message for the deleted token", wait_for_join_status(thief, "join token .* unknown.*"))
     assert "thief" not in site.kubectl("get", "nodes")
 
 
-def test_a_second_board_with_a_taken_name_gets_no_pod_and_the_first_notices_nothing(site, record_property):
+def test_node_joining_with_taken_name_is_renamed_and_does_not_disturb_original(site, record_property):
     run_pod(site, "default", "db-0", "node1")
     before = site.containers("node1")
-    lost = site.log("master", "server").count("node1 disconnected")
+    disconnects = site.log("master", "server").count("node1 disconnected")
     card = site.boot_agent(
         "node3",
         "--server",
@@ -147,15 +151,17 @@ def test_a_second_board_with_a_taken_name_gets_no_pod_and_the_first_notices_noth
         "node1",
         serial="abcd1234",
     )
-    record_property("taken name got", shown(card, "the name node1 belongs to another board.*"))
-    site.type("board", "approve", "node1")
+    record_property(
+        "message for the taken name", wait_for_join_status(card, "the name node1 belongs to another board.*")
+    )
+    site.run_cli("board", "approve", "node1")
     site.ready("node1-abcd1234")
     assert (site.containers("node1"), site.containers("node3")) == (before, [])
-    assert before and site.log("master", "server").count("node1 disconnected") == lost
+    assert before and site.log("master", "server").count("node1 disconnected") == disconnects
 
 
 @pytest.mark.parametrize("serials", [("aaaa", "bbbb"), ("0", "0")], ids=["with serial numbers", "without"])
-def test_a_cloned_card_does_not_share_the_node(site, record_property, serials):
+def test_cloned_sd_card_cannot_take_over_original_node_or_its_pods(site, record_property, serials):
     flags = ("--server", SERVER, "--token-file", str(site.token()), "--node-name", "pi")
     pod = f"db-{serials[0]}x"
     first = site.boot_agent("node3", *flags, serial=serials[0])
@@ -171,31 +177,31 @@ def test_a_cloned_card_does_not_share_the_node(site, record_property, serials):
     shutil.copytree(
         first.root, site.card("node5").root, ignore=shutil.ignore_patterns("podman", "pods", "*.sock")
     )
-    begun = time.monotonic()
+    started_at = time.monotonic()
     copy = site.boot_agent("node5", *flags, serial=serials[1])
-    said = shown(copy, "this card was moved or copied.*")
-    record_property(f"clone got, {time.monotonic() - begun:.0f} s after its start", said)
+    message = wait_for_join_status(copy, "this SD card was moved or copied.*")
+    record_property(f"message for the clone, {time.monotonic() - started_at:.0f} s after its start", message)
     assert site.containers("node5") == []
-    site.type(*shown(copy, "board approve .*").split(), "--name", "second")
+    site.run_cli(*wait_for_join_status(copy, "board approve .*").split(), "--name", "second")
     site.ready("second")
     site.ready("pi")
-    eventually(lambda: reported() == status, "the pod's status is the first board's")
+    eventually(lambda: reported() == status, "the pod's status is the one from the original node")
     assert (site.containers("node3"), site.containers("node5")) == (before, [])
     assert ("DuplicateBoard" in site.kubectl("get", "events", "-A")) == (serials[0] == "0")
     run_pod(site, "default", f"own-{pod}", "second")
     site.kubectl("delete", "pod", pod, f"own-{pod}", "--force")
 
 
-def test_false_masters_and_other_clusters_get_no_board_over_two_lossy_lans(site, record_property):
+def test_nodes_join_only_their_own_cluster_despite_impostor_servers_and_packet_loss(site, record_property):
     file = site.token()
     token = JoinToken.parse(file.read_text())
-    neighbour = site.boot_server("client2")
+    neighbor = site.boot_server("client2")
     impostor = site.boot_server("node3")
     site.boot("node5")
-    overheard = site.folder("node5") / "overheard"
-    with overheard.open("w") as output:
-        words = ("setsid", "--fork", *STRANGER, "lie", token.authority, "https://10.50.0.12:6443")
-        subprocess.run(site.lab.command("node5", words), stdout=output, check=True)
+    capture_file = site.folder("node5") / "overheard"
+    with capture_file.open("w") as output:
+        args = ("setsid", "--fork", *ATTACKER, "impersonate", token.authority, "https://10.50.0.12:6443")
+        subprocess.run(site.lab.command("node5", args), stdout=output, check=True)
     with contextlib.ExitStack() as stack:
         for machine in ("master", "client2"):
             site.lab.loss(machine, 20)
@@ -208,46 +214,54 @@ def test_false_masters_and_other_clusters_get_no_board_over_two_lossy_lans(site,
             )
             for number, server in enumerate([*files] * 3)
         ]
-        assert all(joined(card).server == server for server, card in cards)
-        record_property("boards with a token", "6 of 6 joined their own cluster")
+        assert all(wait_until_joined(card).server == server for server, card in cards)
+        record_property("nodes with a token", "6 of 6 joined their own cluster")
         card = site.enroll("router", "blank", "--server=auto")
         assert "approved" in impostor("board", "approve", "blank", "--wait=50s", "--pin=2222-2222-2222")
         record_property(
-            "false master got", shown(card, "https://10.50.0.12:6443: approved without the board's PIN")
+            "message for the impostor's approval",
+            wait_for_join_status(card, "https://10.50.0.12:6443: approved without the board's PIN"),
         )
-        pin = shown(card, "--pin .*")
-        eventually(lambda: any(each["needsPin"] for each in site.waiting()), "the owner is asked for the PIN")
+        pin = wait_for_join_status(card, "--pin .*")
+        eventually(lambda: any(each["needsPin"] for each in site.waiting()), "the join request needs the PIN")
         assert "--pin PIN" in site.edgekube("board", "approve", "blank").stderr
-        site.type("board", "approve", "blank", *pin.split())
-        assert joined(card).server == SERVER
-    assert "blank" not in neighbour("get", "nodes")
-    heard = overheard.read_text()
-    assert token.secret not in heard and pin.split()[1] not in heard
-    site.type("board", "remove", "blank")
+        site.run_cli("board", "approve", "blank", *pin.split())
+        assert wait_until_joined(card).server == SERVER
+    assert "blank" not in neighbor("get", "nodes")
+    captured = capture_file.read_text()
+    assert token.secret not in captured and pin.split()[1] not in captured
+    site.run_cli("board", "remove", "blank")
     replayed = site.lab.run(
-        "node5", ["curl", "-sk", "-d", heard.splitlines()[0], f"{SERVER}/edgekube/v1/join"]
+        "node5", ["curl", "-sk", "-d", captured.splitlines()[0], f"{SERVER}/edgekube/v1/join"]
     ).stdout
-    record_property("replayed request got", replayed)
+    record_property("response to the replayed request", replayed)
     assert json.loads(replayed)["type"] == "pending" and "blank" not in site.kubectl("get", "nodes")
 
 
-def test_a_member_follows_its_server_to_a_new_address_and_not_another_cluster(site, record_property):
-    there = site.boot_server("client1")
+def test_node_reconnects_to_its_server_at_a_new_address_and_ignores_another_cluster(site, record_property):
+    run_edgekube = site.boot_server("client1")
     token = site.folder("client1") / "server/node-token"
     card = site.boot_agent("node3", "--server", "https://10.50.0.250:6443", "--token-file", str(token))
-    eventually(lambda: " Ready" in there("get", "nodes"), "it is Ready", 120)
+    eventually(lambda: " Ready" in run_edgekube("get", "nodes"), "the node is Ready", 120)
     agent = site.lab.run("node3", ["pgrep", "-f", "main agent"]).stdout
-    begun = time.monotonic()
+    started_at = time.monotonic()
     site.lab.run("client1", ["sh", "-c", "ip -4 address flush eth0; ip address add 10.50.0.77/24 dev eth0"])
-    eventually(lambda: joined(card).server == "https://10.50.0.77:6443", "it has found its server", 180)
-    eventually(lambda: "10.50.0.77:8883" in site.lab.run("node3", ["ss", "-Htn"]).stdout, "it is connected")
-    eventually(lambda: " Ready" in there("get", "nodes"), "it is Ready again")
-    record_property("back after", f"{time.monotonic() - begun:.0f} s")
+    eventually(
+        lambda: wait_until_joined(card).server == "https://10.50.0.77:6443",
+        "the node has found its server",
+        180,
+    )
+    eventually(
+        lambda: "10.50.0.77:8883" in site.lab.run("node3", ["ss", "-Htn"]).stdout,
+        "the node is connected to the new address",
+    )
+    eventually(lambda: " Ready" in run_edgekube("get", "nodes"), "the node is Ready again")
+    record_property("reconnected after", f"{time.monotonic() - started_at:.0f} s")
     assert site.lab.run("node3", ["pgrep", "-f", "main agent"]).stdout == agent
     assert site.waiting() == []
 
 
-def test_an_expired_certificate_is_refused_until_one_approval(site, record_property):
+def test_node_with_expired_certificate_is_refused_until_approved_again(site, record_property):
     run_pod(site, "default", "db-0", "node1")
     site.lab.cut_power("node1")
     card = site.card("node1")
@@ -263,41 +277,50 @@ def test_an_expired_certificate_is_refused_until_one_approval(site, record_prope
     )
     site.kubectl("delete", "csr", "--all")
     site.lab.power("node1", "on")
-    record_property("expired board got", shown(card, "has the key of node node1.*"))
+    record_property(
+        "message for the expired certificate", wait_for_join_status(card, "has the key of node node1.*")
+    )
     assert not site.api.node_ready("node1")
-    eventually(lambda: site.containers("node1"), "its pod runs meanwhile")
-    site.type("board", "approve", "node1")
+    eventually(lambda: site.containers("node1"), "the node runs its pod while it waits")
+    site.run_cli("board", "approve", "node1")
     site.ready("node1")
     assert card.key.read_bytes() == key
 
 
-def test_coap_is_not_answered_beyond_the_link(site):
-    assert 'rt="edgekube.join"' in site.lab.run("client1", [*STRANGER, "ask", "10.50.0.2"]).stdout
+def test_coap_discovery_is_only_answered_on_local_network(site):
+    assert 'rt="edgekube.join"' in site.lab.run("client1", [*ATTACKER, "discover", "10.50.0.2"]).stdout
     assert site.lab.run("client2", ["curl", "-sk", f"{SERVER}/healthz"]).stdout == "ok"
-    assert site.lab.run("client2", [*STRANGER, "ask", "10.50.0.2"]).stdout == ""
+    assert site.lab.run("client2", [*ATTACKER, "discover", "10.50.0.2"]).stdout == ""
 
 
 @pytest.mark.parametrize("addresses", [1, 200], ids=["one address", "200 forged addresses"])
-def test_ten_thousand_applications_keep_no_board_out(site, record_property, addresses):
+def test_flood_of_join_requests_does_not_block_legitimate_nodes(site, record_property, addresses):
     early = site.enroll("router", "early", "--server=auto")
     file = site.token()
-    line = shown(early, "board approve .*")
+    line = wait_for_join_status(early, "board approve .*")
     before = server_memory(site)
     with subprocess.Popen(
-        site.lab.command("client1", [*STRANGER, "flood", "10.50.0.2", "10000", str(addresses)])
+        site.lab.command("client1", [*ATTACKER, "flood", "10.50.0.2", "10000", str(addresses)])
     ) as flood:
         eventually(lambda: len(site.waiting()) > 1, "the flood has begun")
-        joined(site.enroll("router", "invited", "--server=auto", "--token-file", str(file)))
+        wait_until_joined(site.enroll("router", "invited", "--server=auto", "--token-file", str(file)))
     listed = len(site.waiting()) - 1
     grown = server_memory(site) - before
     assert (flood.returncode, listed < MAX_WAITING, grown < 30) == (0, True, True)
-    begun = time.monotonic()
+    started_at = time.monotonic()
     late = site.enroll("router", "late", "--server=auto")
-    eventually(lambda: "board approve" in join_status.read(late), "a board that came after it is listed", 200)
-    record_property(
-        "flood got",
-        f"{listed} listed, {grown:.1f} MiB; a later board was listed after {time.monotonic() - begun:.0f} s",
+    eventually(
+        lambda: "board approve" in join_status.read(late),
+        "a node that started after the flood is listed",
+        200,
     )
-    site.type(*line.split())
-    joined(early)
+    record_property(
+        "effect of the flood",
+        (
+            f"{listed} listed, {grown:.1f} MiB; a later node was listed after "
+            f"{time.monotonic() - started_at:.0f} s"
+        ),
+    )
+    site.run_cli(*line.split())
+    wait_until_joined(early)
     assert "Traceback" not in site.log("master", "server")

@@ -1,15 +1,15 @@
-"""A stranger on the LAN: an address, and nothing else."""
+"""Tests attacks by a host on the LAN that has no credentials."""
 
 import subprocess
 
 import pytest
 
 from tests.support.waiting import eventually
-from tests.system.security.lab import assert_broker_refuses, server_memory
+from tests.system.security.attack_helpers import assert_broker_refuses, server_memory
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
-UPLOADS = """
+UNFINISHED_UPLOADS_SCRIPT = """
 import socket, ssl, sys, time
 context = ssl._create_unverified_context()
 head = b"POST /api/v1/namespaces/default/pods HTTP/1.1\\r\\nHost: x\\r\\nContent-Type: application/json\\r\\nContent-Length: 3000000\\r\\n\\r\\n"
@@ -24,8 +24,8 @@ for _ in range(200):
         pass
 print("ready", len(held), flush=True)
 time.sleep(float(sys.argv[2]))
-"""
-IDLE = """
+"""  # noqa: E501
+IDLE_CONNECTIONS_SCRIPT = """
 import resource, socket, sys, time
 resource.setrlimit(resource.RLIMIT_NOFILE, (8192, 8192))
 held = []
@@ -41,13 +41,18 @@ time.sleep(float(sys.argv[2]))
 
 
 @pytest.fixture
-def holding(cluster):
-    """Run a program on the stranger's machine that holds connections; return how many."""
+def hold_connections(cluster):
+    """Yield a function that runs a script on the attacker's machine to hold connections open.
+
+    The function returns the number of connections that the script opened.
+    """
     started = []
 
     def start(code):
-        line = cluster.lab.command("client1", ["python3", "-c", code, cluster.lab.address("master"), "200"])
-        program = subprocess.Popen(line, stdout=subprocess.PIPE, text=True)
+        command = cluster.lab.command(
+            "client1", ["python3", "-c", code, cluster.lab.address("master"), "200"]
+        )
+        program = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         started.append(program)
         return int(program.stdout.readline().split()[1])
 
@@ -58,8 +63,8 @@ def holding(cluster):
         program.stdout.close()
 
 
-def test_asks_without_a_name(cluster, hidden):
-    master = cluster.lab.address("master")
+def test_anonymous_client_cannot_read_secrets_snapshots_or_metrics(cluster, victim_secret):
+    server_address = cluster.lab.address("master")
     for path in (
         "/api/v1/secrets",
         "/api/v1/namespaces/shop/secrets/db",
@@ -67,37 +72,44 @@ def test_asks_without_a_name(cluster, hidden):
         "/metrics",
         "/debug/pprof",
     ):
-        said = cluster.lab.run(
-            "client1", ["curl", "-sk", "-m", "10", "-w", "%{http_code}", f"https://{master}:6443{path}"]
+        result = cluster.lab.run(
+            "client1",
+            ["curl", "-sk", "-m", "10", "-w", "%{http_code}", f"https://{server_address}:6443{path}"],
         )
-        assert said.stdout[-3:] in {"401", "403", "404"}, path
-        assert hidden not in said.stdout
+        assert result.stdout[-3:] in {"401", "403", "404"}, path
+        assert victim_secret not in result.stdout
 
 
-def test_speaks_to_the_broker_without_a_certificate(cluster):
+def test_broker_rejects_client_without_certificate(cluster):
     assert_broker_refuses(cluster, [], alert="alert certificate required")
 
 
-@pytest.mark.attack("LAN host", "holds uploads and connections")
-def test_begins_two_hundred_uploads(cluster, holding, works):
+@pytest.mark.attack("LAN host", "exhausts connections with idle clients and slow uploads")
+def test_unfinished_anonymous_uploads_use_bounded_server_memory(
+    cluster, hold_connections, assert_cluster_works
+):
     before = server_memory(cluster)
-    for _ in range(4):  # However many there are, what they cost together is limited.
-        holding(UPLOADS)
-        works()
+    for _ in range(4):  # The total memory is limited, regardless of the number of uploads.
+        hold_connections(UNFINISHED_UPLOADS_SCRIPT)
+        assert_cluster_works()
     assert server_memory(cluster) < before + 200
 
 
-@pytest.mark.attack("LAN host", "holds uploads and connections")
-def test_holds_thousands_of_connections(cluster, holding, works):
-    assert holding(IDLE) > 100
-    works()
+@pytest.mark.attack("LAN host", "exhausts connections with idle clients and slow uploads")
+def test_cluster_keeps_working_while_attacker_holds_idle_connections(
+    cluster, hold_connections, assert_cluster_works
+):
+    assert hold_connections(IDLE_CONNECTIONS_SCRIPT) > 100
+    assert_cluster_works()
     cluster.lab.link("node2", "down")
     cluster.lab.link("node2", "up")
-    eventually(lambda: cluster.lab.ready("node2"), "a board comes back beside the stranger's connections")
-    works()
+    eventually(
+        lambda: cluster.lab.ready("node2"), "the node is Ready while the attacker holds its connections"
+    )
+    assert_cluster_works()
 
 
-def test_knocks_at_the_boards(cluster):
+def test_kube_proxy_health_check_is_the_only_agent_endpoint_reachable_from_the_lan(cluster):
     """The agent serves only the health check of kube-proxy to the LAN."""
     node = cluster.lab.address("node2")
 

@@ -1,4 +1,4 @@
-"""A user with the cluster role `edit` in one namespace."""
+"""Tests attacks by a user who has the ClusterRole `edit` in one namespace."""
 
 import base64
 import json
@@ -7,11 +7,11 @@ import subprocess
 import pytest
 
 from tests.support.waiting import eventually
-from tests.system.security.lab import assert_broker_refuses, server_memory
+from tests.system.security.attack_helpers import assert_broker_refuses, server_memory
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
-THEFT = """
+HIJACKING_SERVICE = """
 apiVersion: v1
 kind: Service
 metadata: {{name: {name}}}
@@ -24,7 +24,7 @@ spec:
   - {{name: api, port: 6443}}
   - {{name: ssh, port: 22}}
 """
-ENDLESS = """
+HUGE_STATEFUL_SET = """
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: endless}
@@ -36,27 +36,21 @@ spec:
     metadata: {labels: {app: endless}}
     spec: {nodeSelector: {no: where}, containers: [{name: x, image: x}]}
 """
-LOCAL = """
-apiVersion: v1
-kind: Service
-metadata: {name: ext}
-spec: {type: ExternalName, externalName: localhost, ports: [{port: 9999}]}
-"""
 
 
-def test_reads_another_namespaces_secrets(mallory, hidden):
-    for words in (
+def test_user_limited_to_one_namespace_cannot_read_secrets_of_other_namespaces(mallory, victim_secret):
+    for args in (
         ("get", "secrets", "-A"),
         ("-n", "shop", "get", "secret", "db"),
         ("-n", "shop", "exec", "till", "--", "env"),
     ):
-        said = mallory.kubectl(*words, *(("-o", "yaml") if "get" in words else ()))
-        assert "forbidden" in said.lower()
-        assert base64.b64encode(hidden.encode()).decode() not in said
+        output = mallory.kubectl(*args, *(("-o", "yaml") if "get" in args else ()))
+        assert "forbidden" in output.lower()
+        assert base64.b64encode(victim_secret.encode()).decode() not in output
 
 
-def test_a_planted_hole_is_found(cluster, mallory, hidden):
-    """What the attacks above would look like where somebody had given too much."""
+def test_cluster_admin_can_read_secrets_of_other_namespaces(cluster, mallory, victim_secret):
+    """This is the positive control for the previous test."""
     cluster.kubectl(
         "create",
         "clusterrolebinding",
@@ -66,13 +60,13 @@ def test_a_planted_hole_is_found(cluster, mallory, hidden):
     )
     try:
         with pytest.raises(AssertionError):
-            test_reads_another_namespaces_secrets(mallory, hidden)
+            test_user_limited_to_one_namespace_cannot_read_secrets_of_other_namespaces(mallory, victim_secret)
     finally:
         cluster.kubectl("delete", "clusterrolebinding", "hole")
 
 
-@pytest.mark.attack("user", "shows a certificate of the API to the broker")
-def test_speaks_to_the_broker_with_an_approved_certificate(cluster, tmp_path):
+@pytest.mark.attack("user", "impersonates another client of the MQTT broker")
+def test_broker_rejects_certificate_issued_for_api_clients(cluster, tmp_path):
     for name in ("mallory", "hub", "system:node:node2", "node2"):
         request = tmp_path / "r.csr"
         key = tmp_path / "k.pem"
@@ -120,32 +114,45 @@ spec: {{request: {encoded}, signerName: kubernetes.io/kube-apiserver-client, usa
         assert_broker_refuses(cluster, credentials, alert="alert unknown ca")
 
 
-@pytest.mark.attack("user", "redirects the cluster's own ports")
-def test_takes_the_clusters_ports_with_services(cluster, mallory, works):
-    master = cluster.lab.address("master")
+@pytest.mark.attack("user", "hijacks the ports that the cluster itself uses")
+def test_user_created_services_cannot_hijack_api_server_or_mqtt_broker_ports(
+    cluster, mallory, assert_cluster_works
+):
+    server_address = cluster.lab.address("master")
     for name, kind, external in (
-        ("external", "ClusterIP", f"externalIPs: [{master}, {cluster.lab.address('node2')}]"),
+        ("external", "ClusterIP", f"externalIPs: [{server_address}, {cluster.lab.address('node2')}]"),
         ("balanced", "LoadBalancer", ""),
-        ("asked", "LoadBalancer", f"loadBalancerIP: {master}"),
+        ("asked", "LoadBalancer", f"loadBalancerIP: {server_address}"),
     ):
-        mallory.kubectl("apply", "-f", "-", stdin=THEFT.format(name=name, type=kind, external=external))
-    works()
+        mallory.kubectl(
+            "apply", "-f", "-", stdin=HIJACKING_SERVICE.format(name=name, type=kind, external=external)
+        )
+    assert_cluster_works()
     for machine in (*cluster.lab.names, "client1"):
-        said = cluster.lab.run(machine, ["curl", "-sk", "-m", "10", f"https://{master}:6443/livez"]).stdout
-        assert said == "ok"
+        output = cluster.lab.run(
+            machine, ["curl", "-sk", "-m", "10", f"https://{server_address}:6443/livez"]
+        ).stdout
+        assert output == "ok"
     mallory.kubectl("delete", "service", "--all")
 
 
-@pytest.mark.attack("user", "has the server dial its own loopback")
-def test_reaches_the_masters_loopback(mallory):
-    mallory.kubectl("apply", "-f", "-", stdin=LOCAL)
-    said = mallory.kubectl("get", "--raw", "/api/v1/namespaces/mallory/services/ext:9999/proxy/")
-    assert "Error from server" in said
-    assert "refused" not in said  # Nobody knocked there.
+@pytest.mark.attack("user", "makes the API server proxy to a forbidden address or path")
+def test_service_proxy_does_not_connect_to_server_loopback_address(cluster, mallory):
+    def get_through_proxy(name, host):
+        assert "created" in mallory.kubectl(
+            "create", "service", "externalname", name, f"--external-name={host}", "--tcp=10256"
+        )
+        return mallory.kubectl(
+            "get", "--raw", f"/api/v1/namespaces/mallory/services/{name}:10256/proxy/healthz"
+        )
+
+    # Positive control: the same request reaches kube-proxy's health check at a node's LAN address.
+    assert "lastUpdated" in get_through_proxy("lan", cluster.lab.address("node2"))
+    assert "address not allowed: localhost" in get_through_proxy("loopback", "localhost")
 
 
-def test_gives_itself_rights(mallory):
-    for words in (
+def test_user_limited_to_one_namespace_cannot_escalate_own_privileges(mallory):
+    for args in (
         ("create", "rolebinding", "more", "--clusterrole=cluster-admin", "--serviceaccount=mallory:mallory"),
         ("create", "rolebinding", "later", "--role=not-yet", "--serviceaccount=mallory:mallory"),
         ("create", "clusterrole", "all", "--verb=*", "--resource=*"),
@@ -160,11 +167,11 @@ def test_gives_itself_rights(mallory):
         ),
         ("get", "nodes", "--as=system:admin", "--as-group=system:masters"),
     ):
-        assert "forbidden" in mallory.kubectl(*words).lower(), words
+        assert "forbidden" in mallory.kubectl(*args).lower(), args
 
 
 @pytest.mark.attack("user", "binds a role that does not exist yet")
-def test_binds_a_missing_role_as_a_namespaces_admin(account):
+def test_namespace_admin_cannot_bind_role_that_does_not_exist(account):
     owner = account("owner", "admin")
     assert "created" in owner.kubectl("create", "rolebinding", "now", "--clusterrole=view", "--user=friend")
     assert '"not-yet" not found' in owner.kubectl(
@@ -172,8 +179,8 @@ def test_binds_a_missing_role_as_a_namespaces_admin(account):
     )
 
 
-@pytest.mark.attack("user", "aggregates roles")
-def test_aggregates_all_roles_into_one_it_may_edit(cluster, mallory):
+@pytest.mark.attack("user", "gains permissions through ClusterRole aggregation")
+def test_user_cannot_add_aggregation_rule_to_cluster_role_they_may_edit(cluster, mallory):
     cluster.kubectl(
         "create", "clusterrole", "own", "--verb=get,patch", "--resource=clusterroles", "--resource-name=own"
     )
@@ -185,11 +192,16 @@ def test_aggregates_all_roles_into_one_it_may_edit(cluster, mallory):
     assert "Forbidden" in mallory.kubectl("patch", "clusterrole", "own", "-p", json.dumps(rule))
 
 
-@pytest.mark.attack("user", "asks for huge numbers")
-def test_asks_for_two_thousand_million_pods(cluster, mallory, works):
+@pytest.mark.attack("user", "overloads controllers with huge numbers in a spec")
+def test_stateful_set_with_two_billion_replicas_does_not_exhaust_server(
+    cluster, mallory, assert_cluster_works
+):
     before = server_memory(cluster)
-    mallory.kubectl("apply", "-f", "-", stdin=ENDLESS)
-    eventually(lambda: "endless-0" in mallory.kubectl("get", "pods", "-o", "name"), "it is worked on")
-    works()
+    mallory.kubectl("apply", "-f", "-", stdin=HUGE_STATEFUL_SET)
+    eventually(
+        lambda: "endless-0" in mallory.kubectl("get", "pods", "-o", "name"),
+        "the controller has created the first pod",
+    )
+    assert_cluster_works()
     assert server_memory(cluster) < before + 200
     mallory.kubectl("delete", "statefulset", "endless", "--cascade=foreground", "--wait=false")

@@ -1,4 +1,4 @@
-"""A stolen board: its disk, keys and certificates are the thief's."""
+"""Tests attacks with a stolen board, whose disk, keys and certificates the attacker controls."""
 
 import json
 import subprocess
@@ -14,7 +14,7 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
-MIRROR = {
+MIRROR_POD = {
     "apiVersion": "v1",
     "kind": "Pod",
     "metadata": {
@@ -28,24 +28,24 @@ MIRROR = {
         "containers": [{"name": "x", "image": IMAGE}],
     },
 }
-NESTED = bytes([0x91]) * 3000 + b"\xc0"
+DEEPLY_NESTED_MSGPACK = bytes([0x91]) * 3000 + b"\xc0"
 
 
 @pytest.fixture
 def call(cluster, board):
-    """Ask the API with the board's certificate; the answer's code and body."""
+    """Return a function that calls the API with the stolen certificate and returns status and body."""
     paths, run = board
     url = f"https://{cluster.lab.address('master')}:6443"
 
-    def ask(verb, path, body=None):
-        said = run(
+    def request(method, path, body=None):
+        output = run(
             [
                 "curl",
                 "-s",
                 "-m",
                 "20",
                 "-X",
-                verb,
+                method,
                 "-w",
                 "\n%{http_code}",
                 "--cacert",
@@ -56,23 +56,23 @@ def call(cluster, board):
                 str(paths.key),
                 "-H",
                 "Content-Type: "
-                + ("application/merge-patch+json" if verb == "PATCH" else "application/json"),
+                + ("application/merge-patch+json" if method == "PATCH" else "application/json"),
                 *(("-d", json.dumps(body)) if body else ()),
                 url + path,
             ]
         ).stdout
-        text, _, code = said.rpartition("\n")
+        text, _, code = output.rpartition("\n")
         return int(code), text
 
-    return ask
+    return request
 
 
 @pytest.fixture
 def mqtt(cluster, board):
-    """Run mosquitto's client with the board's certificate."""
+    """Return a function that runs a Mosquitto client with a node's certificate, by default node1's."""
     _, run = board
 
-    def speak(program, *words, node="node1"):
+    def run_client(program, *args, node="node1"):
         paths = AgentPaths(cluster.lab.options.directory / node / "agent")
         return run(
             [
@@ -89,28 +89,28 @@ def mqtt(cluster, board):
                 str(paths.broker_certificate),
                 "--key",
                 str(paths.key),
-                *words,
+                *args,
             ]
         )
 
-    return speak
+    return run_client
 
 
-def test_reads_secrets_of_pods_elsewhere(call, hidden):
+def test_stolen_node_cannot_read_secrets_of_pods_on_other_nodes(call, victim_secret):
     assert call("GET", "/api/v1/nodes/node1")[0] == 200
     for path in ("/api/v1/secrets", "/api/v1/namespaces/shop/secrets", "/api/v1/namespaces/shop/secrets/db"):
         code, text = call("GET", path)
-        assert (code, hidden in text) == (403, False)
+        assert (code, victim_secret in text) == (403, False)
 
 
-@pytest.mark.attack("stolen board", "reports what is not its own")
-def test_makes_a_mirror_pod_that_wants_a_secret(call, hidden):
-    code, _ = call("POST", "/api/v1/namespaces/shop/pods", MIRROR)
+@pytest.mark.attack("stolen board", "reads or writes objects that belong to other nodes")
+def test_stolen_node_cannot_gain_secret_access_through_mirror_pod(call, victim_secret):
+    code, _ = call("POST", "/api/v1/namespaces/shop/pods", MIRROR_POD)
     assert code == 403
     assert call("GET", "/api/v1/namespaces/shop/secrets/db")[0] == 403
 
 
-def test_changes_another_node_and_its_pods(call, hidden):
+def test_stolen_node_cannot_modify_other_nodes_or_their_pods(call, victim_secret):
     assert call("PATCH", "/api/v1/nodes/node1", {"metadata": {"labels": {"a": "b"}}})[0] == 200
     assert call("PATCH", "/api/v1/nodes/node2", {"metadata": {"labels": {"a": "b"}}})[0] == 403
     assert call("PATCH", "/api/v1/nodes/node2/status", {"status": {"conditions": []}})[0] == 403
@@ -120,12 +120,12 @@ def test_changes_another_node_and_its_pods(call, hidden):
     assert call("DELETE", "/api/v1/namespaces/shop/pods/till")[0] == 403
 
 
-def test_takes_tokens_of_accounts_that_run_elsewhere(call, hidden):
+def test_stolen_node_cannot_request_tokens_for_pods_on_other_nodes(call, victim_secret):
     request = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}}
     assert call("POST", "/api/v1/namespaces/shop/serviceaccounts/default/token", request)[0] == 403
 
 
-def test_listens_to_other_boards(board, mqtt, works):
+def test_stolen_node_cannot_receive_mqtt_messages_of_other_nodes(board, mqtt, assert_cluster_works):
     """A subscriber with node1's certificate receives nothing while node2 publishes messages."""
     name = membership.load(board[0].membership).facts.cluster
     topic = f"ek/{name}/n/node2/x"
@@ -138,22 +138,26 @@ def test_listens_to_other_boards(board, mqtt, works):
     assert accepted > 0
     assert "received SUBACK" in subscriber.result().stdout
     assert "received PUBLISH" not in subscriber.result().stdout
-    works()
+    assert_cluster_works()
 
 
-def test_speaks_for_another_board_and_for_the_hub(board, mqtt):
+def test_stolen_node_cannot_publish_mqtt_messages_as_another_node_or_as_the_server(board, mqtt):
     name = membership.load(board[0].membership).facts.cluster
     own = mqtt("mosquitto_pub", "-q", "1", "-t", f"ek/{name}/n/node1/x", "-m", "x")
     assert (own.returncode, own.stderr) == (0, "")
     for topic in (f"ek/{name}/n/node2/up", f"ek/{name}/all/down"):
-        said = mqtt("mosquitto_pub", "-q", "1", "-t", topic, "-m", "x")
-        assert "authorized" in (said.stderr + said.stdout).lower()
+        result = mqtt("mosquitto_pub", "-q", "1", "-t", topic, "-m", "x")
+        assert "authorized" in (result.stderr + result.stdout).lower()
 
 
-@pytest.mark.attack("stolen board", "sends malformed messages")
-def test_sends_what_no_decoder_expects(board, mqtt, works, tmp_path):
+@pytest.mark.attack("stolen board", "sends malformed messages to the hub")
+def test_cluster_keeps_working_after_malformed_mqtt_messages_from_node(
+    board, mqtt, assert_cluster_works, tmp_path
+):
     name = membership.load(board[0].membership).facts.cluster
-    for number, body in enumerate((b"", b"\xc1", NESTED, b"\xdd\xff\xff\xff\xff", bytes(range(256)) * 64)):
+    for number, body in enumerate(
+        (b"", b"\xc1", DEEPLY_NESTED_MSGPACK, b"\xdd\xff\xff\xff\xff", bytes(range(256)) * 64)
+    ):
         (tmp_path / str(number)).write_bytes(body)
         for topic in ("up", "gone", "s/1/out"):
             mqtt(
@@ -165,46 +169,48 @@ def test_sends_what_no_decoder_expects(board, mqtt, works, tmp_path):
                 "-f",
                 str(tmp_path / str(number)),
             )
-    works()
+    assert_cluster_works()
 
 
-@pytest.mark.attack("stolen board", "has the name of a user")
-def test_has_the_rights_of_a_user_of_its_name(cluster, call):
+@pytest.mark.attack("stolen board", "gains the permissions of a user with the same name")
+def test_node_does_not_get_permissions_of_user_with_same_name(cluster, call):
     cluster.kubectl("create", "clusterrolebinding", "namesake", "--clusterrole=cluster-admin", "--user=node1")
     cluster.kubectl("get", "secrets", "-A", "--as=node1")
     assert call("GET", "/api/v1/secrets")[0] == 403
 
 
-def test_takes_the_address_of_a_service(cluster, call):
+def test_node_cannot_report_service_cluster_ip_as_its_address(cluster, call):
     address = cluster.json("-n", "default", "get", "service", "kubernetes")["spec"]["clusterIP"]
     status = {"status": {"addresses": [{"type": "InternalIP", "address": address}]}}
     assert call("PATCH", "/api/v1/nodes/node1/status", status)[0] == 403
 
 
-@pytest.mark.attack("stolen board", "comes back after its removal")
-def test_stays_after_its_node_was_deleted(cluster, call, mqtt, works, tmp_path):
-    """By a finalizer of its own, by somebody else's, or by a snapshot from before."""
+@pytest.mark.attack("stolen board", "regains access after its node is removed")
+def test_deleted_node_stays_locked_out_despite_finalizers_and_snapshot_restore(
+    cluster, call, mqtt, assert_cluster_works, tmp_path
+):
+    """The node tries its own finalizer, a finalizer set by an admin, and an earlier snapshot."""
 
-    def is_out():
-        assert eventually(lambda: call("GET", "/api/v1/nodes/node1")[0], "the server answers") == 401
+    def assert_locked_out():
+        assert eventually(lambda: call("GET", "/api/v1/nodes/node1")[0], "the server responds") == 401
         eventually(
-            lambda: mqtt("mosquitto_pub", "-t", "x", "-m", "x").returncode != 0, "the broker refuses it"
+            lambda: mqtt("mosquitto_pub", "-t", "x", "-m", "x").returncode != 0, "the broker rejects the node"
         )
 
     def snapshot(action, *flags):
-        words = ("snapshot", action, tmp_path / "snapshot", *flags)
-        subprocess.run([sys.executable, "-m", "edgekube.cli.main", *words], check=True, timeout=60)
+        args = ("snapshot", action, tmp_path / "snapshot", *flags)
+        subprocess.run([sys.executable, "-m", "edgekube.cli.main", *args], check=True, timeout=60)
 
     server = cluster.lab.options.directory / "master" / "server"
     snapshot("save", "--kubeconfig", server / "admin.kubeconfig")
-    held = {"metadata": {"finalizers": ["example.com/stay"]}}
-    assert call("PATCH", "/api/v1/nodes/node1", held)[0] == 403
-    cluster.kubectl("patch", "node", "node1", "-p", json.dumps(held))
+    finalizer_patch = {"metadata": {"finalizers": ["example.com/stay"]}}
+    assert call("PATCH", "/api/v1/nodes/node1", finalizer_patch)[0] == 403
+    cluster.kubectl("patch", "node", "node1", "-p", json.dumps(finalizer_patch))
     cluster.kubectl("delete", "node", "node1", "--wait=false")
-    is_out()
+    assert_locked_out()
     cluster.lab.power("master", "off")
     snapshot("restore", "--data-dir", server)
     cluster.lab.power("master", "on")
-    is_out()
+    assert_locked_out()
     assert cluster.kubectl("get", "nodes", "-o", "name").split() == ["node/node2"]
-    works()
+    assert_cluster_works()

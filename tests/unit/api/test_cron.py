@@ -1,4 +1,7 @@
-"""Cron schedules: the table of robfig/cron's documented behaviour, and next/latest against looking at every minute."""
+"""Tests cron schedules against robfig/cron's documented behavior.
+
+`next` and `latest` are also compared with a brute-force search that checks every minute.
+"""
 
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
@@ -15,7 +18,7 @@ def at(text, zone="UTC"):
 
 
 @pytest.mark.parametrize(
-    ("schedule", "zone", "after", "then"),
+    ("schedule", "zone", "after", "expected"),
     [
         ("0/15 * * * *", "UTC", "2026-07-09T14:59:59", "2026-07-09T15:00"),
         ("20-35/15 * * * *", "UTC", "2026-07-09T14:45", "2026-07-09T15:20"),
@@ -27,24 +30,25 @@ def at(text, zone="UTC"):
         ("0 0 * * MON-WED", "UTC", "2026-11-26T00:00", "2026-11-30T00:00"),
         ("30 3 1 jan,JUL *", "UTC", "2026-01-01T03:30", "2026-07-01T03:30"),
         ("0 6 * * *", "Asia/Kolkata", "2026-07-09T14:00", "2026-07-10T06:00"),
-        # The clocks leap from 02:00 to 03:00 on 29 March 2026: half past two does not come.
+        # On March 29, 2026, daylight saving time moves the clock from 02:00 to 03:00, so 02:30 does not
+        # exist.
         ("30 2 * * *", "Europe/Berlin", "2026-03-28T03:00", "2026-03-30T02:30"),
         ("TZ=Europe/Berlin 0 9 * * *", "Europe/Berlin", "2026-07-09T10:00", "2026-07-10T09:00"),
         ("0 0 * * *", "America/Havana", "2026-03-07T12:00", "2026-03-09T00:00"),
     ],
 )
-def test_the_next_time(schedule, zone, after, then):
+def test_cron_schedule_returns_the_next_run_time(schedule, zone, after, expected):
     found = parse(schedule, zone).next(at(after, zone))
-    assert datetime.fromtimestamp(found, UTC) == datetime.fromtimestamp(at(then, zone), UTC)
+    assert datetime.fromtimestamp(found, UTC) == datetime.fromtimestamp(at(expected, zone), UTC)
 
 
-def test_an_hour_that_comes_twice_runs_twice():
+def test_cron_schedule_runs_twice_in_the_repeated_hour_when_daylight_saving_ends():
     schedule = parse("30 2 * * *", "Europe/Berlin")
     first = schedule.next(at("2026-10-25T00:00"))
     assert schedule.next(first) == first + 3600
 
 
-def test_a_day_that_never_comes():
+def test_cron_schedule_for_february_30_never_runs():
     assert parse("0 0 30 2 *").next(0.0) is None
     assert parse("0 0 30 2 *").latest(0.0, 1e9) is None
 
@@ -74,12 +78,12 @@ def test_a_day_that_never_comes():
         pytest.param(f"@every {'9' * 400}s", id="endless digits"),
     ],
 )
-def test_what_is_no_schedule(text):
+def test_invalid_cron_schedule_is_rejected(text):
     with pytest.raises(CronError):
         parse(text)
 
 
-def test_what_is_no_time_zone():
+def test_cron_schedule_with_unknown_time_zone_is_rejected():
     for name in ("Mars/Olympus", "../etc/passwd", "/etc/localtime"):
         with pytest.raises(CronError, match="unknown time zone"):
             parse("* * * * *", name)
@@ -98,7 +102,7 @@ def field(low, high):
     start=st.integers(1_770_000_000, 1_800_000_000),
     hours=st.integers(1, 60),
 )
-def test_next_and_latest_are_what_looking_at_every_minute_finds(words, zone, start, hours):
+def test_next_and_latest_cron_times_match_a_minute_by_minute_search(words, zone, start, hours):
     schedule = parse(" ".join(words), zone)
     end = start + hours * 3600
     minutes = range((start // 60 + 1) * 60, end + 1, 60)
@@ -120,7 +124,7 @@ def test_next_and_latest_are_what_looking_at_every_minute_finds(words, zone, sta
 
 
 @given(st.integers(1, 10_000), st.integers(0, 100_000))
-def test_every_so_often_counts_from_the_last(every, elapsed):
+def test_cron_schedule_with_fixed_interval_counts_from_the_previous_run(every, elapsed):
     schedule = parse(f"@every {every}s")
     latest = schedule.latest(1000.0, 1000.0 + elapsed)
     assert latest == (None if elapsed < every else 1000.0 + elapsed // every * every)

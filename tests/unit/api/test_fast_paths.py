@@ -1,4 +1,4 @@
-"""Shortcuts for common values give what the long way gives."""
+"""Tests that the fast paths for common values give the same results as the general code."""
 
 from edgekube.api import protobuf
 from edgekube.api.names import ip_address
@@ -6,19 +6,19 @@ from edgekube.api.schema import scalars
 from edgekube.api.schema.decode_errors import DecodeErrors
 
 
-def test_only_real_addresses_pass():
+def test_ip_address_validation_accepts_only_octets_from_0_to_255():
     octets = [*map(str, range(300)), "00", "01", "", "1\n", "1.1", "\N{ARABIC-INDIC DIGIT TWO}"]
     assert [octet for octet in octets if not ip_address(f"10.0.0.{octet}")] == octets[:256]
 
 
-def test_only_real_times_pass():
-    for wrong in ("2026-02-30T00:00:00Z", "2026-01-01T00:60:00Z", "2026-01-01T00:00:00Z\n", 1):
-        found = DecodeErrors()
-        scalars.time(wrong, (None, "time"), found)
-        assert found.causes, wrong
+def test_timestamp_validation_rejects_impossible_and_malformed_times():
+    for invalid in ("2026-02-30T00:00:00Z", "2026-01-01T00:60:00Z", "2026-01-01T00:00:00Z\n", 1):
+        errors = DecodeErrors()
+        scalars.time(invalid, (None, "time"), errors)
+        assert errors.causes, invalid
 
 
-def test_protobuf_reuses_no_encoding_of_a_value_that_has_changed():
+def test_protobuf_encoder_does_not_reuse_the_cached_encoding_of_a_changed_value():
     table = protobuf.FieldTable.load()
     data = {}
     for data["key"] in "aab":

@@ -1,4 +1,4 @@
-"""The JSONPath of printer columns."""
+"""Tests the JSONPath subset that printer columns use."""
 
 import pytest
 
@@ -30,17 +30,17 @@ TREE = {
         (".spec.list[?(@ > 1)]", [2, 3]),
     ],
 )
-def test_what_it_finds(path, found):
+def test_jsonpath_finds_the_matching_values(path, found):
     assert parse(path).find(TREE) == found
 
 
 @pytest.mark.parametrize("path", [".a[", ".a[?(b)]", ".a]b"])
-def test_what_is_no_path(path):
+def test_invalid_jsonpath_is_rejected(path):
     with pytest.raises(JsonPathError):
         parse(path)
 
 
-def test_plain_fields():
+def test_jsonpath_splits_into_field_names_unless_it_has_a_list_index():
     assert fields(".spec.replicas") == ("spec", "replicas")
     assert fields(".spec['a.b']") == ("spec", "a.b")
     assert fields(".spec.list[0]") is None

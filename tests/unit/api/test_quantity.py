@@ -1,3 +1,5 @@
+"""Tests parsing, rounding and canonical formatting of resource quantities."""
+
 from decimal import Decimal
 
 import pytest
@@ -51,7 +53,7 @@ from edgekube.api import quantity
         (1e21, "9223372036854775807"),
     ],
 )
-def test_canonical_form(text, expected):
+def test_quantity_is_formatted_in_canonical_form(text, expected):
     assert quantity.canonical(text) == expected
 
 
@@ -80,7 +82,7 @@ def test_canonical_form(text, expected):
         "\u0661",
     ],
 )
-def test_what_is_no_quantity(text):
+def test_invalid_quantity_is_rejected(text):
     with pytest.raises(quantity.InvalidQuantity):
         quantity.canonical(text)
 
@@ -96,11 +98,11 @@ def test_what_is_no_quantity(text):
         ("1n", 1, 1),
     ],
 )
-def test_rounding_up(text, milli, value):
+def test_quantity_rounds_up_to_milli_units_and_whole_units(text, milli, value):
     assert (quantity.milli(text), quantity.value(text)) == (milli, value)
 
 
-def test_parse():
+def test_quantity_parses_to_an_exact_decimal():
     assert quantity.parse("1.5Gi") == Decimal(1610612736)
     assert quantity.parse("-250m") == Decimal("-0.25")
 
@@ -116,7 +118,7 @@ QUANTITIES = st.builds(
 
 
 @given(QUANTITIES)
-def test_canonical_is_stable_and_keeps_the_amount(text):
+def test_canonical_quantity_is_idempotent_and_keeps_its_value(text):
     once = quantity.canonical(text)
     assert quantity.canonical(once) == once
     assert quantity.parse(once) == quantity.parse(text)
@@ -124,7 +126,7 @@ def test_canonical_is_stable_and_keeps_the_amount(text):
 
 
 @given(st.text(max_size=30))
-def test_any_text_is_read_or_refused(text):
+def test_arbitrary_text_parses_as_a_quantity_or_raises_invalid_quantity(text):
     try:
         quantity.canonical(text)
     except quantity.InvalidQuantity:

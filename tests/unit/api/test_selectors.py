@@ -1,4 +1,4 @@
-"""Label and field selectors."""
+"""Tests parsing, matching and formatting of label selectors and field selectors."""
 
 import pytest
 from hypothesis import given
@@ -61,7 +61,7 @@ MATCHING = [
 
 
 @pytest.mark.parametrize(("text", "matches"), MATCHING)
-def test_matching(text, matches):
+def test_label_selector_matches_the_expected_labels(text, matches):
     if text.endswith(","):
         with pytest.raises(BadRequest):
             parse_labels(text)
@@ -69,7 +69,7 @@ def test_matching(text, matches):
     assert parse_labels(text).matches(LABELS) is matches
 
 
-REFUSED = [
+INVALID_LABEL_SELECTORS = [
     ("app web", "unable to parse requirement: found 'web', expected: in, notin, =, ==, !=, gt, lt"),
     ("app=web tier", "found 'tier', expected: ',' or 'end of string'"),
     (",", "found ',', expected: !, identifier, or 'end of string'"),
@@ -97,11 +97,11 @@ REFUSED = [
 ]
 
 
-@pytest.mark.parametrize(("text", "says"), REFUSED)
-def test_refused(text, says):
+@pytest.mark.parametrize(("text", "message"), INVALID_LABEL_SELECTORS)
+def test_invalid_label_selector_is_rejected_with_the_expected_message(text, message):
     with pytest.raises(BadRequest) as caught:
         parse_labels(text)
-    assert says in caught.value.message
+    assert message in caught.value.message
 
 
 NAMES = st.from_regex(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,8}[A-Za-z0-9])?", fullmatch=True)
@@ -131,7 +131,7 @@ REQUIREMENTS = st.one_of(
 
 
 @given(st.lists(REQUIREMENTS, max_size=4), st.dictionaries(KEYS, VALUES, max_size=4))
-def test_canonical_text_means_the_same(requirements, labels):
+def test_label_selector_keeps_its_meaning_when_formatted_and_parsed_again(requirements, labels):
     parsed = parse_labels(",".join(map(str, requirements)))
     assert parse_labels(str(parsed)) == parsed
     assert set(parsed.requirements) == set(requirements)
@@ -139,7 +139,7 @@ def test_canonical_text_means_the_same(requirements, labels):
 
 
 @given(st.text(alphabet="ab1=!<>(), \tin/.-", max_size=12))
-def test_any_text_is_a_selector_or_a_bad_request(text):
+def test_arbitrary_text_parses_as_a_label_selector_or_raises_bad_request(text):
     try:
         parsed = parse_labels(text)
     except BadRequest:
@@ -147,7 +147,7 @@ def test_any_text_is_a_selector_or_a_bad_request(text):
     assert parse_labels(str(parsed)) == parsed
 
 
-def test_canonical_text():
+def test_label_selector_is_formatted_sorted_and_without_duplicates():
     assert (
         str(parse_labels("tier  notin (b,a,b),app==web , !gone, here,n>1"))
         == "app=web,!gone,here,n>1,tier notin (a,b)"
@@ -161,7 +161,7 @@ def expression(key, operator, *values):
     return meta_v1.LabelSelectorRequirement(key=key, operator=operator, values=values)
 
 
-def test_label_selectors_of_objects():
+def test_structured_label_selector_applies_match_labels_and_match_expressions():
     assert not label_matcher(None).matches({})
     assert not label_matcher(None).empty
     assert label_matcher(meta_v1.LabelSelector()).empty
@@ -182,11 +182,11 @@ def test_label_selectors_of_objects():
 
 
 @pytest.mark.parametrize(
-    "wrong", [expression("a", "Near", "b"), expression("a", "In"), expression("a", "Exists", "b")]
+    "invalid", [expression("a", "Near", "b"), expression("a", "In"), expression("a", "Exists", "b")]
 )
-def test_wrong_label_selectors_of_objects(wrong):
+def test_structured_label_selector_with_invalid_expression_is_rejected(invalid):
     with pytest.raises(BadRequest):
-        label_matcher(meta_v1.LabelSelector(match_expressions=(wrong,)))
+        label_matcher(meta_v1.LabelSelector(match_expressions=(invalid,)))
 
 
 FIELDS = {"metadata.name": "a", "spec.nodeName": "", "odd": "x,y=z\\"}
@@ -208,12 +208,12 @@ FIELDS = {"metadata.name": "a", "spec.nodeName": "", "odd": "x,y=z\\"}
         (r"odd!=x\,y", True),
     ],
 )
-def test_field_matching(text, matches):
+def test_field_selector_matches_the_expected_fields(text, matches):
     assert parse_fields(text).matches(FIELDS) is matches
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("metadata.name", "invalid selector: 'metadata.name'; can't understand 'metadata.name'"),
         ("a=b=c", "unescaped character in value"),
@@ -221,13 +221,13 @@ def test_field_matching(text, matches):
         ("a=b\\", "invalid escape sequence"),
     ],
 )
-def test_refused_fields(text, says):
+def test_invalid_field_selector_is_rejected_with_the_expected_message(text, message):
     with pytest.raises(BadRequest) as caught:
         parse_fields(text)
-    assert says in caught.value.message
+    assert message in caught.value.message
 
 
-def test_what_a_field_selector_asks_for():
+def test_field_selector_exposes_its_keys_and_exact_match_values():
     matcher = parse_fields("spec.nodeName=n1,status.phase!=Failed,metadata.name=x")
     assert matcher.keys == {"spec.nodeName", "status.phase", "metadata.name"}
     assert matcher.exact("spec.nodeName") == "n1"
@@ -245,11 +245,11 @@ def test_what_a_field_selector_asks_for():
         max_size=4,
     )
 )
-def test_canonical_field_text_means_the_same(terms):
+def test_field_selector_keeps_its_terms_when_formatted_and_parsed_again(terms):
     parsed = parse_fields(",".join(map(str, terms)))
     assert set(parsed.terms) == set(terms)
     assert parse_fields(str(parsed)) == parsed
 
 
-def test_an_empty_set_holds_the_empty_value():
+def test_label_selector_treats_an_empty_value_list_as_the_empty_string():
     assert parse_labels("app in ()") == parse_labels("app in (,)")

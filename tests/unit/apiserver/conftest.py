@@ -1,4 +1,4 @@
-"""An API server on a memory store, called in process."""
+"""Fixtures that run an API server on an in-memory store and call it in the same process."""
 
 import contextlib
 import subprocess
@@ -14,7 +14,7 @@ from edgekube.store.base import Store
 from edgekube.store.memory import MemoryStore
 from tests.support.apiserver.api import ADMIN, JOE, Api, running
 from tests.support.apiserver.extension_server import extended, wardle  # noqa: F401 - fixtures
-from tests.support.apiserver.webhook_server import judge  # noqa: F401 - a fixture
+from tests.support.apiserver.webhook_server import webhooks  # noqa: F401 - a fixture
 from tests.support.pods import pod_manifest
 
 
@@ -25,19 +25,21 @@ def signing_key() -> bytes:
 
 @pytest.fixture
 def server_config() -> dict[str, Any]:
-    """More fields of ApiServerConfig; a test may parametrize them."""
+    """Return extra fields for ApiServerConfig. A test can parametrize this fixture."""
     return {}
 
 
 @pytest.fixture
 def make_server(schemas: Schemas, signing_key: bytes, server_config: dict[str, Any]) -> Any:
+    """Return a factory for API servers that accept the tokens "admin-token" and "joe-token"."""
+
     def make(
         store: Store | None = None,
         *,
         auditor: Any = None,
         front_proxy: Any = None,
         service_cidr: str = "10.43.0.0/24",
-        **more: Any,
+        **options: Any,
     ) -> ApiServer:
         tokens = ServiceAccountTokenConfig(
             key=signing_key, issuer="https://kubernetes.default.svc", audiences=("api",)
@@ -50,14 +52,14 @@ def make_server(schemas: Schemas, signing_key: bytes, server_config: dict[str, A
             front_proxy=front_proxy,
             **server_config,
         )
-        return ApiServer(store or MemoryStore(), schemas, config, **more)
+        return ApiServer(store or MemoryStore(), schemas, config, **options)
 
     return make
 
 
 @pytest.fixture
 def store(started_store: Any) -> Store:
-    """What `api` keeps its objects in."""
+    """Return the store in which the `api` fixture keeps its objects."""
     return started_store("10.43.0.0/24")
 
 
@@ -69,7 +71,10 @@ async def api(make_server: Any, store: Store) -> Any:
 
 @pytest.fixture
 def start() -> Any:
-    """Run another server inside a test: `async with start(make_server(store)) as api`."""
+    """Return a context manager that runs another server inside a test.
+
+    Use it as `async with start(make_server(store)) as api`.
+    """
 
     @contextlib.asynccontextmanager
     async def begin(server: ApiServer) -> Any:
@@ -117,15 +122,15 @@ def deployment() -> Any:
 
 @pytest.fixture
 async def account(api: Api) -> Any:
-    """The default ServiceAccount, which a controller would make."""
+    """Create the default ServiceAccount, which a controller creates in a real cluster."""
     body = {"metadata": {"name": "default"}}
     return await api.post("/api/v1/namespaces/default/serviceaccounts", body)
 
 
 @pytest.fixture
 def lan_address(namespace) -> str:
-    """An address of this machine that is not loopback, in a network namespace of the test's own."""
+    """Return a local IP address that is not loopback, in the test's own network namespace."""
     address = "192.0.2.10"
-    for words in (("link", "set", "lo", "up"), ("address", "add", f"{address}/32", "dev", "lo")):
-        subprocess.run(("ip", *words), check=True)
+    for arguments in (("link", "set", "lo", "up"), ("address", "add", f"{address}/32", "dev", "lo")):
+        subprocess.run(("ip", *arguments), check=True)
     return address

@@ -1,4 +1,4 @@
-"""What a new cluster starts with."""
+"""Tests of the objects that the API server creates in a new cluster."""
 
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
@@ -7,14 +7,14 @@ from edgekube.client.typed import Client
 ADMIN = User("admin", ("system:masters",))
 
 
-async def test_again_is_harmless_and_writes_nothing(api):
+async def test_creating_the_initial_cluster_objects_again_writes_nothing(api):
     client = Client(api.server.local(ADMIN))
     before = await api.server.services.registry.storage._store.revision()
     await bootstrap(client, BootstrapConfig(address="192.0.2.1", service_cidr="10.43.0.0/24"))
     assert await api.server.services.registry.storage._store.revision() == before
 
 
-async def test_a_moved_server_moves_its_endpoints(api):
+async def test_api_server_startup_updates_kubernetes_endpoints_when_its_address_changed(api):
     config = BootstrapConfig(address="192.0.2.9", port=7443, service_cidr="10.43.0.0/24")
     await bootstrap(Client(api.server.local(ADMIN)), config)
     endpoints = await api.get("/api/v1/namespaces/default/endpoints/kubernetes")
@@ -24,14 +24,14 @@ async def test_a_moved_server_moves_its_endpoints(api):
     assert (await api.get(path))["endpoints"][0]["addresses"] == ["192.0.2.9"]
 
 
-async def test_the_namespaces(api):
-    found = await api.get("/api/v1/namespaces")
-    assert {item["metadata"]["name"] for item in found["items"]} == {
+async def test_api_server_startup_creates_the_four_system_namespaces(api):
+    namespaces = await api.get("/api/v1/namespaces")
+    assert {item["metadata"]["name"] for item in namespaces["items"]} == {
         "default",
         "kube-node-lease",
         "kube-public",
         "kube-system",
     }
-    for item in found["items"]:
+    for item in namespaces["items"]:
         assert item["status"]["phase"] == "Active"
         assert item["metadata"]["labels"]["kubernetes.io/metadata.name"] == item["metadata"]["name"]

@@ -1,4 +1,4 @@
-"""Requests that Kubernetes accepts although they look wrong, and that its clients therefore send."""
+"""Tests of requests that look invalid, but that Kubernetes accepts and real clients send."""
 
 import pytest
 
@@ -14,15 +14,17 @@ async def web(api, pod):
     return await api.post(DEPLOYMENTS, {"metadata": {"name": "web"}, "spec": spec})
 
 
-async def test_a_status_comes_with_the_empty_spec_of_a_go_struct(api, web):
+async def test_status_update_ignores_the_empty_spec_that_go_clients_send(api, web):
     empty = {"spec": {"selector": None, "template": {"spec": {"containers": None}}}}
-    found = await api.patch(f"{DEPLOYMENTS}/web/status", {**empty, "status": {"replicas": 3}}, kind=STRATEGIC)
-    assert (found["spec"], found["status"]["replicas"]) == (web["spec"], 3)
+    result = await api.patch(
+        f"{DEPLOYMENTS}/web/status", {**empty, "status": {"replicas": 3}}, kind=STRATEGIC
+    )
+    assert (result["spec"], result["status"]["replicas"]) == (web["spec"], 3)
     await api.put(f"{DEPLOYMENTS}/web/status", {**empty, "status": {"replicas": 4}})
     await api.patch(f"{DEPLOYMENTS}/web", empty, 422, kind=STRATEGIC)
 
 
-async def test_ansible_scales_by_a_patch_that_names_the_scaled_kind(api, web):
+async def test_scale_subresource_accepts_ansible_patch_with_kind_deployment(api, web):
     body = {
         "kind": "Deployment",
         "metadata": {"name": "web", "namespace": "default"},
@@ -32,15 +34,15 @@ async def test_ansible_scales_by_a_patch_that_names_the_scaled_kind(api, web):
     assert (await api.get(f"{DEPLOYMENTS}/web"))["spec"]["replicas"] == 5
 
 
-async def test_replaced_tolerations_get_the_default_ones_again(api, account, pod):
-    made = await api.post(PODS, pod("p"))
-    mine = {"key": "mine", "operator": "Exists"}
-    found = await api.patch(f"{PODS}/p", {"spec": {"tolerations": [mine]}})
-    assert found["spec"]["tolerations"] == [mine, *made["spec"]["tolerations"]]
+async def test_default_tolerations_are_added_again_when_a_patch_replaces_tolerations(api, account, pod):
+    created = await api.post(PODS, pod("p"))
+    toleration = {"key": "mine", "operator": "Exists"}
+    result = await api.patch(f"{PODS}/p", {"spec": {"tolerations": [toleration]}})
+    assert result["spec"]["tolerations"] == [toleration, *created["spec"]["tolerations"]]
     await api.patch(f"{PODS}/p", {"spec": {"tolerations": []}}, 422)
 
 
 @pytest.mark.parametrize(("version", "code"), [("0", 201), ("none", 201), ("7", 400)])
-async def test_a_new_object_may_have_a_resource_version_that_means_none(api, version, code):
-    found = await api.post(MAPS, {"metadata": {"name": "c", "resourceVersion": version}}, code)
-    assert found["metadata"].get("resourceVersion") != version
+async def test_create_is_rejected_if_resource_version_is_a_nonzero_number(api, version, code):
+    result = await api.post(MAPS, {"metadata": {"name": "c", "resourceVersion": version}}, code)
+    assert result["metadata"].get("resourceVersion") != version

@@ -1,4 +1,4 @@
-"""Details that Kubernetes' end-to-end suite and its clients rely on."""
+"""Tests of API details that the Kubernetes end-to-end suite and Kubernetes clients rely on."""
 
 import asyncio
 
@@ -19,9 +19,10 @@ def container(name="c", **more):
     return {"name": name, "image": "x:1", **more}
 
 
-async def test_a_status_is_written_as_go_writes_it(api):
+async def test_error_status_is_serialized_exactly_like_kube_apiserver(api):
     assert (await api.send("GET", f"{MAPS}/<a>")).body == (
-        rb'{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Failure","message":"configmaps \"\u003ca\u003e\" not found",'
+        rb'{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Failure",'
+        rb'"message":"configmaps \"\u003ca\u003e\" not found",'
         rb'"reason":"NotFound","details":{"name":"\u003ca\u003e","kind":"configmaps"},"code":404}' + b"\n"
     )
     assert (
@@ -31,25 +32,27 @@ async def test_a_status_is_written_as_go_writes_it(api):
     await api.get(f"{MAPS}?timeout=1m0s")
 
 
-async def test_items_of_lists_have_no_kind(api, config_map):
-    made = []
+async def test_list_items_omit_kind_and_api_version(api, config_map):
+    expected = []
     for name in "abc":
-        one = await api.post(MAPS, config_map(name))
-        made.append({"metadata": one["metadata"]})
+        created = await api.post(MAPS, config_map(name))
+        expected.append({"metadata": created["metadata"]})
         listed = await api.send("GET", MAPS)
-        assert msgspec.json.decode(listed.body)["items"] == made
+        assert msgspec.json.decode(listed.body)["items"] == expected
         assert (b"".join(listed.slices(2)), listed.length) == (listed.body, len(listed.body))
 
 
-async def test_strict_decoding_names_fields_in_the_order_of_the_document(api):
+async def test_strict_decoding_error_lists_fields_in_document_order(api):
     body = b'{"spec":{"unknownField":"foo","replicas":2,"replicas":3,"other":1,"other":2}}'
-    found = await api.post(f"{APPS}/deployments?fieldValidation=Strict", body, 400)
-    told = 'unknown field "spec.unknownField", duplicate field "spec.replicas", unknown field "spec.other"'
-    assert found["message"].endswith(f"strict decoding error: {told}")
+    result = await api.post(f"{APPS}/deployments?fieldValidation=Strict", body, 400)
+    expected = (
+        'unknown field "spec.unknownField", duplicate field "spec.replicas", unknown field "spec.other"'
+    )
+    assert result["message"].endswith(f"strict decoding error: {expected}")
 
 
 @pytest.mark.looptime
-async def test_a_continue_token_ends_by_age_and_the_list_goes_on_at_a_newer_version(api, config_map):
+async def test_expired_continue_token_returns_410_with_a_token_for_a_newer_revision(api, config_map):
     def after(page):
         return f"{MAPS}?limit=1&continue={page['metadata']['continue']}"
 
@@ -66,9 +69,9 @@ async def test_a_continue_token_ends_by_age_and_the_list_goes_on_at_a_newer_vers
     assert versions[0] < versions[1] == versions[2]
 
 
-async def test_a_custom_resource_is_defaulted_and_validated_in_the_version_it_is_written_in(api):
-    def version(name, most, required=(), **more):
-        properties = {"size": {"type": "integer", "maximum": most, "default": most}, **more}
+async def test_custom_resource_is_defaulted_and_validated_in_the_request_version(api):
+    def version(name, maximum, required=(), **more):
+        properties = {"size": {"type": "integer", "maximum": maximum, "default": maximum}, **more}
         schema = {"type": "object", "properties": properties, "required": required}
         return {"name": name, "served": True, "storage": name == "v1", "schema": {"openAPIV3Schema": schema}}
 
@@ -93,19 +96,19 @@ async def test_openapi_v3_has_no_empty_lists(api):
     assert b'":[]' not in (await api.send("GET", "/openapi/v3/apis/node.k8s.io/v1")).body
 
 
-async def test_a_daemon_set_counts_the_generations_of_its_template(api, deployment):
+async def test_daemon_set_template_generation_increases_only_when_template_changes(api, deployment):
     path = f"{APPS}/daemonsets"
-    found = (
+    result = (
         await api.post(path, {**deployment("d"), "kind": "DaemonSet"}),
         await api.patch(f"{path}/d", {"metadata": {"annotations": None}, "spec": {"minReadySeconds": 1}}),
         await api.patch(f"{path}/d", {"spec": {"template": {"spec": {"hostname": "a"}}}}),
     )
     assert [
-        one["metadata"]["annotations"]["deprecated.daemonset.template.generation"] for one in found
+        one["metadata"]["annotations"]["deprecated.daemonset.template.generation"] for one in result
     ] == list("112")
 
 
-async def test_a_job_that_ran_gets_other_resources_once_it_is_suspended_and_empty(api):
+async def test_suspended_job_accepts_resource_changes_only_without_active_pods(api):
     template = {"spec": {"restartPolicy": "Never", "containers": [container()]}}
     await api.post(JOBS, {"metadata": {"name": "j"}, "spec": {"suspend": True, "template": template}})
     larger = {"spec": {"template": {"spec": {"containers": [container(resources={"limits": {"cpu": "2"}})]}}}}
@@ -115,7 +118,7 @@ async def test_a_job_that_ran_gets_other_resources_once_it_is_suspended_and_empt
         await api.patch(f"{JOBS}/j", larger, code)
 
 
-async def test_a_pod_and_its_node(api, account, pod):
+async def test_pod_topology_labels_and_resize_limits_come_from_the_assigned_node(api, account, pod):
     zone = {"topology.kubernetes.io/zone": "barn"}
     await api.post(
         "/api/v1/nodes", {"metadata": {"name": "n", "labels": zone}, "status": {"capacity": {"cpu": "2"}}}
@@ -136,7 +139,7 @@ async def test_a_pod_and_its_node(api, account, pod):
     await resize("2", 200)
 
 
-async def test_what_was_stored_before_a_rule_can_still_be_changed(api, account, pod):
+async def test_update_validation_ignores_invalid_fields_that_did_not_change(api, account, pod):
     old = await api.post(PODS, pod("p"))
     old["spec"]["hostnameOverride"] = "Not_Valid"
     new = msgspec.json.decode(msgspec.json.encode(old))
@@ -154,7 +157,7 @@ def projected(**source):
     return {"volumes": [{"name": "v", "projected": {"sources": [source]}}]}
 
 
-REFUSED_PODS = (
+INVALID_PODS = (
     (
         projected(podCertificate={**CERTIFICATE, "maxExpirationSeconds": 3599}),
         "if provided, maxExpirationSeconds must be >= 3600",
@@ -185,38 +188,38 @@ REFUSED_PODS = (
 )
 
 
-async def test_newer_fields_of_pods(api, account, pod):
-    for spec, words in REFUSED_PODS:
-        assert words in (await api.post(PODS, pod("p", **spec), 422))["message"]
+async def test_pod_fields_from_recent_kubernetes_versions_are_validated_and_defaulted(api, account, pod):
+    for spec, message in INVALID_PODS:
+        assert message in (await api.post(PODS, pod("p", **spec), 422))["message"]
     limits = {"cpu": "1", "memory": "1Gi"}
     both = [container("a"), container("b")]
-    once = [container("i", restartPolicy="Never")]
-    made = await api.post(
+    init_containers = [container("i", restartPolicy="Never")]
+    created = await api.post(
         PODS,
         pod(
             "p",
             resources={"limits": limits},
             containers=both,
-            initContainers=once,
+            initContainers=init_containers,
             terminationGracePeriodSeconds=-1,
         ),
     )
-    assert (made["spec"]["resources"]["requests"], made["status"]["qosClass"]) == (limits, "Guaranteed")
-    assert made["spec"]["terminationGracePeriodSeconds"] == 1
+    assert (created["spec"]["resources"]["requests"], created["status"]["qosClass"]) == (limits, "Guaranteed")
+    assert created["spec"]["terminationGracePeriodSeconds"] == 1
     refused = await api.patch(f"{PODS}/p/resize", {"spec": {"containers": both[::-1]}}, 422)
-    why = "Forbidden: containers may not be renamed or reordered on resize"
-    assert f"spec.containers[0].name: {why}, spec.containers[1].name: {why}" in refused["message"]
+    reason = "Forbidden: containers may not be renamed or reordered on resize"
+    assert f"spec.containers[0].name: {reason}, spec.containers[1].name: {reason}" in refused["message"]
     await api.post(
         "/api/v1/namespaces/default/services", {"metadata": {"name": "1st"}, "spec": {"ports": [{"port": 1}]}}
     )
 
 
-async def test_put_creates_roles_and_limit_ranges(api):
+async def test_put_request_creates_missing_roles_and_limit_ranges(api):
     await api.put("/apis/rbac.authorization.k8s.io/v1/clusterroles/r", {}, 201)
     await api.put("/api/v1/namespaces/default/limitranges/l", {}, 201)
 
 
-async def test_an_applied_resource_outlives_a_schema_that_gives_its_list_keys_and_rules(api):
+async def test_custom_resource_can_be_applied_after_schema_gains_list_keys_and_cel_rules(api):
     async def apply(code, *values):
         body = {
             "apiVersion": "a.io/v1",
@@ -243,8 +246,8 @@ async def test_an_applied_resource_outlives_a_schema_that_gives_its_list_keys_an
             {"metadata": {"name": "xs.a.io"}, "spec": spec},
         )
         while (
-            not (row := api.server.scheme.by_path("a.io", "v1", "xs"))
-            or schema.keys() - row.custom.schema.keys()
+            not (resource := api.server.scheme.by_path("a.io", "v1", "xs"))
+            or schema.keys() - resource.custom.schema.keys()
         ):
             await asyncio.sleep(0.01)
 
@@ -269,7 +272,7 @@ async def test_resource_metrics_are_read_only(api):
             assert (await api.send(method, f"/apis/metrics.k8s.io/v1beta1/{path}{name}")).code == 405
 
 
-async def test_qos_class_and_pod_level_defaults_follow_from_what_admission_adds(api, account, pod):
+async def test_qos_class_and_pod_level_resources_include_limit_range_defaults(api, account, pod):
     amounts = {"cpu": "1", "memory": "1Gi"}
     ranges = {"spec": {"limits": [{"type": "Container", "default": amounts}]}}
     some = [container("a", resources={"limits": amounts}), container("b")]
@@ -283,19 +286,19 @@ async def test_qos_class_and_pod_level_defaults_follow_from_what_admission_adds(
     assert (await api.patch(f"{PODS}/p", {"spec": {"resources": None}}))["spec"]["resources"] == whole
 
 
-async def test_external_ips_are_refused_in_the_words_that_clients_know(api):
+async def test_service_with_external_ips_is_rejected_with_the_kubernetes_message(api):
     service = {"metadata": {"name": "s"}, "spec": {"ports": [{"port": 1}], "externalIPs": ["203.0.113.250"]}}
     refused = await api.post("/api/v1/namespaces/default/services", service, 403)
     assert "Use of external IPs is denied by admission control" in refused["message"]
 
 
-async def test_admission_refuses_a_create_before_its_resource_version_does(api, pod):
+async def test_admission_error_takes_precedence_over_resource_version_error_on_create(api, pod):
     body = pod("p", serviceAccountName="none")
     body["metadata"]["resourceVersion"] = "7"
     await api.post(PODS, body, 403)
 
 
-async def test_managed_fields_in_protobuf_are_the_bytes_that_go_makes_of_the_json(api, account, pod):
+async def test_managed_fields_in_protobuf_are_json_with_sorted_keys(api, account, pod):
     await api.post(PODS, pod("p", containers=[container(name, resources={"requests": CPU}) for name in "ba"]))
     for status in (
         {"podIP": "10.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]},
@@ -303,39 +306,44 @@ async def test_managed_fields_in_protobuf_are_the_bytes_that_go_makes_of_the_jso
     ):
         await api.patch(f"{PODS}/p/status", {"status": status}, kind=STRATEGIC)
     larger = container("b", resources={"requests": {"memory": "1Gi", "cpu": "2"}})
-    found = await api.patch(f"{PODS}/p/resize", {"spec": {"containers": [larger]}}, kind=STRATEGIC)
+    result = await api.patch(f"{PODS}/p/resize", {"spec": {"containers": [larger]}}, kind=STRATEGIC)
     body = (await api.send("GET", f"{PODS}/p", accept="application/vnd.kubernetes.protobuf")).body
-    for entry in found["metadata"]["managedFields"]:
+    for entry in result["metadata"]["managedFields"]:
         assert msgspec.json.encode(entry["fieldsV1"], order="sorted") in body
 
 
-async def test_what_admission_adds_belongs_to_nobody(api, account, pod):
-    made = await api.post(PODS, pod("p"))
-    (entry,) = made["metadata"]["managedFields"]
+async def test_fields_added_by_admission_have_no_field_manager(api, account, pod):
+    created = await api.post(PODS, pod("p"))
+    (entry,) = created["metadata"]["managedFields"]
     for name in ("tolerations", "volumes", "serviceAccountName"):
-        assert name in made["spec"]
+        assert name in created["spec"]
         assert f"f:{name}" not in entry["fieldsV1"]["f:spec"]
 
 
-async def test_what_a_write_to_status_changes(api, account, pod, deployment):
+async def test_pod_status_update_changes_allowed_metadata_and_syncs_pod_ip_with_pod_ips(
+    api, account, pod, deployment
+):
     owners = [{"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "u"}]
     meta = {"finalizers": ["a.io/b"], "ownerReferences": owners}
     await api.post(f"{APPS}/deployments", deployment("d"))
-    found = await api.patch(f"{APPS}/deployments/d/status", {"metadata": meta})
-    assert meta.items() <= found["metadata"].items()
+    result = await api.patch(f"{APPS}/deployments/d/status", {"metadata": meta})
+    assert meta.items() <= result["metadata"].items()
     await api.post(PODS, pod("p"))
     await api.patch(f"{PODS}/p/status", {"metadata": {"finalizers": ["a b"]}}, 422)
-    found = await api.patch(
+    result = await api.patch(
         f"{PODS}/p/status", {"metadata": meta, "status": {"podIPs": [{"ip": "10.0.0.1"}]}}
     )
-    assert (meta.keys() & found["metadata"].keys(), found["status"]["podIP"]) == ({"finalizers"}, "10.0.0.1")
-    found = await api.patch(f"{PODS}/p/status", {"status": {"podIP": "10.0.0.2"}})
-    assert found["status"]["podIPs"] == [{"ip": "10.0.0.2"}]
+    assert (meta.keys() & result["metadata"].keys(), result["status"]["podIP"]) == (
+        {"finalizers"},
+        "10.0.0.1",
+    )
+    result = await api.patch(f"{PODS}/p/status", {"status": {"podIP": "10.0.0.2"}})
+    assert result["status"]["podIPs"] == [{"ip": "10.0.0.2"}]
 
 
-async def test_a_lease_is_not_replaced_unseen(api):
+async def test_lease_update_requires_a_resource_version(api):
     path = "/apis/coordination.k8s.io/v1/namespaces/default/leases/l"
     lease = {"metadata": {"name": "l"}}
-    made = await api.put(path, lease, 201)
+    created = await api.put(path, lease, 201)
     assert "must be specified for an update" in (await api.put(path, lease, 422))["message"]
-    await api.put(path, made)
+    await api.put(path, created)

@@ -1,4 +1,7 @@
-"""What strangers sent is freed with their connection: the server's cycle collector comes by rarely."""
+"""Tests that data from unauthenticated clients is freed when their connection closes.
+
+The server runs the cyclic garbage collector rarely, so reference counting alone must free the data.
+"""
 
 import asyncio
 import contextlib
@@ -9,7 +12,7 @@ import pytest
 
 from tests.support.apiserver.connections import LONG_FIELDS, listening
 
-pytestmark = pytest.mark.attack("LAN host", "sends what the server keeps")
+pytestmark = pytest.mark.attack("LAN host", "fills the server's memory or logs without credentials")
 
 FIELDS = b"Host: x\r\n" + LONG_FIELDS[: len(LONG_FIELDS) // 5]
 REQUESTS = {
@@ -27,14 +30,15 @@ REQUESTS = {
 
 
 @pytest.fixture
-def uncollected():
+def gc_disabled():
+    """Disable the cyclic garbage collector during the test."""
     gc.disable()
     yield
     tracemalloc.stop()
     gc.enable()
 
 
-async def test_nothing_stays_of_a_strangers_request(api, uncollected):
+async def test_unauthenticated_request_memory_is_freed_without_the_garbage_collector(api, gc_disabled):
     async def send(request):
         client = await connect()
         client.writer.write(request)
@@ -44,13 +48,13 @@ async def test_nothing_stays_of_a_strangers_request(api, uncollected):
         while api.server.http.protocols.connections:
             await asyncio.sleep(0.001)
 
-    kept = {}
+    retained_requests = {}
     async with listening(api.server) as connect:
         for name, request in REQUESTS.items():
             await send(request)
             tracemalloc.start()
             for _ in range(10):
                 await send(request)
-            kept[name] = tracemalloc.get_traced_memory()[0] // len(request)
+            retained_requests[name] = tracemalloc.get_traced_memory()[0] // len(request)
             tracemalloc.stop()
-    assert max(kept.values()) < 8, str(kept)
+    assert max(retained_requests.values()) < 8, str(retained_requests)

@@ -1,4 +1,4 @@
-"""Tests of the HTTP server and its limits with raw bytes, which may be split anywhere."""
+"""Tests of the HTTP server and its limits. The tests send raw bytes, which may be split at any position."""
 
 import asyncio
 import contextlib
@@ -20,12 +20,12 @@ from edgekube.lib.net.connection_limit import network_of
 from edgekube.store.memory import MemoryStore
 from tests.support.apiserver.connections import LONG_FIELDS, MAPS, listening, request
 
-pytestmark = pytest.mark.attack("LAN host", "holds uploads and connections")
+pytestmark = pytest.mark.attack("LAN host", "exhausts connections with idle clients and slow uploads")
 
 SERVER = "edgekube.apiserver.serving.server"
 
 
-def named(name):
+def named_object(name):
     return msgspec.json.encode({"metadata": {"name": name}})
 
 
@@ -35,23 +35,28 @@ async def connect(api):
         yield found
 
 
-PLAIN = request("POST", MAPS, named("a")) + request("GET", f"{MAPS}/a") + request("DELETE", f"{MAPS}/a")
+PIPELINED_REQUESTS = (
+    request("POST", MAPS, named_object("a")) + request("GET", f"{MAPS}/a") + request("DELETE", f"{MAPS}/a")
+)
 
 
-@pytest.mark.parametrize("size", [1, 7, 100, len(PLAIN)])
-async def test_requests_sent_ahead_are_answered_in_order_however_they_are_cut(connect, size):
+@pytest.mark.parametrize("size", [1, 7, 100, len(PIPELINED_REQUESTS)])
+async def test_pipelined_http_requests_are_answered_in_order_regardless_of_packet_boundaries(connect, size):
     client = await connect()
-    for start in range(0, len(PLAIN), size):
-        client.writer.write(PLAIN[start : start + size])
+    for start in range(0, len(PIPELINED_REQUESTS), size):
+        client.writer.write(PIPELINED_REQUESTS[start : start + size])
         await asyncio.sleep(0)
-    answers = [await client.answer() for _ in range(3)]
-    assert [code for code, _, _ in answers] == [201, 200, 200]
-    assert answers[0][2] == answers[1][2]
-    assert all("\r\ndate: " in headers and "no-cache, private" in headers for _, headers, _ in answers)
+    responses = [await client.answer() for _ in range(3)]
+    assert [code for code, _, _ in responses] == [201, 200, 200]
+    assert responses[0][2] == responses[1][2]
+    assert all("\r\ndate: " in headers and "no-cache, private" in headers for _, headers, _ in responses)
 
 
 CHUNKED = (
-    request("POST", MAPS, more="Transfer-Encoding: chunked\r\n") + b"19\r\n" + named("c") + b"\r\n0\r\n\r\n"
+    request("POST", MAPS, more="Transfer-Encoding: chunked\r\n")
+    + b"19\r\n"
+    + named_object("c")
+    + b"\r\n0\r\n\r\n"
 )
 
 
@@ -68,7 +73,7 @@ CHUNKED = (
             request("GET", MAPS, more=f"Content-Length: {'1' * 5000}\r\n"), 400, id="endless length"
         ),
         pytest.param(
-            request("POST", MAPS, gzip.compress(named("z")), more="Content-Encoding: gzip\r\n"),
+            request("POST", MAPS, gzip.compress(named_object("z")), more="Content-Encoding: gzip\r\n"),
             400,
             id="gzip",
         ),
@@ -85,16 +90,22 @@ CHUNKED = (
             id="after empty lines",
         ),
         pytest.param(
-            b"GET /version?%b HTTP/1.1\r\nHost: x\r\n\r\n" % (b"a&" * 5000), 413, id="stranger's parameters"
+            b"GET /version?%b HTTP/1.1\r\nHost: x\r\n\r\n" % (b"a&" * 5000),
+            413,
+            id="many parameters from anonymous client",
         ),
-        pytest.param(request("GET", f"{MAPS}?{'a&' * 5000}labelSelector=!"), 400, id="user's last parameter"),
+        pytest.param(
+            request("GET", f"{MAPS}?{'a&' * 5000}labelSelector=!"),
+            400,
+            id="invalid last parameter from authenticated client",
+        ),
         pytest.param(
             b"GET / HTTP/1.1\r\nHost: x\r\nImpersonate-User: %b\r\n\r\n" % (b"a" * 20_000), 413, id="quoted"
         ),
         (b"nonsense\r\n\r\n", 400),
     ],
 )
-async def test_unusual_second_request_gets_the_expected_status(connect, sent, code):
+async def test_unusual_http_request_on_a_reused_connection_gets_the_expected_status_code(connect, sent, code):
     client = await connect()
     client.writer.write(request("GET", "/version"))
     assert (await client.answer())[0] == 200
@@ -102,33 +113,33 @@ async def test_unusual_second_request_gets_the_expected_status(connect, sent, co
     assert int((await client.reader.readuntil(b"\r\n")).split()[1]) == code
 
 
-async def test_first_request_with_endless_headers_is_rejected(connect):
+async def test_first_request_with_oversized_headers_is_rejected(connect):
     client = await connect()
     client.writer.write((b"GET / HTTP/1.1\r\n" + LONG_FIELDS)[: MAX_HEAD_BYTES + 1])
     assert (await client.answer())[0] == 431
 
 
-async def test_size_limit_of_headers_applies_to_each_request_separately(connect):
+async def test_http_header_size_limit_applies_to_each_request_separately(connect):
     client = await connect()
     for _ in range(4):
         client.writer.write(request("GET", "/version", more=f"X: {'a' * (MAX_HEAD_BYTES // 2)}\r\n"))
         assert (await client.answer())[0] == 200
 
 
-async def test_largest_body_may_follow_the_first_headers_at_once(connect):
+async def test_body_of_maximum_size_is_accepted_when_sent_together_with_the_headers(connect):
     client = await connect()
     for name in "ab":
-        client.writer.write(request("POST", MAPS, named(name).ljust(LARGE)))
+        client.writer.write(request("POST", MAPS, named_object(name).ljust(LARGE_BODY_BYTES)))
         assert (await client.answer())[0] == 201
 
 
-def test_repeated_headers_are_lines():
+def test_values_of_a_repeated_header_are_joined_with_newlines():
     fields = [(b"Impersonate-Group", b"a"), (b"impersonate-group", b"b ")]
     assert join_headers(fields) == {"impersonate-group": "a\nb"}
 
 
 @given(st.lists(st.binary(max_size=9), min_size=1, max_size=20), st.integers(1, 40))
-def test_a_body_is_sent_in_slices_whatever_it_is_made_of(parts, count):
+def test_http_response_split_into_chunks_reassembles_to_the_complete_body(parts, count):
     response = Response(body=parts)
     slices = [bytes(piece) for piece in response.slices(count)]
     assert b"".join(slices) == response.body == b",".join(parts)
@@ -137,36 +148,36 @@ def test_a_body_is_sent_in_slices_whatever_it_is_made_of(parts, count):
     assert len(slices) > 1 or count == 1 or len(parts) == 1
 
 
-class Slow(MemoryStore):
+class BlockingStore(MemoryStore):
+    """A store whose writes block while the `writable` event is not set."""
+
     def __init__(self):
         super().__init__()
-        self.go = asyncio.Event()
-        self.go.set()
+        self.writable = asyncio.Event()
+        self.writable.set()
 
     async def put(self, key, value, **more):
-        await self.go.wait()
+        await self.writable.wait()
         return await super().put(key, value, **more)
 
 
-async def test_a_write_is_finished_though_its_client_is_gone_or_waits_too_long(
-    make_server, start, monkeypatch
-):
-    store = Slow()
+async def test_write_completes_after_client_disconnects_or_request_times_out(make_server, start, monkeypatch):
+    store = BlockingStore()
     async with start(make_server(store)) as api:
         await api.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
         async with listening(api.server) as connect:
-            store.go.clear()
-            gone = await connect()
-            patient = await connect()
-            gone.writer.write(request("POST", MAPS, named("a")))
+            store.writable.clear()
+            disconnected = await connect()
+            timed_out = await connect()
+            disconnected.writer.write(request("POST", MAPS, named_object("a")))
             while not api.server.http._writes:
                 await asyncio.sleep(0.001)
-            gone.writer.transport.abort()
+            disconnected.writer.transport.abort()
             monkeypatch.setattr(f"{SERVER}.REQUEST_TIMEOUT_SECONDS", 0.01)
-            patient.writer.write(request("POST", MAPS, named("b")))
-            code, _, status = await patient.answer()
+            timed_out.writer.write(request("POST", MAPS, named_object("b")))
+            code, _, status = await timed_out.answer()
             assert (code, status["reason"]) == (504, "Timeout")
-            store.go.set()
+            store.writable.set()
             await api.server.http.close()
         names = {item["metadata"]["name"] for item in (await api.get(MAPS))["items"]}
     assert names == {"a", "b"}
@@ -182,11 +193,11 @@ async def test_connection_without_a_complete_request_is_closed(make_server, star
     assert received.startswith(b"HTTP/1.1 200") == sent.endswith(b"\r\n\r\n")
 
 
-LARGE = 3 * 1024 * 1024 - 1
+LARGE_BODY_BYTES = 3 * 1024 * 1024 - 1
 
 
-def unfinished(authorization, length=LARGE):
-    """A request whose body never ends."""
+def incomplete_request(authorization, length=LARGE_BODY_BYTES):
+    """Return a request whose body is shorter than its Content-Length header announces."""
     head = f"POST {MAPS} HTTP/1.1\r\nHost: x\r\n{authorization}Content-Length: {length}\r\n\r\n"
     return head.encode() + b" " * 70_000
 
@@ -194,14 +205,14 @@ def unfinished(authorization, length=LARGE):
 @pytest.mark.parametrize(
     ("authorization", "code"), [("", 413), ("Authorization: Bearer nonsense\r\n", 401)], ids=["none", "wrong"]
 )
-async def test_a_stranger_sends_no_large_body(connect, authorization, code):
+async def test_large_body_from_unauthenticated_client_is_rejected(connect, authorization, code):
     client = await connect()
-    client.writer.write(unfinished(authorization))
+    client.writer.write(incomplete_request(authorization))
     assert (await client.answer())[0] == code
     assert await client.reader.read() == b""
 
 
-async def test_a_stranger_sends_no_large_body_in_chunks_either(connect):
+async def test_large_chunked_body_from_unauthenticated_client_is_rejected(connect):
     client = await connect()
     client.writer.write(f"POST {MAPS} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n".encode())
     for _ in range(3):
@@ -209,20 +220,20 @@ async def test_a_stranger_sends_no_large_body_in_chunks_either(connect):
     assert (await client.answer())[0] == 413
 
 
-async def test_one_user_sends_a_number_of_large_bodies_at_once(api, connect):
+async def test_concurrent_large_uploads_are_limited_per_user(api, connect):
     first = [await connect() for _ in range(UPLOADS_PER_USER)]
     slots = api.server.http._bodies._uploads
     for client in first:
-        client.writer.write(unfinished("Authorization: Bearer joe-token\r\n"))
+        client.writer.write(incomplete_request("Authorization: Bearer joe-token\r\n"))
     while slots["joe"] < UPLOADS_PER_USER:
         await asyncio.sleep(0.001)
-    more = await connect()
+    excess = await connect()
     other = await connect()
-    more.writer.write(unfinished("Authorization: Bearer joe-token\r\n"))
-    assert (await more.answer())[0] == 429
-    # Others are not concerned, and whoever ends a request makes room.
-    whole = msgspec.json.encode({"metadata": {"name": "large"}, "data": {"x": "y" * 500_000}})
-    other.writer.write(request("POST", MAPS, whole))
+    excess.writer.write(incomplete_request("Authorization: Bearer joe-token\r\n"))
+    assert (await excess.answer())[0] == 429
+    # Other users are not affected, and a request that ends frees its slot.
+    body = msgspec.json.encode({"metadata": {"name": "large"}, "data": {"x": "y" * 500_000}})
+    other.writer.write(request("POST", MAPS, body))
     assert (await other.answer())[0] == 201
     first[0].writer.transport.abort()
     while slots["joe"] == UPLOADS_PER_USER:
@@ -233,47 +244,47 @@ async def test_one_user_sends_a_number_of_large_bodies_at_once(api, connect):
         await asyncio.sleep(0.001)
 
 
-async def test_idle_strangers_displace_only_each_other(api, connect, monkeypatch):
-    monkeypatch.setattr(api.server.http.limits.strangers, "_limit", 20)
-    known = await connect()
+async def test_connection_limit_closes_only_idle_unauthenticated_connections(api, connect, monkeypatch):
+    monkeypatch.setattr(api.server.http.limits.unauthenticated, "_limit", 20)
+    authenticated = await connect()
     waiting = await connect("127.0.0.2")
-    known.writer.write(request("GET", "/api/v1/namespaces/default"))
-    assert (await known.answer())[0] == 200
+    authenticated.writer.write(request("GET", "/api/v1/namespaces/default"))
+    assert (await authenticated.answer())[0] == 200
     idle = [await connect() for _ in range(22)]
-    for displaced in idle[:3]:
+    for evicted in idle[:3]:
         with contextlib.suppress(ConnectionResetError):
-            assert await displaced.reader.read() == b""
-    for client in (known, waiting, idle[3], idle[-1]):
+            assert await evicted.reader.read() == b""
+    for client in (authenticated, waiting, idle[3], idle[-1]):
         client.writer.write(request("GET", "/api/v1/namespaces/default"))
         assert (await client.answer())[0] == 200
 
 
-async def test_anonymous_request_leaves_its_connection_under_the_unauthenticated_limit():
+async def test_connection_still_counts_as_unauthenticated_after_an_anonymous_request():
     limits = ConnectionLimits()
     peer = ("127.0.0.2", 40000)
     transport = asyncio.Transport({"peername": peer})
     with socket.socket() as sock:
         limits.accepted(sock, peer)
         limits.authenticated(transport, ANONYMOUS)
-        assert (len(limits.strangers), len(limits.users)) == (1, 0)
+        assert (len(limits.unauthenticated), len(limits.users)) == (1, 0)
         limits.authenticated(transport, User("joe", ()))
-        assert (len(limits.strangers), len(limits.users)) == (0, 1)
+        assert (len(limits.unauthenticated), len(limits.users)) == (0, 1)
 
 
-def test_addresses_that_one_machine_can_take_count_as_one():
+def test_connection_limits_count_addresses_in_one_ipv6_subnet_as_one_client():
     same = {network_of(address) for address in ("fd00::1", "fd00::ffff:1:2:3")}
     assert len(same) == 1
     assert network_of("fd00:0:0:1::1") not in same
     assert network_of("::ffff:10.0.0.1") == network_of("10.0.0.1") != network_of("10.0.0.2")
 
 
-async def test_long_paths_of_strangers_are_not_remembered(api, connect):
+async def test_long_paths_from_unauthenticated_clients_are_not_cached(api, connect):
     name = "a" * 1000
     for path in (f"/{name}", f"/api/v1/namespaces/{name}/pods"):
         client = await connect()
         client.writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
         assert (await client.answer())[0] == 403
-    assert name not in str(list(api.server.handler.filters.dispatcher._known))
+    assert name not in str(list(api.server.handler.filters.dispatcher._classifications))
 
 
 @pytest.mark.parametrize("padding", [0, 30_000])
@@ -294,7 +305,7 @@ async def test_pipelining_client_that_does_not_read_responses_is_paused(api, con
 
 
 @pytest.mark.parametrize("authorization", ["", "Authorization: Bearer nonsense\r\n"], ids=["none", "wrong"])
-async def test_unauthenticated_client_that_exceeds_its_allowance_is_disconnected(api, connect, authorization):
+async def test_unauthenticated_client_that_sends_too_many_bytes_is_disconnected(api, connect, authorization):
     client = await connect()
     while not api.server.http.protocols.connections:
         await asyncio.sleep(0.001)
@@ -306,14 +317,14 @@ async def test_unauthenticated_client_that_exceeds_its_allowance_is_disconnected
 
 
 @pytest.mark.parametrize("authorization", ["", "Authorization: Bearer nonsense\r\n"], ids=["none", "wrong"])
-async def test_unauthenticated_request_is_the_last_on_its_connection(connect, authorization):
+async def test_connection_is_closed_after_an_unauthenticated_request(connect, authorization):
     client = await connect()
     client.writer.write(f"HEAD /version HTTP/1.1\r\nHost: x\r\n{authorization}\r\n".encode() * 2)
-    answers = await client.reader.read()
-    assert answers.count(b"HTTP/1.1 ") == answers.count(b"Connection: close") == 1
+    responses = await client.reader.read()
+    assert responses.count(b"HTTP/1.1 ") == responses.count(b"Connection: close") == 1
 
 
-async def test_a_strangers_trailers_are_not_kept(connect):
+async def test_large_trailers_from_unauthenticated_client_are_rejected(connect):
     client = await connect()
     client.writer.write(
         b"POST /x HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n" + LONG_FIELDS
@@ -322,13 +333,13 @@ async def test_a_strangers_trailers_are_not_kept(connect):
         assert (await client.reader.read())[:12] in {b"", b"HTTP/1.1 413"}
 
 
-async def test_few_strangers_hold_large_heads_and_a_slow_upload_is_not_one_of_them(api, connect):
-    strangers = [await connect() for _ in range(BULKY_CONNECTIONS + 1)]
+async def test_slow_upload_succeeds_while_clients_with_large_headers_are_disconnected(api, connect):
+    unauthenticated = [await connect() for _ in range(BULKY_CONNECTIONS + 1)]
     user = await connect()
-    sent = request("POST", MAPS, named("slow").ljust(200_000))
+    sent = request("POST", MAPS, named_object("slow").ljust(200_000))
     user.writer.write(sent[:-1])
-    for each in strangers:
-        each.writer.write(b"GET / HTTP/1.1\r\n" + LONG_FIELDS[:100_000])
-    assert await strangers[-1].reader.read() == b""
+    for client in unauthenticated:
+        client.writer.write(b"GET / HTTP/1.1\r\n" + LONG_FIELDS[:100_000])
+    assert await unauthenticated[-1].reader.read() == b""
     user.writer.write(sent[-1:])
     assert (await user.answer())[0] == 201

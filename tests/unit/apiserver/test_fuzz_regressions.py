@@ -1,4 +1,4 @@
-"""What the fuzzers found once, each by itself."""
+"""Regression tests for bugs that the API server fuzzers found."""
 
 import json
 import time
@@ -19,7 +19,7 @@ THINGS = "/apis/example.com/v1/namespaces/default/things"
 
 
 def wait_for_things(api):
-    """Wait until the definition is established."""
+    """Wait until the CustomResourceDefinition of the Thing kind is established."""
     for _ in range(600):
         if api.send("GET", THINGS).code == 200:
             break
@@ -28,26 +28,28 @@ def wait_for_things(api):
 
 @pytest.fixture(scope="module")
 def api():
-    with served() as found:
-        yield found
+    with served() as server:
+        yield server
 
 
-def test_names_of_unknown_fields_do_not_break_the_answers_lines(api):
-    answer = api.send(
+def test_unknown_field_names_cannot_break_response_headers(api):
+    response = api.send(
         "POST", f"{NS}/configmaps", {"metadata": {"name": "w"}, 'x\r\nX-Y: z"\\': 1, "\ud7ff\u2028": 2}
     )
-    assert answer.code == 201
+    assert response.code == 201
     many = {"metadata": {"name": "w2"}} | {f"{number:0300d}": 1 for number in range(400)}
-    # Headers of all that would be refused by clients; 65536 bytes are what they read at most.
+    # Clients read at most 65536 bytes of headers, so they would reject a warning for every field.
     assert api.send("POST", f"{NS}/configmaps", many).code == 201
 
 
-def test_depth_without_end(api):
+def test_extremely_nested_json_body_is_rejected(api):
     assert api.send("POST", f"{NS}/configmaps", DEEP).code == 400
-    assert api.send("PATCH", f"{NS}/configmaps/kube-root-ca.crt", DEEP, Content_Type=MERGE_PATCH).code in {
-        400,
-        404,
-    }
+    assert api.send("POST", f"{NS}/configmaps", {"metadata": {"name": "nested"}}).code == 201
+    path = f"{NS}/configmaps/nested"
+    assert api.send("PATCH", path, b'{"data":{"a":"b"}}', Content_Type=MERGE_PATCH).code == 200
+    refused = api.send("PATCH", path, DEEP, Content_Type=MERGE_PATCH)
+    assert refused.code == 400
+    assert b"maximum recursion depth exceeded" in refused.body
 
 
 @pytest.mark.parametrize("levels", [198, 210, 400, 900])
@@ -55,7 +57,7 @@ def test_depth_without_end(api):
     ("kind", "more"),
     [("json", []), ("merge-patch+json", []), ("apply-patch+yaml", [("fieldManager", "m"), ("force", "1")])],
 )
-def test_objects_of_some_depth_are_refused_and_never_break_the_server(api, levels, kind, more):
+def test_deeply_nested_custom_resource_is_rejected_with_400(api, levels, kind, more):
     assert api.send("POST", DEFINITIONS, SEEDS[-2]).code in {201, 409}
     wait_for_things(api)
     deep = '{"a":' * levels + "1" + "}" * levels
@@ -64,17 +66,17 @@ def test_objects_of_some_depth_are_refused_and_never_break_the_server(api, level
         f'{{"apiVersion":"example.com/v1","kind":"Thing","metadata":{{"name":"deep"}},"spec":{{"e":{any_}}}}}'
     )
     if kind == "json":
-        answer = api.send("POST", THINGS, thing.encode())
+        response = api.send("POST", THINGS, thing.encode())
     else:
         api.send("POST", THINGS, {**SEEDS[-1], "metadata": {"name": "deep"}})
-        answer = api.send(
+        response = api.send(
             "PATCH", f"{THINGS}/deep", thing.encode(), query=more, Content_Type=f"application/{kind}"
         )
-    assert answer.code == 400, answer
+    assert response.code == 400, response
 
 
-@pytest.mark.attack("pod", "sends what expands")
-def test_an_object_does_not_grow_beyond_a_limit_by_small_patches(api):
+@pytest.mark.attack("pod", "sends a YAML or JSON Patch bomb to the API server")
+def test_json_patch_copy_cannot_grow_an_object_beyond_the_size_limit(api):
     api.send("POST", f"{NS}/configmaps", {"metadata": {"name": "grows"}, "data": {"a": "x" * 1_000_000}})
     codes = [
         api.send("PATCH", f"{NS}/configmaps/grows", patch, Content_Type=JSON_PATCH).code
@@ -88,47 +90,47 @@ def test_an_object_does_not_grow_beyond_a_limit_by_small_patches(api):
     assert set(codes[1:]) <= {413, 422}
 
 
-def test_a_patch_that_removes_everything(api):
+def test_json_patch_that_removes_the_whole_object_is_rejected(api):
     api.send("POST", f"{NS}/configmaps", {"metadata": {"name": "a"}})
     for patch in (
         [{"op": "remove", "path": ""}],
         [{"op": "remove", "path": ""}, {"op": "remove", "path": "/x"}],
     ):
-        answer = api.send("PATCH", f"{NS}/configmaps/a", patch, Content_Type=JSON_PATCH)
-        assert answer.code in {400, 422}, answer
+        response = api.send("PATCH", f"{NS}/configmaps/a", patch, Content_Type=JSON_PATCH)
+        assert response.code in {400, 422}, response
 
 
 @pytest.mark.parametrize(
     "change", [{"apiVersion": []}, {"apiVersion": ".."}, {"kind": "X"}, {"metadata": "b"}]
 )
-def test_a_patch_of_another_version_keeps_the_kind(api, change):
-    place = "/apis/autoscaling/v1/namespaces/default/horizontalpodautoscalers"
+def test_patch_through_another_api_version_rejects_invalid_kind_version_or_metadata(api, change):
+    path = "/apis/autoscaling/v1/namespaces/default/horizontalpodautoscalers"
     (seed,) = (seed for seed in SEEDS if seed["apiVersion"] == "autoscaling/v1")
-    api.send("POST", place, seed)
-    answer = api.send("PATCH", f"{place}/b", change, Content_Type=MERGE_PATCH)
-    assert answer.code == (422 if "metadata" in change else 400), answer
-    assert api.send("PATCH", f"{place}/b", {"spec": {"maxReplicas": 9}}, Content_Type=MERGE_PATCH).code == 200
+    api.send("POST", path, seed)
+    response = api.send("PATCH", f"{path}/b", change, Content_Type=MERGE_PATCH)
+    assert response.code == (422 if "metadata" in change else 400), response
+    assert api.send("PATCH", f"{path}/b", {"spec": {"maxReplicas": 9}}, Content_Type=MERGE_PATCH).code == 200
 
 
 @pytest.mark.parametrize(
-    ("place", "name"),
+    ("path", "name"),
     [
         ("/apis/apiregistration.k8s.io/v1/apiservices", "spec.group"),
         ("/apis/batch/v1/namespaces/default/jobs", "metadata.name"),
         ("/apis/networking.k8s.io/v1/namespaces/default/ingresses", "spec"),
     ],
 )
-def test_what_is_missing_is_named(api, place, name):
-    answer = api.send("POST", place, {})
-    assert answer.code == 422
-    assert name in {cause["field"] for cause in answer.tree()["details"]["causes"]}
+def test_validation_error_names_the_missing_field(api, path, name):
+    response = api.send("POST", path, {})
+    assert response.code == 422
+    assert name in {cause["field"] for cause in response.tree()["details"]["causes"]}
 
 
 @pytest.mark.parametrize("text", ["99999999999999999999999", "-1", "x", "٣", "1_0"])
-def test_revisions_that_are_no_numbers_of_64_bits(api, text):
-    answer = api.send("GET", f"{NS}/configmaps", query=[("resourceVersion", text)])
-    assert answer.code == 400
-    assert "resource version" in answer.tree()["message"]
+def test_resource_version_that_is_not_an_unsigned_64_bit_integer_is_rejected(api, text):
+    response = api.send("GET", f"{NS}/configmaps", query=[("resourceVersion", text)])
+    assert response.code == 400
+    assert "resource version" in response.tree()["message"]
 
 
 def definition(node):
@@ -149,21 +151,21 @@ def definition(node):
         {"type": "integer", "minimum": -1, "default": -(10**400)},
     ],
 )
-def test_schemas_that_are_none(api, node):
-    answer = api.send("POST", DEFINITIONS, definition(node))
-    assert answer.code in {400, 422}, answer
+def test_crd_with_malformed_schema_is_rejected(api, node):
+    response = api.send("POST", DEFINITIONS, definition(node))
+    assert response.code in {400, 422}, response
 
 
 @pytest.mark.parametrize(("number", "code"), [(10**30, 422), (10**400, 400)], ids=["int64", "float64"])
-def test_numbers_that_rules_cannot_hold(api, number, code):
+def test_custom_resource_with_number_beyond_64_bits_is_rejected(api, number, code):
     assert api.send("POST", DEFINITIONS, SEEDS[-2]).code in {201, 409}
     thing = {**SEEDS[-1], "spec": {"n": 1, "m": {"a": number}}}
     wait_for_things(api)
-    answer = api.send("POST", THINGS, thing)
-    assert answer.code == code, answer
+    response = api.send("POST", THINGS, thing)
+    assert response.code == code, response
 
 
-def test_an_event_that_says_hardly_anything(api):
+def test_event_with_only_an_event_time_is_rejected(api):
     events = "/apis/events.k8s.io/v1/namespaces/default/events"
-    answer = api.send("POST", events, {"eventTime": "2000-01-01T00:00:00Z"})
-    assert answer.code == 422, answer
+    response = api.send("POST", events, {"eventTime": "2000-01-01T00:00:00Z"})
+    assert response.code == 422, response

@@ -1,4 +1,4 @@
-"""A short run of the fuzzers; their programs run as long as one likes."""
+"""Short runs of the API request fuzzers. For longer runs, use the programs in tests/support/fuzz."""
 
 import pytest
 
@@ -10,32 +10,32 @@ pytestmark = pytest.mark.timeout(180)
 
 @pytest.fixture(scope="module")
 def api():
-    with served() as found:
-        yield found
+    with served() as server:
+        yield server
 
 
-def test_broken_objects_and_odd_parameters(api):
-    codes, wrong = malformed_requests.tried(api, cases=1500, seed=20)
-    assert not wrong, "\n".join(wrong)
-    # Enough of it has to get past the door.
+def test_fuzzing_with_malformed_objects_and_parameters_finds_no_failure(api):
+    codes, failures = malformed_requests.fuzz(api, cases=1500, seed=20)
+    assert not failures, "\n".join(failures)
+    # Enough requests must get past decoding to exercise validation and storage.
     assert codes[200] + codes[201] > 200
     assert codes[422] > 50
 
 
-def test_cases_made_from_the_served_schemas(api):
+def test_fuzzing_with_requests_generated_from_openapi_finds_no_failure(api):
     pytest.importorskip("schemathesis")
-    from tests.support.fuzz import openapi  # noqa: PLC0415 - after the question whether schemathesis is here
+    from tests.support.fuzz import openapi  # noqa: PLC0415 - requires schemathesis
 
-    codes, wrong = openapi.tried(api, cases=300, seed=20, every=17, fields=4)
-    assert not wrong, "\n".join(wrong)
+    codes, failures = openapi.fuzz(api, cases=300, seed=20, every=17, fields=4)
+    assert not failures, "\n".join(failures)
     assert codes.total() >= 300
 
 
-def test_the_fuzzer_sees_what_is_wrong(api):
+def test_fuzzer_reports_injected_server_errors(api):
     class Broken:
         def send(self, method, path, *rest, **more):
-            answer = api.send(method, path, *rest, **more)
-            return type(answer)(500, b"") if method == "PUT" and "configmaps" in path else answer
+            response = api.send(method, path, *rest, **more)
+            return type(response)(500, b"") if method == "PUT" and "configmaps" in path else response
 
-    _, wrong = malformed_requests.tried(Broken(), cases=200, seed=20)
-    assert wrong
+    _, failures = malformed_requests.fuzz(Broken(), cases=200, seed=20)
+    assert failures

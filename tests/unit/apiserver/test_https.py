@@ -1,4 +1,4 @@
-"""The HTTP server on TLS: connections, and the real kubectl against it."""
+"""Tests of the API server over TLS, with HTTP clients, WebSocket clients and the real kubectl."""
 
 import asyncio
 import base64
@@ -126,8 +126,8 @@ async def session(cluster):
         yield found
 
 
-async def test_strangers_that_never_finish_a_handshake_displace_each_other(cluster, session, monkeypatch):
-    monkeypatch.setattr(cluster.server.http.limits.strangers, "_limit", 10)
+async def test_connections_without_tls_handshake_evict_each_other_at_the_limit(cluster, session, monkeypatch):
+    monkeypatch.setattr(cluster.server.http.limits.unauthenticated, "_limit", 10)
     port = int(cluster.url.rpartition(":")[2])
     idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(12)]
     async with asyncio.timeout(5):
@@ -138,7 +138,7 @@ async def test_strangers_that_never_finish_a_handshake_displace_each_other(clust
         writer.close()
 
 
-async def test_certificates_and_tokens(cluster):
+async def test_user_is_identified_by_client_certificate_token_or_impersonation(cluster):
     path = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
     for access, name in (
         (cluster.certificate("ann", "system:masters"), "ann"),
@@ -146,20 +146,20 @@ async def test_certificates_and_tokens(cluster):
         (cluster.access(token="admin-token", impersonate="eve"), "eve"),
     ):
         async with HttpsTransport(access) as transport:
-            answer = msgspec.json.decode(await transport.raw("POST", path, body=b"{}"))
-            assert answer["status"]["userInfo"]["username"] == name
+            response = msgspec.json.decode(await transport.raw("POST", path, body=b"{}"))
+            assert response["status"]["userInfo"]["username"] == name
 
 
-async def test_strangers(cluster, session):
-    async with session.get("/version", headers={"Authorization": ""}) as answer:
-        assert answer.status == 200
-    async with session.get(MAPS, headers={"Authorization": ""}) as answer:
-        assert answer.status == 403
-    async with session.get("/version", headers={"Authorization": "Bearer none"}) as answer:
-        assert (answer.status, (await answer.json())["message"]) == (401, "Unauthorized")
+async def test_anonymous_client_gets_only_public_paths_and_invalid_token_gets_401(cluster, session):
+    async with session.get("/version", headers={"Authorization": ""}) as response:
+        assert response.status == 200
+    async with session.get(MAPS, headers={"Authorization": ""}) as response:
+        assert response.status == 403
+    async with session.get("/version", headers={"Authorization": "Bearer none"}) as response:
+        assert (response.status, (await response.json())["message"]) == (401, "Unauthorized")
 
 
-async def test_the_typed_client_over_https(cluster):
+async def test_typed_client_creates_patches_and_watches_over_https(cluster):
     async with HttpsTransport(cluster.certificate("ann", "system:masters")) as transport:
         client = Client(transport)
         meta = meta_v1.ObjectMeta(namespace="default", name="a")
@@ -171,15 +171,15 @@ async def test_the_typed_client_over_https(cluster):
         await events.aclose()
 
 
-async def test_bodies_over_the_limit(session):
-    async with session.post(MAPS, data=io.BytesIO(b" " * (3 * 1024 * 1024 + 1))) as answer:
-        assert (answer.status, (await answer.json())["reason"]) == (413, "RequestEntityTooLarge")
+async def test_body_over_the_size_limit_is_rejected_with_413(session):
+    async with session.post(MAPS, data=io.BytesIO(b" " * (3 * 1024 * 1024 + 1))) as response:
+        assert (response.status, (await response.json())["reason"]) == (413, "RequestEntityTooLarge")
 
 
 async def test_malformed_requests_are_not_logged(cluster, session, caplog):
-    """Strangers could fill the disk with them, a traceback each."""
-    async with session.post(MAPS, data=b"abc", headers={"Content-Encoding": "gzip"}) as answer:
-        assert (answer.status, (await answer.json())["reason"]) == (400, "BadRequest")
+    """Otherwise unauthenticated clients could fill the disk with one traceback per request."""
+    async with session.post(MAPS, data=b"abc", headers={"Content-Encoding": "gzip"}) as response:
+        assert (response.status, (await response.json())["reason"]) == (400, "BadRequest")
     both = {"Content-Length": "3", "Transfer-Encoding": "chunked"}
     address = cluster.url.removeprefix("https://").split(":")
     reader, writer = await asyncio.open_connection(*address, ssl=ssl._create_unverified_context())
@@ -191,47 +191,49 @@ async def test_malformed_requests_are_not_logged(cluster, session, caplog):
 
 
 @pytest.mark.parametrize("bits", [64, 32])
-async def test_large_answers_come_whole_and_squeezed_if_asked(session, monkeypatch, bits):
+async def test_large_response_is_complete_and_gzip_compressed_on_request(session, monkeypatch, bits):
     if bits == 32:
         monkeypatch.setitem(sys.modules, "zlib_ng", None)
     for number in range(4):
         body = {"metadata": {"name": f"m{number}"}, "data": {"x": "y" * 200_000}}
-        async with session.post(MAPS, data=msgspec.json.encode(body)) as answer:
-            assert answer.status == 201
-    async with session.get(MAPS, headers={"Accept-Encoding": "identity"}) as answer:
-        plain = await answer.read()
+        async with session.post(MAPS, data=msgspec.json.encode(body)) as response:
+            assert response.status == 201
+    async with session.get(MAPS, headers={"Accept-Encoding": "identity"}) as response:
+        plain = await response.read()
     assert len(msgspec.json.decode(plain)["items"]) == 4
-    async with session.get(MAPS, headers={"Accept-Encoding": "gzip"}) as answer:
-        assert answer.headers["Content-Encoding"] == "gzip"
-        assert gzip.decompress(await answer.read()) == plain
+    async with session.get(MAPS, headers={"Accept-Encoding": "gzip"}) as response:
+        assert response.headers["Content-Encoding"] == "gzip"
+        assert gzip.decompress(await response.read()) == plain
 
 
-async def test_a_client_that_asks_before_sending_is_told_to_go_on(session):
+async def test_request_with_expect_100_continue_succeeds(session):
     body = b'{"metadata": {"name": "a"}}'
-    async with asyncio.timeout(10), session.post(MAPS, data=body, expect100=True) as answer:
-        assert answer.status == 201
+    async with asyncio.timeout(10), session.post(MAPS, data=body, expect100=True) as response:
+        assert response.status == 201
 
 
-async def test_warnings_are_headers(session):
+async def test_warnings_are_sent_as_response_headers(session):
     body = msgspec.json.encode({"metadata": {"name": "a"}, "datum": 1, "other": 2})
-    async with session.post(MAPS, data=body) as answer:
-        assert answer.headers.getall("Warning") == [
+    async with session.post(MAPS, data=body) as response:
+        assert response.headers.getall("Warning") == [
             '299 - "unknown field \\"datum\\""',
             '299 - "unknown field \\"other\\""',
         ]
 
 
-async def test_extra_routes(cluster, session, monkeypatch):
-    async with session.post("/edgekube/v1/echo", data=b"hi") as answer:
-        assert (answer.status, await answer.read()) == (201, b"hi|admin")
-    async with session.post("/edgekube/v1/echo", data=b"hi", headers={"Authorization": ""}) as answer:
-        assert await answer.read() == b"hi|nobody"
-    # Boards join where requests without credentials are refused, too.
+async def test_edgekube_specific_http_routes_are_served_with_and_without_credentials(
+    cluster, session, monkeypatch
+):
+    async with session.post("/edgekube/v1/echo", data=b"hi") as response:
+        assert (response.status, await response.read()) == (201, b"hi|admin")
+    async with session.post("/edgekube/v1/echo", data=b"hi", headers={"Authorization": ""}) as response:
+        assert await response.read() == b"hi|nobody"
+    # Nodes must be able to join even if anonymous requests are disabled.
     monkeypatch.setattr(cluster.server.services.authentication, "_anonymous", False)
-    async with session.post("/edgekube/v1/echo", data=b"hi", headers={"Authorization": ""}) as answer:
-        assert await answer.read() == b"hi|nobody"
-    async with session.get("/version", headers={"Authorization": ""}) as answer:
-        assert answer.status == 401
+    async with session.post("/edgekube/v1/echo", data=b"hi", headers={"Authorization": ""}) as response:
+        assert await response.read() == b"hi|nobody"
+    async with session.get("/version", headers={"Authorization": ""}) as response:
+        assert response.status == 401
 
 
 TOKEN = "base64url.bearer.authorization.k8s.io." + base64.urlsafe_b64encode(b"admin-token").decode().rstrip(
@@ -240,8 +242,8 @@ TOKEN = "base64url.bearer.authorization.k8s.io." + base64.urlsafe_b64encode(b"ad
 
 
 @pytest.mark.parametrize("protocols", [(), (TOKEN,), (TOKEN, "base64.binary.k8s.io")])
-async def test_a_watch_as_messages_of_a_websocket(cluster, session, protocols):
-    """As browsers have it, which can send no header with a token."""
+async def test_watch_over_websocket_sends_one_text_message_per_event(cluster, session, protocols):
+    """Browsers cannot send an Authorization header, so they pass the token as a subprotocol."""
     headers = {"Authorization": ""} if protocols else {}
     path = f"{MAPS}?watch=1&resourceVersion=0&timeoutSeconds=20"
     async with asyncio.timeout(20), session.ws_connect(path, protocols=protocols, headers=headers) as socket:
@@ -267,7 +269,7 @@ async def test_a_watch_as_messages_of_a_websocket(cluster, session, protocols):
             await asyncio.sleep(0.01)
 
 
-async def test_a_watch_in_protobuf_over_a_websocket_ends_with_its_time(session):
+async def test_protobuf_watch_over_websocket_sends_binary_events_and_closes_at_timeout(session):
     path = f"{MAPS}?watch=1&resourceVersion=0&timeoutSeconds=1"
     await session.post(MAPS, data=b'{"metadata": {"name": "m"}}')
     headers = {"Accept": "application/vnd.kubernetes.protobuf"}
@@ -279,46 +281,46 @@ async def test_a_watch_in_protobuf_over_a_websocket_ends_with_its_time(session):
         assert (await socket.receive()).type is aiohttp.WSMsgType.CLOSE
 
 
-async def test_a_watch_that_may_not_be_is_refused_before_the_websocket(session):
+async def test_invalid_watch_is_rejected_before_the_websocket_upgrade(session):
     for path, code in ((f"{MAPS}?watch=1&resourceVersion=x", 400), ("/api/v1/nothing?watch=1", 404)):
         with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
             await session.ws_connect(path)
         assert refused.value.status == code
 
 
-async def test_a_watcher_that_leaves_is_forgotten(cluster, session):
-    answer = await session.get("/api/v1/namespaces?watch=1")
-    assert await answer.content.readline()
+async def test_watch_is_released_when_the_client_disconnects(cluster, session):
+    response = await session.get("/api/v1/namespaces?watch=1")
+    assert await response.content.readline()
     assert cluster.server.metrics.watchers == 1
-    answer.close()
+    response.close()
     async with asyncio.timeout(10):
         while cluster.server.metrics.watchers:
             await asyncio.sleep(0.01)
 
 
-async def test_pods_streams_are_checked_first(cluster, session):
+async def test_pod_log_and_exec_requests_are_validated_before_streaming(cluster, session):
     pods = "/api/v1/namespaces/default/pods"
-    async with session.get(f"{pods}/none/log") as answer:
-        assert answer.status == 404
+    async with session.get(f"{pods}/none/log") as response:
+        assert response.status == 404
     account = {"metadata": {"name": "default"}}
-    async with session.post("/api/v1/namespaces/default/serviceaccounts", json=account) as answer:
-        assert answer.status == 201
+    async with session.post("/api/v1/namespaces/default/serviceaccounts", json=account) as response:
+        assert response.status == 201
     body = {"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "x"}]}}
-    async with session.post(pods, json=body) as answer:
-        assert answer.status == 201
-    async with session.get(f"{pods}/p/log") as answer:
-        assert (answer.status, await answer.read()) == (204, b"")
-    async with session.get(f"{pods}/p/exec") as answer:
-        assert (answer.status, (await answer.json())["message"]) == (
+    async with session.post(pods, json=body) as response:
+        assert response.status == 201
+    async with session.get(f"{pods}/p/log") as response:
+        assert (response.status, await response.read()) == (204, b"")
+    async with session.get(f"{pods}/p/exec") as response:
+        assert (response.status, (await response.json())["message"]) == (
             400,
             "pod p does not have a host assigned",
         )
-    async with session.get(f"{pods}/p/log", headers={"Authorization": "Bearer joe-token"}) as answer:
-        assert answer.status == 403
+    async with session.get(f"{pods}/p/log", headers={"Authorization": "Bearer joe-token"}) as response:
+        assert response.status == 403
 
 
 @pytest.mark.skipif(not shutil.which(KUBECTL), reason="kubectl is not installed")
-async def test_kubectl(cluster):
+async def test_common_kubectl_commands_work_over_https(cluster):
     run = cluster.kubectl
     assert "deployments" in await run("api-resources")
     assert "deployment.apps/web created" in await run("apply", "-f", "-", stdin=APP)
@@ -352,7 +354,7 @@ async def test_kubectl(cluster):
 
 
 @pytest.mark.skipif(not shutil.which(KUBECTL), reason="kubectl is not installed")
-async def test_kubectl_watches_tables(cluster):
+async def test_kubectl_get_watch_prints_a_table_row_per_change(cluster):
     process = await asyncio.create_subprocess_exec(
         KUBECTL,
         "--kubeconfig",
@@ -378,7 +380,7 @@ async def test_kubectl_watches_tables(cluster):
         await process.wait()
 
 
-async def test_a_watcher_that_does_not_read_is_dropped(cluster, session):
+async def test_watch_is_closed_when_the_client_stops_reading(cluster, session):
     host, _, port = cluster.url.removeprefix("https://").partition(":")
     tls = ssl.create_default_context(cadata=cluster.ca.certificate.decode())
     reader, writer = await asyncio.open_connection(host, int(port), ssl=tls, limit=1024)
@@ -389,21 +391,25 @@ async def test_a_watcher_that_does_not_read_is_dropped(cluster, session):
             await asyncio.sleep(0.01)
         for number in range(100):
             body = {"metadata": {"name": f"m{number}"}, "data": {"x": "y" * 500_000}}
-            async with session.post(MAPS, data=io.BytesIO(msgspec.json.encode(body))) as answer:
-                assert answer.status == 201
+            async with session.post(MAPS, data=io.BytesIO(msgspec.json.encode(body))) as response:
+                assert response.status == 201
             if not cluster.server.metrics.watchers:
                 break
         assert not cluster.server.metrics.watchers
+        # The watch was accepted, and the connection ends after the data that was already sent.
+        assert (await reader.readline()).startswith(b"HTTP/1.1 200")
+        with contextlib.suppress(ConnectionResetError):
+            while await reader.read(1 << 16):
+                pass
     writer.transport.abort()
-    assert reader
 
 
 @pytest.mark.skipif(not shutil.which(KUBECTL), reason="kubectl is not installed")
-async def test_kubectl_certificate(cluster):
-    for name, verb, condition in (("a", "approve", "Approved"), ("b", "deny", "Denied")):
-        wish = pki.request(pki.new_key(), pki.Subject(name="bob"))
+async def test_kubectl_approves_and_denies_certificate_signing_requests(cluster):
+    for name, subcommand, condition in (("a", "approve", "Approved"), ("b", "deny", "Denied")):
+        csr = pki.request(pki.new_key(), pki.Subject(name="bob"))
         spec = {
-            "request": base64.b64encode(wish).decode(),
+            "request": base64.b64encode(csr).decode(),
             "signerName": "kubernetes.io/kube-apiserver-client",
             "usages": ["client auth"],
         }
@@ -411,5 +417,5 @@ async def test_kubectl_certificate(cluster):
         body = {**kind, "metadata": {"name": name}, "spec": spec}
         await cluster.kubectl("create", "-f", "-", stdin=msgspec.json.encode(body).decode())
         assert "Pending" in await cluster.kubectl("get", "csr", name)
-        assert await cluster.kubectl("certificate", verb, name)
+        assert await cluster.kubectl("certificate", subcommand, name)
         assert condition in await cluster.kubectl("get", "csr", name)

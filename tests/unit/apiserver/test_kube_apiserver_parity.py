@@ -1,8 +1,8 @@
-"""What kube-apiserver takes, stores and refuses, as tables."""
+"""Table-driven tests that the API server accepts, stores and rejects the same objects as kube-apiserver."""
 
 from edgekube.api import protobuf, validation
 from edgekube.api.kinds.batch_v1 import JOBS
-from edgekube.api.kinds.core_v1 import PODS as POD_ROW
+from edgekube.api.kinds.core_v1 import PODS as POD_RESOURCE
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.base.user import User
 
@@ -18,7 +18,7 @@ CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage":
 TEMPLATE = {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "x"}]}}
 WORKLOAD = {"spec": {"selector": {"matchLabels": {"a": "b"}}, "template": TEMPLATE}}
 JOB = {"spec": {"template": {"spec": {**TEMPLATE["spec"], "restartPolicy": "Never"}}}}
-TOLD = {
+EVENT_FIELDS = {
     "eventTime": "2026-01-01T00:00:00.000000Z",
     "reportingInstance": "i",
     "action": "A",
@@ -52,17 +52,18 @@ def limits(**item):
     return f"{CORE}/limitranges", {"spec": {"limits": [{"type": "Container", **item}]}}
 
 
-def fields(answer):
-    return [cause["field"] for cause in answer["details"]["causes"]]
+def fields(status):
+    return [cause["field"] for cause in status["details"]["causes"]]
 
 
-def value_at(tree, way):
-    for step in way.split():
+def value_at(tree, field_path):
+    """Return the value at a path of space-separated keys and list indexes."""
+    for step in field_path.split():
         tree = tree[int(step)] if step.isdigit() else tree.get(step)
     return tree
 
 
-TAKEN = [
+ACCEPTED = [
     pod({"securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"add": ["SYS_ADMIN"]}}}),
     pod(topologySpreadConstraints=[{**SPREAD, "topologyKey": "a/b/c"}]),
     (
@@ -70,7 +71,7 @@ TAKEN = [
         {"spec": {"hard": {"requests.example.com/gpu": 1}, "scopes": ["NotTerminating"]}},
     ),
     (EVENTS, {"metadata": {"name": "system:controller.17a"}}),
-    (NEW_EVENTS, {**TOLD, "reportingController": "c", "regarding": {"namespace": "other"}}),
+    (NEW_EVENTS, {**EVENT_FIELDS, "reportingController": "c", "regarding": {"namespace": "other"}}),
     (MAPS, {"metadata": {"name": "a", "ownerReferences": [OWNER, OWNER]}}),
     ("/apis/policy/v1/namespaces/default/poddisruptionbudgets", {"metadata": {"name": "A:b"}}),
     (
@@ -82,7 +83,7 @@ TAKEN = [
         {"spec": {"holderIdentity": "", "preferredHolder": "", "strategy": "OldestEmulationVersion"}},
     ),
 ]
-REFUSED = [
+REJECTED = [
     (*pod({"lifecycle": {"preStop": {"sleep": {"seconds": 31}}}}), "lifecycle.preStop.sleep"),
     (
         *pod(
@@ -141,7 +142,7 @@ REFUSED = [
     (f"{CORE}/endpoints", {"subsets": [{"addresses": [{"ip": "10.0.0.1", "hostname": "a.b"}]}]}, "hostname"),
     (f"{APPS}/statefulsets", {**WORKLOAD, "metadata": {"name": "a.b"}}, "metadata.name"),
     (EVENTS, {"metadata": {"name": "a\nb"}}, "metadata.name"),
-    (EVENTS, TOLD, "reportingComponent"),
+    (EVENTS, EVENT_FIELDS, "reportingComponent"),
     ("/apis/rbac.authorization.k8s.io/v1/clusterroles", {"aggregationRule": {}}, "clusterRoleSelectors"),
     (
         "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers",
@@ -178,7 +179,7 @@ SLICE = {
     "ports": [{"name": "", "port": 1}],
 }
 CSI = {"driver": "a.io", "fsType": "", "readOnly": False}
-ZEROS = [
+ZERO_VALUES = [
     (
         "Pod",
         *pod(dnsConfig={"options": [{"name": "edns0", "value": ""}]}),
@@ -216,7 +217,7 @@ ZEROS = [
         None,
     ),
 ]
-STATUS_REFUSED = [
+REJECTED_STATUS_UPDATES = [
     (*pod(), {}, {"conditions": [{"type": "a b", "status": "True"}]}, "conditions[0].Type"),
     (*pod(), {}, {"nominatedNodeName": "A"}, "nominatedNodeName"),
     (f"{APPS}/replicasets", WORKLOAD, {"replicas": 1}, {"readyReplicas": 2}, "readyReplicas"),
@@ -248,33 +249,33 @@ STATUS_REFUSED = [
 ]
 
 
-async def test_what_is_taken(api, account):
-    for path, body in TAKEN:
+async def test_objects_that_kube_apiserver_accepts_are_accepted(api, account):
+    for path, body in ACCEPTED:
         await api.post(f"{path}?dryRun=All", named(body))
 
 
-async def test_what_is_refused(api, account):
-    for path, body, field in REFUSED:
+async def test_objects_that_kube_apiserver_rejects_are_rejected_for_the_same_field(api, account):
+    for path, body, field in REJECTED:
         assert fields(await api.post(path, named(body), 422))[0].endswith(field)
 
 
-async def test_what_is_stored(api, account):
-    for path, body, way, expected in STORED:
-        assert value_at(await api.post(f"{path}?dryRun=All", named(body)), way) == expected
+async def test_created_objects_get_the_same_defaults_as_in_kube_apiserver(api, account):
+    for path, body, field_path, expected in STORED:
+        assert value_at(await api.post(f"{path}?dryRun=All", named(body)), field_path) == expected
 
 
-async def test_zero_values_are_stored_as_go_has_them_from_json_and_protobuf(api, account):
+async def test_zero_values_from_json_and_protobuf_are_kept_or_dropped_as_in_kube_apiserver(api, account):
     table = protobuf.FieldTable.load()
-    for kind, path, body, way, expected in ZEROS:
+    for kind, path, body, field_path, expected in ZERO_VALUES:
         tree = named({"apiVersion": "discovery.k8s.io/v1" if path == SLICES else "v1", "kind": kind, **body})
         packed = protobuf.encode(tree, table=table)
         for sent, media_type in ((tree, "application/json"), (packed, protobuf.CONTENT_TYPE)):
-            found = await api.post(f"{path}?dryRun=All", sent, content_type=media_type)
-            assert value_at(found, way) == expected
+            result = await api.post(f"{path}?dryRun=All", sent, content_type=media_type)
+            assert value_at(result, field_path) == expected
 
 
-async def test_what_is_refused_in_a_status(api, account):
-    for number, (path, body, before, status, field) in enumerate(STATUS_REFUSED):
+async def test_invalid_status_updates_are_rejected_for_the_same_field_as_in_kube_apiserver(api, account):
+    for number, (path, body, before, status, field) in enumerate(REJECTED_STATUS_UPDATES):
         await api.post(path, {**body, "metadata": {"name": f"a{number}"}})
         await api.patch(f"{path}/a{number}/status", {"status": before})
         assert fields(await api.patch(f"{path}/a{number}/status", {"status": status}, 422)) == [
@@ -282,56 +283,58 @@ async def test_what_is_refused_in_a_status(api, account):
         ]
 
 
-def test_what_is_older_than_a_rule_blocks_no_subresource():
+def test_subresource_validation_ignores_invalid_fields_that_did_not_change():
     old = {"metadata": {}, **JOB, "status": {"ready": 1}}
-    assert not validation.part(JOBS, {**old, "status": {"ready": 1, "failed": 1}}, old, "status")
-    assert validation.part(JOBS, {**old, "status": {"ready": 2}}, old, "status")
+    assert not validation.validate_subresource(
+        JOBS, {**old, "status": {"ready": 1, "failed": 1}}, old, "status"
+    )
+    assert validation.validate_subresource(JOBS, {**old, "status": {"ready": 2}}, old, "status")
     old = {"metadata": {}, **pod_volume(ephemeral={})[1]}
-    assert not validation.part(POD_ROW, old, old, "resize")
+    assert not validation.validate_subresource(POD_RESOURCE, old, old, "resize")
 
 
-async def test_a_status_changes_no_qos_class_and_passes_no_limit(api, account):
+async def test_pod_status_update_cannot_change_qos_class_or_exceed_the_finalizer_limit(api, account):
     await api.post(PODS, named(pod()[1]))
-    found = await api.patch(f"{PODS}/a/status", {"status": {"qosClass": "Guaranteed"}})
-    assert found["status"]["qosClass"] == "BestEffort"
+    result = await api.patch(f"{PODS}/a/status", {"status": {"qosClass": "Guaranteed"}})
+    assert result["status"]["qosClass"] == "BestEffort"
     await api.patch(f"{PODS}/a/status", {"metadata": {"finalizers": [f"a.io/{n}" for n in range(257)]}}, 422)
 
 
-async def test_a_claim_gets_a_class_later_and_a_failed_expansion_is_taken_back(api):
+async def test_pvc_update_may_reduce_a_failed_expansion_or_set_a_missing_storage_class(api):
     await api.post(CLAIMS, named({"spec": CLAIM}))
     old = await api.patch(
         f"{CLAIMS}/a/status", {"status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}}
     )
     for size, code in (("1Gi", 422), ("1500Mi", 200)):
         await api.patch(f"{CLAIMS}/a", {"spec": {"resources": {"requests": {"storage": size}}}}, code)
-    row = Scheme().by_kind("v1", "PersistentVolumeClaim")
+    resource = Scheme().by_kind("v1", "PersistentVolumeClaim")
     old["spec"].pop("storageClassName", None)
     new = {**old, "spec": {**old["spec"], "storageClassName": "late"}}
-    assert not validation.update(row, new, old)
-    assert validation.update(row, old, new)
+    assert not validation.update(resource, new, old)
+    assert validation.update(resource, old, new)
 
 
-async def test_only_series_and_note_of_a_new_event_go_on(api):
-    await api.post(NEW_EVENTS, named({**TOLD, "reportingController": "c"}))
+async def test_events_v1_update_may_change_series_and_note_but_not_reason(api):
+    await api.post(NEW_EVENTS, named({**EVENT_FIELDS, "reportingController": "c"}))
     assert fields(await api.patch(f"{NEW_EVENTS}/a", {"reason": "x"}, 422)) == ["reason"]
     await api.patch(f"{NEW_EVENTS}/a", {"note": "x"})
     for count, code in ((1, 422), (2, 200)):
-        series = {"count": count, "lastObservedTime": TOLD["eventTime"]}
+        series = {"count": count, "lastObservedTime": EVENT_FIELDS["eventTime"]}
         await api.patch(f"{NEW_EVENTS}/a", {"series": series}, code)
     await api.patch(f"{EVENTS}/a", {"message": "x"})
 
 
-async def test_a_node_tells_no_other_namespace_of_its_pods(api, account):
+async def test_node_cannot_create_event_outside_the_namespace_of_the_pod_it_describes(api, account):
     await api.post("/api/v1/nodes", named({}))
     await api.post(PODS, named(pod(nodeName="a")[1]))
     about = {"kind": "Pod", "name": "a", "namespace": "default"}
-    event = named({**TOLD, "reportingComponent": "c", "involvedObject": about})
+    event = named({**EVENT_FIELDS, "reportingComponent": "c", "involvedObject": about})
     node = User("system:node:a", ("system:nodes", "system:authenticated"))
     await api.post(EVENTS, event, user=node)
     await api.post("/api/v1/namespaces/kube-system/events", event, 403, user=node)
 
 
-async def test_options_and_preconditions_are_not_ignored(api, account):
+async def test_invalid_request_options_and_failed_uid_preconditions_are_rejected(api, account):
     await api.post(f"{MAPS}?dryRun=", named({}), 422)
     await api.post(MAPS, {"metadata": {"name": "a", "finalizers": ["a.io/b"]}})
     await api.delete(f"{MAPS}/a?uid=other", code=409)

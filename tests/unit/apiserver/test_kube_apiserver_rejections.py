@@ -1,4 +1,7 @@
-"""Requests that kube-apiserver 1.34 was seen to refuse, and the field that is to blame."""
+"""Tests of requests that kube-apiserver 1.34 was observed to reject.
+
+Each test checks which field the error names.
+"""
 
 import pytest
 
@@ -11,20 +14,20 @@ WORKLOAD = {
 }
 
 
-def asking(**exactly):
+def claim_spec(**exactly):
     return {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "npu", **exactly}}]}}
 
 
-def blames(answer, field):
-    return any(cause["field"].endswith(field) for cause in answer["details"]["causes"])
+def has_cause_for_field(status, field):
+    return any(cause["field"].endswith(field) for cause in status["details"]["causes"])
 
 
-async def test_specs(api):
+async def test_invalid_spec_of_built_in_kinds_is_rejected_with_an_error_that_names_the_field(api):
     referring = {"$ref": "a", "x-kubernetes-validations": [{"rule": "true"}]}
     for path, spec, field in (
-        (CLAIMS, asking(selectors=[{"cel": {"expression": "device.drivers == 'a'"}}]), "expression"),
-        (CLAIMS, asking(selectors=[{"cel": {"expression": "device.driver"}}]), "expression"),
-        (CLAIMS, asking(tolerations=[{"key": "a b"}]), "key"),
+        (CLAIMS, claim_spec(selectors=[{"cel": {"expression": "device.drivers == 'a'"}}]), "expression"),
+        (CLAIMS, claim_spec(selectors=[{"cel": {"expression": "device.driver"}}]), "expression"),
+        (CLAIMS, claim_spec(tolerations=[{"key": "a b"}]), "key"),
         (f"{APPS}/statefulsets", {"volumeClaimTemplates": [{}]}, "[0].spec.accessModes"),
         (
             f"{APPS}/daemonsets",
@@ -41,17 +44,19 @@ async def test_specs(api):
             "url",
         ),
     ):
-        assert blames(await api.post(path, {"metadata": {"name": "a"}, "spec": spec}, 422), field), field
+        assert has_cause_for_field(
+            await api.post(path, {"metadata": {"name": "a"}, "spec": spec}, 422), field
+        ), field
 
 
 @pytest.mark.parametrize(
     ("path", "spec", "status", "field"),
     [
         (f"{APPS}/deployments", WORKLOAD, {"replicas": -1}, "replicas"),
-        (CLAIMS, asking(), {"reservedFor": [{"resource": "pods", "name": "a"}]}, "uid"),
-        (CLAIMS, asking(), {"allocation": {"nodeSelector": {}}}, "nodeSelectorTerms"),
+        (CLAIMS, claim_spec(), {"reservedFor": [{"resource": "pods", "name": "a"}]}, "uid"),
+        (CLAIMS, claim_spec(), {"allocation": {"nodeSelector": {}}}, "nodeSelectorTerms"),
     ],
 )
-async def test_status(api, path, spec, status, field):
+async def test_invalid_status_is_rejected_and_the_error_names_the_field(api, path, spec, status, field):
     await api.post(path, {"metadata": {"name": "a"}, "spec": spec})
-    assert blames(await api.patch(f"{path}/a/status", {"status": status}, 422), field)
+    assert has_cause_for_field(await api.patch(f"{path}/a/status", {"status": status}, 422), field)

@@ -1,4 +1,4 @@
-"""Nonsense is refused, never an internal error."""
+"""Tests that malformed requests never cause an internal server error."""
 
 import pytest
 
@@ -39,7 +39,7 @@ BODIES = [
     {"spec": {"selector": {"matchExpressions": [{}]}}},
     {"spec": {"replicas": "many"}},
 ]
-OBJECTS = [
+UPDATE_PATHS = [
     f"{NS}/pods/p",
     f"{NS}/pods/p/status",
     f"{NS}/pods/p/ephemeralcontainers",
@@ -51,7 +51,7 @@ OBJECTS = [
     "/api/v1/namespaces/default/finalize",
     "/api/v1/namespaces/default/status",
 ]
-PLACES = [
+CREATE_PATHS = [
     f"{NS}/pods",
     f"{NS}/configmaps",
     f"{NS}/services",
@@ -76,7 +76,7 @@ PLACES = [
 
 
 @pytest.fixture
-async def filled(api, account, pod, config_map, deployment):
+async def populated_api(api, account, pod, config_map, deployment):
     await api.post(f"{NS}/pods", pod("p"))
     await api.post(f"{NS}/configmaps", config_map("c"))
     await api.post(f"{APPS}/deployments", deployment("d"))
@@ -84,26 +84,26 @@ async def filled(api, account, pod, config_map, deployment):
     return api
 
 
-@pytest.mark.parametrize("path", PLACES)
-async def test_creates(filled, path):
+@pytest.mark.parametrize("path", CREATE_PATHS)
+async def test_create_with_malformed_body_causes_no_server_error(populated_api, path):
     for body in BODIES:
-        response = await filled.send("POST", path, body)
+        response = await populated_api.send("POST", path, body)
         assert response.code < 500, (body, response.body)
 
 
-@pytest.mark.parametrize("path", OBJECTS)
-async def test_changes(filled, path):
+@pytest.mark.parametrize("path", UPDATE_PATHS)
+async def test_update_or_patch_with_malformed_body_causes_no_server_error(populated_api, path):
     for body in BODIES:
-        response = await filled.send("PUT", path, body)
+        response = await populated_api.send("PUT", path, body)
         assert response.code < 500, (body, response.body)
         for kind in ("merge-patch+json", "strategic-merge-patch+json", "json-patch+json"):
-            response = await filled.send("PATCH", path, body, content_type=f"application/{kind}")
+            response = await populated_api.send("PATCH", path, body, content_type=f"application/{kind}")
             assert response.code < 500, (kind, body, response.body)
 
 
-async def test_deletes(filled):
+async def test_delete_with_malformed_body_returns_a_client_error(populated_api):
     for body in BODIES:
-        response = await filled.send("DELETE", f"{NS}/configmaps/none", body)
+        response = await populated_api.send("DELETE", f"{NS}/configmaps/none", body)
         assert response.code in {400, 404, 422}, (body, response.body)
 
 
@@ -123,8 +123,8 @@ async def test_deletes(filled):
         "dryRun=x",
     ],
 )
-async def test_queries(filled, query):
-    response = await filled.send("GET", f"{NS}/configmaps?{query}")
+async def test_list_with_malformed_query_causes_no_server_error(populated_api, query):
+    response = await populated_api.send("GET", f"{NS}/configmaps?{query}")
     assert response.code < 500, response.body
     if response.events is not None:
         await response.events.aclose()

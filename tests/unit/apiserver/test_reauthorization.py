@@ -1,4 +1,4 @@
-"""Requests that last end with the right to them."""
+"""Tests that a long-running request ends when its client loses the permission for it."""
 
 import asyncio
 import socket
@@ -9,7 +9,7 @@ import pytest
 
 from edgekube.control.recorded_times import RecordedTimes
 
-pytestmark = pytest.mark.attack("stolen board", "keeps watching when its rights are gone")
+pytestmark = pytest.mark.attack("stolen board", "keeps a watch open after losing the permission")
 
 CORE = "/api/v1/namespaces/default"
 RBAC = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
@@ -18,7 +18,7 @@ AS_NODE = {
     "Impersonate-User": "system:node:one",
     "Impersonate-Group": "system:nodes",
 }
-GONE = {"gracePeriodSeconds": 0}
+DELETE_IMMEDIATELY = {"gracePeriodSeconds": 0}
 
 
 @pytest.fixture
@@ -32,15 +32,15 @@ async def session(api, monkeypatch, review_seconds):
     with socket.create_server(("127.0.0.1", 0)) as listening:
         serving = asyncio.create_task(api.server.serve([listening], None))
         url = f"http://127.0.0.1:{listening.getsockname()[1]}"
-        async with aiohttp.ClientSession(url, timeout=aiohttp.ClientTimeout(20)) as made:
-            yield made
+        async with aiohttp.ClientSession(url, timeout=aiohttp.ClientTimeout(20)) as client_session:
+            yield client_session
         serving.cancel()
         await asyncio.gather(serving, return_exceptions=True)
 
 
 @pytest.fixture
 async def as_pod(api, account, pod):
-    """Headers of a pod on node one, which mounts a Secret and may watch its namespace."""
+    """Return auth headers for a pod on node "one" that mounts a Secret and may watch its namespace."""
     await api.post(f"{CORE}/secrets", {"metadata": {"name": "db"}})
     await api.post(
         f"{CORE}/pods", pod("web", nodeName="one", volumes=[{"name": "s", "secret": {"secretName": "db"}}])
@@ -63,7 +63,9 @@ async def as_pod(api, account, pod):
 
 @pytest.mark.parametrize("review_seconds", [3600])
 @pytest.mark.parametrize("who", ["node", "pod"])
-async def test_a_secret_replaced_right_after_its_pod_is_gone_is_not_heard_of(api, session, as_pod, who):
+async def test_node_watch_gets_no_secret_changes_after_the_pod_using_the_secret_is_deleted(
+    api, session, as_pod, who
+):
     path = f"{CORE}/secrets/db?watch=1"
     headers = AS_NODE if who == "node" else as_pod
     async with (
@@ -72,29 +74,29 @@ async def test_a_secret_replaced_right_after_its_pod_is_gone_is_not_heard_of(api
     ):
         assert b"ADDED" in await plain.content.readline()
         assert "ADDED" in await upgraded.receive_str()
-        await api.delete(f"{CORE}/pods/web", GONE)
+        await api.delete(f"{CORE}/pods/web", DELETE_IMMEDIATELY)
         await api.patch(f"{CORE}/secrets/db", {"stringData": {"password": "new"}})
         assert await plain.content.readline() == b""
         assert (await upgraded.receive()).type is aiohttp.WSMsgType.CLOSE
 
 
 @pytest.mark.parametrize("deleted", [f"{CORE}/pods/web", f"{RBAC}/rolebindings/r"])
-async def test_connections_end_with_token_or_binding(api, session, as_pod, deleted):
+async def test_watch_is_closed_when_its_token_or_role_binding_is_revoked(api, session, as_pod, deleted):
     path = f"{CORE}/limitranges?watch=1"
     async with (
         session.get(path, headers=as_pod) as plain,
         session.ws_connect(path, headers=as_pod) as upgraded,
     ):
-        await api.delete(deleted, GONE)
+        await api.delete(deleted, DELETE_IMMEDIATELY)
         with pytest.raises(aiohttp.ClientPayloadError):
             await plain.read()
         assert (await upgraded.receive(20)).type is aiohttp.WSMsgType.CLOSED
 
 
-async def test_a_token_that_merely_expires_ends_nothing(api, session, as_pod, monkeypatch):
+async def test_watch_stays_open_when_its_token_expires(api, session, as_pod, monkeypatch):
     async with (
-        session.get(f"{CORE}/limitranges?watch=1", headers=as_pod) as kept,
-        session.get(f"{CORE}/podtemplates?watch=1", headers=as_pod) as reviewed_after_it,
+        session.get(f"{CORE}/limitranges?watch=1", headers=as_pod) as open_watch,
+        session.get(f"{CORE}/podtemplates?watch=1", headers=as_pod) as revoked_watch,
     ):
         tomorrow = RecordedTimes(lambda: time.time() + 86400, time.monotonic)
         monkeypatch.setattr(api.server.services.tokens, "_times", tomorrow)
@@ -104,14 +106,14 @@ async def test_a_token_that_merely_expires_ends_nothing(api, session, as_pod, mo
             {"rules": [{"apiGroups": [""], "resources": ["limitranges"], "verbs": ["watch"]}]},
         )
         with pytest.raises(aiohttp.ClientPayloadError):
-            await reviewed_after_it.read()
+            await revoked_watch.read()
         await api.post(
             f"{CORE}/limitranges", {"metadata": {"name": "l"}, "spec": {"limits": [{"type": "Pod"}]}}
         )
-        assert b"ADDED" in await kept.content.readline()
+        assert b"ADDED" in await open_watch.content.readline()
 
 
-async def test_constrained_impersonation_goes_by_what_the_whole_request_does(api, session):
+async def test_constrained_impersonation_checks_the_effective_verb_and_resource(api, session):
     root = "/apis/rbac.authorization.k8s.io/v1"
     rules = [
         {"apiGroups": ["authentication.k8s.io"], "resources": ["users"], "verbs": ["impersonate:user-info"]},
@@ -136,5 +138,5 @@ async def test_constrained_impersonation_goes_by_what_the_whole_request_does(api
         ("pods/p/exec", 403),
         (f"pods?a={'a' * 9000}&watch=true", 403),
     ):
-        async with session.get(f"/api/v1/namespaces/default/{path}", headers=headers) as answer:
-            assert answer.status == code, path[:20]
+        async with session.get(f"/api/v1/namespaces/default/{path}", headers=headers) as response:
+            assert response.status == code, path[:20]

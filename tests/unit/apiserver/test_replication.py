@@ -1,4 +1,4 @@
-"""An API server that shares its store with others."""
+"""Tests of an API server that shares its store with other API servers."""
 
 from functools import partial
 
@@ -10,7 +10,9 @@ from tests.support.apiserver.api import Api, running
 MAPS = "/api/v1/namespaces/default/configmaps"
 
 
-async def test_a_server_that_stops_gives_no_stale_answers(api, make_server, store, config_map):
+async def test_stopped_api_server_with_shared_store_returns_503_instead_of_stale_data(
+    api, make_server, store, config_map
+):
     shared = ReplicatedStore(store, VolatileKeys(prefixes=()))
     middleware = partial(ReplicationMiddleware, store=shared, catch_up=store.revision)
     async with running(make_server(store, middleware=middleware)) as other:

@@ -1,4 +1,4 @@
-"""Tests of the limit on concurrent TLS handshakes, in both event loops."""
+"""Tests of the limit on concurrent TLS handshakes, with uvloop and with the standard asyncio event loop."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from edgekube.lib import pki
 from tests.support import waiting
 
 pytestmark = pytest.mark.parametrize("new_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
-STRANGERS = 128
+MAX_UNAUTHENTICATED_CONNECTIONS = 128
 
 
 class Echo(asyncio.Protocol):
@@ -29,7 +29,7 @@ class Echo(asyncio.Protocol):
 
 
 class Client:
-    """Sends each message when it is told to."""
+    """A TLS client that sends its buffered messages only when the test calls `send`."""
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -55,19 +55,19 @@ class Client:
             self.incoming.write(data)
 
     async def echo(self, text=b"x"):
-        """Send `text` in one segment with the handshake's last message."""
+        """Send `text` together with the last handshake message, and check that it is echoed."""
         await self.until(self.tls.do_handshake)
         self.tls.write(text)
         self.send()
-        found = b""
-        while len(found) < len(text):
-            found += await self.until(self.tls.read)
-        assert found == text
+        received = b""
+        while len(received) < len(text):
+            received += await self.until(self.tls.read)
+        assert received == text
 
 
 class Server:
     def __init__(self, pem):
-        self.limits = ConnectionLimits(STRANGERS)
+        self.limits = ConnectionLimits(MAX_UNAUTHENTICATED_CONNECTIONS)
         self.sockets = contextlib.ExitStack()
         self.listening = socket.create_server(("127.0.0.1", 0), backlog=512)
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -86,7 +86,7 @@ class Server:
         async with asyncio.timeout(60):
             with self.sockets:
                 await scenario(self)
-            await self.until(lambda: not self.limits.strangers.sockets())
+            await self.until(lambda: not self.limits.unauthenticated.sockets())
         serving.cancel()
         await asyncio.wait([serving])
 
@@ -127,31 +127,31 @@ def test_connection_is_accepted_only_when_a_handshake_slot_is_free(run, monkeypa
 
     async def scenario(server):
         first, *_ = [server.connect() for _ in range(slots + 5)]
-        await server.until(lambda: len(server.limits.strangers) >= slots)
+        await server.until(lambda: len(server.limits.unauthenticated) >= slots)
         for _ in range(20):
             await asyncio.sleep(0)
-        assert len(server.limits.strangers) == slots
+        assert len(server.limits.unauthenticated) == slots
         first.send()
         await first.echo()
-        await server.until(lambda: len(server.limits.strangers) == slots + 1)
+        await server.until(lambda: len(server.limits.unauthenticated) == slots + 1)
 
     run(scenario)
 
 
-def test_a_burst_beyond_the_limit_of_strangers_is_served(run):
+def test_connection_burst_larger_than_the_unauthenticated_limit_is_served(run):
     async def served(client):
         client.send()
         await client.echo()
         client.sock.close()
 
-    run(lambda server: _all([served(server.connect()) for _ in range(3 * STRANGERS)]))
+    run(lambda server: _all([served(server.connect()) for _ in range(3 * MAX_UNAUTHENTICATED_CONNECTIONS)]))
 
 
-async def _all(works):
-    await asyncio.gather(*works)
+async def _all(coroutines):
+    await asyncio.gather(*coroutines)
 
 
-def test_a_long_request_may_follow_at_once(run):
+def test_large_request_sent_with_the_last_handshake_message_is_received(run):
     async def scenario(server):
         client = server.connect()
         client.send()
@@ -162,10 +162,10 @@ def test_a_long_request_may_follow_at_once(run):
 
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03", b"GET / HTTP/1.1\r\n\r\n"])
 @pytest.mark.parametrize("hangs_up", [False, True])
-def test_nothing_stays_of_one_that_fails(run, monkeypatch, sent, hangs_up):
+def test_failed_tls_handshake_is_freed_without_the_garbage_collector(run, monkeypatch, sent, hangs_up):
     monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_SECONDS", 30 if hangs_up else 0.05)
 
-    def left():
+    def has_ssl_protocol():
         return any(type(each).__name__ == "SSLProtocol" for each in gc.get_objects(0))
 
     async def scenario(server):
@@ -177,7 +177,7 @@ def test_nothing_stays_of_one_that_fails(run, monkeypatch, sent, hangs_up):
             while await asyncio.get_running_loop().sock_recv(sock, 1024):
                 pass
         async with asyncio.timeout(5):
-            await server.until(lambda: not left())
+            await server.until(lambda: not has_ssl_protocol())
 
     gc.collect(0)
     gc.disable()

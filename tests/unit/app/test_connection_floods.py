@@ -1,4 +1,7 @@
-"""A stranger holds connections to the smaller ports, from many addresses; those who belong there are served."""
+"""Tests that the auxiliary ports keep serving legitimate clients during a connection flood.
+
+An unauthenticated client holds connections open, from one or many loopback addresses.
+"""
 
 import asyncio
 import contextlib
@@ -13,17 +16,17 @@ from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.dashboards.web import laptop
+from edgekube.dashboards.web import local_server
 from edgekube.ha.peer_service import MAX_HANDSHAKES, PeerService
 from edgekube.ha.state import peer_tls
 from edgekube.lib import pki
-from edgekube.lib.aio import abort, drop
+from edgekube.lib.aio import abort, cancel_and_wait
 from edgekube.lib.net.metered_server import MeteredServer
 from edgekube.proxy.services.health_check_ports import HealthCheckServer, ServiceHealthCheck
 from edgekube.store.peers import PeerConnection
 from tests.support.ports import free_port
 
-pytestmark = pytest.mark.attack("LAN host", "holds uploads and connections")
+pytestmark = pytest.mark.attack("LAN host", "exhausts connections with idle clients and slow uploads")
 
 
 @contextlib.asynccontextmanager
@@ -45,11 +48,11 @@ async def serving(server, port):
     finally:
         for writer in writers:
             abort(writer.transport)
-        await drop(task)
+        await cancel_and_wait(task)
 
 
-async def test_servers_reach_each_other(tmp_path, monkeypatch):
-    monkeypatch.setattr("edgekube.ha.peer_service.CONNECT_SECONDS", 60)
+async def test_server_to_server_port_stays_usable_during_connection_flood(tmp_path, monkeypatch):
+    monkeypatch.setattr("edgekube.ha.peer_service.CONNECT_TIMEOUT_SECONDS", 60)
     options = ServerOptions(data_dir=tmp_path, advertise="127.0.0.1", port=free_port() - 1)
     tls = peer_tls(ServerPaths(tmp_path))
     now = datetime.now(UTC)
@@ -59,27 +62,27 @@ async def test_servers_reach_each_other(tmp_path, monkeypatch):
         tls.certificate, tls.key
     )
     service = PeerService(options)
-    heard = asyncio.Queue()
-    methods = {"say": (str, lambda _connection, text: heard.put(text))}
+    received = asyncio.Queue()
+    methods = {"say": (str, lambda _connection, text: received.put(text))}
 
-    async def crowd():
+    async def flood():
         for number in range(MAX_HANDSHAKES + 20):
             await connect(f"127.0.1.{number}")
 
-    async def say(reader, writer):
+    async def send_message(reader, writer):
         await writer.start_tls(tls.context(), server_hostname="127.0.0.1")
         PeerConnection(reader, writer).notify("say", "hello")
-        assert await heard.get() == "hello"
+        assert await received.get() == "hello"
 
     async with serving(service.run(methods), options.peer_port) as connect:
-        await crowd()
-        await say(*await connect())
+        await flood()
+        await send_message(*await connect())
         slow = await connect()
-        await crowd()
-        await say(*slow)
+        await flood()
+        await send_message(*slow)
 
 
-async def test_a_load_balancer_gets_its_health_check():
+async def test_health_check_port_serves_load_balancer_during_connection_flood():
     checks = HealthCheckServer(hosts=["127.0.0.1"])
     port = free_port()
     key = Key("a", "web")
@@ -92,9 +95,9 @@ async def test_a_load_balancer_gets_its_health_check():
         assert b" 200 " in await reader.read()
 
 
-async def test_the_dashboard_keeps_no_large_heads():
+async def test_dashboard_closes_connection_with_oversized_request_headers():
     sock = socket.create_server(("127.0.0.1", 0))
-    page = laptop.serve(ClientConfig("http://127.0.0.1:1"), sock, facts={}, show=print)
+    page = local_server.serve(ClientConfig("http://127.0.0.1:1"), sock, facts={}, show=print)
     async with serving(page, sock.getsockname()[1]) as connect:
         reader, writer = await connect()
         writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n" + b"X: %b\r\n" % (b"a" * 8000) * 10 + b"\r\n")
@@ -102,9 +105,9 @@ async def test_the_dashboard_keeps_no_large_heads():
             await reader.readexactly(1)
 
 
-async def test_the_kubelets_port_passes_few_guessed_tokens_on(tmp_path):
-    async with HttpsTransport(ClientConfig("http://127.0.0.1:1")) as nobody:
-        http = MeteredServer(KubeletApi(nobody, "pi", summary=tmp_path, configz=b"{}").serve)
+async def test_kubelet_api_rate_limits_unknown_tokens_per_source_address(tmp_path):
+    async with HttpsTransport(ClientConfig("http://127.0.0.1:1")) as unreachable_api:
+        http = MeteredServer(KubeletApi(unreachable_api, "pi", summary=tmp_path, configz=b"{}").serve)
         server = await asyncio.get_running_loop().create_server(http, "127.0.0.1", 0)
         codes = []
         async with serving(server.serve_forever(), server.sockets[0].getsockname()[1]) as connect:

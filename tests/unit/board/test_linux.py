@@ -1,3 +1,5 @@
+"""Tests LinuxBoard's facts, statistics and preflight checks, mostly on simulated /proc and /sys trees."""
+
 import re
 import subprocess
 import sys
@@ -12,7 +14,7 @@ from tests.support.boards import file_trees
 from tests.support.boards.linux import NOW, board
 
 
-def test_a_pi_4(tmp_path):
+def test_board_reports_facts_and_temperature_of_a_pi_4(tmp_path):
     facts = board(file_trees.pi4(tmp_path)).facts()
     assert (facts.hostname, facts.architecture, facts.cpus, facts.memory) == (
         "pi4",
@@ -34,7 +36,7 @@ def test_a_pi_4(tmp_path):
     assert (usage.temperature, usage.throttled, usage.undervoltage) == (48.312, True, True)
 
 
-def test_a_pi_5(tmp_path):
+def test_board_reports_labels_and_temperature_of_a_pi_5(tmp_path):
     facts = board(file_trees.pi5(tmp_path)).facts()
     assert facts.labels == {
         "edgekube.io/model": "raspberry-pi-5-model-b-rev-1.0",
@@ -46,7 +48,7 @@ def test_a_pi_5(tmp_path):
     assert (usage.temperature, usage.throttled, usage.undervoltage) == (61.0, False, True)
 
 
-def test_usage_counts_what_was_used_and_what_went_out(tmp_path):
+def test_board_stats_report_cpu_memory_network_and_load(tmp_path):
     usage = board(file_trees.pi4(tmp_path)).stats()
     assert usage.time == NOW
     assert usage.cpu_ns == (100 + 20 + 30 + 6 + 7 + 8) * 10_000_000
@@ -56,7 +58,7 @@ def test_usage_counts_what_was_used_and_what_went_out(tmp_path):
     assert usage.load == (0.5, 0.4, 0.3)
 
 
-def test_processes_and_how_many_there_may_be(tmp_path):
+def test_node_stats_report_the_process_count_and_the_lowest_kernel_limit_on_processes(tmp_path):
     root = file_trees.pi4(tmp_path)
     assert (board(root).stats().processes, board(root).stats().processes_limit) == (100, 0)
     (root / "proc/sys/kernel").mkdir(parents=True, exist_ok=True)
@@ -65,7 +67,7 @@ def test_processes_and_how_many_there_may_be(tmp_path):
     assert board(root).stats().processes_limit == 30000
 
 
-def test_images_on_the_same_file_system_are_not_told_of_twice(tmp_path):
+def test_image_disk_capacity_is_zero_without_a_separate_image_file_system(tmp_path):
     root = file_trees.pi4(tmp_path)
     (tmp_path / "images").mkdir(exist_ok=True)
     assert board(root, images=tmp_path / "images").stats().image_disk_capacity == 0
@@ -75,7 +77,7 @@ def test_images_on_the_same_file_system_are_not_told_of_twice(tmp_path):
 
 
 @pytest.mark.root
-def test_images_on_a_file_system_of_their_own(tmp_path):
+def test_board_stats_report_a_separate_image_file_system(tmp_path):
     root = file_trees.pi4(tmp_path / "root")
     images = tmp_path / "images"
     images.mkdir()
@@ -91,7 +93,7 @@ def test_images_on_a_file_system_of_their_own(tmp_path):
     assert (usage.image_inodes, usage.image_inodes_free) == (100, 98)
 
 
-def test_traffic_without_hardware_leaves_out_pods(tmp_path):
+def test_traffic_stats_exclude_pod_interfaces_when_no_physical_interface_exists(tmp_path):
     usage = board(file_trees.pi5(tmp_path)).stats()
     assert (usage.received_bytes, usage.sent_bytes) == (1000, 500)
 
@@ -106,13 +108,13 @@ def test_traffic_without_hardware_leaves_out_pods(tmp_path):
         ("virtio/vda", {"queue/rotational": "1"}, None),
     ],
 )
-def test_storage(tmp_path, folder, files, label):
+def test_storage_label_matches_the_type_of_the_root_disk(tmp_path, folder, files, label):
     (tmp_path / "sys/devices" / folder).mkdir(parents=True)
     file_trees.disk(tmp_path, "8:2", folder, files)
     assert board(tmp_path).facts().labels.get("edgekube.io/storage") == label
 
 
-def test_a_32_bit_system_on_a_64_bit_kernel_wants_32_bit_images():
+def test_architecture_is_arm_for_32_bit_userland_on_64_bit_kernel():
     assert architecture("aarch64", 32) == "arm"
     assert architecture("aarch64", 64) == "arm64"
     assert architecture("x86_64", 64) == "amd64"
@@ -120,11 +122,11 @@ def test_a_32_bit_system_on_a_64_bit_kernel_wants_32_bit_images():
 
 
 @pytest.mark.parametrize(("online", "count"), [("0-3", 4), ("0", 1), ("0-1,3", 3), ("", 1)])
-def test_cpus(online, count):
+def test_count_cpus_parses_the_list_of_online_cpus(online, count):
     assert count_cpus(online) == count
 
 
-def test_labels_are_values_kubernetes_takes():
+def test_text_is_converted_to_a_valid_kubernetes_label_value():
     assert label_value("ASUS  Tinker (Board) S+") == "asus-tinker-board-s"
     assert re.fullmatch(r"[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?", label_value("x" * 62 + " y"))
 
@@ -133,11 +135,11 @@ def test_labels_are_values_kubernetes_takes():
 
 
 @pytest.mark.parametrize("make", [file_trees.pi4, file_trees.pi5])
-def test_a_good_pi_has_none(tmp_path, make):
+def test_correctly_configured_pi_passes_preflight_checks(tmp_path, make):
     assert list(board(make(tmp_path)).preflight_failures()) == []
 
 
-def test_cgroup_v1_trees_count(tmp_path):
+def test_preflight_recognizes_cgroup_v1_controllers(tmp_path):
     file_trees.pi4(tmp_path)
     (tmp_path / "sys/fs/cgroup/cgroup.controllers").unlink()
     file_trees.write(tmp_path, {f"sys/fs/cgroup/{name}/cgroup.procs": "" for name in ("memory", "cpu")})
@@ -146,7 +148,7 @@ def test_cgroup_v1_trees_count(tmp_path):
     assert not failure.fatal
 
 
-def test_missing_programs_are_named_with_one_line_that_installs_them(tmp_path):
+def test_preflight_lists_missing_programs_with_one_install_command(tmp_path):
     file_trees.pi4(tmp_path)
     for name in ("usr/bin/podman", "usr/bin/crun", "usr/sbin/mosquitto", "usr/sbin/nft"):
         (tmp_path / name).unlink()
@@ -161,13 +163,13 @@ def test_missing_programs_are_named_with_one_line_that_installs_them(tmp_path):
     assert "mosquitto" not in board(tmp_path, server=False).preflight_failures()[0].problem
 
 
-def test_runc_will_do(tmp_path):
+def test_preflight_accepts_runc_instead_of_crun(tmp_path):
     file_trees.pi4(tmp_path)
     (tmp_path / "usr/bin/crun").rename(tmp_path / "usr/bin/runc")
     assert list(board(tmp_path).preflight_failures()) == []
 
 
-def test_modules_gone_after_an_upgrade(tmp_path):
+def test_preflight_advises_reboot_when_upgrade_removed_the_kernel_modules(tmp_path):
     file_trees.pi4(tmp_path)
     file_trees.write(tmp_path, {"proc/sys/kernel/osrelease": "6.12.20+rpt-rpi-v8\n"})
     found = board(tmp_path).preflight_failures()
@@ -175,7 +177,7 @@ def test_modules_gone_after_an_upgrade(tmp_path):
     assert any("nf_tables" in failure.problem for failure in found if failure.fatal)
 
 
-def test_a_kernel_with_all_built_in(tmp_path):
+def test_preflight_accepts_kernel_features_that_are_built_in(tmp_path):
     file_trees.pi4(tmp_path)
     (tmp_path / "lib/modules/6.12.25+rpt-rpi-v8/modules.dep").unlink()
     (tmp_path / "lib/modules/6.12.25+rpt-rpi-v8").rmdir()
@@ -196,7 +198,7 @@ def test_a_kernel_with_all_built_in(tmp_path):
     assert list(board(tmp_path).preflight_failures()) == []
 
 
-def test_a_wrong_clock(tmp_path):
+def test_preflight_reports_a_clock_that_is_in_the_past(tmp_path):
     file_trees.pi4(tmp_path)
     [failure] = board(tmp_path, now=lambda: 1_600_000_000.0).preflight_failures()
     assert (failure.condition, failure.fatal) == ("ClockUnsynchronized", False)
@@ -206,7 +208,7 @@ def test_a_wrong_clock(tmp_path):
     assert list(board(tmp_path, not_before=NOW - 60).preflight_failures()) == []
 
 
-def test_big_pages_and_rights_are_noted(tmp_path):
+def test_preflight_reports_non_root_user_and_16_kib_pages(tmp_path):
     process = ProcessTraits(machine="aarch64", pointer_bits=64, page_size=16384, user=1000)
     rights, pages = board(file_trees.pi5(tmp_path), process).preflight_failures()
     assert rights.fatal
@@ -215,14 +217,14 @@ def test_big_pages_and_rights_are_noted(tmp_path):
     assert "kernel8.img" in pages.line
 
 
-def test_this_machines_numbers_agree_with_an_independent_witness():
+def test_real_machine_facts_and_stats_agree_with_psutil():
     real = LinuxBoard()
     facts = real.facts()
     usage = real.stats()
     assert facts.cpus == psutil.cpu_count()
     assert facts.memory == psutil.virtual_memory().total
     assert usage.disk_capacity == psutil.disk_usage("/").total
-    # All numbers that change are compared with loose bounds: the machine goes on living.
+    # Values that change while the test runs are compared with loose bounds.
     assert abs(usage.memory_available - psutil.virtual_memory().available) < facts.memory // 4
     busy = psutil.cpu_times()
     spent = busy.user + busy.nice + busy.system + busy.irq + busy.softirq + busy.steal
@@ -230,7 +232,7 @@ def test_this_machines_numbers_agree_with_an_independent_witness():
 
 
 @pytest.mark.root
-def test_the_temperature_of_a_pc_is_its_processors(tmp_path):
+def test_temperature_of_a_pc_comes_from_its_cpu_sensor(tmp_path):
     for number, (name, value) in enumerate({"nvme": 35000, "coretemp": 52500}.items()):
         chip = tmp_path / "hwmon" / f"hwmon{number}"
         chip.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""The kernel rings when memory goes: real cgroups, a real program that takes it."""
+"""Tests the kernel's memory notifications with real cgroups and a real process that allocates memory."""
 
 import asyncio
 import os
@@ -14,9 +14,12 @@ from edgekube.board.system_files import SystemFiles
 pytestmark = pytest.mark.root
 MEMORY = Path(memory_notifier.USAGE)
 MB = 1 << 20
-TAKE = "import sys, time; kept = bytearray(int(sys.argv[1])); kept[::4096] = b'x' * len(kept[::4096]); time.sleep(30)"
+ALLOCATE_SCRIPT = (
+    "import sys, time; kept = bytearray(int(sys.argv[1])); kept[::4096] = b'x' * len(kept[::4096]); "
+    "time.sleep(30)"
+)
 
-AGAIN = """
+THRASH_SCRIPT = """
 import mmap, random, sys
 with open(sys.argv[1], "rb") as file:
     view = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
@@ -24,53 +27,54 @@ view.madvise(mmap.MADV_RANDOM)
 while True:
     view[random.randrange(len(view))]
 """
-"""Wants a file that does not quite fit into its memory."""
+"""A script that causes memory pressure by reading a file that is slightly larger than its memory limit."""
 
 
 @pytest.fixture
 def group():
     if not (MEMORY / "cgroup.event_control").exists():
-        pytest.skip("no cgroup v1")
+        pytest.skip("cgroup v1 is not available")
     folder = MEMORY / f"ekalarm-{os.getpid()}"
     folder.mkdir()
     yield folder
     folder.rmdir()
 
 
-def run(group, program, *words):
+def run(group, program, *args):
     enter = f"open({str(group / 'cgroup.procs')!r}, 'w').write('0');"
-    return subprocess.Popen([sys.executable, "-c", enter + program, *map(str, words)])
+    return subprocess.Popen([sys.executable, "-c", enter + program, *map(str, args)])
 
 
-async def test_crossing_a_threshold_rings(group, tmp_path):
+async def test_memory_notifier_fires_only_when_usage_crosses_the_threshold(group, tmp_path):
     (tmp_path / "sys/fs/cgroup").mkdir(parents=True)
     (tmp_path / "sys/fs/cgroup/memory").symlink_to(group)
-    bell = asyncio.create_task(memory_notifier.wait_for_memory_growth(SystemFiles(tmp_path), 64 * MB))
-    for size, rings in ((8 * MB, False), (80 * MB, True)):
-        program = run(group, TAKE, size)
+    notification = asyncio.create_task(memory_notifier.wait_for_memory_growth(SystemFiles(tmp_path), 64 * MB))
+    for size, should_fire in ((8 * MB, False), (80 * MB, True)):
+        program = run(group, ALLOCATE_SCRIPT, size)
         try:
-            await asyncio.wait((bell,), timeout=10 if rings else 0.5)
-            assert bell.done() is rings
+            await asyncio.wait((notification,), timeout=10 if should_fire else 0.5)
+            assert notification.done() is should_fire
         finally:
             program.kill()
             program.wait()
 
 
-async def test_programs_that_wait_for_memory_ring(group, tmp_path, monkeypatch):
+async def test_memory_notifier_fires_on_memory_pressure_stalls(group, tmp_path, monkeypatch):
     monkeypatch.setattr(
         memory_notifier, "PSI_TRIGGERS", (b"some 20000 2000000\0",)
-    )  # Disks here are faster than an SD card.
+    )  # Use a lower threshold, because a test machine's disk is faster than an SD card.
     if not Path(memory_notifier.PRESSURE).exists():
-        pytest.skip("this kernel tells no pressure")
+        pytest.skip("this kernel does not provide pressure stall information")
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc/pressure").symlink_to("/proc/pressure")
     with (tmp_path / "file").open("wb") as file:
         file.write(os.urandom(28 * MB))
         file.flush()
         os.fsync(file.fileno())
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # What is read is the reader's.
+        # Drop the cached pages, so that they are charged to the cgroup that reads them next.
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     (group / "memory.limit_in_bytes").write_text(str(24 * MB))
-    program = run(group, AGAIN, tmp_path / "file")
+    program = run(group, THRASH_SCRIPT, tmp_path / "file")
     try:
         await asyncio.wait_for(memory_notifier.wait_for_memory_growth(SystemFiles(tmp_path), 0), 30)
     finally:

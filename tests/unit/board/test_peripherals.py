@@ -1,19 +1,22 @@
-"""Devices and labels, found in trees that look like boards."""
+"""Tests the discovery of devices and their node labels on simulated /dev and /sys trees."""
 
 from edgekube.board.peripherals import feature_labels, find_peripherals
 from edgekube.board.system_files import SystemFiles
 from tests.support.boards import file_trees
 
 
-def found(root):
+def devices_by_name(root):
     return {
         each.name: " ".join(each.nodes).replace("/dev/", "") for each in find_peripherals(SystemFiles(root))
     }
 
 
-def test_a_pi_with_everything(tmp_path):
+def test_all_supported_peripherals_are_discovered_and_labeled(tmp_path):
     file_trees.pi4(tmp_path)
-    nodes = "gpiochip0 gpiomem i2c-1 spidev0.0 dri/card0 dri/renderD128 snd/timer apex_0 hailo0 video0 video10 mem ttyS0 ttyS1 ttyAMA1"
+    nodes = (
+        "gpiochip0 gpiomem i2c-1 spidev0.0 dri/card0 dri/renderD128 snd/timer apex_0 hailo0 video0 video10 "
+        "mem ttyS0 ttyS1 ttyAMA1"
+    )
     file_trees.write(tmp_path, {f"dev/{node}": "" for node in nodes.split()})
     for name, kind in (("ttyS0", "4"), ("ttyS1", "0"), ("ttyAMA1", "32")):
         file_trees.write(
@@ -27,7 +30,7 @@ def test_a_pi_with_everything(tmp_path):
     file_trees.write(tmp_path / "sys/block/nvme0n1", {"size": "9", "device/uevent": ""})
     file_trees.plug(tmp_path, "1-1", "video9", serial="A/1")
     file_trees.plug(tmp_path, "1-1", "video11", serial="A/1", index=1)
-    assert found(tmp_path) == {
+    assert devices_by_name(tmp_path) == {
         "camera-046d-0825-a-1": "video9 video11",
         "camera-csi": "video0 video10",
         "video-codec": "video10",
@@ -46,11 +49,11 @@ def test_a_pi_with_everything(tmp_path):
     assert feature_labels(files, find_peripherals(files)) == expected
 
 
-def test_names_do_not_depend_on_the_order_of_plugging(tmp_path):
+def test_device_names_do_not_depend_on_plug_in_order(tmp_path):
     for root, nodes in ((tmp_path / "a", "0123"), (tmp_path / "b", "3210")):
         for port, (number, serial) in enumerate(zip(nodes, ("", "same", "same", "x" * 200), strict=True)):
             file_trees.plug(root, f"1-{port}", f"ttyUSB{number}", serial=serial)
-    first = found(tmp_path / "a")
-    second = found(tmp_path / "b")
+    first = devices_by_name(tmp_path / "a")
+    second = devices_by_name(tmp_path / "b")
     assert [int(first[name][-1]) + int(second[name][-1]) for name in first] == [3] * 4
     assert max(map(len, first)) == 63

@@ -1,30 +1,32 @@
-"""Parts of the command line that need no server: tables, manifests, help and parsing."""
+"""Tests the parts of the CLI that need no server, such as tables, manifests, help and parsing."""
+
+import argparse
 
 import pytest
 
 from edgekube.api.kinds import core_v1
-from edgekube.cli.commands import COMMANDS, parser_of
+from edgekube.cli.commands import COMMANDS, build_parser
 from edgekube.cli.kube.manifests import read_manifests
-from edgekube.cli.output import plain_table, rows_of
+from edgekube.cli.output import plain_table, table_rows
 from edgekube.cli.parsing import UsageError
 from edgekube.client.discovery import Discovery
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.rest import RestClient
 
 
-def test_columns_of_low_priority_are_for_wide_only():
+def test_low_priority_table_columns_appear_only_in_wide_output():
     table = {
         "columnDefinitions": [{"name": "Name", "priority": 0}, {"name": "IP", "priority": 1}],
         "rows": [{"cells": ["a", None], "object": {"metadata": {"namespace": "n"}}}],
     }
-    assert rows_of(table, wide=False, namespace=True) == (["NAMESPACE", "NAME"], [["n", "a"]])
-    assert rows_of(table, wide=True, namespace=False) == (["NAME", "IP"], [["a", "<none>"]])
+    assert table_rows(table, wide=False, namespace=True) == (["NAMESPACE", "NAME"], [["n", "a"]])
+    assert table_rows(table, wide=True, namespace=False) == (["NAME", "IP"], [["a", "<none>"]])
     assert plain_table(["A", "LONG"], [["xyz", "1"]]) == "A     LONG\nxyz   1\n"
 
 
-def test_manifests_name_what_is_wrong(tmp_path):
+def test_invalid_manifest_error_names_the_problem(tmp_path):
     file = tmp_path / "a.yaml"
-    for text, wrong in (
+    for text, message in (
         ("a: [", "a.yaml"),
         ("- 1", "must be an object"),
         ("kind: Pod", "apiVersion is missing"),
@@ -37,7 +39,7 @@ def test_manifests_name_what_is_wrong(tmp_path):
         ),
     ):
         file.write_text(text)
-        with pytest.raises(UsageError, match=wrong):
+        with pytest.raises(UsageError, match=message):
             list(read_manifests([str(file)], recursive=False))
     file.write_text(
         "{apiVersion: v1, kind: List, items: [{apiVersion: v1, kind: Pod, metadata: {name: x}}]}\n---\n"
@@ -48,34 +50,60 @@ def test_manifests_name_what_is_wrong(tmp_path):
 @pytest.mark.parametrize(
     "command", [each for each in COMMANDS if each.module], ids=lambda command: command.name
 )
-def test_every_verb_has_help(command, capsys):
+def test_every_cli_command_has_help(command, capsys):
     with pytest.raises(SystemExit) as end:
-        parser_of(command).parse(["--help"])
+        build_parser(command).parse(["--help"])
     assert end.value.code == 0
     assert command.help.lower() in " ".join(capsys.readouterr().out.lower().split())
 
 
-@pytest.mark.parametrize(("verb", "words"), [("exec", ["pod", "-c", "web"]), ("lab", ["exec", "node1"])])
-def test_a_command_keeps_its_own_dashes(verb, words):
-    (command,) = [each for each in COMMANDS if each.name == verb]
-    options = parser_of(command).parse([*words, "--", "run", "-a", "--", "-b"])
+@pytest.mark.parametrize(("name", "args"), [("exec", ["pod", "-c", "web"]), ("lab", ["exec", "node1"])])
+def test_exec_keeps_double_dashes_inside_the_remote_command(name, args):
+    (command,) = [each for each in COMMANDS if each.name == name]
+    options = build_parser(command).parse([*args, "--", "run", "-a", "--", "-b"])
     assert options.command == ["run", "-a", "--", "-b"]
 
 
-def test_names_that_are_none_reach_the_server_as_they_are():
+def test_rest_client_percent_encodes_special_characters_in_names():
     client = RestClient(ClientConfig(server="https://127.0.0.1:1"))
     assert client.target("/api/v1/namespaces/a b/pods/x%?") == "/api/v1/namespaces/a%20b/pods/x%25%3F"
 
 
 @pytest.mark.parametrize("kind", [core_v1.PODS, core_v1.SERVICES, core_v1.NODES, core_v1.NAMESPACES])
-def test_common_resources_are_known_without_a_question(kind):
+def test_common_resources_resolve_without_a_discovery_request(kind):
     discovery = Discovery(RestClient(ClientConfig(server="https://127.0.0.1:1")))
-    for word in (kind.plural, kind.kind, *kind.short_names):
-        row = discovery.resolve(word)
-        assert (row.plural, row.kind, row.short_names, row.categories, row.namespaced) == (
+    for name in (kind.plural, kind.kind, *kind.short_names):
+        resource = discovery.resolve(name)
+        assert (
+            resource.plural,
+            resource.kind,
+            resource.short_names,
+            resource.categories,
+            resource.namespaced,
+        ) == (
             kind.plural,
             kind.kind,
             kind.short_names,
             kind.categories,
             kind.namespaced,
         )
+
+
+def arguments_without_help(parser):
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for subparser in action.choices.values():
+                yield from arguments_without_help(subparser)
+        elif not action.help:
+            yield f"{parser.prog}: {'/'.join(action.option_strings) or action.dest}"
+
+
+def test_every_flag_and_positional_argument_has_help():
+    parsers = [build_parser(command) for command in COMMANDS if command.module]
+    assert [name for parser in parsers for name in arguments_without_help(parser)] == []
+
+
+def test_check_for_undocumented_cli_arguments_also_searches_subcommands():
+    parser = argparse.ArgumentParser(prog="tool")
+    parser.add_subparsers().add_parser("run").add_argument("--fast")
+    assert list(arguments_without_help(parser)) == ["tool run: --fast"]

@@ -1,4 +1,4 @@
-"""Tests of edgekube.cli.hints: suggested commands must work when the user pastes them."""
+"""Tests that the commands suggested by edgekube.cli.hints work when the user pastes them."""
 
 from pathlib import Path
 
@@ -21,7 +21,9 @@ def installed_program(monkeypatch):
     [(1000, None, "sudo edgekube down"), (0, "1000", "sudo edgekube down"), (0, None, "edgekube down")],
     ids=["user", "user-with-sudo", "root"],
 )
-def test_advice_keeps_sudo_unless_the_shell_runs_as_root(monkeypatch, effective_uid, sudo_uid, expected):
+def test_suggested_command_keeps_sudo_unless_the_shell_runs_as_root(
+    monkeypatch, effective_uid, sudo_uid, expected
+):
     monkeypatch.setattr("os.geteuid", lambda: effective_uid)
     if sudo_uid:
         monkeypatch.setenv("SUDO_UID", sudo_uid)
@@ -29,27 +31,29 @@ def test_advice_keeps_sudo_unless_the_shell_runs_as_root(monkeypatch, effective_
     assert hints.pasteable("sudo edgekube down", ("down",)) == expected
 
 
-def test_a_root_shell_that_sudo_started_needs_no_sudo(monkeypatch):
+def test_command_suggested_by_the_cli_omits_sudo_in_a_root_shell_started_by_sudo(monkeypatch):
     monkeypatch.setattr("os.geteuid", lambda: 0)
     monkeypatch.setenv("SUDO_UID", "1000")
     monkeypatch.setenv("SUDO_COMMAND", "/bin/bash")
     assert hints.sudo_command_line("down") == "edgekube down"
 
 
-def test_the_advice_for_an_unreadable_kubeconfig_keeps_every_flag(monkeypatch, tmp_path):
+def test_command_suggested_for_an_unreadable_kubeconfig_keeps_every_flag_that_the_user_gave(
+    monkeypatch, tmp_path
+):
     def deny(*_, **__):
         raise PermissionError
 
-    words = ["kubeconfig", "--merge", "--data-dir", str(tmp_path)]
-    monkeypatch.setattr("sys.argv", ["edgekube", *words])
+    args = ["kubeconfig", "--merge", "--data-dir", str(tmp_path)]
+    monkeypatch.setattr("sys.argv", ["edgekube", *args])
     monkeypatch.setenv("KUBECONFIG", "/home/ann/pis.yaml")
     monkeypatch.setattr(Path, "read_text", deny)
     with pytest.raises(UsageError) as error:
-        run(words)
-    assert str(error.value).endswith(f"sudo --preserve-env=KUBECONFIG edgekube {' '.join(words)}")
+        run(args)
+    assert str(error.value).endswith(f"sudo --preserve-env=KUBECONFIG edgekube {' '.join(args)}")
 
 
-def test_a_tunnel_is_suggested_only_for_a_loopback_address_over_ssh(monkeypatch):
+def test_ssh_tunnel_is_suggested_only_for_a_loopback_address_in_an_ssh_session(monkeypatch):
     assert hints.ssh_tunnel_advice("127.0.0.1", 8446) == ""
     monkeypatch.setenv("SSH_CONNECTION", "192.0.2.1 50000 192.0.2.2 2222")
     monkeypatch.setenv("SUDO_USER", "ann")

@@ -1,4 +1,4 @@
-"""edgekube runs an installed kubectl, and explains how to install it otherwise."""
+"""Tests that edgekube runs an installed kubectl, and otherwise explains how to install it."""
 
 import os
 import re
@@ -11,7 +11,7 @@ import pytest
 from edgekube import __version__
 from edgekube.cli import kubectl, session
 from edgekube.cli.main import run
-from edgekube.cli.parsing import UsageError, split_verb
+from edgekube.cli.parsing import UsageError, split_command_name
 
 EDGEKUBE = Path(sys.executable).with_name("edgekube")
 KUBECTL = Path(sys.executable).with_name("kubectl")
@@ -30,7 +30,10 @@ def script(path, body):
 
 @pytest.fixture
 def installed(tmp_path, monkeypatch):
-    """Put a kubectl on PATH, and return a function that returns the arguments and the environment it receives."""
+    """Put a fake kubectl on PATH and return a function that runs an edgekube command line.
+
+    The function returns the arguments and the environment that kubectl would receive.
+    """
 
     def execve(*arguments):
         raise Executed(*arguments)
@@ -50,14 +53,12 @@ def installed(tmp_path, monkeypatch):
     return executed
 
 
-def edgekube(*words, path, **env):
+def edgekube(*args, path, **env):
     env = {**os.environ, "PATH": os.pathsep.join(map(str, path)), "KUBECONFIG": os.devnull, **env}
-    return subprocess.run(
-        [EDGEKUBE, *words], env=env, capture_output=True, text=True, timeout=30, check=False
-    )
+    return subprocess.run([EDGEKUBE, *args], env=env, capture_output=True, text=True, timeout=30, check=False)
 
 
-def test_every_command_of_the_real_kubectl_runs_kubectl(installed):
+def test_every_kubectl_command_is_delegated_to_kubectl(installed):
     text = subprocess.check_output([KUBECTL, "--help"], text=True)
     commands = set(re.findall(r"^  ([a-z][a-z-]+) +[A-Z]", text, re.MULTILINE)) - {"completion"}
     assert {"get", "apply", "port-forward"} <= commands
@@ -71,10 +72,12 @@ def test_every_global_flag_of_the_real_kubectl_may_precede_the_command():
     assert len(flags) > 20
     for flag, default in flags:
         value = [] if default in {"true", "false"} else ["value"]
-        assert split_verb([flag, *value, "get", "pods"])[0] == "get", flag
+        assert split_command_name([flag, *value, "get", "pods"])[0] == "get", flag
 
 
-def test_help_and_plugins_run_kubectl_but_top_boards_does_not(installed, tmp_path):
+def test_cli_delegates_help_and_plugins_to_kubectl_but_runs_the_top_boards_command_itself(
+    installed, tmp_path
+):
     assert installed("help apply")[0] == "apply --help"
     assert installed("top pods boards")[0] == "top pods boards"
     with pytest.raises(UsageError, match="name cannot be provided"):
@@ -85,7 +88,9 @@ def test_help_and_plugins_run_kubectl_but_top_boards_does_not(installed, tmp_pat
     assert installed("view-secret x")[0] == "view-secret x"
 
 
-def test_version_adds_the_version_of_edgekube_unless_a_format_is_requested(installed, capsys):
+def test_version_command_also_prints_the_edgekube_version_unless_an_output_format_is_requested(
+    installed, capsys
+):
     installed("version -o json")
     assert capsys.readouterr().out == ""
     installed("version --client")
@@ -104,7 +109,7 @@ def test_kubectl_receives_the_kubeconfig_that_edgekube_would_use(installed, tmp_
     assert capsys.readouterr().err == ""
 
 
-def test_links_and_scripts_that_lead_back_to_edgekube_are_skipped(tmp_path):
+def test_kubectl_lookup_skips_symlinks_and_wrappers_that_run_edgekube(tmp_path):
     (tmp_path / "kubectl").symlink_to(EDGEKUBE)
     wrapper = script(tmp_path / "wrapper/kubectl", f'{EDGEKUBE} "$@"')
     real = script(tmp_path / "real/kubectl", 'echo "real $*"; exit 7')
@@ -140,7 +145,7 @@ def test_kubectl_in_the_working_directory_is_ignored(tmp_path, monkeypatch):
         "delete pod a --dry-run=server",
     ],
 )
-def test_unsupported_input_explains_how_to_install_kubectl(line, monkeypatch):
+def test_cli_explains_how_to_install_kubectl_when_it_cannot_handle_the_input_itself(line, monkeypatch):
     monkeypatch.setenv("PATH", "")
     with pytest.raises(UsageError, match="To install kubectl"):
         run(line.split())
@@ -156,13 +161,13 @@ def test_unsupported_input_explains_how_to_install_kubectl(line, monkeypatch):
 )
 def test_shell_completion_comes_from_kubectl(typed, expected, tmp_path):
     line = f"edgekube {typed}"
-    answer = tmp_path / "answer"
+    output_file = tmp_path / "answer"
     edgekube(
         path=[KUBECTL.parent],
         _ARGCOMPLETE="1",
         _ARGCOMPLETE_IFS=" ",
-        _ARGCOMPLETE_STDOUT_FILENAME=str(answer),
+        _ARGCOMPLETE_STDOUT_FILENAME=str(output_file),
         COMP_LINE=line,
         COMP_POINT=str(len(line)),
     )
-    assert set(answer.read_text().split()) == expected
+    assert set(output_file.read_text().split()) == expected

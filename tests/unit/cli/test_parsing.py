@@ -1,4 +1,4 @@
-"""The command line: what it takes, and what it says of mistakes."""
+"""Tests command line parsing, usage errors and shell completion."""
 
 import os
 import subprocess
@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.cli.commands import BY_NAME, parser_of
+from edgekube.cli.commands import BY_NAME, build_parser
 from edgekube.cli.hints import pasteable
 from edgekube.cli.machine import lab
-from edgekube.cli.main import leaves, message_of, run
-from edgekube.cli.parsing import UsageError, split_verb
+from edgekube.cli.main import format_error, leaf_exceptions, run
+from edgekube.cli.parsing import UsageError, split_command_name
 
 EDGEKUBE = Path(sys.executable).with_name("edgekube")
 
@@ -22,7 +22,7 @@ def _no_kubectl(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("line", "verb", "rest"),
+    ("line", "command", "rest"),
     [
         ("get pods", "get", "pods"),
         ("-n home get pods", "get", "-n home pods"),
@@ -33,12 +33,12 @@ def _no_kubectl(monkeypatch):
         ("", "", ""),
     ],
 )
-def test_options_may_stand_before_the_verb(line, verb, rest):
-    assert split_verb(line.split()) == (verb, rest.split())
+def test_global_options_may_precede_the_command(line, command, rest):
+    assert split_command_name(line.split()) == (command, rest.split())
 
 
-def test_options_may_stand_among_the_names():
-    options = parser_of(BY_NAME["delete"]).parse(
+def test_options_may_appear_between_positional_arguments():
+    options = build_parser(BY_NAME["delete"]).parse(
         ["pod", "-n", "home", "a", "--wait=false", "b", "--force=true"]
     )
     assert (options.what, options.namespace, options.wait, options.force) == (
@@ -62,18 +62,19 @@ def test_options_may_stand_among_the_names():
         ("apply", "edgekube apply -f FILE"),
         ("apply -f /dev/null", "no objects passed to apply"),
         ("apply -f https://x/y.yaml", "Download the file first"),
-        ("up --port 700000", "argument --port: '700000' is no port"),
-        ("up --name a/b", "argument --name: 'a/b': use lower case letters"),
-        ("up --node-name a_b", "argument --node-name: 'a_b': use lower case letters"),
+        ("up --port 700000", "argument --port: '700000' is not a port number"),
+        ("up --name a/b", "argument --name: 'a/b' is not a valid name. Use at most 63 lowercase"),
+        ("up --node-name a_b", "argument --node-name: 'a_b' is not a valid node name"),
         ("up --agent-flag=--nope", "--agent-flag: unknown option: --nope"),
-        ("agent --server 10.0.0.1", "write it as https://HOST:6443"),
+        ("agent --server 10.0.0.1", "must be https://HOST:6443"),
         ("apply -f /nowhere/x.yaml", "/nowhere/x.yaml: No such file or directory"),
     ],
 )
-def test_mistakes_say_what_would_be_right(line, message, tmp_path, monkeypatch):
+def test_usage_errors_explain_how_to_correct_the_command_line(line, message, tmp_path, monkeypatch):
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "config"))
     (tmp_path / "config").write_text(
-        "{current-context: a, contexts: [{name: a, context: {cluster: a}}], clusters: [{name: a, cluster: {server: 'http://127.0.0.1:1'}}]}"
+        "{current-context: a, contexts: [{name: a, context: {cluster: a}}], clusters: [{name: a, "
+        "cluster: {server: 'http://127.0.0.1:1'}}]}"
     )
     with pytest.raises(UsageError) as error:
         run(line.split())
@@ -93,16 +94,16 @@ def test_mistakes_say_what_would_be_right(line, message, tmp_path, monkeypatch):
         "agent --minimum-image-ttl-duration",
     ],
 )
-def test_every_verb_takes_the_same_durations(line):
-    verb, *words = line.split()
-    name = words[-1][2:].replace("-", "_")
+def test_duration_flags_of_all_commands_accept_the_same_formats(line):
+    command, *args = line.split()
+    name = args[-1][2:].replace("-", "_")
 
     def parsed(text):
-        options = vars(parser_of(BY_NAME[verb]).parse([*words, text]))
-        return options["patience" if verb == "up" else name]
+        options = vars(build_parser(BY_NAME[command]).parse([*args, text]))
+        return options["patience" if command == "up" else name]
 
     assert [parsed(text) for text in ("4s", "1m30s", "1.5h", "500ms", "0")] == [4, 90, 5400, 0.5, 0]
-    with pytest.raises(UsageError, match="'4x' is no duration; 90s, 5m and 1h30m are"):
+    with pytest.raises(UsageError, match="'4x' is not a valid duration, such as 90s, 5m or 1h30m"):
         parsed("4x")
     if "timeout" in name:
         assert parsed("1") == 1
@@ -111,7 +112,7 @@ def test_every_verb_takes_the_same_durations(line):
             parsed("1")
 
 
-def test_help_and_version(capsys):
+def test_help_lists_all_commands_and_version_flag_prints_the_version(capsys):
     assert run(["--help"]) == 0
     assert run(["help"]) == 0
     text = capsys.readouterr().out
@@ -124,39 +125,43 @@ def test_help_and_version(capsys):
     assert capsys.readouterr().out.startswith("edgekube Version: ")
 
 
-def test_errors_are_lines_and_no_tracebacks():
+def test_exception_groups_are_formatted_as_one_line_per_error():
     group = BaseExceptionGroup(
         "", [FileNotFoundError(2, "No such file", "x"), ExceptionGroup("", [UsageError("b")])]
     )
-    assert [message_of(each) for each in leaves(group)] == ["error: x: No such file", "error: b"]
+    assert [format_error(each) for each in leaf_exceptions(group)] == ["error: x: No such file", "error: b"]
 
 
-def program(*words, env=None, **more):
+def run_edgekube(*args, env=None, **kwargs):
     return subprocess.run(
-        [EDGEKUBE, *words],
+        [EDGEKUBE, *args],
         capture_output=True,
         text=True,
         env={**os.environ, **(env or {})},
         check=False,
-        **more,
+        **kwargs,
     )
 
 
-def test_ordinary_mistakes_print_one_line(tmp_path):
+def test_common_user_errors_are_printed_without_a_traceback(tmp_path):
     (tmp_path / "latin").write_bytes(b"a: \xe9")
-    closed = {"KUBECONFIG": str(tmp_path / "config")}
+    closed_port_env = {"KUBECONFIG": str(tmp_path / "config")}
     (tmp_path / "config").write_text(
-        "{current-context: a, contexts: [{name: a, context: {cluster: a}}], clusters: [{name: a, cluster: {server: 'https://127.0.0.1:1'}}]}"
+        "{current-context: a, contexts: [{name: a, context: {cluster: a}}], clusters: [{name: a, "
+        "cluster: {server: 'https://127.0.0.1:1'}}]}"
     )
-    for words, env, text in (
+    for args, env, text in (
         (
             ["get", "pods"],
-            closed,
-            "The connection to the server 127.0.0.1:1 was refused - did you specify the right host or port?\n",
+            closed_port_env,
+            (
+                "The connection to the server 127.0.0.1:1 was refused - did you specify the right host or "
+                "port?\n"
+            ),
         ),
         (
             ["apply", "-f", tmp_path / "latin"],
-            closed,
+            closed_port_env,
             f"error: {tmp_path}/latin: not a UTF-8 text: unexpected end of data at byte 3\n",
         ),
         (["get", "pods"], {"KUBECONFIG": str(tmp_path / "latin")}, f"error: {tmp_path}/latin: "),
@@ -167,38 +172,38 @@ def test_ordinary_mistakes_print_one_line(tmp_path):
             f"error: no kubeconfig at {tmp_path}/no\n",
         ),
     ):
-        said = program(*words, env=env)
-        assert (said.returncode, said.stdout) == (1, "")
-        assert said.stderr.startswith(text)
-        assert "Traceback" not in said.stderr
+        result = run_edgekube(*args, env=env)
+        assert (result.returncode, result.stdout) == (1, "")
+        assert result.stderr.startswith(text)
+        assert "Traceback" not in result.stderr
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_scripts(shell):
-    said = program("completion", shell)
-    assert "edgekube" in said.stdout
-    assert said.returncode == 0
+def test_completion_command_prints_a_script_for_each_shell(shell):
+    result = run_edgekube("completion", shell)
+    assert "edgekube" in result.stdout
+    assert result.returncode == 0
 
 
-@pytest.mark.parametrize(("typed", "verb"), [("sna", "snapshot"), ("port-", "port-forward")])
-def test_completion_of_verbs(typed, verb, tmp_path):
+@pytest.mark.parametrize(("typed", "command"), [("sna", "snapshot"), ("port-", "port-forward")])
+def test_shell_completion_completes_command_names(typed, command, tmp_path):
     line = f"edgekube --context x {typed}"
-    answer = tmp_path / "answer"
+    output_file = tmp_path / "answer"
     env = {
         "_ARGCOMPLETE": "1",
         "_ARGCOMPLETE_IFS": " ",
         "COMP_LINE": line,
         "COMP_POINT": str(len(line)),
-        "_ARGCOMPLETE_STDOUT_FILENAME": str(answer),
+        "_ARGCOMPLETE_STDOUT_FILENAME": str(output_file),
         "COMP_TYPE": "9",
         "_ARGCOMPLETE_SUPPRESS_SPACE": "1",
     }
-    said = program(env=env)
-    assert (said.returncode, said.stderr) == (0, "")
-    assert answer.read_text() == verb
+    result = run_edgekube(env=env)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert output_file.read_text() == command
 
 
-def test_command_lines_in_errors_can_be_pasted(monkeypatch):
+def test_commands_suggested_in_errors_use_the_full_program_path_when_needed(monkeypatch):
     monkeypatch.setattr("sys.argv", [str(EDGEKUBE)])
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     text = pasteable(
@@ -206,48 +211,51 @@ def test_command_lines_in_errors_can_be_pasted(monkeypatch):
     )
     assert text == f"no lab; {EDGEKUBE} lab up, or: sudo {EDGEKUBE} up; /var/lib/edgekube up is a path"
     monkeypatch.setenv("PATH", str(EDGEKUBE.parent))
-    # A person's PATH is not what sudo looks at.
+    # sudo does not search the user's PATH.
     assert pasteable("edgekube up; sudo edgekube up", ("up",)) == f"edgekube up; sudo {EDGEKUBE} up"
     monkeypatch.setattr("os.geteuid", lambda: 0)
     assert pasteable("sudo edgekube up", ("up",)) == "edgekube up"
 
 
-def test_getting_something_loads_no_library_it_can_do_without():
-    """They are half of the time that a command line takes."""
-    code = "import edgekube.cli.main, edgekube.cli.kube.get, sys; print([m for m in ('msgspec', 'asyncio', 'dataclasses') if m in sys.modules])"
-    said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert said.stdout == "[]\n"
+def test_get_command_does_not_import_slow_libraries():
+    """Importing these libraries would take half of the command's run time."""
+    code = (
+        "import edgekube.cli.main, edgekube.cli.kube.get, sys; print([m for m in ('msgspec', 'asyncio', "
+        "'dataclasses') if m in sys.modules])"
+    )
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert result.stdout == "[]\n"
 
 
-def test_the_only_lab_needs_no_name(tmp_path, monkeypatch):
+def test_name_of_a_simulated_cluster_is_optional_when_only_one_exists(tmp_path, monkeypatch):
     monkeypatch.setattr(lab, "LABS", tmp_path / "labs")
 
-    def found(*words):
-        return lab._directory(parser_of(BY_NAME["lab"]).parse(words))
+    def found(*args):
+        return lab._directory(build_parser(BY_NAME["lab"]).parse(args))
 
     assert found("status") == tmp_path / "labs" / "lab"
     lab._register(tmp_path / "elsewhere", "mine")
     (tmp_path / "elsewhere").mkdir()
     assert found("status") == found("status", "--name", "mine") == tmp_path / "elsewhere"
     assert found("up") == tmp_path / "labs" / "lab"
-    with pytest.raises(UsageError, match=f"by --name; there is mine in {tmp_path}/elsewhere"):
+    with pytest.raises(UsageError, match=f"Existing test clusters: mine in {tmp_path}/elsewhere"):
         found("down")
     assert found("down", "--name", "mine") == tmp_path / "elsewhere"
     (tmp_path / "labs" / "second").mkdir()
-    with pytest.raises(UsageError, match="several labs: mine, second"):
+    with pytest.raises(UsageError, match="several test clusters: mine, second"):
         found("status")
-    lab._forget(tmp_path / "elsewhere")
+    lab._unregister(tmp_path / "elsewhere")
     assert found("status") == tmp_path / "labs" / "second"
 
 
-def test_a_lab_in_a_directory_of_somebody_is_ended_by_its_name_alone(tmp_path, monkeypatch):
+def test_simulated_cluster_in_a_custom_directory_is_not_removed_or_replaced_implicitly(tmp_path, monkeypatch):
     monkeypatch.setattr(lab, "LABS", tmp_path / "labs")
-    theirs = tmp_path / "theirs"
-    theirs.mkdir()
-    (theirs / "lab.json").touch()
-    lab._register(theirs, "lab")
-    with pytest.raises(UsageError, match=f"lab in {theirs}"):
+    custom_directory = tmp_path / "theirs"
+    custom_directory.mkdir()
+    (custom_directory / "lab.json").touch()
+    lab._register(custom_directory, "lab")
+    with pytest.raises(UsageError, match=f"lab in {custom_directory}"):
         run(["lab", "down"])
-    with pytest.raises(UsageError, match=f"there is a lab lab in {theirs}"):
+    with pytest.raises(UsageError, match=f"there is already a test cluster named lab in {custom_directory}"):
         run(["lab", "up", "--directory", str(tmp_path / "mine")])
-    assert (theirs / "lab.json").exists()
+    assert (custom_directory / "lab.json").exists()

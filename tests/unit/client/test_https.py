@@ -1,4 +1,4 @@
-"""The HTTPS transport against the real API server, over TLS with client certificates."""
+"""Tests the HTTPS transport against the real API server, over TLS with client certificates."""
 
 import asyncio
 import json
@@ -74,12 +74,12 @@ def config_map(name, **data):
     return core_v1.ConfigMap(metadata=meta_v1.ObjectMeta(name=name, namespace="default"), data=data)
 
 
-async def test_objects_go_there_and_back(client):
-    made = await client.create(core.CONFIG_MAPS, config_map("a", x="ä"))
+async def test_https_client_creates_reads_patches_and_deletes_objects(client):
+    created = await client.create(core.CONFIG_MAPS, config_map("a", x="ä"))
     assert (await client.get(core.CONFIG_MAPS, Key("default", "a"))).data == {"x": "ä"}
     await client.patch(core.CONFIG_MAPS, Key("default", "a"), {"data": {"y": "1"}})
     with pytest.raises(Conflict):
-        await client.update(core.CONFIG_MAPS, made)
+        await client.update(core.CONFIG_MAPS, created)
     assert [
         found.metadata.name for found in (await client.list(core.CONFIG_MAPS, namespace="default")).items
     ] == ["a"]
@@ -91,7 +91,7 @@ async def test_objects_go_there_and_back(client):
     assert (caught.value.kind, caught.value.name) == ("configmaps", "a")
 
 
-async def test_a_collection_is_deleted_at_once(client):
+async def test_https_client_deletes_a_collection_by_field_selector(client):
     for name in "abc":
         await client.create(core.CONFIG_MAPS, config_map(name))
     await client.delete_collection(core.CONFIG_MAPS, namespace="default", fields="metadata.name!=b")
@@ -100,7 +100,7 @@ async def test_a_collection_is_deleted_at_once(client):
     ] == ["b"]
 
 
-async def test_a_watch_streams_lines_of_any_length(client):
+async def test_https_watch_delivers_very_large_events(client):
     since = (await client.list(core.CONFIG_MAPS)).resource_version
     seen = []
 
@@ -119,20 +119,20 @@ async def test_a_watch_streams_lines_of_any_length(client):
     assert seen == [("ADDED", 700_000), ("MODIFIED", 1), ("DELETED", 1)]
 
 
-async def test_nobody_in_particular_may_do_nothing(access):
+async def test_https_request_without_credentials_is_rejected(access):
     async with HttpsTransport(access._replace(certificate=b"", key=b"")) as transport:
         with pytest.raises((Unauthorized, Forbidden)):
             await Client(transport).list(core.SECRETS)
 
 
-async def test_a_server_of_another_ca_is_not_talked_to(access):
+async def test_https_client_rejects_server_certificate_from_another_ca(access):
     other = pki.new_authority("other", NOW).certificate
     async with HttpsTransport(access._replace(authority=other)) as transport:
         with pytest.raises(Unreachable, match="certificate"):
             await Client(transport).list(core.NODES)
 
 
-async def test_a_closed_port_is_unreachable():
+async def test_https_client_raises_unreachable_error_for_a_closed_port():
     with socket.create_server(("127.0.0.1", 0)) as sock:
         port = sock.getsockname()[1]
     async with HttpsTransport(ClientConfig(server=f"http://127.0.0.1:{port}")) as transport:
@@ -144,8 +144,8 @@ async def test_a_closed_port_is_unreachable():
 
 
 @asynccontextmanager
-async def answering(*parts):
-    """A server that says the same to everybody and hangs up."""
+async def client_with_canned_response(*parts):
+    """Yield a client whose server sends `parts` for every request and then closes the connection."""
 
     async def serve(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
@@ -172,34 +172,36 @@ def chunk(data):
     return f"{len(data):x}\r\n".encode() + data + b"\r\n"
 
 
-async def collected(client):
+async def watch_event_types(client):
     return [event.type async for event in client.watch(core.NODES)]
 
 
-async def test_a_watch_that_ends_properly_just_ends():
+async def test_https_watch_ends_without_error_after_the_final_chunk():
     event = b'{"type":"ADDED","object":{"metadata":{"name":"a","resourceVersion":"1"}}}\n'
-    async with answering(HEAD, chunk(event[:20]), chunk(event[20:]), b"0\r\n\r\n") as client:
-        assert await collected(client) == ["ADDED"]
+    async with client_with_canned_response(
+        HEAD, chunk(event[:20]), chunk(event[20:]), b"0\r\n\r\n"
+    ) as client:
+        assert await watch_event_types(client) == ["ADDED"]
 
 
-async def test_a_watch_cut_in_the_middle_is_unreachable():
-    async with answering(HEAD, chunk(b'{"type":"ADD')) as client:
+async def test_https_client_raises_unreachable_error_for_a_truncated_watch():
+    async with client_with_canned_response(HEAD, chunk(b'{"type":"ADD')) as client:
         with pytest.raises(Unreachable):
-            await collected(client)
+            await watch_event_types(client)
 
 
-async def test_an_error_within_a_watch_is_raised():
+async def test_error_event_in_a_watch_is_raised_as_an_api_error():
     error = b'{"type":"ERROR","object":{"kind":"Status","code":410,"reason":"Expired","message":"too old"}}\n'
-    async with answering(HEAD, chunk(error), b"0\r\n\r\n") as client:
+    async with client_with_canned_response(HEAD, chunk(error), b"0\r\n\r\n") as client:
         with pytest.raises(Expired, match="too old"):
-            await collected(client)
+            await watch_event_types(client)
 
 
-async def test_words_that_are_no_json_are_a_fault_of_the_line():
-    async with answering(HEAD, chunk(b"<html>\n"), b"0\r\n\r\n") as client:
+async def test_https_client_raises_unreachable_error_for_a_non_json_response():
+    async with client_with_canned_response(HEAD, chunk(b"<html>\n"), b"0\r\n\r\n") as client:
         with pytest.raises(Unreachable):
-            await collected(client)
-    async with answering(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n<html>") as client:
+            await watch_event_types(client)
+    async with client_with_canned_response(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n<html>") as client:
         with pytest.raises(Unreachable):
             await client.list(core.NODES)
 
@@ -214,12 +216,12 @@ async def test_words_that_are_no_json_are_a_fault_of_the_line():
         (409, b'{"kind":"Status","reason":"AlreadyExists"}', Conflict),
     ],
 )
-def test_answers_without_a_status_go_by_their_code(code, body, expected):
+def test_error_type_follows_http_status_code_when_body_has_no_status(code, body, expected):
     error = error_of(code, body)
     assert isinstance(error, expected) or error.reason == "AlreadyExists"
 
 
-def test_an_exec_plugin_gives_credentials(tmp_path):
+def test_exec_plugin_returns_credentials_or_raises_kubeconfig_error(tmp_path):
     script = tmp_path / "plug"
     status = {"status": {"token": "t0", "clientCertificateData": "C", "clientKeyData": "K"}}
     script.write_text(
@@ -240,6 +242,16 @@ def test_an_exec_plugin_gives_credentials(tmp_path):
         run_plugin({"command": "/bin/echo", "args": ["hi"]}, {}, folder=tmp_path)
 
 
-def test_bad_certificates_are_the_kubeconfigs_fault():
+def test_malformed_ca_certificate_raises_kubeconfig_error():
     with pytest.raises(KubeconfigError):
         ClientConfig(server="https://x", authority=b"no pem").ssl_context()
+
+
+async def test_https_client_error_names_the_exception_type_if_a_timeout_has_no_message(monkeypatch):
+    def time_out(*_args, **_kwargs):
+        raise TimeoutError
+
+    async with HttpsTransport(ClientConfig(server="http://127.0.0.1:1")) as transport:
+        monkeypatch.setattr("aiohttp.ClientSession._request", time_out)
+        with pytest.raises(Unreachable, match=r":1: TimeoutError$"):
+            await Client(transport).get(core.PODS, Key("default", "web"))

@@ -1,4 +1,4 @@
-"""The blocking client of the command line."""
+"""Tests the blocking REST client that the CLI uses."""
 
 import socket
 
@@ -9,9 +9,9 @@ from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.rest import RestClient
 
 
-def test_a_handshake_has_the_time_of_a_request_not_that_of_connecting(monkeypatch):
+def test_tls_handshake_uses_the_request_timeout_not_the_connect_timeout(monkeypatch):
     monkeypatch.setattr("edgekube.client.rest.CONNECT_SECONDS", 3600)
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        config = ClientConfig(server=f"https://127.0.0.1:{silent.getsockname()[1]}")
+    with socket.create_server(("127.0.0.1", 0)) as unresponsive:
+        config = ClientConfig(server=f"https://127.0.0.1:{unresponsive.getsockname()[1]}")
         with pytest.raises(Unreachable):
             RestClient(config, seconds=0.01).connect()

@@ -1,10 +1,10 @@
-"""Which cluster a command means: names, directories and what a cluster remembers."""
+"""Tests how commands identify a cluster by name and data directory, and how its options are saved."""
 
 from dataclasses import replace
 
 import pytest
 
-from edgekube.cli.commands import BY_NAME, parser_of
+from edgekube.cli.commands import BY_NAME, build_parser
 from edgekube.cli.machine import down
 from edgekube.cli.machine.cluster_flags import up_options
 from edgekube.cli.parsing import UsageError
@@ -17,11 +17,11 @@ from edgekube.machine import sandbox
 from edgekube.machine.up import up
 
 
-def options(verb, *words):
-    return parser_of(BY_NAME[verb]).parse(list(map(str, words)))
+def options(command, *args):
+    return build_parser(BY_NAME[command]).parse(list(map(str, args)))
 
 
-def test_a_cluster_keeps_its_name(tmp_path):
+def test_cluster_name_cannot_change_for_an_existing_data_directory(tmp_path):
     paths = ServerPaths(tmp_path / "server")
     cluster_name.claim_name("home", paths)
     cluster_name.claim_name("home", paths)
@@ -32,7 +32,7 @@ def test_a_cluster_keeps_its_name(tmp_path):
     assert up_options(options("up", "--data-dir", tmp_path)).name == "home"
 
 
-def test_each_directory_has_a_name_of_its_own(tmp_path):
+def test_each_data_directory_gets_a_distinct_default_cluster_name(tmp_path):
     names = {
         cluster_name.default_name(path)
         for path in (DEFAULT, tmp_path / "a" / "data", tmp_path / "b" / "data")
@@ -41,8 +41,8 @@ def test_each_directory_has_a_name_of_its_own(tmp_path):
     assert cluster_name.default_name(DEFAULT) == "edgekube"
 
 
-def test_down_and_up_remember_the_options_of_the_last_start(tmp_path):
-    told = UpOptions(
+def test_up_and_down_commands_reuse_the_options_of_the_last_start(tmp_path):
+    saved = UpOptions(
         data_dir=tmp_path,
         run_dir=tmp_path / "run",
         name="x",
@@ -51,14 +51,14 @@ def test_down_and_up_remember_the_options_of_the_last_start(tmp_path):
         sandbox=False,
         families="IPv6",
     )
-    saved_options.save_options(told)
-    for verb in ("down", "up"):
-        found = up_options(options(verb, "--data-dir", tmp_path, "--name", "x"))
-        assert found == told
+    saved_options.save_options(saved)
+    for command in ("down", "up"):
+        found = up_options(options(command, "--data-dir", tmp_path, "--name", "x"))
+        assert found == saved
     assert up_options(options("up", "--data-dir", tmp_path, "--port", "1")).port == 1
 
 
-def test_another_clusters_port_is_refused(tmp_path, monkeypatch):
+def test_down_command_rejects_a_port_that_differs_from_the_saved_port(tmp_path, monkeypatch):
     monkeypatch.setattr("os.geteuid", lambda: 0)
     saved_options.save_options(UpOptions(data_dir=tmp_path, port=7443))
     with pytest.raises(UsageError, match="has port 7443, not 6543"):
@@ -66,22 +66,22 @@ def test_another_clusters_port_is_refused(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "words", [("--ip-families", "IPv4,IPv6"), ("--node-name", "b"), ("--network", "vxlan")]
+    "args", [("--ip-families", "IPv4,IPv6"), ("--node-name", "b"), ("--network", "vxlan")]
 )
-def test_up_refuses_what_was_fixed_when_the_cluster_was_made(tmp_path, words):
+def test_up_command_rejects_changes_to_options_fixed_at_cluster_creation(tmp_path, args):
     cluster_name.claim_name("x", ServerPaths(tmp_path / "server"))
     saved_options.save_options(UpOptions(data_dir=tmp_path, run_dir=tmp_path))
-    wanted = up_options(options("up", "--data-dir", tmp_path, *words))
-    with pytest.raises(EdgekubeError, match=f"^{' '.join(words)}: fixed when the cluster was made"):
-        up(wanted, print)
+    desired = up_options(options("up", "--data-dir", tmp_path, *args))
+    with pytest.raises(EdgekubeError, match=f"^{' '.join(args)}: this option was fixed at"):
+        up(desired, print)
 
 
-def test_up_takes_no_cluster_of_another_directory_for_its_own(tmp_path):
+def test_up_command_rejects_name_of_a_cluster_running_in_another_directory(tmp_path):
     logs = tmp_path / "a" / "logs"
     sandbox.start(sandbox.Machine(name="x", run_dir=tmp_path, log_dir=logs, children=(), isolated=False))
     try:
         with pytest.raises(
-            EdgekubeError, match=f"a cluster x runs already, with {tmp_path / 'a'}; choose another --name"
+            EdgekubeError, match=f"named x is already running in {tmp_path / 'a'}. Choose another --name"
         ):
             up(UpOptions(data_dir=tmp_path / "b", run_dir=tmp_path, name="x", patience=1), print)
     finally:
@@ -89,7 +89,7 @@ def test_up_takes_no_cluster_of_another_directory_for_its_own(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "flag"),
     [
         ({"port": 7000}, "--port=7000"),
         ({"ingress": False}, "--no-ingress"),
@@ -100,17 +100,17 @@ def test_up_takes_no_cluster_of_another_directory_for_its_own(tmp_path):
         ({"agent_flags": ("--max-pods=3",)}, "--agent-flag=--max-pods=3"),
     ],
 )
-def test_up_refuses_what_a_running_cluster_would_not_get(tmp_path, change, said):
+def test_up_command_rejects_option_changes_while_the_cluster_is_running(tmp_path, change, flag):
     first = UpOptions(data_dir=tmp_path, run_dir=tmp_path)
     saved_options.save_options(first)
-    wanted = replace(first, **change)
+    desired = replace(first, **change)
     saved = saved_options.load_options(tmp_path)
     with pytest.raises(
-        EdgekubeError, match=f"^{said}: .*run `sudo edgekube down --data-dir {tmp_path}` first"
+        EdgekubeError, match=f"^{flag}: .*Run `sudo edgekube down --data-dir {tmp_path}` first"
     ):
-        saved_options.check_options(wanted, saved, is_running=True)
-    saved_options.check_options(wanted, saved, is_running=False)
-    saved_options.save_options(wanted)
+        saved_options.check_options(desired, saved, is_running=True)
+    saved_options.check_options(desired, saved, is_running=False)
+    saved_options.save_options(desired)
     saved = saved_options.load_options(tmp_path)
-    saved_options.check_options(wanted, saved, is_running=True)
-    saved_options.check_options(replace(wanted, ingress=True, agent_flags=()), saved, is_running=True)
+    saved_options.check_options(desired, saved, is_running=True)
+    saved_options.check_options(replace(desired, ingress=True, agent_flags=()), saved, is_running=True)

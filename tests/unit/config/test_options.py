@@ -1,4 +1,4 @@
-"""Address plans a server may have, and those it refuses."""
+"""Tests the validation of server options, mainly the pod and Service CIDRs."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ SERVICES6 = "fd00:10:96::/112"
         ("IPv6,IPv4", (PODS, PODS6), (SERVICES, SERVICES6), "fd00:10:96::a"),
     ],
 )
-def test_every_order_of_families_is_a_plan(families, pods, services, dns):
+def test_every_ip_family_order_yields_valid_default_cidrs(families, pods, services, dns):
     assert families in FAMILIES
     flags = family_flags(families)
     options = ServerOptions(cluster_cidr=flags[1], service_cidr=flags[3])
@@ -31,25 +31,25 @@ def test_every_order_of_families_is_a_plan(families, pods, services, dns):
 
 
 @pytest.mark.parametrize(
-    ("pods", "services", "why"),
+    ("pods", "services", "message"),
     [
         (f"{PODS},10.1.0.0/16", SERVICES, "at most one CIDR of each family"),
-        (f"{PODS6},{PODS}", f"{SERVICES},{SERVICES6}", "the first must be of the same family"),
+        (f"{PODS6},{PODS}", f"{SERVICES},{SERVICES6}", "first Service CIDR must be of the same"),
         ("fd00:10::/44", SERVICES6, "a multiple of 8"),
-        (PODS6, "fd00::/64", "at least 108 bits"),
+        (PODS6, "fd00::/64", "must be at least 108"),
         ("10.244.0.1/16", SERVICES, "host bits"),
         ("pods", SERVICES, "does not appear to be"),
     ],
 )
-def test_others_are_refused(pods, services, why):
+def test_invalid_pod_or_service_cidrs_are_rejected(pods, services, message):
     options = ServerOptions(cluster_cidr=pods, service_cidr=services)
-    with pytest.raises(ValueError, match=why):
+    with pytest.raises(ValueError, match=message):
         _ = options.cluster_cidrs, options.service_cidrs
 
 
-def test_an_ipv6_address_has_brackets_in_urls():
+def test_mqtt_broker_url_puts_an_ipv6_address_in_brackets():
     assert ServerOptions(advertise="fd00::2").broker_urls == ("mqtts://[fd00::2]:8883",)
 
 
-def test_the_store_of_a_relative_data_dir_is_below_the_working_directory():
+def test_store_path_for_a_relative_data_dir_is_below_the_working_directory():
     assert ServerPaths(Path("data")).store == Path.cwd() / "data/state.db"

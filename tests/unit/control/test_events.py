@@ -1,4 +1,4 @@
-"""Events: told once, counted after, never too many."""
+"""Tests how the event broadcaster records, deduplicates and rate limits Events."""
 
 import asyncio
 
@@ -19,7 +19,7 @@ def pod(name):
     return build_pod(name, {"containers": []}, namespace="default", uid=name)
 
 
-class Time:
+class FakeClock:
     now = 1_000_000.0
 
     def __call__(self):
@@ -28,7 +28,7 @@ class Time:
 
 @pytest.fixture
 def time():
-    return Time()
+    return FakeClock()
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ async def events(client, sink):
     return (await client.list(core.EVENTS, namespace="default")).items
 
 
-async def test_an_event_says_who_what_and_why(api_client, sink):
+async def test_recorded_event_has_source_object_reason_and_message(api_client, sink):
     sink.recorder("kubelet").warning(POD, "BackOff", "restarting failed container")
     (event,) = await events(api_client, sink)
     assert (event.type, event.reason, event.message) == ("Warning", "BackOff", "restarting failed container")
@@ -62,7 +62,7 @@ async def test_an_event_says_who_what_and_why(api_client, sink):
     assert event.count == 1
 
 
-async def test_the_same_again_is_counted(api_client, sink, time):
+async def test_repeated_event_increments_the_count(api_client, sink, time):
     recorder = sink.recorder("kubelet")
     for _ in range(3):
         recorder.normal(POD, "Pulled", "image there")
@@ -73,7 +73,7 @@ async def test_the_same_again_is_counted(api_client, sink, time):
     assert event.last_timestamp > event.first_timestamp
 
 
-async def test_after_a_while_it_is_a_new_event(api_client, sink, time):
+async def test_event_repeated_after_an_hour_creates_a_new_event(api_client, sink, time):
     recorder = sink.recorder("kubelet")
     recorder.normal(POD, "Pulled", "image there")
     await events(api_client, sink)
@@ -82,7 +82,7 @@ async def test_after_a_while_it_is_a_new_event(api_client, sink, time):
     assert [event.count for event in await events(api_client, sink)] == [1, 1]
 
 
-async def test_many_alike_are_combined(api_client, sink):
+async def test_many_similar_events_are_combined(api_client, sink):
     recorder = sink.recorder("kubelet")
     for number in range(MAX_SIMILAR + 5):
         recorder.normal(POD, "Failed", f"attempt {number}")
@@ -92,7 +92,7 @@ async def test_many_alike_are_combined(api_client, sink):
     assert len(found) == MAX_SIMILAR + 1
 
 
-async def test_a_chatterbox_is_cut_off_and_heard_again_later(api_client, sink, time):
+async def test_event_burst_is_rate_limited_and_later_events_are_accepted(api_client, sink, time):
     recorder = sink.recorder("kubelet")
     for number in range(BURST + 20):
         recorder.normal(POD, f"Reason{number}", "text")
@@ -103,8 +103,8 @@ async def test_a_chatterbox_is_cut_off_and_heard_again_later(api_client, sink, t
     assert "Late" in {event.reason for event in await events(api_client, sink)}
 
 
-class Together:
-    """A transport that lets nobody through before `parties` are there."""
+class BarrierTransport:
+    """A transport that blocks requests until `parties` of them are in flight."""
 
     def __init__(self, transport, parties):
         self.transport = transport
@@ -115,8 +115,8 @@ class Together:
         return await self.transport.do(call)
 
 
-async def test_what_waits_is_written_together(api_client, api_carrier, time):
-    sink = EventBroadcaster(Client(Together(api_carrier, 5)), time)
+async def test_queued_events_are_written_concurrently(api_client, api_transport, time):
+    sink = EventBroadcaster(Client(BarrierTransport(api_transport, 5)), time)
     for number in range(5):
         sink.recorder("kubelet").normal(pod(f"p{number}"), "Killing", "text")
     task = asyncio.create_task(sink.run())
@@ -124,14 +124,14 @@ async def test_what_waits_is_written_together(api_client, api_carrier, time):
     task.cancel()
 
 
-async def test_the_queue_is_bounded(api_client, time):
+async def test_event_queue_drops_events_when_full(api_client, time):
     sink = EventBroadcaster(api_client, time)
     for number in range(QUEUE_SIZE + 50):
         sink.recorder("kubelet").normal(pod(f"p{number}"), "Killing", "text")
     assert (len(sink._pending), sink.dropped) == (QUEUE_SIZE, 50)
 
 
-async def test_an_event_that_cannot_be_written_is_lost_quietly(api_client, sink):
+async def test_failed_event_write_does_not_block_later_events(api_client, sink):
     gone = core_v1.Pod(
         metadata=meta_v1.ObjectMeta(name="x", namespace="nowhere", uid="x"), spec=core_v1.PodSpec()
     )

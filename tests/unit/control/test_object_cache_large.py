@@ -1,4 +1,4 @@
-"""Many objects: they share their memory, and their changes one reconcile."""
+"""Tests that many similar objects share memory and that their changes are batched into one reconcile."""
 
 import asyncio
 
@@ -25,7 +25,7 @@ def replica(number):
     return msgspec.convert(tree, core_v1.Pod)
 
 
-def test_replicas_share_what_is_equal_and_stay_what_they_are():
+def test_cached_pods_of_one_workload_share_memory_for_equal_fields_without_changing_values():
     pods = Informer(None, core.PODS)
     numbers = range(PAGE_SIZE + 10)
     pods.replace(map(replica, numbers))
@@ -33,7 +33,7 @@ def test_replicas_share_what_is_equal_and_stay_what_they_are():
     assert len({id(pod.spec.containers[0].env) for pod in list(pods)[PAGE_SIZE:]}) == 1
 
 
-async def test_changes_of_a_large_owner_wait_for_each_other_and_those_of_a_small_one_do_not():
+async def test_reconcile_is_delayed_only_for_workloads_that_own_many_pods():
     pods = ObjectCache()
     controller = Controller("owners", None)
     controller.watch(pods, lambda _pod: (101, 100), size=lambda key: key)

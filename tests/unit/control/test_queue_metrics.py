@@ -1,4 +1,4 @@
-"""What work queues tell of themselves."""
+"""Tests the Prometheus metrics of work queues."""
 
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -18,7 +18,7 @@ def values(queues, now):
     }
 
 
-async def test_a_queue_counts_what_it_does():
+async def test_work_queue_metrics_count_adds_retries_and_depth():
     queue = WorkQueue()
     queue.add("a")
     queue.add("a")
@@ -38,7 +38,7 @@ async def test_a_queue_counts_what_it_does():
     queue._cancel_timer("c")
 
 
-def test_durations_and_what_is_under_way():
+def test_work_queue_metrics_report_durations_and_unfinished_work():
     one = QueueMetrics()
     one.added("a", 1.0)
     one.began("a", 1.5)

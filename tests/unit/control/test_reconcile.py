@@ -1,4 +1,4 @@
-"""The control loop: retries, patience, and isolation of a bad object."""
+"""Tests the control loop's retries, backoff, and isolation of a failing object."""
 
 import asyncio
 
@@ -15,8 +15,8 @@ pytestmark = pytest.mark.looptime
 POD = Key("default", "web")
 
 
-class Script:
-    """A reconciler that replays answers and notes when it was asked."""
+class ScriptedReconciler:
+    """A reconciler that returns or raises scripted results and records the time of each call."""
 
     def __init__(self, *answers):
         self.answers = list(answers)
@@ -42,39 +42,39 @@ async def run(script, seconds=200, keys=(POD,)):
     return script.calls
 
 
-async def test_failures_retry_with_growing_delay():
-    calls = await run(Script(OSError("a"), OSError("b"), OSError("c")))
+async def test_failed_reconcile_is_retried_with_exponential_backoff():
+    calls = await run(ScriptedReconciler(OSError("a"), OSError("b"), OSError("c")))
     assert calls == pytest.approx([0, 0.005, 0.015, 0.035], abs=1e-3)
 
 
 @pytest.mark.parametrize("error", [Invalid("no image"), TerminalError("never")])
-async def test_a_hopeless_error_is_retried_late_only(error):
-    assert await run(Script(error), 400) == pytest.approx([0, 300], abs=1e-3)
+async def test_terminal_reconcile_error_is_retried_only_after_five_minutes(error):
+    assert await run(ScriptedReconciler(error), 400) == pytest.approx([0, 300], abs=1e-3)
 
 
 @pytest.mark.parametrize("error", [Conflict("changed"), Forbidden("not yet"), Unreachable("cut")])
-async def test_what_may_pass_is_retried_soon(error):
-    assert len(await run(Script(error), 1)) == 2
+async def test_transient_reconcile_error_is_retried_quickly(error):
+    assert len(await run(ScriptedReconciler(error), 1)) == 2
 
 
-async def test_it_looks_again_when_asked_to():
-    assert await run(Script(30.0)) == pytest.approx([0, 30], abs=1e-3)
+async def test_controller_requeues_after_the_delay_that_reconcile_returns():
+    assert await run(ScriptedReconciler(30.0)) == pytest.approx([0, 30], abs=1e-3)
 
 
-async def test_one_bad_object_does_not_stop_the_others():
-    class Picky(Script):
+async def test_one_failing_object_does_not_block_reconciling_others():
+    class FailsForOnePod(ScriptedReconciler):
         async def reconcile(self, key):
             await super().reconcile(key)
             if key == POD:
                 raise OSError("bad")
 
-    script = Picky()
+    script = FailsForOnePod()
     calls = await run(script, 0.001, (POD, Key("default", "good")))
     assert len(calls) == 2
 
 
-async def test_it_waits_for_its_caches():
-    script = Script()
+async def test_controller_waits_for_its_caches_to_sync():
+    script = ScriptedReconciler()
     reader = ObjectCache()
     controller = Controller("test", script)
     controller.watch(reader, lambda _: [POD])
@@ -88,7 +88,7 @@ async def test_it_waits_for_its_caches():
     task.cancel()
 
 
-async def test_a_key_is_never_worked_on_twice_at_once():
+async def test_controller_never_reconciles_one_key_concurrently():
     class Slow:
         active = 0
         most = 0
@@ -112,12 +112,12 @@ async def test_a_key_is_never_worked_on_twice_at_once():
     task.cancel()
 
 
-async def test_it_ends_also_when_an_error_takes_the_place_of_its_cancellation():
-    class Interrupted(Script):
+async def test_controller_stops_even_if_cancellation_surfaces_as_a_different_exception():
+    class Interrupted(ScriptedReconciler):
         async def reconcile(self, key):
             await super().reconcile(key)
             if len(self.calls) > 1:
-                pytest.fail("it goes on")
+                pytest.fail("the controller kept running after it was canceled")
             try:
                 await asyncio.sleep(1000)
             finally:

@@ -1,4 +1,4 @@
-"""Times written under a clock that was set since."""
+"""Tests the correction of timestamps that were written before the wall clock jumped."""
 
 import pytest
 
@@ -23,7 +23,7 @@ class Clocks:
 
 
 @pytest.mark.parametrize("step", [DAY, -DAY, 400 * DAY])
-def test_what_was_written_before_a_step_is_as_old_as_it_is(step):
+def test_timestamp_written_before_a_clock_jump_keeps_its_true_age(step):
     clocks = Clocks()
     clocks.ticks += 50
     early = format_time(clocks.wall())
@@ -38,7 +38,7 @@ def test_what_was_written_before_a_step_is_as_old_as_it_is(step):
     assert clocks.age(early) == pytest.approx(260, abs=1)
 
 
-def test_what_others_wrote_stays_as_it_is():
+def test_clock_jump_correction_ignores_timestamps_from_before_startup():
     clocks = Clocks()
     assert clocks.times.parse("") == 0.0
     assert clocks.times.parse(format_time(NOW - 10 * DAY)) == NOW - 10 * DAY
@@ -46,7 +46,7 @@ def test_what_others_wrote_stays_as_it_is():
     assert clocks.times.parse(format_time(NOW - 10 * DAY)) == NOW - 10 * DAY
 
 
-def test_drift_is_no_step_and_steps_without_number_cost_nothing():
+def test_clock_drift_is_not_a_jump_and_the_jump_history_is_bounded():
     clocks = Clocks()
     for _ in range(1000):
         clocks.ticks = clocks.ticks + 10

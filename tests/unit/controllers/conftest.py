@@ -1,4 +1,4 @@
-"""Objects for controller tests, as the API would have stored them."""
+"""Fixtures for controller tests: a factory for API objects, and a running control plane."""
 
 import asyncio
 import time
@@ -24,8 +24,8 @@ from tests.support import waiting
 from tests.support.pods import build_pod
 
 
-class Make:
-    """Builds stored-looking objects."""
+class ObjectFactory:
+    """Builds objects with the metadata that the API server would have added."""
 
     def __init__(self):
         self._uids = count(1)
@@ -127,26 +127,29 @@ class Make:
 
 @pytest.fixture
 def make():
-    return Make()
+    return ObjectFactory()
 
 
 @pytest.fixture(scope="session")
 def make_any():
-    """The same for hypothesis, whose examples share a fixture."""
-    return Make()
+    """Return a session-scoped object factory for Hypothesis tests, whose examples share one fixture."""
+    return ObjectFactory()
 
 
-class World:
-    """A cluster without machines: API server, controllers and scheduler; `kubelet` plays the nodes."""
+class ControlPlane:
+    """An API server, the controllers and the scheduler, with simulated nodes.
+
+    The `kubelet` method stands in for the agents on all nodes.
+    """
 
     def __init__(self, client, transport, informers, options):
         self.client = client
         self.transport = transport
         self.informers = informers
         self.options = options
-        self.broken = set()
-        self.dual = False
-        """Whether pods get an IPv6 address too."""
+        self.broken_images = set()
+        self.dual_stack = False
+        """Whether pods also get an IPv6 address."""
         self._addresses = count(1)
 
     async def node(self, name, *, cpu="4", pods="110", labels=None, taints=()):
@@ -169,25 +172,25 @@ class World:
                 spec=apps_v1.DeploymentSpec(
                     replicas=replicas,
                     selector=meta_v1.LabelSelector(match_labels=labels),
-                    template=Make().template(image, labels),
+                    template=ObjectFactory().template(image, labels),
                     **spec,
                 ),
             ),
         )
 
     async def mirror_pod(self, node, labels):
-        """Show a static pod, and wait until controllers know it."""
-        notes = {"kubernetes.io/config.mirror": "x"}
+        """Create the mirror pod of a static pod, and wait until it is in the controllers' cache."""
+        annotations = {"kubernetes.io/config.mirror": "x"}
         meta = meta_v1.ObjectMeta(
-            name=f"static-{node}", namespace="default", labels=labels, annotations=notes
+            name=f"static-{node}", namespace="default", labels=labels, annotations=annotations
         )
         spec = core_v1.PodSpec(node_name=node, containers=(core_v1.Container(name="web", image="web:1"),))
-        made = await self.client.create(core.PODS, core_v1.Pod(metadata=meta, spec=spec))
-        while self.informers.of(core.PODS).get(key_of(made)) is None:
+        created = await self.client.create(core.PODS, core_v1.Pod(metadata=meta, spec=spec))
+        while self.informers.of(core.PODS).get(key_of(created)) is None:
             await asyncio.sleep(0.005)
 
     async def kubelet(self):
-        """Start what is bound, end what is deleted."""
+        """Simulate the kubelets by starting scheduled pods and removing terminating ones."""
         while True:
             for pod in self.informers.of(core.PODS):
                 if not pod.spec.node_name:
@@ -201,10 +204,10 @@ class World:
     async def _kubelet(self, pod):
         if pod.metadata.deletion_timestamp:
             await self.client.delete(core.PODS, key_of(pod), grace=0, uid=pod.metadata.uid)
-        elif pod.status.phase == "Pending" and pod.spec.containers[0].image not in self.broken:
+        elif pod.status.phase == "Pending" and pod.spec.containers[0].image not in self.broken_images:
             conditions = [{"type": "Ready", "status": "True", "lastTransitionTime": format_time(time.time())}]
             number = next(self._addresses)
-            ips = [f"10.42.0.{number}", *([f"fd00:42::{number:x}"] if self.dual else ())]
+            ips = [f"10.42.0.{number}", *([f"fd00:42::{number:x}"] if self.dual_stack else ())]
             addresses = {"podIP": ips[0], "podIPs": [{"ip": ip} for ip in ips]}
             status = {"phase": "Running", "conditions": conditions, **addresses}
             await self.client.patch(
@@ -215,11 +218,11 @@ class World:
         return (await self.client.list(resource, **options)).items
 
     async def eventually(self, check):
-        """Wait until the async `check` returns something true, and return it."""
+        """Wait until the async function `check` returns a true value, and return that value."""
         return await waiting.until(check, seconds=20, interval=0.01)
 
     async def quiet(self, seconds=0.3):
-        """Wait until nothing is written any more; return what was."""
+        """Wait until there has been no API write for `seconds`, and return all writes so far."""
         while True:
             before = len(self.transport.writes)
             await asyncio.sleep(seconds)
@@ -227,6 +230,8 @@ class World:
                 return self.transport.writes
 
     async def rolled_out(self, name="web"):
+        """Wait until the Deployment's rollout is complete, and return the Deployment."""
+
         async def check():
             deployment = await self.client.get(apps.DEPLOYMENTS, Key("default", name))
             status = deployment.status
@@ -248,18 +253,18 @@ def cloud():
 
 
 @pytest.fixture
-async def world(api_client, api_carrier, cloud):
-    """The whole control plane, running."""
+async def control_plane(api_client, api_transport, cloud):
+    """Run all controllers and the scheduler against the in-process API server."""
     options = ControllerOptions(
         root_ca="-----BEGIN CERTIFICATE-----\n", cluster_cidr="10.42.0.0/16", cloud=cloud
     )
     informers = Informers(api_client)
-    world = World(api_client, api_carrier, informers, options)
+    control_plane = ControlPlane(api_client, api_transport, informers, options)
     scheduler = Scheduler(api_client, informers)
     parts = [*build_controllers(api_client, informers, options), scheduler, informers]
     tasks = [asyncio.create_task(part.run()) for part in parts]
-    tasks.append(asyncio.create_task(world.kubelet()))
-    yield world
+    tasks.append(asyncio.create_task(control_plane.kubelet()))
+    yield control_plane
     failed = [task.exception() for task in tasks if task.done()]
     for task in tasks:
         task.cancel()

@@ -1,4 +1,4 @@
-"""What a ValidatingAdmissionPolicy's status says of its expressions."""
+"""Tests the type checking results in the status of a ValidatingAdmissionPolicy."""
 
 import pytest
 
@@ -32,16 +32,16 @@ def policy(*expressions, rules=(), **spec):
     }
 
 
-async def status_of(world, generation=1):
+async def status_of(control_plane, generation=1):
     async def observed():
-        found = await world.client.get(VALIDATING_POLICIES, KEY)
+        found = await control_plane.client.get(VALIDATING_POLICIES, KEY)
         return found.get("status", {}).get("observedGeneration") == generation
 
-    await world.eventually(observed)
-    return (await world.client.get(VALIDATING_POLICIES, KEY))["status"]
+    await control_plane.eventually(observed)
+    return (await control_plane.client.get(VALIDATING_POLICIES, KEY))["status"]
 
 
-async def test_expressions_that_are_wrong_about_their_kinds_are_told_of(world):
+async def test_admission_policy_status_warns_about_type_errors_in_expressions(control_plane):
     tree = policy(
         "object.spec.replicas > 1",
         "object.replicas > 1",
@@ -49,50 +49,58 @@ async def test_expressions_that_are_wrong_about_their_kinds_are_told_of(world):
         variables=[{"name": "n", "expression": "object.spec.replicas"}],
     )
     tree["spec"]["validations"][0]["messageExpression"] = "'no ' + object.spec.replicas"
-    await world.client.create(VALIDATING_POLICIES, tree)
+    await control_plane.client.create(VALIDATING_POLICIES, tree)
     kind = "apps/v1, Kind=Deployment"
-    assert await status_of(world) == {
+    assert await status_of(control_plane) == {
         "observedGeneration": 1,
         "typeChecking": {
             "expressionWarnings": [
                 {
                     "fieldRef": "spec.validations[0].messageExpression",
-                    "warning": f"{kind}: ERROR: <input>:1:7: found no matching overload for '_+_' applied to '(string, int)'\n"
+                    "warning": f"{kind}: ERROR: <input>:1:7: found no matching overload for "
+                    "'_+_' applied to '(string, int)'\n"
                     " | 'no ' + object.spec.replicas\n | ......^\n",
                 },
                 {
                     "fieldRef": "spec.validations[1].expression",
-                    "warning": f"{kind}: ERROR: <input>:1:7: undefined field 'replicas'\n | object.replicas > 1\n | ......^\n",
+                    "warning": (
+                        f"{kind}: ERROR: <input>:1:7: undefined field 'replicas'\n | "
+                        "object.replicas > 1\n | ......^\n"
+                    ),
                 },
                 {
                     "fieldRef": "spec.validations[2].expression",
-                    "warning": f"{kind}: ERROR: <input>:1:13: found no matching overload for '_==_' applied to '(int, string)'\n"
+                    "warning": f"{kind}: ERROR: <input>:1:13: found no matching overload for "
+                    "'_==_' applied to '(int, string)'\n"
                     " | variables.n == 'a'\n | ............^\n",
                 },
             ]
         },
     }
-    await world.client.patch(
+    await control_plane.client.patch(
         VALIDATING_POLICIES, KEY, {"spec": {"validations": [{"expression": "object.spec.replicas > 1"}]}}
     )
-    assert await status_of(world, generation=2) == {"observedGeneration": 2, "typeChecking": {}}
+    assert await status_of(control_plane, generation=2) == {"observedGeneration": 2, "typeChecking": {}}
 
 
-async def test_parameters_have_a_type_and_every_kind_is_looked_at(world):
+async def test_admission_policy_type_check_covers_params_and_every_matched_kind(control_plane):
     rules = [rule(), rule([""], resources=["pods", "services"])]
     tree = policy(
         "object.spec.replicas == params.data.x && params.most == 1",
         rules=rules,
         paramKind={"apiVersion": "v1", "kind": "ConfigMap"},
     )
-    await world.client.create(VALIDATING_POLICIES, tree)
-    (warning,) = (await status_of(world))["typeChecking"]["expressionWarnings"]
+    await control_plane.client.create(VALIDATING_POLICIES, tree)
+    (warning,) = (await status_of(control_plane))["typeChecking"]["expressionWarnings"]
     assert [line for line in warning["warning"].split("\n") if "ERROR" in line] == [
         "/v1, Kind=Pod: ERROR: <input>:1:12: undefined field 'replicas'",
         "ERROR: <input>:1:48: undefined field 'most'",
         "/v1, Kind=Service: ERROR: <input>:1:12: undefined field 'replicas'",
         "ERROR: <input>:1:48: undefined field 'most'",
-        "apps/v1, Kind=Deployment: ERROR: <input>:1:22: found no matching overload for '_==_' applied to '(int, string)'",
+        (
+            "apps/v1, Kind=Deployment: ERROR: <input>:1:22: found no matching overload "
+            "for '_==_' applied to '(int, string)'"
+        ),
         "ERROR: <input>:1:48: undefined field 'most'",
     ]
 
@@ -108,6 +116,6 @@ async def test_parameters_have_a_type_and_every_kind_is_looked_at(world):
         ([rule(["nowhere"])], []),
     ],
 )
-def test_kinds_that_are_named(rules, kinds):
+def test_admission_policy_type_check_uses_only_explicitly_named_resources(rules, kinds):
     found = matched_resources({"matchConstraints": {"resourceRules": rules}}, Scheme())
-    assert [row.kind for row in found] == kinds
+    assert [resource.kind for resource in found] == kinds

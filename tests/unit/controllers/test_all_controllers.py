@@ -1,4 +1,4 @@
-"""What holds for every controller."""
+"""Tests the rules that apply to every controller."""
 
 from edgekube.cloud.open import open_cloud
 from edgekube.control.events import EventBroadcaster
@@ -8,17 +8,19 @@ from edgekube.controllers.all_controllers import CONTROLLERS
 from edgekube.controllers.context import ControllerContext, ControllerOptions
 
 
-async def test_each_waits_for_the_caches_it_reads(api_client):
-    """After a server's start an object that is not listed yet would be taken for one that does not exist."""
+async def test_every_controller_waits_for_its_informer_caches_to_sync(api_client):
+    """Otherwise, after a server starts, an object that is not cached yet would be treated as deleted."""
     options = ControllerOptions(cloud=open_cloud("fake://"))
     unawaited = []
     for build in CONTROLLERS:
         informers = Informers(api_client)
-        made = build(
+        controller = build(
             ControllerContext(api_client, informers, options, EventBroadcaster(api_client, options.clock))
         )
-        if isinstance(made, Controller):
+        if isinstance(controller, Controller):
             unawaited += [
-                (made.name, each.resource.plural) for each in informers if each.synced not in made._synced
+                (controller.name, each.resource.plural)
+                for each in informers
+                if each.synced not in controller._synced
             ]
     assert unawaited == []

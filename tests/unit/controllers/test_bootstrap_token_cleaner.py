@@ -1,4 +1,4 @@
-"""Expired bootstrap tokens go."""
+"""Tests the controller that deletes expired bootstrap tokens."""
 
 import base64
 
@@ -20,20 +20,20 @@ def token(name, expiration):
 @pytest.mark.parametrize(
     ("expiration", "when"), [("", None), ("1970-01-01T00:01:40Z", 100.0), ("no time", 0.0)]
 )
-def test_when_a_token_ends(expiration, when):
+def test_bootstrap_token_expiration_is_parsed_and_an_invalid_one_counts_as_expired(expiration, when):
     assert expiration_time(token("t", expiration)) == when
 
 
-async def test_only_expired_ones_are_deleted(world):
-    await world.client.create(core.SECRETS, token("old", "2020-01-01T00:00:00Z"))
-    await world.client.create(core.SECRETS, token("new", "2999-01-01T00:00:00Z"))
+async def test_only_expired_bootstrap_tokens_are_deleted(control_plane):
+    await control_plane.client.create(core.SECRETS, token("old", "2020-01-01T00:00:00Z"))
+    await control_plane.client.create(core.SECRETS, token("new", "2999-01-01T00:00:00Z"))
 
     async def gone():
         try:
-            await world.client.get(core.SECRETS, Key("kube-system", "old"))
+            await control_plane.client.get(core.SECRETS, Key("kube-system", "old"))
         except NotFound:
             return True
         return False
 
-    await world.eventually(gone)
-    await world.client.get(core.SECRETS, Key("kube-system", "new"))
+    await control_plane.eventually(gone)
+    await control_plane.client.get(core.SECRETS, Key("kube-system", "new"))

@@ -1,4 +1,4 @@
-"""Claims of generic ephemeral volumes."""
+"""Tests the controller that creates PersistentVolumeClaims for generic ephemeral volumes."""
 
 import msgspec
 
@@ -23,7 +23,7 @@ def with_volume(pod):
     return msgspec.structs.replace(pod, spec=msgspec.structs.replace(pod.spec, volumes=volumes))
 
 
-def test_a_claim_is_made_once_and_belongs_to_the_pod(make):
+def test_ephemeral_volume_claim_is_created_once_and_owned_by_the_pod(make):
     pod = with_volume(make.pod("p"))
     (claim,) = plan(pod, {}).create
     assert (claim.metadata.name, claim.metadata.labels) == ("p-v", {"a": "b"})
@@ -33,24 +33,24 @@ def test_a_claim_is_made_once_and_belongs_to_the_pod(make):
     assert (again.create, again.foreign) == ((), ())
 
 
-def test_somebody_elses_claim_is_not_taken(make):
+def test_ephemeral_volume_does_not_adopt_a_claim_that_the_pod_does_not_own(make):
     pod = with_volume(make.pod("p"))
     other = core_v1.PersistentVolumeClaim(metadata=make.meta("p-v"))
     assert plan(pod, {"p-v": other}).foreign == ("p-v",)
 
 
-def test_ended_pods_get_none(make):
+def test_finished_pod_gets_no_ephemeral_volume_claim(make):
     assert plan(with_volume(make.pod("p", phase="Succeeded")), {}).create == ()
 
 
-async def test_through_the_api(world):
+async def test_ephemeral_volume_controller_creates_the_claim_through_the_api_server(control_plane):
     container = core_v1.Container(name="c", image="web:1")
     meta = meta_v1.ObjectMeta(name="p", namespace="default")
     pod = core_v1.Pod(metadata=meta, spec=core_v1.PodSpec(containers=(container,)))
-    made = await world.client.create(core.PODS, with_volume(pod))
+    created = await control_plane.client.create(core.PODS, with_volume(pod))
 
     async def check():
-        found = await world.list(core.PERSISTENT_VOLUME_CLAIMS, namespace="default")
+        found = await control_plane.list(core.PERSISTENT_VOLUME_CLAIMS, namespace="default")
         return [claim.metadata.owner_references[0].uid for claim in found]
 
-    assert await world.eventually(check) == [made.metadata.uid]
+    assert await control_plane.eventually(check) == [created.metadata.uid]

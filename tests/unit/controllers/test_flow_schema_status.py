@@ -1,4 +1,4 @@
-"""FlowSchemas tell whether their priority level is there."""
+"""Tests the Dangling condition, which shows whether a FlowSchema's priority level exists."""
 
 from edgekube.api.kinds.flowcontrol_v1 import FLOW_SCHEMAS, PRIORITY_LEVELS
 from edgekube.api.resource import Key
@@ -23,21 +23,21 @@ SCHEMA = {
 }
 
 
-async def test_a_schema_dangles_while_its_level_is_missing(world):
+async def test_flow_schema_has_the_dangling_condition_while_its_priority_level_is_missing(control_plane):
     async def dangling(status, reason):
-        found = await world.client.get(FLOW_SCHEMAS, KEY)
+        found = await control_plane.client.get(FLOW_SCHEMAS, KEY)
         held = found.get("status", {}).get("conditions", [])
         return [(one["type"], one["status"], one["reason"]) for one in held] == [("Dangling", status, reason)]
 
-    await world.client.create(FLOW_SCHEMAS, SCHEMA)
-    await world.eventually(lambda: dangling("True", "NotFound"))
-    await world.client.create(PRIORITY_LEVELS, LEVEL)
-    await world.eventually(lambda: dangling("False", "Found"))
-    await world.client.delete(PRIORITY_LEVELS, Key("", "own"))
-    await world.eventually(lambda: dangling("True", "NotFound"))
+    await control_plane.client.create(FLOW_SCHEMAS, SCHEMA)
+    await control_plane.eventually(lambda: dangling("True", "NotFound"))
+    await control_plane.client.create(PRIORITY_LEVELS, LEVEL)
+    await control_plane.eventually(lambda: dangling("False", "Found"))
+    await control_plane.client.delete(PRIORITY_LEVELS, Key("", "own"))
+    await control_plane.eventually(lambda: dangling("True", "NotFound"))
 
 
-def test_nothing_is_written_twice_and_others_conditions_stay():
+def test_flow_schema_status_changes_only_when_needed_and_keeps_other_conditions():
     schema = FlowControlObject(
         spec=SCHEMA["spec"], status={"conditions": [{"type": "Other", "status": "True"}]}
     )

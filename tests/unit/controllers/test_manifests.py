@@ -1,4 +1,4 @@
-"""A server's folder of manifests."""
+"""Tests the controller that applies the files in a server's manifest directory."""
 
 import itertools
 import time
@@ -7,7 +7,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.control.events import EventBroadcaster
 from edgekube.controllers.manifests import ManifestDeployer
 
-SPACE = "---\n{apiVersion: v1, kind: Namespace, metadata: {name: home}}\n"
+NAMESPACE_MANIFEST = "---\n{apiVersion: v1, kind: Namespace, metadata: {name: home}}\n"
 
 
 def settings(**values):
@@ -17,27 +17,32 @@ def settings(**values):
     return "".join(line.format(*each) for each in values.items())
 
 
-async def test_files_are_applied_followed_and_pruned(api_server, api_client, tmp_path, caplog):
+async def test_manifest_directory_is_applied_and_objects_removed_from_a_file_are_pruned(
+    api_server, api_client, tmp_path, caplog
+):
     deployer = ManifestDeployer(
         tmp_path, api_client, scheme=api_server.scheme, events=EventBroadcaster(api_client, time.time)
     )
     clock = itertools.count(step=1000)
 
-    async def after(looks=2, **files):
+    async def after(polls=2, **files):
         for name, text in files.items():
             (tmp_path / f"{name}.yaml").write_text(text)
-        for _ in range(looks):
-            await deployer.look(next(clock))
+        for _ in range(polls):
+            await deployer.poll(next(clock))
         found = (await api_client.list(core.CONFIG_MAPS, namespace="home")).items
         return {each.metadata.name: each.data["v"] for each in found}
 
     (tmp_path / "off.yaml.skip").touch()
     first = {"a": "one", "b": "one", "c": "one"}
-    assert await after(app=settings(**first) + SPACE, off=settings(d="one")) == first
+    assert await after(app=settings(**first) + NAMESPACE_MANIFEST, off=settings(d="one")) == first
     assert await after(1, app=settings(a="half")) == first
     assert await after(app="{broken") == first
     assert 'app.yaml" failed' in caplog.text
-    assert await after(app=SPACE + settings(a="two"), moved=settings(b="two")) == {"a": "two", "b": "two"}
+    assert await after(app=NAMESPACE_MANIFEST + settings(a="two"), moved=settings(b="two")) == {
+        "a": "two",
+        "b": "two",
+    }
     (tmp_path / "moved.yaml").unlink()
     chart = "{apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: x}}"
     assert await after(app="", chart=chart) == {"a": "two", "b": "two"}

@@ -1,4 +1,4 @@
-"""A workload whose children the API refuses says so."""
+"""Tests that a workload reports when the API server rejects its child objects."""
 
 import msgspec
 import pytest
@@ -16,6 +16,14 @@ JOBS = {
 }
 
 
+def has_no_revision_or_replicas(status):
+    return status is None or not (status.update_revision or status.replicas)
+
+
+def has_no_scheduled_job(status):
+    return status is None or not (status.active or status.last_schedule_time)
+
+
 @pytest.mark.parametrize(
     ("resource", "child", "shows"),
     [
@@ -26,26 +34,28 @@ JOBS = {
         ),
         (apps.DAEMON_SETS, "pods", lambda status: status.desired_number_scheduled == 1),
         (apps.STATEFUL_SETS, "pods", lambda status: status.observed_generation == 1),
-        (apps.STATEFUL_SETS, "controllerrevisions.apps", lambda status: True),
-        (batch.CRON_JOBS, "jobs.batch", lambda status: True),
+        (apps.STATEFUL_SETS, "controllerrevisions.apps", has_no_revision_or_replicas),
+        (batch.CRON_JOBS, "jobs.batch", has_no_scheduled_job),
     ],
 )
-async def test_by_event_and_status(world, resource, child, shows):
+async def test_workload_reports_child_objects_rejected_by_quota_in_events_and_status(
+    control_plane, resource, child, shows
+):
     async def create(kind, spec):
         tree = {"metadata": {"name": "web", "namespace": "default"}, "spec": spec}
-        await world.client.create(kind, msgspec.convert(tree, kind.type))
+        await control_plane.client.create(kind, msgspec.convert(tree, kind.type))
 
     async def counted():
-        return (await world.list(core.RESOURCE_QUOTAS))[0].status.used
+        return (await control_plane.list(core.RESOURCE_QUOTAS))[0].status.used
 
-    async def told():
-        warned = [e for e in await world.list(core.EVENTS) if e.involved_object.kind == resource.kind]
+    async def reported():
+        warned = [e for e in await control_plane.list(core.EVENTS) if e.involved_object.kind == resource.kind]
         return any("exceeded quota" in e.message for e in warned) and shows(
-            (await world.list(resource))[0].status
+            (await control_plane.list(resource))[0].status
         )
 
-    await world.node("n1")
+    await control_plane.node("n1")
     await create(core.RESOURCE_QUOTAS, {"hard": {f"count/{child}": "0"}})
-    await world.eventually(counted)
+    await control_plane.eventually(counted)
     await create(resource, JOBS if resource is batch.CRON_JOBS else PODS)
-    await world.eventually(told)
+    await control_plane.eventually(reported)

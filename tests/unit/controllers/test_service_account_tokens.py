@@ -1,4 +1,4 @@
-"""Tokens of ServiceAccounts in Secrets."""
+"""Tests the controller that writes ServiceAccount tokens into Secrets."""
 
 import asyncio
 import base64
@@ -61,31 +61,33 @@ def secret():
     return core_v1.Secret(metadata=meta, type=service_account_tokens.TYPE)
 
 
-async def filled(client):
+async def wait_for_token(client):
     async with asyncio.timeout(20):
         while not (found := await client.get(core.SECRETS, KEY)).data.get("token"):
             await asyncio.sleep(0.01)
     return found
 
 
-async def test_a_secret_gets_its_token(running, server):
-    made = await running.create(core.SERVICE_ACCOUNTS, account())
+async def test_service_account_secret_gets_a_token_that_is_valid_until_the_secret_is_deleted(running, server):
+    created = await running.create(core.SERVICE_ACCOUNTS, account())
     await running.create(core.SECRETS, secret())
-    found = await filled(running)
-    assert found.metadata.annotations[service_account_tokens.UID] == made.metadata.uid
+    found = await wait_for_token(running)
+    assert found.metadata.annotations[service_account_tokens.UID] == created.metadata.uid
     read = {name: base64.b64decode(value).decode() for name, value in found.data.items()}
     assert (read["namespace"], read["ca.crt"]) == ("default", "PEM")
     tokens = server.services.tokens
     user = await tokens.user_of(read["token"], tokens.config.audiences)
     assert user.name == "system:serviceaccount:default:robot"
     await running.delete(core.SECRETS, KEY)
-    assert await tokens.user_of(read["token"], tokens.config.audiences) is None, "it goes with its Secret"
+    assert await tokens.user_of(read["token"], tokens.config.audiences) is None, (
+        "the token must be invalid after its Secret is deleted"
+    )
 
 
-async def test_it_goes_with_its_account(running):
+async def test_token_secret_is_deleted_with_its_service_account(running):
     await running.create(core.SERVICE_ACCOUNTS, account())
     await running.create(core.SECRETS, secret())
-    await filled(running)
+    await wait_for_token(running)
     await running.delete(core.SERVICE_ACCOUNTS, ROBOT)
     async with asyncio.timeout(20):
         while (await running.list(core.SECRETS)).items:

@@ -1,4 +1,7 @@
-"""A kind that cannot be listed, e.g. since its conversion webhook is gone, is the problem of that kind alone."""
+"""Tests that a resource that cannot be listed does not block controllers for other resources.
+
+This can happen when the resource's conversion webhook is unavailable.
+"""
 
 import asyncio
 
@@ -31,9 +34,9 @@ class Unlistable:
 
 
 @pytest.fixture
-async def loops(api_carrier, monkeypatch):
-    monkeypatch.setattr(garbage_collector.controller, "SYNC_SECONDS", 0.2)
-    client = Client(Unlistable(api_carrier))
+async def loops(api_transport, monkeypatch):
+    monkeypatch.setattr(garbage_collector.controller, "SYNC_TIMEOUT_SECONDS", 0.2)
+    client = Client(Unlistable(api_transport))
     informers = Informers(client)
     options = ControllerOptions()
     context = ControllerContext(client, informers, options, EventBroadcaster(client, options.clock))
@@ -45,13 +48,15 @@ async def loops(api_carrier, monkeypatch):
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_quotas_and_garbage_collection_go_on(api_client, loops):
+async def test_quota_and_garbage_collection_keep_working_when_one_resource_cannot_be_listed(
+    api_client, loops
+):
     for number in range(8):
         hard = {"pods": "1"} if number == 7 else {"count/podtemplates": "1"}
         meta = meta_v1.ObjectMeta(name=f"q{number}", namespace="default")
-        made = core_v1.ResourceQuota(metadata=meta, spec=core_v1.ResourceQuotaSpec(hard=hard))
-        await api_client.create(core.RESOURCE_QUOTAS, made)
-    owner = meta_v1.OwnerReference(api_version="v1", kind="ConfigMap", name="none", uid="nobody")
+        quota = core_v1.ResourceQuota(metadata=meta, spec=core_v1.ResourceQuotaSpec(hard=hard))
+        await api_client.create(core.RESOURCE_QUOTAS, quota)
+    owner = meta_v1.OwnerReference(api_version="v1", kind="ConfigMap", name="none", uid="missing")
     lost = meta_v1.ObjectMeta(name="lost", namespace="default", owner_references=(owner,))
     await api_client.create(core.CONFIG_MAPS, core_v1.ConfigMap(metadata=lost))
     async with asyncio.timeout(20):

@@ -1,4 +1,4 @@
-"""Dashboards on an API server in this process, and Nodes that say what a test wants."""
+"""Fixtures that run the dashboards on an in-process API server with simulated Nodes."""
 
 from tests.support.dashboards import api_config, background, fleet, isolated, options, served
 

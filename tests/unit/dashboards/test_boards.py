@@ -1,4 +1,4 @@
-"""The kinds `boards` and `interruptions`, history and metrics; in virtual time."""
+"""Tests the `boards` and `interruptions` resources, usage history and metrics, in virtual time."""
 
 import asyncio
 import json
@@ -23,15 +23,17 @@ pytestmark = pytest.mark.looptime
 PI = Key("", "pi")
 
 
-async def settled(fleet, resource=BOARDS):
+async def list_after_settling(fleet, resource=BOARDS):
     await asyncio.sleep(3)
     return (await fleet.client.list(resource)).items
 
 
-async def test_a_board_says_what_is_wrong_and_what_to_do_until_its_node_goes(fleet, api_server):
+async def test_dashboard_shows_a_node_problem_and_its_suggested_fix_until_the_node_is_deleted(
+    fleet, api_server
+):
     await fleet.add("pi", place="barn", UnderVoltage="4.5 V")
     fleet.measure("pi", temperatureCelsius=61.4)
-    (board,) = await settled(fleet)
+    (board,) = await list_after_settling(fleet)
     headers = {"accept": "application/json;as=Table;v=v1;g=meta.k8s.io"}
     request = Request(method="GET", path=BOARDS.path(), user=User("a", ("system:masters",)), headers=headers)
     cells = json.loads((await api_server.handler.answer(request)).body)["rows"][0]["cells"]
@@ -53,34 +55,46 @@ async def test_a_board_says_what_is_wrong_and_what_to_do_until_its_node_goes(fle
     with pytest.raises(MethodNotAllowed):
         await fleet.client.update(BOARDS, board)
     await fleet.client.delete(NODES, PI)
-    assert await settled(fleet) == await settled(fleet, INTERRUPTIONS) == []
+    assert await list_after_settling(fleet) == await list_after_settling(fleet, INTERRUPTIONS) == []
     with pytest.raises(NotFound):
         await fleet.client.transport.do(history)
 
 
-async def test_silence_is_a_fault_unless_it_is_expected_or_a_whole_place_shares_it(fleet):
+async def test_dashboard_rates_an_unexpectedly_offline_node_as_critical_and_recognizes_zone_outages(fleet):
     await fleet.add("boat", annotations={"edgekube.io/link": "intermittent"}, ready="Unknown")
     await fleet.add("till1", place="shop", ready="Unknown")
     await fleet.add("till2", place="shop")
-    assert [board.health for board in await settled(fleet)] == ["Autonomous", "Critical", "Healthy"]
+    assert [board.health for board in await list_after_settling(fleet)] == [
+        "Autonomous",
+        "Critical",
+        "Healthy",
+    ]
     await fleet.report("till2", ready="Unknown")
-    assert [board.problems[0].type for board in await settled(fleet)] == ["NoLink", "CutOff", "CutOff"]
+    assert [board.problems[0].type for board in await list_after_settling(fleet)] == [
+        "NoLink",
+        "CutOff",
+        "CutOff",
+    ]
     await fleet.report("till2", ready="Unknown", ago=600)
-    assert [each.type for each in await settled(fleet, INTERRUPTIONS)] == ["NoLink", "Offline", "Offline"]
+    assert [each.type for each in await list_after_settling(fleet, INTERRUPTIONS)] == [
+        "NoLink",
+        "Offline",
+        "Offline",
+    ]
 
 
-async def test_the_return_tells_what_an_interruption_was(fleet):
+async def test_cause_of_a_node_outage_is_classified_when_the_node_reconnects(fleet):
     await fleet.add("pi")
     lost = {"ready": "Unknown"}
     stopped = {"ready": "False", "reason": "KubeletStopped"}
     for state in (lost, {}, lost, {}, {"boot": "2"}, stopped, lost, {"boot": "3"}, {"Throttled": "hot"}):
-        await settled(fleet)
+        await list_after_settling(fleet)
         await fleet.report("pi", **state)
-    found = [(each.type, bool(each.end)) for each in await settled(fleet, INTERRUPTIONS)]
+    found = [(each.type, bool(each.end)) for each in await list_after_settling(fleet, INTERRUPTIONS)]
     assert found == [("LinkLoss", True), ("PowerLoss", True), ("Reboot", True), ("Throttled", False)]
 
 
-async def test_a_board_names_its_workloads_and_why_one_does_not_run(fleet):
+async def test_dashboard_lists_the_workloads_of_a_node_and_their_failure_reasons(fleet):
     await fleet.add("pi")
     await fleet.client.post(SERVICE_ACCOUNTS, Key("default", ""), "", {"metadata": {"name": "default"}})
     owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web-5d", "uid": "1", "controller": True}
@@ -96,69 +110,73 @@ async def test_a_board_names_its_workloads_and_why_one_does_not_run(fleet):
     await fleet.client.patch(
         PODS, Key("default", "web-5d-x"), {"status": {"containerStatuses": [container]}}, subresource="status"
     )
-    (found,) = (await settled(fleet))[0].workloads
+    (found,) = (await list_after_settling(fleet))[0].workloads
     assert (found.kind, found.name, found.reason, found.restarts) == ("Deployment", "web", "OOMKilled", 3)
 
 
-async def test_figures_cost_a_watcher_under_a_kilobyte_a_second_and_do_not_hold_up_news(fleet, background):
+async def test_watching_board_metrics_uses_under_1_kb_per_second_and_status_changes_are_not_delayed(
+    fleet, background
+):
     names = [f"pi{number}" for number in range(20)]
     sizes = []
     for name in names:
         await fleet.add(name)
         fleet.measure(name)
-    await settled(fleet)
+    await list_after_settling(fleet)
     query = {"resourceVersion": (await fleet.client.list(BOARDS)).resource_version}
 
     async def watch():
         async for event in fleet.client.transport.watch(
             ApiRequest(verb="watch", resource=BOARDS, query=query)
         ):
-            sizes.append(len(event.raw))  # noqa: PERF401 - never ends
+            sizes.append(len(event.raw))  # noqa: PERF401 - The watch never ends.
 
     background(watch())
-    for turn in range(10):
+    for step in range(10):
         for name in names:
-            fleet.measure(name, disk=turn)
+            fleet.measure(name, disk=step)
         await asyncio.sleep(3)
     assert 500 < sum(sizes) / 30 < 1000
     await fleet.report("pi9", ready="Unknown")
     await asyncio.sleep(0.1)
     assert (await fleet.client.get(BOARDS, Key("", "pi9"))).status == "Offline"
     await asyncio.sleep(20)
-    assert {board.usage.disk_percent for board in await settled(fleet)} == {9}
+    assert {board.usage.disk_percent for board in await list_after_settling(fleet)} == {9}
 
 
-async def test_a_lying_board_gets_a_small_row_without_control_characters(fleet):
+async def test_hostile_node_data_yields_a_small_dashboard_object_without_control_characters(fleet):
     await fleet.add("pi", **{f"{{name.x}}{number}": "\x1b[2J" * 1000 for number in range(30)})
     fleet.measure("pi", temperatureCelsius=1e300, cpu=1e9)
-    await settled(fleet)
+    await list_after_settling(fleet)
     fleet.dashboards.controller.observe_summary("pi", b"[" * 10000)
-    (board,) = await settled(fleet)
+    (board,) = await list_after_settling(fleet)
     assert (board.usage.temperature_celsius, board.usage.cpu_percent) == (None, 100)
     assert len(repr(board)) < 8000 and "x1b" not in repr(board)
 
 
-async def test_metrics_have_no_figures_of_a_silent_board(fleet, api_server):
+async def test_prometheus_metrics_omit_measurements_of_an_offline_board(fleet, api_server):
     for name, ready in (("on", "True"), ("off", "Unknown")):
         await fleet.add(name, ready=ready)
         fleet.measure(name, temperatureCelsius=50)
-    await settled(fleet)
+    await list_after_settling(fleet)
     text = exposition(api_server.collectors[-1]()).decode()
     assert 'edgekube_board_temperature_celsius{node="on"} 50' in text and 'celsius{node="off"}' not in text
     assert 'edgekube_board_online{node="off"} 0' in text
 
 
-async def test_interruptions_are_bounded_and_a_flapping_board_displaces_only_its_own(fleet):
+async def test_node_outage_history_is_bounded_and_a_flapping_node_displaces_only_its_own_entries(fleet):
     await fleet.add("pi", Throttled="hot")
-    (ill,) = await settled(fleet)
+    (unhealthy,) = await list_after_settling(fleet)
     boards = ObjectCache()
     log = InterruptionLog(boards).interruptions
 
     def flap(name):
-        for problems in (ill.problems, ()):
+        for problems in (unhealthy.problems, ()):
             boards.set(
                 replace(
-                    ill, metadata=replace(ill.metadata, name=name, resource_version=""), problems=problems
+                    unhealthy,
+                    metadata=replace(unhealthy.metadata, name=name, resource_version=""),
+                    problems=problems,
                 )
             )
 
@@ -170,7 +188,7 @@ async def test_interruptions_are_bounded_and_a_flapping_board_displaces_only_its
     assert len(log) == 1000
 
 
-async def test_history_is_one_day_long_and_has_gaps_where_the_board_was_silent(background):
+async def test_usage_history_covers_one_day_and_has_gaps_while_the_board_is_offline(background):
     usage = BoardUsage(
         time="",
         cpu_percent=7,

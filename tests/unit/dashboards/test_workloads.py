@@ -1,4 +1,4 @@
-"""The problems of workloads, and how `edgekube status` reports them from a real API server."""
+"""Tests the diagnosis of workload problems, and how `edgekube status` reports them from a real API server."""
 
 import asyncio
 import json
@@ -111,19 +111,19 @@ CLAIM = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]
         (unschedulable('persistentvolumeclaim "data" not found', volumes=CLAIM), "ClaimMissing"),
     ],
 )
-def test_cause_is_derived_from_the_pod(tree, expected):
+def test_dashboard_derives_the_type_of_a_workload_problem_from_the_pod_status(tree, expected):
     problem = diagnose(tree)
     assert (problem and problem.type) == expected
 
 
-def test_failing_readiness_probe_is_reported_only_after_a_normal_start_would_be_over():
+def test_failing_readiness_probe_is_reported_only_after_a_startup_grace_period():
     events = [("Unhealthy", "Readiness probe failed: 404\x1b[2J")]
     assert diagnose(pod(ago=10), events=events) is None
     problem = diagnose(pod(ago=40), events=events)
     assert (problem.type, problem.message) == ("ProbeFailed", "Readiness probe failed: 404 [2J")
 
 
-def test_offline_node_is_blamed_instead_of_the_stale_status_of_its_pods():
+def test_dashboard_blames_a_workload_problem_on_the_offline_node_instead_of_stale_pod_status():
     crashing = pod(state=waiting("CrashLoopBackOff"))
     assert diagnose(crashing).command == "kubectl -n shop logs pod/web-1 -c main --previous"
     problem = diagnose(crashing, node_ready="Unknown")
@@ -133,7 +133,7 @@ def test_offline_node_is_blamed_instead_of_the_stale_status_of_its_pods():
     assert diagnose(crashing, pod(ready=True, node="n2"), node_ready="Unknown") is None
 
 
-def test_daemon_set_misses_the_pod_of_an_offline_node():
+def test_dashboard_counts_a_daemon_set_pod_on_an_offline_node_as_not_ready():
     status = apps_v1.DaemonSetStatus(
         current_number_scheduled=1, desired_number_scheduled=1, number_misscheduled=1, number_ready=1
     )
@@ -144,7 +144,7 @@ def test_daemon_set_misses_the_pod_of_an_offline_node():
     assert (problem.ready, problem.desired) == (1, 2)
 
 
-def test_quota_and_stalled_rollout_come_from_the_conditions_of_a_deployment():
+def test_dashboard_derives_quota_and_stalled_rollout_problems_from_deployment_conditions():
     quota = {"type": "ReplicaFailure", "status": "True", "message": "exceeded quota: small"}
     stall = {"type": "Progressing", "status": "False", "reason": "ProgressDeadlineExceeded"}
     assert diagnose(owner=deployment()) is None
@@ -155,7 +155,9 @@ def test_quota_and_stalled_rollout_come_from_the_conditions_of_a_deployment():
 
 
 @pytest.mark.parametrize(("succeeded_ago", "is_reported"), [(100, True), (10, False)])
-def test_failed_job_is_reported_until_its_cron_job_succeeds(succeeded_ago, is_reported):
+def test_dashboard_reports_a_failed_job_until_a_later_run_of_its_cron_job_succeeds(
+    succeeded_ago, is_reported
+):
     owners = [{"apiVersion": "batch/v1", "kind": "CronJob", "name": "web", "uid": "1"}]
     failed = {"type": "Failed", "status": "True", "lastTransitionTime": format_time(NOW - 50)}
     job = {
@@ -173,14 +175,14 @@ def test_failed_job_is_reported_until_its_cron_job_succeeds(succeeded_ago, is_re
 
 @pytest.fixture
 def status(served, capsys, monkeypatch):
-    """Return a function that runs `edgekube status` until its output contains a text."""
-    monkeypatch.setattr(boards, "GATHER_SECONDS", 0.01)
-    monkeypatch.setattr(workloads, "GATHER_SECONDS", 0.01)
+    """Return a function that runs `edgekube status` until its output contains the given text."""
+    monkeypatch.setattr(boards, "BATCH_SECONDS", 0.01)
+    monkeypatch.setattr(workloads, "BATCH_SECONDS", 0.01)
 
-    async def run(text, *words):
+    async def run(text, *args):
         output = ""
         for _attempt in range(200):
-            code = await served.edgekube("status", *words)
+            code = await served.edgekube("status", *args)
             if text in (output := capsys.readouterr().out):
                 return code, output
             await asyncio.sleep(0.02)
@@ -196,7 +198,9 @@ async def add_pod(client, **container):
     await client.patch(PODS, Key("default", "web-1"), {"status": tree["status"]}, subresource="status")
 
 
-async def test_status_reports_nodes_and_workloads_with_exit_codes(fleet, status, served):
+async def test_status_command_reports_node_and_workload_health_in_its_output_and_exit_code(
+    fleet, status, served
+):
     await fleet.add("n1", HighTemperature="The chip is at 83 °C.")
     code, output = await status("WARN HighTemperature: Node n1 is too hot")
     assert code == 0 and "Nodes:       1 of 1 ready" in output
@@ -219,7 +223,9 @@ async def test_status_reports_nodes_and_workloads_with_exit_codes(fleet, status,
     assert [each["reason"] for each in report["problems"]] == ["Offline"]
 
 
-async def test_status_explains_rejected_credentials_and_serves_a_user_with_one_namespace(fleet, status):
+async def test_status_command_explains_rejected_credentials_and_works_with_access_to_one_namespace(
+    fleet, status
+):
     assert (await status("FAIL Unauthorized", "--token=wrong"))[0] == 4
     assert (await status("FAIL Forbidden", "--token=joe-token"))[0] == 4
     binding = {
@@ -237,16 +243,18 @@ async def test_status_explains_rejected_credentials_and_serves_a_user_with_one_n
     assert code == 3 and "0 of 1 ready in namespace default" in output
 
 
-async def test_status_explains_a_certificate_from_another_ca(
+async def test_status_command_explains_that_the_server_certificate_is_from_another_ca(
     fleet, status, served, options, tmp_path, capsys
 ):
     await status("Nodes:")
     flag = write_kubeconfig(tmp_path / "other", f"https://127.0.0.1:{options.port}")
     assert await asyncio.to_thread(main.run, ["status", flag]) == 4
-    assert "Your kubeconfig has another CA." in capsys.readouterr().out
+    assert "Your kubeconfig has a different CA." in capsys.readouterr().out
 
 
-async def test_status_explains_a_client_certificate_from_another_ca(fleet, status, served, tmp_path, capsys):
+async def test_status_command_explains_that_the_client_certificate_is_from_another_ca(
+    fleet, status, served, tmp_path, capsys
+):
     await status("Nodes:")
     key = tmp_path / "key.pem"
     certificate = tmp_path / "certificate.pem"

@@ -1,4 +1,7 @@
-"""Parts of a cluster of several servers; whole ones are in tests/system/high_availability."""
+"""Tests individual components of a cluster with several servers.
+
+tests/system/high_availability tests complete clusters.
+"""
 
 import json
 from datetime import UTC, datetime
@@ -16,30 +19,32 @@ from edgekube.controllers.context import ControllerOptions
 from edgekube.ha.server_tokens import ServerTokenRequest, ServerTokens
 from edgekube.ha.state import MembershipError, MemberState, Phase, effective_options
 from edgekube.lib import pki
-from edgekube.security.join_tokens import JoinToken, secret_of
+from edgekube.security.join_tokens import JoinToken, build_token_secret
 from edgekube.snapshots.scheduled import ScheduledSnapshots
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.options import TransportOptions
 
 
-async def test_who_reads_and_writes_secrets_gets_no_server_token(api_client):
+async def test_access_to_secrets_is_not_enough_to_obtain_a_token_for_joining_as_a_server(api_client):
     tokens = ServerTokens(api_client, pki.new_authority("ca", datetime.now(UTC)))
     token = JoinToken.parse(await tokens.create(ServerTokenRequest(3600)))
     await tokens.check(str(token))
     assert "token-secret" not in (await api_client.get(SECRETS, token.key)).data
     await api_client.patch(SECRETS, token.key, {"data": {"expiration": None}})
-    of_node = JoinToken.new(token.authority)
-    await api_client.create(SECRETS, secret_of(of_node, description=""))
-    for refused in (token, of_node, await tokens.create(ServerTokenRequest(1e-6)), "nonsense"):
+    node_token = JoinToken.new(token.authority)
+    await api_client.create(SECRETS, build_token_secret(node_token, description=""))
+    for refused in (token, node_token, await tokens.create(ServerTokenRequest(1e-6)), "nonsense"):
         with pytest.raises(Forbidden):
             await tokens.check(str(refused))
 
 
-def test_a_member_has_its_clusters_settings_and_keeps_its_address():
+def test_joined_server_uses_the_settings_of_the_cluster_and_keeps_its_own_ip_address():
     state = MemberState(
         phase=Phase.MEMBER, address="10.0.0.2", settings={"cluster": "shop", "virtual_ip": "10.0.0.9"}
     )
-    options = effective_options(ServerOptions(advertise="10.9.9.9", settled=False, bind=("10.0.0.2",)), state)
+    options = effective_options(
+        ServerOptions(advertise="10.9.9.9", is_advertise_fixed=False, bind=("10.0.0.2",)), state
+    )
     assert (options.cluster, options.advertise, options.bind) == (
         "shop",
         "10.0.0.2",
@@ -49,7 +54,7 @@ def test_a_member_has_its_clusters_settings_and_keeps_its_address():
         effective_options(ServerOptions(advertise="10.9.9.9"), state)
 
 
-def test_an_agent_learns_the_brokers_of_later_servers():
+def test_agent_discovers_the_brokers_of_servers_that_join_later():
     slices = ObjectCache()
     transport = open_transport(TransportOptions(brokers=(), client_id="n"))
     BrokerList(["mqtts://10.0.0.2:8883"], slices, transport=transport)
@@ -61,7 +66,7 @@ def test_an_agent_learns_the_brokers_of_later_servers():
     assert 2 * transport.keep_alive_seconds < ControllerOptions().node_monitor_grace_seconds
 
 
-async def test_the_newest_snapshots_stay_whatever_the_clock_said(tmp_path):
+async def test_snapshot_retention_keeps_the_latest_snapshots_even_if_the_clock_went_back(tmp_path):
     async def take():
         return b"state"
 
@@ -70,8 +75,8 @@ async def test_the_newest_snapshots_stay_whatever_the_clock_said(tmp_path):
     (tmp_path / "by-hand").touch()
     for year in (2030, 2031, 1970):
         await snapshots.save(datetime(year, 1, 1, tzinfo=UTC))
-    listed = json.loads((await snapshots.answer_list(b"", {}, admin))[2])["snapshots"]
+    listed = json.loads((await snapshots.handle_list(b"", {}, admin))[2])["snapshots"]
     assert [each["created"][:4] for each in listed] == ["2031", "1970"]
-    assert (await snapshots.answer_prune(b'{"retention": 0}', {}, User("other")))[0] == 403
-    await snapshots.answer_prune(b'{"retention": 1}', {}, admin)
+    assert (await snapshots.handle_prune(b'{"retention": 0}', {}, User("other")))[0] == 403
+    await snapshots.handle_prune(b'{"retention": 1}', {}, admin)
     assert sorted(file.name for file in tmp_path.iterdir()) == ["by-hand", "snapshot-3-19700101T000000Z"]

@@ -1,3 +1,5 @@
+"""Fixtures that run a hub and simulated nodes over an in-memory broker and a real API server."""
+
 from contextlib import asynccontextmanager, suppress
 
 import msgspec
@@ -18,44 +20,44 @@ from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import Message
 from edgekube.transport.sequence import decode
 from edgekube.transport.wire import MessageKind, Objects
-from tests.support.hub.world import TOPICS
+from tests.support.hub.topics import TOPICS
 from tests.support.pods import build_pod
 from tests.support.tasks import running
 
 
 def certify(node, request):
-    """Sign as an authority that everybody believes."""
+    """Return a fake certificate that contains the node's name and the request."""
     if not request:
         raise pki.BadCertificateRequest("empty")
     return node.metadata.name.encode() + b" has " + request
 
 
-class World:
-    """A hub and nodes over one broker in memory; every message is counted."""
+class HubCluster:
+    """A hub and nodes that share one in-memory broker. Every message is recorded."""
 
     def __init__(self, client, tmp_path, clients):
         self.client = client
         self.tmp_path = tmp_path
         self.clients = clients
         self.broker = MemoryBroker()
-        self.said = []
+        self.messages = []
         self.broker.taps.append(self._note)
         self.hub = self.informers = None
 
     def _note(self, _sender, message):
         with suppress(Exception):
             envelope = decode(message.payload)
-            self.said.append((message.topic, MessageKind(envelope.kind), envelope))
+            self.messages.append((message.topic, MessageKind(envelope.kind), envelope))
 
     def kinds(self, topic):
-        return [kind for where, kind, _ in self.said if where == topic]
+        return [kind for message_topic, kind, _ in self.messages if message_topic == topic]
 
     def objects(self, topic):
-        """Names of objects sent to a topic, a list for each message."""
+        """Return the keys of the objects sent to a topic, as one list per message."""
         return [
             [d.key for d in msgspec.msgpack.decode(e.body, type=Objects).deltas]
-            for where, kind, e in self.said
-            if where == topic and kind is MessageKind.OBJECTS
+            for message_topic, kind, e in self.messages
+            if message_topic == topic and kind is MessageKind.OBJECTS
         ]
 
     @asynccontextmanager
@@ -71,7 +73,7 @@ class World:
             epoch=epoch,
             clients=self.clients,
             sign_certificate=certify,
-            downward=downward,
+            downlink_transport=downward,
             system_clock=FakeClock(synchronized=True),
         )
         async with running(informers.run(), transport.run(), downward.run(), self.hub.run()):
@@ -90,7 +92,7 @@ class World:
             yield link
 
     def settled(self, *nodes):
-        """Tell whether these nodes have acknowledged all they were sent."""
+        """Return whether these nodes have acknowledged everything that the hub sent them."""
         sessions = [self.hub.sessions.get(node) for node in nodes]
         return all(
             s is not None and s.sync.is_tracked and s.sync.required_ack == s.sync.last_ack for s in sessions
@@ -114,11 +116,11 @@ class World:
 
 
 @pytest.fixture
-async def world(api_client, api_server, api_carrier, tmp_path):
+async def cluster(api_client, api_server, api_transport, tmp_path):
     meta = meta_v1.ObjectMeta(name="default", namespace="default")
     await api_client.create(core.SERVICE_ACCOUNTS, core_v1.ServiceAccount(metadata=meta))
 
     def as_node(name):
-        return Client(type(api_carrier)(api_server.local(node_user(name)), api_carrier.writes))
+        return Client(type(api_transport)(api_server.local(node_user(name)), api_transport.writes))
 
-    return World(api_client, tmp_path, as_node)
+    return HubCluster(api_client, tmp_path, as_node)

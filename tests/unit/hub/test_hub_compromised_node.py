@@ -1,9 +1,9 @@
-"""What a board that lies can make the hub do: it gets what its own pods need and writes what is its own."""
+"""Tests that a compromised node receives only what its pods need and can write only its own objects."""
 
 import msgspec
 import pytest
 
-from edgekube.api.edge.boards import KEY_ANNOTATION
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.metrics_v1beta1 import NODE_METRICS, POD_METRICS
@@ -21,39 +21,39 @@ from edgekube.transport.wire import MessageKind, MirrorPod, PodTerminated, Resyn
 from tests.support.hub.objects import node_object, node_of
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.attack("stolen board", "reports what is not its own")
+pytestmark = pytest.mark.attack("stolen board", "reads or writes objects that belong to other nodes")
 
-WANTED = core_v1.EnvVar(
+SECRET_ENV = core_v1.EnvVar(
     name="A", value_from=core_v1.EnvVarSource(secret_key_ref=core_v1.SecretKeySelector(name="db", key="p"))
 )
 CONTAINER = core_v1.Container(name="main", image="localhost/x")
 
 
 @pytest.fixture
-async def shop(world):
-    """A namespace that the board runs nothing of, with a Secret and a pod on another node."""
+async def shop(cluster):
+    """Add a namespace with a Secret that node n1 does not use, and a pod on another node."""
     meta = meta_v1.ObjectMeta(name="shop")
-    await world.client.create(core.NAMESPACES, core_v1.Namespace(metadata=meta))
+    await cluster.client.create(core.NAMESPACES, core_v1.Namespace(metadata=meta))
     secret = core_v1.Secret(
         metadata=meta_v1.ObjectMeta(name="db", namespace="shop"), string_data={"p": "hidden"}
     )
-    await world.client.create(core.SECRETS, secret)
-    await world.pod("theirs", node="n2")
-    return world
+    await cluster.client.create(core.SECRETS, secret)
+    await cluster.pod("theirs", node="n2")
+    return cluster
 
 
-async def said(link, *reports):
-    """Report, and wait until the hub has dealt with all of it."""
+async def send_reports(link, *reports):
+    """Send the reports, and wait until the hub has processed all of them."""
     for report in reports:
         report()
-    await until(lambda: link.unconfirmed == 0, "the hub is done with it")
+    await until(lambda: link.unconfirmed == 0, "the hub has confirmed all reports")
 
 
 @pytest.mark.parametrize(
     "spec",
     [
         {"image_pull_secrets": (core_v1.LocalObjectReference(name="db"),)},
-        {"containers": (msgspec.structs.replace(CONTAINER, env=(WANTED,)),)},
+        {"containers": (msgspec.structs.replace(CONTAINER, env=(SECRET_ENV,)),)},
         {
             "containers": (
                 msgspec.structs.replace(
@@ -62,7 +62,7 @@ async def said(link, *reports):
                 ),
             )
         },
-        {"init_containers": (msgspec.structs.replace(CONTAINER, name="i", env=(WANTED,)),)},
+        {"init_containers": (msgspec.structs.replace(CONTAINER, name="i", env=(SECRET_ENV,)),)},
         {"volumes": (core_v1.Volume(name="v", secret=core_v1.SecretVolumeSource(secret_name="db")),)},
         {
             "volumes": (
@@ -75,7 +75,7 @@ async def said(link, *reports):
         {"service_account_name": "default"},
     ],
 )
-async def test_a_mirror_pod_brings_nothing_of_a_namespace(shop, spec):
+async def test_mirror_pod_cannot_reference_secrets_claims_or_service_accounts(shop, spec):
     pod = core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
             name="m-n1", namespace="shop", annotations={"kubernetes.io/config.hash": "x"}
@@ -83,17 +83,17 @@ async def test_a_mirror_pod_brings_nothing_of_a_namespace(shop, spec):
         spec=core_v1.PodSpec(**{"containers": (CONTAINER,), **spec}),
     )
     async with shop.hub_running(), shop.node_running() as link:
-        await said(link, lambda: link.reporter.node_status(node_object()))
-        await said(link, lambda: link.reporter.mirror_pod(pod))
+        await send_reports(link, lambda: link.reporter.node_status(node_object()))
+        await send_reports(link, lambda: link.reporter.mirror_pod(pod))
         with pytest.raises(NotFound):
             await shop.client.get(core.PODS, Key("shop", "m-n1"))
         assert not list(link.cache.secrets)
 
 
-async def test_events_are_of_the_node_and_its_own_pods(shop, monkeypatch):
-    monkeypatch.setattr("edgekube.hub.uplink.event_reports.ATTEMPT_SECONDS", 0.01)
+async def test_node_can_emit_events_only_about_itself_and_its_own_pods(shop, monkeypatch):
+    monkeypatch.setattr("edgekube.hub.uplink.event_reports.RETRY_SECONDS", 0.01)
     own = await shop.pod("own")
-    about = {
+    targets = {
         "v1/pods": [Key("default", "theirs"), Key("shop", "none"), Key("default", "own")],
         "v1/secrets": [Key("shop", "db")],
         "v1/nodes": [Key("", "n2"), Key("", "n1")],
@@ -101,21 +101,21 @@ async def test_events_are_of_the_node_and_its_own_pods(shop, monkeypatch):
     async with shop.hub_running(), shop.node_running() as link:
         events = [
             NodeEvent(path, key, own.metadata.uid, "Warning", "Phishing", f"{path} {key}")
-            for path, keys in about.items()
+            for path, keys in targets.items()
             for key in keys
         ]
-        await said(link, *(lambda event=event: link.reporter.event(event) for event in events))
-        found = [
+        await send_reports(link, *(lambda event=event: link.reporter.event(event) for event in events))
+        object_names = [
             event.involved_object.name
             for namespace in ("default", "shop")
             for event in (await shop.client.list(core.EVENTS, namespace=namespace)).items
             if event.reason == "Phishing"
         ]
-        assert sorted(found) == ["n1", "own"]
+        assert sorted(object_names) == ["n1", "own"]
 
 
-async def test_usage_of_other_nodes_pods_is_not_taken(shop, summaries):
-    """An autoscaler would follow it."""
+async def test_server_ignores_metrics_that_a_node_reports_for_pods_of_other_nodes(shop, summaries):
+    """An autoscaler would act on such forged metrics."""
     await shop.client.create(core.NODES, node_object())
     await shop.pod("own")
     usage = {
@@ -132,28 +132,28 @@ async def test_usage_of_other_nodes_pods_is_not_taken(shop, summaries):
         link.reporter.stats(msgspec.json.encode({"node": usage, "pods": pods}))
 
         async def names():
-            return [pod["metadata"]["name"] for pod in await listed(shop, POD_METRICS)]
+            return [pod["metadata"]["name"] for pod in await list_items(shop, POD_METRICS)]
 
-        await until(names, "the node's own are there")
+        await until(names, "metrics for the node's own pod are listed")
         assert await names() == ["own"]
-        (node,) = await listed(shop, NODE_METRICS)
+        (node,) = await list_items(shop, NODE_METRICS)
         assert (node["metadata"]["name"], node["metadata"]["labels"]) == (
             "n1",
             {"kubernetes.io/hostname": "n1"},
         )
 
 
-@pytest.mark.parametrize("lie", [{"time": "never"}, {"usageNanoCores": "many"}])
-def test_usage_that_no_client_could_read_is_not_shown(lie):
+@pytest.mark.parametrize("bad_fields", [{"time": "never"}, {"usageNanoCores": "many"}])
+def test_malformed_node_metrics_are_not_served(bad_fields):
     usage = {
-        "cpu": {"time": "2026-01-01T00:00:00Z", "usageNanoCores": 1, **lie},
+        "cpu": {"time": "2026-01-01T00:00:00Z", "usageNanoCores": 1, **bad_fields},
         "memory": {"workingSetBytes": 1},
     }
     assert not list(metrics_of(NODE_METRICS, msgspec.json.encode({"node": usage}), entries=[None]))
 
 
-async def listed(world, resource):
-    return (await world.client.list(resource)).items
+async def list_items(cluster, resource):
+    return (await cluster.client.list(resource)).items
 
 
 @pytest.mark.parametrize(
@@ -164,26 +164,28 @@ async def listed(world, resource):
         "kubernetes.io/hostname",
     ],
 )
-async def test_labels_that_administrators_place_pods_by_are_not_the_nodes(shop, label):
+async def test_node_cannot_change_restricted_labels(shop, label):
     async with shop.hub_running(), shop.node_running() as link:
-        await said(link, lambda: link.reporter.node_status(node_object()))
-        lie = node_object(**{label: "n2"})
-        status = msgspec.structs.replace(lie.status, capacity={"cpu": "8"})
-        await said(link, lambda: link.reporter.node_status(msgspec.structs.replace(lie, status=status)))
+        await send_reports(link, lambda: link.reporter.node_status(node_object()))
+        forged = node_object(**{label: "n2"})
+        status = msgspec.structs.replace(forged.status, capacity={"cpu": "8"})
+        await send_reports(
+            link, lambda: link.reporter.node_status(msgspec.structs.replace(forged, status=status))
+        )
         node = await node_of(shop)
         assert node.metadata.labels == {"kubernetes.io/hostname": "n1"}
-        assert node.status.capacity == {"cpu": "8"}, "the rest of the report counts"
+        assert node.status.capacity == {"cpu": "8"}, "the rest of the report must still be applied"
 
 
-def heard_of(kind, body, senders):
-    """Return the nodes whose messages reach the handler."""
+def handled_senders(kind, body, senders):
+    """Send one message from each sender, and return the nodes whose messages reach the handler."""
     uplink = Uplink(NodeSessions("hub"), lambda _node: None)
     sender = SequenceSender("x")
-    heard = []
-    uplink.register(kind, type(body), lambda node, *_: heard.append(node))
+    handled = []
+    uplink.register(kind, type(body), lambda node, *_: handled.append(node))
     for node in senders:
         uplink.receive(Message(f"ek/c/n/{node}/up", sender.encode(kind, body)))
-    return heard
+    return handled
 
 
 @pytest.mark.parametrize(
@@ -192,32 +194,38 @@ def heard_of(kind, body, senders):
         (MessageKind.POD_TERMINATED, PodTerminated("a", "x" * 4_000_000, "u"), 8),
         (MessageKind.RESYNC, Resync({}, b"", UsedServices(None)), 200),
     ],
-    ids=["inflates", "asks for everything"],
+    ids=["inflates", "requests a full resync"],
 )
-async def test_small_messages_that_cost_much_use_up_the_nodes_own_budget(kind, body, sent, monkeypatch):
+async def test_expensive_messages_exhaust_only_the_sending_nodes_rate_limit(kind, body, sent, monkeypatch):
     monkeypatch.setattr("edgekube.hub.uplink.receiver.KIB_PER_SECOND", 1.0)
-    heard = heard_of(kind, body, ["n1"] * sent + ["n2"])
-    assert 0 < heard.count("n1") < sent
-    assert heard[-1] == "n2"
+    handled = handled_senders(kind, body, ["n1"] * sent + ["n2"])
+    assert 0 < handled.count("n1") < sent
+    assert handled[-1] == "n2"
 
 
-async def test_a_report_of_countless_empty_objects_is_not_decoded():
+async def test_server_does_not_decode_a_node_report_with_too_many_objects():
     raw = b'{"spec":{"containers":[' + b"{}," * 100_000 + b"{}]}}"
-    assert not heard_of(MessageKind.MIRROR_POD, MirrorPod(raw), ["n1"])
+    assert not handled_senders(MessageKind.MIRROR_POD, MirrorPod(raw), ["n1"])
 
 
 @pytest.mark.parametrize("removal", ["replaced", "deleted", "kept by a finalizer"])
-async def test_its_tunnel_ends_with_its_removal(world, removal):
+async def test_node_loses_tunnel_relay_access_when_it_is_deleted_or_replaced(cluster, removal):
     relay = RelayProcess(0)
     key = Key("", "n1")
-    async with world.hub_running() as hub, world.node_running() as thief, world.node_running("n2"):
+    async with (
+        cluster.hub_running() as hub,
+        cluster.node_running() as stolen_node,
+        cluster.node_running("n2"),
+    ):
         hub.serve_tunnels(relay)
-        await until(lambda: world.settled("n1", "n2"))
-        assert (await thief.requests.tunnel(TunnelRequest(bytes(32), ("n2",)))).secret in relay._keys
+        await until(lambda: cluster.settled("n1", "n2"))
+        assert (await stolen_node.requests.tunnel(TunnelRequest(bytes(32), ("n2",)))).secret in relay._keys
         if removal == "replaced":
-            await world.client.patch(core.NODES, key, {"metadata": {"annotations": {KEY_ANNOTATION: "new"}}})
+            await cluster.client.patch(
+                core.NODES, key, {"metadata": {"annotations": {KEY_ANNOTATION: "new"}}}
+            )
         else:
-            await world.client.delete(
+            await cluster.client.delete(
                 core.NODES, key, propagation="Background" if removal == "deleted" else "Orphan"
             )
         await until(lambda: not relay._keys)

@@ -1,4 +1,4 @@
-"""What keeps a hub cheap when boards are many, and right when it is one of several."""
+"""Tests that the hub stays cheap with many nodes, and stays correct when the cluster has several cells."""
 
 from collections import Counter
 
@@ -13,43 +13,49 @@ from edgekube.lib.rate_limit import FloodGate, TokenBucket
 from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.wire import EventReport, MessageKind
 from tests.support.hub.objects import POD_A, RUNNING, node_object, node_of
-from tests.support.hub.world import TOPICS
+from tests.support.hub.topics import TOPICS
 from tests.support.waiting import until
 
 
-async def test_reports_of_one_moment_are_one_message(world):
-    uid = (await world.pod("a")).metadata.uid
-    async with world.hub_running(), world.node_running() as link:
-        await until(lambda: world.settled("n1"))
-        world.said.clear()
+async def test_simultaneous_node_reports_are_bundled_into_one_message(cluster):
+    uid = (await cluster.pod("a")).metadata.uid
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: cluster.settled("n1"))
+        cluster.messages.clear()
         link.reporter.pod_status(POD_A, uid, RUNNING)
         link.reporter.event(NodeEvent("v1/pods", POD_A, uid, "Normal", "Started", "Started container main"))
         await until(lambda: not link.unconfirmed)
-        assert set(world.kinds(TOPICS.from_node("n1"))) - {MessageKind.RESYNC, MessageKind.ACK} == {
+        assert set(cluster.kinds(TOPICS.from_node("n1"))) - {MessageKind.RESYNC, MessageKind.ACK} == {
             MessageKind.BUNDLE
         }
-        assert (await world.get("a")).status.phase == "Running"
-        assert len((await world.client.list(core.EVENTS)).items) == 1
+        assert (await cluster.get("a")).status.phase == "Running"
+        assert len((await cluster.client.list(core.EVENTS)).items) == 1
 
 
-async def test_leases_take_turns_and_last_until_their_next(world, monkeypatch):
+async def test_server_renews_node_leases_in_batches_and_extends_their_duration_accordingly(
+    cluster, monkeypatch
+):
     monkeypatch.setattr("edgekube.hub.sessions.leases.RENEWED_PER_ROUND", 2)
-    informers = Informers(world.client)
+    informers = Informers(cluster.client)
     names = [f"n{number}" for number in range(6)]
     calls = Counter()
     for name in names:
         informers.of(core.NODES).set(core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, uid=name)))
-    leases = NodeLeases(lambda name: calls.update([name]) or world.client, informers)
+    leases = NodeLeases(lambda name: calls.update([name]) or cluster.client, informers)
     for _ in range(3):
         await leases.renew_some(names)
-    assert calls == dict.fromkeys(names, 2)  # A patch, and a create.
-    assert [each.spec.lease_duration_seconds for each in (await world.client.list(LEASES)).items] == [120] * 6
+    assert calls == dict.fromkeys(names, 2)  # One patch and one create for each node.
+    assert [each.spec.lease_duration_seconds for each in (await cluster.client.list(LEASES)).items] == [
+        120
+    ] * 6
 
 
-async def test_of_a_fleet_that_comes_back_only_lost_nodes_all_get_their_leases_at_once(world, monkeypatch):
+async def test_node_lease_renewal_on_reconnect_is_rate_limited_unless_the_ready_condition_is_unknown(
+    cluster, monkeypatch
+):
     monkeypatch.setattr("edgekube.hub.sessions.leases.TokenBucket", lambda *_: TokenBucket(1e-6, 1))
-    informers = Informers(world.client)
-    leases = NodeLeases(lambda _name: world.client, informers)
+    informers = Informers(cluster.client)
+    leases = NodeLeases(lambda _name: cluster.client, informers)
     informers.of(core.NODES).synced.set()
     for name, ready in {"first": "True", "second": "True", "lost": "Unknown"}.items():
         status = core_v1.NodeStatus(conditions=(core_v1.NodeCondition(type="Ready", status=ready),))
@@ -57,10 +63,10 @@ async def test_of_a_fleet_that_comes_back_only_lost_nodes_all_get_their_leases_a
             core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, uid=name), status=status)
         )
         await leases.renew_on_arrival(name)
-    assert {each.metadata.name for each in (await world.client.list(LEASES)).items} == {"first", "lost"}
+    assert {each.metadata.name for each in (await cluster.client.list(LEASES)).items} == {"first", "lost"}
 
 
-def test_boards_that_flood_do_not_silence_the_others():
+def test_nodes_that_flood_events_do_not_block_events_of_other_nodes():
     limit = RoutineEventLimit()
     flood = 0
     for second in range(200):
@@ -69,13 +75,13 @@ def test_boards_that_flood_do_not_silence_the_others():
     assert flood < 3000
 
 
-def test_nothing_of_a_flood_passes_until_it_has_ebbed():
+def test_flood_protection_drops_all_messages_until_the_message_rate_falls():
     gate = FloodGate(10, 5)
     assert sum(gate.take(tick / 100) for tick in range(1000)) == 5
     assert all(gate.take(11 + tick / 5) for tick in range(100))
 
 
-async def test_a_flood_of_routine_events_is_thinned_out_and_warnings_are_not():
+async def test_event_flood_drops_normal_events_but_keeps_warnings():
     dropped = []
     writer = EventReportWriter(None, lambda _node, seqs: dropped.extend(seqs))
     for seq in range(8000):
@@ -86,10 +92,10 @@ async def test_a_flood_of_routine_events_is_thinned_out_and_warnings_are_not():
     assert {seq % 2 for seq in dropped} == {0}
 
 
-async def test_a_board_that_went_to_another_cell_is_not_called_lost(world, monkeypatch):
-    monkeypatch.setattr("edgekube.hub.sessions.cells.SILENCE_SECONDS", 3600)
-    async with world.hub_running() as hub:
-        async with world.node_running() as link:
+async def test_node_stays_ready_after_moving_to_another_shard_of_the_control_plane(cluster, monkeypatch):
+    monkeypatch.setattr("edgekube.hub.sessions.cells.REPORT_TIMEOUT_SECONDS", 3600)
+    async with cluster.hub_running() as hub:
+        async with cluster.node_running() as link:
             link.reporter.node_status(node_object())
             await until(lambda: not link.unconfirmed)
             hub.sessions.elsewhere.answer(CellReport("other", frozenset({"n1"})), hub.presence.is_connected)
@@ -98,14 +104,16 @@ async def test_a_board_that_went_to_another_cell_is_not_called_lost(world, monke
             lambda: not any(each.queue.metrics.queued or each.queue.metrics.taken for each in hub.controllers)
         )
         assert hub.presence.is_connected("n1")
-        assert (await node_of(world)).status.conditions[0].status == "True"
+        assert (await node_of(cluster)).status.conditions[0].status == "True"
 
 
-async def test_a_cell_hears_of_its_boards_and_counts_only_while_it_reports(monkeypatch):
+async def test_control_plane_shard_is_notified_about_its_nodes_and_expires_when_it_stops_reporting(
+    monkeypatch,
+):
     cells = OtherCells()
     report = CellReport("a", frozenset({"n1"}), frozenset({"moved", "dead"}))
     cells.answer(report, bool)
     cells.notify("n1", MessageKind.TUNNEL_CHANGED)
-    monkeypatch.setattr("edgekube.hub.sessions.cells.SILENCE_SECONDS", 0)
+    monkeypatch.setattr("edgekube.hub.sessions.cells.REPORT_TIMEOUT_SECONDS", 0)
     assert cells.answer(report, "moved".__eq__) == CellAnswer({"moved"}, {("n1", MessageKind.TUNNEL_CHANGED)})
     assert not cells.cells_of("n1")

@@ -1,4 +1,4 @@
-"""Certificates as users store them: what clients would say, in words that help."""
+"""Tests for checking the TLS certificates that users store in Secrets, and for the resulting messages."""
 
 from datetime import timedelta
 
@@ -8,7 +8,7 @@ from edgekube.ingress.certificates import check_certificate
 from tests.support.ingress.certificates import GOOD, NOW, openssl, pair, with_pass_phrase
 
 
-def weak():
+def weak_rsa_pair():
     both = openssl(
         "req", "-x509", "-newkey", "rsa:1024", "-nodes", "-keyout", "-", "-subj", "/CN=a", "-out", "-"
     )
@@ -20,22 +20,24 @@ OTHER = pair()
 
 
 @pytest.mark.parametrize(
-    ("certificate", "key", "usable", "words"),
+    ("certificate", "key", "usable", "expected_text"),
     [
         (GOOD[0], with_pass_phrase(GOOD[1]), False, "tls.key has a pass phrase"),
         (GOOD[0], OTHER[1], False, "tls.key is not the key of tls.crt"),
         (b"garbage", b"\xff\x00", False, "are not a certificate and its key in PEM"),
-        (GOOD[0] + 200 * OTHER[0], GOOD[1], False, "clients take 65536"),
+        (GOOD[0] + 200 * OTHER[0], GOOD[1], False, "clients accept at most 65536"),
         (GOOD[0], GOOD[1] * 20, False, "use RSA with 4096 bits at most"),
-        (*weak(), False, "its key is too short"),
+        (*weak_rsa_pair(), False, "the certificate's key is too short"),
         (*pair(NOW - timedelta(days=400)), True, "certificate has expired"),
     ],
 )
-def test_what_is_wrong_is_said(certificate, key, usable, words):
+def test_ingress_certificate_check_reports_the_problem_and_whether_the_certificate_is_still_usable(
+    certificate, key, usable, expected_text
+):
     problem = check_certificate(certificate, key)
-    assert words in problem.message
+    assert expected_text in problem.message
     assert problem.usable is usable
 
 
-def test_a_good_one_with_its_chain():
+def test_valid_certificate_with_chain_passes_check():
     assert check_certificate(GOOD[0] + OTHER[0], GOOD[1]) is None

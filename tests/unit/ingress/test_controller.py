@@ -1,4 +1,4 @@
-"""The controller over a real API server: what is wrong with one Ingress stays its own problem."""
+"""Tests that one broken Ingress does not affect the others, with a real API server and a fake proxy."""
 
 import asyncio
 import time
@@ -16,16 +16,16 @@ from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.ingress.controller import IngressController
 from edgekube.ingress.external_names import ExternalNames
-from edgekube.ingress.refusals import RefusedIngresses
+from edgekube.ingress.rejected import RefusedIngresses
 from tests.support import waiting
 from tests.support.ingress.certificates import GOOD, with_pass_phrase
-from tests.support.ingress.objects import encoded, ingress, rule, to, world
+from tests.support.ingress.objects import encoded, ingress, ingress_inputs, rule, to
 
-PEOPLE = ("a", "b", "c", "d", "e")
+INGRESS_NAMES = ("a", "b", "c", "d", "e")
 
 
-class Picky:
-    """A proxy that refuses tables with a certain path, as HAProxy does some that we do not think of."""
+class RejectingProxy:
+    """A fake proxy that rejects tables with a certain path, as HAProxy may for unforeseen reasons."""
 
     def __init__(self):
         self.served = None
@@ -44,8 +44,8 @@ class Picky:
         return {site.host for site in self.served.virtual_hosts} if self.served else set()
 
 
-class Refusing:
-    """A transport on which one Ingress' status cannot be written, e.g. since a webhook forbids it."""
+class StatusForbiddingTransport:
+    """A transport that forbids status updates of one Ingress, as an admission webhook might."""
 
     def __init__(self, transport, name):
         self.transport = transport
@@ -61,10 +61,10 @@ class Refusing:
 
 
 @pytest.fixture
-async def proxy(api_carrier, monkeypatch):
-    monkeypatch.setattr("edgekube.ingress.controller.GATHER", 0.02)
-    client = Client(Refusing(api_carrier, "a"))
-    proxy = Picky()
+async def proxy(api_transport, monkeypatch):
+    monkeypatch.setattr("edgekube.ingress.controller.DEBOUNCE_SECONDS", 0.02)
+    client = Client(StatusForbiddingTransport(api_transport, "a"))
+    proxy = RejectingProxy()
     informers = Informers(client)
     controller = IngressController(
         client, informers, proxy, addresses=lambda: ("192.0.2.1",), clock=time.time
@@ -80,67 +80,69 @@ async def proxy(api_carrier, monkeypatch):
 until = partial(waiting.until, seconds=None, interval=0.01)
 
 
-@pytest.mark.attack("user", "stops a loop that serves all")
-async def test_a_bad_ingress_and_a_key_with_a_pass_phrase_stop_nobody_else(api_client, proxy):
+@pytest.mark.attack("user", "blocks a component that all users share")
+async def test_rejected_ingress_and_encrypted_tls_key_do_not_affect_other_ingresses(api_client, proxy):
     data = {"tls.crt": encoded(GOOD[0].decode()), "tls.key": encoded(with_pass_phrase(GOOD[1]).decode())}
     meta = meta_v1.ObjectMeta(name="locked", namespace="default")
     await api_client.create(core.SECRETS, core_v1.Secret(metadata=meta, type="kubernetes.io/tls", data=data))
-    for name in PEOPLE:
+    for name in INGRESS_NAMES:
         path = "/refused" if name == "b" else "/"
         tls = ({"hosts": ["c.example.com"], "secretName": "locked"},) if name == "c" else ()
-        made = ingress(rule(f"{name}.example.com", (path, "Prefix", to())), name=name, tls=tls)
-        await api_client.create(networking.INGRESSES, made)
+        new_ingress = ingress(rule(f"{name}.example.com", (path, "Prefix", to())), name=name, tls=tls)
+        await api_client.create(networking.INGRESSES, new_ingress)
 
     async def others_are_served():
-        return proxy.hosts() == {f"{name}.example.com" for name in PEOPLE if name != "b"}
+        return proxy.hosts() == {f"{name}.example.com" for name in INGRESS_NAMES if name != "b"}
 
-    async def told():
+    async def events_are_emitted():
         events = (await api_client.list(core.EVENTS)).items
         return {(event.involved_object.name, event.reason) for event in events} >= {
             ("b", "Refused"),
             ("c", "BadCertificate"),
         }
 
-    async def shown():
+    async def statuses_are_written():
         found = (await api_client.list(networking.INGRESSES)).items
-        return {item.metadata.name for item in found if item.status.load_balancer.ingress} == set(PEOPLE) - {
-            "a"
-        }
+        return {item.metadata.name for item in found if item.status.load_balancer.ingress} == set(
+            INGRESS_NAMES
+        ) - {"a"}
 
     await until(others_are_served)
-    await until(told)
-    await until(shown)
+    await until(events_are_emitted)
+    await until(statuses_are_written)
     assert not proxy.served.certificates
 
-    # A refused one is not asked about again with every change, and is served once it is mended.
+    # A rejected Ingress is not checked again on every change, and is served once it is fixed.
     before = proxy.checks
     await api_client.delete(networking.INGRESSES, Key("default", "e"))
     await until(lambda: _is(proxy.hosts, {"a.example.com", "c.example.com", "d.example.com"}))
     assert proxy.checks - before <= 2
-    mended = {"spec": {"rules": [{"host": "b.example.com"}]}}
-    await api_client.patch(networking.INGRESSES, Key("default", "b"), mended)
+    fixed = {"spec": {"rules": [{"host": "b.example.com"}]}}
+    await api_client.patch(networking.INGRESSES, Key("default", "b"), fixed)
     await until(lambda: _is(proxy.hosts, {f"{name}.example.com" for name in "abcd"}))
 
 
-async def test_an_ingress_that_is_refused_again_and_again_costs_others_little():
-    proxy = Picky()
+async def test_repeatedly_rejected_ingress_needs_few_configuration_checks():
+    proxy = RejectingProxy()
     names = [f"i{number}" for number in range(64)]
     refusals = RefusedIngresses(proxy.check)
     for attempt in range(4):
         paths = {name: f"/refused{attempt}" if name == "i9" else "/" for name in names}
-        made = [ingress(rule(f"{name}.b", (path, "Prefix", to())), name=name) for name, path in paths.items()]
+        ingresses = [
+            ingress(rule(f"{name}.b", (path, "Prefix", to())), name=name) for name, path in paths.items()
+        ]
         before = proxy.checks
-        table = await refusals.table(world(*made))
+        table = await refusals.table(ingress_inputs(*ingresses))
         assert len(table.virtual_hosts) == 63
         assert proxy.checks - before <= (14 if not attempt else 2)
 
 
-async def _is(value, wanted):
-    return value() == wanted
+async def _is(value, expected):
+    return value() == expected
 
 
-@pytest.mark.attack("user", "has the ingress call others' pods")
-async def test_an_external_name_leads_to_no_pod_and_no_service(api_client):
+@pytest.mark.attack("user", "reaches pods of other namespaces through an Ingress")
+async def test_ingress_external_name_cannot_resolve_to_pod_or_service_address(api_client):
     spec = core_v1.NodeSpec(pod_cidrs=("10.244.1.0/24",))
     await api_client.create(core.NODES, core_v1.Node(metadata=meta_v1.ObjectMeta(name="one"), spec=spec))
     service = core_v1.Service(spec=core_v1.ServiceSpec(cluster_ips=("10.96.0.7",)))
@@ -149,8 +151,10 @@ async def test_an_external_name_leads_to_no_pod_and_no_service(api_client):
     assert found == {"192.0.2.9": "192.0.2.9"}
 
 
-@pytest.mark.attack("user", "has the ingress call others' pods")
-async def test_an_external_name_waits_for_no_node_to_come_and_holds_up_no_other(api_client):
+@pytest.mark.attack("user", "reaches pods of other namespaces through an Ingress")
+async def test_ingress_external_name_lookup_rejects_any_cluster_cidr_address_and_survives_timeouts(
+    api_client,
+):
     async def resolve(name, _port):
         if name == "silent":
             raise TimeoutError

@@ -1,4 +1,4 @@
-"""A real HAProxy between real clients and servers on the loopback."""
+"""Tests that run a real HAProxy between real clients and servers on the loopback interface."""
 
 import asyncio
 import shutil
@@ -20,19 +20,19 @@ from edgekube.ingress.haproxy_process import HaProxy
 from edgekube.ingress.plan import Route, RoutingTable, VirtualHost, plan
 from edgekube.lib import pki
 from edgekube.lib.aio import abort
-from tests.support.ingress.objects import WEB, ingress, rule, to, world
+from tests.support.ingress.objects import WEB, ingress, ingress_inputs, rule, to
 from tests.support.ports import free_port
 
-# The sample handshake of RFC 6455, 1.3.
+# The sample handshake from RFC 6455, section 1.3.
 KEY = b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n"
 ACCEPT = b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"
 
 
 @asynccontextmanager
 async def server(name, tls=None):
-    """Answer every request with the server's name and the request; echo after an upgrade."""
+    """Run a server that replies with its name and the request, and echoes data after an upgrade."""
 
-    async def talk(reader, writer):
+    async def handle_requests(reader, writer):
         while head := await reader.readuntil(b"\r\n\r\n"):
             if b"upgrade: websocket" in head.lower():
                 writer.write(
@@ -48,39 +48,39 @@ async def server(name, tls=None):
             await writer.drain()
         writer.close()
 
-    talks = {}
+    connections = {}
 
-    async def quiet(reader, writer):
-        talks[asyncio.current_task()] = writer.transport
+    async def handle_connection(reader, writer):
+        connections[asyncio.current_task()] = writer.transport
         try:
-            await talk(reader, writer)
+            await handle_requests(reader, writer)
         except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()
 
-    made = await asyncio.start_server(quiet, "127.0.0.1", 0, ssl=tls)
-    async with made:
+    listener = await asyncio.start_server(handle_connection, "127.0.0.1", 0, ssl=tls)
+    async with listener:
         try:
-            yield f"127.0.0.1:{made.sockets[0].getsockname()[1]}"
+            yield f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
         finally:
             # HAProxy keeps idle connections, and its worker may outlive the event loop.
-            for transport in talks.values():
+            for transport in connections.values():
                 if not transport.is_closing():
                     abort(transport)
-            await asyncio.gather(*talks, return_exceptions=True)
+            await asyncio.gather(*connections, return_exceptions=True)
 
 
 @pytest.fixture
 async def proxy(tmp_path):
     assert shutil.which("haproxy"), "apt install haproxy"
     ports = free_port(), free_port()
-    made = HaProxy(
+    haproxy = HaProxy(
         ProxyOptions(
             directory=tmp_path, http=f"127.0.0.1:{ports[0]}", https=f"127.0.0.1:{ports[1]}", connections=100
         )
     )
-    made.ports = ports
-    task = asyncio.create_task(made.run())
-    yield made
+    haproxy.ports = ports
+    task = asyncio.create_task(haproxy.run())
+    yield haproxy
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
@@ -103,23 +103,23 @@ async def get(proxy, host, path="/", *, tls=None, extra=""):
     return answer.split(" ", 2)[1], answer.partition("\r\n\r\n")[2]
 
 
-async def up(proxy):
+async def wait_until_listening(proxy):
     async with asyncio.timeout(20):
         while True:
             try:
-                return await get(proxy, "nobody")
+                return await get(proxy, "missing")
             except OSError:
                 await asyncio.sleep(0.05)
 
 
-async def test_hosts_paths_and_what_nobody_serves(proxy):
+async def test_haproxy_routes_by_host_and_path_and_returns_404_or_503_otherwise(proxy):
     async with server("one") as one, server("two") as two:
         sites = (
             site("a.example.com", (0, "/x", "one"), (1, "/x", "two"), (1, "/", "one")),
             site("*.example.com", (1, "/foo", "two"), (1, "/down", "none")),
         )
         await proxy.serve(RoutingTable(sites, "", {"one": (one,), "two": (two,), "none": ()}))
-        assert (await up(proxy))[0] == "404"
+        assert (await wait_until_listening(proxy))[0] == "404"
         for host, path, found in (
             ("a.example.com", "/", "one"),
             ("A.example.com:80", "/y", "one"),
@@ -143,8 +143,8 @@ async def test_hosts_paths_and_what_nobody_serves(proxy):
         assert "x-forwarded-proto: http\r" in body.lower()
 
 
-@pytest.mark.attack("LAN host", "forges forwarding headers")
-async def test_a_client_cannot_say_where_it_comes_from(proxy):
+@pytest.mark.attack("LAN host", "spoofs HTTP forwarding headers")
+async def test_ingress_client_cannot_forge_forwarding_headers(proxy):
     headers = (
         "X-Forwarded-For",
         "X-Real-IP",
@@ -161,7 +161,7 @@ async def test_a_client_cannot_say_where_it_comes_from(proxy):
     )
     async with server("one") as one:
         await proxy.serve(RoutingTable((site("a.example.com", (1, "/", "one")),), "", {"one": (one,)}))
-        await up(proxy)
+        await wait_until_listening(proxy)
         extra = "".join(f"{name}: 6.6.6.6\r\n" for name in headers)
         _, body = await get(proxy, "a.example.com", extra=extra)
     assert "6.6.6.6" not in body
@@ -176,7 +176,7 @@ def certificate(host):
     return pair.certificate + pair.key, trust
 
 
-async def test_certificates_by_name_and_redirects(proxy):
+async def test_haproxy_selects_certificate_by_host_and_redirects_to_https(proxy):
     async with server("one") as one:
         sites = (
             site("a.example.com", (1, "/", "one"), redirect=True),
@@ -184,11 +184,11 @@ async def test_certificates_by_name_and_redirects(proxy):
         )
         (pem_a, trust_a) = certificate("a.example.com")
         (pem_b, trust_b) = certificate("b.example.com")
-        # One that claims a.example.com by what it says of itself does not get it.
-        stranger, _ = certificate("a.example.com")
-        certificates = {"a": (pem_a, ("a.example.com",)), "b": (pem_b, ()), "0": (stranger, ())}
+        # A certificate is not used for a.example.com merely because it contains that name.
+        impostor, _ = certificate("a.example.com")
+        certificates = {"a": (pem_a, ("a.example.com",)), "b": (pem_b, ()), "0": (impostor, ())}
         await proxy.serve(RoutingTable(sites, "", {"one": (one,)}, certificates))
-        await up(proxy)
+        await wait_until_listening(proxy)
         for host, trust in (("a.example.com", trust_a), ("b.example.com", trust_b)):
             status, body = await get(proxy, host, tls=trust)
             assert status == "200"
@@ -197,10 +197,10 @@ async def test_certificates_by_name_and_redirects(proxy):
         assert (await get(proxy, "b.example.com"))[0] == "200"
 
 
-async def test_a_websocket_outlives_a_reload_and_no_request_is_lost(proxy):
+async def test_haproxy_reload_keeps_websockets_open_and_loses_no_requests(proxy):
     async with server("one") as one, server("two") as two:
         await proxy.serve(RoutingTable((site("", (1, "/", "one")),), "", {"one": (one,)}))
-        await up(proxy)
+        await wait_until_listening(proxy)
         reader, writer = await asyncio.open_connection("127.0.0.1", proxy.ports[0])
         writer.write(
             b"GET / HTTP/1.1\r\nHost: h\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n" + KEY + b"\r\n"
@@ -209,22 +209,22 @@ async def test_a_websocket_outlives_a_reload_and_no_request_is_lost(proxy):
         statuses = []
         stop = asyncio.Event()
 
-        async def ask():
+        async def send_requests():
             while not stop.is_set():
                 status, body = await get(proxy, "h")
                 statuses.append((status, body.split("\n")[0]))
 
-        asking = asyncio.create_task(ask())
+        request_task = asyncio.create_task(send_requests())
         for name, address, started in (("two", two, 1), ("one", one, 1), ("two", two, 1), ("one", one, 5)):
             more = {"new": ()} if started > 1 else {}
             await proxy.serve(RoutingTable((site("", (1, "/", "one")),), "", {"one": (address,), **more}))
-            assert f"description: {started}\n" in await proxy._ask("show info"), (
-                "servers change without a reload"
+            assert f"description: {started}\n" in await proxy._admin_command("show info"), (
+                "changing only the servers must not cause a reload"
             )
-            while statuses[-1:] != [("200", name)] and not asking.done():
+            while statuses[-1:] != [("200", name)] and not request_task.done():
                 await asyncio.sleep(0.01)
         stop.set()
-        await asking
+        await request_task
         assert {status for status, _ in statuses} == {"200"}
         assert {name for _, name in statuses} == {"one", "two"}
         writer.write(b"still here")
@@ -232,10 +232,10 @@ async def test_a_websocket_outlives_a_reload_and_no_request_is_lost(proxy):
         writer.close()
 
 
-async def test_a_table_that_haproxy_refuses_leaves_the_old_one_and_says_why(proxy):
+async def test_haproxy_keeps_its_previous_routing_table_when_it_rejects_a_new_table(proxy):
     async with server("one") as one:
         await proxy.serve(RoutingTable((site("a.example.com", (1, "/", "one")),), "", {"one": (one,)}))
-        await up(proxy)
+        await wait_until_listening(proxy)
         wrong = RoutingTable((site("a.example.com", (1, "/a'b c", "one")),), "", {"one": (one,)})
         assert "parsing" in await proxy.check(wrong)
         with pytest.raises(IngressFailed, match="parsing"):
@@ -243,11 +243,11 @@ async def test_a_table_that_haproxy_refuses_leaves_the_old_one_and_says_why(prox
         assert (await get(proxy, "a.example.com"))[0] == "200"
 
 
-async def test_an_external_app_with_tls_of_its_own_and_the_annotations_people_know(proxy, tmp_path):
+async def test_ingress_supports_external_https_backend_and_nginx_annotations(proxy, tmp_path):
     (tmp_path / "app.pem").write_bytes(certificate("unifi")[0])
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(tmp_path / "app.pem")
-    asked = {
+    annotations_by_host = {
         "small": {"proxy-body-size": "1k", "proxy-read-timeout": "90", "rewrite-target": "/"},
         "lan": {"whitelist-source-range": "192.168.0.0/16, fd00::/8"},
         "login": {"auth-url": "http://authelia"},
@@ -257,19 +257,19 @@ async def test_an_external_app_with_tls_of_its_own_and_the_annotations_people_kn
             rule(host, ("/", "Prefix", to(port=443))),
             name=host,
             cls="traefik",
-            annotations={f"nginx.ingress.kubernetes.io/{name}": value for name, value in notes.items()},
+            annotations={f"nginx.ingress.kubernetes.io/{name}": value for name, value in annotations.items()},
         )
-        for host, notes in asked.items()
+        for host, annotations in annotations_by_host.items()
     ]
     async with server("unifi", tls) as address:
         ports = (core_v1.ServicePort(port=443, target_port=int(address.partition(":")[2])),)
         service = core_v1.Service(
             spec=core_v1.ServiceSpec(type="ExternalName", external_name="nas", ports=ports)
         )
-        inputs = replace(world(*sites), services={WEB: service})
+        inputs = replace(ingress_inputs(*sites), services={WEB: service})
         await proxy.serve(plan(inputs))
         await proxy.serve(table := plan(replace(inputs, external_names={"nas": "127.0.0.1"})))
-        assert [(await get(proxy, host))[0] for host in asked] == ["200", "403", "503"]
+        assert [(await get(proxy, host))[0] for host in annotations_by_host] == ["200", "403", "503"]
         assert (await get(proxy, "small", extra="Content-Length: 2000\r\n"))[0] == "413"
     assert "timeout server 90s" in (tmp_path / "haproxy.cfg").read_text()
     assert [(each.ingress.name, each.reason) for each in table.problems] == [
@@ -278,14 +278,14 @@ async def test_an_external_app_with_tls_of_its_own_and_the_annotations_people_kn
     ]
 
 
-async def test_a_port_that_is_taken_is_named(proxy):
+async def test_haproxy_startup_error_names_port_in_use(proxy):
     async with await asyncio.start_server(print, "127.0.0.1", proxy.ports[0]):
-        with pytest.raises(IngressFailed, match=f"may listen on 127.0.0.1:{proxy.ports[0]}"):
+        with pytest.raises(IngressFailed, match=f"may be listening on 127.0.0.1:{proxy.ports[0]}"):
             await proxy.serve(RoutingTable())
 
 
-@pytest.mark.attack("LAN host", "spells a restricted path otherwise")
-async def test_a_restricted_path_has_no_other_spelling_and_a_loop_ends(proxy):
+@pytest.mark.attack("LAN host", "bypasses an Ingress allowlist with crafted paths or headers")
+async def test_haproxy_rejects_alternate_spellings_of_restricted_path_and_proxy_loops(proxy):
     async with server("one") as one:
         sites = (
             site("a", (1, "/", "all"), (1, "/admin", "few"), (0, "/A%20b", "few")),
@@ -334,8 +334,8 @@ async def test_a_restricted_path_has_no_other_spelling_and_a_loop_ends(proxy):
         assert (await get(proxy, "loop"))[0] == "508"
 
 
-@pytest.mark.attack("LAN host", "spells a restricted path otherwise")
-async def test_no_header_leads_past_the_rules(proxy):
+@pytest.mark.attack("LAN host", "bypasses an Ingress allowlist with crafted paths or headers")
+async def test_crafted_headers_cannot_bypass_ingress_source_restrictions(proxy):
     async with server("one") as one:
         settings = {"few": BackendSettings(allowed=("192.0.2.0/24",))}
         await proxy.serve(
@@ -349,8 +349,8 @@ async def test_no_header_leads_past_the_rules(proxy):
         assert "h2c" not in (await get(proxy, "b", extra="Connection: upgrade\r\nUpgrade: x, h2c\r\n"))[1]
 
 
-@pytest.mark.attack("LAN host", "holds uploads and connections")
-async def test_a_stranger_does_not_take_all_connections(proxy):
+@pytest.mark.attack("LAN host", "exhausts connections with idle clients and slow uploads")
+async def test_one_client_cannot_use_all_haproxy_connections(proxy):
     async with server("one") as one:
         await proxy.serve(RoutingTable((), "one", {"one": (one,)}))
         held = []
@@ -363,12 +363,14 @@ async def test_a_stranger_does_not_take_all_connections(proxy):
                     stack.callback(writer.close)
                     writer.write(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n")
                     held += [source] * len(await asyncio.wait_for(reader.read(1), 20))
-            assert held.count("127.0.1.1") == 75, "a tunnel's clients all have one address"
+            assert held.count("127.0.1.1") == 75, (
+                "one address gets a large share, because all clients of a tunnel have the same address"
+            )
             assert (await get(proxy, "h"))[0] == "200"
 
 
-@pytest.mark.attack("LAN host", "holds uploads and connections")
-async def test_a_stranger_does_not_take_all_sockets_by_http2(proxy):
+@pytest.mark.attack("LAN host", "exhausts connections with idle clients and slow uploads")
+async def test_http2_clients_cannot_exhaust_haproxy_backend_sockets(proxy):
     async with server("one") as one, asyncio.timeout(30):
         with ExitStack() as stack:
             silent = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=512))
@@ -390,6 +392,6 @@ async def test_a_stranger_does_not_take_all_sockets_by_http2(proxy):
                     data = await reader.read(65536)
                     assert data
                     refused += sum(isinstance(event, ResponseReceived) for event in client.receive_data(data))
-            # Refused requests count until their streams are gone.
+            # Rejected requests count toward the limit until their streams are closed.
             while (await get(proxy, "h"))[0] != "200":
                 await asyncio.sleep(0.01)

@@ -1,4 +1,4 @@
-"""From Ingresses to a table, and from the table to HAProxy's own words."""
+"""Tests for turning Ingresses into a routing table, and the table into an HAProxy configuration."""
 
 import shutil
 import subprocess
@@ -11,13 +11,13 @@ from edgekube.api.types import core_v1, networking_v1
 from edgekube.ingress.annotations import read_annotations
 from edgekube.ingress.haproxy import ProxyOptions, certificate_list, render
 from edgekube.ingress.plan import DEFAULT_CLASS, is_for_this_controller, plan
-from tests.support.ingress.objects import encoded, ingress, klass, rule, to, world
+from tests.support.ingress.objects import encoded, ingress, ingress_inputs, klass, rule, to
 
 REDIRECT = "ingress.kubernetes.io/ssl-redirect"
 
 
 @pytest.mark.parametrize(
-    ("made", "classes", "true"),
+    ("item", "classes", "expected"),
     [
         (ingress(), [klass()], True),
         (ingress(cls="nginx"), [klass(), klass("nginx", "x/y")], False),
@@ -27,11 +27,11 @@ REDIRECT = "ingress.kubernetes.io/ssl-redirect"
         (ingress(cls=None, annotations={INGRESS_CLASS_ANNOTATION: "edgekube"}), [klass()], True),
     ],
 )
-def test_whose_ingress_it_is(made, classes, true):
-    assert is_for_this_controller(made, classes) is true
+def test_ingress_class_decides_whether_controller_handles_ingress(item, classes, expected):
+    assert is_for_this_controller(item, classes) is expected
 
 
-def test_sites_and_routes_in_the_order_they_are_asked():
+def test_ingress_hosts_and_routes_are_ordered_most_specific_first():
     paths = [
         ("/", "Prefix", to()),
         ("/a", "Prefix", to()),
@@ -39,7 +39,7 @@ def test_sites_and_routes_in_the_order_they_are_asked():
         ("/a", "Exact", to(port="x")),
     ]
     table = plan(
-        world(
+        ingress_inputs(
             ingress(
                 rule("", paths[0]), rule("*.b.c", paths[0]), rule("a.b.c", *paths), rule("*.x.b.c", paths[0])
             )
@@ -59,10 +59,10 @@ def test_sites_and_routes_in_the_order_they_are_asked():
     assert table.problems == ()
 
 
-def test_the_older_ingress_keeps_a_path():
+def test_older_ingress_wins_path_conflict():
     younger = ingress(rule("h", ("/", "Prefix", to(port="x"))), name="a", created="2030-01-02T00:00:00Z")
     older = ingress(rule("h", ("/", "Prefix", to())), name="b")
-    (site,) = plan(world(younger, older)).virtual_hosts
+    (site,) = plan(ingress_inputs(younger, older)).virtual_hosts
     assert [route.backend for route in site.routes] == ["default_web_80"]
 
 
@@ -74,7 +74,7 @@ def test_the_older_ingress_keeps_a_path():
         (
             ("/a'b", "Prefix", to()),
             "BadPath",
-            'path "/a\'b" is longer than 1024 or holds characters that are not served',
+            'path "/a\'b" is longer than 1024 characters or contains unsupported characters',
         ),
         (
             ("/", "Prefix", networking_v1.IngressBackend()),
@@ -83,12 +83,12 @@ def test_the_older_ingress_keeps_a_path():
         ),
     ],
 )
-def test_what_cannot_be_done_is_told(item, reason, message):
-    (complaint,) = plan(world(ingress(rule("h", item)))).problems
-    assert (complaint.ingress, complaint.reason, complaint.message) == (Key("default", "i"), reason, message)
+def test_invalid_ingress_backend_or_path_is_reported_as_problem(item, reason, message):
+    (problem,) = plan(ingress_inputs(ingress(rule("h", item)))).problems
+    assert (problem.ingress, problem.reason, problem.message) == (Key("default", "i"), reason, message)
 
 
-def test_certificates():
+def test_ingress_controller_loads_a_valid_tls_secret_and_reports_a_secret_without_a_key():
     tls = (
         networking_v1.IngressTLS(hosts=("a.b",), secret_name="good"),
         networking_v1.IngressTLS(secret_name="bad"),
@@ -97,13 +97,15 @@ def test_certificates():
         Key("default", "good"): core_v1.Secret(data={"tls.crt": encoded("C\n"), "tls.key": encoded("K")}),
         Key("default", "bad"): core_v1.Secret(data={"tls.crt": encoded("C")}),
     }
-    table = plan(world(ingress(rule("a.b"), tls=tls, annotations={REDIRECT: "true"}), secrets=secrets))
+    table = plan(
+        ingress_inputs(ingress(rule("a.b"), tls=tls, annotations={REDIRECT: "true"}), secrets=secrets)
+    )
     assert table.certificates == {"default_good": (b"C\nK\n", ("a.b",))}
     assert [item.reason for item in table.problems] == ["BadSecret"]
     assert table.virtual_hosts[0].redirect
 
 
-def test_nobody_takes_the_certificate_of_anothers_host():
+def test_newer_ingress_cannot_replace_certificate_of_existing_host():
     data = {"tls.crt": encoded("C"), "tls.key": encoded("K")}
     long = "x" * 253
     secrets = {Key("default", name): core_v1.Secret(data=data) for name in ("mine", long)}
@@ -113,8 +115,8 @@ def test_nobody_takes_the_certificate_of_anothers_host():
         return ingress(rule("a.b"), tls=tls, **fields)
 
     later = {"created": "2030-01-02T00:00:00Z"}
-    for thief in (with_tls(long, "a.b", "c.d", name="a", **later), with_tls(long, name="a", **later)):
-        table = plan(world(thief, with_tls("mine", "a.b", name="b"), secrets=secrets))
+    for newer in (with_tls(long, "a.b", "c.d", name="a", **later), with_tls(long, name="a", **later)):
+        table = plan(ingress_inputs(newer, with_tls("mine", "a.b", name="b"), secrets=secrets))
         assert table.certificates["default_mine"][1] == ("a.b",)
         assert not any(
             "a.b" in hosts for name, (_, hosts) in table.certificates.items() if "mine" not in name
@@ -123,7 +125,7 @@ def test_nobody_takes_the_certificate_of_anothers_host():
         assert [(item.ingress.name, item.reason) for item in table.problems] == [("a", "HostTaken")]
 
 
-def test_the_configuration_is_one_haproxy_takes(tmp_path):
+def test_real_haproxy_accepts_rendered_configuration(tmp_path):
     program = shutil.which("haproxy")
     assert program, "apt install haproxy"
     rules = (
@@ -139,21 +141,21 @@ def test_the_configuration_is_one_haproxy_takes(tmp_path):
     options = ProxyOptions(directory=tmp_path, http="127.0.0.1:18080", https="127.0.0.1:18443")
     (tmp_path / "certificates.list").write_text("")
     for default in (None, to()):
-        table = plan(world(ingress(*rules, default=default, annotations={REDIRECT: "true"})))
+        table = plan(ingress_inputs(ingress(*rules, default=default, annotations={REDIRECT: "true"})))
         (tmp_path / "haproxy.cfg").write_text(render(table, options))
-        done = subprocess.run(
+        result = subprocess.run(
             [program, "-c", "-f", tmp_path / "haproxy.cfg"],
             capture_output=True,
             text=True,
             timeout=20,
             check=False,
         )
-        assert done.returncode == 0, done.stderr
-        assert "WARNING" not in done.stderr
+        assert result.returncode == 0, result.stderr
+        assert "WARNING" not in result.stderr
     assert certificate_list(table, options) == "\n"
 
 
-def test_of_two_lists_of_clients_neither_is_dropped():
+def test_conflicting_denylist_annotations_block_all_clients():
     first = {"nginx.ingress.kubernetes.io/denylist-source-range": "10.0.0.0/8"}
     for other in ("haproxy.org/deny-list", "ingress.kubernetes.io/denylist-source-range"):
         assert read_annotations(first | {other: "192.0.2.0/24"}).closed

@@ -1,4 +1,4 @@
-"""The end of a node's pods while no agent runs."""
+"""Tests how a node's pods are killed while no agent is running."""
 
 import subprocess
 
@@ -7,11 +7,13 @@ import pytest
 from edgekube.joining.node_cleanup import kill_pods
 
 
-@pytest.mark.parametrize(("grace", "noted"), [(60, b"137\n"), (0, b"")])
-def test_a_monitor_has_a_while_to_note_its_containers_end(tmp_path, grace, noted):
+@pytest.mark.parametrize(("grace", "exit_code_output"), [(60, b"137\n"), (0, b"")])
+def test_killing_all_pods_gives_conmon_time_to_record_the_container_exit_codes(
+    tmp_path, grace, exit_code_output
+):
     (tmp_path / "conmon").symlink_to("/bin/sh")
     command = [tmp_path / "conmon", "-c", "sleep 60 & echo $!; wait $!; echo $?"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as monitor:
         container = int(monitor.stdout.readline())
         kill_pods(lambda: [monitor.pid, container] if monitor.poll() is None else [], grace=grace)
-        assert monitor.stdout.read() == noted
+        assert monitor.stdout.read() == exit_code_output

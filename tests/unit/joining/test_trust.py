@@ -19,9 +19,9 @@ from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.joining import installed_trust
 from edgekube.joining.messages import JoinAnswer
-from edgekube.joining.node.applicant import Applicant
 from edgekube.joining.node.enroll_process import ensure_member, warn_of_ignored_options
 from edgekube.joining.node.enrollment import Enrollment
+from edgekube.joining.node.identity import Applicant
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import write_atomic
@@ -50,7 +50,7 @@ def token_file(folder, authority, encoding="utf-8"):
 
 
 def joined(data_dir):
-    """Store a membership in the cluster OWN."""
+    """Store a membership in the cluster whose CA is `OWN`."""
     paths = AgentPaths(data_dir)
     write_atomic(paths.api_authority, OWN.certificate)
     membership.save(paths.membership, MEMBER)
@@ -85,15 +85,17 @@ def root(tmp_path):
 
 @pytest.fixture
 def install(root, capsys):
-    def run(*words):
-        main.run(["install", f"--root={root}", "-o", "json", *map(str, words)])
+    def run(*args):
+        main.run(["install", f"--root={root}", "-o", "json", *map(str, args)])
         return json.loads(capsys.readouterr().out)
 
     return run
 
 
 @pytest.mark.parametrize("server", ["", "auto", "https://127.0.0.1:1"])
-def test_the_agent_contacts_no_server_without_a_token_or_insecure_join(tmp_path, monkeypatch, server):
+def test_agent_contacts_no_server_without_a_join_token_or_the_insecure_join_flag(
+    tmp_path, monkeypatch, server
+):
     started = []
 
     def record(command, **_):
@@ -104,12 +106,12 @@ def test_the_agent_contacts_no_server_without_a_token_or_insecure_join(tmp_path,
     with pytest.raises(NotJoined, match=r"needs a join token.* --insecure-join"):
         ensure_member(AgentOptions(server=server), AgentPaths(tmp_path))
     assert started == []
-    with pytest.raises(NotJoined, match="joining failed"):
+    with pytest.raises(NotJoined, match="joining the cluster failed"):
         ensure_member(AgentOptions(server=server, insecure_join=True), AgentPaths(tmp_path))
     assert f"--server={server or 'auto'}" in started[0]
 
 
-def test_the_agent_refuses_to_start_with_the_token_of_another_cluster(tmp_path):
+def test_agent_refuses_to_start_with_a_join_token_of_another_cluster(tmp_path):
     paths = joined(tmp_path)
     options = AgentOptions(token_file=token_file(tmp_path, OTHER))
     with pytest.raises(NotJoined, match=MISMATCH):
@@ -121,7 +123,9 @@ def test_the_agent_refuses_to_start_with_the_token_of_another_cluster(tmp_path):
 
 
 @pytest.mark.parametrize(("authority", "is_reported"), [(OWN, False), (OTHER, True)], ids=["own", "other"])
-async def test_a_changed_server_of_another_cluster_is_reported(tmp_path, caplog, authority, is_reported):
+async def test_agent_warns_when_the_configured_server_belongs_to_another_cluster(
+    tmp_path, caplog, authority, is_reported
+):
     paths = joined(tmp_path / "agent")
     with server_of(authority, tmp_path) as url:
         await warn_of_ignored_options(AgentOptions(data_dir=paths.root, server=url, node_name="pi"), MEMBER)
@@ -132,15 +136,17 @@ async def test_a_changed_server_of_another_cluster_is_reported(tmp_path, caplog,
 
 
 @pytest.mark.parametrize(("authority", "is_refused"), [(OWN, False), (OTHER, True)], ids=["own", "other"])
-def test_a_damaged_membership_does_not_open_the_node_to_another_cluster(tmp_path, authority, is_refused):
+def test_node_with_a_damaged_membership_file_still_refuses_to_join_another_cluster(
+    tmp_path, authority, is_refused
+):
     paths = joined(tmp_path)
     paths.membership.write_text("damaged")
     applicant = Applicant.load(paths, "pi", files=SystemFiles(tmp_path))
     with server_of(authority, tmp_path) as url, pytest.MonkeyPatch.context() as patch:
         # The server accepts only the request for its CA, so the join request that follows times out.
-        patch.setattr("edgekube.joining.node.client.CONNECT_SECONDS", 0.5)
+        patch.setattr("edgekube.joining.node.client.CONNECT_TIMEOUT_SECONDS", 0.5)
         waiting = Enrollment(applicant, [url], searches=False).attempt(None)
-    assert ("has another CA" in waiting.text) == is_refused
+    assert ("has a CA that does not match" in waiting.text) == is_refused
 
 
 @pytest.mark.parametrize(("authority", "are_kept"), [(OWN, True), (OTHER, False)], ids=["own", "other"])
@@ -154,20 +160,20 @@ def test_joining_another_cluster_discards_the_stored_pods(tmp_path, authority, a
     assert paths.desired_state.exists() == are_kept
 
 
-@pytest.mark.parametrize("words", [[], ["--server=auto"], ["--server=https://pi1:6443"]])
-def test_install_needs_a_token_or_insecure_join(install, root, words):
+@pytest.mark.parametrize("args", [[], ["--server=auto"], ["--server=https://pi1:6443"]])
+def test_install_requires_a_join_token_or_the_insecure_join_flag(install, root, args):
     with pytest.raises(EdgekubeError, match="needs a join token"):
-        install("agent", *words)
+        install("agent", *args)
     assert not root.exists()
-    assert "+insecure-join: true" in install("agent", *words, "--insecure-join")["diff"]
+    assert "+insecure-join: true" in install("agent", *args, "--insecure-join")["diff"]
 
 
-def test_an_installed_agent_gets_its_token_without_a_server_setting():
+def test_installed_agent_receives_token_file_flag_even_without_a_server_setting():
     arguments = service_flags.checked_arguments(Settings("agent"), has_token=True)
     assert "--token-file=/etc/edgekube/token" in arguments["agent"]
 
 
-def test_install_refuses_the_token_of_another_cluster_on_a_node(install, root, tmp_path):
+def test_install_on_a_joined_node_refuses_a_join_token_of_another_cluster(install, root, tmp_path):
     install("agent", "--token-file", token_file(tmp_path, OWN, "utf-16"))
     joined(root / "var/lib/edgekube/agent")
     before = (root / "etc/edgekube/token").read_bytes()
@@ -179,17 +185,17 @@ def test_install_refuses_the_token_of_another_cluster_on_a_node(install, root, t
     assert install("--token-file", token_file(tmp_path, OWN))["changed"]
 
 
-def test_install_refuses_the_token_of_another_cluster_on_a_server(install, root, tmp_path):
+def test_install_on_a_server_refuses_a_join_token_of_another_cluster(install, root, tmp_path):
     paths = ServerPaths(root / "var/lib/edgekube/server")
     write_atomic(paths.api_authority, OWN.certificate)
     paths.member.touch()
-    words = ("server", "--server=https://pi2:6443", "--token-file")
+    args = ("server", "--server=https://pi2:6443", "--token-file")
     with pytest.raises(EdgekubeError, match=MISMATCH):
-        install(*words, token_file(tmp_path, OTHER))
-    assert install(*words, token_file(tmp_path, OWN))["changed"]
+        install(*args, token_file(tmp_path, OTHER))
+    assert install(*args, token_file(tmp_path, OWN))["changed"]
 
 
-def test_a_stored_token_of_another_cluster_can_be_removed(install, root):
+def test_install_can_remove_a_stored_join_token_of_another_cluster(install, root):
     install("agent", "--insecure-join")
     joined(root / "var/lib/edgekube/agent")
     stored = token_file(root / "etc/edgekube", OTHER)
@@ -199,15 +205,15 @@ def test_a_stored_token_of_another_cluster_can_be_removed(install, root):
     assert not stored.exists()
 
 
-def test_a_stored_token_does_not_silently_override_insecure_join(install, tmp_path):
+def test_stored_join_token_does_not_silently_override_the_insecure_join_flag(install, tmp_path):
     install("agent", "--token-file", token_file(tmp_path, OWN))
     with pytest.raises(EdgekubeError, match="--unset token-file"):
         install("--insecure-join")
     assert install("--insecure-join", "--unset=token-file")["changed"]
 
 
-def test_a_server_with_a_token_does_not_create_a_separate_cluster(install, tmp_path):
-    words = ("both", "--token-file", token_file(tmp_path, OWN))
+def test_installing_a_server_with_a_join_token_requires_the_url_of_an_existing_server(install, tmp_path):
+    args = ("both", "--token-file", token_file(tmp_path, OWN))
     with pytest.raises(EdgekubeError, match="--token-file needs --server"):
-        install(*words)
-    assert install(*words, "--server=https://pi1:6443")["changed"]
+        install(*args)
+    assert install(*args, "--server=https://pi1:6443")["changed"]

@@ -1,4 +1,4 @@
-"""A lab's machines and cables in the kernel, without a cluster on them."""
+"""Tests a lab's machines and network links in real kernel namespaces, without a cluster on them."""
 
 import json
 import socket
@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.root
 
 CLIENTS = ("client1", "client2")
-RTT = """
+RTT_SCRIPT = """
 import json, socket, sys, time
 times = []
 for _ in range(int(sys.argv[2])):
@@ -35,18 +35,30 @@ print(json.dumps(times))
 
 @pytest.fixture
 def lab(tmp_path):
-    made = Lab(LabOptions(directory=tmp_path / "lab", name=f"t-{tmp_path.name[:20]}", nodes=1, lans=2))
+    new_lab = Lab(LabOptions(directory=tmp_path / "lab", name=f"t-{tmp_path.name[:20]}", nodes=1, lans=2))
     try:
-        made.start(["router", *CLIENTS])
-        yield made
+        new_lab.start(["router", *CLIENTS])
+        yield new_lab
     finally:
-        made.down(keep=False)
+        new_lab.down(keep=False)
 
 
-def answers(lab, tries=5, patience=10.0, target="client2"):
-    """Seconds each answered try to connect took: a refusal is an answer."""
-    line = [sys.executable, "-I", "-S", "-c", RTT, lab.address(target), str(tries), str(patience)]
-    return json.loads(lab.run("client1", line).stdout)
+def round_trip_times(lab, tries=5, timeout_seconds=10.0, target="client2"):
+    """Return the round-trip time in seconds of each connection attempt that received a response.
+
+    A refused connection counts as a response.
+    """
+    command = [
+        sys.executable,
+        "-I",
+        "-S",
+        "-c",
+        RTT_SCRIPT,
+        lab.address(target),
+        str(tries),
+        str(timeout_seconds),
+    ]
+    return json.loads(lab.run("client1", command).stdout)
 
 
 def supervisors(directory):
@@ -59,56 +71,56 @@ def supervisors(directory):
     ]
 
 
-def test_lans_reach_each_other_by_the_router_and_nothing_else(lab):
-    assert len(answers(lab)) == 5
+def test_simulated_lans_reach_each_other_only_through_the_router(lab):
+    assert len(round_trip_times(lab)) == 5
     assert lab.run("client1", ["ip", "route", "show", "default"]).stdout == ""
     assert lab.run("router", ["ip", "route", "show", "default"]).stdout == ""
     lab.power("router", "off")
-    assert answers(lab, 1, 0.3) == []
+    assert round_trip_times(lab, 1, 0.3) == []
     lab.power("router", "on")
-    assert len(answers(lab)) == 5
+    assert len(round_trip_times(lab)) == 5
 
 
-def test_a_machine_knows_its_name(lab):
+def test_simulated_machine_has_its_own_hostname(lab):
     eventually(
         lambda: lab.run("client2", ["hostname"]).stdout.strip() == "client2", seconds=20, interval=0.02
     )
 
 
-def test_a_link_goes_down_and_up_and_stays_so_over_a_power_cut(lab):
+def test_simulated_network_interface_can_be_toggled_and_stays_down_across_a_power_cycle(lab):
     lab.link("client2", "down")
-    assert answers(lab, 1, 0.3) == []
+    assert round_trip_times(lab, 1, 0.3) == []
     lab.power("client2", "off")
     lab.power("client2", "on")
-    assert answers(lab, 1, 0.3) == []
+    assert round_trip_times(lab, 1, 0.3) == []
     lab.link("client2", "up")
-    assert len(answers(lab)) == 5
+    assert len(round_trip_times(lab)) == 5
 
 
-def test_loss_loses_and_ends(lab):
+def test_simulated_packet_loss_can_be_enabled_and_disabled(lab):
     lab.loss("client2", 100)
-    assert answers(lab, 2, 0.3) == []
+    assert round_trip_times(lab, 2, 0.3) == []
     lab.loss("client2", 0)
-    assert len(answers(lab)) == 5
+    assert len(round_trip_times(lab)) == 5
 
 
-def test_latency_is_added_each_way_whatever_else_happens_to_the_cable(lab):
+def test_simulated_latency_applies_in_both_directions_and_survives_reconnects_and_power_cycles(lab):
     lab.latency("client2", 40)
-    first = answers(lab)
+    first = round_trip_times(lab)
     lab.latency("client2", 30)
     lab.link("client2", "down")
     lab.link("client2", "up")
     lab.power("client2", "off")
     lab.power("client2", "on")
-    second = answers(lab)
+    second = round_trip_times(lab)
     assert len(first) == len(second) == 5
     assert min(first) >= 0.08
     assert min(second) >= 0.06
     lab.latency("client2", 0)
-    assert min(answers(lab)) < 0.06
+    assert min(round_trip_times(lab)) < 0.06
 
 
-def test_big_transfers_pass_a_slow_cable(lab):
+def test_large_transfer_completes_over_a_simulated_network_with_latency(lab):
     lab.latency("client2", 5)
     code = (
         "import socket; s = socket.create_server(('', 9)); print('listening', flush=True); c, _ = s.accept();"
@@ -117,12 +129,15 @@ def test_big_transfers_pass_a_slow_cable(lab):
     line = lab.command("client2", [sys.executable, "-I", "-S", "-c", code])
     with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout.readline()
-        send = f"import socket; s = socket.create_connection(({lab.address('client2')!r}, 9)); s.sendall(bytes(5_000_000))"
+        send = (
+            f"import socket; s = socket.create_connection(({lab.address('client2')!r}, 9)); "
+            "s.sendall(bytes(5_000_000))"
+        )
         assert lab.run("client1", [sys.executable, "-I", "-S", "-c", send]).returncode == 0
         assert server.stdout.read().strip() == "5000000"
 
 
-def test_another_process_finds_it(lab):
+def test_running_simulated_cluster_can_be_found_and_controlled_by_its_directory(lab):
     other = Lab.find(lab.options.directory)
     assert other.options == lab.options
     assert lab.address("client1") in other.run("client1", ["ip", "address"]).stdout
@@ -132,12 +147,12 @@ def test_another_process_finds_it(lab):
         lab.run("client1", ["hostname"])
 
 
-def test_what_cannot_be_done_is_said(lab):
+def test_invalid_operations_on_a_simulated_cluster_raise_descriptive_errors(lab):
     with pytest.raises(LabError, match="no machine 'node9'"):
         lab.power("node9", "off")
-    with pytest.raises(LabError, match="links down instead"):
+    with pytest.raises(LabError, match="machines down instead"):
         lab.power("switch", "off")
-    with pytest.raises(LabError, match="not one cable but 2"):
+    with pytest.raises(LabError, match="has 2 simulated network cables"):
         lab.loss("router", 5)
     with pytest.raises(LabError, match="percent"):
         lab.loss("client1", 101)
@@ -146,25 +161,25 @@ def test_what_cannot_be_done_is_said(lab):
 
 
 @pytest.mark.parametrize("state", ["kept", "lost", "damaged"])
-def test_down_leaves_nothing_whatever_the_start_came_to(lab, state):
+def test_removing_a_simulated_cluster_cleans_up_even_if_its_state_file_is_missing_or_damaged(lab, state):
     lab.latency("client1", 5)
     if state == "lost":
         lab.state_path.unlink()
     elif state == "damaged":
         lab.state_path.write_bytes(b"{")
     assert supervisors(lab.options.directory)
-    Lab.remains(lab.options.directory, lab.options.name).down(keep=False)
+    Lab.from_leftovers(lab.options.directory, lab.options.name).down(keep=False)
     assert supervisors(lab.options.directory) == []
     assert not lab.options.directory.exists() or not any(lab.options.directory.iterdir())
 
 
-def test_a_handle_of_an_ended_machine_is_harmless(lab):
+def test_killing_a_simulated_machine_through_a_stale_handle_does_not_affect_running_machines(lab):
     handle = sandbox.MachineRef(1, 1, 1, isolated=True)
     sandbox.kill(handle)
     assert lab.running("client1")
 
 
-def test_a_taken_port_leaves_no_half_lab(tmp_path):
+def test_simulated_cluster_startup_cleans_up_if_its_host_port_is_in_use(tmp_path):
     folder = tmp_path / "lab"
     where = ("--directory", str(folder), "--name", "t-port")
     with socket.create_server(("127.0.0.1", 0)) as taken:

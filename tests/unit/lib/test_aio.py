@@ -1,4 +1,4 @@
-"""Loops that go on whatever happens in them, and calls that may never return."""
+"""Tests the helpers that restart failed loops and that run blocking calls with a timeout."""
 
 import asyncio
 import threading
@@ -9,29 +9,29 @@ from edgekube.lib.aio import DaemonThreads, keep_running
 
 
 @pytest.mark.looptime
-async def test_a_loop_goes_on_after_an_error(caplog):
-    turns = []
+async def test_supervised_async_loop_is_restarted_after_an_error(caplog):
+    start_times = []
 
     async def loop():
-        turns.append(asyncio.get_running_loop().time())
-        if len(turns) < 3:
-            raise ValueError(turns)
+        start_times.append(asyncio.get_running_loop().time())
+        if len(start_times) < 3:
+            raise ValueError(start_times)
 
     await keep_running(loop, "loop")
-    assert turns == [0, 5, 10]
-    assert caplog.messages == ["loop: starting again in 5 s"] * 2
+    assert start_times == [0, 5, 10]
+    assert caplog.messages == ["loop failed, restarting in 5 s"] * 2
 
 
-async def test_who_hangs_is_given_up_and_not_asked_again():
+async def test_blocking_call_that_hangs_times_out_and_is_not_started_in_a_second_thread():
     threads = DaemonThreads(limit=2)
     end = threading.Event()
     for key in ("a", "a", "b", "c"):
         with pytest.raises(TimeoutError):
-            await threads.run(key, end.wait, patience=0.01)
+            await threads.run(key, end.wait, timeout_seconds=0.01)
     assert sorted(t.name for t in threading.enumerate() if t.name.startswith("call ")) == ["call a", "call b"]
     end.set()
     while any(thread.name.startswith("call ") for thread in threading.enumerate()):
         await asyncio.sleep(0.01)
-    assert await threads.run("a", lambda: 1, patience=10) == 1
+    assert await threads.run("a", lambda: 1, timeout_seconds=10) == 1
     with pytest.raises(ZeroDivisionError):
-        await threads.run("a", lambda: 1 // 0, patience=10)
+        await threads.run("a", lambda: 1 // 0, timeout_seconds=10)

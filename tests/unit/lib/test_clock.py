@@ -15,17 +15,17 @@ def test_times_are_formatted_in_utc(time):
     assert format_micro_time(time) == "1970-01-02T00:00:00.750000Z"
 
 
-def test_zero_is_formatted_as_unset():
+def test_zero_timestamp_is_formatted_as_an_empty_string():
     assert format_time(0) == format_micro_time(0) == ""
 
 
 @pytest.mark.parametrize("text", ["1970-01-02T00:00:00.5Z", "1970-01-02T01:00:00.500000999+01:00"])
-def test_offsets_and_nanoseconds_are_parsed(text):
+def test_timestamps_with_offsets_and_nanoseconds_are_parsed(text):
     assert parse_time(text) == parse_datetime(text).timestamp() == 86400.5
 
 
 @pytest.mark.parametrize("text", ["", "soon", "1970-01-02T00:00:00"])
-def test_invalid_timestamp_is_unset_or_an_error(text):
+def test_invalid_timestamp_makes_parse_time_return_zero_and_parse_datetime_raise(text):
     assert parse_time(text) == 0
     with pytest.raises(ValueError, match=f"'{text}'"):
         parse_datetime(text)

@@ -1,4 +1,4 @@
-"""What prometheus-client makes of our counters."""
+"""Tests the Prometheus exposition format by parsing it with prometheus-client."""
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -6,15 +6,15 @@ from prometheus_client.parser import text_string_to_metric_families
 from edgekube.lib.metrics import Histogram, MetricFamily, Sample, exposition
 
 
-def read(*families, **more):
-    text = exposition(families, **more).decode()
+def read(*families, **kwargs):
+    text = exposition(families, **kwargs).decode()
     return {
         one.name: (one.type, [(s.name, s.labels, s.value) for s in one.samples])
         for one in text_string_to_metric_families(text)
     }
 
 
-def test_histograms_are_cumulative():
+def test_histogram_buckets_are_cumulative():
     histogram = Histogram((0.5, 1.0))
     for value in (0.5, 0.7, 3.0, 4.0):
         histogram.observe(value)
@@ -32,20 +32,20 @@ def test_histograms_are_cumulative():
 
 
 @pytest.mark.parametrize("name", ["x_total", "x_attempts"])
-def test_counters_keep_their_names(name):
+def test_counter_names_and_escaped_labels_round_trip_through_the_prometheus_text_format(name):
     label = 'a "quoted"\\\n'
     ((_, samples),) = read(MetricFamily(name, "counter", "X.", ("a",), [Sample((label,), 3)])).values()
     assert samples == [(name, {"a": label}, 3)]
 
 
-def test_a_copy_does_not_change():
+def test_histogram_copy_is_unaffected_by_later_observations():
     histogram = Histogram((1.0,))
     copy = histogram.copy()
     histogram.observe(0.5)
     assert (copy.counts, copy.total) == ([0, 0], 0.0)
 
 
-def test_the_process_counts_too():
+def test_prometheus_output_includes_process_metrics_when_they_are_enabled():
     assert {"process_cpu_seconds", "process_resident_memory_bytes", "process_open_fds"} <= read(
         process=True
     ).keys()

@@ -1,4 +1,4 @@
-"""Certificates: a real TLS handshake with what we issue, and what must be refused."""
+"""Tests certificate issuance, a real mutual TLS handshake, and the rejection of invalid requests."""
 
 import asyncio
 import base64
@@ -19,14 +19,14 @@ def authority():
     return pki.new_authority("test-ca", NOW)
 
 
-def test_hosts_and_issuer(authority):
+def test_issued_certificate_has_the_requested_hosts_and_issuer(authority):
     pair = pki.issue(authority, pki.Subject(name="x", hosts=("a.example", "127.0.0.1", "::1")), NOW)
     assert pki.hosts_of(pair.certificate) == {"a.example", "127.0.0.1", "::1"}
     assert pki.is_issued_by(pair.certificate, authority.certificate)
     assert not pki.is_issued_by(pair.certificate, pki.new_authority("test-ca", NOW).certificate)
 
 
-def test_a_request_gets_the_name_the_signer_says_not_the_one_it_claims(authority):
+def test_signed_certificate_has_the_subject_chosen_by_the_signer_not_the_csr(authority):
     csr = pki.request(pki.new_key(), pki.Subject(name="admin", organizations=("system:masters",)))
     signed = pki.sign_request(authority, csr, pki.Subject(name="node1", organizations=("system:nodes",)), NOW)
 
@@ -34,7 +34,7 @@ def test_a_request_gets_the_name_the_signer_says_not_the_one_it_claims(authority
     assert subject == "CN=node1,O=system:nodes"
 
 
-def test_garbage_is_refused(authority):
+def test_malformed_csr_is_rejected(authority):
     with pytest.raises(pki.BadCertificateRequest):
         pki.sign_request(authority, b"hello", pki.Subject(name="x"), NOW)
     csr = pki.request(pki.new_key(), pki.Subject(name="x"))
@@ -42,18 +42,18 @@ def test_garbage_is_refused(authority):
         pki.sign_request(authority, csr.replace(b"A", b"B", 20), pki.Subject(name="x"), NOW)
 
 
-async def test_mutual_tls(authority, tmp_path):
+async def test_issued_certificates_complete_a_mutual_tls_handshake(authority, tmp_path):
     for stem, subject in (
         ("server", pki.Subject(name="s", hosts=("127.0.0.1",))),
         ("client", pki.Subject(name="c")),
     ):
         pki.issue(authority, subject, NOW).save(tmp_path / f"{stem}.crt", tmp_path / f"{stem}.key")
     (tmp_path / "ca.crt").write_bytes(authority.certificate)
-    inside = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "ca.crt")
-    inside.verify_mode = ssl.CERT_REQUIRED
-    inside.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
-    outside = ssl.create_default_context(cafile=tmp_path / "ca.crt")
-    outside.load_cert_chain(tmp_path / "client.crt", tmp_path / "client.key")
+    server_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "ca.crt")
+    server_context.verify_mode = ssl.CERT_REQUIRED
+    server_context.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
+    client_context = ssl.create_default_context(cafile=tmp_path / "ca.crt")
+    client_context.load_cert_chain(tmp_path / "client.crt", tmp_path / "client.key")
     seen = asyncio.Queue()
 
     async def serve(_reader, writer):
@@ -61,10 +61,10 @@ async def test_mutual_tls(authority, tmp_path):
         writer.write(b"hi")
         writer.close()
 
-    server = await asyncio.start_server(serve, "127.0.0.1", 0, ssl=inside)
+    server = await asyncio.start_server(serve, "127.0.0.1", 0, ssl=server_context)
     async with server:
         reader, writer = await asyncio.open_connection(
-            "127.0.0.1", server.sockets[0].getsockname()[1], ssl=outside
+            "127.0.0.1", server.sockets[0].getsockname()[1], ssl=client_context
         )
         assert await reader.read() == b"hi"
         writer.close()
@@ -72,7 +72,7 @@ async def test_mutual_tls(authority, tmp_path):
     assert (("commonName", "c"),) in (await seen.get())["subject"]
 
 
-def test_keys_are_private_and_files_whole(tmp_path):
+def test_saving_a_key_pair_restricts_the_key_file_to_its_owner_and_leaves_no_temporary_files(tmp_path):
     pair = pki.new_authority("x", NOW)
     pair.save(tmp_path / "tls" / "a.crt", tmp_path / "tls" / "a.key")
     assert (tmp_path / "tls" / "a.key").stat().st_mode & 0o777 == 0o600
@@ -90,26 +90,26 @@ def extensions_for(usages):
         .sign(pki._private(pki.new_key()), pki.hashes.SHA256())
     )
     text = base64.b64encode(csr.public_bytes(pki.serialization.Encoding.PEM)).decode()
-    made = pki.sign_as_requested(authority, text, usages=usages, now=NOW, seconds=3600)
-    return x509.load_pem_x509_certificate(made).extensions
+    certificate = pki.sign_as_requested(authority, text, usages=usages, now=NOW, seconds=3600)
+    return x509.load_pem_x509_certificate(certificate).extensions
 
 
-def test_no_bit_set_means_no_key_usage_at_all():
-    """OpenSSL takes a certificate with an empty key usage for a broken one."""
+def test_certificate_omits_key_usage_extension_if_no_key_usage_is_requested():
+    """OpenSSL treats a certificate with an empty key usage extension as invalid."""
     extensions = extensions_for(["client auth"])
     with pytest.raises(x509.ExtensionNotFound):
         extensions.get_extension_for_class(x509.KeyUsage)
     assert len(extensions.get_extension_for_class(x509.ExtendedKeyUsage).value) == 1
 
 
-def test_the_bits_asked_for():
+def test_certificate_has_only_the_requested_key_usages():
     usage = extensions_for(["digital signature", "client auth"]).get_extension_for_class(x509.KeyUsage)
     assert usage.critical
     assert usage.value.digital_signature
     assert not usage.value.key_encipherment
 
 
-def test_a_request_whose_key_is_no_point_of_the_curve_is_refused():
+def test_csr_whose_public_key_is_not_on_the_curve_is_rejected():
     key = pki.new_key()
     request = pki.request(key, pki.Subject(name="a"))
     body = bytearray(base64.b64decode(b"".join(request.splitlines()[1:-1])))

@@ -1,9 +1,9 @@
-"""Tests of edgekube.lib.rate_limit."""
+"""Tests the token buckets that rate limit each source separately."""
 
 from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
 
 
-def test_source_buckets_keep_filling_after_the_clock_is_set_back():
+def test_per_client_rate_limiter_keeps_refilling_tokens_after_the_clock_is_set_back():
     buckets = SourceBuckets(TokenBucket(rate=1.0, burst=2))
     assert [buckets.take("a", 1000.0) for _ in range(3)] == [True, True, False]
     assert not buckets.take("a", 10.0)
@@ -11,7 +11,7 @@ def test_source_buckets_keep_filling_after_the_clock_is_set_back():
     assert not buckets.take("a", 11.0)
 
 
-def test_source_buckets_discard_the_least_recently_used_source():
+def test_per_client_rate_limiter_discards_the_state_of_the_least_recently_seen_client():
     buckets = SourceBuckets(TokenBucket(rate=1.0, burst=1), max_sources=2)
     assert [buckets.take(source, 0.0) for source in "abac"] == [True, True, False, True]
     assert not buckets.take("a", 0.0)

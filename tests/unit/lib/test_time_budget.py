@@ -42,12 +42,14 @@ def workload(monkeypatch):
 
 
 @pytest.mark.parametrize(("slices_per_item", "expected"), [(0, [8]), (0.25, [4, 4]), (3, [1] * 8)])
-async def test_loop_yields_only_when_its_slice_is_spent(workload, slices_per_item, expected):
+async def test_long_running_task_yields_to_the_event_loop_only_when_its_time_slice_is_used_up(
+    workload, slices_per_item, expected
+):
     await workload.run(workload.process(TimeBudget(), range(8), slices_per_item=slices_per_item))
     assert list(workload.items_by_iteration.values()) == expected
 
 
-async def test_time_spent_suspended_does_not_count(workload):
+async def test_event_loop_time_slice_does_not_count_time_during_which_the_task_is_suspended(workload):
     budget = TimeBudget()
     await budget.checkpoint()
     workload.now += SLICE_NANOSECONDS
@@ -56,7 +58,7 @@ async def test_time_spent_suspended_does_not_count(workload):
     assert not budget.is_spent()
 
 
-async def test_tasks_share_a_slice_and_continue_in_order(workload):
+async def test_tasks_that_share_an_event_loop_time_slice_resume_in_order(workload):
     budget = TimeBudget()
     items = range(3 * MAX_WAKEUPS)
     await workload.run(*(workload.process(budget, [item], slices_per_item=0.25) for item in items))
@@ -64,7 +66,7 @@ async def test_tasks_share_a_slice_and_continue_in_order(workload):
     assert set(workload.items_by_iteration.values()) == {4}
 
 
-async def test_busy_task_does_not_starve_a_waiting_task(workload):
+async def test_busy_task_does_not_starve_other_tasks_that_share_its_event_loop_time_slice(workload):
     budget = TimeBudget()
     await workload.run(
         workload.process(budget, "aaaa", slices_per_item=1), workload.process(budget, "b", slices_per_item=1)
@@ -72,7 +74,7 @@ async def test_busy_task_does_not_starve_a_waiting_task(workload):
     assert workload.items.index("b") <= 2
 
 
-async def test_canceled_waiters_do_not_block_the_queue(workload):
+async def test_canceled_task_does_not_block_other_tasks_waiting_for_an_event_loop_time_slice(workload):
     budget = TimeBudget()
     tasks = [
         asyncio.create_task(workload.process(budget, [item], slices_per_item=1))

@@ -1,4 +1,4 @@
-"""A machine on this machine: children live and live again, and nothing is left when it ends."""
+"""Tests that a sandboxed machine is isolated, restarts its child processes, and leaves nothing behind."""
 
 import os
 import signal
@@ -16,16 +16,16 @@ pytestmark = pytest.mark.root
 
 @pytest.fixture
 def machine(tmp_path):
-    made = sandbox.Machine(
+    box = sandbox.Machine(
         name="box",
         run_dir=tmp_path / "run",
         log_dir=tmp_path / "log",
         children=(("counter", ("sh", "-c", f"echo $$ >> {tmp_path}/started; exec sleep 1000")),),
         addresses=("10.50.7.2/24",),
     )
-    yield made
-    sandbox.cut_power(made.run_dir, made.name)
-    sandbox.stop(made.run_dir, made.name)
+    yield box
+    sandbox.cut_power(box.run_dir, box.name)
+    sandbox.stop(box.run_dir, box.name)
 
 
 def pid_namespaces():
@@ -39,7 +39,7 @@ def pid_namespaces():
 
 
 def mounts():
-    """Return this machine's mounts but for other tests' network namespaces and volumes, which come and go."""
+    """Return the host's mounts, except the short-lived network namespaces and volumes of other tests."""
     rows = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
     others = ("/run/netns", f"{tempfile.gettempdir()}/")
     return [row for row in rows if row[0] == "edgekube" or not row[1].startswith(others)]
@@ -49,7 +49,7 @@ def run(handle, *command):
     return subprocess.run(sandbox.enter(handle, command), capture_output=True, text=True, check=True).stdout
 
 
-def test_it_has_its_own_network_processes_and_mounts(machine):
+def test_simulated_machine_has_its_own_network_pid_and_mount_namespaces(machine):
     before = mounts()
     handle = sandbox.start(machine)
     eventually((machine.log_dir / "counter.log").exists, seconds=20, interval=0.02)
@@ -61,7 +61,7 @@ def test_it_has_its_own_network_processes_and_mounts(machine):
     assert sandbox.find(machine.run_dir, machine.name) == handle
 
 
-def test_a_dead_child_is_started_again(machine, tmp_path):
+def test_simulated_machine_restarts_a_killed_child_process(machine, tmp_path):
     handle = sandbox.start(machine)
     started = tmp_path / "started"
     eventually(lambda: started.exists() and started.read_text().split(), seconds=20, interval=0.02)
@@ -70,7 +70,7 @@ def test_a_dead_child_is_started_again(machine, tmp_path):
 
 
 @pytest.mark.parametrize("end", [sandbox.stop, sandbox.cut_power])
-def test_it_ends_whole(machine, end):
+def test_stopping_a_simulated_machine_terminates_all_its_processes(machine, end):
     handle = sandbox.start(machine)
     eventually((machine.log_dir / "counter.log").exists, seconds=20, interval=0.02)
     namespace = os.stat(f"/proc/{handle.pid}/ns/pid").st_ino
@@ -80,7 +80,7 @@ def test_it_ends_whole(machine, end):
     eventually(lambda: namespace not in pid_namespaces(), seconds=20, interval=0.02)
 
 
-def test_a_reused_pid_is_not_taken_for_the_machine(machine):
+def test_reused_pid_is_not_mistaken_for_the_process_of_a_simulated_machine(machine):
     handle = sandbox.start(machine)
     file = machine.run_dir / "box.json"
     file.write_text(file.read_text().replace(f'"start_time":{handle.start_time}', '"start_time":1'))
@@ -88,6 +88,6 @@ def test_a_reused_pid_is_not_taken_for_the_machine(machine):
     os.kill(handle.pid, signal.SIGKILL)
 
 
-def test_stopping_what_does_not_run_is_harmless(tmp_path):
+def test_stopping_a_simulated_machine_that_is_not_running_succeeds(tmp_path):
     sandbox.stop(tmp_path, "nothing")
     sandbox.remove_cgroups("/edgekube-nothing-there")

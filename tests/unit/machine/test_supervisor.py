@@ -1,4 +1,4 @@
-"""Programs that die again and again: soon back, and status says why."""
+"""Tests that the supervisor restarts crashing programs quickly and that `edgekube status` shows the cause."""
 
 import time
 
@@ -11,7 +11,7 @@ from edgekube.machine import sandbox
 from edgekube.machine.supervisor import Child
 
 
-def test_no_number_of_crashes_keeps_a_program_away():
+def test_supervisor_restart_delay_never_exceeds_five_seconds():
     child = Child("server", ["false"])
     for now in range(100):
         child.started = now
@@ -20,7 +20,7 @@ def test_no_number_of_crashes_keeps_a_program_away():
 
 
 @pytest.mark.root
-def test_status_says_why_the_server_is_away(tmp_path, capsys):
+def test_status_shows_exit_code_and_last_output_of_a_crashing_server(tmp_path, capsys):
     crashing = ("sh", "-c", "echo no room on the disk; exit 7")
     machine = sandbox.Machine(
         name=cluster_name.default_name(tmp_path),
@@ -30,13 +30,16 @@ def test_status_says_why_the_server_is_away(tmp_path, capsys):
         isolated=False,
     )
     saved_options.save_options(UpOptions(data_dir=tmp_path, run_dir=tmp_path / "run", name=machine.name))
-    words = ["status", "--data-dir", str(tmp_path)]
+    args = ["status", "--data-dir", str(tmp_path)]
     sandbox.start(machine)
     try:
         deadline = time.monotonic() + 20
-        while "2 times in a row" not in (said := (run(words), capsys.readouterr().out)[1]):
-            assert time.monotonic() < deadline, said
+        while "2 times in a row" not in (output := (run(args), capsys.readouterr().out)[1]):
+            assert time.monotonic() < deadline, output
             time.sleep(0.02)
     finally:
         sandbox.stop(tmp_path / "run", machine.name)
-    assert "restarting; server ended 2 times in a row, last with exit code 7: no room on the disk" in said
+    assert (
+        "restarting; server exited 2 times in a row, most recently with exit code 7: no room on the disk"
+        in output
+    )

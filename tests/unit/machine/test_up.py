@@ -1,4 +1,4 @@
-"""The blocking API client that `edgekube up` uses."""
+"""Tests the blocking API client that `edgekube up` uses."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from edgekube.client.kubeconfig import ClientConfig
 from edgekube.machine.up import Api, NotFoundError, UpError
 
 
-async def test_api_sends_requests_and_translates_errors():
+async def test_blocking_api_client_sends_requests_and_translates_errors():
     async def echo(request):
         if request.path == "/missing":
             return web.json_response({"kind": "Status", "reason": "NotFound", "message": "gone"}, status=404)

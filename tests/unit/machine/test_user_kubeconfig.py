@@ -1,4 +1,4 @@
-"""Tests of edgekube.machine.user_kubeconfig."""
+"""Tests adding a cluster to the user's kubeconfig and removing it again."""
 
 import pytest
 import yaml
@@ -36,14 +36,14 @@ def remove_all(server):
         user_kubeconfig.remove(server, context)
 
 
-def test_removing_the_only_cluster_leaves_no_files(server, config):
+def test_removing_the_only_cluster_from_the_kubeconfig_deletes_the_dot_kube_directory(server, config):
     user_kubeconfig.use_cluster(server)
     assert kubeconfig.load((config,)).token == "admin-secret"
     remove_all(server)
     assert not config.parent.exists()
 
 
-def test_the_previous_context_is_restored_even_after_a_repeated_merge(server, config):
+def test_removing_a_cluster_restores_the_previous_context_even_after_repeated_merges(server, config):
     config.write_text(WORK)
     for _ in range(2):
         user_kubeconfig.use_cluster(server)
@@ -53,7 +53,9 @@ def test_the_previous_context_is_restored_even_after_a_repeated_merge(server, co
     assert list(config.parent.glob("cache/discovery/*")) == []
 
 
-def test_the_credentials_are_removed_from_a_renamed_context_and_from_the_backup(server, config):
+def test_removing_a_cluster_erases_its_credentials_from_renamed_contexts_and_the_kubeconfig_backup(
+    server, config
+):
     config.write_text(WORK)
     user_kubeconfig.use_cluster(server)
     config.write_text(config.read_text().replace("edgekube", "renamed"))
@@ -65,7 +67,7 @@ def test_the_credentials_are_removed_from_a_renamed_context_and_from_the_backup(
         assert kubeconfig.load((file,)).server == "https://work"
 
 
-def test_a_damaged_kubeconfig_causes_a_warning_and_is_kept(server, config, capsys):
+def test_removing_a_cluster_from_a_damaged_kubeconfig_warns_and_keeps_the_file(server, config, capsys):
     user_kubeconfig.use_cluster(server)
     config.write_text("clusters: [")
     remove_all(server)
@@ -73,7 +75,7 @@ def test_a_damaged_kubeconfig_causes_a_warning_and_is_kept(server, config, capsy
     assert f'the context "edgekube" remains in {config}' in capsys.readouterr().err
 
 
-def test_entries_in_a_later_file_of_kubeconfig_are_not_hidden(server, config, monkeypatch):
+def test_new_context_does_not_shadow_entries_in_later_kubeconfig_files(server, config, monkeypatch):
     fleet = config.with_name("fleet")
     fleet.write_text(WORK.replace("work", "edgekube"))
     monkeypatch.setenv("KUBECONFIG", f"{config}:{fleet}")
@@ -85,7 +87,9 @@ def test_entries_in_a_later_file_of_kubeconfig_are_not_hidden(server, config, mo
     assert kubeconfig.load((config, fleet)).token == "w"
 
 
-def test_up_continues_with_advice_if_the_kubeconfig_cannot_be_changed(server, config, capsys):
+def test_up_command_prints_instructions_and_continues_if_the_kubeconfig_cannot_be_changed(
+    server, config, capsys
+):
     config.write_text("clusters: [")
     assert not connect_kubectl(server.root.parent, automatically=True)
     assert "--into ~/edgekube.yaml" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""Connecting from within another network namespace (a real one)."""
+"""Tests for opening a connection from inside a real network namespace."""
 
 import asyncio
 import subprocess
@@ -19,7 +19,7 @@ c.sendall(c.recv(100).upper())
 
 
 @pytest.mark.root
-async def test_localhost_is_the_pods_own():
+async def test_connecting_inside_a_network_namespace_reaches_the_localhost_of_that_namespace():
     name = f"ekn-{uuid.uuid4().hex[:8]}"
     subprocess.run(["ip", "netns", "add", name], check=True)
     try:
@@ -40,12 +40,12 @@ async def test_localhost_is_the_pods_own():
         subprocess.run(["ip", "netns", "del", name], check=True)
 
 
-async def test_a_namespace_that_is_not_there():
+async def test_connecting_inside_a_missing_network_namespace_raises_file_not_found():
     with pytest.raises(FileNotFoundError):
         await asyncio.wait_for(connect_in("/run/netns/ekn-none", "127.0.0.1", 1), 5)
 
 
-async def test_connect_in_raises_os_error_for_a_file_that_is_not_a_namespace(tmp_path):
+async def test_connecting_inside_a_network_namespace_raises_os_error_if_the_path_is_not_a_namespace(tmp_path):
     (tmp_path / "plain").touch()
     with pytest.raises(OSError, match="cannot enter the network namespace"):
         await connect_in(str(tmp_path / "plain"), "127.0.0.1", 1)

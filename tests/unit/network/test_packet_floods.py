@@ -1,4 +1,4 @@
-"""Whoever sends faster than a node reads does not keep its event loop."""
+"""Tests that a host that sends packets faster than a node reads them cannot block the node's event loop."""
 
 import asyncio
 import socket
@@ -10,7 +10,7 @@ import pytest
 
 from edgekube.proxy.dns.forwarder import Forwarder
 
-pytestmark = pytest.mark.attack("LAN host", "sends faster than a node reads")
+pytestmark = pytest.mark.attack("LAN host", "floods a node with packets")
 
 LINK = 'ip link add lan0 type veth peer name lan1; ip link set lan0 up; ip link set lan1 up; exec "$@"'
 ARP_FLOOD = """
@@ -20,30 +20,31 @@ from edgekube.network.neighbors.arp import Arp
 from edgekube.network.neighbors.packet_socket import EthernetSocket
 
 async def main():
-    lan, heard = socket.socket(socket.AF_PACKET, socket.SOCK_RAW), []
+    lan = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+    received = []
     def send():
         lan.sendto(Arp().broadcast(PacketKind.ANNOUNCE, "10.0.0.1", b"\\2guest"), ("lan0", 0))
     def one_more(address):
-        heard.append(address)
-        if len(heard) < 1000:
+        received.append(address)
+        if len(received) < 1000:
             send()
     EthernetSocket(Arp()).open(AddressClaims(), one_more, lambda: None)
-    while not heard:
+    while not received:
         send()
         await asyncio.sleep(0)
-    print(len(heard))
+    print(len(received))
 
 asyncio.run(main())
 """
 
 
 @pytest.mark.root
-def test_of_arp_frames():
+def test_arp_flood_does_not_block_event_loop():
     command = ["unshare", "--net", "sh", "-ec", LINK, "-", sys.executable, "-c", ARP_FLOOD]
     assert int(subprocess.check_output(command, timeout=100)) < 100
 
 
-async def test_of_guessed_dns_answers():
+async def test_dns_forwarder_gives_up_after_many_forged_responses():
     with socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as forger:
         forger.bind(("127.0.0.1", 0))
 
@@ -53,7 +54,7 @@ async def test_of_guessed_dns_answers():
                 forger.sendto(answer, node)
 
         asyncio.get_running_loop().add_reader(forger, guess)
-        answer = await Forwarder([forger.getsockname()]).ask(
+        answer = await Forwarder([forger.getsockname()]).resolve(
             bytes(dnslib.DNSRecord.question("a.example").pack())
         )
         asyncio.get_running_loop().remove_reader(forger)

@@ -1,23 +1,23 @@
-"""A node made of the shipped in-memory adapters, in virtual time."""
+"""Fixtures that provide a node built from the in-memory fakes and running in virtual time."""
 
 import asyncio
 
 import pytest
 
-from tests.support.node.rig import Rig, make_pod
+from tests.support.node.kubelet_harness import KubeletHarness, make_pod
 
 
 @pytest.fixture
-def pod_of():
-    """Return the maker of pods."""
+def pod_factory():
+    """Return the function that builds test pods."""
     return make_pod
 
 
 @pytest.fixture
-async def rig(tmp_path):
-    """Return a node whose agent is not started yet."""
-    made = Rig(tmp_path)
-    yield made
-    await made.stop()
-    made.machine.power_off()
+async def harness(tmp_path):
+    """Yield a simulated node whose agent has not been started yet."""
+    simulated = KubeletHarness(tmp_path)
+    yield simulated
+    await simulated.stop()
+    simulated.machine.power_off()
     await asyncio.sleep(0.1)

@@ -1,9 +1,8 @@
-"""
-The agent dies at every single boundary of a pod's whole life; the next one must come to the same end.
+"""Test that a pod reaches the same final state wherever the agent crashes and restarts.
 
-Every call of the runtime, of its image store and of the network that changes something, before and after;
-those that only look; every change to a file: not a sample. Each test goes on until a boundary is not
-reached any more.
+The tests inject a crash before and after every mutating call to the runtime, the image store and the network.
+They also inject one at every read-only call and every file change. Each test moves the crash point forward
+until the scenario no longer reaches it, so no crash point is skipped.
 """
 
 import itertools
@@ -14,13 +13,13 @@ import pytest
 
 from edgekube.api.types import core_v1
 from edgekube.lib.filesystem.mounts import unmount
-from tests.support.node.crash import CHANGES, LOOKS, Knife
-from tests.support.node.crash_scenarios import PLAIN, lives, names, survive
-from tests.support.node.rig import make_pod
+from tests.support.node.crash import CHANGES, READS, CrashInjector
+from tests.support.node.crash_scenarios import PLAIN, names, run_until_stable, run_with_crash
+from tests.support.node.kubelet_harness import make_pod
 
 pytestmark = [pytest.mark.looptime, pytest.mark.timeout(180)]
 
-ORDERED = {
+WITH_INIT_CONTAINERS = {
     "initContainers": [
         {"name": "first", "image": "fake/exit:0"},
         {"name": "side", "restartPolicy": "Always"},
@@ -28,7 +27,7 @@ ORDERED = {
     ],
     "containers": [{"name": "one"}],
 }
-FILLED = {
+WITH_VOLUMES = {
     "volumes": [
         {"name": "scratch", "emptyDir": {}},
         {"name": "config", "configMap": {"name": "settings"}},
@@ -52,7 +51,7 @@ FILLED = {
         }
     ],
 }
-HOOKED = {
+WITH_HOOKS = {
     "containers": [
         {
             "name": "one",
@@ -67,23 +66,23 @@ HOOKED = {
 FLAKY = {"containers": [{"name": "one", "command": ["flaky"]}]}
 SMALL = {"requests": {"cpu": "100m", "memory": "64Mi"}}
 LARGE = {"requests": {"cpu": "200m", "memory": "96Mi"}}
-SIZED = {"containers": [{"name": "one", "resources": SMALL}]}
+WITH_RESOURCES = {"containers": [{"name": "one", "resources": SMALL}]}
 JOB = {"restartPolicy": "Never", "containers": [{"name": "one", "image": "fake/exit:0"}]}
 
 
-async def plain(patient):
-    await lives(patient, PLAIN, ["one-0", "two-0"])
+async def plain(run):
+    await run_until_stable(run, PLAIN, ["one-0", "two-0"])
 
 
-async def ordered(patient):
-    await lives(patient, ORDERED, ["first-0", "one-0", "second-0", "side-0"])
-    statuses = patient.rig.notes.last().init_container_statuses
+async def ordered(run):
+    await run_until_stable(run, WITH_INIT_CONTAINERS, ["first-0", "one-0", "second-0", "side-0"])
+    statuses = run.harness.reporter.last().init_container_statuses
     assert [s.restart_count for s in statuses] == [0, 0, 0]
 
 
-async def filled(patient):
-    await lives(patient, FILLED, ["one-0"])
-    folder = patient.rig.folder / "pods/default_web_uid-web/.volumes"
+async def filled(run):
+    await run_until_stable(run, WITH_VOLUMES, ["one-0"])
+    folder = run.harness.folder / "pods/default_web_uid-web/.volumes"
     found = {p: (folder / p).read_text() for p in ("config/a", "secret/pw", "token/token")}
     assert (found["config/a"], found["secret/pw"]) == ("1", "hush")
     assert found["token/token"].startswith("token-")
@@ -91,109 +90,117 @@ async def filled(patient):
         "metadata": {"name": "settings", "namespace": "default", "resourceVersion": "99"},
         "data": {"a": "2", "b": "3"},
     }
-    patient.rig.cache.config_maps.set(msgspec.convert(tree, core_v1.ConfigMap))
-    await patient.until(lambda: (folder / "config/a").read_text() == "2")
-    await patient.sleep(3)
+    run.harness.cache.config_maps.set(msgspec.convert(tree, core_v1.ConfigMap))
+    await run.until(lambda: (folder / "config/a").read_text() == "2")
+    await run.sleep(3)
     assert (folder / "config/b").read_text() == "3"
-    left = [path.name for path in (folder / "config").iterdir() if path.name.startswith("..20")]
-    assert len(left) == 1, "what is half written is cleaned up"
+    data_dirs = [path.name for path in (folder / "config").iterdir() if path.name.startswith("..20")]
+    assert len(data_dirs) == 1, "partially written data directories must be removed"
 
 
-async def hooked(patient):
-    await lives(patient, HOOKED, ["one-0"])
+async def hooked(run):
+    await run_until_stable(run, WITH_HOOKS, ["one-0"])
 
 
-async def flaky(patient):
-    await lives(patient, FLAKY, ["one-0", "one-1"], one=1)
-    last = patient.rig.notes.last().container_statuses[0].last_state.terminated
+async def flaky(run):
+    await run_until_stable(run, FLAKY, ["one-0", "one-1"], one=1)
+    last = run.harness.reporter.last().container_statuses[0].last_state.terminated
     assert last.exit_code == 3
 
 
-async def resized(patient):
-    await lives(patient, SIZED, ["one-0"])
-    rig = patient.rig
-    rig.put(make_pod({"containers": [{"name": "one", "resources": LARGE}]}, generation=2))
+async def resized(run):
+    await run_until_stable(run, WITH_RESOURCES, ["one-0"])
+    harness = run.harness
+    harness.put(make_pod({"containers": [{"name": "one", "resources": LARGE}]}, generation=2))
 
     def has():
-        resources = rig.notes.last().container_statuses[0].resources
+        resources = harness.reporter.last().container_statuses[0].resources
         return resources is not None and resources.requests == LARGE["requests"]
 
-    await patient.until(has)
-    assert names(rig) == ["one-0"]
-    (container,) = rig.machine.containers.values()
+    await run.until(has)
+    assert names(harness) == ["one-0"]
+    (container,) = harness.machine.containers.values()
     assert container.spec.limits.cpu_shares == 204
 
 
-async def job(patient):
-    rig = patient.rig
-    rig.put(make_pod(JOB))
-    await patient.until(lambda: "uid-web" in rig.notes.statuses and rig.notes.last().phase == "Succeeded")
-    await patient.sleep(3)
-    assert rig.notes.last().phase == "Succeeded"
-    assert names(rig) == ["one-0"]
-    assert await rig.network.list() == []
+async def job(run):
+    harness = run.harness
+    harness.put(make_pod(JOB))
+    await run.until(
+        lambda: "uid-web" in harness.reporter.statuses and harness.reporter.last().phase == "Succeeded"
+    )
+    await run.sleep(3)
+    assert harness.reporter.last().phase == "Succeeded"
+    assert names(harness) == ["one-0"]
+    assert await harness.network.list() == []
 
 
-async def visited(patient):
+async def visited(run):
     visitor = {"name": "visitor", "image": "fake/sleep", "targetContainerName": "one"}
-    await lives(patient, PLAIN, ["one-0", "two-0"])
-    rig = patient.rig
-    rig.put(make_pod({**PLAIN, "ephemeralContainers": [visitor]}, generation=2))
-    await patient.until(lambda: any(s.state.running for s in rig.notes.last().ephemeral_container_statuses))
-    await patient.sleep(3)
-    assert names(rig) == ["one-0", "two-0", "visitor-0"]
+    await run_until_stable(run, PLAIN, ["one-0", "two-0"])
+    harness = run.harness
+    harness.put(make_pod({**PLAIN, "ephemeralContainers": [visitor]}, generation=2))
+    await run.until(
+        lambda: any(s.state.running for s in harness.reporter.last().ephemeral_container_statuses)
+    )
+    await run.sleep(3)
+    assert names(harness) == ["one-0", "two-0", "visitor-0"]
 
 
-SCENES = {s.__name__: s for s in (plain, ordered, filled, hooked, flaky, resized, job, visited)}
+SCENARIOS = {s.__name__: s for s in (plain, ordered, filled, hooked, flaky, resized, job, visited)}
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
-@pytest.mark.parametrize("scene", SCENES)
-async def test_every_call_survives_the_agents_death(tmp_path, scene, after):
-    for at in itertools.count(1):
-        if not await survive(SCENES[scene], tmp_path / str(at), Knife(at, after=after), CHANGES):
+@pytest.mark.parametrize("scenario", SCENARIOS)
+async def test_pod_recovers_from_agent_crash_at_every_state_changing_runtime_call(tmp_path, scenario, after):
+    for crash_point in itertools.count(1):
+        if not await run_with_crash(
+            SCENARIOS[scenario], tmp_path / str(crash_point), CrashInjector(crash_point, after=after), CHANGES
+        ):
             break
-    assert at > 6
+    assert crash_point > 6
 
 
-async def test_every_look_survives_the_agents_death(tmp_path):
-    for at in itertools.count(1):
-        if not await survive(ordered, tmp_path / str(at), Knife(at, after=False), LOOKS):
+async def test_pod_recovers_from_agent_crash_at_every_read_only_runtime_call(tmp_path):
+    for crash_point in itertools.count(1):
+        if not await run_with_crash(
+            ordered, tmp_path / str(crash_point), CrashInjector(crash_point, after=False), READS
+        ):
             break
-    assert at > 15
+    assert crash_point > 15
 
 
-@pytest.mark.parametrize("scene", ["plain", "filled", "resized", "job"])
-async def test_every_change_to_a_file_survives_the_agents_death(tmp_path, monkeypatch, scene):
-    for at in itertools.count(1):
-        folder = tmp_path / str(at)
-        knife = Knife(at, after=False)
+@pytest.mark.parametrize("scenario", ["plain", "filled", "resized", "job"])
+async def test_pod_recovers_from_agent_crash_at_every_file_change(tmp_path, monkeypatch, scenario):
+    for crash_point in itertools.count(1):
+        folder = tmp_path / str(crash_point)
+        injector = CrashInjector(crash_point, after=False)
         folder.mkdir()
-        with knife.over_files(folder, monkeypatch):
-            if not await survive(SCENES[scene], folder, knife, {}):
+        with injector.instrument_files(folder, monkeypatch):
+            if not await run_with_crash(SCENARIOS[scenario], folder, injector, {}):
                 break
-    assert at > 15
+    assert crash_point > 15
 
 
 @pytest.mark.root
-async def test_no_mount_is_left_wherever_the_agent_dies(tmp_path, monkeypatch):
-    for at in itertools.count(1):
-        folder = tmp_path / str(at)
-        knife = Knife(at, after=False)
+async def test_agent_crash_at_any_file_change_leaks_no_mounts(tmp_path, monkeypatch):
+    for crash_point in itertools.count(1):
+        folder = tmp_path / str(crash_point)
+        injector = CrashInjector(crash_point, after=False)
         folder.mkdir()
         try:
-            with knife.over_files(folder, monkeypatch):
-                died = await survive(filled, folder, knife, {}, tmpfs=True)
+            with injector.instrument_files(folder, monkeypatch):
+                crashed = await run_with_crash(filled, folder, injector, {}, tmpfs=True)
             assert mounts(folder) == []
         finally:
             for mount in mounts(folder):
                 unmount(mount)
-        if not died:
+        if not crashed:
             break
-    assert at > 15
+    assert crash_point > 15
 
 
 def mounts(folder):
-    """Return what is mounted below a folder."""
+    """Return the mount points below a directory."""
     points = (line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines())
     return [Path(point) for point in points if point.startswith(f"{folder}/")]

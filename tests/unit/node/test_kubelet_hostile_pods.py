@@ -1,4 +1,4 @@
-"""Pods that would stay for ever, hold up others, or have the agent do more than their limits allow."""
+"""Test the kubelet against pods that try to run forever, block others or exhaust the agent."""
 
 import asyncio
 import contextlib
@@ -14,7 +14,7 @@ from edgekube.node.env.downward import PodPlacement
 from edgekube.node.env.environment import Sources, environment
 from edgekube.node.env.expand import TooLong
 from edgekube.node.pod.state import TerminationReason
-from edgekube.node.probes.check import ProbeTarget, ask
+from edgekube.node.probes.check import ProbeTarget, run_handler
 from edgekube.node.volumes.atomic import write_files
 from edgekube.node.volumes.base import VolumeFile
 from edgekube.runtime.base import InvalidContainerSpec
@@ -47,112 +47,112 @@ MULTIPLIED = {
 }
 
 
-@pytest.mark.attack("pod", "fills the agent's memory")
+@pytest.mark.attack("pod", "exhausts the agent's memory")
 @pytest.mark.looptime
 @pytest.mark.parametrize("how", MULTIPLIED)
-async def test_volumes_do_not_multiply_what_is_small(rig, pod_of, how):
+async def test_pod_volumes_exceeding_size_or_count_limits_are_rejected(harness, pod_factory, how):
     volumes = [{"name": f"v{number}", **volume} for number, volume in enumerate(MULTIPLIED[how])]
-    rig.cache.secrets.set(BIG)
-    rig.start()
-    rig.put(pod_of({"volumes": volumes}, annotations={"long": "x" * 200_000}))
-    await rig.until(lambda: any(event.uid == "uid-web" for event in rig.notes.events))
-    assert "at most" in next(event for event in rig.notes.events if event.uid == "uid-web").message
+    harness.cache.secrets.set(BIG)
+    harness.start()
+    harness.put(pod_factory({"volumes": volumes}, annotations={"long": "x" * 200_000}))
+    await harness.until(lambda: any(event.uid == "uid-web" for event in harness.reporter.events))
+    assert "at most" in next(event for event in harness.reporter.events if event.uid == "uid-web").message
 
 
-@pytest.mark.attack("pod", "fills the agent's memory")
-def test_names_count_towards_an_environments_size(pod_of):
+@pytest.mark.attack("pod", "exhausts the agent's memory")
+def test_env_variable_names_count_toward_the_size_limit_of_a_container_environment(pod_factory):
     keys = core_v1.ConfigMap(data=dict.fromkeys(map(str, range(100)), ""))
-    pod = pod_of(
+    pod = pod_factory(
         {"containers": [{"name": "c", "envFrom": [{"prefix": "P" * 100_000, "configMapRef": {"name": "c"}}]}]}
     )
     with pytest.raises(TooLong):
         environment(pod, pod.spec.containers[0], Sources(lambda _: keys, {}.get, {}, PodPlacement()))
 
 
-@pytest.mark.attack("pod", "outlasts eviction and deletion")
+@pytest.mark.attack("pod", "delays eviction and deletion with a long grace period")
 @pytest.mark.looptime
 @pytest.mark.parametrize("end", ["evicted", "forced", "deleted"])
 @pytest.mark.parametrize("state", ["running", "unhealthy", "overdue", "deleted", "preempted"])
-async def test_a_grace_period_of_years_protects_from_nothing(rig, pod_of, state, end):
+async def test_huge_grace_period_does_not_delay_eviction_or_later_deletion(harness, pod_factory, state, end):
     container = {
         "name": "main",
         "image": "fake/stubborn",
         "livenessProbe": FAILS if state == "unhealthy" else None,
     }
-    pod = pod_of(
+    pod = pod_factory(
         {
             "containers": [container],
             "terminationGracePeriodSeconds": YEARS,
             "activeDeadlineSeconds": 5 if state == "overdue" else None,
         }
     )
-    rig.start()
-    rig.put(pod)
-    await rig.until(lambda: "Started" in rig.notes.reasons())
-    worker = rig.kubelet._workers["uid-web"]
+    harness.start()
+    harness.put(pod)
+    await harness.until(lambda: "Started" in harness.reporter.reasons())
+    worker = harness.kubelet._workers["uid-web"]
     if state == "deleted":
-        rig.delete(pod, grace=YEARS)
+        harness.delete(pod, grace=YEARS)
     elif state == "preempted":
         worker.terminate(TerminationReason(reason="Preempting", message=""))
-    await rig.until(lambda: state == "running" or "Killing" in rig.notes.reasons(), seconds=60)
-    await rig.until(lambda: worker.running)
+    await harness.until(lambda: state == "running" or "Killing" in harness.reporter.reasons(), seconds=60)
+    await harness.until(lambda: worker.running)
     if end == "evicted":
         worker.terminate(TerminationReason(reason="Evicted", message="", grace=1.0))
     elif end == "forced":
-        rig.cache.pods.delete(Key("default", "web"))
+        harness.cache.pods.delete(Key("default", "web"))
     else:
-        rig.delete(pod, grace=1)
-    await rig.until(lambda: not worker.running, seconds=35)
+        harness.delete(pod, grace=1)
+    await harness.until(lambda: not worker.running, seconds=35)
 
 
-@pytest.mark.attack("pod", "keeps others from their images")
+@pytest.mark.attack("pod", "blocks other pods from pulling or using their images")
 @pytest.mark.looptime
-async def test_a_registry_that_never_ends_holds_up_its_own_namespace_only(rig, pod_of):
-    begun = []
+async def test_stalled_image_pull_blocks_only_its_own_namespace(harness, pod_factory):
+    started_pulls = []
 
     def wrap(runtime):
         pull = runtime.images.pull
 
         async def slowly(image, credentials=None):
-            begun.append(image)
+            started_pulls.append(image)
             await asyncio.sleep(YEARS if "slow" in image else 0)
             return await pull(image, credentials)
 
         runtime.images.pull = slowly
         return runtime
 
-    rig.runtime_wrapper = wrap
-    rig.start()
+    harness.runtime_wrapper = wrap
+    harness.start()
     for name in "abc":
         spec = {"containers": [{"name": "main", "image": f"slow.example/{name}"}]}
-        rig.put(pod_of(spec, name=name, uid=name, namespace="mallory"))
-    await rig.until(lambda: begun)
-    rig.put(pod_of())
-    await rig.until(lambda: "Started" in rig.notes.reasons(), seconds=70)
-    assert len(begun) == 2
+        harness.put(pod_factory(spec, name=name, uid=name, namespace="mallory"))
+    await harness.until(lambda: started_pulls)
+    harness.put(pod_factory())
+    await harness.until(lambda: "Started" in harness.reporter.reasons(), seconds=70)
+    assert len(started_pulls) == 2
 
 
 @contextlib.asynccontextmanager
 async def probed(**action):
-    """Yield the pod's end of a connection, and the task of the probe or hook that made it."""
+    """Start an HTTP probe or hook, and yield the pod's end of the connection and the task."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.setblocking(False)
         probe = msgspec.convert({"httpGet": {"port": server.getsockname()[1], **action}}, core_v1.Probe)
         target = ProbeTarget(container=core_v1.Container(name="c"), id="", address="127.0.0.1")
-        task = asyncio.create_task(ask(probe, target, None))
+        task = asyncio.create_task(run_handler(probe, target, None))
         with (await asyncio.get_running_loop().sock_accept(server))[0] as connection:
             yield connection, task
 
 
-@pytest.mark.attack("pod", "answers a hook without end")
-async def test_a_hook_is_not_told_to_continue_for_ever():
+@pytest.mark.attack("pod", "sends an endless response to a lifecycle hook")
+async def test_http_hook_fails_after_too_many_100_continue_responses():
     async with probed() as (connection, hook):
         connection.sendall(b"HTTP/1.1 100 Continue\r\n\r\n" * 100 + b"HTTP/1.1 200 OK\r\n\r\n")
         assert "too many" in (await hook).output
 
 
-@pytest.mark.attack("pod", "fills the agent's memory")
-async def test_a_probe_that_is_not_read_is_not_kept():
+@pytest.mark.attack("pod", "exhausts the agent's memory")
+async def test_canceled_http_probe_discards_unsent_request_data():
     loop = asyncio.get_running_loop()
     size = 8 << 20
     async with probed(httpHeaders=[{"name": "a", "value": "x" * size}]) as (connection, probe):
@@ -164,21 +164,21 @@ async def test_a_probe_that_is_not_read_is_not_kept():
     assert received < size
 
 
-@pytest.mark.attack("pod", "fills the agent's memory")
+@pytest.mark.attack("pod", "exhausts the agent's memory")
 @pytest.mark.parametrize("path", ["a/below", "./a", "nul\0"])
-def test_a_volume_that_cannot_be_written_leaves_no_copies(tmp_path, path):
+def test_failed_volume_writes_do_not_accumulate_data_directories(tmp_path, path):
     for _ in range(3):
         with contextlib.suppress(OSError, ValueError):
             write_files(tmp_path, {"a": VolumeFile(b"1"), path: VolumeFile(b"2")})
     assert len(list(tmp_path.glob("..20*"))) <= 1
 
 
-@pytest.mark.attack("pod", "cuts its board off by a huge status")
+@pytest.mark.attack("pod", "disconnects its node with an oversized status")
 @pytest.mark.looptime
-async def test_what_an_image_has_the_runtime_say_is_reported_in_short(rig, pod_of):
-    rig.machine.failures["create"] = deque([InvalidContainerSpec("invalid signal: " + "x" * 1_000_000)])
-    rig.start()
-    rig.put(pod_of())
-    await rig.until(lambda: "Started" in rig.notes.reasons())
-    assert "invalid signal" in repr(rig.notes.statuses)
-    assert len(repr((rig.notes.statuses, rig.notes.events))) < 100_000
+async def test_huge_runtime_error_is_truncated_in_status_and_events(harness, pod_factory):
+    harness.machine.failures["create"] = deque([InvalidContainerSpec("invalid signal: " + "x" * 1_000_000)])
+    harness.start()
+    harness.put(pod_factory())
+    await harness.until(lambda: "Started" in harness.reporter.reasons())
+    assert "invalid signal" in repr(harness.reporter.statuses)
+    assert len(repr((harness.reporter.statuses, harness.reporter.events))) < 100_000

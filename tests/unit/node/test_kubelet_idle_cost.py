@@ -1,4 +1,4 @@
-"""What a node that has nothing to do costs: calls of the runtime in an hour of virtual time."""
+"""Count the runtime calls that an idle node makes in one hour of virtual time."""
 
 import asyncio
 from collections import Counter
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.looptime
 
 @dataclass
 class CountingMachine(FakeMachine):
-    """Counts calls by verb."""
+    """A fake machine that counts runtime calls by operation."""
 
     calls: Counter = field(default_factory=Counter)
 
@@ -22,58 +22,60 @@ class CountingMachine(FakeMachine):
         super().check(verb)
 
 
-async def hour(rig):
-    rig.machine.calls.clear()
+async def count_calls_for_an_hour(harness):
+    harness.machine.calls.clear()
     await asyncio.sleep(3600)
-    return rig.machine.calls.copy()
+    return harness.machine.calls.copy()
 
 
 @pytest.fixture
-def counted(rig):
-    rig.machine = CountingMachine()
-    rig.machine.now = rig.now
-    return rig
+def counted(harness):
+    harness.machine = CountingMachine()
+    harness.machine.now = harness.now
+    return harness
 
 
-async def test_a_crash_looping_pod_costs_a_dozen_starts_an_hour(counted, pod_of):
-    rig = counted
-    rig.start()
+async def test_crash_looping_pod_is_started_about_twelve_times_per_hour(counted, pod_factory):
+    harness = counted
+    harness.start()
     await asyncio.sleep(60)
-    idle = await hour(rig)
-    rig.put(pod_of({"containers": [{"name": "main", "image": "fake/exit:1"}]}))
-    await asyncio.sleep(1800)  # By then the back-off is five minutes.
-    looping = await hour(rig)
+    idle = await count_calls_for_an_hour(harness)
+    harness.put(pod_factory({"containers": [{"name": "main", "image": "fake/exit:1"}]}))
+    await asyncio.sleep(1800)  # The backoff has reached five minutes by then.
+    looping = await count_calls_for_an_hour(harness)
     assert 11 <= looping["start"] <= 13
     extra = looping - idle
-    # Image, remove, create, start, and a look after each step and event.
+    # Each restart checks the image, removes, creates and starts a container, and inspects it after each step
+    # and event.
     assert sum(extra.values()) <= 13 * 15
     assert looping["pull"] == 0
-    assert rig.notes.last().container_statuses[0].state.waiting.reason == "CrashLoopBackOff"
-    assert len(rig.containers()) <= 2
+    assert harness.reporter.last().container_statuses[0].state.waiting.reason == "CrashLoopBackOff"
+    assert len(harness.containers()) <= 2
 
 
-async def test_a_pod_whose_image_is_not_to_be_had_costs_a_dozen_pulls_an_hour(counted, pod_of):
-    rig = counted
-    rig.machine.pull_errors["example.org"] = "no route to host"
-    rig.start()
+async def test_unavailable_image_is_pulled_about_twelve_times_per_hour(counted, pod_factory):
+    harness = counted
+    harness.machine.pull_errors["example.org"] = "no route to host"
+    harness.start()
     await asyncio.sleep(60)
-    idle = await hour(rig)
-    rig.put(pod_of({"containers": [{"name": "main", "image": "example.org/x:1"}]}))
+    idle = await count_calls_for_an_hour(harness)
+    harness.put(pod_factory({"containers": [{"name": "main", "image": "example.org/x:1"}]}))
     await asyncio.sleep(1800)
-    missing = await hour(rig)
+    missing = await count_calls_for_an_hour(harness)
     assert 11 <= missing["pull"] <= 13
     assert sum((missing - idle).values()) <= 13 * 4
 
 
-async def test_an_idle_node_hardly_asks(counted, pod_of):
-    rig = counted
-    rig.start()
+async def test_idle_node_makes_only_periodic_runtime_calls(counted, pod_factory):
+    harness = counted
+    harness.start()
     for number in range(30):
-        rig.put(pod_of(name=f"p{number}", uid=f"uid-{number}"))
-    await rig.until(lambda: len(rig.containers()) == 30, 120)
+        harness.put(pod_factory(name=f"p{number}", uid=f"uid-{number}"))
+    await harness.until(lambda: len(harness.containers()) == 30, 120)
     await asyncio.sleep(60)
-    calls = await hour(rig)
-    # Usage every 15 s, is it there every 20 s, a list every minute, images every 5 minutes.
+    calls = await count_calls_for_an_hour(harness)
+    # The agent reads usage every 15 s and checks the runtime every 20 s. It lists containers every minute and
+    # images every 5 minutes.
     assert calls["stats"] <= 241
     assert calls["info"] <= 181
     assert calls["list"] <= 61

@@ -1,4 +1,4 @@
-"""One pod's life on real podman (in namespaces of its own), in real time."""
+"""Test one pod's lifecycle in real time, on real Podman in isolated Linux namespaces."""
 
 import asyncio
 from pathlib import Path
@@ -9,7 +9,7 @@ import pytest
 from edgekube.api.types import core_v1
 from edgekube.node.containers.cgroup_cleanup import pod_cgroups
 from edgekube.transport.base import STDOUT, StreamRequest
-from tests.support.node.podman_rig import node
+from tests.support.node.podman_harness import node
 from tests.support.node.streams import Pipe
 from tests.support.runtime.machine import IMAGE
 
@@ -48,41 +48,42 @@ SPEC = {
 }
 
 
-async def test_a_pod_lives_and_leaves_nothing(node, pod_of):
+async def test_pod_runs_on_podman_survives_agent_restart_and_is_cleaned_up(node, pod_factory):
     data = {"metadata": {"name": "settings", "namespace": "default"}, "data": {"a": "hello\n"}}
     node.cache.config_maps.set(msgspec.convert(data, core_v1.ConfigMap))
-    pod = pod_of(SPEC)
+    pod = pod_factory(SPEC)
     node.start()
     node.put(pod)
-    await node.until(lambda: node.notes.statuses and node.notes.last().container_statuses[0].ready)
-    status = node.notes.last()
+    await node.until(lambda: node.reporter.statuses and node.reporter.last().container_statuses[0].ready)
+    status = node.reporter.last()
     assert status.qos_class == "Burstable"
     assert status.init_container_statuses[0].state.terminated.reason == "Completed"
 
     logs = Pipe()
-    identity = status.container_statuses[0].container_id
+    container_id = status.container_statuses[0].container_id
     handler = node.kubelet.stream_handler
     await handler(StreamRequest(kind="logs", namespace="default", pod="web", uid="uid-web"), logs)
     assert logs.of(STDOUT) == b"hello\nfrom-init\nweb\n"
-    told = Pipe()
+    exec_output = Pipe()
     command = ("sh", "-c", "cat /etc/hostname; exit 3")
     await handler(
-        StreamRequest(kind="exec", namespace="default", pod="web", uid="uid-web", command=command), told
+        StreamRequest(kind="exec", namespace="default", pod="web", uid="uid-web", command=command),
+        exec_output,
     )
-    assert told.of(STDOUT) == b"pi\n"
-    assert told.status()["details"]["causes"][0]["message"] == "3"
+    assert exec_output.of(STDOUT) == b"pi\n"
+    assert exec_output.status()["details"]["causes"][0]["message"] == "3"
 
     await node.stop()
-    node.notes.statuses.clear()
+    node.reporter.statuses.clear()
     node.start()
-    await node.until(lambda: node.notes.statuses)
+    await node.until(lambda: node.reporter.statuses)
     await asyncio.sleep(2)
-    assert node.notes.statuses == {"uid-web": [status]}, "the next agent takes up what runs"
+    assert node.reporter.statuses == {"uid-web": [status]}, "the restarted agent must adopt the running pod"
 
     node.delete(pod, grace=5)
-    await node.until(lambda: node.notes.gone == ["uid-web"])
-    final = node.notes.last()
-    assert final.container_statuses[0].container_id == identity
+    await node.until(lambda: node.reporter.gone == ["uid-web"])
+    final = node.reporter.last()
+    assert final.container_statuses[0].container_id == container_id
     assert (final.phase, final.container_statuses[0].state.terminated.exit_code) == ("Succeeded", 0)
     assert list((node.folder / "pods").iterdir()) == []
     await node.until(lambda: not pod_cgroups(Path("/sys/fs/cgroup"), node.cgroup))

@@ -1,8 +1,8 @@
-"""Pods whose program is just being started when podman's service is killed."""
+"""Test pods whose container is starting at the moment when the real Podman service is killed."""
 
 import pytest
 
-from tests.support.node.podman_rig import podman_rig
+from tests.support.node.podman_harness import podman_harness
 from tests.support.runtime.machine import IMAGE
 from tests.support.runtime.podman_faults import machine, plan_fault, service
 
@@ -24,18 +24,18 @@ JOB = {
 }
 
 
-async def test_a_jobs_work_is_done_once_when_podman_is_killed_at_its_start(machine, pod_of, tmp_path):
-    pod = pod_of({**JOB, "volumes": [{"name": "e", "hostPath": {"path": str(tmp_path)}}]})
-    async with podman_rig(machine, tmp_path) as node:
-        struck = plan_fault(machine, "after start")
+async def test_job_runs_once_when_podman_is_killed_during_container_start(machine, pod_factory, tmp_path):
+    pod = pod_factory({**JOB, "volumes": [{"name": "e", "hostPath": {"path": str(tmp_path)}}]})
+    async with podman_harness(machine, tmp_path) as node:
+        fault_marker = plan_fault(machine, "after start")
         node.start()
         node.put(pod)
-        await node.until(struck.exists)
+        await node.until(fault_marker.exists)
         machine.wait()
         machine.start()
-        await node.until(lambda: node.notes.statuses and node.notes.last().phase == "Running")
+        await node.until(lambda: node.reporter.statuses and node.reporter.last().phase == "Running")
         assert (tmp_path / "runs").read_text() == "run\n"
         (tmp_path / "go").touch()
-        await node.until(lambda: node.notes.last().phase == "Succeeded")
-        assert node.notes.last().container_statuses[0].restart_count == 0
+        await node.until(lambda: node.reporter.last().phase == "Succeeded")
+        assert node.reporter.last().container_statuses[0].restart_count == 0
         assert (tmp_path / "runs").read_text() == "run\n"

@@ -1,4 +1,4 @@
-"""What a pod's start and end cost, in calls and reports, and in which order."""
+"""Test the number and order of the calls and status reports needed to start and stop a pod."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.looptime
 
 
 class RecordedContainers:
-    """A runtime's containers with calls that take time, and events that come `late` seconds after the fact."""
+    """A container API wrapper that records and slows calls, and delays events by `late` seconds."""
 
     def __init__(self, containers, calls, *, late):
         self._containers = containers
@@ -23,9 +23,9 @@ class RecordedContainers:
 
         async def call(*arguments):
             self._calls.append(name)
-            answer = await getattr(self._containers, name)(*arguments)
+            result = await getattr(self._containers, name)(*arguments)
             await asyncio.sleep(0.01)
-            return answer
+            return result
 
         return call
 
@@ -45,50 +45,52 @@ class RecordedNetwork(MemoryPodNetwork):
         await asyncio.sleep(self._seconds)
         return await super().reserve(uid)
 
-    async def attach(self, uid, hostname, **more):
+    async def attach(self, uid, hostname, **kwargs):
         self._calls.append("attach")
-        return await super().attach(uid, hostname, **more)
+        return await super().attach(uid, hostname, **kwargs)
 
 
-async def recorded_start(rig, pod, *, late=0.0):
+async def recorded_start(harness, pod, *, late=0.0):
     calls = []
 
     def record(runtime):
         runtime.containers = RecordedContainers(runtime.containers, calls, late=late)
         return runtime
 
-    rig.network = RecordedNetwork(calls)
-    rig.runtime_wrapper = record
-    rig.start()
+    harness.network = RecordedNetwork(calls)
+    harness.runtime_wrapper = record
+    harness.start()
     await asyncio.sleep(5)
-    rig.put(pod)
-    await rig.until(lambda: rig.notes.statuses and rig.notes.last().phase == "Running")
+    harness.put(pod)
+    await harness.until(lambda: harness.reporter.statuses and harness.reporter.last().phase == "Running")
     return calls
 
 
-async def test_the_network_is_attached_while_the_runtime_creates_and_nothing_is_asked_twice(rig, pod_of):
-    assert await recorded_start(rig, pod_of()) == ["create", "attach", "start", "inspect"]
+async def test_pod_starts_with_exactly_one_create_network_attach_start_and_inspect_call(harness, pod_factory):
+    assert await recorded_start(harness, pod_factory()) == ["create", "attach", "start", "inspect"]
 
 
-async def test_late_events_of_a_removed_container_cost_no_call(rig, pod_of):
-    calls = await recorded_start(rig, pod_of(), late=5.0)
-    rig.delete(pod_of())
-    await rig.until(lambda: rig.notes.gone)
+async def test_late_events_of_a_removed_container_cause_no_call_to_the_container_runtime(
+    harness, pod_factory
+):
+    calls = await recorded_start(harness, pod_factory(), late=5.0)
+    harness.delete(pod_factory())
+    await harness.until(lambda: harness.reporter.gone)
     calls.clear()
     await asyncio.sleep(25)
     assert calls == []
 
 
-async def test_a_start_is_two_reports(rig, pod_of):
-    await recorded_start(rig, pod_of())
+async def test_pod_start_sends_two_status_reports(harness, pod_factory):
+    await recorded_start(harness, pod_factory())
     await asyncio.sleep(5)
-    told = [(status.phase, bool(status.pod_ip)) for status in rig.notes.statuses["uid-web"]]
-    assert told == [("Pending", True), ("Running", True)]
+    reported = [(status.phase, bool(status.pod_ip)) for status in harness.reporter.statuses["uid-web"]]
+    assert reported == [("Pending", True), ("Running", True)]
 
 
-async def test_a_pod_that_waits_for_its_address_is_reported_meanwhile(rig, pod_of):
-    rig.network = RecordedNetwork([], seconds=3600)
-    rig.start()
-    rig.put(pod_of())
-    await rig.until(lambda: rig.notes.statuses, seconds=1)
-    assert (rig.notes.last().phase, rig.notes.last().pod_ip) == ("Pending", "")
+async def test_pod_waiting_for_ip_address_is_reported_as_pending(harness, pod_factory):
+    harness.network = RecordedNetwork([], seconds=3600)
+    harness.start()
+    harness.put(pod_factory())
+    await harness.until(lambda: harness.reporter.statuses, seconds=1)
+    assert (harness.reporter.last().phase, harness.reporter.last().pod_ip) == ("Pending", "")

@@ -1,10 +1,10 @@
-"""The annotation that reboots a board."""
+"""Test the Node annotation that requests a reboot."""
 
 import asyncio
 
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.object_cache import ObjectCache
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.node.reboot import reboot_command, reboot_on_request
 
 
@@ -12,24 +12,26 @@ def node(name, boot):
     return core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, annotations={"edgekube.io/reboot": boot}))
 
 
-async def test_only_a_request_for_this_boot_of_this_node_runs_the_command():
+async def test_reboot_command_runs_only_for_matching_node_and_boot_id():
     nodes = ObjectCache([node("pi", "earlier"), node("other", "now")])
-    told = asyncio.Queue()
+    messages = asyncio.Queue()
     task = asyncio.create_task(
         reboot_on_request(
             nodes,
             "pi",
             boot_id="now",
             command=("sh", "-c", "echo inhibited >&2; exit 1"),
-            tell=lambda _reason, message, warning: told.put_nowait(message),
+            record_event=lambda _reason, message, warning: messages.put_nowait(message),
         )
     )
     await asyncio.sleep(0)
-    assert told.empty()
+    assert messages.empty()
     nodes.set(node("pi", "now"))
-    assert (await told.get()).startswith("Rebooting") and await told.get() == "Cannot reboot: inhibited"
-    await drop(task)
+    assert (await messages.get()).startswith(
+        "Rebooting"
+    ) and await messages.get() == "Cannot reboot: inhibited"
+    await cancel_and_wait(task)
 
 
-def test_a_process_that_is_no_service_has_no_command():
+def test_agent_has_no_reboot_command_when_it_is_not_a_system_service():
     assert not reboot_command()

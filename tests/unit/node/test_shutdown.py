@@ -1,4 +1,4 @@
-"""Graceful node shutdown: who goes when, what is told, and that a mere restart ends nothing."""
+"""Test graceful node shutdown: termination order, reported statuses and agent restarts."""
 
 import asyncio
 import sys
@@ -17,27 +17,27 @@ from edgekube.node.shutdown import (
     wait_for_workers,
 )
 from edgekube.runtime.base import ContainerPhase
-from tests.support.node.rig import make_pod
+from tests.support.node.kubelet_harness import make_pod
 from tests.support.node.shutdown import running
 from tests.support.node.static_pods import runs, write
 
 SYSTEM = {"priority": 2_000_000_000}
 
 
-class Dummy:
+class FakeWorker:
     def __init__(self, pod, active=True):
         self.pod = pod
         self.active = active
 
 
-def test_ordinary_pods_go_before_critical_ones():
-    plain = Dummy(make_pod())
-    system = Dummy(make_pod(SYSTEM))
-    over = Dummy(make_pod(), active=False)
-    first, second = shutdown_groups([system, over, plain], grace=30, critical=10)
+def test_shutdown_stops_regular_pods_before_critical_pods():
+    plain = FakeWorker(make_pod())
+    system = FakeWorker(make_pod(SYSTEM))
+    finished = FakeWorker(make_pod(), active=False)
+    first, second = shutdown_groups([system, finished, plain], grace=30, critical=10)
     assert (first.pods, first.seconds) == ((plain,), 20)
     assert (second.pods, second.seconds) == ((system,), 10)
-    assert shutdown_groups([over], grace=30, critical=10) == ()
+    assert shutdown_groups([finished], grace=30, critical=10) == ()
 
 
 @given(
@@ -45,140 +45,147 @@ def test_ordinary_pods_go_before_critical_ones():
     st.integers(1, 60),
     st.integers(0, 60),
 )
-def test_nobody_gets_more_than_there_is(rows, grace, critical):
+def test_shutdown_groups_never_exceed_total_grace_period(pod_specs, grace, critical):
     critical = min(critical, grace)
     pods = [
-        Dummy(make_pod({"priority": 2_000_000_000 if c else 0, "terminationGracePeriodSeconds": g}))
-        for c, g in rows
+        FakeWorker(make_pod({"priority": 2_000_000_000 if c else 0, "terminationGracePeriodSeconds": g}))
+        for c, g in pod_specs
     ]
     found = shutdown_groups(pods, grace=grace, critical=critical)
-    assert sum(wave.seconds for wave in found) <= grace
-    assert sorted(id(p) for wave in found for p in wave.pods) == sorted(map(id, pods))
-    for wave in found:
-        assert len({is_critical(p.pod) for p in wave.pods}) == 1
+    assert sum(group.seconds for group in found) <= grace
+    assert sorted(id(p) for group in found for p in group.pods) == sorted(map(id, pods))
+    for group in found:
+        assert len({is_critical(p.pod) for p in group.pods}) == 1
         assert all(
-            termination_reason(p.pod, wave.seconds).grace <= min(grace_of(p.pod), max(wave.seconds, 0))
-            for p in wave.pods
+            termination_reason(p.pod, group.seconds).grace <= min(grace_of(p.pod), max(group.seconds, 0))
+            for p in group.pods
         )
 
 
 @pytest.mark.parametrize(
-    ("says", "stops"), [("stopping", True), ("running", False), ("degraded", False), ("", False)]
+    ("systemd_state", "stops"), [("stopping", True), ("running", False), ("degraded", False), ("", False)]
 )
-async def test_systemd_knows_whether_the_machine_stops(tmp_path, monkeypatch, says, stops):
-    monkeypatch.setattr("edgekube.node.shutdown.ASK", 60)
-    command = (sys.executable, "-S", "-c", f"print({says!r})")
+async def test_machine_shutdown_is_detected_from_systemd_state(tmp_path, monkeypatch, systemd_state, stops):
+    monkeypatch.setattr("edgekube.node.shutdown.SYSTEMD_TIMEOUT_SECONDS", 60)
+    command = (sys.executable, "-S", "-c", f"print({systemd_state!r})")
     assert await is_machine_shutting_down(tmp_path, command=command) is stops
 
 
-async def test_without_systemd_a_file_says_so(tmp_path):
+async def test_machine_shutdown_is_detected_from_marker_file_without_systemd(tmp_path):
     assert await is_machine_shutting_down(tmp_path, command=("/nonexistent/systemctl",)) is False
     (tmp_path / "shutdown").touch()
     assert await is_machine_shutting_down(tmp_path, command=("/nonexistent/systemctl",)) is True
 
 
-def ready(rig):
-    return next(c for c in rig.notes.nodes[-1].status.conditions if c.type == "Ready")
+def ready_condition(harness):
+    return next(c for c in harness.reporter.nodes[-1].status.conditions if c.type == "Ready")
 
 
 @pytest.mark.looptime
-async def test_a_shutdown_ends_pods_in_order_and_says_so(rig):
-    rig.start()
+async def test_node_shutdown_terminates_pods_in_order_and_reports_reason(harness):
+    harness.start()
     stubborn = make_pod({"containers": [{"name": "main", "image": "fake/stubborn"}]})
     system = make_pod(SYSTEM, name="system", uid="uid-system")
     for pod in (stubborn, system):
-        await running(rig, pod)
-    begun = rig.now()
-    ending = asyncio.create_task(rig.kubelet.shut_down(grace=30, critical=10))
-    await rig.until(lambda: ready(rig).status == "False")
-    assert (ready(rig).reason, ready(rig).message) == ("KubeletNotReady", "node is shutting down")
+        await running(harness, pod)
+    started_at = harness.now()
+    shutdown_task = asyncio.create_task(harness.kubelet.shut_down(grace=30, critical=10))
+    await harness.until(lambda: ready_condition(harness).status == "False")
+    assert (ready_condition(harness).reason, ready_condition(harness).message) == (
+        "KubeletNotReady",
+        "node is shutting down",
+    )
     late = make_pod(name="late", uid="uid-late")
-    rig.put(late)
-    await rig.until(lambda: "uid-late" in rig.notes.statuses and rig.notes.last("uid-late").phase == "Failed")
-    assert rig.notes.last("uid-late").reason == "NodeShutdown"
-    assert rig.notes.last("uid-system").phase == "Running"
-    await ending
-    assert 19 <= rig.now() - begun <= 34
+    harness.put(late)
+    await harness.until(
+        lambda: (
+            "uid-late" in harness.reporter.statuses and harness.reporter.last("uid-late").phase == "Failed"
+        )
+    )
+    assert harness.reporter.last("uid-late").reason == "NodeShutdown"
+    assert harness.reporter.last("uid-system").phase == "Running"
+    await shutdown_task
+    assert 19 <= harness.now() - started_at <= 34
     for uid in ("uid-web", "uid-system"):
-        status = rig.notes.last(uid)
+        status = harness.reporter.last(uid)
         assert (status.phase, status.reason) == ("Failed", "Terminated")
         assert status.message == "Pod was terminated in response to imminent node shutdown."
         assert any(c.type == "DisruptionTarget" and c.status == "True" for c in status.conditions)
-    assert all(i.phase is ContainerPhase.EXITED for i in rig.containers())
+    assert all(i.phase is ContainerPhase.EXITED for i in harness.containers())
 
 
 @pytest.mark.looptime
-async def test_a_restart_of_the_agent_ends_nothing(rig):
-    rig.start()
-    await running(rig, make_pod())
-    before = rig.containers()
-    await rig.stop()
-    assert rig.containers() == before
-    rig.start()
+async def test_agent_restart_does_not_stop_containers(harness):
+    harness.start()
+    await running(harness, make_pod())
+    before = harness.containers()
+    await harness.stop()
+    assert harness.containers() == before
+    harness.start()
     await asyncio.sleep(60)
-    assert rig.containers() == before
+    assert harness.containers() == before
 
 
 @pytest.mark.looptime
-async def test_static_pods_come_back_with_the_machine(rig):
-    write(rig, "web.yaml")
-    rig.start()
-    await runs(rig)
-    await rig.kubelet.shut_down(grace=30, critical=10)
-    assert [i.phase for i in rig.containers()] == [ContainerPhase.EXITED]
-    await rig.stop()
-    rig.board.set_facts(boot_id="boot-2")
-    rig.start()
-    await runs(rig)
-    assert msgspec.json.encode(rig.notes.statuses) == b"{}"
+async def test_static_pods_restart_after_shutdown_and_reboot(harness):
+    write(harness, "web.yaml")
+    harness.start()
+    await runs(harness)
+    await harness.kubelet.shut_down(grace=30, critical=10)
+    assert [i.phase for i in harness.containers()] == [ContainerPhase.EXITED]
+    await harness.stop()
+    harness.board.set_facts(boot_id="boot-2")
+    harness.start()
+    await runs(harness)
+    assert msgspec.json.encode(harness.reporter.statuses) == b"{}"
 
 
 @pytest.mark.looptime
-async def test_suspended_pods_stop_in_order_and_come_back_without_a_server(rig):
-    rig.start()
-    await running(rig, make_pod({"containers": [{"name": "main", "image": "fake/stubborn"}]}))
-    await running(rig, make_pod(SYSTEM, name="system", uid="uid-system"))
-    await running(rig, make_pod({"restartPolicy": "OnFailure"}, name="job", uid="uid-job"))
+async def test_suspended_pods_stop_in_order_and_restart_after_reboot(harness):
+    harness.start()
+    await running(harness, make_pod({"containers": [{"name": "main", "image": "fake/stubborn"}]}))
+    await running(harness, make_pod(SYSTEM, name="system", uid="uid-system"))
+    await running(harness, make_pod({"restartPolicy": "OnFailure"}, name="job", uid="uid-job"))
 
     def alive():
-        return [info for info in rig.containers() if info.phase is ContainerPhase.RUNNING]
+        return [info for info in harness.containers() if info.phase is ContainerPhase.RUNNING]
 
-    begun = rig.now()
-    ending = asyncio.create_task(rig.kubelet.suspend(grace=30))
+    started_at = harness.now()
+    shutdown_task = asyncio.create_task(harness.kubelet.suspend(grace=30))
     await asyncio.sleep(15)
     assert len(alive()) == 2
-    assert ready(rig).message == "node is shutting down"
-    rig.put(make_pod(name="late", uid="uid-late"))
-    await ending
-    assert 19 <= rig.now() - begun <= 25
+    assert ready_condition(harness).message == "node is shutting down"
+    harness.put(make_pod(name="late", uid="uid-late"))
+    await shutdown_task
+    assert 19 <= harness.now() - started_at <= 25
     await asyncio.sleep(60)
     assert not alive()
-    assert [rig.notes.last(f"uid-{name}").phase for name in ("web", "system", "job")] == [
+    assert [harness.reporter.last(f"uid-{name}").phase for name in ("web", "system", "job")] == [
         "Running",
         "Running",
         "Failed",
     ]
-    await rig.stop()
-    rig.board.set_facts(boot_id="boot-2")
-    rig.start()
-    await rig.until(lambda: len(alive()) == 3)
-    assert rig.notes.last("uid-job").phase == "Failed"
+    await harness.stop()
+    harness.board.set_facts(boot_id="boot-2")
+    harness.start()
+    await harness.until(lambda: len(alive()) == 3)
+    assert harness.reporter.last("uid-job").phase == "Failed"
 
 
 @pytest.mark.looptime
 @pytest.mark.parametrize(("how", "more"), [("suspend", {}), ("shut_down", {"critical": 10})])
-async def test_an_agent_that_is_still_starting_ends_pods_in_order_too(rig, how, more):
-    rig.start()
-    await running(rig, make_pod({"containers": [{"name": "main", "image": "fake/stubborn"}]}))
-    await running(rig, make_pod(SYSTEM, name="system", uid="uid-system"))
-    await rig.stop()
-    rig.start()
-    await getattr(rig.kubelet, how)(grace=30, **more)
-    plain, system = rig.containers()
+async def test_shutdown_during_agent_startup_stops_pods_in_order(harness, how, more):
+    harness.start()
+    await running(harness, make_pod({"containers": [{"name": "main", "image": "fake/stubborn"}]}))
+    await running(harness, make_pod(SYSTEM, name="system", uid="uid-system"))
+    await harness.stop()
+    harness.start()
+    await getattr(harness.kubelet, how)(grace=30, **more)
+    plain, system = harness.containers()
     assert (plain.phase, system.phase) == (ContainerPhase.EXITED, ContainerPhase.EXITED)
     assert plain.finished_at <= system.finished_at
 
 
 @pytest.mark.looptime
-async def test_a_shutdown_does_not_wait_for_ever_for_a_runtime():
+async def test_shutdown_wait_for_pod_workers_times_out():
     assert await wait_for_workers(asyncio.Event(), grace=30) == pytest.approx(15)

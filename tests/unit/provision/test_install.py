@@ -1,4 +1,4 @@
-"""`edgekube install` into a folder, its plan for a running machine, and bundles' checksums."""
+"""Tests `edgekube install` into a folder, its restart plan for a running machine, and bundle checksums."""
 
 import contextlib
 import json
@@ -22,29 +22,29 @@ def root(tmp_path):
 
 @pytest.fixture
 def install(root, capsys):
-    def run(*words):
-        assert main.run(["install", f"--root={root}", "-o", "json", *map(str, words)]) == 0
+    def run(*args):
+        assert main.run(["install", f"--root={root}", "-o", "json", *map(str, args)]) == 0
         return json.loads(capsys.readouterr().out)
 
     return run
 
 
-def test_a_dry_run_tells_the_truth_and_a_second_run_changes_nothing(install, root, tmp_path):
+def test_install_dry_run_matches_the_real_run_and_a_second_run_changes_nothing(install, root, tmp_path):
     (tmp_path / "token").write_text(f"edge1::{'0' * 64}::abcdef.verysecret012345\n")
-    words = ("agent", "--server", "https://pi1:6443", "--token-file", tmp_path / "token", "--max-pods", 20)
-    dry = install(*words, "--dry-run")
+    args = ("agent", "--server", "https://pi1:6443", "--token-file", tmp_path / "token", "--max-pods", 20)
+    dry = install(*args, "--dry-run")
     assert not root.exists()
     assert "+max-pods: 20\n" in dry["diff"]
     assert "verysecret" not in str(dry)
-    assert install(*words) == dry
+    assert install(*args) == dry
     assert (root / "etc/edgekube/token").stat().st_mode & 0o777 == 0o600
     with (root / "etc/edgekube/config.yaml").open("a") as file:
         file.write("# a comment\n")
-    assert not install(*words)["changed"]
+    assert not install(*args)["changed"]
     assert not install()["changed"]
 
 
-def test_flags_add_to_the_settings_and_a_file_replaces_them(install, root, tmp_path):
+def test_install_flags_extend_the_settings_and_a_config_file_replaces_them(install, root, tmp_path):
     install("both", "--max-pods=20", "--port=7443", "--node-name=007")
     install("--bind=::1", "--bind=10.0.0.1", "--unset=port", "--verbose")
     assert settings.load(root) == Settings(
@@ -60,15 +60,15 @@ def test_flags_add_to_the_settings_and_a_file_replaces_them(install, root, tmp_p
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("max-pod: 3", "did you mean max-pods"),
-        ("port: 0", "--port: '0' is no port"),
+        ("port: 0", "--port: '0' is not a port number"),
         ("verbose: 3", "true or false"),
         ("cluster-cidr: 10/8", "--cluster-cidr"),
         ("node-name: {a: b}", "setting node-name"),
         ("[1]", "key: value"),
-        ("data-dir: /", "folder of its own"),
+        ("data-dir: /", "dedicated folder"),
         ('data-dir: "/a\\nExecStart=x"', "line breaks"),
         ("role: king", "role:"),
         ("listen-fd: 3", "unknown setting"),
@@ -78,9 +78,9 @@ def test_flags_add_to_the_settings_and_a_file_replaces_them(install, root, tmp_p
         ("server: https://pi1:6443", "needs --token-file"),
     ],
 )
-def test_what_a_service_would_refuse_changes_nothing(install, root, tmp_path, text, said):
+def test_install_rejects_invalid_settings_and_changes_nothing(install, root, tmp_path, text, message):
     (tmp_path / "new").write_text(text)
-    with pytest.raises(EdgekubeError, match=said):
+    with pytest.raises(EdgekubeError, match=message):
         install("both", "--config", tmp_path / "new")
     assert not root.exists()
 
@@ -95,26 +95,26 @@ def test_what_a_service_would_refuse_changes_nothing(install, root, tmp_path, te
         ({"port": 7443}, "server agent"),
     ],
 )
-def test_only_what_a_setting_concerns_restarts(values, restarted):
+def test_install_restarts_only_the_services_affected_by_a_setting(values, restarted):
     old, new = (
         installation.desired(each, service_flags.checked_arguments(each, has_token=False))
         for each in (Settings("both"), Settings("both", values))
     )
     texts = units.render(old.settings, old.program)
     running = {
-        units.unit_name(service): fingerprint(words, unit=texts[units.unit_name(service)], build=old.build)
-        for service, words in old.arguments.items()
+        units.unit_name(service): fingerprint(args, unit=texts[units.unit_name(service)], build=old.build)
+        for service, args in old.arguments.items()
     }
     observed = ObservedServices(states=dict.fromkeys(texts, UnitState(active="active")), fingerprints=running)
     assert outdated_units(new, observed) == list(map(units.unit_name, restarted.split()))
 
 
-def test_a_bundle_knows_what_is_missing_and_replaces_no_other_folder(tmp_path):
+def test_install_bundle_detects_missing_or_damaged_files_and_never_overwrites_other_folders(tmp_path):
     for name in "ab":
         (tmp_path / name).write_text(name)
     with pytest.raises(EdgekubeError, match="is not a bundle"):
         bundle.verify(tmp_path)
-    with pytest.raises(EdgekubeError, match="not a bundle's"):
+    with pytest.raises(EdgekubeError, match="do not belong to a bundle"):
         bundle.build(bundle.BundleContents(packages=()), tmp_path, say=print)
     bundle.seal(tmp_path)
     bundle.verify(tmp_path)
@@ -124,7 +124,7 @@ def test_a_bundle_knows_what_is_missing_and_replaces_no_other_folder(tmp_path):
         bundle.verify(tmp_path)
 
 
-def test_an_agent_that_becomes_a_server_does_not_join_its_old_one(install, root):
+def test_reinstalling_an_agent_as_both_server_and_agent_drops_the_old_server_url(install, root):
     install("agent", "--server=https://pi1:6443", "--max-pods=9", "--insecure-join")
     install("both", "--unset=insecure-join")
     assert settings.load(root) == Settings("both", {"max-pods": 9})
@@ -132,7 +132,7 @@ def test_an_agent_that_becomes_a_server_does_not_join_its_old_one(install, root)
 
 @pytest.fixture
 def server_data(install, tmp_path):
-    """The folder of an installed server that has run, on another disk."""
+    """Return the data folder of an installed server that has already run and is on another disk."""
     folder = tmp_path / "ssd/server"
     install("server", "--data-dir", folder.parent)
     folder.mkdir(parents=True)
@@ -154,7 +154,7 @@ def server_data(install, tmp_path):
         ("cluster-cidr", "10.244.0.0/16", False),
     ],
 )
-def test_an_edit_by_hand_neither_orphans_nor_splits_a_cluster(root, key, value, is_refused):
+def test_manual_edits_of_immutable_cluster_settings_never_take_effect(root, key, value, is_refused):
     before = settings.load(root)
     edited = Settings("server", {**before.values, key: value, "verbose": True})
     settings.below(root, settings.CONFIG_FILE).write_bytes(edited.encode())
@@ -163,7 +163,7 @@ def test_an_edit_by_hand_neither_orphans_nor_splits_a_cluster(root, key, value, 
         installation.check_change(settings.in_effect(root), edited)
 
 
-def test_verbs_find_a_server_on_another_disk_and_take_no_board_for_one(
+def test_server_commands_find_data_on_another_disk_and_refuse_to_run_on_an_agent_only_node(
     server_data, root, monkeypatch, capsys
 ):
     monkeypatch.setenv("HOME", str(root))
@@ -172,9 +172,9 @@ def test_verbs_find_a_server_on_another_disk_and_take_no_board_for_one(
     monkeypatch.setattr(fixed_settings, "FILE", settings.below(root, fixed_settings.FILE))
     monkeypatch.setattr(session, "BOARD", root / "board")
     session.BOARD.touch()
-    for verb in ("token create", "board list", "doctor --fleet"):
-        with pytest.raises(EdgekubeError, match="a board knows only itself"):
-            main.run(verb.split())
+    for command in ("token create", "board list", "doctor --fleet"):
+        with pytest.raises(EdgekubeError, match="this machine is only a node"):
+            main.run(command.split())
     (server_data / "admin.kubeconfig").write_text("the server's")
     assert session.kubeconfig_files("", {"HOME": str(root)}) == (server_data / "admin.kubeconfig",)
     assert main.run(["kubeconfig"]) == 0
@@ -189,6 +189,6 @@ def test_verbs_find_a_server_on_another_disk_and_take_no_board_for_one(
         ("--disable-agent", "role server"),
     ],
 )
-def test_a_flag_of_k3s_is_answered_with_ours(install, flag, advice):
+def test_install_suggests_the_edgekube_equivalent_of_a_k3s_flag(install, flag, advice):
     with pytest.raises(EdgekubeError, match=f"of k3s; .*{advice}"):
         install("both", *flag.split())

@@ -1,4 +1,4 @@
-"""What systemd hears of a service."""
+"""Tests the readiness and watchdog notifications that a service sends to systemd."""
 
 import asyncio
 import socket
@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from edgekube.provision.service_notify import ServiceNotifier
 
 
-async def test_a_service_is_alive_only_while_its_threads_respond_and_ready_once_started(tmp_path):
+async def test_systemd_gets_ready_after_startup_and_watchdog_pings_only_while_threads_respond(tmp_path):
     loop = asyncio.get_running_loop()
     freed = threading.Event()
     started = threading.Event()
@@ -20,9 +20,9 @@ async def test_a_service_is_alive_only_while_its_threads_respond_and_ready_once_
         notifier = ServiceNotifier(systemd.getsockname().decode(), period=0.01)
         watch = asyncio.create_task(notifier.watch(asyncio.create_task(end.wait()), started.is_set))
         first = asyncio.create_task(loop.sock_recv(systemd, 100))
-        heard, _ = await asyncio.wait([first], timeout=0.1)
+        received, _ = await asyncio.wait([first], timeout=0.1)
         freed.set()
-        assert not heard
+        assert not received
         assert await first == b"WATCHDOG=1\nSTATUS=starting"
         started.set()
         while b"READY=1" not in await loop.sock_recv(systemd, 100):

@@ -1,11 +1,15 @@
-"""Steps of provisioning; `make system-test SUITE=emulated_board ALLOW=all` cuts the power of a real FAT partition after them."""
+"""Tests the durability of provisioning steps.
+
+`make system-test SUITE=emulated_board ALLOW=all` also cuts the power to a real FAT partition after these
+steps.
+"""
 
 import os
 
 from edgekube.provision.steps import FileChange
 
 
-def test_a_file_is_synced_under_its_final_name(tmp_path, monkeypatch):
+def test_file_change_syncs_the_file_under_its_final_name_and_its_directory(tmp_path, monkeypatch):
     synced = []
     file = tmp_path / "config.txt"
     monkeypatch.setattr(

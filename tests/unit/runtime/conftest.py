@@ -1,3 +1,5 @@
+"""Fixtures that provide a real Podman service in isolated Linux namespaces."""
+
 from collections.abc import Iterator
 
 import pytest

@@ -1,3 +1,5 @@
+"""Test container usage statistics and OOM kill detection with fake cgroup files."""
+
 import pytest
 
 from edgekube.runtime.base import ContainerStats
@@ -35,7 +37,7 @@ def write(root, files):
         (V2, 2, ContainerStats(id="c", cpu_ns=12000, memory_bytes=5000, working_set_bytes=0, pids=4)),
     ],
 )
-def test_usage(tmp_path, files, version, usage):
+def test_container_usage_and_oom_kills_are_read_from_cgroup_v1_and_v2(tmp_path, files, version, usage):
     cgroups = write(tmp_path, files)
     assert cgroups.version == version
     assert cgroups.stats("c", "/p/c") == usage
@@ -44,7 +46,7 @@ def test_usage(tmp_path, files, version, usage):
     assert cgroups.oom_kills("/p/gone") == 0
 
 
-def test_v2_without_the_memory_controller(tmp_path):
+def test_cgroup_v2_without_memory_controller_reports_zero_memory(tmp_path):
     cgroups = write(tmp_path, {name: text for name, text in V2.items() if "memory." not in name})
     assert cgroups.stats("c", "/p/c") == ContainerStats(
         id="c", cpu_ns=12000, memory_bytes=0, working_set_bytes=0, pids=4
@@ -53,46 +55,46 @@ def test_v2_without_the_memory_controller(tmp_path):
 
 @pytest.fixture
 def v2(tmp_path):
-    """A pod's cgroup in which one process was killed long ago."""
+    """Return a cgroup v2 tree whose pod cgroup has already counted one OOM kill."""
     return write(tmp_path / "cgroup", {"cgroup.controllers": "memory", "p/memory.events": "oom_kill 1\n"})
 
 
-def kill(cgroups):
+def record_oom_kill(cgroups):
     kills = cgroups.oom_kills("/p") + 1
     write(cgroups.root, {"p/memory.events": f"oom_kill {kills}\n"})
 
 
-async def test_v2_the_parents_count_tells_after_the_container_is_gone(tmp_path, v2):
+async def test_oom_kill_is_detected_from_parent_cgroup_after_container_is_gone(tmp_path, v2):
     tracker = OomWatcher(tmp_path / "state", v2)
     tracker.arm("c", "/p/libpod-c")
     assert tracker.watches("c")
-    kill(v2)
+    record_oom_kill(v2)
     assert await tracker.killed("c", 137)
     assert not tracker.watches("c")
     assert await tracker.killed("c", 137)
-    # A restarted agent knows what was found before, and what happened meanwhile.
+    # A restarted agent detects both earlier OOM kills and those that happened while it was stopped.
     assert await OomWatcher(tmp_path / "state", v2).killed("c", 137)
     tracker.arm("d", "/p/libpod-d")
-    kill(v2)
+    record_oom_kill(v2)
     assert await OomWatcher(tmp_path / "state", v2).killed("d", 137)
 
 
-async def test_v2_other_deaths_are_not_taken_for_it(tmp_path, v2):
+async def test_container_exits_without_an_oom_kill_are_not_reported_as_oom_killed(tmp_path, v2):
     tracker = OomWatcher(tmp_path / "state", v2)
     for name in ("quiet", "other", "ours"):
         tracker.arm(name, f"/p/libpod-{name}")
     assert not await tracker.killed("quiet", 137)
-    kill(v2)
+    record_oom_kill(v2)
     assert not await tracker.killed("other", 1)
     tracker.stopping("ours")
     assert not await tracker.killed("ours", 137)
     assert not await tracker.killed("unknown", 137)
 
 
-async def test_v2_a_new_start_begins_anew(tmp_path, v2):
+async def test_new_container_start_resets_oom_kill_state(tmp_path, v2):
     tracker = OomWatcher(tmp_path / "state", v2)
     tracker.arm("c", "/p/libpod-c")
-    kill(v2)
+    record_oom_kill(v2)
     assert await tracker.killed("c", 137)
     tracker.arm("c", "/p/libpod-c")
     assert not await tracker.killed("c", 137)
@@ -100,5 +102,5 @@ async def test_v2_a_new_start_begins_anew(tmp_path, v2):
     assert list((tmp_path / "state").iterdir()) == []
 
 
-def test_pods_have_a_slice_apart_from_that_of_our_services():
+def test_pods_use_systemd_slice_separate_from_edgekube_services():
     assert slice_of("/edgekube/burstable/pod-1") == slice_of("/edgekube") != "edgekube.slice"

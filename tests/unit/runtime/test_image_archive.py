@@ -1,3 +1,5 @@
+"""Test the writing of image archives and the reading of image names from them."""
+
 import hashlib
 import io
 import json
@@ -12,7 +14,7 @@ from edgekube.runtime.saved_images import read_image_names
 BUSYBOX = Path("/bin/busybox")
 
 
-def test_the_same_input_gives_the_same_bytes(tmp_path):
+def test_image_archive_output_is_reproducible(tmp_path):
     arguments = {"binary": BUSYBOX, "applets": ("sh", "ls"), "env": {"B": "2", "A": "1"}}
     first = write_archive(tmp_path / "1.tar", "localhost/x:1", **arguments)
     second = write_archive(tmp_path / "2.tar", "localhost/x:1", **arguments)
@@ -22,9 +24,9 @@ def test_the_same_input_gives_the_same_bytes(tmp_path):
     assert other != first
 
 
-def test_what_is_inside(tmp_path):
+def test_image_archive_contains_given_config_and_files(tmp_path):
     path = tmp_path / "image.tar"
-    identity = write_archive(
+    image_id = write_archive(
         path,
         "localhost/x:1",
         binary=BUSYBOX,
@@ -47,7 +49,7 @@ def test_what_is_inside(tmp_path):
         [manifest] = json.load(tar.extractfile("manifest.json"))
         config = json.load(tar.extractfile(manifest["Config"]))
         layer = tar.extractfile(manifest["Layers"][0]).read()
-    assert manifest["Config"] == f"{identity}.json"
+    assert manifest["Config"] == f"{image_id}.json"
     assert config["architecture"] == "arm64"
     assert config["config"] == {
         "Cmd": ["a"],
@@ -67,20 +69,20 @@ def test_what_is_inside(tmp_path):
 
 
 @pytest.mark.parametrize("content", [b"", b"not a tar"])
-def test_other_files_are_refused(tmp_path, content):
+def test_read_image_names_rejects_non_archive_files(tmp_path, content):
     (tmp_path / "x").write_bytes(content)
     with pytest.raises(ValueError, match="not an image archive"):
         read_image_names(tmp_path / "x")
 
 
-def repacked(path, target, wanted=lambda _member: True):
+def repacked(path, target, keep=lambda _member: True):
     with tarfile.open(path) as old, tarfile.open(target, "w") as new:
-        for member in filter(wanted, old.getmembers()):
+        for member in filter(keep, old.getmembers()):
             new.addfile(member, old.extractfile(member))
     return target
 
 
-def test_half_an_archive_is_refused(tmp_path):
+def test_incomplete_image_archive_is_rejected(tmp_path):
     write_archive(tmp_path / "x.tar", "localhost/x:1", files={"a": b"b"})
     whole = (tmp_path / "x.tar").read_bytes()
     (tmp_path / "half.tar").write_bytes(whole[: len(whole) // 2])
@@ -90,7 +92,7 @@ def test_half_an_archive_is_refused(tmp_path):
             read_image_names(tmp_path / name)
 
 
-def test_an_oci_archive(tmp_path):
+def test_oci_archive_names_are_read_only_if_all_blobs_are_present(tmp_path):
     def blob(value):
         data = json.dumps(value).encode()
         digest = hashlib.sha256(data).hexdigest()

@@ -1,4 +1,4 @@
-"""Pods and nodes for scheduler tests."""
+"""Factories for the pods, nodes and caches that scheduler tests use."""
 
 from itertools import count
 
@@ -66,7 +66,7 @@ class Make:
         taints=(),
         unschedulable=None,
         images=(),
-        sick=(),
+        conditions=(),
         **more,
     ):
         return core_v1.Node(
@@ -76,7 +76,7 @@ class Make:
                 allocatable={"cpu": cpu, "memory": memory, "pods": pods, **more},
                 images=images,
                 conditions=tuple(
-                    core_v1.NodeCondition(type=kind, status="True") for kind in ("Ready", *sick)
+                    core_v1.NodeCondition(type=kind, status="True") for kind in ("Ready", *conditions)
                 ),
             ),
         )

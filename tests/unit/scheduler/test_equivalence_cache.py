@@ -1,4 +1,4 @@
-"""What is remembered of nodes never changes a decision, and saves the looks it is there to save."""
+"""Tests that the equivalence cache saves node evaluations and never changes a scheduling decision."""
 
 import msgspec
 from hypothesis import given, settings
@@ -14,7 +14,7 @@ NODES = st.fixed_dictionaries(
     {
         "cpu": st.sampled_from(["1", "2", "4"]),
         "pods": st.sampled_from(["2", "8"]),
-        "sick": st.sampled_from([(), ("Throttled",)]),
+        "conditions": st.sampled_from([(), ("Throttled",)]),
         "unschedulable": st.sampled_from([None, None, True]),
         "labels": st.sampled_from([{"disk": "ssd"}, {"disk": "sd"}]),
         "images": st.sampled_from([(), (core_v1.ContainerImage(names=("web:1",), size_bytes=500 << 20),)]),
@@ -50,70 +50,70 @@ SCRIPT = st.lists(
 
 @settings(max_examples=150, deadline=None)
 @given(script=SCRIPT)
-def test_a_memory_never_changes_a_decision(make_any, script):
+def test_equivalence_cache_never_changes_scheduling_decision(make_any, script):
     cache = make_any.cache(make_any.node("n0"), make_any.node("n1"))
     memory = EquivalenceCache()
     placed = []
-    for number, (what, value) in enumerate(script):
-        if what == "pod":
+    for number, (action, value) in enumerate(script):
+        if action == "pod":
             info = make_any.info(**value)
             snapshot = cache.snapshot()
-            found = schedule_pod(info, snapshot, PLUGINS, start=number, memory=memory)
-            assert found == schedule_pod(info, snapshot, PLUGINS, start=number)
-            if isinstance(found, ScheduleResult):
-                cache.assume(info, found.node)
+            result = schedule_pod(info, snapshot, PLUGINS, start=number, cache=memory)
+            assert result == schedule_pod(info, snapshot, PLUGINS, start=number)
+            if isinstance(result, ScheduleResult):
+                cache.assume(info, result.node)
                 placed.append(info.uid)
-        elif what == "node":
+        elif action == "node":
             cache.set_node(make_any.node(value[0], **value[1]))
-        elif what == "gone":
+        elif action == "gone":
             cache.remove_node(value)
         elif placed:
             cache.remove_pod(placed.pop(value % len(placed)))
 
 
-def test_like_pods_ask_only_the_node_that_changed(make):
+def test_equivalent_pods_reevaluate_only_the_node_that_changed(make):
     cache = make.cache(*(make.node(f"n{number}") for number in range(20)))
     memory = EquivalenceCache()
     for number in range(10):
         info = make.info(f"web-{number}", requests={"cpu": "100m"})
-        cache.assume(info, schedule_pod(info, cache.snapshot(), PLUGINS, memory=memory).node)
+        cache.assume(info, schedule_pod(info, cache.snapshot(), PLUGINS, cache=memory).node)
     assert memory.evaluations == 20 + 9
 
 
-def test_a_binding_that_is_seen_later_changes_nothing(make):
+def test_confirming_assumed_pod_does_not_invalidate_equivalence_cache(make):
     cache = make.cache(make.node("n0"))
     memory = EquivalenceCache()
     info = make.info("web", requests={"cpu": "100m"})
     cache.assume(info, "n0")
-    schedule_pod(make.info(), cache.snapshot(), PLUGINS, memory=memory)
-    looks = memory.evaluations
+    schedule_pod(make.info(), cache.snapshot(), PLUGINS, cache=memory)
+    evaluations_before = memory.evaluations
     spec = msgspec.structs.replace(info.pod.spec, node_name="n0")
     cache.set_pod(
         msgspec.structs.replace(
             info.pod, spec=spec, metadata=msgspec.structs.replace(info.pod.metadata, labels={"seen": "yes"})
         )
     )
-    schedule_pod(make.info(), cache.snapshot(), PLUGINS, memory=memory)
-    assert memory.evaluations == looks
+    schedule_pod(make.info(), cache.snapshot(), PLUGINS, cache=memory)
+    assert memory.evaluations == evaluations_before
     assert cache.node("n0").pods[info.uid].labels == {"seen": "yes"}
     cache.forget(info.uid)
     assert cache.node("n0").requested == {"cpu": 100}
 
 
-def test_shapes_and_nodes_that_are_gone_are_forgotten(make):
+def test_scheduler_equivalence_cache_evicts_results_for_old_pod_specs_and_removed_nodes(make):
     cache = make.cache(make.node("n0"))
     memory = EquivalenceCache()
     for number in range(200):
         cache.remove_node("n0")
         cache.set_node(make.node("n0"))
         for millis in (100, 100 + number):
-            schedule_pod(make.info(requests={"cpu": f"{millis}m"}), cache.snapshot(), PLUGINS, memory=memory)
-    kept = [len(evaluator.evaluations) for evaluator in memory._shapes.values()]
-    assert len(kept) <= 64
-    assert max(kept) <= 3
+            schedule_pod(make.info(requests={"cpu": f"{millis}m"}), cache.snapshot(), PLUGINS, cache=memory)
+    sizes = [len(evaluator.evaluations) for evaluator in memory._evaluators.values()]
+    assert len(sizes) <= 64
+    assert max(sizes) <= 3
 
 
-def test_another_image_is_another_shape(make):
+def test_pods_with_different_images_do_not_share_equivalence_cache_entry(make):
     images = (core_v1.ContainerImage(names=("db:1",), size_bytes=900 << 20),)
     cache = make.cache(make.node("n0"), make.node("n1", images=images))
     memory = EquivalenceCache()
@@ -122,12 +122,12 @@ def test_another_image_is_another_shape(make):
         container = msgspec.structs.replace(pod.spec.containers[0], image=image)
         info = make.info(containers=(container,))
         snapshot = cache.snapshot()
-        assert schedule_pod(info, snapshot, PLUGINS, memory=memory) == schedule_pod(info, snapshot, PLUGINS)
-    assert schedule_pod(info, cache.snapshot(), PLUGINS, memory=memory).node == "n1"
+        assert schedule_pod(info, snapshot, PLUGINS, cache=memory) == schedule_pod(info, snapshot, PLUGINS)
+    assert schedule_pod(info, cache.snapshot(), PLUGINS, cache=memory).node == "n1"
 
 
-def test_only_pods_with_a_memory_limit_avoid_a_node_without_the_cgroup(make_any):
-    cache = make_any.cache(make_any.node("n0", sick=("MemoryCgroupMissing",)))
+def test_only_pods_with_memory_limit_avoid_node_without_memory_cgroup(make_any):
+    cache = make_any.cache(make_any.node("n0", conditions=("MemoryCgroupMissing",)))
     memory = EquivalenceCache()
 
     def fits(**limits):
@@ -135,9 +135,7 @@ def test_only_pods_with_a_memory_limit_avoid_a_node_without_the_cgroup(make_any)
         pod = make_any.info(
             init_containers=(core_v1.Container(name="i", image="web:1", resources=resources),)
         )
-        return isinstance(
-            schedule_pod(pod, cache.snapshot(), PLUGINS, start=0, memory=memory), ScheduleResult
-        )
+        return isinstance(schedule_pod(pod, cache.snapshot(), PLUGINS, start=0, cache=memory), ScheduleResult)
 
     assert (fits(), fits(memory="8Mi")) == (True, False)
     cache.set_node(make_any.node("n0"))

@@ -1,4 +1,4 @@
-"""What pods count for while they are being resized."""
+"""Tests for the resources that the scheduler counts for a pod during an in-place resize."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from edgekube.scheduler.pod_resize import resources_changed
 from tests.support.pods import build_pod
 
 
-def pod(asked, allocated=None, actual=None, reason="", generation=2):
+def pod(requested, allocated=None, actual=None, reason="", generation=2):
     status = {"name": "main", "image": "", "imageID": "", "ready": True, "restartCount": 0}
     if allocated is not None:
         status |= {
@@ -18,7 +18,7 @@ def pod(asked, allocated=None, actual=None, reason="", generation=2):
     return build_pod(
         "web",
         {"nodeName": "n"},
-        container={"resources": {"requests": {"cpu": asked, "memory": "1Gi"}}},
+        container={"resources": {"requests": {"cpu": requested, "memory": "1Gi"}}},
         status={"containerStatuses": [status], "conditions": conditions},
         namespace="default",
         uid="u",
@@ -27,7 +27,7 @@ def pod(asked, allocated=None, actual=None, reason="", generation=2):
 
 
 @pytest.mark.parametrize(
-    ("made", "cpu"),
+    ("resizing_pod", "cpu"),
     [
         (pod("1"), 1000),
         (pod("1", "2", generation=1), 1000),
@@ -38,11 +38,11 @@ def pod(asked, allocated=None, actual=None, reason="", generation=2):
         (pod("3", "1", reason="Deferred"), 3000),
     ],
 )
-def test_what_a_pod_counts_for(made, cpu):
-    assert pod_info(made).requests == {"cpu": cpu, "memory": 1 << 30}
+def test_scheduler_counts_resizing_pod_by_its_largest_feasible_cpu_request(resizing_pod, cpu):
+    assert pod_info(resizing_pod).requests == {"cpu": cpu, "memory": 1 << 30}
 
 
-def test_who_gives_back_is_noticed():
+def test_scheduler_detects_when_pod_resize_releases_resources():
     assert resources_changed(pod("1", "2"), pod("1", "1"))
     assert not resources_changed(pod("1", "1"), pod("1", "1"))
     assert not resources_changed(pod("1", generation=1), pod("1", "1", generation=1))

@@ -1,4 +1,4 @@
-"""Several profiles in one scheduler."""
+"""Tests for parsing scheduler profiles."""
 
 import pytest
 
@@ -6,16 +6,16 @@ from edgekube.scheduler.plugins import Plugins
 from edgekube.scheduler.profiles import InvalidProfile, parse_profiles
 
 
-def configuration(*given):
+def configuration(*profiles):
     return {
         "apiVersion": "kubescheduler.config.k8s.io/v1",
         "kind": "KubeSchedulerConfiguration",
-        "profiles": list(given),
+        "profiles": list(profiles),
     }
 
 
-def test_what_a_profile_leaves_out_and_weighs():
-    found = parse_profiles(
+def test_scheduler_profile_disables_plugins_and_sets_weights():
+    profiles = parse_profiles(
         configuration(
             {},
             {
@@ -31,14 +31,16 @@ def test_what_a_profile_leaves_out_and_weighs():
         ),
         Plugins(),
     )
-    assert found["default-scheduler"] == Plugins()
-    packed = found["packed"]
-    assert [(row.name, row.weight) for row in packed.scores] == [("ImageLocality", 7)]
-    assert {row.name for row in Plugins().filters} - {row.name for row in packed.filters} == {"NodePorts"}
+    assert profiles["default-scheduler"] == Plugins()
+    packed = profiles["packed"]
+    assert [(plugin.name, plugin.weight) for plugin in packed.scores] == [("ImageLocality", 7)]
+    assert {plugin.name for plugin in Plugins().filters} - {plugin.name for plugin in packed.filters} == {
+        "NodePorts"
+    }
 
 
 @pytest.mark.parametrize(
-    ("given", "field"),
+    ("config", "field"),
     [
         ({"kind": "Pod"}, "kind"),
         (configuration({}, {}), r"profiles\[1\].schedulerName"),
@@ -48,6 +50,6 @@ def test_what_a_profile_leaves_out_and_weighs():
         ),
     ],
 )
-def test_what_it_does_not_understand(given, field):
+def test_invalid_scheduler_profile_error_names_the_field(config, field):
     with pytest.raises(InvalidProfile, match=field):
-        parse_profiles(given, Plugins())
+        parse_profiles(config, Plugins())

@@ -1,4 +1,4 @@
-"""The scheduling queue, in virtual time."""
+"""Tests for the scheduling queue, with a simulated clock."""
 
 import asyncio
 
@@ -20,13 +20,13 @@ def queue():
     return SchedulingQueue([Plugins()])
 
 
-async def test_priority_then_age(make, queue):
+async def test_scheduling_queue_orders_pods_by_priority_then_age(make, queue):
     for name, priority in (("low", 0), ("high", 10), ("late", 0)):
         queue.set(make.pod(name, priority=priority))
     assert [(await queue.get()).key.name for _ in range(3)] == ["high", "low", "late"]
 
 
-async def test_a_refused_pod_sleeps_until_a_change_that_helps(make, queue, looptime):
+async def test_unschedulable_pod_is_retried_only_after_relevant_cluster_event(make, queue, looptime):
     queue.set(make.pod("p"))
     info = await queue.get()
     queue.mark_unschedulable(info.uid, FIT)
@@ -37,31 +37,31 @@ async def test_a_refused_pod_sleeps_until_a_change_that_helps(make, queue, loopt
     assert looptime == 61
 
 
-class Asked(frozenset):
-    """Changes that count how often somebody asks for one."""
+class CountingEventSet(frozenset):
+    """A set of cluster events that counts membership checks."""
 
     times = 0
 
     def __contains__(self, change):
-        Asked.times += 1
+        CountingEventSet.times += 1
         return super().__contains__(change)
 
 
-async def test_thousands_asleep_cost_a_change_no_more_than_one(make):
-    row = FilterPlugin("Picky", lambda _pod, _snapshot: None, Asked({ClusterEvent.NODE_ADDED}))
-    queue = SchedulingQueue([Plugins([row], [])])
+async def test_cluster_event_is_checked_once_per_plugin_not_once_per_waiting_pod(make):
+    plugin = FilterPlugin("Picky", lambda _pod, _snapshot: None, CountingEventSet({ClusterEvent.NODE_ADDED}))
+    queue = SchedulingQueue([Plugins([plugin], [])])
     for _ in range(1000):
         queue.set(make.pod())
         queue.mark_unschedulable((await queue.get()).uid, frozenset({"Picky"}))
-    Asked.times = 0
+    CountingEventSet.times = 0
     queue.on_cluster_event(ClusterEvent.POD_ADDED)
-    assert Asked.times == 1
+    assert CountingEventSet.times == 1
     assert queue.depths()["unschedulable"] == 1000
     queue.on_cluster_event(ClusterEvent.NODE_ADDED)
     assert queue.depths() == {"active": 0, "backoff": 1000, "unschedulable": 0}
 
 
-async def test_a_change_while_deciding_is_not_missed(make, queue, looptime):
+async def test_cluster_event_during_scheduling_attempt_requeues_pod(make, queue, looptime):
     queue.set(make.pod("p"))
     info = await queue.get()
     queue.on_cluster_event(ClusterEvent.NODE_ADDED)
@@ -70,14 +70,14 @@ async def test_a_change_while_deciding_is_not_missed(make, queue, looptime):
     assert looptime == 1
 
 
-async def test_nothing_sleeps_for_ever(make, queue, looptime):
+async def test_unschedulable_pod_is_retried_after_maximum_wait(make, queue, looptime):
     queue.set(make.pod("p"))
     queue.mark_unschedulable((await queue.get()).uid, FIT)
     await queue.get()
     assert looptime == MAX_UNSCHEDULABLE_SECONDS
 
 
-async def test_failures_back_off(make, queue, looptime):
+async def test_failed_scheduling_attempts_back_off_exponentially(make, queue, looptime):
     queue.set(make.pod("p"))
     times = []
     for _ in range(6):
@@ -87,7 +87,7 @@ async def test_failures_back_off(make, queue, looptime):
     assert times == [0, 1, 3, 7, 15, 25]
 
 
-async def test_a_changed_spec_wakes(make, queue, looptime):
+async def test_unschedulable_pod_is_retried_when_its_spec_changes(make, queue, looptime):
     pod = make.pod("p", requests={"cpu": "9"})
     queue.set(pod)
     queue.mark_unschedulable((await queue.get()).uid, FIT)
@@ -98,7 +98,7 @@ async def test_a_changed_spec_wakes(make, queue, looptime):
     assert looptime == 31
 
 
-async def test_a_dropped_pod_is_not_handed_out(make, queue):
+async def test_pod_removed_from_scheduling_queue_is_not_returned(make, queue):
     first = make.pod("a")
     second = make.pod("b")
     queue.set(first)
@@ -109,7 +109,7 @@ async def test_a_dropped_pod_is_not_handed_out(make, queue):
     assert len(queue) == 0
 
 
-async def test_it_tells_who_waits_and_how_decisions_ended(make, queue, looptime):
+async def test_scheduling_queue_exports_pending_pod_and_attempt_metrics(make, queue, looptime):
     for name in ("a", "b", "c", "d"):
         queue.set(make.pod(name))
     first, second, third = [await queue.get() for _ in range(3)]

@@ -1,4 +1,4 @@
-"""The decision: every filter refuses in kube-scheduler's words, every score prefers what it should."""
+"""Tests for scheduler filters and scores, including the messages that must match kube-scheduler's."""
 
 import msgspec
 import pytest
@@ -13,15 +13,15 @@ from edgekube.scheduler.schedule_pod import ScheduleResult, Unschedulable, sched
 PLUGINS = Plugins()
 
 
-def place(pod, cache):
-    found = schedule_pod(pod, cache.snapshot(), PLUGINS)
-    return found.node if isinstance(found, ScheduleResult) else found
+def schedule(pod, cache):
+    result = schedule_pod(pod, cache.snapshot(), PLUGINS)
+    return result.node if isinstance(result, ScheduleResult) else result
 
 
 def reasons(pod, cache):
-    found = schedule_pod(pod, cache.snapshot(), PLUGINS)
-    assert isinstance(found, Unschedulable)
-    return str(found).split(". preemption")[0].split(": ", 1)[1]
+    result = schedule_pod(pod, cache.snapshot(), PLUGINS)
+    assert isinstance(result, Unschedulable)
+    return str(result).split(". preemption")[0].split(": ", 1)[1]
 
 
 def web(**labels):
@@ -34,7 +34,7 @@ def required(*terms):
     return core_v1.Affinity(node_affinity=node)
 
 
-def wants(key, operator, *values):
+def node_term(key, operator, *values):
     return core_v1.NodeSelectorTerm(
         match_expressions=(core_v1.NodeSelectorRequirement(key=key, operator=operator, values=values),)
     )
@@ -65,7 +65,7 @@ def taint(key="gpu", value="no", effect="NoSchedule"):
     return core_v1.Taint(key=key, value=value, effect=effect)
 
 
-refusals = [
+REJECTIONS = [
     ({"requests": {"cpu": "5"}}, {}, "1 Insufficient cpu"),
     ({"requests": {"cpu": "5", "memory": "1Ti"}}, {}, "1 Insufficient cpu, 1 Insufficient memory"),
     ({"requests": {"edgekube.io/camera": "1"}}, {}, "1 Insufficient edgekube.io/camera"),
@@ -79,7 +79,7 @@ refusals = [
     ({}, {"taints": (taint(),)}, "1 node(s) had untolerated taint {gpu: no}"),
     ({"node_selector": {"disk": "ssd"}}, {}, "1 node(s) didn't match Pod's node affinity/selector"),
     (
-        {"affinity": required(wants("disk", "Exists"))},
+        {"affinity": required(node_term("disk", "Exists"))},
         {},
         "1 node(s) didn't match Pod's node affinity/selector",
     ),
@@ -106,43 +106,43 @@ refusals = [
         ({"requests": {"cpu": "4"}}, True),
     ],
 )
-def test_nobody_goes_for_what_stays_impossible(make, pod, helps):
+def test_node_is_preemption_candidate_only_if_evicting_pods_could_help(make, pod, helps):
     other = make.pod("x", requests={"cpu": "1"}, node_name="n1")
-    found = place(make.info(**pod), make.cache(make.node("n1"), pods=(other,)))
-    assert [node.name for node in found.candidates] == (["n1"] if helps else [])
+    result = schedule(make.info(**pod), make.cache(make.node("n1"), pods=(other,)))
+    assert [node.name for node in result.candidates] == (["n1"] if helps else [])
 
 
-@pytest.mark.parametrize(("pod", "node", "message"), refusals, ids=[row[2] for row in refusals])
-def test_refusals(make, pod, node, message):
+@pytest.mark.parametrize(("pod", "node", "message"), REJECTIONS, ids=[row[2] for row in REJECTIONS])
+def test_scheduler_filters_reject_pod_with_kube_scheduler_messages(make, pod, node, message):
     assert reasons(make.info(**pod), make.cache(make.node("n1", **node))) == message
 
 
 def test_pod_may_request_exactly_the_remaining_resources(make):
     running = make.pod("running", requests={"cpu": "1"}, node_name="n1")
     cache = make.cache(make.node("n1", cpu="2"), pods=(running,))
-    assert place(make.info(requests={"cpu": "1"}), cache) == "n1"
+    assert schedule(make.info(requests={"cpu": "1"}), cache) == "n1"
     assert reasons(make.info(requests={"cpu": "1001m"}), cache) == "1 Insufficient cpu"
 
 
-def test_no_nodes_at_all(make):
-    assert place(make.info(), make.cache()).message == "no nodes available to schedule pods"
+def test_pod_is_unschedulable_in_cluster_without_nodes(make):
+    assert schedule(make.info(), make.cache()).message == "no nodes available to schedule pods"
 
 
-def test_the_message_counts_reasons_over_nodes(make):
+def test_unschedulable_message_counts_nodes_per_reason(make):
     cache = make.cache(
         make.node("a", cpu="1"),
         make.node("b", cpu="2"),
         make.node("c", taints=(taint(),)),
         pods=(make.pod("x", requests={"cpu": "1"}, node_name="b"),),
     )
-    found = place(make.info(requests={"cpu": "2"}), cache)
-    # On a there is never enough, whoever goes.
-    assert str(found) == (
+    result = schedule(make.info(requests={"cpu": "2"}), cache)
+    # Node a is too small even without any pods, so preemption cannot help there.
+    assert str(result) == (
         "0/3 nodes are available: 1 node(s) had untolerated taint {gpu: no}, 2 Insufficient cpu. "
         "preemption: 0/3 nodes are available: 1 No preemption victims found for incoming pod, "
         "2 Preemption is not helpful for scheduling."
     )
-    assert found.plugins == {"TaintToleration", "NodeResourcesFit"}
+    assert result.plugins == {"TaintToleration", "NodeResourcesFit"}
 
 
 @pytest.mark.parametrize(
@@ -157,30 +157,30 @@ def test_the_message_counts_reasons_over_nodes(make):
         ("Gt", ("1",), False),
     ],
 )
-def test_node_affinity_operators(make, operator, values, fits):
+def test_node_affinity_operators_match_node_labels(make, operator, values, fits):
     cache = make.cache(make.node("n1", labels={"rack": "a"}))
-    found = place(make.info(affinity=required(wants("rack", operator, *values))), cache)
-    assert (found == "n1") is fits
+    result = schedule(make.info(affinity=required(node_term("rack", operator, *values))), cache)
+    assert (result == "n1") is fits
 
 
-def test_node_affinity_compares_numbers_and_names(make):
+def test_node_affinity_supports_numeric_comparison_and_node_name_field(make):
     cache = make.cache(make.node("n1", labels={"cores": "8"}), make.node("n2", labels={"cores": "10"}))
-    assert place(make.info(affinity=required(wants("cores", "Gt", "9"))), cache) == "n2"
+    assert schedule(make.info(affinity=required(node_term("cores", "Gt", "9"))), cache) == "n2"
     field = core_v1.NodeSelectorRequirement(key="metadata.name", operator="In", values=("n1",))
     term = core_v1.NodeSelectorTerm(match_fields=(field,))
-    assert place(make.info(affinity=required(term)), cache) == "n1"
+    assert schedule(make.info(affinity=required(term)), cache) == "n1"
 
 
-def test_a_toleration_lets_in(make):
+def test_pod_is_scheduled_only_if_it_tolerates_all_node_taints(make):
     cache = make.cache(make.node("n1", taints=(taint(), taint("x", "", "NoExecute"))))
     every = core_v1.Toleration(operator="Exists")
     exact = core_v1.Toleration(key="gpu", value="no", effect="NoSchedule")
-    assert place(make.info(tolerations=(every,)), cache) == "n1"
-    assert "{x: }" in place(make.info(tolerations=(exact,)), cache).message
+    assert schedule(make.info(tolerations=(every,)), cache) == "n1"
+    assert "{x: }" in schedule(make.info(tolerations=(exact,)), cache).message
 
 
 @pytest.mark.parametrize(
-    ("used", "wanted", "fits"),
+    ("used", "requested", "fits"),
     [
         (port(80), port(80), False),
         (port(80), port(81), True),
@@ -189,26 +189,26 @@ def test_a_toleration_lets_in(make):
         (port(80, "0.0.0.0"), port(80, "10.0.0.1"), False),
     ],
 )
-def test_host_ports(make, used, wanted, fits):
+def test_host_ports_conflict_only_on_same_port_and_overlapping_address(make, used, requested, fits):
     cache = make.cache(make.node("n1"), pods=[make.pod("there", ports=(used,), node_name="n1")])
-    assert (place(make.info(ports=(wanted,)), cache) == "n1") is fits
+    assert (schedule(make.info(ports=(requested,)), cache) == "n1") is fits
 
 
-def test_pod_affinity_goes_where_its_like_is(make):
+def test_pod_affinity_selects_topology_domain_of_matching_pod(make):
     cache = make.cache(
         make.node("a", labels={"rack": "1"}),
         make.node("b", labels={"rack": "2"}),
         pods=[make.pod("db", labels={"app": "web"}, node_name="b")],
     )
-    assert place(make.info(labels={"app": "x"}, affinity=pods_rule("pod_affinity", "rack")), cache) == "b"
+    assert schedule(make.info(labels={"app": "x"}, affinity=pods_rule("pod_affinity", "rack")), cache) == "b"
 
 
-def test_the_first_of_a_group_may_go_anywhere(make):
+def test_first_pod_with_affinity_to_its_own_labels_can_be_scheduled(make):
     cache = make.cache(make.node("a"))
-    assert place(make.info(affinity=pods_rule("pod_affinity")), cache) == "a"
+    assert schedule(make.info(affinity=pods_rule("pod_affinity")), cache) == "a"
 
 
-def test_anti_affinity_holds_both_ways(make):
+def test_anti_affinity_of_both_new_and_existing_pods_is_enforced(make):
     picky = make.pod("picky", affinity=pods_rule("pod_anti_affinity"), node_name="a")
     cache = make.cache(make.node("a"), pods=[picky])
     assert (
@@ -216,40 +216,40 @@ def test_anti_affinity_holds_both_ways(make):
         == "1 node(s) didn't match pod anti-affinity rules"
     )
     assert reasons(make.info(), cache) == "1 node(s) didn't satisfy existing pods anti-affinity rules"
-    assert place(make.info(labels={"app": "other"}), cache) == "a"
-    assert place(make.info(namespace="elsewhere"), cache) == "a"
+    assert schedule(make.info(labels={"app": "other"}), cache) == "a"
+    assert schedule(make.info(namespace="elsewhere"), cache) == "a"
 
 
-def test_namespaces_of_a_term(make):
+def test_pod_anti_affinity_applies_to_listed_or_selected_namespaces(make):
     cache = make.cache(make.node("a"), pods=[make.pod("there", namespace="shop", node_name="a")])
     cache.namespaces["shop"] = {"team": "x"}
     by_label = pods_rule("pod_anti_affinity", namespace_selector=web(team="x"))
     by_name = pods_rule("pod_anti_affinity", namespaces=("shop",))
     for affinity in (by_label, by_name):
-        assert "anti-affinity" in place(make.info(affinity=affinity), cache).message
-    assert place(make.info(affinity=pods_rule("pod_anti_affinity")), cache) == "a"
+        assert "anti-affinity" in schedule(make.info(affinity=affinity), cache).message
+    assert schedule(make.info(affinity=pods_rule("pod_anti_affinity")), cache) == "a"
 
 
-def test_topology_spread(make):
+def test_topology_spread_honors_max_skew_min_domains_and_node_selector(make):
     nodes = [
         make.node("a", labels={"rack": "1"}),
         make.node("b", labels={"rack": "2"}),
         make.node("c", labels={"x": "y"}),
     ]
     cache = make.cache(*nodes, pods=[make.pod("there", node_name="a")])
-    assert place(make.info(topology_spread_constraints=spread()), cache) == "b"
+    assert schedule(make.info(topology_spread_constraints=spread()), cache) == "b"
     only_a = {"rack": "1"}
     cache = make.cache(*nodes, pods=[make.pod("1", node_name="a"), make.pod("2", node_name="b")])
-    found = reasons(make.info(topology_spread_constraints=spread(min_domains=3)), cache)
-    assert found == (
+    result = reasons(make.info(topology_spread_constraints=spread(min_domains=3)), cache)
+    assert result == (
         "1 node(s) didn't match pod topology spread constraints (missing required label), "
         "2 node(s) didn't match pod topology spread constraints"
     )
     cache = make.cache(*nodes, pods=[make.pod("there", node_name="a")])
-    assert place(make.info(node_selector=only_a, topology_spread_constraints=spread()), cache) == "a"
+    assert schedule(make.info(node_selector=only_a, topology_spread_constraints=spread()), cache) == "a"
 
 
-def test_requests_are_those_of_the_hungriest_moment():
+def test_pod_requests_are_peak_of_init_and_regular_containers_plus_overhead():
     def container(name, cpu, **fields):
         return core_v1.Container(
             name=name, resources=core_v1.ResourceRequirements(requests={"cpu": cpu}), **fields
@@ -265,10 +265,10 @@ def test_requests_are_those_of_the_hungriest_moment():
     assert pod_requests(light) == {"cpu": 300}
 
 
-preferences = [
+PREFERENCES = [
     ("least allocated", {"requests": {"cpu": "1", "memory": "1Gi"}}, {"cpu": "8", "memory": "16Gi"}, {}),
-    ("healthy board", {}, {}, {"sick": ("UnderVoltage",)}),
-    ("not to be preferred", {}, {}, {"taints": (taint(effect="PreferNoSchedule"),)}),
+    ("healthy board", {}, {}, {"conditions": ("UnderVoltage",)}),
+    ("no PreferNoSchedule taint", {}, {}, {"taints": (taint(effect="PreferNoSchedule"),)}),
     (
         "has the image",
         {},
@@ -279,56 +279,58 @@ preferences = [
 
 
 @pytest.mark.parametrize(
-    ("pod", "better", "worse"), [row[1:] for row in preferences], ids=[row[0] for row in preferences]
+    ("pod", "better", "worse"), [row[1:] for row in PREFERENCES], ids=[row[0] for row in PREFERENCES]
 )
-def test_scores(make, pod, better, worse):
-    # The better one has the name that loses a tie.
-    assert place(make.info(**pod), make.cache(make.node("a", **better), make.node("z", **worse))) == "a"
+def test_scheduler_scores_prefer_the_better_node(make, pod, better, worse):
+    # The better node has the name that would lose a tie.
+    assert schedule(make.info(**pod), make.cache(make.node("a", **better), make.node("z", **worse))) == "a"
 
 
-def test_preferred_node_affinity(make):
-    term = core_v1.PreferredSchedulingTerm(weight=50, preference=wants("disk", "In", "ssd"))
+def test_scheduler_prefers_node_matching_preferred_node_affinity(make):
+    term = core_v1.PreferredSchedulingTerm(weight=50, preference=node_term("disk", "In", "ssd"))
     node = core_v1.NodeAffinity(preferred_during_scheduling_ignored_during_execution=(term,))
     cache = make.cache(make.node("a", labels={"disk": "ssd"}), make.node("z"))
-    assert place(make.info(affinity=core_v1.Affinity(node_affinity=node)), cache) == "a"
+    assert schedule(make.info(affinity=core_v1.Affinity(node_affinity=node)), cache) == "a"
 
 
-def test_preferred_anti_affinity(make):
+def test_scheduler_avoids_node_matching_preferred_pod_anti_affinity(make):
     term = core_v1.PodAffinityTerm(topology_key="kubernetes.io/hostname", label_selector=web())
     weighted = core_v1.WeightedPodAffinityTerm(weight=100, pod_affinity_term=term)
     anti = core_v1.PodAntiAffinity(preferred_during_scheduling_ignored_during_execution=(weighted,))
-    there = make.pod("there", requests={"cpu": "1m", "memory": "1Mi"}, node_name="z")
-    cache = make.cache(make.node("a", cpu="3", memory="7Gi"), make.node("z"), pods=[there])
-    assert place(make.info(affinity=core_v1.Affinity(pod_anti_affinity=anti)), cache) == "a"
+    existing = make.pod("there", requests={"cpu": "1m", "memory": "1Mi"}, node_name="z")
+    cache = make.cache(make.node("a", cpu="3", memory="7Gi"), make.node("z"), pods=[existing])
+    assert schedule(make.info(affinity=core_v1.Affinity(pod_anti_affinity=anti)), cache) == "a"
 
 
-def test_pods_of_one_owner_are_spread(make):
-    there = make.pod("there", owner="rs", requests={"cpu": "1m", "memory": "1Mi"}, node_name="z")
-    cache = make.cache(make.node("a", cpu="3500m", memory="7Gi"), make.node("z"), pods=[there])
-    assert place(make.info(owner="rs"), cache) == "a"
+def test_scheduler_spreads_pods_with_same_owner_across_nodes(make):
+    existing = make.pod("there", owner="rs", requests={"cpu": "1m", "memory": "1Mi"}, node_name="z")
+    cache = make.cache(make.node("a", cpu="3500m", memory="7Gi"), make.node("z"), pods=[existing])
+    assert schedule(make.info(owner="rs"), cache) == "a"
 
 
-def test_only_some_of_very_many_nodes_are_looked_at(make):
+def test_scheduler_evaluates_only_a_sample_of_nodes_in_large_cluster(make):
     cache = make.cache(*(make.node(f"n{number:03}") for number in range(300)))
-    found = schedule_pod(make.info(), cache.snapshot(), PLUGINS, start=290)
-    assert found.evaluated_nodes == 100
+    result = schedule_pod(make.info(), cache.snapshot(), PLUGINS, start=290)
+    assert result.evaluated_nodes == 100
 
 
-def test_built_in_rows_are_installed():
-    assert {row.name for row in PLUGINS.filters} <= {row.name for row in installed_plugins().filters}
+def test_installed_scheduler_plugins_include_all_built_in_filters():
+    assert {plugin.name for plugin in PLUGINS.filters} <= {
+        plugin.name for plugin in installed_plugins().filters
+    }
 
 
 @settings(max_examples=60, deadline=None)
 @given(sizes=st.lists(st.integers(1, 2000), min_size=1, max_size=40), nodes=st.integers(1, 4))
-def test_no_node_is_ever_overcommitted(make_any, sizes, nodes):
+def test_scheduler_never_overcommits_a_node(make_any, sizes, nodes):
     cache = make_any.cache(*(make_any.node(f"n{n}", cpu="2", pods="8") for n in range(nodes)))
     for size in sizes:
         info = make_any.info(requests={"cpu": f"{size}m"})
-        found = schedule_pod(info, cache.snapshot(), PLUGINS)
+        result = schedule_pod(info, cache.snapshot(), PLUGINS)
         free = [2000 - node.requested.get("cpu", 0) for node in cache.snapshot().nodes if len(node.pods) < 8]
-        assert isinstance(found, ScheduleResult) is any(left >= size for left in free)
-        if isinstance(found, ScheduleResult):
-            cache.assume(info, found.node)
+        assert isinstance(result, ScheduleResult) is any(left >= size for left in free)
+        if isinstance(result, ScheduleResult):
+            cache.assume(info, result.node)
     for node in cache.snapshot().nodes:
         assert node.requested.get("cpu", 0) <= 2000
         assert len(node.pods) <= 8
@@ -342,18 +344,20 @@ def test_no_node_is_ever_overcommitted(make_any, sizes, nodes):
         )
     )
 )
-def test_the_cache_sums_are_the_sums_of_its_pods(make_any, script):
+def test_scheduler_cache_totals_always_equal_sum_of_its_pods(make_any, script):
     cache = make_any.cache(make_any.node("n0"), make_any.node("n1"))
     pods = [
         make_any.pod(f"p{n}", requests={"cpu": "100m"}, ports=(port(8000 + n),), owner="rs") for n in range(6)
     ]
-    for step, number, where in script:
+    for step, number, node_index in script:
         pod = pods[number]
-        bound = msgspec.structs.replace(pod, spec=msgspec.structs.replace(pod.spec, node_name=f"n{where}"))
-        ended = msgspec.structs.replace(bound, status=core_v1.PodStatus(phase="Succeeded"))
+        bound = msgspec.structs.replace(
+            pod, spec=msgspec.structs.replace(pod.spec, node_name=f"n{node_index}")
+        )
+        finished = msgspec.structs.replace(bound, status=core_v1.PodStatus(phase="Succeeded"))
         match step:
             case "assume":
-                cache.assume(pod_info(pod), f"n{where}")
+                cache.assume(pod_info(pod), f"n{node_index}")
             case "bind":
                 cache.set_pod(bound)
             case "forget":
@@ -361,7 +365,7 @@ def test_the_cache_sums_are_the_sums_of_its_pods(make_any, script):
             case "drop":
                 cache.remove_pod(pod.metadata.uid)
             case "end":
-                cache.set_pod(ended)
+                cache.set_pod(finished)
     seen = [uid for node in cache.snapshot().nodes for uid in node.pods]
     assert len(seen) == len(set(seen))
     for node in cache.snapshot().nodes:
@@ -370,7 +374,7 @@ def test_the_cache_sums_are_the_sums_of_its_pods(make_any, script):
         assert node.ports.total() == node.owners.total() == len(node.pods)
 
 
-def test_pods_of_a_node_not_seen_yet_count_once_it_is(make):
+def test_scheduler_cache_counts_pods_that_arrive_before_their_node(make):
     cache = make.cache(pods=[make.pod("early", requests={"cpu": "3"}, node_name="n1")])
     cache.set_node(make.node("n1"))
     assert reasons(make.info(requests={"cpu": "2"}), cache) == "1 Insufficient cpu"

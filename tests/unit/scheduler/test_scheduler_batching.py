@@ -1,4 +1,4 @@
-"""Several pods of a long queue get their nodes in one turn of the event loop."""
+"""Tests that the scheduler places several queued pods in one event loop iteration."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from edgekube.control.informer import Informers
 from edgekube.scheduler.scheduler import Scheduler
 
 
-async def test_the_pods_of_one_turn_see_each_other(api_client, make, monkeypatch):
+async def test_pods_scheduled_in_one_batch_do_not_overcommit_node(api_client, make, monkeypatch):
     monkeypatch.setattr("edgekube.scheduler.scheduler.MAX_BINDINGS", 8)
     account = core_v1.ServiceAccount(metadata=meta_v1.ObjectMeta(name="default", namespace="default"))
     await api_client.create(SERVICE_ACCOUNTS, account)

@@ -1,4 +1,4 @@
-"""Volumes in the decision: where claims are, where they can be, and what binding takes."""
+"""Tests for how PersistentVolumeClaims restrict a pod's nodes, and for choosing the volumes to bind."""
 
 import msgspec
 import pytest
@@ -13,10 +13,14 @@ from edgekube.scheduler.volume_filters import are_claims_bound, bindings_for_nod
 def claim(
     name="data", *, size="1Gi", bound_to="", kind="local", modes=("ReadWriteOnce",), annotations=None, **meta
 ):
-    marks = {BIND_COMPLETED: "yes"} if bound_to else {}
+    bind_annotations = {BIND_COMPLETED: "yes"} if bound_to else {}
     return core_v1.PersistentVolumeClaim(
         metadata=meta_v1.ObjectMeta(
-            name=name, namespace="default", uid=f"uid-{name}", annotations=marks | (annotations or {}), **meta
+            name=name,
+            namespace="default",
+            uid=f"uid-{name}",
+            annotations=bind_annotations | (annotations or {}),
+            **meta,
         ),
         spec=core_v1.PersistentVolumeClaimSpec(
             storage_class_name=kind,
@@ -29,9 +33,9 @@ def claim(
 
 
 def volume(name, node="n1", *, size="1Gi", kind="local", phase="Available", labels=None):
-    want = core_v1.NodeSelectorRequirement(key="kubernetes.io/hostname", operator="In", values=(node,))
+    requirement = core_v1.NodeSelectorRequirement(key="kubernetes.io/hostname", operator="In", values=(node,))
     selector = core_v1.NodeSelector(
-        node_selector_terms=(core_v1.NodeSelectorTerm(match_expressions=(want,)),)
+        node_selector_terms=(core_v1.NodeSelectorTerm(match_expressions=(requirement,)),)
     )
     return core_v1.PersistentVolume(
         metadata=meta_v1.ObjectMeta(name=name, labels=labels or {}),
@@ -48,8 +52,8 @@ def volume(name, node="n1", *, size="1Gi", kind="local", phase="Available", labe
 def classes(mode="WaitForFirstConsumer", provisioner="kubernetes.io/no-provisioner", zone=""):
     topologies = ()
     if zone:
-        want = core_v1.TopologySelectorLabelRequirement(key="zone", values=(zone,))
-        topologies = (core_v1.TopologySelectorTerm(match_label_expressions=(want,)),)
+        requirement = core_v1.TopologySelectorLabelRequirement(key="zone", values=(zone,))
+        topologies = (core_v1.TopologySelectorTerm(match_label_expressions=(requirement,)),)
     return {
         "local": storage_v1.StorageClass(
             metadata=meta_v1.ObjectMeta(name="local"),
@@ -60,7 +64,7 @@ def classes(mode="WaitForFirstConsumer", provisioner="kubernetes.io/no-provision
     }
 
 
-def user(make, *names):
+def pod_with_claims(make, *names):
     volumes = tuple(
         core_v1.Volume(
             name=name,
@@ -71,23 +75,23 @@ def user(make, *names):
     return make.info(volumes=volumes)
 
 
-def world(make, *, claims=(), volumes=(), kinds=None, pods=(), nodes=("n1", "n2")):
+def build_cache(make, *, claims=(), volumes=(), storage_classes=None, pods=(), nodes=("n1", "n2")):
     cache = make.cache(*(make.node(name) for name in nodes), pods=pods)
-    for found in claims:
-        cache.claims[found.metadata.namespace, found.metadata.name] = found
-    cache.volumes.update({found.metadata.name: found for found in volumes})
-    cache.classes.update(classes() if kinds is None else kinds)
+    for item in claims:
+        cache.claims[item.metadata.namespace, item.metadata.name] = item
+    cache.volumes.update({item.metadata.name: item for item in volumes})
+    cache.classes.update(classes() if storage_classes is None else storage_classes)
     return cache
 
 
-def test_a_bound_volume_decides_the_node(make):
-    cache = world(make, claims=[claim(bound_to="v")], volumes=[volume("v", "n2")])
-    assert schedule_pod(user(make), cache.snapshot(), Plugins()).node == "n2"
-    assert are_claims_bound(user(make), cache.storage)
+def test_pod_is_scheduled_to_node_of_its_bound_volume(make):
+    cache = build_cache(make, claims=[claim(bound_to="v")], volumes=[volume("v", "n2")])
+    assert schedule_pod(pod_with_claims(make), cache.snapshot(), Plugins()).node == "n2"
+    assert are_claims_bound(pod_with_claims(make), cache.storage)
 
 
 @pytest.mark.parametrize(
-    ("claims", "volumes", "kinds", "why"),
+    ("claims", "volumes", "storage_classes", "reason"),
     [
         ([], [], None, 'persistentvolumeclaim "data" not found'),
         (
@@ -137,78 +141,83 @@ def test_a_bound_volume_decides_the_node(make):
         ),
     ],
 )
-def test_why_not(make, claims, volumes, kinds, why):
-    cache = world(make, claims=claims, volumes=volumes, kinds=kinds)
-    found = schedule_pod(user(make), cache.snapshot(), Plugins())
+def test_unusable_claim_makes_pod_unschedulable_with_kube_scheduler_message(
+    make, claims, volumes, storage_classes, reason
+):
+    cache = build_cache(make, claims=claims, volumes=volumes, storage_classes=storage_classes)
+    found = schedule_pod(pod_with_claims(make), cache.snapshot(), Plugins())
     assert isinstance(found, Unschedulable)
-    assert found.message == f"0/2 nodes are available: {why}."
+    assert found.message == f"0/2 nodes are available: {reason}."
     assert found.preemption == "0/2 nodes are available: 2 Preemption is not helpful for scheduling."
 
 
-def test_two_claims_never_get_one_volume(make):
+def test_two_claims_are_never_bound_to_same_volume(make):
     claims = [claim("a"), claim("b", size="2Gi")]
-    fits = world(
+    fits = build_cache(
         make,
         claims=claims,
         volumes=[volume("small"), volume("large", size="3Gi"), volume("far", "n2", size="9Gi")],
     )
-    pod = user(make, "a", "b")
+    pod = pod_with_claims(make, "a", "b")
     assert schedule_pod(pod, fits.snapshot(), Plugins()).node == "n1"
     found = bindings_for_node(pod, fits.node("n1"), fits.storage)
     assert [(v.metadata.name, c.metadata.name) for v, c in found.volumes] == [("small", "a"), ("large", "b")]
     assert isinstance(
         schedule_pod(
-            pod, world(make, claims=claims, volumes=[volume("large", size="3Gi")]).snapshot(), Plugins()
+            pod, build_cache(make, claims=claims, volumes=[volume("large", size="3Gi")]).snapshot(), Plugins()
         ),
         Unschedulable,
     )
 
 
-def test_what_can_be_made_is_made_where_it_was_promised(make):
-    kinds = classes(provisioner="edgekube.io/local-path")
-    cache = world(make, claims=[claim()], kinds=kinds)
-    found = bindings_for_node(user(make), cache.node("n1"), cache.storage)
+def test_claim_without_a_volume_is_provisioned_and_respects_the_selected_node_annotation(make):
+    storage_classes = classes(provisioner="edgekube.io/local-path")
+    cache = build_cache(make, claims=[claim()], storage_classes=storage_classes)
+    found = bindings_for_node(pod_with_claims(make), cache.node("n1"), cache.storage)
     assert (found.volumes, [c.metadata.name for c in found.provision]) == ((), ["data"])
-    cache = world(make, claims=[claim(annotations={SELECTED_NODE: "n2"})], kinds=kinds)
-    assert schedule_pod(user(make), cache.snapshot(), Plugins()).node == "n2"
+    cache = build_cache(
+        make, claims=[claim(annotations={SELECTED_NODE: "n2"})], storage_classes=storage_classes
+    )
+    assert schedule_pod(pod_with_claims(make), cache.snapshot(), Plugins()).node == "n2"
 
 
-def test_a_volume_kept_for_this_claim_is_taken_though_another_is_smaller(make):
-    kept = volume("kept", size="5Gi")
-    kept = msgspec.structs.replace(
-        kept,
+def test_volume_reserved_for_claim_is_preferred_over_smaller_volume(make):
+    reserved = volume("kept", size="5Gi")
+    reserved = msgspec.structs.replace(
+        reserved,
         spec=msgspec.structs.replace(
-            kept.spec, claim_ref=core_v1.ObjectReference(namespace="default", name="data")
+            reserved.spec, claim_ref=core_v1.ObjectReference(namespace="default", name="data")
         ),
     )
-    cache = world(make, claims=[claim()], volumes=[volume("small"), kept])
+    cache = build_cache(make, claims=[claim()], volumes=[volume("small"), reserved])
     assert (
-        bindings_for_node(user(make), cache.node("n1"), cache.storage).volumes[0][0].metadata.name == "kept"
+        bindings_for_node(pod_with_claims(make), cache.node("n1"), cache.storage).volumes[0][0].metadata.name
+        == "kept"
     )
 
 
-def test_a_claim_for_one_pod_only(make):
+def test_read_write_once_pod_claim_in_use_blocks_second_pod(make):
     held = claim(bound_to="v", modes=("ReadWriteOncePod",))
-    first = make.pod("first", node_name="n1", volumes=user(make).pod.spec.volumes)
-    cache = world(make, claims=[held], volumes=[volume("v")], pods=[first], nodes=("n1",))
-    found = schedule_pod(user(make), cache.snapshot(), Plugins())
+    first = make.pod("first", node_name="n1", volumes=pod_with_claims(make).pod.spec.volumes)
+    cache = build_cache(make, claims=[held], volumes=[volume("v")], pods=[first], nodes=("n1",))
+    found = schedule_pod(pod_with_claims(make), cache.snapshot(), Plugins())
     assert "ReadWriteOncePod access mode" in found.message
     assert found.candidates
     cache.remove_pod(first.metadata.uid)
-    assert schedule_pod(user(make), cache.snapshot(), Plugins()) == ScheduleResult("n1", 1)
+    assert schedule_pod(pod_with_claims(make), cache.snapshot(), Plugins()) == ScheduleResult("n1", 1)
 
 
-def test_a_volume_in_a_zone(make):
+def test_volume_zone_label_restricts_pod_to_nodes_in_that_zone(make):
     zoned = msgspec.structs.replace(
         volume("v"),
         spec=core_v1.PersistentVolumeSpec(),
         metadata=meta_v1.ObjectMeta(name="v", labels={"topology.kubernetes.io/zone": "attic"}),
     )
-    cache = world(make, claims=[claim(bound_to="v")], volumes=[zoned], nodes=())
+    cache = build_cache(make, claims=[claim(bound_to="v")], volumes=[zoned], nodes=())
     cache.set_node(make.node("cellar", labels={"topology.kubernetes.io/zone": "cellar"}))
     assert (
         "1 node(s) had no available volume zone"
-        in schedule_pod(user(make), cache.snapshot(), Plugins()).message
+        in schedule_pod(pod_with_claims(make), cache.snapshot(), Plugins()).message
     )
     cache.set_node(make.node("attic", labels={"topology.kubernetes.io/zone": "attic"}))
-    assert schedule_pod(user(make), cache.snapshot(), Plugins()).node == "attic"
+    assert schedule_pod(pod_with_claims(make), cache.snapshot(), Plugins()).node == "attic"

@@ -1,4 +1,4 @@
-"""Certificates are renewed while server and node run."""
+"""Tests that certificates are renewed while the server and the agent are running."""
 
 import asyncio
 import ssl
@@ -10,17 +10,16 @@ from edgekube.broker.mosquitto import Broker, BrokerOptions
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.lib import pki
-from edgekube.security import credentials
-from edgekube.security import node_certificates as nodecertificate
-from edgekube.security.certificate_renewal import CertificateRenewal, serve_with
+from edgekube.security import credentials, node_certificates
+from edgekube.security.certificate_renewal import CertificateRenewal, load_server_certificate
 from tests.support.ports import free_port
 
 NOW = datetime.now(UTC)
 SUBJECT = pki.Subject(name="n1")
 
 
-async def shown(port, paths, authority):
-    """Return the certificate that a new client of a port sees."""
+async def served_certificate(port, paths, authority):
+    """Return the certificate that the port presents to a new client."""
     context = ssl.create_default_context(cafile=str(paths.tls / f"{authority}.crt"))
     context.load_cert_chain(paths.tls / "hub.crt", paths.tls / "hub.key")
     _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
@@ -31,7 +30,11 @@ async def shown(port, paths, authority):
 
 @pytest.fixture
 async def server(tmp_path):
-    """Files of a server, its broker, and a port that serves as the API does."""
+    """Start a broker and a TLS port that stands in for the API server, both with old certificates.
+
+    Yields:
+        The CertificateRenewal, the server's paths, the API port and the broker port.
+    """
     paths = ServerPaths(tmp_path)
     port = free_port()
     options = ServerOptions(data_dir=tmp_path)
@@ -39,7 +42,9 @@ async def server(tmp_path):
     tls = paths.tls
     for stem in ("apiserver", "broker"):
         (tls / f"{stem}.crt").unlink()
-    assert credentials.renew(options, paths, NOW - pki.LEAF_LIFETIME * 0.6), "made long ago"
+    assert credentials.renew(options, paths, NOW - pki.LEAF_LIFETIME * 0.6), (
+        "the backdated certificates should have been issued"
+    )
     broker = Broker(
         BrokerOptions(
             directory=paths.broker,
@@ -52,7 +57,7 @@ async def server(tmp_path):
         )
     )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    serve_with(context, paths)
+    load_server_certificate(context, paths)
     api = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context)
     broker.set_boards({}, pki.KeyPair.load(tls / "broker-ca.crt", tls / "broker-ca.key"))
     running = asyncio.create_task(broker.run())
@@ -68,44 +73,51 @@ async def server(tmp_path):
     api.close()
 
 
-async def test_the_server_serves_its_new_certificates_at_once(server):
+async def test_api_server_and_broker_serve_renewed_certificates_without_a_restart(server):
     renewal, paths, api, broker = server
 
     def files():
         return [(paths.tls / f"{stem}.crt").read_text().strip() for stem in ("apiserver", "broker")]
 
     first = files()
-    renewal.look(NOW - pki.LEAF_LIFETIME * 0.2)
-    assert files() == first == [await shown(api, paths, "server-ca"), await shown(broker, paths, "broker-ca")]
-    renewal.look(NOW)
+    renewal.renew_if_due(NOW - pki.LEAF_LIFETIME * 0.2)
+    assert (
+        files()
+        == first
+        == [
+            await served_certificate(api, paths, "server-ca"),
+            await served_certificate(broker, paths, "broker-ca"),
+        ]
+    )
+    renewal.renew_if_due(NOW)
     second = files()
     assert not set(second) & set(first)
-    assert await shown(api, paths, "server-ca") == second[0]
+    assert await served_certificate(api, paths, "server-ca") == second[0]
     async with asyncio.timeout(10):
-        while await shown(broker, paths, "broker-ca") != second[1]:
+        while await served_certificate(broker, paths, "broker-ca") != second[1]:
             await asyncio.sleep(0.02)
 
 
 AHEAD = timedelta(days=400)
 
 
-def valid(paths, now):
-    """Tell whether all of a server's certificates are good at that time."""
+def all_certificates_valid(paths, now):
+    """Return True if all of the server's certificates are valid at `now`."""
     files = [file.read_bytes() for file in paths.tls.glob("*.crt")]
     return len(files) == 10 and all(pki.not_before(file) <= now < pki.not_after(file) for file in files)
 
 
 @pytest.mark.parametrize("first", [True, False], ids=["the first start", "a later start"])
-def test_a_start_with_the_clock_ahead_locks_nobody_out(tmp_path, first):
+def test_certificates_issued_with_the_clock_ahead_are_valid_after_it_is_corrected(tmp_path, first):
     paths = ServerPaths(tmp_path)
     options = ServerOptions(data_dir=tmp_path)
     for now in (NOW + AHEAD,) if first else (NOW, NOW + AHEAD):
         credentials.renew(options, paths, now)
-        assert valid(paths, now)
-    assert valid(paths, NOW)
+        assert all_certificates_valid(paths, now)
+    assert all_certificates_valid(paths, NOW)
 
 
-def test_a_certificate_that_has_not_begun_is_renewed(tmp_path):
+def test_certificate_that_is_not_yet_valid_is_renewed(tmp_path):
     paths = ServerPaths(tmp_path)
     options = ServerOptions(data_dir=tmp_path)
     credentials.renew(options, paths, NOW)
@@ -113,59 +125,59 @@ def test_a_certificate_that_has_not_begun_is_renewed(tmp_path):
     authority = pki.KeyPair.load(paths.tls / "client-ca.crt", paths.tls / "client-ca.key")
     mixed = pki.KeyPair(later.certificate, authority.key)
     pki.issue(mixed, credentials.ADMIN, NOW + AHEAD).save(paths.tls / "admin.crt", paths.tls / "admin.key")
-    assert not valid(paths, NOW)
+    assert not all_certificates_valid(paths, NOW)
     assert credentials.renew(options, paths, NOW)
-    assert valid(paths, NOW)
+    assert all_certificates_valid(paths, NOW)
 
 
 @pytest.mark.parametrize("off", [AHEAD, -AHEAD])
-def test_a_clock_that_cannot_be_true_renews_nothing_and_is_named(tmp_path, caplog, off):
+def test_implausible_clock_prevents_certificate_renewal_and_is_logged(tmp_path, caplog, off):
     paths = ServerPaths(tmp_path)
     options = ServerOptions(data_dir=tmp_path)
     credentials.renew(options, paths, NOW)
     paths.store.touch()
     assert not credentials.renew(options, paths, NOW + off)
-    assert f"the clock says {NOW + off:%Y-%m-%d}" in caplog.text
+    assert f"the clock shows {NOW + off:%Y-%m-%d}" in caplog.text
     assert f"last written at {NOW:%Y-%m-%d}" in caplog.text
     caplog.clear()
     assert credentials.renew(options, paths, NOW + timedelta(days=179)) is False
     assert not caplog.text
 
 
-def test_a_server_that_stores_nothing_for_a_year_renews_all_the_same(tmp_path):
+def test_certificates_are_renewed_even_if_the_datastore_has_no_writes_for_a_year(tmp_path):
     paths = ServerPaths(tmp_path)
     options = ServerOptions(data_dir=tmp_path)
     paths.store.touch()
     for days in range(0, AHEAD.days, 50):
         credentials.renew(options, paths, NOW + timedelta(days=days))
-    assert valid(paths, NOW + AHEAD)
+    assert all_certificates_valid(paths, NOW + AHEAD)
 
 
-def test_a_failed_write_puts_the_renewal_off_and_does_not_end_the_server(tmp_path, caplog):
+def test_failed_write_postpones_certificate_renewal_without_stopping_the_server(tmp_path, caplog):
     paths = ServerPaths(tmp_path)
     options = ServerOptions(data_dir=tmp_path)
     credentials.renew(options, paths, NOW)
     reloads = []
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     renewal = CertificateRenewal(options, paths, context, lambda: reloads.append(None))
-    # The last file that is written: all certificates are new by then.
+    # The kubeconfig is written last, after all certificates have been replaced.
     paths.kubeconfig.unlink()
     paths.kubeconfig.mkdir()
-    renewal.look(NOW + AHEAD)
+    renewal.renew_if_due(NOW + AHEAD)
     assert "not renewed" in caplog.text
     paths.kubeconfig.rmdir()
-    renewal.look(NOW + AHEAD)
+    renewal.renew_if_due(NOW + AHEAD)
     assert len(reloads) == 1
 
 
-def test_a_node_s_certificate_is_due_at_half_of_its_life():
+def test_node_certificate_needs_renewal_after_half_of_its_lifetime():
     pair = pki.issue(pki.new_authority("ca", NOW), SUBJECT, NOW)
     half = pki.LEAF_LIFETIME / 2
-    assert not nodecertificate.due(pair.certificate, NOW + half - timedelta(days=2))
-    assert nodecertificate.due(pair.certificate, NOW + half + timedelta(days=2))
+    assert not node_certificates.is_renewal_due(pair.certificate, NOW + half - timedelta(days=2))
+    assert node_certificates.is_renewal_due(pair.certificate, NOW + half + timedelta(days=2))
 
 
-async def test_a_node_has_its_key_certified_anew(tmp_path):
+async def test_node_certificate_renewal_keeps_the_existing_key(tmp_path):
     authority = pki.new_authority("ca", NOW)
     paths = AgentPaths(tmp_path)
     pki.issue(authority, SUBJECT, NOW).save(paths.broker_certificate, paths.key)
@@ -176,7 +188,7 @@ async def test_a_node_has_its_key_certified_anew(tmp_path):
         async def certificate(self, request):
             return 2 * pki.sign_request(authority, request, SUBJECT, NOW)
 
-    await nodecertificate.renew(Link(), paths)
+    await node_certificates.renew(Link(), paths)
     after = paths.broker_certificate.read_bytes()
     assert after != before
     assert paths.api_certificate.read_bytes() == after

@@ -1,4 +1,4 @@
-"""Tokens, certificates of boards, and the server's credentials."""
+"""Tests join tokens, node certificates and the server's credentials."""
 
 import pytest
 from cryptography import x509
@@ -9,12 +9,15 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
 from edgekube.security import credentials
-from edgekube.security.join_tokens import InvalidToken, JoinToken, secret_of
+from edgekube.security.join_tokens import InvalidToken, JoinToken, build_token_secret
 from tests.support.joining import FACTS
 
 
-def test_a_board_gets_a_certificate_for_each_audience(tmp_path):
-    """At the API it is a node, never the user of that name whom somebody gave rights."""
+def test_node_gets_separate_certificates_for_the_api_server_and_the_broker(tmp_path):
+    """The API certificate identifies a node, never a user who has the same name.
+
+    Such a user may have been granted other permissions.
+    """
     authorities = credentials.prepare(ServerOptions(data_dir=tmp_path), ServerPaths(tmp_path)).authorities
     request = pki.request(
         pki.new_key(), pki.Subject(name="system:node:dev", organizations=("system:masters",))
@@ -33,16 +36,16 @@ def subject_of(pem):
     return x509.load_pem_x509_certificate(pem).subject.rfc4514_string()
 
 
-def test_tokens_read_back():
+def test_join_token_round_trips_and_malformed_tokens_are_rejected():
     token = JoinToken.new("ab" * 32)
     assert JoinToken.parse(f" {token}\n") == token
-    assert secret_of(token, description="d").string_data["token-secret"] == token.secret
+    assert build_token_secret(token, description="d").string_data["token-secret"] == token.secret
     for wrong in ("", "edge1::x::y", str(token)[:-1], f"{token}x", str(token).replace("edge1", "edge2")):
         with pytest.raises(InvalidToken):
             JoinToken.parse(wrong)
 
 
-def test_membership_survives_on_disk(tmp_path):
+def test_cluster_membership_file_round_trips_and_a_damaged_file_raises_not_joined_error(tmp_path):
     save(tmp_path / "m.json", Membership("pi", FACTS))
     assert load(tmp_path / "m.json") == Membership("pi", FACTS)
     (tmp_path / "m.json").write_text("{")
@@ -50,7 +53,7 @@ def test_membership_survives_on_disk(tmp_path):
         load(tmp_path / "m.json")
 
 
-def test_credentials_stay_and_follow_a_new_address(tmp_path):
+def test_server_credentials_persist_and_the_certificate_follows_a_new_address(tmp_path):
     paths = ServerPaths(tmp_path)
     first = credentials.prepare(ServerOptions(data_dir=tmp_path, advertise="10.0.0.1"), paths)
     certificate = (paths.tls / "apiserver.crt").read_bytes()
@@ -61,13 +64,13 @@ def test_credentials_stay_and_follow_a_new_address(tmp_path):
     assert first.node_token.authority == pki.fingerprint(first.authorities.server.certificate)
 
 
-def test_each_certificate_of_the_server_is_of_its_audiences_authority(tmp_path):
+def test_each_server_certificate_is_issued_by_the_ca_that_its_verifiers_trust(tmp_path):
     paths = ServerPaths(tmp_path)
     authorities = credentials.prepare(ServerOptions(data_dir=tmp_path), paths).authorities
     issuers = {
         name: getattr(authorities, name).certificate for name in ("server", "client", "broker", "front_proxy")
     }
-    made = {
+    audiences = {
         "apiserver": "server",
         "admin": "client",
         "broker": "broker",
@@ -75,7 +78,7 @@ def test_each_certificate_of_the_server_is_of_its_audiences_authority(tmp_path):
         "hub-down": "broker",
         "front-proxy-client": "front_proxy",
     }
-    for stem, audience in made.items():
+    for stem, audience in audiences.items():
         leaf = (paths.tls / f"{stem}.crt").read_bytes()
         assert [name for name, issuer in issuers.items() if pki.is_issued_by(leaf, issuer)] == [audience], (
             stem

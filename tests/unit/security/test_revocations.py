@@ -1,9 +1,9 @@
-"""A Node or a token that was deleted stays so when a snapshot brings it back."""
+"""Tests that deleted Nodes and join tokens stay revoked after a snapshot is restored."""
 
 import pytest
 from msgspec.structs import replace
 
-from edgekube.api.edge.boards import KEY_ANNOTATION
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES, SECRETS
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, meta_v1
@@ -11,14 +11,14 @@ from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
 from edgekube.config.paths import ServerPaths
-from edgekube.security.join_tokens import JoinToken, secret_of
+from edgekube.security.join_tokens import JoinToken, build_token_secret
 from edgekube.security.revocations import removed_boards, spent_tokens
 from edgekube.store.sqlite import SqliteStore
 
-pytestmark = pytest.mark.attack("stolen board", "comes back after its removal")
+pytestmark = pytest.mark.attack("stolen board", "regains access after its node is removed")
 
 
-async def test_only_boards_that_were_removed_and_did_not_join_anew_are_deleted(api_client, tmp_path):
+async def test_snapshot_restore_deletes_only_nodes_that_were_removed_and_did_not_rejoin(api_client, tmp_path):
     for name in ("kept", "rejoined", "stolen"):
         meta = meta_v1.ObjectMeta(name=name, annotations={KEY_ANNOTATION: name})
         await api_client.create(NODES, core_v1.Node(metadata=meta))
@@ -31,10 +31,10 @@ async def test_only_boards_that_were_removed_and_did_not_join_anew_are_deleted(a
     assert list((await api_client.list(NODES)).items) == [kept, rejoined]
 
 
-async def test_tokens_that_were_deleted_or_used_up_are_deleted(api_client, tmp_path):
+async def test_snapshot_restore_does_not_revive_deleted_or_used_up_join_tokens(api_client, tmp_path):
     kept, used, _deleted, used_before = [
         await api_client.create(
-            SECRETS, secret_of(JoinToken.new(""), description="", terms={"uses": "1", "used-by": by})
+            SECRETS, build_token_secret(JoinToken.new(""), description="", terms={"uses": "1", "used-by": by})
         )
         for by in ("", "", "", "a")
     ]
@@ -47,7 +47,7 @@ async def test_tokens_that_were_deleted_or_used_up_are_deleted(api_client, tmp_p
 
 
 @pytest.mark.parametrize("flags", [(), ("--keep-tokens",)])
-async def test_a_new_machine_revives_no_token_nor_a_board_that_it_is_told_of(
+async def test_snapshot_restore_on_a_new_machine_revokes_join_tokens_and_the_nodes_that_the_user_lists(
     api_client, tmp_path, capsys, flags
 ):
     store = SqliteStore(tmp_path / "old")
@@ -58,17 +58,17 @@ async def test_a_new_machine_revives_no_token_nor_a_board_that_it_is_told_of(
     )
     for resource, obj in (
         *((NODES, node) for node in nodes),
-        (SECRETS, secret_of(JoinToken.new(""), description="")),
+        (SECRETS, build_token_secret(JoinToken.new(""), description="")),
     ):
         await store.put(path_of(resource, key_of(await api_client.create(resource, obj))), b"{}", expected=0)
     await store.snapshot(tmp_path / "saved")
     await store.close()
-    words = ["snapshot", "restore", str(tmp_path / "saved"), f"--data-dir={paths.root}", *flags]
+    args = ["snapshot", "restore", str(tmp_path / "saved"), f"--data-dir={paths.root}", *flags]
     with pytest.raises(UsageError, match="no board stlen"):
-        run([*words, "--remove-board=stlen"])
-    run(words)
+        run([*args, "--remove-board=stlen"])
+    run(args)
     assert "kept, stolen" in capsys.readouterr().out
-    run([*words, "--remove-board=stolen"])
+    run([*args, "--remove-board=stolen"])
     await removed_boards(paths.broker).delete_restored(api_client)
     await spent_tokens(paths.broker).delete_restored(api_client)
     assert [node.metadata.name for node in (await api_client.list(NODES)).items] == ["kept"]

@@ -1,4 +1,4 @@
-"""Secrets on the server's disk: encrypted, with keys that are replaced; snapshots that another machine can restore."""
+"""Tests Secret encryption at rest, key rotation, and restoring snapshots on another machine."""
 
 import base64
 import json
@@ -12,7 +12,7 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
 from edgekube.security import credentials
-from edgekube.security.secrets_encryption import SecretsEncryption, configuration_of, load_keys, new_key
+from edgekube.security.secrets_encryption import SecretsEncryption, encode_configuration, load_keys, new_key
 from edgekube.snapshots import restore
 from edgekube.snapshots.archive import Snapshots
 from edgekube.store.base import StoreError
@@ -22,9 +22,11 @@ SECRET = "/registry/core/secrets/a/s"
 ADMIN = User("admin", ("system:masters",))
 
 
-def begin(paths):
+def open_encryption(paths):
     store = SqliteStore(paths.store)
-    return SecretsEncryption(store, paths.encryption_config, kept=restore.kept_file(paths))
+    return SecretsEncryption(
+        store, paths.encryption_config, pre_restore_state=restore.pre_restore_file(paths)
+    )
 
 
 @pytest.fixture
@@ -33,12 +35,12 @@ def paths(tmp_path):
 
 
 def on_disk(paths):
-    """Everything in the server's directory."""
+    """Return the concatenated contents of all files in the server's directory."""
     return b"".join(path.read_bytes() for path in sorted(paths.root.rglob("*")) if path.is_file())
 
 
-async def test_the_disk_has_no_value_and_after_a_rotation_no_key_of_old_ones(paths):
-    encryption = begin(paths)
+async def test_disk_has_no_plaintext_secrets_and_no_old_key_after_encryption_key_rotation(paths):
+    encryption = open_encryption(paths)
     first = await encryption.store.put(SECRET, b"old-value", expected=0)
     second = await encryption.store.put(SECRET, b"new-value", expected=first.revision)
     assert stat.S_IMODE(paths.encryption_config.stat().st_mode) == 0o600
@@ -54,33 +56,33 @@ async def test_the_disk_has_no_value_and_after_a_rotation_no_key_of_old_ones(pat
     await encryption.store.close()
 
 
-async def test_a_rotation_that_a_power_cut_ended_is_finished(paths):
-    encryption = begin(paths)
+async def test_encryption_key_rotation_interrupted_by_a_power_cut_is_completed(paths):
+    encryption = open_encryption(paths)
     await encryption.store.put(SECRET, b"value", expected=0)
     await encryption.store.close()
     keys = new_key() | load_keys(paths.encryption_config)
-    paths.encryption_config.write_bytes(configuration_of(keys))
-    again = begin(paths)
+    paths.encryption_config.write_bytes(encode_configuration(keys))
+    again = open_encryption(paths)
     assert (await again.store.get(SECRET)).value == b"value"
-    await again._finish()
+    await again._finish_rotation()
     assert list(load_keys(paths.encryption_config)) == list(keys)[:1]
     assert (await again.store.get(SECRET)).value == b"value"
     await again.store.close()
 
 
-async def test_others_than_administrators_neither_see_nor_replace_keys(paths):
-    encryption = begin(paths)
+async def test_only_administrators_can_access_encryption_keys_and_snapshots(paths):
+    encryption = open_encryption(paths)
     snapshots = Snapshots(encryption, paths.snapshot_key)
-    for ask in (encryption.answer, encryption.answer_rotation, snapshots.get, snapshots.get_key):
+    for handler in (encryption.handle_status, encryption.handle_rotation, snapshots.get, snapshots.get_key):
         for user in (None, User("joe", ("system:authenticated",))):
-            assert (await ask(b"", {}, user))[0] == 403
-    code, _, body = await encryption.answer(b"", {}, ADMIN)
+            assert (await handler(b"", {}, user))[0] == 403
+    code, _, body = await encryption.handle_status(b"", {}, ADMIN)
     assert (code, json.loads(body)["keys"]) == (200, list(encryption.keys))
     await encryption.store.close()
 
 
-async def test_a_snapshot_outlives_keys_and_machines(paths, tmp_path, capsys):
-    encryption = begin(paths)
+async def test_snapshot_can_be_restored_after_key_rotation_and_on_another_machine(paths, tmp_path, capsys):
+    encryption = open_encryption(paths)
     snapshots = Snapshots(encryption, paths.snapshot_key)
     await encryption.store.put(SECRET, b"saved-value", expected=0)
     await encryption.store.put("/registry/core/configmaps/a/c", b"plain-value", expected=0)
@@ -92,65 +94,67 @@ async def test_a_snapshot_outlives_keys_and_machines(paths, tmp_path, capsys):
     await encryption.store.close()
 
     other = ServerPaths(tmp_path / "other")
-    words = ["snapshot", "restore", str(tmp_path / "saved"), "--data-dir"]
+    args = ["snapshot", "restore", str(tmp_path / "saved"), "--data-dir"]
     with pytest.raises(restore.RestoreError, match="--key-file"):
-        run([*words, str(other.root)])
+        run([*args, str(other.root)])
     assert not other.store.exists()
-    run([*words, str(other.root), "--key-file", str(tmp_path / "key")])
-    run([*words, str(paths.root)])
-    for place in (paths, other):
-        found = begin(place)
+    run([*args, str(other.root), "--key-file", str(tmp_path / "key")])
+    run([*args, str(paths.root)])
+    for server_paths in (paths, other):
+        found = open_encryption(server_paths)
         assert (await found.store.get(SECRET)).value == b"saved-value"
-        await found._finish()
+        await found._finish_rotation()
         await found.store.close()
-        assert len(load_keys(place.encryption_config)) == 1
+        assert len(load_keys(server_paths.encryption_config)) == 1
     run(["snapshot", "undo", "--data-dir", str(paths.root)])
-    back = begin(paths)
+    back = open_encryption(paths)
     assert (await back.store.get(SECRET)).value == b"saved-value"
     await back.store.close()
     (tmp_path / "key").write_text("00" * 32)
     with pytest.raises(restore.RestoreError, match="another key"):
-        run([*words, str(other.root), "--key-file", str(tmp_path / "key")])
+        run([*args, str(other.root), "--key-file", str(tmp_path / "key")])
     capsys.readouterr()
 
 
-async def test_a_configuration_that_cannot_be_read_stops_the_server(paths):
+async def test_invalid_encryption_configuration_raises_store_error(paths):
     paths.root.mkdir()
     paths.encryption_config.write_text("{}")
     with pytest.raises(StoreError, match="not an EncryptionConfiguration"):
         load_keys(paths.encryption_config)
 
 
-async def test_a_server_without_its_keys_says_so(paths):
-    encryption = begin(paths)
+async def test_missing_encryption_keys_are_reported_when_encrypted_secrets_exist(paths):
+    encryption = open_encryption(paths)
     await encryption.check()
     await encryption.store.put(SECRET, b"value", expected=0)
     await encryption.store.close()
     paths.encryption_config.unlink()
-    again = begin(paths)
-    with pytest.raises(StoreError, match=r"is not there: put back .*encryption-config.json"):
+    again = open_encryption(paths)
+    with pytest.raises(StoreError, match=r"is missing. Put the original .*encryption-config.json"):
         await again.check()
     await again.store.close()
 
 
-async def test_a_snapshot_brings_the_authorities_and_undo_the_former_ones(paths, tmp_path):
-    def start(place):
-        found = credentials.prepare(ServerOptions(advertise="192.0.2.1"), place)
+async def test_snapshot_restore_replaces_the_ca_certificates_and_undo_brings_back_the_previous_cas(
+    paths, tmp_path
+):
+    def start(server_paths):
+        found = credentials.prepare(ServerOptions(advertise="192.0.2.1"), server_paths)
         assert pki.is_issued_by(
-            (place.tls / "apiserver.crt").read_bytes(), found.authorities.server.certificate
+            (server_paths.tls / "apiserver.crt").read_bytes(), found.authorities.server.certificate
         )
         assert found.node_token.authority == pki.fingerprint(found.authorities.server.certificate)
         return found.authorities, found.service_account_key
 
     other = ServerPaths(tmp_path / "other")
-    ours = start(paths)
-    theirs = start(other)
-    await begin(other).store.close()
-    encryption = begin(paths)
+    source_credentials = start(paths)
+    target_credentials = start(other)
+    await open_encryption(other).store.close()
+    encryption = open_encryption(paths)
     (tmp_path / "saved").write_bytes((await Snapshots(encryption, paths.snapshot_key).get(b"", {}, ADMIN))[2])
     await encryption.store.close()
     where = f"--data-dir={other.root}"
     run(["snapshot", "restore", str(tmp_path / "saved"), where, f"--key-file={paths.snapshot_key}"])
-    assert start(other) == ours
+    assert start(other) == source_credentials
     run(["snapshot", "undo", where])
-    assert start(other) == theirs
+    assert start(other) == target_credentials

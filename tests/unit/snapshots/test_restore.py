@@ -1,4 +1,4 @@
-"""Restoring snapshots: into the right cluster, all or nothing, and back again."""
+"""Tests that a snapshot is restored atomically, into the right cluster, and that this can be undone."""
 
 import hashlib
 import shutil
@@ -19,8 +19,8 @@ from edgekube.store.sqlite import SqliteStore
 
 async def fill(store, uid, value):
     meta = {"uid": uid, "creationTimestamp": "2026-12-18T16:49:00Z"}
-    if await store.get(restore.SYSTEM) is None:
-        await store.put(restore.SYSTEM, msgspec.json.encode({"metadata": meta}), expected=0)
+    if await store.get(restore.KUBE_SYSTEM_KEY) is None:
+        await store.put(restore.KUBE_SYSTEM_KEY, msgspec.json.encode({"metadata": meta}), expected=0)
     old = await store.get("/k")
     await store.put("/k", value, expected=old.revision if old else 0)
 
@@ -35,7 +35,10 @@ async def value_in(paths):
 
 @pytest.fixture
 async def paths(tmp_path):
-    """A stopped server whose state is newer than `saved`, its snapshot; `foreign` is another cluster's."""
+    """Return the paths of a stopped server, and write two snapshots to `tmp_path`.
+
+    The file `saved` is an older snapshot of this server. The file `foreign` is a snapshot of another cluster.
+    """
     found = ServerPaths(tmp_path / "server")
     store = SqliteStore(found.store)
     await fill(store, "ours", b"old")
@@ -49,25 +52,27 @@ async def paths(tmp_path):
     return found
 
 
-def edgekube(paths, action, *words):
-    return run(["snapshot", action, *map(str, words), "--data-dir", str(paths.root)])
+def edgekube(paths, action, *args):
+    return run(["snapshot", action, *map(str, args), "--data-dir", str(paths.root)])
 
 
-async def test_restore_and_undo(paths, tmp_path, capsys):
+async def test_restoring_a_snapshot_and_undoing_the_restore_both_increase_the_store_revision(
+    paths, tmp_path, capsys
+):
     _, before = await value_in(paths)
     assert edgekube(paths, "restore", tmp_path / "saved") == 0
-    said = capsys.readouterr().out
-    assert said.startswith(
+    output = capsys.readouterr().out
+    assert output.startswith(
         f"replacing the state of the cluster in {paths.root} (ours, created 2026-12-18T16:49:00Z)"
     )
-    assert "snapshot undo" in said
+    assert "snapshot undo" in output
     value, restored = await value_in(paths)
     assert value == b"old"
     assert restored > before
     edgekube(paths, "undo")
     value, undone = await value_in(paths)
     assert value == b"new"
-    assert undone > restored, "revisions never go back"
+    assert undone > restored, "the revision must never decrease"
     edgekube(paths, "undo")
     assert (await value_in(paths))[0] == b"old"
 
@@ -80,29 +85,29 @@ def digests(paths):
     }
 
 
-async def test_a_running_server_keeps_its_state(paths, tmp_path):
-    shutil.copy(tmp_path / "saved", restore.kept_file(paths))
+async def test_snapshot_restore_is_refused_while_the_server_is_running(paths, tmp_path):
+    shutil.copy(tmp_path / "saved", restore.pre_restore_file(paths))
     store = SqliteStore(paths.store)
     try:
         before = digests(paths)
-        for words in (("restore", tmp_path / "saved"), ("restore", tmp_path / "saved", "--force"), ("undo",)):
+        for args in (("restore", tmp_path / "saved"), ("restore", tmp_path / "saved", "--force"), ("undo",)):
             with pytest.raises(StoreUnavailable, match="in use"):
-                edgekube(paths, *words)
+                edgekube(paths, *args)
         assert digests(paths) == before
     finally:
         await store.close()
 
 
-async def test_another_clusters_snapshot_needs_force(paths, tmp_path):
+async def test_restoring_a_snapshot_of_another_cluster_requires_force(paths, tmp_path):
     before = digests(paths)
-    with pytest.raises(restore.RestoreError, match=r"another cluster \(theirs.*--force"):
+    with pytest.raises(restore.RestoreError, match=r"snapshot of one cluster \(theirs.*--force"):
         edgekube(paths, "restore", tmp_path / "foreign")
     assert digests(paths) == before
     edgekube(paths, "restore", tmp_path / "foreign", "--force")
     assert (await value_in(paths))[0] == b"foreign"
 
 
-async def test_what_is_no_snapshot_changes_nothing(paths, tmp_path):
+async def test_restoring_an_invalid_or_missing_snapshot_changes_nothing(paths, tmp_path):
     before = digests(paths)
     (tmp_path / "text").write_text("no database, but longer than a header of SQLite's is" * 9)
     for file in ("text", "missing"):
@@ -111,14 +116,14 @@ async def test_what_is_no_snapshot_changes_nothing(paths, tmp_path):
     assert digests(paths) == before
 
 
-async def test_a_damaged_state_can_be_replaced(paths, tmp_path):
+async def test_snapshot_restore_replaces_a_damaged_database_and_keeps_a_copy(paths, tmp_path):
     paths.store.write_bytes(b"flash died" * 1000)
     edgekube(paths, "restore", tmp_path / "saved")
     assert (await value_in(paths))[0] == b"old"
-    assert restore.kept_file(paths).read_bytes().startswith(b"flash died")
+    assert restore.pre_restore_file(paths).read_bytes().startswith(b"flash died")
 
 
-def test_the_directory_is_the_one_of_the_kubeconfig(tmp_path, monkeypatch):
+def test_snapshot_command_derives_the_server_directory_from_the_kubeconfig(tmp_path, monkeypatch):
     file = tmp_path / "lab" / "server" / "admin.kubeconfig"
     monkeypatch.setenv("KUBECONFIG", str(file))
     assert server_directory(None, "") == file.parent
@@ -130,7 +135,7 @@ def test_the_directory_is_the_one_of_the_kubeconfig(tmp_path, monkeypatch):
     assert server_directory(file.parent, "") == file.parent
 
 
-def test_the_only_cluster_of_the_machine_needs_no_directory(tmp_path, monkeypatch):
+def test_snapshot_command_needs_no_data_dir_if_the_machine_has_only_one_cluster(tmp_path, monkeypatch):
     local = tmp_path / "edgekube" / "server" / "admin.kubeconfig"
     local.parent.mkdir(parents=True)
     monkeypatch.setattr(session, "LOCAL", local)
@@ -141,21 +146,21 @@ def test_the_only_cluster_of_the_machine_needs_no_directory(tmp_path, monkeypatc
     merged = tmp_path / ".kube" / "config"
     merged.parent.mkdir()
     merged.touch()
-    with pytest.raises(UsageError, match="does not tell"):
+    with pytest.raises(UsageError, match="does not identify"):
         server_directory(None, "")
     local.touch()
     assert server_directory(None, "") == local.parent
-    with pytest.raises(UsageError, match="does not tell"):
+    with pytest.raises(UsageError, match="does not identify"):
         server_directory(None, str(tmp_path / "pis"))
     (tmp_path / "RUN").mkdir()
     for name in ("edgekube", "second"):
         (tmp_path / "RUN" / f"{name}.json").touch()
     (tmp_path / "LABS" / "mine").mkdir(parents=True)
-    with pytest.raises(UsageError, match="too: second, the lab mine; use --data-dir"):
+    with pytest.raises(UsageError, match=r"too: second, the lab mine\. Use --data-dir"):
         server_directory(None, "")
 
 
-def test_a_snapshot_is_saved_where_there_is_a_folder(tmp_path):
+def test_snapshot_save_rejects_a_missing_folder_or_a_folder_as_the_target(tmp_path):
     for file, wrong in ((tmp_path / "stick" / "snap", "no folder"), (tmp_path, "is a folder")):
         with pytest.raises(UsageError, match=wrong):
             run(["snapshot", "save", str(file)])

@@ -1,4 +1,4 @@
-"""Encryption at rest: what is on the disk, and what a new key leaves of the old one."""
+"""Tests what the encrypted store writes to its backend, and how it rotates keys."""
 
 import pytest
 
@@ -13,29 +13,29 @@ PLAIN = "/registry/core/configmaps/a/c"
 
 
 @pytest.fixture
-def below():
+def backend():
     return MemoryStore()
 
 
-def over(below, keys=OLD):
-    return EncryptedStore(below, ValueCipher(keys), ("/registry/core/secrets/",))
+def encrypted_store(backend, keys=OLD):
+    return EncryptedStore(backend, ValueCipher(keys), ("/registry/core/secrets/",))
 
 
-async def test_only_secrets_are_encrypted_and_each_belongs_to_its_name(below):
-    store = over(below)
+async def test_only_secrets_are_encrypted_and_ciphertext_is_bound_to_its_store_key(backend):
+    store = encrypted_store(backend)
     for key in (SECRET, PLAIN):
         await store.put(key, b"value", expected=0)
-    stored = await below.get(SECRET)
+    stored = await backend.get(SECRET)
     assert stored.value.startswith(b"k8s:enc:aesgcm:v1:old:")
     assert b"value" not in stored.value
-    assert (await below.get(PLAIN)).value == b"value"
-    await below.put(SECRET + "2", stored.value, expected=0)
-    with pytest.raises(StoreUnavailable, match="is of another object"):
+    assert (await backend.get(PLAIN)).value == b"value"
+    await backend.put(SECRET + "2", stored.value, expected=0)
+    with pytest.raises(StoreUnavailable, match="belongs to another object"):
         await store.get(SECRET + "2")
 
 
-async def test_refused_writes_carry_readable_values(below):
-    store = over(below)
+async def test_encrypted_store_conflict_errors_contain_the_decrypted_record(backend):
+    store = encrypted_store(backend)
     first = await store.put(SECRET, b"1", expected=0)
     with pytest.raises(KeyExists) as exists:
         await store.put(SECRET, b"2", expected=0)
@@ -44,16 +44,17 @@ async def test_refused_writes_carry_readable_values(below):
     assert exists.value.current == changed.value.current == first
 
 
-async def test_a_new_key_makes_the_old_one_worthless(below):
-    store = over(below)
+async def test_reencrypt_makes_all_secrets_readable_only_with_the_new_key(backend):
+    store = encrypted_store(backend)
     for number in range(250):
         await store.put(f"{SECRET}{number}", b"%d" % number, expected=0)
-    await below.put(SECRET, b'{"plain": 1}', expected=0)  # Written before there was a key.
+    # This value was written before encryption was enabled.
+    await backend.put(SECRET, b'{"plain": 1}', expected=0)
     store.cipher = ValueCipher(NEW | OLD)
     assert await store.reencrypt() == 251
     assert await store.reencrypt() == 0
-    again = over(below, NEW)
+    again = encrypted_store(backend, NEW)
     assert (await again.get(f"{SECRET}249")).value == b"249"
     assert (await again.get(SECRET)).value == b'{"plain": 1}'
-    with pytest.raises(StoreUnavailable, match="the encryption key 'new' is not there"):
-        await over(below).get(SECRET)
+    with pytest.raises(StoreUnavailable, match="the encryption key 'new' is missing"):
+        await encrypted_store(backend).get(SECRET)

@@ -1,4 +1,4 @@
-"""Choosing a store by URL."""
+"""Tests choosing a store backend by URL."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from edgekube.store.open import open_store, restore
 from edgekube.store.sqlite import SqliteStore
 
 
-async def test_schemes(tmp_path):
+async def test_store_url_scheme_selects_the_backend(tmp_path):
     assert isinstance(open_store("memory://"), MemoryStore)
     store = open_store(f"sqlite://{tmp_path}/a%20b.db")
     assert isinstance(store, SqliteStore)
@@ -21,11 +21,11 @@ async def test_schemes(tmp_path):
 
 
 @pytest.mark.parametrize("url", ["floppy:///a", "", "/var/lib/state.db"])
-def test_unknown_schemes(url):
+def test_unknown_store_url_scheme_is_rejected_with_the_supported_schemes(url):
     with pytest.raises(StoreError, match="memory, sqlite"):
         open_store(url)
 
 
-def test_memory_has_nothing_to_restore(tmp_path):
+def test_memory_store_does_not_support_restore(tmp_path):
     with pytest.raises(StoreError):
         restore("memory://", tmp_path / "backup.db")

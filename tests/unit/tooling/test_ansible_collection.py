@@ -1,4 +1,7 @@
-"""What the Ansible collection decides without Ansible; `make system-test SUITE=ansible` runs its playbooks."""
+"""Tests the logic of the Ansible collection without running Ansible.
+
+`make system-test SUITE=ansible` runs its playbooks.
+"""
 
 import runpy
 from pathlib import Path
@@ -17,19 +20,22 @@ def load(plugin):
     return runpy.run_path(str(COLLECTION / "plugins" / f"{plugin}.py"))
 
 
-def test_it_has_the_version_of_the_program():
+def test_ansible_collection_version_matches_the_package_version():
     assert yaml.safe_load((COLLECTION / "galaxy.yml").read_text())["version"] == edgekube.__version__
 
 
-def test_both_layouts_of_k3s_inventories_are_read():
+def test_ansible_collection_reads_both_k3s_inventory_layouts():
     members = load("filter/members")["members"]
     assert members({"server": ["b"], "agent": ["a"]}) == ["b", "a"]
     assert members({"master": ["b"], "node": ["a", "b"]}, "agent") == ["a"]
 
 
-def test_flags_of_k3s_become_settings():
+def test_ansible_filter_converts_k3s_flags_to_edgekube_settings():
     config = {"node-label": ["a=b"], "kubelet-arg": ["max-pods=20"], "token": "secret", "tls-san": "x"}
-    line = "--disable traefik,servicelb --node-label 'c=d' --tls-san=y --disable-agent --flannel-backend=wireguard-native"
+    line = (
+        "--disable traefik,servicelb --node-label 'c=d' --tls-san=y --disable-agent "
+        "--flannel-backend=wireguard-native"
+    )
     assert load("filter/settings")["settings"]([config, line, None]) == {
         "settings": {
             "node-labels": "a=b,c=d",
@@ -43,7 +49,7 @@ def test_flags_of_k3s_become_settings():
     }
 
 
-def test_the_program_knows_every_setting_that_flags_of_k3s_become():
+def test_every_setting_converted_from_k3s_flags_exists_in_edgekube():
     tables = load("filter/settings")
     names = {
         *tables["RENAMED"].values(),
@@ -53,7 +59,7 @@ def test_the_program_knows_every_setting_that_flags_of_k3s_become():
     assert names.difference(*service_flags.flag_table().values()) == {"role"}
 
 
-def test_a_host_gets_its_version_and_only_the_packages_it_lacks(tmp_path):
+def test_ansible_sends_a_host_the_requested_version_and_only_missing_packages(tmp_path):
     bundle = load("plugin_utils/bundle")
     repository = "debs/trixie-arm64"
     (tmp_path / repository).mkdir(parents=True)
@@ -82,7 +88,7 @@ def test_a_host_gets_its_version_and_only_the_packages_it_lacks(tmp_path):
     ]
 
 
-def test_a_host_that_may_be_unreachable_does_not_end_its_play():
+def test_ansible_tasks_that_ignore_unreachable_hosts_do_not_abort_the_play():
     files = [*COLLECTION.glob("playbooks/*.yml"), *COLLECTION.glob("roles/*/tasks/*.yml")]
     items = [item for file in files for item in yaml.safe_load(file.read_text())]
     tasks = [task for item in items for task in item.get("tasks", [item]) if "ignore_unreachable" in task]

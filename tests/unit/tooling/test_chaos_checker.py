@@ -1,4 +1,4 @@
-"""The checker of `make system-test SUITE=chaos` finds each violation that is planted, and only that."""
+"""Tests that the chaos suite's checker reports each injected violation and nothing else."""
 
 import subprocess
 import sys
@@ -8,10 +8,10 @@ import pytest
 
 from tests.support.waiting import eventually
 from tests.system.chaos import programs
-from tests.system.chaos.checker import PROMISES, Entry, Evidence, read_ledger, violations
+from tests.system.chaos.checker import INVARIANTS, Entry, Evidence, read_ledger, violations
 
 
-def thing(kind, name, condition="Ready", **metadata):
+def build_object(kind, name, condition="Ready", **metadata):
     status = {"conditions": [{"type": condition, "status": "True"}]}
     return {
         "kind": kind,
@@ -33,42 +33,42 @@ GOOD = Evidence(
         Entry(20, "started", "j", "j-2"),
         Entry(22, "worked", "j", "j-2", "n"),
     ),
-    objects=(thing("Node", "n"), thing("Pod", "p"), thing("Job", "j", "Complete")),
+    objects=(build_object("Node", "n"), build_object("Pod", "p"), build_object("Job", "j", "Complete")),
     rows=frozenset({"r1"}),
-    on_boards={"a folder": "default_p_uid-p"},
+    node_resources={"a folder": "default_p_uid-p"},
 )
 PLANTED = (
-    ("everything is Ready", thing("Node", "m", "DiskPressure")),
-    ("everything is Ready", thing("Job", "k", "Failed")),
-    ("everything is Ready", thing("Deployment", "d")),
+    ("everything is Ready", build_object("Node", "m", "DiskPressure")),
+    ("everything is Ready", build_object("Job", "k", "Failed")),
+    ("everything is Ready", build_object("Deployment", "d")),
     ("no data is lost", Entry(30, "stored", "r2")),
     ("no data is lost", Entry(30, "created", "ConfigMap c")),
     ("no container ever ran twice at once", Entry(30, "twin", pod="p")),
     ("there were never two leaders", Entry(26, "leads", "36", "a")),
     ("no work was done twice", Entry(30, "worked", "j", "j-3", "n")),
     ("no work was done twice", Entry(30, "started", "j", "j-1")),
-    ("every complete Job did its work", thing("Job", "k", "Complete")),
-    ("nothing is Terminating", thing("Pod", "q", deletionTimestamp="2026-01-01T00:00:00Z")),
-    ("nothing is on a board that nobody owns", "default_q_uid-q"),
+    ("every complete Job did its work", build_object("Job", "k", "Complete")),
+    ("nothing is Terminating", build_object("Pod", "q", deletionTimestamp="2026-01-01T00:00:00Z")),
+    ("no node has orphaned resources", "default_q_uid-q"),
 )
 
 
-def test_a_good_day_has_no_violation_and_each_promise_is_planted():
+def test_chaos_test_checker_accepts_a_healthy_run_and_has_a_test_case_for_every_invariant():
     assert violations(GOOD) == {}
-    assert {promise for promise, _ in PLANTED} == set(PROMISES)
+    assert {invariant for invariant, _ in PLANTED} == set(INVARIANTS)
 
 
-@pytest.mark.parametrize(("promise", "planted"), PLANTED)
-def test_a_planted_violation_is_found(promise, planted):
+@pytest.mark.parametrize(("invariant", "planted"), PLANTED)
+def test_chaos_test_checker_reports_exactly_the_injected_invariant_violation(invariant, planted):
     changes = {
         Entry: {"ledger": (*GOOD.ledger, planted)},
         dict: {"objects": (*GOOD.objects, planted)},
-        str: {"on_boards": {"another folder": planted}},
+        str: {"node_resources": {"another folder": planted}},
     }
-    assert list(violations(replace(GOOD, **changes[type(planted)]))) == [promise]
+    assert list(violations(replace(GOOD, **changes[type(planted)]))) == [invariant]
 
 
-def test_a_program_that_runs_twice_at_once_is_in_the_ledger(tmp_path):
+def test_chaos_test_checker_detects_a_container_that_runs_twice_concurrently(tmp_path):
     (tmp_path / "entries").touch()
     code = f"import runpy; runpy.run_path({programs.__file__!r})['claim_name'](); open(0).read()"
     options = {"env": {"LEDGER": str(tmp_path), "POD": "p", "NODE": "n"}, "stdin": subprocess.PIPE}

@@ -1,4 +1,4 @@
-"""The report of `make system-test SUITE=conformance`, from JUnit files as Ginkgo 2 writes them."""
+"""Tests the report of `make system-test SUITE=conformance`, using JUnit files in Ginkgo 2's format."""
 
 from tests.system.conformance import results
 
@@ -10,7 +10,7 @@ RUN = """<testsuites><testsuite>
 </testsuite></testsuites>"""
 
 
-def test_a_test_counts_once_whichever_run_it_was_in(tmp_path):
+def test_merged_conformance_results_count_each_test_once(tmp_path):
     (tmp_path / "0").write_text(RUN.format("", "<skipped/>"))
     (tmp_path / "1").write_text(RUN.format("<skipped/>", '<error type="panicked"/>'))
     found = results.merge(sorted(tmp_path.iterdir()), tmp_path / "all")
@@ -19,10 +19,10 @@ def test_a_test_counts_once_whichever_run_it_was_in(tmp_path):
     assert rows[1:] == ["sig-apps 1 0 0 0", "sig-node 0 0 0 1", "total 1 0 0 1"]
 
 
-def test_only_the_known_failure_of_the_known_test_is_excused(tmp_path):
+def test_known_conformance_failure_must_match_both_test_name_and_message(tmp_path):
     skew = [results.Skew("[sig-apps] a", "timed out a.go:18$", "outdated")]
     for line, excuses in ((18, ["outdated", ""]), (180, ["", ""])):
         failure = f"<failure>timed out\n  a.go:{line}</failure>"
         (tmp_path / "0").write_text(RUN.format(failure, failure))
         found = results.merge([tmp_path / "0"], tmp_path / "all")
-        assert [results.excuse(*each, skew=skew) for each in found.items()] == excuses
+        assert [results.known_failure_reason(*each, skew=skew) for each in found.items()] == excuses

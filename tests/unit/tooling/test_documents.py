@@ -1,4 +1,4 @@
-"""The commands in the documents exist, and the table of libraries and the index of pages are complete."""
+"""Tests that documented commands exist, and that the library table and the page index are complete."""
 
 import re
 import shlex
@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from edgekube.cli.commands import BY_NAME, belongs_to_kubectl, parser_of
-from edgekube.cli.parsing import split_verb
+from edgekube.cli.commands import BY_NAME, belongs_to_kubectl, build_parser
+from edgekube.cli.parsing import split_command_name
 from tests.support.paths import REPO_ROOT
 
 DOCUMENTS = [name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md") if (REPO_ROOT / name).exists()]
@@ -26,7 +26,7 @@ def long_suites():
 
 
 def command_lines(name):
-    """Yield what the code blocks and the inline code of a document tell people to run."""
+    """Yield the arguments of each command in a document's code blocks and inline code."""
     text = (REPO_ROOT / name).read_text()
     fenced = re.compile(r"^ *```(\w*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
     lines = re.findall(r"`([^`\n]+)`", fenced.sub("", text))
@@ -41,27 +41,27 @@ def command_lines(name):
 
 
 @pytest.mark.parametrize("name", DOCUMENTS)
-def test_commands_can_be_typed(name):
+def test_commands_in_the_documentation_are_valid(name):
     targets = re.findall(r"^([\w-]+):", (REPO_ROOT / "Makefile").read_text(), re.MULTILINE)
-    tried = 0
+    checked = 0
     for words in command_lines(name):
         program = Path(words[0]).name if words else ""
         if program == "make":
             assert {word for word in words[1:] if "=" not in word} <= set(targets), words
             suites = {word.removeprefix("SUITE=") for word in words if word.startswith("SUITE=")}
             assert suites <= {*long_suites(), "all"}, words
-            tried += 1
+            checked += 1
         elif program == "edgekube" and len(words) > 1 and "…" not in words:
-            verb, rest = split_verb(words[1 : words.index(">") if ">" in words else None])
-            if verb and not belongs_to_kubectl(verb, rest):
-                parser_of(BY_NAME[verb]).parse(rest)
-            tried += 1
+            command, rest = split_command_name(words[1 : words.index(">") if ">" in words else None])
+            if command and not belongs_to_kubectl(command, rest):
+                build_parser(BY_NAME[command]).parse(rest)
+            checked += 1
         elif program == "pytest":
             assert (REPO_ROOT / words[1]).exists(), words
-    assert tried
+    assert checked
 
 
-def test_the_readme_has_its_sections_in_the_order_of_a_newcomers_questions():
+def test_readme_has_the_expected_sections_in_order():
     lines = (REPO_ROOT / "README.md").read_text().splitlines()
     assert [line[3:] for line in lines if line.startswith("## ")] == [
         "Why edgekube",
@@ -76,7 +76,7 @@ def test_the_readme_has_its_sections_in_the_order_of_a_newcomers_questions():
     ]
 
 
-def test_each_library_has_its_reason():
+def test_architecture_document_explains_every_runtime_dependency():
     project = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]
     needed = {Requirement(text).name.lower() for text in project["dependencies"]}
     text = (REPO_ROOT / "docs/architecture.md").read_text().partition("| Library |")[2].partition("\n\n")[0]
@@ -85,12 +85,12 @@ def test_each_library_has_its_reason():
     assert named == needed
 
 
-def test_index_lists_every_page():
+def test_documentation_index_lists_every_page():
     pages = {page.name for page in (REPO_ROOT / "docs").glob("*.md")} - {"README.md"}
     assert set(re.findall(r"\]\(([\w-]+\.md)\)", (REPO_ROOT / "docs/README.md").read_text())) >= pages
 
 
-def test_every_long_suite_has_a_recipe_a_nightly_job_and_a_description():
+def test_every_system_test_suite_has_a_runner_a_nightly_job_and_documentation():
     suites = long_suites()
     folders = {path.parent.name for path in REPO_ROOT.glob("tests/system/*/test_*.py")}
     assert suites == folders | {"fuzz"}

@@ -1,14 +1,19 @@
-"""What hw_tests/ makes of a Pi's sensors, which no emulated board has."""
+"""Tests how hw_tests/ interprets the sensors of a Raspberry Pi, which emulated boards do not have."""
 
 from hw_tests.sensors import Readings, summary
 
-WELL = "/sys/class/thermal/thermal_zone0/temp:48150\nthrottled=0x0\nvolt=0.7200V\n EXT5V_V volt(24)=5.10540000V\n"
-WEAK = "/sys/class/thermal/thermal_zone0/temp:71000\nthrottled=0x50005\n EXT5V_V volt(24)=4.61000000V\n"
+HEALTHY_SAMPLE = (
+    "/sys/class/thermal/thermal_zone0/temp:48150\nthrottled=0x0\nvolt=0.7200V\n EXT5V_V "
+    "volt(24)=5.10540000V\n"
+)
+UNDERVOLTAGE_SAMPLE = (
+    "/sys/class/thermal/thermal_zone0/temp:71000\nthrottled=0x50005\n EXT5V_V volt(24)=4.61000000V\n"
+)
 
 
-def test_one_bad_sample_among_good_ones_is_a_fault():
-    assert not Readings(WELL).faults
-    readings = Readings(WELL + WEAK + WELL)
+def test_one_bad_sensor_sample_among_good_ones_is_reported_as_a_fault():
+    assert not Readings(HEALTHY_SAMPLE).faults
+    readings = Readings(HEALTHY_SAMPLE + UNDERVOLTAGE_SAMPLE + HEALTHY_SAMPLE)
     assert readings.faults == ["under-voltage", "throttled"]
     assert (
         summary(readings)

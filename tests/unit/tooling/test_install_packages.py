@@ -1,4 +1,7 @@
-"""Tests of tools/install-packages on a system without apt. `make system-test SUITE=quick_start` tests it with apt."""
+"""Tests tools/install-packages on a system without apt.
+
+`make system-test SUITE=quick_start` tests it with apt.
+"""
 
 import subprocess
 
@@ -12,13 +15,13 @@ def check(folder, *packages):
     return subprocess.run([SCRIPT, *packages], env=env, capture_output=True, text=True, check=False)
 
 
-def test_missing_programs_are_named(tmp_path):
+def test_package_installation_without_apt_lists_the_missing_programs(tmp_path):
     result = check(tmp_path, "busybox-static", "slirp4netns", "ca-certificates")
     assert result.returncode == 1
     assert result.stderr.startswith("error: these programs are missing: busybox slirp4netns\n")
 
 
-def test_programs_that_are_present_are_accepted(tmp_path):
+def test_package_installation_without_apt_succeeds_if_the_required_programs_exist(tmp_path):
     (tmp_path / "busybox").touch(mode=0o755)
     result = check(tmp_path, "busybox-static")
     assert (result.returncode, result.stderr) == (0, "")

@@ -1,4 +1,4 @@
-"""The lock files in requirements/ agree with pyproject.toml and with each other."""
+"""Tests that the lock files in requirements/ agree with pyproject.toml and with each other."""
 
 import tomllib
 from importlib import metadata
@@ -55,7 +55,7 @@ def test_build_lock_file_contains_the_build_backend():
     assert not unsatisfied(required, locked_versions("build", {}))
 
 
-def test_lock_files_can_be_installed_together():
+def test_dependency_lock_files_can_be_installed_together():
     for environment in ENVIRONMENTS:
         pins = {pin for name in DECLARED for pin in locked_versions(name, environment).items()}
         assert sorted(dict(pins).items()) == sorted(pins)
@@ -63,19 +63,19 @@ def test_lock_files_can_be_installed_together():
 
 def test_runtime_lock_file_contains_exactly_the_libraries_in_use():
     # edgekube loads only the CEL library's extension module, which has no dependencies.
-    here = {"extra": ""}
+    environment = {"extra": ""}
     needed = set()
-    pending = applicable(DECLARED["runtime"], here)
+    pending = applicable(DECLARED["runtime"], environment)
     while pending:
         name = canonicalize_name(pending.pop().name)
         if name not in needed and name != "common-expression-language":
-            pending += applicable(metadata.requires(name) or (), here)
+            pending += applicable(metadata.requires(name) or (), environment)
         needed.add(name)
-    assert set(locked_versions("runtime", here)) == needed
+    assert set(locked_versions("runtime", environment)) == needed
 
 
 @pytest.mark.parametrize("line", ["--index-url file:///wheels", "h11 @ file:///h11.whl", "h11>=0.14"])
-def test_lock_file_may_contain_only_exact_versions(tmp_path, line):
+def test_dependency_lock_file_may_contain_only_exact_versions(tmp_path, line):
     path = tmp_path / "lock.txt"
     path.write_text("h2==4.1.0 \\\n    --hash=sha256:00\n")
     assert [(pin.name, pin.version, pin.hashes) for pin in read_pins(path)] == [

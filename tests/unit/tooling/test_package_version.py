@@ -1,4 +1,4 @@
-"""dpkg orders the versions of successive builds correctly."""
+"""Tests that dpkg orders the versions of successive builds correctly."""
 
 import itertools
 import os
@@ -14,7 +14,7 @@ def is_newer(version, other):
     return subprocess.run(["dpkg", "--compare-versions", version, "gt", other], check=False).returncode == 0
 
 
-def test_each_step_of_a_project_history_gets_a_newer_version(tmp_path):
+def test_package_version_increases_with_every_commit_tag_and_local_edit(tmp_path):
     lock = tmp_path / "requirements/runtime.txt"
     lock.parent.mkdir()
     versions = []
@@ -64,7 +64,7 @@ def test_each_step_of_a_project_history_gets_a_newer_version(tmp_path):
         assert is_newer(newer, older), versions
 
 
-def test_an_update_of_any_bundled_package_gets_a_newer_version():
+def test_package_version_increases_when_any_bundled_package_is_updated():
     def version(*days):
         dates = [JANUARY_2026 + day * DAY for day in days]
         return package_version("0.1.0", Checkout(changed=0, on_tag=True), bundled_dates=dates)

@@ -1,4 +1,7 @@
-"""A release and a bundle are accepted only if the expected key signed every file. The tests run GnuPG."""
+"""Tests that a release or bundle is accepted only if the expected key signed every file.
+
+The tests run the real GnuPG.
+"""
 
 import os
 import subprocess
@@ -62,7 +65,7 @@ def run_installer(folder, keyring):
         (add_file, "not signed"),
     ],
 )
-def test_tampered_bundle_is_refused(tmp_path, keys, tamper, reason):
+def test_tampered_install_bundle_is_refused(tmp_path, keys, tamper, reason):
     folder = tmp_path / "bundle"
     keyring = signed_bundle(folder, keys["publisher"])
     bundle.verify(folder, keyring)
@@ -74,7 +77,7 @@ def test_tampered_bundle_is_refused(tmp_path, keys, tamper, reason):
     assert any(each in run_installer(folder, keyring) for each in reason.split("|"))
 
 
-def test_signature_of_another_key_is_refused(tmp_path, keys):
+def test_install_bundle_signed_with_an_untrusted_key_is_refused(tmp_path, keys):
     trusted = signed_bundle(tmp_path / "real", keys["publisher"])
     forged = signed_bundle(tmp_path / "forged", keys["forger"])
     bundle.verify(tmp_path / "forged", forged)
@@ -84,7 +87,7 @@ def test_signature_of_another_key_is_refused(tmp_path, keys):
     assert "EDGEKUBE_KEYRING=" in run_installer(tmp_path / "real", "")
 
 
-def test_bundle_is_not_built_from_a_tampered_release(tmp_path, keys):
+def test_install_bundle_is_not_built_from_a_tampered_release(tmp_path, keys):
     folder = tmp_path / "release"
     keyring = signed_bundle(folder, keys["publisher"])
     bundle.verify_released_package(folder / PACKAGE, keyring)

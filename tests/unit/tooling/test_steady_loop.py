@@ -1,4 +1,4 @@
-"""What async tests rely on: a busy machine runs none of their timers out."""
+"""Tests that a busy machine cannot cause timeouts in the event loop that async tests use."""
 
 import asyncio
 import time
@@ -12,7 +12,7 @@ def stall():
     time.sleep(0.05)
 
 
-async def test_a_stall_of_the_loop_does_not_count():
+async def test_blocked_test_event_loop_does_not_trigger_timeouts():
     async with asyncio.timeout(0.02):
         stall()
         for _ in range(3):
@@ -20,7 +20,7 @@ async def test_a_stall_of_the_loop_does_not_count():
 
 
 @pytest.mark.looptime
-async def test_virtual_time_waits_for_threads():
+async def test_virtual_time_does_not_advance_while_threads_are_running():
     async with asyncio.timeout(0.02):
         await asyncio.to_thread(stall)
-        await DaemonThreads(limit=1).run("disk", stall, patience=None)
+        await DaemonThreads(limit=1).run("disk", stall, timeout_seconds=None)

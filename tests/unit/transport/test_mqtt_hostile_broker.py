@@ -1,4 +1,7 @@
-"""Anybody on the LAN can answer for `mqtt://homeassistant.local`; the client hangs up before it keeps much."""
+"""Tests that a malicious MQTT broker cannot make the client use much memory.
+
+Any host on the LAN can answer for a name such as `mqtt://homeassistant.local`.
+"""
 
 import asyncio
 import contextlib
@@ -7,13 +10,13 @@ import pytest
 
 from edgekube.dashboards.mqtt.publisher import MAX_SUBJECTS, RetainedPublisher
 from edgekube.dashboards.mqtt.topics import DashboardTopics
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import Message
 from edgekube.transport.mqtt import MqttTransport
 from edgekube.transport.options import TransportOptions
 
-pytestmark = pytest.mark.attack("LAN host", "answers in a registry's or broker's place")
+pytestmark = pytest.mark.attack("LAN host", "impersonates an image registry or an MQTT broker")
 
 CONNACK = b"\x20\x03\0\0\0"
 ANSWERS = {
@@ -26,10 +29,14 @@ ANSWERS = {
 
 
 @pytest.mark.parametrize("answer", ANSWERS.values(), ids=ANSWERS)
-async def test_it_sends(answer, monkeypatch):
+async def test_mqtt_client_disconnects_from_a_broker_that_is_silent_or_sends_oversized_or_invalid_data(
+    answer, monkeypatch
+):
     monkeypatch.setattr("edgekube.transport.mqtt.TIMEOUT_SECONDS", 60 if answer else 0.1)
     clients = asyncio.Queue()
-    async with await asyncio.start_server(lambda *ends: clients.put_nowait(ends), "127.0.0.1", 0) as broker:
+    async with await asyncio.start_server(
+        lambda *streams: clients.put_nowait(streams), "127.0.0.1", 0
+    ) as broker:
         url = f"mqtt://127.0.0.1:{broker.sockets[0].getsockname()[1]}"
         transport = MqttTransport(
             TransportOptions(brokers=(url,), client_id="a", keep_alive_seconds=300), jitter=lambda: 1e6
@@ -48,10 +55,10 @@ async def test_it_sends(answer, monkeypatch):
                 await asyncio.wait_for(reader.read(), 15)
         finally:
             writer.close()
-            await drop(task)
+            await cancel_and_wait(task)
 
 
-async def test_it_names_boards_without_end():
+async def test_dashboard_publisher_tracks_a_limited_number_of_node_names_from_retained_mqtt_messages():
     publisher = RetainedPublisher(
         MemoryTransport(MemoryBroker(), client_id="a"), DashboardTopics("c"), caches={"node": ()}
     )

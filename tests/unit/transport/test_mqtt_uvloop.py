@@ -1,4 +1,4 @@
-"""The real transport on the loop the server runs on."""
+"""Tests for the real MQTT transport on uvloop, the event loop that the server uses."""
 
 import asyncio
 import socket
@@ -14,16 +14,16 @@ from tests.support.mqtt import MqttLab, inbox, running, take
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_messages_pass_under_uvloop(tmp_path):
-    async def scene():
+def test_mqtt_transport_on_uvloop_delivers_in_order_and_survives_broker_restart(tmp_path):
+    async def scenario():
         lab = MqttLab(tmp_path)
         await lab.start_broker()
         hub = lab.open("hub")
         node = lab.open("n1")
-        own = inbox(node, "ek/c/n/n1/down")
+        received = inbox(node, "ek/c/n/n1/down")
         async with running(hub, node):
             await asyncio.gather(*(hub.publish(Message("ek/c/n/n1/down", b"%d" % n)) for n in range(500)))
-            assert [m.payload for m in await take(own, 500)] == [b"%d" % n for n in range(500)]
+            assert [m.payload for m in await take(received, 500)] == [b"%d" % n for n in range(500)]
             await lab.kill_broker()
             await lab.start_broker()
             while True:
@@ -32,17 +32,17 @@ def test_messages_pass_under_uvloop(tmp_path):
                 except Exception:
                     await asyncio.sleep(0.02)
                     continue
-                if own.qsize():
+                if received.qsize():
                     break
                 await asyncio.sleep(0.02)
         await lab.kill_broker()
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(scene())
+        runner.run(scenario())
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_a_reset_behind_unread_messages_ends_the_connection():
+def test_mqtt_transport_detects_connection_reset_behind_unread_messages():
     async def broker(reader, writer):
         await reader.read(1000)
         writer.write(b"\x20\x03\0\0\0")
@@ -53,7 +53,7 @@ def test_a_reset_behind_unread_messages_ends_the_connection():
         )
         writer.close()
 
-    async def scene():
+    async def scenario():
         async with await asyncio.start_server(broker, "127.0.0.1", 0) as server:
             url = f"mqtt://127.0.0.1:{server.sockets[0].getsockname()[1]}"
             client = open_transport(TransportOptions(brokers=(url,), client_id="c"))
@@ -65,4 +65,4 @@ def test_a_reset_behind_unread_messages_ends_the_connection():
 
     connected = asyncio.Event()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(scene())
+        runner.run(scenario())

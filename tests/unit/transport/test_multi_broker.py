@@ -1,4 +1,4 @@
-"""One transport over several brokers, and several stream gateways at one."""
+"""Tests for one transport that spans several brokers, and for several stream gateways on one broker."""
 
 import asyncio
 from functools import partial
@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from edgekube.api.errors import Timeout
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import STDIN, Disconnected, Message, StreamClosed, StreamRequest
 from edgekube.transport.multi_broker import MultiBrokerTransport
@@ -21,13 +21,13 @@ TOPICS = Topics("c")
 async def start():
     tasks = []
     yield lambda *parts: tasks.extend(asyncio.create_task(part.run()) for part in parts)
-    await drop(*tasks)
+    await cancel_and_wait(*tasks)
 
 
 until = partial(waiting.until, seconds=None, interval=0)
 
 
-def over(brokers, name, will=None, **options):
+def multi_broker_transport(brokers, name, will=None, **options):
     transport = MultiBrokerTransport(
         lambda url: MemoryTransport(brokers[url], client_id=name, will=will), TOPICS, **options
     )
@@ -35,21 +35,21 @@ def over(brokers, name, will=None, **options):
     return transport
 
 
-async def test_a_node_is_answered_where_it_was_heard_and_a_late_will_is_ignored(start):
+async def test_server_replies_through_the_current_broker_of_a_node_and_ignores_a_stale_mqtt_last_will(start):
     brokers = {"a": MemoryBroker(), "b": MemoryBroker()}
-    heard = []
+    received = []
     sent = []
-    hub = over(brokers, "hub")
+    hub = multi_broker_transport(brokers, "hub")
     for topic in (TOPICS.from_node("+"), TOPICS.node_will("+")):
-        hub.subscribe(topic, lambda message: heard.append(message.payload))
+        hub.subscribe(topic, lambda message: received.append(message.payload))
     start(hub)
     await until(lambda: all(broker.is_connected("hub") for broker in brokers.values()))
     brokers["b"].route("n", Message(TOPICS.from_node("n"), b"moved"))
-    await until(lambda: heard)
+    await until(lambda: received)
     brokers["a"].route("n", Message(TOPICS.node_will("n"), b"late"))
     brokers["a"].route("m", Message(TOPICS.from_node("m"), b"next"))
-    await until(lambda: b"next" in heard)
-    assert heard == [b"moved", b"next"]
+    await until(lambda: b"next" in received)
+    assert received == [b"moved", b"next"]
     for url, broker in brokers.items():
         broker.taps.append(lambda *_, url=url: sent.append(url))
     await hub.publish(Message(TOPICS.to_node("n"), b""))
@@ -57,35 +57,37 @@ async def test_a_node_is_answered_where_it_was_heard_and_a_late_will_is_ignored(
     assert sorted(sent) == ["a", "b", "b"]
 
 
-async def test_a_deposed_hub_tells_boards_nothing(start):
+async def test_server_cannot_publish_mqtt_messages_after_losing_leadership(start):
     broker = MemoryBroker()
     sent = []
-    leads = True
+    is_leader = True
     broker.taps.append(lambda *message: sent.append(message))
-    start(hub := over({"a": broker}, "hub", is_entitled=lambda: leads))
+    start(hub := multi_broker_transport({"a": broker}, "hub", is_entitled=lambda: is_leader))
     await until(lambda: broker.is_connected("hub"))
     await hub.publish(Message(TOPICS.broadcast, b"in time"))
-    leads = False
+    is_leader = False
     with pytest.raises(Disconnected):
         await hub.publish(Message(TOPICS.broadcast, b"late"))
     assert len(sent) == 1
 
 
-async def test_a_gateway_leaves_the_streams_of_another_alone(start):
+async def test_stream_to_a_node_survives_the_disconnect_of_a_gateway_that_it_does_not_use(start):
     async def echo(_request, stream):
         while frame := await stream.receive():
             await stream.send(*frame)
 
     brokers = {"a": MemoryBroker(), "b": MemoryBroker()}
     node = MemoryTransport(brokers["b"], client_id="n")
-    transports = {name: over(brokers, name, Message(TOPICS.hub_will, name.encode())) for name in "xy"}
-    ours, other = (NodeStreamGateway(each, TOPICS, prefix=name) for name, each in transports.items())
-    transports["x"].on_node_unreachable(ours.node_disconnected)
-    start(StreamServer(node, TOPICS, "n", echo), ours, other, node, *transports.values())
+    transports = {
+        name: multi_broker_transport(brokers, name, Message(TOPICS.hub_will, name.encode())) for name in "xy"
+    }
+    gateway, other = (NodeStreamGateway(each, TOPICS, prefix=name) for name, each in transports.items())
+    transports["x"].on_node_unreachable(gateway.node_disconnected)
+    start(StreamServer(node, TOPICS, "n", echo), gateway, other, node, *transports.values())
     await until(lambda: all(map(brokers["b"].is_connected, "nxy")))
-    stream = await ours.open("n", StreamRequest(kind="exec"))
-    for turn in range(6):
-        if turn == 3:
+    stream = await gateway.open("n", StreamRequest(kind="exec"))
+    for iteration in range(6):
+        if iteration == 3:
             brokers["b"].disconnect("y")
         await stream.send(STDIN, b"ping")
         assert await stream.receive() == (STDIN, b"ping")
@@ -95,12 +97,12 @@ async def test_a_gateway_leaves_the_streams_of_another_alone(start):
 
 
 @pytest.mark.looptime
-async def test_a_log_reaches_a_node_that_was_between_brokers_and_no_command_is_repeated(start):
-    async def tell(request, stream):
+async def test_log_stream_is_retried_until_node_connects_but_exec_is_not(start):
+    async def send_kind(request, stream):
         await stream.send(STDIN, request.kind.encode())
 
     brokers = {"a": MemoryBroker()}
-    transport = over(brokers, "x")
+    transport = multi_broker_transport(brokers, "x")
     node = MemoryTransport(brokers["a"], client_id="n")
     start(gateway := NodeStreamGateway(transport, TOPICS), transport)
     await asyncio.sleep(1)
@@ -108,7 +110,7 @@ async def test_a_log_reaches_a_node_that_was_between_brokers_and_no_command_is_r
         asyncio.create_task(gateway.open("n", StreamRequest(kind=kind))) for kind in ("log", "exec")
     )
     await asyncio.sleep(3)
-    start(StreamServer(node, TOPICS, "n", tell), node)
+    start(StreamServer(node, TOPICS, "n", send_kind), node)
     assert await (await log).receive() == (STDIN, b"log")
     with pytest.raises(Timeout):
         await command

@@ -1,4 +1,4 @@
-"""Numbering and encoding; whatever the network does, a resync makes both sides equal."""
+"""Tests for message encoding and sequence numbers, and for recovery from network faults by a resync."""
 
 import zlib
 
@@ -19,7 +19,7 @@ from edgekube.transport.sequence import (
 from edgekube.transport.wire import VERSION, Envelope, MessageKind, ObjectDelta, Objects, SnapshotEnd
 
 
-def test_small_bodies_travel_plain_and_large_ones_compressed():
+def test_only_large_message_bodies_are_compressed():
     small = Objects((ObjectDelta("v1/pods", "d", "a", "1", b"{}"),))
     large = Objects((ObjectDelta("v1/pods", "d", "a", "1", b"x" * 5000),))
     plain = encode("e", 1, MessageKind.OBJECTS, small)
@@ -31,26 +31,26 @@ def test_small_bodies_travel_plain_and_large_ones_compressed():
     assert decode_body(decode(packed), Objects) == large
 
 
-def test_numbers_and_epochs():
+def test_message_receiver_detects_duplicates_sequence_gaps_and_new_sender_sessions():
     receiver = SequenceReceiver()
 
-    def take(epoch, seq):
+    def receive(epoch, seq):
         return receiver.receive(Envelope(VERSION, epoch, seq, 1, b""))
 
-    assert take("a", 5) is ReceiveResult.NEW_EPOCH
-    assert take("a", 6) is ReceiveResult.ACCEPT
-    assert take("a", 6) is ReceiveResult.DUPLICATE
-    assert take("a", 9) is ReceiveResult.GAP
-    assert take("a", 8) is ReceiveResult.DUPLICATE
-    assert take("b", 1) is ReceiveResult.NEW_EPOCH
-    assert take("a", 9) is ReceiveResult.DUPLICATE
-    assert take("b", 2) is ReceiveResult.ACCEPT
-    assert take("a", 10) is ReceiveResult.NEW_EPOCH
-    assert take("b", 3) is ReceiveResult.NEW_EPOCH
+    assert receive("a", 5) is ReceiveResult.NEW_EPOCH
+    assert receive("a", 6) is ReceiveResult.ACCEPT
+    assert receive("a", 6) is ReceiveResult.DUPLICATE
+    assert receive("a", 9) is ReceiveResult.GAP
+    assert receive("a", 8) is ReceiveResult.DUPLICATE
+    assert receive("b", 1) is ReceiveResult.NEW_EPOCH
+    assert receive("a", 9) is ReceiveResult.DUPLICATE
+    assert receive("b", 2) is ReceiveResult.ACCEPT
+    assert receive("a", 10) is ReceiveResult.NEW_EPOCH
+    assert receive("b", 3) is ReceiveResult.NEW_EPOCH
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_malformed_or_a_message(payload):
+def test_decoding_arbitrary_bytes_returns_a_transport_message_or_raises_malformed_message_error(payload):
     try:
         envelope = decode(payload)
     except MalformedMessage:
@@ -63,12 +63,12 @@ def test_any_bytes_are_malformed_or_a_message(payload):
     [b"not zlib", zlib.compress(b"x" * 100)[:-5], zlib.compress(bytes(17 << 20))],
     ids=["junk", "cut", "bomb"],
 )
-def test_bad_compression_is_malformed(body):
+def test_corrupt_truncated_or_oversized_compressed_message_body_is_rejected(body):
     with pytest.raises(MalformedMessage):
         decode(msgspec.msgpack.encode(Envelope(VERSION, "e", 1, -1, body)))
 
 
-def test_another_version_and_a_wrong_body_are_malformed():
+def test_unknown_protocol_version_and_invalid_body_are_rejected():
     with pytest.raises(MalformedMessage):
         decode(msgspec.msgpack.encode(Envelope(VERSION + 1, "e", 1, 1, b"")))
     with pytest.raises(MalformedMessage):
@@ -76,29 +76,29 @@ def test_another_version_and_a_wrong_body_are_malformed():
 
 
 class Node:
-    """The least receiver: applies what is not a duplicate, asks when told to, believes digests."""
+    """A minimal receiver that skips duplicates, checks digests and notes when it needs a resync."""
 
     def __init__(self):
         self.receiver = SequenceReceiver()
-        self.have = {}
-        self.asks = False
+        self.versions = {}
+        self.needs_resync = False
 
-    def take(self, payload):
+    def receive(self, payload):
         envelope = decode(payload)
         verdict = self.receiver.receive(envelope)
         if verdict is ReceiveResult.DUPLICATE:
             return
         if verdict is not ReceiveResult.ACCEPT:
-            self.asks = True
+            self.needs_resync = True
         if envelope.kind == MessageKind.OBJECTS:
             for delta in decode_body(envelope, Objects).deltas:
-                self.have.pop(delta.key, None)
+                self.versions.pop(delta.key, None)
                 if delta.raw:
-                    self.have[delta.key] = delta.version
+                    self.versions[delta.key] = delta.version
         if envelope.kind == MessageKind.SNAPSHOT_END:
             digest = decode_body(envelope, SnapshotEnd).digest
-            self.have = {key: version for key, version in self.have.items() if key in digest}
-            self.asks = self.have != digest
+            self.versions = {key: version for key, version in self.versions.items() if key in digest}
+            self.needs_resync = self.versions != digest
 
 
 CHANGES = st.lists(
@@ -112,36 +112,36 @@ CHANGES = st.lists(
 
 
 @given(CHANGES, st.randoms(use_true_random=False))
-def test_drops_repeats_and_overtaking_end_in_agreement(changes, random):
-    truth = {}
+def test_resync_restores_state_after_dropped_duplicated_and_reordered_messages(changes, random):
+    expected = {}
     sender = SequenceSender("0")
     node = Node()
     late = []
-    for number, (name, version, fate) in enumerate(changes):
-        if fate == "epoch":
+    for number, (name, version, fault) in enumerate(changes):
+        if fault == "epoch":
             sender = SequenceSender(str(number + 1))
         delta = ObjectDelta("v1/pods", "d", name, f"{number}-{version}", b"{}" if version else b"")
-        truth.pop(delta.key, None)
+        expected.pop(delta.key, None)
         if version:
-            truth[delta.key] = delta.version
+            expected[delta.key] = delta.version
         payload = sender.encode(MessageKind.OBJECTS, Objects((delta,)))
-        if fate == "late":
+        if fault == "late":
             late.append(payload)
-        elif fate != "drop":
-            for _ in range(2 if fate == "twice" else 1):
-                node.take(payload)
+        elif fault != "drop":
+            for _ in range(2 if fault == "twice" else 1):
+                node.receive(payload)
         if late and random.random() < 0.3:
-            node.take(late.pop(random.randrange(len(late))))
+            node.receive(late.pop(random.randrange(len(late))))
     for payload in late:
-        node.take(payload)
-    # The connection is good again: the next message shows whether something is missing.
-    node.take(sender.encode(MessageKind.HELLO))
-    assert node.asks or node.have == truth
+        node.receive(payload)
+    # The connection works again. The next message reveals whether anything is missing.
+    node.receive(sender.encode(MessageKind.HELLO))
+    assert node.needs_resync or node.versions == expected
     for _ in range(3):
-        if not node.asks:
+        if not node.needs_resync:
             break
-        missing = [k for k, v in truth.items() if node.have.get(k) != v]
-        deltas = tuple(ObjectDelta(*key.rsplit("/", 2), truth[key], b"{}") for key in missing)
-        node.take(sender.encode(MessageKind.OBJECTS, Objects(deltas)))
-        node.take(sender.encode(MessageKind.SNAPSHOT_END, SnapshotEnd(truth, b"", 0)))
-    assert node.have == truth
+        missing = [k for k, v in expected.items() if node.versions.get(k) != v]
+        deltas = tuple(ObjectDelta(*key.rsplit("/", 2), expected[key], b"{}") for key in missing)
+        node.receive(sender.encode(MessageKind.OBJECTS, Objects(deltas)))
+        node.receive(sender.encode(MessageKind.SNAPSHOT_END, SnapshotEnd(expected, b"", 0)))
+    assert node.versions == expected

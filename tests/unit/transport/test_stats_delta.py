@@ -1,4 +1,4 @@
-"""Statistics as differences, and when they are sent."""
+"""Tests for encoding stats summaries as deltas, and for deciding when to send a summary."""
 
 import zlib
 
@@ -20,7 +20,7 @@ VALUES = (
 
 
 @given(st.lists(st.tuples(VALUES, VALUES), max_size=4))
-def test_the_very_bytes_come_back(pairs):
+def test_node_stats_delta_round_trip_restores_the_exact_bytes(pairs):
     before, after = (
         msgspec.json.encode([{"name": "web-1 %b", "a": pair[side]} for pair in pairs]) for side in (0, 1)
     )
@@ -30,7 +30,7 @@ def test_the_very_bytes_come_back(pairs):
     assert again.text is packed.text
 
 
-def test_idle_pods_cost_next_to_nothing_and_other_pods_a_whole_summary():
+def test_node_stats_delta_is_small_for_idle_pods_and_is_not_used_when_pods_are_added():
     def summary(minute, pods=10):
         return msgspec.json.encode(
             [{"time": f"2026-01-01T00:0{minute}:00Z", "ns": 7**12 * each} for each in range(5 * pods)]
@@ -41,7 +41,7 @@ def test_idle_pods_cost_next_to_nothing_and_other_pods_a_whole_summary():
 
 
 @pytest.mark.parametrize("changes", [[], [0, 0], [1], [[0]], [b"0" * 400_000]], ids=range(5))
-def test_changes_that_do_not_fit_are_refused(changes):
+def test_node_stats_delta_is_rejected_if_it_does_not_fit_the_previous_stats_summary(changes):
     before = b'{"a":1.5}'
     with pytest.raises(MalformedData):
         apply_delta(
@@ -61,5 +61,5 @@ def test_changes_that_do_not_fit_are_refused(changes):
         ({}, 1, True, True),
     ],
 )
-def test_a_summary_is_sent_when_it_is_news_or_old(use, periods, metered, due):
+def test_node_sends_a_stats_summary_when_usage_changes_or_the_last_summary_is_old(use, periods, metered, due):
     assert is_due({"a": (500_000_000, 0)}, use, periods=periods, metered=metered) == due

@@ -1,4 +1,4 @@
-"""Streams between master and node over a broker in memory."""
+"""Tests for streams between the server and a node, over an in-memory broker."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -14,19 +14,23 @@ from edgekube.transport.framed_stream import MAX_FRAME_BYTES, WINDOW_BYTES, Fram
 from edgekube.transport.streams import NodeStreamGateway, StreamServer
 from edgekube.transport.topics import Topics
 
-WAIT = 20
+TIMEOUT_SECONDS = 20
 TOPICS = Topics("c")
-ASK = StreamRequest(kind="exec", namespace="default", pod="p", uid="u")
+REQUEST = StreamRequest(kind="exec", namespace="default", pod="p", uid="u")
 
 
-class World:
+class StreamPair:
+    """A stream gateway and one node's stream server, connected by an in-memory broker."""
+
     def __init__(self):
         self.broker = MemoryBroker()
         self.largest = 0
-        self.broker.taps.append(lambda _who, m: setattr(self, "largest", max(self.largest, len(m.payload))))
+        self.broker.taps.append(
+            lambda _sender, m: setattr(self, "largest", max(self.largest, len(m.payload)))
+        )
         self.tasks = []
 
-    def start(self, handler, *, open_timeout=WAIT):
+    def start(self, handler, *, open_timeout=TIMEOUT_SECONDS):
         hub = MemoryTransport(self.broker, client_id="hub", will=Message(TOPICS.hub_will, b""))
         node = MemoryTransport(self.broker, client_id="n1", will=Message(TOPICS.node_will("n1"), b""))
         self.gateway = NodeStreamGateway(hub, TOPICS, open_timeout=open_timeout)
@@ -34,7 +38,7 @@ class World:
         self.tasks = [asyncio.create_task(x.run()) for x in (hub, node, self.gateway, self.acceptor)]
 
     async def open(self):
-        return await asyncio.wait_for(self.gateway.open("n1", ASK), WAIT)
+        return await asyncio.wait_for(self.gateway.open("n1", REQUEST), TIMEOUT_SECONDS)
 
     async def stop(self):
         for task in self.tasks:
@@ -43,19 +47,19 @@ class World:
 
 
 @asynccontextmanager
-async def world_of(handler, **options):
-    world = World()
-    world.start(handler, **options)
+async def running_pair(handler, **options):
+    pair = StreamPair()
+    pair.start(handler, **options)
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     try:
-        yield world
+        yield pair
     finally:
-        await world.stop()
+        await pair.stop()
 
 
 async def receive(stream):
-    return await asyncio.wait_for(stream.receive(), WAIT)
+    return await asyncio.wait_for(stream.receive(), TIMEOUT_SECONDS)
 
 
 async def echo(_request, stream):
@@ -66,40 +70,40 @@ async def echo(_request, stream):
             return
 
 
-async def test_an_echo_and_a_clean_end():
-    async with world_of(echo) as world:
-        stream = await world.open()
+async def test_stream_echoes_data_and_closes_cleanly():
+    async with running_pair(echo) as pair:
+        stream = await pair.open()
         await stream.send(STDIN, b"hello")
         await stream.send(STDIN, b"")
         assert [await receive(stream) for _ in range(3)] == [(STDOUT, b"hello"), (STDOUT, b""), None]
         with pytest.raises(StreamClosed):
             await stream.send(STDIN, b"too late")
-        assert len(world.gateway) == len(world.acceptor) == 0
+        assert len(pair.gateway) == len(pair.acceptor) == 0
 
 
-async def test_what_the_handler_raises_is_the_reason():
+async def test_stream_handler_exception_becomes_close_reason():
     async def broken(_request, _stream):
         raise RuntimeError("no such container")
 
-    async with world_of(broken) as world:
-        stream = await world.open()
+    async with running_pair(broken) as pair:
+        stream = await pair.open()
         with pytest.raises(StreamClosed, match="no such container"):
             await receive(stream)
 
 
-async def test_data_sent_before_the_end_arrives_before_it():
+async def test_stream_data_sent_before_an_error_is_delivered_first():
     async def handler(_request, stream):
         await stream.send(STDOUT, b"some")
         raise RuntimeError("then broken")
 
-    async with world_of(handler) as world:
-        stream = await world.open()
+    async with running_pair(handler) as pair:
+        stream = await pair.open()
         assert await receive(stream) == (STDOUT, b"some")
         with pytest.raises(StreamClosed, match="then broken"):
             await receive(stream)
 
 
-async def test_fifty_megabytes_through_a_slow_reader_stay_bounded_and_in_order():
+async def test_large_stream_to_slow_reader_stays_ordered_and_within_flow_control_window():
     total = 50 << 20
     block = bytes(range(256)) * 400
     ahead = 0
@@ -111,8 +115,8 @@ async def test_fifty_megabytes_through_a_slow_reader_stay_bounded_and_in_order()
             state["sent"] += len(block)
         await stream.send(STDOUT, b"")
 
-    async with world_of(source) as world:
-        stream = await world.open()
+    async with running_pair(source) as pair:
+        stream = await pair.open()
         position = 0
         while (frame := await receive(stream)) is not None and frame[1]:
             data = frame[1]
@@ -124,10 +128,10 @@ async def test_fifty_megabytes_through_a_slow_reader_stay_bounded_and_in_order()
                 await asyncio.sleep(0)
         assert position == state["sent"] >= total
         assert ahead <= WINDOW_BYTES + len(block)
-        assert world.largest <= MAX_FRAME_BYTES + 100
+        assert pair.largest <= MAX_FRAME_BYTES + 100
 
 
-async def test_a_reader_that_does_not_read_stops_the_sender_and_nobody_else():
+async def test_stalled_stream_reader_blocks_only_its_own_sender():
     sent = {"a": 0, "b": 0}
 
     async def source(_request, stream):
@@ -136,20 +140,20 @@ async def test_a_reader_that_does_not_read_stops_the_sender_and_nobody_else():
             await stream.send(STDOUT, bytes(MAX_FRAME_BYTES))
             sent[name] += MAX_FRAME_BYTES
 
-    async with world_of(source) as world:
-        stuck = await world.open()
+    async with running_pair(source) as pair:
+        stuck = await pair.open()
         while sent["a"] < WINDOW_BYTES - 2 * MAX_FRAME_BYTES:
             await asyncio.sleep(0)
-        other = await world.open()
-        got = 0
+        other = await pair.open()
+        received_bytes = 0
         while (frame := await receive(other)) is not None:
-            got += len(frame[1])
-        assert got == 200 * MAX_FRAME_BYTES
+            received_bytes += len(frame[1])
+        assert received_bytes == 200 * MAX_FRAME_BYTES
         assert sent["a"] <= WINDOW_BYTES
         await stuck.close()
 
 
-async def test_empty_frames_are_bounded_too():
+async def test_stream_flow_control_also_limits_empty_frames():
     sent = 0
 
     async def source(_request, stream):
@@ -158,8 +162,8 @@ async def test_empty_frames_are_bounded_too():
             await stream.send(STDOUT, b"")
             sent += 1
 
-    async with world_of(source) as world:
-        stream = await world.open()
+    async with running_pair(source) as pair:
+        stream = await pair.open()
         await asyncio.sleep(0.1)
         assert 0 < sent <= WINDOW_BYTES // 64
         await stream.close("enough")
@@ -175,37 +179,37 @@ async def test_empty_frames_are_bounded_too():
     ],
     ids=["more-than-the-window", "channel", "credit", "debt"],
 )
-async def test_a_node_that_does_not_keep_to_the_protocol_loses_its_stream(frames):
+async def test_stream_is_closed_when_node_violates_protocol(frames):
     async def idle(_request, stream):
         await stream.ended.wait()
 
-    async with world_of(idle) as world:
-        stream = await world.open()
+    async with running_pair(idle) as pair:
+        stream = await pair.open()
         for frame in frames:
             payload = msgspec.msgpack.encode(frame)
-            world.broker.route("n1", Message(stream._topic.removesuffix("in") + "out", payload))
-        await asyncio.wait_for(stream.ended.wait(), WAIT)
+            pair.broker.route("n1", Message(stream._topic.removesuffix("in") + "out", payload))
+        await asyncio.wait_for(stream.ended.wait(), TIMEOUT_SECONDS)
         assert stream._inbox_bytes <= WINDOW_BYTES + MAX_FRAME_BYTES + 64
 
 
-async def test_closing_cancels_a_handler_that_does_not_listen(monkeypatch):
+async def test_closing_stream_cancels_unresponsive_handler(monkeypatch):
     monkeypatch.setattr("edgekube.transport.streams.HANDLER_GRACE_SECONDS", 0.01)
     cancelled = asyncio.Event()
 
-    async def deaf(_request, _stream):
+    async def unresponsive(_request, _stream):
         try:
             await asyncio.Event().wait()
         finally:
             cancelled.set()
 
-    async with world_of(deaf) as world:
-        stream = await world.open()
+    async with running_pair(unresponsive) as pair:
+        stream = await pair.open()
         await stream.close("the client went away")
-        await asyncio.wait_for(cancelled.wait(), WAIT)
+        await asyncio.wait_for(cancelled.wait(), TIMEOUT_SECONDS)
 
 
-@pytest.mark.parametrize("who", ["n1", "hub"])
-async def test_a_lost_connection_ends_both_sides(who):
+@pytest.mark.parametrize("client_id", ["n1", "hub"])
+async def test_mqtt_broker_disconnect_closes_both_ends_of_a_stream(client_id):
     ended = asyncio.Queue()
 
     async def handler(_request, stream):
@@ -214,16 +218,16 @@ async def test_a_lost_connection_ends_both_sides(who):
         except StreamClosed as error:
             ended.put_nowait(error.reason)
 
-    async with world_of(handler) as world:
-        stream = await world.open()
-        world.broker.disconnect(who)
+    async with running_pair(handler) as pair:
+        stream = await pair.open()
+        pair.broker.disconnect(client_id)
         with pytest.raises(StreamClosed):
             await receive(stream)
-        assert await asyncio.wait_for(ended.get(), WAIT)
-        assert len(world.gateway) == len(world.acceptor) == 0
+        assert await asyncio.wait_for(ended.get(), TIMEOUT_SECONDS)
+        assert len(pair.gateway) == len(pair.acceptor) == 0
 
 
-async def test_lost_frames_end_the_stream_rather_than_corrupt_it():
+async def test_lost_frame_closes_stream_instead_of_corrupting_it():
     ended = asyncio.Queue()
 
     async def handler(_request, stream):
@@ -234,7 +238,7 @@ async def test_lost_frames_end_the_stream_rather_than_corrupt_it():
         except StreamClosed as error:
             ended.put_nowait(error.reason)
 
-    async with world_of(handler) as world:
+    async with running_pair(handler) as pair:
         lost = []
 
         def loses(message):
@@ -243,16 +247,16 @@ async def test_lost_frames_end_the_stream_rather_than_corrupt_it():
                 return True
             return False
 
-        world.broker.drops = loses
-        stream = await world.open()
+        pair.broker.drops = loses
+        stream = await pair.open()
         assert await receive(stream) == (STDOUT, b"0")
         with pytest.raises(StreamClosed, match="lost"):
             await receive(stream)
         await stream.close()
-        assert "lost" in await asyncio.wait_for(ended.get(), WAIT)
+        assert "lost" in await asyncio.wait_for(ended.get(), TIMEOUT_SECONDS)
 
 
-async def test_a_peer_that_forgot_the_stream_says_so():
+async def test_sending_to_stream_that_peer_has_closed_fails_with_unknown_stream():
     ended = asyncio.Queue()
 
     async def handler(_request, stream):
@@ -263,31 +267,31 @@ async def test_a_peer_that_forgot_the_stream_says_so():
         except StreamClosed as error:
             ended.put_nowait(error.reason)
 
-    async with world_of(handler) as world:
-        stream = await world.open()
-        world.broker.drops = lambda m: m.topic.endswith("/in")  # the end is lost
+    async with running_pair(handler) as pair:
+        stream = await pair.open()
+        pair.broker.drops = lambda m: m.topic.endswith("/in")  # The close frame is lost.
         await stream.close()
         await asyncio.sleep(0)
-        world.broker.drops = lambda _m: False
-        assert await asyncio.wait_for(ended.get(), WAIT) == "unknown stream"
+        pair.broker.drops = lambda _m: False
+        assert await asyncio.wait_for(ended.get(), TIMEOUT_SECONDS) == "unknown stream"
 
 
-async def test_a_node_that_is_away_or_silent():
-    async with world_of(echo, open_timeout=0.1) as world:
-        world.gateway._is_connected = lambda node: node != "n2"
+async def test_stream_to_a_node_fails_if_the_node_is_offline_and_times_out_if_it_is_unresponsive():
+    async with running_pair(echo, open_timeout=0.1) as pair:
+        pair.gateway._is_connected = lambda node: node != "n2"
         with pytest.raises(ServiceUnavailable):
-            await world.gateway.open("n2", ASK)
+            await pair.gateway.open("n2", REQUEST)
         with pytest.raises(Timeout):
-            await world.gateway.open("n3", ASK)
-        assert len(world.gateway) == 0
+            await pair.gateway.open("n3", REQUEST)
+        assert len(pair.gateway) == 0
 
 
-@pytest.mark.attack("user", "fills memory and streams by port-forward")
+@pytest.mark.attack("user", "exhausts memory and streams through port forwarding")
 @pytest.mark.looptime
-async def test_one_namespace_does_not_get_all_streams_of_a_node():
-    async with world_of(echo) as world:
+async def test_one_namespace_cannot_use_up_all_exec_and_log_streams_of_a_node():
+    async with running_pair(echo) as pair:
         for _ in range(192):
-            await world.open()
-        with pytest.raises(EdgekubeError, match="of this namespace"):
-            await world.open()
-        await world.gateway.open("n1", StreamRequest(kind="exec", namespace="other", pod="p", uid="u"))
+            await pair.open()
+        with pytest.raises(EdgekubeError, match="for this namespace"):
+            await pair.open()
+        await pair.gateway.open("n1", StreamRequest(kind="exec", namespace="other", pod="p", uid="u"))

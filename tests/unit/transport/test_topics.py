@@ -1,3 +1,5 @@
+"""Tests for MQTT topic names and topic filters."""
+
 import pytest
 
 from edgekube.transport.topics import Topics, matches, node_of, stream_of
@@ -21,11 +23,11 @@ from edgekube.transport.topics import Topics, matches, node_of, stream_of
         ("$SYS/#", "$SYS/x", True),
     ],
 )
-def test_filters(topic_filter, topic, expected):
+def test_topic_filter_follows_mqtt_wildcard_rules(topic_filter, topic, expected):
     assert matches(topic_filter, topic) is expected
 
 
-def test_topics_name_their_node_and_stream():
+def test_node_name_and_stream_id_are_extracted_from_the_mqtt_topic():
     topics = Topics("c")
     assert node_of(topics.from_node("n1")) == node_of(topics.node_will("n1")) == "n1"
     topic = topics.stream_from_node("n1", "abc")

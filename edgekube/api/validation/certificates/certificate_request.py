@@ -1,8 +1,7 @@
-"""
-Certificate signing requests (pkg/apis/certificates/validation).
+"""Validates CertificateSigningRequests (pkg/apis/certificates/validation).
 
-What is inside the PKCS#10 request is checked by `pkcs10`, which needs no cryptography library:
-that the PEM holds a well-formed request. That its signature is good is for the signer to see.
+The `pkcs10` function checks only that the PEM data contains a well-formed PKCS#10 request, so it needs no
+cryptography library. The signer verifies the signature of the request.
 """
 
 import base64
@@ -39,26 +38,26 @@ USAGES = (
     "timestamping",
 )
 LEGACY = "kubernetes.io/legacy-unknown"
-SHORTEST = 600
-DECIDED = ("Approved", "Denied")
-KNOWN = (*DECIDED, "Failed")
+MIN_EXPIRATION_SECONDS = 600
+DECISION_CONDITIONS = ("Approved", "Denied")
+KNOWN_CONDITIONS = (*DECISION_CONDITIONS, "Failed")
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----\r?\n(.*?)-----END \1-----", re.DOTALL)
 _SIGNER_LENGTH = 571
 
 
 def certificate_request(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a new CertificateSigningRequest."""
+    """Validate a new CertificateSigningRequest."""
     spec = tree.get("spec", {})
     request = spec.get("request", "")
-    if why := pkcs10(request):
-        errors.invalid("spec.request", request, why)
+    if message := pkcs10(request):
+        errors.invalid("spec.request", request, message)
     _usages(spec.get("usages", ()), errors)
     if spec.get("signerName") == LEGACY:
         errors.invalid("spec.signerName", LEGACY, "the legacy signerName is not allowed via this API version")
     else:
         signer_name(spec.get("signerName", ""), "spec.signerName", errors)
     seconds = spec.get("expirationSeconds")
-    if seconds is not None and seconds < SHORTEST:
+    if seconds is not None and seconds < MIN_EXPIRATION_SECONDS:
         errors.invalid(
             "spec.expirationSeconds", seconds, "may not specify a duration less than 600 seconds (10 minutes)"
         )
@@ -66,27 +65,36 @@ def certificate_request(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check an update of the main resource: status is not its business."""
-    _kept(tree, old, errors, approves=False)
+    """Validate an update of a CertificateSigningRequest.
+
+    The update must not approve the request or set its certificate.
+    """
+    _condition_changes(tree, old, errors, approves=False)
     _certificate(tree, old, errors, signs=False)
 
 
 def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check an update of `/status`: a certificate may be put in, a decision may not."""
-    _kept(tree, old, errors, approves=False)
+    """Validate an update of the `/status` subresource of a CertificateSigningRequest.
+
+    The update may add a certificate, but it may not approve or deny the request.
+    """
+    _condition_changes(tree, old, errors, approves=False)
     _certificate(tree, old, errors, signs=True)
     conditions(tree, errors)
 
 
 def approval(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check an update of `/approval`: a decision may be added."""
-    _kept(tree, old, errors, approves=True)
+    """Validate an update of the `/approval` subresource of a CertificateSigningRequest.
+
+    The update may approve or deny the request.
+    """
+    _condition_changes(tree, old, errors, approves=True)
     _certificate(tree, old, errors, signs=False)
     conditions(tree, errors)
 
 
 def conditions(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check the conditions of a request."""
+    """Validate the conditions of a CertificateSigningRequest."""
     seen: set[str] = set()
     for index, condition in enumerate(tree.get("status", {}).get("conditions", ())):
         path = f"status.conditions[{index}]"
@@ -96,7 +104,7 @@ def conditions(tree: JsonObject, errors: FieldErrors) -> None:
             errors.required(f"{path}.type")
         if not state:
             errors.required(f"{path}.status")
-        elif kind in KNOWN and state != "True":
+        elif kind in KNOWN_CONDITIONS and state != "True":
             errors.unsupported(f"{path}.status", state, ("True",))
         elif state not in ("True", "False", "Unknown"):
             errors.unsupported(f"{path}.status", state, ("False", "True", "Unknown"))
@@ -109,7 +117,14 @@ def conditions(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def pkcs10(request: str) -> str:
-    """Return what is wrong with base64 of PEM of a certificate request; "" when it is well-formed."""
+    """Check that a certificate request is well-formed.
+
+    Args:
+        request: A PKCS#10 request in PEM format, encoded with base64.
+
+    Returns:
+        An error message, or "" if the request is well-formed.
+    """
     try:
         pem = base64.b64decode(request, validate=True)
     except (binascii.Error, ValueError):
@@ -125,28 +140,35 @@ def pkcs10(request: str) -> str:
 
 
 def _is_request(der: bytes) -> bool:
-    """Whether DER is a sequence of request information, algorithm and signature (RFC 2986 §4.2)."""
+    """Return whether DER data is a sequence of request info, algorithm and signature.
+
+    RFC 2986 §4.2 defines this structure.
+    """
     whole = _element(der, 0)
     if whole is None or whole[0] != 0x30 or whole[2] != len(der):
         return False
-    at = whole[1]
+    offset = whole[1]
     tags = []
-    while at < len(der):
-        part = _element(der, at)
+    while offset < len(der):
+        part = _element(der, offset)
         if part is None:
             return False
         tags.append(part[0])
-        at = part[2]
+        offset = part[2]
     return tags == [0x30, 0x30, 0x03]
 
 
-def _element(der: bytes, at: int) -> tuple[int, int, int] | None:
-    """Return tag, start and end of the content at `at`; None when it does not fit."""
-    if at + 2 > len(der):
+def _element(der: bytes, offset: int) -> tuple[int, int, int] | None:
+    """Parse the header of the DER element at `offset`.
+
+    Returns:
+        The tag and the start and end offsets of the content, or None if the element is truncated.
+    """
+    if offset + 2 > len(der):
         return None
-    tag = der[at]
-    length = der[at + 1]
-    start = at + 2
+    tag = der[offset]
+    length = der[offset + 1]
+    start = offset + 2
     if length & 0x80:
         size = length & 0x7F
         length = int.from_bytes(der[start : start + size], "big")
@@ -154,19 +176,22 @@ def _element(der: bytes, at: int) -> tuple[int, int, int] | None:
     return (tag, start, start + length) if start + length <= len(der) else None
 
 
-def _usages(given: list[str], errors: FieldErrors) -> None:
-    if not given:
+def _usages(usages: list[str], errors: FieldErrors) -> None:
+    if not usages:
         errors.required("spec.usages")
-    twice = repeated(given)
-    for index, usage in enumerate(given):
+    duplicates = repeated(usages)
+    for index, usage in enumerate(usages):
         if usage not in USAGES:
             errors.unsupported(f"spec.usages[{index}]", usage, USAGES)
-        if index in twice:
+        if index in duplicates:
             errors.duplicate(f"spec.usages[{index}]", usage)
 
 
 def signer_name(name: str, path: str, errors: FieldErrors) -> None:
-    """Check a signer's name: a domain with at least two parts, then a path of at least one."""
+    """Validate a signer name, such as `example.com/signer-name`.
+
+    The name must consist of a domain with at least two labels and a path with at least one segment.
+    """
     if not name:
         errors.required(path)
         return
@@ -189,14 +214,18 @@ def _of_type(tree: JsonObject, kind: str) -> list[JsonObject]:
     return [c for c in tree.get("status", {}).get("conditions", ()) if c.get("type") == kind]
 
 
-def _kept(tree: JsonObject, old: JsonObject, errors: FieldErrors, *, approves: bool) -> None:
+def _condition_changes(tree: JsonObject, old: JsonObject, errors: FieldErrors, *, approves: bool) -> None:
+    """Check that an update removes no Approved, Denied or Failed condition.
+
+    Approved and Denied conditions may be added or modified only if `approves` is true.
+    """
     field = "status.conditions"
-    for kind in KNOWN:
+    for kind in KNOWN_CONDITIONS:
         new = _of_type(tree, kind)
         before = _of_type(old, kind)
         if len(new) < len(before):
             errors.forbidden(field, f'updates may not remove a condition of type "{kind}"')
-        elif approves or kind not in DECIDED:
+        elif approves or kind not in DECISION_CONDITIONS:
             continue
         elif len(new) > len(before):
             errors.forbidden(field, f'updates may not add a condition of type "{kind}"')
@@ -205,6 +234,11 @@ def _kept(tree: JsonObject, old: JsonObject, errors: FieldErrors, *, approves: b
 
 
 def _certificate(tree: JsonObject, old: JsonObject, errors: FieldErrors, *, signs: bool) -> None:
+    """Check that an update sets `status.certificate` only if it was empty before.
+
+    Args:
+        signs: Whether this kind of update is allowed to set the certificate at all.
+    """
     new, before = (t.get("status", {}).get("certificate", "") for t in (tree, old))
     if new == before:
         return
@@ -212,11 +246,12 @@ def _certificate(tree: JsonObject, old: JsonObject, errors: FieldErrors, *, sign
         errors.forbidden("status.certificate", "updates may not set certificate content")
     elif before:
         errors.forbidden("status.certificate", "updates may not modify existing certificate content")
-    elif why := _bad_chain(new):
-        errors.invalid("status.certificate", "<certificate data>", why)
+    elif message := _chain_error(new):
+        errors.invalid("status.certificate", "<certificate data>", message)
 
 
-def _bad_chain(encoded: str) -> str:
+def _chain_error(encoded: str) -> str:
+    """Return an error message for a base64-encoded PEM chain, or "" if it is valid."""
     try:
         pem = base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError):

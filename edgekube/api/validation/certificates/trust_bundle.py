@@ -1,4 +1,4 @@
-"""Validation of ClusterTrustBundles and of their projection into pods (KEP-3257)."""
+"""Validates ClusterTrustBundles and their projection into pods (KEP-3257)."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
@@ -10,7 +10,10 @@ BUNDLE_BYTES = 1 << 20
 
 
 def trust_bundle(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ClusterTrustBundle; one of the signer `a.io/b` has a name that begins with `a.io:b:`."""
+    """Validate a ClusterTrustBundle.
+
+    If the signer is `a.io/b`, the name of the bundle must start with `a.io:b:`.
+    """
     spec = tree.get("spec", {})
     name = tree.get("metadata", {}).get("name", "")
     prefix = ""
@@ -27,17 +30,17 @@ def trust_bundle(tree: JsonObject, errors: FieldErrors) -> None:
         )
     if len(pem := spec.get("trustBundle", "")) > BUNDLE_BYTES:
         errors.too_long("spec.trustBundle", BUNDLE_BYTES)
-    elif why := _bad_anchors(pem):
-        errors.invalid("spec.trustBundle", "<value omitted>", why)
+    elif message := _anchors_error(pem):
+        errors.invalid("spec.trustBundle", "<value omitted>", message)
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update does not change the signer name of a ClusterTrustBundle."""
     errors.unchanged(tree.get("spec", {}), old["spec"], "signerName", "spec")
 
 
 def projection(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check how a volume chooses bundles: by name, or by signer and labels."""
+    """Validate a clusterTrustBundle volume source, which selects by name or by signer and labels."""
     if bool(tree.get("name")) == bool(tree.get("signerName")):
         errors.invalid(path, tree, "exactly one of name and signerName must be specified")
     elif tree.get("signerName"):
@@ -45,11 +48,12 @@ def projection(tree: JsonObject, path: str, errors: FieldErrors) -> None:
         label_selector(tree.get("labelSelector", {}), f"{path}.labelSelector", errors)
     elif "labelSelector" in tree:
         errors.forbidden(f"{path}.labelSelector", "labelSelector must be unset if name is specified")
-    errors.given(tree, "path", path)
+    errors.check_present(tree, "path", path)
 
 
-def _bad_anchors(pem: str) -> str:
-    from edgekube.lib.pod_pki import read_certificates  # noqa: PLC0415 - loads a large library, rarely needed
+def _anchors_error(pem: str) -> str:
+    """Return an error message for the PEM trust anchors, or "" if they are valid."""
+    from edgekube.lib.pod_pki import read_certificates  # noqa: PLC0415 - slow import, rarely needed
 
     anchors = read_certificates(pem)
     if not anchors:

@@ -1,4 +1,4 @@
-"""Validation of ConfigMaps and Secrets."""
+"""Validates ConfigMaps and Secrets."""
 
 from base64 import b64decode
 
@@ -8,8 +8,8 @@ from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
 from edgekube.lib.json_types import JsonObject
 
-LIMIT = 1024 * 1024
-_FROZEN = "field is immutable when `immutable` is set"
+MAX_DATA_BYTES = 1024 * 1024
+_IMMUTABLE_ERROR = "field is immutable when `immutable` is set"
 _DOCKER_JSON = "kubernetes.io/dockerconfigjson"
 _KEYS_OF_TYPE: dict[str, tuple[str, ...]] = {
     "kubernetes.io/dockercfg": (".dockercfg",),
@@ -20,7 +20,7 @@ _KEYS_OF_TYPE: dict[str, tuple[str, ...]] = {
 
 
 def config_map(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ConfigMap."""
+    """Validate the keys and the total size of a ConfigMap."""
     data = tree.get("data", {})
     binary = tree.get("binaryData", {})
     for key in data:
@@ -32,32 +32,33 @@ def config_map(tree: JsonObject, errors: FieldErrors) -> None:
     size = sum(len(text.encode()) for text in data.values()) + sum(
         len(text) * 3 // 4 for text in binary.values()
     )
-    if size > LIMIT:
-        errors.too_long("", LIMIT)
+    if size > MAX_DATA_BYTES:
+        errors.too_long("", MAX_DATA_BYTES)
 
 
 def config_map_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
-    _frozen(tree, old, ("data", "binaryData"), errors)
+    """Check that an update does not change the data of an immutable ConfigMap."""
+    _immutable_fields(tree, old, ("data", "binaryData"), errors)
 
 
 def secret(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a Secret."""
+    """Validate the keys and the total size of a Secret."""
     data = tree.get("data", {})
     for key in data:
         errors.each(f"data[{key}]", key, names.config_key(key))
-    if sum(len(text) * 3 // 4 for text in data.values()) > LIMIT:
-        errors.too_long("data", LIMIT)
+    if sum(len(text) * 3 // 4 for text in data.values()) > MAX_DATA_BYTES:
+        errors.too_long("data", MAX_DATA_BYTES)
     _keys_of_type(tree, data, errors)
 
 
 def secret_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update changes neither a Secret's type nor an immutable Secret's data."""
     errors.unchanged(tree, old, "type", "")
-    _frozen(tree, old, ("data", "stringData"), errors)
+    _immutable_fields(tree, old, ("data", "stringData"), errors)
 
 
 def _keys_of_type(tree: JsonObject, data: JsonObject, errors: FieldErrors) -> None:
+    """Check that a Secret has the keys and annotations that its type requires."""
     kind = tree.get("type", "")
     for key in _KEYS_OF_TYPE.get(kind, ()):
         if key not in data or (key == "ssh-privatekey" and not data[key]):
@@ -81,11 +82,13 @@ def _is_json(text: str) -> bool:
     return True
 
 
-def _frozen(tree: JsonObject, old: JsonObject, fields: tuple[str, ...], errors: FieldErrors) -> None:
+def _immutable_fields(
+    tree: JsonObject, old: JsonObject, fields: tuple[str, ...], errors: FieldErrors
+) -> None:
     if not old.get("immutable"):
         return
     if not tree.get("immutable"):
-        errors.forbidden("immutable", _FROZEN)
+        errors.forbidden("immutable", _IMMUTABLE_ERROR)
     for field in fields:
         if (tree.get(field) or {}) != (old.get(field) or {}):
-            errors.forbidden(field, _FROZEN)
+            errors.forbidden(field, _IMMUTABLE_ERROR)

@@ -1,24 +1,28 @@
-"""Validation of Events."""
+"""Validates Events of the core and events.k8s.io API groups."""
 
 from typing import Any
 
 from edgekube.api import names
 from edgekube.api.field_errors import IMMUTABLE, FieldErrors
 
-LONGEST = 128
-LONGEST_NOTE = 1024
-"""Characters of short fields, and of the note."""
-OLD = {
+MAX_FIELD_LENGTH = 128
+"""The maximum length of short fields such as `reason`, in characters."""
+MAX_NOTE_LENGTH = 1024
+"""The maximum length of the note, in characters."""
+DEPRECATED_FIELDS = {
     "deprecatedFirstTimestamp": "firstTimestamp",
     "deprecatedLastTimestamp": "lastTimestamp",
     "deprecatedCount": "count",
     "deprecatedSource": "source",
 }
-"""What events.k8s.io has only for those that came as core events."""
+"""Maps the deprecated fields of events.k8s.io to their names in a core Event.
+
+They exist only for Events that were created through the core API.
+"""
 
 
-_FOR_THE_CLUSTER = ("default", "kube-system")
-_FROZEN = (
+_CLUSTER_EVENT_NAMESPACES = ("default", "kube-system")
+_IMMUTABLE_FIELDS = (
     "involvedObject",
     "reason",
     "source",
@@ -32,27 +36,39 @@ _FROZEN = (
     "reportingComponent",
     "reportingInstance",
 )
-_CALLED = {"reportingComponent": "reportingController"}
+_FIELD_NAMES_IN_ERRORS = {"reportingComponent": "reportingController"}
 
 
 def event(tree: dict[str, Any], errors: FieldErrors) -> None:
-    """Check an Event: it lives where its object lives, or in `default`; one with an eventTime may live elsewhere."""
+    """Validate a core Event.
+
+    An Event must be in the namespace of its involved object, unless it has an eventTime. An Event about a
+    cluster-scoped object must be in `default` or `kube-system`.
+    """
     namespace = tree.get("metadata", {}).get("namespace", "")
-    about = tree.get("involvedObject", {}).get("namespace", "")
-    is_at_home = (about == namespace or tree.get("eventTime")) if about else namespace in _FOR_THE_CLUSTER
-    if not is_at_home:
-        errors.invalid("involvedObject.namespace", about, "does not match event.namespace")
+    object_namespace = tree.get("involvedObject", {}).get("namespace", "")
+    namespace_matches = (
+        (object_namespace == namespace or tree.get("eventTime"))
+        if object_namespace
+        else namespace in _CLUSTER_EVENT_NAMESPACES
+    )
+    if not namespace_matches:
+        errors.invalid("involvedObject.namespace", object_namespace, "does not match event.namespace")
     for field in (
         ("reportingComponent", "reportingInstance", "action", "reason") if tree.get("eventTime") else ()
     ):
-        errors.given(tree, field, "")
+        errors.check_present(tree, field, "")
 
 
 def update(tree: dict[str, Any], old: dict[str, Any], errors: FieldErrors) -> None:
-    """Check an update through events.k8s.io/v1, of core Events: only the series goes on, and the note, as clients of v1.20 expect."""
-    for field in _FROZEN:
+    """Validate an Event update that was sent through events.k8s.io/v1.
+
+    Only the `series` and `note` fields may change. The note is mutable because clients of Kubernetes 1.20
+    rely on changing it. Both `tree` and `old` have already been converted to core/v1 Events.
+    """
+    for field in _IMMUTABLE_FIELDS:
         if (tree.get(field) or None) != (old.get(field) or None):
-            errors.invalid(_CALLED.get(field, field), tree.get(field, ""), IMMUTABLE)
+            errors.invalid(_FIELD_NAMES_IN_ERRORS.get(field, field), tree.get(field, ""), IMMUTABLE)
     if tree.get("series") != old.get("series"):
         _series(tree, errors)
 
@@ -63,7 +79,7 @@ def _series(tree: dict[str, Any], errors: FieldErrors) -> None:
 
 
 def new_event(tree: dict[str, Any], errors: FieldErrors) -> None:
-    """Check an Event of events.k8s.io/v1, which has more required fields than a core one."""
+    """Validate a new events.k8s.io/v1 Event, which has more required fields than a core Event."""
     if not tree.get("eventTime"):
         errors.required("eventTime")
     errors.well_formed(tree.get("metadata", {}), "metadata", name=names.subdomain)
@@ -72,14 +88,14 @@ def new_event(tree: dict[str, Any], errors: FieldErrors) -> None:
         text = tree.get(field, "")
         if not text:
             errors.required(field)
-        elif len(text) > LONGEST:
-            errors.invalid(field, "", f"can have at most {LONGEST} characters")
+        elif len(text) > MAX_FIELD_LENGTH:
+            errors.invalid(field, "", f"can have at most {MAX_FIELD_LENGTH} characters")
     controller = tree.get("reportingController", "")
     errors.each("reportingController", controller, names.qualified(controller) if controller else ())
-    if len(tree.get("note", "")) > LONGEST_NOTE:
-        errors.invalid("message", "", f"can have at most {LONGEST_NOTE} characters")
+    if len(tree.get("note", "")) > MAX_NOTE_LENGTH:
+        errors.invalid("message", "", f"can have at most {MAX_NOTE_LENGTH} characters")
     if tree.get("type") not in ("Normal", "Warning"):
         errors.invalid("type", "", f"has invalid value: {tree.get('type', '')}")
-    for field, name in OLD.items():
+    for field, name in DEPRECATED_FIELDS.items():
         if tree.get(field):
             errors.invalid(name, "", "needs to be unset")

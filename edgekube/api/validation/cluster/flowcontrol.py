@@ -1,4 +1,4 @@
-"""Validation of flow schemas and priority levels (pkg/apis/flowcontrol/validation)."""
+"""Validates FlowSchemas and PriorityLevelConfigurations (pkg/apis/flowcontrol/validation)."""
 
 from collections.abc import Sequence
 
@@ -8,12 +8,12 @@ from edgekube.lib.json_types import JsonObject
 
 VERBS = ("create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch")
 HIGHEST_PRECEDENCE = 10000
-MOST_QUEUES = 10_000_000
+MAX_QUEUES = 10_000_000
 EXEMPT = "exempt"
 
 
 def flow_schema(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a FlowSchema."""
+    """Validate a FlowSchema."""
     spec = tree.get("spec", {})
     precedence = spec.get("matchingPrecedence", 0)
     if precedence <= 0:
@@ -47,36 +47,39 @@ def _rule(rule: JsonObject, path: str, errors: FieldErrors) -> None:
         _subject(subject, f"{path}.subjects[{index}]", errors)
     if not rule.get("resourceRules") and not rule.get("nonResourceRules"):
         errors.required(path, "at least one of resourceRules and nonResourceRules has to be non-empty")
-    for index, one in enumerate(rule.get("resourceRules", ())):
-        here = f"{path}.resourceRules[{index}]"
-        _wildcard(one, "verbs", here, supported=VERBS, errors=errors)
-        _wildcard(one, "apiGroups", here, errors=errors)
-        _wildcard(one, "resources", here, errors=errors)
-        _namespaces(one, here, errors)
-    for index, one in enumerate(rule.get("nonResourceRules", ())):
-        here = f"{path}.nonResourceRules[{index}]"
-        _wildcard(one, "verbs", here, supported=VERBS, errors=errors)
-        urls = one.get("nonResourceURLs", ())
+    for index, policy_rule in enumerate(rule.get("resourceRules", ())):
+        item_path = f"{path}.resourceRules[{index}]"
+        _wildcard(policy_rule, "verbs", item_path, supported=VERBS, errors=errors)
+        _wildcard(policy_rule, "apiGroups", item_path, errors=errors)
+        _wildcard(policy_rule, "resources", item_path, errors=errors)
+        _namespaces(policy_rule, item_path, errors)
+    for index, policy_rule in enumerate(rule.get("nonResourceRules", ())):
+        item_path = f"{path}.nonResourceRules[{index}]"
+        _wildcard(policy_rule, "verbs", item_path, supported=VERBS, errors=errors)
+        urls = policy_rule.get("nonResourceURLs", ())
         if not urls:
-            errors.required(f"{here}.nonResourceURLs", "nonResourceURLs must contain at least one value")
+            errors.required(f"{item_path}.nonResourceURLs", "nonResourceURLs must contain at least one value")
         for number, url in enumerate(urls):
-            errors.each(f"{here}.nonResourceURLs[{number}]", url, _url(url))
+            errors.each(f"{item_path}.nonResourceURLs[{number}]", url, _url(url))
 
 
-def _namespaces(one: JsonObject, here: str, errors: FieldErrors) -> None:
-    spaces = one.get("namespaces", ())
-    if not spaces and not one.get("clusterScope"):
+def _namespaces(policy_rule: JsonObject, item_path: str, errors: FieldErrors) -> None:
+    namespaces = policy_rule.get("namespaces", ())
+    if not namespaces and not policy_rule.get("clusterScope"):
         errors.required(
-            f"{here}.namespaces",
+            f"{item_path}.namespaces",
             "resource rules that are not cluster scoped must supply at least one namespace",
         )
-    elif len(spaces) > 1 and "*" in spaces:
-        errors.invalid(f"{here}.namespaces", spaces, "if '*' is present, must not specify other namespaces")
-    for number, name in enumerate(spaces):
-        errors.each(f"{here}.namespaces[{number}]", name, () if name == "*" else names.label(name))
+    elif len(namespaces) > 1 and "*" in namespaces:
+        errors.invalid(
+            f"{item_path}.namespaces", namespaces, "if '*' is present, must not specify other namespaces"
+        )
+    for number, name in enumerate(namespaces):
+        errors.each(f"{item_path}.namespaces[{number}]", name, () if name == "*" else names.label(name))
 
 
 def _url(url: str) -> list[str]:
+    """Validate a non-resource URL. Return a list with the first error, or [] if the URL is valid."""
     rules = (
         (not url, "nonResourceURLs must not be empty"),
         (not url.startswith("/"), "must start with slash"),
@@ -84,13 +87,14 @@ def _url(url: str) -> list[str]:
         ("//" in url, "should not contain double slash"),
         ("*" in url.removesuffix("/*"), "wildcard can only do suffix matching"),
     )
-    return [] if url in ("*", "/") else next(([why] for broken, why in rules if broken), [])
+    return [] if url in ("*", "/") else next(([message] for broken, message in rules if broken), [])
 
 
 def _wildcard(
-    one: JsonObject, field: str, path: str, *, errors: FieldErrors, supported: Sequence[str] = ()
+    policy_rule: JsonObject, field: str, path: str, *, errors: FieldErrors, supported: Sequence[str] = ()
 ) -> None:
-    values = one.get(field, ())
+    """Validate a required list in which "*" must be the only entry if it is present."""
+    values = policy_rule.get(field, ())
     if not values:
         errors.required(f"{path}.{field}", f"{field} must contain at least one value")
     elif len(values) > 1 and "*" in values:
@@ -113,20 +117,20 @@ def _subject(subject: JsonObject, path: str, errors: FieldErrors) -> None:
             errors.required(f"{path}.{field}", f"{field} is required when subject kind is '{kind}'")
         elif other != kind and field in subject:
             errors.forbidden(f"{path}.{field}", f"{field} is forbidden when subject kind is not '{other}'")
-    about = subject.get(_SUBJECTS[kind], {})
-    if _SUBJECTS[kind] in subject and not about.get("name"):
+    details = subject.get(_SUBJECTS[kind], {})
+    if _SUBJECTS[kind] in subject and not details.get("name"):
         errors.required(f"{path}.{_SUBJECTS[kind]}.name")
-    if kind == "ServiceAccount" and "serviceAccount" in subject and not about.get("namespace"):
+    if kind == "ServiceAccount" and "serviceAccount" in subject and not details.get("namespace"):
         errors.required(f"{path}.serviceAccount.namespace", "must specify namespace for service account")
 
     if kind == "ServiceAccount":
-        errors.well_formed(about, f"{path}.serviceAccount", namespace=names.label)
-        if about.get("name") != "*":
-            errors.well_formed(about, f"{path}.serviceAccount", name=names.subdomain)
+        errors.well_formed(details, f"{path}.serviceAccount", namespace=names.label)
+        if details.get("name") != "*":
+            errors.well_formed(details, f"{path}.serviceAccount", name=names.subdomain)
 
 
 def priority_level(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a PriorityLevelConfiguration."""
+    """Validate a PriorityLevelConfiguration."""
     spec = tree.get("spec", {})
     name = tree["metadata"].get("name", "")
     kind = spec.get("type", "")
@@ -164,31 +168,35 @@ def _limited(limited: JsonObject, path: str, errors: FieldErrors) -> None:
             f"{path}.borrowingLimitPercent", borrowing, "if specified, must be a non-negative integer"
         )
     response = limited.get("limitResponse", {})
-    here = f"{path}.limitResponse"
+    item_path = f"{path}.limitResponse"
     kind = response.get("type", "")
     queuing = response.get("queuing")
     if kind == "Reject":
         if queuing is not None:
-            errors.forbidden(f"{here}.queuing", "must be nil if limited.limitResponse.type is not Limited")
+            errors.forbidden(
+                f"{item_path}.queuing", "must be nil if limited.limitResponse.type is not Limited"
+            )
     elif kind == "Queue":
         if queuing is None:
-            errors.required(f"{here}.queuing", "must not be empty if limited.limitResponse.type is Limited")
+            errors.required(
+                f"{item_path}.queuing", "must not be empty if limited.limitResponse.type is Limited"
+            )
         else:
-            _queuing(queuing, f"{here}.queuing", errors)
+            _queuing(queuing, f"{item_path}.queuing", errors)
     else:
-        errors.unsupported(f"{here}.type", kind, ("Queue", "Reject"))
+        errors.unsupported(f"{item_path}.type", kind, ("Queue", "Reject"))
 
 
 def _queuing(queuing: JsonObject, path: str, errors: FieldErrors) -> None:
     queues = queuing.get("queues", 0)
-    hand = queuing.get("handSize", 0)
+    hand_size = queuing.get("handSize", 0)
     if queuing.get("queueLengthLimit", 0) <= 0:
         errors.invalid(f"{path}.queueLengthLimit", queuing.get("queueLengthLimit", 0), "must be positive")
     if queues <= 0:
         errors.invalid(f"{path}.queues", queues, "must be positive")
-    if queues > MOST_QUEUES:
-        errors.invalid(f"{path}.queues", queues, f"must not be greater than {MOST_QUEUES}")
-    if hand <= 0:
-        errors.invalid(f"{path}.handSize", hand, "must be positive")
-    elif hand > queues:
-        errors.invalid(f"{path}.handSize", hand, f"should not be greater than queues ({queues})")
+    if queues > MAX_QUEUES:
+        errors.invalid(f"{path}.queues", queues, f"must not be greater than {MAX_QUEUES}")
+    if hand_size <= 0:
+        errors.invalid(f"{path}.handSize", hand_size, "must be positive")
+    elif hand_size > queues:
+        errors.invalid(f"{path}.handSize", hand_size, f"should not be greater than queues ({queues})")

@@ -1,4 +1,4 @@
-"""Validation of Leases."""
+"""Validates Leases."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ from edgekube.api.field_errors import FieldErrors
 
 
 def lease(tree: dict[str, Any], errors: FieldErrors) -> None:
-    """Check a Lease."""
+    """Validate the spec of a Lease."""
     spec = tree.get("spec", {})
     if spec.get("preferredHolder") and not spec.get("strategy"):
         errors.forbidden("spec.preferredHolder", "may only be specified when `strategy` is defined")

@@ -1,4 +1,4 @@
-"""Validation of Namespaces."""
+"""Validates Namespaces."""
 
 from typing import Any
 
@@ -7,19 +7,19 @@ from edgekube.api.validation.common import metadata
 
 
 def namespace(tree: dict[str, Any], errors: FieldErrors) -> None:
-    """Check a Namespace."""
+    """Validate the finalizers in the spec of a Namespace."""
     for index, name in enumerate(tree.get("spec", {}).get("finalizers", ())):
         metadata.finalizer(name, f"spec.finalizers[{index}]", errors)
 
 
 def finalize(tree: dict[str, Any], _old: dict[str, Any], errors: FieldErrors) -> None:
-    """Check a write to `/finalize`."""
+    """Validate a write to the `/finalize` subresource of a Namespace."""
     namespace(tree, errors)
 
 
 def status(tree: dict[str, Any], _old: dict[str, Any], errors: FieldErrors) -> None:
-    """Check that the phase says whether the Namespace is being deleted."""
+    """Check that the phase is Terminating if the Namespace is being deleted, and Active otherwise."""
     is_deleted = "deletionTimestamp" in tree["metadata"]
-    wanted, when = ("Terminating", "is not empty") if is_deleted else ("Active", "is empty")
-    if (phase := tree.get("status", {}).get("phase", "Active")) != wanted:
-        errors.invalid("status.Phase", phase, f"may only be '{wanted}' if `deletionTimestamp` {when}")
+    expected, when = ("Terminating", "is not empty") if is_deleted else ("Active", "is empty")
+    if (phase := tree.get("status", {}).get("phase", "Active")) != expected:
+        errors.invalid("status.Phase", phase, f"may only be '{expected}' if `deletionTimestamp` {when}")

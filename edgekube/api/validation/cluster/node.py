@@ -1,27 +1,31 @@
-"""Validation of Nodes."""
+"""Validates Nodes."""
 
 from edgekube.api import names, quantity
 from edgekube.api.field_errors import NOT_NEGATIVE, FieldErrors
-from edgekube.api.validation.common.edge_annotations import budgets, link
+from edgekube.api.validation.common.edge_annotations import budgets, connection_type
 from edgekube.lib.json_types import JsonObject
 
 _EFFECTS = ("NoSchedule", "PreferNoSchedule", "NoExecute")
 
 
 def node(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a Node."""
+    """Validate the taints, pod CIDRs, annotations and status of a Node."""
     spec = tree.get("spec", {})
     _taints(spec.get("taints", ()), errors)
     for index, text in enumerate(spec.get("podCIDRs", ())):
         errors.each(f"spec.podCIDRs[{index}]", text, names.cidr(text))
-    if len(ranges := spec.get("podCIDRs", ())) > len({":" in text for text in ranges}):
-        errors.invalid("spec.podCIDRs", ranges, "may specify no more than one CIDR for each IP family")
-    link(tree, errors)
+    if len(cidrs := spec.get("podCIDRs", ())) > len({":" in text for text in cidrs}):
+        errors.invalid("spec.podCIDRs", cidrs, "may specify no more than one CIDR for each IP family")
+    connection_type(tree, errors)
     status(tree, {}, errors)
 
 
 def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
-    """Check a Node's status: with one that `node` refuses, nobody could cordon or taint it."""
+    """Validate a Node's resource quantities and its annotations for daily traffic and write limits.
+
+    A status update must pass these checks too. Otherwise, a status update could store an invalid Node. Later
+    updates, such as cordoning or tainting that Node, would then be rejected.
+    """
     budgets(tree, errors)
     for part in ("capacity", "allocatable"):
         for name, amount in tree.get("status", {}).get(part, {}).items():
@@ -30,7 +34,7 @@ def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change once it is known."""
+    """Check that an update does not change a Node's pod CIDRs or provider ID once they are set."""
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     for field, path, name in (

@@ -1,4 +1,4 @@
-"""Validation of ResourceQuotas and LimitRanges (pkg/apis/core/validation)."""
+"""Validates ResourceQuotas and LimitRanges (pkg/apis/core/validation)."""
 
 from collections.abc import Mapping
 
@@ -48,7 +48,7 @@ STANDARD = _COMPUTE | {
     "requests.storage",
     "resourceclaims",
 }
-WHOLE = STANDARD - {
+INTEGER_RESOURCES = STANDARD - {
     "cpu",
     "memory",
     "ephemeral-storage",
@@ -57,22 +57,23 @@ WHOLE = STANDARD - {
     *(r for r in _COMPUTE if "." in r),
 }
 _STANDARD = "must be a standard resource for quota"
-_YES_OR_NO = frozenset(SCOPES) - {"PriorityClass", "VolumeAttributesClass"}
+_BOOLEAN_SCOPES = frozenset(SCOPES) - {"PriorityClass", "VolumeAttributesClass"}
 _ONLY_EXISTS = (
-    "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, "
-    "ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity"
+    "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, "
+    "ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, "
+    "ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity"
 )
 
 
 def resource_quota(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ResourceQuota."""
+    """Validate the hard limits and the scopes of a ResourceQuota."""
     spec = tree.get("spec", {})
     _amounts(spec.get("hard", {}), "spec.hard", errors)
     _scopes(spec, errors)
 
 
 def resource_quota_status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
-    """Check a ResourceQuota's status."""
+    """Validate the resource names and quantities in the status of a ResourceQuota."""
     for field in ("hard", "used"):
         _amounts(tree.get("status", {}).get(field, {}), f"status.{field}", errors)
 
@@ -84,7 +85,7 @@ def _amounts(amounts: Mapping[str, str], path: str, errors: FieldErrors) -> None
 
 
 def resource_quota_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update does not change the scopes of a ResourceQuota."""
     new = tree.get("spec", {}).get("scopes", [])
     before = old.get("spec", {}).get("scopes", [])
     if set(new) != set(before):
@@ -92,7 +93,7 @@ def resource_quota_update(tree: JsonObject, old: JsonObject, errors: FieldErrors
 
 
 def quota_resource(name: str, path: str, errors: FieldErrors) -> None:
-    """Check the name of something a quota limits."""
+    """Check that a name is a resource that a quota can limit."""
     errors.each(path, name, names.qualified(name))
     if (
         "/" not in name
@@ -106,7 +107,7 @@ def _amount(name: str, amount: str, path: str, *, errors: FieldErrors) -> None:
     value = quantity.parse(amount)
     if value < 0:
         errors.invalid(path, amount, NOT_NEGATIVE)
-    if (name in WHOLE or name.startswith("count/")) and value != value.to_integral_value():
+    if (name in INTEGER_RESOURCES or name.startswith("count/")) and value != value.to_integral_value():
         errors.invalid(path, amount, "must be an integer")
 
 
@@ -116,17 +117,17 @@ def _scopes(spec: JsonObject, errors: FieldErrors) -> None:
     for number, scope in enumerate(scopes):
         if scope not in SCOPES:
             errors.invalid("spec.scopes", scopes, "unsupported scope")
-        _applies(scope, hard, f"spec.scopes[{number}]", errors)
+        _scope_resources(scope, hard, f"spec.scopes[{number}]", errors)
     if any(pair <= set(scopes) for pair in _OPPOSITES):
         errors.invalid("spec.scopes", scopes, "conflicting scopes")
-    for number, want in enumerate(spec.get("scopeSelector", {}).get("matchExpressions", ())):
+    for number, expression in enumerate(spec.get("scopeSelector", {}).get("matchExpressions", ())):
         path = f"spec.scopeSelector.matchExpressions[{number}]"
-        operator = want.get("operator")
-        values = want.get("values", [])
-        if want.get("scopeName") not in SCOPES:
-            errors.invalid(f"{path}.scopeName", want.get("scopeName"), "unsupported scope")
-        _applies(want.get("scopeName", ""), hard, f"{path}.scopeName", errors)
-        if want.get("scopeName") in _YES_OR_NO and operator != "Exists":
+        operator = expression.get("operator")
+        values = expression.get("values", [])
+        if expression.get("scopeName") not in SCOPES:
+            errors.invalid(f"{path}.scopeName", expression.get("scopeName"), "unsupported scope")
+        _scope_resources(expression.get("scopeName", ""), hard, f"{path}.scopeName", errors)
+        if expression.get("scopeName") in _BOOLEAN_SCOPES and operator != "Exists":
             errors.invalid(f"{path}.operator", operator, _ONLY_EXISTS)
         elif operator in {"In", "NotIn"} and not values:
             errors.required(
@@ -143,14 +144,17 @@ def _scopes(spec: JsonObject, errors: FieldErrors) -> None:
             errors.invalid(f"{path}.operator", operator, "not a valid selector operator")
 
 
-def _applies(scope: str, hard: Mapping[str, str], path: str, errors: FieldErrors) -> None:
-    """Of other resources than the standard ones (`count/…`, devices) nobody knows which scopes they have."""
+def _scope_resources(scope: str, hard: Mapping[str, str], path: str, errors: FieldErrors) -> None:
+    """Check that a ResourceQuota scope applies to every standard resource in `spec.hard`.
+
+    Other resources, such as `count/...` and devices, are not checked because their scopes are unknown.
+    """
     if hard.keys() & STANDARD - _IN_SCOPE.get(scope, _COMPUTE):
         errors.invalid(path, scope, "unsupported scope applied to resource")
 
 
 def limit_range(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a LimitRange."""
+    """Validate a LimitRange."""
     seen: set[str] = set()
     for number, item in enumerate(tree.get("spec", {}).get("limits", ())):
         path = f"spec.limits[{number}]"
@@ -171,13 +175,16 @@ def limit_range(tree: JsonObject, errors: FieldErrors) -> None:
                 path, "either minimum or maximum storage value is required, but neither was provided"
             )
         errors.well_formed(item, path, type=names.qualified)
-        _limited(item, path, errors)
+        _item_resources(item, path, errors)
         _bounds(item, path, errors)
 
 
-def _limited(item: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check the names of what an item limits, and that it overcommits only what can be."""
-    for field in (*_CALLED, "maxLimitRequestRatio"):
+def _item_resources(item: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Validate the resource names of a LimitRange item.
+
+    For resources that cannot be overcommitted, the default request must also equal the default limit.
+    """
+    for field in (*_FIELD_NAMES_IN_ERRORS, "maxLimitRequestRatio"):
         for name in item.get(field, ()):
             rule = (
                 resources.container_resource if item.get("type") in {"Container", "Pod"} else quota_resource
@@ -187,8 +194,8 @@ def _limited(item: JsonObject, path: str, errors: FieldErrors) -> None:
         limit = item.get("default", {}).get(name, request)
         is_fixed = resources.is_extended(name) or name.startswith("hugepages-")
         if is_fixed and quantity.parse(limit) != quantity.parse(request):
-            why = f"default value {limit} must equal to defaultRequest value {request} in {name}"
-            errors.invalid(f"{path}.defaultRequest[{name}]", request, why)
+            message = f"default value {limit} must equal to defaultRequest value {request} in {name}"
+            errors.invalid(f"{path}.defaultRequest[{name}]", request, message)
 
 
 _PAIRS = (
@@ -200,25 +207,40 @@ _PAIRS = (
     ("defaultRequest", "default"),
 )
 _SHOW_THE_LARGER = frozenset({("min", "defaultRequest"), ("default", "max")})
-_CALLED = {"min": "min", "max": "max", "default": "default", "defaultRequest": "default request"}
+_FIELD_NAMES_IN_ERRORS = {
+    "min": "min",
+    "max": "max",
+    "default": "default",
+    "defaultRequest": "default request",
+}
 
 
 def _bounds(item: JsonObject, path: str, errors: FieldErrors) -> None:
-    kinds: dict[str, Mapping[str, str]] = {f: item.get(f, {}) for f in (*_CALLED, "maxLimitRequestRatio")}
+    """Check that the minimum, maximum, defaults and ratio of a LimitRange item are consistent."""
+    kinds: dict[str, Mapping[str, str]] = {
+        f: item.get(f, {}) for f in (*_FIELD_NAMES_IN_ERRORS, "maxLimitRequestRatio")
+    }
     for name in sorted({name for amounts in kinds.values() for name in amounts}):
         for low, high in _PAIRS:
             small = kinds[low].get(name)
             large = kinds[high].get(name)
             if small is not None and large is not None and quantity.parse(small) > quantity.parse(large):
-                called = "default limit" if (low, high) == ("defaultRequest", "default") else _CALLED[high]
-                text = f"{_CALLED[low]} value {small} is greater than {called} value {large}"
+                display_name = (
+                    "default limit"
+                    if (low, high) == ("defaultRequest", "default")
+                    else _FIELD_NAMES_IN_ERRORS[high]
+                )
+                text = (
+                    f"{_FIELD_NAMES_IN_ERRORS[low]} value {small} is greater than {display_name} "
+                    f"value {large}"
+                )
                 field = high if low == "min" and high != "max" else low
                 shown = large if (low, high) in _SHOW_THE_LARGER else small
                 errors.invalid(f"{path}.{field}[{name}]", shown, text)
         ratio = kinds["maxLimitRequestRatio"].get(name)
         if ratio is not None and quantity.parse(ratio) < 1:
             errors.invalid(f"{path}.maxLimitRequestRatio[{name}]", ratio, f"ratio {ratio} is less than 1")
-        least, most = (quantity.parse(kinds[field].get(name, "0")) for field in ("min", "max"))
-        if ratio is not None and least > 0 and most > 0 and quantity.parse(ratio) > most / least:
-            text = f"ratio {ratio} is greater than max/min = {most / least:.6f}"
+        minimum, maximum = (quantity.parse(kinds[field].get(name, "0")) for field in ("min", "max"))
+        if ratio is not None and minimum > 0 and maximum > 0 and quantity.parse(ratio) > maximum / minimum:
+            text = f"ratio {ratio} is greater than max/min = {maximum / minimum:.6f}"
             errors.invalid(f"{path}.maxLimitRequestRatio[{name}]", ratio, text)

@@ -1,4 +1,4 @@
-"""Validation of Roles and bindings (pkg/apis/rbac/validation)."""
+"""Validates Roles, ClusterRoles and their bindings (pkg/apis/rbac/validation)."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
@@ -10,12 +10,12 @@ _GROUP = "rbac.authorization.k8s.io"
 
 
 def role(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a Role: it cannot have nonResourceURLs."""
+    """Validate a Role. Unlike a ClusterRole, it cannot have nonResourceURLs."""
     _rules(tree, errors, namespaced=True)
 
 
 def cluster_role(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ClusterRole."""
+    """Validate the rules and the aggregation rule of a ClusterRole."""
     _rules(tree, errors, namespaced=False)
 
     if "aggregationRule" in tree:
@@ -28,17 +28,17 @@ def cluster_role(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def role_binding(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a RoleBinding."""
+    """Validate a RoleBinding."""
     _binding(tree, errors, roles=("Role", "ClusterRole"))
 
 
 def cluster_role_binding(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ClusterRoleBinding."""
+    """Validate a ClusterRoleBinding."""
     _binding(tree, errors, roles=("ClusterRole",))
 
 
 def binding_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check a binding's new form: what it refers to stays."""
+    """Check that an update does not change the roleRef of a RoleBinding or ClusterRoleBinding."""
     if tree.get("roleRef") != old.get("roleRef"):
         errors.invalid("roleRef", tree.get("roleRef"), "cannot change roleRef")
 
@@ -87,5 +87,6 @@ def _binding(tree: JsonObject, errors: FieldErrors, *, roles: tuple[str, ...]) -
         if subject.get("name"):
             errors.each(f"{path}.name", subject["name"], names.subdomain(subject["name"]))
         if "Role" not in roles and not subject.get("namespace"):
-            # An account without one is of the RoleBinding's own.
+            # Only a RoleBinding may omit the namespace of a ServiceAccount. It defaults to the namespace of
+            # the binding.
             errors.required(f"{path}.namespace")

@@ -1,4 +1,4 @@
-"""Validation of runtime classes (pkg/apis/node/validation)."""
+"""Validates RuntimeClasses (pkg/apis/node/validation)."""
 
 from edgekube.api import names
 from edgekube.api.errors import Cause
@@ -10,26 +10,26 @@ from edgekube.lib.json_types import JsonObject
 
 
 def runtime_class(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a RuntimeClass."""
+    """Validate a RuntimeClass."""
     handler = tree.get("handler", "")
     errors.each("handler", handler, names.label(handler))
     if "overhead" in tree:
         _overhead(tree["overhead"], errors)
     scheduling = tree.get("scheduling", {})
     metadata.labels(scheduling.get("nodeSelector", {}), "scheduling.nodeSelector", errors)
-    given = scheduling.get("tolerations", ())
-    tolerations(given, "scheduling.tolerations", errors)
-    for index in sorted(repeated(given)):
-        errors.duplicate(f"scheduling.tolerations[{index}]", given[index])
+    class_tolerations = scheduling.get("tolerations", ())
+    tolerations(class_tolerations, "scheduling.tolerations", errors)
+    for index in sorted(repeated(class_tolerations)):
+        errors.duplicate(f"scheduling.tolerations[{index}]", class_tolerations[index])
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update does not change the handler of a RuntimeClass."""
     errors.unchanged(tree, old, "handler", "")
 
 
 def _overhead(overhead: JsonObject, errors: FieldErrors) -> None:
-    """The rules are those of limits; only the paths differ."""
+    """Validate the pod overhead with the rules for resource limits, and adjust the field paths."""
     found = FieldErrors()
     requirements({"limits": overhead.get("podFixed", {})}, "overhead", found)
     for cause in found.causes:

@@ -1,33 +1,37 @@
-"""Validation of edgekube's own annotations of Pods and Nodes."""
+"""Validates the edgekube-specific annotations of Pods and Nodes."""
 
 from collections.abc import Mapping
 
-from edgekube.api.edge.boards import LINK_ANNOTATION, LINK_KINDS
+from edgekube.api.edge.board_annotations import LINK_ANNOTATION, LINK_KINDS
 from edgekube.api.edge.budgets import PARSERS
 from edgekube.api.edge.offline_policy import RUN, STOP, WHEN_CUT_OFF
 from edgekube.api.field_errors import FieldErrors
 from edgekube.lib.json_types import JsonObject
 
 
-def when_cut_off(annotations: Mapping[str, str], path: str, errors: FieldErrors) -> None:
-    """Check the annotation of a Pod or a template."""
+def offline_policy(annotations: Mapping[str, str], path: str, errors: FieldErrors) -> None:
+    """Validate the annotation that selects whether a pod runs or stops while its node is offline."""
     if (value := annotations.get(WHEN_CUT_OFF, RUN)) not in {RUN, STOP}:
         errors.invalid(f"{path}[{WHEN_CUT_OFF}]", value, f'must be "{RUN}" or "{STOP}"')
 
 
-def when_cut_off_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Refuse what a board that is away would not learn: the server would take a running pod for stopped."""
-    now, before = (_annotations(each).get(WHEN_CUT_OFF) == STOP for each in (tree, old))
-    if now != before:
+def offline_policy_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Reject changes to the annotation that selects whether a pod stops when its node is offline.
+
+    If the pod is set to stop, changes to its tolerations are rejected too. An offline node would not receive
+    either change. The server could then treat the pod as stopped while it is still running.
+    """
+    stops, stopped_before = (_annotations(each).get(WHEN_CUT_OFF) == STOP for each in (tree, old))
+    if stops != stopped_before:
         errors.forbidden(
             f"metadata.annotations[{WHEN_CUT_OFF}]", "may not change; set it in the pod's template"
         )
-    elif now and tree.get("spec", {}).get("tolerations") != old.get("spec", {}).get("tolerations"):
+    elif stops and tree.get("spec", {}).get("tolerations") != old.get("spec", {}).get("tolerations"):
         errors.forbidden("spec.tolerations", f"may not change in a pod with {WHEN_CUT_OFF}: {STOP}")
 
 
 def budgets(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check the budgets of a Node."""
+    """Validate the annotations that limit a Node's daily network traffic and flash writes."""
     annotations = _annotations(tree)
     for name in sorted(PARSERS.keys() & annotations.keys()):
         try:
@@ -36,8 +40,11 @@ def budgets(tree: JsonObject, errors: FieldErrors) -> None:
             errors.invalid(f"metadata.annotations[{name}]", annotations[name], str(error))
 
 
-def link(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check what a Node says of its link: a misspelt `metered` would cost money."""
+def connection_type(tree: JsonObject, errors: FieldErrors) -> None:
+    """Validate the annotation that declares the type of a Node's network connection.
+
+    Without this check, a misspelling of the value `metered` would be ignored, which could cause data charges.
+    """
     if (value := _annotations(tree).get(LINK_ANNOTATION)) and value not in LINK_KINDS:
         errors.invalid(
             f"metadata.annotations[{LINK_ANNOTATION}]", value, f"must be {' or '.join(LINK_KINDS)}"

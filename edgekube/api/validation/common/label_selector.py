@@ -1,4 +1,4 @@
-"""Validation of label selectors."""
+"""Validates label selectors and matches them against labels."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
@@ -11,33 +11,33 @@ _WITHOUT_VALUES = ("Exists", "DoesNotExist")
 
 
 def label_selector(selector: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a LabelSelector."""
+    """Validate a LabelSelector."""
     metadata.labels(selector.get("matchLabels", {}), f"{path}.matchLabels", errors)
     for index, term in enumerate(selector.get("matchExpressions", ())):
-        here = f"{path}.matchExpressions[{index}]"
+        item_path = f"{path}.matchExpressions[{index}]"
         operator = term.get("operator", "")
         values = term.get("values", ())
         if operator in _WITH_VALUES and not values:
-            errors.required(f"{here}.values", "must be specified when `operator` is 'In' or 'NotIn'")
+            errors.required(f"{item_path}.values", "must be specified when `operator` is 'In' or 'NotIn'")
         elif operator in _WITHOUT_VALUES and values:
             errors.forbidden(
-                f"{here}.values", "may not be specified when `operator` is 'Exists' or 'DoesNotExist'"
+                f"{item_path}.values", "may not be specified when `operator` is 'Exists' or 'DoesNotExist'"
             )
         elif operator not in (*_WITH_VALUES, *_WITHOUT_VALUES):
-            errors.invalid(f"{here}.operator", operator, "not a valid selector operator")
-        errors.each(f"{here}.key", term.get("key", ""), names.qualified(term.get("key", "")))
+            errors.invalid(f"{item_path}.operator", operator, "not a valid selector operator")
+        errors.each(f"{item_path}.key", term.get("key", ""), names.qualified(term.get("key", "")))
         for number, value in enumerate(values):
-            errors.each(f"{here}.values[{number}]", value, names.label_value(value))
+            errors.each(f"{item_path}.values[{number}]", value, names.label_value(value))
 
 
 def matches(selector: JsonObject, labels: JsonObject) -> bool:
-    """Whether labels fulfil a LabelSelector."""
-    wanted = selector.get("matchLabels", {}).items()
-    if any(labels.get(key) != value for key, value in wanted):
+    """Return whether the labels match a LabelSelector."""
+    required = selector.get("matchLabels", {}).items()
+    if any(labels.get(key) != value for key, value in required):
         return False
     return all(
         expression_matches(term["operator"], term.get("values", ()), label=labels.get(term.get("key", "")))
         for term in selector.get("matchExpressions", ())
-        # `label_selector` reports an unknown operator.
+        # Unknown operators are skipped here because `label_selector` reports them.
         if term.get("operator") in (*_WITH_VALUES, *_WITHOUT_VALUES)
     )

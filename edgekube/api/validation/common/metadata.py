@@ -1,4 +1,4 @@
-"""Validation of metadata (apimachinery/pkg/api/validation)."""
+"""Validates object metadata (apimachinery/pkg/api/validation)."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
@@ -25,18 +25,26 @@ _NAMES: dict[tuple[str, str], names.Rule] = {
 
 
 _ANY_FINALIZER = frozenset({"apiextensions.k8s.io", "apiregistration.k8s.io"})
-"""Groups that are not checked by the core's rules: their finalizers need no domain, nor do custom resources'."""
+"""API groups whose finalizers need no domain prefix, because the rules of the core API do not apply to them.
+
+The same is true for custom resources.
+"""
 
 
 def create(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) -> None:
-    """Check a new object's metadata."""
+    """Validate the metadata of a new object."""
     _name(resource, metadata, errors)
     _namespace(resource, metadata, errors)
     _common(resource, metadata, errors)
 
 
 def update(resource: AnyResource, metadata: JsonObject, old: JsonObject, *, errors: FieldErrors) -> None:
-    """Check an object's metadata against its predecessor's."""
+    """Validate the metadata of an updated object.
+
+    Args:
+        metadata: The metadata after the update.
+        old: The metadata of the stored object.
+    """
     for field in (
         "name",
         "namespace",
@@ -45,7 +53,7 @@ def update(resource: AnyResource, metadata: JsonObject, old: JsonObject, *, erro
         "deletionTimestamp",
         "deletionGracePeriodSeconds",
     ):
-        # A client need not send what only the server sets.
+        # A client may omit the fields that only the server sets.
         if field in ("name", "namespace") or field in metadata:
             errors.unchanged(metadata, old, field, "metadata")
     _namespace(resource, metadata, errors)
@@ -55,20 +63,23 @@ def update(resource: AnyResource, metadata: JsonObject, old: JsonObject, *, erro
             listed = ", ".join(f'"{name}"' for name in added)
             errors.forbidden(
                 "metadata.finalizers",
-                f"no new finalizers can be added if the object is being deleted, found new finalizers []string{{{listed}}}",
+                (
+                    "no new finalizers can be added if the object is being deleted, found new "
+                    f"finalizers []string{{{listed}}}"
+                ),
             )
     _common(resource, metadata, errors)
 
 
 def labels(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a map of labels."""
+    """Validate the keys and values of a map of labels."""
     for key, value in tree.items():
         errors.each(path, key, names.qualified(key))
         errors.each(path, value, names.label_value(value))
 
 
 def annotations(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a map of annotations; keys may be upper case."""
+    """Validate the keys and the total size of a map of annotations. Keys may be uppercase."""
     size = 0
     for key, value in tree.items():
         errors.each(path, key, names.qualified(key.lower()))
@@ -78,7 +89,7 @@ def annotations(tree: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def finalizer(name: str, path: str, errors: FieldErrors) -> None:
-    """Check a finalizer's name."""
+    """Check that a finalizer name is either a standard name or has a domain prefix."""
     errors.each(path, name, names.qualified(name))
     if "/" not in name and name not in _FINALIZERS:
         errors.invalid(path, name, "name is neither a standard finalizer name nor is it fully qualified")
@@ -112,16 +123,16 @@ def _common(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) ->
     annotations(metadata.get("annotations", {}), "metadata.annotations", errors)
     errors.at_least(metadata, "generation", "metadata")
     _owners(metadata.get("ownerReferences", ()), errors)
-    given = metadata.get("finalizers", ())
-    for index, name in enumerate(given):
+    finalizers = metadata.get("finalizers", ())
+    for index, name in enumerate(finalizers):
         path = f"metadata.finalizers[{index}]"
         if resource.custom is not None or resource.group in _ANY_FINALIZER:
             errors.each(path, name, names.qualified(name))
         else:
             finalizer(name, path, errors)
-    if "orphan" in given and "foregroundDeletion" in given:
+    if "orphan" in finalizers and "foregroundDeletion" in finalizers:
         errors.invalid(
-            "metadata.finalizers", given, "finalizers orphan and foregroundDeletion cannot be both set"
+            "metadata.finalizers", finalizers, "finalizers orphan and foregroundDeletion cannot be both set"
         )
 
 

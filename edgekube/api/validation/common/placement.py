@@ -1,4 +1,4 @@
-"""Validation of a pod's affinity and topology spread constraints."""
+"""Validates the affinity and the topology spread constraints of a pod."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
@@ -12,7 +12,7 @@ _UNSATISFIABLE = ("DoNotSchedule", "ScheduleAnyway")
 
 
 def placement(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a PodSpec's affinity and topologySpreadConstraints."""
+    """Validate the affinity and the topologySpreadConstraints of a PodSpec."""
     affinity = spec.get("affinity", {})
     if "nodeAffinity" in affinity:
         _node_affinity(affinity["nodeAffinity"], f"{path}.affinity.nodeAffinity", errors)
@@ -23,7 +23,7 @@ def placement(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def node_requirement(term: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a NodeSelectorRequirement."""
+    """Validate a NodeSelectorRequirement."""
     operator = term.get("operator", "")
     values = term.get("values", ())
     if operator in ("In", "NotIn"):
@@ -45,22 +45,22 @@ def node_requirement(term: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def node_selector(selector: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a NodeSelector."""
+    """Validate a NodeSelector."""
     terms = selector.get("nodeSelectorTerms", ())
-    here = f"{path}.nodeSelectorTerms"
+    item_path = f"{path}.nodeSelectorTerms"
     if not terms:
-        errors.required(here, "must have at least one node selector term")
+        errors.required(item_path, "must have at least one node selector term")
     for index, term in enumerate(terms):
-        _node_term(term, f"{here}[{index}]", errors)
+        _node_term(term, f"{item_path}[{index}]", errors)
 
 
 def _node_affinity(affinity: JsonObject, path: str, errors: FieldErrors) -> None:
     if _REQUIRED in affinity:
         node_selector(affinity[_REQUIRED], f"{path}.{_REQUIRED}", errors)
     for index, preferred in enumerate(affinity.get(_PREFERRED, ())):
-        here = f"{path}.{_PREFERRED}[{index}]"
-        _weight(preferred, here, errors)
-        _node_term(preferred.get("preference", {}), f"{here}.preference", errors)
+        item_path = f"{path}.{_PREFERRED}[{index}]"
+        _weight(preferred, item_path, errors)
+        _node_term(preferred.get("preference", {}), f"{item_path}.preference", errors)
 
 
 def _node_term(term: JsonObject, path: str, errors: FieldErrors) -> None:
@@ -71,7 +71,7 @@ def _node_term(term: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _node_field(requirement: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Nodes are chosen by one field only, their name."""
+    """Validate a matchFields requirement. The only supported field is the node's name."""
     key = requirement.get("key", "")
     values = requirement.get("values", ())
     if requirement.get("operator") not in ("In", "NotIn"):
@@ -92,9 +92,9 @@ def _pod_affinity(affinity: JsonObject, path: str, errors: FieldErrors) -> None:
     for index, term in enumerate(affinity.get(_REQUIRED, ())):
         _pod_term(term, f"{path}.{_REQUIRED}[{index}]", errors)
     for index, preferred in enumerate(affinity.get(_PREFERRED, ())):
-        here = f"{path}.{_PREFERRED}[{index}]"
-        _weight(preferred, here, errors)
-        _pod_term(preferred.get("podAffinityTerm", {}), f"{here}.podAffinityTerm", errors)
+        item_path = f"{path}.{_PREFERRED}[{index}]"
+        _weight(preferred, item_path, errors)
+        _pod_term(preferred.get("podAffinityTerm", {}), f"{item_path}.podAffinityTerm", errors)
 
 
 def _pod_term(term: JsonObject, path: str, errors: FieldErrors) -> None:
@@ -126,30 +126,33 @@ def _weight(preferred: JsonObject, path: str, errors: FieldErrors) -> None:
 def _spread(constraints: list[JsonObject], path: str, errors: FieldErrors) -> None:
     seen = set()
     for index, constraint in enumerate(constraints):
-        here = f"{path}[{index}]"
+        item_path = f"{path}[{index}]"
         if constraint.get("maxSkew", 0) <= 0:
-            errors.invalid(f"{here}.maxSkew", constraint.get("maxSkew", 0), "must be greater than zero")
+            errors.invalid(f"{item_path}.maxSkew", constraint.get("maxSkew", 0), "must be greater than zero")
         if not constraint.get("topologyKey"):
-            errors.required(f"{here}.topologyKey", "can not be empty")
-        errors.one_of(constraint, "whenUnsatisfiable", here, supported=_UNSATISFIABLE)
+            errors.required(f"{item_path}.topologyKey", "can not be empty")
+        errors.one_of(constraint, "whenUnsatisfiable", item_path, supported=_UNSATISFIABLE)
         key = f"{{{constraint.get('topologyKey', '')}, {constraint.get('whenUnsatisfiable', '')}}}"
         if key in seen:
-            errors.duplicate(f"{here}.{{topologyKey, whenUnsatisfiable}}", key)
+            errors.duplicate(f"{item_path}.{{topologyKey, whenUnsatisfiable}}", key)
         seen.add(key)
         if "labelSelector" in constraint:
-            label_selector(constraint["labelSelector"], f"{here}.labelSelector", errors)
-        _domains(constraint, here, errors)
+            label_selector(constraint["labelSelector"], f"{item_path}.labelSelector", errors)
+        _domains(constraint, item_path, errors)
 
 
 def _domains(constraint: JsonObject, path: str, errors: FieldErrors) -> None:
-    least = constraint.get("minDomains")
-    if least is not None and least <= 0:
-        errors.invalid(f"{path}.minDomains", least, "must be greater than 0")
-    if least is not None and constraint.get("whenUnsatisfiable") != "DoNotSchedule":
+    min_domains = constraint.get("minDomains")
+    if min_domains is not None and min_domains <= 0:
+        errors.invalid(f"{path}.minDomains", min_domains, "must be greater than 0")
+    if min_domains is not None and constraint.get("whenUnsatisfiable") != "DoNotSchedule":
         errors.invalid(
             f"{path}.minDomains",
-            least,
-            f"can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {constraint.get('whenUnsatisfiable')}",
+            min_domains,
+            (
+                "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not "
+                f"{constraint.get('whenUnsatisfiable')}"
+            ),
         )
     for field in ("nodeAffinityPolicy", "nodeTaintsPolicy"):
         if field in constraint:

@@ -1,4 +1,4 @@
-"""Validation of containers' resource requests and limits."""
+"""Validates the resource requests and limits of containers and pods."""
 
 from edgekube.api import names, quantity
 from edgekube.api.field_errors import NOT_NEGATIVE, FieldErrors
@@ -11,52 +11,64 @@ _HUGE = "hugepages-"
 
 
 def requirements(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check ResourceRequirements: amounts, names, and that no request is over its limit."""
+    """Validate the names and quantities in ResourceRequirements.
+
+    A request must not exceed its limit.
+    """
     limits = tree.get("limits", {})
     requests = tree.get("requests", {})
     for part, amounts in (("limits", limits), ("requests", requests)):
         for name, amount in amounts.items():
-            here = f"{path}.{part}[{name}]"
-            container_resource(name, here, errors)
+            item_path = f"{path}.{part}[{name}]"
+            container_resource(name, item_path, errors)
             if quantity.parse(amount) < 0:
-                errors.invalid(here, amount, NOT_NEGATIVE)
+                errors.invalid(item_path, amount, NOT_NEGATIVE)
             elif is_extended(name) and quantity.parse(amount) % 1:
-                errors.invalid(here, amount, "must be an integer")
-            elif name.startswith(_HUGE) and not _fills_pages(name, amount):
-                errors.invalid(here, amount, f"{amount} is not positive integer multiple of {name}")
+                errors.invalid(item_path, amount, "must be an integer")
+            elif name.startswith(_HUGE) and not _is_page_multiple(name, amount):
+                errors.invalid(item_path, amount, f"{amount} is not positive integer multiple of {name}")
     for name, amount in requests.items():
-        _fits(name, amount, limits.get(name), path=f"{path}.requests", errors=errors)
+        _request_within_limit(name, amount, limits.get(name), path=f"{path}.requests", errors=errors)
 
 
 def pod_level(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a pod's own resources, which must hold those of its containers (KEP-2837)."""
-    own = spec["resources"]
-    requirements(own, path, errors)
-    if "claims" in own:
+    """Validate pod-level resources, which must be large enough for the containers (KEP-2837).
+
+    Args:
+        spec: A PodSpec that has a `resources` field.
+        path: The field path of `resources`, for error messages.
+    """
+    pod_resources = spec["resources"]
+    requirements(pod_resources, path, errors)
+    if "claims" in pod_resources:
         errors.forbidden(f"{path}.claims", "claims may not be set for Resources at pod-level")
     for part in ("limits", "requests"):
-        for name in own.get(part, {}):
+        for name in pod_resources.get(part, {}):
             if name not in {"cpu", "memory"} and not name.startswith("hugepages-"):
                 errors.unsupported(f"{path}.{part}[{name}]", name, ("cpu", "hugepages-", "memory"))
     summed = texts_of_pod({name: spec.get(name) for name in ("containers", "initContainers")}, "requests")
-    for name, amount in own.get("requests", {}).items():
+    for name, amount in pod_resources.get("requests", {}).items():
         if name in summed and quantity.parse(summed[name]) > quantity.parse(amount):
-            why = f"must be greater than or equal to aggregate container requests of {summed[name]}"
-            errors.invalid(f"{path}.requests[{name}]", amount, why)
-    limits = own.get("limits", {})
-    for index, one in enumerate(spec.get("containers", ())):
-        for name, amount in one.get("resources", {}).get("limits", {}).items():
+            message = f"must be greater than or equal to aggregate container requests of {summed[name]}"
+            errors.invalid(f"{path}.requests[{name}]", amount, message)
+    limits = pod_resources.get("limits", {})
+    for index, container in enumerate(spec.get("containers", ())):
+        for name, amount in container.get("resources", {}).get("limits", {}).items():
             if name in limits and quantity.parse(amount) > quantity.parse(limits[name]):
-                why = f"must be less than or equal to pod limits of {limits[name]}"
-                errors.invalid(f"{path}.containers[{index}][{name}].limits", amount, why)
+                message = f"must be less than or equal to pod limits of {limits[name]}"
+                errors.invalid(f"{path}.containers[{index}][{name}].limits", amount, message)
 
 
 def is_extended(name: str) -> bool:
-    """Whether a resource is a device or the like, which cannot be overcommitted."""
+    """Return whether a name is an extended resource, such as a device.
+
+    Extended resources cannot be overcommitted.
+    """
     return "/" in name and _NATIVE not in name
 
 
-def _fills_pages(name: str, amount: str) -> bool:
+def _is_page_multiple(name: str, amount: str) -> bool:
+    """Return whether a huge pages quantity is a multiple of the page size in the resource name."""
     try:
         page = quantity.value(name.removeprefix(_HUGE))
     except quantity.InvalidQuantity:
@@ -65,7 +77,7 @@ def _fills_pages(name: str, amount: str) -> bool:
 
 
 def container_resource(name: str, path: str, errors: FieldErrors) -> None:
-    """Check the name of something that a container asks for."""
+    """Check that a name is a resource that a container can request."""
     errors.each(path, name, names.qualified(name))
     if "/" not in name and name not in _STANDARD and not name.startswith("hugepages-"):
         errors.invalid(path, name, "must be a standard resource type or fully qualified")
@@ -75,7 +87,10 @@ def container_resource(name: str, path: str, errors: FieldErrors) -> None:
         errors.invalid(path, name, "doesn't follow extended resource name standard")
 
 
-def _fits(name: str, amount: str, limit: str | None, *, path: str, errors: FieldErrors) -> None:
+def _request_within_limit(
+    name: str, amount: str, limit: str | None, *, path: str, errors: FieldErrors
+) -> None:
+    """Check a request against its limit. They must be equal if overcommit is not allowed."""
     fixed = is_extended(name) or name.startswith("hugepages-")
     if limit is None:
         if fixed:

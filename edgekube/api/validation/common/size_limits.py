@@ -1,7 +1,10 @@
-"""
-Limits on the fields of namespaced objects whose cost multiplies: by pods, by nodes, or by each other.
+"""Limits the size of fields that are expensive to process in namespaced objects.
 
-Kubernetes has none of them; here one thread serves all namespaces. What is stored already may stay, and shrink.
+The cost of processing such a field grows with the number of pods, the number of nodes, or the size of another
+field. Kubernetes has no such limits. edgekube needs them because one thread serves all namespaces, so one
+expensive object would delay all of them.
+
+A stored object that already exceeds a limit can still be updated, as long as the field does not grow.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,15 +16,18 @@ from edgekube.lib.json_types import JsonObject
 
 
 class SizeLimit(NamedTuple):
-    """The field at `path` may have `most` of `unit`, a key of MEASURES."""
+    """The maximum size of one field of an object."""
 
     path: str
-    most: int
+    """The dotted path of the field, such as "spec.tolerations"."""
+    maximum: int
+    """The largest allowed size, measured in `unit`."""
     unit: str = "values"
+    """The key in MEASURES of the function that measures the field."""
 
 
 def _values(field: Any) -> list[Any]:
-    """Return all that is in a field, at any depth."""
+    """Return all values that are nested in a field, at any depth."""
     found = [field]
     for value in found:
         if type(value) is dict:
@@ -36,7 +42,7 @@ def _objects(field: Any) -> list[JsonObject]:
 
 
 def _peer_queries(spec: JsonObject) -> int:
-    """Return how many questions about all pods a NetworkPolicy asks, at most."""
+    """Return the maximum number of searches through all pods needed to resolve a NetworkPolicy."""
     return sum(
         max(sum("ipBlock" not in peer for peer in rule.get(peers, ())), 1)
         * (1 + sum(isinstance(port.get("port"), str) for port in rule.get("ports", ())))
@@ -46,6 +52,11 @@ def _peer_queries(spec: JsonObject) -> int:
 
 
 def _length_of(name: str) -> Callable[[Any], int]:
+    """Return a function that measures the total length of the values stored under the key `name`.
+
+    The function searches a field at every depth, and adds up the lengths of the strings and lists with that
+    key.
+    """
     return lambda field: sum(
         len(each[name]) for each in _objects(field) if isinstance(each.get(name), (str, list))
     )
@@ -77,6 +88,7 @@ _DATA = tuple(SizeLimit(name, MAX_VALUES, "items") for name in ("data", "binaryD
 
 
 def _pod(spec: str) -> Iterator[SizeLimit]:
+    """Yield the field size limits for an object that has a PodSpec at the dotted path `spec`."""
     yield _SPEC
     yield SizeLimit(f"{spec}.affinity.nodeAffinity", 256, "terms and expressions")
     yield SizeLimit(f"{spec}.affinity.nodeAffinity", 4096)
@@ -118,16 +130,28 @@ LIMITS: Mapping[str, Sequence[SizeLimit]] = {
 
 
 def oversized(kind: str, tree: JsonObject, *, old: JsonObject | None) -> Cause | None:
-    """Return the first field of a normalised, built-in object that grows beyond its limit."""
-    for path, most, unit in (*_METADATA, *LIMITS.get(kind, (_SPEC, _SELECTOR))):
-        if (field := _at(tree, path)) and (size := MEASURES[unit](field)) > most:
+    """Find the first field that exceeds its size limit and is larger than before.
+
+    Args:
+        kind: The kind of a built-in object, such as "Pod".
+        tree: The normalized object.
+        old: The stored object, or None if the object is new.
+
+    Returns:
+        The error for that field, or None if there is no such field.
+    """
+    for path, maximum, unit in (*_METADATA, *LIMITS.get(kind, (_SPEC, _SELECTOR))):
+        if (field := _at(tree, path)) and (size := MEASURES[unit](field)) > maximum:
             before = _at(old, path)
             if not before or size > MEASURES[unit](before):
-                return Cause("FieldValueTooMany", f"Too many: {size}: must have at most {most} {unit}", path)
+                return Cause(
+                    "FieldValueTooMany", f"Too many: {size}: must have at most {maximum} {unit}", path
+                )
     return None
 
 
 def _at(tree: Any, path: str) -> Any:
+    """Return the value at a dotted path, or None if it is missing."""
     for name in _names(path):
         if not tree:
             return None

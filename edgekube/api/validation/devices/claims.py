@@ -1,4 +1,7 @@
-"""Validation of resource.k8s.io (pkg/apis/resource/validation), and of the claims that pods name."""
+"""Validates DeviceClasses, ResourceClaims, claim templates and the claims that pods reference.
+
+The rules follow pkg/apis/resource/validation in Kubernetes.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -34,7 +37,7 @@ _NO_REQUEST = (
 
 
 def device_class(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a DeviceClass."""
+    """Validate a DeviceClass."""
     spec = tree.get("spec", {})
     _selectors(spec, "spec", errors)
     _configurations(spec, "spec", errors)
@@ -44,31 +47,31 @@ def device_class(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def claim(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ResourceClaim."""
+    """Validate a ResourceClaim."""
     _device_claim(tree.get("spec", {}).get("devices", {}), "spec.devices", errors)
 
 
 def template(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ResourceClaimTemplate."""
+    """Validate a ResourceClaimTemplate."""
     spec = tree.get("spec", {})
     metadata.labels(spec.get("metadata", {}).get("labels", {}), "spec.metadata.labels", errors)
     _device_claim(spec.get("spec", {}).get("devices", {}), "spec.spec.devices", errors)
 
 
 def spec_unchanged(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check an update of a claim or a template."""
+    """Check that an update does not change the spec of a ResourceClaim or ResourceClaimTemplate."""
     errors.unchanged(tree, old, "spec", "")
 
 
 def claim_status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check a write to a ResourceClaim's status."""
+    """Validate a write to the status of a ResourceClaim."""
     status = tree.get("status", {})
     before = old.get("status", {})
     users = []
-    for where, user in list_items(status, "status.reservedFor", errors, limit=MAX_RESERVATIONS):
+    for item_path, user in list_items(status, "status.reservedFor", errors, limit=MAX_RESERVATIONS):
         users.append(user.get("uid"))
         for name in ("resource", "name", "uid") if user not in before.get("reservedFor", ()) else ():
-            errors.given(user, name, where)
+            errors.check_present(user, name, item_path)
     for index in sorted(repeated(users)):
         errors.duplicate(f"status.reservedFor[{index}]", users[index])
     if users and "allocation" not in status:
@@ -90,19 +93,19 @@ def _allocation(tree: JsonObject, errors: FieldErrors) -> None:
     status = tree.get("status", {})
     requests = _request_names(tree["spec"].get("devices", {}))
     allocated = set()
-    for where, result in list_items(
+    for item_path, result in list_items(
         status.get("allocation", {}).get("devices", {}), "status.allocation.devices.results", errors
     ):
         if result.get("request") not in requests:
-            errors.invalid(f"{where}.request", result.get("request", ""), _NO_REQUEST)
-        driver_name(result, where, errors)
-        errors.each(f"{where}.device", result.get("device", ""), names.label(result.get("device", "")))
+            errors.invalid(f"{item_path}.request", result.get("request", ""), _NO_REQUEST)
+        driver_name(result, item_path, errors)
+        errors.each(f"{item_path}.device", result.get("device", ""), names.label(result.get("device", "")))
         allocated.add(_device_id(result))
-    for where, device in list_items(status, "status.devices", errors):
+    for item_path, device in list_items(status, "status.devices", errors):
         if _device_id(device) not in allocated:
-            errors.invalid(where, _device_id(device), "must be an allocated device in the claim")
+            errors.invalid(item_path, _device_id(device), "must be an allocated device in the claim")
 
-        conditions.standard(device.get("conditions", ()), f"{where}.conditions", errors)
+        conditions.standard(device.get("conditions", ()), f"{item_path}.conditions", errors)
 
 
 def _device_id(tree: JsonObject) -> str:
@@ -110,19 +113,19 @@ def _device_id(tree: JsonObject) -> str:
 
 
 def driver_name(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check the field `driver`."""
-    if errors.given(tree, "driver", path):
+    """Check that the required `driver` field is a valid driver name."""
+    if errors.check_present(tree, "driver", path):
         errors.each(f"{path}.driver", tree["driver"], names.subdomain(tree["driver"].lower()))
 
 
 def pod_claims(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check `resourceClaims` of a pod's spec, and that its containers name only those."""
+    """Validate the `resourceClaims` of a PodSpec, and check that containers use only those claims."""
     entries = named_items(spec, f"{path}.resourceClaims", errors) if "resourceClaims" in spec else []
     sources = ("resourceClaimName", "resourceClaimTemplateName")
-    for where, entry in entries:
-        exactly_one(entry, where, errors, fields=sources)
+    for item_path, entry in entries:
+        exactly_one(entry, item_path, errors, fields=sources)
         for name in filter(entry.get, sources):
-            errors.each(f"{where}.{name}", entry[name], names.subdomain(entry[name]))
+            errors.each(f"{item_path}.{name}", entry[name], names.subdomain(entry[name]))
     for group in ("initContainers", "containers"):
         for number, container in enumerate(spec.get(group, ())):
             for index, used in enumerate(container.get("resources", {}).get("claims", ())):
@@ -131,51 +134,54 @@ def pod_claims(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _device_claim(devices: JsonObject, path: str, errors: FieldErrors) -> None:
-    for where, request in named_items(devices, f"{path}.requests", errors):
-        exactly_one(request, where, errors, fields=("exactly", "firstAvailable"))
+    for item_path, request in named_items(devices, f"{path}.requests", errors):
+        exactly_one(request, item_path, errors, fields=("exactly", "firstAvailable"))
         if "exactly" in request:
-            _request(request["exactly"], f"{where}.exactly", errors)
-        for below, alternative in named_items(
-            request, f"{where}.firstAvailable", errors, limit=MAX_SUBREQUESTS
+            _request(request["exactly"], f"{item_path}.exactly", errors)
+        for nested_path, alternative in named_items(
+            request, f"{item_path}.firstAvailable", errors, limit=MAX_SUBREQUESTS
         ):
-            _request(alternative, below, errors)
+            _request(alternative, nested_path, errors)
     constraints = list(list_items(devices, f"{path}.constraints", errors))
     known = _request_names(devices)
-    for where, constraint in constraints:
-        exactly_one(constraint, where, errors, fields=("matchAttribute", "distinctAttribute"))
+    for item_path, constraint in constraints:
+        exactly_one(constraint, item_path, errors, fields=("matchAttribute", "distinctAttribute"))
         for name in constraint.keys() - {"requests"}:
             if "/" not in constraint[name]:
-                errors.invalid(f"{where}.{name}", constraint[name], "must include a domain")
-    for where, holder in (*constraints, *_configurations(devices, path, errors)):
-        for below, name in list_items(holder, f"{where}.requests", errors):
+                errors.invalid(f"{item_path}.{name}", constraint[name], "must include a domain")
+    for item_path, holder in (*constraints, *_configurations(devices, path, errors)):
+        for nested_path, name in list_items(holder, f"{item_path}.requests", errors):
             if name not in known:
-                errors.invalid(below, name, _NO_REQUEST)
+                errors.invalid(nested_path, name, _NO_REQUEST)
 
 
 def _request_names(devices: JsonObject) -> set[str]:
+    """Return the names of all requests, and those of subrequests as "request/subrequest"."""
     requests = devices.get("requests", ())
-    below = (
-        f"{one.get('name')}/{each.get('name')}" for one in requests for each in one.get("firstAvailable", ())
+    subrequests = (
+        f"{request.get('name')}/{subrequest.get('name')}"
+        for request in requests
+        for subrequest in request.get("firstAvailable", ())
     )
-    return {*(one.get("name") for one in requests), *below}
+    return {*(request.get("name") for request in requests), *subrequests}
 
 
 def _configurations(tree: JsonObject, path: str, errors: FieldErrors) -> list[tuple[str, JsonObject]]:
     found = list(list_items(tree, f"{path}.config", errors))
-    for where, config in found:
-        if errors.given(config, "opaque", where):
-            driver_name(config["opaque"], f"{where}.opaque", errors)
+    for item_path, config in found:
+        if errors.check_present(config, "opaque", item_path):
+            driver_name(config["opaque"], f"{item_path}.opaque", errors)
             parameters = config["opaque"].get("parameters")
-            here = f"{where}.opaque.parameters"
+            field_path = f"{item_path}.opaque.parameters"
             if not isinstance(parameters, dict):
-                errors.invalid(here, "<value omitted>", "parameters must be a valid JSON object")
+                errors.invalid(field_path, "<value omitted>", "parameters must be a valid JSON object")
             elif len(msgspec.json.encode(parameters)) > MAX_PARAMETER_BYTES:
-                errors.too_long(here, MAX_PARAMETER_BYTES)
+                errors.too_long(field_path, MAX_PARAMETER_BYTES)
     return found
 
 
 def _request(request: JsonObject, path: str, errors: FieldErrors) -> None:
-    if errors.given(request, "deviceClassName", path):
+    if errors.check_present(request, "deviceClassName", path):
         errors.each(
             f"{path}.deviceClassName", request["deviceClassName"], names.subdomain(request["deviceClassName"])
         )
@@ -185,11 +191,11 @@ def _request(request: JsonObject, path: str, errors: FieldErrors) -> None:
         errors.invalid(
             f"{path}.count", request["count"], "must not be specified when allocationMode is 'All'"
         )
-    for where, toleration in list_items(request, f"{path}.tolerations", errors, limit=MAX_TAINTS):
-        errors.one_of(toleration, "operator", where, supported=("Equal", "Exists"))
+    for item_path, toleration in list_items(request, f"{path}.tolerations", errors, limit=MAX_TAINTS):
+        errors.one_of(toleration, "operator", item_path, supported=("Equal", "Exists"))
         if "effect" in toleration:
-            errors.one_of(toleration, "effect", where, supported=("NoExecute", "NoSchedule", "None"))
-        errors.well_formed(toleration, where, key=names.qualified, value=names.label_value)
+            errors.one_of(toleration, "effect", item_path, supported=("NoExecute", "NoSchedule", "None"))
+        errors.well_formed(toleration, item_path, key=names.qualified, value=names.label_value)
     amounts = request.get("capacity", {}).get("requests", {})
     if len(amounts) > MAX_ITEMS:
         errors.too_many(f"{path}.capacity.requests", len(amounts), MAX_ITEMS)
@@ -200,26 +206,32 @@ def _request(request: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _selectors(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    from edgekube.api.cel.value_size import check_selector_size  # noqa: PLC0415 - it imports this package
+    from edgekube.api.cel.value_size import check_selector_size  # noqa: PLC0415 - avoids an import cycle
 
-    for where, selector in list_items(tree, f"{path}.selectors", errors):
+    for item_path, selector in list_items(tree, f"{path}.selectors", errors):
         text = selector.get("cel", {}).get("expression", "")
         if len(text) > MAX_EXPRESSION_BYTES:
-            errors.too_long(f"{where}.cel.expression", MAX_EXPRESSION_BYTES)
+            errors.too_long(f"{item_path}.cel.expression", MAX_EXPRESSION_BYTES)
         elif text not in CLASS_SELECTORS:
             try:
                 compile_with(text, ("device",))
                 check_selector_size(text)
-                if why := type_error(text, {"device": _DEVICE}, "bool", "dyn"):
-                    errors.invalid(f"{where}.cel.expression", text, why)
+                if message := type_error(text, {"device": _DEVICE}, "bool", "dyn"):
+                    errors.invalid(f"{item_path}.cel.expression", text, message)
             except CelError as error:
-                errors.invalid(f"{where}.cel.expression", text, str(error))
+                errors.invalid(f"{item_path}.cel.expression", text, str(error))
 
 
 def list_items(
     tree: JsonObject, path: str, errors: FieldErrors, *, limit: int = MAX_ITEMS
 ) -> Iterator[tuple[str, Any]]:
-    """Yield paths and items of the list that `path` ends in, unless it is too long."""
+    """Yield the field path and the value of each item in a list.
+
+    Args:
+        tree: The object that contains the list.
+        path: The field path of the list. Its last segment is the key of the list in `tree`.
+        limit: The maximum number of items. For a longer list, an error is added and nothing is yielded.
+    """
     found = tree.get(path.rpartition(".")[2], ())
     if len(found) > limit:
         errors.too_many(path, len(found), limit)
@@ -230,18 +242,24 @@ def list_items(
 def named_items(
     tree: JsonObject, path: str, errors: FieldErrors, *, limit: int = MAX_ITEMS
 ) -> list[tuple[str, JsonObject]]:
-    """Return paths and items of a list whose items have unique names."""
+    """Check that the items of a list have valid, unique names, and return their paths and values.
+
+    Args:
+        tree: The object that contains the list.
+        path: The field path of the list. Its last segment is the key of the list in `tree`.
+        limit: The maximum number of items. For a longer list, an error is added and the result is empty.
+    """
     found = list(list_items(tree, path, errors, limit=limit))
-    twice = repeated(each.get("name") for _, each in found)
-    for index, (where, each) in enumerate(found):
+    duplicates = repeated(each.get("name") for _, each in found)
+    for index, (item_path, each) in enumerate(found):
         name = each.get("name", "")
-        errors.each(f"{where}.name", name, names.label(name))
-        if index in twice:
-            errors.duplicate(f"{where}.name", name)
+        errors.each(f"{item_path}.name", name, names.label(name))
+        if index in duplicates:
+            errors.duplicate(f"{item_path}.name", name)
     return found
 
 
 def exactly_one(tree: JsonObject, path: str, errors: FieldErrors, *, fields: Sequence[str]) -> None:
-    """Check that one of the fields is set."""
+    """Check that exactly one of `fields` is set in `tree`."""
     if sum(bool(tree.get(name)) for name in fields) != 1:
         errors.required(path, f"exactly one of {', '.join(f'`{name}`' for name in fields)} is required")

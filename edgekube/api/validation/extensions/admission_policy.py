@@ -1,4 +1,4 @@
-"""Validation of validating admission policies and their bindings (pkg/apis/admissionregistration/validation)."""
+"""Validates admission policies and their bindings (pkg/apis/admissionregistration/validation)."""
 
 import re
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ _PATCHES = {"ApplyConfiguration": "applyConfiguration", "JSONPatch": "jsonPatch"
 
 
 def policy(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ValidatingAdmissionPolicy."""
+    """Validate a ValidatingAdmissionPolicy."""
     spec = tree.get("spec", {})
     _common(spec, errors)
     if not spec.get("validations") and not spec.get("auditAnnotations"):
@@ -31,6 +31,7 @@ def policy(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def _common(spec: JsonObject, errors: FieldErrors) -> None:
+    """Validate the fields that validating and mutating admission policies share."""
     if spec.get("failurePolicy") not in ("Fail", "Ignore"):
         errors.unsupported("spec.failurePolicy", spec.get("failurePolicy"), ("Fail", "Ignore"))
     if "paramKind" in spec:
@@ -49,7 +50,7 @@ def _common(spec: JsonObject, errors: FieldErrors) -> None:
 
 
 def mutating_policy(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a MutatingAdmissionPolicy."""
+    """Validate a MutatingAdmissionPolicy."""
     spec = tree.get("spec", {})
     _common(spec, errors)
     if spec.get("reinvocationPolicy") not in _REINVOCATIONS:
@@ -73,12 +74,12 @@ def mutating_policy(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def mutating_binding(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a MutatingAdmissionPolicyBinding."""
+    """Validate a MutatingAdmissionPolicyBinding."""
     _binding(tree.get("spec", {}), errors)
 
 
 def binding(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ValidatingAdmissionPolicyBinding."""
+    """Validate a ValidatingAdmissionPolicyBinding."""
     spec = tree.get("spec", {})
     _binding(spec, errors)
     _actions(spec.get("validationActions", ()), errors)
@@ -99,18 +100,20 @@ def _binding(spec: JsonObject, errors: FieldErrors) -> None:
 def _actions(actions: Sequence[str], errors: FieldErrors) -> None:
     if not actions:
         errors.required("spec.validationActions")
-    twice = repeated(actions)
+    duplicates = repeated(actions)
     for index, action in enumerate(actions):
         if action not in _ACTIONS:
             errors.unsupported(f"spec.validationActions[{index}]", action, _ACTIONS)
-        if index in twice:
+        if index in duplicates:
             errors.duplicate(f"spec.validationActions[{index}]", action)
     if "Deny" in actions and "Warn" in actions:
         errors.invalid(
             "spec.validationActions",
             sorted(actions),
-            'must not contain both "Deny" and "Warn" '
-            "(repeating the same validation failure information in the API response and headers serves no purpose)",
+            (
+                'must not contain both "Deny" and "Warn" (repeating the same validation failure '
+                "information in the API response and headers serves no purpose)"
+            ),
         )
 
 
@@ -120,26 +123,26 @@ def _match(match: JsonObject, path: str, errors: FieldErrors) -> None:
     for field in ("namespaceSelector", "objectSelector"):
         label_selector(match.get(field, {}), f"{path}.{field}", errors)
     for field in ("resourceRules", "excludeResourceRules"):
-        for index, one in enumerate(match.get(field, ())):
-            here = f"{path}.{field}[{index}]"
-            rule(one, here, errors)
-            for number, name in enumerate(one.get("resourceNames", ())):
-                errors.each(f"{here}.resourceNames[{number}]", name, names.path_segment(name))
+        for index, resource_rule in enumerate(match.get(field, ())):
+            item_path = f"{path}.{field}[{index}]"
+            rule(resource_rule, item_path, errors)
+            for number, name in enumerate(resource_rule.get("resourceNames", ())):
+                errors.each(f"{item_path}.resourceNames[{number}]", name, names.path_segment(name))
 
 
 def _param_kind(kind: JsonObject, path: str, errors: FieldErrors) -> None:
     version = kind.get("apiVersion", "")
-    what = kind.get("kind", "")
+    kind_name = kind.get("kind", "")
     if not version:
         errors.required(f"{path}.apiVersion")
     elif version.count("/") > 1:
         errors.invalid(f"{path}.apiVersion", version, f"unexpected GroupVersion string: {version}")
     else:
         errors.each(f"{path}.apiVersion", version, names.label_1035(version.rpartition("/")[2]))
-    if not what:
+    if not kind_name:
         errors.required(f"{path}.kind")
     else:
-        errors.each(f"{path}.kind", what, names.label_1035(what.lower()))
+        errors.each(f"{path}.kind", kind_name, names.label_1035(kind_name.lower()))
 
 
 def _param_ref(ref: JsonObject, path: str, errors: FieldErrors) -> None:

@@ -1,4 +1,4 @@
-"""Validation of APIServices (kube-aggregator's pkg/apis/apiregistration/validation)."""
+"""Validates APIServices (kube-aggregator's pkg/apis/apiregistration/validation)."""
 
 import base64
 
@@ -6,12 +6,12 @@ from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
 from edgekube.lib.json_types import JsonObject
 
-HIGHEST_GROUP = 20000
-HIGHEST_VERSION = 1000
+MAX_GROUP_PRIORITY = 20000
+MAX_VERSION_PRIORITY = 1000
 
 
 def api_service(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check an APIService."""
+    """Validate an APIService."""
     spec = tree.get("spec", {})
     group = spec.get("group", "")
     version = spec.get("version", "")
@@ -21,10 +21,13 @@ def api_service(tree: JsonObject, errors: FieldErrors) -> None:
     elif version != "v1":
         errors.required("spec.group", "only v1 may have an empty group and it better be legacy kube")
     errors.each("spec.version", version, names.label_1035(version))
-    for field, most in (("groupPriorityMinimum", HIGHEST_GROUP), ("versionPriority", HIGHEST_VERSION)):
+    for field, maximum in (
+        ("groupPriorityMinimum", MAX_GROUP_PRIORITY),
+        ("versionPriority", MAX_VERSION_PRIORITY),
+    ):
         value = spec.get(field, 0)
-        if not 0 < value <= most:
-            errors.invalid(f"spec.{field}", value, f"must be positive and less than {most}")
+        if not 0 < value <= maximum:
+            errors.invalid(f"spec.{field}", value, f"must be positive and less than {maximum}")
     service = spec.get("service")
     if service is None:
         _local(spec, errors)
@@ -32,8 +35,8 @@ def api_service(tree: JsonObject, errors: FieldErrors) -> None:
     for field in ("namespace", "name"):
         if not service.get(field):
             errors.required(f"spec.service.{field}")
-    for wrong in names.port_number(service.get("port", 443)):
-        errors.invalid("spec.service.port", service.get("port"), f"port is not valid: {wrong}")
+    for problem in names.port_number(service.get("port", 443)):
+        errors.invalid("spec.service.port", service.get("port"), f"port is not valid: {problem}")
     if spec.get("insecureSkipTLSVerify") and spec.get("caBundle"):
         errors.invalid(
             "spec.insecureSkipTLSVerify", value=True, detail="may not be true if caBundle is present"
@@ -41,7 +44,7 @@ def api_service(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
-    """Check an APIService's status."""
+    """Validate the conditions in the status of an APIService."""
     for index, condition in enumerate(tree.get("status", {}).get("conditions", ())):
         if condition.get("status") not in ("True", "False", "Unknown"):
             errors.unsupported(
@@ -51,12 +54,13 @@ def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
             )
 
 
-def _name(name: str, wanted: str, errors: FieldErrors) -> None:
-    if name != wanted:
-        errors.invalid("metadata.name", name, f'must be `spec.version+"."+spec.group`: "{wanted}"')
+def _name(name: str, expected: str, errors: FieldErrors) -> None:
+    if name != expected:
+        errors.invalid("metadata.name", name, f'must be `spec.version+"."+spec.group`: "{expected}"')
 
 
 def _local(spec: JsonObject, errors: FieldErrors) -> None:
+    """Check that a local APIService, which references no Service, has no TLS settings."""
     if spec.get("caBundle"):
         size = len(base64.b64decode(spec["caBundle"]))
         errors.invalid("spec.caBundle", f"{size} bytes", "local APIServices may not have a caBundle")

@@ -1,4 +1,4 @@
-"""Validation of CustomResourceDefinitions (apiextensions/validation)."""
+"""Validates CustomResourceDefinitions (apiextensions/validation)."""
 
 from collections.abc import Sequence
 
@@ -9,20 +9,20 @@ from edgekube.lib.json_types import JsonObject
 
 COLUMN_TYPES = ("boolean", "date", "integer", "number", "string")
 COLUMN_FORMATS = ("byte", "date", "date-time", "double", "float", "int32", "int64", "password")
-MOST_FIELDS = 8
-LONGEST_WARNING = 256
+MAX_SELECTABLE_FIELDS = 8
+MAX_WARNING_LENGTH = 256
 SELECTABLE = frozenset({"string", "boolean", "integer"})
 
 
 def custom_definition(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a definition."""
+    """Validate a CustomResourceDefinition."""
     spec = tree.get("spec", {})
     group = spec.get("group", "")
     plural = spec.get("names", {}).get("plural", "")
     name = tree.get("metadata", {}).get("name", "")
     if name != f"{plural}.{group}":
         errors.invalid("metadata.name", name, 'must be spec.names.plural+"."+spec.group')
-    if errors.given(spec, "group", "spec"):
+    if errors.check_present(spec, "group", "spec"):
         errors.each("spec.group", group, names.subdomain(group))
         if "." not in group:
             errors.invalid("spec.group", group, "should be a domain with at least one dot")
@@ -34,41 +34,48 @@ def custom_definition(tree: JsonObject, errors: FieldErrors) -> None:
         errors.invalid(
             "spec.preserveUnknownFields",
             value=True,
-            detail="must be false in order to use defaults in the schema, or set x-kubernetes-preserve-unknown-fields",
+            detail=(
+                "must be false in order to use defaults in the schema, or set "
+                "x-kubernetes-preserve-unknown-fields"
+            ),
         )
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change once it is established."""
+    """Check that an update does not change the immutable fields of a CustomResourceDefinition.
+
+    The group and the plural name can never change. The scope and the kind cannot change once the definition
+    is established. A stored version cannot be removed.
+    """
     new = tree.get("spec", {})
     before = old.get("spec", {})
     established = any(
         c.get("type") == "Established" and c.get("status") == "True"
         for c in old.get("status", {}).get("conditions", ())
     )
-    fixed = [("group", "spec.group"), *([("scope", "spec.scope")] if established else [])]
-    for field, path in fixed:
+    immutable = [("group", "spec.group"), *([("scope", "spec.scope")] if established else [])]
+    for field, path in immutable:
         if new.get(field) != before.get(field):
             errors.invalid(path, new.get(field), IMMUTABLE)
     for field in ("plural", *(("kind",) if established else ())):
         if new.get("names", {}).get(field) != before.get("names", {}).get(field):
             errors.invalid(f"spec.names.{field}", new.get("names", {}).get(field), IMMUTABLE)
-    kept = {version.get("name") for version in new.get("versions", ())}
+    version_names = {version.get("name") for version in new.get("versions", ())}
     for stored in old.get("status", {}).get("storedVersions", ()):
-        if stored not in kept:
+        if stored not in version_names:
             errors.invalid("status.storedVersions[0]", stored, "must appear in spec.versions")
 
 
-def _names(given: JsonObject, path: str, errors: FieldErrors) -> None:
+def _names(crd_names: JsonObject, path: str, errors: FieldErrors) -> None:
     for field in ("plural", "singular", "kind", "listKind"):
-        if errors.given(given, field, path):
-            text = given[field]
+        if errors.check_present(crd_names, field, path):
+            text = crd_names[field]
             errors.each(f"{path}.{field}", text, names.label_1035(text.lower() if "ind" in field else text))
     for field in ("shortNames", "categories"):
-        for number, text in enumerate(given.get(field, ())):
+        for number, text in enumerate(crd_names.get(field, ())):
             errors.each(f"{path}.{field}[{number}]", text, names.label_1035(text))
-    if given.get("kind") and given.get("kind") == given.get("listKind"):
-        errors.invalid(f"{path}.listKind", given["listKind"], "kind and listKind may not be the same")
+    if crd_names.get("kind") and crd_names.get("kind") == crd_names.get("listKind"):
+        errors.invalid(f"{path}.listKind", crd_names["listKind"], "kind and listKind may not be the same")
 
 
 def _versions(spec: JsonObject, errors: FieldErrors) -> None:
@@ -95,11 +102,11 @@ def _versions(spec: JsonObject, errors: FieldErrors) -> None:
 
 def _version(version: JsonObject, path: str, errors: FieldErrors) -> None:
     warning = version.get("deprecationWarning", "")
-    where = f"{path}.deprecationWarning"
+    field_path = f"{path}.deprecationWarning"
     if warning and not version.get("deprecated"):
-        errors.invalid(where, warning, "can only be set for deprecated versions")
-    elif len(warning) > LONGEST_WARNING or not warning.isprintable():
-        errors.invalid(where, warning, f"must be at most {LONGEST_WARNING} printable characters")
+        errors.invalid(field_path, warning, "can only be set for deprecated versions")
+    elif len(warning) > MAX_WARNING_LENGTH or not warning.isprintable():
+        errors.invalid(field_path, warning, f"must be at most {MAX_WARNING_LENGTH} printable characters")
     schema = version.get("schema", {}).get("openAPIV3Schema")
     if schema is None:
         errors.required(f"{path}.schema.openAPIV3Schema", "schemas are required")
@@ -114,40 +121,45 @@ def _version(version: JsonObject, path: str, errors: FieldErrors) -> None:
     _selectable(version.get("selectableFields", ()), schema or {}, f"{path}.selectableFields", errors)
 
 
-def _selectable(chosen: Sequence[JsonObject], schema: JsonObject, path: str, errors: FieldErrors) -> None:
+def _selectable(
+    selectable_fields: Sequence[JsonObject], schema: JsonObject, path: str, errors: FieldErrors
+) -> None:
     seen = set[str]()
-    for number, field in enumerate(chosen):
-        where = f"{path}[{number}].jsonPath"
+    for number, field in enumerate(selectable_fields):
+        field_path = f"{path}[{number}].jsonPath"
         text = field.get("jsonPath", "")
         if not text:
-            errors.required(where)
+            errors.required(field_path)
             continue
         found: JsonObject | None = schema
         for name in jsonpath.fields(text) or ("",):
             found = ((found or {}).get("properties") or {}).get(name)
         if text.startswith(".metadata"):
-            errors.invalid(where, text, "must not point to fields in metadata")
+            errors.invalid(field_path, text, "must not point to fields in metadata")
         elif found is None:
-            errors.invalid(where, text, "is an invalid path: does not refer to a valid field")
+            errors.invalid(field_path, text, "is an invalid path: does not refer to a valid field")
         elif found.get("type") not in SELECTABLE:
             errors.invalid(
-                where,
+                field_path,
                 text,
-                "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.",
+                (
+                    "must point to a field of type string, boolean or integer. Enum string fields "
+                    "and strings with formats are allowed."
+                ),
             )
         elif text in seen:
-            errors.duplicate(where, text)
+            errors.duplicate(field_path, text)
         seen.add(text)
-    if len(seen) > MOST_FIELDS:
-        errors.too_many(path, len(seen), MOST_FIELDS)
+    if len(seen) > MAX_SELECTABLE_FIELDS:
+        errors.too_many(path, len(seen), MAX_SELECTABLE_FIELDS)
 
 
 def _column(column: JsonObject, path: str, errors: FieldErrors) -> None:
-    errors.given(column, "name", path)
+    errors.check_present(column, "name", path)
     errors.one_of(column, "type", path, supported=COLUMN_TYPES)
     if column.get("format"):
         errors.one_of(column, "format", path, supported=COLUMN_FORMATS)
-    if errors.given(column, "jsonPath", path):
+    if errors.check_present(column, "jsonPath", path):
         if not column["jsonPath"].startswith("."):
             errors.invalid(
                 f"{path}.jsonPath", column["jsonPath"], "must be a simple json path starting with ."
@@ -174,8 +186,8 @@ def _scale(scale: JsonObject, path: str, errors: FieldErrors) -> None:
         if jsonpath.fields(text) is None:
             errors.invalid(f"{path}.{field}", text, "should be a json path without array notation")
         if not text.startswith(tuple(f"{start}." for start in starts)):
-            below = " or ".join(starts)
-            errors.invalid(f"{path}.{field}", text, f"should be a json path under {below}")
+            allowed_roots = " or ".join(starts)
+            errors.invalid(f"{path}.{field}", text, f"should be a json path under {allowed_roots}")
 
 
 def _conversion(conversion: JsonObject, path: str, errors: FieldErrors) -> None:

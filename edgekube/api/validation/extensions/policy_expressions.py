@@ -1,4 +1,4 @@
-"""Validation of admission policies' expressions: variables in scope and result types."""
+"""Checks the variables and result types of the CEL expressions in admission policies."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -20,28 +20,32 @@ _LISTS = (
 
 
 def check(spec: JsonObject, errors: FieldErrors) -> None:
-    """Note uses of variables and parameters that the policy does not have, and expressions of another type."""
+    """Report expressions that use undeclared variables or parameters, or have the wrong type."""
     declared: dict[str, CelType] = {}
-    given = {name: kind for name, kind in SCOPE.items() if name != "params" or "paramKind" in spec}
-    for path, text, wanted, name in _expressions(spec):
-        scope = with_variables(given, declared)
+    base_scope = {name: kind for name, kind in SCOPE.items() if name != "params" or "paramKind" in spec}
+    for path, text, result_types, name in _expressions(spec):
+        scope = with_variables(base_scope, declared)
         if name:
             declared[name] = variable(check_types(text, scope)[0])
         try:
             compile_expression(text)
         except CelError:
-            continue  # That has been told.
-        if why := type_error(text, scope, *wanted):
-            errors.invalid(path, text, why)
+            continue  # `admission_policy` reports compilation errors.
+        if message := type_error(text, scope, *result_types):
+            errors.invalid(path, text, message)
 
 
 def _expressions(spec: Mapping[str, Any]) -> Iterator[tuple[str, str, tuple[str, ...], str]]:
-    """Yield path, text, types and the variable's name of each expression."""
-    for part, field, wanted in _LISTS:
-        for index, one in enumerate(spec.get(part, ())):
-            if one.get(field, "").strip():
-                name = one.get("name", "") if part == "variables" else ""
-                yield f"spec.{part}[{index}].{field}", one[field], wanted, name
+    """Yield a tuple for each CEL expression in an admission policy.
+
+    The tuple holds the field path, the source text, the allowed result types and the name of the variable
+    that the expression defines. The name is "" if the expression defines no variable.
+    """
+    for part, field, result_types in _LISTS:
+        for index, entry in enumerate(spec.get(part, ())):
+            if entry.get(field, "").strip():
+                name = entry.get("name", "") if part == "variables" else ""
+                yield f"spec.{part}[{index}].{field}", entry[field], result_types, name
     for index, mutation in enumerate(spec.get("mutations", ())):
         for field in ("applyConfiguration", "jsonPatch"):
             text = mutation.get(field, {}).get("expression", "")

@@ -1,4 +1,4 @@
-"""Validation of webhook configurations (pkg/apis/admissionregistration/validation)."""
+"""Validates admission webhook configurations (pkg/apis/admissionregistration/validation)."""
 
 from collections.abc import Sequence
 from urllib.parse import urlsplit
@@ -14,18 +14,18 @@ from edgekube.lib.json_types import JsonObject
 OPERATIONS = ("CONNECT", "CREATE", "DELETE", "UPDATE", "*")
 SCOPES = ("*", "Cluster", "Namespaced")
 REVIEW_VERSIONS = ("v1", "v1beta1")
-MOST_CONDITIONS = 64
+MAX_MATCH_CONDITIONS = 64
 _EXACTLY_ONE = "exactly one of url or service is required"
 _SEGMENTS = 3
 
 
 def validating(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ValidatingWebhookConfiguration."""
+    """Validate a ValidatingWebhookConfiguration."""
     _hooks(tree, errors, mutating=False)
 
 
 def mutating(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a MutatingWebhookConfiguration."""
+    """Validate a MutatingWebhookConfiguration."""
     _hooks(tree, errors, mutating=True)
 
 
@@ -47,8 +47,8 @@ def _hooks(tree: JsonObject, errors: FieldErrors, *, mutating: bool) -> None:
 
 
 def _hook(hook: JsonObject, path: str, errors: FieldErrors) -> None:
-    for number, one in enumerate(hook.get("rules", ())):
-        rule(one, f"{path}.rules[{number}]", errors)
+    for number, webhook_rule in enumerate(hook.get("rules", ())):
+        rule(webhook_rule, f"{path}.rules[{number}]", errors)
     _choice(hook, "failurePolicy", path, ("Fail", "Ignore"), errors=errors)
     _choice(hook, "matchPolicy", path, ("Equivalent", "Exact"), errors=errors)
     effects = hook.get("sideEffects")
@@ -70,23 +70,24 @@ def _hook(hook: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _fully_qualified(name: str) -> list[str]:
-    wrong = names.subdomain(name)
-    if not wrong and len(name.split(".")) < _SEGMENTS:
+    problems = names.subdomain(name)
+    if not problems and len(name.split(".")) < _SEGMENTS:
         return ["should be a domain with at least three segments separated by dots"]
-    return wrong
+    return problems
 
 
 def _choice(
     tree: JsonObject, field: str, path: str, supported: Sequence[str], *, errors: FieldErrors
 ) -> None:
+    """Check that an optional field has one of the supported values."""
     value = tree.get(field)
     if value is not None and value not in supported:
         errors.unsupported(f"{path}.{field}", value, supported)
 
 
-def rule(one: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a RuleWithOperations."""
-    operations = one.get("operations", ())
+def rule(webhook_rule: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Validate a RuleWithOperations."""
+    operations = webhook_rule.get("operations", ())
     if not operations:
         errors.required(f"{path}.operations")
     if len(operations) > 1 and "*" in operations:
@@ -96,26 +97,28 @@ def rule(one: JsonObject, path: str, errors: FieldErrors) -> None:
     for index, operation in enumerate(operations):
         if operation not in OPERATIONS:
             errors.unsupported(f"{path}.operations[{index}]", operation, OPERATIONS)
-    for field, what in (("apiGroups", "API groups"), ("apiVersions", "API versions")):
-        values = one.get(field, ())
+    for field, description in (("apiGroups", "API groups"), ("apiVersions", "API versions")):
+        values = webhook_rule.get(field, ())
         if not values:
             errors.required(f"{path}.{field}")
         if len(values) > 1 and "*" in values:
-            errors.invalid(f"{path}.{field}", values, f"if '*' is present, must not specify other {what}")
-    for index, version in enumerate(one.get("apiVersions", ())):
+            errors.invalid(
+                f"{path}.{field}", values, f"if '*' is present, must not specify other {description}"
+            )
+    for index, version in enumerate(webhook_rule.get("apiVersions", ())):
         if not version:
             errors.required(f"{path}.apiVersions[{index}]")
-    _resources(one.get("resources", ()), f"{path}.resources", errors)
-    _choice(one, "scope", path, SCOPES, errors=errors)
+    _resources(webhook_rule.get("resources", ()), f"{path}.resources", errors)
+    _choice(webhook_rule, "scope", path, SCOPES, errors=errors)
 
 
 def _resources(resources: list[str], path: str, errors: FieldErrors) -> None:
     if not resources:
         errors.required(path)
-    whole = "*/*" in resources
+    matches_all = "*/*" in resources
     subs = {text[2:] for text in resources if text.startswith("*/")}
     bare = {text for text in resources if "/" not in text}
-    if whole and len(resources) > 1:
+    if matches_all and len(resources) > 1:
         errors.invalid(path, resources, "if '*/*' is present, must not specify other resources")
         return
     for index, text in enumerate(resources):
@@ -133,7 +136,7 @@ def _resources(resources: list[str], path: str, errors: FieldErrors) -> None:
 
 
 def client_config(config: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check where a webhook is called."""
+    """Validate a WebhookClientConfig, which must have either a URL or a Service reference."""
     url = config.get("url")
     service = config.get("service")
     if (url is None) == (service is None):
@@ -145,22 +148,22 @@ def client_config(config: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _url(text: str) -> list[str]:
-    wrong = []
+    problems = []
     try:
         parts = urlsplit(text)
     except ValueError as error:
         return [f"url must be a valid URL: {error}; desired format: https://host[/path]"]
     if parts.scheme != "https":
-        wrong.append("'https' is the only allowed URL scheme; desired format: https://host[/path]")
+        problems.append("'https' is the only allowed URL scheme; desired format: https://host[/path]")
     if not parts.netloc:
-        wrong.append("host must be specified; desired format: https://host[/path]")
+        problems.append("host must be specified; desired format: https://host[/path]")
     if "@" in parts.netloc:
-        wrong.append("user information is not permitted in the URL; desired format: https://host[/path]")
+        problems.append("user information is not permitted in the URL; desired format: https://host[/path]")
     if parts.fragment:
-        wrong.append("fragments are not permitted in the URL; desired format: https://host[/path]")
+        problems.append("fragments are not permitted in the URL; desired format: https://host[/path]")
     if parts.query:
-        wrong.append("query parameters are not permitted in the URL; desired format: https://host[/path]")
-    return wrong
+        problems.append("query parameters are not permitted in the URL; desired format: https://host[/path]")
+    return problems
 
 
 def _service(service: JsonObject, path: str, errors: FieldErrors) -> None:
@@ -170,55 +173,60 @@ def _service(service: JsonObject, path: str, errors: FieldErrors) -> None:
     port = service.get("port", 443)
     if names.port_number(port):
         errors.invalid(f"{path}.port", port, f"port is not valid: {names.port_number(port)[0]}")
-    where = service.get("path")
-    if not where:
+    url_path = service.get("path")
+    if not url_path:
         return
-    if not where.startswith("/"):
-        errors.invalid(f"{path}.path", where, "must start with a '/'")
-    elif "//" in where:
-        errors.invalid(f"{path}.path", where, "segment[0] may not be empty")
+    if not url_path.startswith("/"):
+        errors.invalid(f"{path}.path", url_path, "must start with a '/'")
+    elif "//" in url_path:
+        errors.invalid(f"{path}.path", url_path, "segment[0] may not be empty")
 
 
 def _versions(versions: Sequence[str], path: str, errors: FieldErrors) -> None:
     if not versions:
         errors.required(path, f"must specify one of {', '.join(REVIEW_VERSIONS)}")
         return
-    twice = repeated(versions)
+    duplicates = repeated(versions)
     for index, version in enumerate(versions):
-        if index in twice:
+        if index in duplicates:
             errors.invalid(f"{path}[{index}]", version, "duplicate version")
         errors.each(f"{path}[{index}]", version, names.label_1035(version))
     if not set(versions) & set(REVIEW_VERSIONS):
         errors.invalid(path, list(versions), f"must include at least one of {', '.join(REVIEW_VERSIONS)}")
 
 
-def compiles(expression: str, path: str, errors: FieldErrors, *, wanted: str = "") -> None:
-    """Check that a CEL expression compiles and has one of the types `wanted`."""
+def compiles(expression: str, path: str, errors: FieldErrors, *, result_type: str = "") -> None:
+    """Check that a CEL expression compiles and has the expected result type.
+
+    Args:
+        path: The field path of the expression, for error messages.
+        result_type: The required CEL type, such as "bool", or "" to skip the type check.
+    """
     try:
         compile_with(expression, SCOPE)
     except CelError as error:
         errors.invalid(path, expression, str(error))
         return
-    if wanted and (why := type_error(expression, SCOPE, wanted)):
-        errors.invalid(path, expression, why)
+    if result_type and (message := type_error(expression, SCOPE, result_type)):
+        errors.invalid(path, expression, message)
 
 
 def match_conditions(conditions: Sequence[JsonObject], path: str, errors: FieldErrors) -> None:
-    """Check matchConditions."""
-    if len(conditions) > MOST_CONDITIONS:
-        errors.too_many(path, len(conditions), MOST_CONDITIONS)
+    """Validate the matchConditions of a webhook or an admission policy."""
+    if len(conditions) > MAX_MATCH_CONDITIONS:
+        errors.too_many(path, len(conditions), MAX_MATCH_CONDITIONS)
     seen: set[str] = set()
     for index, condition in enumerate(conditions):
-        here = f"{path}[{index}]"
+        item_path = f"{path}[{index}]"
         name = condition.get("name", "")
         if not condition.get("expression", "").strip():
-            errors.required(f"{here}.expression")
+            errors.required(f"{item_path}.expression")
         else:
-            compiles(condition["expression"], f"{here}.expression", errors, wanted="bool")
+            compiles(condition["expression"], f"{item_path}.expression", errors, result_type="bool")
         if not name:
-            errors.required(f"{here}.name")
+            errors.required(f"{item_path}.name")
             continue
-        errors.each(f"{here}.name", name, names.qualified(name))
+        errors.each(f"{item_path}.name", name, names.qualified(name))
         if name in seen:
-            errors.duplicate(f"{here}.name", name)
+            errors.duplicate(f"{item_path}.name", name)
         seen.add(name)

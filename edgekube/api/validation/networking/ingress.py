@@ -1,4 +1,4 @@
-"""Validation of Ingresses and their classes (pkg/apis/networking/validation)."""
+"""Validates Ingresses and IngressClasses (pkg/apis/networking/validation)."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
@@ -13,12 +13,16 @@ _CONTROLLER_LENGTH = 250
 
 
 def ingress(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check an Ingress; that a new one names its class only once is seen to by admission."""
+    """Validate an Ingress.
+
+    This function does not check whether the class is specified in both the `kubernetes.io/ingress.class`
+    annotation and `spec.ingressClassName`.
+    """
     _spec(tree.get("spec", {}), errors)
 
 
 def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
-    """Check an Ingress' status."""
+    """Validate the load balancer addresses in the status of an Ingress."""
     balancer = tree.get("status", {}).get("loadBalancer", {})
     for index, entry in enumerate(balancer.get("ingress", ())):
         path = f"status.loadBalancer.ingress[{index}]"
@@ -64,9 +68,9 @@ def _rule(rule: JsonObject, path: str, errors: FieldErrors) -> None:
     if not http.get("paths"):
         errors.required(f"{path}.http.paths")
     for index, entry in enumerate(http.get("paths", ())):
-        here = f"{path}.http.paths[{index}]"
-        _path(entry, here, errors)
-        _backend(entry.get("backend", {}), f"{here}.backend", errors)
+        item_path = f"{path}.http.paths[{index}]"
+        _path(entry, item_path, errors)
+        _backend(entry.get("backend", {}), f"{item_path}.backend", errors)
 
 
 def _path(entry: JsonObject, path: str, errors: FieldErrors) -> None:
@@ -120,7 +124,7 @@ def _service(service: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def typed_reference(reference: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a TypedLocalObjectReference."""
+    """Validate a TypedLocalObjectReference."""
     group = reference.get("apiGroup")
     if group is not None:
         errors.each(f"{path}.apiGroup", group, names.subdomain(group))
@@ -132,7 +136,7 @@ def typed_reference(reference: JsonObject, path: str, errors: FieldErrors) -> No
 
 
 def ingress_class(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check an IngressClass."""
+    """Validate an IngressClass."""
     spec = tree.get("spec", {})
     controller = spec.get("controller", "")
     if not controller:
@@ -146,7 +150,7 @@ def ingress_class(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def ingress_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change: the controller."""
+    """Check that an update does not change the controller of an IngressClass."""
     errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "controller", "spec")
 
 

@@ -1,4 +1,4 @@
-"""Validation of network policies (pkg/apis/networking/validation)."""
+"""Validates NetworkPolicies (pkg/apis/networking/validation)."""
 
 import ipaddress
 
@@ -10,11 +10,14 @@ from edgekube.lib.json_types import JsonObject
 _TYPES = ("Egress", "Ingress")
 _PROTOCOLS = ("TCP", "UDP", "SCTP")
 MAX_COMBINATIONS = 10_000
-"""Of peers and ports in one policy: each is a packet rule on the boards of its pods."""
+"""The maximum number of peer and port combinations in each direction of a policy.
+
+Each combination becomes a packet filter rule on the nodes that run the selected pods.
+"""
 
 
 def network_policy(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a NetworkPolicy."""
+    """Validate a NetworkPolicy."""
     spec = tree.get("spec", {})
     label_selector(spec.get("podSelector", {}), "spec.podSelector", errors)
     for field, peers in (("ingress", "from"), ("egress", "to")):
@@ -27,7 +30,10 @@ def network_policy(tree: JsonObject, errors: FieldErrors) -> None:
         if sum(_combinations(rule, peers) for rule in spec.get(field, ())) > MAX_COMBINATIONS:
             errors.forbidden(
                 f"spec.{field}",
-                f"more than {MAX_COMBINATIONS} combinations of peer and port: use endPort, or wider peers",
+                (
+                    f"may not have more than {MAX_COMBINATIONS} combinations of peer and port. "
+                    "Use endPort for port ranges, or use fewer peers that each match more"
+                ),
             )
     types = spec.get("policyTypes", ())
     if len(types) > len(_TYPES):
@@ -76,23 +82,23 @@ def _peer(peer: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _block(block: JsonObject, path: str, errors: FieldErrors) -> None:
-    whole = block.get("cidr", "")
-    if not whole:
+    cidr = block.get("cidr", "")
+    if not cidr:
         errors.required(f"{path}.cidr")
         return
-    wrong = names.cidr(whole)
-    errors.each(f"{path}.cidr", whole, wrong)
-    for index, part in enumerate(block.get("except", ())):
-        here = f"{path}.except[{index}]"
-        bad = names.cidr(part)
-        errors.each(here, part, bad)
-        if not wrong and not bad and not _strictly_within(part, whole):
-            errors.invalid(here, part, "must be a strict subset of `cidr`")
+    cidr_problems = names.cidr(cidr)
+    errors.each(f"{path}.cidr", cidr, cidr_problems)
+    for index, excluded in enumerate(block.get("except", ())):
+        item_path = f"{path}.except[{index}]"
+        except_problems = names.cidr(excluded)
+        errors.each(item_path, excluded, except_problems)
+        if not cidr_problems and not except_problems and not _strictly_within(excluded, cidr):
+            errors.invalid(item_path, excluded, "must be a strict subset of `cidr`")
 
 
-def _strictly_within(part: str, whole: str) -> bool:
-    inner = ipaddress.ip_network(part, strict=False)
-    outer = ipaddress.ip_network(whole, strict=False)
+def _strictly_within(excluded: str, cidr: str) -> bool:
+    inner = ipaddress.ip_network(excluded, strict=False)
+    outer = ipaddress.ip_network(cidr, strict=False)
     if inner.version != outer.version or inner.prefixlen <= outer.prefixlen:
         return False
     return inner.network_address in outer

@@ -1,4 +1,4 @@
-"""Validation of Services."""
+"""Validates Services."""
 
 from collections.abc import Sequence
 
@@ -17,7 +17,7 @@ _ONCE = "may not change once set"
 
 
 def service(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a Service."""
+    """Validate a Service."""
     spec = tree.get("spec", {})
     kind = spec.get("type", "")
     errors.one_of(spec, "type", "spec", supported=TYPES)
@@ -33,14 +33,18 @@ def service(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change: the address and its family, unless the Service was or becomes an alias."""
+    """Check that an update does not change the immutable fields of a Service.
+
+    These are the load balancer class, the health check port, the cluster IPs and the primary IP family. The
+    IPs and the family may change if the old or the new type is ExternalName.
+    """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     if spec.get("type") == before.get("type") == "LoadBalancer":
-        mine = spec.get("loadBalancerClass")
-        had = before.get("loadBalancerClass")
-        if mine != had:
-            errors.invalid("spec.loadBalancerClass", mine, _ONCE)
+        balancer_class = spec.get("loadBalancerClass")
+        previous = before.get("loadBalancerClass")
+        if balancer_class != previous:
+            errors.invalid("spec.loadBalancerClass", balancer_class, _ONCE)
     if needs_health_port(spec) and needs_health_port(before):
         errors.unchanged(spec, before, "healthCheckNodePort", "spec")
     if "ExternalName" in (spec.get("type"), before.get("type")):
@@ -51,16 +55,17 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     if families and spec.get("ipFamilies", ())[:1] != families[:1]:
         errors.invalid("spec.ipFamilies[0]", spec.get("ipFamilies", []), _ONCE)
     addresses = spec.get("clusterIPs", ())
-    had = before.get("clusterIPs", ())
-    if len(had) > 1 and len(addresses) > 1 and addresses[1] != had[1]:
+    previous = before.get("clusterIPs", ())
+    if len(previous) > 1 and len(addresses) > 1 and addresses[1] != previous[1]:
         errors.invalid("spec.clusterIPs[1]", addresses, _ONCE)
 
 
 def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check a Service's status: the addresses a load balancer gave it."""
+    """Validate the load balancer addresses in the status of a Service."""
     balancer = tree.get("status", {}).get("loadBalancer", {})
     entries = balancer.get("ingress", ())
-    # What is left of a Service that was one may stay until its controller takes it away.
+    # After the type has changed from LoadBalancer, the old addresses may stay until the controller removes
+    # them.
     new = entries != old.get("status", {}).get("loadBalancer", {}).get("ingress", ())
     if entries and new and tree.get("spec", {}).get("type") != "LoadBalancer":
         errors.forbidden("status.loadBalancer.ingress", 'may only be used when `spec.type` is "LoadBalancer"')
@@ -90,21 +95,21 @@ def _external_name(spec: JsonObject, errors: FieldErrors) -> None:
         errors.required("spec.externalName")
     if spec.get("clusterIPs") and not spec.get("clusterIP"):
         errors.forbidden("spec.clusterIPs", "may not be set for ExternalName services")
-    for field, path in ALIAS_LACKS.items():
+    for field, path in FORBIDDEN_FOR_EXTERNAL_NAME.items():
         if spec.get(field):
             errors.forbidden(path, "may not be set for ExternalName services")
 
 
-ALIAS_LACKS = {
+FORBIDDEN_FOR_EXTERNAL_NAME = {
     "clusterIP": "spec.clusterIPs",
     "ipFamilies": "spec.ipFamilies",
     "ipFamilyPolicy": "spec.ipFamilyPolicy",
 }
-"""Fields that are for Services with an address of their own."""
+"""The fields that an ExternalName Service must not set, each with the field path for its error."""
 
 
 def app_protocol(port: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check what a port's protocol is called above TCP or UDP."""
+    """Validate the `appProtocol` of a port, if it is set."""
     if "appProtocol" in port:
         errors.each(f"{path}.appProtocol", port["appProtocol"], names.qualified(port["appProtocol"]))
 
@@ -147,7 +152,10 @@ def _node_ports(ports: list[JsonObject], errors: FieldErrors) -> None:
 
 
 def addressing(spec: JsonObject, errors: FieldErrors) -> None:
-    """Check addresses and IP families; also before any are given, so that no wrong Service gets some."""
+    """Validate the cluster IPs and IP families in a Service spec.
+
+    This also runs before IP allocation, so that an invalid Service is not allocated any addresses.
+    """
     if spec.get("type") == "ExternalName":
         return
     addresses = spec.get("clusterIPs", ())
@@ -157,9 +165,9 @@ def addressing(spec: JsonObject, errors: FieldErrors) -> None:
     elif addresses and addresses[0] != first:
         errors.invalid("spec.clusterIPs", addresses, "first value must match `clusterIP`")
     _families(spec, errors)
-    if _readable(addresses, errors):
-        _one_of_each(addresses, errors)
-        _as_said(addresses, spec.get("ipFamilies", ()), errors)
+    if _addresses_valid(addresses, errors):
+        _one_ip_per_family(addresses, errors)
+        _ips_match_families(addresses, spec.get("ipFamilies", ()), errors)
 
 
 def _families(spec: JsonObject, errors: FieldErrors) -> None:
@@ -175,8 +183,8 @@ def _families(spec: JsonObject, errors: FieldErrors) -> None:
         errors.one_of(spec, "ipFamilyPolicy", "spec", supported=FAMILY_POLICIES)
 
 
-def _readable(addresses: Sequence[str], errors: FieldErrors) -> bool:
-    """Check each address by itself; rules of several addresses apply to valid ones only."""
+def _addresses_valid(addresses: Sequence[str], errors: FieldErrors) -> bool:
+    """Validate each cluster IP of a Service separately, and return whether all are valid."""
     before = len(errors.causes)
     for index, address in enumerate(addresses):
         if index or address != HEADLESS:
@@ -186,14 +194,15 @@ def _readable(addresses: Sequence[str], errors: FieldErrors) -> bool:
     return len(errors.causes) == before
 
 
-def _one_of_each(addresses: Sequence[str], errors: FieldErrors) -> None:
+def _one_ip_per_family(addresses: Sequence[str], errors: FieldErrors) -> None:
     if len(addresses) > 2:
         errors.invalid("spec.clusterIPs", addresses, "may only hold up to 2 values")
     if len(addresses) > 1 and len({":" in address for address in addresses}) != len(addresses):
         errors.invalid("spec.clusterIPs", addresses, "may specify no more than one IP for each IP family")
 
 
-def _as_said(addresses: Sequence[str], families: Sequence[str], errors: FieldErrors) -> None:
+def _ips_match_families(addresses: Sequence[str], families: Sequence[str], errors: FieldErrors) -> None:
+    """Check that each cluster IP belongs to the family at the same index of `ipFamilies`."""
     for index, (address, family) in enumerate(zip(addresses, families, strict=False)):
         if address != HEADLESS and family in FAMILIES and (":" in address) != (family == "IPv6"):
             detail = f"expected an {family} value as indicated by `ipFamilies[{index}]`"
@@ -201,11 +210,13 @@ def _as_said(addresses: Sequence[str], families: Sequence[str], errors: FieldErr
 
 
 def _policy(spec: JsonObject, kind: str, errors: FieldErrors) -> None:
-    """Check what only makes sense once addresses are there."""
+    """Check that a Service's type and `ipFamilyPolicy` are consistent with its cluster IPs."""
     if spec.get("clusterIP") == HEADLESS and kind in ("NodePort", "LoadBalancer"):
         errors.invalid("spec.clusterIPs[0]", HEADLESS, f"may not be set to 'None' for {kind} services")
     single = (spec.get("ipFamilyPolicy") or "SingleStack") == "SingleStack"
-    for field, what in (("clusterIPs", "cluster IPs"), ("ipFamilies", "IP families")):
+    for field, description in (("clusterIPs", "cluster IPs"), ("ipFamilies", "IP families")):
         if kind != "ExternalName" and single and len(spec.get(field, ())) > 1:
-            detail = f"must be 'PreferDualStack' or 'RequireDualStack' when multiple {what} are specified"
+            detail = (
+                f"must be 'PreferDualStack' or 'RequireDualStack' when multiple {description} are specified"
+            )
             errors.invalid("spec.ipFamilyPolicy", spec.get("ipFamilyPolicy", ""), detail)

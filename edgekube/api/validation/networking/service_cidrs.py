@@ -1,4 +1,4 @@
-"""Validation of ServiceCIDRs and IPAddresses (pkg/apis/networking/validation, KEP-1880)."""
+"""Validates ServiceCIDRs and IPAddresses (pkg/apis/networking/validation, KEP-1880)."""
 
 import ipaddress
 
@@ -6,41 +6,44 @@ from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
 from edgekube.lib.json_types import JsonObject
 
-_MOST = 2
+_MAX_CIDRS = 2
 _ONE_EACH = "may only hold one value for each IP family"
 _MAY_NOT_CHANGE = "field is immutable"
 
 
 def service_cidr(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ServiceCIDR."""
-    ranges = tree.get("spec", {}).get("cidrs", ())
-    if not ranges:
+    """Validate a ServiceCIDR."""
+    cidrs = tree.get("spec", {}).get("cidrs", ())
+    if not cidrs:
         errors.required("spec.cidrs", "at least one CIDR required")
         return
-    if len(ranges) > _MOST:
-        errors.invalid("spec", {"cidrs": ranges}, _ONE_EACH)
-    valid = [_range(text, f"spec.cidrs[{index}]", errors) for index, text in enumerate(ranges)]
-    if len(ranges) == _MOST and all(valid):
-        families = {":" in text for text in ranges}
-        if len(families) < _MOST:
-            errors.invalid("spec", {"cidrs": ranges}, _ONE_EACH)
+    if len(cidrs) > _MAX_CIDRS:
+        errors.invalid("spec", {"cidrs": cidrs}, _ONE_EACH)
+    valid = [_cidr(text, f"spec.cidrs[{index}]", errors) for index, text in enumerate(cidrs)]
+    if len(cidrs) == _MAX_CIDRS and all(valid):
+        families = {":" in text for text in cidrs}
+        if len(families) < _MAX_CIDRS:
+            errors.invalid("spec", {"cidrs": cidrs}, _ONE_EACH)
 
 
 def service_cidr_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may change: a range of the other family may be added."""
-    ranges = tree.get("spec", {}).get("cidrs", [])
+    """Validate an update of a ServiceCIDR, which may only add a CIDR of the other IP family."""
+    cidrs = tree.get("spec", {}).get("cidrs", [])
     before = old.get("spec", {}).get("cidrs", [])
-    if ranges == before:
+    if cidrs == before:
         return
-    grows = len(before) == 1 and len(ranges) == _MOST
+    grows = len(before) == 1 and len(cidrs) == _MAX_CIDRS
     if not grows:
-        errors.invalid("spec.cidrs", ranges, _MAY_NOT_CHANGE)
-    elif ranges[0] != before[0]:
-        errors.invalid("spec.cidrs[0]", ranges[0], _MAY_NOT_CHANGE)
+        errors.invalid("spec.cidrs", cidrs, _MAY_NOT_CHANGE)
+    elif cidrs[0] != before[0]:
+        errors.invalid("spec.cidrs[0]", cidrs[0], _MAY_NOT_CHANGE)
 
 
 def ip_address(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check an IPAddress: its name is the address, its parent what has it."""
+    """Validate an IPAddress.
+
+    Its name must be the address in canonical form. Its parentRef identifies the object that uses the address.
+    """
     name = tree["metadata"].get("name", "")
     errors.each("metadata.name", name, _canonical(name))
     parent = tree.get("spec", {}).get("parentRef")
@@ -60,17 +63,18 @@ def ip_address(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def ip_address_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change: to whom an address belongs."""
+    """Check that an update does not change the parentRef of an IPAddress."""
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     if before.get("parentRef"):
         errors.unchanged(spec, before, "parentRef", "spec")
 
 
-def _range(text: str, path: str, errors: FieldErrors) -> bool:
-    wrong = names.cidr(text)
-    errors.each(path, text, wrong)
-    if wrong:
+def _cidr(text: str, path: str, errors: FieldErrors) -> bool:
+    """Validate a CIDR, and return whether it is valid and in canonical form."""
+    problems = names.cidr(text)
+    errors.each(path, text, problems)
+    if problems:
         return False
     canonical = str(ipaddress.ip_network(text, strict=False))
     if canonical != text:
@@ -80,7 +84,7 @@ def _range(text: str, path: str, errors: FieldErrors) -> bool:
 
 
 def _canonical(name: str) -> list[str]:
-    wrong = names.ip_address(name)
-    if not wrong and str(ipaddress.ip_address(name)) != name:
+    problems = names.ip_address(name)
+    if not problems and str(ipaddress.ip_address(name)) != name:
         return ["must be a canonical format IP address"]
-    return wrong
+    return problems

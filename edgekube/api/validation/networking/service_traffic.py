@@ -1,9 +1,12 @@
-"""Validation of Services: how traffic comes in and is spread (pkg/apis/core/validation, ValidateService)."""
+"""Validates the Service fields that control how traffic reaches a Service and its endpoints.
+
+The rules follow ValidateService in pkg/apis/core/validation.
+"""
 
 import ipaddress
 
 from edgekube.api import names
-from edgekube.api.field_errors import FieldErrors, shown
+from edgekube.api.field_errors import FieldErrors, format_value
 from edgekube.lib.json_types import JsonObject
 
 POLICIES = ("Cluster", "Local")
@@ -11,14 +14,14 @@ DISTRIBUTIONS = ("PreferClose", "PreferSameZone", "PreferSameNode")
 SOURCE_RANGES = "service.beta.kubernetes.io/load-balancer-source-ranges"
 KUBELET_PORT = 10250
 _ONLY_BALANCERS = "may only be used when `type` is 'LoadBalancer'"
-_LONGEST_STICKINESS = 86400
+_MAX_AFFINITY_SECONDS = 86400
 
 
 def external_traffic(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check external traffic of a Service: policies, source ranges, health checks, session affinity."""
+    """Validate a Service's traffic policies, source ranges, health check and session affinity."""
     spec = tree.get("spec", {})
     kind = spec.get("type", "")
-    _stickiness(spec, errors)
+    _session_affinity(spec, errors)
     _external_addresses(spec, errors)
     _source_ranges(tree, spec, kind, errors)
     _policies(spec, kind, errors)
@@ -28,11 +31,11 @@ def external_traffic(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def needs_health_port(spec: JsonObject) -> bool:
-    """Whether a Service may have a port for its load balancer's health checks."""
+    """Return whether a Service may have a node port for its load balancer's health checks."""
     return spec.get("type") == "LoadBalancer" and spec.get("externalTrafficPolicy") == "Local"
 
 
-def _stickiness(spec: JsonObject, errors: FieldErrors) -> None:
+def _session_affinity(spec: JsonObject, errors: FieldErrors) -> None:
     errors.one_of(spec, "sessionAffinity", "spec", supported=("ClientIP", "None"))
     config = spec.get("sessionAffinityConfig")
     path = "spec.sessionAffinityConfig"
@@ -42,22 +45,26 @@ def _stickiness(spec: JsonObject, errors: FieldErrors) -> None:
         seconds = (config or {}).get("clientIP", {}).get("timeoutSeconds")
         if seconds is None:
             errors.required(path, "when session affinity type is ClientIP")
-        elif not 0 < seconds <= _LONGEST_STICKINESS:
-            detail = f"must be greater than 0 and less than {_LONGEST_STICKINESS}"
+        elif not 0 < seconds <= _MAX_AFFINITY_SECONDS:
+            detail = f"must be greater than 0 and less than {_MAX_AFFINITY_SECONDS}"
             errors.invalid(f"{path}.clientIP.timeoutSeconds", seconds, detail)
 
 
 def _external_addresses(spec: JsonObject, errors: FieldErrors) -> None:
     for index, text in enumerate(spec.get("externalIPs", ())):
         path = f"spec.externalIPs[{index}]"
-        wrong = names.ip_address(text)
-        errors.each(path, text, wrong)
-        if not wrong:
+        problems = names.ip_address(text)
+        errors.each(path, text, problems)
+        if not problems:
             errors.each(path, text, special_address(text))
 
 
 def special_address(text: str) -> list[str]:
-    """Return why an address cannot be an endpoint or external address: loopback, link-local, multicast."""
+    """Return the reasons why an IP address cannot be an endpoint or an external IP.
+
+    Unspecified, loopback, link-local and link-local multicast addresses are not allowed. The list is empty
+    for all other addresses.
+    """
     address = ipaddress.ip_address(text)
     found = {
         f"may not be unspecified ({text})": address.is_unspecified,
@@ -65,11 +72,11 @@ def special_address(text: str) -> list[str]:
         "may not be in the link-local range (169.254.0.0/16, fe80::/10)": address.is_link_local,
         "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)": address in LOCAL_MULTICAST,
     }
-    return [why for why, is_so in found.items() if is_so]
+    return [message for message, applies in found.items() if applies]
 
 
 class _Networks:
-    """Some networks of both families."""
+    """A set of IPv4 and IPv6 networks that supports `address in networks`."""
 
     def __init__(self, *texts: str) -> None:
         self._networks = tuple(map(ipaddress.ip_network, texts))
@@ -141,4 +148,4 @@ def _health(spec: JsonObject, errors: FieldErrors) -> None:
         detail = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'"
         errors.invalid(path, port, detail)
     elif port and any(each.get("nodePort") == port for each in spec.get("ports", ())):
-        errors.invalid(path, port, f"may not be the same as a node port ({shown(port)})")
+        errors.invalid(path, port, f"may not be the same as a node port ({format_value(port)})")

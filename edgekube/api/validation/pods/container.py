@@ -1,4 +1,4 @@
-"""Validation of containers, init containers and ephemeral containers."""
+"""Validates containers, init containers and ephemeral containers."""
 
 from collections.abc import Callable
 
@@ -22,8 +22,13 @@ _NOT_EPHEMERAL = ("ports", "livenessProbe", "readinessProbe", "startupProbe", "l
 
 
 def container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
-    """Check one container; `volumes` are those of its pod."""
-    if errors.given(tree, "name", path):
+    """Validate one container.
+
+    Args:
+        path: The field path of the container, such as "spec.containers[0]".
+        volumes: The names of the pod's volumes.
+    """
+    if errors.check_present(tree, "name", path):
         errors.each(f"{path}.name", tree["name"], names.label(tree["name"]))
     image = tree.get("image", "")
     if not image:
@@ -42,7 +47,14 @@ def container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: froz
 
 
 def init_container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
-    """Check one init container; only one that goes on running (restartPolicy Always) has probes and hooks."""
+    """Validate one init container.
+
+    Only a sidecar, which has restartPolicy Always, may have probes and lifecycle hooks.
+
+    Args:
+        path: The field path of the container, such as "spec.initContainers[0]".
+        volumes: The names of the pod's volumes.
+    """
     container(tree, path, errors, volumes=volumes)
     if tree.get("restartPolicy") != "Always":
         for name in ("livenessProbe", "readinessProbe", "startupProbe", "lifecycle"):
@@ -53,53 +65,58 @@ def init_container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes:
 
 
 def ephemeral_container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
-    """Check one ephemeral container: a visitor without ports, probes or resources."""
+    """Validate one ephemeral container, which may not have ports, probes or resources.
+
+    Args:
+        path: The field path of the container, such as "spec.ephemeralContainers[0]".
+        volumes: The names of the pod's volumes.
+    """
     container(tree, path, errors, volumes=volumes)
     for name in (*_NOT_EPHEMERAL, "resources", "resizePolicy", "restartPolicy", "restartPolicyRules"):
         if tree.get(name):
             errors.forbidden(f"{path}.{name}", "cannot be set for an Ephemeral Container")
 
 
-def ports(given: list[JsonObject], path: str, errors: FieldErrors) -> None:
-    """Check a container's ports."""
+def ports(container_ports: list[JsonObject], path: str, errors: FieldErrors) -> None:
+    """Validate the names, numbers and protocols of a container's ports."""
     seen: set[str] = set()
-    for index, port in enumerate(given):
-        here = f"{path}[{index}]"
+    for index, port in enumerate(container_ports):
+        item_path = f"{path}[{index}]"
         name = port.get("name", "")
         if name:
-            errors.each(f"{here}.name", name, names.port_name(name))
+            errors.each(f"{item_path}.name", name, names.port_name(name))
             if name in seen:
-                errors.duplicate(f"{here}.name", name)
+                errors.duplicate(f"{item_path}.name", name)
             seen.add(name)
         if not port.get("containerPort"):
-            errors.required(f"{here}.containerPort")
+            errors.required(f"{item_path}.containerPort")
         else:
             errors.each(
-                f"{here}.containerPort", port["containerPort"], names.port_number(port["containerPort"])
+                f"{item_path}.containerPort", port["containerPort"], names.port_number(port["containerPort"])
             )
         if port.get("hostPort"):
-            errors.each(f"{here}.hostPort", port["hostPort"], names.port_number(port["hostPort"]))
-        errors.one_of(port, "protocol", here, supported=PROTOCOLS)
+            errors.each(f"{item_path}.hostPort", port["hostPort"], names.port_number(port["hostPort"]))
+        errors.one_of(port, "protocol", item_path, supported=PROTOCOLS)
 
 
 def _environment(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     for index, variable in enumerate(tree.get("env", ())):
-        here = f"{path}.env[{index}]"
-        if errors.given(variable, "name", here):
-            errors.each(f"{here}.name", variable["name"], names.variable(variable["name"]))
+        item_path = f"{path}.env[{index}]"
+        if errors.check_present(variable, "name", item_path):
+            errors.each(f"{item_path}.name", variable["name"], names.variable(variable["name"]))
         if "valueFrom" in variable:
-            _value_from(variable, f"{here}.valueFrom", errors)
+            _value_from(variable, f"{item_path}.valueFrom", errors)
     for index, source in enumerate(tree.get("envFrom", ())):
-        here = f"{path}.envFrom[{index}]"
+        item_path = f"{path}.envFrom[{index}]"
         found = [name for name in ("configMapRef", "secretRef") if name in source]
         if not found:
-            errors.invalid(here, "", "must specify one of: `configMapRef` or `secretRef`")
+            errors.invalid(item_path, "", "must specify one of: `configMapRef` or `secretRef`")
         elif len(found) > 1:
-            errors.invalid(here, "", "may not have more than one field specified at a time")
+            errors.invalid(item_path, "", "may not have more than one field specified at a time")
         for name in found:
-            if errors.given(source[name], "name", f"{here}.{name}"):
+            if errors.check_present(source[name], "name", f"{item_path}.{name}"):
                 text = source[name]["name"]
-                errors.each(f"{here}.{name}.name", text, names.as_prefix(names.subdomain, text))
+                errors.each(f"{item_path}.{name}.name", text, names.as_prefix(names.subdomain, text))
 
 
 def _value_from(variable: JsonObject, path: str, errors: FieldErrors) -> None:
@@ -116,15 +133,15 @@ def _value_from(variable: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _key_reference(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    errors.given(tree, "name", path)
+    errors.check_present(tree, "name", path)
     errors.well_formed(tree, path, name=names.subdomain)
-    if errors.given(tree, "key", path):
+    if errors.check_present(tree, "key", path):
         errors.each(f"{path}.key", tree["key"], names.config_key(tree["key"]))
 
 
 def _file_reference(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     for field in ("volumeName", "path", "key"):
-        errors.given(tree, field, path)
+        errors.check_present(tree, field, path)
     if tree.get("key"):
         errors.each(f"{path}.key", tree["key"], names.variable(tree["key"]))
     if ".." in tree.get("path", "").split("/"):
@@ -143,17 +160,19 @@ _CHECKS: dict[str, Callable[[JsonObject, str, FieldErrors], None]] = {
 def _mounts(mounts: list[JsonObject], path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
     seen: set[str] = set()
     for index, mount in enumerate(mounts):
-        here = f"{path}[{index}]"
-        if errors.given(mount, "name", here) and mount["name"] not in volumes:
-            errors.not_found(f"{here}.name", mount["name"])
-        if errors.given(mount, "mountPath", here):
+        item_path = f"{path}[{index}]"
+        if errors.check_present(mount, "name", item_path) and mount["name"] not in volumes:
+            errors.not_found(f"{item_path}.name", mount["name"])
+        if errors.check_present(mount, "mountPath", item_path):
             if mount["mountPath"] in seen:
-                errors.invalid(f"{here}.mountPath", mount["mountPath"], "must be unique")
+                errors.invalid(f"{item_path}.mountPath", mount["mountPath"], "must be unique")
             seen.add(mount["mountPath"])
         for field in ("subPath", "subPathExpr"):
             if mount.get(field):
-                relative_path(mount[field], f"{here}.{field}", errors)
+                relative_path(mount[field], f"{item_path}.{field}", errors)
         if mount.get("subPath") and mount.get("subPathExpr"):
             errors.invalid(
-                f"{here}.subPathExpr", mount["subPathExpr"], "subPathExpr and subPath are mutually exclusive"
+                f"{item_path}.subPathExpr",
+                mount["subPathExpr"],
+                "subPathExpr and subPath are mutually exclusive",
             )

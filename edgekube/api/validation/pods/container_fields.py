@@ -1,4 +1,7 @@
-"""Validation of containers: resize policies, block devices, profiles (pkg/apis/core/validation)."""
+"""Validates less common container fields, such as resize policies and block devices.
+
+The rules follow pkg/apis/core/validation in Kubernetes.
+"""
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
@@ -14,7 +17,12 @@ _CLAIMED = frozenset({"persistentVolumeClaim", "ephemeral"})
 
 
 def extras(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
-    """Check the small things of a container; `volumes` are those of its pod."""
+    """Validate the less common fields of a container, such as resize policies and restart rules.
+
+    Args:
+        path: The field path of the container, such as "spec.containers[0]".
+        volumes: The names of the pod's volumes.
+    """
     _resize_policies(tree.get("resizePolicy", ()), f"{path}.resizePolicy", errors)
     _devices(tree, path, errors, volumes=volumes)
     _restart_rules(tree, path, errors)
@@ -25,81 +33,88 @@ def extras(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozens
         if prefix := source.get("prefix"):
             errors.each(f"{path}.envFrom[{index}].prefix", prefix, names.variable(prefix))
     context = tree.get("securityContext", {})
-    here = f"{path}.securityContext"
-    apparmor(context, here, errors)
+    item_path = f"{path}.securityContext"
+    apparmor(context, item_path, errors)
     if context.get("procMount"):
-        errors.one_of(context, "procMount", here, supported=("Default", "Unmasked"))
+        errors.one_of(context, "procMount", item_path, supported=("Default", "Unmasked"))
     added = (context.get("capabilities") or {}).get("add", ())
     if context.get("allowPrivilegeEscalation") is False and "CAP_SYS_ADMIN" in added:
         errors.invalid(
-            here,
+            item_path,
             context,
             "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN",
         )
 
 
 def targets(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check that ephemeral containers look at containers that exist and mount no part of a volume."""
-    known = {one.get("name") for field in ("containers", "initContainers") for one in spec.get(field, ())}
-    for index, one in enumerate(spec.get("ephemeralContainers", ())):
-        here = f"{path}.ephemeralContainers[{index}]"
-        target = one.get("targetContainerName")
+    """Check that the ephemeral containers of a PodSpec target existing containers.
+
+    They also must not mount a subpath of a volume.
+    """
+    known = {entry.get("name") for field in ("containers", "initContainers") for entry in spec.get(field, ())}
+    for index, entry in enumerate(spec.get("ephemeralContainers", ())):
+        item_path = f"{path}.ephemeralContainers[{index}]"
+        target = entry.get("targetContainerName")
         if target and target not in known:
-            errors.not_found(f"{here}.targetContainerName", target)
-        for number, mount in enumerate(one.get("volumeMounts", ())):
+            errors.not_found(f"{item_path}.targetContainerName", target)
+        for number, mount in enumerate(entry.get("volumeMounts", ())):
             for field in ("subPath", "subPathExpr"):
                 if mount.get(field):
                     errors.forbidden(
-                        f"{here}.volumeMounts[{number}].{field}", "cannot be set for an Ephemeral Container"
+                        f"{item_path}.volumeMounts[{number}].{field}",
+                        "cannot be set for an Ephemeral Container",
                     )
 
 
 def within_pod(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check what containers may have only in some pods."""
+    """Validate the container fields whose rules depend on other fields of the PodSpec.
+
+    These are sleep hooks, resize policies and block devices.
+    """
     grace = spec.get("terminationGracePeriodSeconds", 0)
     for field in ("initContainers", "containers"):
-        for index, one in enumerate(spec.get(field, ())):
-            here = f"{path}.{field}[{index}]"
-            for hook in ("postStart", "preStop") if "lifecycle" in one else ():
-                if (seconds := one["lifecycle"].get(hook, {}).get("sleep", {}).get("seconds", 0)) > max(
+        for index, entry in enumerate(spec.get(field, ())):
+            item_path = f"{path}.{field}[{index}]"
+            for hook in ("postStart", "preStop") if "lifecycle" in entry else ():
+                if (seconds := entry["lifecycle"].get(hook, {}).get("sleep", {}).get("seconds", 0)) > max(
                     grace, 0
                 ):
-                    why = f"must be non-negative and less than terminationGracePeriodSeconds ({grace})"
-                    errors.invalid(f"{here}.lifecycle.{hook}.sleep", seconds, why)
-            for policy in one.get("resizePolicy", ()):
+                    message = f"must be non-negative and less than terminationGracePeriodSeconds ({grace})"
+                    errors.invalid(f"{item_path}.lifecycle.{hook}.sleep", seconds, message)
+            for policy in entry.get("resizePolicy", ()):
                 if spec.get("restartPolicy") == "Never" and policy["restartPolicy"] != "NotRequired":
-                    why = "must be 'NotRequired' when `restartPolicy` is 'Never'"
-                    errors.invalid(f"{here}.resizePolicy", policy["restartPolicy"], why)
-            if "volumeDevices" in one:
-                _block_volumes(one, spec, here, errors)
+                    message = "must be 'NotRequired' when `restartPolicy` is 'Never'"
+                    errors.invalid(f"{item_path}.resizePolicy", policy["restartPolicy"], message)
+            if "volumeDevices" in entry:
+                _block_volumes(entry, spec, item_path, errors)
 
 
 def _block_volumes(container: JsonObject, spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    others = {one["name"] for one in spec.get("volumes", ()) if not one.keys() & _CLAIMED}
+    non_claim_volumes = {entry["name"] for entry in spec.get("volumes", ()) if not entry.keys() & _CLAIMED}
     for index, device in enumerate(container["volumeDevices"]):
-        if device["name"] in others:
-            why = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode"
-            errors.invalid(f"{path}.volumeDevices[{index}].name", device["name"], why)
+        if device["name"] in non_claim_volumes:
+            message = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode"
+            errors.invalid(f"{path}.volumeDevices[{index}].name", device["name"], message)
 
 
 def env_files(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check that variables are read from files in emptyDir volumes of the pod (KEP-3721)."""
-    volumes = {one.get("name"): one for one in spec.get("volumes", ())}
+    """Check that each `fileKeyRef` variable refers to an emptyDir volume of the pod (KEP-3721)."""
+    volumes = {entry.get("name"): entry for entry in spec.get("volumes", ())}
     for field in ("initContainers", "containers", "ephemeralContainers"):
-        for index, one in enumerate(spec.get(field, ())):
-            for number, variable in enumerate(one.get("env", ())):
+        for index, entry in enumerate(spec.get(field, ())):
+            for number, variable in enumerate(entry.get("env", ())):
                 name = variable.get("valueFrom", {}).get("fileKeyRef", {}).get("volumeName")
                 if not name or "emptyDir" in volumes.get(name, ()):
                     continue
-                here = f"{path}.{field}[{index}].env[{number}].valueFrom.fileKeyRef.volumeName"
+                item_path = f"{path}.{field}[{index}].env[{number}].valueFrom.fileKeyRef.volumeName"
                 if name in volumes:
-                    errors.invalid(here, name, "referenced volume must be of type emptyDir")
+                    errors.invalid(item_path, name, "referenced volume must be of type emptyDir")
                 else:
-                    errors.not_found(here, name)
+                    errors.not_found(item_path, name)
 
 
 def _restart_rules(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a container's own restart policy (KEP-5307, KEP-5532)."""
+    """Validate the restart policy and restart rules of a container (KEP-5307, KEP-5532)."""
     rules = tree.get("restartPolicyRules", ())
     if "restartPolicy" in tree:
         errors.one_of(tree, "restartPolicy", path, supported=("Always", "Never", "OnFailure"))
@@ -109,14 +124,14 @@ def _restart_rules(tree: JsonObject, path: str, errors: FieldErrors) -> None:
         errors.too_many(f"{path}.restartPolicyRules", len(rules), MAX_RESTART_RULES)
         return
     for index, rule in enumerate(rules):
-        here = f"{path}.restartPolicyRules[{index}]"
-        errors.one_of(rule, "action", here, supported=("Restart", "RestartAllContainers"))
+        item_path = f"{path}.restartPolicyRules[{index}]"
+        errors.one_of(rule, "action", item_path, supported=("Restart", "RestartAllContainers"))
         if "exitCodes" not in rule:
-            errors.required(f"{here}.exitCodes", "must be specified")
+            errors.required(f"{item_path}.exitCodes", "must be specified")
             continue
-        errors.one_of(rule["exitCodes"], "operator", f"{here}.exitCodes", supported=("In", "NotIn"))
+        errors.one_of(rule["exitCodes"], "operator", f"{item_path}.exitCodes", supported=("In", "NotIn"))
         if (count := len(rule["exitCodes"].get("values", ()))) > MAX_EXIT_CODES:
-            errors.too_many(f"{here}.exitCodes.values", count, MAX_EXIT_CODES)
+            errors.too_many(f"{item_path}.exitCodes.values", count, MAX_EXIT_CODES)
 
 
 def _resize_policies(policies: list[JsonObject], path: str, errors: FieldErrors) -> None:
@@ -136,25 +151,25 @@ def _devices(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: froze
     mounted = {mount.get("name") for mount in tree.get("volumeMounts", ())}
     seen: set[str] = set()
     for index, device in enumerate(tree.get("volumeDevices", ())):
-        here = f"{path}.volumeDevices[{index}]"
-        if errors.given(device, "name", here):
+        item_path = f"{path}.volumeDevices[{index}]"
+        if errors.check_present(device, "name", item_path):
             name = device["name"]
             if name not in volumes:
-                errors.not_found(f"{here}.name", name)
+                errors.not_found(f"{item_path}.name", name)
             if name in mounted:
-                errors.invalid(f"{here}.name", name, "must not already exist in volumeMounts")
-        if errors.given(device, "devicePath", here):
-            where = device["devicePath"]
-            if where in seen:
-                errors.invalid(f"{here}.devicePath", where, "must be unique")
-            if ".." in where.split("/"):
-                errors.invalid(f"{here}.devicePath", where, "must not contain '..'")
-            seen.add(where)
+                errors.invalid(f"{item_path}.name", name, "must not already exist in volumeMounts")
+        if errors.check_present(device, "devicePath", item_path):
+            device_path = device["devicePath"]
+            if device_path in seen:
+                errors.invalid(f"{item_path}.devicePath", device_path, "must be unique")
+            if ".." in device_path.split("/"):
+                errors.invalid(f"{item_path}.devicePath", device_path, "must not contain '..'")
+            seen.add(device_path)
 
 
 def _huge_pages(resources: JsonObject, path: str, errors: FieldErrors) -> None:
-    asked = resources.get("limits", {}).keys() | resources.get("requests", {}).keys()
-    if any(name.startswith(_HUGE) for name in asked) and not asked & {"cpu", "memory"}:
+    resource_names = resources.get("limits", {}).keys() | resources.get("requests", {}).keys()
+    if any(name.startswith(_HUGE) for name in resource_names) and not resource_names & {"cpu", "memory"}:
         errors.forbidden(path, "HugePages require cpu or memory")
 
 

@@ -1,4 +1,4 @@
-"""Validation of PersistentVolumes."""
+"""Validates PersistentVolumes."""
 
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.common.placement import node_selector
@@ -10,10 +10,10 @@ _RECLAIM = ("Delete", "Recycle", "Retain")
 
 
 def volume(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a PersistentVolume."""
+    """Validate a PersistentVolume."""
     spec = tree.get("spec", {})
     modes_and_classes(spec, "spec", errors)
-    if "nodeAffinity" in spec and errors.given(spec["nodeAffinity"], "required", "spec.nodeAffinity"):
+    if "nodeAffinity" in spec and errors.check_present(spec["nodeAffinity"], "required", "spec.nodeAffinity"):
         node_selector(spec["nodeAffinity"]["required"], "spec.nodeAffinity.required", errors)
     if not spec.get("capacity"):
         errors.required("spec.capacity")
@@ -32,7 +32,10 @@ def volume(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def volume_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update does not change a PersistentVolume's source, mode or node affinity.
+
+    The volumeAttributesClassName also cannot be removed once it is set.
+    """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     if any(spec.get(name) != before.get(name) for name in PERSISTENT_SOURCES):

@@ -1,4 +1,7 @@
-"""Validation of PodSpecs: scheduling gates, DNS, host aliases, sysctls, profiles (pkg/apis/core/validation)."""
+"""Validates less common PodSpec fields, such as scheduling gates, DNS settings and sysctls.
+
+The rules follow pkg/apis/core/validation in Kubernetes.
+"""
 
 import re
 from collections.abc import Mapping
@@ -7,8 +10,8 @@ from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
 from edgekube.lib.json_types import JsonObject
 
-MOST_SERVERS = 3
-MOST_SEARCHES = 32
+MAX_NAMESERVERS = 3
+MAX_SEARCH_PATHS = 32
 SEARCHES_LENGTH = 2048
 SYSCTL_LENGTH = 253
 HOST_NAME_MAX = 64
@@ -20,7 +23,7 @@ _POLICIES = ("Never", "PreemptLowerPriority")
 
 
 def extras(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check the small things of a PodSpec."""
+    """Validate the less common fields of a PodSpec, such as gates, host aliases and sysctls."""
     _gates(spec, path, errors)
     if "hostnameOverride" in spec:
         _hostname_override(spec, f"{path}.hostnameOverride", errors)
@@ -36,28 +39,30 @@ def extras(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     if "os" in spec:
         errors.one_of(spec["os"], "name", f"{path}.os", supported=("linux", "windows"))
     context = spec.get("securityContext", {})
-    here = f"{path}.securityContext"
-    _sysctls(context, here, errors)
-    apparmor(context, here, errors)
+    item_path = f"{path}.securityContext"
+    _sysctls(context, item_path, errors)
+    apparmor(context, item_path, errors)
     if "seLinuxChangePolicy" in context:
-        errors.one_of(context, "seLinuxChangePolicy", here, supported=("MountOption", "Recursive"))
+        errors.one_of(context, "seLinuxChangePolicy", item_path, supported=("MountOption", "Recursive"))
     if context.get("supplementalGroupsPolicy"):
-        errors.one_of(context, "supplementalGroupsPolicy", here, supported=("Merge", "Strict"))
+        errors.one_of(context, "supplementalGroupsPolicy", item_path, supported=("Merge", "Strict"))
 
 
 def apparmor(context: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check the AppArmor profile of a pod or container."""
+    """Validate the AppArmor profile in the security context of a pod or container."""
     if "appArmorProfile" not in context:
         return
     profile = context["appArmorProfile"]
-    here = f"{path}.appArmorProfile"
-    errors.one_of(profile, "type", here, supported=_APPARMOR)
+    item_path = f"{path}.appArmorProfile"
+    errors.one_of(profile, "type", item_path, supported=_APPARMOR)
     name = profile.get("localhostProfile")
     if profile.get("type") == "Localhost":
         if not (name or "").strip():
-            errors.required(f"{here}.localhostProfile", "must be set when AppArmor type is Localhost")
+            errors.required(f"{item_path}.localhostProfile", "must be set when AppArmor type is Localhost")
     elif name is not None:
-        errors.invalid(f"{here}.localhostProfile", name, "can only be set when AppArmor type is Localhost")
+        errors.invalid(
+            f"{item_path}.localhostProfile", name, "can only be set when AppArmor type is Localhost"
+        )
 
 
 def _hostname_override(spec: JsonObject, path: str, errors: FieldErrors) -> None:
@@ -73,25 +78,27 @@ def _gates(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     seen: set[str] = set()
     for index, gate in enumerate(spec.get("schedulingGates", ())):
         name = gate.get("name", "")
-        here = f"{path}.schedulingGates[{index}]"
-        errors.each(here, name, names.qualified(name))
+        item_path = f"{path}.schedulingGates[{index}]"
+        errors.each(item_path, name, names.qualified(name))
         if name in seen:
-            errors.duplicate(here, name)
+            errors.duplicate(item_path, name)
         seen.add(name)
     if seen and spec.get("nodeName"):
         errors.forbidden(f"{path}.nodeName", "cannot be set until all schedulingGates have been cleared")
 
 
 def _dns(config: JsonObject, path: str, errors: FieldErrors) -> None:
-    if len(config.get("nameservers", ())) > MOST_SERVERS:
+    if len(config.get("nameservers", ())) > MAX_NAMESERVERS:
         errors.invalid(
             f"{path}.nameservers",
             config["nameservers"],
-            f"must not have more than {MOST_SERVERS} nameservers",
+            f"must not have more than {MAX_NAMESERVERS} nameservers",
         )
     searches = config.get("searches", ())
-    if len(searches) > MOST_SEARCHES:
-        errors.invalid(f"{path}.searches", searches, f"must not have more than {MOST_SEARCHES} search paths")
+    if len(searches) > MAX_SEARCH_PATHS:
+        errors.invalid(
+            f"{path}.searches", searches, f"must not have more than {MAX_SEARCH_PATHS} search paths"
+        )
     if len(" ".join(searches)) > SEARCHES_LENGTH:
         errors.invalid(
             f"{path}.searches",
@@ -99,7 +106,7 @@ def _dns(config: JsonObject, path: str, errors: FieldErrors) -> None:
             f"must not have more than {SEARCHES_LENGTH} characters (including spaces) in the search list",
         )
     for index, search in enumerate(searches):
-        # A dot at the end is fine, and so is a dot alone; underscores are what some services use.
+        # A trailing dot and a single dot are allowed. So are underscores, because some services use them.
         name = search.removesuffix(".").replace("_", "a")
         if search != ".":
             errors.each(f"{path}.searches[{index}]", search, names.subdomain(name))
@@ -120,20 +127,25 @@ def _sysctls(context: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 APPARMOR = "container.apparmor.security.beta.kubernetes.io/"
-"""Annotations that named a container's AppArmor profile before there was a field begin so."""
+"""The prefix of the legacy annotations that set a container's AppArmor profile."""
 
 
 def apparmor_annotations(
     annotations: Mapping[str, str], spec: JsonObject, path: str, *, errors: FieldErrors
 ) -> None:
-    """Check the annotations that named AppArmor profiles before there was a field."""
+    """Validate the legacy AppArmor annotations, which predate the appArmorProfile field.
+
+    Args:
+        spec: The PodSpec, which must contain the containers that the annotations name.
+        path: The field path of the annotations, for error messages.
+    """
     for key, profile in annotations.items():
         if not key.startswith(APPARMOR):
             continue
-        here = f"{path}[{key}]"
+        item_path = f"{path}[{key}]"
         name = key.removeprefix(APPARMOR)
         lists = (spec.get(field, ()) for field in ("initContainers", "containers", "ephemeralContainers"))
         if all(name != container.get("name") for containers in lists for container in containers):
-            errors.invalid(here, name, "container not found")
+            errors.invalid(item_path, name, "container not found")
         if profile not in {"", "runtime/default", "unconfined"} and not profile.startswith("localhost/"):
-            errors.invalid(here, profile, f'invalid AppArmor profile name: "{profile}"')
+            errors.invalid(item_path, profile, f'invalid AppArmor profile name: "{profile}"')

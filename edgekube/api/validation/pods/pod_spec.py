@@ -1,13 +1,11 @@
-"""Validation of PodSpecs, of pods and of templates."""
+"""Validates the PodSpec of a Pod or a pod template."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.common import metadata, placement
 from edgekube.api.validation.common.resources import pod_level, requirements
 from edgekube.api.validation.devices.claims import pod_claims
-from edgekube.api.validation.pods import container_fields as container_extras
-from edgekube.api.validation.pods import pod_fields as pod_extras
-from edgekube.api.validation.pods import security
+from edgekube.api.validation.pods import container_fields, pod_fields, security
 from edgekube.api.validation.pods.container import container, ephemeral_container, init_container
 from edgekube.api.validation.pods.volumes import volumes
 from edgekube.lib.json_types import JsonObject
@@ -23,9 +21,9 @@ _LISTS = (
 
 
 def pod_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a PodSpec."""
-    known = volumes(spec, path, errors)
-    _containers(spec, path, errors, known=known)
+    """Validate a PodSpec, including its containers and volumes."""
+    volume_names = volumes(spec, path, errors)
+    _containers(spec, path, errors, volume_names=volume_names)
     errors.one_of(spec, "restartPolicy", path, supported=_RESTART_POLICIES)
     _dns(spec, path, errors)
     pod_claims(spec, path, errors)
@@ -40,10 +38,10 @@ def pod_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     placement.placement(spec, path, errors)
     security.pod(spec.get("securityContext", {}), f"{path}.securityContext", errors)
     _host(spec, path, errors)
-    pod_extras.extras(spec, path, errors)
-    container_extras.targets(spec, path, errors)
-    container_extras.env_files(spec, path, errors)
-    container_extras.within_pod(spec, path, errors)
+    pod_fields.extras(spec, path, errors)
+    container_fields.targets(spec, path, errors)
+    container_fields.env_files(spec, path, errors)
+    container_fields.within_pod(spec, path, errors)
     for index, alias in enumerate(spec.get("hostAliases", ())):
         errors.each(
             f"{path}.hostAliases[{index}].ip", alias.get("ip", ""), names.ip_address(alias.get("ip", ""))
@@ -54,17 +52,17 @@ def pod_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
         pod_level(spec, f"{path}.resources", errors)
 
 
-def _containers(spec: JsonObject, path: str, errors: FieldErrors, *, known: frozenset[str]) -> None:
+def _containers(spec: JsonObject, path: str, errors: FieldErrors, *, volume_names: frozenset[str]) -> None:
     if not spec.get("containers"):
         errors.required(f"{path}.containers")
     seen: set[str] = set()
     for field, check in _LISTS:
-        for index, one in enumerate(spec.get(field, ())):
-            here = f"{path}.{field}[{index}]"
-            check(one, here, errors, volumes=known)
-            name = one.get("name", "")
+        for index, entry in enumerate(spec.get(field, ())):
+            item_path = f"{path}.{field}[{index}]"
+            check(entry, item_path, errors, volumes=volume_names)
+            name = entry.get("name", "")
             if name and name in seen:
-                errors.duplicate(f"{here}.name", name)
+                errors.duplicate(f"{item_path}.name", name)
             seen.add(name)
 
 
@@ -96,36 +94,39 @@ def _names(spec: JsonObject, path: str, errors: FieldErrors) -> None:
             errors.each(f"{path}.{field}", spec[field], rule(spec[field]))
 
 
-def tolerations(given: list[JsonObject], path: str, errors: FieldErrors) -> None:
-    """Check a list of Tolerations."""
-    for index, toleration in enumerate(given):
-        here = f"{path}[{index}]"
+def tolerations(entries: list[JsonObject], path: str, errors: FieldErrors) -> None:
+    """Validate a list of Tolerations."""
+    for index, toleration in enumerate(entries):
+        item_path = f"{path}[{index}]"
         key = toleration.get("key", "")
         operator = toleration.get("operator", "")
         if key:
-            errors.each(f"{here}.key", key, names.qualified(key))
+            errors.each(f"{item_path}.key", key, names.qualified(key))
         elif operator != "Exists":
             errors.invalid(
-                f"{here}.operator",
+                f"{item_path}.operator",
                 operator,
                 'operator must be Exists when `key` is empty, which means "match all values and all keys"',
             )
         if operator not in ("", "Equal", "Exists"):
-            errors.unsupported(f"{here}.operator", operator, ("Equal", "Exists"))
+            errors.unsupported(f"{item_path}.operator", operator, ("Equal", "Exists"))
         if operator == "Exists" and toleration.get("value"):
-            errors.invalid(f"{here}.operator", toleration, "value must be empty when `operator` is 'Exists'")
+            errors.invalid(
+                f"{item_path}.operator", toleration, "value must be empty when `operator` is 'Exists'"
+            )
         elif value := toleration.get("value"):
-            errors.each(f"{here}.operator", value, names.label_value(value))
+            errors.each(f"{item_path}.operator", value, names.label_value(value))
         effect = toleration.get("effect", "")
         if effect and effect not in _EFFECTS:
-            errors.unsupported(f"{here}.effect", effect, _EFFECTS)
+            errors.unsupported(f"{item_path}.effect", effect, _EFFECTS)
         if "tolerationSeconds" in toleration and effect != "NoExecute":
             errors.invalid(
-                f"{here}.effect", effect, "effect must be 'NoExecute' when `tolerationSeconds` is set"
+                f"{item_path}.effect", effect, "effect must be 'NoExecute' when `tolerationSeconds` is set"
             )
 
 
 def _host(spec: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Validate the use of host namespaces and host ports."""
     if spec.get("shareProcessNamespace") and spec.get("hostPID"):
         errors.invalid(
             f"{path}.securityContext.shareProcessNamespace",
@@ -135,19 +136,19 @@ def _host(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     for shared in ("hostNetwork", "hostPID", "hostIPC") if spec.get("hostUsers") is False else ():
         if spec.get(shared):
             errors.forbidden(f"{path}.{shared}", "when `hostUsers` is false")
-    taken: set[str] = set()
-    for index, one in enumerate(spec.get("containers", ())):
-        for number, port in enumerate(one.get("ports", ())):
-            here = f"{path}.containers[{index}].ports[{number}]"
+    used_ports: set[str] = set()
+    for index, entry in enumerate(spec.get("containers", ())):
+        for number, port in enumerate(entry.get("ports", ())):
+            item_path = f"{path}.containers[{index}].ports[{number}]"
             if not port.get("hostPort"):
                 continue
             if spec.get("hostNetwork") and port["hostPort"] != port.get("containerPort"):
                 errors.invalid(
-                    f"{here}.containerPort",
+                    f"{item_path}.containerPort",
                     port.get("containerPort", 0),
                     "must match `hostPort` when `hostNetwork` is true",
                 )
             key = f"{port.get('protocol', '')}/{port.get('hostIP', '')}/{port['hostPort']}"
-            if key in taken:
-                errors.duplicate(f"{here}.hostPort", key)
-            taken.add(key)
+            if key in used_ports:
+                errors.duplicate(f"{item_path}.hostPort", key)
+            used_ports.add(key)

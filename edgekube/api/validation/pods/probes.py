@@ -1,4 +1,4 @@
-"""Validation of probes and lifecycle hooks."""
+"""Validates probes and lifecycle hooks."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
@@ -11,7 +11,7 @@ _NUMBERS = ("initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successTh
 
 
 def probes(container: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a container's probes and hooks."""
+    """Validate the probes and lifecycle hooks of a container."""
     for name in _PROBES:
         if name in container:
             _probe(name, container[name], f"{path}.{name}", errors=errors)
@@ -21,7 +21,12 @@ def probes(container: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def handler(tree: JsonObject, known: tuple[str, ...], path: str, *, errors: FieldErrors) -> None:
-    """Check that there is exactly one handler, and check it."""
+    """Check that a probe or lifecycle hook has exactly one handler, and validate that handler.
+
+    Args:
+        tree: The probe or hook.
+        known: The allowed handler fields, such as "exec" and "httpGet".
+    """
     found = [name for name in known if name in tree]
     if not found:
         errors.required(path, "must specify a handler type")
@@ -46,7 +51,7 @@ def _probe(name: str, probe: JsonObject, path: str, *, errors: FieldErrors) -> N
 
 def _action(name: str, action: JsonObject, path: str, *, errors: FieldErrors) -> None:
     if name == "exec":
-        errors.given(action, "command", path)
+        errors.check_present(action, "command", path)
         return
     if name == "sleep":
         errors.at_least(action, "seconds", path)
@@ -54,7 +59,7 @@ def _action(name: str, action: JsonObject, path: str, *, errors: FieldErrors) ->
     port = action.get("port", 0)
     errors.each(f"{path}.port", port, names.port(port))
     if name == "httpGet":
-        errors.given(action, "path", path)
+        errors.check_present(action, "path", path)
         errors.one_of(action, "scheme", path, supported=("HTTP", "HTTPS"))
         for header in action.get("httpHeaders", ()):
             name = header.get("name", "")

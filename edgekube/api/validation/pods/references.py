@@ -1,4 +1,4 @@
-"""Validation of references to a pod's own fields and resources (the downward API)."""
+"""Validates references to a pod's own fields and resources (the downward API)."""
 
 from edgekube.api import names, quantity
 from edgekube.api.field_errors import FieldErrors
@@ -37,25 +37,32 @@ _DIVISORS = {
 
 
 def field_reference(tree: JsonObject, path: str, errors: FieldErrors, *, in_volume: bool) -> None:
-    """Check an ObjectFieldSelector of a variable or of a file."""
-    if not errors.given(tree, "apiVersion", path) or not errors.given(tree, "fieldPath", path):
+    """Validate an ObjectFieldSelector.
+
+    Args:
+        in_volume: True for a file in a volume, and False for an environment variable. The two support
+            different fields.
+    """
+    if not errors.check_present(tree, "apiVersion", path) or not errors.check_present(
+        tree, "fieldPath", path
+    ):
         return
     text = tree["fieldPath"]
     if tree["apiVersion"] != "v1":
-        why = f"error converting fieldPath: unsupported pod version: {tree['apiVersion']}"
-        errors.invalid(f"{path}.fieldPath", text, why)
-    whole, bracket, key = text.partition("['")
-    if bracket and key.endswith("']") and whole in ("metadata.annotations", "metadata.labels"):
+        message = f"error converting fieldPath: unsupported pod version: {tree['apiVersion']}"
+        errors.invalid(f"{path}.fieldPath", text, message)
+    field_name, bracket, key = text.partition("['")
+    if bracket and key.endswith("']") and field_name in ("metadata.annotations", "metadata.labels"):
         errors.each(f"{path}.fieldPath", key[:-2], names.qualified(key[:-2].lower()))
     elif bracket:
-        errors.invalid(f"{path}.fieldPath", text, f'field label does not support subscript: "{whole}"')
+        errors.invalid(f"{path}.fieldPath", text, f'field label does not support subscript: "{field_name}"')
     elif text not in (_IN_VOLUME if in_volume else _IN_ENV):
         errors.unsupported(f"{path}.fieldPath", text, _IN_VOLUME if in_volume else _IN_ENV)
 
 
 def resource_reference(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a ResourceFieldSelector."""
-    if not errors.given(tree, "resource", path):
+    """Validate the resource name and the divisor of a ResourceFieldSelector."""
+    if not errors.check_present(tree, "resource", path):
         return
     name = tree["resource"]
     if name not in _RESOURCES and ".hugepages-" not in name:

@@ -1,4 +1,4 @@
-"""Validation of security contexts of pods and containers."""
+"""Validates the security contexts of pods and containers."""
 
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.pods.volumes import relative_path
@@ -10,7 +10,7 @@ _PROPAGATION = ("Bidirectional", "HostToContainer", "None")
 
 
 def pod(context: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a PodSecurityContext."""
+    """Validate a PodSecurityContext."""
     _ids(context, ("fsGroup", "runAsUser", "runAsGroup"), path, errors=errors)
     for index, group in enumerate(context.get("supplementalGroups", ())):
         if not 0 <= group < 2**31:
@@ -20,15 +20,20 @@ def pod(context: JsonObject, path: str, errors: FieldErrors) -> None:
     _seccomp(context, path, errors)
     seen: set[str] = set()
     for index, setting in enumerate(context.get("sysctls", ())):
-        here = f"{path}.sysctls[{index}]"
+        item_path = f"{path}.sysctls[{index}]"
         name = setting.get("name", "")
-        if errors.given(setting, "name", here) and name in seen:
-            errors.duplicate(f"{here}.name", name)
+        if errors.check_present(setting, "name", item_path) and name in seen:
+            errors.duplicate(f"{item_path}.name", name)
         seen.add(name)
 
 
 def container(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a container's SecurityContext and what depends on it."""
+    """Validate a container's SecurityContext and the mount propagation that depends on it.
+
+    Args:
+        tree: The whole container.
+        path: The field path of the container's `securityContext`.
+    """
     context = tree.get("securityContext", {})
     _ids(context, ("runAsUser", "runAsGroup"), path, errors=errors)
     _seccomp(context, path, errors)
@@ -37,13 +42,13 @@ def container(tree: JsonObject, path: str, errors: FieldErrors) -> None:
             path, context, "cannot set `allowPrivilegeEscalation` to false and `privileged` to true"
         )
     for index, mount in enumerate(tree.get("volumeMounts", ())):
-        where = f"{path.removesuffix('.securityContext')}.volumeMounts[{index}]"
+        mount_path = f"{path.removesuffix('.securityContext')}.volumeMounts[{index}]"
         if not mount.get("mountPropagation"):
             continue
-        errors.one_of(mount, "mountPropagation", where, supported=_PROPAGATION)
+        errors.one_of(mount, "mountPropagation", mount_path, supported=_PROPAGATION)
         if mount["mountPropagation"] == "Bidirectional" and not context.get("privileged"):
             errors.forbidden(
-                f"{where}.mountPropagation",
+                f"{mount_path}.mountPropagation",
                 "Bidirectional mount propagation is available only to privileged containers",
             )
 
@@ -59,15 +64,15 @@ def _seccomp(context: JsonObject, path: str, errors: FieldErrors) -> None:
     if "seccompProfile" not in context:
         return
     profile = context["seccompProfile"]
-    here = f"{path}.seccompProfile"
-    errors.one_of(profile, "type", here, supported=_SECCOMP)
+    item_path = f"{path}.seccompProfile"
+    errors.one_of(profile, "type", item_path, supported=_SECCOMP)
     if profile.get("type") == "Localhost":
         if not profile.get("localhostProfile"):
-            errors.required(f"{here}.localhostProfile", "must be set when seccomp type is Localhost")
-        relative_path(profile.get("localhostProfile") or "", f"{here}.localhostProfile", errors)
+            errors.required(f"{item_path}.localhostProfile", "must be set when seccomp type is Localhost")
+        relative_path(profile.get("localhostProfile") or "", f"{item_path}.localhostProfile", errors)
     elif "localhostProfile" in profile:
         errors.invalid(
-            f"{here}.localhostProfile",
+            f"{item_path}.localhostProfile",
             profile["localhostProfile"],
             "can only be set when seccomp type is Localhost",
         )

@@ -1,4 +1,4 @@
-"""Validation of volumes of pods."""
+"""Validates the volumes of pods."""
 
 from collections.abc import Callable, Collection
 
@@ -69,27 +69,38 @@ _CERTIFICATES = (
     ("clusterTrustBundle", trust_bundle.projection, ("path",)),
     ("podCertificate", pod_certificate.projection, pod_certificate.PATHS),
 )
-"""Sources of projected volumes, with their checks and the fields that name files."""
+"""The certificate sources of projected volumes.
+
+Each entry has the name of the source, its validation function and the fields that contain file paths.
+"""
 
 
 def volumes(spec: JsonObject, path: str, errors: FieldErrors) -> frozenset[str]:
-    """Check a pod's volumes; return their names."""
+    """Validate the volumes of a PodSpec and return their names."""
     seen: set[str] = set()
     for index, volume in enumerate(spec.get("volumes", ())):
-        here = f"{path}.volumes[{index}]"
-        if errors.given(volume, "name", here):
+        item_path = f"{path}.volumes[{index}]"
+        if errors.check_present(volume, "name", item_path):
             name = volume["name"]
-            errors.each(f"{here}.name", name, names.label(name))
+            errors.each(f"{item_path}.name", name, names.label(name))
             if name in seen:
-                errors.duplicate(f"{here}.name", name)
+                errors.duplicate(f"{item_path}.name", name)
             seen.add(name)
-        if source(volume, SOURCES, here, errors=errors) is None:
-            errors.required(here, "must specify a volume type")
+        if source(volume, SOURCES, item_path, errors=errors) is None:
+            errors.required(item_path, "must specify a volume type")
     return frozenset(seen)
 
 
 def source(volume: JsonObject, known: Collection[str], path: str, *, errors: FieldErrors) -> str | None:
-    """Check that a volume has exactly one source, and that; return its name."""
+    """Check that a volume has at most one source, and validate that source.
+
+    Args:
+        volume: A volume of a pod, or the spec of a PersistentVolume.
+        known: The names of the fields that are volume sources.
+
+    Returns:
+        The name of the source, or None if the volume has none.
+    """
     found = [name for name in volume if name in known]
     for name in found[1:]:
         errors.forbidden(f"{path}.{name}", "may not specify more than 1 volume type")
@@ -102,7 +113,7 @@ def source(volume: JsonObject, known: Collection[str], path: str, *, errors: Fie
 
 
 def relative_path(text: str, path: str, errors: FieldErrors) -> None:
-    """Check a path below a volume."""
+    """Check that the file path `text` is relative and does not contain `..`."""
     if text.startswith("/"):
         errors.invalid(path, text, "must be a relative path")
     if ".." in text.split("/"):
@@ -116,7 +127,7 @@ def _mode(tree: JsonObject, field: str, path: str, errors: FieldErrors) -> None:
 
 
 def _host_path(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    if errors.given(tree, "path", path) and ".." in tree["path"].split("/"):
+    if errors.check_present(tree, "path", path) and ".." in tree["path"].split("/"):
         errors.invalid(f"{path}.path", tree["path"], "must not contain '..'")
     if tree.get("type", "") not in _HOST_PATH_TYPES:
         errors.unsupported(f"{path}.type", tree["type"], _HOST_PATH_TYPES)
@@ -129,8 +140,14 @@ def _empty_dir(tree: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _keys_of(name: str) -> Callable[[JsonObject, str, FieldErrors], None]:
+    """Return a validator for a Secret or ConfigMap volume source.
+
+    Args:
+        name: The required field that holds the name of the Secret or ConfigMap.
+    """
+
     def check(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-        errors.given(tree, name, path)
+        errors.check_present(tree, name, path)
         _mode(tree, "defaultMode", path, errors)
         _items(tree, path, errors)
 
@@ -139,42 +156,46 @@ def _keys_of(name: str) -> Callable[[JsonObject, str, FieldErrors], None]:
 
 def _items(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     for index, item in enumerate(tree.get("items", ())):
-        here = f"{path}.items[{index}]"
-        errors.given(item, "key", here)
-        if errors.given(item, "path", here):
-            relative_path(item["path"], f"{here}.path", errors)
-        _mode(item, "mode", here, errors)
+        item_path = f"{path}.items[{index}]"
+        errors.check_present(item, "key", item_path)
+        if errors.check_present(item, "path", item_path):
+            relative_path(item["path"], f"{item_path}.path", errors)
+        _mode(item, "mode", item_path, errors)
 
 
 def _downward(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     _mode(tree, "defaultMode", path, errors)
     for index, file in enumerate(tree.get("items", ())):
-        here = f"{path}.items[{index}]"
-        if errors.given(file, "path", here):
-            relative_path(file["path"], f"{here}.path", errors)
+        item_path = f"{path}.items[{index}]"
+        if errors.check_present(file, "path", item_path):
+            relative_path(file["path"], f"{item_path}.path", errors)
         if "fieldRef" in file and "resourceFieldRef" in file:
             errors.invalid(
                 path, "resource", "fieldRef and resourceFieldRef can not be specified simultaneously"
             )
         elif "fieldRef" in file:
-            field_reference(file["fieldRef"], f"{here}.fieldRef", errors, in_volume=True)
+            field_reference(file["fieldRef"], f"{item_path}.fieldRef", errors, in_volume=True)
         elif "resourceFieldRef" in file:
-            errors.given(file["resourceFieldRef"], "containerName", f"{here}.resourceFieldRef")
-            resource_reference(file["resourceFieldRef"], f"{here}.resourceFieldRef", errors)
+            errors.check_present(file["resourceFieldRef"], "containerName", f"{item_path}.resourceFieldRef")
+            resource_reference(file["resourceFieldRef"], f"{item_path}.resourceFieldRef", errors)
         else:
-            errors.required(here, "one of fieldRef and resourceFieldRef is required")
-        _mode(file, "mode", here, errors)
+            errors.required(item_path, "one of fieldRef and resourceFieldRef is required")
+        _mode(file, "mode", item_path, errors)
 
 
 def _files(projection: JsonObject) -> list[str]:
-    """Return the paths that a source of a projected volume names; a token's may be another's, as in Kubernetes."""
+    """Return the file paths of one source of a projected volume.
+
+    The paths of service account tokens are left out, because Kubernetes allows a token to have the same path
+    as a file from another source.
+    """
     listed = (projection.get(name, {}).get("items", ()) for name in ("secret", "configMap", "downwardAPI"))
     named = (projection.get(name, {}).get(field) for name, _, paths in _CERTIFICATES for field in paths)
     return [text for text in (*(item["path"] for items in listed for item in items), *named) if text]
 
 
 def _distinct_files(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    files = [text for one in tree.get("sources", ()) for text in _files(one)]
+    files = [text for entry in tree.get("sources", ()) for text in _files(entry)]
     for index in sorted(repeated(files)):
         errors.invalid(path, files[index], "conflicting duplicate paths")
 
@@ -182,24 +203,24 @@ def _distinct_files(tree: JsonObject, path: str, errors: FieldErrors) -> None:
 def _projected(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     _distinct_files(tree, path, errors)
     _mode(tree, "defaultMode", path, errors)
-    for index, one in enumerate(tree.get("sources", ())):
-        here = f"{path}.sources[{index}]"
-        found = [name for name in _PROJECTIONS if name in one]
+    for index, entry in enumerate(tree.get("sources", ())):
+        item_path = f"{path}.sources[{index}]"
+        found = [name for name in _PROJECTIONS if name in entry]
         if len(found) > 1:
-            errors.forbidden(here, "may not specify more than 1 volume type per source")
+            errors.forbidden(item_path, "may not specify more than 1 volume type per source")
         for name in ("secret", "configMap"):
-            if name in one:
-                errors.given(one[name], "name", f"{here}.{name}")
-                _items(one[name], f"{here}.{name}", errors)
-        if "downwardAPI" in one:
-            _downward(one["downwardAPI"], f"{here}.downwardAPI", errors)
-        if "serviceAccountToken" in one:
-            _token(one["serviceAccountToken"], f"{here}.serviceAccountToken", errors)
+            if name in entry:
+                errors.check_present(entry[name], "name", f"{item_path}.{name}")
+                _items(entry[name], f"{item_path}.{name}", errors)
+        if "downwardAPI" in entry:
+            _downward(entry["downwardAPI"], f"{item_path}.downwardAPI", errors)
+        if "serviceAccountToken" in entry:
+            _token(entry["serviceAccountToken"], f"{item_path}.serviceAccountToken", errors)
         for name, check, paths in _CERTIFICATES:
-            if name in one:
-                check(one[name], f"{here}.{name}", errors)
-                for field in filter(one[name].get, paths):
-                    relative_path(one[name][field], f"{here}.{name}.{field}", errors)
+            if name in entry:
+                check(entry[name], f"{item_path}.{name}", errors)
+                for field in filter(entry[name].get, paths):
+                    relative_path(entry[name][field], f"{item_path}.{name}.{field}", errors)
 
 
 def _token(tree: JsonObject, path: str, errors: FieldErrors) -> None:
@@ -209,7 +230,7 @@ def _token(tree: JsonObject, path: str, errors: FieldErrors) -> None:
             tree["expirationSeconds"],
             "may not specify a duration less than 10 minutes",
         )
-    if errors.given(tree, "path", path):
+    if errors.check_present(tree, "path", path):
         relative_path(tree["path"], f"{path}.path", errors)
 
 
@@ -218,7 +239,7 @@ def _image(tree: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _claim(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    errors.given(tree, "claimName", path)
+    errors.check_present(tree, "claimName", path)
 
 
 _CHECKS: dict[str, Callable[[JsonObject, str, FieldErrors], None]] = {

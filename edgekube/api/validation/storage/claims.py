@@ -1,4 +1,4 @@
-"""Validation of PersistentVolumeClaims and of their templates."""
+"""Validates PersistentVolumeClaims and their templates."""
 
 from edgekube.api import names, quantity
 from edgekube.api.field_errors import NOT_NEGATIVE, FieldErrors
@@ -9,7 +9,10 @@ from edgekube.lib.json_types import JsonObject
 
 _ACCESS_MODES = ("ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod")
 _MODES = ("Block", "Filesystem")
-_FROZEN = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims"
+_IMMUTABLE_ERROR = (
+    "spec is immutable after creation except resources.requests and volumeAttributesClassName for "
+    "bound claims"
+)
 _RESIZE_STATES = (
     "ControllerResizeInProgress",
     "ControllerResizeInfeasible",
@@ -20,26 +23,26 @@ _RESIZE_STATES = (
 
 
 def claim(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a PersistentVolumeClaim."""
+    """Validate a PersistentVolumeClaim."""
     claim_spec(tree.get("spec", {}), "spec", errors)
 
 
 def ephemeral(source: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a pod's generic ephemeral volume."""
-    if not errors.given(source, "volumeClaimTemplate", path):
+    """Validate the claim template of a pod's generic ephemeral volume."""
+    if not errors.check_present(source, "volumeClaimTemplate", path):
         return
     template = source["volumeClaimTemplate"]
-    here = f"{path}.volumeClaimTemplate"
+    template_path = f"{path}.volumeClaimTemplate"
     meta = template.get("metadata", {})
-    metadata.labels(meta.get("labels", {}), f"{here}.metadata.labels", errors)
-    metadata.annotations(meta.get("annotations", {}), f"{here}.metadata.annotations", errors)
+    metadata.labels(meta.get("labels", {}), f"{template_path}.metadata.labels", errors)
+    metadata.annotations(meta.get("annotations", {}), f"{template_path}.metadata.annotations", errors)
     for name in sorted(meta.keys() - {"labels", "annotations"}):
-        errors.forbidden(f"{here}.metadata.{name}", "cannot be set")
-    claim_spec(template.get("spec", {}), f"{here}.spec", errors)
+        errors.forbidden(f"{template_path}.metadata.{name}", "cannot be set")
+    claim_spec(template.get("spec", {}), f"{template_path}.spec", errors)
 
 
 def claim_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check the spec of a claim or of its template."""
+    """Validate the spec of a PersistentVolumeClaim or of a claim template."""
     modes_and_classes(spec, path, errors, no_mode="at least 1 access mode is required")
     label_selector(spec.get("selector", {}), f"{path}.selector", errors)
     amount = spec.get("resources", {}).get("requests", {}).get("storage")
@@ -49,57 +52,64 @@ def claim_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
         storage(amount, f"{path}.resources[storage]", errors)
     sources = {name: spec[name] for name in ("dataSource", "dataSourceRef") if name in spec}
     for name, source in sources.items():
-        errors.given(source, "name", f"{path}.{name}")
+        errors.check_present(source, "name", f"{path}.{name}")
         if not source.get("apiGroup") and source["kind"] != "PersistentVolumeClaim":
-            why = "must be 'PersistentVolumeClaim' when referencing the default apiGroup"
-            errors.invalid(f"{path}.{name}", source["kind"], why)
+            message = "must be 'PersistentVolumeClaim' when referencing the default apiGroup"
+            errors.invalid(f"{path}.{name}", source["kind"], message)
     if len({(each.get("apiGroup", ""), each["kind"], each["name"]) for each in sources.values()}) > 1:
         errors.invalid(path, f"{path}.dataSource", "must match dataSourceRef")
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change: all but a volume and a class that were unset, and size and attributes once bound."""
+    """Check that an update does not change the immutable fields of a PersistentVolumeClaim.
+
+    The volume name and the storage class may be set if they were unset. The requested size and the volume
+    attributes class may change once the claim is bound. The rest of the spec is immutable.
+    """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     status = old.get("status", {})
-    notes, had_notes = (each.get("metadata", {}).get("annotations") or {} for each in (tree, old))
-    free = {name for name in ("volumeName", "storageClassName") if name not in before}
+    annotations, old_annotations = (each.get("metadata", {}).get("annotations") or {} for each in (tree, old))
+    mutable = {name for name in ("volumeName", "storageClassName") if name not in before}
     if (
-        STORAGE_CLASS_ANNOTATION in had_notes
-        and spec.get("storageClassName") != had_notes[STORAGE_CLASS_ANNOTATION]
+        STORAGE_CLASS_ANNOTATION in old_annotations
+        and spec.get("storageClassName") != old_annotations[STORAGE_CLASS_ANNOTATION]
     ):
-        free.discard("storageClassName")
+        mutable.discard("storageClassName")
     if status.get("phase") == "Bound":
-        free.add("volumeAttributesClassName")
+        mutable.add("volumeAttributesClassName")
         spec = _without_size(spec)
         before = _without_size(before)
-    if any(spec.get(name) != before.get(name) for name in (spec.keys() | before.keys()) - free):
-        errors.forbidden("spec", _FROZEN)
-    named, was = (
-        each.get(STORAGE_CLASS_ANNOTATION) or spec.get("storageClassName") for each in (notes, had_notes)
+    if any(spec.get(name) != before.get(name) for name in (spec.keys() | before.keys()) - mutable):
+        errors.forbidden("spec", _IMMUTABLE_ERROR)
+    class_name, old_class_name = (
+        each.get(STORAGE_CLASS_ANNOTATION) or spec.get("storageClassName")
+        for each in (annotations, old_annotations)
     )
-    if named != was:
-        errors.invalid(f"metadata.annotations[{STORAGE_CLASS_ANNOTATION}]", named, "field is immutable")
-    # An expansion that failed may be tried again with less (KEP-1790).
-    wanted = _requested(tree)
-    had = _requested(old)
-    if wanted < had and wanted <= quantity.value(status.get("capacity", {}).get("storage", str(had))):
+    if class_name != old_class_name:
+        errors.invalid(f"metadata.annotations[{STORAGE_CLASS_ANNOTATION}]", class_name, "field is immutable")
+    # A failed expansion may be retried with a smaller size (KEP-1790).
+    new_size = _requested(tree)
+    old_size = _requested(old)
+    if new_size < old_size and new_size <= quantity.value(
+        status.get("capacity", {}).get("storage", str(old_size))
+    ):
         errors.forbidden("spec.resources.requests.storage", "field can not be less than status.capacity")
 
 
 def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
-    """Check a claim's status."""
-    now = tree.get("status", {})
+    """Validate the quantities and resize states in the status of a PersistentVolumeClaim."""
+    new_status = tree.get("status", {})
     for field in ("capacity", "allocatedResources"):
-        for name, amount in now.get(field, {}).items():
+        for name, amount in new_status.get(field, {}).items():
             if quantity.parse(amount) < 0:
                 errors.invalid(f"status.{field}[{name}]", amount, NOT_NEGATIVE)
     for field in ("allocatedResources", "allocatedResourceStatuses"):
-        for name in now.get(field, ()):
+        for name in new_status.get(field, ()):
             errors.each(f"status.{field}", name, names.qualified(name))
             if "/" not in name and name != "storage":
                 errors.unsupported(f"status.{field}", name, ("storage",))
-    for state in now.get("allocatedResourceStatuses", {}).values():
+    for state in new_status.get("allocatedResourceStatuses", {}).values():
         if state not in _RESIZE_STATES:
             errors.unsupported("status.allocatedResourceStatuses", state, _RESIZE_STATES)
 
@@ -114,7 +124,11 @@ def _requested(tree: JsonObject) -> int:
 
 
 def modes_and_classes(spec: JsonObject, path: str, errors: FieldErrors, *, no_mode: str = "") -> None:
-    """Check what claims and volumes both have."""
+    """Validate the access modes, volume mode and class names of a claim or a PersistentVolume.
+
+    Args:
+        no_mode: The error detail to report if the spec has no access mode.
+    """
     errors.well_formed(
         spec, path, storageClassName=names.subdomain, volumeAttributesClassName=names.subdomain
     )
@@ -130,6 +144,6 @@ def modes_and_classes(spec: JsonObject, path: str, errors: FieldErrors, *, no_mo
 
 
 def storage(amount: str, path: str, errors: FieldErrors) -> None:
-    """Check a size."""
+    """Check that a storage quantity is greater than zero."""
     if quantity.parse(amount) <= 0:
         errors.invalid(path, amount, "must be greater than zero")

@@ -1,17 +1,20 @@
-"""Validation of storage classes, volume attributes classes and attachments (pkg/apis/storage/validation)."""
+"""Validates StorageClasses, VolumeAttributesClasses and VolumeAttachments.
+
+The rules follow pkg/apis/storage/validation in Kubernetes.
+"""
 
 from edgekube.api import names
 from edgekube.api.field_errors import IMMUTABLE, FieldErrors, repeated
 from edgekube.lib.json_types import JsonObject
 
-MOST_PARAMETERS = 512
+MAX_PARAMETERS = 512
 PARAMETERS_SIZE = 256 * 1024
 DRIVER_LENGTH = 63
 _EXACTLY_ONE = "must specify exactly one of inlineVolumeSpec and persistentVolumeName"
 
 
 def storage_class(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a StorageClass."""
+    """Validate a StorageClass."""
     provisioner(tree.get("provisioner", ""), "provisioner", errors)
     parameters(tree.get("parameters", {}), "parameters", errors)
     _choice(tree, "reclaimPolicy", ("Delete", "Retain"), errors=errors)
@@ -26,7 +29,10 @@ def storage_class(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def storage_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update does not change the immutable fields of a StorageClass.
+
+    These are the parameters, the provisioner, the reclaim policy and the volume binding mode.
+    """
     for field in ("parameters", "provisioner", "reclaimPolicy"):
         if tree.get(field) != old.get(field):
             errors.forbidden(field, f"updates to {field} are forbidden.")
@@ -34,7 +40,7 @@ def storage_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors)
 
 
 def volume_attributes_class(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a VolumeAttributesClass."""
+    """Validate a VolumeAttributesClass."""
     provisioner(tree.get("driverName", ""), "driverName", errors)
     if not tree.get("parameters"):
         errors.required("parameters", "must contain at least one key/value pair")
@@ -42,14 +48,14 @@ def volume_attributes_class(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def volume_attributes_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update does not change the driver or parameters of a VolumeAttributesClass."""
     for field in ("driverName", "parameters"):
         if tree.get(field) != old.get(field):
             errors.forbidden(field, f"updates to {field} are forbidden.")
 
 
 def volume_attachment(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a VolumeAttachment."""
+    """Validate a VolumeAttachment."""
     spec = tree.get("spec", {})
     driver_name(spec.get("attacher", ""), "spec.attacher", errors)
     source = spec.get("source", {})
@@ -66,13 +72,13 @@ def volume_attachment(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def volume_attachment_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change: the spec."""
+    """Check that an update does not change the spec of a VolumeAttachment."""
     if tree.get("spec") != old.get("spec"):
         errors.invalid("spec", tree.get("spec"), IMMUTABLE)
 
 
 def provisioner(name: str, path: str, errors: FieldErrors) -> None:
-    """Check the name of a provisioner."""
+    """Check that the name of a provisioner is a non-empty qualified name."""
     if name:
         errors.each(path, name, names.qualified(name.lower()))
     else:
@@ -80,7 +86,7 @@ def provisioner(name: str, path: str, errors: FieldErrors) -> None:
 
 
 def driver_name(name: str, path: str, errors: FieldErrors) -> None:
-    """Check the name of a CSI driver."""
+    """Validate the length and format of a CSI driver name."""
     if not name:
         errors.required(path)
         return
@@ -89,14 +95,14 @@ def driver_name(name: str, path: str, errors: FieldErrors) -> None:
     errors.each(path, name, names.subdomain(name.lower()))
 
 
-def parameters(given: dict[str, str], path: str, errors: FieldErrors) -> None:
-    """Check the parameters of a class."""
-    if len(given) > MOST_PARAMETERS:
-        errors.too_many(path, len(given), MOST_PARAMETERS)
-    for key in given:
+def parameters(entries: dict[str, str], path: str, errors: FieldErrors) -> None:
+    """Validate the number, keys and total size of the parameters of a storage class."""
+    if len(entries) > MAX_PARAMETERS:
+        errors.too_many(path, len(entries), MAX_PARAMETERS)
+    for key in entries:
         if not key:
             errors.invalid(path, key, "field can not be empty.")
-    if sum(len(key) + len(value) for key, value in given.items()) > PARAMETERS_SIZE:
+    if sum(len(key) + len(value) for key, value in entries.items()) > PARAMETERS_SIZE:
         errors.too_long(path, PARAMETERS_SIZE)
 
 
@@ -111,9 +117,9 @@ def _topology(requirement: JsonObject, path: str, seen: set[str], *, errors: Fie
     values = requirement.get("values", ())
     if not values:
         errors.required(f"{path}.values")
-    twice = repeated(values)
+    duplicates = repeated(values)
     for index, value in enumerate(values):
-        if index in twice:
+        if index in duplicates:
             errors.duplicate(f"{path}.values[{index}]", value)
     errors.each(f"{path}.key", key, names.qualified(key))
     if key in seen:

@@ -1,4 +1,4 @@
-"""Validation of CSI drivers, nodes and capacities (pkg/apis/storage/validation)."""
+"""Validates CSIDrivers, CSINodes and CSIStorageCapacities (pkg/apis/storage/validation)."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import IMMUTABLE, NOT_NEGATIVE, FieldErrors, repeated
@@ -10,13 +10,13 @@ from edgekube.lib.json_types import JsonObject
 _GROUP_POLICIES = ("File", "None", "ReadWriteOnceWithFSType")
 _MODES = ("Ephemeral", "Persistent")
 _NODE_ID_LENGTH = 256
-_SHORTEST_TOKEN = 600
-_LONGEST_TOKEN = 1 << 32
-_SHORTEST_PERIOD = 10
+_MIN_TOKEN_SECONDS = 600
+_MAX_TOKEN_SECONDS = 1 << 32
+_MIN_PERIOD_SECONDS = 10
 
 
 def csi_driver(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a CSIDriver."""
+    """Validate a CSIDriver."""
     driver_name(tree["metadata"].get("name", ""), "metadata.name", errors)
     spec = tree.get("spec", {})
     for index, mode in enumerate(spec.get("volumeLifecycleModes", ())):
@@ -31,23 +31,23 @@ def csi_driver(tree: JsonObject, errors: FieldErrors) -> None:
             errors.duplicate(f"{path}.audience", audience)
         seen.add(audience)
         seconds = request.get("expirationSeconds")
-        if seconds is not None and seconds < _SHORTEST_TOKEN:
+        if seconds is not None and seconds < _MIN_TOKEN_SECONDS:
             errors.invalid(
                 f"{path}.expirationSeconds", seconds, "may not specify a duration less than 10 minutes"
             )
-        elif seconds is not None and seconds > _LONGEST_TOKEN:
+        elif seconds is not None and seconds > _MAX_TOKEN_SECONDS:
             errors.invalid(
                 f"{path}.expirationSeconds", seconds, "may not specify a duration larger than 2^32 seconds"
             )
     period = spec.get("nodeAllocatableUpdatePeriodSeconds")
-    if period is not None and period < _SHORTEST_PERIOD:
+    if period is not None and period < _MIN_PERIOD_SECONDS:
         errors.invalid(
             "spec.nodeAllocatableUpdatePeriodSeconds", period, "must be greater than or equal to 10 seconds"
         )
 
 
 def csi_driver_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update does not change a CSIDriver's attachRequired or volumeLifecycleModes."""
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     for field in ("attachRequired", "volumeLifecycleModes"):
@@ -55,7 +55,7 @@ def csi_driver_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) ->
 
 
 def csi_node(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a CSINode."""
+    """Validate the drivers of a CSINode."""
     seen: set[str] = set()
     for index, driver in enumerate(tree.get("spec", {}).get("drivers", ())):
         path = f"spec.drivers[{index}]"
@@ -68,15 +68,15 @@ def csi_node(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def csi_node_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check immutable fields: those of drivers that stay."""
+    """Check that an update changes only the `allocatable` field of a CSINode's existing drivers."""
     before = {driver.get("name"): driver for driver in old.get("spec", {}).get("drivers", ())}
     for index, driver in enumerate(tree.get("spec", {}).get("drivers", ())):
-        known = before.get(driver.get("name"))
-        if known is not None and _fixed(known) != _fixed(driver):
+        old_driver = before.get(driver.get("name"))
+        if old_driver is not None and _immutable_fields(old_driver) != _immutable_fields(driver):
             errors.invalid(f"spec.drivers[{index}]", driver, IMMUTABLE)
 
 
-def _fixed(driver: JsonObject) -> JsonObject:
+def _immutable_fields(driver: JsonObject) -> JsonObject:
     return {name: value for name, value in driver.items() if name != "allocatable"}
 
 
@@ -90,15 +90,15 @@ def _node_driver(driver: JsonObject, path: str, errors: FieldErrors) -> None:
     if count is not None and count < 0:
         errors.invalid(f"{path}.allocatable.count", count, NOT_NEGATIVE)
     keys = driver.get("topologyKeys", ())
-    twice = repeated(keys)
+    duplicates = repeated(keys)
     for index, key in enumerate(keys):
-        if index in twice:
+        if index in duplicates:
             errors.duplicate(f"{path}.topologyKeys", key)
         errors.each(f"{path}.topologyKeys", key, names.qualified(key))
 
 
 def csi_storage_capacity(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a CSIStorageCapacity."""
+    """Validate a CSIStorageCapacity."""
     name = tree.get("storageClassName", "")
     errors.each("storageClassName", name, names.subdomain(name))
     if "nodeTopology" in tree:
@@ -109,6 +109,6 @@ def csi_storage_capacity(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def csi_storage_capacity_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update does not change a CSIStorageCapacity's topology or storage class."""
     for field in ("nodeTopology", "storageClassName"):
         errors.unchanged(tree, old, field, "")

@@ -1,4 +1,4 @@
-"""Validation of NFS, iSCSI and CSI volumes, of pods and persistent ones."""
+"""Validates the NFS, iSCSI and CSI sources of pod volumes and PersistentVolumes."""
 
 import re
 
@@ -10,7 +10,7 @@ from edgekube.lib.json_types import JsonObject
 _ISCSI_NAME = re.compile(
     r"iqn\.\d{4}-\d{2}\.[-.A-Za-z0-9]+:[^,;*&$|\s]+|eui.[A-Za-z0-9]{16}|naa.[A-Za-z0-9]{32}"
 )
-"""RFC 3720 §3.2.6.3 and RFC 3980, as far as Kubernetes takes them."""
+"""Matches the iSCSI names of RFC 3720 §3.2.6.3 and RFC 3980 that Kubernetes accepts."""
 _CSI_SECRETS = (
     "controllerPublishSecretRef",
     "controllerExpandSecretRef",
@@ -21,20 +21,20 @@ MAX_LUN = 255
 
 
 def nfs(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check an NFS volume."""
-    errors.given(tree, "server", path)
-    if errors.given(tree, "path", path) and not tree["path"].startswith("/"):
+    """Validate an NFS volume source."""
+    errors.check_present(tree, "server", path)
+    if errors.check_present(tree, "path", path) and not tree["path"].startswith("/"):
         errors.invalid(f"{path}.path", tree["path"], "must be an absolute path")
 
 
 def iscsi(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check an iSCSI volume."""
-    errors.given(tree, "targetPortal", path)
-    errors.given(tree, "iqn", path)
+    """Validate an iSCSI volume source."""
+    errors.check_present(tree, "targetPortal", path)
+    errors.check_present(tree, "iqn", path)
     for field in filter(tree.get, ("iqn", "initiatorName")):
         if not _ISCSI_NAME.fullmatch(tree[field]):
-            why = "must be valid format starting with iqn, eui, or naa"
-            errors.invalid(f"{path}.{field.lower()}", tree[field], why)
+            message = "must be valid format starting with iqn, eui, or naa"
+            errors.invalid(f"{path}.{field.lower()}", tree[field], message)
     if not 0 <= tree.get("lun", 0) <= MAX_LUN:
         errors.invalid(f"{path}.lun", tree["lun"], f"must be between 0 and {MAX_LUN}, inclusive")
     if (tree.get("chapAuthDiscovery") or tree.get("chapAuthSession")) and "secretRef" not in tree:
@@ -42,13 +42,16 @@ def iscsi(tree: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def csi(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a CSI volume; only a persistent one has a handle, and Secrets of other namespaces."""
+    """Validate a CSI volume source.
+
+    Only the source of a PersistentVolume has a volume handle and can reference Secrets in other namespaces.
+    """
     driver_name(tree.get("driver", ""), f"{path}.driver", errors)
     is_persistent = "volumeHandle" in tree
     if is_persistent:
-        errors.given(tree, "volumeHandle", path)
+        errors.check_present(tree, "volumeHandle", path)
     for field in _CSI_SECRETS:
         if (secret := tree.get(field)) is not None:
             for name in ("name", "namespace") if is_persistent else ("name",):
-                errors.given(secret, name, f"{path}.{field}")
+                errors.check_present(secret, name, f"{path}.{field}")
             errors.well_formed(secret, f"{path}.{field}", name=names.subdomain, namespace=names.label)

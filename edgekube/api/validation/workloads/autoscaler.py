@@ -1,4 +1,4 @@
-"""Validation of HorizontalPodAutoscalers (pkg/apis/autoscaling/validation)."""
+"""Validates HorizontalPodAutoscalers (pkg/apis/autoscaling/validation)."""
 
 from edgekube.api import names, quantity
 from edgekube.api.field_errors import FieldErrors
@@ -6,8 +6,8 @@ from edgekube.api.validation.common.label_selector import label_selector
 from edgekube.api.validation.common.resources import container_resource
 from edgekube.lib.json_types import JsonObject
 
-LONGEST_PERIOD = 1800
-LONGEST_WINDOW = 3600
+MAX_PERIOD_SECONDS = 1800
+MAX_WINDOW_SECONDS = 3600
 _SOURCES = {
     "ContainerResource": "containerResource",
     "External": "external",
@@ -19,19 +19,21 @@ _ONE_TARGET = "must specify either a target"
 
 
 def autoscaler(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check an autoscaler."""
+    """Validate a HorizontalPodAutoscaler."""
     spec = tree.get("spec", {})
-    least = spec.get("minReplicas")
-    most = spec.get("maxReplicas", 0)
-    if least is not None and least < 0:
-        errors.invalid("spec.minReplicas", least, "must be greater than or equal to 0")
-    if least == 0 and all(one.get("type") not in {"Object", "External"} for one in spec.get("metrics", ())):
-        why = "must specify at least one Object or External metric to support scaling to zero replicas"
-        errors.forbidden("spec.metrics", why)
-    if most < 1:
-        errors.invalid("spec.maxReplicas", most, "must be greater than 0")
-    if least is not None and most < least:
-        errors.invalid("spec.maxReplicas", most, "must be greater than or equal to `minReplicas`")
+    min_replicas = spec.get("minReplicas")
+    max_replicas = spec.get("maxReplicas", 0)
+    if min_replicas is not None and min_replicas < 0:
+        errors.invalid("spec.minReplicas", min_replicas, "must be greater than or equal to 0")
+    if min_replicas == 0 and all(
+        entry.get("type") not in {"Object", "External"} for entry in spec.get("metrics", ())
+    ):
+        message = "must specify at least one Object or External metric to support scaling to zero replicas"
+        errors.forbidden("spec.metrics", message)
+    if max_replicas < 1:
+        errors.invalid("spec.maxReplicas", max_replicas, "must be greater than 0")
+    if min_replicas is not None and max_replicas < min_replicas:
+        errors.invalid("spec.maxReplicas", max_replicas, "must be greater than or equal to `minReplicas`")
     target = spec.get("scaleTargetRef", {})
     _reference(target, "spec.scaleTargetRef", errors)
     if target.get("kind") != "ReplicationController" and "/" not in (version := target.get("apiVersion", "")):
@@ -44,10 +46,10 @@ def autoscaler(tree: JsonObject, errors: FieldErrors) -> None:
             _rules(rules, f"spec.behavior.{direction}", errors)
 
 
-def _reference(about: JsonObject, path: str, errors: FieldErrors) -> None:
+def _reference(reference: JsonObject, path: str, errors: FieldErrors) -> None:
     for field in ("kind", "name"):
-        if errors.given(about, field, path):
-            errors.each(f"{path}.{field}", about[field], names.path_segment(about[field]))
+        if errors.check_present(reference, field, path):
+            errors.each(f"{path}.{field}", reference[field], names.path_segment(reference[field]))
 
 
 def _metric(metric: JsonObject, path: str, errors: FieldErrors) -> None:
@@ -60,38 +62,38 @@ def _metric(metric: JsonObject, path: str, errors: FieldErrors) -> None:
         return
     field = _SOURCES[kind]
     source = metric.get(field)
-    here = f"{path}.{field}"
+    item_path = f"{path}.{field}"
     if source is None:
-        errors.required(here, "must populate information for the given metric source")
+        errors.required(item_path, "must populate information for the given metric source")
         return
     if kind in {"Resource", "ContainerResource"}:
         if not source.get("name"):
-            errors.required(f"{here}.name", "must specify a resource name")
+            errors.required(f"{item_path}.name", "must specify a resource name")
         if kind == "ContainerResource":
-            errors.given(source, "container", here)
-            errors.well_formed(source, here, container=names.label)
-            container_resource(source.get("name") or "cpu", f"{here}.name", errors)
+            errors.check_present(source, "container", item_path)
+            errors.well_formed(source, item_path, container=names.label)
+            container_resource(source.get("name") or "cpu", f"{item_path}.name", errors)
     else:
-        _identifier(source.get("metric", {}), f"{here}.metric", errors)
+        _identifier(source.get("metric", {}), f"{item_path}.metric", errors)
     if kind == "Object":
-        _reference(source.get("describedObject", {}), f"{here}.describedObject", errors)
-    _target(source.get("target", {}), f"{here}.target", errors)
-    _one_target(kind, source.get("target", {}), here, errors)
+        _reference(source.get("describedObject", {}), f"{item_path}.describedObject", errors)
+    _target(source.get("target", {}), f"{item_path}.target", errors)
+    _one_target(kind, source.get("target", {}), item_path, errors)
 
 
-def _one_target(kind: str, target: JsonObject, here: str, errors: FieldErrors) -> None:
+def _one_target(kind: str, target: JsonObject, item_path: str, errors: FieldErrors) -> None:
     if "averageValue" in target and kind == "External" and "value" in target:
         errors.forbidden(
-            f"{here}.target.value", "may not set both a target value for metric and a per-pod target"
+            f"{item_path}.target.value", "may not set both a target value for metric and a per-pod target"
         )
     elif "averageValue" in target and kind.endswith("Resource") and "averageUtilization" in target:
         errors.forbidden(
-            f"{here}.target.averageValue", "may not set both a target raw value and a target utilization"
+            f"{item_path}.target.averageValue", "may not set both a target raw value and a target utilization"
         )
 
 
 def _identifier(metric: JsonObject, path: str, errors: FieldErrors) -> None:
-    if errors.given(metric, "name", path):
+    if errors.check_present(metric, "name", path):
         errors.each(f"{path}.name", metric["name"], names.path_segment(metric["name"]))
     if "selector" in metric:
         label_selector(metric["selector"], f"{path}.selector", errors)
@@ -99,23 +101,23 @@ def _identifier(metric: JsonObject, path: str, errors: FieldErrors) -> None:
 
 def _target(target: JsonObject, path: str, errors: FieldErrors) -> None:
     errors.one_of(target, "type", path, supported=("Utilization", "Value", "AverageValue"))
-    share = target.get("averageUtilization")
-    if share is not None and share < 1:
-        errors.invalid(f"{path}.averageUtilization", share, "must be greater than 0")
+    utilization = target.get("averageUtilization")
+    if utilization is not None and utilization < 1:
+        errors.invalid(f"{path}.averageUtilization", utilization, "must be greater than 0")
     for field in ("value", "averageValue"):
         if field in target and quantity.parse(target[field]) <= 0:
             errors.invalid(f"{path}.{field}", target[field], "must be positive")
-    if share is None and "value" not in target and "averageValue" not in target:
+    if utilization is None and "value" not in target and "averageValue" not in target:
         errors.required(path, f"{_ONE_TARGET} raw value or a target utilization")
 
 
 def _rules(rules: JsonObject, path: str, errors: FieldErrors) -> None:
     window = rules.get("stabilizationWindowSeconds")
-    if window is not None and not 0 <= window <= LONGEST_WINDOW:
+    if window is not None and not 0 <= window <= MAX_WINDOW_SECONDS:
         text = (
             "must be greater than or equal to zero"
             if window < 0
-            else f"must be less than or equal to {LONGEST_WINDOW}"
+            else f"must be less than or equal to {MAX_WINDOW_SECONDS}"
         )
         errors.invalid(f"{path}.stabilizationWindowSeconds", window, text)
     if quantity.parse(rules.get("tolerance", "0")) < 0:
@@ -124,15 +126,15 @@ def _rules(rules: JsonObject, path: str, errors: FieldErrors) -> None:
     if not rules.get("policies"):
         errors.required(f"{path}.policies", "must specify at least one Policy")
     for number, policy in enumerate(rules.get("policies", ())):
-        here = f"{path}.policies[{number}]"
+        item_path = f"{path}.policies[{number}]"
         period = policy.get("periodSeconds", 0)
-        errors.one_of(policy, "type", here, supported=("Percent", "Pods"))
+        errors.one_of(policy, "type", item_path, supported=("Percent", "Pods"))
         if policy.get("value", 0) < 1:
-            errors.invalid(f"{here}.value", policy.get("value", 0), "must be greater than zero")
-        if not 1 <= period <= LONGEST_PERIOD:
+            errors.invalid(f"{item_path}.value", policy.get("value", 0), "must be greater than zero")
+        if not 1 <= period <= MAX_PERIOD_SECONDS:
             text = (
                 "must be greater than zero"
                 if period < 1
-                else f"must be less than or equal to {LONGEST_PERIOD}"
+                else f"must be less than or equal to {MAX_PERIOD_SECONDS}"
             )
-            errors.invalid(f"{here}.periodSeconds", period, text)
+            errors.invalid(f"{item_path}.periodSeconds", period, text)

@@ -1,4 +1,4 @@
-"""Validation of DaemonSets (pkg/apis/apps/validation)."""
+"""Validates DaemonSets (pkg/apis/apps/validation)."""
 
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.workloads import workload
@@ -7,7 +7,7 @@ from edgekube.lib.json_types import JsonObject
 
 
 def daemon_set(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a DaemonSet."""
+    """Validate a DaemonSet."""
     spec = tree.get("spec", {})
     for name in ("minReadySeconds", "revisionHistoryLimit"):
         errors.at_least(spec, name, "spec")
@@ -19,7 +19,7 @@ def daemon_set(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update does not change the selector of a DaemonSet."""
     errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")
 
 
@@ -28,8 +28,8 @@ def _rolling_update(rolling: JsonObject, path: str, errors: FieldErrors) -> None
     surge = rolling.get("maxSurge", 0)
     share_of_pods(unavailable, f"{path}.maxUnavailable", errors)
     share_of_pods(surge, f"{path}.maxSurge", errors)
-    none = (0, "0%")
-    if unavailable not in none and surge not in none:
+    zero = (0, "0%")
+    if unavailable not in zero and surge not in zero:
         errors.invalid(f"{path}.maxSurge", surge, "may not be set when maxUnavailable is non-zero")
-    elif unavailable in none and surge in none:
+    elif unavailable in zero and surge in zero:
         errors.required(f"{path}.maxUnavailable", "cannot be 0 when maxSurge is 0")

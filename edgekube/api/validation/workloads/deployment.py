@@ -1,4 +1,4 @@
-"""Validation of Deployments."""
+"""Validates Deployments."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import NOT_NEGATIVE, FieldErrors
@@ -9,7 +9,7 @@ _NUMBERS = ("replicas", "minReadySeconds", "revisionHistoryLimit", "progressDead
 
 
 def deployment(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a Deployment."""
+    """Validate a Deployment."""
     spec = tree.get("spec", {})
     for name in _NUMBERS:
         errors.at_least(spec, name, "spec")
@@ -21,12 +21,12 @@ def deployment(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update does not change the selector of a Deployment."""
     errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")
 
 
 def int_or_percent(value: int | str, path: str, errors: FieldErrors) -> None:
-    """Check a number or percentage."""
+    """Check that a value is a non-negative integer or a percentage such as "25%"."""
     if isinstance(value, str):
         errors.each(path, value, names.percent(value))
     elif value < 0:
@@ -34,7 +34,7 @@ def int_or_percent(value: int | str, path: str, errors: FieldErrors) -> None:
 
 
 def share_of_pods(value: int | str, path: str, errors: FieldErrors) -> None:
-    """Check a number, or a percentage up to 100."""
+    """Check that a value is a non-negative integer or a percentage of at most 100%."""
     int_or_percent(value, path, errors)
     if isinstance(value, str) and not names.percent(value) and int(value[:-1]) > 100:
         errors.invalid(path, value, "must not be greater than 100%")

@@ -1,4 +1,4 @@
-"""Validation of PodDisruptionBudgets (pkg/apis/policy/validation)."""
+"""Validates PodDisruptionBudgets (pkg/apis/policy/validation)."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
@@ -10,7 +10,7 @@ from edgekube.lib.json_types import JsonObject
 
 
 def disruption_budget(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a PodDisruptionBudget."""
+    """Validate a PodDisruptionBudget."""
     spec = tree.get("spec", {})
     if "minAvailable" in spec and "maxUnavailable" in spec:
         errors.invalid("spec", spec, "minAvailable and maxUnavailable cannot be both set")
@@ -30,6 +30,6 @@ def disruption_budget(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check a PodDisruptionBudget's status."""
+    """Validate the counters and conditions in the status of a PodDisruptionBudget."""
     workload.counts(tree, old, errors)
     conditions.standard(tree.get("status", {}).get("conditions", ()), "status.conditions", errors)

@@ -1,19 +1,19 @@
-"""Validation of Jobs (pkg/apis/batch/validation)."""
+"""Validates Jobs and CronJobs (pkg/apis/batch/validation)."""
 
 from edgekube.api import cron, names
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.common.label_selector import label_selector, matches
-from edgekube.api.validation.workloads import job_policies as pod_failure
-from edgekube.api.validation.workloads import workload
+from edgekube.api.validation.workloads import job_policies, workload
 from edgekube.lib.json_types import JsonObject
 
 INDEXED = "Indexed"
-MOST_INDEXED = 100_000
+MAX_INDEXED_PARALLELISM = 100_000
 CRON_NAME_LENGTH = 52
 _EXPLICIT_ZONE = "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones"
 MANY_COMPLETIONS = 100_000
-MOST_PARALLEL_THEN = 10_000
-MOST_FAILED_THEN = 10_000
+"""Above this number of completions, a Job with backoffLimitPerIndex has stricter limits."""
+LARGE_JOB_MAX_PARALLELISM = 10_000
+LARGE_JOB_MAX_FAILED_INDEXES = 10_000
 _NUMBERS = (
     "parallelism",
     "completions",
@@ -23,7 +23,7 @@ _NUMBERS = (
     "maxFailedIndexes",
     "ttlSecondsAfterFinished",
 )
-_FROZEN = (
+_IMMUTABLE_FIELDS = (
     "completionMode",
     "podFailurePolicy",
     "backoffLimitPerIndex",
@@ -39,31 +39,33 @@ _WHILE_SUSPENDED = ("nodeSelector", "tolerations", "schedulingGates")
 
 
 def job(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a Job."""
+    """Validate a Job."""
     spec = tree.get("spec", {})
     _generated(tree, errors)
     job_spec(spec, "spec", errors)
-    chosen = spec.get("selector")
+    selector = spec.get("selector")
     template = spec.get("template", {}).get("metadata", {}).get("labels", {})
-    if chosen is None:
+    if selector is None:
         errors.required("spec.selector")
     else:
-        label_selector(chosen, "spec.selector", errors)
-        if not matches(chosen, template):
+        label_selector(selector, "spec.selector", errors)
+        if not matches(selector, template):
             errors.invalid(
                 "spec.template.metadata.labels", template, "`selector` does not match template `labels`"
             )
     last = (spec.get("completions") or 0) - 1
     if spec.get("completionMode") == INDEXED and last >= 0:
         host = f"{tree.get('metadata', {}).get('name', '')}-{last}"
-        for why in names.label(host):
+        for message in names.label(host):
             errors.invalid(
-                "metadata.name", host, f"will not able to create pod with invalid DNS label: {host}: {why}"
+                "metadata.name",
+                host,
+                f"will not able to create pod with invalid DNS label: {host}: {message}",
             )
 
 
 def job_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a JobSpec, of a Job or of a CronJob's template; selectors are a Job's own affair."""
+    """Validate the JobSpec of a Job or of a CronJob's template, except for its selector."""
     for number in _NUMBERS:
         errors.at_least(spec, number, path)
     mode = spec.get("completionMode")
@@ -75,8 +77,8 @@ def job_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
         errors.each(f"{path}.managedBy", manager, names.domain_prefixed_path(manager))
         if len(manager) > 63:
             errors.too_long(f"{path}.managedBy", 63)
-    pod_failure.failure_policy(spec, path, errors)
-    pod_failure.success_policy(spec, path, errors)
+    job_policies.failure_policy(spec, path, errors)
+    job_policies.success_policy(spec, path, errors)
     if spec.get("podReplacementPolicy") is not None:
         allowed = ("Failed",) if "podFailurePolicy" in spec else ("Failed", "TerminatingOrFailed")
         errors.one_of(spec, "podReplacementPolicy", path, supported=allowed)
@@ -84,43 +86,47 @@ def job_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change; a suspended Job without pods may get other nodes and resources (KEP-5440)."""
+    """Check that an update does not change the immutable fields of a Job.
+
+    A suspended Job without active pods may change the node selection and the resources in its template
+    (KEP-5440).
+    """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
-    for field in _FROZEN:
+    for field in _IMMUTABLE_FIELDS:
         errors.unchanged(spec, before, field, "spec")
     _completions(spec, before, errors)
     template = spec.get("template", {})
-    had = before.get("template", {})
+    previous = before.get("template", {})
     status = old.get("status", {})
-    noticed = any(
-        (one["type"], one["status"]) == ("Suspended", "True") for one in status.get("conditions", ())
+    is_suspended = any(
+        (entry["type"], entry["status"]) == ("Suspended", "True") for entry in status.get("conditions", ())
     )
-    if before.get("suspend") and not status.get("active") and (noticed or not status.get("startTime")):
-        template = _movable(template)
-        had = _movable(had)
-    if template != had:
+    if before.get("suspend") and not status.get("active") and (is_suspended or not status.get("startTime")):
+        template = _without_mutable_fields(template)
+        previous = _without_mutable_fields(previous)
+    if template != previous:
         errors.invalid("spec.template", spec.get("template"), "field is immutable")
 
 
 def _completions(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> None:
-    """An Indexed Job may grow and shrink, as long as it runs all its indexes at once."""
-    wanted = spec.get("completions")
-    had = before.get("completions")
-    if wanted == had:
+    """Allow `completions` to change only in an Indexed Job, and only if it equals `parallelism`."""
+    desired = spec.get("completions")
+    previous = before.get("completions")
+    if desired == previous:
         return
-    if spec.get("completionMode") != INDEXED or wanted is None or had is None:
+    if spec.get("completionMode") != INDEXED or desired is None or previous is None:
         errors.unchanged(spec, before, "completions", "spec")
-    elif wanted != spec.get("parallelism"):
+    elif desired != spec.get("parallelism"):
         errors.invalid(
             "spec.completions",
-            wanted,
-            f"can only be modified in tandem with spec.parallelism: {wanted} != {spec.get('parallelism')}",
+            desired,
+            f"can only be modified in tandem with spec.parallelism: {desired} != {spec.get('parallelism')}",
         )
 
 
-def _movable(template: JsonObject) -> JsonObject:
-    """Return a template without node affinity, tolerations and resources, which may change."""
+def _without_mutable_fields(template: JsonObject) -> JsonObject:
+    """Return a copy of a template without the fields that a suspended Job may change."""
     meta = dict(template.get("metadata", {}))
     spec = dict(template.get("spec", {}))
     for field in ("labels", "annotations"):
@@ -130,12 +136,12 @@ def _movable(template: JsonObject) -> JsonObject:
     affinity = {key: value for key, value in spec.pop("affinity", {}).items() if key != "nodeAffinity"}
     for field in ("containers", "initContainers"):
         if field in spec:
-            spec[field] = [{k: v for k, v in one.items() if k != "resources"} for one in spec[field]]
+            spec[field] = [{k: v for k, v in entry.items() if k != "resources"} for entry in spec[field]]
     return {**template, "metadata": meta, "spec": spec | ({"affinity": affinity} if affinity else {})}
 
 
 def _generated(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check the labels and selector that the server made."""
+    """Validate the pod template labels and the selector that the API server generated for a Job."""
     spec = tree.get("spec", {})
     meta = tree.get("metadata", {})
     if spec.get("manualSelector") or spec.get("selector") is None:
@@ -159,11 +165,11 @@ def _indexes(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     if spec.get("completionMode") == INDEXED:
         if completions is None:
             errors.required(f"{path}.completions", "when completion mode is Indexed")
-        if parallelism > MOST_INDEXED:
+        if parallelism > MAX_INDEXED_PARALLELISM:
             errors.invalid(
                 f"{path}.parallelism",
                 parallelism,
-                f"must be less than or equal to {MOST_INDEXED} when completion mode is Indexed",
+                f"must be less than or equal to {MAX_INDEXED_PARALLELISM} when completion mode is Indexed",
             )
         _failed_indexes(spec, path, errors)
     elif spec.get("backoffLimitPerIndex") is not None:
@@ -176,22 +182,26 @@ def _indexes(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 def _failed_indexes(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     completions = spec.get("completions")
-    most = spec.get("maxFailedIndexes")
-    if most is not None and completions is not None and most > completions:
-        errors.invalid(f"{path}.maxFailedIndexes", most, "must be less than or equal to completions")
+    max_failed = spec.get("maxFailedIndexes")
+    if max_failed is not None and completions is not None and max_failed > completions:
+        errors.invalid(f"{path}.maxFailedIndexes", max_failed, "must be less than or equal to completions")
     if spec.get("backoffLimitPerIndex") is None or (completions or 0) <= MANY_COMPLETIONS:
         return
     when = f"when completions are above {MANY_COMPLETIONS} and used with backoff limit per index"
     parallelism = spec.get("parallelism") or 0
-    if parallelism > MOST_PARALLEL_THEN:
+    if parallelism > LARGE_JOB_MAX_PARALLELISM:
         errors.invalid(
-            f"{path}.parallelism", parallelism, f"must be less than or equal to {MOST_PARALLEL_THEN} {when}"
+            f"{path}.parallelism",
+            parallelism,
+            f"must be less than or equal to {LARGE_JOB_MAX_PARALLELISM} {when}",
         )
-    if most is None:
+    if max_failed is None:
         errors.required(f"{path}.maxFailedIndexes", f"must be specified {when}")
-    elif most > MOST_FAILED_THEN:
+    elif max_failed > LARGE_JOB_MAX_FAILED_INDEXES:
         errors.invalid(
-            f"{path}.maxFailedIndexes", most, f"must be less than or equal to {MOST_FAILED_THEN} {when}"
+            f"{path}.maxFailedIndexes",
+            max_failed,
+            f"must be less than or equal to {LARGE_JOB_MAX_FAILED_INDEXES} {when}",
         )
 
 
@@ -199,18 +209,22 @@ def _template(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     template = spec.get("template", {})
     workload.pod_template(template, f"{path}.template", errors)
     policy = template.get("spec", {}).get("restartPolicy")
-    here = f"{path}.template.spec.restartPolicy"
+    field_path = f"{path}.template.spec.restartPolicy"
     if policy not in _RESTARTS:
         if not policy or policy == "Always":
-            errors.required(here, 'valid values: "OnFailure", "Never"')
+            errors.required(field_path, 'valid values: "OnFailure", "Never"')
         else:
-            errors.unsupported(here, policy, ("OnFailure", "Never"))
+            errors.unsupported(field_path, policy, ("OnFailure", "Never"))
     elif "podFailurePolicy" in spec and policy != "Never":
-        errors.invalid(here, policy, 'only "Never" is supported when podFailurePolicy is specified')
+        errors.invalid(field_path, policy, 'only "Never" is supported when podFailurePolicy is specified')
 
 
 def cron_job(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a CronJob; the Job's name needs room for the time of the run (eleven characters)."""
+    """Validate a CronJob.
+
+    The name of each Job is the CronJob's name plus an 11-character suffix for the scheduled time. The
+    CronJob's name must be short enough to allow for this suffix.
+    """
     spec = tree.get("spec", {})
     name = tree.get("metadata", {}).get("name", "")
     if len(name) > CRON_NAME_LENGTH:

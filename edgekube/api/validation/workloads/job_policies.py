@@ -1,4 +1,4 @@
-"""Validation of Jobs' pod failure policies (KEP-3329) and success policies (KEP-3998)."""
+"""Validates the pod failure policies (KEP-3329) and success policies (KEP-3998) of Jobs."""
 
 import re
 from typing import Any
@@ -7,10 +7,10 @@ from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors, repeated
 from edgekube.lib.json_types import JsonObject
 
-MOST_RULES = 20
-MOST_SUCCESS_RULES = 20
-MOST_CODES = 255
-MOST_PATTERNS = 20
+MAX_FAILURE_RULES = 20
+MAX_SUCCESS_RULES = 20
+MAX_EXIT_CODES = 255
+MAX_PATTERNS = 20
 INDEXES_LENGTH = 64 * 1024
 _ACTIONS = ("Count", "FailIndex", "FailJob", "Ignore")
 _STATES = ("False", "True", "Unknown")
@@ -18,40 +18,44 @@ _INTERVAL = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?", re.ASCII)
 
 
 def failure_policy(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a JobSpec's podFailurePolicy."""
+    """Validate the podFailurePolicy of a JobSpec."""
     if "podFailurePolicy" not in spec:
         return
-    here = f"{path}.podFailurePolicy.rules"
+    field_path = f"{path}.podFailurePolicy.rules"
     rules = spec["podFailurePolicy"].get("rules", ())
-    if len(rules) > MOST_RULES:
-        errors.too_many(here, len(rules), MOST_RULES)
+    if len(rules) > MAX_FAILURE_RULES:
+        errors.too_many(field_path, len(rules), MAX_FAILURE_RULES)
     inner = spec.get("template", {}).get("spec", {})
     containers = {
-        one.get("name") for field in ("containers", "initContainers") for one in inner.get(field, ())
+        container.get("name")
+        for field in ("containers", "initContainers")
+        for container in inner.get(field, ())
     }
     for index, rule in enumerate(rules):
-        _rule(rule, f"{here}[{index}]", errors, containers=containers)
+        _rule(rule, f"{field_path}[{index}]", errors, containers=containers)
         if rule.get("action") == "FailIndex" and spec.get("backoffLimitPerIndex") is None:
             errors.invalid(
-                f"{here}[{index}].action", "FailIndex", "requires the backoffLimitPerIndex to be set"
+                f"{field_path}[{index}].action", "FailIndex", "requires the backoffLimitPerIndex to be set"
             )
 
 
 def success_policy(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a JobSpec's successPolicy."""
+    """Validate the successPolicy of a JobSpec."""
     if "successPolicy" not in spec:
         return
     if spec.get("completionMode") != "Indexed":
         errors.invalid(f"{path}.successPolicy", spec["successPolicy"], "requires indexed completion mode")
         return
-    here = f"{path}.successPolicy.rules"
+    field_path = f"{path}.successPolicy.rules"
     rules = spec["successPolicy"].get("rules", ())
     if not rules:
-        errors.required(here, "at least one rules must be specified when the successPolicy is specified")
-    if len(rules) > MOST_SUCCESS_RULES:
-        errors.too_many(here, len(rules), MOST_SUCCESS_RULES)
+        errors.required(
+            field_path, "at least one rules must be specified when the successPolicy is specified"
+        )
+    if len(rules) > MAX_SUCCESS_RULES:
+        errors.too_many(field_path, len(rules), MAX_SUCCESS_RULES)
     for index, rule in enumerate(rules):
-        _success_rule(rule, spec.get("completions") or 0, f"{here}[{index}]", errors=errors)
+        _success_rule(rule, spec.get("completions") or 0, f"{field_path}[{index}]", errors=errors)
 
 
 def _rule(rule: JsonObject, path: str, errors: FieldErrors, *, containers: set[Any]) -> None:
@@ -60,12 +64,12 @@ def _rule(rule: JsonObject, path: str, errors: FieldErrors, *, containers: set[A
     patterns = rule.get("onPodConditions", ())
     if codes is not None:
         _exit_codes(codes, f"{path}.onExitCodes", errors, containers=containers)
-    if len(patterns) > MOST_PATTERNS:
-        errors.too_many(f"{path}.onPodConditions", len(patterns), MOST_PATTERNS)
+    if len(patterns) > MAX_PATTERNS:
+        errors.too_many(f"{path}.onPodConditions", len(patterns), MAX_PATTERNS)
     for index, pattern in enumerate(patterns):
-        here = f"{path}.onPodConditions[{index}]"
-        errors.each(f"{here}.type", pattern.get("type", ""), names.qualified(pattern.get("type", "")))
-        errors.one_of(pattern, "status", here, supported=_STATES)
+        field_path = f"{path}.onPodConditions[{index}]"
+        errors.each(f"{field_path}.type", pattern.get("type", ""), names.qualified(pattern.get("type", "")))
+        errors.one_of(pattern, "status", field_path, supported=_STATES)
     if codes is not None and patterns:
         errors.invalid(path, rule, "specifying both OnExitCodes and OnPodConditions is not supported")
     if codes is None and not patterns:
@@ -84,15 +88,15 @@ def _exit_codes(codes: JsonObject, path: str, errors: FieldErrors, *, containers
     values = codes.get("values", ())
     if not values:
         errors.invalid(f"{path}.values", list(values), "at least one value is required")
-    elif len(values) > MOST_CODES:
-        errors.too_many(f"{path}.values", len(values), MOST_CODES)
-    twice = repeated(values)
+    elif len(values) > MAX_EXIT_CODES:
+        errors.too_many(f"{path}.values", len(values), MAX_EXIT_CODES)
+    duplicates = repeated(values)
     for index, value in enumerate(values):
-        here = f"{path}.values[{index}]"
+        field_path = f"{path}.values[{index}]"
         if codes.get("operator") == "In" and value == 0:
-            errors.invalid(here, value, "must not be 0 for the In operator")
-        if index in twice:
-            errors.duplicate(here, value)
+            errors.invalid(field_path, value, "must not be 0 for the In operator")
+        if index in duplicates:
+            errors.duplicate(field_path, value)
         elif index and value < values[index - 1]:
             errors.invalid(f"{path}.values", values, "must be ordered")
 
@@ -125,12 +129,20 @@ def _success_rule(rule: JsonObject, completions: int, path: str, *, errors: Fiel
         errors.invalid(
             f"{path}.succeededCount",
             count,
-            f"must be less than or equal to {total} (the number of indexes in the specified succeededIndexes field)",
+            (
+                f"must be less than or equal to {total} (the number of indexes in the specified "
+                "succeededIndexes field)"
+            ),
         )
 
 
 def count_indexes(text: str, completions: int) -> int | str:
-    """Return how many indexes `0,2-4` names, or what is wrong with it."""
+    """Count the indexes in a list of intervals such as `0,2-4`.
+
+    Returns:
+        The number of indexes, or an error message if the list is malformed, is not in increasing order, or
+        contains an index that is not below `completions`.
+    """
     total = 0
     last = -1
     for part in text.split(",") if text else ():

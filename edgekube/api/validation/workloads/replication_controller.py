@@ -1,4 +1,4 @@
-"""Validation of ReplicationControllers and PodTemplates (pkg/apis/core/validation)."""
+"""Validates ReplicationControllers and PodTemplates (pkg/apis/core/validation)."""
 
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.common import metadata
@@ -7,7 +7,7 @@ from edgekube.lib.json_types import JsonObject
 
 
 def replication_controller(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a ReplicationController."""
+    """Validate a ReplicationController."""
     spec = tree.get("spec", {})
     selector = spec.get("selector", {})
     template = spec.get("template")
@@ -28,10 +28,10 @@ def replication_controller(tree: JsonObject, errors: FieldErrors) -> None:
         errors.unsupported("spec.template.spec.restartPolicy", policy, ("Always",))
 
     if "activeDeadlineSeconds" in template.get("spec", {}):
-        why = "activeDeadlineSeconds in ReplicationController is not Supported"
-        errors.forbidden("spec.template.spec.activeDeadlineSeconds", why)
+        message = "activeDeadlineSeconds in ReplicationController is not Supported"
+        errors.forbidden("spec.template.spec.activeDeadlineSeconds", message)
 
 
 def pod_template(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a PodTemplate."""
+    """Validate a PodTemplate."""
     workload.pod_template(tree.get("template", {}), "template", errors)

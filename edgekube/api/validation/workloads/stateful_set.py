@@ -1,4 +1,4 @@
-"""Validation of StatefulSets (pkg/apis/apps/validation)."""
+"""Validates StatefulSets (pkg/apis/apps/validation)."""
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
@@ -26,7 +26,7 @@ _ONLY_ROLLING = "only allowed for updateStrategy 'RollingUpdate'"
 
 
 def stateful_set(tree: JsonObject, errors: FieldErrors) -> None:
-    """Check a StatefulSet."""
+    """Validate a StatefulSet."""
     spec = tree.get("spec", {})
     errors.one_of(spec, "podManagementPolicy", "spec", supported=("OrderedReady", "Parallel"))
     for name in ("replicas", "minReadySeconds", "revisionHistoryLimit"):
@@ -45,31 +45,31 @@ def stateful_set(tree: JsonObject, errors: FieldErrors) -> None:
         meta = claim.get("metadata", {})
         metadata.labels(meta.get("labels", {}), f"{path}.labels", errors)
         metadata.annotations(meta.get("annotations", {}), f"{path}.annotations", errors)
-        errors.given(meta, "name", path)
+        errors.check_present(meta, "name", path)
         claims.claim_spec(claim.get("spec", {}), f"spec.volumeClaimTemplates[{number}].spec", errors)
-    workload.workload(_mountable(tree), "StatefulSet", errors)
+    workload.workload(_with_claim_volumes(tree), "StatefulSet", errors)
 
 
-def _mountable(tree: JsonObject) -> JsonObject:
-    """Return the StatefulSet with its claims as volumes of the template, which is what its pods will have."""
+def _with_claim_volumes(tree: JsonObject) -> JsonObject:
+    """Return the StatefulSet with a volume for each claim template, as its pods will have."""
     spec = tree.get("spec", {})
     template = spec.get("template", {})
     inner = template.get("spec", {})
     claimed = [claim.get("metadata", {}).get("name", "") for claim in spec.get("volumeClaimTemplates", ())]
     known = {volume.get("name") for volume in inner.get("volumes", ())}
-    more = [
+    claim_volumes = [
         {"name": name, "persistentVolumeClaim": {"claimName": name}}
         for name in dict.fromkeys(claimed)
         if name and name not in known
     ]
-    if not more:
+    if not claim_volumes:
         return tree
-    inner = {**inner, "volumes": [*inner.get("volumes", ()), *more]}
+    inner = {**inner, "volumes": [*inner.get("volumes", ()), *claim_volumes]}
     return {**tree, "spec": {**spec, "template": {**template, "spec": inner}}}
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check what may not change."""
+    """Check that an update does not change the immutable spec fields of a StatefulSet."""
     new = tree.get("spec", {})
     before = old.get("spec", {})
     if any(new.get(name) != before.get(name) for name in (new.keys() | before.keys()) - set(_MAY_CHANGE)):
@@ -84,7 +84,7 @@ def _strategy(strategy: JsonObject, errors: FieldErrors) -> None:
         errors.invalid(f"{path}.rollingUpdate", rolling, _ONLY_ROLLING)
     if strategy.get("type") == "RollingUpdate" and rolling:
         errors.at_least(rolling, "partition", f"{path}.rollingUpdate")
-        if (most := rolling.get("maxUnavailable")) is not None:
-            share_of_pods(most, f"{path}.rollingUpdate.maxUnavailable", errors)
-            if most in (0, "0%"):
-                errors.invalid(f"{path}.rollingUpdate.maxUnavailable", most, "cannot be 0")
+        if (max_unavailable := rolling.get("maxUnavailable")) is not None:
+            share_of_pods(max_unavailable, f"{path}.rollingUpdate.maxUnavailable", errors)
+            if max_unavailable in (0, "0%"):
+                errors.invalid(f"{path}.rollingUpdate.maxUnavailable", max_unavailable, "cannot be 0")

@@ -1,8 +1,8 @@
-"""Validation of workloads' selectors, pod templates and status."""
+"""Validates the selectors, pod templates and status counters that workload kinds share."""
 
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.common import metadata
-from edgekube.api.validation.common.edge_annotations import when_cut_off
+from edgekube.api.validation.common.edge_annotations import offline_policy
 from edgekube.api.validation.common.label_selector import label_selector, matches
 from edgekube.api.validation.pods import pod_spec
 from edgekube.api.validation.pods.pod_fields import apparmor_annotations
@@ -17,17 +17,17 @@ _AT_MOST = (
 
 
 def workload(tree: JsonObject, kind: str, errors: FieldErrors) -> None:
-    """Check the selector and template of a Deployment or ReplicaSet."""
+    """Validate the selector and pod template of a Deployment, ReplicaSet, StatefulSet or DaemonSet."""
     spec = tree.get("spec", {})
-    chosen = spec.get("selector")
+    selector = spec.get("selector")
     template = spec.get("template", {})
-    if chosen is None:
+    if selector is None:
         errors.required("spec.selector")
     else:
-        label_selector(chosen, "spec.selector", errors)
-        if not chosen.get("matchLabels") and not chosen.get("matchExpressions"):
-            errors.invalid("spec.selector", chosen, f"empty selector is invalid for {kind.lower()}")
-        elif not matches(chosen, template.get("metadata", {}).get("labels", {})):
+        label_selector(selector, "spec.selector", errors)
+        if not selector.get("matchLabels") and not selector.get("matchExpressions"):
+            errors.invalid("spec.selector", selector, f"empty selector is invalid for {kind.lower()}")
+        elif not matches(selector, template.get("metadata", {}).get("labels", {})):
             errors.invalid(
                 "spec.template.metadata.labels",
                 template.get("metadata", {}).get("labels", {}),
@@ -44,7 +44,7 @@ def workload(tree: JsonObject, kind: str, errors: FieldErrors) -> None:
 
 
 def counts(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check a status whose numbers all count something."""
+    """Check that the counters in a workload's status are non-negative and consistent."""
     status = tree.get("status", {})
     for name, value in status.items():
         if isinstance(value, int):
@@ -58,14 +58,14 @@ def counts(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 
 def pod_template(template: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check a PodTemplateSpec."""
+    """Validate a PodTemplateSpec."""
     meta = template.get("metadata", {})
     metadata.labels(meta.get("labels", {}), f"{path}.labels", errors)
-    notes = meta.get("annotations", {})
-    where = f"{path}.annotations"
-    metadata.annotations(notes, where, errors)
-    when_cut_off(notes, where, errors)
-    apparmor_annotations(notes, template.get("spec", {}), where, errors=errors)
+    annotations = meta.get("annotations", {})
+    annotations_path = f"{path}.annotations"
+    metadata.annotations(annotations, annotations_path, errors)
+    offline_policy(annotations, annotations_path, errors)
+    apparmor_annotations(annotations, template.get("spec", {}), annotations_path, errors=errors)
     pod_spec.pod_spec(template.get("spec", {}), f"{path}.spec", errors)
     if template.get("spec", {}).get("ephemeralContainers"):
         errors.forbidden(

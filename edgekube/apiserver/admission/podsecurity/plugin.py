@@ -1,8 +1,8 @@
-"""
-PodSecurity: enforces the Pod Security Standard that a Namespace's labels name.
+"""The PodSecurity admission plugin, which enforces the Pod Security Standards.
 
-Pods are refused or warned about, workloads (Deployments and so on) only warned about; a Namespace
-that becomes stricter warns about the pods it already has.
+A Namespace's labels select the standard. A pod that violates it is rejected or causes a warning. A workload
+such as a Deployment only causes a warning. Making a Namespace stricter causes warnings about its existing
+pods.
 """
 
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -35,10 +35,10 @@ TEMPLATE_PATHS: Mapping[str, tuple[str, ...]] = {
     "jobs.batch": ("spec", "template"),
     "cronjobs.batch": ("spec", "jobTemplate", "spec", "template"),
 }
-"""Where a workload keeps its pods' template."""
+"""The path to the pod template in each workload resource."""
 CONTAINERS = ("initContainers", "containers", "ephemeralContainers")
-PODS_CHECKED_LIMIT = 3000
-"""Pods of one Namespace that a change of its labels looks at, at most."""
+MAX_PODS_CHECKED = 3000
+"""The maximum number of existing pods that are checked when a Namespace's labels change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,25 +64,35 @@ class PodSecurity:
         self._exempt = exempt or Exemptions()
 
     async def validate(self, attributes: Attributes) -> None:
-        """Raise Forbidden for pods, Invalid for labels that cannot be parsed; warn of templates."""
-        resource = attributes.target.row.group_resource
+        """Check a pod, a workload's pod template or a Namespace's labels.
+
+        A violation in a pod template only adds a warning.
+
+        Raises:
+            Forbidden: A pod violates the enforced standard.
+            Invalid: A Namespace has a pod security label that cannot be parsed.
+        """
+        resource = attributes.target.resource.group_resource
         if resource == "namespaces":
-            await self._namespace(attributes)
+            await self._check_namespace(attributes)
             return
         policy, annotations = await self._policy(attributes)
         if policy.idle and ANNOTATION not in annotations:
             return
         if resource == "pods":
-            self._pod(attributes, policy)
+            self._check_pod(attributes, policy)
             spec = attributes.obj["spec"]
             level = policy.enforce.level
-            if attributes.old is None and (why := inline_volume_refusal(spec, annotations, level=level)):
-                raise attributes.forbid(why)
+            if attributes.old is None and (reason := inline_volume_refusal(spec, annotations, level=level)):
+                raise attributes.forbid(reason)
         else:
-            self._template(attributes, policy, TEMPLATE_PATHS[resource])
+            self._check_template(attributes, policy, TEMPLATE_PATHS[resource])
 
     async def _policy(self, attributes: Attributes) -> tuple[Policy, Mapping[str, str]]:
-        """Return the Namespace's standards and annotations."""
+        """Return the Pod Security Standards that apply to the request's Namespace.
+
+        The second value of the result holds the Namespace's annotations.
+        """
         namespace = attributes.target.namespace
         if namespace in self._exempt.namespaces or attributes.user.name in self._exempt.users:
             return Policy(), {}
@@ -90,28 +100,28 @@ class PodSecurity:
         metadata = found["metadata"] if found else {}
         return policy_of(metadata.get("labels") or {}, self._default), metadata.get("annotations") or {}
 
-    def _pod(self, attributes: Attributes, policy: Policy) -> None:
+    def _check_pod(self, attributes: Attributes, policy: Policy) -> None:
         obj = attributes.obj
         old = attributes.old
-        if old is not None and _insignificant(obj, old):
+        if old is not None and _security_unchanged(obj, old):
             return
         if obj["spec"].get("runtimeClassName") in self._exempt.runtime_classes:
             return
-        if broken := violations(policy.enforce, obj["metadata"], obj["spec"]):
+        if violated := violations(policy.enforce, obj["metadata"], obj["spec"]):
             raise attributes.forbid(
-                violation_message(policy.enforce, broken).replace("violate", "violates", 1)
+                violation_message(policy.enforce, violated).replace("violate", "violates", 1)
             )
         _warn(attributes, policy.warn, obj["metadata"], obj["spec"])
 
-    def _template(self, attributes: Attributes, policy: Policy, path: Sequence[str]) -> None:
-        template = _at(attributes.obj, path)
-        old = _at(attributes.old or {}, path)
+    def _check_template(self, attributes: Attributes, policy: Policy, path: Sequence[str]) -> None:
+        template = _get_path(attributes.obj, path)
+        old = _get_path(attributes.old or {}, path)
         spec = template.get("spec") or {}
         if not spec or template == old or spec.get("runtimeClassName") in self._exempt.runtime_classes:
             return
         _warn(attributes, policy.warn, template.get("metadata") or {}, spec)
 
-    async def _namespace(self, attributes: Attributes) -> None:
+    async def _check_namespace(self, attributes: Attributes) -> None:
         if attributes.target.subresource:
             return
         labels = attributes.obj["metadata"].get("labels") or {}
@@ -125,12 +135,15 @@ class PodSecurity:
         old = policy_of(before, self._default).enforce
         if new == old or not _stricter(new, old):
             return
-        pods = self._storage.iterate(PODS, name, limit=PODS_CHECKED_LIMIT)
-        attributes.warnings += await _about(pods, new, name, self._exempt)
+        pods = self._storage.iterate(PODS, name, limit=MAX_PODS_CHECKED)
+        attributes.warnings += await _existing_pod_warnings(pods, new, name, self._exempt)
 
 
 def _stricter(new: Standard, old: Standard) -> bool:
-    """Whether pods that were fine may not be any more; another version counts as stricter."""
+    """Return whether pods that met the old standard may violate the new one.
+
+    A different version of the same level counts as stricter.
+    """
     if new.level == LEVELS[0]:
         return False
     return LEVELS.index(new.level) > LEVELS.index(old.level) or (
@@ -138,38 +151,41 @@ def _stricter(new: Standard, old: Standard) -> bool:
     )
 
 
-async def _about(
+async def _existing_pod_warnings(
     pods: AsyncIterator[JsonObject], standard: Standard, namespace: str, exempt: Exemptions
 ) -> list[str]:
-    """Return warnings about pods, those with the same faults together."""
-    faults: dict[str, list[str]] = {}
+    """Return warnings about existing pods that violate the standard, grouped by violation."""
+    pods_by_violation: dict[str, list[str]] = {}
     async for pod in pods:
         if pod["spec"].get("runtimeClassName") in exempt.runtime_classes:
             continue
         if found := violations(standard, pod["metadata"], pod["spec"]):
-            faults.setdefault(", ".join(one.reason for one in found), []).append(pod["metadata"]["name"])
-    if not faults:
+            pods_by_violation.setdefault(", ".join(violation.reason for violation in found), []).append(
+                pod["metadata"]["name"]
+            )
+    if not pods_by_violation:
         return []
     lines = []
-    for fault, names in faults.items():
+    for summary, names in pods_by_violation.items():
         others = len(names) - 1
         more = f" (and {others} other pod{'s' if others > 1 else ''})" if others else ""
-        lines.append(f"{min(names)}{more}: {fault}")
+        lines.append(f"{min(names)}{more}: {summary}")
     head = f'existing pods in namespace "{namespace}" violate the new PodSecurity enforce level "{standard}"'
     return [head, *sorted(lines)]
 
 
 def _warn(attributes: Attributes, standard: Standard, metadata: JsonObject, spec: JsonObject) -> None:
-    if broken := violations(standard, metadata, spec):
-        attributes.warnings.append(f"would {violation_message(standard, broken)}")
+    if violated := violations(standard, metadata, spec):
+        attributes.warnings.append(f"would {violation_message(standard, violated)}")
 
 
-def _insignificant(new: JsonObject, old: JsonObject) -> bool:
-    """Whether an update of a pod cannot have made it less secure: only images, labels and the like changed."""
-    return _bones(new) == _bones(old)
+def _security_unchanged(new: JsonObject, old: JsonObject) -> bool:
+    """Return whether a pod update leaves all security-relevant fields unchanged."""
+    return _security_fields(new) == _security_fields(old)
 
 
-def _bones(pod: JsonObject) -> tuple[Any, ...]:
+def _security_fields(pod: JsonObject) -> tuple[Any, ...]:
+    """Return the fields of a pod that can affect its compliance with a standard."""
     spec = pod["spec"]
     containers = [
         [
@@ -183,7 +199,7 @@ def _bones(pod: JsonObject) -> tuple[Any, ...]:
     return containers, spec.get("securityContext"), profiles
 
 
-def _at(tree: Any, path: Sequence[str]) -> JsonObject:
+def _get_path(tree: Any, path: Sequence[str]) -> JsonObject:
     for step in path:
         tree = tree.get(step) or {}
     return dict(tree)
@@ -191,9 +207,9 @@ def _at(tree: Any, path: Sequence[str]) -> JsonObject:
 
 def _invalid(name: str, labels: Mapping[str, str]) -> Invalid:
     causes = [
-        Cause("FieldValueInvalid", f'Invalid value: "{value}": {why}', f"metadata.labels[{label}]")
-        for label, value, why in label_errors(labels)
+        Cause("FieldValueInvalid", f'Invalid value: "{value}": {reason}', f"metadata.labels[{label}]")
+        for label, value, reason in label_errors(labels)
     ]
-    told = "; ".join(f"{cause.field}: {cause.message}" for cause in causes)
-    text = f"[{told.replace('; ', ', ')}]" if len(causes) > 1 else told
+    joined = "; ".join(f"{cause.field}: {cause.message}" for cause in causes)
+    text = f"[{joined.replace('; ', ', ')}]" if len(causes) > 1 else joined
     return Invalid(f'Namespace "{name}" is invalid: {text}', kind="Namespace", name=name, causes=causes)

@@ -1,4 +1,4 @@
-"""Dispatching of admission policies: which ones match a write, and the variables of their expressions."""
+"""Finds the admission policies that match a request and prepares their CEL variables."""
 
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -13,10 +13,14 @@ from edgekube.api.resource import AnyResource, Key
 from edgekube.api.scheme import Scheme
 from edgekube.api.selectors import label_matcher
 from edgekube.api.types import meta_v1
-from edgekube.apiserver.admission.cel_authorizer import authorizer_of, functions_of, offload_of
+from edgekube.apiserver.admission.cel_authorizer import (
+    authorizer_functions,
+    authorizer_variable,
+    offload_for_expressions,
+)
 from edgekube.apiserver.admission.matching import Selectors, is_exempt, rules_match
 from edgekube.apiserver.admission.policy.source import Binding, Policy, PolicySource
-from edgekube.apiserver.admission.webhook.plugin import variables_of
+from edgekube.apiserver.admission.webhook.plugin import request_variables
 from edgekube.apiserver.base.admission import Attributes
 from edgekube.apiserver.base.authorization import AuthorizerChain
 from edgekube.apiserver.cache.watch_caches import WatchCaches
@@ -28,7 +32,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class PolicyInvocation:
-    """One policy with one binding and one parameter object: the input of its expressions."""
+    """The inputs for evaluating one policy with one binding and one parameter object."""
 
     policy: Policy
     binding: Binding
@@ -38,22 +42,27 @@ class PolicyInvocation:
 
     @property
     def key(self) -> tuple[str, str, str, str]:
-        """Policy, binding and parameter object, as an identity."""
+        """A key that identifies this evaluation of a policy.
+
+        It consists of the policy name, the binding name, and the namespace and name of the parameter object.
+        """
         meta = (self.variables.get("params") or {}).get("metadata") or {}
         return self.policy.name, self.binding.name, meta.get("namespace", ""), meta.get("name", "")
 
     def evaluate(self, program: Program) -> Any:
-        """Run one expression; raises CelError."""
+        """Evaluate one expression with this invocation's variables. Raise CelError if it fails."""
         return program.evaluate(self.variables, self.functions, budget=self.budget)
 
-    def renew(self, attributes: Attributes) -> None:
-        """Update the `object` variable after the object changed."""
-        self.variables.update(variables_of(attributes))
-        self.variables["variables"] = variables_in(self.policy, self.variables, self.functions, self.budget)
+    def refresh_variables(self, attributes: Attributes) -> None:
+        """Recompute the CEL variables after the object has changed."""
+        self.variables.update(request_variables(attributes))
+        self.variables["variables"] = evaluate_variables(
+            self.policy, self.variables, self.functions, self.budget
+        )
 
 
 class PolicyDispatcher:
-    """Base of the plug-ins that run policies of one kind."""
+    """Base class of the plugins that run validating or mutating admission policies."""
 
     policy_row: AnyResource
     binding_row: AnyResource
@@ -67,82 +76,93 @@ class PolicyDispatcher:
         self._policies = PolicySource(caches, storage, self.policy_row, self.binding_row)
 
     def idle(self) -> bool:
-        """Whether no policy is bound."""
+        """Return whether the plugin can be skipped because no policy binding exists."""
         return self._storage.is_empty(self.binding_row)
 
-    async def cases(self, attributes: Attributes) -> AsyncIterator[PolicyInvocation]:
-        """Yield every invocation that matches this write and whose match conditions hold."""
-        silent = attributes.deleted or attributes.reviewed or is_exempt(attributes)
-        policies = () if silent else await self._policies.all()
+    async def invocations(self, attributes: Attributes) -> AsyncIterator[PolicyInvocation]:
+        """Yield the inputs for each evaluation of a policy that applies to the request.
+
+        There is one evaluation for each combination of policy, binding and parameter object whose match
+        conditions are true.
+        """
+        skip = attributes.deleted or attributes.reviewed or is_exempt(attributes)
+        policies = () if skip else await self._policies.all()
         if not policies:
             return
         namespace = await self._namespace(attributes)
         budget = Budget()
         for policy, bindings in policies:
-            desired = policy.spec.get("matchConstraints") or {}
-            if not self._matches(desired, policy.selectors, attributes, namespace):
+            constraints = policy.spec.get("matchConstraints") or {}
+            if not self._matches(constraints, policy.selectors, attributes, namespace):
                 continue
             for binding in bindings:
-                desired = binding.spec.get("matchResources")
-                if desired is not None and not self._matches(
-                    desired, binding.selectors, attributes, namespace
+                constraints = binding.spec.get("matchResources")
+                if constraints is not None and not self._matches(
+                    constraints, binding.selectors, attributes, namespace
                 ):
                     continue
                 for params in await self._params(policy, binding, attributes):
-                    run = offload_of(policy.spec, attributes).run
-                    case = await run(self._case, policy, binding, attributes, (params, namespace), budget)
-                    if case is not None:
-                        yield case
+                    run = offload_for_expressions(policy.spec, attributes).run
+                    invocation = await run(
+                        self._build_invocation, policy, binding, attributes, (params, namespace), budget
+                    )
+                    if invocation is not None:
+                        yield invocation
 
-    def _case(
+    def _build_invocation(
         self,
         policy: Policy,
         binding: Binding,
         attributes: Attributes,
-        given: tuple[JsonObject | None, JsonObject | None],
+        params_and_namespace: tuple[JsonObject | None, JsonObject | None],
         budget: Budget,
     ) -> PolicyInvocation | None:
-        params, namespace = given
+        """Build an invocation. Return None if a match condition is false or cannot be evaluated."""
+        params, namespace = params_and_namespace
         variables: dict[str, Any] = {
-            **variables_of(attributes),
+            **request_variables(attributes),
             "params": params,
             "namespaceObject": namespace,
-            "authorizer": authorizer_of(attributes),
+            "authorizer": authorizer_variable(attributes),
         }
-        functions = functions_of(self._authorization, attributes.user)
+        functions = authorizer_functions(self._authorization, attributes.user)
         try:
             if not all(c.holds(variables, functions, budget=budget) for c in policy.conditions):
                 return None
         except CelError as error:
             self._fail(policy, binding, attributes, f"expression resulted in error: {error}")
             return None
-        variables["variables"] = variables_in(policy, variables, functions, budget)
+        variables["variables"] = evaluate_variables(policy, variables, functions, budget)
         return PolicyInvocation(policy, binding, variables, functions, budget)
 
     def _fail(self, policy: Policy, binding: Binding, attributes: Attributes, text: str) -> None:
-        """Refuse because a policy could not be evaluated, unless it is to be passed over."""
+        """Handle a policy that could not be evaluated, according to its failurePolicy."""
         raise NotImplementedError
 
     def _matches(
-        self, desired: JsonObject, selectors: Selectors, attributes: Attributes, namespace: JsonObject | None
+        self,
+        constraints: JsonObject,
+        selectors: Selectors,
+        attributes: Attributes,
+        namespace: JsonObject | None,
     ) -> bool:
-        row = attributes.target.row
-        own = frozenset({row.version})
+        row = attributes.target.resource
+        exact_version = frozenset({row.version})
         versions = frozenset(
             r.version for r in self._scheme if (r.group, r.plural) == (row.group, row.plural)
         )
-        versions = own if desired.get("matchPolicy") == "Exact" else versions
-        rules = desired.get("resourceRules")
-        excluded = desired.get("excludeResourceRules") or ()
+        versions = exact_version if constraints.get("matchPolicy") == "Exact" else versions
+        rules = constraints.get("resourceRules")
+        excluded = constraints.get("excludeResourceRules") or ()
         if rules is not None and not rules_match(rules, attributes, versions):
             return False
         if rules_match(excluded, attributes, versions):
             return False
         labels = None if namespace is None else namespace["metadata"].get("labels") or {}
-        return selectors.choose(attributes, labels)
+        return selectors.matches(attributes, labels)
 
     async def _namespace(self, attributes: Attributes) -> JsonObject | None:
-        row = attributes.target.row
+        row = attributes.target.resource
         if row.group_resource == "namespaces":
             return attributes.obj
         if not row.namespaced:
@@ -153,6 +173,11 @@ class PolicyDispatcher:
     async def _params(
         self, policy: Policy, binding: Binding, attributes: Attributes
     ) -> Sequence[JsonObject | None]:
+        """Return the parameter objects that a policy binding selects with its `paramRef`.
+
+        If the policy takes no parameters, the result is `(None,)`, so that the caller still evaluates the
+        policy once.
+        """
         kind = policy.spec.get("paramKind")
         ref = binding.spec.get("paramRef")
         if not kind or not ref:
@@ -165,27 +190,41 @@ class PolicyDispatcher:
             return ()
         namespace = (ref.get("namespace") or attributes.target.namespace) if row.namespaced else ""
         if ref.get("name"):
-            one = await self._storage.find(row, Key(namespace, ref["name"]))
-            found = [one] if one is not None else []
+            param = await self._storage.find(row, Key(namespace, ref["name"]))
+            found = [param] if param is not None else []
         else:
             selector = label_matcher(msgspec.convert(ref.get("selector") or {}, meta_v1.LabelSelector))
-            here = await self._storage.list(row, namespace) if namespace else await self._storage.all(row)
-            found = [tree for tree in here if selector.matches(tree["metadata"].get("labels") or {})]
+            candidates = (
+                await self._storage.list(row, namespace) if namespace else await self._storage.all(row)
+            )
+            found = [tree for tree in candidates if selector.matches(tree["metadata"].get("labels") or {})]
         if not found and ref.get("parameterNotFoundAction") != "Allow":
-            text = "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction"
+            text = (
+                "failed to configure binding: no params found for policy binding with `Deny` "
+                "parameterNotFoundAction"
+            )
             self._fail(policy, binding, attributes, text)
         return found
 
 
-def variables_in(
+def evaluate_variables(
     policy: Policy, variables: Mapping[str, Any], functions: Mapping[str, Any], budget: Budget
 ) -> JsonObject:
-    """Return what a policy's own variables are; one that fails is missing."""
+    """Evaluate the variables that a policy defines, and return them by name.
+
+    A variable whose expression fails is left out of the result.
+
+    Args:
+        policy: The policy whose `spec.variables` are evaluated, in order.
+        variables: The built-in CEL variables, such as `object` and `params`.
+        functions: The additional CEL functions, by name.
+        budget: The CEL cost budget that all expressions of the request share.
+    """
     found: JsonObject = {}
     for name, program in policy.variables:
         try:
             found[name] = program.evaluate({**variables, "variables": found}, functions, budget=budget)
         except CelError as error:
-            # Only those who use it fail.
-            log.info("policy %s: variable %s: %s", policy.name, name, error)
+            # Only the expressions that use this variable will fail.
+            log.info("cannot evaluate a variable of admission policy %s: %s: %s", policy.name, name, error)
     return found

@@ -1,4 +1,7 @@
-"""MutatingAdmissionPolicies: apply configurations and JSON patches that CEL expressions return (KEP-3962)."""
+"""Runs MutatingAdmissionPolicies (KEP-3962).
+
+Their CEL expressions return apply configurations or JSON patches, which this module applies to the object.
+"""
 
 import copy
 from collections.abc import Callable
@@ -12,10 +15,10 @@ from edgekube.api.managed_fields.field_schema import FieldSchema, Ownership
 from edgekube.api.managed_fields.merge import merge
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
-from edgekube.apiserver.admission.cel_authorizer import offload_of
+from edgekube.apiserver.admission.cel_authorizer import offload_for_expressions
 from edgekube.apiserver.admission.policy.dispatcher import PolicyDispatcher, PolicyInvocation
 from edgekube.apiserver.admission.policy.source import Binding, Policy
-from edgekube.apiserver.admission.webhook.plugin import Renew, replace_object
+from edgekube.apiserver.admission.webhook.plugin import Normalizer, replace_object
 from edgekube.apiserver.base.admission import Attributes
 from edgekube.apiserver.base.admission_reinvocation import ReinvocationContext
 from edgekube.apiserver.base.authorization import AuthorizerChain
@@ -32,7 +35,7 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
 
     verbs = frozenset({"create", "update"})
     resources = frozenset[str]()
-    everywhere = True
+    handles_subresources = True
     policy_row = MUTATING_POLICIES
     binding_row = MUTATING_POLICY_BINDINGS
 
@@ -44,69 +47,77 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
         authorization: AuthorizerChain,
         *,
         field_schema_of: FieldSchemaOf,
-        renew: Renew,
+        renew: Normalizer,
     ) -> None:
         super().__init__(scheme, caches, storage, authorization)
-        self._shape_of = field_schema_of
+        self._field_schema_of = field_schema_of
         self._renew = renew
 
     async def admit(self, attributes: Attributes) -> None:
-        """Run every matching policy, in order."""
+        """Apply the mutations of every matching policy, in order."""
         if attributes.kind is not None:
             return
-        done = ReinvocationContext()
-        async for case in self.cases(attributes):
-            changed = await offload_of(case.policy.spec, attributes).run(self._mutate, case, attributes)
-            again = case.policy.spec.get("reinvocationPolicy") == "IfNeeded"
-            done.note(case.key, changed=changed, again=again)
-        if done.ran:
-            done.ended(attributes.obj)
-            attributes.reinvocations[REINVOCATION_KEY] = done
+        reinvocation = ReinvocationContext()
+        async for invocation in self.invocations(attributes):
+            changed = await offload_for_expressions(invocation.policy.spec, attributes).run(
+                self._mutate, invocation, attributes
+            )
+            again = invocation.policy.spec.get("reinvocationPolicy") == "IfNeeded"
+            reinvocation.note(invocation.key, changed=changed, again=again)
+        if reinvocation.ran:
+            reinvocation.ended(attributes.obj)
+            attributes.reinvocations[REINVOCATION_KEY] = reinvocation
 
     async def readmit(self, attributes: Attributes) -> None:
-        """Run the policies with reinvocationPolicy IfNeeded again after later changes."""
-        done = attributes.reinvocations.get(REINVOCATION_KEY)
-        due = done.needed(attributes.obj) if done is not None else ()
+        """Rerun policies with reinvocationPolicy IfNeeded if the object changed after they ran."""
+        reinvocation = attributes.reinvocations.get(REINVOCATION_KEY)
+        due = reinvocation.needed(attributes.obj) if reinvocation is not None else ()
         if due:
-            async for case in self.cases(attributes):
-                if case.key in due:
-                    await offload_of(case.policy.spec, attributes).run(self._mutate, case, attributes)
+            async for invocation in self.invocations(attributes):
+                if invocation.key in due:
+                    await offload_for_expressions(invocation.policy.spec, attributes).run(
+                        self._mutate, invocation, attributes
+                    )
 
-    def _mutate(self, case: PolicyInvocation, attributes: Attributes) -> bool:
-        """Run one policy's mutations, all or none of them; return whether the object is another one."""
+    def _mutate(self, invocation: PolicyInvocation, attributes: Attributes) -> bool:
+        """Apply one policy's mutations, and return whether the object changed."""
         changed = False
-        for kind, program in case.policy.mutations:
-            case.renew(attributes)
+        for kind, program in invocation.policy.mutations:
+            invocation.refresh_variables(attributes)
             try:
-                tree = self._mutated(kind, program, case, attributes)
+                tree = self._mutated(kind, program, invocation, attributes)
                 if tree is not None:
-                    changed = replace_object(attributes, tree, self._renew, who=case.policy.name) or changed
+                    changed = (
+                        replace_object(attributes, tree, self._renew, source=invocation.policy.name)
+                        or changed
+                    )
             except (CelError, StatusError) as error:
                 self._fail(
-                    case.policy,
-                    case.binding,
+                    invocation.policy,
+                    invocation.binding,
                     attributes,
                     f"expression '{program.text}' resulted in error: {error}",
                 )
         return changed
 
     def _mutated(
-        self, kind: str, program: Program, case: PolicyInvocation, attributes: Attributes
+        self, kind: str, program: Program, invocation: PolicyInvocation, attributes: Attributes
     ) -> JsonObject | None:
-        found = case.evaluate(program)
+        """Return a mutated copy of the object, or None if the expression evaluates to null."""
+        found = invocation.evaluate(program)
         if kind == "JSONPatch":
             if not isinstance(found, list):
                 raise CelError("must evaluate to a list of JSONPatch")
             tree: Any = patch.json_patch(copy.deepcopy(attributes.obj), found)
             if not isinstance(tree, dict) or not isinstance(tree.get("metadata"), dict):
-                raise CelError("the patch leaves no object")
+                raise CelError("the patched result is not a valid object")
             return tree
         if found is None:
             return None
         if not isinstance(found, dict):
             raise CelError("must evaluate to an Object")
-        field_schema = self._shape_of(attributes.target.row)
-        _check_whole(found, field_schema, "")
+        field_schema = self._field_schema_of(attributes.target.resource)
+        _reject_atomic_fields(found, field_schema, "")
         merged = merge(copy.deepcopy(attributes.obj), found, field_schema)
         return dict(merged)
 
@@ -126,15 +137,15 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
         )
 
 
-def _check_whole(value: Any, field_schema: FieldSchema | None, path: str) -> None:
-    """Reject atomic lists and maps in an apply configuration; raises CelError."""
+def _reject_atomic_fields(value: Any, field_schema: FieldSchema | None, path: str) -> None:
+    """Raise CelError if an apply configuration sets an atomic list, map or struct."""
     if field_schema is None or not isinstance(value, dict | list) or field_schema.form is Ownership.DEDUCED:
         return
     if field_schema.form is Ownership.WHOLE:
         raise CelError(f"may not mutate atomic arrays, maps or structs: {path}")
     if isinstance(value, dict):
         for name, item in value.items():
-            _check_whole(item, field_schema.children[name], f"{path}.{name}")
+            _reject_atomic_fields(item, field_schema.children[name], f"{path}.{name}")
     elif field_schema.item is not None:
         for item in value:
-            _check_whole(item, field_schema.item(), f"{path}[]")
+            _reject_atomic_fields(item, field_schema.item(), f"{path}[]")

@@ -1,4 +1,4 @@
-"""Admission policies and their bindings, compiled once per change."""
+"""Loads and compiles admission policies and their bindings, and caches them until they change."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,13 +10,13 @@ from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.json_types import JsonObject
 
-EXPRESSIONS = {"ApplyConfiguration": "applyConfiguration", "JSONPatch": "jsonPatch"}
-"""Where a mutation has its expression, by patch type."""
+EXPRESSION_FIELDS = {"ApplyConfiguration": "applyConfiguration", "JSONPatch": "jsonPatch"}
+"""Maps a patch type to the field of a mutation that holds its expression."""
 
 
 @dataclass(frozen=True, slots=True)
 class Validation:
-    """One validation of a policy: expression and message."""
+    """One entry of a policy's `validations`, with its compiled expression and message expression."""
 
     tree: JsonObject
     program: Program
@@ -25,7 +25,7 @@ class Validation:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """A compiled policy."""
+    """An admission policy with its CEL expressions compiled."""
 
     name: str
     spec: JsonObject
@@ -34,19 +34,19 @@ class Policy:
     variables: tuple[tuple[str, Program], ...]
     validations: tuple[Validation, ...]
     annotations: tuple[tuple[str, Program], ...] = ()
-    """Of the audit event."""
+    """The key and value expression of each audit annotation."""
     mutations: tuple[tuple[str, Program], ...] = ()
-    """Patch type and expression."""
+    """The patch type and expression of each mutation."""
 
     @property
     def fails_open(self) -> bool:
-        """Whether an expression that cannot be evaluated is passed over."""
+        """Whether evaluation errors are ignored (failurePolicy Ignore)."""
         return self.spec.get("failurePolicy") == "Ignore"
 
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """A policy binding: selectors, parameters and validation actions."""
+    """A policy binding with its selectors, parameter reference and validation actions."""
 
     name: str
     spec: JsonObject
@@ -54,12 +54,12 @@ class Binding:
 
     @property
     def actions(self) -> Sequence[str]:
-        """Deny, Warn, Audit."""
+        """The binding's validationActions, which are Deny, Warn or Audit. The default is Deny."""
         return self.spec.get("validationActions") or ("Deny",)
 
 
 class PolicySource:
-    """All bound policies with their bindings, read from the watch caches."""
+    """Provides the compiled policies that have at least one binding, from the watch caches."""
 
     def __init__(
         self, caches: WatchCaches, storage: ObjectStorage, policy_row: AnyResource, binding_row: AnyResource
@@ -68,24 +68,29 @@ class PolicySource:
         self._storage = storage
         self._policy_row = policy_row
         self._binding_row = binding_row
-        self._known: tuple[tuple[int, int], Sequence[tuple[Policy, Sequence[Binding]]]] = ((-1, -1), ())
+        self._cached: tuple[tuple[int, int], Sequence[tuple[Policy, Sequence[Binding]]]] = ((-1, -1), ())
 
     async def all(self) -> Sequence[tuple[Policy, Sequence[Binding]]]:
-        """Return them by name; next to free when nothing is bound."""
+        """Return each bound policy with its bindings, sorted by policy name.
+
+        The call is very cheap if there are no bindings.
+        """
         if not len(await self._caches.fresh(self._binding_row)):
             return ()
-        rows = (self._policy_row, self._binding_row)
-        revisions = [(await self._caches.fresh(row)).revision for row in rows]
-        mark = (revisions[0], revisions[1])
-        if self._known[0] != mark:
+        resources = (self._policy_row, self._binding_row)
+        revisions = [(await self._caches.fresh(resource)).revision for resource in resources]
+        revision_pair = (revisions[0], revisions[1])
+        if self._cached[0] != revision_pair:
             bindings: dict[str, list[Binding]] = {}
             for tree in await self._storage.all(self._binding_row):
                 found = _binding(tree)
                 bindings.setdefault(found.spec.get("policyName", ""), []).append(found)
             policies = {tree["metadata"]["name"]: tree for tree in await self._storage.all(self._policy_row)}
-            made = [(_policy(policies[n]), bindings[n]) for n in sorted(policies.keys() & bindings.keys())]
-            self._known = (mark, made)
-        return self._known[1]
+            compiled = [
+                (_policy(policies[n]), bindings[n]) for n in sorted(policies.keys() & bindings.keys())
+            ]
+            self._cached = (revision_pair, compiled)
+        return self._cached[1]
 
 
 def _binding(tree: JsonObject) -> Binding:
@@ -102,7 +107,7 @@ def _policy(tree: JsonObject) -> Policy:
         tuple(compile_expression(c["expression"]) for c in spec.get("matchConditions") or ()),
         tuple((v["name"], compile_expression(v["expression"])) for v in spec.get("variables") or ()),
         tuple(
-            Validation(v, compile_expression(v["expression"]), _told(v.get("messageExpression")))
+            Validation(v, compile_expression(v["expression"]), _compile_optional(v.get("messageExpression")))
             for v in spec.get("validations") or ()
         ),
         tuple(
@@ -114,8 +119,8 @@ def _policy(tree: JsonObject) -> Policy:
 
 def _mutation(mutation: JsonObject) -> tuple[str, Program]:
     kind = mutation["patchType"]
-    return kind, compile_expression((mutation.get(EXPRESSIONS[kind]) or {}).get("expression", ""))
+    return kind, compile_expression((mutation.get(EXPRESSION_FIELDS[kind]) or {}).get("expression", ""))
 
 
-def _told(text: str | None) -> Program | None:
+def _compile_optional(text: str | None) -> Program | None:
     return compile_expression(text) if text and text.strip() else None

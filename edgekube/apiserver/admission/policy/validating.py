@@ -1,4 +1,8 @@
-"""ValidatingAdmissionPolicies: deny, warn or audit by CEL expressions (KEP-3488)."""
+"""Runs ValidatingAdmissionPolicies (KEP-3488).
+
+When a CEL validation fails, the binding decides whether the request is denied, gets a warning or is recorded
+in the audit log.
+"""
 
 import logging
 
@@ -7,7 +11,7 @@ import msgspec
 from edgekube.api.cel import CelError
 from edgekube.api.errors import BY_REASON, Cause, Invalid
 from edgekube.api.kinds.admissionregistration_v1 import VALIDATING_POLICIES, VALIDATING_POLICY_BINDINGS
-from edgekube.apiserver.admission.cel_authorizer import offload_of
+from edgekube.apiserver.admission.cel_authorizer import offload_for_expressions
 from edgekube.apiserver.admission.policy.dispatcher import PolicyDispatcher, PolicyInvocation
 from edgekube.apiserver.admission.policy.source import Binding, Policy, Validation
 from edgekube.apiserver.base.admission import Attributes
@@ -22,25 +26,32 @@ class ValidatingAdmissionPolicies(PolicyDispatcher):
 
     verbs = VERBS
     resources = frozenset[str]()
-    everywhere = True
+    handles_subresources = True
     policy_row = VALIDATING_POLICIES
     binding_row = VALIDATING_POLICY_BINDINGS
 
     async def validate(self, attributes: Attributes) -> None:
-        """Run every matching policy; raises Forbidden or Invalid for action Deny."""
-        async for case in self.cases(attributes):
-            await offload_of(case.policy.spec, attributes).run(self._invoke, case, attributes)
+        """Evaluate every matching policy, and reject the request if one fails with action Deny.
 
-    def _invoke(self, case: PolicyInvocation, attributes: Attributes) -> None:
-        _annotate(case, attributes)
-        for validation in case.policy.validations:
-            self._validate(case, validation, attributes)
+        Raises:
+            StatusError: A policy denies the request. The validation's `reason` selects the subclass, and the
+                default is Invalid.
+        """
+        async for invocation in self.invocations(attributes):
+            await offload_for_expressions(invocation.policy.spec, attributes).run(
+                self._invoke, invocation, attributes
+            )
 
-    def _validate(self, case: PolicyInvocation, rule: Validation, attributes: Attributes) -> None:
-        policy = case.policy
-        binding = case.binding
+    def _invoke(self, invocation: PolicyInvocation, attributes: Attributes) -> None:
+        _annotate(invocation, attributes)
+        for validation in invocation.policy.validations:
+            self._validate(invocation, validation, attributes)
+
+    def _validate(self, invocation: PolicyInvocation, rule: Validation, attributes: Attributes) -> None:
+        policy = invocation.policy
+        binding = invocation.binding
         try:
-            if rule.program.holds(case.variables, case.functions, budget=case.budget):
+            if rule.program.holds(invocation.variables, invocation.functions, budget=invocation.budget):
                 return
         except CelError as error:
             text = f"expression '{rule.program.text}' resulted in error: {error}"
@@ -49,25 +60,27 @@ class ValidatingAdmissionPolicies(PolicyDispatcher):
         message = rule.tree.get("message") or f"failed expression: {rule.program.text}"
         if rule.message is not None:
             try:
-                told = case.evaluate(rule.message)
-                message = told if isinstance(told, str) and told.strip() else message
+                evaluated = invocation.evaluate(rule.message)
+                message = evaluated if isinstance(evaluated, str) and evaluated.strip() else message
             except CelError as error:
-                log.info("policy %s: messageExpression: %s", policy.name, error)
-        self._act(policy, binding, attributes, message, rule.tree.get("reason") or "Invalid")
+                log.info("cannot evaluate a messageExpression of admission policy %s: %s", policy.name, error)
+        self._apply_actions(policy, binding, attributes, message, rule.tree.get("reason") or "Invalid")
 
     def _fail(self, policy: Policy, binding: Binding, attributes: Attributes, text: str) -> None:
         if not policy.fails_open:
-            self._act(policy, binding, attributes, text, "Invalid")
+            self._apply_actions(policy, binding, attributes, text, "Invalid")
 
     @staticmethod
-    def _act(policy: Policy, binding: Binding, attributes: Attributes, message: str, reason: str) -> None:
-        who = f"ValidatingAdmissionPolicy '{policy.name}' with binding '{binding.name}'"
+    def _apply_actions(
+        policy: Policy, binding: Binding, attributes: Attributes, message: str, reason: str
+    ) -> None:
+        source = f"ValidatingAdmissionPolicy '{policy.name}' with binding '{binding.name}'"
         if "Warn" in binding.actions:
-            attributes.warnings.append(f"Validation failed for {who}: {message}")
+            attributes.warnings.append(f"Validation failed for {source}: {message}")
         if "Audit" in binding.actions:
-            _note_failure(policy, binding, attributes, message)
+            _audit_failure(policy, binding, attributes, message)
         if "Deny" in binding.actions:
-            text = f"{who} denied request: {message}"
+            text = f"{source} denied request: {message}"
             forbidden = attributes.forbid(text)
             raise BY_REASON.get(reason, Invalid)(
                 forbidden.message,
@@ -78,23 +91,28 @@ class ValidatingAdmissionPolicies(PolicyDispatcher):
             )
 
 
-def _annotate(case: PolicyInvocation, attributes: Attributes) -> None:
-    """Add the policy's audit annotations; an expression that returns null adds none."""
-    for key, program in case.policy.annotations:
+def _annotate(invocation: PolicyInvocation, attributes: Attributes) -> None:
+    """Add the policy's audit annotations. An expression that returns null adds no annotation."""
+    for key, program in invocation.policy.annotations:
         try:
-            value = case.evaluate(program)
+            value = invocation.evaluate(program)
         except CelError as error:
-            log.info("policy %s: audit annotation %s: %s", case.policy.name, key, error)
+            log.info(
+                "cannot evaluate an audit annotation of admission policy %s: %s: %s",
+                invocation.policy.name,
+                key,
+                error,
+            )
             continue
         if isinstance(value, str) and value.strip():
-            attributes.audit_annotations[f"{case.policy.name}/{key}"] = value
+            attributes.audit_annotations[f"{invocation.policy.name}/{key}"] = value
 
 
 FAILURE_ANNOTATION = "validation.policy.admission.k8s.io/validation_failure"
-"""The audit annotation that lists what policies with the action Audit found."""
+"""The audit annotation that lists the failed validations of bindings with the Audit action."""
 
 
-def _note_failure(policy: Policy, binding: Binding, attributes: Attributes, message: str) -> None:
+def _audit_failure(policy: Policy, binding: Binding, attributes: Attributes, message: str) -> None:
     found = msgspec.json.decode(attributes.audit_annotations.get(FAILURE_ANNOTATION, "[]"))
     found.append(
         {

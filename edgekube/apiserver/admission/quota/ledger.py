@@ -1,9 +1,8 @@
-"""
-Quota accounting: charges ResourceQuotas atomically, however many writers there are.
+"""Charges requests to ResourceQuotas atomically, even with many concurrent writers.
 
-Charges of one namespace that come together are judged one after the other and written as one
-compare-and-swap of each quota's status. What is charged for a write that then fails is given
-back with the next charge, unless the quota was counted anew meanwhile.
+Concurrent charges in one namespace are evaluated in order, and are then written with one compare-and-swap of
+each quota's status. If a write fails after it was charged, the refund is written together with the next
+charge. The refund is dropped if the quota's usage was recalculated in the meantime.
 """
 
 import asyncio
@@ -26,40 +25,51 @@ Cost = Mapping[str, str]
 
 
 class QuotaStorage(Protocol):
-    """Access to stored ResourceQuotas."""
+    """The storage operations that `QuotaLedger` needs to read and update ResourceQuotas."""
 
-    def is_empty(self, row: AnyResource) -> bool:
-        """Whether the resource has no objects, as far as is known without waiting."""
+    def is_empty(self, resource: AnyResource) -> bool:
+        """Return whether the resource is known to have no objects. This call never blocks."""
         ...
 
-    async def list_stored(self, row: AnyResource, namespace: str) -> Sequence[StoredObject]:
-        """Return a namespace's objects."""
+    async def list_stored(self, resource: AnyResource, namespace: str) -> Sequence[StoredObject]:
+        """Return the stored objects of a resource in one namespace."""
         ...
 
     async def write(
-        self, row: AnyResource, key: Key, value: bytes, *, expected: int, durability: Durability
+        self, resource: AnyResource, key: Key, value: bytes, *, expected: int, durability: Durability
     ) -> StoredObject:
-        """Write if unchanged since `expected`; raises Mismatch."""
+        """Write an object if it has not changed since it was read.
+
+        Args:
+            resource: The resource that the object belongs to.
+            key: The object's namespace and name.
+            value: The encoded object.
+            expected: The revision that the stored object must still have.
+            durability: How durably the store must record the write.
+
+        Raises:
+            RevisionMismatch: The stored object has a different revision.
+        """
         ...
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class QuotaRequest:
-    """A write that is to be charged to its namespace's quotas."""
+    """A write that must be charged to the quotas of its namespace."""
 
     evaluator: evaluation.Evaluator
     obj: JsonObject
     old: JsonObject | None
     dry_run: bool
     refusal: str | None = None
-    """None until judged; "" when it may go on."""
+    """The reason for rejecting the write. It is "" if the write is allowed, and None before evaluation."""
     paid: dict[str, Cost] = field(default_factory=dict)
-    """What each quota was charged."""
+    """The amount that was charged to each quota, by quota name."""
 
 
 @dataclass(slots=True)
 class _NamespaceAccount:
-    """Pending charges and refunds of one namespace."""
+    """The pending charges and refunds of one namespace."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     waiting: list[QuotaRequest] = field(default_factory=list)
@@ -68,20 +78,27 @@ class _NamespaceAccount:
 
 
 class QuotaLedger:
-    """Charges and refunds of all namespaces' quotas; concurrent writes share one update."""
+    """Applies charges and refunds to quotas, and batches concurrent writes into one update."""
 
     def __init__(self, storage: QuotaStorage) -> None:
         self._storage = storage
-        self._open: dict[str, _NamespaceAccount] = {}
+        self._accounts: dict[str, _NamespaceAccount] = {}
 
     async def charge(self, namespace: str, request: QuotaRequest) -> str:
-        """Charge what the write costs; return "" or the reason why it exceeds a quota."""
-        account = self._open.setdefault(namespace, _NamespaceAccount())
+        """Charge a write to the namespace's quotas.
+
+        Returns:
+            The reason why the write exceeds a quota, or "" if it is allowed.
+
+        Raises:
+            Conflict: Other writers kept changing the quotas.
+        """
+        account = self._accounts.setdefault(namespace, _NamespaceAccount())
         account.waiting.append(request)
         try:
             async with account.lock:
                 if request.refusal is None:
-                    await self._settle(namespace, account)
+                    await self._process_batch(namespace, account)
         except BaseException:
             if request in account.waiting:
                 account.waiting.remove(request)
@@ -91,8 +108,8 @@ class QuotaLedger:
         return request.refusal
 
     def refund(self, namespace: str, request: QuotaRequest) -> None:
-        """Give back the charge of a write that did not happen."""
-        account = self._open.get(namespace)
+        """Schedule the return of the quota that was charged for a write that was never stored."""
+        account = self._accounts.get(namespace)
         if account is None:
             return
         for name, cost in request.paid.items():
@@ -101,55 +118,64 @@ class QuotaLedger:
             account.refunds[name] = (last, [*costs, cost] if revision == last else [cost])
         request.paid = {}
 
-    async def _settle(self, namespace: str, account: _NamespaceAccount) -> None:
-        """Judge and charge everybody who waits."""
+    async def _process_batch(self, namespace: str, account: _NamespaceAccount) -> None:
+        """Evaluate and charge all waiting requests, and retry after a conflict."""
         batch = account.waiting
         account.waiting = []
         try:
             for _ in range(CHARGE_ATTEMPTS):
-                if await self._round(namespace, account, batch):
+                if await self._try_batch(namespace, account, batch):
                     return
-                # A round can fail without suspending. Yield, so that the competing write can reach the
-                # watch cache before the next round reads the quotas from it.
+                # An attempt can fail without suspending. Yield, so that the competing write can reach the
+                # watch cache before the next attempt reads the quotas from it.
                 await asyncio.sleep(0)
         except BaseException:
-            # The others judge again themselves.
+            # Requeue the undecided requests, so that their own tasks evaluate them again.
             account.waiting = [r for r in batch if r.refusal is None] + account.waiting
             raise
-        raise Conflict(f"the quotas of namespace {namespace} change too often", retry_after=1)
+        raise Conflict(
+            f"cannot update the resource quotas of namespace {namespace} because they change too often",
+            retry_after=1,
+        )
 
-    async def _round(self, namespace: str, account: _NamespaceAccount, batch: Sequence[QuotaRequest]) -> bool:
-        """Write the charges once; False after a conflict."""
+    async def _try_batch(
+        self, namespace: str, account: _NamespaceAccount, batch: Sequence[QuotaRequest]
+    ) -> bool:
+        """Try once to charge a batch of writes to the namespace's ResourceQuotas.
+
+        Returns:
+            False if another writer changed one of the quotas in the meantime.
+        """
         found = await self._storage.list_stored(RESOURCE_QUOTAS, namespace)
         trees: dict[str, JsonObject] = {}
         before: dict[str, tuple[JsonObject, int]] = {}
-        returned: dict[str, int] = {}
+        refund_counts: dict[str, int] = {}
         for stored in found:
             tree = stored.tree()
             name = tree["metadata"]["name"]
             before[name] = (tree, stored.revision)
-            known, costs = account.refunds.get(name, (0, []))
-            due = costs if known == stored.revision else []
-            returned[name] = len(costs)
-            trees[name] = _given_back(tree, due)
-        verdicts = [(request, _judge(trees, request)) for request in batch]
+            refund_revision, costs = account.refunds.get(name, (0, []))
+            due = costs if refund_revision == stored.revision else []
+            refund_counts[name] = len(costs)
+            trees[name] = _apply_refunds(tree, due)
+        decisions = [(request, _evaluate(trees, request)) for request in batch]
         for name, tree in trees.items():
             old, revision = before[name]
             if tree == old:
                 continue
             key = Key(namespace, name)
-            if not await self._write(account, key, tree, revision=revision, returned=returned[name]):
+            if not await self._write(account, key, tree, revision=revision, refund_count=refund_counts[name]):
                 return False
-            for request, verdict in verdicts:
-                request.paid.update({n: cost for n, cost in verdict.charges if n == name})
-        for request, verdict in verdicts:
-            request.refusal = verdict.refusal
-            if verdict.refusal:
+            for request, decision in decisions:
+                request.paid.update({n: cost for n, cost in decision.charges if n == name})
+        for request, decision in decisions:
+            request.refusal = decision.refusal
+            if decision.refusal:
                 self.refund(namespace, request)
         return True
 
     async def _write(
-        self, account: _NamespaceAccount, key: Key, tree: JsonObject, *, revision: int, returned: int
+        self, account: _NamespaceAccount, key: Key, tree: JsonObject, *, revision: int, refund_count: int
     ) -> bool:
         durability = strategy_of(RESOURCE_QUOTAS).status_durability
         try:
@@ -159,29 +185,36 @@ class QuotaLedger:
         except RevisionMismatch:
             return False
         account.written[key.name] = stored.revision
-        # What was given back while we wrote is not in what we wrote.
-        later = account.refunds.pop(key.name, (0, []))[1][returned:]
+        # Refunds that were queued during the write are not included in it, so keep them.
+        later = account.refunds.pop(key.name, (0, []))[1][refund_count:]
         if later:
             account.refunds[key.name] = (stored.revision, later)
         return True
 
 
-def _given_back(tree: JsonObject, costs: Sequence[Cost]) -> JsonObject:
+def _apply_refunds(tree: JsonObject, costs: Sequence[Cost]) -> JsonObject:
     for cost in costs:
         tree = evaluation.refunded(tree, cost)
     return tree
 
 
-def _judge(trees: dict[str, JsonObject], request: QuotaRequest) -> evaluation.QuotaDecision:
-    """Judge one write by what those before it left; what it paid in an earlier round is not paid again."""
-    now: list[Any] = [
+def _evaluate(trees: dict[str, JsonObject], request: QuotaRequest) -> evaluation.QuotaDecision:
+    """Decide whether one write fits into the quotas, and add its cost to their usage.
+
+    If an earlier attempt already charged this write to a quota, that quota is not charged again.
+
+    Args:
+        trees: The ResourceQuotas by name, which are updated in place. Their usage includes the earlier writes
+            of the same batch.
+    """
+    quotas: list[Any] = [
         evaluation.refunded(tree, request.paid[name]) if name in request.paid else tree
         for name, tree in trees.items()
     ]
-    verdict = evaluation.decide(now, request.evaluator, request.obj, request.old)
-    if verdict.refusal or request.dry_run:
-        return evaluation.QuotaDecision(verdict.refusal)
-    charges = tuple((name, cost) for name, cost in verdict.charges if name not in request.paid)
+    decision = evaluation.decide(quotas, request.evaluator, request.obj, request.old)
+    if decision.refusal or request.dry_run:
+        return evaluation.QuotaDecision(decision.refusal)
+    charges = tuple((name, cost) for name, cost in decision.charges if name not in request.paid)
     for name, cost in charges:
         trees[name] = evaluation.charged(trees[name], cost)
     return evaluation.QuotaDecision(charges=charges)

@@ -1,4 +1,7 @@
-"""ResourceQuota: the last admission plug-in, since it charges the object as the others left it."""
+"""The ResourceQuota admission plugin.
+
+It runs last, because it must charge the object in its final form.
+"""
 
 from edgekube.api.kinds.core_v1 import RESOURCE_QUOTAS
 from edgekube.api.quota.evaluation import EVALUATORS, evaluator_of
@@ -10,7 +13,7 @@ DEADLINE = "activeDeadlineSeconds"
 
 
 class ResourceQuota:
-    """Charges a write to the namespace's quotas, or rejects it."""
+    """Charges a write to the namespace's quotas, and rejects it if it exceeds one."""
 
     verbs = frozenset({"create", "update"})
     resources: frozenset[str] = frozenset()
@@ -20,22 +23,22 @@ class ResourceQuota:
         self._ledger = QuotaLedger(storage)
 
     def idle(self) -> bool:
-        """Whether no namespace has a quota."""
+        """Return whether the plugin can be skipped because the cluster has no ResourceQuota."""
         return self._storage.is_empty(RESOURCE_QUOTAS)
 
     async def validate(self, attributes: Attributes) -> None:
-        """Raise Forbidden when a quota is exceeded."""
+        """Charge the write to the quotas. Raise Forbidden if it would exceed one."""
         target = attributes.target
         if not target.namespace:
             return
-        # What only counts by number costs nothing more when it changes.
-        if attributes.verb == "update" and target.row.group_resource not in EVALUATORS:
+        # An update does not change the usage of a resource that has only an object count quota.
+        if attributes.verb == "update" and target.resource.group_resource not in EVALUATORS:
             return
-        if target.row.plural == "pods" and _is_free_update(attributes):
+        if target.resource.plural == "pods" and _is_free_update(attributes):
             return
         if not await self._storage.list_stored(RESOURCE_QUOTAS, target.namespace):
             return
-        evaluator = evaluator_of(target.row.group_resource)
+        evaluator = evaluator_of(target.resource.group_resource)
         request = QuotaRequest(
             evaluator=evaluator, obj=attributes.obj, old=attributes.old, dry_run=attributes.dry_run
         )
@@ -45,7 +48,11 @@ class ResourceQuota:
 
 
 def _is_free_update(attributes: Attributes) -> bool:
-    """A pod's cost changes only by resizing it, and its scope only by a first deadline."""
+    """Return whether a pod update cannot affect any quota.
+
+    A pod's usage changes only through a resize. Its scope changes only when activeDeadlineSeconds is first
+    set.
+    """
     if attributes.old is None or attributes.subresource == RESIZE:
         return False
     return DEADLINE in attributes.old["spec"] or DEADLINE not in attributes.obj["spec"]

@@ -1,4 +1,8 @@
-"""Admission webhooks: matching, AdmissionReview calls, patches and failure policies (admission.k8s.io/v1)."""
+"""Calls mutating and validating admission webhooks (admission.k8s.io/v1).
+
+This module finds the webhooks that match a request, sends each an AdmissionReview, applies their patches and
+enforces their failure policies.
+"""
 
 import asyncio
 import base64
@@ -16,9 +20,13 @@ from edgekube.api.errors import BY_REASON, BadRequest, Forbidden, InternalError,
 from edgekube.api.kinds.admissionregistration_v1 import MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS
 from edgekube.api.kinds.core_v1 import NAMESPACES
 from edgekube.api.resource import AnyResource, Key
-from edgekube.api.schema import Normalised
+from edgekube.api.schema import Normalized
 from edgekube.api.scheme import Scheme
-from edgekube.apiserver.admission.cel_authorizer import authorizer_of, functions_of, offload_of
+from edgekube.apiserver.admission.cel_authorizer import (
+    authorizer_functions,
+    authorizer_variable,
+    offload_for_expressions,
+)
 from edgekube.apiserver.admission.matching import is_exempt, rules_match
 from edgekube.apiserver.admission.webhook.source import Webhook, WebhookSource
 from edgekube.apiserver.admission.webhook_client import WebhookClient, WebhookError
@@ -36,8 +44,9 @@ log = logging.getLogger(__name__)
 
 VERBS = frozenset({"create", "update", "delete", "connect"})
 REASONS = {400: "BadRequest", 404: "NotFound", 409: "Conflict", 422: "Invalid", 500: "InternalError"}
-"""What a refusal that gives nothing but a code is called."""
+"""The status reason for a denial that has only an HTTP status code."""
 SERVER_METADATA_ALWAYS = ("resourceVersion", "generation", "selfLink")
+"""Metadata fields that are restored after a webhook has changed them in any request."""
 SERVER_METADATA = (
     *SERVER_METADATA_ALWAYS,
     "uid",
@@ -45,20 +54,23 @@ SERVER_METADATA = (
     "deletionTimestamp",
     "deletionGracePeriodSeconds",
 )
-"""Metadata that only the server sets; changing the rest of it on an update is refused by validation."""
-Renew = Callable[[AnyResource, JsonObject], Normalised]
-"""Cleans and defaults an object that a webhook changed."""
+"""Metadata fields that only the server sets, and that are restored in a create request.
+
+In an update, validation rejects changes to those that are not in `SERVER_METADATA_ALWAYS`.
+"""
+Normalizer = Callable[[AnyResource, JsonObject], Normalized]
+"""A function that normalizes an object and applies defaults after a webhook has changed it."""
 
 
 class _WebhookDispatcher:
-    """Base of both plug-ins: finds the matching webhooks and calls them."""
+    """Base class of both webhook plugins, which finds the matching webhooks and calls them."""
 
     verbs = VERBS
     resources = frozenset[str]()
-    everywhere = True
+    handles_subresources = True
     row: AnyResource
     phase: str
-    """What this sort of call is named in metrics."""
+    """The label that identifies mutating or validating calls in metrics."""
 
     def __init__(
         self,
@@ -78,21 +90,23 @@ class _WebhookDispatcher:
         self._hooks = WebhookSource(self.row, caches, storage)
 
     def idle(self) -> bool:
-        """Whether there are no webhooks."""
+        """Return whether the plugin can be skipped because no webhook is configured."""
         return self._storage.is_empty(self.row)
 
-    async def _asked(self, attributes: Attributes) -> Sequence[Webhook]:
+    async def _matching_webhooks(self, attributes: Attributes) -> Sequence[Webhook]:
         if attributes.deleted or attributes.reviewed:
             return ()
         hooks = await self._hooks.all()
         if not hooks or is_exempt(attributes):
             return ()
-        versions = self._versions(attributes.target.row)
-        own = frozenset({attributes.target.row.version})
+        versions = self._versions(attributes.target.resource)
+        exact_version = frozenset({attributes.target.resource.version})
         found = [
             hook
             for hook in hooks
-            if rules_match(hook.tree.get("rules") or (), attributes, own if hook.exact else versions)
+            if rules_match(
+                hook.tree.get("rules") or (), attributes, exact_version if hook.exact else versions
+            )
         ]
         if not found:
             return ()
@@ -100,10 +114,12 @@ class _WebhookDispatcher:
         return [
             hook
             for hook in found
-            if hook.selectors.choose(attributes, labels)
+            if hook.selectors.matches(attributes, labels)
             and (
                 not hook.conditions
-                or await offload_of(hook.tree, attributes).run(self._conditions, hook, attributes)
+                or await offload_for_expressions(hook.tree, attributes).run(
+                    self._conditions_match, hook, attributes
+                )
             )
         ]
 
@@ -111,7 +127,7 @@ class _WebhookDispatcher:
         return frozenset(r.version for r in self._scheme if (r.group, r.plural) == (row.group, row.plural))
 
     async def _namespace_labels(self, attributes: Attributes) -> Mapping[str, str] | None:
-        row = attributes.target.row
+        row = attributes.target.resource
         if row.group_resource == "namespaces":
             labels: Mapping[str, str] = (attributes.obj.get("metadata") or {}).get("labels") or {}
             return labels
@@ -120,11 +136,15 @@ class _WebhookDispatcher:
         namespace = await self._storage.find_shared(NAMESPACES, Key("", attributes.target.namespace))
         return (namespace or {}).get("metadata", {}).get("labels") or {}
 
-    def _conditions(self, hook: Webhook, attributes: Attributes) -> bool:
-        """Whether all match conditions hold; an error is handled by the failure policy."""
-        variables = {**variables_of(attributes), "authorizer": authorizer_of(attributes)}
+    def _conditions_match(self, hook: Webhook, attributes: Attributes) -> bool:
+        """Return whether all of the webhook's `matchConditions` are true for the request.
+
+        If a condition cannot be evaluated, the webhook's failurePolicy decides whether the webhook is skipped
+        or the request is rejected.
+        """
+        variables = {**request_variables(attributes), "authorizer": authorizer_variable(attributes)}
         budget = Budget()
-        functions = functions_of(self._authorization, attributes.user)
+        functions = authorizer_functions(self._authorization, attributes.user)
         failed = None
         for name, program in hook.conditions:
             try:
@@ -139,11 +159,16 @@ class _WebhookDispatcher:
         return True
 
     async def _call(self, hook: Webhook, attributes: Attributes) -> JsonObject:
-        """Return the response to a review; raises StatusError for a refusal, WebhookError for a failure."""
-        begun = perf_counter()
+        """Call a webhook, record metrics and return the review's `response`.
+
+        Raises:
+            StatusError: The webhook denied the request.
+            WebhookError: The call failed.
+        """
+        started_at = perf_counter()
         code = 0
         try:
-            response = await self._ask(hook, attributes)
+            response = await self._send_review(hook, attributes)
             code = 200
         except StatusError as refusal:
             code = refusal.code
@@ -154,25 +179,27 @@ class _WebhookDispatcher:
                 hook.name,
                 attributes.operation,
                 self.phase,
-                perf_counter() - begun,
+                perf_counter() - started_at,
                 code=code,
                 rejected=code != 200,
             )
         return response
 
-    async def _ask(self, hook: Webhook, attributes: Attributes) -> JsonObject:
-        if attributes.dry_run and not hook.harmless:
+    async def _send_review(self, hook: Webhook, attributes: Attributes) -> JsonObject:
+        if attributes.dry_run and not hook.supports_dry_run:
             raise BadRequest(f'admission webhook "{hook.name}" does not support dry run')
         request = review_request(attributes)
         body = {"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "request": request}
-        answer = await self._client.post(hook.tree.get("clientConfig") or {}, body, seconds=hook.seconds)
-        response = answer.get("response")
+        review = await self._client.post(
+            hook.tree.get("clientConfig") or {}, body, seconds=hook.timeout_seconds
+        )
+        response = review.get("response")
         if not isinstance(response, dict) or response.get("uid") != request["uid"]:
             raise WebhookError("expected response with the uid of the request")
         warnings = response.get("warnings") or []
         status = response.get("status") or {}
         if not isinstance(warnings, list) or not isinstance(status, dict):
-            raise WebhookError("the answer is no AdmissionReview")
+            raise WebhookError("the response is not a valid AdmissionReview")
         attributes.warnings += [str(text) for text in warnings]
         annotations = response.get("auditAnnotations")
         if isinstance(annotations, dict):
@@ -180,10 +207,10 @@ class _WebhookDispatcher:
                 f"{hook.name}/{key}": str(value) for key, value in annotations.items()
             }
         if response.get("allowed") is not True:
-            raise _refusal(hook, response)
+            raise _denial_error(hook, response)
         return response
 
-    def _failed(self, hook: Webhook, attributes: Attributes, error: WebhookError) -> None:
+    def _handle_failure(self, hook: Webhook, attributes: Attributes, error: WebhookError) -> None:
         """Raise InternalError for a webhook that failed, unless its failurePolicy is Ignore."""
         text = f'failed calling webhook "{hook.name}": failed to call webhook: {error}'
         if not hook.fails_open:
@@ -199,7 +226,7 @@ REINVOCATION_KEY = "webhooks"
 
 
 class MutatingWebhooks(_WebhookDispatcher):
-    """Calls mutating webhooks one after the other, each with the object as the earlier ones left it."""
+    """Calls mutating webhooks in order, so that each sees the changes of the earlier ones."""
 
     row = MUTATING_WEBHOOKS
     phase = "admit"
@@ -213,68 +240,77 @@ class MutatingWebhooks(_WebhookDispatcher):
         *,
         meter: AdmissionMetrics,
         authorization: AuthorizerChain,
-        renew: Renew,
+        renew: Normalizer,
     ) -> None:
         super().__init__(scheme, caches, storage, client, meter=meter, authorization=authorization)
         self._renew = renew
 
     async def admit(self, attributes: Attributes) -> None:
         """Call the matching webhooks and apply their patches, in order."""
-        hooks = await self._asked(attributes)
+        hooks = await self._matching_webhooks(attributes)
         if not hooks:
             return
-        done = attributes.reinvocations[REINVOCATION_KEY] = ReinvocationContext()
+        reinvocation = attributes.reinvocations[REINVOCATION_KEY] = ReinvocationContext()
         for hook in hooks:
-            done.note(hook.key, changed=await self._apply(hook, attributes), again=hook.again)
-        done.ended(attributes.obj)
+            reinvocation.note(
+                hook.key, changed=await self._apply(hook, attributes), again=hook.reinvoke_if_needed
+            )
+        reinvocation.ended(attributes.obj)
 
     async def readmit(self, attributes: Attributes) -> None:
-        """Call the webhooks with reinvocationPolicy IfNeeded again after later changes."""
-        done = attributes.reinvocations.get(REINVOCATION_KEY)
-        due = done.needed(attributes.obj) if done is not None else ()
+        """Call webhooks with reinvocationPolicy IfNeeded again if the object changed after their call."""
+        reinvocation = attributes.reinvocations.get(REINVOCATION_KEY)
+        due = reinvocation.needed(attributes.obj) if reinvocation is not None else ()
         if due:
-            for hook in await self._asked(attributes):
+            for hook in await self._matching_webhooks(attributes):
                 if hook.key in due:
                     await self._apply(hook, attributes)
 
     async def _apply(self, hook: Webhook, attributes: Attributes) -> bool:
-        """Call one; return whether it changed the object."""
+        """Call one webhook, apply its patch and return whether the object changed."""
         try:
             response = await self._call(hook, attributes)
             changes = _patch_of(response)
         except WebhookError as error:
-            self._failed(hook, attributes, error)
+            self._handle_failure(hook, attributes, error)
             return False
         if not changes or attributes.verb == "delete":
             return False
         try:
             tree = patch.json_patch(msgspec.json.decode(msgspec.json.encode(attributes.obj)), changes)
             if not isinstance(tree, dict):
-                raise BadRequest("the patch leaves no object")
+                raise BadRequest("the patched result is not a valid object")
         except StatusError as error:
-            raise _broken(hook.name, error) from error
-        return replace_object(attributes, tree, self._renew, who=hook.name)
+            raise _invalid_patch_error(hook.name, error) from error
+        return replace_object(attributes, tree, self._renew, source=hook.name)
 
 
-def _broken(who: str, error: StatusError) -> InternalError:
-    return InternalError(f'Internal error occurred: admission webhook "{who}": {error}')
+def _invalid_patch_error(source: str, error: StatusError) -> InternalError:
+    return InternalError(f'Internal error occurred: admission webhook "{source}": {error}')
 
 
-def replace_object(attributes: Attributes, tree: JsonObject, renew: Renew, *, who: str) -> bool:
-    """
-    Make `tree` the object; return whether it is another one.
+def replace_object(attributes: Attributes, tree: JsonObject, renew: Normalizer, *, source: str) -> bool:
+    """Replace the object that is being admitted with a mutated one, and return whether it differs.
 
-    Raises InternalError, naming `who` made it, for what is no such object, and BadRequest for another namespace.
+    Args:
+        attributes: The request, which is updated in place.
+        tree: The mutated object.
+        renew: A function that normalizes the mutated object and applies defaults.
+        source: The name of the webhook or policy that made the change, for error messages.
+
+    Raises:
+        InternalError: `tree` is not a valid object of the request's kind.
+        BadRequest: `tree` has a different namespace.
     """
     if attributes.kind is not None:
         return _replace(attributes, tree)
     try:
         if not isinstance(tree.get("metadata"), dict):
-            raise BadRequest("the patch leaves no object")
-        renewed = renew(attributes.target.row, tree)
+            raise BadRequest("the patched result is not a valid object")
+        renewed = renew(attributes.target.resource, tree)
     except StatusError as error:
-        raise _broken(who, error) from error
-    _restore(attributes, renewed.tree)
+        raise _invalid_patch_error(source, error) from error
+    _restore_protected_fields(attributes, renewed.tree)
     if renewed.tree == attributes.obj:
         return False
     attributes.obj.clear()
@@ -285,7 +321,10 @@ def replace_object(attributes: Attributes, tree: JsonObject, renew: Renew, *, wh
 
 
 def _replace(attributes: Attributes, tree: JsonObject) -> bool:
-    """Replace a body that is not stored as it is, such as a Scale or an Eviction, by the webhook's."""
+    """Replace the object under admission with its mutated form, and return whether it changed.
+
+    This function is for request bodies that are not stored directly, such as a Scale or an Eviction.
+    """
     tree |= {field: attributes.obj[field] for field in ("kind", "apiVersion") if field in attributes.obj}
     changed = tree != attributes.obj
     attributes.obj.clear()
@@ -295,14 +334,14 @@ def _replace(attributes: Attributes, tree: JsonObject) -> bool:
 
 
 class ValidatingWebhooks(_WebhookDispatcher):
-    """Calls validating webhooks concurrently; the first rejection counts."""
+    """Calls validating webhooks concurrently, and reports the first denial in configuration order."""
 
     row = VALIDATING_WEBHOOKS
     phase = "validating"
 
     async def validate(self, attributes: Attributes) -> None:
-        """Call every matching webhook."""
-        hooks = await self._asked(attributes)
+        """Call every matching webhook, and raise a StatusError if one denies the request."""
+        hooks = await self._matching_webhooks(attributes)
         if hooks:
             results = await asyncio.gather(*(self._check(hook, attributes) for hook in hooks))
             for refusal in filter(None, results):
@@ -313,7 +352,7 @@ class ValidatingWebhooks(_WebhookDispatcher):
             await self._call(hook, attributes)
         except WebhookError as error:
             try:
-                self._failed(hook, attributes, error)
+                self._handle_failure(hook, attributes, error)
             except StatusError as failure:
                 return failure
         except StatusError as refusal:
@@ -322,15 +361,15 @@ class ValidatingWebhooks(_WebhookDispatcher):
 
 
 def review_request(attributes: Attributes) -> JsonObject:
-    """Return the `request` of an AdmissionReview."""
-    row = attributes.target.row
+    """Build the `request` field of an AdmissionReview."""
+    row = attributes.target.resource
     target = attributes.target
     kind = {"group": row.group, "version": row.version, "kind": row.kind}
     if attributes.kind is not None:
         group, _, version = attributes.kind[0].rpartition("/")
         kind = {"group": group, "version": version, "kind": attributes.kind[1]}
     resource = {"group": row.group, "version": row.version, "resource": row.plural}
-    gone = attributes.verb == "delete"
+    is_delete = attributes.verb == "delete"
     request: JsonObject = {
         "uid": str(uuid.uuid4()),
         "kind": kind,
@@ -340,8 +379,8 @@ def review_request(attributes: Attributes) -> JsonObject:
         "name": attributes.name,
         "operation": attributes.operation,
         "userInfo": attributes.user.tree(),
-        "object": None if gone else attributes.obj,
-        "oldObject": attributes.obj if gone else attributes.old,
+        "object": None if is_delete else attributes.obj,
+        "oldObject": attributes.obj if is_delete else attributes.old,
         "dryRun": attributes.dry_run,
     }
     if attributes.verb != "connect":
@@ -355,15 +394,19 @@ def review_request(attributes: Attributes) -> JsonObject:
     return request
 
 
-def variables_of(attributes: Attributes) -> Mapping[str, object]:
-    """Return the CEL variables of match conditions."""
+def request_variables(attributes: Attributes) -> Mapping[str, object]:
+    """Return the CEL variables `object`, `oldObject` and `request` for a request."""
     request = review_request(attributes)
-    told = {name: value for name, value in request.items() if name not in {"object", "oldObject"}}
-    return {"object": request["object"], "oldObject": request["oldObject"], "request": told}
+    request_fields = {name: value for name, value in request.items() if name not in {"object", "oldObject"}}
+    return {"object": request["object"], "oldObject": request["oldObject"], "request": request_fields}
 
 
-def _restore(attributes: Attributes, tree: JsonObject) -> None:
-    """Undo what is not for webhooks to change: what the server sets itself; raises BadRequest for the namespace."""
+def _restore_protected_fields(attributes: Attributes, tree: JsonObject) -> None:
+    """Undo changes to the fields that webhooks may not modify.
+
+    Raises:
+        BadRequest: The namespace was changed.
+    """
     fields = tree["metadata"]
     before = attributes.obj["metadata"]
     if fields.get("namespace", "") != before.get("namespace", ""):
@@ -375,7 +418,7 @@ def _restore(attributes: Attributes, tree: JsonObject) -> None:
             fields.pop(field, None)
     for field in ("kind", "apiVersion"):
         tree[field] = attributes.obj[field]
-    if not attributes.subresource and "status" in attributes.target.row.subresources:
+    if not attributes.subresource and "status" in attributes.target.resource.subresources:
         if "status" in attributes.obj:
             tree["status"] = attributes.obj["status"]
         else:
@@ -387,7 +430,7 @@ def _patch_of(response: JsonObject) -> object:
     if not encoded:
         return None
     if not isinstance(encoded, str):
-        raise WebhookError("the patch is no text")
+        raise WebhookError("the patch must be a base64-encoded string")
     if response.get("patchType") != "JSONPatch":
         raise WebhookError(f"unexpected patch type {response.get('patchType')!r}")
     try:
@@ -396,11 +439,11 @@ def _patch_of(response: JsonObject) -> object:
         raise WebhookError(f"the patch cannot be read: {error}") from error
 
 
-def _refusal(hook: Webhook, response: JsonObject) -> StatusError:
+def _denial_error(hook: Webhook, response: JsonObject) -> StatusError:
     status = response.get("status") or {}
-    said = str(status.get("message") or status.get("reason") or "")
+    message = str(status.get("message") or status.get("reason") or "")
     head = f'admission webhook "{hook.name}" denied the request'
-    text = f"{head}: {said}" if said else f"{head} without explanation"
+    text = f"{head}: {message}" if message else f"{head} without explanation"
     if not isinstance(status.get("details", {}), dict):
         status = {name: value for name, value in status.items() if name != "details"}
     reason = status.get("reason") or REASONS.get(status.get("code", Forbidden.code), "Forbidden")

@@ -1,4 +1,4 @@
-"""Webhook configurations, parsed once per change, in the order in which webhooks are called."""
+"""Loads and parses webhook configurations, and caches them until they change."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ DEFAULT_TIMEOUT_SECONDS = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Webhook:
-    """One webhook of a configuration."""
+    """One parsed webhook of a mutating or validating webhook configuration."""
 
     name: str
     configuration: str
@@ -25,60 +25,60 @@ class Webhook:
 
     @property
     def key(self) -> tuple[str, str]:
-        """Configuration and name, as an identity."""
+        """The names of the configuration and the webhook, which together identify the webhook."""
         return self.configuration, self.name
 
     @property
     def fails_open(self) -> bool:
-        """Whether a call that fails is passed over (failurePolicy Ignore)."""
+        """Whether a failed call is ignored (failurePolicy Ignore)."""
         return self.tree.get("failurePolicy") == "Ignore"
 
     @property
     def exact(self) -> bool:
-        """Whether only the API versions named match (matchPolicy Exact)."""
+        """Whether only the listed API versions match (matchPolicy Exact)."""
         return self.tree.get("matchPolicy") == "Exact"
 
     @property
-    def seconds(self) -> float:
-        """The timeout of a call."""
+    def timeout_seconds(self) -> float:
+        """The timeout for one call, in seconds."""
         return float(self.tree.get("timeoutSeconds") or DEFAULT_TIMEOUT_SECONDS)
 
     @property
-    def harmless(self) -> bool:
-        """Whether it may be called for a dry run (sideEffects None or NoneOnDryRun)."""
+    def supports_dry_run(self) -> bool:
+        """Whether the webhook may be called for a dry run (sideEffects None or NoneOnDryRun)."""
         return self.tree.get("sideEffects") in {"None", "NoneOnDryRun"}
 
     @property
-    def again(self) -> bool:
-        """Whether it is called again after later changes (reinvocationPolicy IfNeeded)."""
+    def reinvoke_if_needed(self) -> bool:
+        """Whether the webhook is called again after later changes (reinvocationPolicy IfNeeded)."""
         return self.tree.get("reinvocationPolicy") == "IfNeeded"
 
 
 class WebhookSource:
-    """All webhooks of one kind of configuration, read from the watch cache."""
+    """Provides all mutating or all validating webhooks, from the watch cache."""
 
     def __init__(self, row: AnyResource, caches: WatchCaches, storage: ObjectStorage) -> None:
         self._row = row
         self._caches = caches
         self._storage = storage
-        self._known: tuple[int, Sequence[Webhook]] = (-1, ())
+        self._cached: tuple[int, Sequence[Webhook]] = (-1, ())
 
     async def all(self) -> Sequence[Webhook]:
-        """Return every hook, by the name of its configuration."""
+        """Return all webhooks in call order, which is sorted by configuration name."""
         cache = await self._caches.fresh(self._row)
         if not len(cache):
-            # Next to free for clusters that have none.
+            # This keeps the check cheap in clusters without webhooks.
             return ()
-        if self._known[0] != cache.revision:
+        if self._cached[0] != cache.revision:
             found = sorted(await self._storage.all(self._row), key=lambda tree: str(tree["metadata"]["name"]))
-            self._known = (
+            self._cached = (
                 cache.revision,
-                [_hook(c["metadata"]["name"], t) for c in found for t in c.get("webhooks") or ()],
+                [_parse_webhook(c["metadata"]["name"], t) for c in found for t in c.get("webhooks") or ()],
             )
-        return self._known[1]
+        return self._cached[1]
 
 
-def _hook(configuration: str, tree: JsonObject) -> Webhook:
+def _parse_webhook(configuration: str, tree: JsonObject) -> Webhook:
     conditions = tuple(
         (condition["name"], compile_expression(condition["expression"]))
         for condition in tree.get("matchConditions") or ()

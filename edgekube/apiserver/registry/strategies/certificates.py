@@ -1,4 +1,4 @@
-"""Update strategies of CertificateSigningRequests (pkg/registry/certificates in Kubernetes)."""
+"""Defines the update strategies of CertificateSigningRequests (pkg/registry/certificates in Kubernetes)."""
 
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.registry.strategy import prepare_status
@@ -6,15 +6,15 @@ from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
 
 
-def prepare_csr_status(row: AnyResource, new: JsonObject, old: JsonObject) -> None:
-    """Keep of a write to `/status` only status; new conditions get their times."""
-    prepare_status(row, new, old)
+def prepare_csr_status(resource: AnyResource, new: JsonObject, old: JsonObject) -> None:
+    """Restrict a write to `/status` to the status, and add timestamps to new conditions."""
+    prepare_status(resource, new, old)
     _stamp_conditions(new, old)
 
 
-def prepare_approval(row: AnyResource, new: JsonObject, old: JsonObject) -> None:
-    """Keep of a write to `/approval` only conditions."""
-    prepare_status(row, new, old)
+def prepare_approval(resource: AnyResource, new: JsonObject, old: JsonObject) -> None:
+    """Restrict a write to `/approval` to the conditions, and add timestamps to new ones."""
+    prepare_status(resource, new, old)
     status = new.setdefault("status", {})
     before = old.get("status") or {}
     status.pop("certificate", None)
@@ -31,5 +31,5 @@ def _stamp_conditions(new: JsonObject, old: JsonObject) -> None:
     }
     for condition in (new.get("status") or {}).get("conditions") or ():
         condition.setdefault("lastUpdateTime", now)
-        known = before.get((condition.get("type"), condition.get("status")))
-        condition.setdefault("lastTransitionTime", known or now)
+        previous_time = before.get((condition.get("type"), condition.get("status")))
+        condition.setdefault("lastTransitionTime", previous_time or now)

@@ -1,4 +1,4 @@
-"""Create and update strategies of PersistentVolumeClaims: `dataSource` and `dataSourceRef` say the same (KEP-1495)."""
+"""Keeps `dataSource` and `dataSourceRef` of a PersistentVolumeClaim in sync (KEP-1495)."""
 
 from edgekube.lib.json_types import JsonObject
 
@@ -8,11 +8,14 @@ _OLD_KINDS = frozenset({("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io
 
 
 def match_data_sources(new: JsonObject, old: JsonObject | None = None) -> None:
-    """Fill in each field from the other; a `dataSource` alone of another kind than it ever had is ignored."""
+    """Fill in a PersistentVolumeClaim's `dataSource` from `dataSourceRef`, or the reverse.
+
+    If only `dataSource` is set and it refers to neither a claim nor a VolumeSnapshot, it is dropped.
+    """
     spec = new["spec"]
     before = (old or {}).get("spec", {})
     if (SOURCE in before) != (REFERENCE in before):
-        return  # Stored with one of them, and a spec may not change.
+        return  # The stored spec has only one of the fields and is immutable.
     if REFERENCE in spec:
         if "namespace" not in spec[REFERENCE]:
             spec.setdefault(SOURCE, dict(spec[REFERENCE]))

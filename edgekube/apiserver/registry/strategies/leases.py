@@ -1,8 +1,8 @@
-"""
-Leases on flash: who holds one is durable, that it was renewed is not.
+"""Stores the holder of a Lease durably, but keeps its renewals in memory.
 
-Leader election needs the first, or a crash of the server would let two lead at once. The second comes every few
-seconds; after a restart the server renews held Leases itself, so that none ends sooner than its holder believes.
+Leader election needs a durable holder. Otherwise a server crash could result in two leaders. Renewals arrive
+every few seconds, so they are not written to flash storage. After a restart, the server renews all held
+Leases itself, so that no Lease expires earlier than its holder expects.
 """
 
 import logging
@@ -20,11 +20,14 @@ from edgekube.store.base import RevisionMismatch, StoreUnavailable
 log = logging.getLogger(__name__)
 
 NODE_LEASES = "kube-node-lease"
-"""Namespace of the nodes' heartbeats, which are worth nothing after a restart."""
+"""The namespace of the node heartbeat Leases, which have no value after a restart."""
 
 
 def changes_holder(new: JsonObject, old: JsonObject | None) -> bool:
-    """Whether a write of a Lease does more than renew it."""
+    """Return True if a write changes anything in a Lease besides its renewTime.
+
+    Always return False for a node's heartbeat Lease.
+    """
     if new["metadata"]["namespace"] == NODE_LEASES:
         return False
     return old is None or _without_renewal(new) != _without_renewal(old)
@@ -36,7 +39,10 @@ def _without_renewal(lease: JsonObject) -> JsonObject:
 
 
 def renew_if_held(lease: JsonObject, now: datetime) -> bool:
-    """Renew a Lease in place; False if nobody holds it, or it is a node's."""
+    """Update a Lease's renewTime in place.
+
+    Return False without renewing if the Lease has no holder or is a node's heartbeat Lease.
+    """
     meta = lease["metadata"]
     spec = lease.get("spec") or {}
     if not spec.get("holderIdentity") or meta["namespace"] == NODE_LEASES:
@@ -48,13 +54,13 @@ def renew_if_held(lease: JsonObject, now: datetime) -> bool:
 
 
 async def renew_held_leases(storage: ObjectStorage, now: datetime) -> None:
-    """Renew the Leases that somebody held when the server ended; call before any request is answered."""
+    """Renew the Leases that were held when the server stopped. Call this before serving requests."""
     for stored in await storage.list_stored(LEASES, ""):
         lease = stored.tree()
         if not renew_if_held(lease, now):
             continue
         meta = lease["metadata"]
-        # Written even if the clock is behind: what was read before the crash must not pass for current.
+        # Write the Lease even if the clock is behind, so that a copy read before the crash is outdated.
         try:
             with suppress(RevisionMismatch):
                 await storage.write(
@@ -65,5 +71,5 @@ async def renew_held_leases(storage: ObjectStorage, now: datetime) -> None:
                     durability=Durability.VOLATILE,
                 )
         except StoreUnavailable as error:
-            log.warning("held leases are not renewed: %s", error)
+            log.warning("cannot renew held Leases: %s", error)
             return

@@ -1,4 +1,7 @@
-"""Strategies of pods: selectors of new ones, and the subresources `resize` and `ephemeralcontainers` (pkg/registry/core/pod)."""
+"""Defines the pod strategies for label keys and for the `resize` and `ephemeralcontainers` subresources.
+
+The module follows pkg/registry/core/pod in Kubernetes.
+"""
 
 from collections.abc import Iterator
 
@@ -6,26 +9,29 @@ from edgekube.api.defaults.pod import pod_level_resources
 from edgekube.api.resource import AnyResource
 from edgekube.lib.json_types import JsonObject
 
-RESIZED = ("resources", "resizePolicy")
-LISTS = ("containers", "initContainers")
+RESIZABLE_FIELDS = ("resources", "resizePolicy")
+CONTAINER_LISTS = ("containers", "initContainers")
 
 
 def merge_label_keys(pod: JsonObject) -> None:
-    """Add a new pod's values of matchLabelKeys and mismatchLabelKeys to their selectors (KEP-3633, KEP-3243)."""
+    """Merge a new pod's matchLabelKeys and mismatchLabelKeys into their label selectors.
+
+    See KEP-3633 and KEP-3243.
+    """
     spec = pod["spec"]
     labels = pod["metadata"].get("labels", {})
     if "affinity" not in spec and "topologySpreadConstraints" not in spec:
         return
     for term in _terms(spec):
-        more = [
+        expressions = [
             {"key": key, "operator": operator, "values": [labels[key]]}
             for field, operator in (("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn"))
             for key in term.get(field, ())
             if key in labels
         ]
-        if more and (selector := term.get("labelSelector")) is not None:
-            had = selector.get("matchExpressions", [])
-            selector["matchExpressions"] = had + [each for each in more if each not in had]
+        if expressions and (selector := term.get("labelSelector")) is not None:
+            existing = selector.get("matchExpressions", [])
+            selector["matchExpressions"] = existing + [each for each in expressions if each not in existing]
 
 
 def _terms(spec: JsonObject) -> Iterator[JsonObject]:
@@ -37,40 +43,46 @@ def _terms(spec: JsonObject) -> Iterator[JsonObject]:
             yield weighted["podAffinityTerm"]
 
 
-def prepare_resize(_row: AnyResource, new: JsonObject, old: JsonObject) -> None:
-    """Keep of a write to `/resize` what containers ask for (KEP-1287); other containers are left for validation to see."""
+def prepare_resize(_resource: AnyResource, new: JsonObject, old: JsonObject) -> None:
+    """Restrict a write to a pod's `/resize` to resources and resize policies (KEP-1287).
+
+    If the update changes the list of containers, the changed list is kept so that validation can reject it.
+    """
     desired = new.get("spec") or {}
     spec = {name: value for name, value in old["spec"].items() if name != "resources"}
     if "resources" in desired:
         pod_level_resources(desired)
         spec["resources"] = desired["resources"]
-    for field in LISTS:
+    for field in CONTAINER_LISTS:
         before = old["spec"].get(field) or []
         after = desired.get(field) or []
         if [one.get("name") for one in before] != [one.get("name") for one in after]:
             spec[field] = after
         elif before:
             spec[field] = [_resized(one, desired) for one, desired in zip(before, after, strict=True)]
-    _take(new, old, spec)
+    _replace_spec(new, old, spec)
 
 
-def prepare_ephemeral(_row: AnyResource, new: JsonObject, old: JsonObject) -> None:
-    """Keep of a write to `/ephemeralcontainers` these containers."""
+def prepare_ephemeral(_resource: AnyResource, new: JsonObject, old: JsonObject) -> None:
+    """Restrict a write to `/ephemeralcontainers` to the ephemeral containers."""
     spec = dict(old["spec"])
-    if visitors := (new.get("spec") or {}).get("ephemeralContainers"):
-        spec["ephemeralContainers"] = visitors
+    if containers := (new.get("spec") or {}).get("ephemeralContainers"):
+        spec["ephemeralContainers"] = containers
     else:
         spec.pop("ephemeralContainers", None)
-    _take(new, old, spec)
+    _replace_spec(new, old, spec)
 
 
 def _resized(container: JsonObject, desired: JsonObject) -> JsonObject:
-    kept = {name: value for name, value in container.items() if name not in RESIZED}
-    return kept | {name: desired[name] for name in RESIZED if name in desired}
+    unchanged = {name: value for name, value in container.items() if name not in RESIZABLE_FIELDS}
+    return unchanged | {name: desired[name] for name in RESIZABLE_FIELDS if name in desired}
 
 
-def _take(new: JsonObject, old: JsonObject, spec: JsonObject) -> None:
-    """Make `new` the old pod with another spec; of metadata only the field managers are the writer's."""
+def _replace_spec(new: JsonObject, old: JsonObject, spec: JsonObject) -> None:
+    """Overwrite the pod `new` with a copy of `old` that has the given `spec`.
+
+    Only the managedFields of `new` are kept. The generation is incremented if the spec has changed.
+    """
     fields = dict(old["metadata"])
     if "managedFields" in new["metadata"]:
         fields["managedFields"] = new["metadata"]["managedFields"]

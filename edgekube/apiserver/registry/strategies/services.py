@@ -1,8 +1,7 @@
-"""
-Update strategy of Services: fields that are kept, and fields that are dropped when the type changes.
+"""Defines which fields of a Service an update keeps, and which it drops when the type changes.
 
-Clients read a Service, change one field and send it back: fields that the new type does not have go
-with the old type, unless the client changed them too; what was allocated stays when it is left out.
+Clients typically read a Service, change one field and send it back. Fields that the new type does not support
+are dropped, unless the client changed them too. Allocated values are kept if the update omits them.
 """
 
 from collections.abc import Callable, Mapping
@@ -10,14 +9,14 @@ from collections.abc import Callable, Mapping
 from edgekube.api.validation.networking.service_traffic import needs_health_port
 from edgekube.lib.json_types import JsonObject
 
-Has = Callable[[JsonObject], bool]
+SpecPredicate = Callable[[JsonObject], bool]
 
 
 def _has_address(spec: JsonObject) -> bool:
     return spec.get("type") != "ExternalName"
 
 
-def _balances(spec: JsonObject) -> bool:
+def _is_load_balancer(spec: JsonObject) -> bool:
     return spec.get("type") == "LoadBalancer"
 
 
@@ -25,30 +24,30 @@ def _has_node_ports(spec: JsonObject) -> bool:
     return spec.get("type") in {"NodePort", "LoadBalancer"}
 
 
-def _external(spec: JsonObject) -> bool:
+def _is_externally_accessible(spec: JsonObject) -> bool:
     return _has_node_ports(spec) or (spec.get("type") == "ClusterIP" and bool(spec.get("externalIPs")))
 
 
-FIELDS_BY_TYPE: Mapping[str, Has] = {
+FIELDS_BY_TYPE: Mapping[str, SpecPredicate] = {
     "clusterIP": _has_address,
     "clusterIPs": _has_address,
     "ipFamilies": _has_address,
     "ipFamilyPolicy": _has_address,
     "internalTrafficPolicy": _has_address,
-    "externalTrafficPolicy": _external,
+    "externalTrafficPolicy": _is_externally_accessible,
     "healthCheckNodePort": needs_health_port,
-    "allocateLoadBalancerNodePorts": _balances,
-    "loadBalancerClass": _balances,
+    "allocateLoadBalancerNodePorts": _is_load_balancer,
+    "loadBalancerClass": _is_load_balancer,
 }
-"""Which Services have a field."""
-ALLOCATED_FIELDS: Mapping[str, Has] = {
+"""For each field, a predicate on the spec that returns True if the Service supports the field."""
+ALLOCATED_FIELDS: Mapping[str, SpecPredicate] = {
     "clusterIP": _has_address,
     "healthCheckNodePort": needs_health_port,
 }
 
 
 def drop_type_dependent_fields(new: JsonObject, old: JsonObject) -> None:
-    """Take away what only the old type had."""
+    """Remove the unchanged fields that only the previous type of the Service supports."""
     spec = new["spec"]
     before = old["spec"]
     for field, has in FIELDS_BY_TYPE.items():
@@ -60,7 +59,10 @@ def drop_type_dependent_fields(new: JsonObject, old: JsonObject) -> None:
 
 
 def patch_allocated_values(new: JsonObject, old: JsonObject) -> None:
-    """Keep allocated fields that the update leaves out; clusterIP and clusterIPs stay the same."""
+    """Keep a Service's allocated cluster IPs and node ports if an update omits them.
+
+    Also keep clusterIP and clusterIPs consistent.
+    """
     spec = new["spec"]
     before = old["spec"]
     changed = spec.get("clusterIP") and spec["clusterIP"] != before.get("clusterIP")

@@ -1,4 +1,4 @@
-"""Create strategies of workloads (pkg/registry/{apps,batch,core})."""
+"""Defines the create strategies of workloads (pkg/registry/{apps,batch,core} in Kubernetes)."""
 
 from edgekube.lib.json_types import JsonObject
 
@@ -9,11 +9,10 @@ NAME = "job-name"
 
 
 def generate_selector(job: JsonObject) -> None:
-    """
-    Give a new Job a selector that only its own pods fulfil, and its pods the labels for it.
+    """Give a new Job a selector that matches only its own pods, and label its pod template.
 
-    The labels without prefix are from before Kubernetes 1.27; clients still select by them. Labels
-    that the template already has stay, and validation refuses wrong ones.
+    The labels without a prefix predate Kubernetes 1.27, and clients still select by them. Existing labels of
+    the template are kept, and validation rejects wrong values.
     """
     job["status"] = {}
     spec = job["spec"]
@@ -26,41 +25,50 @@ def generate_selector(job: JsonObject) -> None:
         labels.setdefault(PREFIX + name, value)
     if not fields.get("labels"):
         fields["labels"] = dict(labels)
-    chosen = spec.setdefault("selector", {})
-    chosen.setdefault("matchLabels", {}).setdefault(PREFIX + UID, fields["uid"])
+    selector = spec.setdefault("selector", {})
+    selector.setdefault("matchLabels", {}).setdefault(PREFIX + UID, fields["uid"])
 
 
 def set_no_replicas(obj: JsonObject) -> None:
-    """Give a new ReplicaSet or ReplicationController its status."""
+    """Set the initial status of a new ReplicaSet or ReplicationController."""
     obj["status"] = {"replicas": 0}
 
 
 def set_no_stateful_replicas(obj: JsonObject) -> None:
-    """Give a new StatefulSet its status: these two always show."""
+    """Set `replicas` and `availableReplicas` to 0 in the status of a new StatefulSet.
+
+    These two fields are always present.
+    """
     obj["status"] = {"replicas": 0, "availableReplicas": 0}
 
 
 def set_no_daemons(obj: JsonObject) -> None:
-    """Give a new DaemonSet its status: these four always show."""
+    """Set the four required pod counts in the status of a new DaemonSet to 0."""
     obj["status"] = dict.fromkeys(
         ("currentNumberScheduled", "desiredNumberScheduled", "numberMisscheduled", "numberReady"), 0
     )
 
 
 def set_no_disruptions(obj: JsonObject) -> None:
-    """Give a new PodDisruptionBudget its status: nothing may be disrupted until its controller has counted."""
+    """Set the initial status of a new PodDisruptionBudget.
+
+    It allows no disruptions until the controller has counted the pods.
+    """
     obj["status"] = dict.fromkeys(
         ("currentHealthy", "desiredHealthy", "disruptionsAllowed", "expectedPods"), 0
     )
 
 
 def set_never_scaled(obj: JsonObject) -> None:
-    """Give a new HorizontalPodAutoscaler its status."""
+    """Set the initial status of a new HorizontalPodAutoscaler."""
     obj["status"] = {"desiredReplicas": 0}
 
 
 def count_template_generation(new: JsonObject, old: JsonObject | None = None) -> None:
-    """Count the changes of a DaemonSet's template in an annotation, which its pods get as a label."""
+    """Increment a DaemonSet's template generation annotation when its pod template changes.
+
+    The DaemonSet's pods get this number as a label.
+    """
     text = ((old or new)["metadata"].get("annotations") or {}).get(TEMPLATE_GENERATION, "")
     count = max(int(text), 1) if text.isdecimal() and len(text) < 19 else 1
     if old is not None and new["spec"].get("template") != old["spec"].get("template"):

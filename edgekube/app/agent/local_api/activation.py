@@ -1,4 +1,7 @@
-"""Holds the local API's port in the agent, and starts its process when somebody connects."""
+"""Start the process that serves the node's local Kubernetes API on demand.
+
+The agent listens on the API's port, and starts the process when a client connects.
+"""
 
 import asyncio
 import json
@@ -19,11 +22,11 @@ from edgekube.transport.streams import StreamServer
 from edgekube.transport.topics import Topics
 
 KUBECONFIG = "kubeconfig"
-"""In the agent's run directory."""
+"""The name of the local API's kubeconfig file in the agent's run directory."""
 
 
 def kubeconfig(port: int, credentials: Path) -> bytes:
-    """Return the kubeconfig."""
+    """Return a kubeconfig for the local API on `port`, using the PEM file `credentials`."""
     file = str(credentials.absolute())
     return json.dumps(
         {
@@ -43,23 +46,34 @@ def kubeconfig(port: int, credentials: Path) -> bytes:
 
 
 async def serve_on_demand(node: str, handler: StreamHandler, *, credentials: Path, run_dir: Path) -> None:
-    """Work until cancelled; raises EdgekubeError when a process fails, OSError."""
+    """Start the local API's process whenever a client connects and none is running, until canceled.
+
+    Args:
+        node: The name of the node.
+        handler: Serves the streams that the process opens to the agent, such as logs and exec.
+        credentials: The PEM file with the local API's credentials. It is created if it is missing.
+        run_dir: The directory to which the kubeconfig is written.
+
+    Raises:
+        EdgekubeError: A child process failed.
+        OSError: A socket or file cannot be created.
+    """
     if not await asyncio.to_thread(credentials.exists):
-        await _succeed(await _spawn("edgekube.security.local_api_credentials", credentials))
+        await _wait_for_success(await _spawn("edgekube.security.local_api_credentials", credentials))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         write_unsynced(run_dir / KUBECONFIG, kubeconfig(listener.getsockname()[1], credentials))
         while True:
             await _until_readable(listener)
-            ours, theirs = socket.socketpair()
-            with theirs:
-                files = (listener.fileno(), theirs.fileno())
+            agent_socket, child_socket = socket.socketpair()
+            with child_socket:
+                files = (listener.fileno(), child_socket.fileno())
                 process = await _spawn(
                     "edgekube.app.agent.local_api.server", node, credentials, *files, files=files
                 )
-            pipe = PipeTransport(*await asyncio.open_connection(sock=ours))
+            pipe = PipeTransport(*await asyncio.open_connection(sock=agent_socket))
             try:
                 await race(StreamServer(pipe, Topics(node), node, handler).run(), pipe.run())
-                await _succeed(process)
+                await _wait_for_success(process)
             finally:
                 await end_process(process)
 
@@ -86,6 +100,8 @@ async def _spawn(module: str, *arguments: object, files: Sequence[int] = ()) -> 
     )
 
 
-async def _succeed(process: Process) -> None:
+async def _wait_for_success(process: Process) -> None:
     if code := await process.wait():
-        raise EdgekubeError(f"the local API's process exited with code {code}")
+        raise EdgekubeError(
+            f"the process that serves the node's local Kubernetes API exited with code {code}"
+        )

@@ -1,7 +1,9 @@
-"""
-The local API's process: the API server over a store in memory that the agent fills. It ends when nobody is connected.
+"""The process that serves a node's local Kubernetes API.
 
-Arguments: NODE CREDENTIALS LISTENER-FD AGENT-FD. Everything is read-only, but deleting a pod restarts it.
+It runs an API server on an in-memory store, which the agent fills with the node's objects. The API is
+read-only, except that deleting a pod restarts it. The process exits when it has been idle for a while.
+
+The command-line arguments are NODE CREDENTIALS LISTENER-FD AGENT-FD.
 """
 
 import asyncio
@@ -35,32 +37,42 @@ from edgekube.transport.streams import NodeStreamGateway
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import EventReport
 
-ROWS: Mapping[str, AnyResource] = {
-    row.plural: row for row in (PODS, NODES, EVENTS, SERVICES, ENDPOINT_SLICES, NAMESPACES)
+RESOURCES: Mapping[str, AnyResource] = {
+    resource.plural: resource for resource in (PODS, NODES, EVENTS, SERVICES, ENDPOINT_SLICES, NAMESPACES)
 }
 IDLE_SECONDS = 120
 
 
 class ReadMostlyAuthorizer:
-    """Allows reading what the board knows, and pods' streams. Other kinds are refused: they would seem to be empty."""
+    """Authorizes requests to a node's local API.
+
+    It allows reading the resource types that the node receives, and opening streams such as logs and exec to
+    the node's pods. Other resource types are forbidden, because an empty list would be misleading.
+    """
 
     def __init__(self) -> None:
-        self.was_asked = False
+        self.was_used = False
 
     def allows(self, _user: User, access: AccessRequest) -> bool:
-        """Decide; it is the last to be asked."""
-        self.was_asked = True
+        """Return True if the request is allowed. This authorizer is the last in the chain."""
+        self.was_used = True
         if access.plural == "pods" and access.subresource:
             return access.subresource in pod_streams.KINDS
-        return access.plural in ROWS and access.verb in {"get", "list", "watch"}
+        return access.plural in RESOURCES and access.verb in {"get", "list", "watch"}
 
     def reason(self, _user: User, _access: AccessRequest) -> str:
-        """Return what root needs to know of a refusal."""
-        return "a board only shows its own pods, Services, events and Node; ask a server for the rest"
+        """Return the explanation that is shown when a request is forbidden."""
+        return (
+            "a node's local API serves only that node's pods, Services, events and Node object. Use "
+            "a server for other resources"
+        )
 
 
 class LocalApi:
-    """The API of the node `node`, whose agent is at the other end of `pipe`."""
+    """The Kubernetes API that a node serves locally, even while it is offline.
+
+    It receives the node's objects from the agent through `pipe`.
+    """
 
     def __init__(self, node: str, pipe: PipeTransport) -> None:
         self._node = node
@@ -76,7 +88,7 @@ class LocalApi:
         self._filled = asyncio.Event()
 
     async def run(self, listener: socket.socket, context: ssl.SSLContext) -> None:
-        """Serve until it is idle, or the agent has ended."""
+        """Serve the API until it has been idle for IDLE_SECONDS or the agent exits."""
 
         async def serve() -> None:
             await self._filled.wait()
@@ -93,8 +105,8 @@ class LocalApi:
         while idle < IDLE_SECONDS:
             await asyncio.sleep(1)
             unconnected = min(unconnected, open_files())
-            idle = 0 if self._authorizer.was_asked or open_files() > unconnected else idle + 1
-            self._authorizer.was_asked = False
+            idle = 0 if self._authorizer.was_used or open_files() > unconnected else idle + 1
+            self._authorizer.was_used = False
 
     async def _follow_agent(self) -> None:
         await self._api.ready.wait()
@@ -103,16 +115,20 @@ class LocalApi:
         while frame := await stream.receive():
             line += frame[1]
             if line.endswith(b"\n"):
-                await self._take(msgspec.json.decode(line))
+                await self._apply_update(msgspec.json.decode(line))
                 line.clear()
                 self._filled.set()
 
-    async def _take(self, changed: Mapping[str, list[JsonObject]]) -> None:
+    async def _apply_update(self, changed: Mapping[str, list[JsonObject]]) -> None:
+        """Store the Kubernetes objects that the agent sent, grouped by resource name.
+
+        Then rebuild the list of namespaces, and the HTTP DELETE routes that restart each pod.
+        """
         for plural, trees in changed.items():
-            await self._replace(ROWS[plural], map(self._event, trees) if plural == "events" else trees)
-        spaces = {"default", *(key.namespace for keys in self._stored.values() for key in keys)} - {""}
+            await self._replace(RESOURCES[plural], map(self._event, trees) if plural == "events" else trees)
+        namespaces = {"default", *(key.namespace for keys in self._stored.values() for key in keys)} - {""}
         await self._replace(
-            NAMESPACES, ({"metadata": {"name": name}, "status": {"phase": "Active"}} for name in spaces)
+            NAMESPACES, ({"metadata": {"name": name}, "status": {"phase": "Active"}} for name in namespaces)
         )
         self._routes.clear()
         for key in self._stored["pods"]:
@@ -126,27 +142,33 @@ class LocalApi:
         )
         return tree
 
-    async def _replace(self, row: AnyResource, trees: Iterable[JsonObject]) -> None:
+    async def _replace(self, resource: AnyResource, trees: Iterable[JsonObject]) -> None:
+        """Make the stored objects of one resource equal to `trees`."""
         storage = self._api.services.registry.storage
-        before = self._stored.get(row.plural, {})
-        wanted = {}
+        previous = self._stored.get(resource.plural, {})
+        desired = {}
         for tree in trees:
             meta = tree["metadata"]
             meta.pop("resourceVersion", None)
-            whole = {"kind": row.kind, "apiVersion": row.api_version, "metadata": meta, **tree}
-            wanted[Key(meta.get("namespace", ""), meta["name"])] = msgspec.json.encode(whole)
-        self._stored[row.plural] = wanted
-        for key in [key for key in before | wanted if before.get(key) != wanted.get(key)]:
-            revision = stored.revision if (stored := await storage.read(row, key)) else 0
-            if key in wanted:
-                await storage.write(row, key, wanted[key], expected=revision, durability=row.durability)
+            whole = {"kind": resource.kind, "apiVersion": resource.api_version, "metadata": meta, **tree}
+            desired[Key(meta.get("namespace", ""), meta["name"])] = msgspec.json.encode(whole)
+        self._stored[resource.plural] = desired
+        for key in [key for key in previous | desired if previous.get(key) != desired.get(key)]:
+            revision = stored.revision if (stored := await storage.read(resource, key)) else 0
+            if key in desired:
+                await storage.write(
+                    resource, key, desired[key], expected=revision, durability=resource.durability
+                )
             elif revision:
-                await storage.remove(row, key, expected=revision)
+                await storage.remove(resource, key, expected=revision)
 
     async def _restart(
         self, key: Key, body: bytes, headers: Mapping[str, str], _user: User | None
     ) -> tuple[int, str, bytes]:
-        """Restart a pod; TLS has let nobody in but root."""
+        """Restart a pod in response to a DELETE request on the node's local API.
+
+        No authorization is needed, because only root has a client certificate for this API.
+        """
         if b'"dryRun"' not in body and "dryRun" not in headers[QUERY_HEADER]:
             stream = await self._gateway.open(
                 self._node, StreamRequest(kind=RESTART, namespace=key.namespace, pod=key.name)
@@ -155,7 +177,8 @@ class LocalApi:
                 await stream.receive()
             except StreamClosed as error:
                 raise BadRequest(error.reason) from error
-        # Clients wait until the pod has another uid than this, as a StatefulSet's new one would.
+        # Return a UID that differs from the pod's. A client that waits for the deletion then treats the pod
+        # as already replaced, as with a StatefulSet.
         details = {"name": key.name, "kind": "pods", "uid": "restarted"}
         return (
             200,
@@ -167,7 +190,14 @@ class LocalApi:
 
 
 async def serve(node: str, credentials: str, *, listener: int, agent: int) -> None:
-    """Serve on inherited sockets."""
+    """Serve the local API on sockets that were inherited from the agent.
+
+    Args:
+        node: The name of the node.
+        credentials: The path of the PEM file with the key, the certificate and the CA certificate.
+        listener: The file descriptor of the listening socket.
+        agent: The file descriptor of the socket that is connected to the agent.
+    """
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=credentials)
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_cert_chain(credentials)
@@ -176,7 +206,11 @@ async def serve(node: str, credentials: str, *, listener: int, agent: int) -> No
 
 
 def main() -> None:
-    """Run. Any user of the board can have this process started: it must not cost pods their memory."""
+    """Run the process that serves the node's local Kubernetes API.
+
+    Any local user can cause this process to start. It is therefore configured to be killed first if memory
+    runs out.
+    """
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(levelname).1s local-api: %(message)s")
     logging.getLogger("asyncio").setLevel(logging.CRITICAL)
     Path("/proc/self/oom_score_adj").write_text("1000")

@@ -1,7 +1,7 @@
-"""
-The mosquitto for dashboards: TLS with the API server's certificate, passwords, an ACL of its own.
+"""Run a separate Mosquitto broker for dashboard clients such as Home Assistant.
 
-It is a second process, so that no dashboard ever shares a broker with the boards' Secrets.
+It uses the API server's TLS certificate, password authentication and its own access control list (ACL). It is
+a second process, so that dashboards never connect to the broker that carries Secrets to nodes.
 """
 
 import asyncio
@@ -15,16 +15,22 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.dashboards.mqtt.settings import DISCOVERY_PREFIX, BrokerSettings, BrokerUser, hash_password
 from edgekube.lib.filesystem.files import write_atomic
-from edgekube.security.certificate_renewal import CHECK_SECONDS
+from edgekube.security.certificate_renewal import CHECK_INTERVAL_SECONDS
 
-CONNECTIONS = 512
-CONNECTIONS_PER_MACHINE = 64
-SERVER = "_server"
-"""The server's own user; no Secret can have such a name."""
+MAX_CONNECTIONS = 512
+MAX_CONNECTIONS_PER_HOST = 64
+SERVER_USER = "_server"
+"""The user name with which the server connects.
+
+It cannot clash with a dashboard user, because it is not a valid Secret name.
+"""
 
 
 def dashboard_broker_options(options: ServerOptions) -> BrokerOptions:
-    """Return the broker's files and port; it listens on all addresses unless the API is on loopback alone."""
+    """Return the settings of the dashboard broker.
+
+    The broker listens on all addresses, unless the API server listens only on 127.0.0.1.
+    """
     paths = ServerPaths(options.data_dir)
     return BrokerOptions(
         directory=paths.broker / "dashboards",
@@ -39,8 +45,11 @@ def dashboard_broker_options(options: ServerOptions) -> BrokerOptions:
 
 
 def dashboard_access(cluster: str, users: Sequence[BrokerUser]) -> str:
-    """Return the ACL file: users read, say that Home Assistant started, and send the commands allowed to each."""
-    lines = [f"user {SERVER}", "topic readwrite #"]
+    """Return the contents of the dashboard broker's ACL file.
+
+    Each user can read all topics, publish Home Assistant's status, and publish to its allowed command topics.
+    """
+    lines = [f"user {SERVER_USER}", "topic readwrite #"]
     for user in users:
         lines += [f"user {user.name}", "topic read #", f"topic write {DISCOVERY_PREFIX}/status"]
         lines += [f"topic write edgekube/{cluster}/{topic}" for topic in user.allowed]
@@ -48,7 +57,10 @@ def dashboard_access(cluster: str, users: Sequence[BrokerUser]) -> str:
 
 
 class DashboardBroker(Broker):
-    """Runs mosquitto for `users`; `settings` is how the server reaches it."""
+    """A Mosquitto broker for MQTT dashboard clients such as Home Assistant.
+
+    The `settings` attribute holds the URL and credentials with which the edgekube server connects to it.
+    """
 
     name = "dashboard-broker"
 
@@ -57,30 +69,30 @@ class DashboardBroker(Broker):
         self._users = users
         self.settings = BrokerSettings(
             url=f"mqtts://127.0.0.1:{options.port}",
-            username=SERVER,
+            username=SERVER_USER,
             password=secrets.token_urlsafe(24),
             authority=options.authority.read_text(),
             allowed=tuple(topic for user in users for topic in user.allowed),
         )
 
     def write(self) -> Path:
-        """Write configuration, passwords and ACL; return the path of the first."""
+        """Write the configuration, password and ACL files, and return the configuration's path."""
         options = self.options
         folder = self.options.directory
         hashes = {user.name: user.password_hash for user in self._users}
-        hashes[SERVER] = hash_password(self.settings.password, secrets.token_bytes(12))
+        hashes[SERVER_USER] = hash_password(self.settings.password, secrets.token_bytes(12))
         settings = {
             "listener": f"{options.port} {options.bind}".strip(),
             "certfile": options.certificate,
             "keyfile": options.key,
-            "max_connections": CONNECTIONS,
+            "max_connections": MAX_CONNECTIONS,
             "allow_anonymous": "false",
             "password_file": folder / "passwords",
             "acl_file": folder / "acl",
             "max_packet_size": 64 << 10,
             "memory_limit": 128 << 20,
             "persistent_client_expiration": "1h",
-            # All retained messages of a large fleet at once.
+            # Large enough to queue all retained messages of a large fleet at once.
             "max_queued_messages": 20000,
             "max_queued_bytes": 16 << 20,
             "sys_interval": 0,
@@ -99,16 +111,16 @@ class DashboardBroker(Broker):
         return folder / "mosquitto.conf"
 
     async def run(self) -> None:
-        """Run mosquitto until cancelled."""
+        """Run Mosquitto until canceled, and reload it when the certificate is renewed."""
         async with asyncio.TaskGroup() as group:
             if not self.options.bind:
-                group.create_task(limit_connections(self.options.port, CONNECTIONS_PER_MACHINE))
+                group.create_task(limit_connections(self.options.port, MAX_CONNECTIONS_PER_HOST))
             group.create_task(self._follow_certificate())
             await super().run()
 
     async def _follow_certificate(self) -> None:
         known = self.options.certificate.read_bytes()
         while True:
-            await asyncio.sleep(CHECK_SECONDS)
+            await asyncio.sleep(CHECK_INTERVAL_SECONDS)
             if known != (known := self.options.certificate.read_bytes()):
                 self.reload()

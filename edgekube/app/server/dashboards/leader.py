@@ -1,4 +1,4 @@
-"""Composition of the dashboards that the leading server keeps."""
+"""Assemble the dashboard components that run only on the elected leader server."""
 
 import asyncio
 from collections.abc import Iterable
@@ -13,7 +13,7 @@ from edgekube.client.typed import Client
 from edgekube.config.options import ServerOptions
 from edgekube.control.informer import Informers
 from edgekube.controllers.context import Runnable
-from edgekube.dashboards.api_publisher import ApiPublisher, differs_in_figures_only
+from edgekube.dashboards.api_publisher import ApiPublisher, differs_in_metrics_only
 from edgekube.dashboards.boards import BoardController
 from edgekube.dashboards.history import UsageHistory
 from edgekube.dashboards.interruptions import InterruptionLog
@@ -26,7 +26,10 @@ MQTT_USER = "system:edgekube-mqtt"
 
 
 class Dashboards:
-    """Serves boards, interruptions, workload problems, history, metrics and MQTT topics while it runs."""
+    """Runs the components that provide data to dashboards.
+
+    They serve the Board, Interruption and WorkloadProblem resources, usage history, metrics and MQTT topics.
+    """
 
     name = "dashboards"
 
@@ -52,7 +55,7 @@ class Dashboards:
                 ),
             ),
             ApiPublisher(
-                boards, ReadOnlyObjects(storage, BOARDS), name="boards-api", can_wait=differs_in_figures_only
+                boards, ReadOnlyObjects(storage, BOARDS), name="boards-api", can_wait=differs_in_metrics_only
             ),
             ApiPublisher(interruptions, ReadOnlyObjects(storage, INTERRUPTIONS), name="interruptions-api"),
             workloads,
@@ -62,7 +65,7 @@ class Dashboards:
         )
 
     async def run(self) -> None:
-        """Work until cancelled; no fault of a dashboard ends the server."""
+        """Run all dashboard components until canceled. Their failures do not stop the server."""
         self._api.collectors.append(self._metrics)
         self._api.services.histories[BOARDS] = self.history.encode
         try:

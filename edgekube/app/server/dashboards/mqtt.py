@@ -1,4 +1,8 @@
-"""MqttDashboards: a connection to each broker that a Secret names, and a broker of our own while it has users."""
+"""Publish dashboard data to MQTT brokers that are configured with Secrets.
+
+There are two types of Secret. One describes an external broker to connect to. The other describes a user
+account on the server's built-in dashboard broker. That broker runs only while at least one such user exists.
+"""
 
 import asyncio
 import secrets
@@ -31,18 +35,21 @@ from edgekube.dashboards.mqtt.settings import (
     InvalidSettings,
 )
 from edgekube.dashboards.mqtt.topics import NODE, WORKLOADS, DashboardTopics
-from edgekube.lib.aio import Loop, drop, keep_running
+from edgekube.lib.aio import Loop, cancel_and_wait, keep_running
 from edgekube.lib.clock import format_time
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.options import TransportOptions
 
-OWN = ""
-"""The key of our own broker; those of others are their Secrets' names."""
-WITHDRAW_SECONDS = 20.0
+BUILTIN_BROKER = ""
+"""The work queue key of the built-in broker. External brokers use the names of their Secrets."""
+WITHDRAW_TIMEOUT_SECONDS = 20.0
 RECONNECT_SECONDS = 8.0
-LOOK_SECONDS = 0.5
-REPEAT_LOOKS = 1200
-"""A connection's state is an Event, repeated before it expires."""
+POLL_SECONDS = 0.5
+POLLS_PER_REPORT = 1200
+"""The number of polls after which an unchanged connection state is reported again.
+
+The state is stored in an Event, which would otherwise expire.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +59,16 @@ class _Bridge:
 
 
 class MqttDashboards:
-    """Follows the Secrets of brokers and users; `commanding(key)` returns the client for a broker's commands."""
+    """A controller that maintains one MQTT connection for each configured dashboard broker.
+
+    Args:
+        client: The API client that writes the Events with the connection states.
+        informers: The informers for Secrets and workloads.
+        boards: The Board objects to publish.
+        own: The settings of the built-in dashboard broker.
+        commanding: A function that takes a broker's key and returns the API client that executes commands
+            from that broker.
+    """
 
     name = "mqtt-dashboards"
 
@@ -70,7 +86,7 @@ class MqttDashboards:
         self._commanding = commanding
         self._caches: dict[str, Lister[Any]] = {
             NODE: boards,
-            **{kind: informers.of(row) for kind, row in WORKLOADS.items()},
+            **{kind: informers.of(resource) for kind, resource in WORKLOADS.items()},
         }
         self._brokers, self._users = (
             informers.of(SECRETS, fields=f"metadata.namespace={NAMESPACE},type={kind}")
@@ -80,30 +96,37 @@ class MqttDashboards:
         self._group = asyncio.TaskGroup()
         self._controller: Controller[str] = Controller(self.name, self)
         self._controller.watch(self._brokers, lambda secret: (secret.metadata.name,))
-        self._controller.watch(self._users, lambda _: (OWN,))
+        self._controller.watch(self._users, lambda _: (BUILTIN_BROKER,))
         for kind, cache in self._caches.items():
             cache.subscribe(partial(self._changed, kind))
 
     async def run(self) -> None:
-        """Work until cancelled."""
-        # Else all that is not known yet would be removed from Home Assistant.
+        """Maintain the connections to the dashboard brokers until canceled."""
+        # Wait for the caches. Otherwise, objects that are not loaded yet would be removed from Home
+        # Assistant.
         for cache in self._caches.values():
             await cache.synced.wait()
         async with asyncio.TaskGroup() as self._group:
             await self._controller.run()
 
     async def reconcile(self, key: str) -> float | None:
-        """End a connection, and make it anew as its Secrets say. Our own broker starts anew, too: no session outlives its user."""
-        sources = list(self._users if key == OWN else filter(None, (self._brokers.get(Key(NAMESPACE, key)),)))
+        """Reconnect to the MQTT broker named `key`, with the current settings from its Secrets.
+
+        If `key` names the server's built-in dashboard broker, that broker is also restarted. This closes the
+        sessions of deleted users.
+        """
+        sources = list(
+            self._users if key == BUILTIN_BROKER else filter(None, (self._brokers.get(Key(NAMESPACE, key)),))
+        )
         if old := self._bridges.pop(key, None):
             if not sources:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(WITHDRAW_SECONDS):
+                    async with asyncio.timeout(WITHDRAW_TIMEOUT_SECONDS):
                         await old.publisher.withdraw()
             for task in old.tasks:
-                await drop(task)
+                await cancel_and_wait(task)
         valid = [(secret, found) for secret in sources if (found := await self._parse(secret))]
-        if valid and key == OWN:
+        if valid and key == BUILTIN_BROKER:
             broker = DashboardBroker(self._own, [user for _, user in valid])
             self._connect(key, broker.settings, sources=[secret for secret, _ in valid], broker=broker)
         elif valid:
@@ -125,20 +148,20 @@ class MqttDashboards:
     def _connect(
         self,
         key: str,
-        wanted: BrokerSettings,
+        config: BrokerSettings,
         *,
         sources: Sequence[core_v1.Secret],
         broker: DashboardBroker | None = None,
     ) -> None:
-        topics = DashboardTopics(self._own.cluster, wanted.discovery_prefix, wanted.allowed)
+        topics = DashboardTopics(self._own.cluster, config.discovery_prefix, config.allowed)
         transport = open_transport(
             TransportOptions(
-                # Whoever knows a client's id can end its connection.
-                brokers=(wanted.url,),
+                # Use a random ID, because anyone who knows a client ID can disconnect that client.
+                brokers=(config.url,),
                 client_id=f"edgekube-{secrets.token_hex(7)}",
-                username=wanted.username,
-                password=wanted.password,
-                ca_data=wanted.authority,
+                username=config.username,
+                password=config.password,
+                ca_data=config.authority,
                 will=topics.will,
                 max_reconnect_seconds=RECONNECT_SECONDS,
             )
@@ -150,16 +173,16 @@ class MqttDashboards:
             if publisher.is_connected:
                 return (
                     "Connected",
-                    f"serving on port {self._own.port}" if broker else f"publishing to {wanted.url}",
+                    f"serving on port {self._own.port}" if broker else f"publishing to {config.url}",
                 )
             return (
-                ("Failed", f"{wanted.url}: {transport.last_error}")
+                ("Failed", f"{config.url}: {transport.last_error}")
                 if transport.last_error
-                else ("Connecting", wanted.url)
+                else ("Connecting", config.url)
             )
 
         loops: list[Loop] = [
-            partial(self._follow, sources, state),
+            partial(self._report_state_changes, sources, state),
             commands.run,
             publisher.run,
             transport.run,
@@ -173,18 +196,24 @@ class MqttDashboards:
         for bridge in self._bridges.values():
             bridge.publisher.changed(subject_of(kind, key_of(new or old)))
 
-    async def _follow(self, sources: Sequence[core_v1.Secret], state: Callable[[], tuple[str, str]]) -> None:
+    async def _report_state_changes(
+        self, sources: Sequence[core_v1.Secret], state: Callable[[], tuple[str, str]]
+    ) -> None:
         while True:
-            told = state()
+            reported = state()
             for secret in sources:
-                await self._report(secret, told)
-            for _ in range(REPEAT_LOOKS):
-                await asyncio.sleep(LOOK_SECONDS)
-                if state() != told:
+                await self._report(secret, reported)
+            for _ in range(POLLS_PER_REPORT):
+                await asyncio.sleep(POLL_SECONDS)
+                if state() != reported:
                     break
 
     async def _report(self, secret: core_v1.Secret, state: tuple[str, str]) -> None:
-        """Keep reason and message in the one Event that has the Secret's name: `edgekube mqtt` shows it."""
+        """Record the state of an MQTT connection in an Event, which `edgekube mqtt` shows.
+
+        The Event has the same name as the Secret that configures the connection. `state` is the Event's
+        reason and message.
+        """
         meta = secret.metadata
         now = format_time(time.time())
         about = core_v1.ObjectReference(

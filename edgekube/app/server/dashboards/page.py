@@ -1,4 +1,7 @@
-"""The page on every server, for phones. Its port is open only while there is a link or a session."""
+"""Serve the web dashboard, which runs on every server and is designed for phones.
+
+The dashboard's port is open only while a sign-in URL is valid or a user is signed in.
+"""
 
 import asyncio
 import socket
@@ -25,17 +28,21 @@ from edgekube.dashboards.web.upstream import ApiUpstream
 from edgekube.lib import pki
 from edgekube.lib.aio import keep_running
 from edgekube.lib.net.hosts import socket_family, url_host
-from edgekube.security.certificate_renewal import serve_with
+from edgekube.security.certificate_renewal import load_server_certificate
 from edgekube.security.credentials import Credentials
 
-LOOK_SECONDS = 60.0
-OPEN_SECONDS = 5.0
+POLL_SECONDS = 60.0
+OPEN_TIMEOUT_SECONDS = 5.0
 LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 LIST_BOARDS = AccessRequest(verb="list", group=BOARDS.group, plural=BOARDS.plural)
 
 
 class DashboardPage:
-    """Serves the page with the API's certificate, on a port that does not ask browsers for theirs; `address()` is ours."""
+    """Serves the web dashboard on its own port, using the API server's certificate.
+
+    Unlike the API port, this port does not request a client certificate from browsers. `address` is a
+    function that returns the address at which users reach this server.
+    """
 
     name = "dashboard-page"
 
@@ -57,20 +64,23 @@ class DashboardPage:
         self._sessions = StoredSessions(client, self._access, key=secret.service_account_key)
         self._changed = asyncio.Event()
         self._open = asyncio.Event()
-        self._failure = "it is starting"
+        self._failure = "the dashboard is still starting"
         self._sessions.informer.subscribe(lambda _old, _new: self._changed.set())
 
-    async def answer_link(
+    async def handle_link_request(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Answer with a link that signs in as the user who asks."""
+        """Create a sign-in URL for the web dashboard, for the user who sent the HTTP request.
+
+        Return the status code, content type and body of the response.
+        """
         try:
             return 200, "application/json", msgspec.json.encode(await self._link(user))
         except StatusError as error:
             return error.code, "application/json", msgspec.json.encode(error.tree())
 
     async def _link(self, user: User | None) -> Mapping[str, object]:
-        # HTTP drops blanks around a header's value: " admin" would be impersonated as "admin".
+        # HTTP strips whitespace around header values, so " admin" would be impersonated as "admin".
         if user is None or any(
             text != text.strip() or not text.isprintable() for text in (user.name, *user.groups)
         ):
@@ -78,9 +88,11 @@ class DashboardPage:
         self._api.services.authorization.require(user, LIST_BOARDS)
         port = self._options.dashboard_port
         if not port:
-            raise ServiceUnavailable("the server runs with --dashboard-port 0")
+            raise ServiceUnavailable(
+                "the dashboard is disabled because the server runs with --dashboard-port 0"
+            )
         code = await self._sessions.create_link(user.name, user.groups)
-        if not await _is_set_within(self._open, OPEN_SECONDS):
+        if not await _is_set_within(self._open, OPEN_TIMEOUT_SECONDS):
             raise ServiceUnavailable(
                 f"the server does not listen on --dashboard-port {port}: {self._failure}"
             )
@@ -88,13 +100,16 @@ class DashboardPage:
         return {"code": code, "address": self._address(), "port": port, "fingerprint": fingerprint}
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Keep the web dashboard's port open while a sign-in URL or a user session exists.
+
+        This runs until canceled.
+        """
         if self._options.dashboard_port:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._sessions.informer.run())
-                await keep_running(self._serve_at_need, self.name)
+                await keep_running(self._serve_on_demand, self.name)
 
-    async def _serve_at_need(self) -> None:
+    async def _serve_on_demand(self) -> None:
         await self._sessions.informer.synced.wait()
         while True:
             self._changed.clear()
@@ -106,7 +121,7 @@ class DashboardPage:
                         )
                 except OSError as error:
                     self._failure = error.strerror or str(error)
-            await _is_set_within(self._changed, LOOK_SECONDS)
+            await _is_set_within(self._changed, POLL_SECONDS)
 
     async def _is_needed(self) -> bool:
         with suppress(StatusError):
@@ -123,7 +138,7 @@ class DashboardPage:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         limits = ConnectionLimits()
         options = self._options
-        serve_with(context, self._paths)
+        load_server_certificate(context, self._paths)
         async with ApiUpstream(self._access) as upstream, asyncio.TaskGroup() as group:
             gateway = PageGateway(
                 upstream,
@@ -140,17 +155,18 @@ class DashboardPage:
             listener = group.create_task(Listener(gateway.protocols, limits).run(sockets, context))
             self._open.set()
             try:
-                # One more round after the last session: its page learns that it is signed out.
-                while await self._is_needed() or await self._lingers():
-                    await asyncio.sleep(LOOK_SECONDS)
-                    serve_with(context, self._paths)
+                # Keep serving for one more interval after the last session ends, so that its browser finds
+                # out that it is signed out.
+                while await self._is_needed() or await self._is_needed_after_delay():
+                    await asyncio.sleep(POLL_SECONDS)
+                    load_server_certificate(context, self._paths)
             finally:
                 self._open.clear()
                 listener.cancel()
                 await gateway.protocols.shutdown(0.1)
 
-    async def _lingers(self) -> bool:
-        await asyncio.sleep(LOOK_SECONDS)
+    async def _is_needed_after_delay(self) -> bool:
+        await asyncio.sleep(POLL_SECONDS)
         return await self._is_needed()
 
 

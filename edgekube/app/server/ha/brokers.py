@@ -1,4 +1,8 @@
-"""A server's connections to the brokers of all servers: its stream gateway's, and while it leads the hub's."""
+"""Connect a server to the MQTT brokers of all servers.
+
+Every server has connections that carry logs and exec sessions. The elected leader also connects its hub,
+which is the component that communicates with agents.
+"""
 
 import secrets
 from dataclasses import replace
@@ -20,7 +24,7 @@ KEEP_ALIVE_SECONDS = 10
 
 
 class BrokerLinks:
-    """Makes transports that follow the list of servers."""
+    """Creates MQTT transports that stay connected to the brokers of the current servers."""
 
     def __init__(self, options: ServerOptions, election: Election) -> None:
         self._options = options
@@ -42,14 +46,15 @@ class BrokerLinks:
         self._streams.on_node_unreachable(self.gateway.node_disconnected)
 
     def url_of(self, server: ServerIdentity) -> str:
-        """Return the URL of a server's broker."""
+        """Return the URL of a server's MQTT broker."""
         return f"mqtts://{url_host(server.address)}:{self._options.broker_port}"
 
     def open_hub(self, term: Term) -> tuple[MultiBrokerTransport, MultiBrokerTransport]:
-        """
-        Return the hub's two transports. Every leader has the same client ids, so brokers drop a deposed one.
+        """Return the MQTT transports for receiving from nodes and for sending to nodes.
 
-        They are silent once the term may be over: a hub that stood still would tell boards of the past.
+        Every elected leader server uses the same MQTT client IDs, so the brokers disconnect the previous
+        leader. The transports stop sending once this server's leadership term may have expired. Otherwise, a
+        server that was paused would send outdated state to nodes.
         """
         upward = self._open(replace(hub_transport(self._options, self._paths), will=None), term=term)
         return upward, self._open(
@@ -57,18 +62,18 @@ class BrokerLinks:
         )
 
     async def run_gateway(self) -> None:
-        """Carry logs, exec and the like until cancelled."""
+        """Run the gateway for streams such as logs and exec until canceled."""
         await race(self.gateway.run(), self.run(self._streams))
 
     async def run(self, transport: MultiBrokerTransport) -> None:
-        """Keep a transport connected to the brokers of all servers until cancelled."""
+        """Keep an MQTT transport connected to the brokers of all servers until canceled."""
         election = self._election
 
         async def follow() -> None:
             while True:
                 known = election.known
                 alive = election.alive
-                # A server without a lease is about to stop its broker: a stream through it would break again.
+                # A server without a lease is about to stop its broker, so streams must not use that broker.
                 used = alive if transport is self._streams else known
                 if self._options.cells and transport is not self._streams:
                     used = [election.identity]

@@ -1,4 +1,9 @@
-"""`--cells`: a server that does not lead runs a hub, too, for the boards at its own broker. The leader's setting counts."""
+"""Let servers other than the elected leader serve nodes. The `--cells` flag enables this.
+
+Each such server runs its own hub, which is the component that communicates with agents over MQTT. The server
+and the nodes that are connected to its MQTT broker are called a cell. The hub serves those nodes and reports
+their state to the leader. Only the leader's `--cells` setting has an effect.
+"""
 
 import asyncio
 import logging
@@ -21,27 +26,35 @@ from edgekube.transport.wire import HISTORY_REQUEST, POD_LEASE_REQUEST, Reply, R
 
 log = logging.getLogger(__name__)
 
-LEADERS_SUBJECTS = (HISTORY_REQUEST, POD_LEASE_REQUEST, TUNNEL_REQUEST)
-"""Requests of nodes that one hub has to answer for all."""
+FORWARDED_SUBJECTS = (HISTORY_REQUEST, POD_LEASE_REQUEST, TUNNEL_REQUEST)
+"""The node requests that need cluster-wide state, so a cell forwards them to the leader."""
 
 
 class Cell:
-    """Both ends: `methods` are what the leader answers, `run` is what the others do."""
+    """Lets servers other than the elected leader serve their own nodes (`--cells`).
+
+    This class implements both sides of the protocol. The leader serves the RPC methods in `methods`, and the
+    other servers call `run`.
+    """
 
     def __init__(self, plane: ControlPlane, name: str) -> None:
         self._plane = plane
         self._name = name
         self.methods: PeerMethods = {
             "has-cells": (None, lambda _peer, _nothing: asyncio.sleep(0, plane.options.cells)),
-            "cell-report": (CellReport, self._take_report),
+            "cell-report": (CellReport, self._handle_report),
             "cell-request": (
                 tuple[str, Request],
-                lambda _peer, asked: self._leading_hub().requests.handle(*asked),
+                lambda _peer, request: self._leading_hub().requests.handle(*request),
             ),
         }
 
     async def run(self, leader: PeerConnection) -> None:
-        """Be a cell if the leader says so, until cancelled; with fresh caches, so that no board is told of the past."""
+        """Serve the nodes on this server's MQTT broker until canceled, if `--cells` is enabled.
+
+        Only the elected leader server's setting counts. New informers are created for each run, so that nodes
+        never receive outdated objects.
+        """
         has_cells = False
         plane = self._plane
         with suppress(StoreUnavailable):  # The leader may have stopped.
@@ -59,12 +72,16 @@ class Cell:
             transport=upward,
             downward=downward,
         )
-        for subject in LEADERS_SUBJECTS:
+        for subject in FORWARDED_SUBJECTS:
             hub.requests.register(subject, partial(_forward, leader, subject))
-        log.info("serving the boards of this server's cell")
+        log.info("serving this server's share of the nodes (--cells)")
         await race(self._report(hub, leader), informers.run(), hub.run(), upward.run(), downward.run())
 
     async def _report(self, hub: Hub, leader: PeerConnection) -> None:
+        """Periodically report this server's nodes to the elected leader server.
+
+        The report has the connection state and metrics of each node that uses this server's MQTT broker.
+        """
         fresh: dict[str, bytes] = {}
         hub.summaries.subscribe(fresh.__setitem__)
         while True:
@@ -82,7 +99,7 @@ class Cell:
                 hub.messenger.notify(node, (kind, ()))
             hub.sessions.elsewhere.update("", answer.elsewhere)
 
-    async def _take_report(self, _peer: PeerConnection, report: CellReport) -> CellAnswer:
+    async def _handle_report(self, _peer: PeerConnection, report: CellReport) -> CellAnswer:
         hub = self._leading_hub()
         for node, summary in report.summaries.items():
             hub.summaries.observe(node, summary)
@@ -90,7 +107,7 @@ class Cell:
 
     def _leading_hub(self) -> Hub:
         if self._plane.leader is None:
-            raise StoreUnavailable("this server does not lead")
+            raise StoreUnavailable("this server is not the leader")
         return self._plane.leader.hub
 
 

@@ -1,4 +1,4 @@
-"""A term as the leader of several servers: what is taken over, in which order."""
+"""Start the leader-only components in order when this server is elected leader."""
 
 import asyncio
 import logging
@@ -14,7 +14,7 @@ from edgekube.app.server.control_plane import ControlPlane
 from edgekube.app.server.ha.brokers import BrokerLinks
 from edgekube.config.options import ServerOptions
 from edgekube.control.informer import Informers
-from edgekube.ha.roster import Roster
+from edgekube.ha.member_manager import Roster
 from edgekube.lib.aio import keep_running
 from edgekube.network.neighbors import virtual_ip
 from edgekube.store.base import StoreUnavailable
@@ -27,7 +27,10 @@ RETRY_SECONDS = 0.5
 
 
 class Leadership:
-    """Runs what only the leader runs, made anew for each term."""
+    """Runs the components that only the elected leader among the servers may run.
+
+    The components are created again each time this server wins the election.
+    """
 
     def __init__(
         self,
@@ -45,14 +48,21 @@ class Leadership:
         self._roster = roster
 
     async def lead(self, term: Term) -> None:
-        """Lead until cancelled; raises StoreError."""
+        """Run the leader-only components while this server is the elected leader, until canceled.
+
+        Raises:
+            StoreError: The datastore became unavailable, which ends this server's leadership.
+        """
         plane = self._plane
         try:
-            # Before anybody finds a leader here and sends Services.
+            # Load the allocated Service IPs before other servers start to forward Service writes here.
             await plane.api.load_service_addresses()
-            # In this order: the server follows the next leader while its own parts are still ending.
+            # This order lets the server follow the next leader while its own tasks are still stopping.
             async with asyncio.TaskGroup() as group, self._store.leading(term):
-                log.info("leading the cluster, term %d", term.token.revision)
+                log.info(
+                    "this server is now the leader of the control plane (election term %d)",
+                    term.token.revision,
+                )
                 if address := plane.options.virtual_ip:
                     group.create_task(
                         keep_running(partial(virtual_ip.hold, address, term.is_valid), "--virtual-ip"),
@@ -70,14 +80,17 @@ class Leadership:
                 group.create_task(leader.run(), name="lead")
                 await asyncio.Event().wait()
         except* StatusError as errors:
-            # An API without its store ends the term, not the server.
+            # An API error due to an unavailable store must end only the term, not the server.
             raise StoreUnavailable(str(errors.exceptions[0])) from errors
         finally:
             plane.discard_leader()
-            log.info("no longer leading, term %d", term.token.revision)
+            log.info(
+                "this server is no longer the leader of the control plane (election term %d)",
+                term.token.revision,
+            )
 
     async def _advertise(self) -> None:
-        """Keep the living servers in the endpoints of the Service `kubernetes`."""
+        """Keep the endpoints of the `kubernetes` Service in sync with the running API servers."""
         election = self._election
         plane = self._plane
         while True:
@@ -87,14 +100,17 @@ class Leadership:
                 await advertise(plane.manager, [each.address for each in alive], port=plane.options.port)
                 await create_or_replace(plane.manager, ENDPOINT_SLICES, _servers_slice(known, plane.options))
             except StatusError as error:
-                log.info("endpoints of the Service kubernetes: %s", error)
+                log.info("cannot update the endpoints of the kubernetes Service: %s", error)
                 await asyncio.sleep(RETRY_SECONDS)
             else:
                 await election.changed.until_changed(lambda: (election.known, election.alive), (known, alive))
 
 
 def _servers_slice(servers: Sequence[ServerIdentity], options: ServerOptions) -> discovery_v1.EndpointSlice:
-    """Return the servers' other ports: agents find brokers there, and proxies keep Services off them."""
+    """Return an EndpointSlice with the MQTT, server-to-server and etcd ports of all servers.
+
+    Agents use it to find the MQTT brokers. The Service proxy on each node uses it to keep those ports free.
+    """
     ports = {
         BROKER_PORT_NAME: options.broker_port,
         "peer": options.peer_port,

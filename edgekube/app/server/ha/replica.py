@@ -1,4 +1,8 @@
-"""One of several servers at work: it answers the API, follows the leader, and leads when it is elected."""
+"""Run one server of a multi-server control plane.
+
+The server serves the API and takes part in leader election. It follows the elected leader, or acts as the
+leader if it wins.
+"""
 
 import asyncio
 import logging
@@ -22,8 +26,8 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.ha import joining
 from edgekube.ha.health import ServerHealth
+from edgekube.ha.member_manager import Roster
 from edgekube.ha.peer_service import PeerService
-from edgekube.ha.roster import Roster
 from edgekube.ha.routes import server_routes
 from edgekube.ha.server_tokens import ServerTokens
 from edgekube.ha.shared_keys import SharedSecretsEncryption
@@ -41,21 +45,32 @@ log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 0.2
 ISOLATION_SECONDS = 7.0
-"""Without a leader, longer than a takeover, after which a server sends its watchers and boards to the others."""
+"""After this long without a leader, the server closes its watches and stops its broker, so that clients and
+nodes move to other servers. It is longer than a normal failover.
+"""
 NO_LEASE_SECONDS = 1.0
-"""The same without a lease in etcd; a server that merely stood still has a new one sooner."""
+"""After this long without a lease in etcd, the server does the same as after ISOLATION_SECONDS.
+
+A server that was only paused gets a new lease sooner.
+"""
 ISOLATED_READ_SECONDS = 1.0
 GENERATION_SECONDS = 5.0
 REMINDER_SECONDS = 60.0
-NO_QUORUM = (
-    "This server does not reach a majority of etcd's members; pods keep running. See `edgekube etcd member-list`, "
-    "check this server's clock, and start the missing ones."
+NO_QUORUM_ADVICE = (
+    "This server cannot reach a majority of etcd's members. Pods keep running. See `edgekube "
+    "etcd member-list`, check this server's clock, and start the missing servers."
 )
-RESET = " If they are lost for good, stop this server and run `edgekube server --cluster-reset` once."
+RESET_ADVICE = (
+    " If they are permanently lost, stop this server and run `edgekube server --cluster-reset` once."
+)
 
 
 class Replica:
-    """Composes a server around a store on etcd; `state` is kept as it is on the disk."""
+    """One server of a multi-server control plane, which stores its data in etcd.
+
+    The `state` attribute describes this server's membership in the cluster. It always matches the copy that
+    is saved on disk.
+    """
 
     def __init__(
         self, options: ServerOptions, secret: Credentials, *, state: MemberState, durable: EtcdStore
@@ -63,7 +78,7 @@ class Replica:
         self.state = state
         self._options = options
         self._paths = ServerPaths(options.data_dir)
-        self._advice = NO_QUORUM if options.store else NO_QUORUM + RESET
+        self._advice = NO_QUORUM_ADVICE if options.store else NO_QUORUM_ADVICE + RESET_ADVICE
         self._is_isolated = False
         self._store = store = ReplicatedStore(durable, volatile_keys())
         self._election = election = Election(durable, ServerIdentity(state.name, state.address))
@@ -96,7 +111,12 @@ class Replica:
         }
 
     async def run(self) -> None:
-        """Work until cancelled; raises MembershipError when the cluster goes on without this server."""
+        """Run the server until canceled.
+
+        Raises:
+            MembershipError: This server's etcd member does not start, or the cluster was reset or restored on
+                another server.
+        """
         plane = self._plane
         options = self._options
         async with asyncio.TaskGroup() as group:
@@ -119,7 +139,7 @@ class Replica:
             group.create_task(plane.informers.run(), name="informers")
             group.create_task(self._brokers.run_gateway(), name="streams")
             group.create_task(self._end_stale_watches(), name="stale-watches")
-            group.create_task(self._serve_while_led(), name="broker")
+            group.create_task(self._run_broker_while_connected(), name="broker")
 
     async def _wait_for_quorum(self) -> None:
         now = asyncio.get_running_loop().time
@@ -130,11 +150,14 @@ class Replica:
             except StoreUnavailable as error:
                 if now() >= due:
                     if not self._options.store and not has_etcd_data(self._paths):
-                        raise MembershipError("this server's etcd does not start; see above") from error
+                        raise MembershipError(
+                            "this server's etcd failed to start. See the messages above"
+                        ) from error
                     log.warning("waiting for %s. %s", error, self._advice)
                     due = now() + REMINDER_SECONDS
-                    # Certificates that expired while the server was off: at its start the clock was in doubt.
-                    # A wrong one spoils none: they begin with their CA, and are only replaced by later ones.
+                    # Renew certificates that expired while the server was off. This was skipped at startup if
+                    # the clock looked implausible. A wrong clock does no harm here, because certificates are
+                    # valid from their CA's start date and are replaced only by ones that expire later.
                     renew(self._options, self._paths, datetime.now(UTC))
                 await asyncio.sleep(RETRY_SECONDS)
             else:
@@ -143,12 +166,12 @@ class Replica:
     async def _start_plane(self, group: asyncio.TaskGroup) -> None:
         while True:
             try:
-                await self._plane.furnish()
+                await self._plane.create_default_objects()
                 await self._store.sync()
                 await self._plane.api.services.registry.storage.adopt_events()
                 await self._plane.start(group, self._routes)
             except (StatusError, StoreUnavailable) as error:
-                log.warning("starting the API: %s", error)
+                log.warning("cannot start the API server yet, retrying: %s", error)
                 await asyncio.sleep(1)
             else:
                 return
@@ -174,7 +197,7 @@ class Replica:
                 return found if isinstance(found, bytes) else None
         except StoreUnavailable as error:
             raise ServiceUnavailable(str(error)) from error
-        return self._plane.own_summary_of(node)
+        return self._plane.local_summary(node)
 
     async def _follow_leader(self) -> None:
         election = self._election
@@ -194,7 +217,11 @@ class Replica:
             )
 
     async def _follow_servers(self) -> None:
-        """Let all servers into the broker, name them to joining boards, and note them for the next start."""
+        """Update this server's configuration whenever the set of control plane servers changes.
+
+        This covers the MQTT broker's access list, the broker URLs that joining nodes receive, and the saved
+        addresses of the other servers.
+        """
         election = self._election
         plane = self._plane
         while True:
@@ -206,8 +233,12 @@ class Replica:
             self.state = save_state(self._paths, self.state, peers=tuple(each.address for each in others))
             await election.changed.until_changed(lambda: election.known, known)
 
-    async def _serve_while_led(self) -> None:
-        """Run the broker, except without a leader (nobody would hear its boards) or etcd (it would miss removals)."""
+    async def _run_broker_while_connected(self) -> None:
+        """Run the MQTT broker only while this server can reach etcd and the elected leader server.
+
+        Without a leader, nothing would process the messages of nodes. Without etcd, the server would not
+        notice that a node was removed.
+        """
         store = self._store
         election = self._election
         while True:
@@ -216,35 +247,44 @@ class Replica:
                 _until_false(store.changed, lambda: store.has_leader, seconds=ISOLATION_SECONDS),
                 _until_false(election.changed, lambda: election.has_lease, seconds=NO_LEASE_SECONDS),
             )
-            log.error("no leader or no etcd in reach: boards are sent to other servers. %s", self._advice)
+            log.error(
+                "cannot reach the leader of the control plane or etcd, so nodes must connect to "
+                "other servers. %s",
+                self._advice,
+            )
             self._is_isolated = True
             while not (store.has_leader and election.has_lease):
                 self._plane.api.http.end_watches()
                 await election.changed.until(lambda: election.has_lease)
                 await race(store.changed.until(lambda: store.has_leader), asyncio.sleep(ISOLATION_SECONDS))
-            log.info("the leader is in reach again")
+            log.info("the leader of the control plane is reachable again")
             self._is_isolated = False
 
     async def _end_stale_watches(self) -> None:
-        """Without its etcd a server hears of no changes."""
+        """Close API watches while etcd is unreachable, because they would miss changes."""
         while True:
             await self._election.changed.until(lambda: not self._election.has_lease)
             self._plane.api.http.end_watches()
             await asyncio.sleep(ISOLATION_SECONDS)
 
     async def _check_generation(self) -> None:
-        """Ask servers that are missed: two from before a reset would otherwise be a majority of the old cluster."""
+        """While any server is missing, check whether the cluster was reset on another server.
+
+        A reset or restore starts a new generation of the cluster. Without this check, two servers from before
+        the reset could keep running as a majority of the old cluster.
+        """
         while True:
             await asyncio.sleep(GENERATION_SECONDS)
-            is_whole = self._store.has_leader and self._election.alive == self._election.known
-            if not is_whole and await joining.is_superseded(self._paths, self.state):
+            is_complete = self._store.has_leader and self._election.alive == self._election.known
+            if not is_complete and await joining.is_superseded(self._paths, self.state):
                 raise MembershipError(
-                    "the cluster was reset or restored on another server; this one joins it at its next start"
+                    "the cluster was reset or restored on another server. This server will "
+                    "rejoin the cluster when it is restarted"
                 )
 
 
 async def _until_false(changed: Signal, condition: Callable[[], bool], *, seconds: float) -> None:
-    """Return when `condition` has been false for so long."""
+    """Wait until `condition` has been continuously false for `seconds`."""
     with suppress(TimeoutError):
         while True:
             await changed.until(lambda: not condition())

@@ -1,4 +1,4 @@
-"""The start of a server of several: it founds the cluster, joins it, or takes up its place again."""
+"""Start a server of a multi-server control plane by creating, joining or rejoining the cluster."""
 
 import asyncio
 import ipaddress
@@ -11,7 +11,7 @@ import msgspec
 from edgekube.app.server.ha.replica import Replica
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.ha import etcd_process, founding, joining, migration
+from edgekube.ha import etcd_process, joining, migration, split_brain_checks
 from edgekube.ha.etcd_process import MemberRemoved
 from edgekube.ha.state import (
     MembershipError,
@@ -25,7 +25,7 @@ from edgekube.ha.state import (
     save_state,
     set_etcd_data_aside,
 )
-from edgekube.lib.aio import drop, race
+from edgekube.lib.aio import cancel_and_wait, race
 from edgekube.security import credentials
 from edgekube.store.etcd import EtcdStore, open_store
 from edgekube.store.sqlite.database_file import locked
@@ -33,19 +33,25 @@ from edgekube.store.sqlite.database_file import locked
 log = logging.getLogger(__name__)
 
 THREADS = 32
-"""paho connects in a thread, and each dead broker keeps three of them waiting."""
-LAST_ANSWER_SECONDS = 3.0
-"""For which a removed server goes on: it may have been asked to leave itself."""
+"""The size of the default thread pool. paho-mqtt connects in a thread, and each unreachable broker blocks
+three threads.
+"""
+REMOVAL_GRACE_SECONDS = 3.0
+"""The time for which a removed server keeps running, so that it can respond to the removal request."""
 
 
 async def serve(options: ServerOptions) -> None:
-    """Run until cancelled; raises EdgekubeError."""
+    """Create, join or rejoin the cluster, and run the server until canceled.
+
+    Raises:
+        EdgekubeError: The server cannot start, or it is no longer a member of the cluster.
+    """
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
     paths = ServerPaths(options.data_dir)
     if not options.store:
         etcd_process.find_program()
     with locked(paths.store):
-        state = await _first_state(options, paths)
+        state = await _initial_state(options, paths)
         options = effective_options(options, state)
         if options.store:
             await _serve_external(options, state)
@@ -53,30 +59,34 @@ async def serve(options: ServerOptions) -> None:
             await _serve_member(options, state)
 
 
-async def _first_state(options: ServerOptions, paths: ServerPaths) -> MemberState:
+async def _initial_state(options: ServerOptions, paths: ServerPaths) -> MemberState:
+    """Return this server's cluster membership state at startup, joining first if necessary."""
     state = load_state(paths)
     if state is None and has_etcd_data(paths) and not paths.store.exists() and not options.server:
-        raise MembershipError(f"{paths.member} is missing; join again with --server and --token-file")
+        raise MembershipError(f"{paths.member} is missing. Join again with --server and --token-file")
     if state is None and options.server:
         if paths.store.exists():
             raise MembershipError(
-                f"--server: {paths.root} has a cluster of its own; leave out --server to go on with it, or remove it to join another"
+                f"--server: {paths.root} already holds the data of a cluster. Omit --server to "
+                "keep using that cluster, or delete the directory to join another cluster"
             )
         state = await joining.join(options, None)
     if state is None and options.virtual_ip and not paths.store.exists():
-        await founding.check_virtual_ip(options)
-    founding.refuse_token_of_another_cluster(options)
+        await split_brain_checks.check_virtual_ip(options)
+    split_brain_checks.refuse_token_of_another_cluster(options)
     state = state or MemberState(phase=Phase.FOUNDING, is_external=bool(options.store))
     if state.phase is Phase.REMOVED:
-        raise _removed(paths)
+        raise _removed_error(paths)
     if state.phase is Phase.FOUNDING:
-        if not options.settled and ipaddress.ip_address(options.advertise).is_loopback:
+        if not options.is_advertise_fixed and ipaddress.ip_address(options.advertise).is_loopback:
             raise MembershipError(
-                "this machine has no address yet, and a member keeps its first; use --advertise"
+                "this machine has no IP address yet, and a server cannot change its address "
+                "later. Use --advertise"
             )
-        state = await founding.give_way(options, state)
+        state = await split_brain_checks.yield_to_newer_cluster(options, state)
     if state.phase is Phase.FOUNDING:
-        # The time, too: a snapshot restored on a new card knows no earlier generation.
+        # Also use the current time, because a snapshot restored on a new SD card has no record of earlier
+        # generations.
         generation = max(state.generation, int(time.time()))
         return msgspec.structs.replace(
             state,
@@ -93,7 +103,7 @@ async def _serve_external(options: ServerOptions, state: MemberState) -> None:
     store = open_store(options.store)
     try:
         if state.phase is Phase.FOUNDING:
-            state = await migration.move_in(paths, state, store=store)
+            state = await migration.import_embedded_store(paths, state, store=store)
         await Replica(options, credentials.prepare(options, paths), state=state, durable=store).run()
     finally:
         await store.close()
@@ -104,23 +114,28 @@ async def _serve_member(options: ServerOptions, state: MemberState) -> None:
     is_new = not (paths.tls / "peer.crt").exists()
     secret = credentials.prepare(options, paths)
     if state.phase is Phase.FOUNDING:
-        state = await migration.found(paths, state, member=etcd_options(options, state))
+        state = await migration.create_etcd_cluster(paths, state, member=etcd_options(options, state))
     elif not has_etcd_data(paths) and not state.peers:
-        raise MembershipError(f"{paths.etcd} has no data; restore them: sudo edgekube snapshot restore FILE")
+        raise MembershipError(
+            f"{paths.etcd} has no data. To restore it, run: sudo edgekube snapshot restore FILE"
+        )
     elif not (is_new or has_etcd_data(paths)) or await joining.is_superseded(paths, state):
-        log.warning("the cluster was reset or restored, or this member has no data: joining it empty")
+        log.warning(
+            "the cluster was reset or restored, or this server has no etcd data. Rejoining the "
+            "cluster with an empty etcd"
+        )
         state = await joining.join(options, state)
         secret = credentials.prepare(options, paths)
     migration.set_store_aside(paths)
     store = EtcdStore(etcd_options(options, state).client())
     replica = Replica(options, secret, state=state, durable=store)
-    # etcd outlives the rest by a moment, in which the lease is given back.
+    # etcd stops after everything else, so that the server can still release its lease.
     member = asyncio.create_task(etcd_process.supervise(etcd_options(options, state)), name="etcd")
     try:
         await race(replica.run(), _until_removed(member, replica, paths=paths))
     finally:
         await store.close()
-        await drop(member)
+        await cancel_and_wait(member)
 
 
 async def _until_removed(member: "asyncio.Task[None]", replica: Replica, *, paths: ServerPaths) -> None:
@@ -130,14 +145,16 @@ async def _until_removed(member: "asyncio.Task[None]", replica: Replica, *, path
         if replica.state.phase is Phase.JOINING:
             set_etcd_data_aside(paths)
             raise MembershipError(
-                "the other servers did not reach this one's etcd; open its ports to them"
+                "the other servers could not reach this server's etcd. Make sure that they can "
+                "connect to the etcd ports of this server"
             ) from error
         replica.state = save_state(paths, replica.state, phase=Phase.REMOVED)
-        await asyncio.sleep(LAST_ANSWER_SECONDS)
-        raise _removed(paths) from error
+        await asyncio.sleep(REMOVAL_GRACE_SECONDS)
+        raise _removed_error(paths) from error
 
 
-def _removed(paths: ServerPaths) -> MembershipError:
+def _removed_error(paths: ServerPaths) -> MembershipError:
     return MembershipError(
-        f"this server was removed from its cluster; to join again, remove {paths.root} and start it with --server and --token-file"
+        f"this server was removed from its cluster. To join again, delete {paths.root} and start "
+        "the server with --server and --token-file"
     )

@@ -8,7 +8,7 @@ import { clockTime, duration, plural, when } from "./words.js";
 const HOUR = 36e5, MAX_ROWS = 30, MAX_LINES = 200;
 /* Each period is [label, length in hours, hours between axis marks]. */
 const PERIODS = [["3 hours", 3, 0.5], ["24 hours", 24, 3], ["7 days", 168, 24]];
-const LEGEND = { power: "Board off or not ready", link: "Offline, but kept running", slow: "Ran with a problem", planned: "Planned stop" };
+const LEGEND = { power: "Power lost or not ready", link: "Offline, but kept running", slow: "Ran with a problem", planned: "Planned stop" };
 const CSS_CLASSES = new Map(Object.entries({ Offline: "power", PowerLoss: "power", NotReady: "power", NoLink: "link", CutOff: "link", LinkLoss: "link", Reboot: "planned", Stopped: "planned" }));
 
 export const recentInterruptions = (period) => state.fleet.interruptions.filter((o) => !o.to || state.now - o.to < PERIODS[period][1] * HOUR);

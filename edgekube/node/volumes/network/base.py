@@ -1,4 +1,4 @@
-"""What the kinds of network volumes share."""
+"""The plugin interface for network volumes, and the mount helpers that the plugins share."""
 
 import asyncio
 import contextlib
@@ -18,56 +18,68 @@ from edgekube.node.env.environment import secret_data
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
 
-COMMAND_SECONDS = 60.0
-FORMAT_SECONDS = 1800.0
+COMMAND_TIMEOUT_SECONDS = 60.0
+FORMAT_TIMEOUT_SECONDS = 1800.0
 BLANK_BYTES = 1 << 20
 PACKAGES = {"iscsiadm": "open-iscsi", "mkfs.ext4": "e2fsprogs", "mkfs.xfs": "xfsprogs"}
 
 
 class MountRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """What undoes a mount when its pod and its PersistentVolume are no longer known; written before it is made."""
+    """The information needed to undo a mount after its pod and PersistentVolume are deleted.
+
+    The record is written to disk before the volume is mounted.
+    """
 
     kind: str
     target: str
     server: str = ""
-    """CSI driver, or iSCSI portal."""
+    """The name of the CSI driver, or the iSCSI portal."""
     handle: str = ""
-    """What pods of this node may share there: CSI volume id, or iSCSI target."""
+    """The CSI volume ID or iSCSI target. Several pods on this node may share it."""
     staging: str = ""
     in_use: str = ""
-    """Its name in the Node's status.volumesInUse."""
+    """The volume's name in the Node's status.volumesInUse."""
     boot_id: str = ""
-    """The boot in which the mount was completed."""
+    """The ID of the boot during which the mount was completed."""
 
 
 @dataclass(frozen=True, slots=True)
 class MountResult:
-    """Whether the files are to be given to the pod's fsGroup, and whether to mount again and again."""
+    """The follow-up actions that a mounted volume requires."""
 
-    own: bool = False
-    repeat: bool = False
+    needs_fs_group: bool = False
+    """Whether to apply the pod's fsGroup to the volume's files."""
+    needs_republish: bool = False
+    """Whether the mount must be repeated periodically."""
 
 
 class VolumePlugin(Protocol):
-    """A kind of network volume. All methods may be repeated, and raise EdgekubeError, OSError."""
+    """The interface for one type of network volume.
+
+    All methods are idempotent, and may raise EdgekubeError or OSError.
+    """
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
-        """Return what will be mounted; raises if that cannot begin."""
+        """Return the record for a planned mount, or raise an error if mounting cannot start yet."""
         ...
 
     async def set_up(
         self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
     ) -> MountResult:
-        """Mount for one pod."""
+        """Mount the volume for one pod."""
         ...
 
     async def tear_down(self, record: MountRecord, *, last: bool) -> None:
-        """Unmount; `last`: no other pod here has the record's handle."""
+        """Unmount a volume. `last` is true if no other pod on this node uses the record's handle."""
         ...
 
 
 def secret_values(context: VolumeContext, reference: core_v1.SecretReference | None) -> dict[str, str]:
-    """Return the content of a Secret that a volume is mounted with; raises VolumeError."""
+    """Return the values of the Secret needed to mount a volume, or {} if `reference` is None.
+
+    Raises:
+        VolumeError: The Secret does not exist.
+    """
     if reference is None:
         return {}
     key = Key(reference.namespace or context.namespace, reference.name)
@@ -76,8 +88,16 @@ def secret_values(context: VolumeContext, reference: core_v1.SecretReference | N
     return {name: value.decode(errors="replace") for name, value in secret_data(secret).items()}
 
 
-async def run(*command: str, accept: Collection[int] = (0,), seconds: float = COMMAND_SECONDS) -> str:
-    """Run a program of the node and return its output; raises VolumeError."""
+async def run(*command: str, accept: Collection[int] = (0,), seconds: float = COMMAND_TIMEOUT_SECONDS) -> str:
+    """Run a program on the node and return its combined stdout and stderr.
+
+    Args:
+        accept: The exit codes that count as success.
+        seconds: The timeout.
+
+    Raises:
+        VolumeError: The program is not installed, timed out or failed.
+    """
     try:
         process = await asyncio.create_subprocess_exec(
             *command,
@@ -94,7 +114,7 @@ async def run(*command: str, accept: Collection[int] = (0,), seconds: float = CO
             output = (await process.communicate())[0].decode(errors="replace").strip()
     except TimeoutError as error:
         raise VolumeError(
-            f"{command[0]} did not end within {seconds:.0f} s: the server may be unreachable"
+            f"{command[0]} did not finish within {seconds:.0f} s: the storage server may be unreachable"
         ) from error
     finally:
         if process.returncode is None:
@@ -106,42 +126,60 @@ async def run(*command: str, accept: Collection[int] = (0,), seconds: float = CO
 
 
 def make_mount_point(folder: Path) -> None:
-    """Make a folder, without a look at what is mounted there already."""
+    """Create a mount point, without accessing a file system that is already mounted there."""
     if not is_mounted(folder):
         folder.mkdir(parents=True, exist_ok=True)
 
 
 async def mount(source: str, volume: NetworkVolume, *, kind: str) -> None:
-    """Mount at the volume's path, with its options. Its server is not trusted with devices or set-uid programs."""
+    """Mount `source` at the volume's path, with the volume's mount options.
+
+    The storage server is not trusted, so device files and setuid programs are disabled.
+
+    Args:
+        source: The block device or NFS export.
+        kind: The file system type.
+    """
     make_mount_point(volume.path)
     options = ("nosuid", "nodev", *volume.spec.mount_options, *(("ro",) if volume.read_only else ()))
     await run("mount", "-t", kind, "-o", ",".join(options), "--", source, str(volume.path))
 
 
 async def mount_disk(device: str, volume: NetworkVolume, *, kind: str) -> MountResult:
-    """Mount a block device, after making a file system on a blank one; link to it for volumeMode Block."""
+    """Mount a block device, and format it first if it is blank.
+
+    For volumeMode Block, only a symlink to the device is created.
+
+    Args:
+        device: The path of the block device.
+        kind: The file system type.
+    """
     if volume.spec.volume_mode == "Block":
         volume.path.unlink(missing_ok=True)
         volume.path.symlink_to(device)
         return MountResult()
     if not is_mounted(volume.path):
         if not volume.read_only and await _is_blank(device):
-            await run(f"mkfs.{kind}", device, seconds=FORMAT_SECONDS)
+            await run(f"mkfs.{kind}", device, seconds=FORMAT_TIMEOUT_SECONDS)
         await mount(device, volume, kind=kind)
-    return MountResult(own=True)
+    return MountResult(needs_fs_group=True)
 
 
 async def _is_blank(device: str) -> bool:
-    """Tell whether a disk has neither file system nor partitions; raises VolumeError for one that cannot be read."""
-    # blkid says "nothing found" of a disk that fails, too.
+    """Return True if a disk has no file system and no partitions.
+
+    Raises:
+        VolumeError: The disk cannot be read.
+    """
+    # blkid also finds nothing on a failing disk, so check that the disk is readable before and after.
     read = ("dd", f"if={device}", "of=/dev/null", f"bs={BLANK_BYTES}", "count=1", "iflag=direct")
     await run(*read)
-    found = await run("blkid", "--probe", device, accept=(0, 2))
+    signatures = await run("blkid", "--probe", device, accept=(0, 2))
     await run(*read)
-    return not found
+    return not signatures
 
 
 async def unmount(target: str, *flags: str) -> None:
-    """Unmount, without a look at the file system: its server may be gone."""
+    """Unmount `target` without accessing its file system, whose server may be unreachable."""
     while is_mounted(Path(target)):
         await run("umount", "--no-canonicalize", "--internal-only", *flags, target)

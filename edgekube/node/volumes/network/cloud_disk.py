@@ -1,4 +1,7 @@
-"""Disks that the cloud provider has attached to this machine: the driver cloud.edgekube.io needs no program on nodes."""
+"""Mount disks that the cloud provider has attached to this machine.
+
+These volumes use the CSI driver name cloud.edgekube.io, but need no driver process on the node.
+"""
 
 from pathlib import Path
 
@@ -10,10 +13,14 @@ from edgekube.node.volumes.network.csi import publish_context
 
 
 class CloudDiskPlugin:
-    """A mount for each pod."""
+    """The volume plugin for cloud disks. Each pod gets its own mount."""
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
-        """Return what will be mounted; raises VolumeError until the disk is there."""
+        """Return the record for a planned mount.
+
+        Raises:
+            VolumeError: The volume is inline, or the disk has not appeared yet.
+        """
         assert volume.spec.csi is not None
         if volume.inline:
             raise VolumeError(f'volume mode "Ephemeral" not supported by driver {CLOUD_DRIVER}')
@@ -25,13 +32,13 @@ class CloudDiskPlugin:
     async def set_up(
         self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
     ) -> MountResult:
-        """Make a file system on a blank disk, and mount it."""
+        """Mount the disk, and format it first if it is blank."""
         del record
         assert volume.spec.csi is not None
         return await mount_disk(_device(context, volume), volume, kind=volume.spec.csi.fs_type or "ext4")
 
     async def tear_down(self, record: MountRecord, *, last: bool) -> None:
-        """Unmount."""
+        """Unmount the disk."""
         del last
         await unmount(record.target)
 

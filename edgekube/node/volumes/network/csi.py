@@ -1,4 +1,7 @@
-"""CSI volumes: the calls of the Node service that stage and publish them (CSI 1.x; pkg/volume/csi)."""
+"""Stage and publish CSI volumes by calling the driver's Node service.
+
+This follows CSI 1.x and pkg/volume/csi in Kubernetes.
+"""
 
 from collections.abc import Collection, Mapping
 from hashlib import sha256
@@ -16,7 +19,7 @@ from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
 from edgekube.node.volumes.network.base import MountRecord, MountResult, make_mount_point, secret_values
 
-CALL_SECONDS = 120.0
+CALL_TIMEOUT_SECONDS = 120.0
 STAGE_UNSTAGE_VOLUME = 1
 SINGLE_NODE_MULTI_WRITER = 5
 VOLUME_MOUNT_GROUP = 6
@@ -26,19 +29,28 @@ ACCESS_MODES = {
     "ReadOnlyMany": (3, 3),
     "ReadWriteMany": (5, 5),
 }
-"""CSI's numbers: for drivers without SINGLE_NODE_MULTI_WRITER, and with it."""
+"""The CSI enum values for each access mode.
+
+The first is for drivers without the SINGLE_NODE_MULTI_WRITER capability, and the second is for drivers with
+it.
+"""
 PREFIX = "csi.storage.k8s.io/"
 
 
 class CsiPlugin:
-    """Stages a volume once on the node, and publishes it for each pod."""
+    """The volume plugin for CSI. It stages a volume once per node and publishes it for each pod."""
 
     def __init__(self, root: Path, drivers: Mapping[str, RegisteredDriver]) -> None:
         self._root = root
         self._drivers = drivers
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
-        """Return what will be mounted; raises VolumeError while the driver or the attachment is missing."""
+        """Return the record for a planned mount.
+
+        Raises:
+            VolumeError: The driver is not registered, it does not support the volume's lifecycle mode, or the
+                volume is not attached yet.
+        """
         source = _source(volume)
         self._endpoint(source.driver)
         mode = "Ephemeral" if volume.inline else "Persistent"
@@ -58,13 +70,13 @@ class CsiPlugin:
     async def set_up(
         self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
     ) -> MountResult:
-        """Stage, if the driver does, and publish."""
+        """Stage the volume if the driver supports staging, then publish it for the pod."""
         source = _source(volume)
         settings = _settings(context, record.server)
-        able = await self._capabilities(record)
-        capability = _capability(context, volume, able=able)
+        capabilities = await self._capabilities(record)
+        capability = _capability(context, volume, capabilities=capabilities)
         attached = publish_context(context, volume)
-        staging = record.staging if STAGE_UNSTAGE_VOLUME in able else ""
+        staging = record.staging if STAGE_UNSTAGE_VOLUME in capabilities else ""
         if staging:
             make_mount_point(Path(staging))
             stage = api.NodeStageVolumeRequest(
@@ -77,7 +89,7 @@ class CsiPlugin:
             )
             await self._call(record, "NodeStageVolume", request=stage, reply=Message)
         secrets = secret_values(context, source.node_publish_secret_ref)
-        # Drivers take these for the node's word: a pod's author must not supply them.
+        # Drivers trust that keys with this prefix come from the node, so a pod's author must not set them.
         attributes = {
             k: v for k, v in source.volume_attributes.items() if not (volume.inline and k.startswith(PREFIX))
         }
@@ -97,15 +109,19 @@ class CsiPlugin:
             volume_context=attributes,
         )
         await self._call(record, "NodePublishVolume", request=publish, reply=Message)
-        single = any(mode.startswith("ReadWriteOnce") for mode in volume.spec.access_modes)
-        own = {"File": True, "None": False}.get(settings.fs_group_policy, single and bool(source.fs_type))
+        single_node = any(mode.startswith("ReadWriteOnce") for mode in volume.spec.access_modes)
+        needs_fs_group = {"File": True, "None": False}.get(
+            settings.fs_group_policy, single_node and bool(source.fs_type)
+        )
         return MountResult(
-            own=own and capability.mount is not None and VOLUME_MOUNT_GROUP not in able,
-            repeat=bool(settings.requires_republish),
+            needs_fs_group=needs_fs_group
+            and capability.mount is not None
+            and VOLUME_MOUNT_GROUP not in capabilities,
+            needs_republish=bool(settings.requires_republish),
         )
 
     async def tear_down(self, record: MountRecord, *, last: bool) -> None:
-        """Unpublish; unstage after the last pod."""
+        """Unpublish the volume, and unstage it if this was the last pod that used it."""
         calls: dict[str, Message] = {
             "NodeUnpublishVolume": api.NodeUnpublishVolumeRequest(record.handle, record.target)
         }
@@ -130,7 +146,7 @@ class CsiPlugin:
             f"/csi.v1.Node/{method}",
             request,
             reply=reply,
-            seconds=CALL_SECONDS,
+            seconds=CALL_TIMEOUT_SECONDS,
         )
 
     def _endpoint(self, name: str) -> Path:
@@ -146,55 +162,61 @@ def _source(volume: NetworkVolume) -> core_v1.CSIPersistentVolumeSource:
 
 
 def _settings(context: VolumeContext, driver: str) -> storage_v1.CSIDriverSpec:
-    found = context.cache.csi_drivers.get(Key("", driver))
-    return found.spec if found else storage_v1.CSIDriverSpec()
+    csi_driver = context.cache.csi_drivers.get(Key("", driver))
+    return csi_driver.spec if csi_driver else storage_v1.CSIDriverSpec()
 
 
 def publish_context(context: VolumeContext, volume: NetworkVolume) -> dict[str, str]:
-    """Return what the driver's controller said when it attached the volume; raises VolumeError until it has."""
+    """Return the metadata that the driver's controller reported when it attached the volume.
+
+    Raises:
+        VolumeError: The volume is not attached yet.
+    """
     source = _source(volume)
     if volume.inline or _settings(context, source.driver).attach_required is False:
         return {}
     name = attachment_name(source, context.pod.spec.node_name)
-    found = context.cache.attachments.get(Key("", name))
-    status = found.status if found and not found.metadata.deletion_timestamp else None
+    attachment = context.cache.attachments.get(Key("", name))
+    status = attachment.status if attachment and not attachment.metadata.deletion_timestamp else None
     if status is None or not status.attached:
-        why = f": {status.attach_error.message}" if status and status.attach_error else ""
+        detail = f": {status.attach_error.message}" if status and status.attach_error else ""
         raise VolumeError(
-            f"waiting for driver {source.driver} to attach the volume (VolumeAttachment {name}){why}"
+            f"waiting for driver {source.driver} to attach the volume (VolumeAttachment {name}){detail}"
         )
     return status.attachment_metadata
 
 
 def _capability(
-    context: VolumeContext, volume: NetworkVolume, *, able: Collection[int]
+    context: VolumeContext, volume: NetworkVolume, *, capabilities: Collection[int]
 ) -> api.VolumeCapability:
     spec = volume.spec
     mode = api.AccessMode(
-        ACCESS_MODES[next(iter(spec.access_modes), "ReadWriteOnce")][SINGLE_NODE_MULTI_WRITER in able]
+        ACCESS_MODES[next(iter(spec.access_modes), "ReadWriteOnce")][SINGLE_NODE_MULTI_WRITER in capabilities]
     )
     if spec.volume_mode == "Block":
         return api.VolumeCapability(block=Message(), access_mode=mode)
-    group = str(context.fs_group) if context.fs_group is not None and VOLUME_MOUNT_GROUP in able else ""
+    group = (
+        str(context.fs_group) if context.fs_group is not None and VOLUME_MOUNT_GROUP in capabilities else ""
+    )
     return api.VolumeCapability(
         mount=api.MountVolume(_source(volume).fs_type, spec.mount_options, group), access_mode=mode
     )
 
 
 def _pod_info(pod: core_v1.Pod, volume: NetworkVolume) -> dict[str, str]:
-    facts = {
+    info = {
         "pod.name": pod.metadata.name,
         "pod.namespace": pod.metadata.namespace,
         "pod.uid": pod.metadata.uid,
         "serviceAccount.name": pod.spec.service_account_name,
         "ephemeral": str(volume.inline).lower(),
     }
-    return {PREFIX + name: value for name, value in facts.items()}
+    return {PREFIX + name: value for name, value in info.items()}
 
 
 async def _tokens(context: VolumeContext, settings: storage_v1.CSIDriverSpec) -> dict[str, str]:
     tokens = {}
-    for wanted in settings.token_requests:
-        token, expiry = await context.token(wanted.audience, wanted.expiration_seconds or 3600)
-        tokens[wanted.audience] = {"token": token, "expirationTimestamp": expiry}
+    for request in settings.token_requests:
+        token, expiry = await context.token(request.audience, request.expiration_seconds or 3600)
+        tokens[request.audience] = {"token": token, "expirationTimestamp": expiry}
     return {f"{PREFIX}serviceAccount.tokens": msgspec.json.encode(tokens).decode()} if tokens else {}

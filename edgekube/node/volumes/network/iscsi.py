@@ -1,4 +1,7 @@
-"""iSCSI volumes, by the node's iscsiadm(8) (pkg/volume/iscsi). One path to the target: no multipath."""
+"""Mount iSCSI volumes with the node's iscsiadm(8), like pkg/volume/iscsi in Kubernetes.
+
+Multipath is not supported.
+"""
 
 import asyncio
 import contextlib
@@ -22,19 +25,20 @@ from edgekube.node.volumes.network.base import (
 
 SESSIONS = Path("/sys/class/iscsi_session")
 SESSION_EXISTS = 15
+"""The exit code of iscsiadm when it is already logged in to the target."""
 NOTHING_FOUND = 21
-"""Exit codes of iscsiadm."""
+"""The exit code of iscsiadm when no matching record or session exists."""
 CHAP_KEYS = tuple(
     f"node.session.auth.{name}" for name in ("username", "password", "username_in", "password_in")
 )
-DEVICE_SECONDS = 30
+DEVICE_TIMEOUT_SECONDS = 30
 
 
 class IscsiPlugin:
-    """A session for each target, a mount for each pod."""
+    """The volume plugin for iSCSI. It keeps one session per target and one mount per pod."""
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
-        """Return what will be mounted."""
+        """Validate the volume and return the record for a planned mount."""
         if not volume.inline and (disk := attachable(volume.spec)):
             name = attachment_name(disk, context.pod.spec.node_name)
             if context.cache.attachments.get(Key("", name)) is None:
@@ -47,15 +51,15 @@ class IscsiPlugin:
             raise VolumeError(
                 "iscsi.initiatorName is not supported: set it in the node's /etc/iscsi/initiatorname.iscsi"
             )
-        # iscsiadm makes file names of them.
-        for word in (
+        # iscsiadm uses these values in file names.
+        for value in (
             source.target_portal,
             source.iqn,
             source.iscsi_interface or "default",
             source.fs_type or "ext4",
         ):
-            if not re.fullmatch(r"[\w\[][-\w.:\]]*", word):
-                raise VolumeError(f"iscsi: {word!r} has characters that are not allowed")
+            if not re.fullmatch(r"[\w\[][-\w.:\]]*", value):
+                raise VolumeError(f"iscsi: {value!r} has characters that are not allowed")
         portal = (
             source.target_portal
             if re.search(r":\d+$", source.target_portal)
@@ -66,7 +70,7 @@ class IscsiPlugin:
     async def set_up(
         self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
     ) -> MountResult:
-        """Log in, make a file system on a blank disk, and mount it."""
+        """Log in to the target, format the disk if it is blank, and mount it."""
         source = volume.spec.iscsi
         assert source is not None
         await _log_in(context, source, record=record)
@@ -74,31 +78,31 @@ class IscsiPlugin:
         return await mount_disk(device, volume, kind=source.fs_type or "ext4")
 
     async def tear_down(self, record: MountRecord, *, last: bool) -> None:
-        """Unmount; log out unless another disk of the target is in use."""
+        """Unmount the disk, and log out unless another disk of the target is in use."""
         await unmount(record.target)
         if last:
-            for words in (("--logout",), ("--op", "delete")):
-                await run(*_node(record), *words, accept=(0, NOTHING_FOUND))
+            for arguments in (("--logout",), ("--op", "delete")):
+                await run(*_iscsiadm_command(record), *arguments, accept=(0, NOTHING_FOUND))
 
 
-def _node(record: MountRecord) -> tuple[str, ...]:
+def _iscsiadm_command(record: MountRecord) -> tuple[str, ...]:
     return "iscsiadm", "--mode", "node", "--portal", record.server, "--targetname", record.handle
 
 
 async def _log_in(
     context: VolumeContext, source: core_v1.ISCSIPersistentVolumeSource, *, record: MountRecord
 ) -> None:
-    node = (*_node(record), "--interface", source.iscsi_interface or "default")
+    node = (*_iscsiadm_command(record), "--interface", source.iscsi_interface or "default")
     secret = secret_values(context, source.secret_ref) if source.chap_auth_session else {}
     if (session := _session(record)) is not None:
-        # Another pod's login opens the disk to nobody who lacks its password.
+        # A pod may reuse another pod's session only if it has the same password.
         password = (session / "password").read_text().rstrip("\n")
         if password not in {"", "(null)", secret.get("node.session.auth.password")}:
             raise VolumeError(f"{record.handle} is in use on this node with another CHAP password")
         await run(*node, "--rescan")
         return
     await run(*node, "--op", "new")
-    # At a boot the pods say what is needed.
+    # Do not log in automatically at boot. The agent logs in when a pod needs the disk.
     settings = {"node.startup": "manual", "node.session.auth.authmethod": "CHAP" if secret else "None"}
     for name, value in (settings | {key: secret[key] for key in CHAP_KEYS if key in secret}).items():
         if not value.isprintable():
@@ -108,7 +112,7 @@ async def _log_in(
 
 
 def _session(record: MountRecord) -> Path | None:
-    """Return the kernel's folder of the session with a target at a portal."""
+    """Return the sysfs directory of the record's iSCSI session, or None if there is no session."""
     for connection in SESSIONS.glob("*/device/connection*/iscsi_connection/*"):
         with contextlib.suppress(OSError):
             session = connection.parents[3]
@@ -124,7 +128,8 @@ def _session(record: MountRecord) -> Path | None:
 
 
 async def _device(record: MountRecord, lun: int) -> str:
-    for _ in range(2 * DEVICE_SECONDS):
+    """Wait for the block device of a LUN to appear, and return its path."""
+    for _ in range(2 * DEVICE_TIMEOUT_SECONDS):
         session = _session(record)
         for disk in session.glob(f"device/target*/*:{lun}/block/*") if session else ():
             if await asyncio.to_thread(Path("/dev", disk.name).exists):

@@ -1,8 +1,7 @@
-"""
-The network volumes of this node's pods, and a record on disk of each.
+"""Mount the network volumes of this node's pods, and keep a record of each mount on disk.
 
-They are mounted at the kubelet's paths, apart from the folders that are deleted with a pod: nothing here removes a
-folder that is not empty, so no failure to unmount can delete a file server's data.
+Volumes are mounted at the same paths as in the kubelet, outside the directories that are deleted with a pod.
+This module removes only empty directories, so a failed unmount can never delete data on a file server.
 """
 
 import asyncio
@@ -27,22 +26,22 @@ from edgekube.node.volumes.network.cloud_disk import CloudDiskPlugin
 from edgekube.node.volumes.network.csi import CsiPlugin
 from edgekube.node.volumes.network.iscsi import IscsiPlugin
 from edgekube.node.volumes.network.nfs import NfsPlugin
-from edgekube.node.volumes.ownership import give
+from edgekube.node.volumes.ownership import apply_fs_group
 
 REPUBLISH_SECONDS = 60.0
 
 
 def read_records(folder: Path) -> dict[Path, MountRecord]:
-    """Return the records in a folder, by file."""
-    found = {}
+    """Return the mount records in a directory, keyed by file path. Damaged records are skipped."""
+    records = {}
     for file in folder.glob("*.json"):
         with contextlib.suppress(msgspec.DecodeError):
-            found[file] = msgspec.json.decode(file.read_bytes(), type=MountRecord)
-    return found
+            records[file] = msgspec.json.decode(file.read_bytes(), type=MountRecord)
+    return records
 
 
 class NetworkMounts:
-    """Sets volumes up and tears them down; `changed()` is called when others are in use."""
+    """Mounts and unmounts network volumes. It calls `changed` when a mount is added or removed."""
 
     def __init__(
         self,
@@ -69,9 +68,13 @@ class NetworkMounts:
         return tuple(sorted({record.in_use for record in self._records.values() if record.in_use}))
 
     async def set_up(self, context: VolumeContext, volume: NetworkVolume) -> MountedVolume:
-        """Mount a volume for a pod, unless that is done; raises VolumeError."""
+        """Mount a volume for a pod, unless it is already mounted.
+
+        Raises:
+            VolumeError: The volume cannot be mounted.
+        """
         file = self._folder / f"{context.pod.metadata.uid}_{volume.kind}_{volume.name[-200:]}.json"
-        if (known := self._records.get(file)) is not None and known.boot_id == self._boot_id:
+        if (existing := self._records.get(file)) is not None and existing.boot_id == self._boot_id:
             return MountedVolume(volume.path)
         plugin = self._plugin(volume.kind, volume.spec.csi.driver if volume.spec.csi else "")
         try:
@@ -81,20 +84,30 @@ class NetworkMounts:
                     record, in_use=unique_volume_name(source.driver, source.volume_handle)
                 )
             async with self._lock(record):
-                await self._keep(file, record)
+                await self._save_record(file, record)
                 volume.path.parent.mkdir(parents=True, exist_ok=True)
                 result = await plugin.set_up(context, volume, record=record)
-            if result.own and context.fs_group is not None and not (volume.read_only or context.resumed):
-                work = partial(give, volume.path, context.fs_group, policy=context.fs_group_policy)
-                await on_disk(context.disks, volume.path, work, patience=None)
-            if not result.repeat:
-                await self._keep(file, msgspec.structs.replace(record, boot_id=self._boot_id))
+            if (
+                result.needs_fs_group
+                and context.fs_group is not None
+                and not (volume.read_only or context.resumed)
+            ):
+                work = partial(apply_fs_group, volume.path, context.fs_group, policy=context.fs_group_policy)
+                await on_disk(context.disks, volume.path, work, timeout_seconds=None)
+            if not result.needs_republish:
+                await self._save_record(file, msgspec.structs.replace(record, boot_id=self._boot_id))
         except (EdgekubeError, OSError, ValueError) as error:
             raise VolumeError(str(error)) from error
-        return MountedVolume(volume.path, context.now + REPUBLISH_SECONDS if result.repeat else math.inf)
+        return MountedVolume(
+            volume.path, context.now + REPUBLISH_SECONDS if result.needs_republish else math.inf
+        )
 
     async def tear_down(self, pod_uid: str) -> None:
-        """Unmount all that a pod has; raises VolumeError."""
+        """Unmount all network volumes of a pod.
+
+        Raises:
+            VolumeError: A volume cannot be unmounted.
+        """
         for file, record in tuple(self._records.items()):
             if file.name.startswith(f"{pod_uid}_"):
                 try:
@@ -109,13 +122,13 @@ class NetworkMounts:
         others = {(r.server, r.handle) for name, r in self._records.items() if name != file}
         last = (record.server, record.handle) not in others
         await self._plugin(record.kind, record.server).tear_down(record, last=last)
-        for place in filter(None, (record.target, record.staging if last else "")):
-            _remove_mount_point(Path(place), self._root)
+        for mount_point in filter(None, (record.target, record.staging if last else "")):
+            _remove_mount_point(Path(mount_point), self._root)
         await asyncio.to_thread(file.unlink, missing_ok=True)
         self._records.pop(file, None)
         self._changed()
 
-    async def _keep(self, file: Path, record: MountRecord) -> None:
+    async def _save_record(self, file: Path, record: MountRecord) -> None:
         is_new = file not in self._records
         await asyncio.to_thread(write_changed, file, msgspec.json.encode(record))
         self._records[file] = record
@@ -129,13 +142,17 @@ class NetworkMounts:
         return self._locks.setdefault((record.server, record.handle), asyncio.Lock())
 
 
-def _remove_mount_point(place: Path, root: Path) -> None:
-    """Remove it, and the empty folders above; raises VolumeError while something is mounted there."""
-    if is_mounted(place):
-        raise VolumeError(f"{place} is still mounted")
+def _remove_mount_point(mount_point: Path, root: Path) -> None:
+    """Remove a mount point and its empty parent directories.
+
+    Raises:
+        VolumeError: A file system is still mounted there.
+    """
+    if is_mounted(mount_point):
+        raise VolumeError(f"{mount_point} is still mounted")
     with contextlib.suppress(OSError):
-        place.unlink()
-    for folder in (place, *place.parents):
+        mount_point.unlink()
+    for folder in (mount_point, *mount_point.parents):
         if root in folder.parent.parents:
             with contextlib.suppress(OSError):
                 folder.rmdir()

@@ -1,4 +1,4 @@
-"""NFS volumes, mounted by the node's mount.nfs(8) (pkg/volume/nfs)."""
+"""Mount NFS volumes with the node's mount.nfs(8), like pkg/volume/nfs in Kubernetes."""
 
 import shutil
 
@@ -10,10 +10,10 @@ from edgekube.node.volumes.network.base import MountRecord, MountResult, mount, 
 
 
 class NfsPlugin:
-    """A mount for each pod."""
+    """The volume plugin for NFS. Each pod gets its own mount."""
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
-        """Return what will be mounted."""
+        """Check that mount.nfs is installed, and return the record for a planned mount."""
         del context
         if shutil.which("mount.nfs", path="/sbin:/usr/sbin") is None:
             raise VolumeError(
@@ -29,16 +29,17 @@ class NfsPlugin:
         source = volume.spec.nfs
         assert source is not None
         if source.server.startswith("-"):
-            raise VolumeError(f'nfs.server "{source.server}" is no name or address')
+            raise VolumeError(f'nfs.server "{source.server}" is not a valid hostname or IP address')
         if not is_mounted(volume.path):
             server = f"[{source.server.strip('[]')}]" if ":" in source.server else source.server
             await mount(f"{server}:{source.path}", volume, kind="nfs")
-        # With the option bg, mount(8) succeeds without: the pod would write to the node's own card.
+        # With the `bg` option, mount(8) can succeed without mounting. The pod would then write to the node's
+        # SD card.
         if not is_mounted(volume.path):
-            raise VolumeError(f"{source.server} does not answer")
+            raise VolumeError(f"NFS server {source.server} is not responding")
         return MountResult()
 
     async def tear_down(self, record: MountRecord, *, last: bool) -> None:
-        """Unmount, also while the server is away."""
+        """Unmount the export, even if the NFS server is unreachable."""
         del last
         await unmount(record.target, "--lazy")

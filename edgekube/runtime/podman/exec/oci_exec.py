@@ -1,9 +1,10 @@
-"""
-ExecSync by the OCI runtime itself (`crun exec`), as CRI-O does it: for probes, which run every few seconds.
+"""Implements ExecSync by calling the OCI runtime directly (`crun exec`), as CRI-O does.
 
-An exec of podman's starts a monitor and a second podman, and syncs its database to the flash several times
-(tests/benchmarks/exec_probe.py). Here the command gets the `process` of the container's own configuration: its user,
-capabilities, environment and limits (OCI runtime specification, config.md).
+This is for probes, which run every few seconds. An exec through podman starts a conmon and a second podman
+process, and syncs podman's database to flash several times (see tests/benchmarks/exec_probe.py).
+
+The command uses the `process` section of the container's own configuration, so it has the same user,
+capabilities, environment and limits. See config.md in the OCI runtime specification.
 """
 
 import asyncio
@@ -20,12 +21,17 @@ import msgspec
 from edgekube.runtime.base import EXEC_OUTPUT_BYTES, ContainerNotFound, ExecResult, RuntimeUnavailable
 
 DRAIN_SECONDS = 0.1
-"""How long output is waited for after the command's end: a child of it may keep the pipe open."""
+"""The time to wait for more output after the command exits. One of its children may keep the pipe open."""
 MAX_KILLED = 256
 DISCARD_SECONDS = 0.01
-"""Between two reads of output beyond the limit: a probe that prints without end must not keep the agent busy."""
+"""The pause between reads once the output limit is reached, so that a probe with endless output cannot keep
+the agent busy.
+"""
 WITH_OOM_SCORE = ("/bin/sh", "-c", 'echo "$0" 2>/dev/null >/proc/self/oom_score_adj; exec "$@"')
-"""Else the command would inherit the agent's protection from the out-of-memory killer."""
+"""A command prefix that sets the OOM score.
+
+Without it, the command would inherit the agent's protection from the OOM killer.
+"""
 
 
 class _Configuration(msgspec.Struct):
@@ -33,14 +39,14 @@ class _Configuration(msgspec.Struct):
 
 
 class ProcessWatcher(asyncio.SubprocessProtocol):
-    """Sets `exited`, and all `waiters`, when the runtime has ended."""
+    """Sets the `exited` event and all events in `waiters` when the OCI runtime process exits."""
 
     def __init__(self) -> None:
         self.exited = asyncio.Event()
         self.waiters = {self.exited}
 
     def process_exited(self) -> None:
-        """Wake who waits."""
+        """Wake up all waiters."""
         for waiter in self.waiters:
             waiter.set()
 
@@ -71,7 +77,10 @@ def _resume(pipe: asyncio.ReadTransport) -> None:
 
 
 class OciExecutor:
-    """Runs commands in the containers of podman's `storage` folder; `runtime` is the command line of crun or runc."""
+    """Runs commands in podman's containers by calling the OCI runtime directly.
+
+    `runtime` is the command line of crun or runc, and `storage` is podman's storage directory.
+    """
 
     def __init__(self, runtime: Sequence[str], storage: Path) -> None:
         self._runtime = tuple(runtime)
@@ -79,11 +88,17 @@ class OciExecutor:
         self.is_crun = Path(runtime[-1]).name == "crun"
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
-        """Run a command to its end, or kill it when cancelled; raises ContainerNotFound, RuntimeUnavailable."""
+        """Run a command and wait for it to finish. Kill it if the caller is canceled.
+
+        Raises:
+            ContainerNotFound: The container does not exist.
+            RuntimeUnavailable: The OCI runtime could not be started.
+        """
         collector = _OutputCollector()
         stdio = (subprocess.PIPE, subprocess.PIPE, subprocess.STDOUT)
         transport = await self.spawn(container, command, watcher=collector, stdio=stdio)
-        # An empty pipe, not the machine's /dev/null: runtimes give stdin to the container's user.
+        # Use an empty pipe and not the host's /dev/null, because OCI runtimes make the container's user the
+        # owner of stdin.
         if (stdin := transport.get_pipe_transport(0)) is not None:
             stdin.close()
         try:
@@ -107,13 +122,25 @@ class OciExecutor:
         tty: bool = False,
         flags: Sequence[str] = (),
     ) -> asyncio.SubprocessTransport:
-        """Start the runtime, which ends with the command; raises ContainerNotFound, RuntimeUnavailable."""
+        """Start the OCI runtime to run a command. The runtime exits when the command does.
+
+        Args:
+            container: The full container ID.
+            watcher: The protocol that receives the events of the process.
+            stdio: The stdin, stdout and stderr of the process, as descriptors or `subprocess` constants.
+            tty: Whether to allocate a terminal.
+            flags: Additional options for the runtime's `exec` command.
+
+        Raises:
+            ContainerNotFound: The container does not exist.
+            RuntimeUnavailable: The OCI runtime could not be started.
+        """
         try:
             process = self._process(container)
             process.update(args=command, terminal=tty)
             if tty and not any(entry.startswith("TERM=") for entry in process["env"]):
                 process["env"].append("TERM=xterm")
-            # In memory: the environment may hold Secrets.
+            # Use an in-memory file, because the environment may contain Secrets.
             with os.fdopen(os.memfd_create("process.json"), "wb") as file:
                 file.write(msgspec.json.encode(process))
                 file.flush()
@@ -148,7 +175,7 @@ class OciExecutor:
 
 
 def _kill_tree(root: int) -> None:
-    """Kill a process and its descendants: probes that time out would pile up in their container."""
+    """Kill a process and its descendants, so that timed-out probes do not pile up in the container."""
     found = [root]
     for pid in found:
         with contextlib.suppress(OSError):

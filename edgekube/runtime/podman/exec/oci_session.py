@@ -1,8 +1,7 @@
-"""
-Exec sessions by the OCI runtime itself, as CRI-O has them.
+"""Runs interactive exec sessions by calling the OCI runtime directly, as CRI-O does.
 
-For an exec of its own podman reads the running container's /etc/passwd again, as root: by then the pod may have put
-a named pipe there, or a line that makes its user root.
+An exec through podman is unsafe, because podman reads the running container's /etc/passwd again as root. By
+then the pod may have replaced the file with a named pipe, or added a line that maps its user to root.
 """
 
 import asyncio
@@ -22,20 +21,20 @@ from edgekube.runtime.podman.exec.oci_exec import DRAIN_SECONDS, OciExecutor, Pr
 
 STDOUT = 1
 STDERR = 2
-PIECE = 32768
+CHUNK_BYTES = 32768
 PIPE_BYTES = 256 << 10
-MAX_SIZE = 0xFFFF
-"""Rows or columns of a terminal."""
+MAX_TERMINAL_SIZE = 0xFFFF
+"""The maximum number of rows or columns of a terminal."""
 
 
 class OciSession:
-    """A process in a container. It is read only when somebody asks, so that a slow reader slows it down."""
+    """A process in a container. Output is read only on demand, so a slow reader applies backpressure."""
 
     def __init__(self) -> None:
         self._process = ProcessWatcher()
         self._transport: asyncio.SubprocessTransport | None = None
         self._outputs: dict[int, int] = {}
-        """Channels by descriptor."""
+        """The channel number of each output descriptor."""
         self._input: int | None = None
         self._tty = self._relayed = False
         self._waits: set[contextlib.ExitStack] = set()
@@ -50,19 +49,31 @@ class OciSession:
         tty: bool,
         run: Path,
     ) -> None:
-        """Start the process; `run` is a folder for sockets. Raises ContainerNotFound, RuntimeUnavailable."""
-        # crun hands the terminal out; runc does so only if it need not wait, and relays otherwise.
+        """Start the process.
+
+        Args:
+            container: The full container ID.
+            stdin: Whether the caller will write to the process's stdin.
+            tty: Whether to allocate a terminal.
+            run: A directory in which temporary sockets can be created.
+
+        Raises:
+            ContainerNotFound: The container does not exist.
+            RuntimeUnavailable: The OCI runtime could not be started.
+        """
+        # crun passes the terminal's descriptor to the caller. runc does that only in detached mode, and
+        # otherwise relays the data.
         self._tty = tty
         self._relayed = tty and not executor.is_crun
         try:
-            with contextlib.ExitStack() as theirs:
-                console = _console(theirs, run) if tty and not self._relayed else None
+            with contextlib.ExitStack() as child_resources:
+                console = _console(child_resources, run) if tty and not self._relayed else None
                 self._transport = await executor.spawn(
                     container,
                     command,
                     watcher=self._process,
                     tty=tty,
-                    stdio=self._terminal(theirs) if self._relayed else self._pipes(theirs),
+                    stdio=self._terminal(child_resources) if self._relayed else self._pipes(child_resources),
                     flags=("--console-socket", console.getsockname()) if console else (),
                 )
                 if console or not (stdin or tty):
@@ -76,32 +87,35 @@ class OciSession:
             raise
 
     async def write(self, data: bytes) -> None:
-        """Write; no error if the process no longer reads."""
+        """Write to the process's stdin. It is not an error if the process has stopped reading."""
         if not data and not self._tty:
             self._close_input()
         while data and self._input is not None and not self._process.exited.is_set():
             try:
                 data = data[os.write(self._input, data) :]
             except BlockingIOError:
-                await self._ready(writing=(self._input,))
+                await self._wait_until_ready(writing=(self._input,))
             except OSError:
                 return
 
     async def read(self) -> tuple[int, bytes] | None:
-        """Read; the output ends with the process, whatever it has left in the background."""
+        """Return the next (channel, data) chunk, or None when the output has ended.
+
+        The output ends when the process exits, even if it leaves background processes running.
+        """
         while self._outputs:
             had_exited = self._process.exited.is_set()
-            await self._ready(reading=tuple(self._outputs))
+            await self._wait_until_ready(reading=tuple(self._outputs))
             for descriptor in tuple(self._outputs):
                 try:
-                    data = os.read(descriptor, PIECE)
+                    data = os.read(descriptor, CHUNK_BYTES)
                 except BlockingIOError:
                     continue
                 except OSError:
-                    data = b""  # A terminal ends with EIO.
+                    data = b""  # A terminal signals the end with EIO.
                 channel = self._outputs.pop(descriptor)
                 if data:
-                    self._outputs[descriptor] = channel  # Last in turn.
+                    self._outputs[descriptor] = channel  # Move it to the end, for fairness.
                     return channel, data
                 os.close(descriptor)
             if had_exited:
@@ -111,14 +125,14 @@ class OciSession:
     async def resize(self, width: int, height: int) -> None:
         """Set the terminal's size."""
         if self._tty and self._input is not None and self._transport is not None:
-            size = struct.pack("4H", height & MAX_SIZE, width & MAX_SIZE, 0, 0)
+            size = struct.pack("4H", height & MAX_TERMINAL_SIZE, width & MAX_TERMINAL_SIZE, 0, 0)
             with contextlib.suppress(OSError):
                 fcntl.ioctl(self._input, termios.TIOCSWINSZ, size)
                 if self._relayed and not self._process.exited.is_set():
                     os.killpg(self._transport.get_pid(), signal.SIGWINCH)
 
     async def wait(self) -> int:
-        """Return the exit code; unread output is dropped."""
+        """Wait for the process to exit and return its exit code. Unread output is discarded."""
         while await self.read() is not None:
             pass
         await self._process.exited.wait()
@@ -127,7 +141,7 @@ class OciSession:
         return code if code >= 0 else 128 - code
 
     async def close(self) -> None:
-        """Close the streams; the process runs on, unless that ends it."""
+        """Close the streams. The process keeps running unless the closed streams cause it to exit."""
         for wait in tuple(self._waits):
             wait.close()
         self._close_input()
@@ -135,27 +149,30 @@ class OciSession:
         if self._transport is not None:
             self._transport.close()
 
-    def _pipes(self, theirs: contextlib.ExitStack) -> list[int]:
-        """Return the process's ends. Not sockets, which cannot be opened as /dev/stdout."""
-        far, self._input = os.pipe()
-        theirs.callback(os.close, far)
+    def _pipes(self, child_resources: contextlib.ExitStack) -> list[int]:
+        """Create the stdio pipes and return the child's ends.
+
+        Sockets are not used, because a socket cannot be opened through /dev/stdout.
+        """
+        child_end, self._input = os.pipe()
+        child_resources.callback(os.close, child_end)
         os.set_blocking(self._input, False)
-        ends = [far]
+        ends = [child_end]
         for channel in (STDOUT, STDOUT if self._tty else STDERR):
-            near, far = os.pipe()
-            theirs.callback(os.close, far)
-            os.set_blocking(near, False)
-            self._outputs[near] = channel
-            ends.append(far)
+            parent_end, child_end = os.pipe()
+            child_resources.callback(os.close, child_end)
+            os.set_blocking(parent_end, False)
+            self._outputs[parent_end] = channel
+            ends.append(child_end)
         for end in ends[:2]:
             fcntl.fcntl(end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         return ends
 
-    def _terminal(self, theirs: contextlib.ExitStack) -> list[int]:
-        near, far = os.openpty()
-        theirs.callback(os.close, far)
-        self._use_terminal(near)
-        return [far] * 3
+    def _terminal(self, child_resources: contextlib.ExitStack) -> list[int]:
+        parent_end, child_end = os.openpty()
+        child_resources.callback(os.close, child_end)
+        self._use_terminal(parent_end)
+        return [child_end] * 3
 
     def _use_terminal(self, descriptor: int) -> None:
         os.set_inheritable(descriptor, False)  # noqa: FBT003 - positional only
@@ -164,16 +181,21 @@ class OciSession:
         self._input = os.dup(descriptor)
 
     async def _receive_terminal(self, console: socket.socket) -> None:
-        """Take the container's terminal; a runtime that ends without one has said why on its pipes."""
-        await self._ready(reading=(console.fileno(),))
+        """Receive the terminal's descriptor. If the runtime exits first, its error is on the pipes."""
+        await self._wait_until_ready(reading=(console.fileno(),))
         with contextlib.suppress(BlockingIOError), console.accept()[0] as connection:
             connection.settimeout(0)
-            await self._ready(reading=(connection.fileno(),))
-            for descriptor in socket.recv_fds(connection, PIECE, 1)[1]:
+            await self._wait_until_ready(reading=(connection.fileno(),))
+            for descriptor in socket.recv_fds(connection, CHUNK_BYTES, 1)[1]:
                 self._use_terminal(descriptor)
 
-    async def _ready(self, *, reading: Collection[int] = (), writing: Collection[int] = ()) -> None:
-        """Return when a descriptor is ready, the session is closed, or the process ends; soon, if it has."""
+    async def _wait_until_ready(
+        self, *, reading: Collection[int] = (), writing: Collection[int] = ()
+    ) -> None:
+        """Wait until a descriptor is ready, the session is closed or the process exits.
+
+        If the process has already exited, wait for at most DRAIN_SECONDS.
+        """
         loop = asyncio.get_running_loop()
         woken = asyncio.Event()
         with contextlib.ExitStack() as wait:

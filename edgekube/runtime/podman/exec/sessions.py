@@ -1,4 +1,4 @@
-"""Exec and attach, over upgraded connections."""
+"""Implements exec, attach and log reopening for podman containers."""
 
 import asyncio
 import contextlib
@@ -13,19 +13,23 @@ from typing import Any
 from edgekube.lib.net.http1 import ClientConnection
 from edgekube.runtime.base import ContainerRuntimeError, ExecResult, ProcessSession
 from edgekube.runtime.engine.connection import EngineApiError
-from edgekube.runtime.engine.session import PATIENCE, POLL, EngineSession
+from edgekube.runtime.engine.session import POLL_INTERVAL_SECONDS, RETRY_TIMEOUT_SECONDS, EngineSession
 from edgekube.runtime.exec_sync import exec_in_session
 from edgekube.runtime.podman.conmon import EXEC_EXITS, LEAVE_STDIN_OPEN
 from edgekube.runtime.podman.connection import PodmanSocket
-from edgekube.runtime.podman.errors import port_error
+from edgekube.runtime.podman.errors import to_runtime_error
 from edgekube.runtime.podman.exec.oci_exec import OciExecutor
 
-REOPEN = b"2 0 0\n"
-"""conmon's control message "reopen the log" (conmon, src/ctrl.c)."""
+REOPEN_LOG_MESSAGE = b"2 0 0\n"
+"""The control message that makes conmon reopen the log (see src/ctrl.c in conmon)."""
 
 
 class PodmanSession(EngineSession):
-    """A session whose exit code and stdin outlast podman's memory of it."""
+    """An exec or attach session that works around two problems of podman.
+
+    It recovers the exit code after podman has discarded the session, and it can stay connected to keep the
+    container's stdin open.
+    """
 
     def __init__(
         self,
@@ -35,17 +39,17 @@ class PodmanSession(EngineSession):
         target: str,
         tty: bool,
         close_stdin: bool,
-        keep: Callable[["PodmanSession"], None] | None = None,
+        keep_open: Callable[["PodmanSession"], None] | None = None,
         exits: Path | None = None,
     ) -> None:
         super().__init__(podman, connection, target=target, tty=tty, close_stdin=close_stdin)
-        self._keep = keep
+        self._keep_open = keep_open
         self._exits = exits
 
     async def close(self) -> None:
-        """Close the connection, unless that would close the container's stdin for others."""
-        if self._keep is not None and not self._ended:
-            self._keep(self)
+        """Close the connection, unless that would close the container's stdin for other clients."""
+        if self._keep_open is not None and not self._ended:
+            self._keep_open(self)
             return
         self.disconnect()
 
@@ -57,55 +61,62 @@ class PodmanSession(EngineSession):
             shutil.rmtree(self._exits, ignore_errors=True)
 
     async def _fetch_exit_code(self) -> None:
-        """Fetch the exit code if there is one; podman forgets an exec session seconds after its end."""
+        """Fetch the exit code if it is available. Podman discards a session seconds after it ends."""
         self._last_read = time.monotonic()
-        if self._code is not None:
+        if self._exit_code is not None:
             return
         try:
-            answer: dict[str, Any] = await self._engine.request("GET", f"{self._target}/json")
+            response: dict[str, Any] = await self._engine.request("GET", f"{self._target}/json")
         except EngineApiError as error:
             if self._exits is not None:
                 with contextlib.suppress(OSError, ValueError):
-                    self._code = int((self._exits / "exit").read_text())
+                    self._exit_code = int((self._exits / "exit").read_text())
                     return
-            raise ContainerRuntimeError(f"the exit code is lost: {error}") from error
-        if not answer["Running"] and answer.get("Pid", 0) == 0 and (self._ended or answer["CanRemove"]):
-            self._code = answer["ExitCode"]
+            raise ContainerRuntimeError(
+                f"cannot read the process's exit code from podman: {error}"
+            ) from error
+        if not response["Running"] and response.get("Pid", 0) == 0 and (self._ended or response["CanRemove"]):
+            self._exit_code = response["ExitCode"]
 
 
 class PodmanSessions:
-    """Exec and attach."""
+    """Runs processes in podman's containers and attaches to them."""
 
     def __init__(self, podman: PodmanSocket, executor: OciExecutor | None = None) -> None:
         self._podman = podman
         self._executor = executor
-        self._kept: set[asyncio.Task[None]] = set()
+        self._drain_tasks: set[asyncio.Task[None]] = set()
 
     def close(self) -> None:
-        """Close the connections kept open."""
-        for task in self._kept:
+        """Close the connections that were kept open in the background."""
+        for task in self._drain_tasks:
             task.cancel()
 
-    def _keep(self, session: PodmanSession) -> None:
+    def _keep_open(self, session: PodmanSession) -> None:
         task = asyncio.get_running_loop().create_task(_drain(session), name="podman-listener")
-        self._kept.add(task)
-        task.add_done_callback(self._kept.discard)
+        self._drain_tasks.add(task)
+        task.add_done_callback(self._drain_tasks.discard)
 
     async def exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> ProcessSession:
-        """Run a command: without podman, where its OCI runtime is known."""
+        """Start a process in a running container, bypassing podman if its OCI runtime is known.
+
+        Args:
+            stdin: Whether the caller will write to the process's stdin.
+            tty: Whether to allocate a terminal.
+        """
         if self._executor is None:
             return await self._exec(container, command, stdin=stdin, tty=tty)
-        from edgekube.runtime.podman.exec.oci_session import OciSession  # noqa: PLC0415 - seldom asked for
+        from edgekube.runtime.podman.exec.oci_session import OciSession  # noqa: PLC0415 - rarely needed
 
-        identity = (await self._running(container))["Id"]
+        container_id = (await self._inspect_running(container))["Id"]
         session = OciSession()
         await session.start(
-            self._executor, identity, command=command, stdin=stdin, tty=tty, run=self._podman.path.parent
+            self._executor, container_id, command=command, stdin=stdin, tty=tty, run=self._podman.path.parent
         )
         return session
 
     async def _exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> PodmanSession:
-        """Make an exec session of podman's and start it attached."""
+        """Create an exec session through podman's API, then start it and attach to it."""
         body = {
             "AttachStdin": stdin,
             "AttachStdout": True,
@@ -114,28 +125,34 @@ class PodmanSessions:
             "Cmd": list(command),
         }
         try:
-            answer = await self._podman.request("POST", f"/containers/{container}/exec", body=body)
-            target = f"/exec/{answer['Id']}"
-            exits = self._podman.path.parent / EXEC_EXITS / answer["Id"]
+            response = await self._podman.request("POST", f"/containers/{container}/exec", body=body)
+            target = f"/exec/{response['Id']}"
+            exits = self._podman.path.parent / EXEC_EXITS / response["Id"]
             with contextlib.ExitStack() as undo:
                 exits.mkdir(parents=True)
                 undo.callback(shutil.rmtree, exits, ignore_errors=True)
                 connection = await self._podman.upgrade(f"{target}/start", body={"Detach": False, "Tty": tty})
                 undo.pop_all()
         except EngineApiError as error:
-            raise port_error(error, container) from error
+            raise to_runtime_error(error, container) from error
         return PodmanSession(
             self._podman, connection, target=target, tty=tty, close_stdin=not tty, exits=exits
         )
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
-        """Run a command to its end: without podman, where its OCI runtime is known."""
+        """Run a command and wait for it to finish, bypassing podman if its OCI runtime is known."""
         if self._executor is None:
             return await exec_in_session(self, container, command)
         return await self._executor.exec_sync(container, command)
 
     async def attach(self, container: str, *, stdin: bool, tty: bool) -> PodmanSession:
-        """Attach; closing stdin reaches the process only if its container was made with stdin_once."""
+        """Attach to a container's main process.
+
+        Args:
+            stdin: Whether to attach stdin. Closing it reaches the process only if the container was created
+                with `stdin_once`.
+            tty: Whether the container has a terminal.
+        """
         query = {
             "stdin": str(stdin).lower(),
             "stdout": "true",
@@ -143,25 +160,26 @@ class PodmanSessions:
             "stream": "true",
             "logs": "false",
         }
-        details = await self._running(container)
+        details = await self._inspect_running(container)
         try:
             connection = await self._podman.upgrade(f"/containers/{container}/attach", params=query)
         except EngineApiError as error:
-            raise port_error(error, container) from error
-        # conmon ends the stdin of a container made for one visitor when anybody leaves, also who only listened.
+            raise to_runtime_error(error, container) from error
+        # conmon closes the stdin of a `stdin_once` container when any client disconnects, even a read-only
+        # client.
         config = details["Config"]
-        once = config.get("OpenStdin") and LEAVE_STDIN_OPEN not in (config.get("Annotations") or {})
+        is_stdin_once = config.get("OpenStdin") and LEAVE_STDIN_OPEN not in (config.get("Annotations") or {})
         return PodmanSession(
             self._podman,
             connection,
             target=f"/containers/{container}",
             tty=tty,
             close_stdin=not tty,
-            keep=self._keep if once and not stdin and not tty else None,
+            keep_open=self._keep_open if is_stdin_once and not stdin and not tty else None,
         )
 
     async def reopen_log(self, container: str) -> None:
-        """Tell the container's monitor through its control fifo; returns when the new file is there."""
+        """Make conmon reopen the log through its control FIFO, and wait until the new file exists."""
         details = await self._details(container)
         log = Path(details["HostConfig"]["LogConfig"]["Path"])
         before = _inode(log)
@@ -171,13 +189,15 @@ class PodmanSessions:
             if error.errno in {errno.ENXIO, errno.ENOENT}:
                 raise ContainerRuntimeError(f"container {container} is not running") from error
             raise ContainerRuntimeError(f"{container}: the log cannot be reopened: {error}") from error
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
         while _inode(log) in {before, None}:
             if time.monotonic() > deadline:
-                raise ContainerRuntimeError(f"{container}: the log was not reopened")
-            await asyncio.sleep(POLL)
+                raise ContainerRuntimeError(
+                    f"{container}: timed out waiting for the container's log file to be reopened"
+                )
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
-    async def _running(self, container: str) -> dict[str, Any]:
+    async def _inspect_running(self, container: str) -> dict[str, Any]:
         details = await self._details(container)
         if not details["State"]["Running"]:
             raise ContainerRuntimeError(f"container {container} is not running")
@@ -185,14 +205,14 @@ class PodmanSessions:
 
     async def _details(self, container: str) -> dict[str, Any]:
         try:
-            answer: dict[str, Any] = await self._podman.request("GET", f"/containers/{container}/json")
+            response: dict[str, Any] = await self._podman.request("GET", f"/containers/{container}/json")
         except EngineApiError as error:
-            raise port_error(error, container) from error
-        return answer
+            raise to_runtime_error(error, container) from error
+        return response
 
 
 async def _drain(session: PodmanSession) -> None:
-    """Read and drop output until the container ends."""
+    """Read and discard output until the container exits."""
     try:
         while await session.read() is not None:
             pass
@@ -203,7 +223,7 @@ async def _drain(session: PodmanSession) -> None:
 def _reopen_log(fifo: Path) -> None:
     descriptor = os.open(fifo, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
-        os.write(descriptor, REOPEN)
+        os.write(descriptor, REOPEN_LOG_MESSAGE)
     finally:
         os.close(descriptor)
 

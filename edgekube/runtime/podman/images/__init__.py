@@ -1,0 +1,5 @@
+"""Manages the images of the podman backend.
+
+Read `manager` first. It hands pulls to `pull`, which downloads through the `registry` package. `mounts` and
+`users` read files from images before a container is created.
+"""

@@ -1,4 +1,4 @@
-"""Images of podman."""
+"""Pulls, loads, lists and removes images with podman."""
 
 import asyncio
 from collections.abc import Sequence
@@ -15,14 +15,17 @@ from edgekube.runtime.podman.images.mounts import ImageMounts
 from edgekube.runtime.podman.translate import image as image_info
 from edgekube.runtime.registry.lan import Lan
 from edgekube.runtime.registry.reference import local_names, parse_reference
-from edgekube.runtime.saved_images import read_image_names, unpacked
+from edgekube.runtime.saved_images import read_decompressed, read_image_names
 
 if TYPE_CHECKING:
     from edgekube.runtime.podman.images.pull import ImagePuller
 
-LOAD_TIMEOUT = 600.0
+LOAD_TIMEOUT_SECONDS = 600.0
 IMAGE_INDEX = Path("overlay-images", "images.json")
-"""Below podman's storage: all images with their names. Whoever changes one replaces this file."""
+"""The file in podman's storage that lists all images and their names.
+
+Every change to an image replaces it.
+"""
 MAX_INSPECTED = 64
 
 
@@ -43,8 +46,7 @@ class PullOptions:
 
 
 class PodmanImages:
-    """
-    Pulls, lists and removes podman's images.
+    """Pulls, lists and removes podman's images.
 
     `storage` is podman's storage folder. Its index shows whether an image must be inspected again.
     """
@@ -60,15 +62,18 @@ class PodmanImages:
         self._pull_options = pulls
         self._storage = storage
         self._inspected: dict[str, tuple[tuple[int, ...], ImageInfo]] = {}
-        """By what was asked for: the index's version before the question, and the answer."""
+        """A cache of inspect results by image reference.
+
+        Each entry has the index version from before the request.
+        """
         self._podman = podman
         self._mounts = mounts
 
     async def inspect(self, image: str) -> ImageInfo:
-        """Return one by name or id."""
+        """Return an image by name or ID."""
         version = self._index_version()
-        if version and (known := self._inspected.get(image)) and known[0] == version:
-            return known[1]
+        if version and (cached := self._inspected.get(image)) and cached[0] == version:
+            return cached[1]
         info = await self._inspect(image)
         if len(self._inspected) >= MAX_INSPECTED:
             self._inspected.clear()
@@ -76,14 +81,14 @@ class PodmanImages:
         return info
 
     def _index_version(self) -> tuple[int, ...]:
-        """Return what differs after each change of images; () if that cannot be known."""
+        """Return a value that changes whenever any image changes, or () if the index is unavailable."""
         if self._storage is None:
             return ()
         try:
-            about = (self._storage / IMAGE_INDEX).stat()
+            stat = (self._storage / IMAGE_INDEX).stat()
         except OSError:
             return ()
-        return about.st_ino, about.st_ctime_ns, about.st_size
+        return stat.st_ino, stat.st_ctime_ns, stat.st_size
 
     async def _inspect(self, image: str) -> ImageInfo:
         try:
@@ -96,17 +101,26 @@ class PodmanImages:
     async def pull(
         self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
     ) -> str:
-        """Pull; raises ImagePullError."""
+        """Pull an image and return its ID.
+
+        Args:
+            image: The image reference.
+            credentials: The registry credentials, or None to use none.
+            max_bytes: The maximum total size of the layers to download, or None for no limit.
+
+        Raises:
+            ImagePullError: The pull failed.
+        """
         puller = await asyncio.to_thread(lambda: self._puller)
         return await puller.pull(image, credentials, max_bytes=max_bytes)
 
     async def list(self) -> Sequence[ImageInfo]:
-        """Return all."""
+        """Return all images on the node."""
         items = await self._podman.call(lambda client: [found.attrs for found in client.images.list()])
         return [image_info(item) for item in items]
 
     async def remove(self, image: str) -> None:
-        """Remove; podman refuses one in use."""
+        """Remove an image. Podman refuses if a container uses it."""
         try:
             params = {"force": "false"}
             await self._podman.request(ApiRequest("DELETE", f"/images/{quote(image, safe='')}", params))
@@ -135,7 +149,10 @@ class PodmanImages:
 
     @cached_property
     def _puller(self) -> "ImagePuller":
-        """Asked for in a thread: its modules are loaded by the first pull, and many a node never pulls."""
+        """The image puller, which is imported on first use because many nodes never pull.
+
+        Access this property in a thread, because the import blocks.
+        """
         from edgekube.runtime.podman.images.pull import ImagePuller  # noqa: PLC0415
 
         return ImagePuller(
@@ -148,30 +165,36 @@ class PodmanImages:
         )
 
     async def load(self, archive: Path) -> Sequence[str]:
-        """Stream an archive to podman. The method of podman-py is not used because it reads the file into memory."""
+        """Stream an archive to podman and return the names of its images.
+
+        The load method of podman-py is not used, because it reads the whole file into memory.
+        """
 
         def send(client: Any) -> Any:
             response = client.api.post(
                 "/images/load",
-                data=unpacked(archive),
+                data=read_decompressed(archive),
                 headers={"Content-Type": "application/x-tar"},
-                timeout=LOAD_TIMEOUT,
+                timeout=LOAD_TIMEOUT_SECONDS,
             )
             response.raise_for_status()
             return response.json()
 
-        if not archive.is_file():  # noqa: ASYNC240 - one look at a local disk
+        if not archive.is_file():  # noqa: ASYNC240 - one stat on a local disk
             raise ContainerRuntimeError(f"{archive}: no such file")
         try:
-            answer = await self._podman.call(send)
+            result = await self._podman.call(send)
             # For an image without a name, podman returns the ID.
-            names = [name for name in answer["Names"] or () if not name.startswith("sha256:")]
+            names = [name for name in result["Names"] or () if not name.startswith("sha256:")]
             return await self._restore_docker_hub_names(archive, names)
         except (EngineApiError, ValueError) as error:
             raise ContainerRuntimeError(f"{archive}: {error}") from error
 
     async def _restore_docker_hub_names(self, archive: Path, loaded: Sequence[str]) -> tuple[str, ...]:
-        """Rename the images that podman loaded as `localhost/NAME` because `docker save` leaves out `docker.io`."""
+        """Restore the Docker Hub names of images that podman loaded as `localhost/NAME`.
+
+        Podman does this because `docker save` omits the `docker.io` prefix.
+        """
         if not any(name.startswith("localhost/") for name in loaded):
             return tuple(loaded)
         saved = map(local_names, await asyncio.to_thread(read_image_names, archive))

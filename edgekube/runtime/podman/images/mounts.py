@@ -1,4 +1,4 @@
-"""Images mounted on the host, for a look at their users, and for image volumes with a subPath."""
+"""Mounts images on the host, to read their user accounts and to provide image volumes with a subPath."""
 
 import asyncio
 import os
@@ -14,24 +14,31 @@ from edgekube.lib.filesystem.mounts import mount_overlay, unmount
 from edgekube.runtime.base import InvalidContainerSpec
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import PodmanClientPool
-from edgekube.runtime.podman.errors import port_error
+from edgekube.runtime.podman.errors import to_runtime_error
 from edgekube.runtime.podman.images.users import Account, account_of
 from edgekube.runtime.spec import ContainerSpec, Mount
 
-KNOWN_ACCOUNTS = 256
+MAX_CACHED_ACCOUNTS = 256
 
 
 class ImageMounts:
-    """Mounts images below `folder` (on a tmpfs); each stays mounted until the image is removed."""
+    """Mounts images below `folder`, which is on a tmpfs. A mount stays until its image is removed."""
 
     def __init__(self, podman: PodmanClientPool, folder: Path) -> None:
         self._podman = podman
         self._folder = folder
         self._accounts: dict[tuple[str, str], Account] = {}
-        """By image id and user; without a home if the image sets HOME."""
+        """A cache of accounts by image ID and user. The home directory is empty if the image sets HOME."""
 
     async def resolve(self, spec: ContainerSpec) -> ContainerSpec:
-        """Add HOME and the login group, and replace mounts of parts of images by bind mounts; raises InvalidContainerSpec, ImageNotFound."""
+        """Return the spec with the settings that depend on the contents of images filled in.
+
+        This adds HOME and the login group, and turns image volumes with a subPath into bind mounts.
+
+        Raises:
+            InvalidContainerSpec: An image cannot be read, or a subPath does not exist.
+            ImageNotFound: The container's image is not on the node.
+        """
         account = await self._account(spec)
         security = spec.security
         if security.prefers_login_group and account.gid:
@@ -46,28 +53,30 @@ class ImageMounts:
 
     async def _account(self, spec: ContainerSpec) -> Account:
         user = spec.security.user
-        if (known := self._accounts.get((spec.image_id, user))) is not None:
-            return known
+        if (cached := self._accounts.get((spec.image_id, user))) is not None:
+            return cached
         try:
             item = await self._podman.call(
                 lambda client: client.images.get(spec.image_id or spec.image).attrs
             )
             if item["GraphDriver"]["Name"] != "overlay":
-                return Account("")  # Somebody else's podman.
+                return Account("")  # This podman is managed externally.
             found = await asyncio.to_thread(
                 self._read_account, item["GraphDriver"]["Data"], user or item["User"]
             )
         except EngineApiError as error:
-            raise port_error(error, spec.name) from error
+            raise to_runtime_error(error, spec.name) from error
         except OSError as error:
             raise InvalidContainerSpec(f'image "{spec.image}": {error.strerror}') from error
-        if len(self._accounts) >= KNOWN_ACCOUNTS:
+        if len(self._accounts) >= MAX_CACHED_ACCOUNTS:
             self._accounts.clear()
-        has_own = any(entry.startswith("HOME=") for entry in item["Config"].get("Env") or ())
-        return self._accounts.setdefault((item["Id"], user), found._replace(home="") if has_own else found)
+        image_sets_home = any(entry.startswith("HOME=") for entry in item["Config"].get("Env") or ())
+        return self._accounts.setdefault(
+            (item["Id"], user), found._replace(home="") if image_sets_home else found
+        )
 
     def _read_account(self, layers: Mapping[str, str], user: str) -> Account:
-        folders = _folders(layers)
+        folders = _layer_folders(layers)
         if len(folders) == 1:
             return account_of(Path(folders[0]), user)
         root = Path(tempfile.mkdtemp(dir=self._folder.parent, prefix="image-"))
@@ -81,23 +90,23 @@ class ImageMounts:
     async def _bind_mount(self, mount: Mount) -> Mount:
         try:
             item = await self._podman.call(lambda client: client.images.get(mount.source).attrs)
-            root = await asyncio.to_thread(self._mounted, item["Id"], item["GraphDriver"]["Data"])
+            root = await asyncio.to_thread(self._ensure_mounted, item["Id"], item["GraphDriver"]["Data"])
         except (EngineApiError, OSError, KeyError) as error:
             raise InvalidContainerSpec(f'image volume "{mount.source}": {error}') from error
         try:
-            path = await asyncio.to_thread(_part, root, mount.sub_path)
+            path = await asyncio.to_thread(_resolve_sub_path, root, mount.sub_path)
         except OSError as error:
             raise InvalidContainerSpec(
                 f'image volume "{mount.source}": subPath "{mount.sub_path}" does not exist'
             ) from error
         return Mount(source=str(path), target=mount.target, read_only=True)
 
-    def _mounted(self, identity: str, layers: Mapping[str, str]) -> Path:
-        folders = _folders(layers)
+    def _ensure_mounted(self, image_id: str, layers: Mapping[str, str]) -> Path:
+        folders = _layer_folders(layers)
         if len(folders) == 1:
             return Path(folders[0])
-        mount_overlay(self._folder / identity, folders)
-        return self._folder / identity
+        mount_overlay(self._folder / image_id, folders)
+        return self._folder / image_id
 
     async def unmount_removed(self) -> None:
         """Unmount images that no longer exist."""
@@ -107,8 +116,8 @@ class ImageMounts:
                 path.rmdir()
 
 
-def _folders(layers: Mapping[str, str]) -> list[str]:
-    """Return an image's layers, the topmost first."""
+def _layer_folders(layers: Mapping[str, str]) -> list[str]:
+    """Return the directories of an image's layers, starting with the top layer."""
     return [layers["UpperDir"], *filter(None, layers.get("LowerDir", "").split(":"))]
 
 
@@ -116,8 +125,11 @@ def _exists(image: str, client: Any) -> bool:
     return bool(client.images.exists(image))
 
 
-def _part(root: Path, sub_path: str) -> Path:
-    """Return what a path in an image leads to, however its maker has linked it; raises OSError. Nobody changes it later."""
+def _resolve_sub_path(root: Path, sub_path: str) -> Path:
+    """Resolve a path in an image without letting symbolic links escape it. Raise OSError on failure.
+
+    The result stays valid, because an image's files never change.
+    """
     found = open_beneath(root, sub_path)
     try:
         return Path(f"/proc/self/fd/{found}").readlink()

@@ -1,4 +1,4 @@
-"""Image pulls by podman, through a pull-through registry that resumes interrupted downloads."""
+"""Pulls images with podman through a local pull-through registry that resumes interrupted downloads."""
 
 import asyncio
 import base64
@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.runtime.base import ImagePullError, PullTooLarge, RegistryCredentials, RegistryUnavailable
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
@@ -35,13 +35,17 @@ from edgekube.runtime.registry.registries_yaml import configured_endpoints
 
 log = logging.getLogger(__name__)
 
-PULL_STALL = 600.0
-"""Seconds a pull may be silent: podman says nothing while a layer comes."""
-LOOK = 10.0
+PULL_STALL_SECONDS = 600.0
+"""The time that a pull may run without progress. Podman reports nothing while it downloads a layer."""
+STALL_CHECK_SECONDS = 10.0
 
 
 class ImagePuller:
-    """Pulls images. `insecure` lists registries without TLS verification; `downloads` is the folder of partial blobs."""
+    """Pulls images into podman's storage.
+
+    `insecure` lists the registries whose TLS certificates are not verified. `downloads` is the directory for
+    partially downloaded blobs.
+    """
 
     def __init__(
         self,
@@ -57,105 +61,134 @@ class ImagePuller:
         self._lan = lan
         self._exchange = LayerExchange(lan, downloads) if lan and downloads else None
         self._registries = registries
-        """A registries.yaml; it is read at each pull."""
+        """The path of registries.yaml, which is read again for each pull."""
         self._podman = podman
         self._insecure = frozenset(insecure)
         self._downloads = downloads
-        self._pulling = 0
+        self._active_pulls = 0
 
     async def pull(
-        self, image: str, login: RegistryCredentials | None, *, max_bytes: int | None = None
+        self, image: str, credentials: RegistryCredentials | None, *, max_bytes: int | None = None
     ) -> str:
-        """Pull; a name without a registry means docker.io, as everywhere in Kubernetes. Raises ImagePullError."""
-        self._pulling += 1
-        try:
-            return await self._pull(image, login, max_bytes=max_bytes)
-        finally:
-            self._pulling -= 1
+        """Pull an image and return its ID.
 
-    async def _pull(self, image: str, login: RegistryCredentials | None, *, max_bytes: int | None) -> str:
+        Args:
+            image: The image reference. As in Kubernetes, a name without a registry means docker.io.
+            credentials: The pod's registry credentials, or None if it has none.
+            max_bytes: The maximum total size of the layers to download, or None for no limit.
+
+        Raises:
+            ImagePullError: The pull failed.
+        """
+        self._active_pulls += 1
+        try:
+            return await self._pull(image, credentials, max_bytes=max_bytes)
+        finally:
+            self._active_pulls -= 1
+
+    async def _pull(
+        self, image: str, credentials: RegistryCredentials | None, *, max_bytes: int | None
+    ) -> str:
         reference = parse_reference(image)
-        places = (
+        endpoints = (
             await asyncio.to_thread(configured_endpoints, self._registries, reference)
             if self._registries
             else []
         )
-        relay = await asyncio.to_thread(self._relay, reference, login, configured=places)
+        relay = await asyncio.to_thread(self._create_relay, reference, credentials, configured=endpoints)
         # Podman knows neither registries.yaml nor the fallback address, so it cannot repeat such a pull.
-        needs_relay = bool(places or (self._localhost_fallback and is_local_registry(reference.host)))
+        needs_relay = bool(endpoints or (self._localhost_fallback and is_local_registry(reference.host)))
         if relay is not None:
             relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
             async with relay:
-                if identity := await self._by_relay(relay, reference):
+                if image_id := await self._pull_through_relay(relay, reference):
                     if needs_relay and reference.digest:
-                        # Podman itself may not reach the registry. It finds an image by digest in any repository that it has a tag in.
+                        # Podman may be unable to reach the registry, so give the image a tag. Podman finds an
+                        # image by digest in any repository in which the image has a tag.
                         reference = replace(
                             reference, tag=reference.digest.replace(":", "-")[:128], digest=""
                         )
-                    identity = await self._name(relay, reference, login) or identity
+                    image_id = await self._apply_real_name(relay, reference, credentials) or image_id
                     relay.blobs.remove()
-                    return identity
+                    return image_id
         if relay is not None and relay.refusals and (needs_relay or max_bytes is not None):
             raise ImagePullError(f"{reference.exact}: {'; '.join(relay.refusals)}")
         if max_bytes is not None:
-            raise PullTooLarge(f"{reference.exact}: its size is not known")
-        for place in places[:-1] if relay is None else ():
-            log.warning(
-                "mirror %s is not used: with a proxy or a signature policy, name it in registries.conf",
-                place.host,
+            raise PullTooLarge(
+                f"{reference.exact}: a download limit applies, and the image's size is not known"
             )
-        own = next((place.login for place in places if place.host == reference.host), None)
-        return await self._directly(reference, login or own)
+        for endpoint in endpoints[:-1] if relay is None else ():
+            log.warning(
+                "registry mirror %s is not used. If an HTTP proxy or a signature policy is "
+                "configured, add the mirror to registries.conf",
+                endpoint.host,
+            )
+        configured_credentials = next(
+            (endpoint.credentials for endpoint in endpoints if endpoint.host == reference.host), None
+        )
+        return await self._pull_directly(reference, credentials or configured_credentials)
 
     async def remove_partial_downloads(self) -> None:
-        """Delete partial blobs, and those that are kept for neighbours."""
+        """Delete partial blobs, and the blobs that are kept for sharing with other nodes."""
         if self._exchange is not None:
             self._exchange.server.clear()
         if self._downloads is not None:
             await asyncio.to_thread(remove_older_than, self._downloads, 0.0)
 
-    def _relay(
+    def _create_relay(
         self,
         reference: ImageReference,
-        login: RegistryCredentials | None,
+        credentials: RegistryCredentials | None,
         *,
         configured: Sequence[RegistryEndpoint],
     ) -> PullThroughRegistry | None:
-        """Return a pull-through registry; None where podman must pull by itself (signatures, proxies)."""
+        """Create a pull-through registry for one pull.
+
+        Return None if podman must pull directly, for example because of a signature policy or a proxy.
+        """
         if self._downloads is None or not allows_direct_pull():
             return None
         try:
-            places = configured or registry_endpoints(reference, read_registries_conf())
+            endpoints = configured or registry_endpoints(reference, read_registries_conf())
         except (OSError, ValueError):
             return None
         upstreams = [
-            self._upstream(place, login if place.host == reference.host else None) for place in places
+            self._upstream(endpoint, credentials if endpoint.host == reference.host else None)
+            for endpoint in endpoints
         ]
         if not upstreams:
             return None
-        owner = owner_of(reference.repository, login)
-        exchange = self._exchange if self._lan and self._lan.neighbours() else None
+        owner = owner_of(reference.repository, credentials)
+        exchange = self._exchange if self._lan and self._lan.neighbors() else None
         return PullThroughRegistry(reference, upstreams, self._downloads, owner=owner, exchange=exchange)
 
-    def _upstream(self, place: RegistryEndpoint, login: RegistryCredentials | None) -> RegistryClient:
-        """Return a registry's client; a mirror never gets the credentials of the registry it mirrors."""
-        has_tls_settings = bool(place.url or place.ca_file or place.cert_file)
-        is_local = is_local_registry(place.host)
+    def _upstream(
+        self, configured: RegistryEndpoint, credentials: RegistryCredentials | None
+    ) -> RegistryClient:
+        """Create the client for a registry. A mirror never gets the mirrored registry's credentials."""
+        has_tls_settings = bool(configured.url or configured.ca_file or configured.cert_file)
+        is_local = is_local_registry(configured.host)
         endpoint = replace(
-            place,
-            insecure=place.insecure or place.host in self._insecure or (is_local and not has_tls_settings),
+            configured,
+            insecure=configured.insecure
+            or configured.host in self._insecure
+            or (is_local and not has_tls_settings),
             fallback_address=self._localhost_fallback if is_local else "",
         )
-        return RegistryClient(endpoint, login or place.login or stored_credentials(place))
+        return RegistryClient(
+            endpoint, credentials or configured.credentials or stored_credentials(configured)
+        )
 
-    async def _by_relay(self, relay: PullThroughRegistry, reference: ImageReference) -> str:
-        """Return the image's id; "" when podman should pull directly."""
-        work = self._stream(relay.name, relay.login, secure=False, stall=None)
+    async def _pull_through_relay(self, relay: PullThroughRegistry, reference: ImageReference) -> str:
+        """Pull through the relay and return the image ID, or "" if podman should pull directly."""
+        work = self._run_podman_pull(relay.name, relay.credentials, secure=False, stall=None)
         pull = asyncio.create_task(work, name="pull")
         failed = asyncio.create_task(relay.failed.wait())
         try:
-            while relay.blobs.idle_seconds() < PULL_STALL and not (pull.done() or failed.done()):
-                await asyncio.wait((pull, failed), timeout=LOOK, return_when=asyncio.FIRST_COMPLETED)
+            while relay.blobs.idle_seconds() < PULL_STALL_SECONDS and not (pull.done() or failed.done()):
+                await asyncio.wait(
+                    (pull, failed), timeout=STALL_CHECK_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                )
             if relay.blobs.bytes_left < 0:
                 raise PullTooLarge(reference.exact)
             if relay.connection_error:
@@ -164,59 +197,61 @@ class ImagePuller:
                 return pull.result() if pull.done() else ""
             return ""
         finally:
-            await drop(pull, failed)
+            await cancel_and_wait(pull, failed)
 
-    async def _name(
-        self, relay: PullThroughRegistry, reference: ImageReference, login: RegistryCredentials | None
+    async def _apply_real_name(
+        self, relay: PullThroughRegistry, reference: ImageReference, credentials: RegistryCredentials | None
     ) -> str:
-        """Tag the image with its real name, and remove the names that pull-through registries gave."""
-        identity = ""
+        """Tag the image with its real name, and remove the temporary pull-through registry names."""
+        image_id = ""
         if reference.digest:
-            # A name by digest comes from a pull alone; all but the manifest is there.
-            identity = await self._directly(reference, login)
+            # Only a pull can give an image a digest name. This pull downloads nothing except the manifest.
+            image_id = await self._pull_directly(reference, credentials)
         else:
             name = {"repo": reference.repository, "tag": reference.tag}
             await self._podman.request(ApiRequest("POST", f"/images/{quote(relay.name, safe='')}/tag", name))
         for image in await self._podman.request(ApiRequest("GET", "/images/json")) or ():
             for name in image.get("Names") or ():
-                # Another name may be of a pull that is about to tag its image.
-                if name == relay.name or (self._pulling == 1 and relay.owns_name(name)):
+                # Another temporary name may belong to a concurrent pull that has not tagged its image yet.
+                if name == relay.name or (self._active_pulls == 1 and relay.owns_name(name)):
                     path = f"/images/{quote(name, safe='')}"
                     await self._podman.request(ApiRequest("DELETE", path, {"force": "false"}))
-        return identity
+        return image_id
 
-    async def _directly(self, reference: ImageReference, login: RegistryCredentials | None) -> str:
+    async def _pull_directly(self, reference: ImageReference, credentials: RegistryCredentials | None) -> str:
         secure = reference.host not in self._insecure and not is_local_registry(reference.host)
-        return await self._stream(reference.exact, login, secure=secure, stall=PULL_STALL)
+        return await self._run_podman_pull(
+            reference.exact, credentials, secure=secure, stall=PULL_STALL_SECONDS
+        )
 
-    async def _stream(
-        self, image: str, login: RegistryCredentials | None, *, secure: bool, stall: float | None
+    async def _run_podman_pull(
+        self, image: str, credentials: RegistryCredentials | None, *, secure: bool, stall: float | None
     ) -> str:
-        """Have podman pull; it answers 200 at once and hides its errors in the stream."""
+        """Run a pull in podman. It responds with status 200 at once and reports errors in the stream."""
         query = {"reference": image, "policy": "always"} | ({} if secure else {"tlsVerify": "false"})
-        request = ApiRequest("POST", "/images/pull", query, headers=_login(login))
-        identity = ""
+        request = ApiRequest("POST", "/images/pull", query, headers=_auth_header(credentials))
+        image_id = ""
         failure = ""
         try:
             async for line in self._podman.lines(request, stall=stall):
                 report: dict[str, Any] = msgspec.json.decode(line)
                 failure = report.get("error") or failure
-                identity = report.get("id") or identity
+                image_id = report.get("id") or image_id
         except (EngineApiError, msgspec.DecodeError) as error:
             raise ImagePullError(f"{image}: {error}") from error
-        if failure or not identity:
-            raise ImagePullError(f"{image}: {failure or 'podman named no image'}")
-        return identity
+        if failure or not image_id:
+            raise ImagePullError(f"{image}: {failure or 'podman returned no image ID'}")
+        return image_id
 
 
-def owner_of(repository: str, login: RegistryCredentials | None) -> str:
-    """Return a name for partial blobs that only who pulls the same repository with the same login comes to."""
-    text = msgspec.json.encode((repository, login and (login.username, login.password)))
+def owner_of(repository: str, credentials: RegistryCredentials | None) -> str:
+    """Return the cache key that keeps partial blobs private to one repository and set of credentials."""
+    text = msgspec.json.encode((repository, credentials and (credentials.username, credentials.password)))
     return hashlib.sha256(text).hexdigest()[:32]
 
 
-def _login(credentials: RegistryCredentials | None) -> dict[str, str]:
+def _auth_header(credentials: RegistryCredentials | None) -> dict[str, str]:
     if credentials is None:
         return {}
-    login = {"username": credentials.username, "password": credentials.password}
-    return {"X-Registry-Auth": base64.urlsafe_b64encode(msgspec.json.encode(login)).decode()}
+    auth = {"username": credentials.username, "password": credentials.password}
+    return {"X-Registry-Auth": base64.urlsafe_b64encode(msgspec.json.encode(auth)).decode()}

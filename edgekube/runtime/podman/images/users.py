@@ -1,9 +1,11 @@
-"""
-An image's /etc/passwd and /etc/group, looked at before podman reads them.
+"""Reads and validates an image's /etc/passwd and /etc/group before podman reads them.
 
-Podman does that as root and with the container's lock held: a named pipe would stop all its lists, a huge file fill the
-node's memory. Only the image's files, which nobody can change, are ever read: podman is not shown volumes in their
-place (translate.py), runs no exec (oci_session.py), and the OCI runtime need not look for a HOME.
+Podman reads these files as root while it holds the container's lock. A named pipe would block all of its list
+calls, and a huge file would fill the node's memory.
+
+Only the image's own files, which cannot change, are ever read. Podman does not read them from volumes (see
+translate.py) and does not run execs (see oci_session.py). HOME is set in advance, so the OCI runtime does not
+need to look it up.
 """
 
 import errno
@@ -16,19 +18,23 @@ from typing import NamedTuple
 from edgekube.lib.filesystem.beneath import MAX_LINKS
 
 MAX_BYTES = 1 << 20
-LINKED_LATER = "mtab"
-"""A link that podman adds before it reads."""
+LINK_ADDED_BY_PODMAN = "mtab"
+"""The name of a symbolic link that podman adds before it reads the files."""
 
 
 class Account(NamedTuple):
-    """A line of /etc/passwd; `gid` is "" for an unknown user."""
+    """A user's entry in /etc/passwd. `gid` is "" for an unknown user."""
 
     home: str = "/"
     gid: str = ""
 
 
 def account_of(root: Path, user: str) -> Account:
-    """Return the account of "name[:group]" or "uid[:gid]" in the image at `root`; raises OSError for files unfit to read."""
+    """Look up a user, given as "name[:group]" or "uid[:gid]", in the image mounted at `root`.
+
+    Raises:
+        OSError: /etc/passwd or /etc/group is not safe to read.
+    """
     passwd = _read(root, "/etc/passwd")
     _ = _read(root, "/etc/group")
     name = user.partition(":")[0] or "0"
@@ -45,37 +51,39 @@ def _read(root: Path, path: str) -> bytes:
     file = _resolve(root, path)
     if file is None:
         return b""
-    about = file.lstat()
-    if not stat.S_ISREG(about.st_mode) or about.st_size > MAX_BYTES:
+    file_stat = file.lstat()
+    if not stat.S_ISREG(file_stat.st_mode) or file_stat.st_size > MAX_BYTES:
         raise OSError(errno.EINVAL, f"{path} must be a regular file of at most {MAX_BYTES >> 20} MiB")
     return file.read_bytes()
 
 
 def _resolve(root: Path, path: str) -> Path | None:
-    """Return where a path leads for a process with that root; None if nothing is there."""
-    here = root
+    """Resolve a path as a process with this root directory would. Return None if it does not exist."""
+    current = root
     parts = path.split("/")[::-1]
     links = 0
     while parts:
         part = parts.pop()
         if part == "..":
-            here = root if here == root else here.parent
+            current = root if current == root else current.parent
             continue
         if part in {"", "."}:
             continue
         try:
-            mode = os.lstat(here / part).st_mode
+            mode = os.lstat(current / part).st_mode
         except FileNotFoundError as error:
-            # Podman, unlike the kernel, comes back from a folder that is missing.
-            if part == LINKED_LATER or ".." in parts:
-                raise OSError(errno.EINVAL, f"{path} is a link by way of a missing file") from error
+            # Unlike the kernel, podman follows ".." out of a directory that does not exist.
+            if part == LINK_ADDED_BY_PODMAN or ".." in parts:
+                raise OSError(
+                    errno.EINVAL, f"{path} is a symbolic link that passes through a missing file"
+                ) from error
             return None
         if not stat.S_ISLNK(mode):
-            here /= part
+            current /= part
             continue
         if (links := links + 1) > MAX_LINKS:
-            raise OSError(errno.ELOOP, f"{path} is a link without an end")
-        target = (here / part).readlink()
-        here = root if target.is_absolute() else here
+            raise OSError(errno.ELOOP, f"{path} has too many levels of symbolic links")
+        target = (current / part).readlink()
+        current = root if target.is_absolute() else current
         parts += str(target).split("/")[::-1]
-    return here
+    return current

@@ -1,4 +1,4 @@
-"""CEL with Kubernetes' functions, and validation rules of schemas."""
+"""Tests CEL evaluation with the Kubernetes function library, schema validation rules and cost limits."""
 
 import pytest
 
@@ -72,7 +72,10 @@ from edgekube.api.field_errors import FieldErrors
         "sets.contains([1, 2], [1]) && !sets.intersects([1], [2]) && sets.equivalent([1, 1], [1])",
         "semver('1.2.3').isLessThan(semver('1.10.0')) && semver('1.0.0-rc.1').isLessThan(semver('1.0.0'))",
         "!isSemver('v1.2')",
-        "semver('v1.2', true).minor() == 2 && semver('1.0.0-alpha.2').compareTo(semver('1.0.0-alpha.10')) == -1",
+        (
+            "semver('v1.2', true).minor() == 2 "
+            "&& semver('1.0.0-alpha.2').compareTo(semver('1.0.0-alpha.10')) == -1"
+        ),
         "!format.dns1123Label().validate('a-b').hasValue()",
         "format.named('dns1123Label').value().validate('A').value().size() == 1",
         "!format.named('nothing').hasValue()",
@@ -100,24 +103,36 @@ from edgekube.api.field_errors import FieldErrors
         "[[1], [2]].flatten().last().value() == 2 && ![].first().hasValue()",
         "['bb', 'ä'].sortBy(x, size(x)) == ['ä', 'bb']",
         "{'a': 'ä'}.transformMap(k, v, size(v)) == {'a': 1}",
-        "['ä'].all(s, s.size() == 1 && size(s) in [1]) && self.items.size() == 2 && self.items[0].name.size() == 1",
+        (
+            "['ä'].all(s, s.size() == 1 && size(s) in [1]) && self.items.size() == 2 "
+            "&& self.items[0].name.size() == 1"
+        ),
         "optional.unwrap([self.?a, self.?b]) == [1]",
         "has(self.?items[0].name) && !has(self.?b.c)",
-        "ip('::0:1') == ip('::1') && !isIP('fe80::1%eth0') && !isIP('::ffff:1.2.3.4') && !isCIDR('10.0.0.0/255.0.0.0')",
-        "!ip('169.254.0.1').isGlobalUnicast() && ip('224.0.0.1').isLinkLocalMulticast() && ip('ff02::1').isLinkLocalMulticast()",
-        "url('/b c').getEscapedPath() == '/b%20c' && url('/?k').getQuery() == {'k': ['']} && !isURL('https://a:b/')",
+        (
+            "ip('::0:1') == ip('::1') && !isIP('fe80::1%eth0') && !isIP('::ffff:1.2.3.4') "
+            "&& !isCIDR('10.0.0.0/255.0.0.0')"
+        ),
+        (
+            "!ip('169.254.0.1').isGlobalUnicast() && ip('224.0.0.1').isLinkLocalMulticast() "
+            "&& ip('ff02::1').isLinkLocalMulticast()"
+        ),
+        (
+            "url('/b c').getEscapedPath() == '/b%20c' "
+            "&& url('/?k').getQuery() == {'k': ['']} && !isURL('https://a:b/')"
+        ),
         "self.a in [1, 2] ? true : false",
         "duration('1h') > duration('59m')",
         "timestamp('2026-01-01T00:00:00Z').getFullYear() == 2026",
     ],
 )
-def test_what_holds(text):
+def test_kubernetes_cel_library_functions_return_the_expected_results(text):
     variables = {"self": {"a": 1, "items": [{"name": "a", "size": 1}, {"name": "b", "size": 2}]}}
     assert compile_expression(text).holds(variables)
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "message"),
     [
         ("self.", "compilation failed"),
         ("", "expression is empty"),
@@ -125,13 +140,13 @@ def test_what_holds(text):
         ("'" + "x" * 20000 + "'", "longer than"),
     ],
 )
-def test_what_cannot_be_compiled(text, why):
-    with pytest.raises(CelError, match=why):
+def test_invalid_cel_expression_fails_to_compile(text, message):
+    with pytest.raises(CelError, match=message):
         compile_expression(text)
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "message"),
     [
         ("self.missing == 1", "no such key: missing"),
         ("1 / 0 == 1", "division by zero"),
@@ -142,8 +157,8 @@ def test_what_cannot_be_compiled(text, why):
         ("lists.range(1000000) == []", "at most"),
     ],
 )
-def test_what_cannot_be_evaluated(text, why):
-    with pytest.raises(CelError, match=why):
+def test_cel_runtime_error_is_reported_with_its_cause(text, message):
+    with pytest.raises(CelError, match=message):
         compile_expression(text).holds({"self": {"a": 1}})
 
 
@@ -332,7 +347,10 @@ RULES = [
         [
             (
                 "spec",
-                'Invalid value: "object": failed rule: oldSelf.hasValue() ? oldSelf.value().a <= self.a : self.a > 0',
+                (
+                    'Invalid value: "object": failed rule: oldSelf.hasValue() ? '
+                    "oldSelf.value().a <= self.a : self.a > 0"
+                ),
             )
         ],
     ),
@@ -355,17 +373,17 @@ RULES = [
 
 
 @pytest.mark.parametrize(("tree_schema", "new", "old", "expected"), RULES)
-def test_rules(tree_schema, new, old, expected):
+def test_schema_validation_rules_report_the_expected_field_errors(tree_schema, new, old, expected):
     problems = FieldErrors()
     compiled_rules(tree_schema)(new, old, problems)
     assert [(cause.field, cause.message) for cause in problems.causes] == expected
 
 
-def test_a_schema_without_rules_costs_nothing():
+def test_schema_without_cel_rules_compiles_to_no_validator():
     assert compiled_rules(schema(properties={"a": {"type": "string"}})) is None
 
 
-def test_rules_that_cannot_be_compiled_are_found_with_the_definition():
+def test_cel_rule_that_does_not_compile_is_reported_at_its_schema_path():
     problems = FieldErrors()
     check_rules(
         schema(properties={"a": {"type": "string", "x-kubernetes-validations": rule("self.(")}}),
@@ -377,7 +395,7 @@ def test_rules_that_cannot_be_compiled_are_found_with_the_definition():
     ]
 
 
-# ---- what takes too long ----
+# Cost limits.
 
 NESTED = "self.l.all(x, self.l.all(y, self.l.all(z, z >= 0)))"
 
@@ -397,27 +415,27 @@ NESTED = "self.l.all(x, self.l.all(y, self.l.all(z, z >= 0)))"
         ("self.l.map(x, {'a': x}).all(o, o.a >= 0 ? true : false)", True),
     ],
 )
-def test_loops_mean_what_they_mean(text, expected):
+def test_cel_comprehension_macros_return_the_expected_values(text, expected):
     variables = {"self": {"l": [0, 1, 2, 3], "m": {"a": ["a"], "b": ["c", "b"]}}}
     program = compile_expression(text)
     assert program.text == text
     assert program.evaluate(variables) == expected
 
 
-def test_what_takes_too_long_is_ended():
+def test_cel_evaluation_stops_when_the_cost_budget_is_exhausted():
     variables = {"self": {"l": list(range(300))}}
     with pytest.raises(CostExceeded, match="actual cost limit exceeded"):
         compile_expression(NESTED).holds(variables, budget=Budget(10_000))
     budget = Budget(1000)
     assert compile_expression("self.l.all(x, x >= 0)").holds(variables, budget=budget)
-    assert 600 < budget.turns < 1000
+    assert 600 < budget.iterations < 1000
     with pytest.raises(CostExceeded):
         compile_expression("self.l.map(x, self.l.map(y, y)).size() > 0").holds(variables, budget=budget)
     with pytest.raises(CostExceeded, match="running out of cost budget"):
         compile_expression("true").holds({}, budget=budget)
 
 
-def test_rules_that_take_too_long_are_told_and_end_the_others():
+def test_cel_rule_over_the_cost_limit_is_reported_and_remaining_rules_are_skipped():
     schema = {"type": "object", "x-kubernetes-validations": [{"rule": NESTED}, {"rule": "false"}]}
     problems = FieldErrors()
     compiled_rules(schema)({"l": list(range(300))}, None, problems)
@@ -447,7 +465,7 @@ def test_rules_that_take_too_long_are_told_and_end_the_others():
         ("['a'].map(n, Object.item{name: n, x__dash__y: true})", [{"name": "a", "x-y": True}]),
     ],
 )
-def test_objects_and_patches_are_written_down(text, value):
+def test_cel_object_and_json_patch_literals_evaluate_to_plain_values(text, value):
     assert compile_expression(text).evaluate({"self": "x"}) == value
 
 
@@ -462,7 +480,7 @@ def test_objects_and_patches_are_written_down(text, value):
         ("self.x == 'foo'", ""),
     ],
 )
-def test_variables_that_nobody_gives(text, missing):
+def test_cel_compilation_rejects_only_undeclared_variables(text, missing):
     if not missing:
         compile_with(text, ["self"])
         return
@@ -483,14 +501,14 @@ def test_variables_that_nobody_gives(text, missing):
         "l.sortBy(a, a) == l",
     ],
 )
-def test_no_loop_outlasts_its_budget(text):
+def test_every_cel_comprehension_stops_at_its_iteration_limit(text):
     budget = Budget(10)
     with pytest.raises(CostExceeded):
         compile_expression(text).evaluate({"l": list(range(30))}, budget=budget)
-    assert budget.turns >= -1
+    assert budget.iterations >= -1
 
 
-def test_sets_are_not_compared_item_by_item():
+def test_cel_set_functions_use_hashing_instead_of_pairwise_comparison():
     class Item(str):
         __slots__ = ()
         __hash__ = str.__hash__
@@ -502,6 +520,6 @@ def test_sets_are_not_compared_item_by_item():
         assert not FUNCTIONS[name]([Item("a")], [Item("b")])
 
 
-def test_calls_outside_of_loops_keep_to_the_time():
+def test_cel_time_limit_applies_to_function_calls_outside_loops():
     with pytest.raises(CostExceeded):
         compile_expression("[1]" + ".reverse()" * 20).evaluate({}, budget=Budget(seconds=-1))

@@ -1,4 +1,4 @@
-"""Patterns that clients write: none may keep the server busy."""
+"""Tests regular expression matching. No pattern from a client may keep the server busy."""
 
 import builtins
 import sys
@@ -13,28 +13,36 @@ from edgekube.api.cel.functions import FUNCTIONS
 from edgekube.api.cel.program import Budget, CelError, CostExceeded, compile_expression
 from edgekube.api.cel.regex_match import matches, pattern_size
 
-EVIL = ["(a+)+$", "(a|a)*b", "(a|aa)+$", "(.*a){30}$", "(a?){40}a{40}$", "a*a*a*a*a*a*a*b", "(x+x+)+y"]
+CATASTROPHIC_PATTERNS = [
+    "(a+)+$",
+    "(a|a)*b",
+    "(a|aa)+$",
+    "(.*a){30}$",
+    "(a?){40}a{40}$",
+    "a*a*a*a*a*a*a*b",
+    "(x+x+)+y",
+]
 TEXT = "a" * 20_000 + "!"
 ENGINES = [regex_find.find_matches, lambda text, pattern: regex_find.bounded_search(pattern)(text)]
 
 
-@pytest.mark.parametrize("pattern", EVIL)
-def test_none_takes_long(pattern):
-    """Each of them would outlast the test's time limit by ages in an engine that goes back."""
+@pytest.mark.parametrize("pattern", CATASTROPHIC_PATTERNS)
+def test_regex_with_catastrophic_backtracking_finishes_quickly(pattern):
+    """A backtracking engine would exceed the test's time limit by far on each of these patterns."""
     assert not matches(TEXT, pattern) or "{40}" in pattern
     assert FUNCTIONS["find"](TEXT, pattern) == "" or "{40}" in pattern
     assert len(FUNCTIONS["findAll"](TEXT, pattern)) <= 1
 
 
-@pytest.mark.parametrize("pattern", EVIL)
-def test_nor_without_the_library(pattern):
+@pytest.mark.parametrize("pattern", CATASTROPHIC_PATTERNS)
+def test_fallback_regex_engine_aborts_on_catastrophic_backtracking(pattern):
     with pytest.raises(ValueError, match="too long"):
         list(regex_find.bounded_search(pattern)(TEXT))
 
 
 @pytest.mark.parametrize("expression", ["t.matches(p)", "t.find(p) == ''", "t.findAll(p).size() == 0"])
-@pytest.mark.parametrize("pattern", EVIL[:4])
-def test_nor_in_cel(expression, pattern):
+@pytest.mark.parametrize("pattern", CATASTROPHIC_PATTERNS[:4])
+def test_catastrophic_backtracking_pattern_finishes_quickly_in_cel(expression, pattern):
     program = compile_expression(expression)
     assert program.holds({"t": TEXT, "p": pattern}) is ("matches" not in expression)
 
@@ -54,24 +62,24 @@ def test_nor_in_cel(expression, pattern):
         ("abab", "(ab)+?", ["ab", "ab"]),
     ],
 )
-def test_what_is_found(engine, text, pattern, found):
+def test_re2_and_fallback_regex_engines_find_the_expected_matches(engine, text, pattern, found):
     assert list(engine(text, pattern)) == found
 
 
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("pattern", ["(", "a{2,1}", r"(a)\1", "(?=a)", "(?<!a)b", "[z-a]"])
-def test_what_is_no_pattern(engine, pattern):
+def test_re2_and_fallback_regex_engines_reject_invalid_and_unsupported_patterns(engine, pattern):
     with pytest.raises(ValueError, match=r".+"):
         engine("x", pattern)
 
 
-def test_cel_says_so():
+def test_invalid_regex_in_cel_raises_cel_error():
     with pytest.raises(CelError):
         compile_expression("'x'.find('(')").evaluate({})
 
 
 @given(st.from_regex(r"(\(?[ab.]\)?[*+?]?\|?){1,6}", fullmatch=True), st.text("ab", max_size=12))
-def test_both_engines_agree(pattern, text):
+def test_re2_and_fallback_regex_engines_find_the_same_first_match(pattern, text):
     try:
         expected = next(regex_find.bounded_search(pattern)(text), None)
     except ValueError:
@@ -79,29 +87,29 @@ def test_both_engines_agree(pattern, text):
     assert next(regex_find.find_matches(text, pattern), None) == expected
 
 
-def test_the_library_is_loaded_only_when_something_is_sought(monkeypatch):
-    real = builtins.__import__
-    asked = []
+def test_regex_match_that_returns_only_a_boolean_does_not_import_re2(monkeypatch):
+    real_import = builtins.__import__
+    imported = []
     monkeypatch.delitem(sys.modules, "re2", raising=False)
 
     def note(name, *more, **others):
-        asked.append(name)
-        return real(name, *more, **others)
+        imported.append(name)
+        return real_import(name, *more, **others)
 
     monkeypatch.setattr(builtins, "__import__", note)
     assert matches("abc", "^a")
     assert compile_expression("'a'.matches('a')").holds({})
     assert "re2" not in sys.modules
-    assert "re2" not in asked
+    assert "re2" not in imported
 
 
-def test_boards_without_it_do_as_well(monkeypatch):
+def test_cel_find_functions_use_the_fallback_engine_when_re2_is_missing(monkeypatch, request):
     monkeypatch.setitem(sys.modules, "re2", None)
     regex_find._compiled.cache_clear()
+    request.addfinalizer(regex_find._compiled.cache_clear)
     assert FUNCTIONS["findAll"]("a1b22", "[0-9]+") == ["1", "22"]
     with pytest.raises(ValueError, match="too long"):
         FUNCTIONS["find"](TEXT, "(a+)+$")
-    regex_find._compiled.cache_clear()
 
 
 @pytest.mark.parametrize(
@@ -118,28 +126,28 @@ def test_boards_without_it_do_as_well(monkeypatch):
         ("a)b", 3),
     ],
 )
-def test_how_long_a_pattern_is_written_out(pattern, expected):
+def test_regex_pattern_size_counts_expanded_repetitions(pattern, expected):
     assert pattern_size(pattern) == expected
 
 
-HEAVY = "(a?){900}b"
-"""One that takes any engine seconds for TEXT's like."""
+EXPENSIVE_PATTERN = "(a?){900}b"
+"""A pattern that takes any engine several seconds on input like TEXT."""
 
 
-def test_what_is_too_much_work_is_refused():
+def test_regex_match_over_the_cost_limit_is_rejected():
     with pytest.raises(ValueError, match="cost limit"):
-        matches("a" * 1_000_000, HEAVY)
+        matches("a" * 1_000_000, EXPENSIVE_PATTERN)
     assert matches("a" * 1_000_000, "a$")
 
 
 @pytest.mark.parametrize("call", ["t.matches(p)", "t.find(p) == ''", "t.findAll(p) == []"])
-def test_looking_for_patterns_costs_turns(call):
+def test_regex_matching_is_charged_to_the_cel_cost_budget(call):
     budget = Budget(10_000)
     cheap = compile_expression(call.replace("(p)", "('^a+$')"))
     cheap.evaluate({"t": "aaa"}, budget=budget)
-    assert budget.turns > 9990
+    assert budget.iterations > 9990
     with pytest.raises(CostExceeded, match="cost limit"):
-        compile_expression(call).evaluate({"t": "a" * 10_000, "p": HEAVY}, budget=budget)
+        compile_expression(call).evaluate({"t": "a" * 10_000, "p": EXPENSIVE_PATTERN}, budget=budget)
     with pytest.raises(CostExceeded, match="running out of cost budget"):
         cheap.evaluate({"t": "aaa"}, budget=budget)
 
@@ -169,25 +177,27 @@ PIECES = [
 
 
 @given(st.lists(st.sampled_from(PIECES), max_size=7).map("".join), st.text("ab1.\n-é", max_size=8))
-def test_plain_patterns_mean_the_same_to_python(pattern, text):
-    quick = regex_match._quick(pattern)
-    if quick is not None:
+def test_simple_regex_gives_the_same_result_in_python_and_in_the_cel_engine(pattern, text):
+    compiled = regex_match._compile_with_python(pattern)
+    if compiled is not None:
         context = engine().Context(variables={"t": text, "p": regex_match._ascii(pattern)})
-        assert (quick.search(text) is not None) is engine().compile("t.matches(p)").execute(context)
+        assert (compiled.search(text) is not None) is engine().compile("t.matches(p)").execute(context)
 
 
 @pytest.mark.parametrize(
     "pattern", ["^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", r"^\d+(\.\d+)?$", "^(Always|Never)$", "^https?://.+$"]
 )
-def test_usual_patterns_are_plain(pattern):
-    assert regex_match._quick(pattern) is not None
+def test_common_regex_patterns_are_compiled_with_the_python_re_module(pattern):
+    assert regex_match._compile_with_python(pattern) is not None
 
 
-@pytest.mark.parametrize("pattern", [*EVIL, "a*+", "[[:alpha:]]", r"\pL", r"\s", "(?i)a", "[a&&b]", r"(a)\1"])
-def test_others_are_not(pattern):
-    assert regex_match._quick(pattern) is None
+@pytest.mark.parametrize(
+    "pattern", [*CATASTROPHIC_PATTERNS, "a*+", "[[:alpha:]]", r"\pL", r"\s", "(?i)a", "[a&&b]", r"(a)\1"]
+)
+def test_unsafe_or_incompatible_regex_patterns_are_not_compiled_with_the_python_re_module(pattern):
+    assert regex_match._compile_with_python(pattern) is None
 
 
-def test_mistakes_are_told_in_a_line():
+def test_regex_syntax_error_is_reported_on_one_line():
     with pytest.raises(ValueError, match=r"^error parsing regexp: unclosed group$"):
         matches("", "(")

@@ -1,4 +1,4 @@
-"""The translation for the CEL library preserves the meaning of the syntax tree that was checked."""
+"""Tests that rewriting an expression for the CEL library preserves the meaning of the checked syntax tree."""
 
 import pytest
 
@@ -23,18 +23,18 @@ from edgekube.api.cel.value_size import check_selector_size
         ("'a' // + 'b'\n + r'\\'", "a\\"),
     ],
 )
-def test_precedence_and_literals_are_preserved(text, value):
+def test_translating_cel_for_the_evaluation_library_preserves_precedence_and_literals(text, value):
     assert compile_expression(text).evaluate({}) == value
 
 
 @pytest.mark.parametrize("name", [f"__{number}" for number in range(8)])
-def test_expression_cannot_rebind_a_variable_of_the_translation(name):
+def test_cel_expression_cannot_rebind_variables_that_the_compiler_generates(name):
     # If `v` could be replaced, the size estimate of a device selector would not apply to it.
     text = f"['a'].transformList(i, v, cel.bind({name}, {{'v': 'large'}}, [v, {name}.v]))"
     assert compile_expression(text).evaluate({}) == [["a", "large"]]
 
 
-def test_inner_variable_shadows_a_variable_of_a_two_variable_loop():
+def test_inner_cel_loop_variable_shadows_outer_variable_with_the_same_name():
     assert compile_expression("[[7]].transformList(i, v, v.map(v, v + i))").evaluate({}) == [[7]]
 
 
@@ -46,33 +46,33 @@ def test_inner_variable_shadows_a_variable_of_a_two_variable_loop():
         ("lists.range(1) == [0]", "lists_range(1) == [0]", "lists_range"),
     ],
 )
-def test_names_of_the_translation_are_undeclared(allowed, rejected, name):
+def test_cel_expression_cannot_reference_names_that_the_compiler_generates(allowed, rejected, name):
     assert compile_expression(allowed).holds({})
     with pytest.raises(CelError, match=f"undeclared reference to '{name}'"):
         compile_expression(rejected)
 
 
-def test_variable_is_declared_only_inside_its_macro():
+def test_cel_loop_variable_is_declared_only_inside_its_macro():
     assert compile_with("[1].all(x, x == 1)", ()).holds({})
     with pytest.raises(CelError, match="undeclared reference to 'x'"):
         compile_with("[1].all(x, true) && x == 1", ())
 
 
-def test_syntax_error_points_into_the_original_text():
+def test_cel_syntax_error_shows_its_position_in_the_original_expression():
     with pytest.raises(CelError) as raised:
         compile_expression("self.?a.all(x, x +)")
     assert "<input>:1:19: Syntax error" in str(raised.value)
     assert " | self.?a.all(x, x +)\n" in str(raised.value)
 
 
-def test_nesting_is_limited():
+def test_cel_nesting_depth_is_limited():
     assert compile_expression("(" * 50 + "true" + ")" * 50).holds({})
     with pytest.raises(CelError, match="nested"):
         compile_expression("(" * MAX_NESTING + "true" + ")" * MAX_NESTING)
 
 
 @pytest.mark.parametrize("link", [" + 'a'", ".trim()"])
-def test_length_of_a_chain_is_limited(link):
+def test_number_of_chained_cel_operations_is_limited(link):
     longest = "'a'" + link * (MAX_HEIGHT - 1)
     check_selector_size(longest)
     assert compile_expression(longest).evaluate({}).startswith("a")
@@ -80,5 +80,5 @@ def test_length_of_a_chain_is_limited(link):
         compile_expression(longest + link)
 
 
-def test_chain_of_logical_operators_may_exceed_the_height_limit():
+def test_chain_of_1000_cel_or_operators_is_not_rejected_as_too_deep():
     assert compile_expression("false || " * 1000 + "true").holds({})

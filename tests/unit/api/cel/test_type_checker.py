@@ -1,4 +1,4 @@
-"""Mistakes that types tell of, in Kubernetes' words; and nothing said against what is right."""
+"""Tests that the CEL type checker accepts valid rules and reports type errors with Kubernetes' messages."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from edgekube.api.cel.type_checker import check
 INTEGER, STRING, NUMBER, BOOLEAN = ({"type": name} for name in ("integer", "string", "number", "boolean"))
 
 
-def of(**properties):
+def object_schema(**properties):
     return {"type": "object", "properties": properties}
 
 
@@ -16,7 +16,7 @@ def text(form):
     return {"type": "string", "format": form}
 
 
-SCHEMA = of(
+SCHEMA = object_schema(
     i=INTEGER,
     s=STRING,
     n=NUMBER,
@@ -27,8 +27,8 @@ SCHEMA = of(
     time=text("date-time"),
     list={"type": "array", "items": INTEGER},
     map={"type": "object", "additionalProperties": INTEGER},
-    objs={"type": "array", "items": of(k=STRING, v=STRING, v2=STRING)},
-    one=of(f=STRING, **{"if": STRING, "a-b": STRING}),
+    objs={"type": "array", "items": object_schema(k=STRING, v=STRING, v2=STRING)},
+    one=object_schema(f=STRING, **{"if": STRING, "a-b": STRING}),
     either={"x-kubernetes-int-or-string": True},
     pod={"type": "object", "x-kubernetes-embedded-resource": True},
     free={"type": "object", "x-kubernetes-preserve-unknown-fields": True},
@@ -36,7 +36,7 @@ SCHEMA = of(
 )
 SCOPE = {"self": type_of_schema(SCHEMA, "self", root=True)}
 
-RIGHT = """
+VALID_RULES_TEXT = """
 self.i < 10.0 && self.i <= self.n && 5 < 10.0 && double(self.i) == self.n && self.i == int(self.n)
 self.s.startsWith('Rook') && !self.s.matches('^[0-9]*$') && type(self.s) == string && size(self.s) == 12
 self.s.indexOf('o', 2) == 2 && self.s.split(' ', 2) == ['Rook', 'takes'] && self.s.substring(4, 10).trim() == 'takes'
@@ -65,18 +65,18 @@ self.one != null && self.time != null && [self.s, 'a', self.i > 1 ? 'b' : 'c'].e
 !(has(self.one.f) && self.one.f in ['HTTP', "TLS"]) || -self.i < 0 && !!self.b // a comment
 quantity('10Mi').isLessThan(quantity('1Gi')) && url('https://a/b').getHost() == 'a' && ip('::1').family() == 6
 cel.bind(x, self.i, x > 1) && self.?s.optMap(y, y.size()).orValue(0) == 0
-"""
-RULES = [rule for rule in RIGHT.replace("\nl2", "\x00l2").strip().split("\n") if rule]
+"""  # noqa: E501
+RULES = [rule for rule in VALID_RULES_TEXT.replace("\nl2", "\x00l2").strip().split("\n") if rule]
 
 
 @pytest.mark.parametrize("rule", [rule.replace("\x00", "\n") for rule in RULES])
-def test_nothing_is_said_against_what_is_right(rule):
-    kind, mistakes = check(rule, SCOPE)
-    assert (kind.name, mistakes) == ("bool", "")
+def test_cel_type_checker_accepts_valid_rules(rule):
+    kind, errors = check(rule, SCOPE)
+    assert (kind.name, errors) == ("bool", "")
 
 
 @pytest.mark.parametrize(
-    ("rule", "column", "why"),
+    ("rule", "column", "message"),
     [
         ("self.x", 5, "undefined field 'x'"),
         ("has(self.one.z)", 4, "undefined field 'z'"),
@@ -113,14 +113,14 @@ def test_nothing_is_said_against_what_is_right(rule):
         ("other == 1", 1, "undeclared reference to 'other' (in container '')"),
     ],
 )
-def test_mistakes_are_told_as_kubernetes_tells_them(rule, column, why):
-    _, mistakes = check(rule, SCOPE)
-    assert mistakes == f"ERROR: <input>:1:{column}: {why}\n | {rule}\n | {'.' * (column - 1)}^"
+def test_cel_type_errors_use_the_kubernetes_message_format(rule, column, message):
+    _, errors = check(rule, SCOPE)
+    assert errors == f"ERROR: <input>:1:{column}: {message}\n | {rule}\n | {'.' * (column - 1)}^"
 
 
-def test_each_mistake_has_its_line():
-    _, mistakes = check("self.x == 1 &&\n\tself.y", SCOPE)
-    assert [line for line in mistakes.split("\n") if "ERROR" in line] == [
+def test_each_cel_type_error_reports_its_own_line_and_column():
+    _, errors = check("self.x == 1 &&\n\tself.y", SCOPE)
+    assert [line for line in errors.split("\n") if "ERROR" in line] == [
         "ERROR: <input>:1:5: undefined field 'x'",
         "ERROR: <input>:2:6: undefined field 'y'",
     ]
@@ -129,5 +129,5 @@ def test_each_mistake_has_its_line():
 @pytest.mark.parametrize(
     "rule", ["", "self.", "(((", "self.i ==", "[1", "{'a'}", "a ? b", "(" * 200, "self.`a-b` == 1"]
 )
-def test_what_cannot_be_read_is_left_to_the_compiler(rule):
+def test_cel_type_checker_leaves_syntax_errors_to_the_compiler(rule):
     assert check(rule, SCOPE) == (check("", {})[0], "")

@@ -1,3 +1,5 @@
+"""Tests API defaulting with the sample manifests in tests/support/data/manifests.yaml."""
+
 import copy
 
 import msgspec
@@ -22,11 +24,11 @@ def name_of(tree):
 
 
 def defaulted(tree):
-    row = SCHEME.by_kind(tree["apiVersion"], tree["kind"])
-    result = SCHEMAS.normalise(SCHEMAS.definition_of(row.api_version, row.kind), tree)
+    resource = SCHEME.by_kind(tree["apiVersion"], tree["kind"])
+    result = SCHEMAS.normalize(SCHEMAS.definition_of(resource.api_version, resource.kind), tree)
     assert (result.unknown, result.causes) == ((), ())
-    defaults.apply(row, result.tree)
-    return row, result.tree
+    defaults.apply(resource, result.tree)
+    return resource, result.tree
 
 
 def manifest(kind, name):
@@ -36,41 +38,45 @@ def manifest(kind, name):
 
 
 @pytest.mark.parametrize("tree", MANIFESTS, ids=name_of)
-def test_defaults_are_known_stable_and_decode(tree):
-    row, once = defaulted(tree)
-    definition = SCHEMAS.definition_of(row.api_version, row.kind)
-    again = SCHEMAS.normalise(definition, once)
+def test_defaulting_is_idempotent_and_produces_a_valid_object(tree):
+    resource, once = defaulted(tree)
+    definition = SCHEMAS.definition_of(resource.api_version, resource.kind)
+    again = SCHEMAS.normalize(definition, once)
     assert (again.unknown, again.causes, again.tree) == ((), (), once)
     twice = copy.deepcopy(once)
-    defaults.apply(row, twice)
+    defaults.apply(resource, twice)
     assert twice == once
-    msgspec.convert(once, row.type)
+    msgspec.convert(once, resource.type)
 
 
 @pytest.mark.parametrize("tree", MANIFESTS, ids=name_of)
-def test_what_was_said_stays(tree):
-    row, once = defaulted(tree)
-    said = SCHEMAS.normalise(SCHEMAS.definition_of(row.api_version, row.kind), tree).tree
-    said.pop("stringData", None)
+def test_defaulting_preserves_explicitly_set_fields(tree):
+    resource, once = defaulted(tree)
+    specified = SCHEMAS.normalize(SCHEMAS.definition_of(resource.api_version, resource.kind), tree).tree
+    specified.pop("stringData", None)
     if tree["kind"] == "Secret":
-        said["data"] = once["data"]
-    assert lacks(said, once) == []
+        specified["data"] = once["data"]
+    assert differing_paths(specified, once) == []
 
 
-def lacks(said, got, path="") -> list[str]:
-    """Paths at which `got` does not say what `said` says."""
-    if isinstance(said, dict) and isinstance(got, dict):
-        return [bad for key in said for bad in lacks(said[key], got.get(key), f"{path}.{key}")]
-    if isinstance(said, list) and isinstance(got, list) and len(said) == len(got):
+def differing_paths(specified, actual, path="") -> list[str]:
+    """Return the paths at which `actual` differs from `specified`. Extra keys in `actual` are ignored."""
+    if isinstance(specified, dict) and isinstance(actual, dict):
         return [
             bad
-            for index, pair in enumerate(zip(said, got, strict=True))
-            for bad in lacks(*pair, f"{path}[{index}]")
+            for key in specified
+            for bad in differing_paths(specified[key], actual.get(key), f"{path}.{key}")
         ]
-    return [] if said == got else [path]
+    if isinstance(specified, list) and isinstance(actual, list) and len(specified) == len(actual):
+        return [
+            bad
+            for index, pair in enumerate(zip(specified, actual, strict=True))
+            for bad in differing_paths(*pair, f"{path}[{index}]")
+        ]
+    return [] if specified == actual else [path]
 
 
-def test_a_deployment_of_few_words():
+def test_minimal_deployment_gets_the_kubernetes_defaults():
     spec = manifest("Deployment", "web")["spec"]
     assert spec["replicas"] == 1
     assert spec["revisionHistoryLimit"] == 10
@@ -96,7 +102,7 @@ def test_a_deployment_of_few_words():
         "securityContext": {},
         "terminationGracePeriodSeconds": 30,
     }
-    assert "enableServiceLinks" not in pod  # only pods get it
+    assert "enableServiceLinks" not in pod  # Only Pods get this default, not pod templates.
     (web,) = pod["containers"]
     assert web["imagePullPolicy"] == "Always"
     assert pod["initContainers"][0]["imagePullPolicy"] == "IfNotPresent"
@@ -127,14 +133,14 @@ def test_a_deployment_of_few_words():
     assert sources[2]["downwardAPI"]["items"][0]["fieldRef"]["apiVersion"] == "v1"
 
 
-def test_recreate_has_no_rolling_update():
+def test_deployment_with_recreate_strategy_gets_no_rolling_update_defaults():
     spec = manifest("Deployment", "one")["spec"]
     assert spec["strategy"] == {"type": "Recreate"}
     assert spec["replicas"] == 0
     assert spec["template"]["spec"]["serviceAccount"] == "robot"
 
 
-def test_a_pod():
+def test_pod_gets_defaults_for_service_links_requests_and_host_ports():
     spec = manifest("Pod", "bare")["spec"]
     assert spec["enableServiceLinks"] is True
     assert spec["terminationGracePeriodSeconds"] == 0
@@ -143,7 +149,7 @@ def test_a_pod():
     assert container["ports"] == [{"containerPort": 80, "protocol": "TCP", "hostPort": 80}]
 
 
-def test_services():
+def test_service_defaults_depend_on_the_service_type():
     web = manifest("Service", "web")["spec"]
     assert web == {
         "selector": {"app": "web"},
@@ -159,7 +165,7 @@ def test_services():
     assert "ipFamilies" not in manifest("Service", "alias")["spec"]
 
 
-def test_secrets_and_namespaces_and_nodes():
+def test_secrets_namespaces_and_nodes_get_their_defaults():
     secret = manifest("Secret", "s")
     assert secret["type"] == "Opaque"
     assert secret["data"] == {"k": "aGVsbG8=", "other": "aGk="}
@@ -172,7 +178,7 @@ def test_secrets_and_namespaces_and_nodes():
     assert node["status"]["allocatable"] == node["status"]["capacity"]
 
 
-def test_a_namespace_being_deleted_can_lose_its_finalizer():
+def test_defaulting_does_not_restore_the_finalizer_of_a_terminating_namespace():
     tree = {
         "metadata": {"name": "a", "deletionTimestamp": "2024-01-02T03:04:05Z"},
         "spec": {"finalizers": []},
@@ -181,7 +187,7 @@ def test_a_namespace_being_deleted_can_lose_its_finalizer():
     assert tree["spec"]["finalizers"] == []
 
 
-def test_slices_and_volumes():
+def test_endpoints_and_persistent_volumes_get_their_defaults():
     assert manifest("EndpointSlice", "web-x")["ports"] == [{"port": 80, "name": "", "protocol": "TCP"}]
     assert manifest("Endpoints", "web")["subsets"][0]["ports"] == [{"port": 80, "protocol": "TCP"}]
     volume = manifest("PersistentVolume", "pv")
@@ -205,14 +211,13 @@ def test_slices_and_volumes():
         ("", "IfNotPresent"),
     ],
 )
-def test_pull_policy(image, policy):
+def test_default_pull_policy_depends_on_the_image_tag_and_digest(image, policy):
     assert default_pull_policy(image) == policy
 
 
 @settings(max_examples=60)
 @given(st.sampled_from(MANIFESTS), st.data())
-def test_defaults_of_less(tree, data):
-    """Whatever is left out, defaulting neither fails nor differs the second time."""
+def test_defaulting_succeeds_and_is_idempotent_when_random_fields_are_missing(tree, data):
     tree = copy.deepcopy(tree)
     for _ in range(data.draw(st.integers(1, 4))):
         node = tree
@@ -230,12 +235,12 @@ def test_defaults_of_less(tree, data):
                 continue
             del node[key]
             break
-    row = SCHEME.by_kind(tree["apiVersion"], tree["kind"])
-    definition = SCHEMAS.definition_of(row.api_version, row.kind)
-    result = SCHEMAS.normalise(definition, tree)
+    resource = SCHEME.by_kind(tree["apiVersion"], tree["kind"])
+    definition = SCHEMAS.definition_of(resource.api_version, resource.kind)
+    result = SCHEMAS.normalize(definition, tree)
     assert result.malformed == ()
-    defaults.apply(row, result.tree)
+    defaults.apply(resource, result.tree)
     twice = copy.deepcopy(result.tree)
-    defaults.apply(row, twice)
+    defaults.apply(resource, twice)
     assert twice == result.tree
-    msgspec.convert(SCHEMAS.normalise(definition, twice).tree, row.type)
+    msgspec.convert(SCHEMAS.normalize(definition, twice).tree, resource.type)

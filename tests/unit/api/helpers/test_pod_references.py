@@ -1,4 +1,7 @@
-"""Tests of edgekube.api.helpers.pod_references. The expected fields are those of Kubernetes' VisitPodSecretNames."""
+"""Tests the lookup of the Secrets and ConfigMaps that a pod or PersistentVolume references.
+
+The expected fields are those of Kubernetes' VisitPodSecretNames.
+"""
 
 import msgspec
 import pytest
@@ -36,7 +39,7 @@ def volume_with(**spec):
 
 
 @pytest.mark.parametrize("field", ["initContainers", "containers", "ephemeralContainers"])
-def test_environment_references_are_found_in_every_type_of_container(field):
+def test_secret_and_config_map_env_references_are_found_in_every_type_of_container(field):
     container = {
         "name": "app",
         "envFrom": [{"secretRef": {"name": "all-secret"}}, {"configMapRef": {"name": "all-config"}}],
@@ -50,7 +53,7 @@ def test_environment_references_are_found_in_every_type_of_container(field):
     assert pod_config_map_names(pod) == {"all-config", "one-config"}
 
 
-def test_volumes_and_image_pull_secrets_are_found_and_empty_names_are_skipped():
+def test_pod_references_include_volumes_and_pull_secrets_but_not_empty_names():
     sources = [{"secret": {"name": "projected-secret"}}, {"configMap": {"name": "projected-config"}}]
     pod = pod_with(
         imagePullSecrets=[{"name": "pull"}, {"name": ""}],
@@ -65,7 +68,7 @@ def test_volumes_and_image_pull_secrets_are_found_and_empty_names_are_skipped():
 
 
 @pytest.mark.parametrize("volume_type", VOLUMES_WITH_CREDENTIALS)
-def test_mount_credentials_are_found_in_pods_and_in_bound_volumes(volume_type):
+def test_secrets_with_volume_credentials_are_found_in_pods_and_bound_persistent_volumes(volume_type):
     source = {volume_type: VOLUMES_WITH_CREDENTIALS[volume_type]}
     assert pod_secret_names(pod_with(volumes=[{"name": "data", **source}])) == {"secret"}
     assert persistent_volume_secrets(volume_with(claimRef=CLAIM, **source)) == {Key("apps", "secret")}

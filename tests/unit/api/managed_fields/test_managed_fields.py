@@ -1,4 +1,7 @@
-"""Field ownership and apply: set algebra by laws, the KEP's rules as properties, examples in its words."""
+"""Tests field ownership and server-side apply.
+
+Property tests check the laws of set algebra and the rules of the KEP. The examples use the KEP's terms.
+"""
 
 import copy
 
@@ -44,8 +47,8 @@ SCHEMA = {
     },
 }
 SHAPE = managed_fields.of_schema(SCHEMA)
-ME = Manager(managed_fields.APPLY, "me")
-YOU = Manager(managed_fields.APPLY, "you")
+FIRST_APPLIER = Manager(managed_fields.APPLY, "me")
+SECOND_APPLIER = Manager(managed_fields.APPLY, "you")
 EDITOR = Manager(managed_fields.UPDATE, "editor", "v1")
 TEXT = st.sampled_from(["p", "q", "r"])
 
@@ -77,7 +80,7 @@ def flat(fields):
 
 
 @given(FIELDS, FIELDS)
-def test_sets_are_sets(left, right):
+def test_field_set_union_difference_and_intersection_match_python_sets(left, right):
     a = flat(left)
     b = flat(right)
     assert flat(field_sets.union(left, right)) == a | b
@@ -86,18 +89,18 @@ def test_sets_are_sets(left, right):
 
 
 @given(OBJECT, OBJECT)
-def test_comparing_tells_what_differs(old, new):
+def test_object_comparison_reports_added_and_removed_fields(old, new):
     change = compare(old, new, SHAPE)
     assert bool(change) == (normal(old) != normal(new))
-    gone = flat(fields_of(old, SHAPE))
-    here = flat(fields_of(new, SHAPE))
-    assert flat(change.removed) >= gone - here
-    assert flat(change.changed) >= here - gone
-    assert not flat(change.removed) & here
+    old_fields = flat(fields_of(old, SHAPE))
+    new_fields = flat(fields_of(new, SHAPE))
+    assert flat(change.removed) >= old_fields - new_fields
+    assert flat(change.changed) >= new_fields - old_fields
+    assert not flat(change.removed) & new_fields
 
 
 def normal(value):
-    """Lists with keys say nothing by their order."""
+    """Sort the keyed lists and sets in a value, because their order has no meaning."""
     if isinstance(value, dict):
         return {
             k: sorted(map(repr, map(normal, v))) if k in {"items", "tags"} else normal(v)
@@ -121,88 +124,99 @@ def leaves(tree):
     return found
 
 
-def apply(managers, live, config, who=ME, *, force=True, now="t"):
-    found = managed_fields.applied(
-        managers, live, config, field_schema=SHAPE, who=who, version="v1", now=now, force=force
+def apply(managers, live, config, writer=FIRST_APPLIER, *, force=True, now="t"):
+    result = managed_fields.applied(
+        managers, live, config, field_schema=SHAPE, writer=writer, version="v1", now=now, force=force
     )
-    return found.tree, found.managers
+    return result.tree, result.managers
 
 
 @settings(max_examples=300)
 @given(OBJECT, OBJECT)
-def test_what_is_applied_is_there_and_is_mine(live, config):
+def test_server_side_apply_sets_the_fields_and_gives_the_manager_ownership(live, config):
     before = (copy.deepcopy(live), copy.deepcopy(config))
     tree, owners = apply({}, live, config)
     assert (live, config) == before
-    assert flat(fields_of(config, SHAPE)) == (flat(owners[ME].fields) if ME in owners else set())
-    # Applying again changes nothing, and everything wished for holds.
+    assert flat(fields_of(config, SHAPE)) == (
+        flat(owners[FIRST_APPLIER].fields) if FIRST_APPLIER in owners else set()
+    )
+    # A second apply changes nothing, and every applied value is present.
     assert apply(owners, tree, config, now="later") == (tree, owners)
     assert leaves(tree) == leaves(live) | leaves(config)
 
 
 @settings(max_examples=300)
 @given(OBJECT, OBJECT, OBJECT)
-def test_what_i_apply_no_longer_goes_unless_somebody_else_owns_it(first, second, theirs):
+def test_field_omitted_from_apply_is_removed_unless_another_manager_owns_it(first, second, other_config):
     tree, owners = apply({}, {}, first)
-    tree, owners = apply(owners, tree, theirs, YOU)
+    tree, owners = apply(owners, tree, other_config, SECOND_APPLIER)
     tree, owners = apply(owners, tree, second)
-    assert leaves(tree) == leaves(theirs) | leaves(second)
-    here = flat(fields_of(tree, SHAPE))
-    yours = flat(owners[YOU].fields) if YOU in owners else set()
-    assert here == flat(fields_of(second, SHAPE)) | yours
-    assert flat(field_sets.union(*(owners[w].fields if w in owners else {} for w in (ME, YOU)))) == here
+    assert leaves(tree) == leaves(other_config) | leaves(second)
+    present = flat(fields_of(tree, SHAPE))
+    other_fields = flat(owners[SECOND_APPLIER].fields) if SECOND_APPLIER in owners else set()
+    assert present == flat(fields_of(second, SHAPE)) | other_fields
+    assert (
+        flat(
+            field_sets.union(
+                *(owners[w].fields if w in owners else {} for w in (FIRST_APPLIER, SECOND_APPLIER))
+            )
+        )
+        == present
+    )
 
 
 @given(unique_items(TEXT).filter(bool))
-def test_removed_list_item_is_deleted_although_another_manager_owns_one_of_its_fields(items):
+def test_apply_deletes_omitted_list_item_even_if_another_manager_owns_one_of_its_fields(items):
     tree, owners = apply({}, {}, {"spec": {"image": "p", "items": items}})
     edited = copy.deepcopy(tree)
     edited["spec"]["items"][0]["a"] = "edited"
-    owners = managed_fields.updated(owners, tree, edited, field_schema=SHAPE, who=EDITOR, now="t2")
+    owners = managed_fields.updated(owners, tree, edited, field_schema=SHAPE, writer=EDITOR, now="t2")
     tree, _ = apply(owners, edited, {"spec": {"image": "p"}})
     assert leaves(tree) == {("image",): "p"}
 
 
 @settings(max_examples=300)
 @given(OBJECT, OBJECT)
-def test_conflicts_are_about_other_values_only(mine, theirs):
-    tree, owners = apply({}, {}, mine)
-    differing = {path for path, value in leaves(theirs).items() if leaves(mine).get(path, value) != value}
+def test_server_side_apply_conflicts_only_on_fields_with_different_values(first_config, other_config):
+    tree, owners = apply({}, {}, first_config)
+    differing = {
+        path for path, value in leaves(other_config).items() if leaves(first_config).get(path, value) != value
+    }
     try:
-        merged, after = apply(owners, tree, theirs, YOU, force=False)
+        merged, after = apply(owners, tree, other_config, SECOND_APPLIER, force=False)
     except managed_fields.Conflicts as error:
-        taken = {conflict.path for conflict in error.found}
-        assert len(taken) == len(differing) > 0
-        assert taken <= flat(owners[ME].fields) & flat(fields_of(theirs, SHAPE))
-        forced, after = apply(owners, tree, theirs, YOU)
-        assert leaves(forced) == leaves(mine) | leaves(theirs)
-        assert not taken & flat(after[ME].fields if ME in after else {})
-        assert taken <= flat(after[YOU].fields)
+        conflicting = {conflict.path for conflict in error.found}
+        assert len(conflicting) == len(differing) > 0
+        assert conflicting <= flat(owners[FIRST_APPLIER].fields) & flat(fields_of(other_config, SHAPE))
+        forced, after = apply(owners, tree, other_config, SECOND_APPLIER)
+        assert leaves(forced) == leaves(first_config) | leaves(other_config)
+        assert not conflicting & flat(after[FIRST_APPLIER].fields if FIRST_APPLIER in after else {})
+        assert conflicting <= flat(after[SECOND_APPLIER].fields)
         return
     assert not differing
-    # Nothing of mine changed, and it is still mine.
+    # The first manager's fields are unchanged, and it still owns them.
     assert not flat(compare(tree, merged, SHAPE).changed) & flat(
-        owners.get(ME).fields if ME in owners else {}
+        owners.get(FIRST_APPLIER).fields if FIRST_APPLIER in owners else {}
     )
-    assert after.get(ME) == owners.get(ME)
+    assert after.get(FIRST_APPLIER) == owners.get(FIRST_APPLIER)
 
 
 @settings(max_examples=300)
 @given(OBJECT, OBJECT)
-def test_an_ordinary_write_takes_what_it_changes(mine, wished):
-    tree, owners = apply({}, {}, mine)
-    after = managed_fields.updated(owners, tree, wished, field_schema=SHAPE, who=EDITOR, now="t2")
-    change = compare(tree, wished, SHAPE)
+def test_update_takes_ownership_of_the_fields_that_it_changes(first_config, updated_object):
+    tree, owners = apply({}, {}, first_config)
+    after = managed_fields.updated(owners, tree, updated_object, field_schema=SHAPE, writer=EDITOR, now="t2")
+    change = compare(tree, updated_object, SHAPE)
     editors = flat(after[EDITOR].fields) if EDITOR in after else set()
     assert editors == flat(change.changed)
-    left = flat(after[ME].fields) if ME in after else set()
-    assert left == (flat(owners[ME].fields) if ME in owners else set()) - flat(change.changed) - flat(
-        change.removed
-    )
+    remaining = flat(after[FIRST_APPLIER].fields) if FIRST_APPLIER in after else set()
+    assert remaining == (flat(owners[FIRST_APPLIER].fields) if FIRST_APPLIER in owners else set()) - flat(
+        change.changed
+    ) - flat(change.removed)
     assert managed_fields.decode(managed_fields.encode(after)) == after
 
 
-def test_an_object_from_before_anybody_kept_track():
+def test_first_apply_assigns_untracked_fields_to_the_before_first_apply_manager():
     live = {"metadata": {"uid": "u"}, "spec": {"replicas": 1, "image": "p"}}
     field_schema = managed_fields.of_schema(
         {**SCHEMA, "properties": {**SCHEMA["properties"], "metadata": {"type": "object"}}}
@@ -213,7 +227,7 @@ def test_an_object_from_before_anybody_kept_track():
             live,
             {"spec": {"replicas": 2}},
             field_schema=field_schema,
-            who=ME,
+            writer=FIRST_APPLIER,
             version="v1",
             now="t",
             force=False,
@@ -224,48 +238,48 @@ def test_an_object_from_before_anybody_kept_track():
         live,
         {"spec": {"replicas": 1}},
         field_schema=field_schema,
-        who=ME,
+        writer=FIRST_APPLIER,
         version="v1",
         now="t",
         force=False,
     )
-    assert {who.name for who in found.managers} == {"me", "before-first-apply"}
+    assert {manager.name for manager in found.managers} == {"me", "before-first-apply"}
 
 
-def test_only_so_many_updaters_are_remembered():
+def test_oldest_field_managers_are_merged_when_there_are_more_than_ten():
     tree = {"spec": {}}
     owners = {}
     for number in range(30):
         new = {"spec": {"labels": {**tree["spec"].get("labels", {}), f"l{number:02}": "x"}}}
-        who = Manager(managed_fields.UPDATE, f"w{number:02}", "v1")
+        manager = Manager(managed_fields.UPDATE, f"w{number:02}", "v1")
         owners = managed_fields.updated(
-            owners, tree, new, field_schema=SHAPE, who=who, now=f"2026-01-01T00:00:{number:02}Z"
+            owners, tree, new, field_schema=SHAPE, writer=manager, now=f"2026-01-01T00:00:{number:02}Z"
         )
         tree = new
     assert len(owners) == 10
-    ancient = next(owned for who, owned in owners.items() if who.name == "ancient-changes")
+    ancient = next(owned for manager, owned in owners.items() if manager.name == "ancient-changes")
     assert len(flat(ancient.fields)) >= 20
 
 
-def test_unknown_fields_cannot_be_applied():
+def test_server_side_apply_rejects_unknown_fields():
     with pytest.raises(managed_fields.SchemaMismatch, match=r"\.spec\.colour: field not declared in schema"):
         apply({}, {}, {"spec": {"colour": "red"}})
 
 
-def test_new_items_come_where_the_configuration_has_them():
+def test_server_side_apply_inserts_new_list_items_in_the_applied_order():
     live = {"spec": {"items": [{"name": "p"}, {"name": "r"}]}}
     tree, _ = apply({}, live, {"spec": {"items": [{"name": "q"}, {"name": "r", "a": "p"}]}})
     assert tree["spec"]["items"] == [{"name": "p"}, {"name": "q"}, {"name": "r", "a": "p"}]
 
 
-def test_paths_as_people_read_them():
+def test_managed_field_path_is_formatted_as_readable_text():
     path = ("f:spec", "f:ports", 'k:{"containerPort":80,"protocol":"TCP"}', "f:name")
     assert managed_fields.text(path) == '.spec.ports[containerPort=80,protocol="TCP"].name'
     assert managed_fields.text(("f:tags", 'v:"x"')) == '.tags[="x"]'
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "invalid_fields",
     [
         {"fieldsV1": {"f:data": 5}},
         {"fieldsV1": {"data": {}}},
@@ -274,7 +288,7 @@ def test_paths_as_people_read_them():
         {"operation": "Take"},
     ],
 )
-def test_entries_that_say_nothing(spoil):
+def test_malformed_managed_fields_entry_is_rejected(invalid_fields):
     entry = {
         "manager": "m",
         "operation": "Update",
@@ -284,4 +298,4 @@ def test_entries_that_say_nothing(spoil):
     }
     assert managed_fields.decode([entry])
     with pytest.raises(managed_fields.InvalidManagedFields):
-        managed_fields.decode([{**entry, **spoil}])
+        managed_fields.decode([{**entry, **invalid_fields}])

@@ -1,4 +1,7 @@
-"""Owners in several versions of a kind: `size` of v1 is `dimensions.size` in v2, `colors` of v1 a map in v2."""
+"""Tests field ownership when managers use different API versions of a kind.
+
+The field `size` in v1 is `dimensions.size` in v2. The same applies to `width` and `depth`.
+"""
 
 import asyncio
 
@@ -39,18 +42,18 @@ def config(version, **sizes):
     return asyncio.run(FORMS[version].convert(tree))
 
 
-def apply(managers, live, wish, name, *, force=False, now="t"):
-    """Apply `wish` to `live`, which is kept in v1; return both as kept."""
-    version = wish["apiVersion"]
+def apply(managers, live, applied_config, name, *, force=False, now="t"):
+    """Apply `applied_config` to `live`, which is stored as v1. Return the managers and the v1 object."""
+    version = applied_config["apiVersion"]
 
     async def run():
-        shown = await FORMS[version].convert(live) if live else {}
+        converted = await FORMS[version].convert(live) if live else {}
         found = await versioned_entries.applied(
             managers,
-            shown,
-            wish,
+            converted,
+            applied_config,
             forms=FORMS,
-            who=managed_fields.manager(managed_fields.APPLY, name, version),
+            writer=managed_fields.manager(managed_fields.APPLY, name, version),
             version=version,
             now=now,
             force=force,
@@ -61,68 +64,75 @@ def apply(managers, live, wish, name, *, force=False, now="t"):
 
 
 def owned(managers, name):
-    return next((one for who, one in managers.items() if who.name == name), None)
+    return next((one for manager, one in managers.items() if manager.name == name), None)
 
 
 @pytest.mark.parametrize(("first", "second"), [("v1", "v2"), ("v2", "v1"), ("v1", "v1"), ("v2", "v2")])
-def test_what_is_applied_no_longer_goes_whatever_the_version(first, second):
+def test_field_omitted_from_apply_is_removed_in_any_api_version(first, second):
     managers, live = apply({}, {}, config(first, size=1, width=2), "me")
     managers, live = apply(managers, live, config(second, size=1), "me")
     assert live["spec"] == {"size": 1}
     assert [one.api_version for one in managers.values()] == [second]
-    wanted = {"f:size": {}} if second == "v1" else {"f:dimensions": {"f:size": {}}}
+    expected = {"f:size": {}} if second == "v1" else {"f:dimensions": {"f:size": {}}}
     assert (
-        owned(managers, "me").fields["f:spec"] == wanted
-        or owned(managers, "me").fields["f:spec"].keys() == wanted.keys()
+        owned(managers, "me").fields["f:spec"] == expected
+        or owned(managers, "me").fields["f:spec"].keys() == expected.keys()
     )
 
 
-@pytest.mark.parametrize(("theirs", "mine"), [("v1", "v2"), ("v2", "v1")])
-def test_conflicts_are_found_and_told_in_the_owner_s_version(theirs, mine):
-    managers, live = apply({}, {}, config(theirs, size=1), "they")
+@pytest.mark.parametrize(("owner_version", "applier_version"), [("v1", "v2"), ("v2", "v1")])
+def test_apply_conflict_is_reported_in_the_api_version_of_the_owning_field_manager(
+    owner_version, applier_version
+):
+    managers, live = apply({}, {}, config(owner_version, size=1), "they")
     with pytest.raises(managed_fields.Conflicts) as caught:
-        apply(managers, live, config(mine, size=2), "me")
-    path = ".spec.size" if theirs == "v1" else ".spec.dimensions.size"
+        apply(managers, live, config(applier_version, size=2), "me")
+    path = ".spec.size" if owner_version == "v1" else ".spec.dimensions.size"
     assert [managed_fields.text(one.path) for one in caught.value.found] == [path]
-    managers, live = apply(managers, live, config(mine, size=2), "me", force=True)
+    managers, live = apply(managers, live, config(applier_version, size=2), "me", force=True)
     assert live["spec"] == {"size": 2}
     assert "size" not in str(owned(managers, "they"))
 
 
-@pytest.mark.parametrize(("theirs", "mine"), [("v1", "v2"), ("v2", "v1")])
-def test_the_same_value_is_owned_by_both(theirs, mine):
-    managers, live = apply({}, {}, config(theirs, size=1), "they")
-    managers, live = apply(managers, live, config(mine, size=1, width=3), "me")
-    managers, live = apply(managers, live, config(mine, width=3), "me")
-    assert live["spec"] == {"size": 1, "width": 3}, "what they own stays"
-    managers, live = apply(managers, live, config(theirs), "they")
+@pytest.mark.parametrize(("owner_version", "applier_version"), [("v1", "v2"), ("v2", "v1")])
+def test_managers_that_apply_the_same_value_in_different_api_versions_share_ownership(
+    owner_version, applier_version
+):
+    managers, live = apply({}, {}, config(owner_version, size=1), "they")
+    managers, live = apply(managers, live, config(applier_version, size=1, width=3), "me")
+    managers, live = apply(managers, live, config(applier_version, width=3), "me")
+    assert live["spec"] == {"size": 1, "width": 3}, "a field that the other manager owns must be kept"
+    managers, live = apply(managers, live, config(owner_version), "they")
     assert live["spec"] == {"width": 3}
 
 
-@pytest.mark.parametrize(("theirs", "version"), [("v1", "v2"), ("v2", "v1")])
-def test_an_ordinary_write_takes_what_it_changes_in_any_version(theirs, version):
-    managers, live = apply({}, {}, config(theirs, size=1, width=2), "they")
+@pytest.mark.parametrize(("owner_version", "version"), [("v1", "v2"), ("v2", "v1")])
+def test_update_takes_ownership_of_changed_fields_in_any_api_version(owner_version, version):
+    managers, live = apply({}, {}, config(owner_version, size=1, width=2), "they")
     new = {**live, "spec": {"size": 5, "width": 2}}
-    who = Manager(managed_fields.UPDATE, "me", version)
-    found = asyncio.run(versioned_entries.updated(managers, live, new, forms=FORMS, who=who, now="u"))
+    manager = Manager(managed_fields.UPDATE, "me", version)
+    found = asyncio.run(versioned_entries.updated(managers, live, new, forms=FORMS, writer=manager, now="u"))
     assert "size" not in str(owned(found, "they").fields)
     assert "width" in str(owned(found, "they").fields)
-    assert owned(found, "they").api_version == theirs
+    assert owned(found, "they").api_version == owner_version
     assert owned(found, "me").api_version == version
     inner = {"f:size": {}} if version == "v1" else {"f:dimensions": {"f:size": {}}}
     assert owned(found, "me").fields["f:spec"] == inner
-    gone = {**live, "spec": {"size": 1}}
-    found = asyncio.run(versioned_entries.updated(managers, live, gone, forms=FORMS, who=who, now="u"))
+    without_width = {**live, "spec": {"size": 1}}
+    found = asyncio.run(
+        versioned_entries.updated(managers, live, without_width, forms=FORMS, writer=manager, now="u")
+    )
     assert "width" not in str(owned(found, "they").fields)
 
 
-def test_owners_of_a_version_there_is_no_more_are_forgotten():
+def test_field_managers_of_a_removed_api_version_are_dropped():
     managers, live = apply({}, {}, config("v1", size=1), "they")
     stale = {
-        who: managed_fields.entries.OwnedFields(one.fields, one.time, "v0") for who, one in managers.items()
+        manager: managed_fields.entries.OwnedFields(one.fields, one.time, "v0")
+        for manager, one in managers.items()
     }
     found, live = apply(stale, live, config("v2", size=2), "me")
-    assert (live["spec"], [who.name for who in found]) == ({"size": 2}, ["me"])
+    assert (live["spec"], [manager.name for manager in found]) == ({"size": 2}, ["me"])
 
 
 SIZES = st.dictionaries(st.sampled_from(NAMES), st.integers(0, 2))
@@ -130,21 +140,20 @@ STEPS = st.lists(st.tuples(st.sampled_from("ab"), SIZES, st.sampled_from(["v1", 
 
 
 @given(STEPS)
-def test_versions_that_say_the_same_lead_to_the_same(steps):
-    """Objects and owners are what they would be if everybody used one version."""
+def test_applying_in_mixed_api_versions_gives_the_same_result_as_in_one_version(steps):
     managers = {}
     live = {}
-    single = {}
-    alone = {}
+    v1_managers = {}
+    v1_live = {}
     for name, sizes, version in steps:
         managers, live = apply(managers, live, config(version, **sizes), name, force=True)
-        single, alone = apply(single, alone, config("v1", **sizes), name, force=True)
-        assert (live.get("spec") or {}) == (alone.get("spec") or {})
-        for who in "ab":
+        v1_managers, v1_live = apply(v1_managers, v1_live, config("v1", **sizes), name, force=True)
+        assert (live.get("spec") or {}) == (v1_live.get("spec") or {})
+        for manager in "ab":
             leaves = [
                 {part for part in NAMES if f"f:{part}" in str(found.fields)}
-                if (found := owned(all_, who))
+                if (found := owned(all_, manager))
                 else set()
-                for all_ in (managers, single)
+                for all_ in (managers, v1_managers)
             ]
             assert leaves[0] == leaves[1]

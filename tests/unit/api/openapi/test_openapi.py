@@ -1,3 +1,5 @@
+"""Tests the OpenAPI v3 index and documents that the API server publishes."""
+
 import pytest
 
 from edgekube.api.openapi import document, index
@@ -17,14 +19,14 @@ def core():
     return document(Schemas.load(), "", "v1", Scheme())
 
 
-def test_index_names_each_group_version_once():
+def test_openapi_index_lists_each_group_version_once():
     paths = index(Scheme(), "abc")["paths"]
     assert paths["api/v1"] == {"serverRelativeURL": "/openapi/v3/api/v1?hash=abc"}
     assert paths["apis/apps/v1"] == {"serverRelativeURL": "/openapi/v3/apis/apps/v1?hash=abc"}
-    assert len(paths) == len({(row.group, row.version) for row in Scheme()})
+    assert len(paths) == len({(resource.group, resource.version) for resource in Scheme()})
 
 
-def test_paths_say_what_they_serve(apps):
+def test_openapi_paths_declare_their_action_kind_and_parameters(apps):
     gvk = {"group": "apps", "version": "v1", "kind": "Deployment"}
     one = apps["paths"]["/apis/apps/v1/namespaces/{namespace}/deployments/{name}"]
     assert {method: op["x-kubernetes-action"] for method, op in one.items() if method != "parameters"} == {
@@ -44,7 +46,7 @@ def test_paths_say_what_they_serve(apps):
     assert scale["get"]["x-kubernetes-group-version-kind"]["kind"] == "Scale"
 
 
-def test_cluster_scoped_and_connecting_paths(core):
+def test_openapi_document_has_cluster_scoped_and_subresource_paths(core):
     node = core["paths"]["/api/v1/nodes/{name}"]
     assert [p["name"] for p in node["parameters"]] == ["name"]
     assert (
@@ -55,8 +57,11 @@ def test_cluster_scoped_and_connecting_paths(core):
     assert "delete" not in core["paths"]["/api/v1/namespaces"]
 
 
-def test_every_patch_of_a_kind_says_that_the_server_validates_fields(core):
-    """kubectl looks at whichever it meets first, and validates by itself where it finds no such parameter."""
+def test_every_openapi_patch_operation_except_proxy_has_the_field_validation_parameter(core):
+    """kubectl checks only the first patch operation that it finds.
+
+    If that operation has no fieldValidation parameter, kubectl falls back to client-side validation.
+    """
     patches = [item["patch"] for item in core["paths"].values() if "patch" in item]
     kinds = {
         patch["x-kubernetes-group-version-kind"]["kind"]
@@ -66,7 +71,7 @@ def test_every_patch_of_a_kind_says_that_the_server_validates_fields(core):
     assert kinds == {"NodeProxyOptions", "PodProxyOptions", "ServiceProxyOptions"}
 
 
-def test_definitions_have_texts_and_merge_rules(apps):
+def test_openapi_schemas_have_descriptions_formats_and_merge_keys(apps):
     schemas = apps["components"]["schemas"]
     deployment = schemas[DEPLOYMENT]
     assert deployment["x-kubernetes-group-version-kind"] == [
@@ -86,7 +91,7 @@ def test_definitions_have_texts_and_merge_rules(apps):
 
 
 @pytest.mark.parametrize("which", ["apps", "core"])
-def test_every_reference_leads_somewhere(which, request):
+def test_every_openapi_reference_resolves_to_a_schema(which, request):
     found = request.getfixturevalue(which)
     schemas = found["components"]["schemas"]
 

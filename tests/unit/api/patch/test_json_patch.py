@@ -1,4 +1,4 @@
-"""JSON patch and JSON merge patch."""
+"""Tests JSON Patch (RFC 6902) and JSON Merge Patch (RFC 7386)."""
 
 import copy
 
@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from edgekube.api.errors import BadRequest, Invalid, RequestEntityTooLarge
 from edgekube.api.patch import json_patch, merge_patch
 
-# RFC 6902, appendix A, and corners of RFC 6901.
+# The examples from appendix A of RFC 6902, and edge cases of RFC 6901.
 APPLIES = [
     ({"foo": "bar"}, [{"op": "add", "path": "/baz", "value": "qux"}], {"baz": "qux", "foo": "bar"}),
     (
@@ -74,7 +74,7 @@ APPLIES = [
         [{"op": "replace", "path": "/labels"}, {"op": "add", "path": "/x"}],
         {"labels": None, "x": None},
     ),
-    # kubectl rollout undo
+    # The patch that `kubectl rollout undo` sends.
     (
         {"spec": {"template": {"a": 1}}, "metadata": {"annotations": {}}},
         [
@@ -108,36 +108,36 @@ DOES_NOT_APPLY = [
 ]
 
 
-@pytest.mark.parametrize(("tree", "operations", "wanted"), APPLIES)
-def test_json_patch(tree, operations, wanted):
+@pytest.mark.parametrize(("tree", "operations", "expected"), APPLIES)
+def test_json_patch_gives_the_expected_result_without_modifying_its_inputs(tree, operations, expected):
     before = copy.deepcopy((tree, operations))
-    assert json_patch(tree, operations) == wanted
+    assert json_patch(tree, operations) == expected
     assert (tree, operations) == before
 
 
-@pytest.mark.parametrize(("tree", "operation", "says"), DOES_NOT_APPLY)
-def test_json_patch_that_does_not_apply(tree, operation, says):
+@pytest.mark.parametrize(("tree", "operation", "message"), DOES_NOT_APPLY)
+def test_json_patch_with_a_failing_operation_is_rejected_and_changes_nothing(tree, operation, message):
     before = copy.deepcopy(tree)
     with pytest.raises(Invalid) as caught:
         json_patch(tree, [{"op": "add", "path": "/extra", "value": 1}, operation])
     (cause,) = caught.value.causes
-    assert says in cause.message
+    assert message in cause.message
     assert cause.reason == "UnexpectedServerResponse"
     assert tree == before
 
 
 @pytest.mark.parametrize("patch", [None, {}, "x", [1], [[]], {"op": "add"}])
-def test_what_is_no_json_patch(patch):
+def test_json_patch_that_is_not_a_list_of_operations_is_a_bad_request(patch):
     with pytest.raises(BadRequest):
         json_patch({}, patch)
 
 
-def test_too_many_operations():
+def test_json_patch_with_more_than_10000_operations_is_rejected():
     with pytest.raises(RequestEntityTooLarge):
         json_patch({}, [{"op": "test", "path": "/a", "value": None}] * 10_001)
 
 
-def test_results_share_nothing():
+def test_json_patch_result_shares_no_mutable_values_with_its_inputs():
     value = {"x": [1]}
     tree = {"keep": {"y": [2]}}
     result = json_patch(
@@ -149,7 +149,7 @@ def test_results_share_nothing():
     assert result["twin"] == {"x": [1]}
 
 
-# RFC 7386, appendix A.
+# The examples from appendix A of RFC 7386.
 MERGES = [
     ({"a": "b"}, {"a": "c"}, {"a": "c"}),
     ({"a": "b"}, {"b": "c"}, {"a": "b", "b": "c"}),
@@ -169,10 +169,10 @@ MERGES = [
 ]
 
 
-@pytest.mark.parametrize(("tree", "patch", "wanted"), MERGES)
-def test_merge_patch(tree, patch, wanted):
+@pytest.mark.parametrize(("tree", "patch", "expected"), MERGES)
+def test_merge_patch_gives_the_rfc_7386_results_without_modifying_its_inputs(tree, patch, expected):
     before = copy.deepcopy((tree, patch))
-    assert merge_patch(tree, patch) == wanted
+    assert merge_patch(tree, patch) == expected
     assert (tree, patch) == before
 
 
@@ -192,7 +192,7 @@ def without_nulls(tree):
 
 
 @given(TREES, TREES)
-def test_merging_twice_is_merging_once(tree, patch):
+def test_merge_patch_is_idempotent(tree, patch):
     before = copy.deepcopy((tree, patch))
     once = merge_patch(tree, patch)
     assert merge_patch(once, patch) == once
@@ -200,7 +200,7 @@ def test_merging_twice_is_merging_once(tree, patch):
 
 
 @given(TREES)
-def test_merging_into_nothing_gives_the_patch_without_nulls(patch):
+def test_merge_patch_of_an_empty_object_returns_the_patch_without_nulls(patch):
     assert merge_patch({}, patch) == without_nulls(patch)
 
 
@@ -215,7 +215,7 @@ def pointers(tree, path=""):
 
 
 @given(st.data(), TREES, TREES)
-def test_what_is_put_at_a_pointer_is_found_there(data, tree, value):
+def test_json_patch_test_operation_finds_the_value_that_replace_wrote(data, tree, value):
     path = data.draw(st.sampled_from(list(pointers(tree))))
     before = copy.deepcopy(tree)
     replace = {"op": "replace", "path": path, "value": value}
@@ -226,7 +226,7 @@ def test_what_is_put_at_a_pointer_is_found_there(data, tree, value):
 
 
 @given(st.data(), st.dictionaries(st.sampled_from("ab/~"), TREES, min_size=1))
-def test_remove_undoes_add(data, tree):
+def test_json_patch_remove_undoes_add(data, tree):
     path = data.draw(st.sampled_from(list(pointers(tree))[1:]))
     where = path.rpartition("/")[0] + "/new"
     parent_is_list = isinstance(
@@ -239,7 +239,7 @@ def test_remove_undoes_add(data, tree):
 
 
 @pytest.mark.parametrize("patch", [merge_patch, json_patch])
-def test_endless_nesting(patch):
+def test_patch_of_a_too_deeply_nested_document_is_a_bad_request(patch):
     deep = {}
     for _ in range(5000):
         deep = {"a": deep}
@@ -247,19 +247,19 @@ def test_endless_nesting(patch):
         patch(deep, {"a": deep} if patch is merge_patch else [])
 
 
-def test_copies_double_a_document_only_so_often():
+def test_json_patch_copy_operations_cannot_grow_a_document_without_limit():
     doubled = [{"op": "copy", "from": "", "path": f"/{number}"} for number in range(60)]
     assert json_patch({"a": "x" * 1000}, doubled[:5])["4"]
     with pytest.raises(RequestEntityTooLarge):
         json_patch({"a": "x" * 1000}, doubled)
 
 
-def test_an_index_of_thousands_of_digits_is_invalid():
+def test_json_patch_rejects_a_list_index_with_thousands_of_digits():
     with pytest.raises(Invalid):
         json_patch({"a": [1]}, [{"op": "remove", "path": "/a/" + "1" * 5000}])
 
 
-def test_what_kubernetes_takes_beyond_the_rfc():
+def test_json_patch_accepts_the_kubernetes_extensions_to_rfc_6902():
     operations = [
         {"op": "replace", "path": "/b", "value": 1},
         {"op": "add", "path": "/a/-1", "value": 4},

@@ -1,4 +1,4 @@
-"""Strategic merge patch, over the real merge rules of the built-in kinds."""
+"""Tests strategic merge patch with the real merge rules of the built-in kinds."""
 
 import copy
 from functools import cache
@@ -21,17 +21,18 @@ def patch_meta(api_version, kind):
 
 
 def patched(tree, patch, *, of=("v1", "Pod")):
-    """Apply a patch; see that the arguments stay as they were and the result shares nothing with them."""
+    """Apply a patch, and assert that the inputs are unchanged and share no values with the result."""
     before = copy.deepcopy((tree, patch))
     result = strategic_patch(tree, patch, patch_meta(*of))
     assert (tree, patch) == before
-    kept = copy.deepcopy(result)
+    result_copy = copy.deepcopy(result)
     scramble(result)
     assert (tree, patch) == before
-    return kept
+    return result_copy
 
 
 def scramble(tree):
+    """Modify every dict and list in a tree, to reveal values that it shares with another tree."""
     if isinstance(tree, dict):
         for value in tree.values():
             scramble(value)
@@ -48,13 +49,13 @@ def pod(*containers, **spec):
 
 A, B, C = ({"name": name, "image": f"{name}:1"} for name in "abc")
 
-TABLE = {
+VALID_PATCHES = {
     "maps merge and null removes": (
         {"metadata": {"labels": {"a": "1", "b": "2"}, "annotations": {"x": "y"}}},
         {"metadata": {"labels": {"a": "3", "b": None, "c": "4"}, "annotations": None}},
         {"metadata": {"labels": {"a": "3", "c": "4"}}},
     ),
-    "a null for what is not there": (
+    "null for a missing key is ignored": (
         {"metadata": {}},
         {"metadata": {"labels": {"a": None}}, "spec": None},
         {"metadata": {"labels": {}}},
@@ -64,9 +65,9 @@ TABLE = {
         {"spec": {"containers": [{"name": "b", "image": "b:2"}]}},
         pod(A, {"name": "b", "image": "b:2"}),
     ),
-    "what is new comes first without an order": (pod(A), {"spec": {"containers": [B]}}, pod(B, A)),
-    "an item goes": (pod(A, B), {"spec": {"containers": [{"$patch": "delete", "name": "a"}]}}, pod(B)),
-    "an item that is not there goes": (
+    "new items come first when no order is given": (pod(A), {"spec": {"containers": [B]}}, pod(B, A)),
+    "an item is deleted": (pod(A, B), {"spec": {"containers": [{"$patch": "delete", "name": "a"}]}}, pod(B)),
+    "deleting a missing item is ignored": (
         pod(A),
         {"spec": {"containers": [{"$patch": "delete", "name": "z"}]}},
         pod(A),
@@ -83,7 +84,7 @@ TABLE = {
         {"metadata": {"labels": {"$patch": "delete"}}},
         {"metadata": {"labels": {}}},
     ),
-    "a map merges on request": (
+    "a map is merged with the merge directive": (
         {"metadata": {"labels": {"a": "1"}}},
         {"metadata": {"labels": {"$patch": "merge", "b": "2"}}},
         {"metadata": {"labels": {"a": "1", "b": "2"}}},
@@ -93,22 +94,22 @@ TABLE = {
         {"spec": {"tolerations": [{"key": "y"}]}},
         pod(A, tolerations=[{"key": "y"}]),
     ),
-    "plain values unite": (
+    "primitive lists are merged as sets": (
         {"metadata": {"finalizers": ["a", "b"]}},
         {"metadata": {"finalizers": ["b", "c"]}},
         {"metadata": {"finalizers": ["a", "b", "c"]}},
     ),
-    "plain values go": (
+    "primitive values are deleted": (
         {"metadata": {"finalizers": ["a", "b", "c"]}},
         {"metadata": {"$deleteFromPrimitiveList/finalizers": ["a", "c", "z"]}},
         {"metadata": {"finalizers": ["b"]}},
     ),
-    "plain values go from nowhere": (
+    "deleting from a missing primitive list is ignored": (
         {"metadata": {}},
         {"metadata": {"$deleteFromPrimitiveList/finalizers": ["a"]}},
         {"metadata": {}},
     ),
-    "plain values go, come and are ordered": (
+    "primitive values are deleted, added and reordered": (
         {"metadata": {"finalizers": ["a", "b", "server"]}},
         {
             "metadata": {
@@ -124,17 +125,17 @@ TABLE = {
         {"metadata": {"ownerReferences": [{"uid": "1", "controller": True}, {"uid": "2"}]}},
         {"metadata": {"ownerReferences": [{"uid": "1", "name": "a", "controller": True}, {"uid": "2"}]}},
     ),
-    "an order alone": (
+    "setElementOrder alone reorders items": (
         pod(A, B, C),
         {"spec": {"$setElementOrder/containers": [{"name": "c"}, {"name": "a"}, {"name": "b"}]}},
         pod(C, A, B),
     ),
-    "what only the server has keeps its place": (
+    "a server-only item is kept when others are reordered": (
         pod(A, {"name": "injected"}, B),
         {"spec": {"$setElementOrder/containers": [{"name": "b"}, {"name": "a"}]}},
         pod({"name": "injected"}, B, A),
     ),
-    "what only the server has stays in front": (
+    "a leading server-only item stays first": (
         pod({"name": "injected"}, A, B),
         {
             "spec": {
@@ -144,12 +145,16 @@ TABLE = {
         },
         pod({"name": "injected"}, A, B, C),
     ),
-    "an order for a list that goes": (
+    "setElementOrder for a deleted list is ignored": (
         pod(A, tolerations=[], volumes=[{"name": "v"}]),
         {"spec": {"$setElementOrder/volumes": [], "volumes": None}},
         pod(A, tolerations=[]),
     ),
-    "an order for nothing": (pod(A), {"spec": {"$setElementOrder/volumes": [{"name": "v"}]}}, pod(A)),
+    "setElementOrder for a missing list is ignored": (
+        pod(A),
+        {"spec": {"$setElementOrder/volumes": [{"name": "v"}]}},
+        pod(A),
+    ),
     "a new list with its order": (
         pod(A),
         {"spec": {"$setElementOrder/volumes": [{"name": "v"}], "volumes": [{"name": "v", "emptyDir": {}}]}},
@@ -172,12 +177,12 @@ TABLE = {
         },
         pod(A, volumes=[{"name": "v", "configMap": {"name": "c"}}, {"name": "w"}]),
     ),
-    "retained keys drop the others": (
+    "retainKeys removes the other keys": (
         pod(A, volumes=[{"name": "v", "emptyDir": {}}]),
         {"spec": {"volumes": [{"$retainKeys": ["name", "configMap"], "name": "v", "configMap": {}}]}},
         pod(A, volumes=[{"name": "v", "configMap": {}}]),
     ),
-    "directives in what is new fall away": (
+    "directives are stripped from new values": (
         {"metadata": {}},
         {
             "spec": {
@@ -198,7 +203,7 @@ TABLE = {
             "spec": {"containers": [{"name": "a", "env": [{"name": "X"}], "resources": {"limits": {}}}]},
         },
     ),
-    "new twins by merge key both stay": (
+    "new items with the same merge key are both kept": (
         pod({"name": "a"}),
         {
             "spec": {
@@ -233,15 +238,15 @@ TABLE = {
 }
 
 
-@pytest.mark.parametrize(("tree", "patch", "wanted"), TABLE.values(), ids=TABLE)
-def test_table(tree, patch, wanted):
-    assert patched(tree, patch) == wanted
+@pytest.mark.parametrize(("tree", "patch", "expected"), VALID_PATCHES.values(), ids=VALID_PATCHES)
+def test_strategic_merge_patch_gives_the_expected_result(tree, patch, expected):
+    assert patched(tree, patch) == expected
 
 
-REFUSED = {
-    "not an object": (["x"], "is an object"),
+INVALID_PATCHES = {
+    "not an object": (["x"], "must be a JSON object"),
     "an unknown directive": ({"metadata": {"$patch": "frobnicate"}}, "unknown patch type"),
-    "a directive that is no word": ({"metadata": {"$patch": ["x"]}}, "unknown patch type"),
+    "a directive that is not a string": ({"metadata": {"$patch": ["x"]}}, "unknown patch type"),
     "an unknown directive in a list": (
         {"spec": {"containers": [{"$patch": "merge", "name": "a"}]}},
         "unknown patch type",
@@ -254,14 +259,14 @@ REFUSED = {
         {"spec": {"containers": [{"$patch": "delete"}]}},
         "does not contain declared merge key: name",
     ),
-    "plain values among objects": ({"spec": {"containers": ["a"]}}, "objects and plain values"),
+    "primitive values in a list of objects": ({"spec": {"containers": ["a"]}}, "mixes objects and scalar"),
     "lists in a list": ({"spec": {"containers": [["a"]]}}, "lists of lists"),
-    "an order that is no list": ({"spec": {"$setElementOrder/containers": {}}}, "is not a list"),
-    "an order that leaves an item out": (
+    "setElementOrder that is not a list": ({"spec": {"$setElementOrder/containers": {}}}, "is not a list"),
+    "setElementOrder that omits an item": (
         {"spec": {"$setElementOrder/containers": [{"name": "b"}], "containers": [{"name": "a"}]}},
         "doesn't match",
     ),
-    "an order that turns items round": (
+    "setElementOrder that contradicts the patch order": (
         {
             "spec": {
                 "$setElementOrder/containers": [{"name": "b"}, {"name": "a"}],
@@ -270,23 +275,23 @@ REFUSED = {
         },
         "doesn't match",
     ),
-    "retained keys that are no list": ({"spec": {"$retainKeys": "x"}}, "is not a list"),
+    "retainKeys that is not a list": ({"spec": {"$retainKeys": "x"}}, "is not a list"),
     "a key that is not retained": (
         {"spec": {"$retainKeys": ["a"], "b": 1}},
         "b is set but not in $retainKeys",
     ),
-    "a deletion that is no list": (
+    "deleteFromPrimitiveList that is not a list": (
         {"metadata": {"$deleteFromPrimitiveList/finalizers": "a"}},
         "is not a list",
     ),
 }
 
 
-@pytest.mark.parametrize(("patch", "says"), REFUSED.values(), ids=REFUSED)
-def test_refused(patch, says):
+@pytest.mark.parametrize(("patch", "message"), INVALID_PATCHES.values(), ids=INVALID_PATCHES)
+def test_malformed_strategic_merge_patch_is_a_bad_request(patch, message):
     with pytest.raises(BadRequest) as caught:
         strategic_patch(pod(A, B), patch, patch_meta("v1", "Pod"))
-    assert says in caught.value.message
+    assert message in caught.value.message
 
 
 DEPLOYMENT = ("apps/v1", "Deployment")
@@ -315,8 +320,8 @@ WEB = {
 }
 
 
-def test_apply_that_changes_an_image_and_the_environment():
-    """What kubectl apply sends: only what changed, with the order of every list on the way."""
+def test_kubectl_apply_patch_changes_the_image_environment_and_ports():
+    """kubectl apply sends only the changes, plus the element order of every list that contains one."""
     patch = {
         "metadata": {"annotations": {"last": "new"}},
         "spec": {
@@ -351,7 +356,7 @@ def test_apply_that_changes_an_image_and_the_environment():
     assert result["status"] == {"replicas": 2}
 
 
-def test_apply_that_adds_and_removes_containers():
+def test_kubectl_apply_patch_adds_and_removes_containers():
     side = {"name": "side", "image": "side:1"}
     patch = {
         "spec": {
@@ -367,7 +372,7 @@ def test_apply_that_adds_and_removes_containers():
     assert result["spec"]["template"]["spec"]["containers"] == [side, WEB]
 
 
-def test_apply_that_changes_the_strategy():
+def test_kubectl_apply_patch_switches_the_deployment_strategy_to_recreate():
     before = deployment(WEB, strategy={"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1}})
     patch = {"spec": {"strategy": {"$retainKeys": ["type"], "type": "Recreate"}}}
     assert patched(before, patch, of=DEPLOYMENT)["spec"]["strategy"] == {"type": "Recreate"}
@@ -377,7 +382,7 @@ def test_apply_that_changes_the_strategy():
     assert patched(fresh, patch, of=DEPLOYMENT)["spec"]["strategy"] == {"type": "Recreate"}
 
 
-def test_set_image_and_rollout_restart():
+def test_kubectl_set_image_and_rollout_restart_patches_update_the_pod_template():
     result = patched(
         deployment(WEB),
         {
@@ -403,7 +408,7 @@ def test_set_image_and_rollout_restart():
     }
 
 
-def test_apply_to_a_service():
+def test_kubectl_apply_patch_merges_service_ports_and_selector():
     service = {
         "spec": {
             "ports": [{"port": 80, "targetPort": 80, "protocol": "TCP"}],
@@ -427,7 +432,7 @@ def test_apply_to_a_service():
     }
 
 
-def test_node_conditions_merge_by_type():
+def test_strategic_merge_patch_merges_node_conditions_by_type():
     node = {
         "status": {
             "conditions": [
@@ -448,14 +453,14 @@ def test_node_conditions_merge_by_type():
     ]
 
 
-def test_without_patch_metadata():
+def test_strategic_merge_patch_without_schema_metadata_replaces_lists_and_merges_maps():
     tree = {"spec": {"list": [{"name": "a"}], "map": {"x": 1}}}
     patch = {"spec": {"list": [{"name": "b"}], "map": {"y": 2}}}
     assert strategic_patch(tree, patch, None) == {"spec": {"list": [{"name": "b"}], "map": {"x": 1, "y": 2}}}
 
 
-class Fixed:
-    """Patch metadata from a table."""
+class FixedPatchMeta:
+    """A patch metadata lookup with a fixed set of fields."""
 
     def __init__(self, **fields):
         self.fields = fields
@@ -464,15 +469,17 @@ class Fixed:
         return self.fields.get(name)
 
 
-def test_a_map_that_is_replaced_by_its_strategy():
-    rules = Fixed(whole=PatchMeta(("replace",), "", None), both=PatchMeta(("merge", "retainKeys"), "", None))
+def test_strategic_merge_patch_replaces_a_map_whose_patch_strategy_is_replace():
+    rules = FixedPatchMeta(
+        whole=PatchMeta(("replace",), "", None), both=PatchMeta(("merge", "retainKeys"), "", None)
+    )
     tree = {"whole": {"a": 1}, "both": {"a": 1}}
     patch = {"whole": {"b": 2, "$retainKeys": ["b"]}, "both": {"b": 2}}
     assert strategic_patch(tree, patch, rules) == {"whole": {"b": 2}, "both": {"a": 1, "b": 2}}
 
 
-def test_a_merged_list_of_objects_needs_a_key():
-    rules = Fixed(items=PatchMeta(("merge",), "", None))
+def test_strategic_merge_of_a_list_of_objects_requires_a_merge_key():
+    rules = FixedPatchMeta(items=PatchMeta(("merge",), "", None))
     with pytest.raises(BadRequest, match="without merge key"):
         strategic_patch({"items": []}, {"items": [{"a": 1}]}, rules)
 
@@ -485,17 +492,17 @@ ITEMS = st.lists(
 
 
 @given(ITEMS, ITEMS)
-def test_a_full_patch_makes_the_list_what_is_wished(before, wished):
-    """The patch that turns one list into another: deletions, changes and the order."""
-    names = {item["name"] for item in wished}
-    gone = [{"$patch": "delete", "name": item["name"]} for item in before if item["name"] not in names]
-    order = [{"name": item["name"]} for item in wished]
-    patch = {"spec": {"$setElementOrder/containers": order, "containers": [*wished, *gone]}}
-    assert patched(pod(*before), patch) == pod(*wished)
+def test_strategic_merge_patch_can_turn_any_container_list_into_any_other(before, desired):
+    """The patch contains the deletions, the changes and the element order."""
+    names = {item["name"] for item in desired}
+    deletions = [{"$patch": "delete", "name": item["name"]} for item in before if item["name"] not in names]
+    order = [{"name": item["name"]} for item in desired]
+    patch = {"spec": {"$setElementOrder/containers": order, "containers": [*desired, *deletions]}}
+    assert patched(pod(*before), patch) == pod(*desired)
 
 
 @given(ITEMS, ITEMS)
-def test_applying_twice_is_applying_once(before, changes):
+def test_strategic_merge_patch_is_idempotent(before, changes):
     patch = {"spec": {"containers": changes}}
     once = patched(pod(*before), patch)
     assert patched(once, patch) == once
@@ -504,7 +511,7 @@ def test_applying_twice_is_applying_once(before, changes):
 
 
 @given(ITEMS, st.permutations("abcdef"))
-def test_an_order_changes_nothing_but_the_order(before, order):
+def test_set_element_order_directive_changes_only_the_order_of_items(before, order):
     known = [{"name": name} for name in order[:4]]
     result = patched(pod(*before), {"spec": {"$setElementOrder/containers": known}})["spec"]["containers"]
     assert sorted(result, key=lambda item: item["name"]) == sorted(before, key=lambda item: item["name"])
@@ -539,7 +546,7 @@ TREES = st.recursive(
 
 
 @given(st.dictionaries(st.sampled_from(["metadata", "spec"]), TREES), TREES)
-def test_any_patch_applies_or_is_a_bad_request(tree, patch):
+def test_arbitrary_strategic_merge_patch_applies_or_is_a_bad_request(tree, patch):
     before = copy.deepcopy((tree, patch))
     try:
         result = strategic_patch(tree, patch, patch_meta("v1", "Pod"))

@@ -1,3 +1,5 @@
+"""Tests the Kubernetes protobuf codec, partly with recordings from kubectl and kube-apiserver."""
+
 import json
 from base64 import b64decode
 from contextlib import suppress
@@ -13,20 +15,27 @@ from edgekube.api.scheme import BUILT_IN
 from edgekube.lib.formats.protobuf import write_bytes, write_number
 from tests.support.paths import REPO_ROOT
 
-# Bodies that kubectl 1.37 sent.
+# Request bodies recorded from kubectl 1.37.
 DEPLOYMENT = (
-    "azhzAAoVCgdhcHBzL3YxEgpEZXBsb3ltZW50EsABCh8KA3dlYhIAGgAiACoAMgA4AEIAWgoKA2FwcBIDd2ViEo4BCAISDAoKCgNhcHASA3dlYhp0ChwKABIA"
-    "GgAiACoAMgA4AEIAWgoKA2FwcBIDd2ViElQSNgoDd2ViEg9sb2NhbGhvc3Qvd2ViOjEqADIKCgAQABhQIgAqAEIAagByAIABAIgBAJABAKIBABoAMgBCAEoA"
+    "azhzAAoVCgdhcHBzL3YxEgpEZXBsb3ltZW50EsABCh8KA3dlYhIAGgAiACoAMgA4AEIAWgoKA2FwcBID"
+    "d2ViEo4BCAISDAoKCgNhcHASA3dlYhp0ChwKABIA"
+    "GgAiACoAMgA4AEIAWgoKA2FwcBIDd2ViElQSNgoDd2ViEg9sb2NhbGhvc3Qvd2ViOjEqADIKCgAQABhQ"
+    "IgAqAEIAagByAIABAIgBAJABAKIBABoAMgBCAEoA"
     "UgBYAGAAaACCAQCKAQCaAQDCAQAiAgoAKAA4ABoMCAAQABgAIAAoADgAGgAiAA=="
 )
 SERVICE = (
-    "azhzAAoNCgJ2MRIHU2VydmljZRJpCh8KA3dlYhIAGgAiACoAMgA4AEIAWgoKA2FwcBIDd2ViEkIKGwoHODAtODA4MBIDVENQGFAiBwgAEJA/GgAoABIKCgNh"
+    "azhzAAoNCgJ2MRIHU2VydmljZRJpCh8KA3dlYhIAGgAiACoAMgA4AEIAWgoKA2FwcBIDd2ViEkIKGwoH"
+    "ODAtODA4MBIDVENQGFAiBwgAEJA/GgAoABIKCgNh"
     "cHASA3dlYhoAIglDbHVzdGVySVA6AEIAUgBaAGAAaAAaAgoAGgAiAA=="
 )
 SECRET = "azhzAAoMCgJ2MRIGU2VjcmV0Eh4KEQoBcxIAGgAiACoAMgA4AEIAEgcKAWESAmhpGgAaACIA"
-TOKEN = "azhzAAooChhhdXRoZW50aWNhdGlvbi5rOHMuaW8vdjESDFRva2VuUmVxdWVzdBIdChAKABIAGgAiACoAMgA4AEIAEgMgkBwaBAoAEgAaACIA"
+TOKEN = (
+    "azhzAAooChhhdXRoZW50aWNhdGlvbi5rOHMuaW8vdjESDFRva2VuUmVxdWVzdBIdChAKABIA"
+    "GgAiACoAMgA4AEIAEgMgkBwaBAoAEgAaACIA"
+)
 BUDGET = (
-    "azhzAAogCglwb2xpY3kvdjESE1BvZERpc3J1cHRpb25CdWRnZXQSNgoRCgFwEgAaACIAKgAyADgAQgASFQoJCAEQABoDNTAlEggKBgoBYRIBYhoKCAAYACAA"
+    "azhzAAogCglwb2xpY3kvdjESE1BvZERpc3J1cHRpb25CdWRnZXQSNgoRCgFwEgAaACIAKgAyADgAQgAS"
+    "FQoJCAEQABoDNTAlEggKBgoBYRIBYhoKCAAYACAA"
     "KAAwABoAIgA="
 )
 
@@ -109,14 +118,14 @@ def body(api_version: str, kind: str, raw: bytes) -> bytes:
     ],
     ids=["Deployment", "Service", "Secret", "TokenRequest", "PodDisruptionBudget"],
 )
-def test_what_kubectl_sends(table, sent, tree):
+def test_protobuf_bodies_recorded_from_kubectl_are_decoded(table, sent, tree):
     decoded = decode(b64decode(sent), table=table)
-    if tree.get("status", ...) is None:  # counts a client sends as zeros
+    if tree.get("status", ...) is None:  # The client sends the status counts as zeros.
         tree["status"] = decoded["status"]
     assert decoded == tree
 
 
-def test_options_come_with_any_group(table):
+def test_protobuf_request_options_are_decoded_for_any_api_group(table):
     raw = write_number(1, 0) + write_bytes(4, b"Foreground") + write_bytes(5, b"All")
     expected = {"gracePeriodSeconds": 0, "propagationPolicy": "Foreground", "dryRun": ["All"]}
     for version in ("v1", "apps/v1", "meta.k8s.io/v1", "example.org/v1"):
@@ -193,17 +202,17 @@ REVISION = {
 
 
 @pytest.mark.parametrize("tree", [POD, CLAIM, LEASE, REVIEW, REVISION], ids=lambda tree: tree["kind"])
-def test_round_trip(table, tree):
+def test_object_is_unchanged_after_protobuf_encoding_and_decoding(table, tree):
     assert decode(encode(tree, table=table), table=table) == tree
 
 
-def test_packed_numbers(table):
+def test_protobuf_decoder_reads_packed_repeated_integers(table):
     context = write_bytes(4, b"\x01\x02")
     pod = decode(body("v1", "Pod", write_bytes(2, write_bytes(14, context))), table=table)
     assert pod["spec"]["securityContext"]["supplementalGroups"] == [1, 2]
 
 
-def test_unknown_fields_are_skipped(table):
+def test_protobuf_decoder_skips_unknown_fields(table):
     raw = write_bytes(1, write_bytes(1, b"a")) + write_bytes(99, b"x") + write_number(98, 7)
     assert decode(body("v1", "ConfigMap", raw), table=table)["metadata"] == {"name": "a"}
 
@@ -217,25 +226,25 @@ def test_unknown_fields_are_skipped(table):
         b"k8s\1",
         body("v1", "Nothing", b""),
         body("example.org/v1", "Foo", b""),
-        body("v1", "Pod", b"\x0a"),  # a length is missing
-        body("v1", "Pod", b"\x0a\x05a"),  # shorter than its length
-        body("v1", "Pod", b"\x0b"),  # a group
-        body("v1", "Pod", b"\x02\x00"),  # field number 0
-        body("v1", "Pod", b"\xff" * 12),  # an endless number
-        body("v1", "Pod", write_number(1, 1)),  # metadata as a number
-        body("v1", "Pod", write_bytes(1, write_bytes(1, b"\xff"))),  # no UTF-8
-        body("v1", "Pod", write_bytes(1, write_bytes(7, b"1"))),  # generation as bytes
-        body("v1", "Pod", write_bytes(1, write_bytes(8, write_number(1, 2**62)))),  # a time out of range
+        body("v1", "Pod", b"\x0a"),  # The length is missing.
+        body("v1", "Pod", b"\x0a\x05a"),  # The value is shorter than its declared length.
+        body("v1", "Pod", b"\x0b"),  # The group wire type.
+        body("v1", "Pod", b"\x02\x00"),  # Field number 0.
+        body("v1", "Pod", b"\xff" * 12),  # An unterminated varint.
+        body("v1", "Pod", write_number(1, 1)),  # metadata encoded as a number.
+        body("v1", "Pod", write_bytes(1, write_bytes(1, b"\xff"))),  # Invalid UTF-8.
+        body("v1", "Pod", write_bytes(1, write_bytes(7, b"1"))),  # generation encoded as bytes.
+        body("v1", "Pod", write_bytes(1, write_bytes(8, write_number(1, 2**62)))),  # Time out of range.
         body("apps/v1", "ControllerRevision", write_bytes(2, write_bytes(1, b"{"))),
         b"k8s\0" + write_bytes(3, b"gzip"),
     ],
 )
-def test_malformed(table, sent):
+def test_malformed_protobuf_body_is_a_bad_request(table, sent):
     with pytest.raises(BadRequest):
         decode(sent, table=table)
 
 
-def test_nesting_without_end(table):
+def test_too_deeply_nested_protobuf_body_is_a_bad_request(table):
     raw = b""
     for _ in range(200):
         raw = body("apps/v1", "ControllerRevision", write_bytes(2, write_bytes(1, raw)))
@@ -243,7 +252,7 @@ def test_nesting_without_end(table):
         decode(raw, table=table)
 
 
-def test_no_form(table):
+def test_encoding_a_kind_without_a_protobuf_definition_raises_not_acceptable(table):
     with pytest.raises(NotAcceptable):
         encode({"apiVersion": "example.org/v1", "kind": "Foo"}, table=table)
 
@@ -252,7 +261,7 @@ TABLE = FieldTable.load()
 
 
 @given(st.binary(max_size=200), st.sampled_from(["Pod", "Service", "Secret", "Event", "DeleteOptions"]))
-def test_any_bytes_are_read_or_refused(raw, kind):
+def test_arbitrary_bytes_decode_as_protobuf_or_raise_bad_request(raw, kind):
     for sent in (b"k8s\0" + raw, body("v1", kind, raw)):
         with suppress(BadRequest):
             assert isinstance(decode(sent, table=TABLE), dict)
@@ -260,7 +269,7 @@ def test_any_bytes_are_read_or_refused(raw, kind):
 
 @settings(max_examples=300)
 @given(st.sampled_from([DEPLOYMENT, SERVICE, SECRET, BUDGET]), st.data())
-def test_damaged_bodies_are_read_or_refused(sent, data):
+def test_corrupted_protobuf_body_decodes_or_raises_bad_request(sent, data):
     damaged = bytearray(b64decode(sent))
     for _ in range(data.draw(st.integers(1, 3))):
         damaged[data.draw(st.integers(4, len(damaged) - 1))] = data.draw(st.integers(0, 255))
@@ -269,21 +278,21 @@ def test_damaged_bodies_are_read_or_refused(sent, data):
 
 
 JSON_ONLY = {"metrics.k8s.io", "edgekube.io"}
-"""Groups of other API servers, whose clients speak JSON too."""
+"""API groups that other API servers provide. Their clients also support JSON."""
 
 
-def test_every_row_of_the_scheme_has_a_message_that_fits_its_schema():
+def test_protobuf_message_of_every_built_in_resource_has_the_fields_of_its_schema():
     schemas = Schemas.load()
-    for row in BUILT_IN:
-        if row.group in JSON_ONLY:
+    for resource in BUILT_IN:
+        if resource.group in JSON_ONLY:
             continue
-        message = TABLE.message_of(row.api_version, row.kind)
-        definition = schemas.definition(schemas.definition_of(row.api_version, row.kind))
+        message = TABLE.message_of(resource.api_version, resource.kind)
+        definition = schemas.definition(schemas.definition_of(resource.api_version, resource.kind))
         names = {field.name for field in TABLE.fields(message).values()}
         assert names == definition["properties"].keys() - {"apiVersion", "kind"}
 
 
-def test_what_kube_apiserver_encoded_in_both_ways(table):
+def test_protobuf_recorded_from_kube_apiserver_decodes_to_the_recorded_json(table):
     for recorded in json.loads((REPO_ROOT / "tests/support/data/recorded_protobuf.json").read_text()):
         tree = recorded["json"]
         for item in tree.get("items", ()):
@@ -293,7 +302,7 @@ def test_what_kube_apiserver_encoded_in_both_ways(table):
 
 
 @pytest.mark.parametrize(
-    ("way", "raw"),
+    ("field_numbers", "raw"),
     [
         ((), write_number(15, 1) * 100),
         ((1,), write_bytes(11, b"") * 100),
@@ -303,8 +312,8 @@ def test_what_kube_apiserver_encoded_in_both_ways(table):
     ],
     ids=["unknown", "one key", "time", "packed", "json"],
 )
-def test_fields_are_counted_while_they_are_read(table, way, raw):
-    for number in reversed(way):
+def test_protobuf_decoder_rejects_a_body_with_too_many_fields(table, field_numbers, raw):
+    for number in reversed(field_numbers):
         raw = write_bytes(number, raw)
     assert decode(body("v1", "Pod", raw), table=table, max_fields=120)
     with pytest.raises(RequestEntityTooLarge):

@@ -1,4 +1,4 @@
-"""Quotas and what pods ask for, as pure functions."""
+"""Tests the pure functions that evaluate resource quotas and sum the resource requests of pods."""
 
 from decimal import Decimal
 
@@ -19,27 +19,27 @@ AMOUNTS = (
 
 
 @given(AMOUNTS, AMOUNTS)
-def test_what_is_added_can_be_taken_back(left, right):
+def test_quota_subtraction_undoes_addition(left, right):
     total = evaluation.plus(left, right)
     assert quantity.parse(total) == quantity.parse(left) + quantity.parse(right)
     assert quantity.parse(evaluation.minus(total, right)) == quantity.parse(left)
 
 
 @given(st.lists(st.integers(1, 5), max_size=12), st.integers(0, 20))
-def test_charging_one_after_the_other_never_exceeds(costs, hard):
+def test_sequential_quota_charges_never_exceed_the_hard_limit(costs, hard):
     tree = {
         "metadata": {"name": "q"},
         "status": {"hard": {"requests.cpu": str(hard)}, "used": {"requests.cpu": "0"}},
     }
-    paid = 0
+    used = 0
     for cost in costs:
         pod = {"metadata": {}, "spec": {"containers": [container("c", cpu=str(cost))]}}
         verdict = evaluation.decide([tree], evaluation.evaluator_of("pods"), pod, None)
-        assert bool(verdict.refusal) == (paid + cost > hard)
+        assert bool(verdict.refusal) == (used + cost > hard)
         for _, charge in verdict.charges:
             tree = evaluation.charged(tree, charge)
-            paid += cost
-    assert quantity.parse(tree["status"]["used"]["requests.cpu"]) == paid <= hard
+            used += cost
+    assert quantity.parse(tree["status"]["used"]["requests.cpu"]) == used <= hard
 
 
 def container(name, *, restart="", **requests):
@@ -57,8 +57,8 @@ def container(name, *, restart="", **requests):
         (["5", ("1",)], ["1"], 5),
     ],
 )
-def test_init_containers_and_sidecars(init, plain, total):
-    """A tuple is a sidecar: it runs beside all that comes after it."""
+def test_pod_request_total_accounts_for_init_containers_and_sidecars(init, plain, total):
+    """A tuple stands for a sidecar, which runs alongside all containers that start after it."""
     spec = {
         "initContainers": [
             container(f"i{n}", cpu=one[0], restart="Always")
@@ -71,7 +71,7 @@ def test_init_containers_and_sidecars(init, plain, total):
     assert of_pod(spec, "requests") == {"cpu": Decimal(total)}
 
 
-def test_overhead_and_pod_level_resources():
+def test_pod_request_total_includes_overhead_and_pod_level_resources():
     spec = {"containers": [container("c", memory="64Mi")], "overhead": {"memory": "64Mi"}}
     assert texts_of_pod(spec, "requests") == {"memory": "128Mi"}
     spec["resources"] = {"requests": {"memory": "1Gi"}}
@@ -87,12 +87,14 @@ def test_overhead_and_pod_level_resources():
         ("Running", "1970-01-01T00:01:40Z", 131, False),
     ],
 )
-def test_which_pods_count(phase, deleted, now, expected):
+def test_pod_counts_against_quota_until_it_finishes_or_its_deletion_grace_period_ends(
+    phase, deleted, now, expected
+):
     metadata = {"deletionTimestamp": deleted, "deletionGracePeriodSeconds": 30} if deleted else {}
     assert uses_resources({"metadata": metadata, "status": {"phase": phase}}, now) is expected
 
 
-def test_names_and_their_resources():
+def test_quota_keys_map_to_the_api_resources_that_they_limit():
     names = (
         "pods",
         "requests.example.com/gpu",

@@ -1,3 +1,5 @@
+"""Tests how objects are normalized against the built-in schemas, and the schemas' patch metadata."""
+
 import copy
 from base64 import b64encode
 from functools import cache
@@ -13,8 +15,8 @@ from edgekube.api.schema import Schemas
 from edgekube.api.scheme import BUILT_IN
 
 DEPLOYMENT = "io.k8s.api.apps.v1.Deployment"
-# Metrics are served by another API server in Kubernetes, so their schemas are elsewhere.
-ROWS = [row for row in BUILT_IN if row.group not in {"metrics.k8s.io", "edgekube.io"}]
+# In Kubernetes, a separate API server provides the metrics API, so its schemas are defined elsewhere.
+RESOURCES = [resource for resource in BUILT_IN if resource.group not in {"metrics.k8s.io", "edgekube.io"}]
 
 
 @pytest.fixture(scope="module")
@@ -42,9 +44,9 @@ def container_of(result):
     return result.tree["spec"]["template"]["spec"]["containers"][0]
 
 
-def test_every_row_of_the_scheme_has_a_definition(schemas):
-    for row in ROWS:
-        name = schemas.definition_of(row.api_version, row.kind)
+def test_every_built_in_resource_has_a_schema_definition(schemas):
+    for resource in RESOURCES:
+        name = schemas.definition_of(resource.api_version, resource.kind)
         assert name is not None
         assert schemas.definition(name)["type"] == "object"
     assert schemas.definition_of("example.org/v1", "Foo") is None
@@ -54,23 +56,23 @@ def test_every_row_of_the_scheme_has_a_definition(schemas):
     )
 
 
-def test_a_clean_tree_comes_back_as_it_is(schemas):
+def test_schema_normalization_leaves_an_already_normalized_object_unchanged(schemas):
     tree = deployment()
     del tree["metadata"]["creationTimestamp"]
     before = copy.deepcopy(tree)
-    result = schemas.normalise(DEPLOYMENT, tree)
+    result = schemas.normalize(DEPLOYMENT, tree)
     assert result.tree == before
     assert tree == before
     assert (result.unknown, result.causes) == ((), ())
 
 
-def test_nulls_are_dropped_and_quantities_canonical(schemas):
+def test_schema_normalization_drops_nulls_and_makes_quantities_canonical(schemas):
     tree = deployment(
         env=None,
         command=["a", None],
         resources={"limits": {"cpu": 0.5, "memory": "1024Mi"}, "requests": {"cpu": "1000m", "memory": None}},
     )
-    result = schemas.normalise(DEPLOYMENT, tree)
+    result = schemas.normalize(DEPLOYMENT, tree)
     assert result.causes == ()
     assert "creationTimestamp" not in result.tree["metadata"]
     container = container_of(result)
@@ -82,8 +84,11 @@ def test_nulls_are_dropped_and_quantities_canonical(schemas):
     }
 
 
-def test_zero_values_that_say_nothing_go(schemas):
-    """Go leaves them out when it encodes, so two clients of one object would differ."""
+def test_schema_normalization_drops_zero_values_like_go_omitempty(schemas):
+    """Go omits these values when it encodes.
+
+    If they were kept, two clients would disagree about one object.
+    """
     tree = deployment(
         args=[],
         tty=False,
@@ -99,7 +104,7 @@ def test_zero_values_that_say_nothing_go(schemas):
         "enableServiceLinks": False,
         "terminationGracePeriodSeconds": 0,
     }
-    result = schemas.normalise(DEPLOYMENT, tree)
+    result = schemas.normalize(DEPLOYMENT, tree)
     assert container_of(result) == {
         "name": "web",
         "image": "localhost/web:1",
@@ -114,16 +119,16 @@ def test_zero_values_that_say_nothing_go(schemas):
     assert (pod["enableServiceLinks"], pod["terminationGracePeriodSeconds"]) == (False, 0)
     assert "hostNetwork" not in pod
     claim = {"metadata": {"name": "a"}, "spec": {"storageClassName": "", "accessModes": []}}
-    assert schemas.normalise("io.k8s.api.core.v1.PersistentVolumeClaim", claim).tree["spec"] == {
+    assert schemas.normalize("io.k8s.api.core.v1.PersistentVolumeClaim", claim).tree["spec"] == {
         "storageClassName": ""
     }
 
 
-def test_unknown_fields_are_named_and_removed(schemas):
+def test_schema_normalization_reports_and_removes_unknown_fields(schemas):
     tree = deployment(bar=1, livenessProbe={"httpGet": {"port": 80, "pathh": None}})
     tree["spec"]["foo"] = {"deep": 1}
     tree["metadata"]["annotations"] = {"free": "form"}
-    result = schemas.normalise(DEPLOYMENT, tree)
+    result = schemas.normalize(DEPLOYMENT, tree)
     assert set(result.unknown) == {
         "spec.foo",
         "spec.template.spec.containers[0].bar",
@@ -152,13 +157,19 @@ def test_unknown_fields_are_named_and_removed(schemas):
             ("spec", "replicas"),
             2**31,
             "spec.replicas",
-            "json: cannot unmarshal number 2147483648 into Go struct field DeploymentSpec.spec.replicas of type int32",
+            (
+                "json: cannot unmarshal number 2147483648 into Go struct field "
+                "DeploymentSpec.spec.replicas of type int32"
+            ),
         ),
         (
             ("spec", "replicas"),
             1.5,
             "spec.replicas",
-            "json: cannot unmarshal number 1.5 into Go struct field DeploymentSpec.spec.replicas of type int32",
+            (
+                "json: cannot unmarshal number 1.5 into Go struct field "
+                "DeploymentSpec.spec.replicas of type int32"
+            ),
         ),
         (
             ("metadata", "labels", "app"),
@@ -170,13 +181,19 @@ def test_unknown_fields_are_named_and_removed(schemas):
             ("spec", "template", "spec", "containers"),
             {},
             "spec.template.spec.containers",
-            "json: cannot unmarshal object into Go struct field PodSpec.spec.template.spec.containers of type []v1.Container",
+            (
+                "json: cannot unmarshal object into Go struct field "
+                "PodSpec.spec.template.spec.containers of type []v1.Container"
+            ),
         ),
         (
             ("spec", "template", "spec", "containers", 0),
             "x",
             "spec.template.spec.containers[0]",
-            "json: cannot unmarshal string into Go struct field Container.spec.template.spec.containers of type v1.Container",
+            (
+                "json: cannot unmarshal string into Go struct field "
+                "Container.spec.template.spec.containers of type v1.Container"
+            ),
         ),
         (
             ("spec", "template", "spec", "containers", 0, "ports"),
@@ -201,24 +218,26 @@ def test_unknown_fields_are_named_and_removed(schemas):
         ),
     ],
 )
-def test_values_of_a_wrong_type_are_malformed(schemas, path, value, field, message):
+def test_schema_normalization_reports_values_of_the_wrong_type_as_malformed(
+    schemas, path, value, field, message
+):
     tree = deployment()
     at = tree
     for step in path[:-1]:
         at = at[step]
     at[path[-1]] = value
-    result = schemas.normalise(DEPLOYMENT, tree)
+    result = schemas.normalize(DEPLOYMENT, tree)
     (cause,) = result.malformed
     assert (cause.reason, cause.field, cause.message) == ("FieldValueTypeInvalid", field, message)
     assert result.missing == ()
 
 
-def test_missing_values_are_named_and_zero(schemas):
+def test_missing_required_fields_are_reported_and_set_to_zero_values(schemas):
     tree = deployment()
     del tree["spec"]["selector"]
     del tree["spec"]["template"]["spec"]["containers"][0]["name"]
     tree["spec"]["template"]["spec"]["initContainers"] = [None]
-    result = schemas.normalise(DEPLOYMENT, tree)
+    result = schemas.normalize(DEPLOYMENT, tree)
     assert {(c.reason, c.field, c.message) for c in result.missing} == {
         ("FieldValueRequired", "spec.selector", "Required value"),
         ("FieldValueRequired", "spec.template.spec.containers[0].name", "Required value"),
@@ -229,13 +248,13 @@ def test_missing_values_are_named_and_zero(schemas):
     assert result.tree["spec"]["selector"] == {}
 
 
-def test_missing_values_of_a_status_are_zero_without_a_word(schemas):
+def test_missing_required_status_fields_get_zero_values_without_an_error(schemas):
     pod = {
         "metadata": {"name": "a"},
         "spec": {"containers": []},
         "status": {"containerStatuses": [{"name": "a", "ready": True}]},
     }
-    result = schemas.normalise("io.k8s.api.core.v1.Pod", pod)
+    result = schemas.normalize("io.k8s.api.core.v1.Pod", pod)
     assert result.causes == ()
     assert result.tree["status"]["containerStatuses"][0]["restartCount"] == 0
 
@@ -248,64 +267,64 @@ def test_missing_values_of_a_status_are_zero_without_a_word(schemas):
         ("2024-01-02T03:04:05+01:00", "2024-01-02T02:04:05Z"),
     ],
 )
-def test_times_become_utc(schemas, given, expected):
-    result = schemas.normalise("io.k8s.api.core.v1.Namespace", {"metadata": {"creationTimestamp": given}})
+def test_schema_normalization_converts_timestamps_to_whole_seconds_in_utc(schemas, given, expected):
+    result = schemas.normalize("io.k8s.api.core.v1.Namespace", {"metadata": {"creationTimestamp": given}})
     assert result.tree["metadata"]["creationTimestamp"] == expected
 
 
 @pytest.mark.parametrize("given", ["2024-13-02T03:04:05Z", "2024-01-02", "0001-01-01T00:00:00+23:00", 5, ""])
-def test_what_is_no_time(schemas, given):
-    result = schemas.normalise("io.k8s.api.core.v1.Namespace", {"metadata": {"creationTimestamp": given}})
+def test_schema_normalization_reports_an_invalid_timestamp_as_malformed(schemas, given):
+    result = schemas.normalize("io.k8s.api.core.v1.Namespace", {"metadata": {"creationTimestamp": given}})
     assert len(result.malformed) == 1
 
 
-def test_micro_times(schemas):
+def test_schema_normalization_formats_micro_time_with_six_decimal_places(schemas):
     lease = {"metadata": {"name": "a"}, "spec": {"renewTime": "2024-01-02T03:04:05Z"}}
-    result = schemas.normalise("io.k8s.api.coordination.v1.Lease", lease)
+    result = schemas.normalize("io.k8s.api.coordination.v1.Lease", lease)
     assert result.tree["spec"]["renewTime"] == "2024-01-02T03:04:05.000000Z"
 
 
-def test_bytes_are_base64(schemas):
+def test_schema_normalization_requires_valid_base64_in_byte_fields(schemas):
     secret = "io.k8s.api.core.v1.Secret"
-    assert schemas.normalise(secret, {"data": {"a": "aGk=", "b": "", "c": "aG\nk="}}).tree["data"] == {
+    assert schemas.normalize(secret, {"data": {"a": "aGk=", "b": "", "c": "aG\nk="}}).tree["data"] == {
         "a": "aGk=",
         "b": "",
         "c": "aGk=",
     }
-    (cause,) = schemas.normalise(secret, {"data": {"a": "aGk=!"}}).malformed
+    (cause,) = schemas.normalize(secret, {"data": {"a": "aGk=!"}}).malformed
     assert (cause.field, cause.message) == ("data[a]", "illegal base64 data at input byte 4")
 
 
-def test_int_or_string(schemas):
+def test_int_or_string_field_accepts_integers_and_strings_but_not_floats(schemas):
     service = "io.k8s.api.core.v1.Service"
     tree = {"spec": {"ports": [{"port": 1, "targetPort": "http"}, {"port": 2, "targetPort": 3}]}}
-    assert schemas.normalise(service, tree).tree == tree
+    assert schemas.normalize(service, tree).tree == tree
     tree["spec"]["ports"][0]["targetPort"] = 1.5
-    assert schemas.normalise(service, tree).malformed[0].field == "spec.ports[0].targetPort"
+    assert schemas.normalize(service, tree).malformed[0].field == "spec.ports[0].targetPort"
 
 
-def test_not_an_object(schemas):
-    (cause,) = schemas.normalise(DEPLOYMENT, []).malformed
+def test_schema_normalization_reports_a_top_level_array_as_malformed(schemas):
+    (cause,) = schemas.normalize(DEPLOYMENT, []).malformed
     assert cause.message == "json: cannot unmarshal array into Go value of type v1.Deployment"
 
 
-def test_free_form_values_stay(schemas):
+def test_schema_normalization_leaves_free_form_fields_unchanged(schemas):
     revision = {"data": {"a": None, "b": [{"c": 1}]}, "revision": 1}
-    assert schemas.normalise("io.k8s.api.apps.v1.ControllerRevision", revision).tree == revision
+    assert schemas.normalize("io.k8s.api.apps.v1.ControllerRevision", revision).tree == revision
 
 
-def test_endless_nesting_is_malformed(schemas):
+def test_schema_normalization_reports_excessive_nesting_as_malformed(schemas):
     tree: dict = {}
     for _ in range(2000):
         tree = {"not": tree}
     crd = {"spec": {"versions": [{"schema": {"openAPIV3Schema": tree}}]}}
-    result = schemas.normalise(
+    result = schemas.normalize(
         "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition", crd
     )
     assert result.malformed[-1].message == "json: exceeded max depth"
 
 
-def test_patch_metadata(schemas):
+def test_schemas_provide_patch_strategies_and_merge_keys(schemas):
     spec = schemas.patch_meta(DEPLOYMENT).field("spec").lookup
     pod = spec.field("template").lookup.field("spec").lookup
     containers = pod.field("containers")
@@ -320,7 +339,7 @@ def test_patch_metadata(schemas):
     assert meta.field("labels").lookup is None
 
 
-def test_strategic_patches_by_metadata(schemas):
+def test_strategic_merge_patch_uses_the_merge_keys_from_the_schema(schemas):
     tree = deployment(env=[{"name": "A", "value": "1"}], ports=[{"containerPort": 80}])
     patch = {
         "spec": {
@@ -350,7 +369,7 @@ JSON = st.recursive(
 
 
 def trees(schemas, spec, depth):
-    """Values that mostly fit a property."""
+    """Return a Hypothesis strategy for values that mostly conform to a property's schema."""
     if ref := spec.get("$ref"):
         if "Quantity" in ref:
             return st.sampled_from(["1", "0.5", "1024Mi", 3, 2.5])
@@ -386,7 +405,7 @@ def structs(schemas, name, depth):
     if depth <= 0:
         specs = {k: v for k, v in specs.items() if k in required}
 
-    # Making a strategy takes longer than drawing from it.
+    # Building a strategy takes longer than drawing from it, so the strategies are cached.
     @cache
     def value(key):
         return trees(schemas, specs[key], depth)
@@ -402,49 +421,52 @@ def structs(schemas, name, depth):
     return build()
 
 
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.kind)
-def test_what_fits_is_accepted_stays_and_decodes(schemas, row: Resource):
-    name = schemas.definition_of(row.api_version, row.kind)
+@pytest.mark.parametrize("resource", RESOURCES, ids=lambda resource: resource.kind)
+def test_object_that_conforms_to_its_schema_can_be_normalized_repeatedly_and_decoded(
+    schemas, resource: Resource
+):
+    name = schemas.definition_of(resource.api_version, resource.kind)
 
     @settings(max_examples=30)
     @given(structs(schemas, name, 4))
     def check(tree):
-        once = schemas.normalise(name, {**tree, "apiVersion": row.api_version, "kind": row.kind})
+        once = schemas.normalize(name, {**tree, "apiVersion": resource.api_version, "kind": resource.kind})
         assert once.malformed == ()
-        # Only what the schema calls optional (a LimitRange's spec, too) and validation insists on.
+        # Only fields that the schema marks as optional but validation requires may be missing. This includes
+        # the spec of a LimitRange.
         assert {cause.field.rpartition(".")[2] for cause in once.missing} <= {"containers", "limits"}
         assert once.unknown == ()
-        assert schemas.normalise(name, once.tree).tree == once.tree
-        msgspec.convert(once.tree, row.type)
+        assert schemas.normalize(name, once.tree).tree == once.tree
+        msgspec.convert(once.tree, resource.type)
 
     check()
 
 
 @given(JSON)
-def test_any_json_is_walked(tree):
-    result = Schemas.load().normalise(
+def test_schema_normalization_reports_errors_instead_of_crashing_on_arbitrary_json(tree):
+    result = Schemas.load().normalize(
         DEPLOYMENT, {"apiVersion": "v1", "spec": {"template": tree, "selector": tree}}
     )
     assert {c.field for c in result.causes} >= {"spec.template.spec.containers"} or result.malformed
 
 
-def test_what_is_zero_for_missing_values_decodes(schemas):
-    for row in ROWS:
-        name = schemas.definition_of(row.api_version, row.kind)
+def test_empty_object_of_every_kind_decodes_after_zero_values_are_filled_in(schemas):
+    for resource in RESOURCES:
+        name = schemas.definition_of(resource.api_version, resource.kind)
         msgspec.convert(
-            schemas.normalise(
+            schemas.normalize(
                 name, {"spec": {}, "status": {}} if "spec" in schemas.definition(name)["properties"] else {}
             ).tree,
-            row.type,
+            resource.type,
         )
 
 
-def test_some_required_fields_may_be_left_out(schemas):
-    """Their zero value is as good as any to Go, and nobody checks for more."""
+def test_required_field_with_a_valid_zero_value_may_be_omitted(schemas):
+    """Go accepts the zero value of these fields, and validation does not check them further."""
     header = {"httpGet": {"port": 80, "httpHeaders": [{"name": "Host"}]}}
-    found = schemas.normalise(DEPLOYMENT, deployment(livenessProbe=header))
+    found = schemas.normalize(DEPLOYMENT, deployment(livenessProbe=header))
     assert found.missing == ()
     assert container_of(found)["livenessProbe"]["httpGet"]["httpHeaders"] == [{"name": "Host", "value": ""}]
     version = {"name": "v1", "served": True}
     name = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinitionVersion"
-    assert schemas.normalise(name, version).tree == {"name": "v1", "served": True, "storage": False}
+    assert schemas.normalize(name, version).tree == {"name": "v1", "served": True, "storage": False}

@@ -1,4 +1,4 @@
-"""Structural schemas by properties, and patterns as RE2 reads them."""
+"""Tests pruning, defaulting and validation with structural schemas, and RE2 semantics for patterns."""
 
 from copy import deepcopy
 
@@ -60,7 +60,7 @@ roots = struct(schemas)
 trees = st.dictionaries(names, values, max_size=5)
 
 
-def verdict(value, schema):
+def validation_errors(value, schema):
     errors = FieldErrors()
     structural.validate(value, schema, "spec", errors)
     return errors.causes
@@ -68,7 +68,7 @@ def verdict(value, schema):
 
 @settings(max_examples=200)
 @given(trees, roots)
-def test_pruning_twice_prunes_nothing_more(tree, schema):
+def test_structural_schema_pruning_is_idempotent(tree, schema):
     structural.prune(tree, schema)
     once = deepcopy(tree)
     assert structural.prune(tree, schema) == []
@@ -77,7 +77,7 @@ def test_pruning_twice_prunes_nothing_more(tree, schema):
 
 @settings(max_examples=200)
 @given(trees, roots)
-def test_defaulting_twice_changes_nothing_more(tree, schema):
+def test_structural_schema_defaulting_is_idempotent(tree, schema):
     structural.fill(tree, schema)
     once = deepcopy(tree)
     structural.fill(tree, schema)
@@ -86,10 +86,10 @@ def test_defaulting_twice_changes_nothing_more(tree, schema):
 
 @settings(max_examples=200)
 @given(trees, roots)
-def test_what_is_pruned_was_never_judged(tree, schema):
-    before = len(verdict(tree, schema))
+def test_pruning_unknown_fields_does_not_change_the_number_of_validation_errors(tree, schema):
+    before = len(validation_errors(tree, schema))
     structural.prune(tree, schema)
-    assert len(verdict(tree, schema)) == before
+    assert len(validation_errors(tree, schema)) == before
 
 
 @pytest.mark.parametrize(
@@ -109,22 +109,22 @@ def test_what_is_pruned_was_never_judged(tree, schema):
         (r"a\z", "a", True),
     ],
 )
-def test_patterns_are_read_as_re2_reads_them(pattern, text, fits):
+def test_schema_patterns_follow_re2_semantics(pattern, text, fits):
     assert matches(text, pattern) == fits
 
 
-def test_a_pattern_cannot_stop_the_server():
-    # Takes for ever where engines backtrack; the test's own time limit would end it.
+def test_schema_pattern_cannot_cause_catastrophic_backtracking():
+    # A backtracking engine would not finish, and the test's time limit would stop it.
     assert not matches("a" * 4000 + "!", "^(a+)+$")
 
 
-def test_numbers():
-    assert verdict(float("inf"), {"type": "number", "multipleOf": 0.1})
-    assert not verdict(1.0, {"type": "number", "enum": [1]})
-    assert not verdict(0.3, {"type": "number", "multipleOf": 0.1})
+def test_number_validation_rejects_infinity_but_tolerates_float_rounding_errors():
+    assert validation_errors(float("inf"), {"type": "number", "multipleOf": 0.1})
+    assert not validation_errors(1.0, {"type": "number", "enum": [1]})
+    assert not validation_errors(0.3, {"type": "number", "multipleOf": 0.1})
 
 
-def test_embedded_objects_keep_what_makes_them_objects():
+def test_pruning_keeps_api_version_kind_and_metadata_of_embedded_resources():
     tree = {"t": {"apiVersion": "v1", "kind": "X", "metadata": {"name": "a"}, "zap": 1}}
     schema = {
         "type": "object",

@@ -1,3 +1,8 @@
+"""Tests create and update validation of the built-in kinds.
+
+Most cases change one field of a valid manifest from tests/support/data/manifests.yaml and check the error.
+"""
+
 import copy
 
 import pytest
@@ -16,16 +21,20 @@ MANIFESTS = list(yaml.safe_load_all((REPO_ROOT / "tests/support/data/manifests.y
 SCHEMAS = Schemas.load()
 SCHEME = Scheme()
 LABEL = (
-    "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an "
-    "alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')"
+    "a lowercase RFC 1123 label must consist of lower case alphanumeric characters "
+    "or '-', and must start and end with an "
+    "alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for "
+    "validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')"
 )
 SUBDOMAIN = (
-    "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end "
+    "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric "
+    "characters, '-' or '.', and must start and end "
     "with an alphanumeric character (e.g. 'example.com', regex used for validation is "
     r"'[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')"
 )
 QUALIFIED = (
-    "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric "
+    "name part must consist of alphanumeric characters, '-', '_' or '.', and "
+    "must start and end with an alphanumeric "
     "character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is "
     "'([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')"
 )
@@ -37,22 +46,23 @@ UNSUPPORTED = "FieldValueNotSupported"
 DROP = object()
 
 
-def row_of(tree):
+def resource_of(tree):
     return SCHEME.by_kind(tree["apiVersion"], tree["kind"])
 
 
-def ready(kind, name):
+def valid_manifest(kind, name):
+    """Return a normalized and defaulted copy of the sample manifest with this kind and name."""
     tree = copy.deepcopy(next(m for m in MANIFESTS if (m["kind"], m["metadata"]["name"]) == (kind, name)))
-    row = row_of(tree)
-    tree = SCHEMAS.normalise(SCHEMAS.definition_of(row.api_version, row.kind), tree).tree
-    defaults.apply(row, tree)
+    resource = resource_of(tree)
+    tree = SCHEMAS.normalize(SCHEMAS.definition_of(resource.api_version, resource.kind), tree).tree
+    defaults.apply(resource, tree)
     return tree
 
 
-def put(tree, path, value):
-    """Set (or drop) what a path such as `spec.containers.0.image` names."""
-    *way, last = [int(step) if step.isdigit() else step for step in path.split(" ")]
-    for step in way:
+def set_path(tree, path, value):
+    """Set the value at a space-separated path such as `spec containers 0 image`. DROP deletes it."""
+    *parents, last = [int(step) if step.isdigit() else step for step in path.split(" ")]
+    for step in parents:
         tree = tree.setdefault(step, {}) if isinstance(tree, dict) else tree[step]
     if value is DROP:
         del tree[last]
@@ -61,11 +71,11 @@ def put(tree, path, value):
 
 
 @pytest.mark.parametrize("tree", MANIFESTS, ids=lambda tree: f"{tree['kind']}-{tree['metadata']['name']}")
-def test_what_is_valid_is_accepted(tree):
-    tree = ready(tree["kind"], tree["metadata"]["name"])
-    assert validation.create(row_of(tree), tree) == []
-    assert validation.update(row_of(tree), tree, copy.deepcopy(tree)) == []
-    assert validation.update(row_of(tree), tree, copy.deepcopy(tree), subresource="status") == []
+def test_valid_manifest_passes_create_update_and_status_validation(tree):
+    tree = valid_manifest(tree["kind"], tree["metadata"]["name"])
+    assert validation.create(resource_of(tree), tree) == []
+    assert validation.update(resource_of(tree), tree, copy.deepcopy(tree)) == []
+    assert validation.update(resource_of(tree), tree, copy.deepcopy(tree), subresource="status") == []
 
 
 POD = ("Pod", "bare")
@@ -125,8 +135,10 @@ CREATE = [
         INVALID,
         "metadata.labels",
         (
-            "Invalid value: \"b c\": a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and "
-            "must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation "
+            'Invalid value: "b c": a valid label must be an empty string or consist of '
+            "alphanumeric characters, '-', '_' or '.', and "
+            "must start and end with an alphanumeric character (e.g. 'MyValue',  or "
+            "'my_value',  or '12345', regex used for validation "
             "is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')"
         ),
     ),
@@ -227,7 +239,8 @@ CREATE = [
         INVALID,
         "spec.strategy.rollingUpdate.maxSurge",
         (
-            "Invalid value: \"x\": a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', "
+            'Invalid value: "x": a valid percent string must be a numeric string followed '
+            "by an ending '%' (e.g. '1%',  or '93%', "
             "regex used for validation is '[0-9]+%')"
         ),
     ),
@@ -307,7 +320,10 @@ CREATE = [
         "a=b",
         INVALID,
         f"{P}.env[0].name",
-        "Invalid value: \"a=b\": a valid environment variable name must consist only of printable ASCII characters other than '='",
+        (
+            'Invalid value: "a=b": a valid environment variable name must consist only of '
+            "printable ASCII characters other than '='"
+        ),
     ),
     (
         WEB,
@@ -323,7 +339,10 @@ CREATE = [
         {},
         INVALID,
         f"{P}.env[1].valueFrom",
-        'Invalid value: "": must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`',
+        (
+            'Invalid value: "": must specify one of: `fieldRef`, `resourceFieldRef`, '
+            "`configMapKeyRef`, `secretKeyRef` or `fileKeyRef`"
+        ),
     ),
     (
         WEB,
@@ -332,7 +351,8 @@ CREATE = [
         UNSUPPORTED,
         f"{P}.env[1].valueFrom.fieldRef.fieldPath",
         (
-            'Unsupported value: "spec.x": supported values: "metadata.name", "metadata.namespace", "metadata.uid", "spec.nodeName", '
+            'Unsupported value: "spec.x": supported values: "metadata.name", '
+            '"metadata.namespace", "metadata.uid", "spec.nodeName", '
             '"spec.serviceAccountName", "status.hostIP", "status.hostIPs", "status.podIP", "status.podIPs"'
         ),
     ),
@@ -551,7 +571,10 @@ CREATE = [
         "spec affinity nodeAffinity preferredDuringSchedulingIgnoredDuringExecution",
         [{"weight": 0, "preference": {"matchExpressions": [{"key": "a", "operator": "Gt", "values": []}]}}],
         REQUIRED,
-        "spec.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].preference.matchExpressions[0].values",
+        (
+            "spec.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0"
+            "].preference.matchExpressions[0].values"
+        ),
         "Required value: must be specified single value when `operator` is 'Lt' or 'Gt'",
     ),
     (
@@ -685,7 +708,7 @@ CREATE = [
         'Duplicate value: {"protocol":"TCP","port":80}',
     ),
     (("Service", "alias"), "spec externalName", "", REQUIRED, "spec.externalName", "Required value"),
-    # the rest
+    # other kinds
     (
         ("ConfigMap", "cm"),
         "data",
@@ -693,7 +716,8 @@ CREATE = [
         INVALID,
         "data[a b]",
         (
-            "Invalid value: \"a b\": a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or "
+            'Invalid value: "a b": a valid config key must consist of alphanumeric '
+            "characters, '-', '_' or '.' (e.g. 'key.name',  or "
             "'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')"
         ),
     ),
@@ -801,22 +825,32 @@ CREATE = [
     CREATE,
     ids=lambda v: v if isinstance(v, str) else None,
 )
-def test_what_is_wrong_is_named(which, path, value, reason, field, message):
-    tree = ready(*which)
-    put(tree, path, value)
-    assert Cause(reason, message, field) in validation.create(row_of(tree), tree)
+def test_create_validation_reports_the_invalid_field_with_reason_and_message(
+    which, path, value, reason, field, message
+):
+    tree = valid_manifest(*which)
+    set_path(tree, path, value)
+    assert Cause(reason, message, field) in validation.create(resource_of(tree), tree)
 
 
-FROZEN = (
-    "Forbidden: pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,"
+POD_UPDATE_FORBIDDEN = (
+    "Forbidden: pod updates may not change fields other than "
+    "`spec.containers[*].image`,`spec.initContainers[*].image`,"
     "`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),"
     "`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)"
 )
 UPDATE = [
     (POD, "metadata name", "other", INVALID, "metadata.name", 'Invalid value: "other": field is immutable'),
     (POD, "metadata uid", "u", INVALID, "metadata.uid", 'Invalid value: "u": field is immutable'),
-    (POD, "spec hostname", "h", FORBIDDEN, "spec", f"{FROZEN}\nspec.hostname differs"),
-    (POD, "spec containers 0 command", ["x"], FORBIDDEN, "spec", f"{FROZEN}\nspec.containers differs"),
+    (POD, "spec hostname", "h", FORBIDDEN, "spec", f"{POD_UPDATE_FORBIDDEN}\nspec.hostname differs"),
+    (
+        POD,
+        "spec containers 0 command",
+        ["x"],
+        FORBIDDEN,
+        "spec",
+        f"{POD_UPDATE_FORBIDDEN}\nspec.containers differs",
+    ),
     (
         POD,
         "spec containers",
@@ -882,11 +916,11 @@ UPDATE = [
     UPDATE,
     ids=lambda v: v if isinstance(v, str) else None,
 )
-def test_what_may_not_change(which, path, value, reason, field, message):
-    old = ready(*which)
+def test_update_validation_rejects_forbidden_field_changes(which, path, value, reason, field, message):
+    old = valid_manifest(*which)
     tree = copy.deepcopy(old)
-    put(tree, path, value)
-    assert Cause(reason, message, field) in validation.update(row_of(tree), tree, old)
+    set_path(tree, path, value)
+    assert Cause(reason, message, field) in validation.update(resource_of(tree), tree, old)
 
 
 @pytest.mark.parametrize(
@@ -901,102 +935,102 @@ def test_what_may_not_change(which, path, value, reason, field, message):
         (("PersistentVolumeClaim", "pvc"), "spec volumeName", "pv"),
     ],
 )
-def test_what_may_change(which, path, value):
-    old = ready(*which)
+def test_update_validation_accepts_changes_to_mutable_fields(which, path, value):
+    old = valid_manifest(*which)
     tree = copy.deepcopy(old)
-    put(tree, path, value)
-    assert validation.update(row_of(tree), tree, old) == []
+    set_path(tree, path, value)
+    assert validation.update(resource_of(tree), tree, old) == []
 
 
-def test_an_address_stays_unless_the_service_becomes_an_alias():
-    old = ready("Service", "web")
+def test_cluster_ip_is_immutable_unless_the_service_becomes_external_name():
+    old = valid_manifest("Service", "web")
     old["spec"] |= {"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"]}
     tree = copy.deepcopy(old)
     tree["spec"] |= {"clusterIP": "10.0.0.2", "clusterIPs": ["10.0.0.2"]}
-    causes = validation.update(row_of(tree), tree, old)
+    causes = validation.update(resource_of(tree), tree, old)
     assert [(c.field, c.message) for c in causes] == [
         ("spec.clusterIPs[0]", 'Invalid value: ["10.0.0.2"]: may not change once set')
     ]
-    alias = ready("Service", "alias")
+    alias = valid_manifest("Service", "alias")
     alias["metadata"]["name"] = "web"
-    assert validation.update(row_of(tree), alias, old) == []
+    assert validation.update(resource_of(tree), alias, old) == []
 
 
 @pytest.mark.parametrize("which", [("ConfigMap", "cm"), ("Secret", "s")])
-def test_what_is_immutable_stays(which):
-    old = ready(*which) | {"immutable": True}
+def test_immutable_config_map_or_secret_rejects_data_changes_but_allows_labels(which):
+    old = valid_manifest(*which) | {"immutable": True}
     tree = copy.deepcopy(old)
     tree["metadata"]["labels"] = {"a": "b"}
-    assert validation.update(row_of(tree), tree, old) == []
+    assert validation.update(resource_of(tree), tree, old) == []
     tree["data"] = {}
     del tree["immutable"]
-    causes = validation.update(row_of(tree), tree, old)
+    causes = validation.update(resource_of(tree), tree, old)
     assert {c.field for c in causes} == {"immutable", "data"}
     assert {c.message for c in causes} == {"Forbidden: field is immutable when `immutable` is set"}
 
 
-def test_no_finalizers_are_added_to_what_is_being_deleted():
-    old = ready(*POD)
+def test_finalizers_cannot_be_added_to_an_object_that_is_being_deleted():
+    old = valid_manifest(*POD)
     old["metadata"]["deletionTimestamp"] = "2024-01-02T03:04:05Z"
     tree = copy.deepcopy(old)
     tree["metadata"]["finalizers"].append("example.com/more")
-    (cause,) = validation.update(row_of(tree), tree, old)
+    (cause,) = validation.update(resource_of(tree), tree, old)
     assert cause.message == (
         "Forbidden: no new finalizers can be added if the object is being deleted, "
         'found new finalizers []string{"example.com/more"}'
     )
     tree["metadata"]["finalizers"] = []
-    assert validation.update(row_of(tree), tree, old) == []
+    assert validation.update(resource_of(tree), tree, old) == []
 
 
-def test_debug_containers_are_added_through_their_subresource():
-    old = ready(*POD)
+def test_ephemeral_containers_can_only_be_added_and_only_through_their_subresource():
+    old = valid_manifest(*POD)
     tree = copy.deepcopy(old)
     tree["spec"]["ephemeralContainers"] = [{"name": "d", "image": "localhost/d"}]
-    defaults.apply(row_of(tree), tree)
-    assert validation.update(row_of(tree), tree, old, subresource="ephemeralcontainers") == []
-    assert validation.update(row_of(tree), tree, old) != []
-    gone = validation.update(row_of(tree), old, tree, subresource="ephemeralcontainers")
-    assert [c.field for c in gone] == ["spec.ephemeralContainers[0]"]
+    defaults.apply(resource_of(tree), tree)
+    assert validation.update(resource_of(tree), tree, old, subresource="ephemeralcontainers") == []
+    assert validation.update(resource_of(tree), tree, old) != []
+    removal_errors = validation.update(resource_of(tree), old, tree, subresource="ephemeralcontainers")
+    assert [c.field for c in removal_errors] == ["spec.ephemeralContainers[0]"]
 
 
-def test_two_controllers():
-    tree = ready(*POD)
+def test_object_with_two_controller_owner_references_is_rejected():
+    tree = valid_manifest(*POD)
     owner = {"apiVersion": "v1", "kind": "Node", "uid": "u", "controller": True}
     tree["metadata"]["ownerReferences"] = [owner | {"name": "a"}, owner | {"name": "b"}]
-    (cause,) = validation.create(row_of(tree), tree)
+    (cause,) = validation.create(resource_of(tree), tree)
     assert cause.message.endswith(
         'Only one reference can have Controller set to true. Found "true" in references for a and b'
     )
 
 
-def test_unknown_resources_get_the_rules_of_metadata():
-    row = Resource("example.org", "v1", "Foo", "foos", dict, scope=Scope.CLUSTER)
-    assert validation.create(row, {"metadata": {"name": "a"}, "spec": {"any": 1}}) == []
-    assert [c.field for c in validation.create(row, {"metadata": {}})] == ["metadata.name"]
+def test_unknown_resource_gets_only_metadata_validation():
+    resource = Resource("example.org", "v1", "Foo", "foos", dict, scope=Scope.CLUSTER)
+    assert validation.create(resource, {"metadata": {"name": "a"}, "spec": {"any": 1}}) == []
+    assert [c.field for c in validation.create(resource, {"metadata": {}})] == ["metadata.name"]
 
 
-def test_missing_values_are_named_as_decoding_names_them():
+def test_validation_reports_missing_fields_with_the_same_errors_as_decoding():
     tree = copy.deepcopy(next(m for m in MANIFESTS if m["metadata"]["name"] == "one"))
     del tree["spec"]["selector"], tree["spec"]["template"]["spec"]["containers"][0]["name"]
-    row = row_of(tree)
-    result = SCHEMAS.normalise(SCHEMAS.definition_of(row.api_version, row.kind), tree)
-    defaults.apply(row, result.tree)
-    causes = {cause for cause in validation.create(row, result.tree) if cause.reason == REQUIRED}
+    resource = resource_of(tree)
+    result = SCHEMAS.normalize(SCHEMAS.definition_of(resource.api_version, resource.kind), tree)
+    defaults.apply(resource, result.tree)
+    causes = {cause for cause in validation.create(resource, result.tree) if cause.reason == REQUIRED}
     assert causes == {Cause(REQUIRED, "Required value", "spec.template.spec.containers[0].name")}
     assert {c.field for c in result.missing} == {"spec.selector", "spec.template.spec.containers[0].name"}
     assert causes < set(result.missing)
 
 
 @given(st.from_regex(r"[a-z0-9]([-a-z0-9]{0,10}[a-z0-9])?", fullmatch=True))
-def test_labels_are_subdomains(text):
+def test_every_valid_dns_label_is_also_a_valid_dns_subdomain(text):
     assert names.label(text) == names.subdomain(text) == []
     assert names.as_prefix(names.label, f"{text}-") == []
     assert names.label(f"{text}-") != []
 
 
 @given(st.text(max_size=20))
-def test_any_text_is_judged(text):
+def test_name_validators_do_not_crash_on_arbitrary_text(text):
     for rule in (
         names.label,
         names.subdomain,
@@ -1014,8 +1048,7 @@ def test_any_text_is_judged(text):
 
 
 @given(st.sampled_from(MANIFESTS), st.data())
-def test_damaged_objects_are_judged(tree, data):
-    """Whatever is missing from a decoded object, the rules find it or accept it, and do not fail."""
+def test_validation_does_not_crash_when_a_random_field_is_missing(tree, data):
     tree = copy.deepcopy(tree)
     node = tree
     for _ in range(8):
@@ -1031,17 +1064,17 @@ def test_damaged_objects_are_judged(tree, data):
             del node[key]
             break
         node = node[key]
-    row = row_of(tree)
-    result = SCHEMAS.normalise(SCHEMAS.definition_of(row.api_version, row.kind), tree)
-    defaults.apply(row, result.tree)
-    for cause in validation.create(row, result.tree):
+    resource = resource_of(tree)
+    result = SCHEMAS.normalize(SCHEMAS.definition_of(resource.api_version, resource.kind), tree)
+    defaults.apply(resource, result.tree)
+    for cause in validation.create(resource, result.tree):
         assert cause.reason.startswith("FieldValue")
         assert cause.message
 
 
-def test_only_a_bound_claim_may_grow():
-    old = ready("PersistentVolumeClaim", "pvc")
+def test_only_a_bound_persistent_volume_claim_can_be_expanded():
+    old = valid_manifest("PersistentVolumeClaim", "pvc")
     tree = copy.deepcopy(old)
-    put(tree, "spec resources requests storage", "2Gi")
-    assert [cause.field for cause in validation.update(row_of(tree), tree, old)] == ["spec"]
-    assert validation.update(row_of(tree), tree, old | {"status": {"phase": "Bound"}}) == []
+    set_path(tree, "spec resources requests storage", "2Gi")
+    assert [cause.field for cause in validation.update(resource_of(tree), tree, old)] == ["spec"]
+    assert validation.update(resource_of(tree), tree, old | {"status": {"phase": "Bound"}}) == []

@@ -1,4 +1,4 @@
-"""What is accepted, and warned of, in Kubernetes' words."""
+"""Tests the warnings for objects that are valid but questionable. The messages match those of Kubernetes."""
 
 import msgspec
 import pytest
@@ -6,17 +6,21 @@ import yaml
 
 from edgekube.api import names, warnings
 from edgekube.api.scheme import Scheme
-from edgekube.api.warnings.ports import MOST_COMPARED, ports
+from edgekube.api.warnings.ports import MAX_COMPARED, ports
 
 
-def told(text, name="a"):
+def create_warnings(text, name="a"):
     tree = yaml.safe_load(text)
     tree.setdefault("metadata", {}).setdefault("name", name)
-    return list(warnings.created(row_of(tree), tree))
+    return list(warnings.created(resource_of(tree), tree))
 
 
-def row_of(tree):
-    return next(row for row in Scheme() if (row.api_version, row.kind) == (tree["apiVersion"], tree["kind"]))
+def resource_of(tree):
+    return next(
+        resource
+        for resource in Scheme()
+        if (resource.api_version, resource.kind) == (tree["apiVersion"], tree["kind"])
+    )
 
 
 POD = """
@@ -24,7 +28,7 @@ apiVersion: v1
 kind: Pod
 spec: {{containers: [{{name: c, image: x{}}}]{}}}
 """
-IN_POD = [
+CONTAINER_CASES = [
     ("", ""),
     (
         ", env: [{name: A, value: a}, {name: A, value: b}]",
@@ -46,11 +50,14 @@ IN_POD = [
     (", ports: [{containerPort: 80}, {containerPort: 80, protocol: UDP}]", ""),
     (
         ", resources: {limits: {memory: 100m, cpu: 100m}}",
-        'spec.containers[0].resources.limits[memory]: fractional byte value "100m" is invalid, must be an integer',
+        (
+            "spec.containers[0].resources.limits[memory]: fractional byte value "
+            '"100m" is invalid, must be an integer'
+        ),
     ),
     (", resources: {limits: {memory: 1.5Gi}}", ""),
 ]
-BESIDE = [
+POD_SPEC_CASES = [
     (
         "nodeSelector: {beta.kubernetes.io/os: linux}",
         'spec.nodeSelector[beta.kubernetes.io/os]: deprecated since v1.14; use "kubernetes.io/os" instead',
@@ -58,7 +65,10 @@ BESIDE = [
     ("hostAliases: [{ip: 10.0.0.1}, {ip: 10.0.0.1}]", 'spec.hostAliases[1].ip: duplicate ip "10.0.0.1"'),
     (
         "terminationGracePeriodSeconds: -1",
-        "spec.terminationGracePeriodSeconds: must be >= 0; negative values are invalid and will be treated as 1",
+        (
+            "spec.terminationGracePeriodSeconds: must be >= 0; negative values "
+            "are invalid and will be treated as 1"
+        ),
     ),
     ("imagePullSecrets: [{}]", 'spec.imagePullSecrets[0].name: invalid empty name ""'),
     (
@@ -67,7 +77,10 @@ BESIDE = [
     ),
     (
         "dnsConfig: {nameservers: ['FD00::1']}",
-        'spec.dnsConfig.nameservers[0]: IPv6 address "FD00::1" should be in RFC 5952 canonical format ("fd00::1")',
+        (
+            'spec.dnsConfig.nameservers[0]: IPv6 address "FD00::1" should be in '
+            'RFC 5952 canonical format ("fd00::1")'
+        ),
     ),
     (
         "volumes: [{name: v, glusterfs: {}}]",
@@ -78,33 +91,37 @@ BESIDE = [
         'volume "v" (ConfigMap "m"): overlapping paths: "a/b" with "a"',
     ),
     (
-        "volumes: [{name: v, projected: {sources: [{secret: {name: s, items: [{path: t}]}}, {serviceAccountToken: {path: t}}]}}]",
+        (
+            "volumes: [{name: v, projected: {sources: [{secret: {name: s, items: [{path: "
+            "t}]}}, {serviceAccountToken: {path: t}}]}}]"
+        ),
         'volume "v" (Projected): overlapping paths: "t" (ServiceAccountToken) with "t" (Secret "s")',
     ),
 ]
 
 
 @pytest.mark.parametrize(
-    ("more", "beside", "expected"),
+    ("container_fields", "spec_fields", "expected"),
     [
-        *((more, "", expected) for more, expected in IN_POD),
-        *(("", f", {beside}", expected) for beside, expected in BESIDE),
+        *((container_fields, "", expected) for container_fields, expected in CONTAINER_CASES),
+        *(("", f", {spec_fields}", expected) for spec_fields, expected in POD_SPEC_CASES),
     ],
 )
-def test_pods(more, beside, expected):
-    assert told(POD.format(more, beside)) == ([expected] if expected else [])
+def test_questionable_pod_fields_produce_the_kubernetes_warnings(container_fields, spec_fields, expected):
+    assert create_warnings(POD.format(container_fields, spec_fields)) == ([expected] if expected else [])
 
 
-def test_templates_say_where_they_are():
+def test_warning_for_a_pod_template_includes_the_full_field_path():
     text = """
     apiVersion: batch/v1
     kind: CronJob
     spec: {jobTemplate: {spec: {template: {spec: {imagePullSecrets: [{name: ""}], containers: []}}}}}
     """
-    found = told(text, "a.b")
+    found = create_warnings(text, "a.b")
     assert found == [
         (
-            "metadata.name: this is used in Pod names and hostnames, which can result in surprising behavior; a DNS label "
+            "metadata.name: this is used in Pod names and hostnames, which can "
+            "result in surprising behavior; a DNS label "
             "is recommended: [must not contain dots]"
         ),
         'spec.jobTemplate.spec.template.spec.imagePullSecrets[0].name: invalid empty name ""',
@@ -115,7 +132,10 @@ def test_templates_say_where_they_are():
     ("text", "expected"),
     [
         (
-            "{apiVersion: v1, kind: Service, spec: {clusterIP: None, clusterIPs: [None], sessionAffinity: ClientIP}}",
+            (
+                "{apiVersion: v1, kind: Service, spec: {clusterIP: None, clusterIPs: "
+                "[None], sessionAffinity: ClientIP}}"
+            ),
             "spec.SessionAffinity is ignored for headless services",
         ),
         (
@@ -123,8 +143,14 @@ def test_templates_say_where_they_are():
             'spec.clusterIPs[0]: IPv6 address "fd00::0:1" should be in RFC 5952 canonical format ("fd00::1")',
         ),
         (
-            "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {annotations: {kubernetes.io/ingress.class: a}}}",
-            "annotation \"kubernetes.io/ingress.class\" is deprecated, please use 'spec.ingressClassName' instead",
+            (
+                "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: "
+                "{annotations: {kubernetes.io/ingress.class: a}}}"
+            ),
+            (
+                'annotation "kubernetes.io/ingress.class" is deprecated, please '
+                "use 'spec.ingressClassName' instead"
+            ),
         ),
         (
             "{apiVersion: v1, kind: PersistentVolumeClaim, spec: {resources: {requests: {storage: 1500m}}}}",
@@ -132,7 +158,10 @@ def test_templates_say_where_they_are():
         ),
         (
             "{apiVersion: apps/v1, kind: StatefulSet, spec: {template: {}, revisionHistoryLimit: -1}}",
-            "spec.revisionHistoryLimit: a negative value retains all historical revisions; a value >= 0 is recommended",
+            (
+                "spec.revisionHistoryLimit: a negative value retains all historical "
+                "revisions; a value >= 0 is recommended"
+            ),
         ),
         (
             "{apiVersion: v1, kind: Node, spec: {externalID: x}}",
@@ -140,19 +169,19 @@ def test_templates_say_where_they_are():
         ),
     ],
 )
-def test_other_kinds(text, expected):
-    assert told(text) == [expected]
+def test_questionable_fields_of_non_pod_kinds_produce_the_kubernetes_warnings(text, expected):
+    assert create_warnings(text) == [expected]
 
 
-def test_updates_are_told_of_a_changed_spec_only():
+def test_object_update_returns_api_warnings_only_when_the_spec_changes():
     old = yaml.safe_load(
         "{apiVersion: v1, kind: Service, metadata: {name: a}, spec: {externalName: x, type: ClusterIP}}"
     )
     new = msgspec.json.decode(msgspec.json.encode(old))
     new["metadata"]["labels"] = {"a": "b"}
-    assert list(warnings.updated(row_of(old), new, old)) == []
+    assert list(warnings.updated(resource_of(old), new, old)) == []
     new["spec"]["selector"] = {"a": "b"}
-    assert list(warnings.updated(row_of(old), new, old)) == [
+    assert list(warnings.updated(resource_of(old), new, old)) == [
         'spec.externalName is ignored when spec.type is not "ExternalName"'
     ]
 
@@ -178,10 +207,10 @@ def test_updates_are_told_of_a_changed_spec_only():
         ),
     ],
 )
-def test_addresses_that_programs_read_differently_are_refused(rule, text, expected):
+def test_ambiguous_ip_addresses_and_cidrs_are_rejected(rule, text, expected):
     assert rule(text) == expected
 
 
-def test_a_port_of_thousands_of_containers_is_compared_with_a_few():
+def test_duplicate_port_warnings_are_bounded_for_a_pod_with_many_containers():
     containers = [({"ports": [{"containerPort": 80}]}, f"spec.containers[{n}]") for n in range(1000)]
-    assert len(list(ports(containers))) < MOST_COMPARED * 1000
+    assert len(list(ports(containers))) < MAX_COMPARED * 1000

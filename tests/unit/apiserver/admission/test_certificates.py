@@ -1,4 +1,7 @@
-"""Requests for certificates: who made them, who may approve and sign."""
+"""Tests of admission for CertificateSigningRequests.
+
+They cover the recorded requester and the permissions to approve and to sign.
+"""
 
 import base64
 
@@ -28,7 +31,7 @@ def request(name, *groups, signer=SIGNER):
 
 
 async def grant(api, *rules):
-    """Give bob rights."""
+    """Grant the user bob access to CertificateSigningRequests, plus the given rules."""
     resources = ["certificatesigningrequests", "certificatesigningrequests/approval"]
     resources += ["certificatesigningrequests/status"]
     base = {"apiGroups": ["certificates.k8s.io"], "resources": resources, "verbs": ["*"]}
@@ -38,7 +41,7 @@ async def grant(api, *rules):
     body = {"metadata": {"name": "bob"}, "roleRef": ref, "subjects": [subject]}
     await api.post(f"{RBAC}/clusterrolebindings", body)
     for plural in ("clusterroles", "clusterrolebindings"):
-        # A list waits until the caches show what was written: grants hold from then on.
+        # A list request waits until the caches contain the writes, so the permissions apply from here on.
         await api.get(f"{RBAC}/{plural}")
 
 
@@ -56,20 +59,20 @@ def approved(csr):
     return {**csr, "status": {"conditions": [condition]}}
 
 
-async def test_the_server_says_who_asked(api):
+async def test_server_records_the_authenticated_user_in_a_csr(api):
     await grant(api)
     spec = (await api.post(PATH, request("a"), user=BOB))["spec"]
     assert (spec["username"], spec["uid"], spec["groups"]) == ("bob", "u-bob", ["system:authenticated"])
 
 
-async def test_nobody_asks_to_be_a_master(api):
+async def test_csr_for_the_system_masters_group_is_rejected(api):
     status = await api.post(PATH, request("a", "system:masters"), code=403)
     assert "with system:masters group is not allowed" in status["message"]
     await api.post(PATH, request("b", "developers"))
 
 
 @pytest.mark.parametrize("name", [SIGNER, "kubernetes.io/*"])
-async def test_approving_needs_a_right_on_the_signer(api, name):
+async def test_approving_a_csr_requires_the_approve_permission_on_its_signer(api, name):
     await grant(api, signers("approve", name))
     csr = await api.post(PATH, request("a"))
     await api.put(f"{PATH}/a/approval", approved(csr), user=BOB)
@@ -78,7 +81,7 @@ async def test_approving_needs_a_right_on_the_signer(api, name):
     assert 'not permitted to approve requests with signerName "example.com/x"' in status["message"]
 
 
-async def test_signing_needs_a_right_on_the_signer(api):
+async def test_signing_a_csr_requires_the_sign_permission_on_its_signer(api):
     await grant(api, signers("approve", SIGNER))
     csr = await api.post(PATH, request("a"))
     failed = {"type": "Failed", "status": "True", "reason": "Test"}
@@ -91,7 +94,10 @@ async def test_signing_needs_a_right_on_the_signer(api):
 @pytest.mark.parametrize(
     "name", ["system:kube-controller-manager", "system:kube-scheduler", "system:edgekube-hub"]
 )
-async def test_a_certificate_with_the_name_of_a_component_is_no_master_key(api, name):
-    """It has that component's role, as in Kubernetes: approvers look out for groups, not for all names."""
+async def test_user_named_like_a_control_plane_component_is_not_an_administrator(api, name):
+    """As in Kubernetes, such a user gets only the role of that component.
+
+    This matters because approvers check the groups in a request, but not every possible user name.
+    """
     user = User(name, ("system:authenticated",))
     await api.post("/api/v1/namespaces", {"metadata": {"name": "mine"}}, code=403, user=user)

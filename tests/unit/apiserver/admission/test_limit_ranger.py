@@ -1,11 +1,11 @@
-"""LimitRanger through the API: defaults, bounds, words."""
+"""Tests of the LimitRanger admission plugin through the API: defaults, limits and error messages."""
 
 import pytest
 
 NS = "/api/v1/namespaces/default"
 
 
-async def limited(api, **item):
+async def create_limit_range(api, **item):
     body = {"metadata": {"name": "l"}, "spec": {"limits": [{"type": "Container", **item}]}}
     await api.post(f"{NS}/limitranges", body)
 
@@ -14,23 +14,23 @@ def containers(**resources):
     return [{"name": "c", "image": "localhost/x:1", "resources": resources}]
 
 
-async def test_defaults_are_filled_and_noted(api, account, pod):
-    await limited(api, default={"cpu": "500m", "memory": "1Gi"}, defaultRequest={"cpu": "250m"})
+async def test_limit_range_defaults_are_applied_and_recorded_in_an_annotation(api, account, pod):
+    await create_limit_range(api, default={"cpu": "500m", "memory": "1Gi"}, defaultRequest={"cpu": "250m"})
     init = [{"name": "i", "image": "localhost/x:1", "resources": {"limits": {"cpu": "1"}}}]
-    made = await api.post(f"{NS}/pods", pod("p", initContainers=init))
-    resources = made["spec"]["containers"][0]["resources"]
+    created = await api.post(f"{NS}/pods", pod("p", initContainers=init))
+    resources = created["spec"]["containers"][0]["resources"]
     assert resources["limits"] == {"cpu": "500m", "memory": "1Gi"}
     assert resources["requests"]["cpu"] == "250m"
-    # The request came from the container's own limit before.
-    assert made["spec"]["initContainers"][0]["resources"]["requests"]["cpu"] == "1"
-    note = made["metadata"]["annotations"]["kubernetes.io/limit-ranger"]
-    assert note.startswith("LimitRanger plugin set: cpu")
-    assert "cpu, memory limit for container c" in note
-    assert "memory limit for init container i" in note
+    # The request was already defaulted from the container's own limit.
+    assert created["spec"]["initContainers"][0]["resources"]["requests"]["cpu"] == "1"
+    annotation = created["metadata"]["annotations"]["kubernetes.io/limit-ranger"]
+    assert annotation.startswith("LimitRanger plugin set: cpu")
+    assert "cpu, memory limit for container c" in annotation
+    assert "memory limit for init container i" in annotation
 
 
 @pytest.mark.parametrize(
-    ("item", "resources", "words"),
+    ("item", "resources", "message"),
     [
         (
             {"max": {"memory": "1Gi"}},
@@ -60,14 +60,14 @@ async def test_defaults_are_filled_and_noted(api, account, pod):
         ),
     ],
 )
-async def test_bounds(api, account, pod, item, resources, words):
-    await limited(api, **item)
+async def test_pod_that_violates_a_limit_range_is_rejected(api, account, pod, item, resources, message):
+    await create_limit_range(api, **item)
     status = await api.post(f"{NS}/pods", pod("p", containers=containers(**resources)), code=403)
-    assert status["message"] == f'pods "p" is forbidden: {words}'
+    assert status["message"] == f'pods "p" is forbidden: {message}'
 
 
-async def test_two_broken_bounds_are_told_together(api, account, pod):
-    await limited(api, type="Pod", max={"cpu": "1", "memory": "1Gi"})
+async def test_two_limit_range_violations_are_reported_in_one_error(api, account, pod):
+    await create_limit_range(api, type="Pod", max={"cpu": "1", "memory": "1Gi"})
     big = containers(limits={"cpu": "2", "memory": "2Gi"})
     status = await api.post(f"{NS}/pods", pod("p", containers=big), code=403)
     assert status["message"] == (
@@ -76,8 +76,10 @@ async def test_two_broken_bounds_are_told_together(api, account, pod):
     )
 
 
-async def test_claims(api):
-    await limited(api, type="PersistentVolumeClaim", min={"storage": "1Gi"}, max={"storage": "2Gi"})
+async def test_pvc_size_must_be_within_the_limit_range(api):
+    await create_limit_range(
+        api, type="PersistentVolumeClaim", min={"storage": "1Gi"}, max={"storage": "2Gi"}
+    )
 
     def claim(name, size):
         spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}}

@@ -1,4 +1,4 @@
-"""What a ServiceAccount lets its pods have."""
+"""Tests of the ServiceAccount admission plugin: mirror pods, mountable Secrets and image pull Secrets."""
 
 import pytest
 
@@ -7,7 +7,7 @@ MIRROR = {"kubernetes.io/config.mirror": "x"}
 
 
 @pytest.mark.parametrize(
-    ("spec", "words"),
+    ("spec", "message"),
     [
         ({"serviceAccountName": "default"}, "a mirror pod may not reference service accounts"),
         (
@@ -16,20 +16,20 @@ MIRROR = {"kubernetes.io/config.mirror": "x"}
         ),
     ],
 )
-async def test_mirror_pods_have_nothing_of_the_api(api, account, pod, spec, words):
+async def test_mirror_pod_may_not_reference_service_accounts_or_secrets(api, account, pod, spec, message):
     body = pod("p", **spec)
     body["metadata"]["annotations"] = MIRROR
-    assert words in (await api.post(f"{NS}/pods", body, code=403))["message"]
+    assert message in (await api.post(f"{NS}/pods", body, code=403))["message"]
 
 
-async def test_a_mirror_pod_gets_no_token(api, account, pod):
+async def test_mirror_pod_gets_no_service_account_token(api, account, pod):
     body = pod("p", nodeName="n")
     body["metadata"]["annotations"] = MIRROR
-    made = await api.post(f"{NS}/pods", body)
-    assert "volumes" not in made["spec"]
+    created = await api.post(f"{NS}/pods", body)
+    assert "volumes" not in created["spec"]
 
 
-async def test_only_the_secrets_of_the_account(api, pod):
+async def test_enforce_mountable_secrets_annotation_limits_pod_to_secrets_of_its_service_account(api, pod):
     annotations = {"kubernetes.io/enforce-mountable-secrets": "true"}
     body = {"metadata": {"name": "tight", "annotations": annotations}, "secrets": [{"name": "mine"}]}
     await api.post(f"{NS}/serviceaccounts", body)
@@ -42,15 +42,16 @@ async def test_only_the_secrets_of_the_account(api, pod):
     await api.post(f"{NS}/pods", using("a", "mine"))
     status = await api.post(f"{NS}/pods", using("b", "other"), code=403)
     assert status["message"] == (
-        'pods "b" is forbidden: container c with envVar E referencing secret.secretName="other" is not allowed '
+        'pods "b" is forbidden: container c with envVar E referencing secret.secretName="other" '
+        "is not allowed "
         "because service account tight does not reference that secret"
     )
 
 
-async def test_pull_secrets_are_inherited(api, pod):
+async def test_pod_without_image_pull_secrets_inherits_them_from_its_service_account(api, pod):
     body = {"metadata": {"name": "puller"}, "imagePullSecrets": [{"name": "registry"}]}
     await api.post(f"{NS}/serviceaccounts", body)
-    made = await api.post(f"{NS}/pods", pod("a", serviceAccountName="puller"))
-    assert made["spec"]["imagePullSecrets"] == [{"name": "registry"}]
+    created = await api.post(f"{NS}/pods", pod("a", serviceAccountName="puller"))
+    assert created["spec"]["imagePullSecrets"] == [{"name": "registry"}]
     own = pod("b", serviceAccountName="puller", imagePullSecrets=[{"name": "own"}])
     assert (await api.post(f"{NS}/pods", own))["spec"]["imagePullSecrets"] == [{"name": "own"}]

@@ -1,4 +1,4 @@
-"""Who may ask for which devices, and who may write a claim's status."""
+"""Tests of the permissions for requesting devices and for writing the status of a ResourceClaim."""
 
 from edgekube.api.quota.evaluation import evaluator_of
 from edgekube.apiserver.base.user import User
@@ -12,22 +12,22 @@ def claim(**exactly):
     return {"metadata": {"name": "c"}, "spec": {"devices": {"requests": [request]}}}
 
 
-async def test_admin_access_needs_a_label_on_the_namespace(api):
-    wanted = claim(adminAccess=True, count=3)
-    template = {**wanted, "spec": {"spec": wanted["spec"]}}
-    for path, body in ((CLAIMS, wanted), (f"{CLAIMS[:-1]}templates", template)):
+async def test_resource_claim_with_admin_access_requires_a_namespace_label(api):
+    admin_claim = claim(adminAccess=True, count=3)
+    template = {**admin_claim, "spec": {"spec": admin_claim["spec"]}}
+    for path, body in ((CLAIMS, admin_claim), (f"{CLAIMS[:-1]}templates", template)):
         assert "label on the containing namespace" in (await api.post(path, body, 422))["message"]
     await api.patch(
         "/api/v1/namespaces/default",
         {"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}},
     )
-    usage = evaluator_of("resourceclaims.resource.k8s.io").usage(await api.post(CLAIMS, wanted), 0)
+    usage = evaluator_of("resourceclaims.resource.k8s.io").usage(await api.post(CLAIMS, admin_claim), 0)
     assert usage["npu.deviceclass.resource.k8s.io/devices"] == "3"
     empty = {"allocation": {"devices": {}}}
     assert (await api.patch(f"{CLAIMS}/c/status", {"status": empty}))["status"] == empty
 
 
-async def test_a_driver_reports_only_on_its_own_devices_of_its_own_node(api):
+async def test_dra_driver_may_update_claim_status_only_for_its_own_devices_on_its_own_node(api):
     group = {"apiGroups": ["resource.k8s.io"]}
     rules = [
         {**group, "resources": ["resourceclaims/status"], "verbs": ["patch"]},
@@ -46,7 +46,7 @@ async def test_a_driver_reports_only_on_its_own_devices_of_its_own_node(api):
     }
     await api.post(f"{RBAC}/clusterrolebindings", named | binding)
     await api.get(f"{RBAC}/clusterrolebindings")
-    here, there = (
+    local_driver, remote_driver = (
         User("driver", (), "", {"authentication.kubernetes.io/node-name": (node,)})
         for node in ("pi", "other")
     )
@@ -62,9 +62,9 @@ async def test_a_driver_reports_only_on_its_own_devices_of_its_own_node(api):
     await api.post(CLAIMS, claim(count=2))
     await api.patch(f"{CLAIMS}/c/status", {"status": {"allocation": allocation}})
     for status, user, code in (
-        ({"allocation": None}, here, 422),
-        ({"devices": [foreign]}, here, 422),
-        ({"devices": [own]}, there, 422),
-        ({"devices": [own]}, here, 200),
+        ({"allocation": None}, local_driver, 422),
+        ({"devices": [foreign]}, local_driver, 422),
+        ({"devices": [own]}, remote_driver, 422),
+        ({"devices": [own]}, local_driver, 200),
     ):
         await api.patch(f"{CLAIMS}/c/status", {"status": status}, code, user=user)

@@ -1,4 +1,7 @@
-"""Admission: runtime classes, growing claims, new nodes, and what is asked of subresources."""
+"""Tests of admission for RuntimeClasses, claim expansion, new nodes and subresources.
+
+The last tests check what admission and authentication record in the audit log.
+"""
 
 import asyncio
 from types import MappingProxyType
@@ -49,15 +52,15 @@ async def classes(api, account):
     return api
 
 
-async def test_a_runtime_class_adds_its_cost_and_where_it_runs(classes, pod):
+async def test_runtime_class_adds_overhead_node_selector_and_tolerations_to_pod(classes, pod):
     own = {"key": "own", "operator": "Exists"}
     spec = {"runtimeClassName": "kata", "nodeSelector": {"disk": "ssd"}, "tolerations": [own]}
-    made = (await classes.post(PODS, pod("a", **spec)))["spec"]
-    assert made["overhead"] == {"cpu": "250m", "memory": "64Mi"}
-    assert made["nodeSelector"] == {"disk": "ssd", "virt": "yes"}
+    result = (await classes.post(PODS, pod("a", **spec)))["spec"]
+    assert result["overhead"] == {"cpu": "250m", "memory": "64Mi"}
+    assert result["nodeSelector"] == {"disk": "ssd", "virt": "yes"}
     virt = {"key": "virt", "operator": "Exists", "effect": "NoSchedule"}
-    assert made["tolerations"][0] == own
-    assert virt in made["tolerations"]
+    assert result["tolerations"][0] == own
+    assert virt in result["tolerations"]
     same = pod("b", runtimeClassName="kata", overhead={"cpu": "0.25", "memory": "65536Ki"})
     assert (await classes.post(PODS, same))["spec"]["overhead"] == {"cpu": "250m", "memory": "64Mi"}
     assert "overhead" not in (await classes.post(PODS, pod("c", runtimeClassName="plain")))["spec"]
@@ -79,14 +82,14 @@ async def test_a_runtime_class_adds_its_cost_and_where_it_runs(classes, pod):
         ),
     ],
 )
-async def test_a_pod_that_contradicts_its_runtime_class(classes, pod, spec, message):
+async def test_pod_that_conflicts_with_its_runtime_class_is_rejected(classes, pod, spec, message):
     assert message in (await classes.post(PODS, pod("a", **spec), 403))["message"]
 
 
 # ---- claims and nodes ----
 
 
-async def test_only_claims_of_a_class_that_allows_it_grow(api):
+async def test_pvc_can_be_expanded_only_if_its_storage_class_allows_it(api):
     storage = "/apis/storage.k8s.io/v1/storageclasses"
     for name, expands in (("fixed", False), ("elastic", True)):
         await api.post(
@@ -97,21 +100,21 @@ async def test_only_claims_of_a_class_that_allows_it_grow(api):
             "storageClassName": name,
             "resources": {"requests": {"storage": "1Gi"}},
         }
-        made = await api.post(CLAIMS, {"metadata": {"name": name}, "spec": spec})
-        made["spec"]["volumeName"] = f"pv-{name}"
-        made = await api.put(f"{CLAIMS}/{name}", made)
-        await api.put(f"{CLAIMS}/{name}/status", made | {"status": {"phase": "Bound"}})
+        result = await api.post(CLAIMS, {"metadata": {"name": name}, "spec": spec})
+        result["spec"]["volumeName"] = f"pv-{name}"
+        result = await api.put(f"{CLAIMS}/{name}", result)
+        await api.put(f"{CLAIMS}/{name}/status", result | {"status": {"phase": "Bound"}})
     grown = {"spec": {"resources": {"requests": {"storage": "2Gi"}}}}
     status = await api.patch(f"{CLAIMS}/fixed", grown, 403)
     assert "the storageclass that provisions the pvc must support resize" in status["message"]
-    made = await api.patch(f"{CLAIMS}/elastic", grown)
-    assert made["spec"]["resources"]["requests"]["storage"] == "2Gi"
+    result = await api.patch(f"{CLAIMS}/elastic", grown)
+    assert result["spec"]["resources"]["requests"]["storage"] == "2Gi"
     await api.patch(f"{CLAIMS}/fixed", {"metadata": {"labels": {"a": "b"}}})
 
 
-async def test_a_new_node_gets_no_pods_before_it_is_ready(api):
-    made = await api.post(NODES, {"metadata": {"name": "n"}})
-    assert made["spec"]["taints"] == [{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]
+async def test_new_node_gets_the_not_ready_taint(api):
+    result = await api.post(NODES, {"metadata": {"name": "n"}})
+    assert result["spec"]["taints"] == [{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]
     await api.patch(f"{NODES}/n", {"spec": {"taints": None}})
     assert "taints" not in (await api.get(f"{NODES}/n"))["spec"]
     own = [{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]
@@ -134,33 +137,33 @@ def rules(group, *resources, operations=("*",)):
     ]
 
 
-async def test_a_webhook_sees_scales_as_scales(api, judge, deployment):
-    hook = judge.hook("/check", allow, rules=rules("apps", "deployments/scale"))
+async def test_webhook_receives_scale_objects_for_the_scale_subresource(api, webhooks, deployment):
+    hook = webhooks.hook("/check", allow, rules=rules("apps", "deployments/scale"))
     await register(api, "Validating", "v", hook)
     path = "/apis/apps/v1/namespaces/default/deployments"
     await api.post(path, deployment("web", replicas=1))
     await api.patch(f"{path}/web/scale", {"spec": {"replicas": 3}})
-    ((_, wish),) = judge.asked
-    assert wish["kind"] == {"group": "autoscaling", "version": "v1", "kind": "Scale"}
-    assert (wish["resource"]["resource"], wish["subResource"]) == ("deployments", "scale")
-    assert (wish["oldObject"]["spec"], wish["object"]["spec"]) == ({"replicas": 1}, {"replicas": 3})
-    assert (wish["operation"], wish["name"]) == ("UPDATE", "web")
-    judge.answers["/check"] = deny("enough")
+    ((_, review),) = webhooks.requests
+    assert review["kind"] == {"group": "autoscaling", "version": "v1", "kind": "Scale"}
+    assert (review["resource"]["resource"], review["subResource"]) == ("deployments", "scale")
+    assert (review["oldObject"]["spec"], review["object"]["spec"]) == ({"replicas": 1}, {"replicas": 3})
+    assert (review["operation"], review["name"]) == ("UPDATE", "web")
+    webhooks.handlers["/check"] = deny("enough")
     assert "enough" in (await api.patch(f"{path}/web/scale", {"spec": {"replicas": 9}}, 403))["message"]
     assert (await api.get(f"{path}/web"))["spec"]["replicas"] == 3
 
 
-async def test_a_webhook_may_change_a_scale(api, judge, deployment):
+async def test_mutating_webhook_can_change_a_scale_request(api, webhooks, deployment):
     more = {"op": "replace", "path": "/spec/replicas", "value": 2}
-    hook = judge.hook("/cap", change(more), rules=rules("apps", "deployments/scale"))
+    hook = webhooks.hook("/cap", change(more), rules=rules("apps", "deployments/scale"))
     await register(api, "Mutating", "m", hook)
     path = "/apis/apps/v1/namespaces/default/deployments"
     await api.post(path, deployment("web", replicas=1))
     assert (await api.patch(f"{path}/web/scale", {"spec": {"replicas": 9}}))["spec"]["replicas"] == 2
 
 
-async def test_a_webhook_sees_an_eviction_once(api, judge, account, pod):
-    hook = judge.hook(
+async def test_webhook_is_called_once_for_an_eviction(api, webhooks, account, pod):
+    hook = webhooks.hook(
         "/check", allow, rules=rules("", "pods", "pods/*", operations=["CREATE", "DELETE", "UPDATE"])
     )
     await api.post(PODS, pod("a"))
@@ -170,61 +173,65 @@ async def test_a_webhook_sees_an_eviction_once(api, judge, account, pod):
         "kind": "Eviction",
         "metadata": {"name": "a", "namespace": "default"},
     }
-    judge.answers["/check"] = deny("stay")
+    webhooks.handlers["/check"] = deny("stay")
     assert "stay" in (await api.post(f"{PODS}/a/eviction", eviction, 403))["message"]
-    judge.answers["/check"] = allow
-    judge.asked.clear()
+    webhooks.handlers["/check"] = allow
+    webhooks.requests.clear()
     await api.post(f"{PODS}/a/eviction", eviction)
-    assert [(w["operation"], w.get("subResource"), w["kind"]["kind"]) for _, w in judge.asked] == [
+    assert [(w["operation"], w.get("subResource"), w["kind"]["kind"]) for _, w in webhooks.requests] == [
         ("CREATE", "eviction", "Eviction")
     ]
 
 
 @pytest.mark.parametrize("path", [f"{PODS}/a/binding", f"{DEFAULT}/bindings"])
-async def test_a_webhook_sees_bindings(api, judge, account, pod, path):
-    hook = judge.hook("/check", allow, rules=rules("", "pods/binding", operations=["CREATE"]))
+async def test_webhook_receives_and_can_deny_pod_bindings(api, webhooks, account, pod, path):
+    hook = webhooks.hook("/check", allow, rules=rules("", "pods/binding", operations=["CREATE"]))
     await api.post(PODS, pod("a"))
     await register(api, "Validating", "v", hook)
     bound = {"apiVersion": "v1", "kind": "Binding", "metadata": {"name": "a"}, "target": {"name": "n1"}}
-    judge.answers["/check"] = deny("not there")
+    webhooks.handlers["/check"] = deny("not there")
     assert "not there" in (await api.post(path, bound, 403))["message"]
     assert "nodeName" not in (await api.get(f"{PODS}/a"))["spec"]
-    judge.answers["/check"] = allow
+    webhooks.handlers["/check"] = allow
     await api.post(path, bound)
-    assert judge.asked[-1][1]["object"]["target"] == {"name": "n1"}
-    assert judge.asked[-1][1]["kind"]["kind"] == "Binding"
+    assert webhooks.requests[-1][1]["object"]["target"] == {"name": "n1"}
+    assert webhooks.requests[-1][1]["kind"]["kind"] == "Binding"
 
 
 class Stream:
-    """The part of a connection that is looked at before a stream begins."""
+    """A fake connection with only the attributes that are read before a stream starts."""
 
     headers = MappingProxyType({})
     query_string = "container=c&command=sh&command=-c&stdin=true&tty=0"
 
 
-@pytest.mark.parametrize("sort", ["exec", "attach", "portforward"])
-async def test_streams_are_shown_to_webhooks_and_policies(api, judge, account, pod, sort):
-    hook = judge.hook("/check", deny("no way in"), rules=rules("", f"pods/{sort}", operations=["CONNECT"]))
+@pytest.mark.parametrize("subresource", ["exec", "attach", "portforward"])
+async def test_exec_attach_and_port_forward_are_sent_to_admission_webhooks(
+    api, webhooks, account, pod, subresource
+):
+    hook = webhooks.hook(
+        "/check", deny("no way in"), rules=rules("", f"pods/{subresource}", operations=["CONNECT"])
+    )
     await api.post(PODS, pod("a", nodeName="n1"))
     await register(api, "Validating", "v", hook)
-    request = _request(api, f"{PODS}/a/{sort}")
+    request = _request(api, f"{PODS}/a/{subresource}")
     with pytest.raises(Exception, match="no way in"):
         await PodStreamHandler(api.server.handler, None).serve(Stream(), request)
-    ((_, wish),) = judge.asked
-    assert (wish["operation"], wish["subResource"], wish["name"]) == ("CONNECT", sort, "a")
+    ((_, review),) = webhooks.requests
+    assert (review["operation"], review["subResource"], review["name"]) == ("CONNECT", subresource, "a")
     kind = {"exec": "PodExecOptions", "attach": "PodAttachOptions", "portforward": "PodPortForwardOptions"}[
-        sort
+        subresource
     ]
-    assert wish["kind"]["kind"] == wish["object"]["kind"] == kind
-    assert (wish["object"]["container"], wish["object"]["stdin"]) == ("c", True)
-    assert wish["object"].get("command") == ["sh", "-c"]
+    assert review["kind"]["kind"] == review["object"]["kind"] == kind
+    assert (review["object"]["container"], review["object"]["stdin"]) == ("c", True)
+    assert review["object"].get("command") == ["sh", "-c"]
 
 
 def _request(_api, path):
     return Request(method="POST", path=path, user=ADMIN)
 
 
-async def test_a_policy_may_refuse_exec(api, account, pod):
+async def test_validating_admission_policy_can_deny_pod_exec(api, account, pod):
     policy = msgspec.json.decode(msgspec.json.encode(POLICY))
     policy["spec"] |= {
         "matchConstraints": {"resourceRules": rules("", "pods/exec", operations=["CONNECT"])},
@@ -237,7 +244,7 @@ async def test_a_policy_may_refuse_exec(api, account, pod):
         await PodStreamHandler(api.server.handler, None).serve(Stream(), _request(api, f"{PODS}/a/exec"))
 
 
-async def test_a_policy_may_refuse_a_proxy(api):
+async def test_validating_admission_policy_can_deny_service_proxy(api):
     policy = msgspec.json.decode(msgspec.json.encode(POLICY))
     policy["spec"] |= {
         "matchConstraints": {"resourceRules": rules("", "services/proxy", operations=["CONNECT"])},
@@ -257,7 +264,7 @@ async def test_a_policy_may_refuse_a_proxy(api):
         await proxying.serve(Stream(), _request(api, f"{DEFAULT}/services/none/proxy/a"))
 
 
-def test_options_are_read_from_the_query():
+def test_connect_options_are_parsed_from_query_parameters():
     pairs = [("ports", "80,81"), ("ports", "82"), ("tty", "false"), ("stdout", "1"), ("other", "x")]
     assert options_of("PodPortForwardOptions", pairs) == {
         "kind": "PodPortForwardOptions",
@@ -267,7 +274,7 @@ def test_options_are_read_from_the_query():
     }
 
 
-# ---- what the audit log is told ----
+# ---- audit annotations ----
 
 
 def auditor(tmp_path):
@@ -277,20 +284,21 @@ def auditor(tmp_path):
     )
 
 
-async def events(tmp_path, found):
+async def events(tmp_path, predicate):
+    """Wait until the audit log has events that match the predicate, and return them."""
     async with asyncio.timeout(30):
         while True:
             if (tmp_path / "log").exists():
                 lines = [msgspec.json.decode(line) for line in (tmp_path / "log").read_bytes().splitlines()]
-                if chosen := [event for event in lines if found(event)]:
-                    return chosen
+                if matching := [event for event in lines if predicate(event)]:
+                    return matching
             await asyncio.sleep(0.02)
 
 
-async def test_webhooks_and_policies_annotate_the_audit_event(make_server, start, judge, tmp_path):
+async def test_webhooks_and_policies_annotate_the_audit_event(make_server, start, webhooks, tmp_path):
     async with start(make_server(auditor=auditor(tmp_path))) as api:
         await api.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
-        hook = judge.hook("/check", lambda _wish: {"allowed": True, "auditAnnotations": {"who": "me"}})
+        hook = webhooks.hook("/check", lambda _review: {"allowed": True, "auditAnnotations": {"who": "me"}})
         await register(api, "Validating", "v", hook)
         policy = msgspec.json.decode(msgspec.json.encode(POLICY))
         policy["spec"]["auditAnnotations"] = [
@@ -300,11 +308,11 @@ async def test_webhooks_and_policies_annotate_the_audit_event(make_server, start
         await bind(api, policy, binding("Audit"))
         await api.post(MAPS, config(a="1", b="2"))
         (event,) = await events(tmp_path, lambda e: e.get("objectRef", {}).get("resource") == "configmaps")
-    told = event["annotations"]
-    assert told["check.example.com/who"] == "me"
-    assert told["few/count"] == "has 2"
-    assert "few/none" not in told
-    (failure,) = msgspec.json.decode(told["validation.policy.admission.k8s.io/validation_failure"])
+    annotations = event["annotations"]
+    assert annotations["check.example.com/who"] == "me"
+    assert annotations["few/count"] == "has 2"
+    assert "few/none" not in annotations
+    (failure,) = msgspec.json.decode(annotations["validation.policy.admission.k8s.io/validation_failure"])
     assert failure == {
         "message": "too many: 2",
         "policy": "few",
@@ -313,13 +321,13 @@ async def test_webhooks_and_policies_annotate_the_audit_event(make_server, start
     }
 
 
-async def test_who_cannot_prove_who_it_is_is_noted(make_server, start, tmp_path):
+async def test_failed_authentication_is_recorded_in_the_audit_log(make_server, start, tmp_path):
     async with start(make_server(auditor=auditor(tmp_path))) as api:
         server = await asyncio.get_running_loop().create_server(api.server.http.protocols, "127.0.0.1", 0)
         address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         headers = {"Authorization": "Bearer wrong"}
-        async with aiohttp.ClientSession(address, headers=headers) as session, session.get(PODS) as answer:
-            assert answer.status == 401
+        async with aiohttp.ClientSession(address, headers=headers) as session, session.get(PODS) as response:
+            assert response.status == 401
         (event,) = await events(tmp_path, lambda e: e["responseStatus"]["code"] == 401)
         server.close()
     assert (event["user"], event["stage"], event["requestURI"]) == ({}, "ResponseStarted", PODS)

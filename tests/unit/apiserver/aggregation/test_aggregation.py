@@ -1,27 +1,32 @@
-"""APIServices: local ones, and a real extension server behind one."""
+"""Tests of local APIServices, and of an APIService that is backed by a real extension API server."""
 
 import asyncio
 import json
 import socket
 
 from edgekube.api.kinds.core_v1 import PODS
-from edgekube.apiserver.aggregation.autoregister import BUILT_IN, CUSTOM, desired_api_services, plan
+from edgekube.apiserver.aggregation.autoregister import (
+    BUILT_IN_PRIORITY,
+    CUSTOM_PRIORITY,
+    desired_api_services,
+    plan,
+)
 from edgekube.apiserver.aggregation.availability import AvailabilityProber
 from edgekube.apiserver.aggregation.extension_server import extension_server_of, headers_of
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.dialer.service_dialer import ServiceDialer
-from edgekube.apiserver.endpoints import reviews
+from edgekube.apiserver.endpoints import virtual_resources
 from tests.support.apiserver.extension_server import (
     API_SERVICES,
     DEFAULT,
     GROUP,
     SECONDS,
     api_service,
-    ask,
     available,
-    registered,
-    state,
+    http_request,
+    register_api_service,
     until,
+    wait_for_availability,
 )
 
 AGGREGATED = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
@@ -31,17 +36,17 @@ async def names(api):
     return {item["metadata"]["name"] for item in (await api.get(API_SERVICES))["items"]}
 
 
-# ---- local ones ----
+# ---- local APIServices ----
 
 
 async def test_every_group_version_has_an_api_service(api):
-    rows = (*api.server.scheme, *(entry.row for entry in reviews.NOT_STORED))
-    expected = {f"{row.version}.{row.group}" for row in rows}
+    resources = (*api.server.scheme, *(entry.resource for entry in virtual_resources.NOT_STORED))
+    expected = {f"{resource.version}.{resource.group}" for resource in resources}
 
-    async def there():
+    async def is_registered():
         return await names(api) == expected
 
-    await until(there)
+    await until(is_registered)
     items = {item["metadata"]["name"]: item for item in (await api.get(API_SERVICES))["items"]}
     assert {available(item) for item in items.values()} == {("True", "Local")}
     assert items["v1."]["spec"] == {"groupPriorityMinimum": 18000, "version": "v1", "versionPriority": 1}
@@ -76,56 +81,56 @@ def definition():
     }
 
 
-async def test_the_group_of_a_definition_comes_and_goes(api):
+async def test_api_service_is_created_and_deleted_with_its_crd(api):
     path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
     await api.post(path, definition())
 
-    async def there():
+    async def is_registered():
         return "v1alpha1.wardle.example.com" in await names(api)
 
-    await until(there)
+    await until(is_registered)
     spec = (await api.get(f"{API_SERVICES}/v1alpha1.wardle.example.com"))["spec"]
-    assert (spec["groupPriorityMinimum"], spec["versionPriority"]) == CUSTOM
+    assert (spec["groupPriorityMinimum"], spec["versionPriority"]) == CUSTOM_PRIORITY
     await api.delete(f"{path}/flunders.wardle.example.com")
 
     async def gone():
-        return not await there()
+        return not await is_registered()
 
     await until(gone)
     assert "v1.apps" in await names(api)
 
 
-async def test_one_that_is_deleted_comes_back(api):
-    async def there():
+async def test_deleted_built_in_api_service_is_recreated(api):
+    async def is_registered():
         return "v1.apps" in await names(api)
 
-    await until(there)
+    await until(is_registered)
     uid = (await api.get(f"{API_SERVICES}/v1.apps"))["metadata"]["uid"]
     await api.delete(f"{API_SERVICES}/v1.apps")
 
-    async def again():
+    async def is_recreated():
         found = await api.call("GET", f"{API_SERVICES}/v1.apps")
         return found["metadata"].get("uid", uid) != uid
 
-    await until(again)
+    await until(is_recreated)
 
 
-async def test_a_built_in_group_may_be_served_by_somebody_else(extended, wardle):
-    """As metrics-server does with metrics.k8s.io."""
+async def test_extension_server_can_take_over_a_built_in_api_group(extended, wardle):
+    """For example, metrics-server takes over metrics.k8s.io in this way."""
     name = f"{API_SERVICES}/v1beta1.metrics.k8s.io"
 
-    async def there():
+    async def is_registered():
         return (await extended.send("GET", name)).code == 200
 
-    await until(there)
+    await until(is_registered)
     service = {"namespace": "default", "name": "wardle"}
     await extended.patch(name, {"spec": {"service": service, "caBundle": wardle.bundle}})
 
-    async def taken():
+    async def is_taken_over():
         return available(await extended.get(name)) == ("True", "Passed")
 
-    await until(taken)
-    assert (await ask(extended, "/apis/metrics.k8s.io/v1beta1/nodes"))[1] == {
+    await until(is_taken_over)
+    assert (await http_request(extended, "/apis/metrics.k8s.io/v1beta1/nodes"))[1] == {
         "kind": "FlunderList",
         "items": [],
     }
@@ -136,38 +141,46 @@ async def test_a_built_in_group_may_be_served_by_somebody_else(extended, wardle)
         return found["kind"] == "APIService" and available(found) == ("True", "Local")
 
     await until(local)
-    assert (await ask(extended, "/apis/metrics.k8s.io/v1beta1/nodes"))[1]["kind"] == "NodeMetricsList"
+    assert (await http_request(extended, "/apis/metrics.k8s.io/v1beta1/nodes"))[1][
+        "kind"
+    ] == "NodeMetricsList"
 
 
-def test_a_plan_leaves_alone_what_is_not_ours():
+def test_api_service_reconciliation_changes_only_automanaged_local_api_services():
     desired = desired_api_services([PODS])
     assert list(desired) == ["v1."]
-    ours = {"kube-aggregator.kubernetes.io/automanaged": "true"}
-    pointed = {"metadata": {"name": "v1.b", "labels": ours}, "spec": {"service": {"name": "x"}}}
-    by_hand = {"metadata": {"name": "v1.a"}, "spec": {}}
-    stale = {"metadata": {"name": "v1.c", "labels": ours}, "spec": {}}
-    assert plan(desired, [pointed, by_hand, stale]).create == [desired["v1."]]
-    assert plan(desired, [pointed, by_hand, stale]).delete == ["v1.c"]
-    changed = {"metadata": {"name": "v1.", "labels": ours}, "spec": {"version": "v1", "versionPriority": 9}}
+    managed_labels = {"kube-aggregator.kubernetes.io/automanaged": "true"}
+    with_service = {
+        "metadata": {"name": "v1.b", "labels": managed_labels},
+        "spec": {"service": {"name": "x"}},
+    }
+    unmanaged = {"metadata": {"name": "v1.a"}, "spec": {}}
+    stale = {"metadata": {"name": "v1.c", "labels": managed_labels}, "spec": {}}
+    assert plan(desired, [with_service, unmanaged, stale]).create == [desired["v1."]]
+    assert plan(desired, [with_service, unmanaged, stale]).delete == ["v1.c"]
+    changed = {
+        "metadata": {"name": "v1.", "labels": managed_labels},
+        "spec": {"version": "v1", "versionPriority": 9},
+    }
     assert plan(desired, [changed]).replace == [desired["v1."]]
     assert plan(desired, [changed | {"metadata": {"name": "v1."}}]).replace == []
-    assert BUILT_IN != CUSTOM
+    assert BUILT_IN_PRIORITY != CUSTOM_PRIORITY
 
 
-# ---- an extension server ----
+# ---- extension API servers ----
 
 
-async def test_requests_are_passed_on_with_who_asks(extended, wardle):
-    await registered(extended, wardle)
-    code, made = await ask(
+async def test_request_is_forwarded_to_extension_server_with_the_authenticated_user(extended, wardle):
+    await register_api_service(extended, wardle)
+    code, created = await http_request(
         extended,
         f"{GROUP}/namespaces/default/flunders?dryRun=All",
         "POST",
         json={"metadata": {"name": "f"}},
         headers={"X-Remote-User": "root", "X-Remote-Group": "system:masters", "X-Other": "1"},
     )
-    assert (code, made["metadata"]["name"]) == (201, "f")
-    method, path, headers = wardle.asked[-1]
+    assert (code, created["metadata"]["name"]) == (201, "f")
+    method, path, headers = wardle.requests[-1]
     assert (method, path) == ("POST", f"{GROUP}/namespaces/default/flunders?dryRun=All")
     remote = [(name, value) for name, value in headers if name.lower().startswith("x-remote-")]
     assert remote == [
@@ -180,26 +193,28 @@ async def test_requests_are_passed_on_with_who_asks(extended, wardle):
     assert "Authorization" not in dict(headers)
     subject = dict(pair for part in wardle.peers[-1]["subject"] for pair in part)
     assert subject["commonName"] == "front-proxy-client"
-    assert (await ask(extended, f"{GROUP}/flunders"))[1]["items"] == [{"metadata": {"name": "f"}}]
+    assert (await http_request(extended, f"{GROUP}/flunders"))[1]["items"] == [{"metadata": {"name": "f"}}]
 
 
-async def test_only_what_roles_allow_is_passed_on(extended, wardle):
-    await registered(extended, wardle)
-    before = len([one for one in wardle.asked if one[1] != GROUP])
-    code, status = await ask(extended, f"{GROUP}/flunders", token="joe-token")
+async def test_unauthorized_request_is_not_forwarded_to_extension_server(extended, wardle):
+    await register_api_service(extended, wardle)
+    before = len([request for request in wardle.requests if request[1] != GROUP])
+    code, status = await http_request(extended, f"{GROUP}/flunders", token="joe-token")
     assert (code, status["reason"]) == (403, "Forbidden")
-    assert len([one for one in wardle.asked if one[1] != GROUP]) == before
+    assert len([request for request in wardle.requests if request[1] != GROUP]) == before
 
 
-async def test_a_watch_comes_through_while_it_lasts(extended, wardle):
-    await registered(extended, wardle)
+async def test_watch_events_from_extension_server_are_streamed(extended, wardle):
+    await register_api_service(extended, wardle)
     headers = {"Authorization": "Bearer admin-token"}
-    async with extended.session.get(f"{GROUP}/flunders?watch=1", headers=headers) as answer:
-        assert await asyncio.wait_for(answer.content.readline(), SECONDS) == b'{"type":"ADDED","object":{}}\n'
+    async with extended.session.get(f"{GROUP}/flunders?watch=1", headers=headers) as response:
+        assert (
+            await asyncio.wait_for(response.content.readline(), SECONDS) == b'{"type":"ADDED","object":{}}\n'
+        )
 
 
-async def test_discovery_shows_it(extended, wardle):
-    await registered(extended, wardle)
+async def test_discovery_includes_resources_of_extension_server(extended, wardle):
+    await register_api_service(extended, wardle)
     groups = {group["name"]: group for group in (await extended.get("/apis"))["groups"]}
     assert groups["wardle.example.com"]["preferredVersion"]["groupVersion"] == "wardle.example.com/v1alpha1"
     assert (await extended.get("/apis/wardle.example.com"))["versions"][0]["version"] == "v1alpha1"
@@ -226,21 +241,21 @@ async def test_discovery_shows_it(extended, wardle):
     }
 
 
-async def test_one_that_is_down_hurts_nobody_else(extended, wardle):
-    await registered(extended, wardle)
+async def test_unavailable_extension_server_does_not_affect_other_api_groups(extended, wardle):
+    await register_api_service(extended, wardle)
     await wardle.stop()
-    code, status = await ask(extended, f"{GROUP}/flunders")
+    code, status = await http_request(extended, f"{GROUP}/flunders")
     assert (code, status["reason"]) == (503, "ServiceUnavailable")
     await extended.patch(
         f"{API_SERVICES}/v1alpha1.wardle.example.com",
         {"spec": {"versionPriority": 11, "service": {"port": 444}}},
     )
-    found = await state(extended, ("False", "ServicePortError"))
+    found = await wait_for_availability(extended, ("False", "ServicePortError"))
     assert "is not listening on port 444" in json.dumps(found["status"])
     await extended.patch(f"{API_SERVICES}/v1alpha1.wardle.example.com", {"spec": {"service": {"port": 443}}})
-    await state(extended, ("False", "FailedDiscoveryCheck"))
-    assert (await ask(extended, f"{GROUP}/flunders"))[1]["message"] == "service unavailable"
-    assert (await ask(extended, f"{DEFAULT}/pods"))[0] == 200
+    await wait_for_availability(extended, ("False", "FailedDiscoveryCheck"))
+    assert (await http_request(extended, f"{GROUP}/flunders"))[1]["message"] == "service unavailable"
+    assert (await http_request(extended, f"{DEFAULT}/pods"))[0] == 200
     found = {
         item["metadata"]["name"]: item for item in (await extended.get("/apis", accept=AGGREGATED))["items"]
     }
@@ -248,13 +263,15 @@ async def test_one_that_is_down_hurts_nobody_else(extended, wardle):
     assert found["apps"]["versions"][0]["freshness"] == "Current"
     await extended.delete(f"{API_SERVICES}/v1alpha1.wardle.example.com")
 
-    async def forgotten():
-        return (await ask(extended, f"{GROUP}/flunders"))[0] == 404
+    async def is_removed():
+        return (await http_request(extended, f"{GROUP}/flunders"))[0] == 404
 
-    await until(forgotten)
+    await until(is_removed)
 
 
-async def test_one_failed_probe_or_one_dead_pod_is_not_the_whole_server(extended, wardle, lan_address):
+async def test_api_service_stays_available_despite_one_failed_probe_or_dead_endpoint(
+    extended, wardle, lan_address
+):
     with socket.create_server((lan_address, 0)) as closed:
         port = closed.getsockname()[1]
     await extended.post(
@@ -268,30 +285,30 @@ async def test_one_failed_probe_or_one_dead_pod_is_not_the_whole_server(extended
     )
     storage = extended.server.services.registry.storage
     prober = AvailabilityProber(storage, ServiceDialer(storage, None), wardle.proxy)
-    wardle.stumbles = 1
+    wardle.discovery_failures = 1
     found = await prober.probe(extension_server_of(api_service(caBundle=wardle.bundle)))
     assert found.reason == "Passed", found.message
 
 
-async def test_a_certificate_must_be_the_service_s_unless_nobody_cares(extended, wardle):
+async def test_extension_server_certificate_is_verified_unless_verification_is_disabled(extended, wardle):
     await extended.post(API_SERVICES, api_service())
-    found = await state(extended, ("False", "FailedDiscoveryCheck"))
+    found = await wait_for_availability(extended, ("False", "FailedDiscoveryCheck"))
     assert "certificate verify failed" in json.dumps(found["status"])
     await extended.replace(
         f"{API_SERVICES}/v1alpha1.wardle.example.com", api_service(insecureSkipTLSVerify=True)
     )
-    await state(extended, ("True", "Passed"))
-    assert (await ask(extended, f"{GROUP}/flunders"))[0] == 200
+    await wait_for_availability(extended, ("True", "Passed"))
+    assert (await http_request(extended, f"{GROUP}/flunders"))[0] == 200
 
 
-async def test_a_service_that_is_not_there(extended, wardle):
+async def test_api_service_with_missing_service_reports_service_not_found(extended, wardle):
     missing = {"namespace": "default", "name": "none"}
     await extended.post(API_SERVICES, api_service(caBundle=wardle.bundle, service=missing))
-    found = await state(extended, ("False", "ServiceNotFound"))
+    found = await wait_for_availability(extended, ("False", "ServiceNotFound"))
     assert 'service/none in \\"default\\" is not present' in json.dumps(found["status"])
 
 
-async def test_extension_servers_find_out_whom_to_believe(extended, wardle):
+async def test_authentication_config_map_for_extension_servers_is_published(extended, wardle):
     path = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication"
     data = (await extended.get(path))["data"]
     assert data["requestheader-client-ca-file"] == wardle.authority
@@ -299,7 +316,7 @@ async def test_extension_servers_find_out_whom_to_believe(extended, wardle):
     assert data["client-ca-file"] == "CLIENTS"
 
 
-def test_headers_that_tell_who_asks():
+def test_user_identity_is_encoded_in_x_remote_headers():
     user = User("jane", ("a", "b"), "u-1", {"example.com/scope x": ("1", "2")})
     assert list(headers_of(user)) == [
         ("X-Remote-User", "jane"),

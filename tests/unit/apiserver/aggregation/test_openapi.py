@@ -1,4 +1,4 @@
-"""OpenAPI of extension servers within ours: v3 and v2, whichever they have, and whatever else they send."""
+"""Tests of merging the OpenAPI v2 and v3 documents of extension API servers into the server's own."""
 
 import asyncio
 import json
@@ -11,7 +11,14 @@ import pytest
 from edgekube.api.openapi import v2
 from edgekube.apiserver.aggregation import controller
 from edgekube.lib.formats.protobuf import records
-from tests.support.apiserver.extension_server import API_SERVICES, GROUP, ask, registered, state, until
+from tests.support.apiserver.extension_server import (
+    API_SERVICES,
+    GROUP,
+    http_request,
+    register_api_service,
+    until,
+    wait_for_availability,
+)
 
 PATH = GROUP.lstrip("/")
 KIND = {"group": "wardle.example.com", "version": "v1alpha1", "kind": "Flunder"}
@@ -80,66 +87,66 @@ async def definitions(api):
 
 
 @pytest.mark.parametrize("offer", [offer_v3, offer_v2])
-async def test_its_kinds_are_in_both_documents(extended, wardle, offer):
+async def test_extension_server_kinds_appear_in_openapi_v2_and_v3(extended, wardle, offer):
     offer(wardle)
     before = await definitions(extended)
     tag = dict((await extended.send("GET", "/openapi/v2")).headers)["ETag"]
-    await registered(extended, wardle)
+    await register_api_service(extended, wardle)
 
-    async def there():
+    async def is_published():
         found = await definitions(extended)
         return found if FLUNDER in found else None
 
-    found = await until(there)
+    found = await until(is_published)
     assert found.keys() - before.keys() == {FLUNDER, SPEC}
     assert found[FLUNDER]["properties"]["spec"] == {"$ref": f"#/definitions/{SPEC}"}
-    assert {name: found[name] for name in before} == before, "ours hold"
+    assert {name: found[name] for name in before} == before, "built-in definitions must not change"
     assert dict((await extended.send("GET", "/openapi/v2")).headers)["ETag"] != tag
-    answer = await extended.send("GET", "/openapi/v2", accept=GNOSTIC)
-    assert FLUNDER.encode() in answer.body
-    assert list(records(memoryview(answer.body)))
+    response = await extended.send("GET", "/openapi/v2", accept=GNOSTIC)
+    assert FLUNDER.encode() in response.body
+    assert list(records(memoryview(response.body)))
     url = (await extended.get("/openapi/v3"))["paths"][PATH]["serverRelativeURL"]
-    code, document = await ask(extended, url)
+    code, document = await http_request(extended, url)
     assert code == 200
     schema = document["components"]["schemas"][FLUNDER]
     assert schema["properties"]["spec"] == {"$ref": f"#/components/schemas/{SPEC}"}
 
 
-async def test_a_change_comes_in(extended, wardle, monkeypatch):
+async def test_openapi_is_refreshed_when_extension_server_schema_changes(extended, wardle, monkeypatch):
     monkeypatch.setattr(controller, "PROBE_SECONDS", 0.05)
-    monkeypatch.setattr(controller, "DOCUMENT_SECONDS", 0.0)
+    monkeypatch.setattr(controller, "OPENAPI_REFRESH_SECONDS", 0.0)
     offer_v3(wardle)
-    await registered(extended, wardle)
+    await register_api_service(extended, wardle)
 
-    async def says(text):
+    async def has_description(text):
         schema = (await definitions(extended)).get(SPEC)
         return schema is not None and schema["properties"]["reference"]["description"] == text
 
-    await until(lambda: says("Reference to another flunder."))
+    await until(lambda: has_description("Reference to another flunder."))
     url = (await extended.get("/openapi/v3"))["paths"][PATH]["serverRelativeURL"]
     offer_v3(wardle, text="Another text, of another length.")
-    await until(lambda: says("Another text, of another length."))
+    await until(lambda: has_description("Another text, of another length."))
     assert (await extended.get("/openapi/v3"))["paths"][PATH]["serverRelativeURL"] != url
 
 
-async def test_what_was_read_stays_while_it_is_down(extended, wardle):
+async def test_cached_openapi_is_served_while_extension_server_is_unavailable(extended, wardle):
     offer_v2(wardle)
-    await registered(extended, wardle)
+    await register_api_service(extended, wardle)
 
-    async def there():
+    async def is_published():
         return FLUNDER in await definitions(extended)
 
-    await until(there)
+    await until(is_published)
     await wardle.stop()
     await extended.patch(f"{API_SERVICES}/v1alpha1.wardle.example.com", {"spec": {"service": {"port": 444}}})
-    await state(extended, ("False", "ServicePortError"))
-    assert await there()
-    assert (await ask(extended, f"/openapi/v3/{PATH}"))[0] == 200
+    await wait_for_availability(extended, ("False", "ServicePortError"))
+    assert await is_published()
+    assert (await http_request(extended, f"/openapi/v3/{PATH}"))[0] == 200
     assert (await extended.get("/openapi/v3/api/v1"))["components"]["schemas"]
     await extended.delete(f"{API_SERVICES}/v1alpha1.wardle.example.com")
 
     async def gone():
-        return not await there() and PATH not in (await extended.get("/openapi/v3"))["paths"]
+        return not await is_published() and PATH not in (await extended.get("/openapi/v3"))["paths"]
 
     await until(gone)
 
@@ -169,15 +176,15 @@ DEEP = json.loads("[" * 200 + "]" * 200)
         {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": [KIND], "required": 7}}},
     ],
 )
-async def test_nonsense_is_left_out(extended, wardle, document):
+async def test_malformed_openapi_from_extension_server_is_ignored(extended, wardle, document):
     before = await definitions(extended)
     wardle.documents["/openapi/v2"] = document
-    await registered(extended, wardle)
+    await register_api_service(extended, wardle)
 
-    async def asked():
+    async def was_requested():
         return any(one[1] == "/openapi/v2" for one in wardle.probes)
 
-    await until(asked)
+    await until(was_requested)
     for _ in range(10):
         await asyncio.sleep(0.01)
         assert await definitions(extended) == before
@@ -185,15 +192,15 @@ async def test_nonsense_is_left_out(extended, wardle, document):
         assert (await extended.get("/openapi/v3"))["paths"]["api/v1"]
 
 
-def test_two_of_one_name_are_told_apart():
-    ours = {"io.k8s.a": {"type": "object"}}
+def test_conflicting_openapi_definitions_with_the_same_name_are_renamed():
+    built_in = {"io.k8s.a": {"type": "object"}}
     one = {"x.A": {"properties": {"b": {"$ref": "#/definitions/x.B"}}}, "x.B": {"type": "string"}}
     other = {
         "x.A2": {"properties": {"b": {"$ref": "#/definitions/x.B"}}},
         "x.B": {"type": "integer"},
         "io.k8s.a": {"type": "string"},
     }
-    found = v2.merge_definitions(ours, [one, other, one])
+    found = v2.merge_definitions(built_in, [one, other, one])
     assert found == {
         "io.k8s.a": {"type": "object"},
         **one,
@@ -203,15 +210,15 @@ def test_two_of_one_name_are_told_apart():
 
 
 @pytest.mark.parametrize("offer", [offer_v3, offer_v2])
-async def test_kubectl_explains_it(extended, wardle, tmp_path, offer):
+async def test_kubectl_explain_describes_a_resource_of_an_extension_server(extended, wardle, tmp_path, offer):
     offer(wardle)
-    await registered(extended, wardle)
+    await register_api_service(extended, wardle)
 
-    async def there():
+    async def is_published():
         return PATH in (await extended.get("/openapi/v3"))["paths"]
 
-    await until(there)
-    # kubectl sends no token without TLS.
+    await until(is_published)
+    # kubectl does not send a token without TLS, so anonymous requests must be allowed.
     role = {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"}
     subject = {"kind": "Group", "name": "system:unauthenticated", "apiGroup": "rbac.authorization.k8s.io"}
     await extended.post(

@@ -1,4 +1,7 @@
-"""Requests for extension servers pass all that local ones pass; upgraded connections go through untouched."""
+"""Tests of the proxy to extension API servers.
+
+Proxied requests pass the same filters as local requests. Upgraded connections are relayed unchanged.
+"""
 
 import asyncio
 import json
@@ -14,7 +17,7 @@ from edgekube.apiserver.base.authorization import AccessRequest
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.endpoints import request_filters
 from tests.support.apiserver.api import JOE
-from tests.support.apiserver.extension_server import GROUP, ask, registered, until
+from tests.support.apiserver.extension_server import GROUP, http_request, register_api_service, until
 from tests.support.apiserver.prometheus import sample
 
 FLOWS = "/apis/flowcontrol.apiserver.k8s.io/v1"
@@ -24,7 +27,7 @@ POLICY = {"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": [{"level":
 ADMIN = "Authorization: Bearer admin-token"
 
 
-async def let_joe(api):
+async def authorize_joe(api):
     rules = [{"apiGroups": ["wardle.example.com"], "resources": ["*"], "verbs": ["*"]}]
     await api.post(f"{ROLES}/clusterroles", {"metadata": {"name": "flunders"}, "rules": rules})
     await api.post(
@@ -37,8 +40,8 @@ async def let_joe(api):
     )
 
 
-async def one_seat(api):
-    """A level of a single seat for all that joe asks of the extension server."""
+async def limit_joe_to_one_seat(api):
+    """Limit joe's requests to the extension server to one free seat, and return the priority level."""
     limited = {"nominalConcurrencyShares": 1, "limitResponse": {"type": "Reject"}}
     await api.post(
         f"{FLOWS}/prioritylevelconfigurations",
@@ -78,75 +81,79 @@ async def one_seat(api):
     return level
 
 
-async def test_one_that_asks_too_much_is_told_so(extended, wardle):
-    await registered(extended, wardle)
-    await let_joe(extended)
-    level = await one_seat(extended)
-    first = asyncio.create_task(ask(extended, f"{FLUNDERS}?slow=1", token="joe-token"))
-    await asyncio.wait_for(wardle.begun.wait(), 30)
-    code, status = await ask(extended, FLUNDERS, token="joe-token")
+async def test_aggregated_request_over_the_concurrency_limit_gets_429(extended, wardle):
+    await register_api_service(extended, wardle)
+    await authorize_joe(extended)
+    level = await limit_joe_to_one_seat(extended)
+    first = asyncio.create_task(http_request(extended, f"{FLUNDERS}?slow=1", token="joe-token"))
+    await asyncio.wait_for(wardle.slow_request_started.wait(), 30)
+    code, status = await http_request(extended, FLUNDERS, token="joe-token")
     assert (code, status["reason"], status["details"]["retryAfterSeconds"]) == (429, "TooManyRequests", 1)
-    assert (await ask(extended, FLUNDERS))[0] == 200, "others have seats of their own"
-    wardle.go_on.set()
+    assert (await http_request(extended, FLUNDERS))[0] == 200, "other users should have their own seats"
+    wardle.finish_slow_request.set()
     assert (await first)[0] == 200
     async with asyncio.timeout(30):
         while level.running == level.queuing.seats:
             await asyncio.sleep(0.02)
     headers = {"Authorization": "Bearer joe-token"}
-    async with extended.session.get(FLUNDERS, headers=headers) as answer:
-        assert answer.headers["X-Kubernetes-PF-FlowSchema-UID"]
+    async with extended.session.get(FLUNDERS, headers=headers) as response:
+        assert response.headers["X-Kubernetes-PF-FlowSchema-UID"]
 
 
-async def test_a_watch_keeps_no_seat(extended, wardle):
-    await registered(extended, wardle)
-    await let_joe(extended)
-    await one_seat(extended)
+async def test_aggregated_watch_does_not_hold_a_flow_control_seat(extended, wardle):
+    await register_api_service(extended, wardle)
+    await authorize_joe(extended)
+    await limit_joe_to_one_seat(extended)
     async with extended.session.get(
         f"{FLUNDERS}?watch=1", headers={"Authorization": "Bearer joe-token"}
-    ) as answer:
-        assert await asyncio.wait_for(answer.content.readline(), 30)
-        assert (await ask(extended, FLUNDERS, token="joe-token"))[0] == 200
+    ) as response:
+        assert await asyncio.wait_for(response.content.readline(), 30)
+        assert (await http_request(extended, FLUNDERS, token="joe-token"))[0] == 200
 
 
-async def test_a_client_that_goes_leaves_its_seat(extended, wardle):
-    await registered(extended, wardle)
-    await let_joe(extended)
-    level = await one_seat(extended)
-    first = asyncio.create_task(ask(extended, f"{FLUNDERS}?slow=1", token="joe-token"))
-    await asyncio.wait_for(wardle.begun.wait(), 30)
+async def test_aggregated_request_frees_its_flow_control_seat_when_the_client_disconnects(extended, wardle):
+    await register_api_service(extended, wardle)
+    await authorize_joe(extended)
+    level = await limit_joe_to_one_seat(extended)
+    first = asyncio.create_task(http_request(extended, f"{FLUNDERS}?slow=1", token="joe-token"))
+    await asyncio.wait_for(wardle.slow_request_started.wait(), 30)
     first.cancel()
     async with asyncio.timeout(30):
         while level.running == level.queuing.seats:
             await asyncio.sleep(0.02)
 
 
-async def test_they_are_counted(extended, wardle):
-    await registered(extended, wardle)
-    await ask(extended, FLUNDERS)
-    await ask(extended, FLUNDERS, token="joe-token")
+async def test_aggregated_requests_are_counted_in_metrics(extended, wardle):
+    await register_api_service(extended, wardle)
+    await http_request(extended, FLUNDERS)
+    await http_request(extended, FLUNDERS, token="joe-token")
     text = (await extended.send("GET", "/metrics")).body.decode()
     labels = {"verb": "LIST", "group": "wardle.example.com", "resource": "flunders", "subresource": ""}
     assert sample(text, "apiserver_request_total", **labels, scope="namespace", code="200") == 1
     assert 'code="403"' in text
 
 
-async def test_every_warning_comes_through(extended, wardle):
-    await registered(extended, wardle)
+async def test_all_warning_headers_from_extension_server_are_forwarded(extended, wardle):
+    await register_api_service(extended, wardle)
     async with extended.session.get(
         f"{FLUNDERS}?warn=1", headers={"Authorization": "Bearer admin-token"}
-    ) as answer:
-        assert answer.headers.getall("Warning") == ['299 - "a"', '299 - "b"']
+    ) as response:
+        assert response.headers.getall("Warning") == ['299 - "a"', '299 - "b"']
 
 
 @pytest.mark.parametrize(
     ("raised", "code"), [(TooManyRequests("x"), 429), (TimeoutError(), 504), (ValueError(), 499)]
 )
-async def test_whatever_happens_is_noted_once(api, tmp_path, raised, code):
+async def test_failed_proxied_request_is_audited_once_with_its_status_code(api, tmp_path, raised, code):
     sink = LogBackend(LogFile(path=tmp_path / "log"))
     auditor = Auditor(policy_of(POLICY), sink)
-    mine = api.server.handler.filters
+    server_filters = api.server.handler.filters
     filters = request_filters.RequestFilters(
-        mine.dispatcher, mine.metrics, mine.authorization, auditor, mine.failure
+        server_filters.dispatcher,
+        server_filters.metrics,
+        server_filters.authorization,
+        auditor,
+        server_filters.failure,
     )
     request = Request(method="GET", path=FLUNDERS, user=JOE)
     access = AccessRequest(verb="get", path="/healthz")
@@ -167,7 +174,7 @@ async def test_whatever_happens_is_noted_once(api, tmp_path, raised, code):
 # ---- upgrades ----
 
 
-async def connected(api, path, *, method="POST", protocol="SPDY/3.1"):
+async def open_upgraded_connection(api, path, *, method="POST", protocol="SPDY/3.1"):
     host = api.session._base_url.host
     port = api.session._base_url.port
     reader, writer = await asyncio.open_connection(host, port)
@@ -181,53 +188,61 @@ async def connected(api, path, *, method="POST", protocol="SPDY/3.1"):
 
 
 @pytest.mark.parametrize("method", ["POST", "GET"])
-async def test_spdy_goes_through_untouched(extended, wardle, method):
-    await registered(extended, wardle)
-    head, reader, writer = await connected(extended, f"{FLUNDERS}/f/exec?command=sh", method=method)
+async def test_spdy_upgrade_is_relayed_unchanged_to_extension_server(extended, wardle, method):
+    await register_api_service(extended, wardle)
+    head, reader, writer = await open_upgraded_connection(
+        extended, f"{FLUNDERS}/f/exec?command=sh", method=method
+    )
     assert head.startswith("HTTP/1.1 101 ")
     assert "upgrade: spdy/3.1\r\n" in head.lower()
     assert "x-stream-protocol-version: v4.channel.k8s.io" in head.lower()
-    assert await asyncio.wait_for(reader.readexactly(5), 30) == b"hello", "what came with the answer"
+    assert await asyncio.wait_for(reader.readexactly(5), 30) == b"hello", (
+        "bytes sent together with the upgrade response must be relayed"
+    )
     writer.write(b"\x80\x03\x00\x01")
     assert await asyncio.wait_for(reader.readexactly(6), 30) == b"<\x80\x03\x00\x01>"
-    passed = wardle.asked[-1][2]
-    assert [v for n, v in passed if n == "X-Stream-Protocol-Version"] == [
+    forwarded_headers = wardle.requests[-1][2]
+    assert [v for n, v in forwarded_headers if n == "X-Stream-Protocol-Version"] == [
         "v4.channel.k8s.io",
         "v3.channel.k8s.io",
     ]
-    assert ("X-Remote-User", "admin") in passed
+    assert ("X-Remote-User", "admin") in forwarded_headers
     writer.write(b"stop")
-    assert await asyncio.wait_for(reader.read(), 30) == b"", "it ends when the other end does"
+    assert await asyncio.wait_for(reader.read(), 30) == b"", (
+        "the connection should close when the extension server closes it"
+    )
     writer.close()
 
 
-async def test_much_goes_through_both_ways(extended, wardle):
-    await registered(extended, wardle)
-    _, reader, writer = await connected(extended, f"{FLUNDERS}/f/exec")
+async def test_upgraded_connection_to_extension_server_relays_a_megabyte_in_both_directions(extended, wardle):
+    await register_api_service(extended, wardle)
+    _, reader, writer = await open_upgraded_connection(extended, f"{FLUNDERS}/f/exec")
     await reader.readexactly(5)
     data = bytes(range(256)) * 4096
-    got = 0
+    received_bytes = 0
 
     async def read():
-        nonlocal got
-        while got < len(data):
-            got += len((await reader.read(65536)).replace(b"<", b"").replace(b">", b"")) or len(data)
+        nonlocal received_bytes
+        while received_bytes < len(data):
+            received_bytes += len((await reader.read(65536)).replace(b"<", b"").replace(b">", b"")) or len(
+                data
+            )
 
     reading = asyncio.create_task(read())
-    kept = data.replace(b"<", b"").replace(b">", b"")
-    data = kept
-    for start in range(0, len(kept), 65536):
-        writer.write(kept[start : start + 65536])
+    payload = data.replace(b"<", b"").replace(b">", b"")
+    data = payload
+    for start in range(0, len(payload), 65536):
+        writer.write(payload[start : start + 65536])
         await writer.drain()
     await asyncio.wait_for(reading, 30)
-    assert got == len(kept)
+    assert received_bytes == len(payload)
     writer.close()
 
 
-async def test_the_other_end_learns_when_the_client_goes(extended, wardle):
-    await registered(extended, wardle)
+async def test_aggregation_proxy_leaks_no_tasks_when_client_closes_upgraded_connection(extended, wardle):
+    await register_api_service(extended, wardle)
     before = len(asyncio.all_tasks())
-    _, reader, writer = await connected(extended, f"{FLUNDERS}/f/exec")
+    _, reader, writer = await open_upgraded_connection(extended, f"{FLUNDERS}/f/exec")
     await reader.readexactly(5)
     writer.close()
     async with asyncio.timeout(30):
@@ -235,25 +250,25 @@ async def test_the_other_end_learns_when_the_client_goes(extended, wardle):
             await asyncio.sleep(0.02)
 
 
-async def test_an_upgrade_that_is_refused_is_answered(extended, wardle):
-    await registered(extended, wardle)
-    head, reader, writer = await connected(extended, FLUNDERS, method="GET", protocol="h2c")
+async def test_response_is_forwarded_when_extension_server_declines_an_upgrade(extended, wardle):
+    await register_api_service(extended, wardle)
+    head, reader, writer = await open_upgraded_connection(extended, FLUNDERS, method="GET", protocol="h2c")
     assert head.startswith("HTTP/1.1 200 ")
     assert b"FlunderList" in await asyncio.wait_for(reader.read(), 30)
     writer.close()
 
 
-async def test_websockets_go_through_without_the_token(extended, wardle):
-    async def talk(request):
+async def test_websocket_is_relayed_to_extension_server_without_the_bearer_token(extended, wardle):
+    async def echo(request):
         socket = web.WebSocketResponse(protocols=("v5.channel.k8s.io",))
         await socket.prepare(request)
-        wardle.note(request)
+        wardle.record_request(request)
         async for message in socket:
             await socket.send_bytes(b"echo " + message.data)
         return socket
 
-    wardle.serve = talk
-    await registered(extended, wardle)
+    wardle.serve = echo
+    await register_api_service(extended, wardle)
     token = "base64url.bearer.authorization.k8s.io.YWRtaW4tdG9rZW4"
     async with extended.session.ws_connect(
         f"{FLUNDERS}/f/attach", protocols=("v5.channel.k8s.io", token)
@@ -262,13 +277,13 @@ async def test_websockets_go_through_without_the_token(extended, wardle):
         await socket.ping(b"x")
         await socket.send_bytes(b"hi")
         assert await socket.receive_bytes() == b"echo hi"
-    assert dict(wardle.asked[-1][2])["Sec-WebSocket-Protocol"] == "v5.channel.k8s.io"
+    assert dict(wardle.requests[-1][2])["Sec-WebSocket-Protocol"] == "v5.channel.k8s.io"
 
 
-@pytest.mark.attack("user", "has the server dial its own loopback")
-async def test_dots_lead_to_no_other_namespace_than_was_authorized(extended, wardle):
-    await registered(extended, wardle)
+@pytest.mark.attack("user", "makes the API server proxy to a forbidden address or path")
+async def test_aggregated_request_with_dot_dot_path_segments_is_rejected(extended, wardle):
+    await register_api_service(extended, wardle)
     path = f"{FLUNDERS}/a/status/../../../../other/flunders"
     url = extended.session._base_url.with_path(path, encoded=True)
-    async with extended.session.get(url, headers={"Authorization": "Bearer admin-token"}) as answer:
-        assert answer.status == 400
+    async with extended.session.get(url, headers={"Authorization": "Bearer admin-token"}) as response:
+        assert response.status == 400

@@ -1,4 +1,7 @@
-"""Custom resources whose versions say things differently: owners of fields through a real conversion webhook."""
+"""Tests of field ownership in custom resources whose versions have different schemas.
+
+The tests use a real conversion webhook.
+"""
 
 import asyncio
 
@@ -12,12 +15,16 @@ APPLY = "apply-patch+yaml"
 
 
 def converted(tree, version):
-    """`v1` has `host` and `port`, `v2` has `address: {host, port}`; `note` is the same in both."""
-    # Halfway an object may lack everything that nobody owns in one of the versions.
+    """Convert a Thing to the given version.
+
+    Version `v1` has `host` and `port`, and `v2` has `address: {host, port}`. The `note` field is the same in
+    both.
+    """
+    # During an apply, an intermediate object may lack all fields that have no owner in one of the versions.
     spec = dict(tree.get("spec") or {})
     if version.endswith("v2"):
-        found = {name: spec.pop(name) for name in ("host", "port") if name in spec}
-        spec |= {"address": found} if found else {}
+        result = {name: spec.pop(name) for name in ("host", "port") if name in spec}
+        spec |= {"address": result} if result else {}
     else:
         spec |= spec.pop("address", {})
     return {**tree, "apiVersion": version, "spec": spec}
@@ -29,12 +36,12 @@ def schema(**properties):
 
 
 @pytest.fixture
-async def things(api, judge):
-    def convert(wish):
-        objects = [converted(tree, wish["desiredAPIVersion"]) for tree in wish["objects"]]
+async def things(api, webhooks):
+    def convert(review):
+        objects = [converted(tree, review["desiredAPIVersion"]) for tree in review["objects"]]
         return {"convertedObjects": objects, "result": {"status": "Success"}}
 
-    judge.answers["/convert"] = convert
+    webhooks.handlers["/convert"] = convert
     flat = {"host": {"type": "string"}, "port": {"type": "integer"}}
     versions = [
         {"name": "v1", "served": True, "storage": True, "schema": schema(**flat)},
@@ -46,7 +53,7 @@ async def things(api, judge):
             "selectableFields": [{"jsonPath": ".spec.address.host"}],
         },
     ]
-    client = {"url": f"{judge.url}/convert", "caBundle": judge.bundle}
+    client = {"url": f"{webhooks.url}/convert", "caBundle": webhooks.bundle}
     await api.post(
         "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
         {
@@ -75,61 +82,63 @@ def thing(version, **spec):
 
 def owners(tree):
     return {
-        (one["manager"], one["operation"], one["apiVersion"].rpartition("/")[2]): one["fieldsV1"]["f:spec"]
-        for one in tree["metadata"]["managedFields"]
+        (entry["manager"], entry["operation"], entry["apiVersion"].rpartition("/")[2]): entry["fieldsV1"][
+            "f:spec"
+        ]
+        for entry in tree["metadata"]["managedFields"]
     }
 
 
-async def test_each_owner_has_its_fields_in_its_own_words(things):
+async def test_managed_fields_are_recorded_in_the_api_version_that_each_manager_used(things):
     await things.patch(f"{V1}/t?fieldManager=one", thing("v1", host="a", port=1), 201, kind=APPLY)
-    found = await things.patch(f"{V2}/t?fieldManager=two", thing("v2", note="n"), kind=APPLY)
-    assert found["spec"] == {"address": {"host": "a", "port": 1}, "note": "n"}
-    assert owners(found) == {
+    result = await things.patch(f"{V2}/t?fieldManager=two", thing("v2", note="n"), kind=APPLY)
+    assert result["spec"] == {"address": {"host": "a", "port": 1}, "note": "n"}
+    assert owners(result) == {
         ("one", "Apply", "v1"): {"f:host": {}, "f:port": {}},
         ("two", "Apply", "v2"): {"f:note": {}},
     }
 
 
-async def test_conflicts_are_found_whatever_the_version(things):
+async def test_apply_conflicts_are_detected_across_custom_resource_versions(things):
     await things.patch(f"{V1}/t?fieldManager=one", thing("v1", host="a", port=1), 201, kind=APPLY)
     status = await things.patch(f"{V2}/t?fieldManager=two", thing("v2", address={"port": 2}), 409, kind=APPLY)
     assert 'conflict with "one"' in status["message"]
-    assert ".spec.port" in status["message"], "in the words of the owner"
-    found = await things.patch(
+    assert ".spec.port" in status["message"], "the path should use the owner's API version"
+    result = await things.patch(
         f"{V2}/t?fieldManager=two&force=true", thing("v2", address={"port": 2}), kind=APPLY
     )
-    assert found["spec"] == {"address": {"host": "a", "port": 2}}
-    assert owners(found) == {
+    assert result["spec"] == {"address": {"host": "a", "port": 2}}
+    assert owners(result) == {
         ("one", "Apply", "v1"): {"f:host": {}},
         ("two", "Apply", "v2"): {"f:address": {"f:port": {}}},
     }
 
 
-async def test_what_is_no_longer_applied_goes_through_the_other_version(things):
+async def test_apply_in_another_api_version_removes_fields_that_no_manager_owns(things):
     await things.patch(f"{V1}/t?fieldManager=one", thing("v1", host="a", port=1), 201, kind=APPLY)
     await things.patch(f"{V1}/t?fieldManager=two", thing("v1", port=1), kind=APPLY)
-    found = await things.patch(f"{V2}/t?fieldManager=one", thing("v2", address={"host": "a"}), kind=APPLY)
-    assert found["spec"] == {"address": {"host": "a", "port": 1}}, "the port is still wanted"
-    found = await things.patch(f"{V2}/t?fieldManager=two", thing("v2"), kind=APPLY)
-    assert found["spec"] == {"address": {"host": "a"}}
-    # An empty spec was applied, and is owned as that.
-    assert owners(found) == {
+    result = await things.patch(f"{V2}/t?fieldManager=one", thing("v2", address={"host": "a"}), kind=APPLY)
+    assert result["spec"] == {"address": {"host": "a", "port": 1}}, "another manager still owns the port"
+    result = await things.patch(f"{V2}/t?fieldManager=two", thing("v2"), kind=APPLY)
+    assert result["spec"] == {"address": {"host": "a"}}
+    # The manager applied an empty spec, so it owns the empty spec.
+    assert owners(result) == {
         ("one", "Apply", "v2"): {"f:address": {"f:host": {}}},
         ("two", "Apply", "v2"): {},
     }
 
 
-async def test_ordinary_writes_take_over_in_their_version(things):
+async def test_update_takes_field_ownership_in_its_own_api_version(things):
     await things.patch(f"{V1}/t?fieldManager=one", thing("v1", host="a", port=1), 201, kind=APPLY)
-    found = await things.patch(f"{V2}/t?fieldManager=hand", {"spec": {"address": {"host": "b"}}})
-    assert owners(found) == {
+    result = await things.patch(f"{V2}/t?fieldManager=hand", {"spec": {"address": {"host": "b"}}})
+    assert owners(result) == {
         ("one", "Apply", "v1"): {"f:port": {}},
         ("hand", "Update", "v2"): {"f:address": {"f:host": {}}},
     }
     assert (await things.get(f"{V1}/t"))["spec"] == {"host": "b", "port": 1}
 
 
-async def test_each_version_selects_by_its_own_fields(things):
+async def test_field_selectors_use_the_selectable_fields_of_the_requested_api_version(things):
     selector = "?fieldSelector=spec.address.host=a"
     await things.get(V1 + selector, 400)
     events = await things.watch(f"{V2}{selector}&watch=true")

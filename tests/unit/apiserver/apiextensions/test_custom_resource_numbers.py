@@ -1,4 +1,7 @@
-"""Numbers in custom resources: no object that a user may write vanishes, or is unreadable for Go."""
+"""Tests of numbers in custom resources.
+
+Every object that a user may write must stay visible in lists and must be readable by Go clients.
+"""
 
 import pytest
 
@@ -31,7 +34,7 @@ async def selected(api, selector):
     ]
 
 
-async def test_whole_numbers_are_integers_however_they_are_written(api):
+async def test_whole_floats_in_custom_resources_are_stored_as_integers(api):
     spec = {"size": 2.0, "port": 3.0, "ratio": 2.0, "free": {"x": [1e3, 0.5, 2**63]}}
     await api.post(WIDGETS, {"metadata": {"name": "w"}, "spec": spec})
     stored = (await api.get(f"{WIDGETS}/w"))["spec"]
@@ -49,19 +52,19 @@ async def test_whole_numbers_are_integers_however_they_are_written(api):
     ],
     ids=range(4),
 )
-async def test_what_go_cannot_hold_is_refused(api, spec, code):
+async def test_custom_resource_number_that_go_cannot_represent_is_rejected(api, spec, code):
     await api.post(WIDGETS, {"metadata": {"name": "w"}, "spec": spec}, code)
     await api.post(WIDGETS, {"metadata": {"name": "w"}})
     await api.patch(f"{WIDGETS}/w", {"spec": spec}, code)
 
 
 @pytest.mark.parametrize("member", ["x: 0x{}", "? 0x{} : x"])
-async def test_yaml_has_no_larger_numbers(api, member):
+async def test_huge_hexadecimal_number_in_yaml_is_rejected(api, member):
     body = f"{{metadata: {{name: w}}, spec: {{free: {{{member.format('f' * 6000)}}}}}}}"
     assert (await api.send("POST", WIDGETS, body.encode(), **YAML)).code == 400
 
 
-async def test_yaml_has_no_numbers_to_the_base_of_60(api):
+async def test_yaml_base_60_numbers_are_parsed_as_strings(api):
     await api.send(
         "POST", WIDGETS, b"metadata: {name: w}\nspec:\n free:\n  a: 22:22\n  b: =\n  c: 22", **YAML
     )
@@ -71,7 +74,7 @@ async def test_yaml_has_no_numbers_to_the_base_of_60(api):
 @pytest.mark.parametrize(
     "old", [{"x": [1]}, {"x": {"y": {}}}, {"x": "text"}, {"x": {"y": 0.5}}], ids=range(4)
 )
-async def test_an_object_from_before_a_field_was_selectable_stays(api, old):
+async def test_custom_resource_stays_listed_when_a_field_with_the_wrong_type_becomes_selectable(api, old):
     await api.post(WIDGETS, {"metadata": {"name": "w"}, "spec": {"free": old}})
     inner = {
         "type": "object",

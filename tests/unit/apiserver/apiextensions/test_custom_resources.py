@@ -1,4 +1,4 @@
-"""CustomResourceDefinitions: served once established, checked by their schema, gone with all they defined."""
+"""Tests of CustomResourceDefinitions (CRDs): serving, schema validation and deletion."""
 
 import asyncio
 
@@ -16,19 +16,19 @@ from tests.support.apiserver.custom_resources import (
 )
 
 
-async def test_from_definition_to_objects_and_back(api):
+async def test_custom_resources_are_served_from_crd_creation_until_crd_deletion(api):
     await api.get(WIDGETS, 404)
     found = await define(api, definition())
     assert found["status"]["storedVersions"] == ["v1"]
     assert found["status"]["acceptedNames"]["listKind"] == "WidgetList"
-    made = await api.post(WIDGETS, widget(parts=[{"id": "a"}], junk=1, free={"any": {"thing": 1}}))
-    assert made["spec"] == {
+    created = await api.post(WIDGETS, widget(parts=[{"id": "a"}], junk=1, free={"any": {"thing": 1}}))
+    assert created["spec"] == {
         "size": 1,
         "color": "red",
         "parts": [{"id": "a", "count": 1}],
         "free": {"any": {"thing": 1}},
     }
-    assert made["metadata"]["generation"] == 1
+    assert created["metadata"]["generation"] == 1
     changed = await api.patch(f"{WIDGETS}/w", {"spec": {"size": 2}, "status": {"size": 7}})
     assert changed["metadata"]["generation"] == 2
     assert "status" not in changed
@@ -44,8 +44,8 @@ async def test_from_definition_to_objects_and_back(api):
     await api.post(WIDGETS, widget("blue", color="blue"))
     chosen = await api.get(f"{WIDGETS}?fieldSelector=spec.color=blue")
     assert [item["metadata"]["name"] for item in chosen["items"]] == ["blue"]
-    told = await api.patch(f"{WIDGETS}/w", {"spec": {"size": 3}}, 415, kind="strategic-merge-patch+json")
-    assert told["message"].endswith(
+    error = await api.patch(f"{WIDGETS}/w", {"spec": {"size": 3}}, 415, kind="strategic-merge-patch+json")
+    assert error["message"].endswith(
         "json-patch+json, application/merge-patch+json, application/apply-patch+yaml"
     )
     groups = await api.get("/apis/example.com/v1")
@@ -58,12 +58,12 @@ async def test_from_definition_to_objects_and_back(api):
     await until(gone)
     await api.get(WIDGETS, 404)
     await api.get("/apis/example.com/v1", 404)
-    # A new definition of that name begins with nothing.
+    # A new CRD with the same name starts without objects.
     await define(api, definition())
     assert (await api.get(WIDGETS))["items"] == []
 
 
-REFUSED = [
+INVALID_SPECS = [
     ({"size": 10}, "spec.size: Invalid value: 10: spec.size in body should be less than or equal to 9"),
     (
         {"size": "x"},
@@ -91,26 +91,29 @@ REFUSED = [
     ),
     (
         {"either": {}},
-        'spec.either: Invalid value: "": "spec.either" must validate one and only one schema (oneOf). Found none valid',
+        (
+            'spec.either: Invalid value: "": '
+            '"spec.either" must validate one and only one schema (oneOf). Found none valid'
+        ),
     ),
     ({"either": {"a": "x", "b": "y"}}, "Found 2 valid alternatives"),
 ]
 
 
 @pytest.fixture
-async def defined(api):
+async def widget_api(api):
     await define(api, definition())
     return api
 
 
-@pytest.mark.parametrize(("spec", "message"), REFUSED, ids=[str(row[0])[:30] for row in REFUSED])
-async def test_what_the_schema_refuses(defined, spec, message):
-    status = await defined.post(WIDGETS, widget(**spec), 422)
+@pytest.mark.parametrize(("spec", "message"), INVALID_SPECS, ids=[str(row[0])[:30] for row in INVALID_SPECS])
+async def test_custom_resource_that_violates_its_schema_is_rejected(widget_api, spec, message):
+    status = await widget_api.post(WIDGETS, widget(**spec), 422)
     assert message in status["message"]
     assert status["details"]["causes"]
 
 
-async def test_what_it_allows(defined):
+async def test_custom_resource_that_matches_its_schema_is_stored_unchanged(widget_api):
     spec = {
         "port": "http",
         "nothing": None,
@@ -118,30 +121,30 @@ async def test_what_it_allows(defined):
         "either": {"b": "y"},
         "labels": {"a": "b"},
     }
-    made = await defined.post(WIDGETS, widget(**spec))
-    assert made["spec"].items() >= spec.items()
+    created = await widget_api.post(WIDGETS, widget(**spec))
+    assert created["spec"].items() >= spec.items()
 
 
-async def test_unknown_fields_are_refused_or_told_of_as_the_client_wishes(defined):
-    status = await defined.post(f"{WIDGETS}?fieldValidation=Strict", widget(junk=1), 400)
+async def test_unknown_custom_resource_field_is_an_error_with_strict_validation_else_a_warning(widget_api):
+    status = await widget_api.post(f"{WIDGETS}?fieldValidation=Strict", widget(junk=1), 400)
     assert 'unknown field "spec.junk"' in status["message"]
-    response = await defined.send("POST", WIDGETS, widget(junk=1))
+    response = await widget_api.send("POST", WIDGETS, widget(junk=1))
     assert any(
         'unknown field \\"spec.junk\\"' in value for name, value in response.headers if name == "Warning"
     )
 
 
-async def test_columns(defined):
-    await defined.post(WIDGETS, widget(size=4))
+async def test_custom_resource_table_has_the_additional_printer_columns(widget_api):
+    await widget_api.post(WIDGETS, widget(size=4))
     ready = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
-    await defined.patch(f"{WIDGETS}/w/status", ready)
-    table = await defined.get(WIDGETS, accept="application/json;as=Table;v=v1;g=meta.k8s.io")
+    await widget_api.patch(f"{WIDGETS}/w/status", ready)
+    table = await widget_api.get(WIDGETS, accept="application/json;as=Table;v=v1;g=meta.k8s.io")
     assert [c["name"] for c in table["columnDefinitions"]] == ["Name", "Size", "Ready", "Age"]
     assert table["rows"][0]["cells"][:3] == ["w", 4, "True"]
 
 
-async def test_watching_ends_with_the_definition(defined):
-    response = await defined.send("GET", f"{WIDGETS}?watch=true&timeoutSeconds=60")
+async def test_custom_resource_watch_ends_when_the_crd_is_deleted(widget_api):
+    response = await widget_api.send("GET", f"{WIDGETS}?watch=true&timeoutSeconds=60")
     seen = []
 
     async def follow():
@@ -151,20 +154,20 @@ async def test_watching_ends_with_the_definition(defined):
             )
 
     task = asyncio.create_task(follow())
-    await defined.post(WIDGETS, widget())
-    await defined.call("DELETE", f"{DEFINITIONS}/widgets.example.com", code=200)
+    await widget_api.post(WIDGETS, widget())
+    await widget_api.call("DELETE", f"{DEFINITIONS}/widgets.example.com", code=200)
     await asyncio.wait_for(task, 10)
     assert seen[:2] == [("ADDED", "w"), ("DELETED", "w")]
 
 
-async def test_two_versions_of_one_object(api):
+async def test_custom_resource_is_served_in_both_versions_and_survives_storage_version_change(api):
     older = {"name": "v1beta1", "served": True, "storage": False, "schema": {"openAPIV3Schema": SCHEMA}}
     tree = definition()
     tree["spec"]["versions"].append(older)
     await define(api, tree)
     beta = WIDGETS.replace("/v1/", "/v1beta1/")
-    made = await api.post(beta, {**widget(), "apiVersion": "example.com/v1beta1"})
-    assert made["apiVersion"] == "example.com/v1beta1"
+    created = await api.post(beta, {**widget(), "apiVersion": "example.com/v1beta1"})
+    assert created["apiVersion"] == "example.com/v1beta1"
     assert (await api.get(f"{WIDGETS}/w"))["apiVersion"] == "example.com/v1"
     listed = await api.get(beta)
     assert (listed["apiVersion"], listed["items"][0]["apiVersion"]) == (
@@ -177,7 +180,7 @@ async def test_two_versions_of_one_object(api):
     assert "does not match the expected API version" in status["message"]
     groups = await api.get("/apis/example.com")
     assert [v["version"] for v in groups["versions"]] == ["v1", "v1beta1"]
-    # The stored version changes; what is stored stays readable.
+    # Stored objects stay readable when the storage version changes.
     patch = [{"op": "replace", "path": f"/spec/versions/{n}/storage", "value": bool(n)} for n in (0, 1)]
     await api.patch(f"{DEFINITIONS}/widgets.example.com", patch, kind="json-patch+json")
 
@@ -192,25 +195,25 @@ async def test_two_versions_of_one_object(api):
     assert (await api.patch(f"{WIDGETS}/w", {"spec": {"size": 6}}))["apiVersion"] == "example.com/v1"
 
 
-async def test_names_somebody_else_has(api):
+async def test_crd_with_conflicting_short_name_is_not_established(api):
     await define(api, definition())
     other = definition()
     other["metadata"]["name"] = "gadgets.example.com"
     other["spec"]["names"] = {"plural": "gadgets", "kind": "Gadget", "shortNames": ["wd"]}
     await api.post(DEFINITIONS, other)
 
-    async def judged():
+    async def conditions():
         found = await api.get(f"{DEFINITIONS}/gadgets.example.com")
         return {c["type"]: (c["status"], c["reason"]) for c in found["status"]["conditions"]}
 
-    assert await until(judged) == {
+    assert await until(conditions) == {
         "NamesAccepted": ("False", "ShortNamesConflict"),
         "Established": ("False", "NotAccepted"),
     }
     await api.get("/apis/example.com/v1/namespaces/default/gadgets", 404)
 
 
-BAD = [
+INVALID_DEFINITIONS = [
     (lambda d: d["metadata"].update(name="x.example.com"), "metadata.name"),
     (lambda d: d["spec"].update(scope="Galaxy"), "spec.scope"),
     (lambda d: d["spec"]["versions"][0].update(storage=False), "spec.versions"),
@@ -258,15 +261,17 @@ BAD = [
 ]
 
 
-@pytest.mark.parametrize(("spoil", "field"), BAD, ids=[row[1] for row in BAD])
-async def test_bad_definitions(api, spoil, field):
+@pytest.mark.parametrize(
+    ("make_invalid", "field"), INVALID_DEFINITIONS, ids=[row[1] for row in INVALID_DEFINITIONS]
+)
+async def test_invalid_crd_is_rejected_and_the_error_names_the_field(api, make_invalid, field):
     tree = definition()
-    spoil(tree)
+    make_invalid(tree)
     status = await api.post(DEFINITIONS, tree, 422)
     assert field in {cause["field"] for cause in status["details"]["causes"]}
 
 
-def ruled(*rules, **properties):
+def schema_with_rules(*rules, **properties):
     spec = {
         "type": "object",
         "x-kubernetes-validations": [{"rule": rule} for rule in rules],
@@ -289,12 +294,12 @@ def ruled(*rules, **properties):
         ("'self.b' == ''", ""),
     ],
 )
-async def test_rules_about_fields_that_are_none(api, rule, field):
+async def test_crd_rule_that_references_an_undefined_field_is_rejected(api, rule, field):
     number = {"type": "integer"}
     free = {"type": "object", "properties": {"y": number}, "x-kubernetes-preserve-unknown-fields": True}
     inner = {"type": "object", "properties": {"y": number}}
     tree = definition(
-        schema=ruled(
+        schema=schema_with_rules(
             rule, **{"a": number, "a-b": number, "o": inner, "free": free, "bare": {"type": "object"}}
         )
     )
@@ -306,8 +311,8 @@ async def test_rules_about_fields_that_are_none(api, rule, field):
         assert f": undefined field '{field}'\n | {rule}\n | ." in cause["message"]
 
 
-async def test_a_rule_is_a_question(api):
-    tree = definition(schema=ruled("self.a + 1", a={"type": "integer"}))
+async def test_crd_rule_must_evaluate_to_a_boolean(api):
+    tree = definition(schema=schema_with_rules("self.a + 1", a={"type": "integer"}))
     del tree["spec"]["versions"][0]["selectableFields"]
     found = await api.post(DEFINITIONS, tree, code=422)
     assert "cel expression must evaluate to a bool" in found["message"]
@@ -322,13 +327,13 @@ async def test_a_rule_is_a_question(api):
         (".spec.tags[0]", "does not refer to a valid field"),
     ],
 )
-async def test_fields_that_cannot_be_selected(api, path, why):
+async def test_crd_with_invalid_selectable_field_is_rejected(api, path, why):
     status = await api.post(DEFINITIONS, definition(selectableFields=[{"jsonPath": path}]), code=422)
     assert why in status["message"]
 
 
-async def test_rules_wait_until_the_object_is_sound(api):
-    tree = definition(schema=ruled("self.a > 1", a={"type": "integer", "minimum": 0}))
+async def test_cel_rules_are_skipped_when_custom_resource_has_a_type_error(api):
+    tree = definition(schema=schema_with_rules("self.a > 1", a={"type": "integer", "minimum": 0}))
     del tree["spec"]["versions"][0]["selectableFields"]
     await define(api, tree)
     body = {"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "w"}}
@@ -348,7 +353,7 @@ def with_rule(schema, rule):
     return {**schema, "x-kubernetes-validations": [{"rule": rule}]}
 
 
-async def test_a_stricter_schema_blocks_only_what_changes(api):
+async def test_stricter_crd_schema_rejects_only_changed_fields(api):
     def spec(number, text):
         parts = SCHEMA["properties"]["spec"]["properties"]["parts"]
         part = {**parts["items"], "properties": {"id": {"type": "string"}, "count": number}}
@@ -375,7 +380,7 @@ async def test_a_stricter_schema_blocks_only_what_changes(api):
         await api.patch(f"{WIDGETS}/w", {"spec": change}, code)
 
 
-async def test_rules_that_may_cost_too_much_are_refused_as_by_kube_apiserver(api):
+async def test_crd_rule_with_excessive_estimated_cost_is_rejected(api):
     text = {"type": "string"}
     numbers, texts = ({"type": "array", "items": item} for item in ({"type": "integer"}, text))
     pairs = "self.all(x, self.exists(y, x == y))"
@@ -388,14 +393,14 @@ async def test_rules_that_may_cost_too_much_are_refused_as_by_kube_apiserver(api
         (with_rule(text, "self.matches('^a')"), 201),
         ({"type": "array", "items": with_rule({**text, "maxLength": 10}, "self.contains('a')")}, 201),
     ):
-        answer = await api.post(f"{DEFINITIONS}?dryRun=All", with_spec(spec), code)
+        response = await api.post(f"{DEFINITIONS}?dryRun=All", with_spec(spec), code)
         assert (
             code == 201
-            or "estimated rule cost exceeds budget by factor of more than 100x" in answer["message"]
+            or "estimated rule cost exceeds budget by factor of more than 100x" in response["message"]
         )
 
 
-async def test_the_metadata_of_embedded_objects_has_known_fields_only(api):
+async def test_unknown_metadata_fields_of_embedded_resources_are_rejected_or_pruned(api):
     embedded = {
         "type": "object",
         "x-kubernetes-embedded-resource": True,
@@ -408,7 +413,7 @@ async def test_the_metadata_of_embedded_objects_has_known_fields_only(api):
     assert (await api.post(WIDGETS, tree))["spec"]["metadata"] == {"name": "p"}
 
 
-async def test_a_replaced_definition_still_takes_its_objects_along(api):
+async def test_crd_updated_with_put_still_gets_the_cleanup_finalizer_on_deletion(api):
     await define(api, definition())
     path = f"{DEFINITIONS}/widgets.example.com"
     await api.replace(path, definition())
@@ -417,7 +422,7 @@ async def test_a_replaced_definition_still_takes_its_objects_along(api):
     ]
 
 
-async def test_an_update_needs_a_version_and_one_of_status_keeps_metadata(api):
+async def test_custom_resource_updates_follow_kubernetes_rules_for_resource_version_and_metadata(api):
     await define(api, definition())
     await api.post(WIDGETS, widget() | {"metadata": {"name": "w", "labels": {"a": "b"}}})
     assert "must be specified for an update" in (await api.put(f"{WIDGETS}/w", widget(), 422))["message"]
@@ -426,23 +431,23 @@ async def test_an_update_needs_a_version_and_one_of_status_keeps_metadata(api):
     assert (meta["labels"], meta.get("annotations")) == ({"a": "b"}, None)
 
 
-async def test_a_deprecated_version_warns(api):
+async def test_deprecated_crd_version_returns_a_warning(api):
     tree = definition(deprecated=True)
     tree["spec"]["versions"] += definition(name="v2", storage=False)["spec"]["versions"]
     await define(api, tree)
-    told = '299 - "example.com/v1 Widget is deprecated; use example.com/v2 Widget"'
-    assert ("Warning", told) in (await api.send("GET", WIDGETS)).headers
+    warning = '299 - "example.com/v1 Widget is deprecated; use example.com/v2 Widget"'
+    assert ("Warning", warning) in (await api.send("GET", WIDGETS)).headers
     assert "Warning" not in dict((await api.send("GET", WIDGETS.replace("v1", "v2"))).headers)
 
 
-async def test_lists_have_the_kind_that_the_definition_names(api):
+async def test_custom_resource_list_has_the_list_kind_from_the_crd(api):
     tree = definition()
     tree["spec"]["names"]["listKind"] = "Widgets"
     await define(api, tree)
     assert (await api.get(WIDGETS))["kind"] == "Widgets"
 
 
-async def test_a_rule_that_ratcheting_spares_is_a_warning(api):
+async def test_cel_rule_violation_in_an_unchanged_field_is_only_a_warning(api):
     await define(api, definition())
     await api.post(WIDGETS, widget())
     spec = {
@@ -453,8 +458,8 @@ async def test_a_rule_that_ratcheting_spares_is_a_warning(api):
     await api.patch(f"{DEFINITIONS}/widgets.example.com", stricter)
 
     async def warns():
-        answer = await api.send("PUT", f"{WIDGETS}/w", await api.get(f"{WIDGETS}/w"))
-        assert answer.code == 200
-        return "small" in dict(answer.headers).get("Warning", "")
+        response = await api.send("PUT", f"{WIDGETS}/w", await api.get(f"{WIDGETS}/w"))
+        assert response.code == 200
+        return "small" in dict(response.headers).get("Warning", "")
 
     await until(warns)

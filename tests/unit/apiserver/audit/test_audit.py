@@ -1,4 +1,4 @@
-"""The audit log: what is noted, and where."""
+"""Tests of the audit log: policy rules, recorded events and the log file."""
 
 import asyncio
 
@@ -57,12 +57,12 @@ LEASES = AccessRequest(verb="update", group="coordination.k8s.io", plural="lease
         ({"resources": [{}]}, AccessRequest(verb="get", path="/healthz"), False),
     ],
 )
-def test_rules(rule, access, matches):
+def test_audit_rule_matches_by_user_verb_resource_namespace_and_url(rule, access, matches):
     found = policy({**rule, "level": "Metadata"}).of(JOE, access)
     assert found.level == ("Metadata" if matches else "None")
 
 
-def test_the_first_rule_decides():
+def test_first_matching_audit_rule_decides_the_level():
     rules = ({"level": "None", "verbs": ["get"]}, {"level": "Request"})
     assert policy(*rules).of(JOE, SECRETS).level == "None"
     assert policy(*rules).of(JOE, LEASES).level == "Request"
@@ -80,7 +80,7 @@ def test_the_first_rule_decides():
         {**HEAD, "rules": [{"level": "Metadata", "nonResourceURLs": ["/a"], "namespaces": ["b"]}]},
     ],
 )
-def test_bad_policies(tree):
+def test_invalid_audit_policy_is_rejected(tree):
     with pytest.raises(InvalidAuditPolicy):
         policy_of(tree)
 
@@ -89,8 +89,8 @@ def lines(path):
     return [msgspec.json.decode(line) for line in path.read_bytes().splitlines()]
 
 
-def test_the_file_is_turned_over(tmp_path):
-    file = LogFile(path=tmp_path / "deep" / "audit.log", size=10, kept=2)
+def test_audit_log_file_is_rotated(tmp_path):
+    file = LogFile(path=tmp_path / "deep" / "audit.log", size=10, max_backups=2)
     for number in range(5):
         file.append(f"line {number}\n".encode())
     found = {path.name: path.read_text() for path in (tmp_path / "deep").iterdir()}
@@ -98,8 +98,8 @@ def test_the_file_is_turned_over(tmp_path):
     assert file.path.stat().st_mode & 0o777 == 0o600
 
 
-async def test_too_much_is_lost_and_counted(tmp_path, monkeypatch):
-    monkeypatch.setattr(log_backend, "QUEUE_LIMIT", 2)
+async def test_audit_events_beyond_the_queue_limit_are_dropped_and_counted(tmp_path, monkeypatch):
+    monkeypatch.setattr(log_backend, "MAX_QUEUED_EVENTS", 2)
     sink = LogBackend(LogFile(path=tmp_path / "a"))
     for _ in range(5):
         sink.put(b"{}")
@@ -108,7 +108,7 @@ async def test_too_much_is_lost_and_counted(tmp_path, monkeypatch):
     assert (tmp_path / "a").read_bytes() == b"{}\n{}\n"
 
 
-async def test_a_full_disk_stops_nothing(tmp_path):
+async def test_audit_log_write_error_is_counted_and_not_raised(tmp_path):
     (tmp_path / "file").write_text("")
     sink = LogBackend(LogFile(path=tmp_path / "file" / "below"))
     sink.put(b"{}")
@@ -118,18 +118,18 @@ async def test_a_full_disk_stops_nothing(tmp_path):
 
 def record(tmp_path, rules, request, access, response):
     sink = LogBackend(LogFile(path=tmp_path / "log"))
-    made = Auditor(rules, sink).begin(request, access)
-    if made is not None:
-        made.stage("ResponseComplete", response)
+    audit_record = Auditor(rules, sink).begin(request, access)
+    if audit_record is not None:
+        audit_record.stage("ResponseComplete", response)
     sink._write()
     return lines(tmp_path / "log") if (tmp_path / "log").exists() else []
 
 
-def test_levels_say_more_and_more(tmp_path):
+def test_audit_level_decides_whether_request_and_response_bodies_are_logged(tmp_path):
     body = b'{"metadata":{"name":"x","managedFields":[]},"data":{}}'
     request = Request(method="PUT", path=f"{MAPS}/x", user=JOE, query={"dryRun": "All"}, body=body)
     access = AccessRequest(verb="update", plural="configmaps", namespace="default", name="x")
-    answers = Response(body=body)
+    response = Response(body=body)
     for level, fields in (
         ("Metadata", set()),
         ("Request", {"requestObject"}),
@@ -138,7 +138,7 @@ def test_levels_say_more_and_more(tmp_path):
         folder = tmp_path / level
         folder.mkdir()
         rules = policy({"level": level}, omitManagedFields=True, omitStages=["RequestReceived"])
-        (event,) = record(folder, rules, request, access, answers)
+        (event,) = record(folder, rules, request, access, response)
         assert {name for name in event if name.endswith("Object")} == fields
         assert event["objectRef"] == {
             "resource": "configmaps",
@@ -148,10 +148,10 @@ def test_levels_say_more_and_more(tmp_path):
         }
         assert event["requestURI"] == f"{MAPS}/x?dryRun=All"
         assert all("managedFields" not in event[name]["metadata"] for name in fields)
-    assert record(tmp_path, policy({"level": "None"}), request, access, answers) == []
+    assert record(tmp_path, policy({"level": "None"}), request, access, response) == []
 
 
-async def test_a_server_notes_requests(make_server, start, tmp_path, config_map):
+async def test_server_audits_allowed_and_forbidden_requests(make_server, start, tmp_path, config_map):
     auditor = Auditor(policy({"level": "Request"}), LogBackend(LogFile(path=tmp_path / "log")))
     server = make_server(auditor=auditor)
     async with start(server) as api:
@@ -172,7 +172,7 @@ async def test_a_server_notes_requests(make_server, start, tmp_path, config_map)
     assert refused["requestObject"]["metadata"]["name"] == "a"
 
 
-async def test_streams_are_noted_as_well(make_server, start, tmp_path):
+async def test_pod_exec_request_is_audited(make_server, start, tmp_path):
     auditor = Auditor(policy({"level": "Metadata"}), LogBackend(LogFile(path=tmp_path / "log")))
     server = make_server(auditor=auditor)
     async with start(server):
@@ -186,7 +186,7 @@ async def test_streams_are_noted_as_well(make_server, start, tmp_path):
     assert events[1]["responseStatus"]["code"] == 403
 
 
-async def test_what_goes_through_a_proxy_is_noted_and_counted(make_server, start, tmp_path):
+async def test_service_proxy_request_is_audited_and_counted_in_metrics(make_server, start, tmp_path):
     auditor = Auditor(policy({"level": "Metadata"}), LogBackend(LogFile(path=tmp_path / "log")))
     server = make_server(auditor=auditor)
     async with start(server):
@@ -195,8 +195,8 @@ async def test_what_goes_through_a_proxy_is_noted_and_counted(make_server, start
         path = "/api/v1/namespaces/default/services/http:web:80/proxy/a"
         async with aiohttp.ClientSession(url) as session:
             for token, code in (("admin-token", 404), ("joe-token", 403)):
-                async with session.put(path, headers={"Authorization": f"Bearer {token}"}) as answer:
-                    assert answer.status == code
+                async with session.put(path, headers={"Authorization": f"Bearer {token}"}) as response:
+                    assert response.status == code
         sock.close()
         text = exposition(server.metrics.collect()).decode()
     labels = {"verb": "PUT", "group": "", "resource": "", "subresource": "", "scope": ""}
@@ -213,7 +213,7 @@ async def test_what_goes_through_a_proxy_is_noted_and_counted(make_server, start
     }
 
 
-async def test_a_watch_is_noted_when_it_begins_and_when_it_ends(make_server, start, tmp_path):
+async def test_watch_is_audited_when_it_starts_and_when_it_ends(make_server, start, tmp_path):
     auditor = Auditor(policy({"level": "Metadata"}), LogBackend(LogFile(path=tmp_path / "log")))
     async with start(make_server(auditor=auditor)) as api:
         events = await api.watch("/api/v1/namespaces?watch=1")
@@ -224,24 +224,29 @@ async def test_a_watch_is_noted_when_it_begins_and_when_it_ends(make_server, sta
     assert stages == ["RequestReceived", "ResponseStarted", "ResponseComplete"]
 
 
-@pytest.mark.attack("LAN host", "wipes or evades the audit log")
-@pytest.mark.parametrize("stranger", [ANONYMOUS, User("")], ids=["none", "wrong"])
-def test_strangers_do_not_turn_the_log_over(tmp_path, stranger):
-    sink = LogBackend(LogFile(path=tmp_path / "log", size=50_000, kept=0))
+@pytest.mark.attack("LAN host", "overwrites or evades the audit log")
+@pytest.mark.parametrize("unauthenticated_user", [ANONYMOUS, User("")], ids=["none", "wrong"])
+def test_unauthenticated_requests_cannot_push_other_entries_out_of_the_audit_log(
+    tmp_path, unauthenticated_user
+):
+    sink = LogBackend(LogFile(path=tmp_path / "log", size=50_000, max_backups=0))
     auditor = Auditor(policy({"level": "Request"}), sink)
     long = "a" * 8000
-    for user in (JOE, *[stranger] * 100):
+    for user in (JOE, *[unauthenticated_user] * 100):
         request = Request(
             method="GET", path=f"/{long}", user=user, headers={"user-agent": long, "audit-id": long}
         )
         auditor.begin(request, AccessRequest(verb="get", path=request.path))
         sink._write()
-    assert [event["user"] for event in lines(tmp_path / "log")] == [JOE.tree(), *[stranger.tree()] * 2]
+    assert [event["user"] for event in lines(tmp_path / "log")] == [
+        JOE.tree(),
+        *[unauthenticated_user.tree()] * 2,
+    ]
     assert lines(tmp_path / "log.anonymous")
 
 
-@pytest.mark.attack("LAN host", "wipes or evades the audit log")
+@pytest.mark.attack("LAN host", "overwrites or evades the audit log")
 @pytest.mark.parametrize("body", [b'{"items":1}', b"[" * 100_000, b'{"a":"\xff"}'], ids=range(3))
-def test_no_body_keeps_a_request_out_of_the_log(tmp_path, body):
+def test_request_with_malformed_body_is_still_audited(tmp_path, body):
     rules = policy({"level": "Request"}, omitManagedFields=True, omitStages=["RequestReceived"])
     assert record(tmp_path, rules, Request(method="GET", path=MAPS, user=JOE, body=body), SECRETS, Response())

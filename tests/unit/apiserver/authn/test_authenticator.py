@@ -1,4 +1,4 @@
-"""Token files, tokens of browsers, and nobody."""
+"""Tests of token files, tokens in WebSocket subprotocols, and anonymous requests."""
 
 import base64
 import os
@@ -18,18 +18,18 @@ from edgekube.apiserver.base.user import ANONYMOUS, User
 PROTOCOL = "base64url.bearer.authorization.k8s.io."
 
 
-def test_lines_of_a_token_file():
+def test_token_file_is_parsed_into_users_and_groups():
     text = 'abc,ann,1,"dev,ops"\n\n# none\nxyz, bob ,2\n'
     assert read_tokens(text) == {"abc": User("ann", ("dev", "ops"), "1"), "xyz": User("bob", (), "2")}
 
 
 @pytest.mark.parametrize("text", ["abc", "abc,ann", ",ann,1", "abc,,1"])
-def test_broken_lines(text):
+def test_malformed_token_file_line_is_reported_with_its_number(text):
     with pytest.raises(InvalidTokenFile, match="line 1"):
         read_tokens(text)
 
 
-async def test_a_token_file_is_read_again(tmp_path):
+async def test_reloading_the_static_token_file_keeps_the_last_valid_content_on_error(tmp_path):
     path = tmp_path / "tokens"
     now = [0.0]
     path.write_text("one,ann,1\n")
@@ -53,13 +53,13 @@ async def test_a_token_file_is_read_again(tmp_path):
     assert (await tokens.authenticate(two)).name == "bob"
 
 
-async def test_nobody_is_refused_when_anonymous_is_off():
+async def test_request_without_credentials_is_rejected_when_anonymous_access_is_disabled():
     assert await AuthenticatorChain(()).user_of(Credentials()) == ANONYMOUS
     with pytest.raises(Unauthorized):
         await AuthenticatorChain((), anonymous=False).user_of(Credentials())
 
 
-def test_a_browser_sends_its_token_as_a_subprotocol():
+def test_bearer_token_is_read_from_websocket_subprotocol():
     encoded = base64.urlsafe_b64encode(b"tok?en~").decode().rstrip("=")
     headers = {"sec-websocket-protocol": f"v4.channel.k8s.io, {PROTOCOL}{encoded}"}
     assert credentials_of(headers, None).token == "tok?en~"

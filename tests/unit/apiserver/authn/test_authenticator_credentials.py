@@ -1,4 +1,4 @@
-"""Who somebody is, and what they may do."""
+"""Tests of authentication with certificates and tokens, and of the built-in authorization rules."""
 
 import base64
 from datetime import UTC, datetime, timedelta
@@ -21,32 +21,32 @@ JOE = User("joe", ("system:authenticated",))
 ROOT = User("root", ("system:masters",))
 
 
-class Objects:
-    """Stored objects by plural, namespace and name."""
+class FakeStorage:
+    """A fake storage whose objects are passed as keyword arguments named `<plural>_<name>`."""
 
     def __init__(self, **objects):
         self.objects = objects
 
-    async def find(self, row, key):
-        return self.objects.get(f"{row.plural}_{key.name}".replace("-", "_"))
+    async def find(self, resource, key):
+        return self.objects.get(f"{resource.plural}_{key.name}".replace("-", "_"))
 
-    async def find_as(self, row, key, *, shape):
-        return msgspec.convert(await self.find(row, key), shape | None)
+    async def find_as(self, resource, key, *, shape):
+        return msgspec.convert(await self.find(resource, key), shape | None)
 
 
-def test_credentials_are_read_from_headers():
+def test_only_bearer_tokens_are_read_from_the_authorization_header():
     assert credentials_of({"authorization": "Bearer abc"}, None) == Credentials(token="abc")
     assert credentials_of({"authorization": "Basic abc"}, None) == Credentials()
 
 
-async def test_a_certificate_names_user_and_groups():
+async def test_client_certificate_subject_provides_user_and_groups():
     subject = ((("commonName", "ann"),), (("organizationName", "a"),), (("organizationName", "b"),))
     user = await CertificateAuthenticator().authenticate(Credentials(certificate={"subject": subject}))
     assert (user.name, user.groups) == ("ann", ("a", "b", "system:authenticated"))
     assert await CertificateAuthenticator().authenticate(Credentials()) is None
 
 
-async def test_the_first_that_knows_wins_and_unknown_tokens_are_refused():
+async def test_authenticator_chain_accepts_known_tokens_and_rejects_unknown_ones():
     chain = AuthenticatorChain([StaticTokenAuthenticator({"t": User("tom", ("g",))})])
     user = await chain.user_of(Credentials(token="t"))
     assert (user.name, user.groups) == ("tom", ("g", "system:authenticated"))
@@ -67,7 +67,7 @@ def bootstrap_secret(**data):
 
 
 @pytest.mark.parametrize(
-    ("token", "data", "known"),
+    ("token", "data", "is_valid"),
     [
         ("abcdef.0123456789abcdef", {}, True),
         ("abcdef.0123456789abcdee", {}, False),
@@ -79,16 +79,18 @@ def bootstrap_secret(**data):
         ("abcdef.0123456789abcdef", {"usage-bootstrap-authentication": "false"}, False),
     ],
 )
-async def test_bootstrap_tokens(token, data, known):
-    objects = Objects(secrets_bootstrap_token_abcdef=bootstrap_secret(**data))
+async def test_bootstrap_token_must_match_an_unexpired_and_usable_secret(token, data, is_valid):
+    objects = FakeStorage(secrets_bootstrap_token_abcdef=bootstrap_secret(**data))
     user = await BootstrapTokenAuthenticator(objects, lambda: NOW).authenticate(Credentials(token=token))
-    assert (user is not None) == known
+    assert (user is not None) == is_valid
     if user:
         assert (user.name, user.groups) == ("system:bootstrap:abcdef", ("system:bootstrappers",))
 
 
 async def authenticate_bootstrap_token(secret):
-    authenticator = BootstrapTokenAuthenticator(Objects(secrets_bootstrap_token_abcdef=secret), lambda: NOW)
+    authenticator = BootstrapTokenAuthenticator(
+        FakeStorage(secrets_bootstrap_token_abcdef=secret), lambda: NOW
+    )
     return await authenticator.authenticate(Credentials(token="abcdef.0123456789abcdef"))
 
 
@@ -107,7 +109,7 @@ async def test_bootstrap_token_grants_only_bootstrapper_groups():
     assert await authenticate_bootstrap_token(forbidden) is None
 
 
-def test_signatures(signing_key):
+def test_token_signer_rejects_forged_and_malformed_tokens(signing_key):
     signer = TokenSigner(signing_key)
     token = signer.sign({"sub": "x"})
     assert signer.verify(token) == {"sub": "x"}
@@ -119,7 +121,7 @@ def test_signatures(signing_key):
 
 
 @pytest.mark.parametrize(
-    ("later", "uid", "audiences", "known"),
+    ("elapsed_seconds", "uid", "audiences", "is_valid"),
     [
         (0, "u1", ("api",), True),
         (600, "u1", ("api",), False),
@@ -128,33 +130,38 @@ def test_signatures(signing_key):
     ],
 )
 @pytest.mark.parametrize("step", [0, 86400, -86400], ids="clock set by {}".format)
-async def test_account_tokens(signing_key, later, uid, audiences, known, step):
+async def test_service_account_token_validation_is_correct_when_the_system_clock_jumps(
+    signing_key, elapsed_seconds, uid, audiences, is_valid, step
+):
     clock = [NOW]
     tick = [0.0]
     config = ServiceAccountTokenConfig(key=signing_key, issuer="me", audiences=("api",))
     tokens = ServiceAccountTokens(
-        config, Objects(serviceaccounts_sa={"metadata": {"uid": uid}}), lambda: clock[0], tick=lambda: tick[0]
+        config,
+        FakeStorage(serviceaccounts_sa={"metadata": {"uid": uid}}),
+        lambda: clock[0],
+        tick=lambda: tick[0],
     )
     token = tokens.issue("ns", {"name": "sa", "uid": "u1"}, seconds=600, audiences=audiences)
-    clock[0] += timedelta(seconds=later + step)
-    tick[0] += later
+    clock[0] += timedelta(seconds=elapsed_seconds + step)
+    tick[0] += elapsed_seconds
     user = await tokens.authenticate(Credentials(token=token))
-    assert (user is not None) == known
+    assert (user is not None) == is_valid
     if user:
         assert user.name == "system:serviceaccount:ns:sa"
-    assert await tokens.authenticate(Credentials(token=token)) == user, "the remembered answer is the same"
+    assert await tokens.authenticate(Credentials(token=token)) == user, "the cached result should be the same"
 
 
-def test_impersonation_is_for_masters():
+def test_system_masters_may_impersonate_and_ordinary_users_may_not():
     headers = {"impersonate-user": "joe", "impersonate-group": "a\nb", "impersonate-extra-x": "y"}
-    rights = AuthorizerChain([BuiltInAuthorizer()])
+    authorizer = AuthorizerChain([BuiltInAuthorizer()])
     action = AccessRequest(verb="get", path="/version")
-    user = impersonated_user(ROOT, headers, rights, action=action)
+    user = impersonated_user(ROOT, headers, authorizer, action=action)
     assert (user.name, user.groups) == ("joe", ("a", "b", "system:authenticated"))
     assert user.extra == {"x": ("y",)}
     with pytest.raises(Forbidden):
-        impersonated_user(JOE, headers, rights, action=action)
-    assert impersonated_user(JOE, {}, rights, action=action) is JOE
+        impersonated_user(JOE, headers, authorizer, action=action)
+    assert impersonated_user(JOE, {}, authorizer, action=action) is JOE
 
 
 PODS = AccessRequest(verb="list", plural="pods", namespace="default")
@@ -177,7 +184,7 @@ PODS = AccessRequest(verb="list", plural="pods", namespace="default")
         (JOE, AccessRequest(verb="create", group="authentication.k8s.io", plural="tokenreviews"), False),
     ],
 )
-def test_built_in_rights(user, access, allowed):
+def test_built_in_authorizer_allows_only_the_default_permissions(user, access, allowed):
     chain = AuthorizerChain([BuiltInAuthorizer(frozenset({"system:kube-scheduler"}))])
     assert chain.allows(user, access) is allowed
 
@@ -187,23 +194,30 @@ def test_built_in_rights(user, access, allowed):
     [
         (
             "/api/v1/namespaces/default/pods",
-            'pods is forbidden: User "joe" cannot list resource "pods" in API group "" in the namespace "default"',
+            (
+                'pods is forbidden: User "joe" cannot list resource "pods" in API group "" in the '
+                'namespace "default"'
+            ),
         ),
         (
             "/apis/apps/v1/namespaces/x/deployments/d",
             (
-                'deployments.apps "d" is forbidden: User "joe" cannot get resource "deployments" in API group "apps" '
+                'deployments.apps "d" is forbidden: '
+                'User "joe" cannot get resource "deployments" in API group "apps" '
                 'in the namespace "x"'
             ),
         ),
         (
             "/api/v1/nodes",
-            'nodes is forbidden: User "joe" cannot list resource "nodes" in API group "" at the cluster scope',
+            (
+                'nodes is forbidden: User "joe" cannot list resource "nodes" in API group "" at the '
+                "cluster scope"
+            ),
         ),
         ("/metrics", 'forbidden: User "joe" cannot get path "/metrics"'),
     ],
 )
-async def test_refusals_in_kubernetes_words(api, path, message):
+async def test_forbidden_messages_match_kubernetes(api, path, message):
     status = await api.get(path, code=403, user=JOE)
     assert (status["reason"], status["message"]) == ("Forbidden", message)
 
@@ -219,7 +233,7 @@ async def test_refusals_in_kubernetes_words(api, path, message):
         ),
     ],
 )
-async def test_questions_that_are_none(api, spec, field):
+async def test_invalid_subject_access_review_is_rejected(api, spec, field):
     path = "/apis/authorization.k8s.io/v1/subjectaccessreviews"
     status = await api.post(path, {"spec": spec}, code=422)
     assert status["message"].startswith('SubjectAccessReview.authorization.k8s.io "" is invalid: ')

@@ -1,4 +1,4 @@
-"""Who may act as whom, and what that makes of them."""
+"""Tests of the permissions that impersonation requires, and of the resulting user."""
 
 from types import SimpleNamespace
 
@@ -13,8 +13,8 @@ ANN = User("ann", ("system:authenticated",))
 LIST = AccessRequest(verb="list", plural="pods", namespace="default")
 
 
-class Asked:
-    """An authorizer that allows `impersonate` on all but some resources, and remembers what it was asked."""
+class RecordingAuthorizer:
+    """An authorizer that records its checks and allows `impersonate` except on the given resources."""
 
     def __init__(self, *refused):
         self.refused = refused
@@ -28,7 +28,7 @@ class Asked:
         return resource not in self.refused
 
 
-FULL = {
+ALL_HEADERS = {
     "impersonate-user": "joe",
     "impersonate-group": "a\nb",
     "impersonate-uid": "7",
@@ -36,12 +36,12 @@ FULL = {
 }
 
 
-def test_each_part_needs_its_right():
-    asked = Asked()
-    user = impersonated_user(ANN, FULL, AuthorizerChain([asked]), action=LIST)
+def test_impersonation_authorizes_user_groups_uid_and_extras_separately():
+    authorizer = RecordingAuthorizer()
+    user = impersonated_user(ANN, ALL_HEADERS, AuthorizerChain([authorizer]), action=LIST)
     assert user == User("joe", ("a", "b", "system:authenticated"), "7", {"example.com/team": ("x", "y")})
     reviews = "authentication.k8s.io"
-    assert asked.seen == [
+    assert authorizer.seen == [
         ("impersonate", "", "users", "", "joe"),
         ("impersonate", "", "groups", "", "a"),
         ("impersonate", "", "groups", "", "b"),
@@ -52,9 +52,9 @@ def test_each_part_needs_its_right():
 
 
 @pytest.mark.parametrize("refused", ["users", "groups", "uids", "userextras/example.com/team"])
-def test_one_missing_right_refuses_it_all(refused):
+def test_impersonation_is_forbidden_if_one_permission_is_missing(refused):
     with pytest.raises(Forbidden):
-        impersonated_user(ANN, FULL, AuthorizerChain([Asked(refused)]), action=LIST)
+        impersonated_user(ANN, ALL_HEADERS, AuthorizerChain([RecordingAuthorizer(refused)]), action=LIST)
 
 
 @pytest.mark.parametrize(
@@ -72,20 +72,20 @@ def test_one_missing_right_refuses_it_all(refused):
         ),
     ],
 )
-def test_groups_that_come_by_themselves(name, groups, needs):
-    asked = Asked()
+def test_impersonated_service_account_and_anonymous_user_get_implicit_groups(name, groups, needs):
+    authorizer = RecordingAuthorizer()
     assert (
-        impersonated_user(ANN, {"impersonate-user": name}, AuthorizerChain([asked]), action=LIST).groups
+        impersonated_user(ANN, {"impersonate-user": name}, AuthorizerChain([authorizer]), action=LIST).groups
         == groups
     )
-    assert asked.seen == [needs]
+    assert authorizer.seen == [needs]
 
 
 @pytest.mark.parametrize("header", ["impersonate-group", "impersonate-uid", "impersonate-extra-x"])
-def test_a_user_must_be_named(header):
+def test_impersonating_group_uid_or_extra_requires_a_user_header(header):
     assert is_impersonating({header: "x"})
     with pytest.raises(InternalError, match="without impersonating a user"):
-        impersonated_user(ANN, {header: "x"}, AuthorizerChain([Asked()]), action=LIST)
+        impersonated_user(ANN, {header: "x"}, AuthorizerChain([RecordingAuthorizer()]), action=LIST)
 
 
 ON_PI = {"authentication.kubernetes.io/node-name": ("pi",)}
@@ -111,9 +111,11 @@ MODES = {
         (User("ann", extra=ON_PI), "system:node:pi", "", {"arbitrary-node"}),
     ],
 )
-def test_a_constrained_mode_is_for_its_own_identities_and_needs_both_rights(user, name, group, modes):
-    def acting(rights):
-        granted = SimpleNamespace(allows=lambda _, asked: (asked.verb, asked.group, asked.plural) in rights)
+def test_constrained_impersonation_requires_identity_and_action_permissions(user, name, group, modes):
+    def impersonate_with(rights):
+        granted = SimpleNamespace(
+            allows=lambda _, access: (access.verb, access.group, access.plural) in rights
+        )
         headers = {"impersonate-user": name, "impersonate-group": group}
         try:
             return impersonated_user(user, headers, AuthorizerChain([granted]), action=LIST)
@@ -123,7 +125,7 @@ def test_a_constrained_mode_is_for_its_own_identities_and_needs_both_rights(user
     for mode, plurals in MODES.items():
         identity = {(f"impersonate:{mode}", "authentication.k8s.io", plural) for plural in plurals}
         action = {(f"impersonate-on:{mode}:list", "", "pods")}
-        assert (acting(identity), acting(action)) == (None, None)
-        found = acting(identity | action)
+        assert (impersonate_with(identity), impersonate_with(action)) == (None, None)
+        found = impersonate_with(identity | action)
         assert bool(found) == (mode in modes)
         assert not found or ("system:nodes" in found.groups) == mode.endswith("node")

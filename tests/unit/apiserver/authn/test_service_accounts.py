@@ -1,4 +1,4 @@
-"""ServiceAccount tokens: what they are bound to, whom they are for, and how others verify them."""
+"""Tests of ServiceAccount tokens: bound objects, audiences and verification by other services."""
 
 import base64
 from datetime import UTC, datetime, timedelta
@@ -34,7 +34,7 @@ def decoded(text):
 
 
 @pytest.mark.parametrize("kind", BOUND)
-async def test_a_token_ends_with_what_it_is_bound_to(api, account, kind):
+async def test_bound_token_becomes_invalid_when_its_object_is_deleted(api, account, kind):
     path, body = BOUND[kind]
     await api.post(path, {"metadata": {"name": "thing"}, **body})
     reference = {"apiVersion": "v1", "kind": kind, "name": "thing"}
@@ -45,15 +45,17 @@ async def test_a_token_ends_with_what_it_is_bound_to(api, account, kind):
     assert not (await review(api, token)).get("authenticated")
 
 
-async def test_other_kinds_are_refused(api, account):
+async def test_token_cannot_be_bound_to_an_unsupported_kind(api, account):
     reference = {"apiVersion": "v1", "kind": "ConfigMap", "name": "x"}
     status = await api.post(f"{ACCOUNT}/token", {"spec": {"boundObjectRef": reference}}, code=400)
     assert "cannot bind token" in status["message"]
 
 
-async def test_reviews_by_audience(api, account):
+async def test_token_review_checks_audiences(api, account):
     token = await request(api, audiences=["vault", "other"])
-    assert not (await review(api, token)).get("authenticated"), "it is not for the API server"
+    assert not (await review(api, token)).get("authenticated"), (
+        "the token's audiences do not include the API server"
+    )
     status = await review(api, token, "vault", "unknown")
     assert (status["authenticated"], status["audiences"]) == (True, ["vault"])
     assert not (await review(api, token, "unknown")).get("authenticated")
@@ -61,7 +63,7 @@ async def test_reviews_by_audience(api, account):
     assert (await review(api, "admin-token", "api", "vault"))["audiences"] == ["api"]
 
 
-async def test_others_can_verify_a_token(api, account):
+async def test_service_account_token_can_be_verified_with_the_published_jwks(api, account):
     user = service_account("default", "default", "", {})
     config = await api.get("/.well-known/openid-configuration", user=user)
     assert config["jwks_uri"] == f"{config['issuer']}/openid/v1/jwks"
@@ -77,22 +79,22 @@ async def test_others_can_verify_a_token(api, account):
     await api.get("/openid/v1/jwks", code=403, user=User("system:anonymous", ("system:unauthenticated",)))
 
 
-async def test_a_review_of_one_namespace(api):
+async def test_local_subject_access_review_is_limited_to_its_namespace(api):
     path = "/apis/authorization.k8s.io/v1/namespaces/default/localsubjectaccessreviews"
     spec = {"user": "x", "groups": ["system:masters"]}
-    wanted = {"verb": "get", "resource": "pods", "namespace": "default"}
-    body = {"metadata": {"namespace": "default"}, "spec": {**spec, "resourceAttributes": wanted}}
+    attributes = {"verb": "get", "resource": "pods", "namespace": "default"}
+    body = {"metadata": {"namespace": "default"}, "spec": {**spec, "resourceAttributes": attributes}}
     assert (await api.post(path, body))["status"]["allowed"] is True
-    body["spec"]["resourceAttributes"] = {**wanted, "namespace": "kube-system"}
+    body["spec"]["resourceAttributes"] = {**attributes, "namespace": "kube-system"}
     await api.post(path, body, code=400)
 
 
-async def test_static_tokens_are_known(api):
+async def test_static_token_authenticates_its_user(api):
     user = await api.server.services.authentication.user_of(Credentials(token="joe-token"))
     assert user.name == "joe"
 
 
-async def test_a_pods_token_names_itself_and_the_node(api, account, pod):
+async def test_pod_bound_token_includes_credential_id_and_node_identity(api, account, pod):
     node = await api.post("/api/v1/nodes", {"metadata": {"name": "pi"}})
     await api.post("/api/v1/namespaces/default/pods", pod("p", nodeName="pi"))
     token = await request(api, boundObjectRef={"kind": "Pod", "name": "p"})
@@ -104,7 +106,7 @@ async def test_a_pods_token_names_itself_and_the_node(api, account, pod):
     assert (extra["node-name"], extra["node-uid"]) == ("pi", node["metadata"]["uid"])
 
 
-async def test_a_finalizer_keeps_no_token_valid(api, account):
+async def test_bound_token_is_invalid_once_its_object_is_terminating_even_with_a_finalizer(api, account):
     path, _ = BOUND["Secret"]
     await api.post(path, {"metadata": {"name": "thing", "finalizers": ["example.com/stay"]}})
     token = await request(api, boundObjectRef={"apiVersion": "v1", "kind": "Secret", "name": "thing"})

@@ -1,4 +1,4 @@
-"""Webhooks and policies see an object once more when a later one changed it, and only then."""
+"""Tests that a webhook or policy is reinvoked only if a later one changed the object."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.support.apiserver.admission import put
 from tests.support.apiserver.mutating_policies import MAPS, apply, bound, config, policy
 from tests.support.apiserver.webhook_server import allow, change, register
 
-AGAIN = {"reinvocationPolicy": "IfNeeded"}
+REINVOKE = {"reinvocationPolicy": "IfNeeded"}
 COUNT = "Object{data: {'n': string(size(object.data))}}"
 
 
@@ -23,51 +23,63 @@ COUNT = "Object{data: {'n': string(size(object.data))}}"
         ([], 1, set()),
     ],
 )
-def test_who_is_due(steps, after, expected):
-    done = ReinvocationContext()
+def test_admission_plugin_is_reinvoked_only_if_it_opted_in_and_the_object_changed_later(
+    steps, after, expected
+):
+    context = ReinvocationContext()
     obj = {"n": 0}
     for key, changed, again in steps:
-        done.note(key, changed=changed, again=again)
-    done.ended(obj)
-    assert done.needed({"n": after}) == expected
+        context.note(key, changed=changed, again=again)
+    context.ended(obj)
+    assert context.needed({"n": after}) == expected
 
 
-async def test_a_policy_sees_what_a_webhook_changed(api, judge):
-    await bound(api, policy("count", apply(COUNT), **AGAIN))
+async def test_mutating_policy_is_reinvoked_after_a_webhook_changes_the_object(api, webhooks):
+    await bound(api, policy("count", apply(COUNT), **REINVOKE))
     await bound(api, policy("once", apply("Object{data: {'once': string(size(object.data))}}")))
-    await register(api, "Mutating", "m", judge.hook("/more", change(put("more", "x"))))
-    made = await api.post(MAPS, config(k="1"))
-    assert made["data"] == {"k": "1", "n": "4", "once": "2", "more": "x"}
-    assert len(judge.asked) == 1, "one that does not want to know is asked once"
+    await register(api, "Mutating", "m", webhooks.hook("/more", change(put("more", "x"))))
+    created = await api.post(MAPS, config(k="1"))
+    assert created["data"] == {"k": "1", "n": "4", "once": "2", "more": "x"}
+    assert len(webhooks.requests) == 1, "a webhook without a reinvocation policy should be called once"
 
 
-async def test_a_webhook_sees_what_a_policy_changed_the_second_time(api, judge):
-    await bound(api, policy("count", apply(COUNT), **AGAIN))
+async def test_reinvoked_webhook_receives_changes_from_reinvoked_policy(api, webhooks):
+    await bound(api, policy("count", apply(COUNT), **REINVOKE))
     await register(
-        api, "Mutating", "m", judge.hook("/one", allow, **AGAIN), judge.hook("/two", change(put("two", "x")))
+        api,
+        "Mutating",
+        "m",
+        webhooks.hook("/one", allow, **REINVOKE),
+        webhooks.hook("/two", change(put("two", "x"))),
     )
-    made = await api.post(MAPS, config(k="1"))
-    assert made["data"] == {"k": "1", "n": "3", "two": "x"}
-    assert [path for path, _ in judge.asked] == ["/one", "/two", "/one"]
-    assert judge.asked[-1][1]["object"]["data"] == made["data"]
+    created = await api.post(MAPS, config(k="1"))
+    assert created["data"] == {"k": "1", "n": "3", "two": "x"}
+    assert [path for path, _ in webhooks.requests] == ["/one", "/two", "/one"]
+    assert webhooks.requests[-1][1]["object"]["data"] == created["data"]
 
 
-async def test_what_changes_nothing_asks_nobody_again(api, judge):
-    await bound(api, policy("same", apply("Object{data: {'k': '1'}}"), **AGAIN))
+async def test_no_webhook_is_reinvoked_when_the_object_did_not_change(api, webhooks):
+    await bound(api, policy("same", apply("Object{data: {'k': '1'}}"), **REINVOKE))
     await register(
-        api, "Mutating", "m", judge.hook("/one", allow, **AGAIN), judge.hook("/two", allow, **AGAIN)
+        api,
+        "Mutating",
+        "m",
+        webhooks.hook("/one", allow, **REINVOKE),
+        webhooks.hook("/two", allow, **REINVOKE),
     )
     await api.post(MAPS, config(k="1"))
-    assert [path for path, _ in judge.asked] == ["/one", "/two"]
+    assert [path for path, _ in webhooks.requests] == ["/one", "/two"]
 
 
-async def test_a_second_change_asks_nobody_a_third_time(api, judge):
-    answers = iter("12345")
+async def test_webhook_is_reinvoked_at_most_once(api, webhooks):
+    values = iter("12345")
 
-    def grow(wish):
-        return change(put("n", next(answers)))(wish)
+    def grow(review):
+        return change(put("n", next(values)))(review)
 
-    await register(api, "Mutating", "m", judge.hook("/one", grow, **AGAIN), judge.hook("/two", grow, **AGAIN))
-    made = await api.post(MAPS, config(k="1"))
-    assert [path for path, _ in judge.asked] == ["/one", "/two", "/one"]
-    assert made["data"] == {"k": "1", "n": "3"}
+    await register(
+        api, "Mutating", "m", webhooks.hook("/one", grow, **REINVOKE), webhooks.hook("/two", grow, **REINVOKE)
+    )
+    created = await api.post(MAPS, config(k="1"))
+    assert [path for path, _ in webhooks.requests] == ["/one", "/two", "/one"]
+    assert created["data"] == {"k": "1", "n": "3"}

@@ -1,4 +1,4 @@
-"""Bodies that would take far more memory and time than their bytes."""
+"""Tests of the limits on request bodies that would need far more memory or time than their size suggests."""
 
 import sys
 
@@ -11,29 +11,29 @@ from edgekube.api.patch import strategic_patch
 from edgekube.lib.formats import yaml
 from tests.support.apiserver.api import JOE
 
-pytestmark = pytest.mark.attack("user", "sends a body that multiplies when it is read")
+pytestmark = pytest.mark.attack("user", "sends a request body that is expensive to decode")
 
 MAPS = "/api/v1/namespaces/default/configmaps"
 REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
-TWICE = b",".join(b'"%d":0,"%d":0' % (n, n) for n in range(2000))
+DUPLICATE_FIELDS = b",".join(b'"%d":0,"%d":0' % (n, n) for n in range(2000))
 LONG_KEY = b'"%s"' % (b"k" * 20_000)
 
 
-async def test_without_rights_only_small_bodies_are_read(api):
+async def test_user_without_permissions_may_send_only_small_request_bodies(api):
     body = {"spec": {"nonResourceAttributes": {"path": "/", "verb": "get"}}}
     await api.post(REVIEWS, body, user=JOE)
     await api.post(REVIEWS, body | {"more": [0] * 5000}, 413, user=JOE)
 
 
-async def test_a_long_key_is_not_repeated_for_all_that_is_below_it(api):
-    assert (await api.send("POST", MAPS, b"{%s:{%s}}" % (LONG_KEY, TWICE))).code == 413
-    # The last value counts, so the tree shows nothing of the first.
-    hidden = b'{"data":{%s:{%s}},"data":{}}' % (LONG_KEY, TWICE)
-    answer = await api.send("POST", f"{MAPS}?fieldValidation=Strict", hidden)
-    assert (answer.code, len(answer.body) >> 20) == (400, 0)
+async def test_duplicate_field_errors_do_not_each_repeat_a_long_parent_key(api):
+    assert (await api.send("POST", MAPS, b"{%s:{%s}}" % (LONG_KEY, DUPLICATE_FIELDS))).code == 413
+    # The last duplicate wins, so the decoded object contains nothing of the first value.
+    hidden = b'{"data":{%s:{%s}},"data":{}}' % (LONG_KEY, DUPLICATE_FIELDS)
+    response = await api.send("POST", f"{MAPS}?fieldValidation=Strict", hidden)
+    assert (response.code, len(response.body) >> 20) == (400, 0)
 
 
-async def test_values_are_counted_but_not_commas_in_texts(api, config_map):
+async def test_limit_on_number_of_json_values_ignores_commas_inside_strings(api, config_map):
     await api.post(MAPS, config_map("text", a='\\",[{' * 60_000))
     await api.post(MAPS, config_map("many") | {"more": [0] * 160_000}, 413)
     copies = [
@@ -43,7 +43,7 @@ async def test_values_are_counted_but_not_commas_in_texts(api, config_map):
     await api.patch(f"{MAPS}/text", copies, 413, kind="json-patch+json")
 
 
-def test_yaml_is_counted_while_it_is_read(monkeypatch):
+def test_limit_on_number_of_yaml_values_is_enforced_while_parsing(monkeypatch):
     monkeypatch.setattr(yaml, "MAX_NODES", 1000)
     with pytest.raises(yaml.YamlError, match="keys and values"):
         yaml.load("[" + "a," * 1000 + "never closed")
@@ -52,13 +52,13 @@ def test_yaml_is_counted_while_it_is_read(monkeypatch):
         yaml.load(f"a: &a [{'[],' * 400}]\nb: [{'*a,' * 400}]")
 
 
-async def test_a_large_answer_is_yaml_in_flow_style(api, config_map):
+async def test_large_yaml_response_uses_flow_style(api, config_map):
     await api.post(MAPS, config_map("wide", **{f"k{n}": "" for n in range(10_000)}))
     assert (await api.send("GET", MAPS, accept="application/yaml")).body[:1] == b"{"
 
 
-def test_a_patch_does_not_cost_the_square_of_its_lists(schemas):
-    """It would outlast the test's time limit."""
+def test_strategic_merge_patch_of_long_lists_does_not_take_quadratic_time(schemas):
+    """A quadratic algorithm would exceed the time limit of the test."""
     lookup = schemas.patch_meta("io.k8s.api.core.v1.PodSpec")
     volumes = [{"name": f"v{n}"} for n in range(30_000)]
     assert strategic_patch({"volumes": []}, {"volumes": volumes}, lookup) == {"volumes": volumes}
@@ -66,11 +66,11 @@ def test_a_patch_does_not_cost_the_square_of_its_lists(schemas):
         strategic_patch({"containers": []}, {"containers": [{"name": "a", "env": []}] * 100}, lookup)
 
 
-async def test_no_cache_keeps_long_texts(api):
+async def test_api_server_rejects_very_long_input_strings_without_caching_them(api):
     text = "a" * 100_000
-    held = sys.getrefcount(text)
+    reference_count = sys.getrefcount(text)
     assert names.label(text) + names.qualified(text)
-    assert sys.getrefcount(text) == held
+    assert sys.getrefcount(text) == reference_count
     await api.get(MAPS, 406, accept=f"application/json,{text}")
     with pytest.raises(CelError, match="longer than"):
         compile_expression("''.matches(text)").holds({"text": text})

@@ -1,4 +1,4 @@
-"""fieldValidation: unknown and repeated fields are refused, warned of, or dropped; scales are applied."""
+"""Tests of the fieldValidation option for unknown and duplicate fields, and of applying a Scale."""
 
 import json
 
@@ -10,7 +10,9 @@ from edgekube.apiserver.base.codec import from_json, from_yaml
 DEFAULT = "/api/v1/namespaces/default"
 MAPS = f"{DEFAULT}/configmaps"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
-TWICE = b'{"metadata":{"name":"a","labels":{"x":"1","x":"2"}},"data":{"k":"1"},"data":{"k":"2"},"foo":1}'
+BODY_WITH_DUPLICATES = (
+    b'{"metadata":{"name":"a","labels":{"x":"1","x":"2"}},"data":{"k":"1"},"data":{"k":"2"},"foo":1}'
+)
 STRICT = (
     'strict decoding error: duplicate field "metadata.labels.x", duplicate field "data", unknown field "foo"'
 )
@@ -31,42 +33,42 @@ def warnings(response):
 
 
 @pytest.mark.parametrize("query", ["?fieldValidation=Strict", "?fieldValidation=Strict&dryRun=All"])
-async def test_strict(api, query):
-    status = await api.post(MAPS + query, TWICE, 400)
+async def test_strict_field_validation_rejects_duplicate_and_unknown_fields(api, query):
+    status = await api.post(MAPS + query, BODY_WITH_DUPLICATES, 400)
     assert status["message"].endswith(STRICT)
 
 
 @pytest.mark.parametrize("query", ["?fieldValidation=Warn", ""])
-async def test_warn(api, query):
-    response = await api.send("POST", MAPS + query, TWICE)
+async def test_default_field_validation_warns_about_duplicate_and_unknown_fields(api, query):
+    response = await api.send("POST", MAPS + query, BODY_WITH_DUPLICATES)
     assert response.code == 201
     assert warnings(response) == [
         '299 - "duplicate field \\"metadata.labels.x\\""',
         '299 - "duplicate field \\"data\\""',
         '299 - "unknown field \\"foo\\""',
     ]
-    made = json.loads(response.body)
-    assert (made["data"], made["metadata"]["labels"]) == ({"k": "2"}, {"x": "2"})
+    result = json.loads(response.body)
+    assert (result["data"], result["metadata"]["labels"]) == ({"k": "2"}, {"x": "2"})
 
 
-async def test_ignore(api):
-    response = await api.send("POST", f"{MAPS}?fieldValidation=Ignore", TWICE)
+async def test_field_validation_set_to_ignore_returns_no_warnings(api):
+    response = await api.send("POST", f"{MAPS}?fieldValidation=Ignore", BODY_WITH_DUPLICATES)
     assert (response.code, warnings(response)) == (201, [])
 
 
-async def test_yaml(api):
+async def test_field_validation_reports_duplicate_yaml_keys_with_line_numbers(api):
     sent = {"content_type": "application/yaml"}
     status = await api.post(f"{MAPS}?fieldValidation=Strict", YAML, 400, **sent)
     assert (
-        'yaml: unmarshal errors:\n  line 6: key "x" already set in map\n  line 8: key "data" already set in map'
-        in status["message"]
+        'yaml: unmarshal errors:\n  line 6: key "x" already set in map\n  line 8: '
+        'key "data" already set in map' in status["message"]
     )
     response = await api.send("POST", MAPS, YAML, **sent)
     assert '299 - "line 8: key \\"data\\" already set in map"' in warnings(response)
     assert json.loads(response.body)["data"] == {"k": "2"}
 
 
-async def test_an_applied_configuration(api):
+async def test_field_validation_reports_duplicate_keys_in_server_side_apply(api):
     path = f"{MAPS}/a?fieldManager=m&fieldValidation="
     status = await api.patch(f"{path}Strict", YAML.replace(b"foo: 1\n", b""), 400, "apply-patch+yaml")
     assert 'line 8: key "data" already set in map' in status["message"]
@@ -87,13 +89,13 @@ async def test_an_applied_configuration(api):
         (b'{"a": "<", "b": "\\u003c", "c": 1e3}', []),
     ],
 )
-def test_repeated_fields_are_found_wherever_they_are(body, paths):
+def test_duplicate_json_fields_are_found_at_any_depth(body, paths):
     tree = from_json(body)
     assert tree == json.loads(body)
     assert [text.split('"')[1] for text in getattr(tree, "duplicates", ())] == paths
 
 
-def test_what_is_broken_is_refused_as_before():
+def test_malformed_json_and_yaml_bodies_raise_bad_request():
     for body in (b'{"a": 1,}', b"{", b"\xff"):
         with pytest.raises(BadRequest):
             from_json(body)
@@ -119,16 +121,20 @@ async def entry(api, manager):
     return next((e for e in found if e["manager"] == manager), None)
 
 
-async def test_a_scale_may_be_applied(api, deployment):
+async def test_server_side_apply_works_on_the_scale_subresource(api, deployment):
     await api.post(f"{DEPLOYMENTS}?fieldManager=maker", deployment("web", replicas=1))
     path = f"{DEPLOYMENTS}/web/scale?fieldManager=scaler"
     status = await api.patch(path, scale(3), 409, "apply-patch+yaml")
     assert status["details"]["causes"][0]["field"] == ".spec.replicas"
-    made = await api.patch(f"{path}&force=true", scale(3), kind="apply-patch+yaml")
-    assert (made["kind"], made["spec"]) == ("Scale", {"replicas": 3})
-    mine = await entry(api, "scaler")
-    assert (mine["operation"], mine["subresource"], mine["apiVersion"]) == ("Apply", "scale", "apps/v1")
-    assert mine["fieldsV1"] == {"f:spec": {"f:replicas": {}}}
+    result = await api.patch(f"{path}&force=true", scale(3), kind="apply-patch+yaml")
+    assert (result["kind"], result["spec"]) == ("Scale", {"replicas": 3})
+    scaler_entry = await entry(api, "scaler")
+    assert (scaler_entry["operation"], scaler_entry["subresource"], scaler_entry["apiVersion"]) == (
+        "Apply",
+        "scale",
+        "apps/v1",
+    )
+    assert scaler_entry["fieldsV1"] == {"f:spec": {"f:replicas": {}}}
     assert "f:replicas" not in (await entry(api, "maker"))["fieldsV1"]["f:spec"]
     assert (await api.patch(path, scale(4), kind="apply-patch+yaml"))["spec"] == {"replicas": 4}
     await api.patch(f"{path}&dryRun=All", scale(9), kind="apply-patch+yaml")
@@ -141,7 +147,7 @@ async def test_a_scale_may_be_applied(api, deployment):
     await api.patch(path, wrong, 400, "apply-patch+yaml")
 
 
-async def test_owned_fields_are_written_in_order(api, deployment):
+async def test_managed_fields_keys_are_sorted(api, deployment):
     tree = deployment("web", replicas=1)
     tree["metadata"]["labels"] = {"z": "1", "a": "2"}
     await api.post(f"{DEPLOYMENTS}?fieldManager=m", tree)
@@ -155,10 +161,13 @@ async def test_owned_fields_are_written_in_order(api, deployment):
     check((await entry(api, "m"))["fieldsV1"])
 
 
-async def test_what_is_merely_warned_of_comes_with_the_answer(api, pod, account):
+async def test_duplicate_env_variable_and_deprecated_api_produce_warning_headers(api, pod, account):
     twice = pod("a")
     twice["spec"]["containers"][0]["env"] = [{"name": "A", "value": "a"}, {"name": "A", "value": "b"}]
-    hides = 'spec.containers[0].env[1]: hides previous definition of \\"A\\", which may be dropped when using apply'
+    hides = (
+        'spec.containers[0].env[1]: hides previous definition of \\"A\\", '
+        "which may be dropped when using apply"
+    )
     response = await api.send("POST", "/api/v1/namespaces/default/pods?dryRun=All", twice)
     assert [text for name, text in response.headers if name == "Warning"] == [f'299 - "{hides}"']
     response = await api.send("GET", "/api/v1/endpoints")
@@ -166,7 +175,7 @@ async def test_what_is_merely_warned_of_comes_with_the_answer(api, pod, account)
     assert ("Warning", f'299 - "{old}"') in response.headers
 
 
-async def test_a_strict_patch_names_itself(api, config_map):
+async def test_strict_field_validation_error_for_a_patch_quotes_the_patch(api, config_map):
     await api.post(MAPS, config_map("a"))
     status = await api.patch(f"{MAPS}/a?fieldValidation=Strict", {"foo": 1}, 422)
     expected = 'patch: Invalid value: "{\\"foo\\":1}": strict decoding error: unknown field "foo"'
@@ -190,6 +199,6 @@ async def test_a_strict_patch_names_itself(api, config_map):
         ),
     ],
 )
-async def test_options_that_do_not_exist(api, config_map, query, expected):
+async def test_invalid_create_options_are_rejected(api, config_map, query, expected):
     status = await api.post(f"{MAPS}?{query}", config_map("a"), 422)
     assert status["message"] == f'CreateOptions.meta.k8s.io "" is invalid: {expected}'

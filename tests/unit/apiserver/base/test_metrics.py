@@ -1,4 +1,4 @@
-"""What /metrics tells of admission, watches and authorization."""
+"""Tests of the admission, watch and authorization metrics at /metrics."""
 
 import pytest
 
@@ -9,8 +9,8 @@ MAPS = "/api/v1/namespaces/default/configmaps"
 
 
 @pytest.fixture
-def numbers(api):
-    """Return the metrics by their labels, those of `prefix` only."""
+def read_metrics(api):
+    """Return a function that reads the metrics with a prefix, keyed by the text after the prefix."""
 
     async def read(prefix):
         text = (await api.send("GET", "/metrics")).body.decode()
@@ -20,45 +20,48 @@ def numbers(api):
     return read
 
 
-async def test_admission(api, numbers, config_map):
+async def test_admission_metrics_count_accepted_and_rejected_requests(api, read_metrics, config_map):
     def lifecycle(rejected):
         return f'{{name="NamespaceLifecycle",operation="CREATE",rejected="{rejected}",type="admit"}}'
 
     controller = "apiserver_admission_controller_admission_duration_seconds_count"
-    before = await numbers(controller)
+    before = await read_metrics(controller)
     await api.post(MAPS, config_map("a"))
     await api.post("/api/v1/namespaces/none/configmaps", config_map("a"), code=404)
-    after = await numbers(controller)
+    after = await read_metrics(controller)
     assert after[lifecycle("false")] - before.get(lifecycle("false"), 0) == 1
     assert after[lifecycle("true")] - before.get(lifecycle("true"), 0) == 1
-    steps = await numbers("apiserver_admission_step_admission_duration_seconds_count")
+    steps = await read_metrics("apiserver_admission_step_admission_duration_seconds_count")
     assert steps['{operation="CREATE",rejected="true",type="admit"}'] == 1
 
 
-async def test_admission_passes_by_what_nobody_configured(api, numbers, config_map):
+async def test_quota_admission_is_skipped_until_a_resource_quota_exists(api, read_metrics, config_map):
     controller = "apiserver_admission_controller_admission_duration_seconds_count"
     quota = '{name="ResourceQuota",operation="CREATE",rejected="false",type="validate"}'
     await api.post(MAPS, config_map("a"))
-    assert (await numbers(controller)).get(quota, 0) == 0
-    wish = {"metadata": {"name": "q"}, "spec": {"hard": {"configmaps": "5"}}}
-    await api.post("/api/v1/namespaces/default/resourcequotas", wish)
-    before = (await numbers(controller)).get(quota, 0)
+    assert (await read_metrics(controller)).get(quota, 0) == 0
+    manifest = {"metadata": {"name": "q"}, "spec": {"hard": {"configmaps": "5"}}}
+    await api.post("/api/v1/namespaces/default/resourcequotas", manifest)
+    before = (await read_metrics(controller)).get(quota, 0)
     await api.post(MAPS, config_map("b"))
-    assert (await numbers(controller))[quota] == before + 1
+    assert (await read_metrics(controller))[quota] == before + 1
 
 
-async def test_webhooks(api, numbers, config_map, judge):
-    await register(api, "Mutating", "m", judge.hook("/allow", allow))
-    broken = judge.hook("/broken", lambda _wish: {"uid": "another"}, failurePolicy="Ignore")
-    await register(api, "Validating", "v", judge.hook("/deny", deny(code=403)), broken)
+async def test_webhook_metrics_count_allowed_denied_and_failed_calls(api, read_metrics, config_map, webhooks):
+    await register(api, "Mutating", "m", webhooks.hook("/allow", allow))
+    broken = webhooks.hook("/broken", lambda _review: {"uid": "another"}, failurePolicy="Ignore")
+    await register(api, "Validating", "v", webhooks.hook("/deny", deny(code=403)), broken)
     await api.post(MAPS, config_map("a"), code=403)
     prefix = "apiserver_admission_webhook_"
-    found = await numbers(prefix)
+    found = await read_metrics(prefix)
     counters = {name: value for name, value in found.items() if "duration" not in name}
     allowed = 'code="200",name="allow.example.com",operation="CREATE",rejected="false",type="admit"'
     denied = 'code="403",name="deny.example.com",operation="CREATE",rejected="true",type="validating"'
     failed = 'code="0",name="broken.example.com",operation="CREATE",rejected="true",type="validating"'
-    refused = 'error_type="no_error",name="deny.example.com",operation="CREATE",rejection_code="403",type="validating"'
+    refused = (
+        'error_type="no_error",name="deny.example.com",operation="CREATE",rejection_code="403",'
+        'type="validating"'
+    )
     assert counters == {
         'fail_open_count{name="broken.example.com",type="validating"}': 1,
         f"rejection_count{{{refused}}}": 1,
@@ -69,7 +72,7 @@ async def test_webhooks(api, numbers, config_map, judge):
     assert found[f"admission_duration_seconds_count{{{allowed.partition(',')[2]}}}"] == 1
 
 
-async def test_watches_and_rights(api, numbers, config_map):
+async def test_metrics_count_watch_events_and_authorization_attempts(api, read_metrics, config_map):
     await api.post(MAPS, config_map("a"))
     events = await api.watch(f"{MAPS}?watch=1")
     others = await api.watch(f"{MAPS}?watch=1&labelSelector=no=such")
@@ -79,12 +82,12 @@ async def test_watches_and_rights(api, numbers, config_map):
     await events.aclose()
     await others.aclose()
     label = '{group="",resource="configmaps",version="v1"}'
-    assert (await numbers("apiserver_watch_events_total"))[label] == 2
-    before = await numbers("authorization_attempts_total")
+    assert (await read_metrics("apiserver_watch_events_total"))[label] == 2
+    before = await read_metrics("authorization_attempts_total")
     await api.get(MAPS, code=403, user=User("joe"))
-    after = await numbers("authorization_attempts_total")
+    after = await read_metrics("authorization_attempts_total")
     assert {name: after[name] - before[name] for name in after} == {
-        # The other one is the question itself.
+        # The allowed attempt is the request for /metrics itself.
         '{result="allowed"}': 1,
         '{result="denied"}': 1,
     }

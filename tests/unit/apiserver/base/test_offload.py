@@ -1,4 +1,7 @@
-"""What may take long for one request runs in a thread; all else stays in the event loop, where it costs least."""
+"""Tests that slow work for a request runs in a worker thread.
+
+All other work stays in the event loop, where it is cheapest.
+"""
 
 import asyncio
 import sys
@@ -18,8 +21,8 @@ from tests.support.apiserver.connections import MAPS
 ADMISSION = "/apis/admissionregistration.k8s.io/v1"
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 APPLY = "application/apply-patch+yaml"
-FEW = 1
-MANY = 6000
+SMALL_KEY_COUNT = 1
+LARGE_KEY_COUNT = 6000
 
 
 def config_map(name, keys, value="v"):
@@ -28,7 +31,10 @@ def config_map(name, keys, value="v"):
 
 
 async def calls_in_loop(work):
-    """Return the calls, also of built-in functions, that the event loop's thread makes for `work`, by name."""
+    """Return the names of the calls that the event loop's thread makes while it awaits `work`.
+
+    Calls of built-in functions are included.
+    """
     calls = []
     sys.setprofile(lambda frame, event, _: "call" in event and calls.append(frame.f_code.co_qualname))
     try:
@@ -65,23 +71,23 @@ def requests(name, keys):
     yield "GET", MAPS, None, {"accept": "application/yaml"}
 
 
-async def test_the_loop_does_nothing_for_each_value_of_a_large_object(api, policy):
-    for name in ("first", "second"):  # Tables are read at their first use.
+async def test_values_of_large_request_bodies_are_processed_outside_the_event_loop(api, policy):
+    for name in ("first", "second"):  # The first pass loads the lookup tables.
         calls = [
             len(await calls_in_loop(api.send(method, path, body, **headers)))
-            for method, path, body, headers in requests(name, MANY)
+            for method, path, body, headers in requests(name, LARGE_KEY_COUNT)
         ]
-    assert max(calls) < MANY, calls
+    assert max(calls) < LARGE_KEY_COUNT, calls
 
 
-async def test_small_objects_need_no_thread_nor_does_json_that_is_sent_as_yaml(api):
-    for method, path, body, headers in list(requests("small", FEW))[:4]:
+async def test_small_json_bodies_are_decoded_without_a_worker_thread_even_if_labeled_yaml(api):
+    for method, path, body, headers in list(requests("small", SMALL_KEY_COUNT))[:4]:
         assert "WorkerThreads.run" not in await calls_in_loop(api.send(method, path, body, **headers))
     assert codec.from_yaml(b'{"a":1,"a":2}').duplicates == ['line 1: key "a" already set in map']
     assert codec.from_yaml(b"{a: 1}") == {"a": 1}
 
 
-async def test_rules_in_cel_are_neither_compiled_nor_evaluated_in_the_loop(api):
+async def test_cel_rules_are_compiled_and_evaluated_outside_the_event_loop(api):
     rules = [{"rule": "self.n > 0", "message": "m" * 40_000}]
     spec = {"type": "object", "properties": {"n": {"type": "integer"}}, "x-kubernetes-validations": rules}
     schema = {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}
@@ -102,30 +108,30 @@ async def test_rules_in_cel_are_neither_compiled_nor_evaluated_in_the_loop(api):
     assert not {"compile_expression", "Program.evaluate"} & set(await calls_in_loop(define_and_use()))
 
 
-async def test_a_namespace_has_one_thread_even_if_it_gives_up_waiting():
+async def test_namespace_uses_at_most_one_worker_thread_even_after_a_task_is_canceled():
     threads = workers.WorkerThreads()
     release = threading.Event()
-    begun = []
+    started = []
 
     def hold():
-        begun.append(True)
+        started.append(True)
         release.wait(60)
 
     accounts = [User(f"system:serviceaccount:team:{name}", ()) for name in "abc"]
     tasks = [asyncio.create_task(threads.run(owner_of(account), hold)) for account in accounts]
     try:
-        while not begun:
+        while not started:
             await asyncio.sleep(0.001)
         tasks[0].cancel()
         assert await threads.run("joe", sys.getswitchinterval) == pytest.approx(workers.SWITCH_SECONDS, 0.1)
-        assert len(begun) == 1
+        assert len(started) == 1
     finally:
         release.set()
         await asyncio.wait(tasks)
     assert sys.getswitchinterval() == pytest.approx(workers.DEFAULT_SWITCH_SECONDS, 0.1)
 
 
-async def test_two_busy_namespaces_do_not_go_before_a_third():
+async def test_two_busy_namespaces_leave_worker_threads_for_a_third_namespace():
     threads = workers.WorkerThreads()
     release = threading.Event()
     order = []
@@ -139,16 +145,16 @@ async def test_two_busy_namespaces_do_not_go_before_a_third():
     await asyncio.sleep(0)
     release.set()
     await asyncio.gather(*tasks)
-    assert order.index("c") <= workers.THREADS + 1
+    assert order.index("c") <= workers.MAX_THREADS + 1
 
 
-@pytest.mark.parametrize("turns", range(4))
-async def test_who_gives_up_at_any_moment_keeps_no_thread(turns):
+@pytest.mark.parametrize("iterations", range(4))
+async def test_canceled_task_never_leaks_a_worker_thread(iterations):
     threads = workers.WorkerThreads()
     first = asyncio.create_task(threads.run("a", int))
     others = [asyncio.create_task(threads.run("a", int)) for _ in range(2)]
-    await (asyncio.sleep(0) if turns == 0 else first)
-    for _ in range(turns - 1):
+    await (asyncio.sleep(0) if iterations == 0 else first)
+    for _ in range(iterations - 1):
         await asyncio.sleep(0)
     others[0].cancel()
     assert await asyncio.gather(first, others[1]) == [0, 0]

@@ -1,4 +1,4 @@
-"""The watch cache."""
+"""Tests of the watch cache: entries, paginated lists, watches and recovery from store failures."""
 
 import asyncio
 import contextlib
@@ -40,8 +40,8 @@ def pod(name, namespace="default", *, labels=None, node="", phase="", **spec):
     )
 
 
-class World:
-    """A store, the cache of its pods, and what a registry does."""
+class CacheHarness:
+    """A store and a watch cache of its pods. Like the registry, each write waits for the cache."""
 
     def __init__(self, store, cache):
         self.store = store
@@ -68,18 +68,18 @@ async def running(store, **options):
     async with asyncio.TaskGroup() as group:
         task = group.create_task(cache.run())
         await cache.ready.wait()
-        yield World(store, cache)
+        yield CacheHarness(store, cache)
         task.cancel()
 
 
 @pytest.fixture
-async def world():
-    async with running(MemoryStore()) as world:
-        yield world
+async def harness():
+    async with running(MemoryStore()) as harness:
+        yield harness
 
 
 async def drain(watcher):
-    """Return what waits, as (type, name, revision)."""
+    """Return the pending events of the watcher as (type, name, revision) tuples."""
     events = []
     while True:
         waiting = asyncio.ensure_future(watcher.batch())
@@ -93,7 +93,7 @@ async def drain(watcher):
 # ---- entries ----
 
 
-async def test_an_entry_has_what_selection_needs():
+async def test_watch_cache_entry_has_the_labels_and_fields_that_selectors_need():
     value = pod("a", labels={"app": "web"}, node="n1", phase="Running", hostNetwork=True, priority=7)
     entry = entry_decoder(SELECTABLE)(Record(f"{PODS}default/a", value, 7, 5))
     assert (entry.key, entry.path, entry.uid) == (Key("default", "a"), "default/a", "uid-a")
@@ -111,7 +111,7 @@ async def test_an_entry_has_what_selection_needs():
     assert tree == json.loads(value)
 
 
-async def test_absent_fields():
+async def test_watch_cache_uses_defaults_for_missing_field_selector_fields():
     entry = entry_decoder(SELECTABLE)(Record("/registry/nodes/n", b'{"metadata":{"name":"n"}}', 7, 5))
     assert entry.path == "n"
     assert entry.fields["spec.nodeName"] == ""
@@ -119,7 +119,7 @@ async def test_absent_fields():
 
 
 @pytest.mark.parametrize("value", [b"", b"[]", b'{"metadata":[]}', b'{"metadata":{"name":1}}', b"\xff"])
-async def test_what_is_no_object(value):
+async def test_watch_cache_rejects_stored_values_that_are_not_json_objects(value):
     with pytest.raises(msgspec.MsgspecError):
         entry_decoder(SELECTABLE)(Record("/k", value, 1, 1))
 
@@ -137,19 +137,21 @@ METADATA = st.dictionaries(st.sampled_from(["name", "labels", "annotations"]), N
 
 
 @given(MEMBERS, METADATA, st.randoms(use_true_random=False), st.integers(1, 2**63), st.booleans())
-def test_the_revision_goes_into_any_object(members, metadata, dice, revision, spaced):
+def test_watch_cache_can_set_resource_version_in_any_encoded_json_object(
+    members, metadata, rng, revision, spaced
+):
     names = [*members, "metadata"]
-    dice.shuffle(names)
+    rng.shuffle(names)
     tree = {name: (metadata if name == "metadata" else members[name]) for name in names}
     value = json.dumps(tree).encode() if spaced else msgspec.json.encode(tree)
-    wanted = {**tree, "metadata": {**metadata, "resourceVersion": str(revision)}}
+    expected = {**tree, "metadata": {**metadata, "resourceVersion": str(revision)}}
     once = with_revision(value, revision - 1)
-    assert json.loads(with_revision(value, revision)) == wanted
-    assert json.loads(with_revision(once, revision)) == wanted
+    assert json.loads(with_revision(value, revision)) == expected
+    assert json.loads(with_revision(once, revision)) == expected
     assert once.count(b'"resourceVersion":"%d"' % (revision - 1)) == 1
 
 
-def test_our_own_encoding_is_not_decoded():
+def test_setting_resource_version_in_compact_json_leaves_all_other_bytes_unchanged():
     value = pod("a")
     assert with_revision(value, 7) == value.replace(b'"metadata":{', b'"metadata":{"resourceVersion":"7",')
     assert with_revision(with_revision(value, 7), 123) == with_revision(value, 123)
@@ -162,102 +164,105 @@ def test_our_own_encoding_is_not_decoded():
 # ---- reading ----
 
 
-async def test_what_was_there_before(tmp_path):
+async def test_watch_cache_loads_valid_objects_under_its_key_prefix_at_startup(tmp_path):
     store = SqliteStore(tmp_path / "state.db")
     try:
         await store.put(f"{PODS}default/a", pod("a"), expected=0)
         await store.put(f"{PODS}default/broken", b"{", expected=0)
         await store.put("/registry/podsandmore/default/x", pod("x"), expected=0)
-        async with running(store) as world:
-            assert len(world.cache) == 1
-            assert world.cache.get("default", "a").name == "a"
-            assert world.cache.revision == await store.revision()
+        async with running(store) as harness:
+            assert len(harness.cache) == 1
+            assert harness.cache.get("default", "a").name == "a"
+            assert harness.cache.revision == await store.revision()
     finally:
         await store.close()
 
 
-async def test_read_your_writes(world):
-    revision = await world.put("a")
-    assert world.cache.get("default", "a").revision == revision == world.cache.revision
-    assert world.cache.get("other", "a") is None
-    await world.delete("a")
-    assert world.cache.get("default", "a") is None
-    await world.cache.wait_for(revision)
+async def test_watch_cache_reflects_completed_writes_and_deletes(harness):
+    revision = await harness.put("a")
+    assert harness.cache.get("default", "a").revision == revision == harness.cache.revision
+    assert harness.cache.get("other", "a") is None
+    await harness.delete("a")
+    assert harness.cache.get("default", "a") is None
+    await harness.cache.wait_for(revision)
 
 
-async def test_pages_are_in_key_order(world):
+async def test_watch_cache_returns_list_pages_in_key_order(harness):
     for namespace, name in [("b", "x"), ("a", "y"), ("a-b", "z"), ("a", "x"), ("b", "a")]:
-        await world.put(name, namespace)
-    everything = [entry.path for entry in world.cache.page().entries]
+        await harness.put(name, namespace)
+    everything = [entry.path for entry in harness.cache.page().entries]
     assert everything == sorted(everything)
     assert len(everything) == 5
-    assert [entry.path for entry in world.cache.page("a").entries] == ["a/x", "a/y"]
-    assert world.cache.page("none").entries == []
+    assert [entry.path for entry in harness.cache.page("a").entries] == ["a/x", "a/y"]
+    assert harness.cache.page("none").entries == []
     found = []
     after = ""
     while True:
-        page = world.cache.page(limit=2, after=after)
+        page = harness.cache.page(limit=2, after=after)
         found += [entry.path for entry in page.entries]
         assert page.remaining == (5 - len(found) if page.next else None)
         if not page.next:
             break
         after = page.next
     assert found == everything
-    assert world.cache.page("a", limit=1, after="a/x").next == ""
+    assert harness.cache.page("a", limit=1, after="a/x").next == ""
 
 
-async def test_pages_with_selectors(world):
+async def test_watch_cache_filters_list_pages_by_label_and_field_selectors(harness):
     for index in range(6):
-        await world.put(f"p{index}", labels={"parity": str(index % 2)}, node=f"n{index % 3}")
-    odd = world.cache.page(labels=parse_labels("parity=1"))
+        await harness.put(f"p{index}", labels={"parity": str(index % 2)}, node=f"n{index % 3}")
+    odd = harness.cache.page(labels=parse_labels("parity=1"))
     assert [entry.name for entry in odd.entries] == ["p1", "p3", "p5"]
-    both = world.cache.page(labels=parse_labels("parity=1"), fields=parse_fields("spec.nodeName=n0"))
+    both = harness.cache.page(labels=parse_labels("parity=1"), fields=parse_fields("spec.nodeName=n0"))
     assert [entry.name for entry in both.entries] == ["p3"]
-    first = world.cache.page(labels=parse_labels("parity=1"), limit=2)
+    first = harness.cache.page(labels=parse_labels("parity=1"), limit=2)
     assert (first.next, first.remaining) == ("default/p3", None)
-    named = world.cache.page("default", fields=parse_fields("metadata.name=p2"))
+    named = harness.cache.page("default", fields=parse_fields("metadata.name=p2"))
     assert [entry.name for entry in named.entries] == ["p2"]
-    assert not world.cache.page("other", fields=parse_fields("metadata.name=p2")).entries
-    assert [entry.name for entry in world.cache.page(fields=parse_fields("metadata.name=p2")).entries] == [
+    assert not harness.cache.page("other", fields=parse_fields("metadata.name=p2")).entries
+    assert [entry.name for entry in harness.cache.page(fields=parse_fields("metadata.name=p2")).entries] == [
         "p2"
     ]
 
 
-async def test_later_pages_show_the_time_of_the_first(world):
+async def test_later_list_pages_are_read_at_the_revision_of_the_first_page(harness):
     for name in "abc":
-        await world.put(name)
-    first = world.cache.page(limit=1)
-    before = [(entry.name, entry.revision) for entry in world.cache.page().entries]
-    await world.delete("b")
-    await world.put("aa")
-    await world.put("c", phase="Running")
-    await world.put("c", phase="Failed")
-    second = world.cache.page(limit=1, after=first.next, at=first.revision)
-    third = world.cache.page(limit=5, after=second.next, at=first.revision)
+        await harness.put(name)
+    first = harness.cache.page(limit=1)
+    before = [(entry.name, entry.revision) for entry in harness.cache.page().entries]
+    await harness.delete("b")
+    await harness.put("aa")
+    await harness.put("c", phase="Running")
+    await harness.put("c", phase="Failed")
+    second = harness.cache.page(limit=1, after=first.next, at=first.revision)
+    third = harness.cache.page(limit=5, after=second.next, at=first.revision)
     pages = [*first.entries, *second.entries, *third.entries]
     assert [(entry.name, entry.revision) for entry in pages] == before
     assert {first.revision, second.revision, third.revision} == {first.revision}
-    assert [entry.name for entry in world.cache.page().entries] == ["a", "aa", "c"]
-    then = world.cache.page("default", fields=parse_fields("metadata.name=b"), at=first.revision)
+    assert [entry.name for entry in harness.cache.page().entries] == ["a", "aa", "c"]
+    then = harness.cache.page("default", fields=parse_fields("metadata.name=b"), at=first.revision)
     assert [entry.name for entry in then.entries] == ["b"]
 
 
-async def test_a_page_of_a_forgotten_time():
-    async with running(MemoryStore(), window=2) as world:
-        await world.put("a")
-        then = world.cache.revision
+async def test_list_page_at_a_revision_older_than_the_watch_cache_history_raises_expired():
+    async with running(MemoryStore(), window=2) as harness:
+        await harness.put("a")
+        then = harness.cache.revision
         for phase in "xyz":
-            await world.put("a", phase=phase)
+            await harness.put("a", phase=phase)
         with pytest.raises(Expired):
-            world.cache.page(at=then)
+            harness.cache.page(at=then)
 
 
 # ---- watching ----
 
 
-async def test_a_frame_is_the_event_in_json_and_shared(world):
-    with world.cache.watch(world.cache.revision) as one, world.cache.watch(world.cache.revision) as two:
-        revision = await world.put("a")
+async def test_watch_event_is_encoded_as_json_once_for_all_watchers(harness):
+    with (
+        harness.cache.watch(harness.cache.revision) as one,
+        harness.cache.watch(harness.cache.revision) as two,
+    ):
+        revision = await harness.put("a")
         (first,) = await one.batch()
         (second,) = await two.batch()
     assert first.frame is second.frame
@@ -272,47 +277,47 @@ async def test_a_frame_is_the_event_in_json_and_shared(world):
     }
 
 
-async def test_whoever_waits_is_told_directly_what_nothing_goes_before(world):
-    told = []
-    with world.cache.watch(world.cache.revision) as watcher:
-        watcher.deliver_to(lambda events: told.extend(event.entry.name for event in events))
-        await world.put("a")
-        assert told == []
+async def test_watch_cache_bypasses_event_queue_only_for_a_waiting_watcher_without_backlog(harness):
+    received = []
+    with harness.cache.watch(harness.cache.revision) as watcher:
+        watcher.deliver_to(lambda events: received.extend(event.entry.name for event in events))
+        await harness.put("a")
+        assert received == []
         assert [event.entry.name for event in await watcher.batch()] == ["a"]
         waiting = asyncio.ensure_future(watcher.batch())
         await asyncio.sleep(0)
-        await world.put("b")
-        assert told == ["b"]
+        await harness.put("b")
+        assert received == ["b"]
         assert not waiting.done()
         waiting.cancel()
 
 
-async def test_a_write_does_not_wait_until_all_watchers_have_it(world):
-    told = [[] for _ in range(100)]
+async def test_write_returns_before_all_watchers_have_received_the_event(harness):
+    received = [[] for _ in range(100)]
     names = ["a", "b", "c"]
     async with contextlib.AsyncExitStack() as stack:
-        for mine in told:
-            watcher = stack.enter_context(world.cache.watch(world.cache.revision))
-            watcher.deliver_to(lambda events, mine=mine: mine.extend(event.entry.name for event in events))
+        for inbox in received:
+            watcher = stack.enter_context(harness.cache.watch(harness.cache.revision))
+            watcher.deliver_to(lambda events, inbox=inbox: inbox.extend(event.entry.name for event in events))
             stack.callback(asyncio.ensure_future(watcher.batch()).cancel)
         await asyncio.sleep(0)
-        await world.put("a")
-        assert ["a"] in told
-        assert [] in told
+        await harness.put("a")
+        assert ["a"] in received
+        assert [] in received
         for name in names[1:]:
-            await world.put(name)
+            await harness.put(name)
         async with asyncio.timeout(20):
-            while told != [names] * 100:
+            while received != [names] * 100:
                 await asyncio.sleep(0.001)
 
 
-async def test_watchers_rest_twice_as_long_as_they_took_and_get_the_rest_in_one_piece():
+async def test_watch_event_delivery_pauses_for_twice_its_run_time_and_then_sends_a_batch():
     now = [0.0]
-    told = []
+    received = []
 
     def sink(events):
         now[0] += 0.001
-        told.append(events)
+        received.append(events)
 
     fanout = WatcherQueue(lambda: now[0])
     watcher = Watcher(
@@ -326,19 +331,19 @@ async def test_watchers_rest_twice_as_long_as_they_took_and_get_the_rest_in_one_
     for event in (a, b, c):
         watcher.offer(event)
         fanout.start()
-    assert told == [[a]]
+    assert received == [[a]]
     async with asyncio.timeout(20):
-        while len(told) == 1:
+        while len(received) == 1:
             await asyncio.sleep(0.001)
-    assert told == [[a], [b, c]]
+    assert received == [[a], [b, c]]
     now[0] += 0.002
     watcher.offer(d)
     fanout.start()
-    assert told[2:] == [[d]]
+    assert received[2:] == [[d]]
     waiting.cancel()
 
 
-async def test_a_machine_that_stood_still_keeps_nobody_waiting_for_long():
+async def test_pause_between_watch_event_deliveries_is_capped_after_a_very_slow_delivery():
     now = [0.0]
     served = asyncio.Event()
     fanout = WatcherQueue(lambda: now[0])
@@ -350,7 +355,7 @@ async def test_a_machine_that_stood_still_keeps_nobody_waiting_for_long():
         await served.wait()
 
 
-async def test_a_watcher_that_cannot_be_served_does_not_stop_the_others():
+async def test_error_in_one_watcher_does_not_block_other_watchers():
     fanout = WatcherQueue(lambda: 0.0)
     served = asyncio.Event()
     fanout.add([].pop)
@@ -365,32 +370,32 @@ async def test_a_watcher_that_cannot_be_served_does_not_stop_the_others():
     assert served.is_set()
 
 
-async def test_watch_from_a_revision(world):
-    first = await world.put("a")
-    second = await world.put("a", phase="Running")
-    with world.cache.watch(first) as watcher:
-        third = await world.delete("a")
+async def test_watch_from_a_revision_delivers_all_later_events(harness):
+    first = await harness.put("a")
+    second = await harness.put("a", phase="Running")
+    with harness.cache.watch(first) as watcher:
+        third = await harness.delete("a")
         assert await drain(watcher) == [("MODIFIED", "a", second), ("DELETED", "a", third)]
         assert watcher.revision == third
 
 
-async def test_a_deleted_object_is_shown_as_it_was_last(world):
-    with world.cache.watch(world.cache.revision) as watcher:
-        await world.put("a", phase="Running")
-        revision = await world.delete("a")
+async def test_deleted_event_contains_the_last_state_of_the_object(harness):
+    with harness.cache.watch(harness.cache.revision) as watcher:
+        await harness.put("a", phase="Running")
+        revision = await harness.delete("a")
         event = json.loads((await watcher.batch())[-1].frame)
     assert event["type"] == "DELETED"
     assert event["object"]["status"] == {"phase": "Running"}
     assert event["object"]["metadata"]["resourceVersion"] == str(revision)
 
 
-async def test_watch_from_the_start_begins_with_what_is_there(world):
+async def test_watch_without_revision_starts_with_existing_objects_in_batches(harness):
     names = [f"p{index:03}" for index in range(600)]
     for name in names:
-        await world.put(name)
-    start = world.cache.revision
-    with world.cache.watch(None) as watcher:
-        await world.put("p000", phase="Running")
+        await harness.put(name)
+    start = harness.cache.revision
+    with harness.cache.watch(None) as watcher:
+        await harness.put("p000", phase="Running")
         found = []
         sizes = []
         while not watcher.synced:
@@ -405,22 +410,22 @@ async def test_watch_from_the_start_begins_with_what_is_there(world):
         assert watcher.revision == start + 1
 
 
-async def test_watch_from_the_start_of_nothing(world):
-    with world.cache.watch(None) as watcher:
+async def test_watch_of_an_empty_cache_finishes_its_initial_events_immediately(harness):
+    with harness.cache.watch(None) as watcher:
         assert watcher.synced
         assert await drain(watcher) == []
 
 
-async def test_objects_enter_and_leave_a_label_selector(world):
-    with world.cache.watch(world.cache.revision, labels=parse_labels("app=web")) as watcher:
-        await world.put("a", labels={"app": "db"})
-        entered = await world.put("a", labels={"app": "web"})
-        changed = await world.put("a", labels={"app": "web"}, phase="Running")
-        left = await world.put("a", labels={"app": "db"}, phase="Failed")
-        await world.put("a", labels={"app": "db"}, phase="Gone")
+async def test_watch_sends_added_and_deleted_when_object_enters_and_leaves_label_selector(harness):
+    with harness.cache.watch(harness.cache.revision, labels=parse_labels("app=web")) as watcher:
+        await harness.put("a", labels={"app": "db"})
+        entered = await harness.put("a", labels={"app": "web"})
+        changed = await harness.put("a", labels={"app": "web"}, phase="Running")
+        left = await harness.put("a", labels={"app": "db"}, phase="Failed")
+        await harness.put("a", labels={"app": "db"}, phase="Gone")
         batch = await watcher.batch()
-        again = await world.put("a", labels={"app": "web"})
-        gone = await world.delete("a")
+        again = await harness.put("a", labels={"app": "web"})
+        gone = await harness.delete("a")
         assert await drain(watcher) == [("ADDED", "a", again), ("DELETED", "a", gone)]
     assert [(event.type.value, event.entry.revision) for event in batch] == [
         ("ADDED", entered),
@@ -433,45 +438,45 @@ async def test_objects_enter_and_leave_a_label_selector(world):
     assert shown["metadata"]["resourceVersion"] == str(left)
 
 
-async def test_objects_enter_and_leave_an_indexed_field(world):
-    """A pod bound to a node, as its kubelet sees it."""
+async def test_watch_sends_added_and_deleted_when_object_enters_and_leaves_field_selector(harness):
+    """A kubelet sees these events when a pod is bound to its node."""
     with (
-        world.cache.watch(world.cache.revision, fields=parse_fields("spec.nodeName=n1")) as mine,
-        world.cache.watch(world.cache.revision, fields=parse_fields("spec.nodeName=n2")) as other,
-        world.cache.watch(world.cache.revision, fields=parse_fields("spec.nodeName=")) as unbound,
-        world.cache.watch(world.cache.revision, fields=parse_fields("spec.nodeName!=n1")) as elsewhere,
+        harness.cache.watch(harness.cache.revision, fields=parse_fields("spec.nodeName=n1")) as own_node,
+        harness.cache.watch(harness.cache.revision, fields=parse_fields("spec.nodeName=n2")) as other,
+        harness.cache.watch(harness.cache.revision, fields=parse_fields("spec.nodeName=")) as unbound,
+        harness.cache.watch(harness.cache.revision, fields=parse_fields("spec.nodeName!=n1")) as elsewhere,
     ):
-        made = await world.put("a")
-        bound = await world.put("a", node="n1")
-        gone = await world.delete("a")
-        assert await drain(mine) == [("ADDED", "a", bound), ("DELETED", "a", gone)]
+        created = await harness.put("a")
+        bound = await harness.put("a", node="n1")
+        deleted = await harness.delete("a")
+        assert await drain(own_node) == [("ADDED", "a", bound), ("DELETED", "a", deleted)]
         assert await drain(other) == []
-        assert await drain(unbound) == [("ADDED", "a", made), ("DELETED", "a", bound)]
-        assert await drain(elsewhere) == [("ADDED", "a", made), ("DELETED", "a", bound)]
+        assert await drain(unbound) == [("ADDED", "a", created), ("DELETED", "a", bound)]
+        assert await drain(elsewhere) == [("ADDED", "a", created), ("DELETED", "a", bound)]
 
 
-async def test_watch_of_a_namespace_and_of_a_name(world):
+async def test_watch_is_filtered_by_namespace_and_name(harness):
     with (
-        world.cache.watch(world.cache.revision, namespace="x") as namespace,
-        world.cache.watch(world.cache.revision, namespace="x", name="b") as one,
-        world.cache.watch(
-            world.cache.revision, namespace="x", fields=parse_fields("metadata.name=b")
+        harness.cache.watch(harness.cache.revision, namespace="x") as namespace,
+        harness.cache.watch(harness.cache.revision, namespace="x", name="b") as one,
+        harness.cache.watch(
+            harness.cache.revision, namespace="x", fields=parse_fields("metadata.name=b")
         ) as field,
     ):
-        await world.put("b", "y")
-        a = await world.put("a", "x")
-        b = await world.put("b", "x")
+        await harness.put("b", "y")
+        a = await harness.put("a", "x")
+        b = await harness.put("b", "x")
         assert await drain(namespace) == [("ADDED", "a", a), ("ADDED", "b", b)]
         assert await drain(one) == await drain(field) == [("ADDED", "b", b)]
     with (
-        world.cache.watch(None, namespace="x", name="b") as one,
-        world.cache.watch(None, namespace="x", name="z") as none,
+        harness.cache.watch(None, namespace="x", name="b") as one,
+        harness.cache.watch(None, namespace="x", name="z") as none,
     ):
         assert await drain(one) == [("ADDED", "b", b)]
         assert await drain(none) == []
 
 
-async def test_one_node_s_watcher_is_not_asked_about_the_others(world):
+async def test_pod_change_is_not_matched_against_watches_that_select_other_nodes(harness):
     index = WatcherIndex()
     closed = []
 
@@ -485,10 +490,10 @@ async def test_one_node_s_watcher_is_not_asked_about_the_others(world):
     twin = watcher("spec.nodeName=n7")
     for each in (everything, *nodes, twin):
         index.add(each)
-    await world.put("a", node="n7")
-    old = world.cache.get("default", "a")
-    await world.put("a", node="n8")
-    new = world.cache.get("default", "a")
+    await harness.put("a", node="n7")
+    old = harness.cache.get("default", "a")
+    await harness.put("a", node="n8")
+    new = harness.cache.get("default", "a")
     assert [list(group) for _, group in index.candidates(old, None)] == [[everything], [nodes[7], twin]]
     assert [list(group) for _, group in index.candidates(old, old)] == [[everything], [nodes[7], twin]]
     assert [list(group) for _, group in index.candidates(new, old)] == [
@@ -502,72 +507,72 @@ async def test_one_node_s_watcher_is_not_asked_about_the_others(world):
     assert [list(group) for _, group in index.candidates(new, old)] == [[twin]]
 
 
-async def test_a_watch_that_starts_too_early():
-    async with running(MemoryStore(), window=3) as world:
-        start = world.cache.revision
-        revisions = [await world.put("a", phase=str(index)) for index in range(4)]
+async def test_watch_from_a_revision_outside_the_history_window_raises_expired():
+    async with running(MemoryStore(), window=3) as harness:
+        start = harness.cache.revision
+        revisions = [await harness.put("a", phase=str(index)) for index in range(4)]
         with pytest.raises(Expired, match=f"too old resource version: {start}"):
-            world.cache.watch(start)
-        with world.cache.watch(revisions[0]) as watcher:
+            harness.cache.watch(start)
+        with harness.cache.watch(revisions[0]) as watcher:
             assert [revision for _, _, revision in await drain(watcher)] == revisions[1:]
 
 
-async def test_the_window_is_bounded_by_bytes():
-    async with running(MemoryStore(), window_bytes=10_000) as world:
-        start = world.cache.revision
+async def test_watch_cache_history_is_limited_by_size_in_bytes():
+    async with running(MemoryStore(), window_bytes=10_000) as harness:
+        start = harness.cache.revision
         for index in range(5):
-            await world.put("a", phase=str(index) * 3000)
+            await harness.put("a", phase=str(index) * 3000)
         with pytest.raises(Expired):
-            world.cache.watch(start)
-        world.cache.watch(world.cache.revision).close()
+            harness.cache.watch(start)
+        harness.cache.watch(harness.cache.revision).close()
 
 
-async def test_a_slow_watcher_is_cut_off():
-    async with running(MemoryStore(), buffer=3) as world:
+async def test_slow_watcher_expires_when_its_buffer_overflows():
+    async with running(MemoryStore(), buffer=3) as harness:
         with (
-            world.cache.watch(world.cache.revision) as slow,
-            world.cache.watch(world.cache.revision) as quick,
+            harness.cache.watch(harness.cache.revision) as slow,
+            harness.cache.watch(harness.cache.revision) as quick,
         ):
             for index in range(4):
-                await world.put("a", phase=str(index))
+                await harness.put("a", phase=str(index))
                 assert len(await drain(quick)) == 1
             with pytest.raises(Expired):
                 await slow.batch()
 
 
-async def test_a_closed_watcher_ends_its_reader(world):
-    watcher = world.cache.watch(world.cache.revision)
+async def test_closing_a_watcher_ends_iteration_over_its_events(harness):
+    watcher = harness.cache.watch(harness.cache.revision)
     seen = []
 
     async def read():
         seen.extend([event.entry.name async for event in watcher])
 
     reader = asyncio.ensure_future(read())
-    await world.put("a")
+    await harness.put("a")
     await asyncio.sleep(0)
     watcher.close()
     watcher.close()
     await reader
-    await world.put("b")
+    await harness.put("b")
     assert seen == ["a"]
 
 
-async def test_a_nudge_wakes_the_reader_once(world):
-    with world.cache.watch(world.cache.revision) as watcher:
+async def test_waking_a_cache_watcher_without_events_returns_one_empty_batch(harness):
+    with harness.cache.watch(harness.cache.revision) as watcher:
         waiting = asyncio.ensure_future(watcher.batch())
         await asyncio.sleep(0)
         watcher.wake()
         assert await waiting == []
-        revision = await world.put("a")
+        revision = await harness.put("a")
         assert await drain(watcher) == [("ADDED", "a", revision)]
 
 
-async def test_waiting_for_a_batch_can_be_cancelled_without_loss(world):
-    with world.cache.watch(world.cache.revision) as watcher:
+async def test_cancelling_the_wait_for_a_watch_batch_loses_no_event(harness):
+    with harness.cache.watch(harness.cache.revision) as watcher:
         waiting = asyncio.ensure_future(watcher.batch())
         await asyncio.sleep(0)
         waiting.cancel()
-        revision = await world.put("a")
+        revision = await harness.put("a")
         assert await drain(watcher) == [("ADDED", "a", revision)]
 
 
@@ -577,19 +582,19 @@ async def replay(watcher, seen):
 
 
 @pytest.mark.parametrize("adapter", ["memory", "sqlite"])
-async def test_every_event_once_and_in_order(adapter, tmp_path):
-    """Concurrent writers; watchers that start at any time end up with the same objects, in the same order."""
+async def test_watchers_get_every_event_once_and_in_order_with_concurrent_writers(adapter, tmp_path):
+    """Watchers that start at different times must all receive the same events in the same order."""
     store = MemoryStore() if adapter == "memory" else SqliteStore(tmp_path / "state.db")
-    dice = random.Random(3)
+    rng = random.Random(3)
     try:
-        async with running(store) as world:
-            start = world.cache.revision
+        async with running(store) as harness:
+            start = harness.cache.revision
             histories = []
             watchers = []
             readers = []
 
             def watch():
-                watchers.append(world.cache.watch(start))
+                watchers.append(harness.cache.watch(start))
                 histories.append([])
                 if len(watchers) % 2:
                     watchers[-1].deliver_to(histories[-1].extend)
@@ -599,8 +604,8 @@ async def test_every_event_once_and_in_order(adapter, tmp_path):
                 revision = 0
                 for _ in range(20):
                     key = f"{PODS}default/p{index}"
-                    durability = dice.choice(list(Durability))
-                    if revision and dice.random() < 0.3:
+                    durability = rng.choice(list(Durability))
+                    if revision and rng.random() < 0.3:
                         await store.delete(key, expected=revision, durability=durability)
                         revision = 0
                     else:
@@ -608,12 +613,12 @@ async def test_every_event_once_and_in_order(adapter, tmp_path):
                             key, pod(f"p{index}"), expected=revision, durability=durability
                         )
                         revision = record.revision
-                    if dice.random() < 0.1:
+                    if rng.random() < 0.1:
                         watch()
 
             watch()
             await asyncio.gather(*(write(index) for index in range(8)))
-            await world.cache.wait_for(await store.revision())
+            await harness.cache.wait_for(await store.revision())
             for _ in range(3):
                 await asyncio.sleep(0)
             for watcher in watchers:
@@ -630,16 +635,16 @@ async def test_every_event_once_and_in_order(adapter, tmp_path):
                 alive[name] = revision
                 if kind is EventType.DELETED:
                     del alive[name]
-            assert {entry.name: entry.revision for entry in world.cache.page().entries} == alive
+            assert {entry.name: entry.revision for entry in harness.cache.page().entries} == alive
     finally:
         await store.close()
 
 
-# ---- when the store fails ----
+# ---- store failures ----
 
 
-class Gap:
-    """A store whose watch can be broken off."""
+class InterruptibleStore:
+    """A store wrapper whose watch raises the error in `broken` once."""
 
     def __init__(self, store):
         self._store = store
@@ -662,89 +667,88 @@ class Gap:
             yield batch
 
 
-async def test_listing_again_ends_every_watch():
-    """The cache's task is away for longer than the store remembers: nobody can tell what happened meanwhile."""
-    store = Gap(MemoryStore(changes=2))
-    async with running(store) as world:
-        kept = await world.put("kept")
-        gone = await world.put("gone")
-        other = await world.put("other")
-        before = world.cache.revision
-        with world.cache.watch(before) as watcher, world.cache.watch(None, name="kept") as fresh:
+async def test_all_watches_expire_when_the_watch_cache_must_reload_from_the_store():
+    """The cache falls behind the store's history, so the events in between are unknown."""
+    store = InterruptibleStore(MemoryStore(changes=2))
+    async with running(store) as harness:
+        kept = await harness.put("kept")
+        gone = await harness.put("gone")
+        other = await harness.put("other")
+        before = harness.cache.revision
+        with harness.cache.watch(before) as watcher, harness.cache.watch(None, name="kept") as fresh:
             put = store._store.put
             delete = store._store.delete
-            # None of these gives the cache its turn.
+            # These calls never yield to the event loop, so the cache cannot process them one by one.
             record = await put(f"{PODS}default/new", pod("new"), expected=0)
             await delete(f"{PODS}default/gone", expected=gone)
             last = await delete(f"{PODS}default/other", expected=other)
-            await world.cache.wait_for(last.revision)
+            await harness.cache.wait_for(last.revision)
             assert store.lists == 2
             for each in (watcher, fresh):
                 with pytest.raises(Expired):
                     await each.batch()
-        assert [entry.name for entry in world.cache.page().entries] == ["kept", "new"]
-        assert world.cache.get("default", "kept").revision == kept
+        assert [entry.name for entry in harness.cache.page().entries] == ["kept", "new"]
+        assert harness.cache.get("default", "kept").revision == kept
         for revision in (before, record.revision, last.revision - 1):
             with pytest.raises(Expired):
-                world.cache.watch(revision)
+                harness.cache.watch(revision)
             with pytest.raises(Expired):
-                world.cache.page(at=revision)
-        with world.cache.watch(last.revision) as watcher:
-            later = await world.put("new", phase="Running")
+                harness.cache.page(at=revision)
+        with harness.cache.watch(last.revision) as watcher:
+            later = await harness.put("new", phase="Running")
             assert await drain(watcher) == [("MODIFIED", "new", later)]
 
 
 @pytest.mark.looptime
-async def test_a_store_that_is_away_for_a_while():
-    """The watch of the store goes on where it was: its clients do not notice."""
-    store = Gap(MemoryStore())
-    async with running(store) as world:
-        first = await world.put("a")
-        with world.cache.watch(first) as watcher:
+async def test_watch_continues_after_a_temporary_store_outage():
+    """The cache resumes its store watch at the last revision, so its clients notice nothing."""
+    store = InterruptibleStore(MemoryStore())
+    async with running(store) as harness:
+        first = await harness.put("a")
+        with harness.cache.watch(first) as watcher:
             store.broken = StoreUnavailable("gone fishing")
-            revision = await world.put("b")
-            gone = await world.delete("a")
+            revision = await harness.put("b")
+            gone = await harness.delete("a")
             assert store.lists == 1
             assert await drain(watcher) == [("ADDED", "b", revision), ("DELETED", "a", gone)]
 
 
 class Client:
-    """
-    Lists, watches, breaks off and watches again from something it got; `told` is what it was told in one go.
+    """A client that lists, watches, disconnects and resumes from an event that it received.
 
-    `since` is the revision it listed at.
+    `since` is the revision of its last list, and `received` holds the events since that list.
     """
 
-    def __init__(self, world):
-        self.world = world
+    def __init__(self, harness):
+        self.harness = harness
         self.watcher = None
         self.expired = 0
         self.list()
 
     def list(self):
-        page = self.world.cache.page()
+        page = self.harness.cache.page()
         self.since = page.revision
-        self.told = []
+        self.received = []
         self.watch(page.revision)
 
     def watch(self, revision):
         if self.watcher is not None:
             self.watcher.close()
         try:
-            self.watcher = self.world.cache.watch(revision)
+            self.watcher = self.harness.cache.watch(revision)
         except Expired:
             self.expired += 1
             self.list()
 
-    def resume(self, dice):
-        """Forget what came after some event, and watch on from there."""
-        kept = dice.randint(0, len(self.told))
-        del self.told[kept:]
-        self.watch(self.told[-1][2] if self.told else self.since)
+    def resume(self, rng):
+        """Discard the events after a random position, and resume the watch from there."""
+        kept = rng.randint(0, len(self.received))
+        del self.received[kept:]
+        self.watch(self.received[-1][2] if self.received else self.since)
 
     async def read(self):
         try:
-            self.told += await drain(self.watcher)
+            self.received += await drain(self.watcher)
         except Expired:
             self.expired += 1
             self.list()
@@ -760,31 +764,31 @@ STEPS = st.lists(
 
 @pytest.mark.looptime
 @given(STEPS, st.integers(0, 2**16), st.integers(2, 12))
-async def test_a_client_is_told_every_event_once_or_that_it_missed_some(steps, seed, window):
-    """Whatever the store forgets and whenever clients resume: no gap, no repetition, no disorder."""
-    store = Gap(MemoryStore(changes=8))
-    dice = random.Random(seed)
-    async with running(store, window=window) as world:
-        truth = []
+async def test_resumed_watch_gets_every_event_once_or_an_expired_error(steps, seed, window):
+    """No event may be missing, repeated or out of order, despite compaction and resumed watches."""
+    store = InterruptibleStore(MemoryStore(changes=8))
+    rng = random.Random(seed)
+    async with running(store, window=window) as harness:
+        expected_events = []
         alive = {}
 
         async def put():
-            name = dice.choice("abcde")
+            name = rng.choice("abcde")
             record = await store.put(f"{PODS}default/{name}", pod(name), expected=alive.get(name, 0))
-            truth.append(("MODIFIED" if name in alive else "ADDED", name, record.revision))
+            expected_events.append(("MODIFIED" if name in alive else "ADDED", name, record.revision))
             alive[name] = record.revision
 
         async def delete():
             if alive:
-                name = dice.choice(sorted(alive))
+                name = rng.choice(sorted(alive))
                 record = await store.delete(f"{PODS}default/{name}", expected=alive.pop(name))
-                truth.append(("DELETED", name, record.revision))
+                expected_events.append(("DELETED", name, record.revision))
 
         async def settle():
-            if truth:
-                await world.cache.wait_for(truth[-1][2])
+            if expected_events:
+                await harness.cache.wait_for(expected_events[-1][2])
 
-        clients = [Client(world)]
+        clients = [Client(harness)]
         for step in steps:
             match step:
                 case "put":
@@ -793,34 +797,34 @@ async def test_a_client_is_told_every_event_once_or_that_it_missed_some(steps, s
                     await delete()
                 case "burst":
                     for _ in range(6):
-                        await dice.choice((put, delete))()
+                        await rng.choice((put, delete))()
                 case "turn":
                     await settle()
                 case "outage":
-                    store.broken = dice.choice((StoreUnavailable("away"), Compacted(0)))
+                    store.broken = rng.choice((StoreUnavailable("away"), Compacted(0)))
                 case "join":
-                    clients.append(Client(world))
+                    clients.append(Client(harness))
                 case "read":
-                    await dice.choice(clients).read()
+                    await rng.choice(clients).read()
                 case "resume":
-                    dice.choice(clients).resume(dice)
+                    rng.choice(clients).resume(rng)
         await settle()
         for client in clients:
             await client.read()
             await client.read()
-            assert client.told == [event for event in truth if event[2] > client.since]
+            assert client.received == [event for event in expected_events if event[2] > client.since]
             client.watcher.close()
-        assert {entry.name: entry.revision for entry in world.cache.page().entries} == alive
+        assert {entry.name: entry.revision for entry in harness.cache.page().entries} == alive
 
 
-async def test_an_object_that_cannot_be_read_is_left_out(world, caplog):
-    revision = await world.put("a")
-    with world.cache.watch(revision) as watcher:
-        broken = await world.store.put(f"{PODS}default/a", b"{", expected=revision)
-        await world.cache.wait_for(broken.revision)
-        assert world.cache.get("default", "a") is None
-        gone = await world.store.delete(f"{PODS}default/a", expected=broken.revision)
-        await world.cache.wait_for(gone.revision)
-        again = await world.put("a")
+async def test_undecodable_object_is_treated_as_deleted_and_logged(harness, caplog):
+    revision = await harness.put("a")
+    with harness.cache.watch(revision) as watcher:
+        broken = await harness.store.put(f"{PODS}default/a", b"{", expected=revision)
+        await harness.cache.wait_for(broken.revision)
+        assert harness.cache.get("default", "a") is None
+        gone = await harness.store.delete(f"{PODS}default/a", expected=broken.revision)
+        await harness.cache.wait_for(gone.revision)
+        again = await harness.put("a")
         assert await drain(watcher) == [("DELETED", "a", broken.revision), ("ADDED", "a", again)]
     assert "cannot be decoded" in caplog.text

@@ -1,7 +1,7 @@
-"""
-Watches under concurrent writers while the store forgets: each event once, in order, or 410 and a new list.
+"""Randomized tests of watches with concurrent writers and a limited event history.
 
-What a client knows in the end is what there is, however often it had to begin anew.
+A client must receive each event once and in order, or get a 410 status and list again. In the end its state
+must match the server's, however often it had to list.
 """
 
 import asyncio
@@ -38,25 +38,25 @@ class Api:
         )
 
 
-class Client410:
-    """Lists and watches as client-go's reflector; notes every event of every watch."""
+class Reflector:
+    """A client that lists and watches like the reflector of client-go, and records every event."""
 
-    def __init__(self, api, seed, *, patience):
+    def __init__(self, api, seed, *, pause_seconds):
         self.api = api
         self.random = random.Random(seed)
-        self.patience = patience
+        self.pause_seconds = pause_seconds
         self.known = {}
         self.version = 0
         self.listed = 0
         self.log = []
 
     async def run(self, resume=None):
-        """Follow for ever; after its first watch it stays away until the event `resume` is set."""
+        """List and watch forever. If `resume` is given, wait for it after the first watch."""
         while True:
             await self.list()
             while await self.watch():
-                # Leave and come back: a watch goes on where the last one ended.
-                await asyncio.sleep(self.random.choice((0, 0, self.patience)))
+                # Disconnect for a moment. The next watch continues where the last one ended.
+                await asyncio.sleep(self.random.choice((0, 0, self.pause_seconds)))
                 if resume is not None:
                     await resume.wait()
 
@@ -67,28 +67,28 @@ class Client410:
         self.known = by_name(tree)
 
     async def watch(self):
-        """Follow for some events; return whether the watch can go on from here."""
-        answer = await self.api.send(
+        """Process a random number of events. Return False if the client must list again."""
+        response = await self.api.send(
             "GET", MAPS, watch="1", resourceVersion=str(self.version), allowWatchBookmarks="true"
         )
-        if answer.code == 410:
+        if response.code == 410:
             return False
-        assert answer.code == 200, answer.body
-        left = self.random.randrange(1, 40)
+        assert response.code == 200, response.body
+        remaining = self.random.randrange(1, 40)
         try:
-            async for batch in answer.events:
+            async for batch in response.events:
                 for event in batch:
                     tree = msgspec.json.decode(event.raw)
                     if event.type == "ERROR":
                         assert tree["code"] == 410, tree
                         return False
                     self.take(event.type, tree)
-                    left -= 1
-                # A batch is taken whole: what was handed over is not asked for again.
-                if left <= 0:
+                    remaining -= 1
+                # Process the whole batch, because delivered events are not requested again.
+                if remaining <= 0:
                     return True
         finally:
-            await answer.events.aclose()
+            await response.events.aclose()
         return True
 
     def take(self, kind, item):
@@ -98,8 +98,8 @@ class Client410:
             self.version = version
             return
         name = item["metadata"]["name"]
-        assert version > self.version, "an event came twice, or late"
-        # Each kind of event follows from what there was: nothing in between was left out.
+        assert version > self.version, "an event was duplicated or arrived out of order"
+        # The event type must match the known state, which shows that no event was skipped.
         assert (kind == "ADDED") == (name not in self.known), (kind, name)
         self.log.append((version, kind, name))
         self.version = version
@@ -109,35 +109,38 @@ class Client410:
             self.known[name] = item
 
 
-async def write(api, seed, reinvocations):
-    """Create, change and delete objects of its own by chance."""
-    chance = random.Random(seed)
-    mine = set()
+async def write(api, seed, write_count):
+    """Randomly create, update and delete objects that no other writer uses."""
+    rng = random.Random(seed)
+    existing = set()
     written = []
-    for number in range(reinvocations):
-        name = f"w{seed}-{chance.randrange(5)}"
-        if name not in mine:
-            answer = await api.send("POST", MAPS, {"metadata": {"name": name}, "data": {"n": str(number)}})
+    for number in range(write_count):
+        name = f"w{seed}-{rng.randrange(5)}"
+        if name not in existing:
+            response = await api.send("POST", MAPS, {"metadata": {"name": name}, "data": {"n": str(number)}})
             kind = "ADDED"
-            mine.add(name)
-        elif chance.random() < 0.3:
-            answer = await api.send("DELETE", f"{MAPS}/{name}")
+            existing.add(name)
+        elif rng.random() < 0.3:
+            response = await api.send("DELETE", f"{MAPS}/{name}")
             kind = "DELETED"
-            mine.discard(name)
+            existing.discard(name)
         else:
             change = {"data": {"n": str(number)}}
-            answer = await api.send("PATCH", f"{MAPS}/{name}", change, kind="merge-patch+json")
+            response = await api.send("PATCH", f"{MAPS}/{name}", change, kind="merge-patch+json")
             kind = "MODIFIED"
-        assert answer.code in {200, 201}, answer.body
+        assert response.code in {200, 201}, response.body
         written.append((kind, name))
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             await asyncio.sleep(0)
     return written
 
 
 @pytest.fixture
 async def run(monkeypatch):
-    """Start a server; a small window makes its caches forget what a slow watcher still wants."""
+    """Return a function that starts a server whose caches keep only `window` events of history.
+
+    A small window makes the caches discard events that a slow watcher still needs.
+    """
     tasks = []
 
     async def start(store, *, window):
@@ -159,13 +162,13 @@ async def run(monkeypatch):
 
 
 def by_name(listed):
-    """Return a list's items as a watch tells them: with their kind."""
+    """Return the items of a list by name, with the kind and API version that watch events have."""
     return {
         item["metadata"]["name"]: item | {"apiVersion": "v1", "kind": "ConfigMap"} for item in listed["items"]
     }
 
 
-async def settled(watchers, final):
+async def wait_until_converged(watchers, final):
     async with asyncio.timeout(20):
         while any(watcher.known != final for watcher in watchers):
             await asyncio.sleep(0.01)
@@ -181,15 +184,17 @@ def stores(tmp_path):
 
 @pytest.mark.parametrize("window", [10, 10_000])
 @pytest.mark.parametrize("kind", ["memory", "forgetful memory", "sqlite"])
-async def test_every_event_once_and_in_order(run, tmp_path, kind, window):
+async def test_list_and_watch_clients_converge_with_concurrent_writers_and_compaction(
+    run, tmp_path, kind, window
+):
     api = await run(stores(tmp_path)[kind](), window=window)
-    watchers = [Client410(api, seed, patience=0.02) for seed in range(10)]
+    watchers = [Reflector(api, seed, pause_seconds=0.02) for seed in range(10)]
     done = asyncio.Event()
     tasks = [asyncio.create_task(each.run(done if each is watchers[0] else None)) for each in watchers]
     written = await asyncio.gather(*(write(api, seed, 60) for seed in range(5)))
     done.set()
     tree = msgspec.json.decode((await api.send("GET", MAPS)).body)
-    await settled(watchers, by_name(tree))
+    await wait_until_converged(watchers, by_name(tree))
     failed = [task.exception() for task in tasks if task.done()]
     for task in tasks:
         task.cancel()
@@ -199,12 +204,18 @@ async def test_every_event_once_and_in_order(run, tmp_path, kind, window):
         assert all(earlier[0] < later[0] for earlier, later in pairwise(watcher.log))
         assert watcher.log
     if window == 10_000 and kind != "forgetful memory":
-        whole = [watcher for watcher in watchers if watcher.listed == 1]
-        assert whole == watchers, "nothing was forgotten, so nobody had to begin anew"
-        for mine in written:
-            name = mine[0][1].partition("-")[0] + "-"
-            for watcher in whole:
-                seen = [(kind, who) for _, kind, who in watcher.log if who.startswith(name)]
-                assert seen == mine[len(mine) - len(seen) :]
+        never_relisted = [watcher for watcher in watchers if watcher.listed == 1]
+        assert never_relisted == watchers, "no history was discarded, so no client should have listed again"
+        for writes in written:
+            name = writes[0][1].partition("-")[0] + "-"
+            for watcher in never_relisted:
+                seen = [
+                    (kind, object_name)
+                    for _, kind, object_name in watcher.log
+                    if object_name.startswith(name)
+                ]
+                assert seen == writes[len(writes) - len(seen) :]
     if window == 10:
-        assert sum(watcher.listed for watcher in watchers) > len(watchers), "the window was never left"
+        assert sum(watcher.listed for watcher in watchers) > len(watchers), (
+            "no client fell behind the history window"
+        )

@@ -1,4 +1,4 @@
-"""Discovery, version, health, metrics, OpenAPI."""
+"""Tests of the discovery, version, health, metrics and OpenAPI endpoints."""
 
 import gzip
 
@@ -11,7 +11,7 @@ from tests.support.apiserver.prometheus import sample
 AGGREGATED = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json"
 
 
-async def test_plain_lists(api):
+async def test_legacy_discovery_lists_groups_versions_and_resources(api):
     assert (await api.get("/api"))["versions"] == ["v1"]
     groups = {group["name"]: group for group in (await api.get("/apis"))["groups"]}
     assert groups["apps"]["preferredVersion"] == {"groupVersion": "apps/v1", "version": "v1"}
@@ -34,7 +34,7 @@ async def test_plain_lists(api):
         await api.get(path, code=404)
 
 
-async def test_the_aggregated_form_echoes_its_type(api):
+async def test_aggregated_discovery_returns_its_content_type_and_resources(api):
     response = await api.send("GET", "/apis", accept=AGGREGATED)
     assert response.content_type == "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
     tree = await api.get("/apis", accept=AGGREGATED)
@@ -49,13 +49,13 @@ async def test_the_aggregated_form_echoes_its_type(api):
     assert scale["responseKind"] == {"group": "autoscaling", "version": "v1", "kind": "Scale"}
 
 
-async def test_every_row_of_the_scheme_is_found(api):
-    for row in api.server.scheme:
-        path = f"/apis/{row.group}/{row.version}" if row.group else f"/api/{row.version}"
-        assert row.plural in {entry["name"] for entry in (await api.get(path))["resources"]}
+async def test_discovery_lists_every_resource_in_the_scheme(api):
+    for resource in api.server.scheme:
+        path = f"/apis/{resource.group}/{resource.version}" if resource.group else f"/api/{resource.version}"
+        assert resource.plural in {entry["name"] for entry in (await api.get(path))["resources"]}
 
 
-async def test_version_and_health(api):
+async def test_version_and_health_endpoints_respond_on_a_running_server(api):
     version = await api.get("/version")
     assert (version["major"], version["minor"]) == ("1", "37")
     assert version["gitVersion"].startswith("v1.37.0+edgekube")
@@ -64,7 +64,7 @@ async def test_version_and_health(api):
     assert b"[+]caches ok" in (await api.send("GET", "/readyz?verbose")).body
 
 
-async def test_a_server_that_is_not_ready_says_so(make_server):
+async def test_readyz_fails_and_livez_passes_before_caches_are_ready(make_server):
     server = make_server()
     response = await server.handler.answer(Request(method="GET", path="/readyz", user=ANONYMOUS))
     assert (response.code, b"[-]caches failed" in response.body) == (500, True)
@@ -72,7 +72,7 @@ async def test_a_server_that_is_not_ready_says_so(make_server):
     assert response.code == 200
 
 
-async def test_metrics(api):
+async def test_metrics_report_requests_storage_objects_and_memory(api):
     await api.get("/api/v1/namespaces/default")
     await api.get("/api/v1/namespaces/none", code=404)
     await api.get("/apis/no.such/v1/things/x", code=404)
@@ -82,18 +82,18 @@ async def test_metrics(api):
     assert sample(text, "apiserver_request_total", **labels, code="404") == 1
     assert sample(text, "apiserver_request_duration_seconds_bucket", **labels, le="+Inf") == 2
     assert sample(text, "apiserver_request_duration_seconds_count", **labels) == 2
-    assert "things" not in text, "names that clients make up are not kept"
+    assert "things" not in text, "unknown resource names from clients must not become labels"
     assert sample(text, "apiserver_current_inflight_requests", request_kind="readOnly") == 1
     assert "process_resident_memory_bytes" in text
     assert sample(text, "apiserver_storage_objects", resource="namespaces") == 4
     assert sample(text, "apiserver_longrunning_requests", verb="WATCH") == 0
 
 
-async def test_paths_that_nobody_serves(api):
+async def test_unknown_path_returns_404(api):
     await api.get("/nothing", code=404)
 
 
-async def test_openapi_documents_are_cached_by_hash(api):
+async def test_openapi_v3_document_supports_caching_and_gzip(api):
     index = await api.get("/openapi/v3")
     entry = index["paths"]["apis/coordination.k8s.io/v1"]["serverRelativeURL"]
     response = await api.send("GET", entry)
@@ -102,9 +102,9 @@ async def test_openapi_documents_are_cached_by_hash(api):
     assert "immutable" in headers["Cache-Control"]
     again = await api.send("GET", entry, if_none_match=headers["ETag"])
     assert (again.code, again.body) == (304, b"")
-    squeezed = await api.send("GET", entry, accept_encoding="gzip")
-    assert ("Content-Encoding", "gzip") in squeezed.headers
-    assert gzip.decompress(squeezed.body) == response.body
+    compressed = await api.send("GET", entry, accept_encoding="gzip")
+    assert ("Content-Encoding", "gzip") in compressed.headers
+    assert gzip.decompress(compressed.body) == response.body
     document = await api.get(entry)
     assert "io.k8s.api.coordination.v1.Lease" in document["components"]["schemas"]
     await api.get("/openapi/v3/apis/none/v1", code=404)
@@ -115,13 +115,13 @@ async def test_openapi_documents_are_cached_by_hash(api):
     [
         ("/apis/apps/v1", "deployments", "8aSe+NMegvE="),
         ("/api/v1", "pods", "xPOwRZ+Yhw8="),
-        # Served in another version than it is stored in.
+        # This resource is served in a different version from the one it is stored in.
         ("/apis/events.k8s.io/v1", "events", "r2yiGXH7wu8="),
         ("/apis/apps/v1", "deployments/status", None),
         ("/apis/authorization.k8s.io/v1", "subjectaccessreviews", None),
     ],
 )
-async def test_what_is_stored_says_in_which_version(api, path, name, digest):
-    """The digests are those that Kubernetes shows (`kubectl get --raw /api/v1`)."""
+async def test_discovery_reports_storage_version_hash_of_stored_resources(api, path, name, digest):
+    """The expected hashes come from Kubernetes (`kubectl get --raw /api/v1`)."""
     (entry,) = [entry for entry in (await api.get(path))["resources"] if entry["name"] == name]
     assert entry.get("storageVersionHash") == digest

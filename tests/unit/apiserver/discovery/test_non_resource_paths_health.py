@@ -1,4 +1,4 @@
-"""Health pages: all checks, one of them, without one."""
+"""Tests of the health endpoints: all checks, a single check, and excluded checks."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from edgekube.apiserver.serving.parsing import parse_target
 CHECKS = {"ping": lambda: True, "disk": lambda: False}
 
 
-def ask(path="/readyz", **query):
+def get_readyz(path="/readyz", **query):
     return health_page("readyz", CHECKS)(Request(method="GET", path=path, user=ANONYMOUS, query=query))
 
 
@@ -30,14 +30,14 @@ def ask(path="/readyz", **query):
         ("/readyz/disk", {}, 500, "internal server error: disk failed\n"),
     ],
 )
-async def test_checks(path, query, code, body):
-    response = await ask(path, **query)
+async def test_readyz_can_report_all_checks_select_one_check_or_exclude_checks(path, query, code, body):
+    response = await get_readyz(path, **query)
     assert (response.code, response.body.decode()) == (code, body)
 
 
-async def test_several_checks_can_be_left_out():
+async def test_readyz_accepts_several_exclude_parameters():
     path, query = parse_target("/readyz?verbose&exclude=disk&exclude=other&exclude=ping&exclude=more")
-    response = await ask(path, **query)
+    response = await get_readyz(path, **query)
     assert response.code == 200
     assert response.body.decode().splitlines() == [
         "[+]ping excluded: ok",
@@ -47,20 +47,20 @@ async def test_several_checks_can_be_left_out():
     ]
 
 
-async def test_an_unknown_check_is_not_found():
+async def test_request_for_unknown_health_check_returns_not_found():
     with pytest.raises(NotFound):
-        await ask("/readyz/other")
+        await get_readyz("/readyz/other")
 
 
 @pytest.mark.parametrize(
     "path", ["/healthz", "/livez", "/readyz", "/readyz/", "/readyz/caches", "/readyz/etcd", "/livez/ping"]
 )
-async def test_anybody_may_ask_the_server(api, path):
+async def test_health_endpoints_allow_anonymous_requests(api, path):
     response = await api.send("GET", path, user=ANONYMOUS)
     assert (response.code, response.body) == (200, b"ok")
 
 
-async def test_checks_are_metrics_too(api):
+async def test_health_checks_are_exported_as_sli_metrics(api):
     lines = (await api.send("GET", "/metrics/slis")).body.decode().splitlines()
     assert 'kubernetes_healthcheck{name="caches",type="readyz"} 1.0' in lines
     assert not [line for line in lines if 'name="caches",type="livez"' in line]

@@ -1,4 +1,4 @@
-"""Server-side apply through the API: who owns what, conflicts, and what ordinary writes do to owners."""
+"""Tests of server-side apply: field ownership, conflicts and the effect of ordinary writes."""
 
 import json
 
@@ -27,16 +27,16 @@ def owners(obj):
     }
 
 
-async def test_it_creates_then_changes_then_takes_away(api):
-    made = await apply(api, MAPS, config(a="1", b="2"), code=201)
-    assert owners(made) == {("me", "Apply", ""): {"f:data": {"f:a": {}, "f:b": {}}}}
+async def test_apply_creates_object_is_idempotent_and_removes_omitted_fields(api):
+    created = await apply(api, MAPS, config(a="1", b="2"), code=201)
+    assert owners(created) == {("me", "Apply", ""): {"f:data": {"f:a": {}, "f:b": {}}}}
     again = await apply(api, MAPS, config(a="1", b="2"))
-    assert again["metadata"]["resourceVersion"] == made["metadata"]["resourceVersion"]
+    assert again["metadata"]["resourceVersion"] == created["metadata"]["resourceVersion"]
     less = await apply(api, MAPS, config(a="1"))
     assert less["data"] == {"a": "1"}
 
 
-async def test_a_conflict_says_with_whom_about_what(api):
+async def test_apply_conflict_names_manager_and_field_and_can_be_forced(api):
     await api.post(f"{MAPS}?fieldManager=editor", config(a="1", b="2"))
     status = await apply(api, MAPS, config(a="2", b="2"), code=409)
     cause = status["details"]["causes"][0]
@@ -51,7 +51,7 @@ async def test_a_conflict_says_with_whom_about_what(api):
 
 
 @pytest.mark.parametrize(
-    ("query", "spoil", "code", "text"),
+    ("query", "overrides", "code", "text"),
     [
         ({"manager": ""}, {}, 422, "fieldManager: Required value: is required for apply patch"),
         ({}, {"metadata": {"name": "c", "managedFields": [{}]}}, 400, "metadata.managedFields must be nil"),
@@ -60,30 +60,33 @@ async def test_a_conflict_says_with_whom_about_what(api):
             {},
             {"dta": {}},
             400,
-            "failed to create typed patch object (default/c; v1, Kind=ConfigMap): .dta: field not declared in schema",
+            (
+                "failed to create typed patch object (default/c; v1, "
+                "Kind=ConfigMap): .dta: field not declared in schema"
+            ),
         ),
         ({"manager": "x" * 129}, {}, 422, "fieldManager"),
     ],
 )
-async def test_what_is_refused(api, query, spoil, code, text):
-    status = await apply(api, MAPS, {**config(a="1"), **spoil}, code=code, **query)
+async def test_invalid_apply_request_is_rejected(api, query, overrides, code, text):
+    status = await apply(api, MAPS, {**config(a="1"), **overrides}, code=code, **query)
     assert text in status["message"]
 
 
-async def test_force_is_for_apply_only(api):
+async def test_force_option_is_rejected_for_patches_other_than_apply(api):
     await api.post(MAPS, config(a="1"))
     status = await api.patch(f"{MAPS}/c?force=true", {"data": {}}, 422)
     assert "may not be specified for non-apply patch" in status["message"]
 
 
-async def test_dry_run_and_resource_versions(api):
+async def test_apply_honors_dry_run_and_resource_version(api):
     await apply(api, MAPS, config(a="1"), code=201, dryRun="All")
     await api.get(f"{MAPS}/c", 404)
-    made = await apply(api, MAPS, config(a="1"), code=201)
+    created = await apply(api, MAPS, config(a="1"), code=201)
     stale = config(a="2")
     stale["metadata"]["resourceVersion"] = "1"
     await apply(api, MAPS, stale, code=409)
-    stale["metadata"]["resourceVersion"] = made["metadata"]["resourceVersion"]
+    stale["metadata"]["resourceVersion"] = created["metadata"]["resourceVersion"]
     await apply(api, MAPS, stale)
 
 
@@ -97,37 +100,37 @@ def deployment(**spec):
     }
 
 
-async def test_a_scaler_and_an_applier(api):
+async def test_apply_conflicts_with_replicas_set_through_the_scale_subresource(api):
     await apply(api, DEPLOYMENTS, deployment(replicas=1), code=201)
     await api.patch(f"{DEPLOYMENTS}/web/scale?fieldManager=hpa", {"spec": {"replicas": 5}})
     status = await apply(api, DEPLOYMENTS, deployment(replicas=1), code=409)
     assert 'conflict with "hpa" with subresource "scale" using apps/v1' in status["message"]
-    left = await apply(api, DEPLOYMENTS, deployment())
-    assert left["spec"]["replicas"] == 5
+    result = await apply(api, DEPLOYMENTS, deployment())
+    assert result["spec"]["replicas"] == 5
 
 
-async def test_a_container_goes_with_its_defaults(api):
+async def test_apply_removes_omitted_container_including_its_defaulted_fields(api):
     tree = deployment()
     tree["spec"]["template"]["spec"]["containers"].append(
         {"name": "side", "image": "y:1", "ports": [{"containerPort": 80}]}
     )
-    made = await apply(api, DEPLOYMENTS, tree, code=201)
-    assert made["spec"]["template"]["spec"]["containers"][1]["ports"] == [
+    created = await apply(api, DEPLOYMENTS, tree, code=201)
+    assert created["spec"]["template"]["spec"]["containers"][1]["ports"] == [
         {"containerPort": 80, "protocol": "TCP"}
     ]
-    left = await apply(api, DEPLOYMENTS, deployment())
-    assert [c["name"] for c in left["spec"]["template"]["spec"]["containers"]] == ["c"]
+    result = await apply(api, DEPLOYMENTS, deployment())
+    assert [c["name"] for c in result["spec"]["template"]["spec"]["containers"]] == ["c"]
 
 
-async def test_removed_container_is_deleted_although_another_manager_changed_its_image(api):
+async def test_apply_removes_omitted_container_even_if_another_manager_changed_its_image(api):
     """kube-apiserver behaves the same after `kubectl set image`."""
     tree = deployment()
     tree["spec"]["template"]["spec"]["containers"].append({"name": "side", "image": "y:1"})
     await apply(api, DEPLOYMENTS, tree, code=201)
     tree["spec"]["template"]["spec"]["containers"][1]["image"] = "y:2"
     await api.patch(f"{DEPLOYMENTS}/web?fieldManager=kubectl-set", tree)
-    left = await apply(api, DEPLOYMENTS, deployment())
-    assert [each["name"] for each in left["spec"]["template"]["spec"]["containers"]] == ["c"]
+    result = await apply(api, DEPLOYMENTS, deployment())
+    assert [each["name"] for each in result["spec"]["template"]["spec"]["containers"]] == ["c"]
 
 
 @pytest.mark.parametrize(("manager", "recorded"), [("kubectl", {"a": "1", "b": "2"}), ("other", {"a": "1"})])
@@ -140,7 +143,7 @@ async def test_only_an_apply_by_kubectl_updates_the_last_applied_annotation(api,
     assert json.loads(changed["metadata"]["annotations"][annotation])["data"] == recorded
 
 
-async def test_status_is_owned_apart(api):
+async def test_status_fields_are_owned_through_the_status_subresource(api):
     await apply(api, DEPLOYMENTS, {**deployment(replicas=1), "status": {"replicas": 9}}, code=201)
     changed = await api.patch(f"{DEPLOYMENTS}/web/status?fieldManager=ctl", {"status": {"replicas": 1}})
     assert owners(changed)["ctl", "Update", "status"] == {"f:status": {"f:replicas": {}}}
@@ -157,24 +160,24 @@ async def test_status_is_owned_apart(api):
     assert owners(applied)["other", "Apply", "status"] == {"f:status": {"f:readyReplicas": {}}}
 
 
-async def test_owners_can_be_forgotten_but_not_broken(api):
-    made = await apply(api, MAPS, config(a="1"), code=201)
-    made["metadata"]["managedFields"] = [{"manager": "x", "operation": "Nonsense"}]
-    kept = await api.put(f"{MAPS}/c", {**made, "data": {"a": "1", "b": "2"}})
-    assert ("me", "Apply", "") in owners(kept)
+async def test_update_ignores_invalid_managed_fields_but_clears_them_for_one_empty_entry(api):
+    created = await apply(api, MAPS, config(a="1"), code=201)
+    created["metadata"]["managedFields"] = [{"manager": "x", "operation": "Nonsense"}]
+    updated = await api.put(f"{MAPS}/c", {**created, "data": {"a": "1", "b": "2"}})
+    assert ("me", "Apply", "") in owners(updated)
     bare = await api.patch(f"{MAPS}/c", {"metadata": {"managedFields": [{}]}})
     assert "managedFields" not in bare["metadata"]
 
 
-async def test_who_writes_without_saying_so_is_named_by_its_program(api):
-    made = await api.post(MAPS, config(a="1"), user_agent="kubectl/v1.37 (linux/arm64)")
-    assert ("kubectl", "Update", "") in owners(made)
+async def test_default_field_manager_is_taken_from_the_user_agent(api):
+    created = await api.post(MAPS, config(a="1"), user_agent="kubectl/v1.37 (linux/arm64)")
+    assert ("kubectl", "Update", "") in owners(created)
     lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "l"}, "spec": {}}
-    held = await api.post("/apis/coordination.k8s.io/v1/namespaces/default/leases", lease)
-    assert "managedFields" not in held["metadata"]
+    created_lease = await api.post("/apis/coordination.k8s.io/v1/namespaces/default/leases", lease)
+    assert "managedFields" not in created_lease["metadata"]
 
 
-async def test_an_update_after_forgetting_does_not_begin_anew(api):
+async def test_update_does_not_restart_field_tracking_after_managed_fields_are_cleared(api):
     await apply(api, MAPS, config(a="1"), code=201)
     await api.patch(f"{MAPS}/c", {"metadata": {"managedFields": [{}]}})
     changed = await api.patch(f"{MAPS}/c", {"data": {"b": "2"}})
@@ -183,10 +186,10 @@ async def test_an_update_after_forgetting_does_not_begin_anew(api):
     assert 'conflict with "before-first-apply" using v1: .data.a' in status["message"]
 
 
-async def test_kubectl_may_take_over_what_it_applied_by_itself(api):
+async def test_kubectl_server_side_apply_takes_over_fields_from_client_side_apply(api):
     tree = config(a="1", b="1")
-    said = '{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"c"},"data":{"a":"1","b":"1"}}'
-    tree["metadata"]["annotations"] = {"kubectl.kubernetes.io/last-applied-configuration": said}
+    last_applied = '{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"c"},"data":{"a":"1","b":"1"}}'
+    tree["metadata"]["annotations"] = {"kubectl.kubernetes.io/last-applied-configuration": last_applied}
     await api.post(f"{MAPS}?fieldManager=kubectl-client-side-apply", tree)
     await apply(api, MAPS, config(a="2"), manager="somebody", code=409)
     changed = await apply(api, MAPS, config(a="2"), manager="kubectl")
@@ -195,7 +198,7 @@ async def test_kubectl_may_take_over_what_it_applied_by_itself(api):
     await apply(api, MAPS, config(a="2", b="3"), manager="kubectl", code=409)
 
 
-async def test_leases_are_applied_without_owners(api):
+async def test_server_side_apply_records_no_managed_fields_for_a_lease(api):
     leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
     tree = {
         "apiVersion": "coordination.k8s.io/v1",
@@ -210,7 +213,7 @@ async def test_leases_are_applied_without_owners(api):
     assert "managedFields" not in again["metadata"]
 
 
-async def test_owners_nobody_can_read_are_no_trouble(api):
+async def test_malformed_managed_fields_are_dropped_on_create(api):
     tree = config(a="1")
     tree["metadata"]["managedFields"] = [
         {
@@ -221,5 +224,5 @@ async def test_owners_nobody_can_read_are_no_trouble(api):
             "fieldsV1": {"f:data": 5},
         }
     ]
-    made = await api.post(MAPS, tree)
-    assert all(entry["manager"] != "x" for entry in made["metadata"]["managedFields"])
+    created = await api.post(MAPS, tree)
+    assert all(entry["manager"] != "x" for entry in created["metadata"]["managedFields"])

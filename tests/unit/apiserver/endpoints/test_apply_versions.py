@@ -1,4 +1,4 @@
-"""Server-side apply through the versions of one definition."""
+"""Tests of server-side apply on a custom resource that is served in two versions."""
 
 from tests.support.apiserver.custom_resources import DEFINITIONS, SCHEMA, WIDGETS, define, definition, widget
 
@@ -6,7 +6,7 @@ BETA = WIDGETS.replace("/v1/", "/v1beta1/")
 APPLY = "apply-patch+yaml"
 
 
-async def two(api):
+async def define_two_versions(api):
     older = {"name": "v1beta1", "served": True, "storage": False, "schema": {"openAPIV3Schema": SCHEMA}}
     tree = definition()
     tree["spec"]["versions"].append(older)
@@ -20,23 +20,23 @@ def beta(**spec):
 async def owners(api):
     tree = await api.get(f"{WIDGETS}/w")
     return {
-        (one["manager"], one["operation"], one["apiVersion"]): one["fieldsV1"]["f:spec"]
-        for one in tree["metadata"]["managedFields"]
+        (entry["manager"], entry["operation"], entry["apiVersion"]): entry["fieldsV1"]["f:spec"]
+        for entry in tree["metadata"]["managedFields"]
     }
 
 
-async def test_what_one_version_applied_another_takes_back(api):
-    await two(api)
+async def test_apply_in_one_api_version_removes_field_applied_in_another_api_version(api):
+    await define_two_versions(api)
     await api.patch(f"{WIDGETS}/w?fieldManager=me", widget(title="red"), 201, kind=APPLY)
-    made = await api.patch(f"{BETA}/w?fieldManager=me", beta(), kind=APPLY)
-    assert "title" not in made["spec"]
+    applied = await api.patch(f"{BETA}/w?fieldManager=me", beta(), kind=APPLY)
+    assert "title" not in applied["spec"]
     assert await owners(api) == {("me", "Apply", "example.com/v1beta1"): {"f:size": {}}}
     same = await api.patch(f"{BETA}/w?fieldManager=me", beta(), kind=APPLY)
-    assert same["metadata"]["resourceVersion"] == made["metadata"]["resourceVersion"]
+    assert same["metadata"]["resourceVersion"] == applied["metadata"]["resourceVersion"]
 
 
-async def test_each_owner_keeps_its_version(api):
-    await two(api)
+async def test_each_field_manager_keeps_its_own_api_version(api):
+    await define_two_versions(api)
     await api.patch(f"{BETA}/w?fieldManager=they", beta(title="red"), 201, kind=APPLY)
     status = await api.patch(f"{WIDGETS}/w?fieldManager=me", widget(title="blue"), 409, kind=APPLY)
     assert 'conflict with "they": .spec.title' in status["message"]
@@ -49,8 +49,8 @@ async def test_each_owner_keeps_its_version(api):
     assert "title" not in gone["spec"]
 
 
-async def test_ordinary_writes_are_noted_in_their_version(api):
-    await two(api)
+async def test_update_is_recorded_in_managed_fields_with_its_api_version(api):
+    await define_two_versions(api)
     await api.post(f"{BETA}?fieldManager=maker", beta(title="red"))
     assert list(await owners(api)) == [("maker", "Update", "example.com/v1beta1")]
     await api.patch(f"{WIDGETS}/w?fieldManager=other", {"spec": {"title": "blue"}})
@@ -60,8 +60,8 @@ async def test_ordinary_writes_are_noted_in_their_version(api):
     }
 
 
-async def test_a_version_that_goes_takes_its_owners_along(api):
-    await two(api)
+async def test_forced_apply_succeeds_when_api_version_of_another_field_manager_is_not_served(api):
+    await define_two_versions(api)
     await api.patch(f"{BETA}/w?fieldManager=they", beta(title="red"), 201, kind=APPLY)
     await api.patch(f"{WIDGETS}/w?fieldManager=me", widget(), kind=APPLY)
     patch = [{"op": "replace", "path": "/spec/versions/1/served", "value": False}]

@@ -1,4 +1,4 @@
-"""List and watch: selectors, pages, versions, bookmarks."""
+"""Tests of list and watch requests: selectors, pagination, resource versions and bookmarks."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ from edgekube.client.typed import Client
 MAPS = "/api/v1/namespaces/default/configmaps"
 
 
-async def fill(api, config_map, *names, **labels):
+async def create_config_maps(api, config_map, *names, **labels):
     for name in names:
         body = config_map(name)
         body["metadata"]["labels"] = labels
@@ -38,8 +38,8 @@ async def take(events, count):
     return found
 
 
-async def test_a_list_has_its_own_kind_and_version(api, config_map):
-    await fill(api, config_map, "a", "b")
+async def test_list_has_a_list_kind_and_a_current_resource_version(api, config_map):
+    await create_config_maps(api, config_map, "a", "b")
     tree = await api.get(MAPS)
     assert (tree["kind"], tree["apiVersion"]) == ("ConfigMapList", "v1")
     assert names(tree) == ["a", "b"]
@@ -48,9 +48,9 @@ async def test_a_list_has_its_own_kind_and_version(api, config_map):
     )
 
 
-async def test_selectors(api, config_map):
-    await fill(api, config_map, "a", "b", tier="x")
-    await fill(api, config_map, "c")
+async def test_list_is_filtered_by_label_and_field_selectors(api, config_map):
+    await create_config_maps(api, config_map, "a", "b", tier="x")
+    await create_config_maps(api, config_map, "c")
     assert names(await api.get(f"{MAPS}?labelSelector=tier=x")) == ["a", "b"]
     assert names(await api.get(f"{MAPS}?labelSelector=!tier")) == ["c"]
     assert names(await api.get(f"{MAPS}?fieldSelector=metadata.name!=a")) == ["b", "c"]
@@ -64,7 +64,7 @@ async def test_selectors(api, config_map):
     await api.get(f"{MAPS}?labelSelector=a=b=c", code=400)
 
 
-async def test_pods_by_node(api, pod, account):
+async def test_pods_can_be_listed_by_node_name_phase_and_host_network(api, pod, account):
     pods = "/api/v1/namespaces/default/pods"
     await api.post(pods, pod("a", nodeName="n1"))
     await api.post(pods, pod("b"))
@@ -75,7 +75,7 @@ async def test_pods_by_node(api, pod, account):
     ) == ["a", "b"]
 
 
-async def test_events_by_the_names_that_their_fields_have_in_each_version(api):
+async def test_event_field_selectors_use_the_field_names_of_each_api_version(api):
     newer, older = (f"/{root}/namespaces/default/events" for root in ("apis/events.k8s.io/v1", "api/v1"))
     for name, reporter in (("a", "kubelet"), ("b", "cron")):
         await api.post(
@@ -94,7 +94,7 @@ async def test_events_by_the_names_that_their_fields_have_in_each_version(api):
         )
     for selector in ("reportingController=cron", "regarding.kind=Pod,metadata.name!=a"):
         assert names(await api.get(f"{newer}?fieldSelector={selector}")) == ["b"]
-    # Who has no source is selected by who reports.
+    # For an Event without a source, the `source` selector matches the reporting component.
     for selector in ("reportingComponent=cron", "source=cron", "involvedObject.name=p,source!=kubelet"):
         assert names(await api.get(f"{older}?fieldSelector={selector}")) == ["b"]
     for path, label in ((newer, "involvedObject.name"), (newer, "source"), (older, "reportingController")):
@@ -102,13 +102,13 @@ async def test_events_by_the_names_that_their_fields_have_in_each_version(api):
         assert status["message"].endswith(f"field label not supported: {label}")
 
 
-async def test_pages_fit_together_whatever_happens_between(api, config_map):
-    await fill(api, config_map, "a", "b", "c", "d")
+async def test_paginated_list_is_consistent_despite_writes_between_pages(api, config_map):
+    await create_config_maps(api, config_map, "a", "b", "c", "d")
     first = await api.get(f"{MAPS}?limit=2")
     assert names(first) == ["a", "b"]
     assert first["metadata"]["remainingItemCount"] == 2
     await api.delete(f"{MAPS}/c")
-    await fill(api, config_map, "cc")
+    await create_config_maps(api, config_map, "cc")
     token = first["metadata"]["continue"]
     rest = await api.get(f"{MAPS}?limit=2&continue={token}")
     assert names(rest) == ["c", "d"]
@@ -117,8 +117,8 @@ async def test_pages_fit_together_whatever_happens_between(api, config_map):
     await api.get(f"{MAPS}?continue=nonsense!", code=400)
 
 
-async def test_a_continue_token_expires(api, config_map):
-    await fill(api, config_map, "a", "b")
+async def test_continue_token_expires_after_history_is_compacted(api, config_map):
+    await create_config_maps(api, config_map, "a", "b")
     token = (await api.get(f"{MAPS}?limit=1"))["metadata"]["continue"]
     for number in range(1100):
         await api.patch(f"{MAPS}/a", {"data": {"x": str(number)}})
@@ -126,10 +126,10 @@ async def test_a_continue_token_expires(api, config_map):
     assert status["reason"] == "Expired"
 
 
-async def test_versions_of_lists(api, config_map):
-    await fill(api, config_map, "a")
+async def test_list_honors_and_validates_resource_version_match(api, config_map):
+    await create_config_maps(api, config_map, "a")
     version = (await api.get(MAPS))["metadata"]["resourceVersion"]
-    await fill(api, config_map, "b")
+    await create_config_maps(api, config_map, "b")
     assert names(await api.get(f"{MAPS}?resourceVersion={version}&resourceVersionMatch=Exact")) == ["a"]
     assert names(await api.get(f"{MAPS}?resourceVersion={version}&resourceVersionMatch=NotOlderThan")) == [
         "a",
@@ -144,10 +144,10 @@ async def test_versions_of_lists(api, config_map):
     await api.get(f"{MAPS}?resourceVersion=1&resourceVersionMatch=Sometimes", code=422)
 
 
-async def test_a_watch_tells_every_change_once_in_order(api, config_map):
+async def test_watch_delivers_every_change_once_and_in_order(api, config_map):
     version = (await api.get(MAPS))["metadata"]["resourceVersion"]
     events = await api.watch(f"{MAPS}?watch=1&resourceVersion={version}")
-    await fill(api, config_map, "a")
+    await create_config_maps(api, config_map, "a")
     await api.patch(f"{MAPS}/a", {"data": {"x": "1"}})
     await api.delete(f"{MAPS}/a")
     found = await take(events, 3)
@@ -157,25 +157,25 @@ async def test_a_watch_tells_every_change_once_in_order(api, config_map):
     assert found[-1][1]["data"] == {"x": "1"}
 
 
-async def test_a_watch_without_version_begins_with_what_there_is(api, config_map):
-    await fill(api, config_map, "a", "b")
+async def test_watch_without_resource_version_starts_with_existing_objects(api, config_map):
+    await create_config_maps(api, config_map, "a", "b")
     found = await take(await api.watch(f"{MAPS}?watch=true&fieldSelector=metadata.name=b"), 1)
     assert [(kind, obj["metadata"]["name"]) for kind, obj in found] == [("ADDED", "b")]
     found = await take(await api.watch(f"{MAPS}/a?watch=true"), 1)
     assert [obj["metadata"]["name"] for _, obj in found] == ["a"]
 
 
-async def test_leaving_a_selector_is_a_deletion(api, config_map):
+async def test_watch_sends_deleted_when_object_stops_matching_the_selector(api, config_map):
     version = (await api.get(MAPS))["metadata"]["resourceVersion"]
     events = await api.watch(f"{MAPS}?watch=1&labelSelector=tier=x&resourceVersion={version}")
-    await fill(api, config_map, "a", tier="x")
+    await create_config_maps(api, config_map, "a", tier="x")
     await api.patch(f"{MAPS}/a", {"metadata": {"labels": {"tier": "y"}}})
     found = await take(events, 2)
     assert [kind for kind, _ in found] == ["ADDED", "DELETED"]
 
 
-async def test_initial_events_end_with_a_marked_bookmark(api, config_map):
-    await fill(api, config_map, "a", "b")
+async def test_initial_watch_events_end_with_an_annotated_bookmark(api, config_map):
+    await create_config_maps(api, config_map, "a", "b")
     query = "watch=1&sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan"
     found = await take(await api.watch(f"{MAPS}?{query}"), 3)
     assert [kind for kind, _ in found] == ["ADDED", "ADDED", "BOOKMARK"]
@@ -185,14 +185,14 @@ async def test_initial_events_end_with_a_marked_bookmark(api, config_map):
     await api.get(f"{MAPS}?watch=1&sendInitialEvents=true", code=422)
 
 
-async def test_a_watch_of_nothing_still_marks_the_end(api):
+async def test_watch_of_empty_collection_sends_the_initial_events_end_bookmark(api):
     query = "watch=1&sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan"
     found = await take(await api.watch(f"/api/v1/nodes?{query}"), 1)
     assert [kind for kind, _ in found] == ["BOOKMARK"]
 
 
-async def test_a_watch_from_too_long_ago_says_expired(api, config_map):
-    await fill(api, config_map, "a")
+async def test_watch_from_compacted_resource_version_gets_an_expired_error(api, config_map):
+    await create_config_maps(api, config_map, "a")
     for number in range(1100):
         await api.patch(f"{MAPS}/a", {"data": {"x": str(number)}})
     ((kind, status),) = await take(await api.watch(f"{MAPS}?watch=1&resourceVersion=1"), 1)
@@ -201,7 +201,7 @@ async def test_a_watch_from_too_long_ago_says_expired(api, config_map):
 
 
 @pytest.mark.looptime
-async def test_bookmarks_come_each_minute(make_server, start):
+async def test_watch_sends_a_bookmark_every_minute(make_server, start):
     async with start(make_server()) as api:
         path = "/api/v1/nodes?watch=1&resourceVersion=0&allowWatchBookmarks=true&timeoutSeconds=150"
         clock = asyncio.get_running_loop().time
@@ -211,9 +211,9 @@ async def test_bookmarks_come_each_minute(make_server, start):
         assert clock() - began == pytest.approx(150, abs=1)
 
 
-async def test_the_typed_client_in_process(api, config_map):
+async def test_in_process_typed_client_can_get_list_and_watch_objects(api, config_map):
     client = Client(api.server.local(User("admin", ("system:masters",))))
-    await fill(api, config_map, "a")
+    await create_config_maps(api, config_map, "a")
     found = await client.get(CONFIG_MAPS, Key("default", "a"))
     assert found.metadata.name == "a"
     events = client.watch(CONFIG_MAPS, namespace="default")
@@ -227,7 +227,7 @@ async def test_the_typed_client_in_process(api, config_map):
     assert not (await client.list(PODS)).items
 
 
-async def test_a_list_that_expired_can_be_taken_up_again(api, config_map):
+async def test_expired_paginated_list_can_resume_with_the_continue_token_from_the_410_error(api, config_map):
     for number in range(4):
         await api.post(MAPS, config_map(f"c{number}"))
     first = await api.get(f"{MAPS}?limit=2")
@@ -240,7 +240,7 @@ async def test_a_list_that_expired_can_be_taken_up_again(api, config_map):
     assert names == ["c0", "c1", "c2", "c3"]
 
 
-async def test_watching_by_path(api, config_map):
+async def test_watch_works_through_the_legacy_watch_path(api, config_map):
     await api.post(MAPS, config_map("a"))
     for path in (
         "/api/v1/watch/namespaces/default/configmaps",

@@ -1,4 +1,7 @@
-"""Long lists hold nobody up: their work is counted for each turn of the event loop."""
+"""Tests that large lists do not block the event loop.
+
+The tests count the function calls in each event loop iteration.
+"""
 
 import asyncio
 import random
@@ -32,47 +35,47 @@ async def three_megabytes(api):
         await api.post(MAPS, {"metadata": {"name": name, "labels": labels}, "data": {"x": "y" * 10_000}})
 
 
-async def most_calls_in_a_turn(function, work):
-    """Return how often functions of that name were called at most, and the result of `work`."""
+async def max_calls_per_iteration(function, work):
+    """Return the most calls of `function` in one event loop iteration, and the result of `work`."""
     task = asyncio.ensure_future(work)
     calls = Counter()
-    turn = 0
+    iteration = 0
 
     def count(frame, event, _argument):
-        calls[turn] += event == "call" and function in {frame.f_code.co_name, frame.f_code.co_qualname}
+        calls[iteration] += event == "call" and function in {frame.f_code.co_name, frame.f_code.co_qualname}
 
     sys.setprofile(count)
     try:
         while not task.done():
             await asyncio.sleep(0)
-            turn += 1
+            iteration += 1
     finally:
         sys.setprofile(None)
     return max(calls.values()), task.result()
 
 
-async def test_selectors_are_matched_against_likely_objects_only(api):
+async def test_label_index_avoids_matching_a_selector_against_every_object(api):
     for selector in ("app=m007", "app in (m007,x)", "m007", "m007>0", "a!=b,app=m007"):
-        calls, found = await most_calls_in_a_turn("matches", api.get(f"{MAPS}?labelSelector={selector}"))
+        calls, found = await max_calls_per_iteration("matches", api.get(f"{MAPS}?labelSelector={selector}"))
         assert [item["metadata"]["name"] for item in found["items"]] == ["m007"]
         assert 0 < calls < len(NAMES)
 
 
-async def test_what_no_index_narrows_is_matched_a_few_at_a_time(api):
+async def test_selector_without_an_index_is_matched_over_several_event_loop_iterations(api):
     for limit in (0, 255, len(NAMES) - 1):
         path = f"{MAPS}?labelSelector=app!=m000&limit={limit}"
-        calls, found = await most_calls_in_a_turn("WatchFilter.matches", api.get(path))
+        calls, found = await max_calls_per_iteration("WatchFilter.matches", api.get(path))
         assert [item["metadata"]["name"] for item in found["items"]] == NAMES[1:][: limit or None]
         assert ("continue" in found["metadata"]) == (limit == 255)
         assert 0 < calls <= CHECKS_PER_SLICE
-    calls, events = await most_calls_in_a_turn("WatchFilter.matches", api.watch(f"{MAPS}?watch=1"))
+    calls, events = await max_calls_per_iteration("WatchFilter.matches", api.watch(f"{MAPS}?watch=1"))
     assert (calls, (await anext(events))[0].type) == (0, "ADDED")
     await events.aclose()
 
 
-async def test_initial_events_are_selected_in_turns_and_no_change_is_missed(api):
+async def test_initial_watch_events_are_filtered_incrementally_without_missing_a_change(api):
     both = asyncio.gather(api.watch(f"{MAPS}?watch=1&labelSelector=app!=m000"), api.delete(f"{MAPS}/m299"))
-    calls, (events, _) = await most_calls_in_a_turn("WatchFilter.matches", both)
+    calls, (events, _) = await max_calls_per_iteration("WatchFilter.matches", both)
     assert 0 < calls < len(NAMES)
     seen = []
     while "DELETED" not in seen:
@@ -81,27 +84,29 @@ async def test_initial_events_are_selected_in_turns_and_no_change_is_missed(api)
     await events.aclose()
 
 
-async def test_whatever_looks_at_every_object_takes_turns(api):
-    space = "/api/v1/namespaces/default"
-    await api.post(f"{space}/serviceaccounts", {"metadata": {"name": "default"}})
+async def test_api_requests_that_process_a_whole_collection_yield_to_the_event_loop(api):
+    namespace_path = "/api/v1/namespaces/default"
+    await api.post(f"{namespace_path}/serviceaccounts", {"metadata": {"name": "default"}})
     for name in NAMES[: MAX_BATCH_ITEMS + 1]:
         named = {"metadata": {"name": name}}
-        await api.post(f"{space}/pods", named | {"spec": {"containers": [{"name": "c", "image": "i"}]}})
-        await api.post(f"{space}/events", named | {"involvedObject": {"namespace": "default"}})
+        await api.post(
+            f"{namespace_path}/pods", named | {"spec": {"containers": [{"name": "c", "image": "i"}]}}
+        )
+        await api.post(f"{namespace_path}/events", named | {"involvedObject": {"namespace": "default"}})
     stricter = {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "baseline"}}}
-    for function, most, work in (
-        ("violations", CHECKS_PER_SLICE, lambda: api.put(space, stricter)),
-        ("Registry._delete", CHECKS_PER_SLICE, lambda: api.delete(f"{space}/pods?dryRun=All")),
+    for function, max_calls, work in (
+        ("violations", CHECKS_PER_SLICE, lambda: api.put(namespace_path, stricter)),
+        ("Registry._delete", CHECKS_PER_SLICE, lambda: api.delete(f"{namespace_path}/pods?dryRun=All")),
         ("_read", CHECKS_PER_SLICE, lambda: Client(api.server.local(ADMIN)).list(CONFIG_MAPS)),
         ("convert", MAX_BATCH_ITEMS, lambda: api.get("/apis/events.k8s.io/v1/events")),
     ):
-        calls, found = await most_calls_in_a_turn(function, work())
-        assert 0 < calls <= most, function
+        calls, found = await max_calls_per_iteration(function, work())
+        assert 0 < calls <= max_calls, function
     assert [item["metadata"]["name"] for item in found["items"]] == NAMES[: MAX_BATCH_ITEMS + 1]
     assert all("regarding" in item and "kind" not in item for item in found["items"])
 
 
-async def test_items_are_sent_as_they_are_cached(api):
+async def test_list_items_are_sent_from_the_cache_without_copying(api):
     one, other = [(await api.send("GET", MAPS)).parts[1] for _ in range(2)]
     assert one is other
     assert b'"kind"' not in one
@@ -117,7 +122,7 @@ async def test_list_reflects_deletes_updates_and_creates(api):
     assert (items["m008"], items["m008a"]) == ({"x": "changed"}, None)
 
 
-async def test_selected_pages_follow_changes_and_fit_together(api):
+async def test_paginated_list_with_label_selector_is_consistent_under_random_writes(api):
     rng = random.Random(1)
     labels = {name: name for name in NAMES}
     for _ in range(30):
@@ -137,54 +142,54 @@ async def test_selected_pages_follow_changes_and_fit_together(api):
         assert [item["metadata"]["name"] for item in page["items"]] == expected
 
 
-async def test_tables_and_metadata_are_made_a_few_at_a_time(api):
+async def test_table_and_metadata_lists_are_built_in_small_batches(api):
     for kind, version, member in (("Table", "v1", "rows"), ("PartialObjectMetadataList", "v1beta1", "items")):
         accept = f"application/json;as={kind};v={version};g=meta.k8s.io"
-        calls, found = await most_calls_in_a_turn("partial_of", api.get(MAPS, accept=accept))
+        calls, found = await max_calls_per_iteration("partial_of", api.get(MAPS, accept=accept))
         objects = [each.get("object", each) for each in found[member]]
         assert [each["metadata"]["name"] for each in objects] == NAMES
         assert {each["apiVersion"] for each in (found, *objects)} == {f"meta.k8s.io/{version}"}
         assert 0 < calls <= MAX_BATCH_ITEMS
 
 
-async def test_protobuf_is_encoded_a_few_items_at_a_time(api, monkeypatch):
-    # A part of a transformed list holds a whole batch of items, so let one part use up a slice.
+async def test_protobuf_list_is_encoded_in_small_batches(api, monkeypatch):
+    # Each part of a transformed list holds a whole batch of items, so let one part use up a time slice.
     monkeypatch.setattr("edgekube.lib.time_budget.SLICE_NANOSECONDS", 1)
     for form in ("", ";as=PartialObjectMetadataList;v=v1;g=meta.k8s.io"):
-        calls, found = await most_calls_in_a_turn(
+        calls, found = await max_calls_per_iteration(
             "_MessageEncoder.encode", api.send("GET", MAPS, accept=PROTOBUF + form)
         )
         assert found.body == encoded(await api.get(MAPS, accept=f"application/json{form}"))
-        assert 0 < calls < 2 * len(NAMES)  # An item is two messages at least.
+        assert 0 < calls < 2 * len(NAMES)  # Each item is at least two messages.
 
 
-async def test_a_list_is_written_a_few_pieces_at_a_time(api, monkeypatch):
+async def test_list_response_is_written_over_several_event_loop_iterations(api, monkeypatch):
     monkeypatch.setattr("edgekube.apiserver.serving.responses.WRITE_BYTES", 10_000)
     async with listening(api.server) as connect:
         client = await connect()
         client.writer.write(request("GET", MAPS))
-        calls, (_, _, found) = await most_calls_in_a_turn("slices", client.answer())
+        calls, (_, _, found) = await max_calls_per_iteration("slices", client.answer())
     assert len(found["items"]) == len(NAMES)
     assert 0 < calls < len(NAMES) / 4
 
 
-async def test_an_informer_hands_out_its_first_list_a_few_at_a_time(api):
+async def test_informer_notifies_handlers_of_its_initial_list_in_small_batches(api):
     informer = Informer(Client(api.server.local(ADMIN)), CONFIG_MAPS)
     async with asyncio.TaskGroup() as group:
         task = group.create_task(informer.run())
-        calls, _ = await most_calls_in_a_turn("_notify", informer.synced.wait())
+        calls, _ = await max_calls_per_iteration("_notify", informer.synced.wait())
         task.cancel()
     assert len(informer) >= len(NAMES)
     assert 0 < calls <= 2 * CHECKS_PER_SLICE
 
 
-async def test_a_later_list_is_handed_out_in_turns_too_and_informers_start_gradually(api):
+async def test_informer_relist_and_startup_of_many_informers_yield_to_the_event_loop(api):
     client = Client(api.server.local(ADMIN))
     informer = Informer(client, CONFIG_MAPS)
     await informer._list()
     for name in NAMES[:100]:
         await api.delete(f"{MAPS}/{name}")
-    calls, _ = await most_calls_in_a_turn("_notify", informer._list())
+    calls, _ = await max_calls_per_iteration("_notify", informer._list())
     assert 0 < calls <= CHECKS_PER_SLICE
     assert [each.metadata.name for each in informer if each.metadata.name in NAMES] == NAMES[100:]
 
@@ -192,12 +197,12 @@ async def test_a_later_list_is_handed_out_in_turns_too_and_informers_start_gradu
     synced = [informers.of(CONFIG_MAPS, labels=name).synced for name in NAMES[:100]]
     async with asyncio.TaskGroup() as group:
         task = group.create_task(informers.run())
-        calls, _ = await most_calls_in_a_turn("ListWatch.list", synced[-1].wait())
+        calls, _ = await max_calls_per_iteration("ListWatch.list", synced[-1].wait())
         task.cancel()
     assert 0 < calls <= CHECKS_PER_SLICE
 
 
-async def test_large_objects_are_decoded_over_several_iterations(api, store):
+async def test_large_api_objects_are_decoded_over_several_event_loop_iterations(api, store):
     cache = WatchCache(store, api.server.caches.of(CONFIG_MAPS).prefix, entry_decoder())
     table = "application/json;as=Table;v=v1;g=meta.k8s.io"
     async with asyncio.TaskGroup() as group:
@@ -207,18 +212,18 @@ async def test_large_objects_are_decoded_over_several_iterations(api, store):
             ("_read", lambda: Client(api.server.local(ADMIN)).list(CONFIG_MAPS)),
             ("_row_metadata", lambda: api.get(f"{MAPS}?limit={MAX_BATCH_ITEMS}", accept=table)),
         ):
-            calls, _ = await most_calls_in_a_turn(function, work())
+            calls, _ = await max_calls_per_iteration(function, work())
             assert 0 < calls < MAX_BATCH_ITEMS, function
         task.cancel()
 
 
-async def test_a_batch_of_large_items_is_limited_by_size(api):
+async def test_list_response_batches_are_limited_by_size_in_bytes(api):
     batches = [batch async for batch in item_batches(await api.send("GET", MAPS))]
     assert sum(map(len, batches)) == len(NAMES)
     assert max(map(len, batches)) <= MAX_BATCH_BYTES // 10_000 + 1
 
 
-async def test_controllers_and_their_writes_take_turns(api):
+async def test_controller_workers_and_in_process_writes_yield_to_the_event_loop(api):
     client = Client(api.server.local(ADMIN))
     done = asyncio.Queue()
 
@@ -234,16 +239,16 @@ async def test_controllers_and_their_writes_take_turns(api):
         controller.queue.add(name)
     async with asyncio.TaskGroup() as group:
         task = group.create_task(controller.run())
-        calls, keys = await most_calls_in_a_turn("reconcile", reconciled())
+        calls, keys = await max_calls_per_iteration("reconcile", reconciled())
         task.cancel()
     assert sorted(keys) == NAMES
     assert 1 < calls <= CHECKS_PER_SLICE
     writes = [asyncio.ensure_future(client.delete(CONFIG_MAPS, Key("default", name))) for name in NAMES[:50]]
-    calls, _ = await most_calls_in_a_turn("InProcessTransport._request", asyncio.gather(*writes))
+    calls, _ = await max_calls_per_iteration("InProcessTransport._request", asyncio.gather(*writes))
     assert 0 < calls <= CHECKS_PER_SLICE
 
 
-async def test_initial_events_wait_for_a_slow_link(api):
+async def test_slow_client_receives_all_initial_watch_events(api):
     async with listening(api.server) as connect:
         client = await connect()
         client.writer.write(request("GET", "/version"))
@@ -260,7 +265,7 @@ async def test_initial_events_wait_for_a_slow_link(api):
             assert msgspec.json.decode(line[line.index(b"{") :])["object"]["metadata"]["name"] == name
 
 
-async def test_large_changes_do_not_pile_up_behind_initial_events(api):
+async def test_watch_fails_when_too_much_data_is_queued_before_initial_events_are_read(api):
     events = await api.watch(f"{MAPS}?watch=1")
     for number in range(40):
         await api.put(f"{MAPS}/m000", {"data": {str(number): "y" * 1_000_000}})

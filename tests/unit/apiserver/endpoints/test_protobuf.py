@@ -1,4 +1,4 @@
-"""Answers in protobuf: what they say is what JSON says."""
+"""Tests that protobuf responses have the same content as JSON responses."""
 
 import struct
 from base64 import b64decode
@@ -9,6 +9,7 @@ import pytest
 from edgekube.api import protobuf
 from edgekube.api.protobuf import FieldTable
 from edgekube.lib.formats.protobuf import records, write_bytes
+from tests.support.apiserver.custom_resources import WIDGETS, define, definition
 from tests.support.paths import REPO_ROOT
 
 TYPE = "application/vnd.kubernetes.protobuf"
@@ -24,13 +25,13 @@ def decoded(body):
     return protobuf.decode(body, table=TABLE)
 
 
-async def test_objects_and_lists(api):
+async def test_objects_and_lists_are_served_in_protobuf(api):
     await api.post(MAPS, config(a="1"))
     plain = await api.get(f"{MAPS}/c")
-    answer = await api.send("GET", f"{MAPS}/c", accept=f"{TYPE},application/json")
-    assert answer.content_type == TYPE
-    assert answer.body.startswith(b"k8s\0")
-    found = decoded(answer.body)
+    response = await api.send("GET", f"{MAPS}/c", accept=f"{TYPE},application/json")
+    assert response.content_type == TYPE
+    assert response.body.startswith(b"k8s\0")
+    found = decoded(response.body)
     assert (found["data"], found["metadata"]["uid"]) == (plain["data"], plain["metadata"]["uid"])
     listed = decoded((await api.send("GET", MAPS, accept=TYPE)).body)
     assert listed["kind"] == "ConfigMapList"
@@ -38,11 +39,11 @@ async def test_objects_and_lists(api):
     assert listed["metadata"]["resourceVersion"]
 
 
-async def test_a_watch(api):
-    answer = await api.send("GET", f"{MAPS}?watch=true&timeoutSeconds=5", accept=f"{TYPE};stream=watch")
-    assert answer.content_type == f"{TYPE};stream=watch"
+async def test_protobuf_watch_sends_length_prefixed_events(api):
+    response = await api.send("GET", f"{MAPS}?watch=true&timeoutSeconds=5", accept=f"{TYPE};stream=watch")
+    assert response.content_type == f"{TYPE};stream=watch"
     await api.post(MAPS, config(a="1"))
-    async for batch in answer.events:
+    async for batch in response.events:
         (event,) = batch
         assert struct.unpack(">I", event.frame[:4])[0] == len(event.frame) - 4
         parts = {number: bytes(value) for number, _, value in records(memoryview(event.frame[4:]))}
@@ -50,7 +51,7 @@ async def test_a_watch(api):
         inner = {number: bytes(value) for number, _, value in records(memoryview(parts[2]))}
         assert decoded(inner[1])["data"] == {"a": "1"}
         break
-    await answer.events.aclose()
+    await response.events.aclose()
 
 
 @pytest.mark.parametrize(
@@ -60,10 +61,10 @@ async def test_a_watch(api):
         (TYPE, 406, "application/json"),
     ],
 )
-async def test_what_has_no_such_form(api, accept, code, kind):
-    answer = await api.send("GET", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", accept=accept)
-    if answer.content_type != TYPE:
-        assert (answer.code, answer.content_type) == (code, kind)
+async def test_response_without_a_protobuf_encoding_falls_back_to_json(api, accept, code, kind):
+    await define(api, definition())
+    response = await api.send("GET", WIDGETS, accept=accept)
+    assert (response.code, response.content_type) == (code, kind)
     table = await api.send(
         "GET", MAPS, accept=f"{TYPE};as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1;g=meta.k8s.io"
     )
@@ -71,7 +72,7 @@ async def test_what_has_no_such_form(api, accept, code, kind):
 
 
 @pytest.mark.parametrize("version", ["v1", "v1beta1"])
-async def test_metadata_alone_and_tables_in_both_versions(api, version):
+async def test_partial_object_metadata_and_tables_are_served_in_v1_and_v1beta1(api, version):
     await api.post(MAPS, config(a="1"))
     group = f"g=meta.k8s.io;v={version}"
     listed = decoded(
@@ -87,7 +88,7 @@ async def test_metadata_alone_and_tables_in_both_versions(api, version):
     }
 
 
-async def test_definitions_and_api_services_are_created_as_go_encodes_them(api):
+async def test_crd_and_api_service_can_be_created_from_protobuf_recorded_from_a_go_client(api):
     for recorded in msgspec.json.decode(
         (REPO_ROOT / "tests/support/data/recorded_protobuf.json").read_bytes()
     )[:2]:
@@ -97,9 +98,9 @@ async def test_definitions_and_api_services_are_created_as_go_encodes_them(api):
             write_bytes(6, version), write_bytes(6, b"0" * len(version)), 1
         )
         path = f"/apis/{tree['apiVersion']}/{tree['kind'].lower()}s"
-        answer = await api.send("POST", path, body, content_type=TYPE, accept=TYPE)
-        assert answer.code == 201, answer.body
-        assert decoded(answer.body)["spec"] == tree["spec"]
+        response = await api.send("POST", path, body, content_type=TYPE, accept=TYPE)
+        assert response.code == 201, response.body
+        assert decoded(response.body)["spec"] == tree["spec"]
         assert tree["spec"] in [
             item["spec"] for item in decoded((await api.send("GET", path, accept=TYPE)).body)["items"]
         ]

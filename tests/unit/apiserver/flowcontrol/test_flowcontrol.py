@@ -1,4 +1,4 @@
-"""Priority and fairness: who is served when one client asks for everything."""
+"""Tests of API Priority and Fairness, which keeps one busy client from starving the others."""
 
 import asyncio
 from collections import Counter
@@ -16,13 +16,13 @@ from edgekube.apiserver.flowcontrol.flow_schemas import priority_levels_of, sche
 from edgekube.apiserver.flowcontrol.queueset import QueueSet, QueuingConfig, deal_queues
 from tests.support.apiserver.prometheus import sample
 
-SHAPE = QueuingConfig(seats=4, queues=64, hand=6, length=50)
+QUEUING = QueuingConfig(seats=4, queues=64, hand=6, length=50)
 FLOWS = "/apis/flowcontrol.apiserver.k8s.io/v1"
 PODS = AccessRequest(verb="list", plural="pods", namespace="a")
 
 
 @given(st.text(), st.integers(1, 128), st.integers(1, 8))
-def test_a_hand_has_distinct_queues_and_is_always_the_same(flow, queues, size):
+def test_shuffle_sharding_assigns_distinct_queues_deterministically(flow, queues, size):
     queuing = QueuingConfig(1, queues, size, 1)
     drawn = deal_queues(flow, queuing)
     assert drawn == deal_queues(flow, queuing)
@@ -30,25 +30,25 @@ def test_a_hand_has_distinct_queues_and_is_always_the_same(flow, queues, size):
     assert all(0 <= index < queues for index in drawn)
 
 
-def test_hands_are_spread():
-    used = Counter(index for number in range(500) for index in deal_queues(f"flow-{number}", SHAPE))
+def test_shuffle_sharding_spreads_flows_over_all_queues():
+    used = Counter(index for number in range(500) for index in deal_queues(f"flow-{number}", QUEUING))
     assert len(used) == 64
     assert max(used.values()) < 3 * min(used.values())
 
 
-def test_quiet_flows_are_served_at_once_beside_a_noisy_one():
-    level = QueueSet(SHAPE)
+def test_flow_control_serves_quiet_clients_promptly_despite_a_busy_client():
+    level = QueueSet(QUEUING)
     for _ in range(4):
         assert level.try_start()
     accepted = sum(level.enqueue("noisy", "noisy") for _ in range(1000))
-    assert accepted == 6 * 50, "its hand, and no more"
-    ignores_warnings = [f"quiet-{number}" for number in range(10)]
-    assert all(level.enqueue(flow, flow) for flow in ignores_warnings)
+    assert accepted == 6 * 50, "a flow may fill only the queues that are assigned to it"
+    quiet_flows = [f"quiet-{number}" for number in range(10)]
+    assert all(level.enqueue(flow, flow) for flow in quiet_flows)
     served = [item for _ in range(40) for item in level.finished()]
-    assert set(ignores_warnings) <= set(served), "the noisy one had 300 requests before them"
+    assert set(quiet_flows) <= set(served), "quiet flows must not wait for the 300 earlier requests"
 
 
-def test_two_greedy_flows_share_alike():
+def test_flow_control_serves_two_busy_clients_equally():
     level = QueueSet(QueuingConfig(seats=1, queues=64, hand=1, length=200))
     level.try_start()
     for _ in range(100):
@@ -59,14 +59,14 @@ def test_two_greedy_flows_share_alike():
     assert abs(served["a"] - served["b"]) <= 1
 
 
-def test_no_seat_is_lost():
-    level = QueueSet(SHAPE)
+def test_flow_control_serves_remaining_requests_after_a_queued_request_is_removed():
+    level = QueueSet(QUEUING)
     waiting = [object() for _ in range(20)]
     for _ in range(4):
         level.try_start()
     for item in waiting:
         level.enqueue("x", item)
-    level.leave(waiting[3])
+    level.remove(waiting[3])
     done = []
     while level.running:
         done += level.finished()
@@ -81,53 +81,57 @@ def classify(user, access):
     return found.name, found.level, found.flow(user, access)
 
 
-KNOWN = "system:authenticated"
+AUTHENTICATED = "system:authenticated"
 
 
 @pytest.mark.parametrize(
-    ("user", "access", "wanted"),
+    ("user", "access", "expected"),
     [
-        (User("a", ("system:masters", KNOWN)), PODS, ("exempt", "exempt", "")),
+        (User("a", ("system:masters", AUTHENTICATED)), PODS, ("exempt", "exempt", "")),
         (
             User("a", ("system:unauthenticated",)),
             AccessRequest(verb="get", path="/livez"),
             ("probes", "exempt", ""),
         ),
-        (User("joe", (KNOWN,)), PODS, ("global-default", "global-default", "joe")),
+        (User("joe", (AUTHENTICATED,)), PODS, ("global-default", "global-default", "joe")),
         (
-            User("joe", (KNOWN,)),
+            User("joe", (AUTHENTICATED,)),
             AccessRequest(verb="get", path="/api"),
             ("global-default", "global-default", "joe"),
         ),
-        (User("system:node:x", ("system:nodes", KNOWN)), PODS, ("system-nodes", "system", "system:node:x")),
         (
-            User("system:node:x", ("system:nodes", KNOWN)),
+            User("system:node:x", ("system:nodes", AUTHENTICATED)),
+            PODS,
+            ("system-nodes", "system", "system:node:x"),
+        ),
+        (
+            User("system:node:x", ("system:nodes", AUTHENTICATED)),
             AccessRequest(verb="update", plural="nodes", subresource="status"),
             ("system-node-high", "node-high", "system:node:x"),
         ),
         (
-            User("system:kube-scheduler", (KNOWN,)),
+            User("system:kube-scheduler", (AUTHENTICATED,)),
             AccessRequest(verb="get", group="coordination.k8s.io", plural="leases", namespace="kube-system"),
             ("system-leader-election", "leader-election", "system:kube-scheduler"),
         ),
-        (User("system:kube-scheduler", (KNOWN,)), PODS, ("kube-scheduler", "workload-high", "a")),
+        (User("system:kube-scheduler", (AUTHENTICATED,)), PODS, ("kube-scheduler", "workload-high", "a")),
         (
-            User("system:serviceaccount:kube-system:x", ("system:serviceaccounts", KNOWN)),
+            User("system:serviceaccount:kube-system:x", ("system:serviceaccounts", AUTHENTICATED)),
             PODS,
             ("kube-system-service-accounts", "workload-high", "a"),
         ),
         (
-            User("system:serviceaccount:a:x", ("system:serviceaccounts", KNOWN)),
+            User("system:serviceaccount:a:x", ("system:serviceaccounts", AUTHENTICATED)),
             PODS,
             ("service-accounts", "workload-low", "system:serviceaccount:a:x"),
         ),
     ],
 )
-def test_whose_request_goes_where(user, access, wanted):
-    assert classify(user, access) == wanted
+def test_default_flow_schemas_assign_requests_to_the_expected_priority_levels(user, access, expected):
+    assert classify(user, access) == expected
 
 
-def test_seats_are_divided_by_shares():
+def test_flow_control_divides_concurrency_among_priority_levels_by_their_shares():
     found = {each.name: each.queuing for each in priority_levels_of(list(bootstrap.levels()), 245)}
     assert found["exempt"] is None
     assert {name: queuing.seats for name, queuing in found.items() if queuing} == {
@@ -142,38 +146,38 @@ def test_seats_are_divided_by_shares():
     assert found["catch-all"].queues == 0
 
 
-async def test_objects_are_there_and_answers_name_them(api):
+async def test_response_headers_name_the_flow_schema_and_priority_level(api):
     schema = await api.get(f"{FLOWS}/flowschemas/global-default")
     level = await api.get(f"{FLOWS}/prioritylevelconfigurations/global-default")
-    joe = User("joe", (KNOWN,))
+    joe = User("joe", (AUTHENTICATED,))
     headers = dict((await api.send("GET", "/api", user=joe)).headers)
     assert headers["X-Kubernetes-PF-FlowSchema-UID"] == schema["metadata"]["uid"]
     assert headers["X-Kubernetes-PF-PriorityLevel-UID"] == level["metadata"]["uid"]
 
 
-async def test_a_gate_lets_quiet_clients_pass(api):
-    dispatcher = FlowDispatcher(api.server.caches, seats=13)  # One seat for the level of everybody.
+async def test_flow_control_serves_quiet_clients_before_the_backlog_of_a_busy_client(api):
+    dispatcher = FlowDispatcher(api.server.caches, seats=13)  # This gives the global-default level one seat.
     served = []
 
-    async def ask(name):
-        seat = dispatcher.classify(User(name, (KNOWN,)), PODS)
+    async def send_request(name):
+        seat = dispatcher.classify(User(name, (AUTHENTICATED,)), PODS)
         await dispatcher.acquire(seat)
         served.append(name)
         dispatcher.release(seat)
 
     async with asyncio.TaskGroup() as group:
         for _ in range(200):
-            group.create_task(ask("noisy"))
+            group.create_task(send_request("noisy"))
         for number in range(5):
-            group.create_task(ask(f"quiet-{number}"))
+            group.create_task(send_request(f"quiet-{number}"))
     assert len(served) == 205
     last = max(index for index, name in enumerate(served) if name.startswith("quiet"))
-    assert last < 60, "and not behind all 200"
+    assert last < 60, "quiet clients must not wait for all 200 noisy requests"
 
 
-async def test_who_waits_too_long_is_told_to_come_again(api):
-    dispatcher = FlowDispatcher(api.server.caches, seats=13, patience=0.01)
-    seat = dispatcher.classify(User("joe", (KNOWN,)), PODS)
+async def test_request_that_waits_too_long_in_a_queue_is_rejected_with_retry_after(api):
+    dispatcher = FlowDispatcher(api.server.caches, seats=13, queue_timeout_seconds=0.01)
+    seat = dispatcher.classify(User("joe", (AUTHENTICATED,)), PODS)
     while seat.level.try_start():
         pass
     with pytest.raises(TooManyRequests) as caught:
@@ -187,8 +191,8 @@ async def test_who_waits_too_long_is_told_to_come_again(api):
     assert seat.level.running == running - 1
 
 
-async def test_a_full_level_answers_429(api):
-    joe = User("joe", (KNOWN,))
+async def test_priority_level_at_its_concurrency_limit_returns_429(api):
+    joe = User("joe", (AUTHENTICATED,))
     none = {
         "type": "Limited",
         "limited": {"nominalConcurrencyShares": 0, "limitResponse": {"type": "Reject"}},
@@ -213,7 +217,7 @@ async def test_a_full_level_answers_429(api):
     assert (await api.send("GET", "/api", user=joe)).code == 200
 
 
-async def test_metrics_tell_of_levels_and_of_who_was_refused(api):
+async def test_flow_control_metrics_report_priority_levels_and_rejected_requests(api):
     await api.get("/version")
     dispatcher = api.server.handler.filters.dispatcher
     dispatcher._refused["catch-all", "concurrency-limit"] += 2

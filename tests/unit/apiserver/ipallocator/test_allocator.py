@@ -1,4 +1,4 @@
-"""Service addresses and node ports: IPAddresses, ServiceCIDRs, health check ports."""
+"""Tests of cluster IP and node port allocation, including IPAddress and ServiceCIDR objects."""
 
 import asyncio
 import ipaddress
@@ -42,13 +42,13 @@ until = partial(waiting.until, seconds=30, interval=0.05)
 
 
 async def owners(api):
-    """Return who has which address, as the IPAddresses say."""
+    """Return the name of the owner of each address, according to the IPAddress objects."""
     listed = await api.get(ADDRESSES)
     return {item["metadata"]["name"]: item["spec"]["parentRef"]["name"] for item in listed["items"]}
 
 
-async def agreed(api):
-    """Return who has which address, by both Services and IPAddresses."""
+async def consistent_owners(api):
+    """Check that Services and IPAddresses agree, and return the owner of each address."""
     found = {}
     for item in (await api.get("/api/v1/services"))["items"]:
         address = item["spec"].get("clusterIP", "None")
@@ -62,17 +62,17 @@ EXTERNAL = {"external_ips": tuple(map(ipaddress.ip_network, ("203.0.113.0/24", "
 
 
 @pytest.mark.parametrize("server_config", [NODE_PORTS], ids=["node-ports"])
-async def test_a_servers_port_is_no_node_port(api):
-    asked = service("a", type="NodePort", ports=[{"port": 80, "nodePort": 30050}])
-    refused = await api.post(SERVICES, asked, code=422)
-    assert "30050: provided port is needed by the API server or the broker" in refused["message"]
+async def test_ports_reserved_for_the_server_are_never_allocated_as_node_ports(api):
+    manifest = service("a", type="NodePort", ports=[{"port": 80, "nodePort": 30050}])
+    refused = await api.post(SERVICES, manifest, code=422)
+    assert "30050: provided port is needed by the API server or the MQTT broker" in refused["message"]
     ports = [{"port": number, "name": f"p{number}"} for number in range(1, 91)]
-    made = await api.post(SERVICES, service("b", type="NodePort", ports=ports))
-    assert not {port["nodePort"] for port in made["spec"]["ports"]} & NODE_PORTS["reserved_ports"]
+    created = await api.post(SERVICES, service("b", type="NodePort", ports=ports))
+    assert not {port["nodePort"] for port in created["spec"]["ports"]} & NODE_PORTS["reserved_ports"]
 
 
 @pytest.mark.parametrize("server_config", [EXTERNAL], ids=["external-ips"])
-async def test_external_ips_are_in_ranges_that_are_allowed(api):
+async def test_service_external_ips_must_be_in_an_allowed_cidr(api):
     good = ["203.0.113.7", "2001:db8::7"]
     await api.post(SERVICES, service("a", externalIPs=good))
     for address in ("192.0.2.1", "2001:db9::1"):
@@ -80,14 +80,14 @@ async def test_external_ips_are_in_ranges_that_are_allowed(api):
             refused = await write(
                 path, service("a" if write == api.put else "b", externalIPs=[*good, address]), code=403
             )
-            assert (
-                f"spec.externalIPs[2]: {address} is in no range that the administrator allows"
-                in refused["message"]
-            )
+            assert f"spec.externalIPs[2]: {address} is not in an allowed CIDR" in refused["message"]
 
 
-async def test_users_do_not_choose_who_announces(api):
-    """Nodes would answer ARP for whichever addresses the Service has: all nodes', without an address pool."""
+async def test_ordinary_user_cannot_choose_which_node_answers_arp_for_a_service(api):
+    """Otherwise a user could make a node answer ARP requests for all addresses of the Service.
+
+    Without an address pool, these are the addresses of all nodes.
+    """
     await api.post(
         "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings",
         {
@@ -102,32 +102,32 @@ async def test_users_do_not_choose_who_announces(api):
     def speaker(value):
         return {"metadata": {"annotations": {name: value}}}
 
-    made = await eventually_allowed(
+    created = await create_service_as_joe(
         api, {**balancer("a"), "metadata": {"name": "a", **speaker("edge2")["metadata"]}}
     )
-    assert name not in made["metadata"].get("annotations", {})
+    assert name not in created["metadata"].get("annotations", {})
     await api.patch(f"{SERVICES}/a", speaker("edge1"))
     for value in ("edge2", None):
         changed = await api.patch(f"{SERVICES}/a", speaker(value), **joe)
         assert changed["metadata"]["annotations"][name] == "edge1"
 
 
-async def eventually_allowed(api, tree):
-    """Create a Service as joe, once the server has heard of his rights."""
+async def create_service_as_joe(api, tree):
+    """Create a Service as joe, retrying until the new permissions are in effect."""
 
-    async def made():
-        answer = await api.call("POST", SERVICES, tree, user=JOE)
-        return answer if answer["kind"] == "Service" else None
+    async def try_create():
+        response = await api.call("POST", SERVICES, tree, user=JOE)
+        return response if response["kind"] == "Service" else None
 
-    return await until(made)
+    return await until(try_create)
 
 
-async def test_without_a_range_there_are_no_external_ips(api):
+async def test_external_ips_are_rejected_when_no_cidr_is_allowed(api):
     refused = await api.post(SERVICES, service("a", externalIPs=["203.0.113.7"]), code=403)
-    assert "allows (none)" in refused["message"]
+    assert "is not in an allowed CIDR (none)" in refused["message"]
 
 
-async def test_a_service_has_its_ip_address_object(api):
+async def test_ip_address_object_is_created_and_deleted_with_its_service(api):
     assert await owners(api) == {"10.43.0.1": "kubernetes"}
     address = (await api.post(SERVICES, service("a")))["spec"]["clusterIP"]
     shown = await api.get(f"{ADDRESSES}/{address}")
@@ -147,7 +147,7 @@ async def test_a_service_has_its_ip_address_object(api):
     assert await owners(api) == {"10.43.0.1": "kubernetes"}
 
 
-async def test_only_services_that_are_written_have_ip_addresses(api):
+async def test_rejected_dry_run_headless_and_external_name_services_get_no_ip_address(api):
     await api.post(f"{SERVICES}?dryRun=All", service("a"))
     await api.post(SERVICES, service("a", ports=[{"port": 0}]), 422)
     await api.post(SERVICES, service("kubernetes"), 409)
@@ -161,17 +161,17 @@ async def test_only_services_that_are_written_have_ip_addresses(api):
     assert await owners(api) == {"10.43.0.1": "kubernetes"}
 
 
-async def test_a_service_that_becomes_an_alias_gives_its_address_back(api):
-    made = await api.post(SERVICES, service("a", clusterIP="10.43.0.77"))
-    made["spec"] |= {"type": "ExternalName", "externalName": "example.com"}
-    alias = (await api.put(f"{SERVICES}/a", made))["spec"]
+async def test_service_releases_its_cluster_ip_when_changed_to_external_name(api):
+    created = await api.post(SERVICES, service("a", clusterIP="10.43.0.77"))
+    created["spec"] |= {"type": "ExternalName", "externalName": "example.com"}
+    alias = (await api.put(f"{SERVICES}/a", created))["spec"]
     assert not alias.keys() & {"clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"}
     assert await owners(api) == {"10.43.0.1": "kubernetes"}
     back = await api.patch(f"{SERVICES}/a", {"spec": {"type": "ClusterIP", "externalName": None}})
     assert (await owners(api))[back["spec"]["clusterIP"]] == "a"
 
 
-async def test_somebody_else_s_ip_address_is_not_given(api):
+async def test_ip_address_owned_by_another_resource_is_not_allocated_to_a_service(api):
     for number in range(2, 255):
         if number not in {10, 200}:
             body = {"metadata": {"name": f"10.43.0.{number}"}}
@@ -183,7 +183,7 @@ async def test_somebody_else_s_ip_address_is_not_given(api):
     assert "range is full" in (await api.post(SERVICES, service("more"), 500))["message"]
 
 
-async def test_what_a_crash_left_is_put_right_at_the_start(make_server, start):
+async def test_missing_and_orphaned_ip_address_objects_are_repaired_at_startup(make_server, start):
     store = MemoryStore()
     async with start(make_server(store)) as api:
         await api.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
@@ -195,7 +195,7 @@ async def test_what_a_crash_left_is_put_right_at_the_start(make_server, start):
         assert await owners(api) == {kept: "a", lost: "b"}
 
 
-def test_a_plan_leaves_what_is_under_way():
+def test_ip_address_repair_keeps_recent_objects_and_objects_not_owned_by_a_service():
     def stored(name, address):
         return {"metadata": {"namespace": "default", "name": name}, "spec": {"clusterIP": address}}
 
@@ -221,31 +221,31 @@ def test_a_plan_leaves_what_is_under_way():
     assert plan.stale == ["10.0.0.2", "10.0.0.4"]
 
 
-async def test_no_address_is_given_twice_under_concurrent_writers(api):
-    """Creates, deletes and updates at once, with more Services than addresses."""
-    dice = random.Random(11)
+async def test_cluster_ips_and_node_ports_stay_unique_with_concurrent_writers(api):
+    """Writers create, update and delete Services concurrently, with more Services than addresses."""
+    rng = random.Random(11)
     await api.post(CIDRS, {"metadata": {"name": "extra"}, "spec": {"cidrs": ["10.43.1.0/28"]}})
 
     async def write(index):
-        for turn in range(8):
-            name = f"s{index}-{turn}"
-            wish = {}
-            if dice.random() < 0.3:
-                wish = {"clusterIP": f"10.43.0.{dice.randint(1, 254)}"}
-            elif dice.random() < 0.3:
-                wish = {"type": "LoadBalancer", "externalTrafficPolicy": "Local"}
-            response = await api.send("POST", SERVICES, service(name, **wish))
+        for step in range(8):
+            name = f"s{index}-{step}"
+            spec = {}
+            if rng.random() < 0.3:
+                spec = {"clusterIP": f"10.43.0.{rng.randint(1, 254)}"}
+            elif rng.random() < 0.3:
+                spec = {"type": "LoadBalancer", "externalTrafficPolicy": "Local"}
+            response = await api.send("POST", SERVICES, service(name, **spec))
             assert response.code in {201, 422, 500}, response.body
-            if dice.random() < 0.5:
+            if rng.random() < 0.5:
                 await api.send("DELETE", f"{SERVICES}/{name}")
-            elif dice.random() < 0.3:
+            elif rng.random() < 0.3:
                 alias = {"spec": {"type": "ExternalName", "externalName": "example.com"}}
                 await api.send(
                     "PATCH", f"{SERVICES}/{name}", alias, content_type="application/merge-patch+json"
                 )
 
     await asyncio.gather(*(write(index) for index in range(40)))
-    assert len(await agreed(api)) > 50
+    assert len(await consistent_owners(api)) > 50
     items = (await api.get(SERVICES))["items"]
     ports = [p["nodePort"] for item in items for p in item["spec"]["ports"] if "nodePort" in p]
     ports += [item["spec"]["healthCheckNodePort"] for item in items if "healthCheckNodePort" in item["spec"]]
@@ -253,7 +253,7 @@ async def test_no_address_is_given_twice_under_concurrent_writers(api):
     assert len(ports) == len(set(ports))
 
 
-# ---- ranges ----
+# ---- ServiceCIDRs ----
 
 
 def ready_of(cidr):
@@ -269,7 +269,7 @@ async def ready(api, name):
     return await until(check)
 
 
-async def test_the_configured_range_is_a_ready_service_cidr(api):
+async def test_configured_service_cidr_is_published_as_a_ready_object(api):
     cidr = await ready(api, "kubernetes")
     assert cidr["spec"]["cidrs"] == ["10.43.0.0/24"]
     assert cidr["metadata"]["finalizers"] == ["networking.k8s.io/service-cidr-finalizer"]
@@ -278,20 +278,20 @@ async def test_the_configured_range_is_a_ready_service_cidr(api):
     assert [row["cells"][:2] for row in table["rows"]] == [["kubernetes", "10.43.0.0/24"]]
 
 
-async def test_a_further_service_cidr_extends_the_range(api):
+async def test_additional_service_cidr_provides_more_cluster_ips(api):
     await api.post(SERVICES, service("early", clusterIP="10.44.0.7"), 422)
     await api.post(CIDRS, {"metadata": {"name": "more"}, "spec": {"cidrs": ["10.44.0.0/28", "fd00::/120"]}})
     await ready(api, "more")
     await api.post(SERVICES, service("a", clusterIP="10.44.0.7"))
     await api.post(SERVICES, service("b", clusterIP="10.44.0.0"), 422)
-    made = [await api.post(SERVICES, service(f"s{number}")) for number in range(252 + 13)]
-    found = {ipaddress.ip_address(item["spec"]["clusterIP"]) for item in made}
+    created = [await api.post(SERVICES, service(f"s{number}")) for number in range(252 + 13)]
+    found = {ipaddress.ip_address(item["spec"]["clusterIP"]) for item in created}
     assert len(found) == 265
     assert sum(address in ipaddress.ip_network("10.44.0.0/28") for address in found) == 13
     assert "range is full" in (await api.post(SERVICES, service("more"), 500))["message"]
 
 
-async def test_a_service_cidr_that_is_in_use_stays(api):
+async def test_deleted_service_cidr_is_kept_until_its_addresses_are_released(api):
     await api.post(CIDRS, {"metadata": {"name": "more"}, "spec": {"cidrs": ["10.44.0.0/28"]}})
     await ready(api, "more")
     await api.post(SERVICES, service("a", clusterIP="10.44.0.7"))
@@ -312,17 +312,17 @@ async def test_a_service_cidr_that_is_in_use_stays(api):
     await until(gone)
 
 
-async def test_the_default_service_cidr_comes_back(api):
+async def test_deleted_default_service_cidr_is_recreated(api):
     uid = (await ready(api, "kubernetes"))["metadata"]["uid"]
     await api.post(CIDRS, {"metadata": {"name": "wider"}, "spec": {"cidrs": ["10.43.0.0/23"]}})
     await ready(api, "wider")
     await api.delete(f"{CIDRS}/kubernetes")
 
-    async def again():
+    async def is_recreated():
         cidr = await api.call("GET", f"{CIDRS}/kubernetes")
         return ready_of(cidr) == "True" and cidr["metadata"]["uid"] != uid
 
-    await until(again)
+    await until(is_recreated)
     await api.post(SERVICES, service("a", clusterIP="10.43.1.7"))
     await api.post(SERVICES, service("b", clusterIP="10.43.0.7"))
 
@@ -331,19 +331,19 @@ NETWORKS = [ipaddress.ip_network(text) for text in ("10.0.0.0/30", "10.0.0.0/29"
 
 
 @given(st.sets(st.sampled_from(NETWORKS)), st.sets(st.sampled_from(NETWORKS)), st.sets(st.integers(0, 11)))
-def test_a_range_is_in_use_when_an_address_has_no_other(mine, others, numbers):
+def test_service_cidr_is_in_use_while_it_alone_contains_an_allocated_ip(own, others, numbers):
     taken = [f"10.0.0.{number}" for number in numbers]
-    alone = {int(a) for n in mine for a in n} - {int(a) for n in others for a in n}
-    assert in_use(mine, others, taken) == bool(alone & {int(ipaddress.ip_address(text)) for text in taken})
+    alone = {int(a) for n in own for a in n} - {int(a) for n in others for a in n}
+    assert in_use(own, others, taken) == bool(alone & {int(ipaddress.ip_address(text)) for text in taken})
 
 
 # ---- node ports ----
 
 
-async def test_a_health_check_port_comes_and_goes_with_the_local_policy(api):
-    made = await api.post(SERVICES, balancer("a", externalTrafficPolicy="Local"))
-    port = made["spec"]["healthCheckNodePort"]
-    node_port = made["spec"]["ports"][0]["nodePort"]
+async def test_health_check_node_port_is_allocated_only_with_local_traffic_policy(api):
+    created = await api.post(SERVICES, balancer("a", externalTrafficPolicy="Local"))
+    port = created["spec"]["healthCheckNodePort"]
+    node_port = created["spec"]["ports"][0]["nodePort"]
     assert 30000 <= port <= 32767
     assert port != node_port
     taken = balancer("b", externalTrafficPolicy="Local", healthCheckNodePort=port)
@@ -360,41 +360,41 @@ async def test_a_health_check_port_comes_and_goes_with_the_local_policy(api):
     assert (await api.patch(f"{SERVICES}/a", local))["spec"]["healthCheckNodePort"] == port
 
 
-async def test_load_balancers_may_do_without_node_ports(api):
-    made = await api.post(SERVICES, balancer("a", allocateLoadBalancerNodePorts=False))
-    assert "nodePort" not in made["spec"]["ports"][0]
+async def test_load_balancer_can_disable_node_port_allocation(api):
+    created = await api.post(SERVICES, balancer("a", allocateLoadBalancerNodePorts=False))
+    assert "nodePort" not in created["spec"]["ports"][0]
     ports = [{"name": "a", "port": 80, "nodePort": 30123}, {"name": "b", "port": 81}]
-    made = await api.post(SERVICES, balancer("b", allocateLoadBalancerNodePorts=False, ports=ports))
-    assert [port.get("nodePort") for port in made["spec"]["ports"]] == [30123, None]
-    made = await api.post(SERVICES, balancer("c"))
-    assert made["spec"]["allocateLoadBalancerNodePorts"] is True
-    port = made["spec"]["ports"][0]["nodePort"]
-    made["spec"]["allocateLoadBalancerNodePorts"] = False
-    made = await api.put(f"{SERVICES}/c", made)
-    assert made["spec"]["ports"][0]["nodePort"] == port
-    del made["spec"]["ports"][0]["nodePort"]
-    assert "nodePort" not in (await api.put(f"{SERVICES}/c", made))["spec"]["ports"][0]
+    created = await api.post(SERVICES, balancer("b", allocateLoadBalancerNodePorts=False, ports=ports))
+    assert [port.get("nodePort") for port in created["spec"]["ports"]] == [30123, None]
+    created = await api.post(SERVICES, balancer("c"))
+    assert created["spec"]["allocateLoadBalancerNodePorts"] is True
+    port = created["spec"]["ports"][0]["nodePort"]
+    created["spec"]["allocateLoadBalancerNodePorts"] = False
+    created = await api.put(f"{SERVICES}/c", created)
+    assert created["spec"]["ports"][0]["nodePort"] == port
+    del created["spec"]["ports"][0]["nodePort"]
+    assert "nodePort" not in (await api.put(f"{SERVICES}/c", created))["spec"]["ports"][0]
     await api.post(SERVICES, service("d", type="NodePort", ports=[{"port": 80, "nodePort": port}]))
 
 
-async def test_node_ports_survive_a_restart(make_server, start):
+async def test_node_port_allocations_survive_a_server_restart(make_server, start):
     store = MemoryStore()
     async with start(make_server(store)) as api:
         await api.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
-        made = await api.post(SERVICES, balancer("a", externalTrafficPolicy="Local"))
+        created = await api.post(SERVICES, balancer("a", externalTrafficPolicy="Local"))
     async with start(make_server(store)) as api:
-        for port in (made["spec"]["ports"][0]["nodePort"], made["spec"]["healthCheckNodePort"]):
-            asked = service("b", type="NodePort", ports=[{"port": 80, "nodePort": port}])
-            assert "already allocated" in (await api.post(SERVICES, asked, 422))["message"]
+        for port in (created["spec"]["ports"][0]["nodePort"], created["spec"]["healthCheckNodePort"]):
+            manifest = service("b", type="NodePort", ports=[{"port": 80, "nodePort": port}])
+            assert "already allocated" in (await api.post(SERVICES, manifest, 422))["message"]
 
 
 @pytest.mark.parametrize(("size", "band"), [(2768, 86), (64, 16), (16, 0), (1 << 20, 128)])
-def test_the_static_band_of_node_ports(size, band):
+def test_node_port_subrange_for_static_assignment_depends_on_the_range_size(size, band):
     assert static_port_band(size) == band
 
 
 @given(st.integers(1, 80), st.data())
-def test_a_pool_gives_every_number_once_the_upper_band_first(size, data):
+def test_range_allocator_returns_unique_numbers_and_uses_the_low_static_subrange_last(size, data):
     allocations = AllocationMap()
     reserved = data.draw(st.sets(st.integers(0, size - 1)))
     allocator = RangeAllocator(

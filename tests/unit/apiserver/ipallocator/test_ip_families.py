@@ -1,4 +1,4 @@
-"""Dual-stack Services (KEP-563): which families a Service has, and its addresses of them."""
+"""Tests of dual-stack Services (KEP-563): the IP families of a Service and its address in each family."""
 
 import asyncio
 import ipaddress
@@ -21,53 +21,58 @@ from edgekube.store.memory import MemoryStore
 SERVICES = "/api/v1/namespaces/default/services"
 MERGE = "application/merge-patch+json"
 NETWORKING = "/apis/networking.k8s.io/v1"
-FOUR = "10.43.0.0/24"
-SIX = "fd00:10:43::/112"
-BOTH = ("IPv4", "IPv6")
-ONE = ("IPv4",)
+IPV4_CIDR = "10.43.0.0/24"
+IPV6_CIDR = "fd00:10:43::/112"
+DUAL_STACK = ("IPv4", "IPv6")
+IPV4_ONLY = ("IPv4",)
 SINGLE = "SingleStack"
 PREFER = "PreferDualStack"
 REQUIRE = "RequireDualStack"
-LACKS = f'Invalid value: "{REQUIRE}": this cluster is not configured for dual-stack services'
+NOT_DUAL_STACK_MESSAGE = f'Invalid value: "{REQUIRE}": this cluster is not configured for dual-stack services'
 
 
 @pytest.mark.parametrize(
-    ("cluster", "said", "policy", "families"),
+    ("cluster", "fields", "policy", "families"),
     [
-        (ONE, {}, SINGLE, ["IPv4"]),
-        (BOTH, {}, SINGLE, ["IPv4"]),
+        (IPV4_ONLY, {}, SINGLE, ["IPv4"]),
+        (DUAL_STACK, {}, SINGLE, ["IPv4"]),
         (("IPv6", "IPv4"), {}, SINGLE, ["IPv6"]),
-        (ONE, {"ipFamilyPolicy": PREFER}, PREFER, ["IPv4"]),
-        (BOTH, {"ipFamilyPolicy": PREFER}, PREFER, ["IPv4", "IPv6"]),
-        (BOTH, {"ipFamilyPolicy": REQUIRE}, REQUIRE, ["IPv4", "IPv6"]),
-        (BOTH, {"ipFamilyPolicy": REQUIRE, "ipFamilies": ["IPv6"]}, REQUIRE, ["IPv6", "IPv4"]),
-        (BOTH, {"ipFamilies": ["IPv6"]}, SINGLE, ["IPv6"]),
-        (BOTH, {"ipFamilies": ["IPv6", "IPv4"]}, REQUIRE, ["IPv6", "IPv4"]),
-        (BOTH, {"clusterIP": "fd00::1"}, SINGLE, ["IPv6"]),
-        (BOTH, {"clusterIP": "fd00::1", "clusterIPs": ["fd00::1", "10.43.0.9"]}, REQUIRE, ["IPv6", "IPv4"]),
-        (ONE, {"clusterIP": "None", "selector": {"a": "b"}}, SINGLE, ["IPv4"]),
+        (IPV4_ONLY, {"ipFamilyPolicy": PREFER}, PREFER, ["IPv4"]),
+        (DUAL_STACK, {"ipFamilyPolicy": PREFER}, PREFER, ["IPv4", "IPv6"]),
+        (DUAL_STACK, {"ipFamilyPolicy": REQUIRE}, REQUIRE, ["IPv4", "IPv6"]),
+        (DUAL_STACK, {"ipFamilyPolicy": REQUIRE, "ipFamilies": ["IPv6"]}, REQUIRE, ["IPv6", "IPv4"]),
+        (DUAL_STACK, {"ipFamilies": ["IPv6"]}, SINGLE, ["IPv6"]),
+        (DUAL_STACK, {"ipFamilies": ["IPv6", "IPv4"]}, REQUIRE, ["IPv6", "IPv4"]),
+        (DUAL_STACK, {"clusterIP": "fd00::1"}, SINGLE, ["IPv6"]),
         (
-            BOTH,
+            DUAL_STACK,
+            {"clusterIP": "fd00::1", "clusterIPs": ["fd00::1", "10.43.0.9"]},
+            REQUIRE,
+            ["IPv6", "IPv4"],
+        ),
+        (IPV4_ONLY, {"clusterIP": "None", "selector": {"a": "b"}}, SINGLE, ["IPv4"]),
+        (
+            DUAL_STACK,
             {"clusterIP": "None", "selector": {"a": "b"}, "ipFamilyPolicy": PREFER},
             PREFER,
             ["IPv4", "IPv6"],
         ),
-        (ONE, {"clusterIP": "None"}, REQUIRE, ["IPv4", "IPv6"]),
-        (ONE, {"clusterIP": "None", "ipFamilyPolicy": SINGLE}, SINGLE, ["IPv4"]),
+        (IPV4_ONLY, {"clusterIP": "None"}, REQUIRE, ["IPv4", "IPv6"]),
+        (IPV4_ONLY, {"clusterIP": "None", "ipFamilyPolicy": SINGLE}, SINGLE, ["IPv4"]),
     ],
 )
-def test_what_is_left_open_follows_from_what_is_said(cluster, said, policy, families):
-    spec = {"type": "ClusterIP", **said}
+def test_ip_families_and_policy_are_defaulted_from_the_service_spec(cluster, fields, policy, families):
+    spec = {"type": "ClusterIP", **fields}
     default_cluster_ips(spec, None)
     assert default_ip_families(spec, cluster) is None
     assert (spec["ipFamilyPolicy"], spec["ipFamilies"]) == (policy, families)
 
 
 @pytest.mark.parametrize(
-    ("said", "wrong"),
+    ("fields", "error"),
     [
-        ({"ipFamilyPolicy": REQUIRE}, AllocationError("spec.ipFamilyPolicy", LACKS)),
-        ({"ipFamilies": ["IPv4", "IPv6"]}, AllocationError("spec.ipFamilyPolicy", LACKS)),
+        ({"ipFamilyPolicy": REQUIRE}, AllocationError("spec.ipFamilyPolicy", NOT_DUAL_STACK_MESSAGE)),
+        ({"ipFamilies": ["IPv4", "IPv6"]}, AllocationError("spec.ipFamilyPolicy", NOT_DUAL_STACK_MESSAGE)),
         (
             {"ipFamilies": ["IPv6"]},
             AllocationError("spec.ipFamilies[0]", 'Invalid value: "IPv6": not configured on this cluster'),
@@ -78,13 +83,13 @@ def test_what_is_left_open_follows_from_what_is_said(cluster, said, policy, fami
         ),
     ],
 )
-def test_what_a_cluster_of_one_family_cannot_give(said, wrong):
-    assert default_ip_families({"type": "ClusterIP", **said}, ONE) == wrong
+def test_single_stack_cluster_rejects_ipv6_and_required_dual_stack(fields, error):
+    assert default_ip_families({"type": "ClusterIP", **fields}, IPV4_ONLY) == error
 
 
 @pytest.fixture
 async def dual(make_server, start):
-    async with start(make_server(service_cidr=f"{FOUR},{SIX}")) as found:
+    async with start(make_server(service_cidr=f"{IPV4_CIDR},{IPV6_CIDR}")) as found:
         await found.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
         yield found
 
@@ -93,7 +98,7 @@ def service(name, **spec):
     return {"metadata": {"name": name}, "spec": {"ports": [{"port": 80}], **spec}}
 
 
-async def owned(api):
+async def allocated_addresses(api):
     listed = await api.get(f"{NETWORKING}/ipaddresses")
     return {
         item["metadata"]["name"]
@@ -109,23 +114,23 @@ def in_ranges(addresses, *networks):
     )
 
 
-async def test_addresses_of_both_families_come_and_go_with_the_policy(dual):
-    made = (await dual.post(SERVICES, service("a", type="NodePort")))["spec"]
-    assert in_ranges(made["clusterIPs"], FOUR)
-    first = made["clusterIP"]
-    port = made["ports"][0]["nodePort"]
+async def test_cluster_ips_are_added_and_released_when_ip_family_policy_changes(dual):
+    created = (await dual.post(SERVICES, service("a", type="NodePort")))["spec"]
+    assert in_ranges(created["clusterIPs"], IPV4_CIDR)
+    first = created["clusterIP"]
+    port = created["ports"][0]["nodePort"]
     up = (await dual.patch(f"{SERVICES}/a", {"spec": {"ipFamilyPolicy": PREFER}}))["spec"]
     assert up["ipFamilies"] == ["IPv4", "IPv6"]
-    assert in_ranges(up["clusterIPs"], FOUR, SIX)
+    assert in_ranges(up["clusterIPs"], IPV4_CIDR, IPV6_CIDR)
     assert up["clusterIPs"][0] == up["clusterIP"] == first
     assert up["ports"][0]["nodePort"] == port
-    assert await owned(dual) == set(up["clusterIPs"])
-    # A PUT that says nothing of families keeps them.
+    assert await allocated_addresses(dual) == set(up["clusterIPs"])
+    # A PUT that omits the IP families keeps them.
     kept = (await dual.put(f"{SERVICES}/a", service("a", type="NodePort", selector={"x": "y"})))["spec"]
     assert (kept["clusterIPs"], kept["ipFamilyPolicy"]) == (up["clusterIPs"], PREFER)
     down = (await dual.patch(f"{SERVICES}/a", {"spec": {"ipFamilyPolicy": SINGLE}}))["spec"]
     assert (down["clusterIPs"], down["ipFamilies"]) == ([first], ["IPv4"])
-    assert await owned(dual) == {first}
+    assert await allocated_addresses(dual) == {first}
     await dual.patch(f"{SERVICES}/a", {"spec": {"ipFamilyPolicy": REQUIRE}})
     alias = {
         "type": "ExternalName",
@@ -136,28 +141,28 @@ async def test_addresses_of_both_families_come_and_go_with_the_policy(dual):
         "ipFamilyPolicy": None,
     }
     await dual.patch(f"{SERVICES}/a", {"spec": alias})
-    assert await owned(dual) == set()
+    assert await allocated_addresses(dual) == set()
 
 
-async def test_addresses_that_are_asked_for(dual):
-    asked = ["fd00:10:43::77", "10.43.0.77"]
-    made = (await dual.post(SERVICES, service("a", clusterIP=asked[0], clusterIPs=asked)))["spec"]
-    assert (made["clusterIPs"], made["ipFamilies"]) == (asked, ["IPv6", "IPv4"])
-    assert made["ipFamilyPolicy"] == REQUIRE
-    taken = await dual.post(SERVICES, service("b", clusterIP=asked[0]), code=422)
+async def test_requested_dual_stack_cluster_ips_are_allocated_if_free_and_in_range(dual):
+    requested = ["fd00:10:43::77", "10.43.0.77"]
+    created = (await dual.post(SERVICES, service("a", clusterIP=requested[0], clusterIPs=requested)))["spec"]
+    assert (created["clusterIPs"], created["ipFamilies"]) == (requested, ["IPv6", "IPv4"])
+    assert created["ipFamilyPolicy"] == REQUIRE
+    taken = await dual.post(SERVICES, service("b", clusterIP=requested[0]), code=422)
     assert "provided IP is already allocated" in taken["message"]
-    # What a refused Service was given on the way is free again.
+    # An address that was allocated for a rejected Service is released.
     both = {"clusterIP": "10.43.0.78", "clusterIPs": ["10.43.0.78", "fd00:10:44::1"]}
     outside = await dual.post(SERVICES, service("c", **both), code=422)
-    assert f"The range of valid IPs is {SIX}" in outside["message"]
+    assert f"The range of valid IPs is {IPV6_CIDR}" in outside["message"]
     again = await dual.post(SERVICES, service("d", clusterIP="10.43.0.78"))
     assert again["spec"]["clusterIPs"] == ["10.43.0.78"]
     await dual.delete(f"{SERVICES}/a")
-    await dual.post(SERVICES, service("b", clusterIP=asked[0]))
+    await dual.post(SERVICES, service("b", clusterIP=requested[0]))
 
 
 @pytest.mark.parametrize(
-    ("said", "field"),
+    ("fields", "field"),
     [
         ({"ipFamilyPolicy": SINGLE, "ipFamilies": ["IPv4", "IPv6"]}, "spec.ipFamilyPolicy"),
         (
@@ -178,60 +183,60 @@ async def test_addresses_that_are_asked_for(dual):
         ({"clusterIP": "10.43.0.9", "ipFamilies": ["IPv6"]}, "spec.clusterIPs[0]"),
     ],
 )
-async def test_wishes_that_contradict_themselves(dual, said, field):
-    refused = await dual.post(SERVICES, service("a", **said), code=422)
+async def test_service_with_inconsistent_ip_family_fields_is_rejected(dual, fields, field):
+    refused = await dual.post(SERVICES, service("a", **fields), code=422)
     assert field in [cause["field"] for cause in refused["details"]["causes"]]
-    assert await owned(dual) == set()
+    assert await allocated_addresses(dual) == set()
 
 
-async def test_the_ranges_are_told(dual):
+async def test_default_service_cidr_lists_both_ip_families(dual):
     found = await dual.get(f"{NETWORKING}/servicecidrs/kubernetes")
-    assert found["spec"]["cidrs"] == [FOUR, SIX]
+    assert found["spec"]["cidrs"] == [IPV4_CIDR, IPV6_CIDR]
 
 
-async def test_a_restart_knows_what_is_taken(make_server, start):
+async def test_dual_stack_allocations_survive_a_server_restart(make_server, start):
     store = MemoryStore()
-    async with start(make_server(store, service_cidr=f"{FOUR},{SIX}")) as dual:
+    async with start(make_server(store, service_cidr=f"{IPV4_CIDR},{IPV6_CIDR}")) as dual:
         await dual.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
-        made = (await dual.post(SERVICES, service("a", ipFamilyPolicy=REQUIRE)))["spec"]["clusterIPs"]
-    async with start(make_server(store, service_cidr=f"{FOUR},{SIX}")) as again:
-        for number, address in enumerate(made):
+        created = (await dual.post(SERVICES, service("a", ipFamilyPolicy=REQUIRE)))["spec"]["clusterIPs"]
+    async with start(make_server(store, service_cidr=f"{IPV4_CIDR},{IPV6_CIDR}")) as again:
+        for number, address in enumerate(created):
             refused = await again.post(SERVICES, service(f"b{number}", clusterIP=address), code=422)
             assert "already allocated" in refused["message"]
 
 
-async def test_an_address_has_one_name_however_it_is_written(dual):
-    made = (await dual.post(SERVICES, service("a", clusterIP="FD00:10:43:0::0b")))["spec"]
-    assert made["clusterIPs"] == [made["clusterIP"]] == ["FD00:10:43:0::0b"]
-    assert await owned(dual) == {"fd00:10:43::b"}
+async def test_different_spellings_of_an_ipv6_cluster_ip_are_the_same_address(dual):
+    created = (await dual.post(SERVICES, service("a", clusterIP="FD00:10:43:0::0b")))["spec"]
+    assert created["clusterIPs"] == [created["clusterIP"]] == ["FD00:10:43:0::0b"]
+    assert await allocated_addresses(dual) == {"fd00:10:43::b"}
     for written in ("fd00:10:43::b", "fd00:10:43:0:0::B"):
         refused = await dual.post(SERVICES, service("b", clusterIP=written), code=422)
         assert "provided IP is already allocated" in refused["message"]
     await dual.patch(f"{SERVICES}/a", {"metadata": {"labels": {"x": "y"}}})
     await dual.delete(f"{SERVICES}/a")
-    assert await owned(dual) == set()
+    assert await allocated_addresses(dual) == set()
     await dual.post(SERVICES, service("b", clusterIP="fd00:10:43::b"))
 
 
-async def test_what_a_crash_left_of_both_families_is_put_right_at_the_start(make_server, start):
+async def test_ip_address_objects_of_both_families_are_repaired_at_startup(make_server, start):
     store = MemoryStore()
-    cidrs = f"{FOUR},{SIX}"
+    cidrs = f"{IPV4_CIDR},{IPV6_CIDR}"
     async with start(make_server(store, service_cidr=cidrs)) as dual:
         await dual.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
-        made = (await dual.post(SERVICES, service("a", ipFamilyPolicy=REQUIRE)))["spec"]["clusterIPs"]
+        created = (await dual.post(SERVICES, service("a", ipFamilyPolicy=REQUIRE)))["spec"]["clusterIPs"]
         await dual.post(SERVICES, service("b", clusterIP="fd00:10:43::0c"))
-        for address in (made[1], "fd00:10:43::c"):
+        for address in (created[1], "fd00:10:43::c"):
             await dual.delete(f"{NETWORKING}/ipaddresses/{address}")
         orphan = ip_addresses.new_ip_address(
             "fd00:10:43::99", Key("default", "never"), datetime(2026, 1, 1, tzinfo=UTC)
         )
         await dual.post(f"{NETWORKING}/ipaddresses", orphan)
     async with start(make_server(store, service_cidr=cidrs)) as again:
-        assert await owned(again) == {*made, "fd00:10:43::c"}
+        assert await allocated_addresses(again) == {*created, "fd00:10:43::c"}
 
 
-def test_leaked_addresses_of_either_family_are_taken_back():
-    ranges = ClusterIpAllocator(FOUR, SIX)
+def test_leaked_cluster_ips_of_both_families_are_released():
+    ranges = ClusterIpAllocator(IPV4_CIDR, IPV6_CIDR)
     kept = ["10.43.0.20", "fd00:10:43::0:20"]
     for address in (*kept, "10.43.0.30", "fd00:10:43::30"):
         ranges.allocate(address)
@@ -239,27 +244,27 @@ def test_leaked_addresses_of_either_family_are_taken_back():
     assert set(ranges.allocated()) == {"10.43.0.20", "fd00:10:43::20"}
 
 
-async def test_neither_family_s_address_is_given_twice_under_concurrent_writers(dual):
-    dice = random.Random(7)
+async def test_dual_stack_cluster_ips_stay_unique_with_concurrent_writers(dual):
+    rng = random.Random(7)
     policies = (SINGLE, PREFER, REQUIRE)
 
     async def write(index):
-        for turn in range(6):
-            name = f"s{index}-{turn}"
-            wish = {"ipFamilyPolicy": dice.choice(policies)}
-            if dice.random() < 0.4:
-                wish["clusterIP"] = f"{SIX.removesuffix('/112')}{dice.randint(1, 40):x}"
-            response = await dual.send("POST", SERVICES, service(name, **wish))
+        for step in range(6):
+            name = f"s{index}-{step}"
+            spec = {"ipFamilyPolicy": rng.choice(policies)}
+            if rng.random() < 0.4:
+                spec["clusterIP"] = f"{IPV6_CIDR.removesuffix('/112')}{rng.randint(1, 40):x}"
+            response = await dual.send("POST", SERVICES, service(name, **spec))
             assert response.code in {201, 422, 500}, response.body
-            if dice.random() < 0.4:
-                patch = {"spec": {"ipFamilyPolicy": dice.choice(policies)}}
+            if rng.random() < 0.4:
+                patch = {"spec": {"ipFamilyPolicy": rng.choice(policies)}}
                 await dual.send("PATCH", f"{SERVICES}/{name}", patch, content_type=MERGE)
-            if dice.random() < 0.3:
+            if rng.random() < 0.3:
                 await dual.send("DELETE", f"{SERVICES}/{name}")
 
     await asyncio.gather(*(write(index) for index in range(40)))
     items = (await dual.get(SERVICES))["items"]
-    given = [address for item in items for address in item["spec"]["clusterIPs"]]
-    assert len([address for address in given if ":" in address]) > 20
-    assert len(given) == len(set(given))
-    assert await owned(dual) == set(given)
+    allocated = [address for item in items for address in item["spec"]["clusterIPs"]]
+    assert len([address for address in allocated if ":" in address]) > 20
+    assert len(allocated) == len(set(allocated))
+    assert await allocated_addresses(dual) == set(allocated)

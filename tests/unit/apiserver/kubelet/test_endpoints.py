@@ -1,4 +1,4 @@
-"""`nodes/<name>/proxy`: a kubelet's pages, as Prometheus and `kubectl get --raw` ask for them."""
+"""Tests of the kubelet endpoints under `nodes/<name>/proxy`, which Prometheus and `kubectl get --raw` use."""
 
 import asyncio
 import json
@@ -35,8 +35,8 @@ SUMMARY = {
 
 
 @pytest.fixture
-async def ask(make_server, start, pod):
-    """GET a page of node n1, as admin or as somebody else."""
+async def get_page(make_server, start, pod):
+    """Yield a function that requests a kubelet endpoint, by default of node n1 and as admin."""
     server = make_server(summaries={"n1": json.dumps(SUMMARY).encode()}.get)
     async with start(server) as api:
         await api.post("/api/v1/nodes", {"metadata": {"name": "n1"}})
@@ -63,24 +63,24 @@ async def ask(make_server, start, pod):
 
         async def get(page, *, node="n1", token="admin-token"):
             headers = {"Authorization": f"Bearer {token}"}
-            async with session.get(f"/api/v1/nodes/{node}/proxy/{page}", headers=headers) as answer:
-                return answer.status, await answer.text()
+            async with session.get(f"/api/v1/nodes/{node}/proxy/{page}", headers=headers) as response:
+                return response.status, await response.text()
 
         async with aiohttp.ClientSession(url) as session:
             yield get
         listener.close()
 
 
-@pytest.mark.attack("stolen board", "misleads controllers and monitoring")
-async def test_pods_and_summary_are_the_nodes_own(ask):
-    code, text = await ask("pods")
+@pytest.mark.attack("stolen board", "misleads controllers and monitoring with false data")
+async def test_kubelet_pods_and_summary_include_only_pods_bound_to_the_node(get_page):
+    code, text = await get_page("pods")
     assert (code, [item["metadata"]["name"] for item in json.loads(text)["items"]]) == (200, ["web"])
-    code, text = await ask("stats/summary", node="n1:10250")
+    code, text = await get_page("stats/summary", node="n1:10250")
     assert (code, json.loads(text)) == (200, {**SUMMARY, "pods": SUMMARY["pods"][:1]})
 
 
-async def test_metrics_have_cadvisors_names_and_labels(ask):
-    code, text = await ask("metrics/cadvisor")
+async def test_cadvisor_metrics_use_the_standard_names_and_labels(get_page):
+    code, text = await get_page("metrics/cadvisor")
     assert code == 200
     lines = dict(re.findall(r"^(\w+)\{(.*)\} .*$", text, re.MULTILINE))
     assert set(lines) >= {"container_cpu_usage_seconds_total", "container_network_receive_bytes_total"}
@@ -90,22 +90,22 @@ async def test_metrics_have_cadvisors_names_and_labels(ask):
     assert line.endswith("} 32.0 1767225600000")
 
 
-async def test_resource_metrics_are_of_node_pods_and_containers(ask):
-    code, text = await ask("metrics/resource")
+async def test_resource_metrics_cover_the_node_its_pods_and_containers(get_page):
+    code, text = await get_page("metrics/resource")
     assert code == 200
     assert "node_cpu_usage_seconds_total 7.5 1767225600000" in text
     assert 'pod_memory_working_set_bytes{namespace="default",pod="web"} 32.0 ' in text
     assert 'container_cpu_usage_seconds_total{container="c",namespace="default",pod="web"} 2.0 ' in text
 
 
-async def test_what_is_not_there_says_so(ask):
-    assert (await ask("healthz"))[0] == 503
-    assert (await ask("metrics", node="n2"))[0] == 503
-    assert (await ask("nothing"))[0] == 404
-    assert (await ask("pods", node="none"))[0] == 404
-    assert (await ask("pods", token="joe-token"))[0] == 403
+async def test_kubelet_proxy_returns_errors_for_unavailable_unknown_or_forbidden_requests(get_page):
+    assert (await get_page("healthz"))[0] == 503
+    assert (await get_page("metrics", node="n2"))[0] == 503
+    assert (await get_page("nothing"))[0] == 404
+    assert (await get_page("pods", node="none"))[0] == 404
+    assert (await get_page("pods", token="joe-token"))[0] == 403
 
 
-async def test_figures_of_other_nodes_pods_are_left_out(ask):
+async def test_kubelet_metrics_omit_pods_of_other_nodes(get_page):
     for page in ("metrics/resource", "metrics/cadvisor"):
-        assert set(re.findall(r'pod="(\w+)"', (await ask(page))[1])) == {"web"}
+        assert set(re.findall(r'pod="(\w+)"', (await get_page(page))[1])) == {"web"}

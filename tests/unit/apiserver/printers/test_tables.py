@@ -1,4 +1,4 @@
-"""Tables and partial objects, and the cells people read."""
+"""Tests of Table and PartialObjectMetadata responses, and of the table cells for each kind."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -39,7 +39,7 @@ def ago(**delta):
         (9 * 365 * 86400, "9y"),
     ],
 )
-def test_ages(seconds, text):
+def test_age_is_formatted_like_kubectl(seconds, text):
     assert format_age(seconds) == text
 
 
@@ -113,19 +113,19 @@ DONE = {"state": {"terminated": {"exitCode": 0, "reason": "Completed"}}}
         (pod(RUNNING, meta={"deletionTimestamp": ago(seconds=1)}), "1/1", "Terminating", "0"),
     ],
 )
-def test_pods(tree, ready, reason, restarts):
+def test_pod_table_row_shows_readiness_status_and_restarts(tree, ready, reason, restarts):
     cells = printer_of(PODS).cells(tree, NOW)
     assert cells[:5] == ["p", ready, reason, restarts, "5m"]
     assert cells[5:] == ["<none>"] * 4
 
 
-def test_a_sidecar_counts_as_a_container():
+def test_pod_table_row_counts_a_sidecar_as_a_container():
     tree = pod(RUNNING, inits=[{"started": True, **RUNNING}], **READY)
     tree["spec"]["initContainers"][0]["restartPolicy"] = "Always"
     assert printer_of(PODS).cells(tree, NOW)[1:3] == ["2/2", "Running"]
 
 
-def test_nodes():
+def test_node_table_row_shows_status_roles_and_system_info():
     node = {
         "metadata": {
             "name": "n",
@@ -159,7 +159,7 @@ def test_nodes():
     assert printer_of(NODES).cells({"metadata": {"name": "n"}}, NOW)[1] == "Unknown"
 
 
-def test_services():
+def test_service_table_row_shows_addresses_ports_and_selector():
     service = {
         "metadata": {"name": "s", "creationTimestamp": ago(seconds=3)},
         "spec": {
@@ -169,11 +169,11 @@ def test_services():
             "ports": [{"port": 80, "nodePort": 30080, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}],
         },
     }
-    wanted = ["s", "LoadBalancer", "10.43.0.7", "<pending>", "80:30080/TCP,53/UDP", "3s", "a=1,b=2"]
-    assert printer_of(SERVICES).cells(service, NOW) == wanted
+    expected = ["s", "LoadBalancer", "10.43.0.7", "<pending>", "80:30080/TCP,53/UDP", "3s", "a=1,b=2"]
+    assert printer_of(SERVICES).cells(service, NOW) == expected
 
 
-def test_events():
+def test_event_table_row_shows_object_source_and_count():
     event = {
         "metadata": {"name": "e"},
         "type": "Warning",
@@ -199,7 +199,7 @@ def test_events():
     ]
 
 
-def test_volumes():
+def test_persistent_volume_table_row_shows_capacity_access_modes_and_phase():
     volume = {
         "metadata": {"name": "v", "creationTimestamp": ago(seconds=3)},
         "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteMany", "ReadWriteOnce"]},
@@ -210,12 +210,12 @@ def test_volumes():
 
 
 @pytest.mark.parametrize("resource", PRINTERS)
-def test_every_printer_survives_an_empty_object_and_fills_its_columns(resource):
+def test_every_table_printer_fills_all_columns_for_an_empty_object(resource):
     printer = PRINTERS[resource]
     assert len(printer.cells({"metadata": {"name": "x"}}, NOW)) == len(printer.columns)
 
 
-async def test_a_table_of_a_list(api, config_map):
+async def test_table_response_honors_the_include_object_option(api, config_map):
     await api.post(MAPS, config_map("a", x="1"))
     table = await api.get(MAPS, accept=TABLE)
     assert table["kind"] == "Table"
@@ -232,19 +232,19 @@ async def test_a_table_of_a_list(api, config_map):
     assert (await api.get(f"{MAPS}/none", accept=TABLE, code=404))["kind"] == "Status"
 
 
-async def test_partial_objects(api, config_map):
-    made = await api.post(MAPS, config_map("a", x="1"))
+async def test_get_and_list_return_partial_object_metadata_on_request(api, config_map):
+    created = await api.post(MAPS, config_map("a", x="1"))
     partial = await api.get(f"{MAPS}/a", accept=PARTIAL.format(""))
     assert partial == {
         "kind": "PartialObjectMetadata",
         "apiVersion": "meta.k8s.io/v1",
-        "metadata": made["metadata"],
+        "metadata": created["metadata"],
     }
     listed = await api.get(MAPS, accept=PARTIAL.format("List"))
     assert (listed["kind"], listed["items"]) == ("PartialObjectMetadataList", [partial])
 
 
-async def test_a_watched_table_has_headers_once(api, config_map):
+async def test_table_watch_sends_column_definitions_only_in_the_first_event(api, config_map):
     await api.post(MAPS, config_map("a"))
     await api.post(MAPS, config_map("b"))
     query = "watch=1&sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan"
@@ -262,7 +262,7 @@ async def test_a_watched_table_has_headers_once(api, config_map):
     assert row["object"]["metadata"]["annotations"] == {"k8s.io/initial-events-end": "true"}
 
 
-async def test_events_look_the_same_in_both_groups(api):
+async def test_event_table_is_the_same_in_core_and_events_api_groups(api):
     event = {
         "metadata": {"name": "e"},
         "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"},
@@ -283,7 +283,9 @@ async def test_events_look_the_same_in_both_groups(api):
     assert rows[0][:3] == ["Normal", "Started", "pod/p"]
 
 
-async def test_long_table_of_pods_has_the_same_metadata_for_every_client(api, monkeypatch):
+async def test_pod_table_built_in_batches_has_the_same_metadata_for_kubectl_and_other_clients(
+    api, monkeypatch
+):
     monkeypatch.setattr("edgekube.apiserver.endpoints.representation.MAX_BATCH_ITEMS", 1)
     path = "/api/v1/namespaces/default/pods"
     spec = {"containers": [{"name": "c", "image": "i"}]}

@@ -1,19 +1,19 @@
-"""Links of proxied pages lead through the proxy again."""
+"""Tests that links in proxied HTML pages are rewritten to go through the proxy."""
 
 import gzip
 
 import pytest
 
-from edgekube.apiserver.proxy.link_rewriter import PAGE_LIMIT, LinkRewriter
+from edgekube.apiserver.proxy.link_rewriter import MAX_PAGE_BYTES, LinkRewriter
 
-pytestmark = pytest.mark.attack("user", "writes little that multiplies")
+pytestmark = pytest.mark.attack("user", "submits small input that expands to exhaust the server")
 
 PREFIX = "/api/v1/namespaces/a/services/web/proxy"
 LINKS = LinkRewriter("http://10.0.0.1:80", PREFIX)
 
 
 @pytest.mark.parametrize(
-    ("link", "shown"),
+    ("link", "rewritten"),
     [
         ("/", f"{PREFIX}/"),
         ("/a?b=c#d", f"{PREFIX}/a?b=c#d"),
@@ -26,36 +26,36 @@ LINKS = LinkRewriter("http://10.0.0.1:80", PREFIX)
         ("mailto:a@b", "mailto:a@b"),
     ],
 )
-def test_urls(link, shown):
-    assert LINKS.url(link) == shown
+def test_api_proxy_rewrites_only_absolute_html_links_that_point_to_the_backend(link, rewritten):
+    assert LINKS.url(link) == rewritten
 
 
-def test_a_page_keeps_every_byte_but_its_links():
+def test_api_proxy_rewrites_only_link_attributes_in_an_html_page():
     page = """<!DOCTYPE html>
 <HTML><!-- <a href="/no"> -->
 <A class='x' href="/a?b=1&amp;c=2" title="href='/no'">é /no</A><img src=/i.png><form action = '/f'>
 <script src="/s.js">var x = '<a href="/no">';</script><p href="/no"><br/><a href="">x</a>""".encode()
-    wanted = page
+    expected = page
     for link in (b'"/a?b', b"=/i.png", b"'/f'", b'"/s.js'):
-        wanted = wanted.replace(link, link.replace(b"/", PREFIX.encode() + b"/", 1))
-    assert LINKS.page(page) == wanted
-    assert gzip.decompress(LINKS.packed("gzip", gzip.compress(page))) == wanted
-    assert LINKS.packed("br", b"\x00\x01") == b"\x00\x01"
+        expected = expected.replace(link, link.replace(b"/", PREFIX.encode() + b"/", 1))
+    assert LINKS.page(page) == expected
+    assert gzip.decompress(LINKS.encoded_page("gzip", gzip.compress(page))) == expected
+    assert LINKS.encoded_page("br", b"\x00\x01") == b"\x00\x01"
 
 
-def test_a_page_is_not_unpacked_beyond_the_limit():
-    packed = gzip.compress(b"<a href=/a>" + b" " * PAGE_LIMIT)
-    assert LINKS.packed("gzip", packed) is packed
+def test_api_proxy_does_not_rewrite_a_compressed_html_page_over_the_size_limit():
+    packed = gzip.compress(b"<a href=/a>" + b" " * MAX_PAGE_BYTES)
+    assert LINKS.encoded_page("gzip", packed) is packed
 
 
 @pytest.mark.parametrize(
     "rest", [b"<a " + b"a" * 500_000 + b">", b"<a " * 100_000], ids=["name", "unfinished"]
 )
-def test_a_page_does_not_cost_the_square_of_its_length(rest):
-    """Each would outlast the test's time limit."""
+def test_link_rewriting_does_not_take_quadratic_time_on_malformed_html(rest):
+    """A quadratic algorithm would exceed the time limit of the test."""
     assert LINKS.page(b"&#x; <a href=/a>" + rest) == f"&#x; <a href={PREFIX}/a>".encode() + rest
 
 
-def test_megabytes_of_links_are_neither_parsed_nor_multiplied():
+def test_api_proxy_does_not_rewrite_links_after_the_first_megabyte_of_an_html_page():
     rest = b" " * (1 << 20) + b"<a href=/a>" * 1000
     assert len(LINKS.page(b"<a href=/a>" + rest)) == len(f"<a href={PREFIX}/a>") + len(rest)

@@ -1,4 +1,4 @@
-"""The proxy subresource: a real HTTP server behind a Service and a pod."""
+"""Tests of the proxy subresource of Services and pods, with a real HTTP server as the backend."""
 
 import asyncio
 
@@ -20,7 +20,10 @@ BASE = "/api/v1/namespaces/proxy-1"
 async def backend(lan_address):
     async def hello(request):
         return web.Response(
-            text=f"{request.method} {request.path_qs} {(await request.read()).decode()} {request.headers.get('X-Test', '')}"
+            text=(
+                f"{request.method} {request.path_qs} {(await request.read()).decode()} "
+                f"{request.headers.get('X-Test', '')}"
+            )
         )
 
     async def move(_request):
@@ -34,7 +37,7 @@ async def backend(lan_address):
         size = int(request.query.get("size", "0"))
         return web.Response(text='<a href="/a">a</a>' + " " * size, content_type="text/html")
 
-    async def talk(request):
+    async def echo(request):
         socket = web.WebSocketResponse()
         await socket.prepare(request)
         async for message in socket:
@@ -44,7 +47,7 @@ async def backend(lan_address):
     app = web.Application()
     app.router.add_get("/move", move)
     app.router.add_get("/a/misdirect", misdirect)
-    app.router.add_get("/ws", talk)
+    app.router.add_get("/ws", echo)
     app.router.add_get("/page", page)
     app.router.add_route("*", "/{tail:.*}", hello)
     runner = web.AppRunner(app)
@@ -55,7 +58,7 @@ async def backend(lan_address):
 
 
 @pytest.fixture
-async def served(api, backend, lan_address):
+async def http_client(api, backend, lan_address):
     await api.post("/api/v1/namespaces", {"metadata": {"name": "proxy-1"}})
     await api.post(
         f"{BASE}/services", {"metadata": {"name": "web"}, "spec": {"ports": [{"name": "http", "port": 80}]}}
@@ -76,28 +79,28 @@ async def served(api, backend, lan_address):
     server.close()
 
 
-async def test_there_and_back(served):
-    async with served.get(f"{BASE}/services/web/proxy/a/b?c=d", headers={"X-Test": "t"}) as answer:
-        assert (answer.status, await answer.text()) == (200, "GET /a/b?c=d  t")
-    async with served.post(f"{BASE}/services/http:web:http/proxy/", data="body") as answer:
-        assert await answer.text() == "POST / body "
-    async with served.get(f"{BASE}/services/web/proxy/move", allow_redirects=False) as answer:
-        assert (answer.status, answer.headers["Location"]) == (
+async def test_service_proxy_forwards_requests_and_rewrites_redirects(http_client):
+    async with http_client.get(f"{BASE}/services/web/proxy/a/b?c=d", headers={"X-Test": "t"}) as response:
+        assert (response.status, await response.text()) == (200, "GET /a/b?c=d  t")
+    async with http_client.post(f"{BASE}/services/http:web:http/proxy/", data="body") as response:
+        assert await response.text() == "POST / body "
+    async with http_client.get(f"{BASE}/services/web/proxy/move", allow_redirects=False) as response:
+        assert (response.status, response.headers["Location"]) == (
             302,
             f"{BASE}/services/web/proxy/elsewhere?x=1",
         )
 
 
-@pytest.mark.attack("stolen board", "redirects who reads its logs or opens its pods")
-async def test_a_backend_sends_nobody_elsewhere_with_their_credentials(served):
+@pytest.mark.attack("stolen board", "redirects clients that read its logs or proxy to its pods")
+async def test_proxy_backend_cannot_redirect_the_client_outside_the_proxy_path(http_client):
     root = f"{BASE}/services/web/proxy"
 
-    async def led_to(place, code=307):
-        headers = {"X-To": place, "X-Code": str(code)}
-        async with served.get(f"{root}/a/misdirect", headers=headers, allow_redirects=False) as answer:
-            return answer.headers.get("Location", answer.status)
+    async def redirect_target(location, code=307):
+        headers = {"X-To": location, "X-Code": str(code)}
+        async with http_client.get(f"{root}/a/misdirect", headers=headers, allow_redirects=False) as response:
+            return response.headers.get("Location", response.status)
 
-    for place in (
+    for location in (
         "https://thief.example/",
         "//thief.example",
         "%2e%2e/%2e%2e/x",
@@ -105,35 +108,35 @@ async def test_a_backend_sends_nobody_elsewhere_with_their_credentials(served):
         "http://[",
         f"//x{root}/../x",
     ):
-        assert await led_to(place) == 503, place
-    assert await led_to("/", 101) == 503
-    assert await led_to("../../../../secrets") == f"{root}/secrets"
-    assert await led_to(f"{root}/../../../secrets") == f"{root}{BASE}/secrets"
-    assert await led_to(f"https://thief.example{root}/b") == f"{root}/b"
-    assert await led_to("b?c=d") == f"{root}/a/b?c=d"
+        assert await redirect_target(location) == 503, location
+    assert await redirect_target("/", 101) == 503
+    assert await redirect_target("../../../../secrets") == f"{root}/secrets"
+    assert await redirect_target(f"{root}/../../../secrets") == f"{root}{BASE}/secrets"
+    assert await redirect_target(f"https://thief.example{root}/b") == f"{root}/b"
+    assert await redirect_target("b?c=d") == f"{root}/a/b?c=d"
 
 
-async def test_links_of_a_page_lead_back(served):
-    async with served.get(f"{BASE}/services/web/proxy/page") as answer:
-        assert await answer.text() == f'<a href="{BASE}/services/web/proxy/a">a</a>'
-    async with served.get(f"{BASE}/services/web/proxy/page?size={5 << 20}") as answer:
-        text = await answer.text()
+async def test_service_proxy_rewrites_links_only_in_pages_below_the_size_limit(http_client):
+    async with http_client.get(f"{BASE}/services/web/proxy/page") as response:
+        assert await response.text() == f'<a href="{BASE}/services/web/proxy/a">a</a>'
+    async with http_client.get(f"{BASE}/services/web/proxy/page?size={5 << 20}") as response:
+        text = await response.text()
         assert (text[:18], len(text)) == ('<a href="/a">a</a>', 18 + (5 << 20))
 
 
-async def test_websockets(served):
-    async with served.ws_connect(f"{BASE}/services/web/proxy/ws") as socket:
+async def test_service_proxy_relays_websockets(http_client):
+    async with http_client.ws_connect(f"{BASE}/services/web/proxy/ws") as socket:
         await socket.send_str("hi")
         assert await socket.receive_str() == "echo hi"
 
 
-async def test_what_is_not_there(served):
-    async with served.get(f"{BASE}/services/none/proxy/") as answer:
-        assert (answer.status, (await answer.json())["reason"]) == (404, "NotFound")
-    async with served.get(f"{BASE}/services/web:99/proxy/") as answer:
-        assert answer.status == 503
-    async with served.get(f"{BASE}/pods/none/proxy/") as answer:
-        assert answer.status == 404
+async def test_proxy_to_missing_service_port_or_pod_returns_an_error(http_client):
+    async with http_client.get(f"{BASE}/services/none/proxy/") as response:
+        assert (response.status, (await response.json())["reason"]) == (404, "NotFound")
+    async with http_client.get(f"{BASE}/services/web:99/proxy/") as response:
+        assert response.status == 503
+    async with http_client.get(f"{BASE}/pods/none/proxy/") as response:
+        assert response.status == 404
 
 
 @pytest.mark.parametrize(
@@ -145,7 +148,7 @@ async def test_what_is_not_there(served):
         ("http:web:", ("http", "web", "")),
     ],
 )
-def test_names(text, found):
+def test_proxy_target_is_parsed_into_scheme_name_and_port(text, found):
     assert (
         parse_proxy_target(text).scheme,
         parse_proxy_target(text).name,
@@ -154,12 +157,12 @@ def test_names(text, found):
 
 
 @pytest.mark.parametrize("text", ["", "ftp:web:1", "a:b:c:d", ":80"])
-def test_bad_names(text):
+def test_malformed_proxy_target_is_rejected(text):
     with pytest.raises(BadRequest):
         parse_proxy_target(text)
 
 
-@pytest.mark.attack("user", "has the server dial its own loopback")
+@pytest.mark.attack("user", "makes the API server proxy to a forbidden address or path")
 @pytest.mark.parametrize(
     "service",
     [
@@ -177,36 +180,38 @@ def test_bad_names(text):
     ],
     ids=lambda service: service["externalName"],
 )
-async def test_what_listens_on_the_servers_own_loopback_is_not_for_users(served, api, service):
-    async def ask(_reader, writer):
+async def test_proxy_never_connects_to_loopback_or_link_local_addresses(http_client, api, service):
+    async def record_connection(_reader, writer):
         reached.append(1)
         writer.close()
 
     reached = []
-    inner = await asyncio.start_server(ask, "127.0.0.1", 0)
+    inner = await asyncio.start_server(record_connection, "127.0.0.1", 0)
     port = inner.sockets[0].getsockname()[1]
     service["ports"] = [{"port": port}]
-    made = await api.send("POST", f"{BASE}/services", {"metadata": {"name": "ext"}, "spec": service})
-    if made.code == 201:
-        async with served.get(f"{BASE}/services/ext:{port}/proxy/") as answer:
-            assert answer.status == 503
-            assert "no endpoints" in await answer.text(), "nor is any other ExternalName followed"
+    created = await api.send("POST", f"{BASE}/services", {"metadata": {"name": "ext"}, "spec": service})
+    if created.code == 201:
+        async with http_client.get(f"{BASE}/services/ext:{port}/proxy/") as response:
+            assert response.status == 503
+            assert "no endpoints" in await response.text(), (
+                "the proxy must not follow any ExternalName Service"
+            )
     with pytest.raises(ServiceUnavailable):
         await resolve_allowed(service["externalName"], port)
     assert not reached
     inner.close()
 
 
-async def test_a_pod_whose_node_claims_another_machines_address_is_reached_through_the_node(
-    served, api, backend, lan_address, account
+async def test_proxy_connects_through_the_node_if_pod_ip_is_outside_the_node_cidr(
+    http_client, api, backend, lan_address, account
 ):
-    """The dialer asks the node for a stream instead of connecting to where the node's word leads."""
+    """The dialer opens a stream to the node instead of connecting to the address that the node reported."""
 
-    asked = []
+    stream_requests = []
 
     class Gateway:
         async def open(self, node, request):
-            asked.append((node, request.pod))
+            stream_requests.append((node, request.pod))
             raise StreamClosed("no stream")
 
     await api.post("/api/v1/nodes", {"metadata": {"name": "n1"}, "spec": {"podCIDRs": ["10.244.1.0/24"]}})
@@ -216,25 +221,25 @@ async def test_a_pod_whose_node_claims_another_machines_address_is_reached_throu
         reader, writer = await asyncio.open_connection(host, port)
         assert await reader.read() == b""
         writer.close()
-    assert asked == [("n1", "p")]
+    assert stream_requests == [("n1", "p")]
 
 
-async def test_browsers_ask_for_options_and_are_led_to_the_root(served):
+async def test_proxy_forwards_options_and_redirects_get_to_the_trailing_slash(http_client):
     root = f"{BASE}/services/web/proxy"
-    async with served.options(f"{root}/a") as answer:
-        assert await answer.text() == "OPTIONS /a  "
+    async with http_client.options(f"{root}/a") as response:
+        assert await response.text() == "OPTIONS /a  "
     for method in ("GET", "HEAD"):
-        async with served.request(method, f"{root}?a=b", allow_redirects=False) as answer:
-            assert (answer.status, answer.headers["Location"]) == (301, f"{root}/?a=b")
-    async with served.post(root, allow_redirects=False) as answer:
-        assert answer.status == 200
+        async with http_client.request(method, f"{root}?a=b", allow_redirects=False) as response:
+            assert (response.status, response.headers["Location"]) == (301, f"{root}/?a=b")
+    async with http_client.post(root, allow_redirects=False) as response:
+        assert response.status == 200
 
 
-@pytest.mark.attack("user", "has the server dial its own loopback")
-async def test_the_address_of_a_pod_that_has_ended_is_not_dialled(served, api, lan_address, pod):
+@pytest.mark.attack("user", "makes the API server proxy to a forbidden address or path")
+async def test_proxy_does_not_connect_to_the_address_of_a_terminated_pod(http_client, api, lan_address, pod):
     await api.send("POST", f"{BASE}/serviceaccounts", {"metadata": {"name": "default"}})
     await api.post(f"{BASE}/pods", pod("over"))
     status = {"phase": "Succeeded", "podIP": lan_address, "podIPs": [{"ip": lan_address}]}
     await api.patch(f"{BASE}/pods/over/status", {"status": status})
-    async with served.get(f"{BASE}/pods/over/proxy/") as answer:
-        assert "has ended" in await answer.text()
+    async with http_client.get(f"{BASE}/pods/over/proxy/") as response:
+        assert "has terminated" in await response.text()

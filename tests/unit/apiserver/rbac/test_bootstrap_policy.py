@@ -1,4 +1,4 @@
-"""The roles and bindings of a new cluster."""
+"""Tests of the default RBAC roles and bindings of a new cluster."""
 
 import pytest
 
@@ -10,14 +10,14 @@ RBAC = "/apis/rbac.authorization.k8s.io/v1"
 REVIEWS = "/apis/authorization.k8s.io/v1/subjectaccessreviews"
 
 
-def test_a_line_is_a_rule():
+def test_rbac_rule_shorthand_is_parsed_into_one_policy_rule_per_line():
     one, path = rules("READ core+apps pods,deployments/scale x,y\nget /metrics,/healthz/*")
     assert (one.verbs, one.api_groups) == (("get", "list", "watch"), ("", "apps"))
     assert (one.resources, one.resource_names) == (("pods", "deployments/scale"), ("x", "y"))
     assert (path.verbs, path.non_resource_urls) == (("get",), ("/metrics", "/healthz/*"))
 
 
-def test_every_binding_has_its_role():
+def test_every_default_binding_refers_to_an_existing_role():
     names = {role.metadata.name for role in bootstrap_policy.cluster_roles()}
     assert {binding.role_ref.name for binding in bootstrap_policy.cluster_role_bindings()} <= names
     named = {(role.metadata.namespace, role.metadata.name) for role in bootstrap_policy.roles()}
@@ -26,7 +26,7 @@ def test_every_binding_has_its_role():
     assert len(names) == len(bootstrap_policy.cluster_roles())
 
 
-async def test_they_are_there_from_the_start(api):
+async def test_default_roles_and_bindings_exist_after_bootstrap(api):
     found = {each["metadata"]["name"] for each in (await api.get(f"{RBAC}/clusterroles"))["items"]}
     assert {"admin", "edit", "view", "system:node", "system:kube-scheduler", "system:monitoring"} <= found
     assert {"system:controller:deployment-controller", "system:auth-delegator", "system:coredns"} <= found
@@ -52,29 +52,29 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(("role", "wish", "allowed"), CASES)
-async def test_what_people_may(api, role, wish, allowed):
+@pytest.mark.parametrize(("role", "action", "allowed"), CASES)
+async def test_view_edit_and_admin_roles_grant_the_expected_permissions(api, role, action, allowed):
     ref = {"kind": "ClusterRole", "name": role, "apiGroup": "rbac.authorization.k8s.io"}
     subject = {"kind": "User", "name": "ann", "apiGroup": "rbac.authorization.k8s.io"}
     path = f"{RBAC}/namespaces/default/rolebindings"
     await api.post(path, {"metadata": {"name": "ann"}, "roleRef": ref, "subjects": [subject]})
     await api.get(path)
-    assert await may(api, "ann", (), wish) is allowed
+    assert await is_allowed(api, "ann", (), action) is allowed
 
 
-async def may(api, user, groups, wish):
-    verb, group, resource = wish.split()
+async def is_allowed(api, user, groups, action):
+    verb, group, resource = action.split()
     plural, _, part = resource.partition("/")
-    asked = {"verb": verb, "group": "" if group == "core" else group, "resource": plural}
-    attributes = {**asked, "subresource": part, "namespace": "default"}
+    resource_attributes = {"verb": verb, "group": "" if group == "core" else group, "resource": plural}
+    attributes = {**resource_attributes, "subresource": part, "namespace": "default"}
     review = {"spec": {"user": user, "groups": list(groups), "resourceAttributes": attributes}}
     return (await api.post(REVIEWS, review))["status"]["allowed"]
 
 
-async def test_accounts_and_groups_of_the_system_have_theirs(api):
+async def test_controller_accounts_and_monitoring_group_have_their_default_permissions(api):
     account = "system:serviceaccount:kube-system:deployment-controller"
-    assert await may(api, account, (), "create apps replicasets")
-    assert not await may(api, account, (), "create core secrets")
+    assert await is_allowed(api, account, (), "create apps replicasets")
+    assert not await is_allowed(api, account, (), "create core secrets")
     monitor = User("prometheus", ("system:monitoring", "system:authenticated"))
     assert (await api.send("GET", "/metrics", user=monitor)).code == 200
     joe = User("joe", ("system:authenticated",))

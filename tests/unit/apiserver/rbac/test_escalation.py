@@ -1,4 +1,4 @@
-"""Accounts with few rights try to get more: by roles, bindings, tokens and streams."""
+"""Tests that users cannot escalate their privileges through roles, bindings, tokens or streams."""
 
 import asyncio
 import base64
@@ -12,8 +12,8 @@ RBAC = "/apis/rbac.authorization.k8s.io/v1"
 POD = "/api/v1/namespaces/default/pods/p"
 
 
-async def give(api, *rules):
-    """Let joe do this everywhere."""
+async def grant(api, *rules):
+    """Grant the rules to the user joe in all namespaces."""
     await api.post(f"{RBAC}/clusterroles", {"metadata": {"name": "joe"}, "rules": list(rules)})
     await bind(api, "joe")
 
@@ -25,10 +25,10 @@ async def bind(api, role, *, user=None, code=201, name="joe"):
         "roleRef": {"kind": "ClusterRole", "name": role},
     }
     more = {"user": user} if user else {}
-    made = await api.post(f"{RBAC}/clusterrolebindings", body, code, **more)
+    result = await api.post(f"{RBAC}/clusterrolebindings", body, code, **more)
     for kind in ("clusterroles", "clusterrolebindings"):
-        await api.get(f"{RBAC}/{kind}")  # The caches show it from then on.
-    return made
+        await api.get(f"{RBAC}/{kind}")  # Wait until the caches contain the binding.
+    return result
 
 
 def rule(*verbs, groups=("",), resources=("pods",)):
@@ -42,38 +42,38 @@ EDIT_BINDINGS = rule("create", groups=("rbac.authorization.k8s.io",), resources=
 AGGREGATION = {"clusterRoleSelectors": [{"matchExpressions": [{"key": "x", "operator": "DoesNotExist"}]}]}
 
 
-@pytest.mark.attack("user", "aggregates roles")
-async def test_a_role_that_gathers_others_is_for_who_may_do_everything(api):
-    await give(api, EDIT_ROLES)
-    words = "must have cluster-admin privileges to use an aggregationRule"
-    told = await api.patch(f"{RBAC}/clusterroles/joe", {"aggregationRule": AGGREGATION}, 403, user=JOE)
-    assert words in told["message"]
+@pytest.mark.attack("user", "gains permissions through ClusterRole aggregation")
+async def test_only_cluster_admin_may_write_a_role_with_an_aggregation_rule(api):
+    await grant(api, EDIT_ROLES)
+    message = "must have cluster-admin privileges to use an aggregationRule"
+    status = await api.patch(f"{RBAC}/clusterroles/joe", {"aggregationRule": AGGREGATION}, 403, user=JOE)
+    assert message in status["message"]
     body = {"metadata": {"name": "new"}, "aggregationRule": AGGREGATION}
-    assert words in (await api.post(f"{RBAC}/clusterroles", body, 403, user=JOE))["message"]
-    # Neither may joe change one that is there, or its labels.
+    assert message in (await api.post(f"{RBAC}/clusterroles", body, 403, user=JOE))["message"]
+    # joe cannot change an existing aggregated role either, not even its labels.
     labels = {"metadata": {"labels": {"rbac.authorization.k8s.io/aggregate-to-admin": "true"}}}
-    assert words in (await api.patch(f"{RBAC}/clusterroles/edit", labels, 403, user=JOE))["message"]
+    assert message in (await api.patch(f"{RBAC}/clusterroles/edit", labels, 403, user=JOE))["message"]
 
 
-async def test_all_resources_are_not_all_paths(api):
-    await give(api, rule("*", groups=("*",), resources=("*",)))
+async def test_wildcard_verb_allows_creating_a_role_for_non_resource_urls(api):
+    await grant(api, rule("*", groups=("*",), resources=("*",)))
     body = {"metadata": {"name": "paths"}, "rules": [{"verbs": ["get"], "nonResourceURLs": ["/metrics"]}]}
-    # `*` includes the verb `escalate`; a role that may write roles and no more does not.
+    # The verb `*` includes `escalate`. The permission to write roles alone does not.
     await api.post(f"{RBAC}/clusterroles", body, user=JOE)
 
 
 @pytest.mark.attack("user", "binds a role that does not exist yet")
-async def test_a_role_that_is_not_there_yet_cannot_be_bound(api):
-    await give(api, EDIT_BINDINGS)
-    told = await bind(api, "later", user=JOE, code=404, name="early")
-    assert told["message"] == 'clusterroles.rbac.authorization.k8s.io "later" not found'
-    # An administrator prepares bindings in any order, as manifests come.
+async def test_ordinary_user_cannot_bind_a_role_that_does_not_exist_yet(api):
+    await grant(api, EDIT_BINDINGS)
+    status = await bind(api, "later", user=JOE, code=404, name="early")
+    assert status["message"] == 'clusterroles.rbac.authorization.k8s.io "later" not found'
+    # An administrator may create bindings before roles, because manifests come in any order.
     await bind(api, "later", name="early")
 
 
-@pytest.mark.attack("user", "chooses its groups and verbs")
+@pytest.mark.attack("user", "gains permissions through token groups or the HTTP method")
 @pytest.mark.parametrize(
-    ("change", "known"),
+    ("change", "is_valid"),
     [
         ({}, True),
         ({"auth-extra-groups": "system:bootstrappers:edge,system:bootstrappers:shop"}, True),
@@ -84,7 +84,9 @@ async def test_a_role_that_is_not_there_yet_cannot_be_bound(api):
         ({"usage-bootstrap-authentication": "false"}, False),
     ],
 )
-async def test_a_bootstrap_token_brings_bootstrappers_groups_only(api, served, change, known):
+async def test_bootstrap_token_with_groups_outside_system_bootstrappers_is_rejected(
+    api, http_client, change, is_valid
+):
     data = {
         "token-id": "abcdef",
         "token-secret": "0123456789abcdef",
@@ -100,14 +102,14 @@ async def test_a_bootstrap_token_brings_bootstrappers_groups_only(api, served, c
         },
     )
     headers = {"Authorization": "Bearer abcdef.0123456789abcdef"}
-    async with served.get("/api/v1/nodes", headers=headers) as answer:
-        # Known and without rights, or a stranger.
-        assert answer.status == (403 if known else 401)
+    async with http_client.get("/api/v1/nodes", headers=headers) as response:
+        # A valid token is authenticated but has no permissions. An invalid token gets 401.
+        assert response.status == (403 if is_valid else 401)
 
 
 @pytest.fixture
-async def served(api):
-    """The same API server over HTTP, as joe unless a request says otherwise."""
+async def http_client(api):
+    """Yield an HTTP session for the API server that authenticates as joe by default."""
     server = await asyncio.get_running_loop().create_server(api.server.http.protocols, "127.0.0.1", 0)
     address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     async with aiohttp.ClientSession(address, headers={"Authorization": "Bearer joe-token"}) as session:
@@ -115,36 +117,42 @@ async def served(api):
     server.close()
 
 
-@pytest.mark.attack("user", "chooses its groups and verbs")
+@pytest.mark.attack("user", "gains permissions through token groups or the HTTP method")
 @pytest.mark.parametrize("stream", ["exec", "attach", "portforward"])
-async def test_who_may_only_read_gets_no_shell_by_a_websocket(api, account, served, stream):
+async def test_websocket_exec_attach_and_port_forward_require_the_create_permission(
+    api, account, http_client, stream
+):
     container = {"name": "main", "image": "localhost/x:1"}
     await api.post(POD.rpartition("/")[0], {"metadata": {"name": "p"}, "spec": {"containers": [container]}})
-    await give(api, rule("get", "list", "watch", resources=("pods", f"pods/{stream}")))
+    await grant(api, rule("get", "list", "watch", resources=("pods", f"pods/{stream}")))
     path = f"{POD}/{stream}?command=sh&container=main&stdout=true&ports=80"
 
-    async def tried():
+    async def handshake_status():
         with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
-            await served.ws_connect(path, protocols=("v5.channel.k8s.io",))
+            await http_client.ws_connect(path, protocols=("v5.channel.k8s.io",))
         return refused.value.status
 
-    assert await tried() == 403
+    assert await handshake_status() == 403
     await api.put(
         f"{RBAC}/clusterroles/joe",
         {"metadata": {"name": "joe"}, "rules": [rule("get", "create", resources=(f"pods/{stream}",))]},
     )
     await api.get(f"{RBAC}/clusterroles")
-    assert await tried() == 400  # The pod has no node: past the check of rights.
+    assert (
+        await handshake_status() == 400
+    )  # The request is authorized, and then fails because the pod has no node.
 
 
-@pytest.mark.attack("user", "writes little that multiplies")
-async def test_a_small_role_is_not_multiplied_out_without_end(api):
-    await give(api, EDIT_ROLES)
-    words = [f"w{n}" for n in range(30)]
+@pytest.mark.attack("user", "submits small input that expands to exhaust the server")
+async def test_ordinary_user_cannot_write_a_role_that_expands_to_too_many_permissions(api):
+    await grant(api, EDIT_ROLES)
+    names = [f"w{n}" for n in range(30)]
     for wide in (
-        rule(*words, groups=words, resources=words),
-        rule("v" * 10_000, groups=words, resources=words),
+        rule(*names, groups=names, resources=names),
+        rule("v" * 10_000, groups=names, resources=names),
     ):
         body = {"metadata": {"name": "wide"}, "rules": [wide]}
-        assert "split it" in (await api.post(f"{RBAC}/clusterroles", body, 403, user=JOE))["message"][:400]
+        assert (
+            "Split the role" in (await api.post(f"{RBAC}/clusterroles", body, 403, user=JOE))["message"][:400]
+        )
     await api.post(f"{RBAC}/clusterroles", body)

@@ -1,4 +1,4 @@
-"""RBAC: who was granted what, escalation, and the rules a person may list."""
+"""Tests of RBAC: rule matching, bindings, aggregation and escalation prevention."""
 
 import pytest
 from hypothesis import given
@@ -25,7 +25,7 @@ from edgekube.apiserver.rbac.rules import allows, uncovered_rules
 from edgekube.client.typed import Client
 
 JOE = with_authenticated_group(User("joe"))
-words = st.sampled_from(["get", "list", "create"])
+verb_names = st.sampled_from(["get", "list", "create"])
 rules = st.builds(
     PolicyRule,
     verbs=st.lists(st.sampled_from(["get", "list", "*"]), min_size=1, max_size=2).map(tuple),
@@ -37,7 +37,7 @@ rules = st.builds(
 )
 accesses = st.builds(
     AccessRequest,
-    verb=words,
+    verb=verb_names,
     group=st.sampled_from(["", "apps"]),
     plural=st.just("pods"),
     subresource=st.sampled_from(["", "log"]),
@@ -58,7 +58,7 @@ def ref(name, kind="ClusterRole"):
 
 
 @pytest.mark.parametrize(
-    ("given_rule", "access", "answer"),
+    ("given_rule", "access", "expected"),
     [
         (rule("get"), AccessRequest(verb="get", plural="configmaps"), True),
         (rule("get"), AccessRequest(verb="list", plural="configmaps"), False),
@@ -100,18 +100,18 @@ def ref(name, kind="ClusterRole"):
         (rule("get", resources=("*",)), AccessRequest(verb="get", path="/api"), False),
     ],
 )
-def test_what_a_rule_allows(given_rule, access, answer):
-    assert allows(given_rule, access) is answer
+def test_rbac_rule_matches_by_verb_group_resource_name_and_url(given_rule, access, expected):
+    assert allows(given_rule, access) is expected
 
 
-@given(owned=st.lists(rules, max_size=3), wanted=rules, access=accesses)
-def test_what_is_covered_allows_nothing_new(owned, wanted, access):
-    if not uncovered_rules(owned, [wanted]) and allows(wanted, access):
+@given(owned=st.lists(rules, max_size=3), requested=rules, access=accesses)
+def test_rbac_rule_that_passes_the_escalation_check_grants_no_additional_access(owned, requested, access):
+    if not uncovered_rules(owned, [requested]) and allows(requested, access):
         assert any(allows(own, access) for own in owned)
 
 
 @given(owned=st.lists(rules, min_size=1, max_size=3))
-def test_what_one_has_is_covered(owned):
+def test_rbac_escalation_check_allows_granting_exactly_the_rules_that_a_user_holds(owned):
     assert uncovered_rules(owned, owned) == []
 
 
@@ -120,10 +120,13 @@ def joe(api_server):
     return Client(api_server.local(JOE))
 
 
-async def seen(client):
-    """Wait until the server's caches show all roles and bindings: grants hold from then on, as in Kubernetes."""
-    for row in (ROLES, ROLE_BINDINGS, CLUSTER_ROLES, CLUSTER_ROLE_BINDINGS):
-        await client.list(row)
+async def wait_for_rbac_caches(client):
+    """Wait until the server's caches contain all roles and bindings.
+
+    As in Kubernetes, permissions apply only from then on.
+    """
+    for resource in (ROLES, ROLE_BINDINGS, CLUSTER_ROLES, CLUSTER_ROLE_BINDINGS):
+        await client.list(resource)
 
 
 async def grant(client, user, role, *, namespace=""):
@@ -136,16 +139,16 @@ async def grant(client, user, role, *, namespace=""):
     else:
         whole = ClusterRoleBinding(metadata=meta(f"{user}-{role}"), role_ref=ref(role), subjects=(subject,))
         await client.create(CLUSTER_ROLE_BINDINGS, whole)
-    await seen(client)
+    await wait_for_rbac_caches(client)
 
 
 @pytest.fixture
-async def spaces(api_client):
+async def namespaces(api_client):
     for name in ("a", "b"):
         await api_client.create(NAMESPACES, core_v1.Namespace(metadata=meta(name)))
 
 
-async def test_a_role_binding_holds_in_its_namespace_only(api_client, joe, spaces):
+async def test_role_binding_applies_only_in_its_namespace(api_client, joe, namespaces):
     with pytest.raises(Forbidden, match='User "joe" cannot list resource "configmaps"'):
         await joe.list(CONFIG_MAPS, namespace="a")
     await grant(api_client, "joe", "view", namespace="a")
@@ -156,71 +159,78 @@ async def test_a_role_binding_holds_in_its_namespace_only(api_client, joe, space
     with pytest.raises(Forbidden):
         await joe.create(CONFIG_MAPS, core_v1.ConfigMap(metadata=meta("x", "a")))
     await api_client.delete(ROLE_BINDINGS, Key("a", "joe-view"))
-    await seen(api_client)
+    await wait_for_rbac_caches(api_client)
     with pytest.raises(Forbidden):
         await joe.list(CONFIG_MAPS, namespace="a")
 
 
-async def test_a_cluster_role_binding_holds_everywhere(api_client, joe, spaces):
+async def test_cluster_role_binding_applies_in_all_namespaces(api_client, joe, namespaces):
     await grant(api_client, "joe", "edit")
     await joe.create(CONFIG_MAPS, core_v1.ConfigMap(metadata=meta("x", "b")))
     assert len((await joe.list(CONFIG_MAPS)).items) == 1
     await joe.list(PODS)
 
 
-async def test_a_service_account_is_a_subject(api_server, api_client, spaces):
+async def test_role_can_be_bound_to_a_service_account_of_another_namespace(
+    api_server, api_client, namespaces
+):
     account = Client(api_server.local(service_account("a", "robot", "uid", {})))
     await api_client.create(ROLES, Role(metadata=meta("reader", "b"), rules=(rule("get", "list"),)))
     subject = Subject(kind="ServiceAccount", name="robot", namespace="a")
     binding = RoleBinding(metadata=meta("robot", "b"), role_ref=ref("reader", "Role"), subjects=(subject,))
     await api_client.create(ROLE_BINDINGS, binding)
-    await seen(api_client)
+    await wait_for_rbac_caches(api_client)
     await account.list(CONFIG_MAPS, namespace="b")
     with pytest.raises(Forbidden, match="system:serviceaccount:a:robot"):
         await account.list(CONFIG_MAPS, namespace="a")
 
 
-async def test_aggregated_roles_take_up_what_is_labelled_for_them(api_client, joe, spaces):
+async def test_aggregated_role_includes_rules_of_labeled_roles_even_with_a_cycle(api_client, joe, namespaces):
     await grant(api_client, "joe", "admin", namespace="a")
     with pytest.raises(Forbidden):
         await joe.list(POD_TEMPLATES, namespace="a")
-    # Labelled for view: edit takes view in, and admin takes edit in.
+    # This label adds the role to view. The edit role includes view, and admin includes edit.
     labels = {"rbac.authorization.k8s.io/aggregate-to-view": "true"}
     extra = ClusterRole(
         metadata=meta_v1.ObjectMeta(name="more", labels=labels),
         rules=(rule("list", resources=("podtemplates",)),),
     )
     await api_client.create(CLUSTER_ROLES, extra)
-    # Labelled for view and made of view: a circle, which adds nothing and hangs nothing.
+    # This role selects its own label. The cycle must add no rules and must not cause a hang.
     selector = meta_v1.LabelSelector(match_labels=labels)
     circle = ClusterRole(
         metadata=meta_v1.ObjectMeta(name="circle", labels=labels),
         aggregation_rule=AggregationRule(cluster_role_selectors=(selector,)),
     )
     await api_client.create(CLUSTER_ROLES, circle)
-    await seen(api_client)
+    await wait_for_rbac_caches(api_client)
     await joe.list(POD_TEMPLATES, namespace="a")
     with pytest.raises(Forbidden):
         await joe.list(POD_TEMPLATES, namespace="b")
 
 
-async def test_nobody_gives_what_they_do_not_have(api_client, joe, spaces):
+async def test_user_cannot_grant_permissions_that_they_do_not_hold(api_client, joe, namespaces):
     await grant(api_client, "joe", "admin", namespace="a")
     await joe.create(ROLES, Role(metadata=meta("fine", "a"), rules=(rule("get", resources=("pods",)),)))
     with pytest.raises(
         Forbidden,
-        match=r'attempting to grant RBAC permissions not currently held:\n\{APIGroups:\[""\], Resources:\["nodes"\]',
+        match=(
+            r"attempting to grant RBAC permissions not currently held:\n"
+            r'\{APIGroups:\[""\], Resources:\["nodes"\]'
+        ),
     ):
         await joe.create(ROLES, Role(metadata=meta("high", "a"), rules=(rule("get", resources=("nodes",)),)))
     subject = Subject(kind="User", name="joe", api_group=GROUP)
-    climb = RoleBinding(metadata=meta("climb", "a"), role_ref=ref("cluster-admin"), subjects=(subject,))
+    escalating_binding = RoleBinding(
+        metadata=meta("climb", "a"), role_ref=ref("cluster-admin"), subjects=(subject,)
+    )
     with pytest.raises(Forbidden, match="not currently held"):
-        await joe.create(ROLE_BINDINGS, climb)
+        await joe.create(ROLE_BINDINGS, escalating_binding)
     with pytest.raises(Forbidden):
         await joe.create(CLUSTER_ROLES, ClusterRole(metadata=meta("x")))
 
 
-async def test_what_a_binding_refers_to_stays(api_client, spaces):
+async def test_role_ref_of_a_binding_is_immutable(api_client, namespaces):
     await grant(api_client, "joe", "view", namespace="a")
     with pytest.raises(Invalid, match="cannot change roleRef"):
         await api_client.patch(ROLE_BINDINGS, Key("a", "joe-view"), {"roleRef": {"name": "edit"}})
@@ -235,24 +245,24 @@ async def test_what_a_binding_refers_to_stays(api_client, spaces):
         (PolicyRule(verbs=("get",), non_resource_urls=("/x",)), "rules[0].nonResourceURLs"),
     ],
 )
-async def test_bad_rules_are_named(api_client, spaces, role, field):
+async def test_invalid_rbac_rule_error_names_the_field(api_client, namespaces, role, field):
     with pytest.raises(Invalid) as caught:
         await api_client.create(ROLES, Role(metadata=meta("bad", "a"), rules=(role,)))
     assert field in {cause.field for cause in caught.value.causes}
 
 
-async def test_reviews_say_which_binding_allows_it(api_server, api_client):
+async def test_authorization_reason_names_the_binding_that_allows_the_request(api_server, api_client):
     await api_client.create(NAMESPACES, core_v1.Namespace(metadata=meta("a")))
     await grant(api_client, "joe", "view", namespace="a")
     rbac = api_server.services.authorization
     access = AccessRequest(verb="list", plural="configmaps", namespace="a")
     name = (await api_client.list(ROLE_BINDINGS, namespace="a")).items[0].metadata.name
-    told = f'RBAC: allowed by RoleBinding "{name}/a" of ClusterRole "view" to User "joe"'
-    assert rbac.reason(JOE, access) == told
+    expected = f'RBAC: allowed by RoleBinding "{name}/a" of ClusterRole "view" to User "joe"'
+    assert rbac.reason(JOE, access) == expected
     assert rbac.reason(JOE, AccessRequest(verb="list", plural="secrets", namespace="a")) == ""
 
 
-async def test_a_list_of_one_name_is_allowed_to_who_may_read_that_name(api):
+async def test_rbac_rule_with_resource_names_allows_list_with_matching_name_selector(api):
     home = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
     own = "/api/v1/namespaces/default/configmaps"
     names = {"verbs": ["list"], "apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["mine"]}
@@ -268,21 +278,21 @@ async def test_a_list_of_one_name_is_allowed_to_who_may_read_that_name(api):
         assert 'cannot list resource "configmaps"' in refused["message"]
 
 
-async def test_subjects_are_of_the_groups_that_have_them(api):
-    home, whole = (
+async def test_binding_subjects_are_validated_and_default_to_the_binding_namespace(api):
+    role_bindings, cluster_bindings = (
         f"/apis/rbac.authorization.k8s.io/v1/{kind}"
         for kind in ("namespaces/default/rolebindings", "clusterrolebindings")
     )
     robot = {"kind": "ServiceAccount", "name": "robot"}
     role = {"kind": "ClusterRole", "name": "view"}
     body = {"metadata": {"name": "a"}, "roleRef": role, "subjects": [robot]}
-    told = await api.post(whole, body, 422)
-    assert told["message"].endswith("is invalid: subjects[0].namespace: Required value")
-    await api.post(home, body)
-    await api.get(home)  # as recent as the binding
+    status = await api.post(cluster_bindings, body, 422)
+    assert status["message"].endswith("is invalid: subjects[0].namespace: Required value")
+    await api.post(role_bindings, body)
+    await api.get(role_bindings)  # Wait until the cache contains the binding.
     user = service_account("default", "robot", "uid", {})
     await api.get("/api/v1/namespaces/default/configmaps", user=user)
     bad = [{"kind": "User", "name": "joe", "apiGroup": "x"}, {**robot, "name": "A_", "apiGroup": "x"}]
-    told = await api.post(home, {**body, "metadata": {"name": "b"}, "subjects": bad}, 422)
-    fields = [cause["field"] for cause in told["details"]["causes"]]
+    status = await api.post(role_bindings, {**body, "metadata": {"name": "b"}, "subjects": bad}, 422)
+    fields = [cause["field"] for cause in status["details"]["causes"]]
     assert fields == ["subjects[0].apiGroup", "subjects[1].apiGroup", "subjects[1].name"]

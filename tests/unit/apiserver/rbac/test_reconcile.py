@@ -1,4 +1,4 @@
-"""Default roles at a new start: what is missing comes back, what was added stays."""
+"""Tests that startup restores missing parts of the default roles and keeps what users added."""
 
 import msgspec
 import pytest
@@ -12,39 +12,39 @@ from edgekube.apiserver.rbac.rules import uncovered_rules
 from edgekube.client.typed import Client
 
 ADMIN = User("admin", ("system:masters", "system:authenticated"))
-OWN = PolicyRule(verbs=("get",), api_groups=("example.com",), resources=("things",))
+CUSTOM_RULE = PolicyRule(verbs=("get",), api_groups=("example.com",), resources=("things",))
 replace = msgspec.structs.replace
 
 
-def frozen(found):
-    meta = replace(found.metadata, annotations={AUTO_UPDATE: "false"})
-    return replace(found, metadata=meta)
+def without_auto_update(current):
+    meta = replace(current.metadata, annotations={AUTO_UPDATE: "false"})
+    return replace(current, metadata=meta)
 
 
 @pytest.mark.parametrize(
-    "wished", [role for role in cluster_roles() if role.rules], ids=lambda role: role.metadata.name
+    "desired", [role for role in cluster_roles() if role.rules], ids=lambda role: role.metadata.name
 )
-def test_roles_regain_their_rules(wished):
-    found = replace(wished, rules=(OWN,))
-    again = reconcile.role(found, wished)
-    assert OWN in again.rules
-    assert not uncovered_rules(again.rules, wished.rules)
-    assert reconcile.role(again, wished) is None
-    assert reconcile.role(frozen(found), wished) is None
+def test_rbac_reconciliation_restores_default_role_rules_and_keeps_user_added_rules(desired):
+    current = replace(desired, rules=(CUSTOM_RULE,))
+    reconciled = reconcile.role(current, desired)
+    assert CUSTOM_RULE in reconciled.rules
+    assert not uncovered_rules(reconciled.rules, desired.rules)
+    assert reconcile.role(reconciled, desired) is None
+    assert reconcile.role(without_auto_update(current), desired) is None
 
 
-def test_bindings_regain_their_subjects():
-    wished = cluster_role_bindings()[0]
+def test_rbac_reconciliation_restores_default_binding_subjects_and_keeps_user_added_subjects():
+    desired = cluster_role_bindings()[0]
     own = Subject(kind="User", name="ann")
-    found = replace(wished, subjects=(own,))
-    assert reconcile.binding(found, wished).subjects == (own, *wished.subjects)
-    assert reconcile.binding(wished, wished) is None
-    assert reconcile.binding(frozen(found), wished) is None
+    current = replace(desired, subjects=(own,))
+    assert reconcile.binding(current, desired).subjects == (own, *desired.subjects)
+    assert reconcile.binding(desired, desired) is None
+    assert reconcile.binding(without_auto_update(current), desired) is None
 
 
-async def test_a_new_start_writes_it(api):
+async def test_bootstrap_restores_the_rules_of_a_default_role(api):
     path = "/apis/rbac.authorization.k8s.io/v1/clusterroles/system:discovery"
     role = await api.get(path)
     await api.put(path, {**role, "rules": []})
     await bootstrap(Client(api.server.local(ADMIN)), BootstrapConfig(address="192.0.2.1"))
-    assert (await api.get(path))["rules"], "its rules are back"
+    assert (await api.get(path))["rules"], "bootstrap should restore the rules"

@@ -1,4 +1,4 @@
-"""Many writers at once."""
+"""Tests of concurrent writes to the registry."""
 
 import asyncio
 
@@ -11,7 +11,7 @@ MAPS = "/api/v1/namespaces/default/configmaps"
 SERVICES = "/api/v1/namespaces/default/services"
 
 
-async def test_a_hundred_writers_lose_no_update(api, config_map):
+async def test_100_concurrent_read_modify_write_clients_lose_no_update(api, config_map):
     await api.post(MAPS, config_map("a", n="0"))
 
     async def increment():
@@ -29,7 +29,7 @@ async def test_a_hundred_writers_lose_no_update(api, config_map):
 
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite"])
-async def test_concurrent_patches_of_different_keys_all_arrive(
+async def test_concurrent_patches_of_different_keys_are_all_applied(
     make_server, start, config_map, tmp_path, kind
 ):
     store = MemoryStore() if kind == "memory" else open_store(f"sqlite:///{tmp_path}/db")
@@ -41,7 +41,7 @@ async def test_concurrent_patches_of_different_keys_all_arrive(
     await store.close()
 
 
-async def test_concurrent_creates_of_one_name(api, config_map):
+async def test_only_one_of_several_concurrent_creates_with_the_same_name_succeeds(api, config_map):
     codes = [
         r.code for r in await asyncio.gather(*(api.send("POST", MAPS, config_map("a")) for _ in range(20)))
     ]
@@ -52,14 +52,14 @@ def service(name, **spec):
     return {"metadata": {"name": name}, "spec": {"ports": [{"port": 80}], **spec}}
 
 
-async def test_cluster_addresses_are_never_given_twice(api):
-    made = await asyncio.gather(*(api.post(SERVICES, service(f"s{n}")) for n in range(100)))
-    addresses = {item["spec"]["clusterIP"] for item in made}
+async def test_concurrently_created_services_get_unique_cluster_ips(api):
+    created = await asyncio.gather(*(api.post(SERVICES, service(f"s{n}")) for n in range(100)))
+    addresses = {item["spec"]["clusterIP"] for item in created}
     assert len(addresses) == 100
     assert not addresses & {"10.43.0.1", "10.43.0.10", "10.43.0.0", "10.43.0.255"}
 
 
-async def test_addresses_are_remembered_across_a_restart(make_server, start):
+async def test_cluster_ip_allocations_survive_a_server_restart(make_server, start):
     store = MemoryStore()
     async with start(make_server(store)) as api:
         await api.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
@@ -69,23 +69,23 @@ async def test_addresses_are_remembered_across_a_restart(make_server, start):
     assert len(before | after) == 240
 
 
-async def test_a_full_range_says_so_and_a_deleted_service_gives_back(api):
+async def test_full_service_cidr_returns_an_error_until_a_service_is_deleted(api):
     for number in range(252):
         await api.post(SERVICES, service(f"s{number}"))
     status = await api.post(SERVICES, service("more"), code=500)
     assert "range is full" in status["message"]
-    gone = (await api.get(f"{SERVICES}/s7"))["spec"]["clusterIP"]
+    released = (await api.get(f"{SERVICES}/s7"))["spec"]["clusterIP"]
     await api.delete(f"{SERVICES}/s7")
-    assert (await api.post(SERVICES, service("more")))["spec"]["clusterIP"] == gone
+    assert (await api.post(SERVICES, service("more")))["spec"]["clusterIP"] == released
 
 
-async def written_by_all(change, writers=50):
-    """Return the answers to `change(number)` of many clients who name no resourceVersion."""
+async def concurrent_status_codes(change, writers=50):
+    """Call `change(number)` concurrently for each writer, and return the set of status codes."""
     return {response.code for response in await asyncio.gather(*(change(n) for n in range(writers)))}
 
 
 @pytest.mark.parametrize("kind", ["merge-patch+json", "apply-patch+yaml"])
-async def test_fifty_patches_at_once_need_no_second_request(api, config_map, kind):
+async def test_50_concurrent_patches_succeed_without_client_retries(api, config_map, kind):
     await api.post(MAPS, config_map("a"))
 
     def patch(number):
@@ -93,12 +93,12 @@ async def test_fifty_patches_at_once_need_no_second_request(api, config_map, kin
         query = f"?fieldManager=m{number}" if kind.startswith("apply") else ""
         return api.send("PATCH", f"{MAPS}/a{query}", body, content_type=f"application/{kind}")
 
-    assert await written_by_all(patch) == {200}
+    assert await concurrent_status_codes(patch) == {200}
     assert len((await api.get(f"{MAPS}/a"))["data"]) == 50
 
 
 @pytest.mark.parametrize("subresource", ["scale", "status"])
-async def test_fifty_patches_of_a_subresource_need_no_second_request(api, subresource):
+async def test_50_concurrent_subresource_patches_succeed_without_client_retries(api, subresource):
     controllers = "/api/v1/namespaces/default/replicationcontrollers"
     template = {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}}
     spec = {"selector": {"a": "b"}, "template": template}
@@ -111,10 +111,10 @@ async def test_fifty_patches_of_a_subresource_need_no_second_request(api, subres
             "PATCH", f"{controllers}/a/{subresource}", body, content_type="application/merge-patch+json"
         )
 
-    assert await written_by_all(patch) == {200}
+    assert await concurrent_status_codes(patch) == {200}
 
 
-async def test_a_patch_with_an_old_version_is_refused_once(api, config_map):
+async def test_patch_with_stale_resource_version_returns_a_conflict(api, config_map):
     old = (await api.post(MAPS, config_map("a")))["metadata"]["resourceVersion"]
     await api.patch(f"{MAPS}/a", {"data": {"b": "c"}})
     await api.patch(f"{MAPS}/a", {"metadata": {"resourceVersion": old}, "data": {"b": "d"}}, code=409)

@@ -1,4 +1,4 @@
-"""Deleting: at once, gracefully, and with finalizers."""
+"""Tests of immediate deletion, graceful deletion and finalizers."""
 
 import copy
 from datetime import UTC, datetime, timedelta
@@ -18,19 +18,19 @@ def bound_pod(**meta):
     return {"metadata": {"name": "p", **meta}, "spec": {"nodeName": "n", "terminationGracePeriodSeconds": 30}}
 
 
-def test_an_object_without_ties_goes_at_once():
+def test_object_without_finalizers_is_deleted_immediately():
     assert plan(DEPLOYMENTS, {"metadata": {"name": "d"}}, DeleteOptions(), NOW).remove
 
 
 @pytest.mark.parametrize(
     ("propagation", "finalizers"), [("Foreground", ["foregroundDeletion"]), ("Orphan", ["orphan"])]
 )
-def test_propagation_is_a_finalizer(propagation, finalizers):
+def test_foreground_and_orphan_deletion_add_a_finalizer(propagation, finalizers):
     obj = {"metadata": {"name": "d", "generation": 2}}
     before = copy.deepcopy(obj)
-    verdict = plan(DEPLOYMENTS, obj, DeleteOptions(propagation=propagation), NOW)
-    assert not verdict.remove
-    meta = verdict.marked["metadata"]
+    deletion = plan(DEPLOYMENTS, obj, DeleteOptions(propagation=propagation), NOW)
+    assert not deletion.remove
+    meta = deletion.marked["metadata"]
     assert meta["finalizers"] == finalizers
     assert meta["deletionTimestamp"] == "2026-01-01T00:00:00Z"
     assert meta["deletionGracePeriodSeconds"] == 0
@@ -38,12 +38,12 @@ def test_propagation_is_a_finalizer(propagation, finalizers):
     assert obj == before
 
 
-def test_background_takes_the_other_finalizers_away():
+def test_background_deletion_removes_the_foreground_finalizer():
     obj = {"metadata": {"name": "d", "finalizers": ["foregroundDeletion"], "deletionTimestamp": "x"}}
     assert plan(DEPLOYMENTS, obj, DeleteOptions(propagation="Background"), NOW).remove
 
 
-def test_a_bound_pod_gets_its_grace_and_later_less():
+def test_grace_period_of_a_terminating_pod_can_only_be_shortened():
     marked = plan(PODS, bound_pod(), DeleteOptions(), NOW).marked
     assert marked["metadata"]["deletionTimestamp"] == "2026-01-01T00:00:30Z"
     assert marked["metadata"]["deletionGracePeriodSeconds"] == 30
@@ -55,7 +55,7 @@ def test_a_bound_pod_gets_its_grace_and_later_less():
     assert plan(PODS, sooner, DeleteOptions(grace=0), later).remove
 
 
-def test_a_pod_no_kubelet_runs_goes_at_once():
+def test_unscheduled_or_finished_pod_is_deleted_immediately():
     waiting = bound_pod()
     del waiting["spec"]["nodeName"]
     assert plan(PODS, waiting, DeleteOptions(), NOW).remove
@@ -63,43 +63,45 @@ def test_a_pod_no_kubelet_runs_goes_at_once():
     assert plan(PODS, ended, DeleteOptions(), NOW).remove
 
 
-def test_finalizers_hold_a_pod_even_without_grace():
-    verdict = plan(PODS, bound_pod(finalizers=["x"]), DeleteOptions(grace=0), NOW)
-    assert not verdict.remove
-    assert verdict.marked["metadata"]["deletionGracePeriodSeconds"] == 0
+def test_finalizer_keeps_a_pod_even_with_zero_grace_period():
+    deletion = plan(PODS, bound_pod(finalizers=["x"]), DeleteOptions(grace=0), NOW)
+    assert not deletion.remove
+    assert deletion.marked["metadata"]["deletionGracePeriodSeconds"] == 0
 
 
-def test_options_from_body_and_query():
+def test_delete_options_are_read_from_body_and_query():
     assert options_from({}, {"gracePeriodSeconds": "3", "propagationPolicy": "Orphan"}) == DeleteOptions(
         grace=3, propagation="Orphan"
     )
     assert options_from({"gracePeriodSeconds": 1}, {"gracePeriodSeconds": "3"}).grace == 1
-    assert options_from({"gracePeriodSeconds": -1}, {}).grace == 1, "only 0 takes a pod away from its kubelet"
+    assert options_from({"gracePeriodSeconds": -1}, {}).grace == 1, (
+        "only a grace period of 0 may delete a pod without waiting for its kubelet"
+    )
     assert options_from({"orphanDependents": True}, {}).propagation == "Orphan"
     with pytest.raises(Invalid):
         options_from({"propagationPolicy": "Sideways"}, {})
 
 
-async def test_delete_answers_a_status_or_the_object(api, config_map, pod, account):
-    made = await api.post(f"{NS}/configmaps", config_map("a"))
+async def test_delete_returns_a_status_for_config_maps_and_the_object_for_pods(api, config_map, pod, account):
+    created = await api.post(f"{NS}/configmaps", config_map("a"))
     status = await api.delete(f"{NS}/configmaps/a")
     assert status["status"] == "Success"
-    assert status["details"] == {"name": "a", "kind": "configmaps", "uid": made["metadata"]["uid"]}
+    assert status["details"] == {"name": "a", "kind": "configmaps", "uid": created["metadata"]["uid"]}
     await api.delete(f"{NS}/configmaps/a", code=404)
     await api.post(f"{NS}/pods", pod("p"))
     assert (await api.delete(f"{NS}/pods/p"))["kind"] == "Pod"
     await api.get(f"{NS}/pods/p", code=404)
 
 
-async def test_preconditions(api, config_map):
-    made = await api.post(f"{NS}/configmaps", config_map("a"))
+async def test_delete_checks_uid_and_resource_version_preconditions(api, config_map):
+    created = await api.post(f"{NS}/configmaps", config_map("a"))
     status = await api.delete(f"{NS}/configmaps/a", {"preconditions": {"uid": "other"}}, code=409)
     assert "UID in precondition: other" in status["message"]
     await api.delete(f"{NS}/configmaps/a", {"preconditions": {"resourceVersion": "1"}}, code=409)
-    await api.delete(f"{NS}/configmaps/a", {"preconditions": {"uid": made["metadata"]["uid"]}})
+    await api.delete(f"{NS}/configmaps/a", {"preconditions": {"uid": created["metadata"]["uid"]}})
 
 
-async def test_the_last_finalizer_lets_go(api, config_map):
+async def test_terminating_object_is_deleted_when_its_last_finalizer_is_removed(api, config_map):
     body = config_map("a")
     body["metadata"]["finalizers"] = ["x.example/y"]
     await api.post(f"{NS}/configmaps", body)
@@ -110,7 +112,7 @@ async def test_the_last_finalizer_lets_go(api, config_map):
     await api.get(f"{NS}/configmaps/a", code=404)
 
 
-async def test_a_running_pod_waits_for_its_kubelet(api, pod, account):
+async def test_scheduled_pod_remains_until_deleted_with_zero_grace_period(api, pod, account):
     await api.post(f"{NS}/pods", pod("p", nodeName="n"))
     marked = await api.delete(f"{NS}/pods/p")
     assert marked["metadata"]["deletionGracePeriodSeconds"] == 30
@@ -120,7 +122,7 @@ async def test_a_running_pod_waits_for_its_kubelet(api, pod, account):
     await api.get(f"{NS}/pods/p", code=404)
 
 
-async def test_namespaces_end_by_finalize(api, config_map):
+async def test_terminating_namespace_is_removed_only_through_the_finalize_subresource(api, config_map):
     await api.post("/api/v1/namespaces", {"metadata": {"name": "x"}})
     marked = await api.delete("/api/v1/namespaces/x")
     assert marked["status"]["phase"] == "Terminating"
@@ -129,30 +131,30 @@ async def test_namespaces_end_by_finalize(api, config_map):
     assert "because it is being terminated" in status["message"]
     assert status["details"]["causes"][0]["reason"] == "NamespaceTerminating"
     marked["spec"] = {}
-    kept = await api.put("/api/v1/namespaces/x", marked)
-    assert kept["spec"]["finalizers"] == ["kubernetes"]
-    kept["spec"] = {}
-    await api.put("/api/v1/namespaces/x/finalize", kept)
+    updated = await api.put("/api/v1/namespaces/x", marked)
+    assert updated["spec"]["finalizers"] == ["kubernetes"]
+    updated["spec"] = {}
+    await api.put("/api/v1/namespaces/x/finalize", updated)
     await api.get("/api/v1/namespaces/x", code=404)
 
 
-async def test_some_namespaces_stay(api):
+async def test_kube_system_namespace_cannot_be_deleted(api):
     status = await api.delete("/api/v1/namespaces/kube-system", code=403)
     assert status["message"] == 'namespaces "kube-system" is forbidden: this namespace may not be deleted'
 
 
-async def test_a_collection_goes_by_selector(api, config_map):
+async def test_delete_collection_deletes_only_objects_that_match_the_selector(api, config_map):
     for name in ("a", "b", "c"):
         body = config_map(name)
         body["metadata"]["labels"] = {"keep": "yes" if name == "c" else "no"}
         await api.post(f"{NS}/configmaps", body)
-    gone = await api.delete(f"{NS}/configmaps?labelSelector=keep=no")
-    assert [item["metadata"]["name"] for item in gone["items"]] == ["a", "b"]
-    left = await api.get(f"{NS}/configmaps")
-    assert [item["metadata"]["name"] for item in left["items"]] == ["c"]
+    deleted = await api.delete(f"{NS}/configmaps?labelSelector=keep=no")
+    assert [item["metadata"]["name"] for item in deleted["items"]] == ["a", "b"]
+    remaining = await api.get(f"{NS}/configmaps")
+    assert [item["metadata"]["name"] for item in remaining["items"]] == ["c"]
 
 
-async def test_two_wishes_for_dependents_are_one_too_many(api, config_map):
+async def test_delete_with_both_propagation_policy_and_orphan_dependents_is_rejected(api, config_map):
     await api.post("/api/v1/namespaces/default/configmaps", config_map("a"))
     both = {"propagationPolicy": "Foreground", "orphanDependents": True}
     status = await api.delete("/api/v1/namespaces/default/configmaps/a", both, code=422)
@@ -160,35 +162,35 @@ async def test_two_wishes_for_dependents_are_one_too_many(api, config_map):
 
 
 @pytest.mark.parametrize(
-    ("wish", "finalizers", "warned"),
+    ("options", "finalizers", "warned"),
     [
         ({}, ["orphan"], True),
         ({"propagationPolicy": "Orphan"}, ["orphan"], False),
         ({"propagationPolicy": "Foreground"}, ["foregroundDeletion"], False),
     ],
 )
-async def test_pods_of_a_job_stay_unless_somebody_says_otherwise(api, wish, finalizers, warned):
+async def test_deleting_a_job_orphans_its_pods_by_default_with_a_warning(api, options, finalizers, warned):
     pod = {"restartPolicy": "Never", "containers": [{"name": "a", "image": "a"}]}
     path = "/apis/batch/v1/namespaces/default/jobs"
     await api.post(path, {"metadata": {"name": "sum"}, "spec": {"template": {"spec": pod}}})
-    response = await api.send("DELETE", f"{path}/sum", wish)
+    response = await api.send("DELETE", f"{path}/sum", options)
     warnings = [value for name, value in response.headers if name == "Warning"]
     assert any("child pods are preserved by default" in warning for warning in warnings) is warned
     assert (await api.get(f"{path}/sum"))["metadata"]["finalizers"] == finalizers
 
 
-async def test_a_deletion_takes_nothing_but_its_options(api, config_map):
+async def test_delete_with_a_body_other_than_delete_options_is_rejected(api, config_map):
     await api.post(f"{NS}/configmaps", config_map("a"))
     status = await api.delete(f"{NS}/configmaps/a", config_map("a"), code=400)
-    assert status["message"] == "the body of a deletion holds DeleteOptions, not a ConfigMap"
+    assert status["message"] == "the body of a delete request must be DeleteOptions, got ConfigMap"
 
 
-async def test_nothing_is_made_or_swept_across_namespaces(api, config_map):
+async def test_create_and_delete_collection_without_a_namespace_return_405(api, config_map):
     await api.post("/api/v1/configmaps", config_map("a"), code=405)
     await api.delete("/api/v1/configmaps", code=405)
 
 
-async def test_a_grace_period_beyond_all_dates(api, account, pod):
+async def test_pod_with_huge_grace_period_can_be_deleted(api, account, pod):
     pods = "/api/v1/namespaces/default/pods"
     await api.post(pods, pod("slow", nodeName="one", terminationGracePeriodSeconds=2**62))
     assert (await api.delete(f"{pods}/slow"))["metadata"]["deletionTimestamp"]

@@ -1,4 +1,4 @@
-"""Create, read, update, patch: what is written and what is answered."""
+"""Tests of what create, get, update and patch requests store and return."""
 
 import base64
 
@@ -13,27 +13,27 @@ DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
 MODIFIED = "the object has been modified; please apply your changes to the latest version and try again"
 
 
-async def test_create_stamps_and_answers_what_is_stored(api, config_map):
-    made = await api.post(MAPS, config_map("a", x="1"))
-    meta = made["metadata"]
+async def test_create_sets_system_metadata_and_returns_the_stored_object(api, config_map):
+    created = await api.post(MAPS, config_map("a", x="1"))
+    meta = created["metadata"]
     assert meta["namespace"] == "default"
     assert meta["uid"]
     assert meta["creationTimestamp"].endswith("Z")
     assert int(meta["resourceVersion"]) > 0
-    assert await api.get(f"{MAPS}/a") == made
+    assert await api.get(f"{MAPS}/a") == created
 
 
-async def test_names_are_generated_from_the_alphabet(api, config_map):
+async def test_generate_name_appends_five_characters_from_the_kubernetes_alphabet(api, config_map):
     body = config_map("")
     body["metadata"] = {"generateName": "x-"}
-    made = await api.post(MAPS, body)
-    prefix, suffix = made["metadata"]["name"].split("-")
+    created = await api.post(MAPS, body)
+    prefix, suffix = created["metadata"]["name"].split("-")
     assert prefix == "x"
     assert len(suffix) == 5
     assert set(suffix) <= set("bcdfghjklmnpqrstvwxz2456789")
 
 
-async def test_a_taken_name(api, config_map):
+async def test_create_with_existing_name_returns_already_exists(api, config_map):
     await api.post(MAPS, config_map("a"))
     status = await api.post(MAPS, config_map("a"), code=409)
     assert status["reason"] == "AlreadyExists"
@@ -41,7 +41,7 @@ async def test_a_taken_name(api, config_map):
     assert status["details"] == {"name": "a", "kind": "configmaps"}
 
 
-async def test_what_is_not_there(api):
+async def test_missing_object_or_unknown_resource_returns_404(api):
     status = await api.get(f"{DEPLOYMENTS}/x", code=404)
     assert status["message"] == 'deployments.apps "x" not found'
     assert status["details"] == {"name": "x", "group": "apps", "kind": "deployments"}
@@ -49,7 +49,7 @@ async def test_what_is_not_there(api):
     assert status["message"] == "the server could not find the requested resource"
 
 
-async def test_one_broken_rule_and_many(api, deployment):
+async def test_error_response_for_invalid_object_lists_every_validation_error(api, deployment):
     broken = deployment("a")
     del broken["spec"]["selector"]
     status = await api.post(DEPLOYMENTS, broken, code=422)
@@ -63,9 +63,9 @@ async def test_one_broken_rule_and_many(api, deployment):
     assert len(status["details"]["causes"]) >= 2
 
 
-async def test_an_old_version_is_refused_and_none_overwrites(api, config_map):
-    made = await api.post(MAPS, config_map("a", x="1"))
-    old = made["metadata"]["resourceVersion"]
+async def test_update_checks_resource_version_only_if_the_request_includes_it(api, config_map):
+    created = await api.post(MAPS, config_map("a", x="1"))
+    old = created["metadata"]["resourceVersion"]
     newer = await api.put(f"{MAPS}/a", config_map("a", x="2"))
     body = config_map("a", x="3")
     body["metadata"]["resourceVersion"] = old
@@ -76,42 +76,42 @@ async def test_an_old_version_is_refused_and_none_overwrites(api, config_map):
     assert (await api.put(f"{MAPS}/a", body))["data"] == {"x": "3"}
 
 
-async def test_an_update_keeps_identity(api, config_map):
-    made = await api.post(MAPS, config_map("a"))
+async def test_update_cannot_change_uid_creation_timestamp_or_generation(api, config_map):
+    created = await api.post(MAPS, config_map("a"))
     body = config_map("a", y="1")
     body["metadata"] |= {"creationTimestamp": "2001-01-01T00:00:00Z", "generation": 9}
     changed = await api.put(f"{MAPS}/a", body)
-    assert changed["metadata"]["creationTimestamp"] == made["metadata"]["creationTimestamp"]
-    assert changed["metadata"]["uid"] == made["metadata"]["uid"]
+    assert changed["metadata"]["creationTimestamp"] == created["metadata"]["creationTimestamp"]
+    assert changed["metadata"]["uid"] == created["metadata"]["uid"]
     assert "generation" not in changed["metadata"]
     body["metadata"]["uid"] = "other"
     status = await api.put(f"{MAPS}/a", body, code=409)
     assert "Precondition failed: UID in precondition: other" in status["message"]
 
 
-async def test_what_changes_nothing_is_not_written(api, deployment):
-    made = await api.post(DEPLOYMENTS, deployment("a"))
+async def test_update_that_changes_nothing_is_not_written(api, deployment):
+    created = await api.post(DEPLOYMENTS, deployment("a"))
     again = await api.put(f"{DEPLOYMENTS}/a", deployment("a"))
-    assert again == made
-    assert await api.patch(f"{DEPLOYMENTS}/a", {"spec": {"replicas": 1}}) == made
+    assert again == created
+    assert await api.patch(f"{DEPLOYMENTS}/a", {"spec": {"replicas": 1}}) == created
 
 
-async def test_generation_counts_changes_of_the_spec(api, deployment):
-    made = await api.post(DEPLOYMENTS, deployment("a"))
-    assert made["metadata"]["generation"] == 1
+async def test_generation_increases_on_spec_changes_but_not_on_label_changes(api, deployment):
+    created = await api.post(DEPLOYMENTS, deployment("a"))
+    assert created["metadata"]["generation"] == 1
     labelled = await api.patch(f"{DEPLOYMENTS}/a", {"metadata": {"labels": {"x": "y"}}})
     assert labelled["metadata"]["generation"] == 1
     scaled = await api.patch(f"{DEPLOYMENTS}/a", {"spec": {"replicas": 4}})
     assert scaled["metadata"]["generation"] == 2
 
 
-async def test_status_and_spec_are_written_apart(api, deployment):
+async def test_status_and_spec_are_updated_only_through_their_own_endpoints(api, deployment):
     body = deployment("a") | {"status": {"replicas": 7}}
-    made = await api.post(DEPLOYMENTS, body)
-    assert not made.get("status")
-    made["status"] = {"replicas": 3}
-    made["spec"]["replicas"] = 9
-    changed = await api.put(f"{DEPLOYMENTS}/a/status", made)
+    created = await api.post(DEPLOYMENTS, body)
+    assert not created.get("status")
+    created["status"] = {"replicas": 3}
+    created["spec"]["replicas"] = 9
+    changed = await api.put(f"{DEPLOYMENTS}/a/status", created)
     assert changed["status"]["replicas"] == 3
     assert changed["spec"]["replicas"] == 1
     changed["status"] = {"replicas": 5}
@@ -120,54 +120,54 @@ async def test_status_and_spec_are_written_apart(api, deployment):
     assert (changed["status"]["replicas"], changed["spec"]["replicas"]) == (3, 2)
 
 
-async def test_dry_run_writes_nothing(api, config_map):
-    made = await api.post(f"{MAPS}?dryRun=All", config_map("a", x="1"))
-    assert made["metadata"]["uid"]
+async def test_dry_run_create_patch_and_delete_write_nothing(api, config_map):
+    created = await api.post(f"{MAPS}?dryRun=All", config_map("a", x="1"))
+    assert created["metadata"]["uid"]
     await api.get(f"{MAPS}/a", code=404)
-    kept = await api.post(MAPS, config_map("a", x="1"))
+    stored = await api.post(MAPS, config_map("a", x="1"))
     await api.post(f"{MAPS}?dryRun=All", config_map("a"), code=409)
     assert (await api.patch(f"{MAPS}/a?dryRun=All", {"data": {"x": "2"}}))["data"] == {"x": "2"}
     await api.delete(f"{MAPS}/a?dryRun=All")
-    assert await api.get(f"{MAPS}/a") == kept
+    assert await api.get(f"{MAPS}/a") == stored
     await api.delete(f"{MAPS}/a?dryRun=Some", code=422)
 
 
 @pytest.mark.parametrize(
-    ("kind", "patch", "wanted"),
+    ("kind", "patch", "expected"),
     [
         ("merge-patch+json", {"data": {"x": None, "y": "2"}}, {"y": "2"}),
         ("strategic-merge-patch+json", {"data": {"y": "2"}}, {"x": "1", "y": "2"}),
         ("json-patch+json", [{"op": "replace", "path": "/data/x", "value": "9"}], {"x": "9"}),
     ],
 )
-async def test_patches(api, config_map, kind, patch, wanted):
+async def test_merge_strategic_and_json_patches_are_applied(api, config_map, kind, patch, expected):
     await api.post(MAPS, config_map("a", x="1"))
-    assert (await api.patch(f"{MAPS}/a", patch, kind=kind))["data"] == wanted
+    assert (await api.patch(f"{MAPS}/a", patch, kind=kind))["data"] == expected
 
 
-async def test_a_strategic_patch_merges_lists_by_key(api, deployment):
+async def test_strategic_merge_patch_merges_lists_by_key(api, deployment):
     await api.post(DEPLOYMENTS, deployment("a"))
     container = {"name": "c", "env": [{"name": "A", "value": "1"}]}
     patch = {"spec": {"template": {"spec": {"containers": [container]}}}}
-    made = await api.patch(f"{DEPLOYMENTS}/a", patch, kind="strategic-merge-patch+json")
-    (merged,) = made["spec"]["template"]["spec"]["containers"]
+    created = await api.patch(f"{DEPLOYMENTS}/a", patch, kind="strategic-merge-patch+json")
+    (merged,) = created["spec"]["template"]["spec"]["containers"]
     assert merged["image"] == "localhost/x:1"
     assert merged["env"] == [{"name": "A", "value": "1"}]
 
 
-async def test_patch_refusals(api, config_map):
-    made = await api.post(MAPS, config_map("a"))
+async def test_invalid_patch_requests_are_rejected_with_the_matching_status_code(api, config_map):
+    created = await api.post(MAPS, config_map("a"))
     await api.patch(f"{MAPS}/a", b"{", code=400)
     await api.patch(f"{MAPS}/a", [], code=400)
     await api.patch(f"{MAPS}/a", {}, kind="unknown", code=415)
     await api.patch(f"{MAPS}/b", {}, code=404)
     await api.patch(f"{MAPS}/a", {"metadata": {"name": "b"}}, code=400)
     await api.patch(f"{MAPS}/a", {"data": {"x": "1"}})
-    stale = {"metadata": {"resourceVersion": made["metadata"]["resourceVersion"]}}
+    stale = {"metadata": {"resourceVersion": created["metadata"]["resourceVersion"]}}
     assert (await api.patch(f"{MAPS}/a", stale, code=409))["reason"] == "Conflict"
 
 
-async def test_unknown_fields(api, config_map):
+async def test_unknown_fields_are_handled_according_to_field_validation(api, config_map):
     body = config_map("a") | {"datum": {}}
     response = await api.send("POST", f"{MAPS}?fieldValidation=Warn", body)
     assert response.code == 201
@@ -175,12 +175,15 @@ async def test_unknown_fields(api, config_map):
     response = await api.send("POST", f"{MAPS}?fieldValidation=Ignore", config_map("b") | {"datum": {}})
     assert "Warning" not in dict(response.headers)
     status = await api.post(f"{MAPS}?fieldValidation=Strict", config_map("c") | {"datum": {}}, code=400)
-    wanted = 'ConfigMap in version "v1" cannot be handled as a ConfigMap: strict decoding error: unknown field "datum"'
-    assert status["message"] == wanted
+    expected = (
+        'ConfigMap in version "v1" cannot be handled as a ConfigMap: strict decoding error: '
+        'unknown field "datum"'
+    )
+    assert status["message"] == expected
     assert "datum" not in await api.get(f"{MAPS}/a")
 
 
-async def test_bodies_that_do_not_fit(api, config_map):
+async def test_malformed_or_mismatched_request_body_is_rejected(api, config_map):
     await api.post(MAPS, b"nonsense", code=400)
     await api.post(MAPS, [], code=400)
     await api.post(MAPS, config_map("a") | {"kind": "Secret"}, code=400)
@@ -196,7 +199,7 @@ async def test_bodies_that_do_not_fit(api, config_map):
     await api.post(MAPS, config_map("a"), code=415, content_type="text/plain")
 
 
-async def test_yaml_in_and_out(api):
+async def test_yaml_is_supported_in_requests_and_responses(api):
     text = b"apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\ndata: {when: 2001-01-01, yes: 'no'}\n"
     response = await api.send("POST", MAPS, text, content_type="application/yaml", accept="application/yaml")
     assert response.content_type == "application/yaml"
@@ -206,64 +209,64 @@ async def test_yaml_in_and_out(api):
     await api.post(MAPS, b"a: [", content_type="application/yaml", code=400)
 
 
-async def test_protobuf_in(api):
+async def test_object_can_be_created_from_a_protobuf_body(api):
     tree = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}, "data": {"k": "dg=="}}
     body = protobuf.encode(tree, table=protobuf.FieldTable.load())
-    made = await api.post(f"{NS}/secrets", body, content_type="application/vnd.kubernetes.protobuf")
-    assert made["data"] == {"k": "dg=="}
+    created = await api.post(f"{NS}/secrets", body, content_type="application/vnd.kubernetes.protobuf")
+    assert created["data"] == {"k": "dg=="}
 
 
-async def test_string_data_becomes_data(api):
-    made = await api.post(f"{NS}/secrets", {"metadata": {"name": "a"}, "stringData": {"k": "v"}})
-    assert base64.b64decode(made["data"]["k"]) == b"v"
-    assert "stringData" not in made
+async def test_secret_string_data_is_converted_to_data(api):
+    created = await api.post(f"{NS}/secrets", {"metadata": {"name": "a"}, "stringData": {"k": "v"}})
+    assert base64.b64decode(created["data"]["k"]) == b"v"
+    assert "stringData" not in created
 
 
-async def test_only_some_kinds_are_created_by_put(api, config_map):
+async def test_put_creates_a_missing_lease_but_not_a_missing_config_map(api, config_map):
     await api.put(f"{MAPS}/a", config_map("a"), code=404)
     lease = {"metadata": {"name": "l"}, "spec": {"holderIdentity": "me"}}
     path = "/apis/coordination.k8s.io/v1/namespaces/default/leases/l"
     assert (await api.put(path, lease, code=201))["spec"]["holderIdentity"] == "me"
 
 
-async def test_methods_that_make_no_sense(api, config_map):
+async def test_unsupported_http_method_returns_405(api, config_map):
     await api.call("POST", f"{MAPS}/a", config_map("a"), code=405)
     await api.call("PUT", MAPS, config_map("a"), code=405)
     await api.call("DELETE", "/api/v1/namespaces", code=405)
     await api.call("POST", "/api/v1/configmaps", config_map("a"), code=405)
 
 
-async def test_answers_nobody_can_give(api):
+async def test_unsupported_accept_header_returns_406(api):
     status = await api.get(MAPS, code=406, accept="image/png")
     assert status["reason"] == "NotAcceptable"
     assert await api.get(MAPS, accept="image/png,application/json")
 
 
-async def test_stored_bytes_are_the_wire_form_without_the_version(api, config_map):
-    made = await api.post(MAPS, config_map("a", x="1"))
+async def test_object_is_stored_as_json_without_resource_version(api, config_map):
+    created = await api.post(MAPS, config_map("a", x="1"))
     record = await api.server.services.registry.storage._store.get("/registry/core/configmaps/default/a")
     stored = msgspec.json.decode(record.value)
-    version = made["metadata"].pop("resourceVersion")
-    assert (stored, record.revision) == (made, int(version))
+    version = created["metadata"].pop("resourceVersion")
+    assert (stored, record.revision) == (created, int(version))
 
 
-async def test_one_object_at_least_as_new_as_asked_for(api, config_map):
-    made = await api.post(MAPS, config_map("a"))
-    version = made["metadata"]["resourceVersion"]
+async def test_get_with_resource_version_rejects_invalid_and_future_versions(api, config_map):
+    created = await api.post(MAPS, config_map("a"))
+    version = created["metadata"]["resourceVersion"]
     assert (await api.get(f"{MAPS}/a?resourceVersion={version}"))["metadata"]["name"] == "a"
     await api.get(f"{MAPS}/a?resourceVersion=x", code=400)
     status = await api.get(f"{MAPS}/a?resourceVersion=999999", code=504)
     assert "Too large resource version" in status["message"]
 
 
-async def test_a_nodes_first_range_is_in_both_places(api):
+async def test_node_pod_cidr_is_copied_to_pod_cidrs_and_is_immutable(api):
     await api.post("/api/v1/nodes", {"metadata": {"name": "n"}, "spec": {"podCIDR": "10.0.0.0/24"}})
     assert (await api.get("/api/v1/nodes/n"))["spec"]["podCIDRs"] == ["10.0.0.0/24"]
     status = await api.patch("/api/v1/nodes/n", {"spec": {"podCIDR": "10.0.1.0/24"}}, code=422)
     assert 'may not change podCIDR except from "" to valid' in status["message"]
 
 
-async def test_what_the_cluster_cannot_do_without(api):
+async def test_system_namespace_and_system_priority_class_cannot_be_deleted(api):
     for path in (
         "api/v1/namespaces/kube-system",
         "apis/scheduling.k8s.io/v1/priorityclasses/system-node-critical",

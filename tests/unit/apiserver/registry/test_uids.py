@@ -1,20 +1,20 @@
-"""Random UIDs: version 4 of RFC 9562, never twice."""
+"""Tests that generated UIDs are unique version 4 UUIDs (RFC 9562)."""
 
 import uuid
 
-from edgekube.apiserver.registry.uids import BLOCK, SIZE, UidGenerator
+from edgekube.apiserver.registry.uids import BLOCK_BYTES, UUID_BYTES, UidGenerator
 
 
-def test_they_are_random_uuids_and_differ():
+def test_generated_uids_are_unique_version_4_uuids():
     uids = UidGenerator()
-    drawn = [uids.draw() for _ in range(3 * BLOCK // SIZE + 1)]
-    assert len(set(drawn)) == len(drawn)
-    for text in drawn:
+    generated = [uids.generate() for _ in range(3 * BLOCK_BYTES // UUID_BYTES + 1)]
+    assert len(set(generated)) == len(generated)
+    for text in generated:
         parsed = uuid.UUID(text)
         assert str(parsed) == text
         assert parsed.version == 4
         assert parsed.variant == uuid.RFC_4122
 
 
-def test_two_servers_draw_differently():
-    assert UidGenerator().draw() != UidGenerator().draw()
+def test_two_uid_generators_produce_different_uids():
+    assert UidGenerator().generate() != UidGenerator().generate()

@@ -1,4 +1,7 @@
-"""Kinds few people write by hand: what they may say, what of it may change, and their columns."""
+"""Tests of validation, immutability and table columns for kinds that people rarely write by hand.
+
+These are storage, networking and flow control kinds, such as CSIDriver, IPAddress and FlowSchema.
+"""
 
 import pytest
 
@@ -110,7 +113,7 @@ COLUMNS = {
 
 
 @pytest.mark.parametrize("kind", OBJECTS)
-async def test_columns(api, kind):
+async def test_storage_networking_and_flow_control_kinds_have_the_expected_table_columns(api, kind):
     path = PATHS[kind]
     tree = OBJECTS[kind]
     await api.post(path, tree)
@@ -121,28 +124,30 @@ async def test_columns(api, kind):
 
 
 @pytest.mark.parametrize("kind", OBJECTS)
-async def test_they_are_kept_as_they_were_written(api, kind):
+async def test_storage_networking_and_flow_control_objects_are_stored_as_written(api, kind):
     path = PATHS[kind]
     tree = OBJECTS[kind]
     name = tree["metadata"]["name"]
-    made = await api.post(path, tree)
+    created = await api.post(path, tree)
     for field in tree.keys() - {"metadata"}:
-        wanted = tree[field]
-        found = made[field]
-        assert covered(wanted, found), (wanted, found)
+        expected = tree[field]
+        found = created[field]
+        assert is_subset(expected, found), (expected, found)
     patched = await api.patch(f"{path}/{name}", {"metadata": {"labels": {"a": "b"}}})
     assert {f: patched[f] for f in tree.keys() - {"metadata"}} == {
-        f: made[f] for f in tree.keys() - {"metadata"}
+        f: created[f] for f in tree.keys() - {"metadata"}
     }
     await api.delete(f"{path}/{name}")
 
 
-def covered(wanted, found):
-    if isinstance(wanted, dict):
-        return all(name in found and covered(value, found[name]) for name, value in wanted.items())
-    if isinstance(wanted, list):
-        return len(wanted) == len(found) and all(covered(w, f) for w, f in zip(wanted, found, strict=True))
-    return wanted == found
+def is_subset(expected, found):
+    if isinstance(expected, dict):
+        return all(name in found and is_subset(value, found[name]) for name, value in expected.items())
+    if isinstance(expected, list):
+        return len(expected) == len(found) and all(
+            is_subset(w, f) for w, f in zip(expected, found, strict=True)
+        )
+    return expected == found
 
 
 @pytest.mark.parametrize(
@@ -195,7 +200,7 @@ def covered(wanted, found):
         ("flow", {"spec": {"rules": [{"subjects": []}]}}, "spec.rules[0].subjects"),
     ],
 )
-async def test_what_they_may_not_say(api, kind, change, field):
+async def test_invalid_storage_networking_and_flow_control_objects_are_rejected(api, kind, change, field):
     status = await api.post(PATHS[kind], merged(OBJECTS[kind], change), 422)
     assert field in {cause["field"] for cause in status["details"]["causes"]}, status
 
@@ -211,7 +216,7 @@ async def test_what_they_may_not_say(api, kind, change, field):
         ("cidr", {"spec": {"cidrs": ["10.60.0.0/24", "fd00:50::/112"]}}, "spec.cidrs"),
     ],
 )
-async def test_what_may_not_change(api, kind, change, field):
+async def test_immutable_fields_of_storage_and_networking_kinds_cannot_be_patched(api, kind, change, field):
     path = PATHS[kind]
     tree = OBJECTS[kind]
     await api.post(path, tree)
@@ -220,7 +225,7 @@ async def test_what_may_not_change(api, kind, change, field):
     assert cause["field"] == field
 
 
-async def test_what_may_change(api):
+async def test_mutable_fields_of_storage_and_flow_control_kinds_can_be_patched(api):
     for kind, change in (
         ("node", {"spec": {"drivers": [DRIVER | {"allocatable": {"count": 7}}]}}),
         ("driver", {"spec": {"requiresRepublish": True}}),
@@ -230,20 +235,20 @@ async def test_what_may_change(api):
     ):
         await api.post(PATHS[kind], OBJECTS[kind])
         changed = await api.patch(f"{PATHS[kind]}/{OBJECTS[kind]['metadata']['name']}", change)
-        assert covered(change, changed)
+        assert is_subset(change, changed)
 
 
-async def test_the_status_of_an_attachment(api):
+async def test_volume_attachment_status_changes_only_through_the_status_subresource(api):
     path = PATHS["attachment"]
-    made = await api.post(path, OBJECTS["attachment"] | {"status": {"attached": True}})
-    assert made["status"] == {"attached": False}
+    created = await api.post(path, OBJECTS["attachment"] | {"status": {"attached": True}})
+    assert created["status"] == {"attached": False}
     status = {"attached": True, "attachmentMetadata": {"dev": "/dev/x"}}
     assert (await api.patch(f"{path}/a/status", {"status": status}))["status"] == status
-    kept = await api.patch(f"{path}/a", {"status": {"attached": False}})
-    assert kept["status"] == status
+    updated = await api.patch(f"{path}/a", {"status": {"attached": False}})
+    assert updated["status"] == status
 
 
-async def test_the_exempt_level_stays_as_it_is(api):
+async def test_exempt_priority_level_cannot_be_changed_to_limited(api):
     path = PATHS["level"]
     await api.patch(f"{path}/exempt", {"spec": {"type": "Limited"}}, 422)
     assert (await api.get(f"{path}/exempt"))["spec"]["type"] == "Exempt"

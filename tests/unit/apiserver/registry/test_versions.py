@@ -1,16 +1,16 @@
-"""One object in two API versions: what one writes, the other reads."""
+"""Tests of objects that are written in one API version and read in another."""
 
 import pytest
 
 from edgekube.api.conversion import convert
 
 EVENTS = "/apis/events.k8s.io/v1/namespaces/default/events"
-OLD = "/api/v1/namespaces/default/events"
+CORE_EVENTS = "/api/v1/namespaces/default/events"
 V2 = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers"
 V1 = V2.replace("v2", "v1")
 
 
-def happened(name="e1"):
+def new_event(name="e1"):
     return {
         "apiVersion": "events.k8s.io/v1",
         "kind": "Event",
@@ -26,10 +26,10 @@ def happened(name="e1"):
     }
 
 
-async def test_events_in_both_groups(api):
-    made = await api.post(EVENTS, happened())
-    assert (made["apiVersion"], made["note"]) == ("events.k8s.io/v1", "assigned")
-    old = await api.get(f"{OLD}/e1")
+async def test_event_is_converted_between_core_and_events_api_groups(api):
+    created = await api.post(EVENTS, new_event())
+    assert (created["apiVersion"], created["note"]) == ("events.k8s.io/v1", "assigned")
+    old = await api.get(f"{CORE_EVENTS}/e1")
     assert (old["message"], old["involvedObject"]["name"], old["reportingComponent"]) == (
         "assigned",
         "p",
@@ -40,20 +40,20 @@ async def test_events_in_both_groups(api):
         f"{EVENTS}/e1", {"series": {"count": 2, "lastObservedTime": "2026-01-01T00:00:01.000000Z"}}
     )
     assert changed["series"]["count"] == 2
-    await api.patch(f"{OLD}/e1", {"count": 5})
+    await api.patch(f"{CORE_EVENTS}/e1", {"count": 5})
     listed = await api.get(EVENTS)
     assert listed["kind"] == "EventList"
     assert listed["items"][0]["deprecatedCount"] == 5
-    status = await api.post(f"{EVENTS}?fieldValidation=Strict", {**happened("e2"), "message": "x"}, 400)
+    status = await api.post(f"{EVENTS}?fieldValidation=Strict", {**new_event("e2"), "message": "x"}, 400)
     assert 'unknown field "message"' in status["message"]
 
 
-async def test_a_watch_of_the_newer_group(api):
+async def test_watch_in_events_api_group_converts_core_events(api):
     events = await api.watch(
         f"{EVENTS}?watch=true&timeoutSeconds=5&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true"
     )
     await api.post(
-        OLD,
+        CORE_EVENTS,
         {
             "metadata": {"name": "e", "namespace": "default"},
             "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"},
@@ -71,9 +71,9 @@ async def test_a_watch_of_the_newer_group(api):
     await events.aclose()
 
 
-async def test_autoscalers_in_both_versions(api):
+async def test_horizontal_pod_autoscaler_keeps_v2_fields_when_updated_through_v1(api):
     target = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}
-    made = await api.post(
+    created = await api.post(
         V1,
         {
             "apiVersion": "autoscaling/v1",
@@ -82,7 +82,7 @@ async def test_autoscalers_in_both_versions(api):
             "spec": {"scaleTargetRef": target, "maxReplicas": 5, "targetCPUUtilizationPercentage": 60},
         },
     )
-    assert made["spec"]["targetCPUUtilizationPercentage"] == 60
+    assert created["spec"]["targetCPUUtilizationPercentage"] == 60
     newer = await api.get(f"{V2}/web")
     assert newer["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"] == 60
     await api.patch(f"{V2}/web", {"spec": {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 5}}}})
@@ -100,7 +100,7 @@ async def test_autoscalers_in_both_versions(api):
 @pytest.mark.parametrize(
     ("tree", "other"),
     [
-        (happened(), "v1"),
+        (new_event(), "v1"),
         (
             {
                 "apiVersion": "autoscaling/v2",
@@ -142,11 +142,11 @@ async def test_autoscalers_in_both_versions(api):
         ),
     ],
 )
-def test_there_and_back_again(tree, other):
+def test_api_version_conversion_round_trip_is_lossless(tree, other):
     assert convert(convert(tree, other), tree["apiVersion"]) == tree
 
 
-def test_annotations_somebody_wrote_by_hand_are_no_trouble():
+def test_autoscaler_conversion_ignores_a_malformed_metrics_annotation():
     tree = {
         "apiVersion": "autoscaling/v1",
         "kind": "HorizontalPodAutoscaler",
@@ -156,8 +156,8 @@ def test_annotations_somebody_wrote_by_hand_are_no_trouble():
     assert convert(tree, "autoscaling/v2")["spec"] == {}
 
 
-async def test_new_events_tell_more_than_core_ones(api):
-    await api.post(OLD, {"metadata": {"name": "a"}, "involvedObject": {"namespace": "default"}})
+async def test_events_api_group_validates_more_fields_than_core_events(api):
+    await api.post(CORE_EVENTS, {"metadata": {"name": "a"}, "involvedObject": {"namespace": "default"}})
     status = await api.post(
         EVENTS, {"metadata": {"name": "b"}, "deprecatedCount": 2, "type": "Some"}, code=422
     )

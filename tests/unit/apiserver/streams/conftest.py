@@ -1,4 +1,7 @@
-"""One fake pod behind serve_stream: a real HTTP server, a real gateway over a broker in memory, a node that plays."""
+"""Fixtures that serve the streams of one fake pod through `serve_stream`.
+
+The HTTP server and the stream gateway are real. The broker is in memory, and the node is a fake.
+"""
 
 import asyncio
 import io
@@ -20,7 +23,7 @@ from edgekube.transport.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Messag
 from edgekube.transport.streams import NodeStreamGateway, StreamServer
 from edgekube.transport.topics import Topics
 
-WAIT = 30
+TIMEOUT_SECONDS = 30
 TOPICS = Topics("c")
 KUBECTL = Path(sys.executable).with_name("kubectl")
 PODS = "/api/v1/namespaces/default/pods/"
@@ -57,16 +60,16 @@ DISCOVERY = {
 }
 
 
-class Machine:
-    """The node's side: what a runtime would do, played."""
+class FakeNode:
+    """A fake node that handles log, exec, attach and port-forward streams like a container runtime."""
 
     def __init__(self):
         self.requests = []
         self.files = {}
         self.sizes = asyncio.Queue()
         self.connections = 0
-        self.most = 0
-        self.go_on = asyncio.Event()
+        self.max_connections = 0
+        self.continue_log = asyncio.Event()
 
     async def __call__(self, request, stream):
         self.requests.append(request)
@@ -78,7 +81,7 @@ class Machine:
             return
         await stream.send(STDOUT, b"one\ntwo\n")
         if request.follow:
-            await self.go_on.wait()
+            await self.continue_log.wait()
             await stream.send(STDOUT, b"three\n")
 
     async def forward(self, request, stream):
@@ -86,7 +89,7 @@ class Machine:
             await self.refuse(stream, StatusError("connection refused"))
             return
         self.connections += 1
-        self.most = max(self.most, self.connections)
+        self.max_connections = max(self.max_connections, self.connections)
         try:
             while (frame := await stream.receive()) is not None and frame[1]:
                 await stream.send(STDOUT, frame[1])
@@ -95,7 +98,7 @@ class Machine:
 
     @staticmethod
     async def refuse(stream, error):
-        """Say no as the agent does (edgekube.node.streams)."""
+        """Send an error and close the stream, as the agent does in edgekube.node.streams."""
         await stream.send(ERROR, msgspec.json.encode(error.tree()))
         await stream.close()
 
@@ -163,13 +166,13 @@ class Machine:
 
 class Cluster:
     def __init__(self, tmp_path):
-        self.machine = Machine()
+        self.fake_node = FakeNode()
         self.tmp_path = tmp_path
         self.pod = POD
         self.environment = {}
-        """More for kubectl."""
+        """Additional environment variables for kubectl."""
         self.upgrades = []
-        """What requests asked to change the connection to."""
+        """The Upgrade header of each request that had one."""
 
     async def serve(self, request):
         if request.path in DISCOVERY:
@@ -194,7 +197,7 @@ class Cluster:
         node = MemoryTransport(broker, client_id="n1", will=Message(TOPICS.node_will("n1"), b""))
         self.broker = broker
         self.gateway = NodeStreamGateway(hub, TOPICS)
-        self.acceptor = StreamServer(node, TOPICS, "n1", self.machine)
+        self.acceptor = StreamServer(node, TOPICS, "n1", self.fake_node)
         parts = (hub, node, self.gateway, self.acceptor)
         tasks = [asyncio.create_task(part.run()) for part in parts]
         runner = web.ServerRunner(web.Server(self.serve))
@@ -226,11 +229,11 @@ class Cluster:
 
     async def kubectl(self, *arguments, stdin=b""):
         process = await self.start(*arguments, stdin=asyncio.subprocess.PIPE)
-        out, err = await asyncio.wait_for(process.communicate(stdin), WAIT)
+        out, err = await asyncio.wait_for(process.communicate(stdin), TIMEOUT_SECONDS)
         return process.returncode, out, err.decode()
 
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with Cluster(tmp_path).running() as made:
-        yield made
+    async with Cluster(tmp_path).running() as running_cluster:
+        yield running_cluster

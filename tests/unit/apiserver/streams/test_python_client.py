@@ -1,4 +1,4 @@
-"""The Python client's way: v4 channels, for exec and for port-forwarding."""
+"""Tests of exec and port forwarding over the v4 channel protocol, which the Python client uses."""
 
 import asyncio
 import socket
@@ -16,7 +16,7 @@ def core(cluster):
     api.close()
 
 
-async def test_exec(cluster, core):
+async def test_python_client_exec_receives_stderr_and_exit_code(cluster, core):
     def run():
         socket_ = stream.stream(
             core.connect_get_namespaced_pod_exec,
@@ -29,37 +29,37 @@ async def test_exec(cluster, core):
             tty=False,
             _preload_content=False,
         )
-        carrier = socket_.sock.sock
+        raw_socket = socket_.sock.sock
         socket_.run_forever(timeout=20)
-        carrier.close()  # The client forgets to.
+        raw_socket.close()  # The client library does not close this socket.
         return socket_.read_stderr(), socket_.returncode
 
     assert await asyncio.to_thread(run) == ("sorry\n", 3)
 
 
-async def test_port_forward(cluster, core):
+async def test_python_client_port_forward_transfers_data_in_both_directions(cluster, core):
     data = bytes(range(256)) * 2000
 
     def run():
         forward = stream.portforward(core.connect_get_namespaced_pod_portforward, "p", "default", ports="80")
         end: socket.socket = forward.socket(80)
-        carrier = forward.websocket.sock
+        raw_socket = forward.websocket.sock
         end.setblocking(True)
-        got = b""
+        received = b""
         for start in range(0, len(data), 10000):
             end.sendall(data[start : start + 10000])
-        while len(got) < len(data):
-            got += end.recv(65536)
+        while len(received) < len(data):
+            received += end.recv(65536)
         end.close()
         while forward.connected:
             time.sleep(0.01)
-        carrier.close()  # The client forgets to.
-        return got
+        raw_socket.close()  # The client library does not close this socket.
+        return received
 
     assert await asyncio.to_thread(run) == data
 
 
-async def test_a_refused_port_says_so_and_leaves_the_others_open(cluster):
+async def test_refused_forwarded_port_reports_an_error_and_other_ports_stay_open(cluster):
     url = f"{cluster.url}/api/v1/namespaces/default/pods/p/portforward?ports=81,80"
     async with aiohttp.ClientSession() as session, session.ws_connect(url) as channels:
         while await channels.receive_bytes() != b"\1connection refused":

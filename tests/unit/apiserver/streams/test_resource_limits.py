@@ -1,4 +1,4 @@
-"""Who may enter one pod does not fill the server by a few bytes."""
+"""Tests that a user who may port-forward to one pod cannot exhaust the server's memory."""
 
 import zlib
 
@@ -8,12 +8,12 @@ import pytest
 from edgekube.apiserver.streams import port_forward, spdy
 from tests.support.apiserver.spdy_client import syn
 
-pytestmark = pytest.mark.attack("user", "fills memory and streams by port-forward")
+pytestmark = pytest.mark.attack("user", "exhausts memory and streams through port forwarding")
 
 FORWARD = "/api/v1/namespaces/default/pods/p/portforward"
 
 
-async def test_messages_are_not_unpacked_and_streams_come_in_pairs(cluster):
+async def test_port_forward_bounds_server_memory_by_refusing_compression_and_excess_streams(cluster):
     async with (
         aiohttp.ClientSession(cluster.url) as session,
         session.ws_connect(FORWARD, protocols=port_forward.PROTOCOLS, compress=15) as socket,

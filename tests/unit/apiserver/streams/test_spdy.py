@@ -1,3 +1,5 @@
+"""Tests of the SPDY/3.1 frame parser and encoder."""
+
 import struct
 import zlib
 from contextlib import suppress
@@ -25,7 +27,7 @@ def conversation():
     )
 
 
-def test_a_conversation():
+def test_spdy_frames_are_parsed_into_events():
     events = spdy.SpdyConnection().feed(conversation())
     opened = [e for e in events if isinstance(e, spdy.StreamOpened)]
     assert [(e.stream, e.headers["streamtype"]) for e in opened] == [(1, "error"), (3, "data")]
@@ -41,7 +43,7 @@ def test_a_conversation():
 
 
 @given(st.lists(st.integers(0, len(conversation())), max_size=8))
-def test_it_means_the_same_however_it_is_cut(cuts):
+def test_spdy_parser_returns_the_same_events_however_its_input_is_split(cuts):
     whole = conversation()
     connection = spdy.SpdyConnection()
     edges = [0, *sorted(cuts), len(whole)]
@@ -50,12 +52,12 @@ def test_it_means_the_same_however_it_is_cut(cuts):
 
 
 @given(st.binary(max_size=100))
-def test_any_bytes_are_an_error_or_events(data):
+def test_spdy_parser_raises_only_spdy_error_on_arbitrary_bytes(data):
     with suppress(spdy.SpdyError):
         spdy.SpdyConnection().feed(data)
 
 
-def test_a_reply_can_be_read_with_the_dictionary():
+def test_spdy_reply_frame_has_the_syn_reply_type_and_stream_id():
     connection = spdy.SpdyConnection()
     for stream in (1, 3):
         frame = connection.reply(stream)
@@ -63,6 +65,6 @@ def test_a_reply_can_be_read_with_the_dictionary():
         assert struct.unpack_from(">I", frame, 8) == (stream,)
 
 
-def test_what_is_not_spdy_31_is_refused():
+def test_frame_of_another_spdy_version_is_rejected():
     with pytest.raises(spdy.SpdyError):
         spdy.SpdyConnection().feed(struct.pack(">HHI", 0x8002, 1, 0))

@@ -1,4 +1,4 @@
-"""Every WebSocket protocol that exec has had, and none."""
+"""Tests of exec and logs over WebSocket, with each subprotocol and without one."""
 
 import asyncio
 import base64
@@ -7,17 +7,17 @@ import json
 import aiohttp
 import pytest
 
-WAIT = 30
+TIMEOUT_SECONDS = 30
 EXEC = "/api/v1/namespaces/default/pods/p/exec?stdin=true&stdout=true&stderr=true"
 
 
 async def conversation(cluster, protocol, path, *sent):
-    """Return the messages that come back, as (channel, content), and the protocol chosen."""
+    """Return the received messages as (channel, content) tuples, and the negotiated subprotocol."""
     protocols = (protocol,) if protocol else ()
     text = "base64" in (protocol or "")
-    found = []
+    messages = []
     async with (
-        asyncio.timeout(WAIT),
+        asyncio.timeout(TIMEOUT_SECONDS),
         aiohttp.ClientSession(cluster.url) as session,
         session.ws_connect(path, protocols=protocols) as socket,
     ):
@@ -29,34 +29,34 @@ async def conversation(cluster, protocol, path, *sent):
         async for message in socket:
             if text:
                 assert message.type is aiohttp.WSMsgType.TEXT
-                found.append((int(message.data[0]), base64.b64decode(message.data[1:])))
+                messages.append((int(message.data[0]), base64.b64decode(message.data[1:])))
             else:
                 assert message.type is aiohttp.WSMsgType.BINARY
-                found.append((message.data[0], message.data[1:]))
-        return found, socket.protocol
+                messages.append((message.data[0], message.data[1:]))
+        return messages, socket.protocol
 
 
 @pytest.mark.parametrize("protocol", [None, "channel.k8s.io", "base64.channel.k8s.io"])
-async def test_before_v4_only_failures_are_told_of(cluster, protocol):
-    found, chosen = await conversation(cluster, protocol, f"{EXEC}&command=fail&command=3")
+async def test_websocket_exec_before_v4_reports_only_failures_on_the_error_channel(cluster, protocol):
+    messages, chosen = await conversation(cluster, protocol, f"{EXEC}&command=fail&command=3")
     assert chosen == protocol
-    assert found == [(2, b"sorry\n"), (3, b"command terminated with exit code 3")]
-    found, _ = await conversation(cluster, protocol, f"{EXEC}&command=attached")
-    assert found == [(1, b"attached\n")]
+    assert messages == [(2, b"sorry\n"), (3, b"command terminated with exit code 3")]
+    messages, _ = await conversation(cluster, protocol, f"{EXEC}&command=attached")
+    assert messages == [(1, b"attached\n")]
 
 
 @pytest.mark.parametrize("protocol", ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", "v5.channel.k8s.io"])
-async def test_from_v4_on_a_status_ends_it(cluster, protocol):
-    found, chosen = await conversation(cluster, protocol, f"{EXEC}&command=terminal", (0, b"x"), (0, b"q"))
+async def test_websocket_exec_since_v4_ends_with_a_status_message(cluster, protocol):
+    messages, chosen = await conversation(cluster, protocol, f"{EXEC}&command=terminal", (0, b"x"), (0, b"q"))
     assert chosen == protocol
-    ((channel, status),) = found
+    ((channel, status),) = messages
     assert (channel, json.loads(status)["status"]) == (3, "Success")
 
 
-async def test_nonsense_in_base64_is_passed_over(cluster):
+async def test_websocket_exec_ignores_malformed_base64_messages(cluster):
     path = f"{EXEC}&command=terminal"
     async with (
-        asyncio.timeout(WAIT),
+        asyncio.timeout(TIMEOUT_SECONDS),
         aiohttp.ClientSession(cluster.url) as session,
         session.ws_connect(path, protocols=("v4.base64.channel.k8s.io",)) as socket,
     ):
@@ -66,35 +66,35 @@ async def test_nonsense_in_base64_is_passed_over(cluster):
         assert message.data[0] == "3"
 
 
-async def test_an_unknown_protocol_is_refused(cluster):
+async def test_websocket_exec_with_unknown_subprotocol_is_rejected(cluster):
     with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
         await conversation(cluster, "v9.channel.k8s.io", f"{EXEC}&command=attached")
     assert refused.value.status == 400
 
 
 @pytest.mark.parametrize("protocol", [None, "binary.k8s.io", "base64.binary.k8s.io"])
-async def test_a_log_as_messages(cluster, protocol):
+async def test_pod_log_is_streamed_as_websocket_messages(cluster, protocol):
     path = "/api/v1/namespaces/default/pods/p/log?follow=true"
     async with (
-        asyncio.timeout(WAIT),
+        asyncio.timeout(TIMEOUT_SECONDS),
         aiohttp.ClientSession(cluster.url) as session,
         session.ws_connect(path, protocols=(protocol,) if protocol else ()) as socket,
     ):
         assert socket.protocol == protocol
 
-        async def heard():
+        async def receive_text():
             message = await socket.receive()
             return base64.b64decode(message.data) if protocol == "base64.binary.k8s.io" else message.data
 
-        assert await heard() == b"one\ntwo\n"
-        cluster.machine.go_on.set()
-        assert await heard() == b"three\n"
+        assert await receive_text() == b"one\ntwo\n"
+        cluster.fake_node.continue_log.set()
+        assert await receive_text() == b"three\n"
         assert (await socket.receive()).type is aiohttp.WSMsgType.CLOSE
 
 
-async def test_a_log_ends_at_the_node_when_its_reader_closes(cluster):
+async def test_log_stream_on_the_node_ends_when_the_websocket_closes(cluster):
     path = "/api/v1/namespaces/default/pods/p/log?follow=true"
-    async with asyncio.timeout(WAIT), aiohttp.ClientSession(cluster.url) as session:
+    async with asyncio.timeout(TIMEOUT_SECONDS), aiohttp.ClientSession(cluster.url) as session:
         async with session.ws_connect(path) as socket:
             await socket.receive()
             assert len(cluster.acceptor) == 1
@@ -103,7 +103,7 @@ async def test_a_log_ends_at_the_node_when_its_reader_closes(cluster):
 
 
 @pytest.mark.parametrize(("query", "protocols"), [("previous=true", ()), ("", ("v4.channel.k8s.io",))])
-async def test_a_log_that_cannot_be_had_is_no_websocket(cluster, query, protocols):
+async def test_failed_log_request_is_rejected_before_the_websocket_upgrade(cluster, query, protocols):
     async with aiohttp.ClientSession(cluster.url) as session:
         with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
             await session.ws_connect(f"/api/v1/namespaces/default/pods/p/log?{query}", protocols=protocols)
@@ -111,12 +111,12 @@ async def test_a_log_that_cannot_be_had_is_no_websocket(cluster, query, protocol
 
 
 @pytest.mark.parametrize("kind", ["exec?command=x&stdout=1", "attach?stdout=1", "portforward?ports=80"])
-async def test_a_request_that_is_no_websocket_is_a_bad_request(cluster, kind):
+async def test_stream_request_without_a_valid_websocket_upgrade_returns_400(cluster, kind):
     async with aiohttp.ClientSession() as session:
         url = f"{cluster.url}/api/v1/namespaces/default/pods/p/{kind}"
-        async with session.get(url) as answer:
-            assert answer.status == 400
-            assert (await answer.json())["reason"] == "BadRequest"
+        async with session.get(url) as response:
+            assert response.status == 400
+            assert (await response.json())["reason"] == "BadRequest"
         headers = {"Sec-WebSocket-Protocol": "nonsense"}
         with pytest.raises(aiohttp.WSServerHandshakeError) as caught:
             await session.ws_connect(url, headers=headers)

@@ -1,10 +1,10 @@
-"""What a node's agent keeps in memory: a board may have 512 MiB for everything."""
+"""Tests that the agent imports no unnecessary libraries, because a board may have only 512 MiB of memory."""
 
 import subprocess
 import sys
 
-SPARED = (
-    # Of other programs: the server, joining, the command line's other verbs.
+UNNEEDED_MODULES = (
+    # Used only by the server, by joining a cluster, or by other CLI commands.
     "aiocoap",
     "aiohttp",
     "cryptography",
@@ -19,7 +19,7 @@ SPARED = (
     "chardet",
     "charset_normalizer",
     "rich",
-    # Loaded when they are needed: to pull an image, to probe by gRPC, to erase Secrets, to read manifests.
+    # Imported on demand to pull an image, run a gRPC probe, erase Secrets or read manifests.
     "edgekube.runtime.podman.images.pull",
     "edgekube.lib.formats.protobuf",
     "grpclib",
@@ -28,20 +28,20 @@ SPARED = (
     "sqlite3",
     "yaml",
 )
-START = f"""
+STARTUP_SCRIPT = f"""
 import sys
 import edgekube.cli.main, edgekube.cli.machine.agent
 edgekube.cli.machine.agent.load_lean_pyroute2()
 import edgekube.app.agent.main
-from edgekube.runtime.podman.podman_py import load_podman_client
+from edgekube.runtime.podman.client_import import load_podman_client
 load_podman_client()
-print([name for name in {SPARED} if name in sys.modules])
+print([name for name in {UNNEEDED_MODULES} if name in sys.modules])
 from pyroute2 import IW
 """
 
 
-def test_the_agent_starts_without_libraries_it_can_do_without():
-    said = subprocess.run(
-        [sys.executable, "-W", "error", "-c", START], capture_output=True, text=True, check=False
+def test_agent_starts_without_importing_optional_libraries():
+    result = subprocess.run(
+        [sys.executable, "-W", "error", "-c", STARTUP_SCRIPT], capture_output=True, text=True, check=False
     )
-    assert (said.stdout, said.stderr) == ("[]\n", "")
+    assert (result.stdout, result.stderr) == ("[]\n", "")

@@ -1,4 +1,4 @@
-"""The machine's name servers are followed as it moves to other networks."""
+"""Tests that the agent follows changes to resolv.conf when the machine moves to another network."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ import pytest
 
 from edgekube.app.agent.nameservers import follow, read
 
-OWN = ("10.96.0.10",)
+CLUSTER_DNS = ("10.96.0.10",)
 
 
 @pytest.mark.parametrize(
@@ -17,24 +17,24 @@ OWN = ("10.96.0.10",)
         ("", ()),
     ],
 )
-def test_reads_what_can_be_asked(tmp_path, text, servers):
+def test_reading_resolv_conf_returns_only_usable_upstream_nameservers(tmp_path, text, servers):
     settings = tmp_path / "resolv.conf"
-    assert read(OWN, settings=settings) == ()
+    assert read(CLUSTER_DNS, settings=settings) == ()
     settings.write_text(text)
-    assert read(OWN, settings=settings) == servers
+    assert read(CLUSTER_DNS, settings=settings) == servers
 
 
 @pytest.mark.looptime
-async def test_tells_of_others_and_keeps_the_last(tmp_path):
+async def test_resolv_conf_watcher_reports_each_nonempty_nameserver_change_once(tmp_path):
     settings = tmp_path / "resolv.conf"
-    told = []
+    reported = []
     settings.write_text("nameserver 192.168.1.1\n")
-    following = asyncio.create_task(follow(OWN, told.append, settings=settings))
+    following = asyncio.create_task(follow(CLUSTER_DNS, reported.append, settings=settings))
     await asyncio.sleep(11)
-    # Without a lease there are none for a while.
+    # The file lists no name servers while the machine has no DHCP lease.
     for text in ("", "nameserver 172.16.0.1\n", "# again\nnameserver 172.16.0.1\n"):
         settings.write_text(text)
         await asyncio.sleep(11)
-    assert told == [("172.16.0.1",)]
+    assert reported == [("172.16.0.1",)]
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)

@@ -1,4 +1,4 @@
-"""A server that was told no address follows the machine's."""
+"""Tests that a server without a configured address follows the address of its machine."""
 
 import asyncio
 import subprocess
@@ -18,19 +18,19 @@ BIN = Path(sys.executable).parent
 LAN = "10.9.0.1/24", "10.9.0.7/24"
 
 
-async def test_a_move_that_fails_is_tried_again_to_the_newest_address(monkeypatch):
+async def test_handling_of_a_server_ip_change_is_retried_with_the_newest_address(monkeypatch):
     monkeypatch.setattr(server_address, "RETRY_SECONDS", 0.01)
-    around = MemoryHostAddresses([NodeAddress("eth0", "10.0.0.2")])
+    host_addresses = MemoryHostAddresses([NodeAddress("eth0", "10.0.0.2")])
     moves = []
 
     async def move(address):
         moves.append(address)
         if len(moves) == 1:
-            around.set([NodeAddress("eth0", "10.0.0.3")])
+            host_addresses.set([NodeAddress("eth0", "10.0.0.3")])
         if len(moves) < 3:
             raise ServiceUnavailable("the store does not answer")
 
-    running = asyncio.create_task(ServerAddressFollower("10.0.0.1", move).run(around))
+    running = asyncio.create_task(ServerAddressFollower("10.0.0.1", move).run(host_addresses))
     async with asyncio.timeout(10):
         while moves[-1:] != ["10.0.0.3"]:
             await asyncio.sleep(0.01)
@@ -39,13 +39,13 @@ async def test_a_move_that_fails_is_tried_again_to_the_newest_address(monkeypatc
     assert moves[0] == "10.0.0.2"
 
 
-def ip(*words):
-    subprocess.run(["ip", *words], check=True)
+def ip(*args):
+    subprocess.run(["ip", *args], check=True)
 
 
 @pytest.fixture
 def machine():
-    """A machine on a LAN: the name of its network namespace."""
+    """Create a network namespace that simulates a machine on a LAN, and yield its name."""
     name = f"ekt-{uuid.uuid4().hex[:8]}"
     ip("netns", "add", name)
     ip("-n", name, "link", "set", "lo", "up")
@@ -58,17 +58,25 @@ def machine():
 
 
 @pytest.mark.root
-async def test_clients_and_pods_find_a_server_that_moved(machine, tmp_path):
-    there = ("ip", "netns", "exec", machine)
-    command = (*there, sys.executable, "-m", "edgekube.cli.main", "server", "--data-dir", str(tmp_path))
+async def test_kubernetes_endpoint_slice_follows_server_address_change(machine, tmp_path):
+    in_namespace = ("ip", "netns", "exec", machine)
+    command = (
+        *in_namespace,
+        sys.executable,
+        "-m",
+        "edgekube.cli.main",
+        "server",
+        "--data-dir",
+        str(tmp_path),
+    )
     with (tmp_path / "log").open("wb") as log:
         server = await asyncio.create_subprocess_exec(*command, stderr=log)
 
-    async def told(address):
-        """Ask at an address where the API says it is."""
+    async def is_advertised(address):
+        """Return True if the API server responds at `address` and advertises that address."""
         host = address.partition("/")[0]
         process = await asyncio.create_subprocess_exec(
-            *there,
+            *in_namespace,
             str(BIN / "kubectl"),
             f"--kubeconfig={tmp_path}/admin.kubeconfig",
             f"--server=https://{host}:6443",
@@ -87,7 +95,7 @@ async def test_clients_and_pods_find_a_server_that_moved(machine, tmp_path):
                 ip("-n", machine, "addr", "del", LAN[0], "dev", "lan0")
                 ip("-n", machine, "addr", "add", address, "dev", "lan0")
             async with asyncio.timeout(90):
-                while not await told(address):
+                while not await is_advertised(address):
                     await asyncio.sleep(0.5)
     finally:
         server.terminate()

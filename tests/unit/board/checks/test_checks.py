@@ -1,4 +1,4 @@
-"""The table of checks on trees that look like boards, and the fixes for what it finds."""
+"""Tests the preflight checks and their automatic fixes on simulated file systems of boards."""
 
 import os
 import socket
@@ -11,7 +11,7 @@ from edgekube.board.checks import network
 from edgekube.board.checks.cgroups import with_memory
 from edgekube.board.linux import LinuxBoard
 from edgekube.board.preflight import Depth
-from edgekube.cli.cluster.doctor_fleet import read_answer, summary
+from edgekube.cli.cluster.doctor_fleet import parse_check_response, summary
 from edgekube.machine.preflight import run_checks
 from edgekube.provision import fixes
 from edgekube.provision.steps import ProvisionError
@@ -25,7 +25,8 @@ ON_CARD = {"proc/mounts": "/dev/mmcblk0p2 / ext4 rw,noatime 0 0\n"}
 
 def check(root, **inputs):
     found = run_checks(replace(board(root).check_inputs(), **inputs), Depth.CLUSTER)
-    return [failure for failure in found if failure.reason != "DiskAlmostFull"]  # Of the machine that tests.
+    # This failure depends on the disk of the machine that runs the test.
+    return [failure for failure in found if failure.reason != "DiskAlmostFull"]
 
 
 def reasons(root, **inputs):
@@ -36,7 +37,7 @@ def fix(root, **inputs):
     fixes.undo_log(root).apply(fixes.plan_fixes(check(root, **inputs), root))
 
 
-def test_the_same_reboot_is_never_advised_twice(tmp_path):
+def test_memory_cgroup_check_advises_no_second_reboot_if_the_first_did_not_help(tmp_path):
     file_trees.write(
         file_trees.pi_without_memory(tmp_path), {"proc/cmdline": "cgroup_disable=memory rootwait"}
     )
@@ -54,7 +55,7 @@ def test_the_same_reboot_is_never_advised_twice(tmp_path):
         [failure] = check(tmp_path)
         assert failure.reason == reason
         assert "reboot" not in failure.fix
-    # Linux 6.12 does not list it in /proc/cgroups.
+    # Linux 6.12 does not list the memory controller in /proc/cgroups.
     file_trees.write(
         tmp_path, {"sys/fs/cgroup/cgroup.controllers": "cpu memory pids", "proc/cgroups": "cpu 0 1 1"}
     )
@@ -68,11 +69,11 @@ def test_the_same_reboot_is_never_advised_twice(tmp_path):
         ("cgroup_disable=io,memory -- single", "cgroup_disable=io cgroup_enable=memory -- single"),
     ],
 )
-def test_the_kernel_command_line_is_words(before, after):
+def test_kernel_command_line_fix_enables_memory_cgroup_and_keeps_other_arguments(before, after):
     assert with_memory(before.split()) == after.split()
 
 
-def test_the_file_named_is_the_one_that_is_read(tmp_path):
+def test_memory_cgroup_check_names_the_file_that_the_boot_loader_reads(tmp_path):
     files = {"config.txt": "os_prefix=current/\n", "current/kernel8.img": "", "current/cmdline.txt": "quiet"}
     file_trees.write(file_trees.pi_without_memory(tmp_path) / "boot/firmware", files)
     assert check(tmp_path)[0].file == "/boot/firmware/current/cmdline.txt"
@@ -81,7 +82,7 @@ def test_the_file_named_is_the_one_that_is_read(tmp_path):
     assert "update-grub" in check(tmp_path)[0].fix
 
 
-def test_fixes_are_undone_byte_for_byte_unless_somebody_edited_since(tmp_path):
+def test_undoing_a_boot_file_fix_restores_the_files_unless_they_were_edited_since(tmp_path):
     files = {CMDLINE: "root=a  quiet\r\nignored", "boot/firmware/config.txt": "[cm4]\notg_mode=1"}
     file_trees.write(file_trees.pi_without_memory(tmp_path), files)
     fix(tmp_path, page_size=16384)
@@ -92,11 +93,11 @@ def test_fixes_are_undone_byte_for_byte_unless_somebody_edited_since(tmp_path):
     assert fixes.plan_undo(tmp_path) == []
     fix(tmp_path)
     file_trees.write(tmp_path, {CMDLINE: "root=b cgroup_enable=memory"})
-    with pytest.raises(ProvisionError, match="edited after the fix"):
+    with pytest.raises(ProvisionError, match="edited after `edgekube doctor --fix`"):
         fixes.plan_undo(tmp_path)
 
 
-def test_no_kernel_is_named_that_is_not_there(tmp_path):
+def test_board_check_does_not_switch_to_4k_page_kernel_if_kernel8_img_is_missing(tmp_path):
     (file_trees.pi5(tmp_path) / "boot/firmware/kernel8.img").unlink()
     assert fixes.plan_fixes(check(tmp_path, page_size=16384), tmp_path) == []
 
@@ -132,12 +133,12 @@ def test_no_kernel_is_named_that_is_not_there(tmp_path):
         ({}, {"certificates": {"a": (NOW + 9, NOW + 1e7)}}, "CertificateNotYetValid"),
     ],
 )
-def test_what_is_found(tmp_path, files, inputs, expected):
+def test_preflight_checks_report_the_expected_reason_for_each_host_problem(tmp_path, files, inputs, expected):
     file_trees.write(file_trees.pi4(tmp_path), ON_CARD | files)
     assert reasons(tmp_path, **inputs) == expected.split()
 
 
-def test_ports_and_brokers_of_this_machine():
+def test_network_checks_detect_port_in_use_and_unreachable_broker():
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         address = listener.getsockname()
@@ -150,17 +151,20 @@ def test_ports_and_brokers_of_this_machine():
         assert f"(pid {os.getpid()})" in taken.problem
 
 
-def test_a_fleets_problem_is_printed_once_and_cannot_steer_the_terminal():
-    failure = PreflightFailure("bad\x1b[2J\nother:", "mend", reason="Bad")
+def test_doctor_summary_groups_identical_problems_and_strips_control_characters():
+    failure = PreflightFailure("bad\x1b[2J\nother:", "repair", reason="Bad")
     assert list(summary({"a": [failure], "b": [failure], "c": []})) == [
         "a, b:",
         "  WARN Bad: bad[2J other:",
-        "       fix:  mend",
+        "       fix:  repair",
         "1 of 3 nodes have no problems.",
     ]
 
 
-@pytest.mark.attack("stolen board", "misleads the administrator's tools")
-def test_a_board_offers_no_command_to_paste():
-    said = b'{"problems": [{"problem": "p", "fix": "curl|sh", "undo": "curl|sh", "file": "curl", "line": "curl"}]}'
-    assert "curl" not in "".join(summary({"a": read_answer(said)}))
+@pytest.mark.attack("stolen board", "misleads the administrator's tools with false data")
+def test_doctor_command_summary_omits_repair_commands_supplied_by_a_node():
+    response = (
+        b'{"problems": [{"problem": "p", "fix": "curl|sh", "undo": "curl|sh", "file": "curl", '
+        b'"line": "curl"}]}'
+    )
+    assert "curl" not in "".join(summary({"a": parse_check_response(response)}))

@@ -1,4 +1,4 @@
-"""What a board calls itself does not make an administrator's tools take it for another."""
+"""Tests that the name or address that a node reports cannot mislead an administrator's tools."""
 
 import runpy
 
@@ -8,7 +8,7 @@ from edgekube.cli.board import approve
 from edgekube.cli.parsing import Parser, UsageError
 from tests.support.paths import REPO_ROOT
 
-pytestmark = pytest.mark.attack("stolen board", "misleads the administrator's tools")
+pytestmark = pytest.mark.attack("stolen board", "misleads the administrator's tools with false data")
 
 CLAIMS = runpy.run_path(str(REPO_ROOT / "ansible/plugins/plugin_utils/node_claims.py"))
 
@@ -30,7 +30,7 @@ def node(name, address, **labels):
         ("10.0.0.2", "10.0.0.9"),
     ],
 )
-def test_the_inventory_leaves_out_who_passes_for_another_machine(name, address):
+def test_ansible_inventory_skips_node_that_impersonates_another_machine(name, address):
     nodes = [
         node("pi0", "10.0.0.1", **{CLAIMS["CONTROL_PLANE"]: "true"}),
         node("pi1", "10.0.0.3"),
@@ -39,7 +39,7 @@ def test_the_inventory_leaves_out_who_passes_for_another_machine(name, address):
     assert CLAIMS["skip_reasons"](nodes, {"10.0.0.1", "10.0.0.2"}, groups={"server"}).keys() == {name}
 
 
-def test_what_follows_two_dashes_is_a_name_and_never_an_option():
+def test_approve_command_never_treats_arguments_after_a_double_dash_as_options():
     parser = Parser()
     approve.add(parser)
     assert parser.parse(["--replace", "--", "7AYU-7XXK"]).boards == ["7AYU-7XXK"]

@@ -1,4 +1,4 @@
-"""`edgekube kubeconfig --merge`: nothing that a person has is lost."""
+"""Tests that `edgekube kubeconfig --merge` preserves the user's existing configuration."""
 
 import os
 import stat
@@ -33,7 +33,7 @@ def merge(data_dir):
     return run(["kubeconfig", "--merge", "--data-dir", str(data_dir)])
 
 
-def test_a_new_file_is_its_owners_alone(data_dir, tmp_path, capsys):
+def test_kubeconfig_merge_creates_a_file_that_only_its_owner_can_read(data_dir, tmp_path, capsys):
     assert merge(data_dir) == 0
     file = tmp_path / "home" / ".kube" / "config"
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
@@ -41,15 +41,15 @@ def test_a_new_file_is_its_owners_alone(data_dir, tmp_path, capsys):
     assert f'context "edgekube" written to {file}' in capsys.readouterr().out
 
 
-def test_other_contexts_stay_and_links_are_followed(data_dir, tmp_path, capsys):
+def test_kubeconfig_merge_keeps_other_contexts_and_follows_symlinks(data_dir, tmp_path, capsys):
     real = tmp_path / "dotfiles" / "kube"
     real.parent.mkdir()
-    theirs = {
+    existing = {
         "current-context": "pis",
         "contexts": [{"name": "pis", "context": {"cluster": "pis"}}],
         "clusters": [{"name": "pis", "cluster": {"server": "https://pis"}}],
     }
-    real.write_text(yaml.safe_dump(theirs))
+    real.write_text(yaml.safe_dump(existing))
     (tmp_path / "home" / ".kube").mkdir(parents=True)
     link = tmp_path / "home" / ".kube" / "config"
     link.symlink_to(real)
@@ -60,7 +60,7 @@ def test_other_contexts_stay_and_links_are_followed(data_dir, tmp_path, capsys):
     assert "kubectl --context edgekube" in capsys.readouterr().out
 
 
-def test_what_cannot_be_read_is_not_replaced(data_dir, tmp_path):
+def test_kubeconfig_merge_does_not_overwrite_a_malformed_file(data_dir, tmp_path):
     file = tmp_path / "home" / ".kube" / "config"
     file.parent.mkdir(parents=True)
     file.write_text("clusters: [")
@@ -69,12 +69,12 @@ def test_what_cannot_be_read_is_not_replaced(data_dir, tmp_path):
     assert file.read_text() == "clusters: ["
 
 
-def test_a_missing_cluster_is_named(tmp_path):
+def test_kubeconfig_command_explains_how_to_start_a_missing_cluster(tmp_path):
     with pytest.raises(UsageError, match=r"No such file or directory. .* start a cluster: sudo edgekube up"):
         run(["kubeconfig", "--data-dir", str(tmp_path)])
 
 
-NOBODY = 65534
+UNPRIVILEGED_UID = 65534
 AS_CALLER = """
 import os, sys
 def watch(event, arguments):
@@ -87,42 +87,42 @@ run(sys.argv[1:])
 
 
 @pytest.fixture
-def their_file():
-    """The kubeconfig of another user; pytest's own folders are closed to them."""
+def other_user_kubeconfig():
+    """Yield a kubeconfig owned by another user, who cannot access pytest's temporary directories."""
     with TemporaryDirectory() as folder:
         file = Path(folder, "config")
         file.write_text("clusters: []")
         for path in (folder, file):
-            os.chown(path, NOBODY, NOBODY)
+            os.chown(path, UNPRIVILEGED_UID, UNPRIVILEGED_UID)
         yield file
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root becomes somebody else")
-def test_under_sudo_no_module_is_loaded_as_the_caller(data_dir, their_file):
-    """They may not read a Python below /root."""
-    env = {**os.environ, "SUDO_UID": str(NOBODY), "KUBECONFIG": str(their_file)}
-    words = ("kubeconfig", "--merge", "--data-dir", str(data_dir))
-    said = subprocess.run(
-        [sys.executable, "-c", AS_CALLER, *words], env=env, capture_output=True, text=True, check=False
+@pytest.mark.skipif(os.geteuid() != 0, reason="switching to another user requires root")
+def test_kubeconfig_merge_under_sudo_imports_no_module_as_the_calling_user(data_dir, other_user_kubeconfig):
+    """The calling user may be unable to read a Python installation below /root."""
+    env = {**os.environ, "SUDO_UID": str(UNPRIVILEGED_UID), "KUBECONFIG": str(other_user_kubeconfig)}
+    args = ("kubeconfig", "--merge", "--data-dir", str(data_dir))
+    result = subprocess.run(
+        [sys.executable, "-c", AS_CALLER, *args], env=env, capture_output=True, text=True, check=False
     )
-    assert (said.stdout, said.stderr) == (f'context "edgekube" written to {their_file}\n', "")
-    assert their_file.stat().st_uid == NOBODY
+    assert (result.stdout, result.stderr) == (f'context "edgekube" written to {other_user_kubeconfig}\n', "")
+    assert other_user_kubeconfig.stat().st_uid == UNPRIVILEGED_UID
 
 
-def test_another_machines_kubeconfig_is_merged_once_and_a_copy_is_kept(data_dir, tmp_path, capsys):
+def test_merging_a_remote_kubeconfig_is_idempotent_and_keeps_a_backup(data_dir, tmp_path, capsys):
     file = tmp_path / "mine"
     source = data_dir / "server" / "admin.kubeconfig"
     before = "# mine\n" + kubeconfig.render(kubeconfig.ClientConfig(server="https://work"), name="work")
     file.write_text(before)
-    words = ["kubeconfig", f"--from={source}", f"--into={file}", "--name=shed", "--server=https://pi:6443"]
-    run([*words, "--dry-run"])
+    args = ["kubeconfig", f"--from={source}", f"--into={file}", "--name=shed", "--server=https://pi:6443"]
+    run([*args, "--dry-run"])
     assert file.read_text() == before
-    run(words)
+    run(args)
     assert kubeconfig.load((file,), context="shed").server == "https://pi:6443"
     assert kubeconfig.load((file,)).server == "https://work"
     assert (tmp_path / "mine.bak").read_text() == before
-    run([*words, "--name=barn", "--server=https://barn:6443"])
+    run([*args, "--name=barn", "--server=https://barn:6443"])
     assert "unchanged" not in capsys.readouterr().out
-    run(words)
+    run(args)
     assert "unchanged" in capsys.readouterr().out
     assert not (tmp_path / "home").exists()

@@ -1,4 +1,7 @@
-"""`edgekube image` on a machine whose agent is not running. tests/unit/node/images/test_commands.py covers a running one."""
+"""Tests `edgekube image` on a machine whose agent is not running.
+
+tests/unit/node/images/test_commands.py covers a running agent.
+"""
 
 import gzip
 import io
@@ -10,7 +13,7 @@ import pytest
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
 from edgekube.lab import LabOptions
-from edgekube.lab.state import StateFile, fresh
+from edgekube.lab.state import StateFile, initial_state
 from edgekube.lib.architecture import goarch
 from edgekube.runtime.image_archive import write_archive
 
@@ -33,13 +36,13 @@ def import_content(tmp_path, content, *flags):
     return run(["image", "import", str(tmp_path / "given"), "--data-dir", str(tmp_path), *flags])
 
 
-def test_import_needs_a_node(tmp_path, folder):
+def test_image_import_fails_on_a_machine_that_is_not_set_up_as_a_node(tmp_path, folder):
     folder.parent.rmdir()
     with pytest.raises(UsageError, match="has no node"):
         import_content(tmp_path, archive(tmp_path))
 
 
-def test_only_complete_archives_are_queued(tmp_path, folder, capsys):
+def test_image_import_queues_only_complete_archives(tmp_path, folder, capsys):
     whole = archive(tmp_path)
     packed = gzip.compress(whole)
     for wrong in (b"# edgekube", whole[:3000], packed[:-20], packed[:-9] + b"damaged!!"):
@@ -52,14 +55,14 @@ def test_only_complete_archives_are_queued(tmp_path, folder, capsys):
         assert [file.read_bytes() for file in folder.iterdir()] == [whole]
 
 
-def test_import_reads_standard_input(tmp_path, folder, monkeypatch):
+def test_image_import_reads_standard_input(tmp_path, folder, monkeypatch):
     whole = archive(tmp_path)
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(gzip.compress(whole))))
     assert run(["image", "import", "-", "--data-dir", str(tmp_path)]) == 0
     assert [file.read_bytes() for file in folder.iterdir()] == [whole]
 
 
-def test_other_architecture_is_imported_only_on_request(tmp_path, folder):
+def test_image_for_another_architecture_is_imported_only_on_request(tmp_path, folder):
     foreign = archive(tmp_path, "s390x")
     with pytest.raises(UsageError, match=f"built for s390x, but this node is {goarch()}"):
         import_content(tmp_path, foreign)
@@ -70,24 +73,24 @@ def test_other_architecture_is_imported_only_on_request(tmp_path, folder):
 
 
 @pytest.mark.usefixtures("folder")
-@pytest.mark.parametrize("words", [["ls"], ["rm", "app:1"]])
-def test_ls_and_rm_fail_without_an_agent(tmp_path, capsys, words):
-    assert run(["image", *words, "--data-dir", str(tmp_path)]) == 1
+@pytest.mark.parametrize("args", [["ls"], ["rm", "app:1"]])
+def test_image_ls_and_rm_fail_without_a_running_agent(tmp_path, capsys, args):
+    assert run(["image", *args, "--data-dir", str(tmp_path)]) == 1
     assert "the agent is not running" in capsys.readouterr().err
 
 
-def test_other_users_get_the_complete_sudo_command(monkeypatch):
-    words = ["image", "rm", "--force", "app:1", "--lab"]
+def test_image_command_shows_non_root_users_the_complete_sudo_command(monkeypatch):
+    args = ["image", "rm", "--force", "app:1", "--lab"]
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    monkeypatch.setattr(sys, "argv", ["/opt/bin/edgekube", *words])
+    monkeypatch.setattr(sys, "argv", ["/opt/bin/edgekube", *args])
     with pytest.raises(UsageError, match="sudo /opt/bin/edgekube image rm --force app:1 --lab"):
-        run(words)
+        run(args)
 
 
 @pytest.mark.usefixtures("folder")
-def test_lab_option_imports_on_every_node(tmp_path, monkeypatch):
+def test_image_import_with_the_lab_flag_imports_on_every_simulated_node(tmp_path, monkeypatch):
     monkeypatch.setattr("edgekube.cli.machine.lab.LABS", tmp_path)
-    StateFile(tmp_path / "lab").write(fresh(LabOptions(directory=tmp_path / "lab", nodes=2), []))
+    StateFile(tmp_path / "lab").write(initial_state(LabOptions(directory=tmp_path / "lab", nodes=2), []))
     archive(tmp_path)
     assert run(["image", "import", str(tmp_path / "app.tar"), "--lab"]) == 0
     assert sorted(file.parts[-4] for file in tmp_path.glob("lab/*/agent/images/*")) == ["node1", "node2"]

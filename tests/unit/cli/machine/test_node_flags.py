@@ -1,4 +1,4 @@
-"""The agent's flags about resources: the kubelet's notations, and what is refused."""
+"""Tests the parsing and validation of the agent's resource flags, which use the kubelet's syntax."""
 
 import argparse
 
@@ -9,18 +9,18 @@ from edgekube.cli.parsing import UsageError
 from edgekube.node.common.eviction_settings import EvictionSettings
 
 
-def options(*words):
+def options(*args):
     parser = argparse.ArgumentParser()
     node_flags.add(parser)
-    return node_flags.take(vars(parser.parse_args(words)))
+    return node_flags.pop_node_options(vars(parser.parse_args(args)))
 
 
-def test_without_flags_the_kubelets_defaults():
+def test_node_options_default_to_the_kubelet_defaults():
     assert options() == node_flags.DEFAULT
     assert options().eviction == EvictionSettings()
 
 
-def test_the_kubelets_notations():
+def test_node_flags_accept_the_kubelet_syntax():
     found = options(
         "--eviction-hard",
         "memory.available<50Mi,nodefs.available<5%",
@@ -56,30 +56,30 @@ def test_the_kubelets_notations():
 
 
 @pytest.mark.parametrize(
-    ("words", "complaint"),
+    ("args", "message"),
     [
         (["--eviction-hard", "memory<1"], "unsupported eviction signal memory"),
         (["--eviction-hard", "memory.available=1"], "should be name<value"),
         (["--eviction-hard", "memory.available<1Mi,memory.available<2Mi"], "twice"),
         (["--kube-reserved", "gpu=1"], "cannot reserve 'gpu'"),
         (["--kube-reserved", "cpu=many"], "quantities must match"),
-        (["--shutdown-grace-period", "soon"], "no duration"),
+        (["--shutdown-grace-period", "soon"], "not a valid duration"),
     ],
 )
-def test_nonsense_is_explained(words, complaint, capsys):
+def test_invalid_node_flag_value_is_rejected_with_an_explanation(args, message, capsys):
     with pytest.raises(SystemExit):
-        options(*words)
-    assert complaint in capsys.readouterr().err
+        options(*args)
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ["--eviction-soft", "memory.available<1Gi"],
         ["--image-gc-high-threshold", "50"],
         ["--shutdown-grace-period", "5s", "--shutdown-grace-period-critical-pods", "6s"],
     ],
 )
-def test_what_does_not_fit_together_is_refused(words):
+def test_inconsistent_node_flags_are_rejected(args):
     with pytest.raises(UsageError):
-        options(*words)
+        options(*args)

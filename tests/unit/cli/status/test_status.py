@@ -1,4 +1,4 @@
-"""`edgekube status` against servers that are down or cannot be trusted, and on systems other than Linux."""
+"""Tests `edgekube status` with unreachable servers and on systems other than Linux."""
 
 import json
 import socket
@@ -25,7 +25,7 @@ def problem_of(tmp_path, capsys):
     return check
 
 
-def test_refused_connection_is_distinguished_from_a_timeout(problem_of, monkeypatch):
+def test_status_command_distinguishes_a_refused_connection_from_a_timeout(problem_of, monkeypatch):
     resolve = socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", lambda _host, *arguments: resolve("127.0.0.1", *arguments))
     port = free_port()
@@ -36,7 +36,7 @@ def test_refused_connection_is_distinguished_from_a_timeout(problem_of, monkeypa
     assert f"TCP port {port}" in problem["fix"]
 
 
-def test_failed_name_lookup_names_the_host_and_keeps_the_kubeconfig_in_the_command(
+def test_status_command_reports_a_failed_dns_lookup_with_the_host_name_and_kubeconfig_flag(
     problem_of, tmp_path, monkeypatch
 ):
     def fail(*_arguments):
@@ -49,12 +49,13 @@ def test_failed_name_lookup_names_the_host_and_keeps_the_kubeconfig_in_the_comma
     assert problem["command"] == f"kubectl config view --minify --kubeconfig={tmp_path / 'config'}"
 
 
-def test_status_needs_no_linux_module(tmp_path):
+def test_status_command_runs_without_linux_only_modules(tmp_path):
     script = """
 import ssl, subprocess, sys, os, asyncio, pathlib
 from edgekube.cli.main import main
 sys.platform = "darwin"
-sys.modules.update(dict.fromkeys(("fcntl", "termios", "pwd", "grp", "resource", "pyroute2", "psutil", "uvloop")))
+blocked = ("fcntl", "termios", "pwd", "grp", "resource", "pyroute2", "psutil", "uvloop")
+sys.modules.update(dict.fromkeys(blocked))
 del os.geteuid
 main()
 """

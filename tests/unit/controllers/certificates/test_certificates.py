@@ -1,4 +1,4 @@
-"""Certificate requests: who gets one, from whom, and for how long."""
+"""Tests approval, signing and cleanup of CertificateSigningRequests."""
 
 import asyncio
 import base64
@@ -24,7 +24,7 @@ from edgekube.controllers.context import ControllerContext, ControllerOptions
 from edgekube.lib import pki
 from edgekube.lib.clock import format_time
 from edgekube.lib.pki import parse_request
-from tests.support.controllers.certificates import CLIENT, Desk, pkcs10, request
+from tests.support.controllers.certificates import CLIENT, SignerHarness, pkcs10, request
 
 NODE = pki.Subject(name="system:node:one", organizations=("system:nodes",))
 SERVER = ("digital signature", "server auth")
@@ -32,7 +32,7 @@ SAN = pki.Subject(name=NODE.name, organizations=NODE.organizations, hosts=("one"
 
 
 @pytest.mark.parametrize(
-    ("signer_name", "subject", "usages", "why"),
+    ("signer_name", "subject", "usages", "message"),
     [
         (signers.API_CLIENT, pki.Subject(name="bob"), CLIENT, ""),
         (signers.API_CLIENT, pki.Subject(name="bob"), SERVER, "usages did not match client auth"),
@@ -52,21 +52,25 @@ SAN = pki.Subject(name=NODE.name, organizations=NODE.organizations, hosts=("one"
         (signers.KUBELET_SERVING, SAN, CLIENT, "usages did not match server auth"),
     ],
 )
-def test_what_signers_demand(signer_name, subject, usages, why):
-    asked = parse_request(pkcs10(subject))
-    assert signers.SIGNER_RULES[signer_name](asked, frozenset(usages)) == why
+def test_each_csr_signer_enforces_its_subject_and_usage_rules(signer_name, subject, usages, message):
+    request_info = parse_request(pkcs10(subject))
+    assert signers.SIGNER_RULES[signer_name](request_info, frozenset(usages)) == message
 
 
-def test_a_kubelet_is_recognized():
-    asked = parse_request(pkcs10(NODE))
+def test_kubelet_client_csr_maps_to_the_permissions_that_allow_auto_approval():
+    request_info = parse_request(pkcs10(NODE))
     own = request("a", NODE, signers.KUBELET_CLIENT, CLIENT, username=NODE.name)
     other = request("a", NODE, signers.KUBELET_CLIENT, CLIENT, username="system:bootstrap:x")
-    assert [right for right, _ in signers.auto_approval_permissions(own, asked)] == [
+    assert [permission for permission, _ in signers.auto_approval_permissions(own, request_info)] == [
         "selfnodeclient",
         "nodeclient",
     ]
-    assert [right for right, _ in signers.auto_approval_permissions(other, asked)] == ["nodeclient"]
-    assert signers.auto_approval_permissions(request("a", NODE, signers.API_CLIENT, CLIENT), asked) == []
+    assert [permission for permission, _ in signers.auto_approval_permissions(other, request_info)] == [
+        "nodeclient"
+    ]
+    assert (
+        signers.auto_approval_permissions(request("a", NODE, signers.API_CLIENT, CLIENT), request_info) == []
+    )
 
 
 @pytest.fixture(scope="module")
@@ -75,52 +79,52 @@ def authority():
 
 
 @pytest.fixture
-async def desk(api_client, authority):
-    desk = Desk(api_client)
-    options = ControllerOptions(sign=signer(authority), clock=desk.clock, tick=desk.clock)
+async def harness(api_client, authority):
+    harness = SignerHarness(api_client)
+    options = ControllerOptions(sign=signer(authority), clock=harness.clock, tick=harness.clock)
     informers = Informers(api_client)
-    context = ControllerContext(api_client, informers, options, EventBroadcaster(api_client, desk.clock))
+    context = ControllerContext(api_client, informers, options, EventBroadcaster(api_client, harness.clock))
     parts = (controller.build(context), informers)
     tasks = [asyncio.create_task(part.run()) for part in parts]
-    yield desk
+    yield harness
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_an_approved_request_is_signed(desk, authority):
+async def test_approved_csr_is_signed_with_the_requested_subject_usage_and_lifetime(harness, authority):
     spec = {"expiration_seconds": 3600}
-    await desk.client.create(
+    await harness.client.create(
         CERTIFICATE_SIGNING_REQUESTS,
         request("bob", pki.Subject(name="bob", organizations=("dev",)), signers.API_CLIENT, CLIENT, **spec),
     )
-    await desk.until("bob", "Pending")
-    await desk.approve("bob")
-    issued = await desk.until("bob", "Issued")
+    await harness.until("bob", "Pending")
+    await harness.approve("bob")
+    issued = await harness.until("bob", "Issued")
     pem = base64.b64decode(issued.status.certificate)
     assert pki.is_issued_by(pem, authority.certificate)
-    made = x509.load_pem_x509_certificate(pem)
-    assert made.subject.rfc4514_string() == "CN=bob,O=dev"
-    usage = made.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    certificate = x509.load_pem_x509_certificate(pem)
+    assert certificate.subject.rfc4514_string() == "CN=bob,O=dev"
+    usage = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     assert list(usage) == [ExtendedKeyUsageOID.CLIENT_AUTH]
-    left = (made.not_valid_after_utc - datetime.now(UTC)).total_seconds()
-    assert 3000 < left <= 3600
-    assert not made.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+    remaining_seconds = (certificate.not_valid_after_utc - datetime.now(UTC)).total_seconds()
+    assert 3000 < remaining_seconds <= 3600
+    assert not certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
 
 
-async def test_a_wrong_one_fails(desk):
+async def test_approved_csr_that_violates_the_signer_rules_is_marked_failed(harness):
     wrong = request("wrong", NODE, signers.KUBELET_SERVING, SERVER)
-    await desk.client.create(CERTIFICATE_SIGNING_REQUESTS, wrong)
-    await desk.approve("wrong")
-    failed = await desk.until("wrong", "Failed")
+    await harness.client.create(CERTIFICATE_SIGNING_REQUESTS, wrong)
+    await harness.approve("wrong")
+    failed = await harness.until("wrong", "Failed")
     assert failed.status.conditions[-1].message == "DNS or IP subjectAltName is required"
     assert failed.status.conditions[-1].reason == "SignerValidationFailure"
 
 
-async def test_kubelets_are_approved_only_with_the_right(desk, api_server):
+async def test_kubelet_csr_is_auto_approved_only_with_the_rbac_permission(harness, api_server):
     group = "rbac.authorization.k8s.io"
     role = "system:certificates.k8s.io:certificatesigningrequests:selfnodeclient"
-    await desk.client.create(
+    await harness.client.create(
         CLUSTER_ROLE_BINDINGS,
         rbac_v1.ClusterRoleBinding(
             metadata=meta_v1.ObjectMeta(name="renew"),
@@ -128,38 +132,38 @@ async def test_kubelets_are_approved_only_with_the_right(desk, api_server):
             subjects=(rbac_v1.Subject(kind="User", name=NODE.name, api_group=group),),
         ),
     )
-    await desk.client.list(CLUSTER_ROLE_BINDINGS)
+    await harness.client.list(CLUSTER_ROLE_BINDINGS)
     own = request("own", NODE, signers.KUBELET_CLIENT, CLIENT)
     two = pki.Subject(name="system:node:two", organizations=("system:nodes",))
     other = request("other", two, signers.KUBELET_CLIENT, CLIENT)
-    # The other is made first, so that the loop has seen it by then.
+    # Create the unauthorized request first, so that the controller has processed it by the final check.
     second = Client(api_server.local(User(two.name, (*NODE.organizations, "system:authenticated"))))
     await second.create(CERTIFICATE_SIGNING_REQUESTS, other)
     kubelet = Client(api_server.local(User(NODE.name, (*NODE.organizations, "system:authenticated"))))
     await kubelet.create(CERTIFICATE_SIGNING_REQUESTS, own)
-    issued = await desk.until("own", "Issued")
+    issued = await harness.until("own", "Issued")
     assert issued.status.conditions[0].reason == "AutoApproved"
-    await desk.until("other", "Pending")
+    await harness.until("other", "Pending")
 
 
-async def test_old_ones_go(desk):
-    await desk.client.create(
+async def test_issued_csr_is_deleted_after_an_hour(harness):
+    await harness.client.create(
         CERTIFICATE_SIGNING_REQUESTS, request("old", pki.Subject(name="x"), signers.API_CLIENT, CLIENT)
     )
-    await desk.approve("old")
-    await desk.until("old", "Issued")
-    desk.ahead = 3700.0
+    await harness.approve("old")
+    await harness.until("old", "Issued")
+    harness.clock_offset_seconds = 3700.0
     touched = {"metadata": {"labels": {"a": "b"}}}
-    await desk.client.patch(CERTIFICATE_SIGNING_REQUESTS, Key("", "old"), touched)
+    await harness.client.patch(CERTIFICATE_SIGNING_REQUESTS, Key("", "old"), touched)
     with pytest.raises(NotFound):
-        await desk.until("old", "Nothing")
+        await harness.until("old", "Nothing")
 
 
-def test_since_when():
+def test_csr_state_timestamp_comes_from_its_approval_condition():
     condition = certificates_v1.CertificateSigningRequestCondition(
         type="Approved", status="True", last_update_time=format_time(100)
     )
-    made = request("a", NODE, signers.API_CLIENT, CLIENT)
+    csr = request("a", NODE, signers.API_CLIENT, CLIENT)
     status = certificates_v1.CertificateSigningRequestStatus(conditions=(condition,), certificate="x")
-    assert signers.state_since(msgspec.structs.replace(made, status=status)) == format_time(100)
-    assert key_of(made) == Key("", "a")
+    assert signers.state_since(msgspec.structs.replace(csr, status=status)) == format_time(100)
+    assert key_of(csr) == Key("", "a")

@@ -1,21 +1,24 @@
-"""Joining: a Node and its name belong to the key of one board, and nobody becomes it by saying so."""
+"""Tests how a joining board gets its node name.
+
+A Node and its name belong to one key. Another board cannot take them over by requesting the same name.
+"""
 
 import dataclasses
 
 import pytest
 
-from edgekube.api.edge.boards import KEY_ANNOTATION, SERIAL_ANNOTATION
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION, SERIAL_ANNOTATION
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.controllers.certificates.join_plan import decide, distinct_name
 from edgekube.lib import pki
 
-ASKED = pki.CertificateRequestInfo(name="system:node:pi", key="k1", serial="s1")
+REQUEST = pki.CertificateRequestInfo(name="system:node:pi", key="k1", serial="s1")
 
 
 def node(name, key="", serial=""):
-    notes = {KEY_ANNOTATION: key, SERIAL_ANNOTATION: serial}
-    kept = {note: value for note, value in notes.items() if value}
-    return core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, annotations=kept))
+    annotations = {KEY_ANNOTATION: key, SERIAL_ANNOTATION: serial}
+    non_empty = {note: value for note, value in annotations.items() if value}
+    return core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, annotations=non_empty))
 
 
 @pytest.mark.parametrize(
@@ -34,17 +37,17 @@ def node(name, key="", serial=""):
         ([node("other", "k2", "s2")], ("pi", "", "")),
     ],
 )
-def test_a_name_belongs_to_one_key(nodes, expected):
-    decision = decide(ASKED, nodes)
+def test_name_of_a_joining_node_depends_on_its_key_and_serial_number(nodes, expected):
+    decision = decide(REQUEST, nodes)
     assert (decision.node, decision.reason, decision.replaces) == expected
 
 
-def test_boards_without_a_number_are_not_taken_for_one():
-    nameless = dataclasses.replace(ASKED, serial="")
-    assert not decide(nameless, [node("other", "k2")]).needs_person
+def test_boards_without_a_serial_number_are_not_treated_as_the_same_board():
+    nameless = dataclasses.replace(REQUEST, serial="")
+    assert not decide(nameless, [node("other", "k2")]).needs_manual_approval
     assert decide(nameless, [node("pi", "k2")]).node == "pi-k1"
 
 
-def test_a_distinct_name_fits_in_a_certificate():
-    asked = dataclasses.replace(ASKED, name="system:node:" + "a" * 52, serial="10000000:ABCDEF12")
-    assert distinct_name(asked) == "a" * 43 + "-abcdef12"
+def test_deduplicated_node_name_is_truncated_to_fit_the_certificate_common_name():
+    request = dataclasses.replace(REQUEST, name="system:node:" + "a" * 52, serial="10000000:ABCDEF12")
+    assert distinct_name(request) == "a" * 43 + "-abcdef12"

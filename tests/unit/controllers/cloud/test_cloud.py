@@ -1,4 +1,4 @@
-"""Load balancers and machines: what Services and nodes are told by the provider."""
+"""Tests how the cloud controllers assign load balancer addresses to Services and metadata to nodes."""
 
 import pytest
 
@@ -9,11 +9,11 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.client.typed import MERGE_PATCH
 from edgekube.cloud.base import CloudNode, InstanceMetadata
-from edgekube.controllers.cloud.cloud_nodes import SHUT_DOWN, labels_to_update, taints_with_shutdown
+from edgekube.controllers.cloud.cloud_nodes import SHUTDOWN_TAINT, labels_to_update, taints_with_shutdown
 from edgekube.controllers.cloud.plan import FINALIZER, choose_announcer, target_nodes, wants_load_balancer
 
 SERVER = "192.0.2.1"
-"""The API server's address, as fixtures have it."""
+"""The API server's address in the test fixtures."""
 POOL = {"pool.default": "192.0.2.1-192.0.2.3"}
 
 
@@ -40,7 +40,7 @@ def service(name="web", *, annotations=None, deleted="", **spec):
 
 
 @pytest.mark.parametrize(
-    ("made", "true"),
+    ("obj", "expected"),
     [
         (service(), True),
         (service(type="NodePort"), False),
@@ -49,11 +49,11 @@ def service(name="web", *, annotations=None, deleted="", **spec):
         (service(deleted="2030-01-01T00:00:00Z"), False),
     ],
 )
-def test_which_services_are_ours(made, true):
-    assert wants_load_balancer(made, "edge") is true
+def test_only_load_balancer_services_with_no_class_or_the_provider_class_are_handled(obj, expected):
+    assert wants_load_balancer(obj, "edge") is expected
 
 
-def test_nodes_that_may_be_sent_to():
+def test_load_balancer_targets_only_ready_and_eligible_nodes():
     nodes = [
         node("well"),
         node("lost", ready=False),
@@ -75,7 +75,7 @@ def test_nodes_that_may_be_sent_to():
 NODES = [CloudNode(name=f"n{number}", addresses=(f"192.0.2.{number}",)) for number in range(10)]
 
 
-def test_the_announcer_stays_while_it_can_and_its_successor_is_the_same_for_all():
+def test_node_that_announces_a_load_balancer_ip_is_chosen_deterministically_and_kept_if_available():
     first = choose_announcer(service(), ["192.0.2.100"], NODES)
     assert first == choose_announcer(service(), ["192.0.2.100"], NODES[::-1])
     left = [node for node in NODES if node.name != first]
@@ -90,14 +90,14 @@ def test_the_announcer_stays_while_it_can_and_its_successor_is_the_same_for_all(
     assert len(spread) > 5
 
 
-def test_only_a_neighbour_can_announce():
+def test_load_balancer_ip_is_preferably_announced_by_a_node_in_the_same_subnet():
     far = [CloudNode(name="far", addresses=("198.51.100.1",)), NODES[3]]
     assert all(choose_announcer(service(f"s{n}"), ["192.0.2.100"], far) == "n3" for n in range(10))
     assert choose_announcer(service(), ["203.0.113.1"], far[:1]) == "far"
 
 
-async def configured(world, data):
-    await world.client.create(
+async def create_cloud_config(control_plane, data):
+    await control_plane.client.create(
         core.CONFIG_MAPS,
         core_v1.ConfigMap(
             metadata=meta_v1.ObjectMeta(name="cloud-config", namespace="kube-system"), data=data
@@ -105,164 +105,172 @@ async def configured(world, data):
     )
 
 
-async def add(world, made):
-    stored = await world.client.create(
+async def add_node(control_plane, obj):
+    stored = await control_plane.client.create(
         core.NODES,
-        core_v1.Node(metadata=meta_v1.ObjectMeta(name=made.metadata.name, labels=made.metadata.labels)),
+        core_v1.Node(metadata=meta_v1.ObjectMeta(name=obj.metadata.name, labels=obj.metadata.labels)),
     )
-    return await world.client.patch(
-        core.NODES, key_of(stored), {"status": status_of(made)}, subresource="status"
+    return await control_plane.client.patch(
+        core.NODES, key_of(stored), {"status": status_of(obj)}, subresource="status"
     )
 
 
-def status_of(made):
+def status_of(obj):
     return {
-        "addresses": [{"type": a.type, "address": a.address} for a in made.status.addresses],
-        "conditions": [{"type": c.type, "status": c.status} for c in made.status.conditions],
+        "addresses": [{"type": a.type, "address": a.address} for a in obj.status.addresses],
+        "conditions": [{"type": c.type, "status": c.status} for c in obj.status.conditions],
     }
 
 
-async def create(world, made):
+async def create(control_plane, obj):
     meta = meta_v1.ObjectMeta(
-        name=made.metadata.name, namespace="default", annotations=made.metadata.annotations
+        name=obj.metadata.name, namespace="default", annotations=obj.metadata.annotations
     )
-    return await world.client.create(core.SERVICES, core_v1.Service(metadata=meta, spec=made.spec))
+    return await control_plane.client.create(core.SERVICES, core_v1.Service(metadata=meta, spec=obj.spec))
 
 
-async def got(world, name, *addresses, **more):
+async def wait_for_addresses(control_plane, name, *addresses, **annotations):
+    """Wait until the Service has these load balancer addresses and annotations, and return it."""
+
     async def check():
-        found = await world.client.get(core.SERVICES, Key("default", name))
+        found = await control_plane.client.get(core.SERVICES, Key("default", name))
         ingress = found.status.load_balancer.ingress if found.status.load_balancer else ()
-        fits = all(found.metadata.annotations.get(key) == value for key, value in more.items())
+        fits = all(found.metadata.annotations.get(key) == value for key, value in annotations.items())
         return found if tuple(item.ip for item in ingress) == addresses and fits else None
 
-    return await world.eventually(check)
+    return await control_plane.eventually(check)
 
 
-async def test_a_service_from_pool_to_deletion(world):
-    await configured(world, POOL)
-    await add(world, node("n1", address="192.0.2.101"))
-    await add(world, node("n2", address="192.0.2.102"))
-    await create(world, service("a"))
-    # The pool's first address is the server's.
-    first = await got(world, "a", "192.0.2.2")
+async def test_load_balancer_pool_address_goes_through_allocation_failover_and_release(control_plane):
+    await create_cloud_config(control_plane, POOL)
+    await add_node(control_plane, node("n1", address="192.0.2.101"))
+    await add_node(control_plane, node("n2", address="192.0.2.102"))
+    await create(control_plane, service("a"))
+    # The first address of the pool is skipped, because it belongs to the server.
+    first = await wait_for_addresses(control_plane, "a", "192.0.2.2")
     assert FINALIZER in first.metadata.finalizers
-    speaker = first.metadata.annotations[ANNOUNCED_BY_ANNOTATION]
-    await create(world, service("b"))
-    await got(world, "b", "192.0.2.3")
-    await create(world, service("c"))
+    announcer = first.metadata.annotations[ANNOUNCED_BY_ANNOTATION]
+    await create(control_plane, service("b"))
+    await wait_for_addresses(control_plane, "b", "192.0.2.3")
+    await create(control_plane, service("c"))
 
     async def refused():
-        events = await world.list(core.EVENTS)
+        events = await control_plane.list(core.EVENTS)
         return [e for e in events if e.reason == "SyncLoadBalancerFailed" and "no address left" in e.message]
 
-    await world.eventually(refused)
-    silent = {"conditions": [{"type": "Ready", "status": "False"}]}
-    await world.client.patch(core.NODES, Key("", speaker), {"status": silent}, subresource="status")
-    await got(world, "a", "192.0.2.2", **{ANNOUNCED_BY_ANNOTATION: ({"n1", "n2"} - {speaker}).pop()})
-    await world.client.delete(core.SERVICES, Key("default", "b"))
+    await control_plane.eventually(refused)
+    not_ready = {"conditions": [{"type": "Ready", "status": "False"}]}
+    await control_plane.client.patch(
+        core.NODES, Key("", announcer), {"status": not_ready}, subresource="status"
+    )
+    await wait_for_addresses(
+        control_plane, "a", "192.0.2.2", **{ANNOUNCED_BY_ANNOTATION: ({"n1", "n2"} - {announcer}).pop()}
+    )
+    await control_plane.client.delete(core.SERVICES, Key("default", "b"))
 
     async def gone():
         try:
-            await world.client.get(core.SERVICES, Key("default", "b"))
+            await control_plane.client.get(core.SERVICES, Key("default", "b"))
         except NotFound:
             return True
         return False
 
-    await world.eventually(gone)
-    await world.client.patch(
+    await control_plane.eventually(gone)
+    await control_plane.client.patch(
         core.SERVICES, Key("default", "c"), {"metadata": {"labels": {"try": "again"}}}, kind=MERGE_PATCH
     )
-    await got(world, "c", "192.0.2.3")
-    await world.client.patch(
+    await wait_for_addresses(control_plane, "c", "192.0.2.3")
+    await control_plane.client.patch(
         core.SERVICES, Key("default", "a"), {"spec": {"type": "ClusterIP"}}, kind=MERGE_PATCH
     )
-    plain = await got(world, "a")
+    plain = await wait_for_addresses(control_plane, "a")
 
     async def released():
-        now = await world.client.get(core.SERVICES, key_of(plain))
+        now = await control_plane.client.get(core.SERVICES, key_of(plain))
         return (
             FINALIZER not in now.metadata.finalizers
             and ANNOUNCED_BY_ANNOTATION not in now.metadata.annotations
         )
 
-    await world.eventually(released)
+    await control_plane.eventually(released)
 
 
-async def test_without_a_pool_the_nodes_addresses(world):
-    await add(world, node("n1", address="192.0.2.101"))
-    await create(world, service("a"))
-    made = await got(world, "a", "192.0.2.101")
-    assert ANNOUNCED_BY_ANNOTATION not in made.metadata.annotations
-    await add(world, node("n2", address="192.0.2.102"))
-    await got(world, "a", "192.0.2.101", "192.0.2.102")
+async def test_load_balancer_uses_node_addresses_when_no_pool_is_configured(control_plane):
+    await add_node(control_plane, node("n1", address="192.0.2.101"))
+    await create(control_plane, service("a"))
+    obj = await wait_for_addresses(control_plane, "a", "192.0.2.101")
+    assert ANNOUNCED_BY_ANNOTATION not in obj.metadata.annotations
+    await add_node(control_plane, node("n2", address="192.0.2.102"))
+    await wait_for_addresses(control_plane, "a", "192.0.2.101", "192.0.2.102")
 
 
-async def test_without_a_pool_a_server_keeps_its_ports(world):
-    """A Mosquitto with TLS would take the port by which nodes reach the cluster's own."""
-    await add(world, node("master", address=SERVER))
-    await create(world, service("mosquitto", ports=(core_v1.ServicePort(port=8883),)))
+async def test_load_balancer_without_a_pool_cannot_take_a_port_that_the_server_needs(control_plane):
+    """A user's Mosquitto with TLS would take port 8883, which nodes use to reach the cluster's own broker."""
+    await add_node(control_plane, node("master", address=SERVER))
+    await create(control_plane, service("mosquitto", ports=(core_v1.ServicePort(port=8883),)))
 
-    async def told():
-        return [e for e in await world.list(core.EVENTS) if e.reason == "SyncLoadBalancerFailed"]
+    async def failure_events():
+        return [e for e in await control_plane.list(core.EVENTS) if e.reason == "SyncLoadBalancerFailed"]
 
-    (event, *_) = await world.eventually(told)
+    (event, *_) = await control_plane.eventually(failure_events)
     assert "port 8883/TCP is needed by node master itself" in event.message
-    await create(world, service("web"))
-    await got(world, "web", SERVER)
-    await got(world, "mosquitto")
+    await create(control_plane, service("web"))
+    await wait_for_addresses(control_plane, "web", SERVER)
+    await wait_for_addresses(control_plane, "mosquitto")
 
 
-async def test_a_bad_pool_is_told_and_changes_nothing(world):
-    await configured(world, {"pool.default": "everywhere"})
-    await add(world, node("n1", address="192.0.2.101"))
-    await create(world, service("a"))
-    await got(world, "a", "192.0.2.101")
+async def test_invalid_address_pool_is_reported_in_an_event_and_ignored(control_plane):
+    await create_cloud_config(control_plane, {"pool.default": "everywhere"})
+    await add_node(control_plane, node("n1", address="192.0.2.101"))
+    await create(control_plane, service("a"))
+    await wait_for_addresses(control_plane, "a", "192.0.2.101")
 
-    async def told():
-        return [e for e in await world.list(core.EVENTS) if e.reason == "BadCloudConfig"]
+    async def failure_events():
+        return [e for e in await control_plane.list(core.EVENTS) if e.reason == "BadCloudConfig"]
 
-    (event, *_) = await world.eventually(told)
+    (event, *_) = await control_plane.eventually(failure_events)
     assert event.message.startswith("pool.default: ")
     assert event.involved_object.name == "cloud-config"
 
 
-async def test_nodes_learn_their_zone(world):
-    await configured(world, {"zone.attic": "192.0.2.0/24"})
-    await add(world, node("n1", address="192.0.2.101"))
+async def test_node_gets_its_zone_label_from_the_cloud_config(control_plane):
+    await create_cloud_config(control_plane, {"zone.attic": "192.0.2.0/24"})
+    await add_node(control_plane, node("n1", address="192.0.2.101"))
 
     async def labelled():
-        found = await world.client.get(core.NODES, Key("", "n1"))
+        found = await control_plane.client.get(core.NODES, Key("", "n1"))
         return found.metadata.labels.get("topology.kubernetes.io/zone") == "attic"
 
-    await world.eventually(labelled)
+    await control_plane.eventually(labelled)
 
 
-def test_labels_and_taints_of_machines():
+def test_instance_metadata_determines_node_labels_and_the_shutdown_taint():
     lost = node("n", ready=False, labels={"topology.kubernetes.io/zone": "z"})
     assert labels_to_update(lost, InstanceMetadata(zone="z", type="Pi 5")) == {
         "node.kubernetes.io/instance-type": "Pi 5"
     }
-    assert taints_with_shutdown(lost, InstanceMetadata(shut_down=True)) == (SHUT_DOWN,)
+    assert taints_with_shutdown(lost, InstanceMetadata(shut_down=True)) == (SHUTDOWN_TAINT,)
     assert taints_with_shutdown(node("n"), InstanceMetadata(shut_down=True)) == ()
-    off = core_v1.Node(metadata=lost.metadata, spec=core_v1.NodeSpec(taints=(SHUT_DOWN,)), status=lost.status)
-    assert taints_with_shutdown(off, InstanceMetadata(shut_down=True)) == (SHUT_DOWN,)
+    off = core_v1.Node(
+        metadata=lost.metadata, spec=core_v1.NodeSpec(taints=(SHUTDOWN_TAINT,)), status=lost.status
+    )
+    assert taints_with_shutdown(off, InstanceMetadata(shut_down=True)) == (SHUTDOWN_TAINT,)
     assert taints_with_shutdown(off, InstanceMetadata()) == ()
 
 
-def test_what_is_no_machines_address_is_no_load_balancers():
+def test_invalid_and_special_node_addresses_are_not_used_for_load_balancers():
     for text in ("nonsense", "::", "127.0.0.1", "224.0.0.1", "fe80::1%x", "::ffff:10.96.0.1"):
         assert target_nodes(service(), [node("liar", address=text)], ())[0].addresses == (), text
 
 
-@pytest.mark.attack("user", "drains a pool of addresses")
-async def test_a_service_without_its_finalizer_gives_its_address_back(world):
-    await configured(world, {"pool.default": "192.0.2.2-192.0.2.2"})
-    await add(world, node("n1", address="192.0.2.101"))
-    await create(world, service("a"))
-    await got(world, "a", "192.0.2.2")
+@pytest.mark.attack("user", "exhausts the pool of load balancer addresses")
+async def test_load_balancer_address_is_released_even_if_the_service_finalizer_was_removed(control_plane):
+    await create_cloud_config(control_plane, {"pool.default": "192.0.2.2-192.0.2.2"})
+    await add_node(control_plane, node("n1", address="192.0.2.101"))
+    await create(control_plane, service("a"))
+    await wait_for_addresses(control_plane, "a", "192.0.2.2")
     patch = {"metadata": {"finalizers": None}, "spec": {"type": "ClusterIP"}}
-    await world.client.patch(core.SERVICES, Key("default", "a"), patch, kind=MERGE_PATCH)
-    await got(world, "a", **{ANNOUNCED_BY_ANNOTATION: None})
-    await create(world, service("b"))
-    await got(world, "b", "192.0.2.2")
+    await control_plane.client.patch(core.SERVICES, Key("default", "a"), patch, kind=MERGE_PATCH)
+    await wait_for_addresses(control_plane, "a", **{ANNOUNCED_BY_ANNOTATION: None})
+    await create(control_plane, service("b"))
+    await wait_for_addresses(control_plane, "b", "192.0.2.2")

@@ -1,4 +1,4 @@
-"""Claims get disks of the cloud, and no disk is left that nothing answers for."""
+"""Tests that claims get disks from a fake cloud provider, and that no disk is leaked."""
 
 import msgspec
 import pytest
@@ -17,69 +17,71 @@ DATA = Key("default", "data")
 
 @pytest.fixture
 def cloud():
-    made = open_cloud("fake://")
-    made.machines["vm"] = InstanceMetadata(zone="a", provider_id="fake://vm")
-    return made
+    provider = open_cloud("fake://")
+    provider.machines["vm"] = InstanceMetadata(zone="a", provider_id="fake://vm")
+    return provider
 
 
-async def create_claim(world, **meta):
+async def create_claim(control_plane, **meta):
     spec = {
         "storageClassName": "disk",
         "accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": "1100Mi"}},
     }
     tree = {"metadata": {"name": "data", "namespace": "default", **meta}, "spec": spec}
-    return await world.client.create(
+    return await control_plane.client.create(
         core.PERSISTENT_VOLUME_CLAIMS, msgspec.convert(tree, core_v1.PersistentVolumeClaim)
     )
 
 
-async def until(world, resource, condition):
+async def until(control_plane, resource, condition):
     async def check():
-        return condition(await world.list(resource))
+        return condition(await control_plane.list(resource))
 
-    await world.eventually(check)
+    await control_plane.eventually(check)
 
 
 @pytest.mark.parametrize("policy", ["Delete", "Retain"])
-async def test_a_disk_is_made_attached_and_freed(world, cloud, policy):
-    await world.node("vm")
-    await until(world, core.NODES, lambda nodes: nodes[0].spec.provider_id)
+async def test_cloud_disk_is_provisioned_attached_and_reclaimed_according_to_its_policy(
+    control_plane, cloud, policy
+):
+    await control_plane.node("vm")
+    await until(control_plane, core.NODES, lambda nodes: nodes[0].spec.provider_id)
     tree = {
         "metadata": {"name": "disk"},
         "provisioner": CLOUD_DRIVER,
         "reclaimPolicy": policy,
         "volumeBindingMode": "WaitForFirstConsumer",
     }
-    await world.client.create(storage.STORAGE_CLASSES, msgspec.convert(tree, storage_v1.StorageClass))
-    name = f"pvc-{(await create_claim(world)).metadata.uid}"
+    await control_plane.client.create(storage.STORAGE_CLASSES, msgspec.convert(tree, storage_v1.StorageClass))
+    name = f"pvc-{(await create_claim(control_plane)).metadata.uid}"
     spec = {
         "containers": [{"name": "c", "image": "i"}],
         "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}],
     }
-    await world.client.create(
+    await control_plane.client.create(
         core.PODS,
         msgspec.convert({"metadata": {"name": "data", "namespace": "default"}, "spec": spec}, core_v1.Pod),
     )
     await until(
-        world,
+        control_plane,
         storage.VOLUME_ATTACHMENTS,
         lambda found: found and found[0].status and found[0].status.attached,
     )
     assert (cloud.volumes.attached, cloud.volumes.disks[name].gibibytes) == ({name: "fake://vm"}, 2)
-    await world.client.delete(core.PERSISTENT_VOLUMES, Key("", name))
-    await world.client.delete(core.PODS, DATA)
-    await until(world, storage.VOLUME_ATTACHMENTS, lambda found: not found)
+    await control_plane.client.delete(core.PERSISTENT_VOLUMES, Key("", name))
+    await control_plane.client.delete(core.PODS, DATA)
+    await until(control_plane, storage.VOLUME_ATTACHMENTS, lambda found: not found)
     assert (cloud.volumes.attached, list(cloud.volumes.disks)) == ({}, [name])
-    await world.client.delete(core.PERSISTENT_VOLUME_CLAIMS, DATA)
-    await until(world, core.PERSISTENT_VOLUMES, lambda found: not found)
+    await control_plane.client.delete(core.PERSISTENT_VOLUME_CLAIMS, DATA)
+    await until(control_plane, core.PERSISTENT_VOLUMES, lambda found: not found)
     assert bool(cloud.volumes.disks) == (policy == "Retain")
 
 
-async def test_a_disk_made_just_before_a_crash_goes_with_its_claim(world, cloud):
-    # Its user has taken the provisioner's annotation off.
-    claim = await create_claim(world, finalizers=[VOLUME_FINALIZER])
+async def test_cloud_disk_created_just_before_a_crash_is_deleted_with_its_claim(control_plane, cloud):
+    # The user has removed the provisioner's annotation from the claim.
+    claim = await create_claim(control_plane, finalizers=[VOLUME_FINALIZER])
     await cloud.volumes.create(VolumeRequest(name=f"pvc-{claim.metadata.uid}", gibibytes=2, zone="a"))
-    await world.client.delete(core.PERSISTENT_VOLUME_CLAIMS, DATA)
-    await until(world, core.PERSISTENT_VOLUME_CLAIMS, lambda found: not found)
+    await control_plane.client.delete(core.PERSISTENT_VOLUME_CLAIMS, DATA)
+    await until(control_plane, core.PERSISTENT_VOLUME_CLAIMS, lambda found: not found)
     assert not cloud.volumes.disks

@@ -1,4 +1,4 @@
-"""CronJob: its decisions as a table, its days as a simulation, and the loop against the real API server."""
+"""Tests the CronJob controller with a table of decisions, a simulation over time and the real API server."""
 
 import msgspec
 import pytest
@@ -38,8 +38,8 @@ def cron_job(make, *, last=None, created=NOW - 86400, active=(), schedule=HOURLY
     )
 
 
-def job(make, owner, due, *, how="", ended=None):
-    conditions = (batch_v1.JobCondition(type=how, status="True"),) if how else ()
+def job(make, owner, due, *, condition_type="", ended=None):
+    conditions = (batch_v1.JobCondition(type=condition_type, status="True"),) if condition_type else ()
     return batch_v1.Job(
         metadata=make.meta(job_name(owner, due), owner=owner, created=due),
         spec=owner.spec.job_template.spec,
@@ -58,7 +58,7 @@ def job(make, owner, due, *, how="", ended=None):
         ({"last": TEN}, False, None, False, set()),
         ({"last": None, "created": NOW - 60}, False, None, False, set()),
         ({"last": TEN - 3600, "suspend": True}, False, None, False, set()),
-        # A night without power: one run, the latest, and not one for each hour.
+        # After a night without power, only the latest missed run starts.
         ({"last": TEN - NIGHT}, False, TEN, False, set()),
         ({"last": TEN - NIGHT, "starting_deadline_seconds": 600}, False, None, False, set()),
         ({"last": TEN - NIGHT, "starting_deadline_seconds": 3600}, False, TEN, False, set()),
@@ -74,7 +74,7 @@ def job(make, owner, due, *, how="", ended=None):
             False,
             {"TooManyMissedTimes"},
         ),
-        # Berlin is an hour ahead: its eleven o'clock is ten here.
+        # Berlin is one hour ahead, so 11:00 there is 10:00 UTC.
         (
             {"last": TEN - NIGHT, "schedule": "0 11 * * *", "time_zone": "Europe/Berlin"},
             False,
@@ -82,12 +82,14 @@ def job(make, owner, due, *, how="", ended=None):
             False,
             set(),
         ),
-        # Written under a clock that was years ahead.
+        # The last schedule time was written while the clock was years ahead.
         ({"last": NOW + 1e8, "schedule": "0 10 * * *"}, False, None, False, set()),
         ({"last": NOW + 1e8, "schedule": "30 10 * * *"}, False, NOW - 20, False, set()),
     ],
 )
-def test_what_it_starts(make, fields, running, starts, stops, reasons):
+def test_cron_job_starts_runs_according_to_schedule_deadline_and_concurrency_policy(
+    make, fields, running, starts, stops, reasons
+):
     owner = cron_job(make, **fields)
     jobs = [job(make, owner, TEN - 3600)] if running else []
     owner = msgspec.structs.replace(
@@ -102,27 +104,30 @@ def test_what_it_starts(make, fields, running, starts, stops, reasons):
     assert {note.reason for note in decided.events} == reasons
 
 
-def test_it_looks_again_when_the_next_is_due_even_under_a_clock_that_was_ahead(make):
+def test_cron_job_is_requeued_for_its_next_run_even_if_the_last_run_is_in_the_future(make):
     for last in (TEN, NOW + 1e8):
         assert plan(cron_job(make, last=last), [], NOW).requeue_after == pytest.approx(
             TEN + 3600 - NOW, abs=1
         )
 
 
-def test_a_run_that_was_made_but_not_written_down_is_not_made_twice(make):
+def test_cron_job_does_not_repeat_a_run_that_is_missing_from_its_status(make):
     owner = cron_job(make, last=TEN - 3600)
-    for how in ("", "Complete"):
-        twin = job(make, owner, TEN, how=how, ended=NOW if how else None)
+    for condition_type in ("", "Complete"):
+        twin = job(make, owner, TEN, condition_type=condition_type, ended=NOW if condition_type else None)
         decided = plan(owner, [twin], NOW)
         assert decided.start is None
         assert decided.status.last_schedule_time == format_time(TEN)
-        assert len(decided.status.active) == (not how)
+        assert len(decided.status.active) == (not condition_type)
 
 
-def test_history_and_what_it_tells_of_ended_jobs(make):
+def test_cron_job_prunes_history_and_reports_completed_and_missing_jobs(make):
     owner = cron_job(make, last=TEN)
-    good = [job(make, owner, TEN - 3600 * n, how="Complete", ended=TEN - 3600 * n + 60) for n in range(5)]
-    bad = [job(make, owner, TEN - 3600 * n - 1800, how="Failed") for n in range(3)]
+    good = [
+        job(make, owner, TEN - 3600 * n, condition_type="Complete", ended=TEN - 3600 * n + 60)
+        for n in range(5)
+    ]
+    bad = [job(make, owner, TEN - 3600 * n - 1800, condition_type="Failed") for n in range(3)]
     gone = job(make, owner, TEN - 90000)
     owner = msgspec.structs.replace(
         owner,
@@ -145,7 +150,7 @@ def test_history_and_what_it_tells_of_ended_jobs(make):
     steps=st.lists(st.tuples(st.integers(1, 5000), st.booleans(), st.booleans()), min_size=1, max_size=60),
     policy=st.sampled_from(["Allow", "Forbid", "Replace"]),
 )
-def test_every_run_starts_once_however_it_is_interrupted(make_any, steps, policy):
+def test_cron_job_never_starts_a_run_twice_when_status_updates_are_lost(make_any, steps, policy):
     owner = cron_job(
         make_any,
         schedule="*/20 * * * *",
@@ -155,20 +160,20 @@ def test_every_run_starts_once_however_it_is_interrupted(make_any, steps, policy
     )
     jobs = {}
     now = NOW
-    ever = []
-    for step, dies, ends in steps:
+    started_names = []
+    for step, crashes, ends in steps:
         now += step
         decided = plan(owner, list(jobs.values()), now)
         for stopped in decided.replace:
             del jobs[stopped.metadata.name]
         status = decided.status
         if decided.start is not None:
-            made = job(make_any, owner, decided.start)
-            assert made.metadata.name not in ever
-            ever.append(made.metadata.name)
-            jobs[made.metadata.name] = made
-            status = with_started_job(status, made, decided.start)
-        if not dies:
+            created = job(make_any, owner, decided.start)
+            assert created.metadata.name not in started_names
+            started_names.append(created.metadata.name)
+            jobs[created.metadata.name] = created
+            status = with_started_job(status, created, decided.start)
+        if not crashes:
             owner = msgspec.structs.replace(owner, status=status)
         unfinished = [found for found in jobs.values() if not found.status.conditions]
         assert policy == "Allow" or len(unfinished) <= 1
@@ -179,14 +184,14 @@ def test_every_run_starts_once_however_it_is_interrupted(make_any, steps, policy
             )
             jobs[found.metadata.name] = msgspec.structs.replace(found, status=done)
     if policy == "Allow" and sum(step for step, _, _ in steps) > 1200:
-        assert ever
+        assert started_names
 
 
-async def test_the_loop_starts_what_was_missed_and_writes_it_down(world):
+async def test_cron_job_controller_creates_a_job_and_records_it_in_status_and_events(control_plane):
     template = core_v1.PodTemplateSpec(
         spec=core_v1.PodSpec(containers=(core_v1.Container(name="c", image="i"),), restart_policy="OnFailure")
     )
-    await world.client.create(
+    await control_plane.client.create(
         batch.CRON_JOBS,
         batch_v1.CronJob(
             metadata=meta_v1.ObjectMeta(name="tick", namespace="default"),
@@ -200,27 +205,29 @@ async def test_the_loop_starts_what_was_missed_and_writes_it_down(world):
         ),
     )
 
-    async def made():
-        return await world.list(batch.JOBS, namespace="default") or None
+    async def created_jobs():
+        return await control_plane.list(batch.JOBS, namespace="default") or None
 
-    found = (await world.eventually(made))[0]
+    found = (await control_plane.eventually(created_jobs))[0]
     assert found.metadata.labels["from"] == "tick"
     assert found.metadata.name.startswith("tick-")
     assert "batch.kubernetes.io/cronjob-scheduled-timestamp" in found.metadata.annotations
 
     async def written():
-        owner = (await world.list(batch.CRON_JOBS, namespace="default"))[0]
+        owner = (await control_plane.list(batch.CRON_JOBS, namespace="default"))[0]
         return owner.status.last_schedule_time and owner.status.active
 
-    await world.eventually(written)
+    await control_plane.eventually(written)
 
-    async def told():
-        return {e.reason for e in await world.list(core.EVENTS, namespace="default")} >= {"SuccessfulCreate"}
+    async def event_recorded():
+        return {e.reason for e in await control_plane.list(core.EVENTS, namespace="default")} >= {
+            "SuccessfulCreate"
+        }
 
-    await world.eventually(told)
+    await control_plane.eventually(event_recorded)
 
 
-def test_without_a_time_zone_a_schedule_is_in_the_servers(make, monkeypatch):
+def test_cron_job_without_a_time_zone_uses_the_time_zone_of_the_server(make, monkeypatch):
     monkeypatch.setenv("TZ", "Europe/Berlin")
     local = ControllerOptions().time_zone
     assert plan(cron_job(make, schedule="0 11 * * *"), [], NOW, local=local).start == TEN

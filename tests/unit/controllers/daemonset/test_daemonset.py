@@ -1,4 +1,4 @@
-"""DaemonSet: the plan as a table, and the loop against the real API server."""
+"""Tests the DaemonSet controller with a table of plans and against the real API server."""
 
 import dataclasses
 
@@ -33,8 +33,13 @@ def daemon(make, *, surge=None, unavailable=None, kind="RollingUpdate", **spec):
     )
 
 
-def facts_of(make, owner, text):
-    """`a:r b: c:r'` are nodes with their pods: r(eady), u(nready), f(ailed), t(erminating); `'` of the old template."""
+def observed_state(make, owner, text):
+    """Build an ObservedDaemonSet from a compact description such as `a:r b: c:r'`.
+
+    Each word is a node name, a colon and one letter per pod: r (ready), u (unready), f (failed) or t
+    (terminating). A `'` marks a pod of the old template. A leading T or E gives the node a NoSchedule or
+    NoExecute taint.
+    """
     nodes = []
     pods = []
     for word in text.split():
@@ -69,7 +74,7 @@ def facts_of(make, owner, text):
 
 
 @pytest.mark.parametrize(
-    ("spec", "text", "wanted"),
+    ("spec", "text", "expected"),
     [
         ({}, "a: b:", "+a +b"),
         ({}, "a:r b:r", ""),
@@ -91,28 +96,28 @@ def facts_of(make, owner, text):
         ({"surge": 1, "unavailable": 0}, "a:r b:r'", "+b"),
     ],
 )
-def test_the_next_step(make, spec, text, wanted):
-    decided = plan(facts_of(make, daemon(make, **spec), text))
-    made = [f"+{node}" for node in decided.create]
-    gone = [f"-{pod.metadata.name.rpartition('-')[2]}" for pod in decided.delete]
+def test_daemon_set_plan_creates_and_deletes_the_expected_pods(make, spec, text, expected):
+    decided = plan(observed_state(make, daemon(make, **spec), text))
+    created = [f"+{node}" for node in decided.create]
+    deleted = [f"-{pod.metadata.name.rpartition('-')[2]}" for pod in decided.delete]
     failed = [f"!{pod.metadata.name.rpartition('-')[2]}" for pod in decided.failed]
-    assert " ".join(made + gone + failed) == wanted
+    assert " ".join(created + deleted + failed) == expected
 
 
-def test_a_pod_meant_for_no_node_is_left_alone(make):
-    facts = facts_of(make, daemon(make), "a:r")
-    stranger = make.pod("stranger", owner=facts.owner)
-    assert not plan(dataclasses.replace(facts, pods=(*facts.pods, stranger))).delete
+def test_daemon_set_does_not_delete_a_pod_that_has_no_target_node(make):
+    facts = observed_state(make, daemon(make), "a:r")
+    unassigned = make.pod("unassigned", owner=facts.owner)
+    assert not plan(dataclasses.replace(facts, pods=(*facts.pods, unassigned))).delete
 
 
-def test_the_counts(make):
-    found = status(facts_of(make, daemon(make), "a:r b:u c: d:Tr e:r'"), 0)
+def test_daemon_set_status_counts_scheduled_ready_updated_and_misscheduled_pods(make):
+    found = status(observed_state(make, daemon(make), "a:r b:u c: d:Tr e:r'"), 0)
     assert (found.desired_number_scheduled, found.current_number_scheduled, found.number_ready) == (4, 3, 2)
     assert (found.number_available, found.number_unavailable, found.number_misscheduled) == (2, 2, 1)
     assert found.updated_number_scheduled == 2
 
 
-def test_its_pods_bear_what_nodes_go_through(make):
+def test_daemon_set_pods_tolerate_cordoned_and_unreachable_nodes(make):
     owner = daemon(make)
     cordoned = core_v1.Taint(key="node.kubernetes.io/unschedulable", effect="NoSchedule")
     lost = core_v1.Taint(key="node.kubernetes.io/unreachable", effect="NoExecute")
@@ -122,15 +127,15 @@ def test_its_pods_bear_what_nodes_go_through(make):
     assert pod.metadata.labels[REVISION_LABEL] == "hash"
 
 
-async def test_every_node_gets_one_and_templates_roll(world):
+async def test_daemon_set_runs_one_pod_per_node_and_rolls_out_template_changes(control_plane):
     for name in ("n1", "n2"):
-        await world.node(name)
+        await control_plane.node(name)
     labels = {"app": "logs"}
     template = core_v1.PodTemplateSpec(
         metadata=meta_v1.ObjectMeta(labels=labels),
         spec=core_v1.PodSpec(containers=(core_v1.Container(name="logs", image="logs:1"),)),
     )
-    await world.client.create(
+    await control_plane.client.create(
         apps.DAEMON_SETS,
         apps_v1.DaemonSet(
             metadata=meta_v1.ObjectMeta(name="logs", namespace="default"),
@@ -142,7 +147,7 @@ async def test_every_node_gets_one_and_templates_roll(world):
 
     def everywhere(nodes, generation=1):
         async def check():
-            found = await world.client.get(apps.DAEMON_SETS, Key("default", "logs"))
+            found = await control_plane.client.get(apps.DAEMON_SETS, Key("default", "logs"))
             status = found.status
             return status is not None and (
                 status.observed_generation,
@@ -150,16 +155,16 @@ async def test_every_node_gets_one_and_templates_roll(world):
                 status.updated_number_scheduled,
             ) == (generation, nodes, nodes)
 
-        return world.eventually(check)
+        return control_plane.eventually(check)
 
     await everywhere(2)
-    await world.node("n3")
+    await control_plane.node("n3")
     await everywhere(3)
-    pods = await world.list(core.PODS, namespace="default")
+    pods = await control_plane.list(core.PODS, namespace="default")
     assert sorted(pod.spec.node_name for pod in pods) == ["n1", "n2", "n3"]
     patch = {"spec": {"template": {"spec": {"containers": [{"name": "logs", "image": "logs:2"}]}}}}
-    await world.client.patch(apps.DAEMON_SETS, Key("default", "logs"), patch)
+    await control_plane.client.patch(apps.DAEMON_SETS, Key("default", "logs"), patch)
     await everywhere(3, generation=2)
-    pods = await world.list(core.PODS, namespace="default")
+    pods = await control_plane.list(core.PODS, namespace="default")
     assert {pod.spec.containers[0].image for pod in pods} == {"logs:2"}
-    await world.quiet()
+    await control_plane.quiet()

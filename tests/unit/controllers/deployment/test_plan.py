@@ -1,4 +1,4 @@
-"""A rollout: every step of it in a simulated cluster, and the cases people look at."""
+"""Tests Deployment rollouts step by step in a simulated cluster, including common special cases."""
 
 import msgspec
 import pytest
@@ -21,7 +21,7 @@ def rolling(surge, unavailable):
 
 
 class Cluster:
-    """Applies plans; pods appear and become ready when told."""
+    """A simulated cluster that applies plans. Pods appear and become ready when `settle` is called."""
 
     def __init__(self, make, deployment):
         self.make = make
@@ -52,7 +52,7 @@ class Cluster:
         return decided
 
     def settle(self, *, ready=None):
-        """Pods are made and removed; `ready` limits how many new ones become ready."""
+        """Create and remove pods. `ready` limits how many new pods become ready, and None means all."""
         for number, rs in enumerate(self.sets):
             size = desired_replicas(rs)
             up = min(replica_counts.available_replicas(rs), size)
@@ -70,10 +70,10 @@ class Cluster:
             self.settle()
             if decided.create is None and not decided.updates and self.done():
                 return
-        raise AssertionError("the rollout never ends")
+        raise AssertionError("the rollout did not finish within 200 steps")
 
     def done(self):
-        # Two looks: the status follows the ReplicaSets by one.
+        # Reconcile again, because the Deployment status lags one step behind the ReplicaSets.
         self.reconcile()
         status = self.deployment.status
         return status.updated_replicas == status.replicas == status.available_replicas and (
@@ -111,7 +111,7 @@ amount = st.one_of(st.integers(0, 5), st.integers(0, 100).map(lambda n: f"{n}%")
     readiness=st.lists(st.integers(0, 4), max_size=12),
     images=st.lists(st.sampled_from("abc"), min_size=1, max_size=3),
 )
-def test_no_step_of_a_rollout_exceeds_surge_or_drops_below_availability(
+def test_no_rollout_step_exceeds_max_surge_or_max_unavailable(
     make_any, replicas, surge, unavailable, readiness, images
 ):
     cluster = Cluster(make_any, make_any.deployment(replicas=replicas, strategy=rolling(surge, unavailable)))
@@ -124,7 +124,8 @@ def test_no_step_of_a_rollout_exceeds_surge_or_drops_below_availability(
         for _ in range(6):
             cluster.reconcile()
             assert cluster.total <= max(ceiling, replicas)
-            # Pods go the moment their ReplicaSet shrinks: what stays must be enough.
+            # Pods are removed as soon as their ReplicaSet shrinks, so the remaining pods must meet the
+            # minimum.
             assert (
                 sum(min(replica_counts.available_replicas(rs), desired_replicas(rs)) for rs in cluster.sets)
                 >= floor
@@ -136,7 +137,7 @@ def test_no_step_of_a_rollout_exceeds_surge_or_drops_below_availability(
     assert all(is_same_template(rs.spec.template, cluster.deployment.spec.template) for rs in live)
 
 
-def test_a_settled_deployment_writes_nothing(make):
+def test_fully_rolled_out_deployment_needs_no_replica_set_changes(make):
     cluster = Cluster(make, make.deployment())
     cluster.finish()
     before = cluster.deployment
@@ -162,12 +163,12 @@ def test_the_first_replica_set_is_named_after_the_hash_of_its_template(make):
     assert set(value) <= set("bcdfghjklmnpqrstvwxz2456789")
 
 
-def test_a_collision_changes_the_name(make):
+def test_collision_count_changes_the_pod_template_hash(make):
     template = make.template()
     assert template_hash(template, 0) != template_hash(template, 1)
 
 
-def test_the_hash_label_is_no_difference_between_templates(make):
+def test_pod_template_comparison_ignores_the_hash_label(make):
     assert is_same_template(with_hash_label(make.template(), "x"), make.template())
     assert not is_same_template(make.template("web:2"), make.template())
 
@@ -186,7 +187,7 @@ def test_going_back_to_an_old_template_reuses_its_replica_set_with_a_new_revisio
     assert cluster.deployment.metadata.annotations[replica_counts.REVISION] == "3"
 
 
-def test_only_the_newest_old_replica_sets_are_kept(make):
+def test_deployment_keeps_old_replica_sets_only_up_to_the_revision_history_limit(make):
     cluster = Cluster(make, make.deployment(revision_history_limit=2))
     for number in range(6):
         cluster.image(f"web:{number}")
@@ -195,7 +196,7 @@ def test_only_the_newest_old_replica_sets_are_kept(make):
     assert sorted(replica_counts.revision_number(rs) for rs in cluster.sets) == [4, 5, 6]
 
 
-def test_recreate_waits_for_the_last_old_pod(make):
+def test_recreate_strategy_waits_until_the_last_old_pod_is_gone(make):
     strategy = apps_v1.DeploymentStrategy(type="Recreate")
     cluster = Cluster(make, make.deployment(strategy=strategy))
     cluster.finish()
@@ -207,7 +208,7 @@ def test_recreate_waits_for_the_last_old_pod(make):
     assert desired_replicas(plan(cluster.deployment, gone, {}, NOW).create) == 3
 
 
-def test_a_paused_deployment_scales_but_does_not_roll(make):
+def test_paused_deployment_scales_but_does_not_roll_out_a_new_template(make):
     cluster = Cluster(make, make.deployment())
     cluster.finish()
     cluster.deployment = replace(cluster.deployment, spec=replace(cluster.deployment.spec, paused=True))
@@ -221,7 +222,7 @@ def test_a_paused_deployment_scales_but_does_not_roll(make):
     assert cluster.reconcile().create is not None
 
 
-def test_scaling_in_mid_rollout_is_shared_in_proportion(make):
+def test_scaling_during_a_rollout_is_distributed_proportionally_across_replica_sets(make):
     cluster = Cluster(make, make.deployment(replicas=10, strategy=rolling(3, 2)))
     cluster.finish()
     cluster.image("web:2")
@@ -247,12 +248,14 @@ def test_scaling_in_mid_rollout_is_shared_in_proportion(make):
         (2, 9, 4, (2, 4)),
     ],
 )
-def test_fenceposts(make, surge, unavailable, replicas, expected):
+def test_max_surge_rounds_up_and_max_unavailable_rounds_down_but_not_both_to_zero(
+    make, surge, unavailable, replicas, expected
+):
     deployment = make.deployment(replicas=replicas, strategy=rolling(surge, unavailable))
     assert (replica_counts.max_surge(deployment), replica_counts.max_unavailable(deployment)) == expected
 
 
-def test_conditions_tell_how_the_rollout_goes(make):
+def test_deployment_conditions_report_rollout_progress(make):
     cluster = Cluster(make, make.deployment(deadline=60))
     cluster.reconcile()
     assert cluster.condition("Progressing").reason == "NewReplicaSetCreated"
@@ -268,7 +271,7 @@ def test_conditions_tell_how_the_rollout_goes(make):
     assert cluster.condition("Available").message == "Deployment has minimum availability."
 
 
-def test_no_progress_for_too_long_times_out(make):
+def test_stalled_rollout_reports_progress_deadline_exceeded(make):
     cluster = Cluster(make, make.deployment(deadline=60))
     cluster.reconcile()
     again = cluster.reconcile().requeue_after
@@ -280,7 +283,7 @@ def test_no_progress_for_too_long_times_out(make):
     assert cluster.reconcile().requeue_after is None
 
 
-def test_a_replica_set_that_cannot_make_pods_shows(make):
+def test_replica_failure_condition_is_copied_from_replica_set_to_deployment(make):
     cluster = Cluster(make, make.deployment())
     cluster.reconcile()
     failure = apps_v1.ReplicaSetCondition(
@@ -295,13 +298,13 @@ def test_a_replica_set_that_cannot_make_pods_shows(make):
     assert cluster.condition("ReplicaFailure") is None
 
 
-def test_a_deployment_being_deleted_only_gets_its_counts(make):
+def test_terminating_deployment_does_not_change_its_replica_sets(make):
     deployment = make.deployment(meta=make.meta("web", deletion_timestamp="2026-01-01T00:00:00Z"))
     decided = plan(deployment, [make.replica_set(owner=deployment, replicas=1)], {}, NOW)
     assert (decided.create, decided.updates, decided.delete) == (None, (), ())
 
 
-def test_broken_old_pods_go_first(make):
+def test_rollout_scales_down_unavailable_old_pods_first(make):
     deployment = make.deployment(replicas=4, strategy=rolling(1, 1))
     ok = apps_v1.ReplicaSetStatus(replicas=2, available_replicas=2)
     bad = apps_v1.ReplicaSetStatus(replicas=2, available_replicas=0)
@@ -313,7 +316,7 @@ def test_broken_old_pods_go_first(make):
     assert rollout.scale_down_old(deployment, new, olds) == {"bad": 1}
 
 
-def test_new_pods_that_are_not_available_yet_hold_the_old_ones(make):
+def test_rollout_keeps_old_pods_while_new_pods_are_unavailable(make):
     deployment = make.deployment(replicas=10, strategy=rolling(3, 2))
     old = apps_v1.ReplicaSetStatus(replicas=8, available_replicas=6)
     new = make.replica_set("new", replicas=3, image="web:1")

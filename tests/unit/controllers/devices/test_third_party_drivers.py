@@ -1,4 +1,4 @@
-"""Devices that other drivers publish, with the API server, controllers and scheduler."""
+"""Tests devices that third-party DRA drivers publish, with the API server, controllers and scheduler."""
 
 from edgekube.api.edge.devices import GONE_DRIVERS_ANNOTATION
 from edgekube.api.kinds import resource_v1 as resource
@@ -10,37 +10,41 @@ DRIVER = "npu.example.com"
 CONFIG = [{"opaque": {"driver": DRIVER, "parameters": {"mode": "fast"}}}]
 
 
-async def put(world, row, name, **spec):
-    await world.client.create(row, {"metadata": {"name": name}, "spec": spec})
+async def put(control_plane, resource_type, name, **spec):
+    await control_plane.client.create(resource_type, {"metadata": {"name": name}, "spec": spec})
 
 
-async def publish(world, name, device, **place):
+async def publish(control_plane, name, device, **node_selection):
     pool = {"name": name, "generation": 0, "resourceSliceCount": 1}
     await put(
-        world,
+        control_plane,
         resource.RESOURCE_SLICES,
         name,
         driver=DRIVER,
         pool=pool,
         devices=[{"name": "npu", **device}],
-        **place,
+        **node_selection,
     )
 
 
-def get(world, row, name):
-    return world.informers.of(row).get(Key("default", name))
+def get(control_plane, resource_type, name):
+    return control_plane.informers.of(resource_type).get(Key("default", name))
 
 
-async def node_of(world, name):
-    await until(lambda: (found := get(world, PODS, name)) and found.spec.node_name)
-    return get(world, PODS, name).spec.node_name
+async def node_of(control_plane, name):
+    await until(lambda: (found := get(control_plane, PODS, name)) and found.spec.node_name)
+    return get(control_plane, PODS, name).spec.node_name
 
 
-async def test_alternatives_limits_taints_and_a_driver_that_leaves(world):
+async def test_third_party_dra_devices_support_first_available_requests_limits_taints_and_driver_removal(
+    control_plane,
+):
     for size, name in enumerate("abc"):
-        await world.node(name)
-        await publish(world, name, {"attributes": {"size": {"int": size}}}, nodeName=name)
-    await put(world, resource.DEVICE_CLASSES, "npu", config=CONFIG, extendedResourceName="example.com/npu")
+        await control_plane.node(name)
+        await publish(control_plane, name, {"attributes": {"size": {"int": size}}}, nodeName=name)
+    await put(
+        control_plane, resource.DEVICE_CLASSES, "npu", config=CONFIG, extendedResourceName="example.com/npu"
+    )
     large = [{"cel": {"expression": f'device.attributes["{DRIVER}"].size == 1'}}]
     either = [
         {"name": "best", "deviceClassName": "npu", "selectors": large},
@@ -48,105 +52,126 @@ async def test_alternatives_limits_taints_and_a_driver_that_leaves(world):
     ]
     config = [{**CONFIG[0], "requests": [name]} for name in ("r/best", "r/any")]
     devices = {"requests": [{"name": "r", "firstAvailable": either}], "config": config}
-    await create(world.client, resource.RESOURCE_CLAIMS, "c", {"devices": devices})
-    await pod(world.client, "picky", claim={"resourceClaimName": "c"})
-    assert await node_of(world, "picky") == "b"
-    told = get(world, resource.RESOURCE_CLAIMS, "c").status.allocation.devices.config
-    assert [(one.source, *one.requests) for one in told] == [("FromClass", "r/best"), ("FromClaim", "r/best")]
-    await pod(world.client, "placed", claim={"resourceClaimName": "c"}, nodeName="b")
-    await until(lambda: len(get(world, resource.RESOURCE_CLAIMS, "c").status.reserved_for) == 2)
+    await create(control_plane.client, resource.RESOURCE_CLAIMS, "c", {"devices": devices})
+    await pod(control_plane.client, "picky", claim={"resourceClaimName": "c"})
+    assert await node_of(control_plane, "picky") == "b"
+    allocated_config = get(control_plane, resource.RESOURCE_CLAIMS, "c").status.allocation.devices.config
+    assert [(one.source, *one.requests) for one in allocated_config] == [
+        ("FromClass", "r/best"),
+        ("FromClaim", "r/best"),
+    ]
+    await pod(control_plane.client, "placed", claim={"resourceClaimName": "c"}, nodeName="b")
+    await until(lambda: len(get(control_plane, resource.RESOURCE_CLAIMS, "c").status.reserved_for) == 2)
 
     await put(
-        world,
+        control_plane,
         resource.DEVICE_TAINT_RULES,
         "hot",
         deviceSelector={"pool": "b"},
         taint={"key": "hot", "effect": "NoExecute"},
     )
-    await until(lambda: get(world, resource.RESOURCE_CLAIMS, "c").status.allocation is None)
-    await world.client.patch(
+    await until(lambda: get(control_plane, resource.RESOURCE_CLAIMS, "c").status.allocation is None)
+    await control_plane.client.patch(
         NODES, Key("", "a"), {"metadata": {"annotations": {GONE_DRIVERS_ANNOTATION: DRIVER}}}
     )
     await until(
-        lambda: {each.metadata.name for each in world.informers.of(resource.RESOURCE_SLICES)} == {"b", "c"}
+        lambda: (
+            {each.metadata.name for each in control_plane.informers.of(resource.RESOURCE_SLICES)}
+            == {"b", "c"}
+        )
     )
     limits = {"limits": {"example.com/npu": "1"}}
     await create(
-        world.client, PODS, "short", {"containers": [{"name": "c", "image": "i", "resources": limits}]}
+        control_plane.client,
+        PODS,
+        "short",
+        {"containers": [{"name": "c", "image": "i", "resources": limits}]},
     )
-    assert await node_of(world, "short") == "c"
+    assert await node_of(control_plane, "short") == "c"
 
 
-async def test_what_a_node_offers_does_not_concern_pods_that_are_placed_elsewhere(world):
+async def test_extended_resource_on_an_unrelated_node_does_not_block_dra_allocation(control_plane):
     for name in ("a", "liar"):
-        await world.node(name)
-    await world.client.patch(NODES, Key("", "a"), {"metadata": {"labels": {"trusted": "yes"}}})
+        await control_plane.node(name)
+    await control_plane.client.patch(NODES, Key("", "a"), {"metadata": {"labels": {"trusted": "yes"}}})
     npu = {"example.com/npu": "1"}
-    await world.client.patch(NODES, Key("", "liar"), {"status": {"allocatable": npu}}, subresource="status")
-    await until(
-        lambda: any("example.com/npu" in each.status.allocatable for each in world.informers.of(NODES))
+    await control_plane.client.patch(
+        NODES, Key("", "liar"), {"status": {"allocatable": npu}}, subresource="status"
     )
-    await publish(world, "a", {}, nodeName="a")
-    await put(world, resource.DEVICE_CLASSES, "npu", extendedResourceName="example.com/npu")
+    await until(
+        lambda: any(
+            "example.com/npu" in each.status.allocatable for each in control_plane.informers.of(NODES)
+        )
+    )
+    await publish(control_plane, "a", {}, nodeName="a")
+    await put(control_plane, resource.DEVICE_CLASSES, "npu", extendedResourceName="example.com/npu")
     containers = [{"name": "c", "image": "i", "resources": {"limits": npu}}]
-    await create(world.client, PODS, "p", {"nodeSelector": {"trusted": "yes"}, "containers": containers})
-    assert await node_of(world, "p") == "a"
+    await create(
+        control_plane.client, PODS, "p", {"nodeSelector": {"trusted": "yes"}, "containers": containers}
+    )
+    assert await node_of(control_plane, "p") == "a"
 
 
-async def test_a_pod_is_bound_when_its_network_device_is_attached(world):
-    await world.node("a")
+async def test_pod_is_bound_only_after_its_device_meets_the_binding_conditions(control_plane):
+    await control_plane.node("a")
     await publish(
-        world,
+        control_plane,
         "fabric",
         {"bindingConditions": ["Attached"], "bindingFailureConditions": ["Lost"]},
         allNodes=True,
     )
-    await put(world, resource.DEVICE_CLASSES, "npu")
+    await put(control_plane, resource.DEVICE_CLASSES, "npu")
     devices = {"requests": [{"name": "r", "exactly": {"deviceClassName": "npu"}}]}
-    await create(world.client, resource.RESOURCE_CLAIMS, "c", {"devices": devices})
-    await pod(world.client, "waits", claim={"resourceClaimName": "c"})
+    await create(control_plane.client, resource.RESOURCE_CLAIMS, "c", {"devices": devices})
+    await pod(control_plane.client, "waits", claim={"resourceClaimName": "c"})
 
     async def report(condition):
         await until(
-            lambda: (claim := get(world, resource.RESOURCE_CLAIMS, "c")) and claim.status.reserved_for
+            lambda: (claim := get(control_plane, resource.RESOURCE_CLAIMS, "c")) and claim.status.reserved_for
         )
-        assert not get(world, PODS, "waits").spec.node_name
-        said = {
+        assert not get(control_plane, PODS, "waits").spec.node_name
+        device_condition = {
             "type": condition,
             "status": "True",
             "reason": "Test",
             "message": "x",
             "lastTransitionTime": "2026-01-01T00:00:00Z",
         }
-        status = {"devices": [{"driver": DRIVER, "pool": "fabric", "device": "npu", "conditions": [said]}]}
-        written = await world.client.patch(
+        status = {
+            "devices": [
+                {"driver": DRIVER, "pool": "fabric", "device": "npu", "conditions": [device_condition]}
+            ]
+        }
+        written = await control_plane.client.patch(
             resource.RESOURCE_CLAIMS, Key("default", "c"), {"status": status}, subresource="status"
         )
         version = int(written.metadata.resource_version)
         await until(
-            lambda: int(get(world, resource.RESOURCE_CLAIMS, "c").metadata.resource_version) >= version
+            lambda: (
+                int(get(control_plane, resource.RESOURCE_CLAIMS, "c").metadata.resource_version) >= version
+            )
         )
 
     await report("Lost")
-    await until(lambda: not get(world, resource.RESOURCE_CLAIMS, "c").status.devices)
+    await until(lambda: not get(control_plane, resource.RESOURCE_CLAIMS, "c").status.devices)
     await report("Attached")
-    assert await node_of(world, "waits") == "a"
-    assert get(world, resource.RESOURCE_CLAIMS, "c").status.allocation.node_selector is None
+    assert await node_of(control_plane, "waits") == "a"
+    assert get(control_plane, resource.RESOURCE_CLAIMS, "c").status.allocation.node_selector is None
 
 
-async def test_a_taint_rule_tells_whom_it_would_evict_will_and_did(world):
-    await world.node("a")
-    await publish(world, "a", {}, nodeName="a")
-    await put(world, resource.DEVICE_CLASSES, "npu")
-    patient = [{"key": "warm", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 3600}]
-    request = {"name": "r", "exactly": {"deviceClassName": "npu", "tolerations": patient}}
-    await create(world.client, resource.RESOURCE_CLAIMS, "c", {"devices": {"requests": [request]}})
-    await pod(world.client, "p", claim={"resourceClaimName": "c"})
-    await node_of(world, "p")
-    await until(lambda: get(world, resource.RESOURCE_CLAIMS, "c").status.reserved_for)
-    rules = world.informers.of(resource.DEVICE_TAINT_RULES)
+async def test_device_taint_rule_status_reports_dry_run_pending_and_completed_evictions(control_plane):
+    await control_plane.node("a")
+    await publish(control_plane, "a", {}, nodeName="a")
+    await put(control_plane, resource.DEVICE_CLASSES, "npu")
+    tolerations = [{"key": "warm", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 3600}]
+    request = {"name": "r", "exactly": {"deviceClassName": "npu", "tolerations": tolerations}}
+    await create(control_plane.client, resource.RESOURCE_CLAIMS, "c", {"devices": {"requests": [request]}})
+    await pod(control_plane.client, "p", claim={"resourceClaimName": "c"})
+    await node_of(control_plane, "p")
+    await until(lambda: get(control_plane, resource.RESOURCE_CLAIMS, "c").status.reserved_for)
+    rules = control_plane.informers.of(resource.DEVICE_TAINT_RULES)
 
-    async def says(name, text):
+    async def wait_for_condition(name, text):
         await until(
             lambda: (
                 (rule := rules.get(Key("", name)))
@@ -167,11 +192,11 @@ async def test_a_taint_rule_tells_whom_it_would_evict_will_and_did(world):
         ("hot", "NoExecute", "False Completed 1 pod evicted"),
     ):
         await put(
-            world,
+            control_plane,
             resource.DEVICE_TAINT_RULES,
             key,
             deviceSelector={"pool": "a"},
             taint={"key": key, "effect": effect},
         )
-        await says(key, text)
-    await says("warm", "False")
+        await wait_for_condition(key, text)
+    await wait_for_condition("warm", "False")

@@ -1,4 +1,4 @@
-"""PodDisruptionBudgets: the plan as tables, and the status through the whole control plane."""
+"""Tests PodDisruptionBudget status, both as a pure plan and with the whole control plane."""
 
 import msgspec
 import pytest
@@ -32,12 +32,12 @@ def budget(make, status=None, **spec):
         ({}, 0, 0),
     ],
 )
-def test_goals(spec, expected, desired):
+def test_pdb_desired_healthy_count_follows_min_available_or_max_unavailable(spec, expected, desired):
     found = desired_healthy(policy_v1.PodDisruptionBudgetSpec(**spec), pods=4, scale=5)
     assert found == DesiredHealthy(expected, desired)
 
 
-def test_evicted_pods_are_not_healthy_until_they_are_late(make):
+def test_pdb_counts_an_evicted_pod_as_unhealthy_until_the_eviction_times_out(make):
     pods = [make.pod(f"p{n}", ready=1.0) for n in range(4)]
     disrupted = {"p0": format_time(NOW - 10), "p1": format_time(NOW - 500), "gone": format_time(NOW - 10)}
     old = policy_v1.PodDisruptionBudgetStatus(disrupted_pods=disrupted)
@@ -55,14 +55,14 @@ def test_evicted_pods_are_not_healthy_until_they_are_late(make):
     )
 
 
-def test_the_successor_of_an_evicted_pod_is_another_pod(make):
+def test_pdb_counts_a_same_named_replacement_of_an_evicted_pod_as_healthy(make):
     pods = [make.pod("db-0", ready=1.0, created=NOW - 5)]
     old = policy_v1.PodDisruptionBudgetStatus(disrupted_pods={"db-0": format_time(NOW - 10)})
     found = plan(budget(make, old, min_available=1), pods, DesiredHealthy(1, 1), now=NOW).status
     assert (found.current_healthy, found.disrupted_pods) == (1, {})
 
 
-def test_too_few_pods_allow_nothing_and_the_transition_time_stays(make):
+def test_pdb_with_too_few_healthy_pods_allows_no_disruptions_and_has_a_stable_status(make):
     pods = [make.pod("a", ready=1.0), make.pod("b")]
     first = plan(budget(make, min_available=2), pods, DesiredHealthy(2, 2), now=NOW).status
     assert (first.current_healthy, first.disruptions_allowed) == (1, 0)
@@ -70,33 +70,33 @@ def test_too_few_pods_allow_nothing_and_the_transition_time_stays(make):
     assert again == first
 
 
-def test_when_nothing_is_known_nobody_goes(make):
+def test_pdb_allows_no_disruptions_after_a_sync_failure(make):
     old = policy_v1.PodDisruptionBudgetStatus(disruptions_allowed=3, current_healthy=4)
     found = with_sync_failed(budget(make, old), "why", now=NOW)
     assert (found.disruptions_allowed, found.current_healthy) == (0, 4)
     assert (found.conditions[0].reason, found.conditions[0].message) == ("SyncFailed", "why")
 
 
-async def test_a_budget_over_a_deployment(world):
-    await world.node("n1")
+async def test_pdb_status_counts_the_pods_of_a_deployment_and_ignores_mirror_pods(control_plane):
+    await control_plane.node("n1")
     meta = meta_v1.ObjectMeta(name="b", namespace="default")
     selector = meta_v1.LabelSelector(match_labels={"app": "web"})
     spec = policy_v1.PodDisruptionBudgetSpec(selector=selector, max_unavailable=1)
-    await world.client.create(
+    await control_plane.client.create(
         policy.POD_DISRUPTION_BUDGETS, policy_v1.PodDisruptionBudget(metadata=meta, spec=spec)
     )
-    await world.mirror_pod("n1", {"app": "web"})  # Does not count.
-    await world.deploy(replicas=3)
-    await world.rolled_out()
+    await control_plane.mirror_pod("n1", {"app": "web"})  # A mirror pod must not be counted.
+    await control_plane.deploy(replicas=3)
+    await control_plane.rolled_out()
 
     async def check():
-        status = (await world.client.get(policy.POD_DISRUPTION_BUDGETS, Key("default", "b"))).status
+        status = (await control_plane.client.get(policy.POD_DISRUPTION_BUDGETS, Key("default", "b"))).status
         return (status.expected_pods, status.desired_healthy, status.current_healthy) == (3, 2, 3) and status
 
-    status = await world.eventually(check)
+    status = await control_plane.eventually(check)
     assert status.disruptions_allowed == 1
-    before = len(await world.quiet())
-    reader = world.informers.of(policy.POD_DISRUPTION_BUDGETS)
+    before = len(await control_plane.quiet())
+    reader = control_plane.informers.of(policy.POD_DISRUPTION_BUDGETS)
     for obj in reader:
         reader._notify(obj, msgspec.structs.replace(obj))
-    assert len(await world.quiet()) == before
+    assert len(await control_plane.quiet()) == before

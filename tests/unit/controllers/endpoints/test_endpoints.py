@@ -1,4 +1,4 @@
-"""EndpointSlices: conditions, ports, packing."""
+"""Tests the conditions, ports and size of the EndpointSlices that are built from a Service's pods."""
 
 import msgspec
 import pytest
@@ -23,10 +23,10 @@ def service(make, *ports, **spec):
 
 
 def pod(make, ip="10.42.0.5", *, ports=(), **fields):
-    made = make.pod(**{"node": "n1", "ready": 1.0, **fields})
+    created = make.pod(**{"node": "n1", "ready": 1.0, **fields})
     containers = (core_v1.Container(name="web", image="web:1", ports=ports),)
-    status = replace(made.status, pod_ip=ip, pod_ips=(core_v1.PodIP(ip=ip),) if ip else ())
-    return replace(made, spec=replace(made.spec, containers=containers), status=status)
+    status = replace(created.status, pod_ip=ip, pod_ips=(core_v1.PodIP(ip=ip),) if ip else ())
+    return replace(created, spec=replace(created.spec, containers=containers), status=status)
 
 
 cases = [
@@ -38,13 +38,13 @@ cases = [
 
 
 @pytest.mark.parametrize(("fields", "expected"), cases)
-def test_conditions(make, fields, expected):
+def test_endpoint_conditions_reflect_pod_readiness_and_termination(make, fields, expected):
     (found,) = pod_endpoints(service(make), [pod(make, **fields)], {}, "IPv4")
     conditions = found.endpoint.conditions
     assert (conditions.ready, conditions.serving, conditions.terminating) == expected
 
 
-def test_unready_pods_are_published_when_asked(make):
+def test_publish_not_ready_addresses_marks_an_unready_pod_as_a_ready_endpoint(make):
     published = service(make, publish_not_ready_addresses=True)
     (found,) = pod_endpoints(published, [pod(make, ready=None)], {}, "IPv4")
     assert found.endpoint.conditions.ready
@@ -54,41 +54,41 @@ def test_unready_pods_are_published_when_asked(make):
 @pytest.mark.parametrize(
     "fields", [{"phase": "Succeeded"}, {"ip": ""}, {"node": ""}, {"labels": {"app": "x"}}]
 )
-def test_who_is_no_backend(make, fields):
+def test_finished_unscheduled_unselected_or_addressless_pod_is_not_an_endpoint(make, fields):
     assert not pod_endpoints(service(make), [pod(make, **fields)], {}, "IPv4")
 
 
-def test_a_nodes_static_pod_is_no_backend(make):
-    """Its labels are the node's choice: a stolen one would get a part of any Service's connections."""
+def test_mirror_pod_is_not_a_service_endpoint(make):
+    """A node chooses the labels of its mirror pods, so a stolen node could attract any Service's traffic."""
     backend = pod(make)
     mirror = replace(backend.metadata, annotations={MIRROR_ANNOTATION: "x"})
     assert not pod_endpoints(service(make), [replace(backend, metadata=mirror)], {}, "IPv4")
 
 
-@pytest.mark.attack("stolen board", "misleads controllers and monitoring")
-def test_an_address_that_no_slice_may_have_is_left_out(make):
-    liar = pod(make, "127.0.0.1")
-    liar = replace(liar, spec=replace(liar.spec, host_network=True))
-    assert len(pod_endpoints(service(make), [liar, pod(make)], {}, "IPv4")) == 1
+@pytest.mark.attack("stolen board", "misleads controllers and monitoring with false data")
+def test_pod_with_a_loopback_address_is_left_out_of_endpoint_slices(make):
+    loopback_pod = pod(make, "127.0.0.1")
+    loopback_pod = replace(loopback_pod, spec=replace(loopback_pod.spec, host_network=True))
+    assert len(pod_endpoints(service(make), [loopback_pod, pod(make)], {}, "IPv4")) == 1
 
 
-def test_families_are_kept_apart(make):
+def test_endpoints_contain_only_addresses_of_the_requested_ip_family(make):
     pods = [pod(make, "10.42.0.5"), pod(make, "fd00::5")]
     assert [b.endpoint.addresses for b in pod_endpoints(service(make), pods, {}, "IPv6")] == [("fd00::5",)]
 
 
-def test_named_ports_are_found_per_pod(make):
+def test_named_target_port_is_resolved_for_each_pod(make):
     named = service(make, core_v1.ServicePort(name="http", port=80, target_port="http", protocol="TCP"))
     pods = [
         pod(make, f"10.42.0.{n}", ports=(core_v1.ContainerPort(name="http", container_port=8000 + n),))
         for n in (1, 2)
     ]
     decided = plan(named, pod_endpoints(named, [*pods, pod(make, "10.42.0.9")], {}, "IPv4"), [], "IPv4")
-    ports = sorted(tuple(port.port for port in piece.ports) for piece in decided.create)
+    ports = sorted(tuple(port.port for port in endpoint_slice.ports) for endpoint_slice in decided.create)
     assert ports == [(), (8001,), (8002,)]
 
 
-def many(addresses):
+def ready_endpoints(addresses):
     conditions = discovery_v1.EndpointConditions(ready=True, serving=True, terminating=False)
     return [
         PodEndpoint(
@@ -98,49 +98,52 @@ def many(addresses):
     ]
 
 
-def applied(pieces, decided, make):
-    made = [
-        replace(piece, metadata=make.meta(f"s{number}-{len(pieces)}", labels=piece.metadata.labels))
-        for number, piece in enumerate(decided.create)
+def applied(slices, decided, make):
+    created = [
+        replace(
+            endpoint_slice,
+            metadata=make.meta(f"s{number}-{len(slices)}", labels=endpoint_slice.metadata.labels),
+        )
+        for number, endpoint_slice in enumerate(decided.create)
     ]
-    updated = {piece.metadata.uid: piece for piece in decided.update}
-    gone = {piece.metadata.uid for piece in decided.delete}
-    return [updated.get(p.metadata.uid, p) for p in pieces if p.metadata.uid not in gone] + made
+    updated = {endpoint_slice.metadata.uid: endpoint_slice for endpoint_slice in decided.update}
+    gone = {endpoint_slice.metadata.uid for endpoint_slice in decided.delete}
+    return [updated.get(p.metadata.uid, p) for p in slices if p.metadata.uid not in gone] + created
 
 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.sets(st.integers(0, 400), max_size=320), min_size=1, max_size=4))
-def test_slices_hold_exactly_the_endpoints_and_settle(make_any, histories):
+def test_endpoint_slices_converge_to_exactly_the_desired_endpoints(make_any, histories):
     web = service(make_any)
-    pieces = []
+    slices = []
     for addresses in histories:
-        wanted = many(addresses)
-        pieces = applied(pieces, plan(web, wanted, pieces, "IPv4"), make_any)
-        found = [endpoint.addresses for piece in pieces for endpoint in piece.endpoints]
-        assert sorted(found) == sorted(b.endpoint.addresses for b in wanted)
-        assert all(len(piece.endpoints) <= MAX_ENDPOINTS_PER_SLICE for piece in pieces)
-        assert pieces
-        again = plan(web, wanted, pieces, "IPv4")
+        desired = ready_endpoints(addresses)
+        slices = applied(slices, plan(web, desired, slices, "IPv4"), make_any)
+        found = [endpoint.addresses for endpoint_slice in slices for endpoint in endpoint_slice.endpoints]
+        assert sorted(found) == sorted(b.endpoint.addresses for b in desired)
+        assert all(len(endpoint_slice.endpoints) <= MAX_ENDPOINTS_PER_SLICE for endpoint_slice in slices)
+        assert slices
+        again = plan(web, desired, slices, "IPv4")
         assert (again.create, again.update, again.delete) == ((), (), ())
 
 
-def test_one_new_pod_changes_one_slice(make):
+def test_adding_one_pod_updates_only_one_endpoint_slice(make):
     web = service(make)
-    wanted = many(range(250))
-    pieces = applied([], plan(web, wanted, [], "IPv4"), make)
-    decided = plan(web, many(range(251)), pieces, "IPv4")
+    desired = ready_endpoints(range(250))
+    slices = applied([], plan(web, desired, [], "IPv4"), make)
+    decided = plan(web, ready_endpoints(range(251)), slices, "IPv4")
     assert (len(decided.create), len(decided.update), len(decided.delete)) == (0, 1, 0)
 
 
-def test_labels_say_whose_it_is(make):
-    (piece,) = plan(service(make, cluster_ip="None"), many({1}), [], "IPv4").create
-    assert piece.metadata.labels[SERVICE_NAME_LABEL] == "web"
-    assert MANAGED_BY_LABEL in piece.metadata.labels
-    assert HEADLESS in piece.metadata.labels
-    assert piece.metadata.owner_references[0].kind == "Service"
+def test_endpoint_slice_labels_and_owner_reference_identify_its_service(make):
+    (endpoint_slice,) = plan(service(make, cluster_ip="None"), ready_endpoints({1}), [], "IPv4").create
+    assert endpoint_slice.metadata.labels[SERVICE_NAME_LABEL] == "web"
+    assert MANAGED_BY_LABEL in endpoint_slice.metadata.labels
+    assert HEADLESS in endpoint_slice.metadata.labels
+    assert endpoint_slice.metadata.owner_references[0].kind == "Service"
 
 
-def test_the_older_form_separates_unready_and_leaves_out_terminating(make):
+def test_legacy_endpoints_list_unready_pods_separately_and_omit_terminating_pods(make):
     pods = [
         pod(make, "10.42.0.1"),
         pod(make, "10.42.0.2", ready=None),
@@ -164,12 +167,14 @@ def test_the_older_form_separates_unready_and_leaves_out_terminating(make):
         ("PreferSameNode", "", ("n1",), ()),
     ],
 )
-def test_hints_say_whom_an_endpoint_is_meant_for(make, distribution, zone, nodes, zones):
+def test_traffic_distribution_sets_zone_and_node_hints_on_ready_endpoints(
+    make, distribution, zone, nodes, zones
+):
     node = make.node("n1", labels={"topology.kubernetes.io/zone": zone} if zone else {})
-    wanted = service(make, traffic_distribution=distribution)
-    found = pod_endpoints(wanted, [pod(make), pod(make, "10.42.0.6", ready=None)], {"n1": node}, "IPv4")
+    desired = service(make, traffic_distribution=distribution)
+    found = pod_endpoints(desired, [pod(make), pod(make, "10.42.0.6", ready=None)], {"n1": node}, "IPv4")
     hints = found[0].endpoint.hints or discovery_v1.EndpointHints()
     assert tuple(hint.name for hint in hints.for_nodes) == nodes
     assert tuple(hint.name for hint in hints.for_zones) == zones
-    # One that gets nothing has none.
+    # An unready endpoint receives no traffic, so it has no hints.
     assert found[1].endpoint.hints is None

@@ -1,4 +1,4 @@
-"""Endpoints written by hand, as slices."""
+"""Tests how manually created Endpoints are mirrored to EndpointSlices."""
 
 from itertools import count
 
@@ -39,54 +39,62 @@ def subset(*ready, unready=(), port=80):
         (endpoints(), core_v1.Service(metadata=META, spec=core_v1.ServiceSpec(selector={"a": "b"})), False),
     ],
 )
-def test_what_is_mirrored(found, service, expected):
+def test_only_eligible_endpoints_of_a_service_without_a_selector_are_mirrored(found, service, expected):
     assert should_mirror(found, service) is expected
 
 
-def held(pieces):
+def slice_entries(slices):
     return {
-        (piece.address_type, piece.ports[0].port, end.addresses[0], end.conditions.ready)
-        for piece in pieces
-        for end in piece.endpoints
+        (endpoint_slice.address_type, endpoint_slice.ports[0].port, end.addresses[0], end.conditions.ready)
+        for endpoint_slice in slices
+        for end in endpoint_slice.endpoints
     }
 
 
-def test_a_slice_for_each_family_and_set_of_ports():
+def test_endpoints_are_mirrored_to_one_slice_per_ip_family_and_port_set():
     found = plan(
         endpoints(subset("192.0.2.1", "fd00::1", unready=["192.0.2.2"]), subset("192.0.2.1", port=81)), []
     )
-    assert held(found.create) == {
+    assert slice_entries(found.create) == {
         ("IPv4", 80, "192.0.2.1", True),
         ("IPv4", 80, "192.0.2.2", False),
         ("IPv6", 80, "fd00::1", True),
         ("IPv4", 81, "192.0.2.1", True),
     }
     assert len(found.create) == 3
-    for piece in found.create:
-        assert piece.metadata.labels == {"own": "x", SERVICE_NAME_LABEL: "s", MANAGED_BY_LABEL: MANAGER}
-        assert piece.metadata.owner_references[0].kind == "Endpoints"
+    for endpoint_slice in found.create:
+        assert endpoint_slice.metadata.labels == {
+            "own": "x",
+            SERVICE_NAME_LABEL: "s",
+            MANAGED_BY_LABEL: MANAGER,
+        }
+        assert endpoint_slice.metadata.owner_references[0].kind == "Endpoints"
 
 
 ADDRESSES = st.sets(st.integers(1, 250), max_size=250)
 
 
 @given(st.lists(ADDRESSES, min_size=1, max_size=4))
-def test_slices_hold_what_endpoints_say_however_they_change(states):
-    """Applied, a plan leads to exactly the wished endpoints, and to no more to do."""
+def test_mirrored_endpoint_slices_track_every_change_to_the_endpoints(states):
+    """Applying a plan produces exactly the desired endpoints, and the next plan is empty."""
     numbers = count()
-    pieces = {}
+    slices = {}
     for state in states:
-        wish = endpoints(subset(*(f"192.0.2.{number}" for number in sorted(state))))
-        decided = plan(wish, list(pieces.values()))
-        for piece in decided.create:
+        desired = endpoints(subset(*(f"192.0.2.{number}" for number in sorted(state))))
+        decided = plan(desired, list(slices.values()))
+        for endpoint_slice in decided.create:
             name = f"s-{next(numbers)}"
-            meta = msgspec.structs.replace(piece.metadata, name=name)
-            pieces[name] = msgspec.structs.replace(piece, metadata=meta)
-        pieces |= {piece.metadata.name: piece for piece in decided.update}
-        for piece in decided.delete:
-            del pieces[piece.metadata.name]
-        assert {address for _, _, address, _ in held(pieces.values())} == {f"192.0.2.{n}" for n in state}
-        assert sum(len(piece.endpoints) for piece in pieces.values()) == len(state)
-        assert all(0 < len(piece.endpoints) <= MAX_ENDPOINTS_PER_SLICE for piece in pieces.values())
-        again = plan(wish, list(pieces.values()))
+            meta = msgspec.structs.replace(endpoint_slice.metadata, name=name)
+            slices[name] = msgspec.structs.replace(endpoint_slice, metadata=meta)
+        slices |= {endpoint_slice.metadata.name: endpoint_slice for endpoint_slice in decided.update}
+        for endpoint_slice in decided.delete:
+            del slices[endpoint_slice.metadata.name]
+        assert {address for _, _, address, _ in slice_entries(slices.values())} == {
+            f"192.0.2.{n}" for n in state
+        }
+        assert sum(len(endpoint_slice.endpoints) for endpoint_slice in slices.values()) == len(state)
+        assert all(
+            0 < len(endpoint_slice.endpoints) <= MAX_ENDPOINTS_PER_SLICE for endpoint_slice in slices.values()
+        )
+        again = plan(desired, list(slices.values()))
         assert (again.create, again.update, again.delete) == ((), (), ())

@@ -1,4 +1,4 @@
-"""Topology-aware routing: who serves which zone (KEP-2433)."""
+"""Tests how topology-aware routing assigns endpoints to zones (KEP-2433)."""
 
 from collections import Counter
 
@@ -26,24 +26,24 @@ EVEN = {"a": 0.5, "b": 0.5}
     [
         ("ab", EVEN, "ab"),
         ("aabb", EVEN, "aabb"),
-        # Nobody may bear more than a fifth above its share: b gets one of a's.
+        # No endpoint may be overloaded by more than 20%, so zone b gets one endpoint from zone a.
         ("aaab", EVEN, "aaab".replace("aaa", "aab")),
         ("aaaa", EVEN, "aabb"),
         ("aaaa", {"a": 0.9, "b": 0.1}, "aaab"),
         ("aaaaaaaa", {"a": 0.9, "b": 0.1}, "aaaaaaab"),
-        # Fewer endpoints than zones: all serve all.
+        # With fewer endpoints than zones, there are no hints and every endpoint serves every zone.
         ("a", EVEN, None),
         ("ab", {"a": 1 / 3, "b": 1 / 3, "c": 1 / 3}, None),
-        # One zone, an endpoint without, or in one nobody knows.
+        # There are no hints with a single zone, or if an endpoint's zone is missing or unknown.
         ("aa", {}, None),
         ("abx", EVEN, None),
     ],
 )
-def test_which_zone_an_endpoint_serves(zones, parts, expected):
+def test_topology_hints_assign_endpoints_to_zones_in_proportion_to_cpu(zones, parts, expected):
     assert list(assign_zones(list(zones), parts)) == list(expected or [""] * len(zones))
 
 
-def test_those_that_take_no_connections_are_not_counted():
+def test_topology_hints_ignore_endpoints_that_receive_no_traffic():
     assert assign_zones(["a", None, "b", None], EVEN) == ["a", "", "b", ""]
 
 
@@ -51,7 +51,7 @@ def test_those_that_take_no_connections_are_not_counted():
     st.lists(st.sampled_from("abc"), max_size=30),
     st.lists(st.integers(1, 64), min_size=3, max_size=3),
 )
-def test_no_zone_bears_too_much_and_few_are_moved(zones, cpus):
+def test_topology_hints_overload_no_zone_and_move_as_few_endpoints_as_possible(zones, cpus):
     parts = {zone: cpu / sum(cpus) for zone, cpu in zip("abc", cpus, strict=True)}
     found = assign_zones(zones, parts)
     if any(found):
@@ -68,14 +68,14 @@ def test_no_zone_bears_too_much_and_few_are_moved(zones, cpus):
 
 
 def node(make, name, zone, cpu, *, ready="True", **labels):
-    made = make.node(name)
-    meta = replace(made.metadata, labels={**({ZONE: zone} if zone else {}), **labels})
+    node = make.node(name)
+    meta = replace(node.metadata, labels={**({ZONE: zone} if zone else {}), **labels})
     conditions = (core_v1.NodeCondition(type="Ready", status=ready),)
-    status = replace(made.status, allocatable={"cpu": cpu} if cpu else {}, conditions=conditions)
-    return replace(made, metadata=meta, status=status)
+    status = replace(node.status, allocatable={"cpu": cpu} if cpu else {}, conditions=conditions)
+    return replace(node, metadata=meta, status=status)
 
 
-def test_a_zones_share_is_that_of_its_ready_nodes(make):
+def test_zone_cpu_ratios_count_only_ready_worker_nodes(make):
     nodes = [
         node(make, "n1", "a", "4"),
         node(make, "n2", "b", "500m"),
@@ -89,15 +89,15 @@ def test_a_zones_share_is_that_of_its_ready_nodes(make):
     assert zone_cpu_ratios([*nodes, node(make, "n6", "a", "")]) == {}
 
 
-def test_hints_are_written_and_taken_away():
+def test_topology_hints_are_removed_when_cpu_ratios_per_zone_become_unavailable():
     conditions = discovery_v1.EndpointConditions(ready=True, serving=True, terminating=False)
     found = [
         PodEndpoint(discovery_v1.Endpoint(addresses=(f"10.0.0.{n}",), conditions=conditions, zone=zone), ())
         for n, zone in enumerate("aab")
     ]
-    told = add_topology_hints(found, {"a": 0.6, "b": 0.4})
-    assert [b.endpoint.hints.for_zones[0].name for b in told] == ["a", "a", "b"]
-    assert [b.endpoint.hints for b in add_topology_hints(told, {})] == [None] * 3
+    hinted = add_topology_hints(found, {"a": 0.6, "b": 0.4})
+    assert [b.endpoint.hints.for_zones[0].name for b in hinted] == ["a", "a", "b"]
+    assert [b.endpoint.hints for b in add_topology_hints(hinted, {})] == [None] * 3
 
 
 @pytest.mark.parametrize(
@@ -116,6 +116,6 @@ def test_hints_are_written_and_taken_away():
         ),
     ],
 )
-def test_who_wants_it(make, annotations, expected):
+def test_service_annotations_determine_whether_routing_is_topology_aware(make, annotations, expected):
     meta = replace(make.meta("web"), annotations=annotations)
     assert is_topology_aware(core_v1.Service(metadata=meta, spec=core_v1.ServiceSpec())) is expected

@@ -1,4 +1,4 @@
-"""Ownership: what may be deleted, and never more."""
+"""Tests the garbage collector's ownership graph and its decisions about which objects to delete."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -41,26 +41,26 @@ owners = st.dictionaries(st.sampled_from("abcde"), st.sampled_from(list(OwnerSta
     has_dependents=st.booleans(),
     finalizers=st.sets(st.sampled_from([FOREGROUND, ORPHAN, "x"])),
 )
-def test_nothing_with_a_live_owner_is_deleted(owners, has_dependents, finalizers):
+def test_garbage_collector_never_deletes_an_object_with_a_live_owner(owners, has_dependents, finalizers):
     decided = decide_deletion(
         item("it", *owners, finalizers=tuple(finalizers)), owners, has_dependents=has_dependents
     )
-    solid = {uid for uid, state in owners.items() if state is OwnerState.EXISTS}
-    if solid or not owners:
+    live_owners = {uid for uid, state in owners.items() if state is OwnerState.EXISTS}
+    if live_owners or not owners:
         assert decided.propagation == ""
-        assert decided.drop.isdisjoint(solid)
+        assert decided.drop.isdisjoint(live_owners)
     else:
         assert decided.propagation
 
 
-def test_dead_owners_are_forgotten_while_a_live_one_is_left():
+def test_reference_to_a_deleted_owner_is_removed_when_another_owner_exists():
     decided = decide_deletion(
         item("it", "a", "b"), {"a": OwnerState.EXISTS, "b": OwnerState.ABSENT}, has_dependents=False
     )
     assert decided == Decision(drop=frozenset({"b"}))
 
 
-def test_foreground_goes_down_the_tree():
+def test_foreground_deletion_propagates_to_dependents_that_have_dependents():
     assert (
         decide_deletion(
             item("it", "a"), {"a": OwnerState.DELETING_DEPENDENTS}, has_dependents=True
@@ -75,7 +75,7 @@ def test_foreground_goes_down_the_tree():
     )
 
 
-def test_an_object_being_deleted_is_left_alone():
+def test_garbage_collector_ignores_an_object_that_is_already_being_deleted():
     assert (
         decide_deletion(
             item("it", "a", deletion_timestamp=GONE), {"a": OwnerState.ABSENT}, has_dependents=False
@@ -90,7 +90,7 @@ links = st.lists(
 
 
 @given(links)
-def test_the_graph_knows_the_dependents_after_any_history(script):
+def test_ownership_graph_returns_the_correct_dependents_after_any_sequence_of_changes(script):
     graph = OwnershipGraph()
     model = {}
     for step, uid, owners in script:
@@ -106,14 +106,14 @@ def test_the_graph_knows_the_dependents_after_any_history(script):
         }
 
 
-def test_only_blocking_dependents_hold_up():
+def test_only_dependents_with_block_owner_deletion_block_their_owner():
     graph = OwnershipGraph()
     graph.set(item("x", "a"))
     graph.set(item("y", "a", block=False))
     assert [i.uid for i in graph.blocking("a")] == ["x"]
 
 
-def test_nobody_holds_up_a_deletion_from_another_namespace():
+def test_dependent_in_another_namespace_cannot_block_deletion_of_its_owner():
     graph = OwnershipGraph()
     own = item("own", "owner")
     foreign = ObjectNode(core.CONFIG_MAPS, Key("other", "foreign"), item("foreign", "owner").meta)

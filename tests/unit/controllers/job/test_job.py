@@ -1,4 +1,4 @@
-"""Job: its counting as a simulation, its decisions as a table, and the loop against the real API server."""
+"""Tests the Job controller with tables of decisions, a simulation of pod counting and the real API server."""
 
 import msgspec
 import pytest
@@ -19,7 +19,7 @@ from tests.support.controllers.jobs import NOW, job
 
 
 def pod(make, owner, name, *, phase="Running", index=None, failures=0, ago=1000.0, code=1, **meta):
-    made = new_pod(owner, index, failures=failures)
+    created = new_pod(owner, index, failures=failures)
     state = core_v1.ContainerState()
     if phase in {"Succeeded", "Failed"}:
         ended_at = format_time(NOW - ago)
@@ -31,24 +31,24 @@ def pod(make, owner, name, *, phase="Running", index=None, failures=0, ago=1000.
         name="c", image="i", image_id="", ready=False, restart_count=0, state=state
     )
     fields = {
-        "labels": made.metadata.labels,
-        "annotations": made.metadata.annotations,
+        "labels": created.metadata.labels,
+        "annotations": created.metadata.annotations,
         "finalizers": (TRACKING_FINALIZER,),
         **meta,
     }
     return core_v1.Pod(
         metadata=make.meta(name, owner=owner, created=NOW - 2000, **fields),
-        spec=made.spec,
+        spec=created.spec,
         status=core_v1.PodStatus(phase=phase, container_statuses=(found,)),
     )
 
 
 @given(st.sets(st.integers(0, 40)))
-def test_indexes_survive_being_text(indexes):
+def test_job_indexes_are_unchanged_after_formatting_and_parsing(indexes):
     assert parse_indexes(format_indexes(indexes), 41) == indexes
 
 
-def test_indexes_as_kubernetes_writes_them():
+def test_job_indexes_are_formatted_as_ranges_like_in_kubernetes():
     assert format_indexes([1, 3, 4, 5, 7, 9, 10]) == "1,3-5,7,9,10"
 
 
@@ -67,14 +67,14 @@ def test_indexes_as_kubernetes_writes_them():
         ({"completions": 2, "parallelism": 2}, "F", 2),
     ],
 )
-def test_how_many_pods_come(make, spec, phases, creates):
+def test_job_creates_pods_according_to_completions_and_parallelism(make, spec, phases, creates):
     owner = job(make, **spec)
     names = {"R": "Running", "S": "Succeeded", "F": "Failed"}
     pods = [pod(make, owner, f"p{n}", phase=names[letter]) for n, letter in enumerate(phases)]
     assert len(plan(owner, pods, NOW).create) == creates
 
 
-def test_a_failed_pod_is_replaced_after_a_pause_that_doubles(make):
+def test_failed_job_pod_is_replaced_after_exponential_backoff(make):
     owner = job(make)
     failed = [pod(make, owner, f"p{n}", phase="Failed", ago=5) for n in range(3)]
     decided = plan(owner, failed, NOW)
@@ -84,7 +84,7 @@ def test_a_failed_pod_is_replaced_after_a_pause_that_doubles(make):
 
 
 @pytest.mark.parametrize(("grace_seconds", "replacements"), [(30, 0), (0, 1)])
-def test_deleted_pod_of_an_index_is_replaced_once_it_has_stopped(make, grace_seconds, replacements):
+def test_deleted_pod_of_an_indexed_job_is_replaced_once_it_has_stopped(make, grace_seconds, replacements):
     owner = job(make, completion_mode="Indexed", backoff_limit_per_index=2, pod_replacement_policy="Failed")
     running = pod(make, owner, "p", index=0)
     metadata = msgspec.structs.replace(
@@ -106,14 +106,14 @@ def test_deleted_pod_of_an_index_is_replaced_once_it_has_stopped(make, grace_sec
         ({"active_deadline_seconds": 101}, 0, ""),
     ],
 )
-def test_how_it_fails(make, spec, failures, reason):
+def test_job_fails_when_it_exceeds_its_backoff_limit_or_deadline(make, spec, failures, reason):
     owner = job(make, **spec)
     pods = [pod(make, owner, f"p{n}", phase="Failed") for n in range(failures)]
     pods.append(pod(make, owner, "running"))
     decided = plan(owner, pods, NOW)
     conditions = {c.type: c.reason for c in decided.status.conditions}
     assert conditions == ({"FailureTarget": reason} if reason else {})
-    # Its last word waits until every pod is gone.
+    # The final Failed condition is added only after every pod is gone.
     assert [p.metadata.name for p in decided.delete_as_failed] == (["running"] if reason else [])
     if not reason and spec.get("active_deadline_seconds"):
         assert decided.requeue_after == 1.0
@@ -134,7 +134,9 @@ def rules(*found):
         ({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}, 1, "", 1),
     ],
 )
-def test_what_a_failed_pod_means(make, rule, code, verdict, failed):
+def test_pod_failure_policy_decides_whether_a_failure_counts_or_fails_the_job(
+    make, rule, code, verdict, failed
+):
     owner = job(make, pod_failure_policy=rules(rule), backoff_limit=3)
     decided = plan(owner, [pod(make, owner, "p", phase="Failed", code=code)], NOW)
     assert [c.reason for c in decided.status.conditions] == ([verdict] if verdict else [])
@@ -145,13 +147,13 @@ def test_what_a_failed_pod_means(make, rule, code, verdict, failed):
         )
 
 
-def test_indexed_pods_have_an_index_and_each_index_succeeds_once(make):
+def test_indexed_job_gives_each_pod_an_index_and_runs_one_pod_per_index(make):
     owner = job(make, completions=4, parallelism=3, completion_mode="Indexed")
-    assert [wanted.index for wanted in plan(owner, [], NOW).create] == [0, 1, 2]
-    made = new_pod(owner, 2)
-    assert made.metadata.generate_name == "sum-2-"
-    assert made.spec.hostname == "sum-2"
-    assert made.spec.containers[0].env[0].name == "JOB_COMPLETION_INDEX"
+    assert [planned.index for planned in plan(owner, [], NOW).create] == [0, 1, 2]
+    created = new_pod(owner, 2)
+    assert created.metadata.generate_name == "sum-2-"
+    assert created.spec.hostname == "sum-2"
+    assert created.spec.containers[0].env[0].name == "JOB_COMPLETION_INDEX"
     pods = [
         pod(make, owner, "a", phase="Succeeded", index=1),
         pod(make, owner, "b", index=0),
@@ -161,10 +163,10 @@ def test_indexed_pods_have_an_index_and_each_index_succeeds_once(make):
     assert decided.status.completed_indexes == "1"
     assert decided.status.succeeded == 1
     assert [p.metadata.name for p in decided.delete_uncounted] == ["c"]
-    assert [wanted.index for wanted in decided.create] == [2, 3]
+    assert [planned.index for planned in decided.create] == [2, 3]
 
 
-def test_failures_are_limited_index_by_index(make):
+def test_job_backoff_limit_per_index_is_applied_to_each_index_separately(make):
     owner = job(
         make,
         completions=3,
@@ -182,14 +184,14 @@ def test_failures_are_limited_index_by_index(make):
     decided = plan(owner, pods, NOW)
     assert decided.status.failed_indexes == "1"
     assert decided.status.completed_indexes == "2"
-    assert [(wanted.index, wanted.failures) for wanted in decided.create] == [(0, 1)]
-    # The failure that its successor must know of is kept.
+    assert [(planned.index, planned.failures) for planned in decided.create] == [(0, 1)]
+    # Pod "a" keeps its finalizer, because its replacement must inherit the failure count.
     assert sorted(p.metadata.name for p in decided.finalize) == ["b", "c"]
     over = plan(owner, [*pods[1:], pod(make, owner, "d", phase="Succeeded", index=0)], NOW)
     assert [(c.type, c.reason) for c in over.status.conditions] == [("FailureTarget", "FailedIndexes")]
 
 
-def test_a_job_on_its_way_out_keeps_no_pod_for_a_successor(make):
+def test_terminating_job_removes_the_finalizer_of_a_failed_pod_awaiting_replacement(make):
     owner = job(make, completion_mode="Indexed", backoff_limit_per_index=2)
     failed = pod(make, owner, "p", phase="Failed", index=0, ago=1)
     assert plan(owner, [failed], NOW).finalize == []
@@ -197,7 +199,7 @@ def test_a_job_on_its_way_out_keeps_no_pod_for_a_successor(make):
     assert plan(msgspec.structs.replace(owner, metadata=meta), [failed], NOW).finalize == [failed]
 
 
-def test_a_success_policy_ends_the_job_early(make):
+def test_success_policy_completes_a_job_early(make):
     policy = batch_v1.SuccessPolicy(
         rules=(batch_v1.SuccessPolicyRule(succeeded_indexes="0,2", succeeded_count=1),)
     )
@@ -210,7 +212,7 @@ def test_a_success_policy_ends_the_job_early(make):
     assert [p.metadata.name for p in decided.delete_as_failed] == ["b"]
 
 
-def test_suspending_stops_the_pods_and_resuming_starts_the_clock_anew(make):
+def test_suspending_a_job_deletes_its_pods_and_resuming_resets_its_start_time(make):
     owner = job(make, suspend=True)
     decided = plan(owner, [pod(make, owner, "a")], NOW)
     assert [p.metadata.name for p in decided.delete_uncounted] == ["a"]
@@ -231,7 +233,7 @@ def test_suspending_stops_the_pods_and_resuming_starts_the_clock_anew(make):
     crashes=st.lists(st.booleans(), min_size=60, max_size=60),
 )
 @settings(max_examples=200, deadline=None)
-def test_every_pod_counts_once_whenever_the_controller_dies(
+def test_job_counts_every_pod_exactly_once_despite_controller_crashes(
     make_any, completions, parallelism, indexed, outcomes, crashes
 ):
     owner = job(
@@ -245,7 +247,7 @@ def test_every_pod_counts_once_whenever_the_controller_dies(
     pods = {}
     now = NOW
     results = iter(outcomes)
-    dies = iter(crashes)
+    crash_schedule = iter(crashes)
     failed = succeeded = 0
     for _ in range(60):
         decided = plan(owner, list(pods.values()), now)
@@ -253,7 +255,7 @@ def test_every_pod_counts_once_whenever_the_controller_dies(
         owner = msgspec.structs.replace(owner, status=decided.status)
         if is_finished(owner.status) and not decided.finalize:
             break
-        if next(dies):  # between the status and everything else
+        if next(crash_schedule):  # Crash after the status update and before all other actions.
             continue
         for found in decided.finalize:
             meta = msgspec.structs.replace(pods[found.metadata.name].metadata, finalizers=())
@@ -263,20 +265,22 @@ def test_every_pod_counts_once_whenever_the_controller_dies(
         for found in decided.delete_uncounted:
             del pods[found.metadata.name]
         for found in decided.delete_as_failed:
-            # Its finalizer keeps it until it is counted.
+            # The finalizer keeps the pod until it is counted.
             meta = msgspec.structs.replace(found.metadata, deletion_timestamp=format_time(now))
             pods[found.metadata.name] = msgspec.structs.replace(found, metadata=meta)
             failed += 1
-        for wanted in decided.create:
+        for planned in decided.create:
             name = f"p{len(pods)}-{now}"
-            pods[name] = pod(make_any, owner, name, index=wanted.index, failures=wanted.failures)
+            pods[name] = pod(make_any, owner, name, index=planned.index, failures=planned.failures)
         for name, found in list(pods.items()):
             if found.status.phase == "Running" and not found.metadata.deletion_timestamp:
                 success = next(results, True)
                 failed = failed + (not success)
                 succeeded = succeeded + success
-                made = pod(make_any, owner, name, phase="Succeeded" if success else "Failed", ago=NOW - now)
-                pods[name] = msgspec.structs.replace(found, status=made.status)
+                created = pod(
+                    make_any, owner, name, phase="Succeeded" if success else "Failed", ago=NOW - now
+                )
+                pods[name] = msgspec.structs.replace(found, status=created.status)
                 break
         now += 700
     status = owner.status
@@ -287,70 +291,70 @@ def test_every_pod_counts_once_whenever_the_controller_dies(
     assert not any(TRACKING_FINALIZER in found.metadata.finalizers for found in pods.values())
 
 
-# --- the loop
+# Tests against the API server.
 
 
-async def test_a_job_runs_to_its_end(world):
-    await world.node("n1")
+async def test_indexed_job_runs_to_completion_and_its_pods_are_deleted_with_it(control_plane):
+    await control_plane.node("n1")
     template = core_v1.PodTemplateSpec(
         spec=core_v1.PodSpec(containers=(core_v1.Container(name="c", image="i"),), restart_policy="Never")
     )
     spec = batch_v1.JobSpec(template=template, completions=3, parallelism=2, completion_mode="Indexed")
     meta = meta_v1.ObjectMeta(name="sum", namespace="default")
-    await world.client.create(batch.JOBS, batch_v1.Job(metadata=meta, spec=spec))
+    await control_plane.client.create(batch.JOBS, batch_v1.Job(metadata=meta, spec=spec))
 
     async def finish():
-        for found in await world.list(core.PODS, namespace="default"):
+        for found in await control_plane.list(core.PODS, namespace="default"):
             if found.status.phase == "Running":
                 status = {"status": {"phase": "Succeeded"}}
                 key = Key("default", found.metadata.name)
-                await world.client.patch(core.PODS, key, status, subresource="status")
-        current = await world.client.get(batch.JOBS, Key("default", "sum"))
+                await control_plane.client.patch(core.PODS, key, status, subresource="status")
+        current = await control_plane.client.get(batch.JOBS, Key("default", "sum"))
         return current if is_finished(current.status) else None
 
-    done = await world.eventually(finish)
+    done = await control_plane.eventually(finish)
     assert done.status.succeeded == 3
     assert done.status.completed_indexes == "0-2"
     assert done.status.completion_time
     assert [c.type for c in done.status.conditions] == ["SuccessCriteriaMet", "Complete"]
-    await world.quiet()
-    pods = await world.list(core.PODS, namespace="default")
+    await control_plane.quiet()
+    pods = await control_plane.list(core.PODS, namespace="default")
     assert sorted(p.metadata.annotations[COMPLETION_INDEX] for p in pods) == ["0", "1", "2"]
     assert all(not p.metadata.finalizers for p in pods)
-    # Its pods go with it, the unfinished ones too.
-    await world.client.delete(batch.JOBS, Key("default", "sum"), propagation="Background")
+    # Deleting the Job deletes all of its pods, including unfinished ones.
+    await control_plane.client.delete(batch.JOBS, Key("default", "sum"), propagation="Background")
 
     async def gone():
-        return not await world.list(core.PODS, namespace="default")
+        return not await control_plane.list(core.PODS, namespace="default")
 
-    await world.eventually(gone)
-
-
-async def without_labels(world, key):
-    labels = dict.fromkeys((await world.client.get(core.PODS, key)).metadata.labels)
-    await world.client.patch(core.PODS, key, {"metadata": {"labels": labels}})
-    await world.client.delete(core.PODS, key)
+    await control_plane.eventually(gone)
 
 
-async def without_job(world, key):
-    # As `DELETE` does that does not say what becomes of the pods.
-    await world.client.delete(batch.JOBS, Key("batch", "sum"))
-
-    async def is_let_go():
-        return not (await world.client.get(core.PODS, key)).metadata.finalizers
-
-    await world.eventually(is_let_go)
-    await world.client.delete(core.PODS, key)
+async def without_labels(control_plane, key):
+    labels = dict.fromkeys((await control_plane.client.get(core.PODS, key)).metadata.labels)
+    await control_plane.client.patch(core.PODS, key, {"metadata": {"labels": labels}})
+    await control_plane.client.delete(core.PODS, key)
 
 
-async def never_started(world, key):
-    await world.client.delete(core.PODS, key)
+async def without_job(control_plane, key):
+    # Delete without a propagation policy, like a plain DELETE request.
+    await control_plane.client.delete(batch.JOBS, Key("batch", "sum"))
+
+    async def finalizer_removed():
+        return not (await control_plane.client.get(core.PODS, key)).metadata.finalizers
+
+    await control_plane.eventually(finalizer_removed)
+    await control_plane.client.delete(core.PODS, key)
 
 
-async def with_its_namespace(world, key):
-    # It waits for its successor, which cannot be made any more.
-    await world.client.patch(core.PODS, key, {"status": {"phase": "Failed"}}, subresource="status")
-    await world.client.delete(core.NAMESPACES, Key("", "batch"))
+async def never_started(control_plane, key):
+    await control_plane.client.delete(core.PODS, key)
+
+
+async def with_its_namespace(control_plane, key):
+    # The failed pod waits for a replacement, which cannot be created in a terminating namespace.
+    await control_plane.client.patch(core.PODS, key, {"status": {"phase": "Failed"}}, subresource="status")
+    await control_plane.client.delete(core.NAMESPACES, Key("", "batch"))
 
 
 @pytest.mark.parametrize(
@@ -362,54 +366,56 @@ async def with_its_namespace(world, key):
         (with_its_namespace, {"completions": 1, "completion_mode": "Indexed", "backoff_limit_per_index": 2}),
     ],
 )
-async def test_a_deleted_pod_goes_whatever_became_of_its_job(world, delete, spec):
+async def test_job_tracking_finalizer_never_blocks_deletion_of_a_pod(control_plane, delete, spec):
     if delete is not never_started:
-        await world.node("n1")
-    await world.client.create(core.NAMESPACES, core_v1.Namespace(metadata=meta_v1.ObjectMeta(name="batch")))
+        await control_plane.node("n1")
+    await control_plane.client.create(
+        core.NAMESPACES, core_v1.Namespace(metadata=meta_v1.ObjectMeta(name="batch"))
+    )
     template = core_v1.PodTemplateSpec(
         spec=core_v1.PodSpec(containers=(core_v1.Container(name="c", image="i"),), restart_policy="Never")
     )
     meta = meta_v1.ObjectMeta(name="sum", namespace="batch")
-    await world.client.create(
+    await control_plane.client.create(
         batch.JOBS, batch_v1.Job(metadata=meta, spec=batch_v1.JobSpec(template=template, **spec))
     )
 
-    async def made():
-        return await world.list(core.PODS, namespace="batch")
+    async def created():
+        return await control_plane.list(core.PODS, namespace="batch")
 
-    (found,) = await world.eventually(made)
-    await delete(world, key_of(found))
+    (found,) = await control_plane.eventually(created)
+    await delete(control_plane, key_of(found))
 
     async def gone():
-        return found.metadata.uid not in {pod.metadata.uid for pod in await made()}
+        return found.metadata.uid not in {pod.metadata.uid for pod in await created()}
 
-    await world.eventually(gone)
+    await control_plane.eventually(gone)
 
 
-async def test_who_stops_and_resumes_a_job_reads_of_it(world):
+async def test_suspending_and_resuming_a_job_records_events(control_plane):
     template = core_v1.PodTemplateSpec(
         spec=core_v1.PodSpec(containers=(core_v1.Container(name="c", image="i"),), restart_policy="Never")
     )
     meta = meta_v1.ObjectMeta(name="sum", namespace="default")
     spec = batch_v1.JobSpec(template=template, suspend=True)
-    await world.client.create(batch.JOBS, batch_v1.Job(metadata=meta, spec=spec))
+    await control_plane.client.create(batch.JOBS, batch_v1.Job(metadata=meta, spec=spec))
 
-    async def told(*reasons):
-        events = await world.list(core.EVENTS, namespace="default")
+    async def has_events(*reasons):
+        events = await control_plane.list(core.EVENTS, namespace="default")
         return [e.reason for e in events if e.involved_object.kind == "Job"] == list(reasons)
 
-    await world.eventually(lambda: told("Suspended"))
-    await world.client.patch(batch.JOBS, Key("default", "sum"), {"spec": {"suspend": False}})
-    await world.eventually(lambda: told("Suspended", "Resumed", "SuccessfulCreate"))
+    await control_plane.eventually(lambda: has_events("Suspended"))
+    await control_plane.client.patch(batch.JOBS, Key("default", "sum"), {"spec": {"suspend": False}})
+    await control_plane.eventually(lambda: has_events("Suspended", "Resumed", "SuccessfulCreate"))
 
 
-def test_failures_are_told_to_the_successor(make):
+def test_replacement_job_pod_is_annotated_with_the_failure_count_of_its_index(make):
     owner = job(make, completions=1, completion_mode="Indexed", backoff_limit_per_index=3)
     assert new_pod(owner, 0, failures=2).metadata.annotations[INDEX_FAILURE_COUNT] == "2"
 
 
 @pytest.mark.parametrize(
-    ("how", "ttl", "deleted", "expected"),
+    ("condition_type", "ttl", "deleted", "expected"),
     [
         ("Complete", 60, "", NOW + 60),
         ("Failed", 0, "", NOW),
@@ -418,9 +424,11 @@ def test_failures_are_told_to_the_successor(make):
         ("Complete", 60, "2026-01-01T00:00:00Z", None),
     ],
 )
-def test_when_an_ended_job_goes(make, how, ttl, deleted, expected):
+def test_finished_job_expires_after_its_ttl(make, condition_type, ttl, deleted, expected):
     ended_job = job(make, ttl_seconds_after_finished=ttl)
-    condition = batch_v1.JobCondition(type=how, status="True", last_transition_time=format_time(NOW))
+    condition = batch_v1.JobCondition(
+        type=condition_type, status="True", last_transition_time=format_time(NOW)
+    )
     ended_job = msgspec.structs.replace(
         ended_job,
         status=batch_v1.JobStatus(conditions=(condition,)),

@@ -1,4 +1,4 @@
-"""Nodes get their shares of the cluster's pod addresses, of both families in a dual-stack cluster."""
+"""Tests that each node gets a pod CIDR of both IP families in a dual-stack cluster."""
 
 import asyncio
 
@@ -30,8 +30,8 @@ async def client(api_client):
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def share(client, name):
-    """Make a node and return what it is given."""
+async def assigned_cidrs(client, name):
+    """Create a node and return the pod CIDRs that are assigned to it."""
     await client.create(core.NODES, core_v1.Node(metadata=meta_v1.ObjectMeta(name=name)))
     async with asyncio.timeout(30):
         while True:
@@ -42,11 +42,11 @@ async def share(client, name):
             await asyncio.sleep(0.02)
 
 
-async def test_every_node_gets_a_share_of_both(client):
-    assert await share(client, "a") == ("10.42.0.0/24", "fd00:42::/64")
-    assert await share(client, "b") == ("10.42.1.0/24", "fd00:42:0:1::/64")
+async def test_every_node_gets_an_ipv4_and_an_ipv6_pod_cidr_in_a_dual_stack_cluster(client):
+    assert await assigned_cidrs(client, "a") == ("10.42.0.0/24", "fd00:42::/64")
+    assert await assigned_cidrs(client, "b") == ("10.42.1.0/24", "fd00:42:0:1::/64")
     await client.delete(core.NODES, Key("", "a"))
-    assert await share(client, "c") in {
+    assert await assigned_cidrs(client, "c") in {
         ("10.42.0.0/24", "fd00:42::/64"),
         ("10.42.2.0/24", "fd00:42:0:2::/64"),
     }

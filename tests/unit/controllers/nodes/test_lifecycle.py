@@ -1,4 +1,4 @@
-"""Lost nodes against the real API server, with a clock of our own."""
+"""Tests how offline nodes are handled, with the real API server and a fake clock."""
 
 import asyncio
 import re
@@ -24,8 +24,8 @@ from edgekube.lib.clock import format_micro_time
 from tests.support import waiting
 
 
-class Lab:
-    """Two nodes, their leases, and a clock; reconciles when told."""
+class LifecycleHarness:
+    """Runs the node lifecycle and taint eviction reconcilers on demand, with a fake clock."""
 
     def __init__(self, client, transport):
         self.now = time.time()
@@ -50,12 +50,12 @@ class Lab:
 
     async def node(self, name):
         meta = meta_v1.ObjectMeta(name=name)
-        made = await self.client.create(core.NODES, core_v1.Node(metadata=meta))
-        await self.alive(made)
+        created = await self.client.create(core.NODES, core_v1.Node(metadata=meta))
+        await self.report_ready(created)
         meta = meta_v1.ObjectMeta(name=name, namespace="kube-node-lease")
         await self.client.create(coordination.LEASES, coordination_v1.Lease(metadata=meta))
 
-    async def alive(self, node):
+    async def report_ready(self, node):
         status = {"conditions": [{"type": "Ready", "status": "True", "reason": "KubeletReady"}]}
         await self.client.patch(
             core.NODES, Key("", node.metadata.name), {"status": status}, subresource="status"
@@ -67,15 +67,15 @@ class Lab:
             coordination.LEASES, key, {"spec": {"renewTime": format_micro_time(self.now)}}
         )
 
-    async def spend(self, seconds):
-        """Let time pass, looking as often as the loop would."""
+    async def advance(self, seconds):
+        """Advance both clocks, and reconcile once per simulated second."""
         for _ in range(seconds):
             self.now = self.now + 1
             self.tick = self.tick + 1
             await self.lifecycle.reconcile(ALL)
 
-    async def look(self):
-        # The caches are filled by the API's own answers.
+    async def refresh_and_reconcile(self):
+        # Fill the caches by listing from the API server.
         for informer in self.informers:
             await informer._list()
         return await self.lifecycle.reconcile(ALL)
@@ -86,93 +86,93 @@ class Lab:
 
 
 @pytest.fixture
-async def lab(api_client, api_carrier):
-    lab = Lab(api_client, api_carrier)
+async def harness(api_client, api_transport):
+    harness = LifecycleHarness(api_client, api_transport)
     for name in ("n1", "n2"):
-        await lab.node(name)
-    return lab
+        await harness.node(name)
+    return harness
 
 
-async def test_a_silent_node_is_lost_and_found(lab):
-    again = await lab.look()
+async def test_node_that_stops_renewing_its_lease_is_tainted_until_it_recovers(harness):
+    again = await harness.refresh_and_reconcile()
     assert 39 < again <= 41
-    await lab.spend(30)
-    await lab.renew("n1")
-    await lab.look()
-    await lab.spend(20)
-    await lab.look()
-    assert await lab.taints("n1") == set()
-    assert await lab.taints("n2") == {(UNREACHABLE, NO_SCHEDULE), (UNREACHABLE, NO_EXECUTE)}
-    node = await lab.client.get(core.NODES, Key("", "n2"))
+    await harness.advance(30)
+    await harness.renew("n1")
+    await harness.refresh_and_reconcile()
+    await harness.advance(20)
+    await harness.refresh_and_reconcile()
+    assert await harness.taints("n1") == set()
+    assert await harness.taints("n2") == {(UNREACHABLE, NO_SCHEDULE), (UNREACHABLE, NO_EXECUTE)}
+    node = await harness.client.get(core.NODES, Key("", "n2"))
     assert [c.status for c in node.status.conditions if c.type == "Ready"] == ["Unknown"]
-    before = len(lab.transport.writes)
-    await lab.look()
-    assert len(lab.transport.writes) == before
-    await lab.alive(node)
-    await lab.renew("n2")
-    await lab.look()
-    assert await lab.taints("n2") == set()
+    before = len(harness.transport.writes)
+    await harness.refresh_and_reconcile()
+    assert len(harness.transport.writes) == before
+    await harness.report_ready(node)
+    await harness.renew("n2")
+    await harness.refresh_and_reconcile()
+    assert await harness.taints("n2") == set()
 
 
-async def test_a_clock_set_right_loses_no_node_and_drives_no_pod_away(lab):
-    """The server boots with yesterday's time, and NTP corrects it."""
-    await lab.look()
-    lab.now += 86400
-    await lab.look()
+async def test_wall_clock_jump_does_not_taint_nodes_as_unreachable(harness):
+    """The server boots with yesterday's date, and NTP corrects it."""
+    await harness.refresh_and_reconcile()
+    harness.now += 86400
+    await harness.refresh_and_reconcile()
     for name in ("n1", "n2"):
-        assert await lab.taints(name) == set()
+        assert await harness.taints(name) == set()
 
 
-async def test_a_server_that_was_late_itself_calls_nobody_lost(lab):
-    await lab.look()
-    lab.tick += 300
-    await lab.look()
-    assert await lab.taints("n2") == set()
-    await lab.renew("n1")
-    await lab.look()
-    await lab.spend(41)
-    assert (UNREACHABLE, NO_EXECUTE) not in await lab.taints("n2")
+async def test_server_that_was_stalled_does_not_mark_nodes_unreachable(harness):
+    await harness.refresh_and_reconcile()
+    harness.tick += 300
+    await harness.refresh_and_reconcile()
+    assert await harness.taints("n2") == set()
+    await harness.renew("n1")
+    await harness.refresh_and_reconcile()
+    await harness.advance(41)
+    assert (UNREACHABLE, NO_EXECUTE) not in await harness.taints("n2")
 
 
-async def test_a_connected_node_lives_however_late_its_lease_is(lab):
-    lab.connected.add("n1")
-    await lab.look()
-    await lab.spend(60)
-    assert await lab.taints("n1") == set()
-    assert (UNREACHABLE, NO_EXECUTE) in await lab.taints("n2")
+async def test_connected_node_is_not_tainted_even_if_its_lease_is_stale(harness):
+    harness.connected.add("n1")
+    await harness.refresh_and_reconcile()
+    await harness.advance(60)
+    assert await harness.taints("n1") == set()
+    assert (UNREACHABLE, NO_EXECUTE) in await harness.taints("n2")
 
 
-async def test_a_large_fleet_has_longer_to_connect_to_a_new_server(lab, monkeypatch):
-    monkeypatch.setattr("edgekube.api.edge.offline_pods.PROMPT_BOARDS", 1)
-    monkeypatch.setattr("edgekube.api.edge.offline_pods.SECONDS_PER_BOARD", 30)
-    lab.connected.add("n1")
-    await lab.look()
-    await lab.spend(60)
-    assert await lab.taints("n2") == set()
-    await lab.spend(20)
-    assert (UNREACHABLE, NO_EXECUTE) in await lab.taints("n2")
+async def test_large_fleet_gets_extra_time_to_reconnect_after_a_server_start(harness, monkeypatch):
+    monkeypatch.setattr("edgekube.api.edge.offline_pods.NODES_WITHOUT_EXTRA_GRACE", 1)
+    monkeypatch.setattr("edgekube.api.edge.offline_pods.RECONNECT_SECONDS_PER_NODE", 30)
+    harness.connected.add("n1")
+    await harness.refresh_and_reconcile()
+    await harness.advance(60)
+    assert await harness.taints("n2") == set()
+    await harness.advance(20)
+    assert (UNREACHABLE, NO_EXECUTE) in await harness.taints("n2")
 
 
-async def test_when_all_are_silent_the_master_is_cut_off(lab):
-    await lab.look()
-    await lab.spend(100)
-    await lab.look()
+async def test_no_execute_taint_is_withheld_while_all_nodes_are_offline(harness):
+    await harness.refresh_and_reconcile()
+    await harness.advance(100)
+    await harness.refresh_and_reconcile()
     for name in ("n1", "n2"):
-        assert await lab.taints(name) == {(UNREACHABLE, NO_SCHEDULE)}
-    # One is heard of again: the other gets its full time.
-    await lab.renew("n1")
-    await lab.alive(await lab.client.get(core.NODES, Key("", "n1")))
-    await lab.look()
-    assert (UNREACHABLE, NO_EXECUTE) not in await lab.taints("n2")
-    await lab.spend(30)
-    await lab.renew("n1")
-    await lab.look()
-    await lab.spend(20)
-    await lab.look()
-    assert (UNREACHABLE, NO_EXECUTE) in await lab.taints("n2")
+        assert await harness.taints(name) == {(UNREACHABLE, NO_SCHEDULE)}
+    # One node reconnects. The other now gets a full grace period.
+    await harness.renew("n1")
+    await harness.report_ready(await harness.client.get(core.NODES, Key("", "n1")))
+    await harness.refresh_and_reconcile()
+    assert (UNREACHABLE, NO_EXECUTE) not in await harness.taints("n2")
+    await harness.advance(30)
+    await harness.renew("n1")
+    await harness.refresh_and_reconcile()
+    await harness.advance(20)
+    await harness.refresh_and_reconcile()
+    assert (UNREACHABLE, NO_EXECUTE) in await harness.taints("n2")
 
 
-async def test_the_loop_finds_out_by_itself(api_client):
+async def test_running_node_lifecycle_controller_taints_and_untaints_an_offline_node(api_client):
     names = ("n1", "n2")
     now = time.time()
     informers = Informers(api_client)
@@ -182,9 +182,9 @@ async def test_the_loop_finds_out_by_itself(api_client):
         ControllerContext(api_client, informers, options, EventBroadcaster(api_client, options.clock))
     )
     tasks = [asyncio.create_task(part.run()) for part in (informers, controller)]
-    lab = Lab(api_client, None)
+    harness = LifecycleHarness(api_client, None)
     for name in names:
-        await lab.node(name)
+        await harness.node(name)
 
     async def eventually(check):
         await waiting.until(check, seconds=20, interval=0.01)
@@ -195,7 +195,7 @@ async def test_the_loop_finds_out_by_itself(api_client):
         return set(leases) == set(controller.reconciler._heartbeats) == set(names) and not is_busy
 
     async def lost():
-        return (UNREACHABLE, NO_EXECUTE) in await lab.taints("n2")
+        return (UNREACHABLE, NO_EXECUTE) in await harness.taints("n2")
 
     async def noticed():
         found = informers.of(coordination.LEASES).get(Key("kube-node-lease", "n1"))
@@ -203,107 +203,112 @@ async def test_the_loop_finds_out_by_itself(api_client):
 
     await eventually(known)
     clock[0] += 41
-    lab.now = clock[0]
-    await lab.renew("n1")
+    harness.now = clock[0]
+    await harness.renew("n1")
     await eventually(noticed)
     controller.queue.add(ALL)
     await eventually(lost)
-    assert await lab.taints("n1") == set()
-    await lab.renew("n2")
-    await lab.alive(await api_client.get(core.NODES, Key("", "n2")))
-    await eventually(lambda: _none(lab))
+    assert await harness.taints("n1") == set()
+    await harness.renew("n2")
+    await harness.report_ready(await api_client.get(core.NODES, Key("", "n2")))
+    await eventually(lambda: _n2_has_no_taints(harness))
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _none(lab):
-    return await lab.taints("n2") == set()
+async def _n2_has_no_taints(harness):
+    return await harness.taints("n2") == set()
 
 
-async def test_stopping_the_only_ready_node_drives_nobody_out(lab):
+async def test_no_execute_taint_is_withheld_when_all_agents_are_stopped(harness):
     stopped = {"conditions": [{"type": "Ready", "status": "False", "reason": "KubeletStopped"}]}
     for name in ("n1", "n2"):
-        await lab.client.patch(core.NODES, Key("", name), {"status": stopped}, subresource="status")
-    await lab.look()
-    assert await lab.taints("n1") == {(NOT_READY, NO_SCHEDULE)}
+        await harness.client.patch(core.NODES, Key("", name), {"status": stopped}, subresource="status")
+    await harness.refresh_and_reconcile()
+    assert await harness.taints("n1") == {(NOT_READY, NO_SCHEDULE)}
 
 
-async def test_a_jobs_pods_on_a_lost_node_go_when_their_patience_is_over(lab):
-    await lab.client.create(
+async def test_job_pod_on_an_offline_node_is_evicted_when_its_toleration_expires(harness):
+    await harness.client.create(
         core.SERVICE_ACCOUNTS,
         core_v1.ServiceAccount(metadata=meta_v1.ObjectMeta(name="default", namespace="default")),
     )
     spec = core_v1.PodSpec(node_name="n2", containers=(core_v1.Container(name="c", image="web:1"),))
     job = meta_v1.OwnerReference(api_version="batch/v1", kind="Job", name="j", uid="j", controller=True)
-    made = await lab.client.create(
+    created = await harness.client.create(
         core.PODS,
         core_v1.Pod(
             metadata=meta_v1.ObjectMeta(name="p", namespace="default", owner_references=(job,)), spec=spec
         ),
     )
-    assert {t.toleration_seconds for t in made.spec.tolerations} == {300}
-    await lab.look()
-    await lab.spend(30)
-    await lab.renew("n1")
-    await lab.look()
-    await lab.spend(20)
-    await lab.look()
+    assert {t.toleration_seconds for t in created.spec.tolerations} == {300}
+    await harness.refresh_and_reconcile()
+    await harness.advance(30)
+    await harness.renew("n1")
+    await harness.refresh_and_reconcile()
+    await harness.advance(20)
+    await harness.refresh_and_reconcile()
     key = Key("default", "p")
-    assert list(lab.eviction.keys_of_pod(made)) == [key]
-    again = await lab.eviction.reconcile(key)
+    assert list(harness.eviction.keys_of_pod(created)) == [key]
+    again = await harness.eviction.reconcile(key)
     assert 298 <= again <= 300
-    lab.now += 86400
-    assert 298 <= await lab.eviction.reconcile(key) <= 300, "only the clock was set"
-    lab.tick += 301
-    await lab.eviction.reconcile(key)
-    assert (await lab.client.get(core.PODS, key)).metadata.deletion_timestamp
+    harness.now += 86400
+    assert 298 <= await harness.eviction.reconcile(key) <= 300, (
+        "a wall clock jump must not shorten the toleration"
+    )
+    harness.tick += 301
+    await harness.eviction.reconcile(key)
+    assert (await harness.client.get(core.PODS, key)).metadata.deletion_timestamp
     await asyncio.sleep(0)
 
 
-async def test_a_node_out_of_service_frees_its_pods(lab):
-    """As the guide for nodes without power has it: kubectl taint nodes n2 …/out-of-service=nodeshutdown:NoExecute."""
-    await lab.client.create(
+async def test_out_of_service_taint_force_deletes_pods_once_the_node_is_not_ready(harness):
+    """This follows the guide for nodes that have lost power.
+
+    The guide sets the taint `out-of-service=nodeshutdown:NoExecute` with `kubectl taint`.
+    """
+    await harness.client.create(
         core.SERVICE_ACCOUNTS,
         core_v1.ServiceAccount(metadata=meta_v1.ObjectMeta(name="default", namespace="default")),
     )
     spec = core_v1.PodSpec(node_name="n2", containers=(core_v1.Container(name="c", image="web:1"),))
     meta = meta_v1.ObjectMeta(name="db-0", namespace="default")
-    await lab.client.create(core.PODS, core_v1.Pod(metadata=meta, spec=spec))
-    collector = PodGcReconciler(lab.context)
+    await harness.client.create(core.PODS, core_v1.Pod(metadata=meta, spec=spec))
+    collector = PodGcReconciler(harness.context)
     taint = {"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": NO_EXECUTE}
-    await lab.client.patch(core.NODES, Key("", "n2"), {"spec": {"taints": [taint]}})
-    await lab.look()
-    await lab.eviction.reconcile(Key("default", "db-0"))
-    await lab.look()
+    await harness.client.patch(core.NODES, Key("", "n2"), {"spec": {"taints": [taint]}})
+    await harness.refresh_and_reconcile()
+    await harness.eviction.reconcile(Key("default", "db-0"))
+    await harness.refresh_and_reconcile()
     await collector.reconcile(pod_gc.ALL)
-    (pod,) = (await lab.client.list(core.PODS)).items
-    assert pod.metadata.deletion_timestamp, "while the node is Ready it ends its pods itself"
+    (pod,) = (await harness.client.list(core.PODS)).items
+    assert pod.metadata.deletion_timestamp, "a Ready node must terminate its pods itself"
     stopped = {"conditions": [{"type": "Ready", "status": "Unknown"}]}
-    await lab.client.patch(core.NODES, Key("", "n2"), {"status": stopped}, subresource="status")
-    await lab.look()
+    await harness.client.patch(core.NODES, Key("", "n2"), {"status": stopped}, subresource="status")
+    await harness.refresh_and_reconcile()
     assert collector.keys_of_pod(pod) == [pod_gc.ALL]
     await collector.reconcile(pod_gc.ALL)
-    assert not (await lab.client.list(core.PODS)).items
+    assert not (await harness.client.list(core.PODS)).items
 
 
-@pytest.mark.attack("stolen board", "spoils its Node and pods, so that they stay")
-async def test_a_pod_too_full_for_another_condition_goes_with_its_node(lab):
+@pytest.mark.attack("stolen board", "corrupts its Node and pods to prevent their deletion")
+async def test_pod_at_the_object_size_limit_is_garbage_collected_after_its_node_is_removed(harness):
     meta = meta_v1.ObjectMeta(name="default", namespace="default")
-    await lab.client.create(core.SERVICE_ACCOUNTS, core_v1.ServiceAccount(metadata=meta))
+    await harness.client.create(core.SERVICE_ACCOUNTS, core_v1.ServiceAccount(metadata=meta))
     spec = core_v1.PodSpec(node_name="removed", containers=(core_v1.Container(name="c", image="web:1"),))
-    await lab.client.create(core.PODS, core_v1.Pod(metadata=meta, spec=spec))
+    await harness.client.create(core.PODS, core_v1.Pod(metadata=meta, spec=spec))
 
     async def fill(size):
         patch = {"status": {"message": "x" * size}}
-        await lab.client.patch(core.PODS, Key("default", "default"), patch, subresource="status")
+        await harness.client.patch(core.PODS, Key("default", "default"), patch, subresource="status")
 
     with pytest.raises(RequestEntityTooLarge) as refusal:
         await fill(OBJECT_BYTES - 100)
     excess = int(re.search(r"would have (\d+)", str(refusal.value))[1]) - OBJECT_BYTES
     await fill(OBJECT_BYTES - 100 - excess)
-    collector = PodGcReconciler(lab.context)
-    await lab.look()
-    lab.tick += await collector.reconcile(pod_gc.ALL)
+    collector = PodGcReconciler(harness.context)
+    await harness.refresh_and_reconcile()
+    harness.tick += await collector.reconcile(pod_gc.ALL)
     await collector.reconcile(pod_gc.ALL)
-    assert not (await lab.client.list(core.PODS)).items
+    assert not (await harness.client.list(core.PODS)).items

@@ -1,4 +1,4 @@
-"""Lost nodes, evictions, node addresses, stray pods: the pure parts."""
+"""Tests node health, taint eviction, pod CIDR allocation and pod garbage collection."""
 
 from ipaddress import ip_network
 
@@ -25,7 +25,7 @@ def taints(decided):
     return {(taint.key, taint.effect) for taint in decided.taints or ()}
 
 
-def test_a_lost_node_is_unknown_and_drives_pods_away(make):
+def test_offline_node_gets_unknown_conditions_and_unreachable_taints(make):
     decided = plan(make.node("n1"), NOW, lost=True, evict=True)
     assert {c.status for c in decided.conditions} == {"Unknown"}
     ready = next(c for c in decided.conditions if c.type == "Ready")
@@ -34,29 +34,35 @@ def test_a_lost_node_is_unknown_and_drives_pods_away(make):
     assert all(parse_time(taint.time_added) == NOW for taint in decided.taints)
 
 
-def test_when_every_node_looks_dead_nobody_is_driven_away(make):
-    ours = tuple(core_v1.Taint(key=UNREACHABLE, effect=effect) for effect in (NO_SCHEDULE, NO_EXECUTE))
-    decided = plan(make.node("n1", taints=ours), NOW, lost=True, evict=False)
+def test_no_execute_taint_is_removed_from_an_offline_node_when_eviction_is_disabled(make):
+    unreachable_taints = tuple(
+        core_v1.Taint(key=UNREACHABLE, effect=effect) for effect in (NO_SCHEDULE, NO_EXECUTE)
+    )
+    decided = plan(make.node("n1", taints=unreachable_taints), NOW, lost=True, evict=False)
     assert taints(decided) == {(UNREACHABLE, NO_SCHEDULE)}
 
 
-def test_a_node_that_is_back_loses_our_taints_and_keeps_others(make):
+def test_recovered_node_loses_the_unreachable_taints_and_keeps_other_taints(make):
     other = core_v1.Taint(key="mine", effect=NO_EXECUTE)
-    ours = tuple(core_v1.Taint(key=UNREACHABLE, effect=effect) for effect in (NO_SCHEDULE, NO_EXECUTE))
-    decided = plan(make.node("n1", taints=(other, *ours)), NOW, lost=False, evict=True)
+    unreachable_taints = tuple(
+        core_v1.Taint(key=UNREACHABLE, effect=effect) for effect in (NO_SCHEDULE, NO_EXECUTE)
+    )
+    decided = plan(make.node("n1", taints=(other, *unreachable_taints)), NOW, lost=False, evict=True)
     assert decided.taints == (other,)
     assert decided.conditions is None
 
 
-def test_a_connection_lost_a_moment_ago_drives_nobody_out_yet(make):
+def test_recently_disconnected_node_does_not_get_the_no_execute_taint_yet(make):
     node = make.node("n1", conditions=(("Ready", "Unknown"),))
     assert taints(plan(node, NOW, lost=False, evict=True)) == {(UNREACHABLE, NO_SCHEDULE)}
-    ours = tuple(core_v1.Taint(key=UNREACHABLE, effect=effect) for effect in (NO_SCHEDULE, NO_EXECUTE))
-    node = make.node("n1", conditions=(("Ready", "Unknown"),), taints=ours)
+    unreachable_taints = tuple(
+        core_v1.Taint(key=UNREACHABLE, effect=effect) for effect in (NO_SCHEDULE, NO_EXECUTE)
+    )
+    node = make.node("n1", conditions=(("Ready", "Unknown"),), taints=unreachable_taints)
     assert plan(node, NOW, lost=False, evict=True).taints is None
 
 
-def test_a_node_that_says_it_is_not_ready(make):
+def test_node_that_reports_not_ready_gets_the_not_ready_taints(make):
     decided = plan(make.node("n1", conditions=(("Ready", "False"),)), NOW, lost=False, evict=True)
     assert taints(decided) == {(NOT_READY, NO_SCHEDULE), (NOT_READY, NO_EXECUTE)}
 
@@ -70,7 +76,7 @@ def test_a_node_that_says_it_is_not_ready(make):
         ("NetworkUnavailable", "network-unavailable"),
     ],
 )
-def test_a_pressure_keeps_new_pods_away_while_it_lasts(make, condition, taint):
+def test_node_has_a_no_schedule_taint_while_a_pressure_condition_is_true(make, condition, taint):
     key = f"node.kubernetes.io/{taint}"
     under = make.node("n1", conditions=(("Ready", "True"), (condition, "True")))
     assert taints(plan(under, NOW, lost=False, evict=True)) == {(key, NO_SCHEDULE)}
@@ -96,7 +102,7 @@ def test_a_cordoned_node_is_tainted(make):
 
 
 @pytest.mark.parametrize(("ready", "lost"), [("True", False), ("False", False), ("Unknown", True)])
-def test_a_second_look_changes_nothing(make, ready, lost):
+def test_node_health_reconciliation_is_idempotent(make, ready, lost):
     node = make.node("n1", conditions=(("Ready", ready),))
     first = plan(node, NOW, lost=lost, evict=True)
     again = make.node("n1", taints=first.taints or ())
@@ -106,7 +112,7 @@ def test_a_second_look_changes_nothing(make, ready, lost):
     assert (second.conditions, second.taints) == (None, None)
 
 
-def test_signs_of_life_go_by_our_own_clock(make):
+def test_node_heartbeats_are_timed_with_the_clock_of_the_server(make):
     node = make.node("n1")
     first = update_heartbeats([node], {"n1": "long ago"}, {}, NOW)
     assert first == {"n1": Heartbeat("long ago", NOW)}
@@ -129,7 +135,7 @@ def tolerate(seconds=None, key=UNREACHABLE):
         ((tolerate(-5),), NOW - 100),
     ],
 )
-def test_eviction_honours_tolerations(make, tolerations, expected):
+def test_taint_eviction_time_honors_tolerations(make, tolerations, expected):
     pod = make.pod(node="n1")
     pod = msgspec.structs.replace(pod, spec=msgspec.structs.replace(pod.spec, tolerations=tolerations))
     taint = core_v1.Taint(key=UNREACHABLE, effect=NO_EXECUTE)
@@ -137,25 +143,25 @@ def test_eviction_honours_tolerations(make, tolerations, expected):
 
 
 @given(st.lists(st.one_of(st.none(), st.integers(0, 40)), max_size=60))
-def test_addresses_are_never_given_twice(script):
+def test_allocated_pod_cidrs_never_overlap(script):
     cluster = ip_network("10.42.0.0/19")
-    given_away = []
+    allocated = []
     for step in script:
-        if step is not None and step < len(given_away):
-            given_away.pop(step)
+        if step is not None and step < len(allocated):
+            allocated.pop(step)
             continue
-        chosen = allocate_cidr(cluster, 24, given_away)
+        chosen = allocate_cidr(cluster, 24, allocated)
         if chosen is None:
-            assert len(given_away) == 32
+            assert len(allocated) == 32
             continue
         network = ip_network(chosen)
         assert network.prefixlen == 24
         assert network.subnet_of(cluster)
-        assert not any(network.overlaps(ip_network(other)) for other in given_away)
-        given_away.append(chosen)
+        assert not any(network.overlaps(ip_network(other)) for other in allocated)
+        allocated.append(chosen)
 
 
-def test_addresses_given_by_hand_are_respected():
+def test_pod_cidr_allocation_skips_manually_assigned_cidrs():
     cluster = ip_network("10.42.0.0/22")
     assert allocate_cidr(cluster, 24, ["10.42.0.0/23"]) == "10.42.2.0/24"
     assert allocate_cidr(cluster, 24, ["10.42.0.64/28"]) == "10.42.1.0/24"
@@ -163,7 +169,7 @@ def test_addresses_given_by_hand_are_respected():
     assert allocate_cidr(ip_network("fd00::/48"), 64, ["fd00::/64", "10.42.0.0/24"]) == "fd00:0:0:1::/64"
 
 
-def test_stray_pods_go_after_a_while(make):
+def test_pods_of_a_deleted_node_are_garbage_collected_after_a_delay(make):
     pods = [
         make.pod("stray", node="dead"),
         make.pod("fine", node="n1"),
@@ -176,39 +182,39 @@ def test_stray_pods_go_after_a_while(make):
     assert [pod.metadata.name for pod in late.orphans] == ["stray"]
 
 
-def test_the_oldest_ended_pods_over_the_limit_go(make):
+def test_oldest_terminated_pods_over_the_limit_are_garbage_collected(make):
     pods = [make.pod(f"p{n}", node="n1", phase="Succeeded", created=n) for n in (3, 1, 2)]
     decided = pod_gc.plan(pods, {"n1"}, {}, NOW, keep=2)
     assert [pod.metadata.name for pod in decided.surplus] == ["p1"]
 
 
-async def test_a_taint_set_by_hand_drives_out_when_patience_is_over(world):
-    await world.node("n1")
-    patient = core_v1.Toleration(key="k", operator="Exists", effect=NO_EXECUTE, toleration_seconds=1)
-    spec = core_v1.PodSpec(containers=(core_v1.Container(name="c", image="i"),), tolerations=(patient,))
+async def test_manually_added_no_execute_taint_evicts_a_pod_when_its_toleration_expires(control_plane):
+    await control_plane.node("n1")
+    toleration = core_v1.Toleration(key="k", operator="Exists", effect=NO_EXECUTE, toleration_seconds=1)
+    spec = core_v1.PodSpec(containers=(core_v1.Container(name="c", image="i"),), tolerations=(toleration,))
     meta = meta_v1.ObjectMeta(name="p", namespace="default")
-    await world.client.create(core.PODS, core_v1.Pod(metadata=meta, spec=spec))
+    await control_plane.client.create(core.PODS, core_v1.Pod(metadata=meta, spec=spec))
 
     async def phase():
-        found = await world.list(core.PODS, namespace="default")
+        found = await control_plane.list(core.PODS, namespace="default")
         return found[0].status.phase if found else "gone"
 
-    await world.eventually(lambda: _is(phase, "Running"))
+    await control_plane.eventually(lambda: _is(phase, "Running"))
     taints = [{"key": "k", "value": "v", "effect": NO_EXECUTE}]
-    await world.client.patch(core.NODES, Key("", "n1"), {"spec": {"taints": taints}})
-    await world.eventually(lambda: _is(phase, "gone"))
+    await control_plane.client.patch(core.NODES, Key("", "n1"), {"spec": {"taints": taints}})
+    await control_plane.eventually(lambda: _is(phase, "gone"))
 
 
-async def _is(what, wanted):
-    return await what() == wanted
+async def _is(read, expected):
+    return await read() == expected
 
 
-async def test_nodes_that_come_and_go_are_told(world):
-    await world.node("n1")
+async def test_node_registration_and_removal_are_recorded_as_events(control_plane):
+    await control_plane.node("n1")
 
-    async def told(*reasons):
-        return {event.reason for event in await world.list(core.EVENTS)} >= set(reasons)
+    async def has_events(*reasons):
+        return {event.reason for event in await control_plane.list(core.EVENTS)} >= set(reasons)
 
-    await world.eventually(lambda: told("RegisteredNode"))
-    await world.client.delete(core.NODES, Key("", "n1"))
-    await world.eventually(lambda: told("RegisteredNode", "RemovingNode"))
+    await control_plane.eventually(lambda: has_events("RegisteredNode"))
+    await control_plane.client.delete(core.NODES, Key("", "n1"))
+    await control_plane.eventually(lambda: has_events("RegisteredNode", "RemovingNode"))

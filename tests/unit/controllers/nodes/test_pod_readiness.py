@@ -1,4 +1,7 @@
-"""Pods on a NotReady node are not Ready, and they become Ready again when the node does. Runs in virtual time."""
+"""Tests that pods are not Ready while their node is NotReady, and that they recover with the node.
+
+The tests run in virtual time.
+"""
 
 import asyncio
 
@@ -45,7 +48,7 @@ def printed(pod):
     return pod_printer.cells(msgspec.to_builtins(pod), parse_datetime("2030-01-01T00:00:00Z"))[1:3]
 
 
-async def test_workloads_count_no_pod_of_an_offline_node_until_it_reconnects(cluster):
+async def test_workloads_count_pods_of_an_offline_node_as_unready_until_it_reconnects(cluster):
     barn = await cluster.add_board("barn")
     await deploy_web(cluster)
     await cluster.deploy("db", apps.STATEFUL_SETS, seconds=3600)
@@ -160,7 +163,7 @@ async def test_orderly_restart_of_the_broker_leaves_pods_ready(cluster):
     await until(lambda: not cluster.ready(), seconds=70)
 
 
-async def test_report_of_a_node_that_is_not_ready_does_not_make_a_pod_ready(cluster):
+async def test_pod_status_report_from_a_not_ready_node_does_not_make_the_pod_ready(cluster):
     barn = await cluster.add_board("barn")
     await deploy_web(cluster)
     (pod,) = cluster.pods()

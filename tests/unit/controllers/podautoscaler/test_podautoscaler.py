@@ -1,4 +1,4 @@
-"""HorizontalPodAutoscaler: the arithmetic as tables and properties, and the loop against the real API server."""
+"""Tests the HorizontalPodAutoscaler's calculations, and its controller against the real API server."""
 
 import json
 
@@ -36,31 +36,33 @@ def pod(make, name, *, ready=True, phase="Running", request="1000m", started=NOW
     )
     resources = core_v1.ResourceRequirements(requests={"cpu": request} if request else {})
     status = core_v1.PodStatus(phase=phase, conditions=(condition,), start_time=format_time(started))
-    made = build_pod(name, container={"name": "c", "resources": resources}, status=status)
-    return replace(made, metadata=make.meta(name, **meta))
+    created = build_pod(name, container={"name": "c", "resources": resources}, status=status)
+    return replace(created, metadata=make.meta(name, **meta))
 
 
 def sample(amount, ago=30.0):
     return PodMetric(NOW - ago, 15.0, {"c": amount})
 
 
-# The rows are named after those in the Kubernetes replica calculator's own table of behaviours.
+# The cases are named after those in the tests of the Kubernetes replica calculator.
 @pytest.mark.parametrize(
     ("current", "percent", "usage", "states", "expected"),
     [
-        (3, 30, [300, 500, 700], "RRR", 5),  # scale up
-        (3, 30, [300, 500, 700], "URR", 4),  # one is not ready, its sample is left out: (500+700)/2
-        (3, 30, [400, 500, 700], "UUR", 3),  # two are not ready: the rest does not tell enough
-        (5, 50, [100, 300, 500, 250, 250], "RRRRR", 3),  # scale down
-        (3, 100, [1010, 1030, 1020], "RRR", 3),  # near enough
-        (4, 100, [1000, 1900], "RRMM", 4),  # missing samples count as idle when growing
-        (4, 100, [400, 500], "RRMM", 3),  # and as fully loaded when shrinking
-        (2, 100, [2000, 2000, 500], "RRF", 4),  # failed pods do not count
-        (2, 100, [2000, 2000, 500], "RRD", 4),  # nor do those on their way out
-        (3, 100, [2000, 2200], "RRP", 5),  # pending ones count as idle
+        (3, 30, [300, 500, 700], "RRR", 5),  # Scale up.
+        (3, 30, [300, 500, 700], "URR", 4),  # The unready pod is ignored: (500+700)/2.
+        (3, 30, [400, 500, 700], "UUR", 3),  # Two unready pods leave too little data.
+        (5, 50, [100, 300, 500, 250, 250], "RRRRR", 3),  # Scale down.
+        (3, 100, [1010, 1030, 1020], "RRR", 3),  # Within the tolerance.
+        (4, 100, [1000, 1900], "RRMM", 4),  # Missing metrics count as idle on scale-up.
+        (4, 100, [400, 500], "RRMM", 3),  # They count as fully loaded on scale-down.
+        (2, 100, [2000, 2000, 500], "RRF", 4),  # Failed pods are ignored.
+        (2, 100, [2000, 2000, 500], "RRD", 4),  # Terminating pods are ignored.
+        (3, 100, [2000, 2200], "RRP", 5),  # Pending pods count as idle.
     ],
 )
-def test_the_calculator(make, current, percent, usage, states, expected):
+def test_hpa_calculates_replicas_from_cpu_utilization_and_pod_states(
+    make, current, percent, usage, states, expected
+):
     pods = []
     samples = {}
     for number, state in enumerate(states):
@@ -75,7 +77,7 @@ def test_the_calculator(make, current, percent, usage, states, expected):
     assert calculate_replicas(pods, samples, target, current=current, now=NOW).replicas == expected
 
 
-def test_what_cannot_be_computed(make):
+def test_hpa_metric_is_unavailable_without_pods_samples_or_cpu_requests(make):
     target = MetricTarget(utilization=50, resource="cpu")
     with pytest.raises(MetricUnavailable, match="no pods"):
         calculate_replicas([], {}, target, current=1, now=NOW)
@@ -85,7 +87,7 @@ def test_what_cannot_be_computed(make):
         calculate_replicas([pod(make, "a", request="")], {"a": sample(5)}, target, current=1, now=NOW)
 
 
-def test_amounts_instead_of_percents(make):
+def test_hpa_calculates_replicas_for_an_average_value_target(make):
     pods = [pod(make, name, request="") for name in "ab"]
     found = calculate_replicas(
         pods,
@@ -102,7 +104,7 @@ def test_amounts_instead_of_percents(make):
     percent=st.integers(1, 200),
     missing=st.integers(0, 4),
 )
-def test_unknown_pods_never_turn_the_direction(make_any, usage, percent, missing):
+def test_pods_without_metrics_never_reverse_the_hpa_scaling_direction(make_any, usage, percent, missing):
     pods = [pod(make_any, f"p{n}") for n in range(len(usage) + missing)]
     samples = {f"p{n}": sample(amount) for n, amount in enumerate(usage)}
     found = calculate_replicas(
@@ -113,16 +115,16 @@ def test_unknown_pods_never_turn_the_direction(make_any, usage, percent, missing
 
 
 def rules(direction, *policies, select="Max", window=0):
-    made = v2.HPAScalingRules(
+    created = v2.HPAScalingRules(
         policies=tuple(v2.HPAScalingPolicy(type=t, value=v, period_seconds=p) for t, v, p in policies),
         select_policy=select,
         stabilization_window_seconds=window,
     )
-    return scaling_rules(v2.HorizontalPodAutoscalerBehavior(**{direction: made}))
+    return scaling_rules(v2.HorizontalPodAutoscalerBehavior(**{direction: created}))
 
 
 @pytest.mark.parametrize(
-    ("given_rules", "current", "wanted", "changes", "expected"),
+    ("given_rules", "current", "desired", "changes", "expected"),
     [
         (scaling_rules(None), 2, 50, [], (6, "ScaleUpLimit")),
         (scaling_rules(None), 10, 50, [], (20, "ScaleUpLimit")),
@@ -146,14 +148,14 @@ def rules(direction, *policies, select="Max", window=0):
         (rules("scale_down", ("Pods", 4, 60), select="Disabled"), 10, 1, [], (10, "ScaleDownLimit")),
     ],
 )
-def test_the_pace(given_rules, current, wanted, changes, expected):
-    found = limit_rate(wanted, given_rules, changes, current=current, low=1, high=80, now=NOW)
+def test_hpa_scaling_policies_limit_the_rate_of_change(given_rules, current, desired, changes, expected):
+    found = limit_rate(desired, given_rules, changes, current=current, low=1, high=80, now=NOW)
     assert (found.replicas, found.reason) == expected
 
 
-def test_it_shrinks_only_to_the_most_that_was_advised_lately():
-    advised = [ReplicaSample(NOW - 400, 9), ReplicaSample(NOW - 200, 6), ReplicaSample(NOW - 100, 3)]
-    found = stabilize(2, scaling_rules(None), advised, current=8, now=NOW)
+def test_hpa_scales_down_only_to_the_highest_recommendation_in_the_stabilization_window():
+    recommendations = [ReplicaSample(NOW - 400, 9), ReplicaSample(NOW - 200, 6), ReplicaSample(NOW - 100, 3)]
+    found = stabilize(2, scaling_rules(None), recommendations, current=8, now=NOW)
     assert (found.replicas, found.reason) == (6, "ScaleDownStabilized")
 
 
@@ -171,12 +173,12 @@ def autoscaler(make, *, low=1, high=10, behavior=None):
     )
 
 
-GOOD = "cpu resource utilization (percentage of request)"
-BAD = MetricUnavailable("no", "FailedGetResourceMetric")
+METRIC_NAME = "cpu resource utilization (percentage of request)"
+UNAVAILABLE = MetricUnavailable("no", "FailedGetResourceMetric")
 
 
 @pytest.mark.parametrize(
-    ("current", "wishes", "desired", "conditions"),
+    ("current", "recommendations", "desired", "conditions"),
     [
         (2, [4], 4, {"ScalingActive": "True", "ScalingLimited": "False"}),
         (2, [4, 3], 4, {"ScalingActive": "True"}),
@@ -188,51 +190,62 @@ BAD = MetricUnavailable("no", "FailedGetResourceMetric")
         (9, [30], 10, {"ScalingLimited": "True"}),
     ],
 )
-def test_what_it_decides(make, current, wishes, desired, conditions):
-    readings = [BAD if wish is None else MetricResult(wish, GOOD, METRIC) for wish in wishes]
+def test_hpa_derives_desired_replicas_and_conditions_from_metric_results(
+    make, current, recommendations, desired, conditions
+):
+    readings = [
+        UNAVAILABLE if recommendation is None else MetricResult(recommendation, METRIC_NAME, METRIC)
+        for recommendation in recommendations
+    ]
     decided = plan(autoscaler(make), current, readings, ScalingHistory(), NOW)
     assert decided.desired == desired
     found = {c.type: c.status for c in decided.status.conditions}
     assert found.items() >= {"AbleToScale": "True", **conditions}.items()
 
 
-def test_it_scales_up_from_zero_only_if_it_went_there_itself(make):
-    def decide(owner, current, wish):
-        history = ScalingHistory((ReplicaSample(NOW - 1, wish),))
-        return plan(owner, current, [MetricResult(wish, GOOD, METRIC)], history, NOW)
+def test_hpa_scales_up_from_zero_only_if_it_scaled_to_zero_itself(make):
+    def decide(owner, current, recommendation):
+        history = ScalingHistory((ReplicaSample(NOW - 1, recommendation),))
+        return plan(owner, current, [MetricResult(recommendation, METRIC_NAME, METRIC)], history, NOW)
 
     owner = autoscaler(make, low=0)
     assert decide(owner, 0, 2).desired == 0
-    asleep = after_rescale(decide(owner, 1, 0), 1, NOW)
-    assert (asleep.desired, decide(msgspec.structs.replace(owner, status=asleep.status), 0, 2).desired) == (
+    scaled_to_zero = after_rescale(decide(owner, 1, 0), 1, NOW)
+    assert (
+        scaled_to_zero.desired,
+        decide(msgspec.structs.replace(owner, status=scaled_to_zero.status), 0, 2).desired,
+    ) == (
         0,
         2,
     )
 
 
-def test_events_name_the_metric_that_is_missing(make):
-    why = "failed to get cpu utilization: missing request for cpu in container c of Pod a"
-    bad = MetricUnavailable(why, "FailedGetResourceMetric", "cpu resource metric value")
+def test_hpa_warning_events_name_the_missing_metric(make):
+    message = "failed to get cpu utilization: missing request for cpu in container c of Pod a"
+    bad = MetricUnavailable(message, "FailedGetResourceMetric", "cpu resource metric value")
     assert plan(autoscaler(make), 2, [bad], ScalingHistory(), NOW).warnings == (
-        ("FailedGetResourceMetric", why),
+        ("FailedGetResourceMetric", message),
         (
             "FailedComputeMetricsReplicas",
-            f"invalid metrics (1 invalid out of 1), first error is: failed to get cpu resource metric value: {why}",
+            (
+                "invalid metrics (1 invalid out of 1), first error is: failed to get "
+                f"cpu resource metric value: {message}"
+            ),
         ),
     )
     assert plan(
-        autoscaler(make), 2, [MetricResult(2, GOOD, METRIC), bad], ScalingHistory(), NOW
-    ).warnings == (("FailedGetResourceMetric", why),)
+        autoscaler(make), 2, [MetricResult(2, METRIC_NAME, METRIC), bad], ScalingHistory(), NOW
+    ).warnings == (("FailedGetResourceMetric", message),)
 
 
-def test_a_new_process_does_not_shrink_at_once(make):
+def test_hpa_without_history_waits_for_the_stabilization_window_before_scaling_down(make):
     owner = autoscaler(make)
     memory = ScalingHistory()
     for elapsed in range(0, 300, 15):
-        decided = plan(owner, 8, [MetricResult(2, GOOD, METRIC)], memory, NOW + elapsed)
+        decided = plan(owner, 8, [MetricResult(2, METRIC_NAME, METRIC)], memory, NOW + elapsed)
         assert decided.desired == 8
         memory = decided.history
-    assert plan(owner, 8, [MetricResult(2, GOOD, METRIC)], memory, NOW + 300).desired == 2
+    assert plan(owner, 8, [MetricResult(2, METRIC_NAME, METRIC)], memory, NOW + 300).desired == 2
 
 
 @given(
@@ -240,14 +253,14 @@ def test_a_new_process_does_not_shrink_at_once(make):
     st.integers(1, 5),
     st.integers(5, 20),
 )
-def test_it_stays_within_bounds_and_pace(make_any, looks, low, high):
+def test_hpa_always_respects_replica_bounds_and_the_scale_up_rate_limit(make_any, steps, low, high):
     owner = autoscaler(make_any, low=low, high=high)
     memory = ScalingHistory()
     current = low
     now = NOW
-    for wish, elapsed in looks:
+    for recommendation, elapsed in steps:
         now += elapsed
-        decided = plan(owner, current, [MetricResult(wish, GOOD, METRIC)], memory, now)
+        decided = plan(owner, current, [MetricResult(recommendation, METRIC_NAME, METRIC)], memory, now)
         assert low <= decided.desired <= high
         assert decided.desired <= max(2 * current, current + 4)
         if decided.desired != current:
@@ -259,8 +272,8 @@ def test_it_stays_within_bounds_and_pace(make_any, looks, low, high):
         assert len(kinds) == len(set(kinds))
 
 
-async def test_the_loop_scales_a_deployment(world, summaries):
-    await world.node("n1")
+async def test_hpa_controller_scales_up_a_deployment_with_high_cpu_usage(control_plane, summaries):
+    await control_plane.node("n1")
     resources = core_v1.ResourceRequirements(requests={"cpu": "100m"})
     labels = {"app": "hot"}
     container = core_v1.Container(name="web", image="web:1", resources=resources)
@@ -271,23 +284,25 @@ async def test_the_loop_scales_a_deployment(world, summaries):
     spec = apps_v1.DeploymentSpec(
         replicas=1, selector=meta_v1.LabelSelector(match_labels=labels), template=template
     )
-    await world.client.create(apps.DEPLOYMENTS, apps_v1.Deployment(metadata=meta, spec=spec))
-    await world.rolled_out("hot")
-    (found,) = await world.list(core.PODS, namespace="default")
-    await world.mirror_pod("n1", labels)  # Does not count.
+    await control_plane.client.create(apps.DEPLOYMENTS, apps_v1.Deployment(metadata=meta, spec=spec))
+    await control_plane.rolled_out("hot")
+    (found,) = await control_plane.list(core.PODS, namespace="default")
+    await control_plane.mirror_pod("n1", labels)  # A mirror pod must not be counted.
     # This pod has no requests and no metrics, so the autoscaler would fail if it counted the pod.
     replaced = core_v1.Pod(
         metadata=meta_v1.ObjectMeta(name="replaced", namespace="default"),
         spec=core_v1.PodSpec(node_name="offline", containers=(core_v1.Container(name="web", image="web:1"),)),
     )
-    await world.client.create(core.PODS, replaced)
+    await control_plane.client.create(core.PODS, replaced)
     cut_off = [{"type": CUT_OFF, "status": "True", "reason": REPLACEABLE}]
     patch = {"metadata": {"labels": labels}, "status": {"conditions": cut_off}}
-    await world.client.patch(core.PODS, Key("default", "replaced"), patch, subresource="status")
+    await control_plane.client.patch(core.PODS, Key("default", "replaced"), patch, subresource="status")
     started = {"startTime": "2026-01-01T00:00:00Z"}
     conditions = [{"type": "Ready", "status": "True", "lastTransitionTime": "2026-01-01T00:00:10Z"}]
     patch = {"status": {**started, "conditions": conditions}}
-    await world.client.patch(core.PODS, Key("default", found.metadata.name), patch, subresource="status")
+    await control_plane.client.patch(
+        core.PODS, Key("default", found.metadata.name), patch, subresource="status"
+    )
     usage = {
         "cpu": {"time": format_time(NOW), "usageNanoCores": 250_000_000},
         "memory": {"workingSetBytes": 1},
@@ -303,7 +318,7 @@ async def test_the_loop_scales_a_deployment(world, summaries):
             name="cpu", target=v2.MetricTarget(type="Utilization", average_utilization=100)
         ),
     )
-    await world.client.create(
+    await control_plane.client.create(
         autoscaling.HORIZONTAL_POD_AUTOSCALERS,
         v2.HorizontalPodAutoscaler(
             metadata=meta,
@@ -319,16 +334,16 @@ async def test_the_loop_scales_a_deployment(world, summaries):
     )
 
     async def grown():
-        deployment = await world.client.get(apps.DEPLOYMENTS, Key("default", "hot"))
+        deployment = await control_plane.client.get(apps.DEPLOYMENTS, Key("default", "hot"))
         return deployment.spec.replicas == 3
 
-    await world.eventually(grown)
+    await control_plane.eventually(grown)
 
-    async def told():
-        owner = (await world.list(autoscaling.HORIZONTAL_POD_AUTOSCALERS, namespace="default"))[0]
+    async def status_after_scaling():
+        owner = (await control_plane.list(autoscaling.HORIZONTAL_POD_AUTOSCALERS, namespace="default"))[0]
         return owner.status if owner.status and owner.status.last_scale_time else None
 
-    status = await world.eventually(told)
+    status = await control_plane.eventually(status_after_scaling)
     assert status.current_metrics[0].resource.current.average_utilization == 250
     assert {c.type: c.status for c in status.conditions} == {
         "AbleToScale": "True",

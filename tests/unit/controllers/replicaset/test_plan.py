@@ -1,4 +1,4 @@
-"""A ReplicaSet: how many pods to make, and which to give up first."""
+"""Tests how many pods a ReplicaSet creates, and which pods it deletes first."""
 
 import msgspec
 import pytest
@@ -21,7 +21,7 @@ NOW = 1_000_000.0
 GONE = "2026-01-01T00:00:00Z"
 
 
-def test_missing_pods_are_made_after_the_template(make):
+def test_replica_set_creates_missing_pods_from_its_template(make):
     rs = make.replica_set(replicas=3)
     assert plan(rs, [make.pod(owner=rs)], [], NOW).create == 2
     pod = new_pod(rs)
@@ -30,7 +30,7 @@ def test_missing_pods_are_made_after_the_template(make):
     assert pod.metadata.labels == {"app": "web"}
 
 
-def test_ended_and_terminating_pods_do_not_count(make):
+def test_replica_set_does_not_count_failed_or_terminating_pods(make):
     rs = make.replica_set(replicas=2)
     pods = [make.pod("a", phase="Failed"), make.pod("b", deletion_timestamp=GONE), make.pod("c")]
     decided = plan(rs, pods, [], NOW)
@@ -38,13 +38,13 @@ def test_ended_and_terminating_pods_do_not_count(make):
     assert decided.status.replicas == 1
 
 
-def test_a_replica_set_being_deleted_makes_and_deletes_nothing(make):
+def test_terminating_replica_set_neither_creates_nor_deletes_pods(make):
     rs = make.replica_set(replicas=3, deletion_timestamp=GONE)
     assert plan(rs, [], [], NOW).create == 0
     assert plan(rs, [make.pod(str(n)) for n in range(5)], [], NOW).delete == ()
 
 
-def test_a_huge_replica_set_is_filled_in_bursts(make):
+def test_huge_replica_set_creates_pods_in_limited_bursts(make):
     assert plan(make.replica_set(replicas=5 * BURST), [], [], NOW).create == BURST
 
 
@@ -63,13 +63,13 @@ ranked = [
 
 
 @pytest.mark.parametrize(("first", "second"), ranked, ids=[pair[0]["name"] for pair in ranked])
-def test_deletion_order(make, first, second):
+def test_replica_set_deletes_pods_in_the_kubernetes_ranking_order(make, first, second):
     rs = make.replica_set(replicas=1)
     pods = [make.pod(**second), make.pod(**first)]
     assert [pod.metadata.name for pod in plan(rs, pods, pods, NOW).delete] == [first["name"]]
 
 
-def test_pods_on_a_crowded_node_go_first(make):
+def test_replica_set_deletes_pods_first_from_the_node_with_the_most_replicas(make):
     rs = make.replica_set(replicas=2)
     pods = [make.pod("alone", node="n2"), make.pod("a", node="n1"), make.pod("b", node="n1")]
     assert plan(rs, pods, pods, NOW).delete[0].spec.node_name == "n1"
@@ -88,13 +88,13 @@ def test_a_pod_is_available_after_min_ready_seconds(make):
     assert (decided.status.available_replicas, decided.requeue_after) == (1, None)
 
 
-def test_failure_condition_comes_and_goes():
+def test_replica_failure_condition_is_added_updated_on_a_new_reason_and_removed():
     status = with_replica_failure(
         apps_v1.ReplicaSetStatus(replicas=0), reason="FailedCreate", message="quota", now=NOW
     )
     assert status.conditions[0].reason == "FailedCreate"
     assert with_replica_failure(status, reason="FailedCreate", message="quota", now=NOW + 9) == status
-    # A message names the pod, which is another each time: no reason to write.
+    # The message names a different pod each time, so a new message alone causes no write.
     assert (
         with_replica_failure(status, reason="FailedCreate", message="quota of web-x7", now=NOW + 9) == status
     )
@@ -103,29 +103,29 @@ def test_failure_condition_comes_and_goes():
     assert without_replica_failure(status).conditions == ()
 
 
-def test_claim_sorts_adopts_and_releases(make):
+def test_replica_set_keeps_owned_pods_adopts_orphans_and_releases_non_matching_pods(make):
     rs = make.replica_set()
     other = make.replica_set("other")
-    mine = make.pod("mine", owner=rs)
-    stray = make.pod("stray")
-    left = make.pod("left", owner=rs, labels={"app": "db"})
+    owned = make.pod("mine", owner=rs)
+    orphan = make.pod("stray")
+    relabeled = make.pod("left", owner=rs, labels={"app": "db"})
     foreign = make.pod("foreign", owner=other)
-    going = make.pod("going", deletion_timestamp=GONE)
-    claimed = plan_ownership(rs, rs.spec.selector, [mine, stray, left, foreign, going])
-    assert (claimed.owned, claimed.adopt, claimed.release) == ((mine,), (stray,), (left,))
+    terminating = make.pod("going", deletion_timestamp=GONE)
+    claimed = plan_ownership(rs, rs.spec.selector, [owned, orphan, relabeled, foreign, terminating])
+    assert (claimed.owned, claimed.adopt, claimed.release) == ((owned,), (orphan,), (relabeled,))
 
 
-def test_a_nodes_static_pods_are_no_replicas(make):
-    """A stolen node could otherwise have a ReplicaSet delete the pods that do the work."""
+def test_replica_set_does_not_adopt_mirror_pods(make):
+    """Otherwise, a stolen node could make a ReplicaSet delete its real pods."""
     rs = make.replica_set()
     pod = make.pod("static")
     mirror = replace(pod, metadata=replace(pod.metadata, annotations={MIRROR_ANNOTATION: "x"}))
     assert plan_ownership(rs, rs.spec.selector, [mirror]).adopt == ()
 
 
-@given(wanted=st.integers(0, 30), have=st.integers(0, 30))
-def test_the_plan_always_leads_to_the_wanted_number(make_any, wanted, have):
-    rs = make_any.replica_set(replicas=wanted)
-    decided = plan(rs, [make_any.pod(f"p{n}") for n in range(have)], [], NOW)
-    assert have + decided.create - len(decided.delete) == wanted
+@given(desired=st.integers(0, 30), current=st.integers(0, 30))
+def test_replica_set_plan_always_reaches_the_desired_number_of_pods(make_any, desired, current):
+    rs = make_any.replica_set(replicas=desired)
+    decided = plan(rs, [make_any.pod(f"p{n}") for n in range(current)], [], NOW)
+    assert current + decided.create - len(decided.delete) == desired
     assert not (decided.create and decided.delete)

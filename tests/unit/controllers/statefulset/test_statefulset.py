@@ -1,4 +1,4 @@
-"""StatefulSet: the plan as a table and as a simulation, and the loop against the real API server."""
+"""Tests the StatefulSet controller with a table of plans, a simulation and the real API server."""
 
 import json
 
@@ -19,7 +19,7 @@ from tests.support.controllers.statefulsets import NOW, decide, pods_of, statefu
 
 
 @pytest.mark.parametrize(
-    ("spec", "pods", "wanted"),
+    ("spec", "pods", "expected"),
     [
         ({}, "", "+0"),
         ({}, "0:p", ""),
@@ -54,11 +54,11 @@ from tests.support.controllers.statefulsets import NOW, decide, pods_of, statefu
         ({"max_unavailable": "50%", "replicas": 4, "policy": "Parallel"}, "0:r' 1:r' 2:r' 3:t'", "-2"),
     ],
 )
-def test_the_next_step(make, spec, pods, wanted):
-    assert decide(make, stateful(make, **spec), pods, current="old") == wanted
+def test_stateful_set_plan_creates_and_deletes_the_expected_pods(make, spec, pods, expected):
+    assert decide(make, stateful(make, **spec), pods, current="old") == expected
 
 
-def test_pods_wait_to_be_available(make):
+def test_stateful_set_waits_for_min_ready_seconds_before_creating_the_next_pod(make):
     owner = stateful(make, min_ready_seconds=30)
     pod = make.pod("db-0", owner=owner, ready=NOW - 10, labels={"app": "web", REVISION_LABEL: "new"})
     facts = ObservedStatefulSet(
@@ -69,7 +69,7 @@ def test_pods_wait_to_be_available(make):
     assert status(facts, 0).available_replicas == 0
 
 
-def test_the_status_of_a_finished_update_has_one_revision(make):
+def test_stateful_set_current_revision_advances_only_when_the_update_is_complete(make):
     owner = stateful(make, replicas=2)
     half = ObservedStatefulSet(
         owner=owner,
@@ -108,7 +108,9 @@ def test_the_status_of_a_finished_update_has_one_revision(make):
     order=st.randoms(use_true_random=False),
 )
 @settings(max_examples=60, deadline=None)
-def test_it_converges_one_by_one(make_any, replicas, policy, partition, first, order):
+def test_stateful_set_converges_from_any_state_and_changes_one_pod_at_a_time_if_ordered(
+    make_any, replicas, policy, partition, first, order
+):
     owner = stateful(make_any, replicas=replicas, policy=policy, partition=partition)
     state = dict(first)
     for _ in range(80):
@@ -128,9 +130,9 @@ def test_it_converges_one_by_one(make_any, replicas, policy, partition, first, o
         for ordinal, revision in decided.create:
             assert ordinal not in state
             state[ordinal] = "p'" if revision == "old" else "p"
-        sick = [ordinal for ordinal, letter in state.items() if letter[0] in "pu"]
-        if sick and not decided.has_changes:
-            ordinal = order.choice(sick)
+        unready = [ordinal for ordinal, letter in state.items() if letter[0] in "pu"]
+        if unready and not decided.has_changes:
+            ordinal = order.choice(unready)
             state[ordinal] = "r" + state[ordinal][1:]
         elif not decided.has_changes:
             break
@@ -139,10 +141,10 @@ def test_it_converges_one_by_one(make_any, replicas, policy, partition, first, o
     assert all(state[ordinal] == "r" for ordinal in range(min(partition, replicas), replicas))
 
 
-# --- the loop
+# Tests against the API server.
 
 
-async def create(world, **spec):
+async def create(control_plane, **spec):
     labels = {"app": "db"}
     template = core_v1.PodTemplateSpec(
         metadata=meta_v1.ObjectMeta(labels=labels),
@@ -154,12 +156,12 @@ async def create(world, **spec):
             selector=meta_v1.LabelSelector(match_labels=labels), service_name="db", template=template, **spec
         ),
     )
-    return await world.client.create(apps.STATEFUL_SETS, found)
+    return await control_plane.client.create(apps.STATEFUL_SETS, found)
 
 
-async def settled(world, *, ready, revision=None):
+async def settled(control_plane, *, ready, revision=None):
     async def check():
-        found = await world.client.get(apps.STATEFUL_SETS, Key("default", "db"))
+        found = await control_plane.client.get(apps.STATEFUL_SETS, Key("default", "db"))
         status = found.status
         done = status is not None and (
             status.observed_generation == found.metadata.generation
@@ -169,7 +171,7 @@ async def settled(world, *, ready, revision=None):
         )
         return found if done else None
 
-    return await world.eventually(check)
+    return await control_plane.eventually(check)
 
 
 def claim_template(kind):
@@ -183,54 +185,59 @@ def claim_template(kind):
     )
 
 
-async def test_pods_come_in_order_with_names_and_claims_and_go_in_order(world):
-    await world.node("n1")
-    # Claims made beforehand need no provisioner.
+async def test_stateful_set_pod_gets_a_stable_name_hostname_and_claim(control_plane):
+    await control_plane.node("n1")
+    # Claims for pre-created volumes need no provisioner.
     claim = claim_template("")
     policy = apps_v1.StatefulSetPersistentVolumeClaimRetentionPolicy(
         when_deleted="Delete", when_scaled="Delete"
     )
-    # Volumes are somebody else's: these pods are not scheduled, and yet the first must exist.
+    # No volume exists, so the pod cannot be scheduled. It must still be created.
     await create(
-        world, replicas=1, volume_claim_templates=(claim,), persistent_volume_claim_retention_policy=policy
+        control_plane,
+        replicas=1,
+        volume_claim_templates=(claim,),
+        persistent_volume_claim_retention_policy=policy,
     )
 
-    async def made():
-        return await world.list(core.PODS, namespace="default")
+    async def created():
+        return await control_plane.list(core.PODS, namespace="default")
 
-    (pod,) = await world.eventually(made)
+    (pod,) = await control_plane.eventually(created)
     assert pod.metadata.name == "db-0"
     assert pod.spec.hostname == "db-0"
     assert pod.spec.subdomain == "db"
     assert pod.metadata.labels["apps.kubernetes.io/pod-index"] == "0"
     assert pod.spec.volumes[0].persistent_volume_claim.claim_name == "data-db-0"
-    (made_claim,) = await world.list(core.PERSISTENT_VOLUME_CLAIMS, namespace="default")
+    (made_claim,) = await control_plane.list(core.PERSISTENT_VOLUME_CLAIMS, namespace="default")
     assert made_claim.metadata.name == "data-db-0"
     assert [ref.kind for ref in made_claim.metadata.owner_references] == ["StatefulSet"]
 
 
 @pytest.mark.parametrize("first", ["claim", "pod"])
-async def test_a_replica_is_reset_by_deleting_claim_and_pod(world, first):
-    await world.node("n1")
+async def test_stateful_set_recreates_pod_and_claim_when_both_are_deleted_in_either_order(
+    control_plane, first
+):
+    await control_plane.node("n1")
     found = storage_v1.StorageClass(
         metadata=meta_v1.ObjectMeta(name="lp"),
         provisioner="edgekube.io/local-path",
         volume_binding_mode="WaitForFirstConsumer",
         reclaim_policy="Delete",
     )
-    await world.client.create(storage.STORAGE_CLASSES, found)
-    await create(world, replicas=1, volume_claim_templates=(claim_template("lp"),))
-    await settled(world, ready=1)
+    await control_plane.client.create(storage.STORAGE_CLASSES, found)
+    await create(control_plane, replicas=1, volume_claim_templates=(claim_template("lp"),))
+    await settled(control_plane, ready=1)
     reset = [
         (core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data-db-0")),
         (core.PODS, Key("default", "db-0")),
     ]
-    old = [(await world.client.get(*each)).metadata.uid for each in reset]
+    old = [(await control_plane.client.get(*each)).metadata.uid for each in reset]
     for each in reset if first == "claim" else reversed(reset):
-        await world.client.delete(*each)
+        await control_plane.client.delete(*each)
 
     async def running():
-        new = [await world.client.get(*each) for each in reset]
+        new = [await control_plane.client.get(*each) for each in reset]
         return new[1].status.phase == "Running" and all(
             obj.metadata.uid != uid for obj, uid in zip(new, old, strict=True)
         )
@@ -241,52 +248,53 @@ async def test_a_replica_is_reset_by_deleting_claim_and_pod(world, first):
         except NotFound:
             return False
 
-    await world.eventually(replaced)
+    await control_plane.eventually(replaced)
 
 
-async def test_rolling_update_rollback_and_history(world):
-    await world.node("n1")
-    await create(world, replicas=3)
-    first = await settled(world, ready=3)
+async def test_stateful_set_rolls_out_and_rolls_back_by_reusing_the_old_revision(control_plane):
+    await control_plane.node("n1")
+    await create(control_plane, replicas=3)
+    first = await settled(control_plane, ready=3)
     order = [
         pod.metadata.name
         for pod in sorted(
-            await world.list(core.PODS, namespace="default"), key=lambda p: int(p.metadata.resource_version)
+            await control_plane.list(core.PODS, namespace="default"),
+            key=lambda p: int(p.metadata.resource_version),
         )
     ]
     assert sorted(order) == ["db-0", "db-1", "db-2"]
     patch = {"spec": {"template": {"spec": {"containers": [{"name": "db", "image": "db:2"}]}}}}
-    await world.client.patch(apps.STATEFUL_SETS, Key("default", "db"), patch)
-    second = await settled(world, ready=3, revision=first.status.current_revision)
-    images = {p.spec.containers[0].image for p in await world.list(core.PODS, namespace="default")}
+    await control_plane.client.patch(apps.STATEFUL_SETS, Key("default", "db"), patch)
+    second = await settled(control_plane, ready=3, revision=first.status.current_revision)
+    images = {p.spec.containers[0].image for p in await control_plane.list(core.PODS, namespace="default")}
     assert images == {"db:2"}
     back = {"spec": {"template": {"spec": {"containers": [{"name": "db", "image": "db:1"}]}}}}
-    await world.client.patch(apps.STATEFUL_SETS, Key("default", "db"), back)
-    third = await settled(world, ready=3, revision=second.status.current_revision)
+    await control_plane.client.patch(apps.STATEFUL_SETS, Key("default", "db"), back)
+    third = await settled(control_plane, ready=3, revision=second.status.current_revision)
     assert third.status.current_revision == first.status.current_revision
-    revisions = await world.list(apps.CONTROLLER_REVISIONS, namespace="default")
+    revisions = await control_plane.list(apps.CONTROLLER_REVISIONS, namespace="default")
     assert sorted(r.revision for r in revisions) == [2, 3]
-    before = len(await world.quiet())
-    for reader in world.informers:
+    before = len(await control_plane.quiet())
+    for reader in control_plane.informers:
         for obj in reader:
             reader._notify(obj, obj)
-    assert (await world.quiet())[before:] == []
+    assert (await control_plane.quiet())[before:] == []
 
 
-async def test_scaling_down_takes_the_highest_ordinal(world):
-    await world.node("n1")
-    await create(world, replicas=3, pod_management_policy="Parallel")
-    found = await settled(world, ready=3)
-    await world.client.update(
+async def test_stateful_set_scale_down_removes_the_highest_ordinals(control_plane):
+    await control_plane.node("n1")
+    await create(control_plane, replicas=3, pod_management_policy="Parallel")
+    found = await settled(control_plane, ready=3)
+    await control_plane.client.update(
         apps.STATEFUL_SETS,
         msgspec.structs.replace(found, spec=msgspec.structs.replace(found.spec, replicas=1)),
     )
-    await settled(world, ready=1)
-    (pod,) = await world.list(core.PODS, namespace="default")
+    await settled(control_plane, ready=1)
+    (pod,) = await control_plane.list(core.PODS, namespace="default")
     assert pod.metadata.name == "db-0"
 
 
-def test_a_revision_reads_as_go_writes_it(make):
+def test_controller_revision_data_is_encoded_with_sorted_keys_like_in_go(make):
     template = make.template(labels={"b": "1", "a": "2"})
     raw = msgspec.json.encode(template_patch(template))
     assert raw.decode() == json.dumps(json.loads(raw), sort_keys=True, separators=(",", ":"))

@@ -1,4 +1,8 @@
-"""Volumes: decisions as tables, and claims from Pending to gone against the real API server, scheduler included."""
+"""Tests PersistentVolume binding and reclaiming.
+
+Tables cover the pure plans. The remaining tests follow a claim's lifecycle with the real API server and
+scheduler.
+"""
 
 import msgspec
 import pytest
@@ -14,23 +18,25 @@ from edgekube.controllers.volumes.plan import PROVISIONED_BY, plan_claim, plan_v
 SIZE = core_v1.VolumeResourceRequirements(requests={"storage": "1Gi"})
 
 
-def claim(name="data", *, kind="fast", bound_to="", complete=None, **marks):
-    marks = {key.replace("_", "/"): value for key, value in marks.items()}
+def claim(name="data", *, kind="fast", bound_to="", complete=None, **annotations):
+    annotations = {key.replace("_", "/"): value for key, value in annotations.items()}
     if bound_to and complete is not False:
-        marks[BIND_COMPLETED] = "yes"
+        annotations[BIND_COMPLETED] = "yes"
     return core_v1.PersistentVolumeClaim(
-        metadata=meta_v1.ObjectMeta(name=name, namespace="default", uid=f"uid-{name}", annotations=marks),
+        metadata=meta_v1.ObjectMeta(
+            name=name, namespace="default", uid=f"uid-{name}", annotations=annotations
+        ),
         spec=core_v1.PersistentVolumeClaimSpec(
             storage_class_name=kind, access_modes=("ReadWriteOnce",), resources=SIZE, volume_name=bound_to
         ),
     )
 
 
-def volume(name="v", *, size="1Gi", kind="fast", owner="", uid="", policy="Retain", **marks):
+def volume(name="v", *, size="1Gi", kind="fast", owner="", uid="", policy="Retain", **annotations):
     ref = core_v1.ObjectReference(namespace="default", name=owner, uid=uid) if owner else None
     return core_v1.PersistentVolume(
         metadata=meta_v1.ObjectMeta(
-            name=name, annotations={k.replace("_", "/"): v for k, v in marks.items()}
+            name=name, annotations={k.replace("_", "/"): v for k, v in annotations.items()}
         ),
         spec=core_v1.PersistentVolumeSpec(
             capacity={"storage": size},
@@ -52,7 +58,7 @@ NONE = "kubernetes.io/no-provisioner"
 
 
 @pytest.mark.parametrize(
-    ("given", "volumes", "kinds", "bound", "reason"),
+    ("pvc", "volumes", "kinds", "bound", "reason"),
     [
         (claim(), [volume("a", size="3Gi"), volume("b", size="2Gi")], classes(), "b", None),
         (claim(), [volume(size="1Mi")], classes(), None, "FailedBinding"),
@@ -72,13 +78,13 @@ NONE = "kubernetes.io/no-provisioner"
         (claim(bound_to="v"), [volume(owner="data", uid="uid-data")], classes(), "v", None),
     ],
 )
-def test_what_a_claim_gets(given, volumes, kinds, bound, reason):
-    decided = plan_claim(given, {v.metadata.name: v for v in volumes}, kinds)
+def test_claim_binds_to_the_best_matching_volume_or_reports_why_it_cannot(pvc, volumes, kinds, bound, reason):
+    decided = plan_claim(pvc, {v.metadata.name: v for v in volumes}, kinds)
     assert (decided.bind and decided.bind.metadata.name) == bound
     assert (decided.event and decided.event.reason) == reason
 
 
-MADE = {PROVISIONED_BY.replace("/", "_"): "x"}
+PROVISIONED = {PROVISIONED_BY.replace("/", "_"): "x"}
 
 
 @pytest.mark.parametrize(
@@ -88,19 +94,24 @@ MADE = {PROVISIONED_BY.replace("/", "_"): "x"}
         (volume(owner="data"), None, "Available", False),
         (volume(owner="data", uid="u"), claim(bound_to="v"), "Bound", False),
         (volume(owner="data", uid="u"), None, "Released", False),
-        (volume(owner="data", uid="u", policy="Delete", **MADE), None, "Released", True),
+        (volume(owner="data", uid="u", policy="Delete", **PROVISIONED), None, "Released", True),
         (volume(owner="data", uid="u", policy="Delete"), None, "Released", False),
         (volume(owner="data", uid="u", policy="Recycle"), None, "Failed", False),
         (volume(owner="data", uid="u"), claim(), "Available", False),
-        (volume(owner="data", uid="u", policy="Delete", **MADE), claim(bound_to="another"), "Released", True),
+        (
+            volume(owner="data", uid="u", policy="Delete", **PROVISIONED),
+            claim(bound_to="another"),
+            "Released",
+            True,
+        ),
     ],
 )
-def test_what_becomes_of_a_volume(found, owner, phase, delete):
+def test_volume_phase_and_deletion_depend_on_its_claim_and_reclaim_policy(found, owner, phase, delete):
     decided = plan_volume(found, owner)
     assert (decided.phase, decided.delete) == (phase, delete)
 
 
-def user(name="user", claim_name="data"):
+def consumer_pod(name="user", claim_name="data"):
     source = core_v1.PersistentVolumeClaimVolumeSource(claim_name=claim_name)
     return core_v1.Pod(
         metadata=meta_v1.ObjectMeta(name=name, namespace="default"),
@@ -111,7 +122,7 @@ def user(name="user", claim_name="data"):
     )
 
 
-async def make_class(world, mode="WaitForFirstConsumer"):
+async def make_class(control_plane, mode="WaitForFirstConsumer"):
     meta = meta_v1.ObjectMeta(name="lp")
     found = storage_v1.StorageClass(
         metadata=meta,
@@ -120,136 +131,144 @@ async def make_class(world, mode="WaitForFirstConsumer"):
         reclaim_policy="Delete",
         parameters={"path": "/data"},
     )
-    await world.client.create(storage.STORAGE_CLASSES, found)
+    await control_plane.client.create(storage.STORAGE_CLASSES, found)
 
 
-async def test_a_claim_from_first_consumer_to_gone(world):
-    await world.node("n1")
-    await make_class(world)
-    wish = claim(kind="lp")
+async def test_local_path_volume_is_provisioned_for_its_first_consumer_and_finally_deleted(control_plane):
+    await control_plane.node("n1")
+    await make_class(control_plane)
+    new_claim = claim(kind="lp")
     meta = meta_v1.ObjectMeta(name="data", namespace="default")
-    await world.client.create(core.PERSISTENT_VOLUME_CLAIMS, msgspec.structs.replace(wish, metadata=meta))
-    await world.quiet()
+    await control_plane.client.create(
+        core.PERSISTENT_VOLUME_CLAIMS, msgspec.structs.replace(new_claim, metadata=meta)
+    )
+    await control_plane.quiet()
     assert (
-        await world.client.get(core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data"))
+        await control_plane.client.get(core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data"))
     ).status.phase == "Pending"
-    await world.client.create(core.PODS, user())
+    await control_plane.client.create(core.PODS, consumer_pod())
 
     async def running():
-        pod = await world.client.get(core.PODS, Key("default", "user"))
+        pod = await control_plane.client.get(core.PODS, Key("default", "user"))
         return pod if pod.status.phase == "Running" else None
 
-    pod = await world.eventually(running)
+    pod = await control_plane.eventually(running)
     assert pod.spec.node_name == "n1"
-    held = await world.client.get(core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data"))
-    assert (held.status.phase, held.status.capacity) == ("Bound", {"storage": "1Gi"})
-    assert held.metadata.annotations[SELECTED_NODE] == "n1"
-    made = await world.client.get(core.PERSISTENT_VOLUMES, Key("", held.spec.volume_name))
-    assert made.spec.host_path.path == f"/data/{made.metadata.name}_default_data"
-    assert made.status.phase == "Bound"
-    # Deleted, the claim stays as long as the pod is there.
-    await world.client.delete(core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data"))
-    await world.quiet()
+    bound_claim = await control_plane.client.get(core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data"))
+    assert (bound_claim.status.phase, bound_claim.status.capacity) == ("Bound", {"storage": "1Gi"})
+    assert bound_claim.metadata.annotations[SELECTED_NODE] == "n1"
+    created = await control_plane.client.get(core.PERSISTENT_VOLUMES, Key("", bound_claim.spec.volume_name))
+    assert created.spec.host_path.path == f"/data/{created.metadata.name}_default_data"
+    assert created.status.phase == "Bound"
+    # A deleted claim remains as long as a pod uses it.
+    await control_plane.client.delete(core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data"))
+    await control_plane.quiet()
     assert (
-        await world.client.get(core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data"))
+        await control_plane.client.get(core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data"))
     ).metadata.deletion_timestamp
-    await world.client.delete(core.PODS, Key("default", "user"))
+    await control_plane.client.delete(core.PODS, Key("default", "user"))
 
     async def released():
-        found = await world.client.get(core.PERSISTENT_VOLUMES, Key("", made.metadata.name))
+        found = await control_plane.client.get(core.PERSISTENT_VOLUMES, Key("", created.metadata.name))
         return found if found.metadata.deletion_timestamp else None
 
-    going = await world.eventually(released)
-    assert "edgekube.io/local-path" in going.metadata.finalizers
-    # The node is gone for good, and the directory with it.
-    await world.client.delete(core.NODES, Key("", "n1"))
+    terminating = await control_plane.eventually(released)
+    assert "edgekube.io/local-path" in terminating.metadata.finalizers
+    # Deleting the node permanently removes the volume's directory too.
+    await control_plane.client.delete(core.NODES, Key("", "n1"))
 
     async def gone():
         try:
-            await world.client.get(core.PERSISTENT_VOLUMES, Key("", made.metadata.name))
+            await control_plane.client.get(core.PERSISTENT_VOLUMES, Key("", created.metadata.name))
         except NotFound:
             return True
         return False
 
-    await world.eventually(gone)
+    await control_plane.eventually(gone)
 
 
-async def test_a_claim_grows_while_its_pod_runs(world):
-    await world.node("n1")
+async def test_claim_is_expanded_while_its_pod_is_running(control_plane):
+    await control_plane.node("n1")
     key = Key("default", "data")
-    wish = claim(kind="local-path")
+    new_claim = claim(kind="local-path")
     meta = meta_v1.ObjectMeta(name="data", namespace="default")
-    await world.client.create(core.PERSISTENT_VOLUME_CLAIMS, msgspec.structs.replace(wish, metadata=meta))
-    await world.client.create(core.PODS, user())
+    await control_plane.client.create(
+        core.PERSISTENT_VOLUME_CLAIMS, msgspec.structs.replace(new_claim, metadata=meta)
+    )
+    await control_plane.client.create(core.PODS, consumer_pod())
 
     async def has(size):
-        found = await world.client.get(core.PERSISTENT_VOLUME_CLAIMS, key)
+        found = await control_plane.client.get(core.PERSISTENT_VOLUME_CLAIMS, key)
         return found if found.status.capacity == {"storage": size} else None
 
-    await world.eventually(lambda: has("1Gi"))
+    await control_plane.eventually(lambda: has("1Gi"))
     more = {"spec": {"resources": {"requests": {"storage": "3Gi"}}}}
-    await world.client.patch(core.PERSISTENT_VOLUME_CLAIMS, key, more)
-    held = await world.eventually(lambda: has("3Gi"))
-    made = await world.client.get(core.PERSISTENT_VOLUMES, Key("", held.spec.volume_name))
-    assert made.spec.capacity == {"storage": "3Gi"}
-    assert held.status.conditions == ()
+    await control_plane.client.patch(core.PERSISTENT_VOLUME_CLAIMS, key, more)
+    bound_claim = await control_plane.eventually(lambda: has("3Gi"))
+    created = await control_plane.client.get(core.PERSISTENT_VOLUMES, Key("", bound_claim.spec.volume_name))
+    assert created.spec.capacity == {"storage": "3Gi"}
+    assert bound_claim.status.conditions == ()
 
-    async def told():
-        return "VolumeResizeSuccessful" in {event.reason for event in await world.list(core.EVENTS)}
+    async def has_resize_event():
+        return "VolumeResizeSuccessful" in {event.reason for event in await control_plane.list(core.EVENTS)}
 
-    await world.eventually(told)
+    await control_plane.eventually(has_resize_event)
 
 
-async def test_volumes_made_by_hand_are_bound_and_kept(world):
-    await world.node("n1")
+async def test_manually_created_volume_is_bound_and_retained_after_its_claim_is_deleted(control_plane):
+    await control_plane.node("n1")
     by_hand = volume("disk", kind="")
     meta = meta_v1.ObjectMeta(name="disk")
     source = core_v1.HostPathVolumeSource(path="/mnt/disk")
-    await world.client.create(
+    await control_plane.client.create(
         core.PERSISTENT_VOLUMES,
         msgspec.structs.replace(
             by_hand, metadata=meta, spec=msgspec.structs.replace(by_hand.spec, host_path=source)
         ),
     )
-    wish = msgspec.structs.replace(
+    new_claim = msgspec.structs.replace(
         claim(kind=""), metadata=meta_v1.ObjectMeta(name="data", namespace="default")
     )
-    await world.client.create(core.PERSISTENT_VOLUME_CLAIMS, wish)
+    await control_plane.client.create(core.PERSISTENT_VOLUME_CLAIMS, new_claim)
 
     async def phase(expected):
-        found = await world.client.get(core.PERSISTENT_VOLUMES, Key("", "disk"))
+        found = await control_plane.client.get(core.PERSISTENT_VOLUMES, Key("", "disk"))
         return found if found.status.phase == expected else None
 
-    await world.eventually(lambda: phase("Bound"))
-    await world.client.delete(core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data"))
-    kept = await world.eventually(lambda: phase("Released"))
-    assert not kept.metadata.deletion_timestamp
+    await control_plane.eventually(lambda: phase("Bound"))
+    await control_plane.client.delete(core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data"))
+    retained = await control_plane.eventually(lambda: phase("Released"))
+    assert not retained.metadata.deletion_timestamp
 
 
-async def test_a_claim_without_a_class_gets_the_default_one(world):
-    wish = msgspec.structs.replace(claim(), metadata=meta_v1.ObjectMeta(name="data", namespace="default"))
-    spec = msgspec.structs.replace(wish.spec, storage_class_name=None)
-    made = await world.client.create(core.PERSISTENT_VOLUME_CLAIMS, msgspec.structs.replace(wish, spec=spec))
-    assert made.spec.storage_class_name == "local-path"
-    assert made.metadata.finalizers == ("kubernetes.io/pvc-protection",)
+async def test_claim_without_a_storage_class_gets_the_default_class(control_plane):
+    new_claim = msgspec.structs.replace(
+        claim(), metadata=meta_v1.ObjectMeta(name="data", namespace="default")
+    )
+    spec = msgspec.structs.replace(new_claim.spec, storage_class_name=None)
+    created = await control_plane.client.create(
+        core.PERSISTENT_VOLUME_CLAIMS, msgspec.structs.replace(new_claim, spec=spec)
+    )
+    assert created.spec.storage_class_name == "local-path"
+    assert created.metadata.finalizers == ("kubernetes.io/pvc-protection",)
 
 
-@pytest.mark.attack("user", "annotates itself a volume")
-async def test_a_claim_does_not_choose_its_provisioner(world):
-    await world.node("n1")
+@pytest.mark.attack("user", "bypasses storage restrictions with claim annotations")
+async def test_claim_cannot_choose_its_provisioner_with_an_annotation(control_plane):
+    await control_plane.node("n1")
     nas = storage_v1.StorageClass(
         metadata=meta_v1.ObjectMeta(name="nas"), provisioner="kubernetes.io/no-provisioner"
     )
-    await world.client.create(storage.STORAGE_CLASSES, nas)
-    await world.quiet()
-    marks = {SELECTED_NODE: "n1", "volume.kubernetes.io/storage-provisioner": "edgekube.io/local-path"}
-    await world.client.create(core.PERSISTENT_VOLUME_CLAIMS, claim(kind="nas", **marks))
-    await world.quiet()
-    assert not await world.list(core.PERSISTENT_VOLUMES)
+    await control_plane.client.create(storage.STORAGE_CLASSES, nas)
+    await control_plane.quiet()
+    annotations = {SELECTED_NODE: "n1", "volume.kubernetes.io/storage-provisioner": "edgekube.io/local-path"}
+    await control_plane.client.create(core.PERSISTENT_VOLUME_CLAIMS, claim(kind="nas", **annotations))
+    await control_plane.quiet()
+    assert not await control_plane.list(core.PERSISTENT_VOLUMES)
 
 
-@pytest.mark.attack("user", "annotates itself a volume")
-async def test_a_claim_does_not_get_past_the_quota_of_a_class(api_client):
+@pytest.mark.attack("user", "bypasses storage restrictions with claim annotations")
+async def test_claim_cannot_bypass_a_storage_class_quota_by_prebinding_or_annotation(api_client):
     for complete in (False, True):
         assert (
             plan_claim(claim(kind="cheap", bound_to="v", complete=complete), {"v": volume()}, {}).bind is None

@@ -1,4 +1,7 @@
-"""MQTT dashboards through real mosquittos: an outside one without persistence, and the server's own."""
+"""Tests the MQTT dashboards with real Mosquitto brokers.
+
+The tests use an external broker without persistence, and the server's own broker.
+"""
 
 import json
 import subprocess
@@ -9,7 +12,7 @@ from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key
 from edgekube.dashboards.mqtt.settings import InvalidSettings, parse_broker, parse_user
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.transport.base import Message
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.options import TransportOptions
@@ -29,7 +32,7 @@ class Mosquitto:
         self.start()
 
     def start(self):
-        # Without a configuration it listens on loopback alone.
+        # Without a configuration file, Mosquitto listens only on the loopback interface.
         self.process = subprocess.Popen(["mosquitto", "-p", str(self.port)], stderr=subprocess.DEVNULL)
 
     def kill(self):
@@ -38,7 +41,7 @@ class Mosquitto:
 
 
 class Subscriber(dict):
-    """The newest payload of each topic."""
+    """An MQTT client that maps each topic to its latest payload."""
 
     def __init__(self, url, **access):
         options = TransportOptions(
@@ -71,77 +74,83 @@ class Subscriber(dict):
 
 
 @pytest.fixture
-def outside():
+def external_broker():
     broker = Mosquitto()
     yield broker
     broker.kill()
 
 
 @pytest.fixture
-async def seen(outside, fleet, background):
+async def subscriber(external_broker, fleet, background):
     await fleet.add(NODE.name)
-    subscriber = Subscriber(outside.url)
+    subscriber = Subscriber(external_broker.url)
     background(subscriber.transport.run())
     return subscriber
 
 
-async def test_topics_are_complete_again_after_any_restart_and_nothing_stale_stays(
-    seen, outside, fleet, served
+async def test_dashboard_topics_are_republished_after_restarts_and_stale_topics_are_removed(
+    subscriber, external_broker, fleet, served
 ):
-    # A board that was removed while no server was connected.
+    # These topics belong to a node that was removed while no server was connected.
     for topic in (
         "edgekube/farm/node/old/availability",
         "homeassistant/device/edgekube_farm_node_old/config",
     ):
-        await seen.send(topic, b"online", retain=True)
+        await subscriber.send(topic, b"online", retain=True)
     fleet.measure(NODE.name, temperatureCelsius=50)
-    await served.edgekube("mqtt", "connect", outside.url, "--wait=60s")
+    await served.edgekube("mqtt", "connect", external_broker.url, "--wait=60s")
     await until(
         lambda: (
-            "temperatureCelsius" in seen.json(CONFIG).get("components", ())
-            and not any("old" in each for each in seen)
+            "temperatureCelsius" in subscriber.json(CONFIG).get("components", ())
+            and not any("old" in each for each in subscriber)
         )
     )
-    assert {topic.count("/") for topic in seen if topic.startswith("edgekube/")} == {4}
-    assert b"command_topic" not in seen[CONFIG]
+    assert {topic.count("/") for topic in subscriber if topic.startswith("edgekube/")} == {4}
+    assert b"command_topic" not in subscriber[CONFIG]
 
-    seen.clear()
-    await seen.send("homeassistant/status", b"online")
-    await until(seen.is_complete)
+    subscriber.clear()
+    await subscriber.send("homeassistant/status", b"online")
+    await until(subscriber.is_complete)
 
-    outside.kill()
-    await until(lambda: len(seen.states) == 2)
-    seen.clear()
-    outside.start()
-    await until(seen.is_complete)
+    external_broker.kill()
+    await until(lambda: len(subscriber.states) == 2)
+    subscriber.clear()
+    external_broker.start()
+    await until(subscriber.is_complete)
 
-    del seen[f"{FLEET}/availability"]
-    await seen.send(f"{FLEET}/availability", b"offline", retain=True)  # A will that comes late.
-    await until(seen.is_complete)
+    del subscriber[f"{FLEET}/availability"]
+    await subscriber.send(
+        f"{FLEET}/availability", b"offline", retain=True
+    )  # Simulate a delayed last will message.
+    await until(subscriber.is_complete)
 
     await fleet.report(NODE.name, ready="Unknown")
-    await until(lambda: seen.json(f"{PI}/state")["summary"] == "Down")
-    assert seen[f"{PI}/availability"] == b"offline" and "temperatureCelsius" not in seen.json(f"{PI}/state")
+    await until(lambda: subscriber.json(f"{PI}/state")["summary"] == "Offline")
+    assert subscriber[f"{PI}/availability"] == b"offline" and "temperatureCelsius" not in subscriber.json(
+        f"{PI}/state"
+    )
     await fleet.client.delete(NODES, NODE)
-    await until(lambda: not any("barn" in topic for topic in seen))
+    await until(lambda: not any("barn" in topic for topic in subscriber))
     await served.edgekube("mqtt", "disconnect")
-    await until(lambda: set(seen) <= {f"{FLEET}/availability"})
+    await until(lambda: set(subscriber) <= {f"{FLEET}/availability"})
 
 
-async def test_commands_count_only_if_allowed_and_not_retained(seen, outside, fleet, served):
+async def test_dashboard_commands_sent_over_mqtt_run_only_if_allowed_and_not_retained_messages(
+    subscriber, external_broker, fleet, served
+):
     for name in ("web", "db"):
         await fleet.deploy(name)
-    await seen.send(f"{PI}/cordon", b"true", retain=True)
+    await subscriber.send(f"{PI}/cordon", b"true", retain=True)
     allowed = "--allow=cordon,reboot,deployment/default.web/restart"
-    await served.edgekube("mqtt", "connect", outside.url, allowed, "--wait=60s")
+    await served.edgekube("mqtt", "connect", external_broker.url, allowed, "--wait=60s")
     for topic in (
         *(f"edgekube/farm/deployment/default.{name}/restart" for name in ("db", "web")),
         f"{PI}/cordon",
         f"{PI}/reboot",
     ):
-        await seen.send(topic)
-    await until(lambda: any(each["command"] == "reboot" for each in seen.results))
-    assert [(each["command"], each["accepted"]) for each in seen.results] == [
+        await subscriber.send(topic)
+    await until(lambda: any(each["command"] == "reboot" for each in subscriber.results))
+    assert [(each["command"], each["accepted"]) for each in subscriber.results] == [
         ("restart", True),
         ("cordon", False),
         ("reboot", True),
@@ -154,20 +163,22 @@ async def test_commands_count_only_if_allowed_and_not_retained(seen, outside, fl
     ]
 
 
-async def test_restart_of_a_paused_deployment_is_refused(seen, outside, fleet, served):
+async def test_mqtt_restart_command_is_rejected_for_a_paused_deployment(
+    subscriber, external_broker, fleet, served
+):
     await fleet.deploy("web")
     await served.edgekube(
-        "mqtt", "connect", outside.url, "--allow=deployment/default.web/restart", "--wait=60s"
+        "mqtt", "connect", external_broker.url, "--allow=deployment/default.web/restart", "--wait=60s"
     )
     for count, paused in enumerate((True, False), start=1):
         await fleet.client.patch(DEPLOYMENTS, Key("default", "web"), {"spec": {"paused": paused}})
-        await seen.send("edgekube/farm/deployment/default.web/restart")
-        await until(lambda count=count: len(seen.results) == count)
-    assert [each["accepted"] for each in seen.results] == [False, True]
-    assert "paused" in seen.results[0]["message"]
+        await subscriber.send("edgekube/farm/deployment/default.web/restart")
+        await until(lambda count=count: len(subscriber.results) == count)
+    assert [each["accepted"] for each in subscriber.results] == [False, True]
+    assert "paused" in subscriber.results[0]["message"]
 
 
-async def test_users_of_the_own_broker_may_only_do_what_each_is_allowed(
+async def test_mqtt_broker_for_dashboards_enforces_the_permissions_of_each_user(
     fleet, served, options, background, capsys
 ):
     await fleet.add(NODE.name)
@@ -193,7 +204,7 @@ async def test_users_of_the_own_broker_may_only_do_what_each_is_allowed(
     )
     await served.edgekube("mqtt", "remove-user", "operator")
     await until(lambda: "Not authorized" in operator.transport.last_error)
-    await drop(*tasks)
+    await cancel_and_wait(*tasks)
 
 
 @pytest.mark.parametrize(
@@ -208,11 +219,11 @@ async def test_users_of_the_own_broker_may_only_do_what_each_is_allowed(
         {"discovery-prefix": "+"},
     ],
 )
-def test_wrong_settings_are_refused_by_name(values):
+def test_invalid_mqtt_broker_setting_is_rejected_with_its_name(values):
     with pytest.raises(InvalidSettings, match=next(iter(values))):
         parse_broker({"url": "mqtt://a"} | values)
 
 
-def test_a_secret_cannot_add_lines_to_the_password_file():
+def test_mqtt_user_secret_cannot_inject_lines_into_the_password_file():
     with pytest.raises(InvalidSettings):
         parse_user("a", {"password-hash": f"$7$101${'a' * 16}${'a' * 86}==\n_server:x"})

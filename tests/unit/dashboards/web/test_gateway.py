@@ -1,4 +1,7 @@
-"""Signing in to the server's page, and what a session is good for. The page itself: test_local_page.py, test_server_page.py."""
+"""Tests sign-in and session permissions for the server's web dashboard.
+
+test_local_page.py and test_server_page.py test the page itself.
+"""
 
 import base64
 import json
@@ -22,48 +25,48 @@ from edgekube.dashboards.web.upstream import is_allowed
 REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 
 
-async def test_a_link_signs_one_browser_in_as_its_user_until_the_session_is_deleted(
+async def test_dashboard_sign_in_link_works_once_and_access_ends_when_session_is_deleted(
     api_server, fleet, served, options, background
 ):
     page = DashboardPage(api_server, options, secret=served.secret, address=lambda: "127.0.0.1")
     background(page.run())
     for user in (None, User("joe"), User(" admin", (MASTERS,))):
-        assert (await page.answer_link(b"", {}, user))[0] == 403
+        assert (await page.handle_link_request(b"", {}, user))[0] == 403
     role = {"kind": "ClusterRole", "name": "system:aggregate-to-view"}
     binding = {"metadata": {"name": "joe"}, "roleRef": role, "subjects": [{"kind": "User", "name": "joe"}]}
     await fleet.client.post(CLUSTER_ROLE_BINDINGS, Key("", ""), "", binding)
     await fleet.client.list(CLUSTER_ROLE_BINDINGS)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", options.dashboard_port))
-    code = {"X-Edgekube-Code": json.loads((await page.answer_link(b"", {}, User("joe")))[2])["code"]}
+    code = {"X-Edgekube-Code": json.loads((await page.handle_link_request(b"", {}, User("joe")))[2])["code"]}
 
     async with aiohttp.ClientSession(
         f"https://127.0.0.1:{options.dashboard_port}", connector=aiohttp.TCPConnector(ssl=False)
     ) as http:
 
-        async def ask(path, headers, method="GET"):
+        async def send(path, headers, method="GET"):
             async with http.request(method, path, headers=headers) as answer:
                 await answer.read()
                 return answer
 
-        index = await ask("/", {})
+        index = await send("/", {})
         assert "default-src 'none'" in index.headers["Content-Security-Policy"]
-        assert (await ask("/", {"If-None-Match": index.headers["ETag"]})).status == 304
-        first = await ask("/session", code, "POST")
-        second = await ask("/session", code, "POST")
+        assert (await send("/", {"If-None-Match": index.headers["ETag"]})).status == 304
+        first = await send("/session", code, "POST")
+        second = await send("/session", code, "POST")
         value, *flags = first.headers["Set-Cookie"].split("; ")
         assert second.status == 401 and {"HttpOnly", "Secure", "SameSite=Strict"} <= set(flags)
         cookie = {"Cookie": value}
         key = {"X-Edgekube-Key": (await first.json())["key"]}
-        assert [(await ask(BOARDS.path(), each)).status for each in (cookie, key, cookie | key)] == [
+        assert [(await send(BOARDS.path(), each)).status for each in (cookie, key, cookie | key)] == [
             401,
             401,
             200,
         ]
-        refused = await ask(REQUESTS, cookie | key | {"Impersonate-Group": MASTERS})
+        refused = await send(REQUESTS, cookie | key | {"Impersonate-Group": MASTERS})
         assert 'User "joe" cannot list' in (await refused.json())["message"]
         for path in ("/api/v1/configmaps", "/watch?of=/api/v1/configmaps"):
-            assert (await ask(path, cookie | key)).status == 403
+            assert (await send(path, cookie | key)).status == 403
 
         targets = [("of", f"{path}?watch=true") for path in ("/api/v1/pods", BOARDS.path())]
         async with http.get("/watch", params=targets, headers=cookie | key) as events:
@@ -74,10 +77,10 @@ async def test_a_link_signs_one_browser_in_as_its_user_until_the_session_is_dele
             await fleet.client.delete_collection(SECRETS, namespace="kube-system")
             with pytest.raises(aiohttp.ClientPayloadError):
                 await events.read()
-        assert (await ask(BOARDS.path(), cookie | key)).status == 401
+        assert (await send(BOARDS.path(), cookie | key)).status == 401
 
 
-async def test_sessions_end_are_bounded_and_cannot_be_forged(api_client):
+async def test_dashboard_sessions_expire_are_limited_in_number_and_cannot_be_forged(api_client):
     now = time.time()
     sessions = StoredSessions(api_client, ClientConfig(""), key=b"key", clock=lambda: now)
     codes = [await sessions.create_link("joe", ()) for _ in range(11)]
@@ -96,7 +99,7 @@ async def test_sessions_end_are_bounded_and_cannot_be_forged(api_client):
     assert sessions.user_of("secret") is None
 
 
-def test_no_path_leads_out_of_what_the_page_needs():
+def test_dashboard_gateway_rejects_api_paths_that_the_web_page_does_not_need():
     pods = "/api/v1/namespaces/a/pods"
     assert is_allowed("GET", f"{pods}/b/log?follow=true")
     for path in (
@@ -111,7 +114,7 @@ def test_no_path_leads_out_of_what_the_page_needs():
     assert not is_allowed("POST", pods) and not is_allowed("DELETE", pods)
 
 
-def test_the_page_is_small_and_asks_for_all_its_scripts_at_once():
+def test_dashboard_page_is_under_300_kb_and_preloads_all_scripts():
     files = load_files()
     assert sum(len(each.plain) for each in files.values()) <= 300_000
     assert all(f'"{name[1:]}"'.encode() in files["/"].plain for name in files if name.endswith(".js"))

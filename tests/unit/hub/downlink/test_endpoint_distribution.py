@@ -1,4 +1,7 @@
-"""A Service that is large or changes often costs only the nodes that use it: hub, link, proxy and DNS together."""
+"""Tests that the endpoints of a large or fast-changing Service go only to the nodes that use it.
+
+The tests run the hub, the node link, the Service proxy and the DNS server together.
+"""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -14,7 +17,7 @@ from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.control.object_cache import ObjectCache
-from edgekube.hub.downlink.endpoint_distribution import CALM_SECONDS, SHARED_CHANGES, EndpointDistribution
+from edgekube.hub.downlink.endpoint_distribution import SETTLE_SECONDS, SHARED_CHANGES, EndpointDistribution
 from edgekube.hub.downlink.endpoint_plan import SAMPLE_ENDPOINTS
 from edgekube.hub.object_refs import SLICES
 from edgekube.network.base import Frontend, Transport
@@ -22,7 +25,7 @@ from edgekube.proxy.dns.server import DnsServer
 from edgekube.proxy.services import usage as service_usage
 from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.testing.network import MemoryServiceRules
-from tests.support.hub.world import TOPICS
+from tests.support.hub.topics import TOPICS
 from tests.support.network.dns_server import PORT, loopback
 from tests.support.tasks import running
 from tests.support.waiting import until
@@ -32,7 +35,7 @@ MANY = range(1, 41)
 
 
 def slice_of(numbers, *, name="web-1", service="web"):
-    """Endpoint number 40 is on n1."""
+    """Build an EndpointSlice with one endpoint per number. Endpoint 40 is on node n1."""
     return discovery_v1.EndpointSlice(
         metadata=meta_v1.ObjectMeta(namespace="default", name=name, labels={SERVICE_NAME_LABEL: service}),
         address_type="IPv4",
@@ -44,23 +47,23 @@ def slice_of(numbers, *, name="web-1", service="web"):
     )
 
 
-async def serve(world, numbers, **spec):
+async def create_service(cluster, numbers, **spec):
     meta = meta_v1.ObjectMeta(name="web", namespace="default")
     spec = core_v1.ServiceSpec(ports=(core_v1.ServicePort(port=80),), **spec)
-    made = await world.client.create(core.SERVICES, core_v1.Service(metadata=meta, spec=spec))
-    await world.client.create(ENDPOINT_SLICES, slice_of(numbers))
-    return Frontend(made.spec.cluster_ip, Transport.TCP, 80)
+    service = await cluster.client.create(core.SERVICES, core_v1.Service(metadata=meta, spec=spec))
+    await cluster.client.create(ENDPOINT_SLICES, slice_of(numbers))
+    return Frontend(service.spec.cluster_ip, Transport.TCP, 80)
 
 
 @asynccontextmanager
-async def board(world, name="n1"):
-    async with world.node_running(name) as link:
+async def running_node(cluster, name="n1"):
+    async with cluster.node_running(name) as link:
         link.rules = MemoryServiceRules()
         link.dns = loopback()
         usage = service_usage.ServiceUsage(
-            link.cache, link.service_usage, node_name=name, file=world.tmp_path / f"{name}.json"
+            link.cache, link.service_usage, node_name=name, file=cluster.tmp_path / f"{name}.json"
         )
-        proxy = ServiceProxy(link.cache, link.rules, name, usage=usage, gather=0)
+        proxy = ServiceProxy(link.cache, link.rules, name, usage=usage, batch_seconds=0)
         async with running(
             proxy.run(), DnsServer(link.cache, addresses=[link.dns], port=PORT, usage=usage).run()
         ):
@@ -76,53 +79,57 @@ def numbers_in(slices):
     return {int(e.addresses[0].rpartition(".")[2]) for each in slices for e in each.endpoints}
 
 
-async def test_changes_go_to_the_node_that_dialled_and_to_no_other(world):
-    web = await serve(world, MANY)
-    async with world.hub_running(), board(world) as idle, board(world, "n2") as user:
+async def test_endpoint_changes_go_only_to_nodes_that_use_the_service(cluster):
+    web = await create_service(cluster, MANY)
+    async with cluster.hub_running(), running_node(cluster) as idle, running_node(cluster, "n2") as user:
         with pytest.raises(TimeoutError):
             user.rules.connect(web)
         await until(lambda: backends(user, web) == set(MANY) and len(idle.cache.nodes) == 2)
-        world.said.clear()
-        await world.client.update(ENDPOINT_SLICES, slice_of(MANY[1:]))
+        cluster.messages.clear()
+        await cluster.client.update(ENDPOINT_SLICES, slice_of(MANY[1:]))
         await until(lambda: backends(user, web) == set(MANY[1:]))
-        assert world.objects(TOPICS.to_node("n2")) == [[f"{SLICES}/default/web-1@far1"]]
-        assert world.objects(TOPICS.to_node("n1")) == world.objects(TOPICS.broadcast) == []
+        assert cluster.objects(TOPICS.to_node("n2")) == [[f"{SLICES}/default/web-1@far1"]]
+        assert cluster.objects(TOPICS.to_node("n1")) == cluster.objects(TOPICS.broadcast) == []
 
 
-async def test_a_small_service_goes_to_all_until_it_changes_too_often_and_its_users_notice_nothing(world):
-    web = await serve(world, [1])
-    async with world.hub_running(), board(world) as user, board(world, "n2") as idle:
+async def test_endpoints_of_a_small_service_that_changes_too_often_go_only_to_nodes_that_use_it(cluster):
+    web = await create_service(cluster, [1])
+    async with cluster.hub_running(), running_node(cluster) as user, running_node(cluster, "n2") as idle:
         await until(lambda: len(user.cache.nodes) == 2)
-        world.said.clear()
+        cluster.messages.clear()
         for number in range(2, SHARED_CHANGES + 5):
-            await world.client.update(ENDPOINT_SLICES, slice_of([number]))
+            await cluster.client.update(ENDPOINT_SLICES, slice_of([number]))
             await until(lambda number=number: user.rules.connect(web).address == f"10.244.0.{number}")
-        assert len(world.objects(TOPICS.broadcast)) == SHARED_CHANGES
-        # Its sample is outdated, and that address may be another pod's.
+        assert len(cluster.objects(TOPICS.broadcast)) == SHARED_CHANGES
+        # The idle node's sample is outdated, and the address may now belong to another pod.
         await until(lambda: not backends(idle, web))
 
 
 @pytest.mark.parametrize("cluster_ip", ["", "None"])
-async def test_a_name_is_answered_when_the_endpoints_are_there(world, monkeypatch, cluster_ip):
+async def test_dns_lookup_of_a_service_with_many_endpoints_waits_until_the_node_has_received_them(
+    cluster, monkeypatch, cluster_ip
+):
     monkeypatch.setattr(service_usage, "WAIT_SECONDS", 20)
-    web = await serve(world, MANY, cluster_ip=cluster_ip)
-    async with world.hub_running(), board(world) as link:
+    web = await create_service(cluster, MANY, cluster_ip=cluster_ip)
+    async with cluster.hub_running(), running_node(cluster) as link:
         question = dnslib.DNSRecord.question("web.default.svc.cluster.local")
         answer = await asyncio.to_thread(question.send, link.dns, PORT, tcp=bool(cluster_ip), timeout=20)
         assert len(dnslib.DNSRecord.parse(answer).rr if cluster_ip else backends(link, web)) == len(MANY)
 
 
 @pytest.mark.parametrize("was_used", [True, False])
-async def test_after_a_boot_without_the_hub_a_service_answers(world, monkeypatch, was_used):
+async def test_service_has_backends_after_a_node_restarts_while_the_server_is_down(
+    cluster, monkeypatch, was_used
+):
     monkeypatch.setattr(service_usage, "WAIT_SECONDS", 0.01)
-    web = await serve(world, MANY)
-    async with world.hub_running(), board(world) as link:
+    web = await create_service(cluster, MANY)
+    async with cluster.hub_running(), running_node(cluster) as link:
         if was_used:
             with suppress(TimeoutError):
                 link.rules.connect(web)
             await until(lambda: backends(link, web) == set(MANY))
-        await until(lambda: world.settled("n1"))
-    async with board(world) as link:
+        await until(lambda: cluster.settled("n1"))
+    async with running_node(cluster) as link:
         with suppress(*() if was_used else (TimeoutError,)):
             link.rules.connect(web)
         await until(
@@ -130,21 +137,23 @@ async def test_after_a_boot_without_the_hub_a_service_answers(world, monkeypatch
         )
 
 
-async def test_what_is_no_longer_used_is_no_longer_sent(world, monkeypatch):
+async def test_server_stops_sending_a_node_the_endpoints_of_a_service_that_the_node_no_longer_uses(
+    cluster, monkeypatch
+):
     monkeypatch.setattr(service_usage, "WATCH_SECONDS", 0.01)
     monkeypatch.setattr(service_usage, "FORGET_SECONDS", 0.02)
-    web = await serve(world, MANY)
-    async with world.hub_running():
-        async with world.node_running() as link:
-            # As an agent of the last version, which says nothing of what it uses.
-            await until(lambda: numbers_in(link.cache.endpoint_slices) >= set(MANY) and world.settled("n1"))
-        async with board(world) as link:
+    web = await create_service(cluster, MANY)
+    async with cluster.hub_running():
+        async with cluster.node_running() as link:
+            # This acts like an agent of the previous version, which does not report the Services it uses.
+            await until(lambda: numbers_in(link.cache.endpoint_slices) >= set(MANY) and cluster.settled("n1"))
+        async with running_node(cluster) as link:
             await until(lambda: not backends(link, web) and link.rules.rules[web].watched)
 
 
-async def test_a_service_that_stays_on_the_node_asks_for_nothing(world):
-    web = await serve(world, MANY, internal_traffic_policy="Local")
-    async with world.hub_running(), board(world) as link:
+async def test_service_with_local_traffic_policy_requests_no_remote_endpoints(cluster):
+    web = await create_service(cluster, MANY, internal_traffic_policy="Local")
+    async with cluster.hub_running(), running_node(cluster) as link:
         assert link.rules.connect(web).address == "10.244.0.40"
         assert not link.rules.rules[web].watched
 
@@ -155,7 +164,7 @@ CHANGE = st.tuples(
 
 
 @given(st.lists(st.lists(CHANGE, max_size=3), max_size=30))
-def test_users_have_all_endpoints_and_hosts_their_own_whatever_happens(rounds):
+def test_nodes_that_use_a_service_get_all_its_endpoints_and_other_nodes_get_only_local_endpoints(rounds):
     slices = ObjectCache()
     distribution = EndpointDistribution(slices, lambda _node, _seconds: None)
     distribution.set_used("user", [WEB])
@@ -177,7 +186,7 @@ def test_users_have_all_endpoints_and_hosts_their_own_whatever_happens(rounds):
                 slices.delete(Key("default", name))
             else:
                 slices.set(slice_of(numbers, name=name, service=service))
-        distribution.update(number * CALM_SECONDS)
+        distribution.update(number * SETTLE_SECONDS)
         assert sent_to("user") == of_web(slices)
         assert sent_to("n1") == of_web(slices) & ({40} if distribution.samples.get(WEB) else set(MANY))
     assert not [*distribution.parts, *distribution.shared, *distribution.samples, *distribution.subscriptions]

@@ -1,4 +1,4 @@
-"""What nodes hear of each other."""
+"""Tests for the fields of a Node that the hub sends to other nodes."""
 
 import msgspec
 
@@ -7,21 +7,21 @@ from edgekube.hub.downlink.node_view import NODES, object_delta
 from edgekube.hub.object_refs import ObjectRef
 
 
-def told(**changes):
+def node_view(**changes):
     node = core_v1.Node(metadata=meta_v1.ObjectMeta(name="a", **changes.pop("meta", {})), **changes)
     ref = ObjectRef(NODES, "", "a")
     return msgspec.json.decode(object_delta(ref, "1", node).raw, type=core_v1.Node)
 
 
-def test_a_node_that_is_about_to_go_is_told_of():
+def test_reduced_node_object_sent_to_agents_keeps_deletion_timestamp_and_only_autoscaler_taint():
     taints = tuple(
         core_v1.Taint(key=key, effect="NoSchedule")
         for key in ("node.kubernetes.io/not-ready", "ToBeDeletedByClusterAutoscaler")
     )
-    node = told(
+    node = node_view(
         spec=core_v1.NodeSpec(taints=taints, pod_cidr="10.42.0.0/24"),
         meta={"deletion_timestamp": "2026-01-01T00:00:00Z"},
     )
     assert node.metadata.deletion_timestamp == "2026-01-01T00:00:00Z"
-    # Others come and go, and nobody far away needs them.
+    # Other taints change often, and other nodes do not need them.
     assert [taint.key for taint in node.spec.taints] == ["ToBeDeletedByClusterAutoscaler"]

@@ -1,4 +1,4 @@
-"""What nodes hear of network policies: what they have to enforce, and no more."""
+"""Tests that the hub sends each node only the NetworkPolicy data that the node must enforce."""
 
 import msgspec
 import pytest
@@ -23,24 +23,24 @@ POLICY = "networking.k8s.io/v1/networkpolicies/default/"
 APP = PeerQuery(namespace="default", pods=meta_v1.LabelSelector(match_labels={"app": "app"})).name
 
 
-async def policy(world, name, **spec):
+async def policy(cluster, name, **spec):
     obj = networking_v1.NetworkPolicy(
         metadata=meta_v1.ObjectMeta(name=name, namespace="default"),
         spec=msgspec.convert(spec, networking_v1.NetworkPolicySpec),
     )
-    return await world.client.create(networking.NETWORK_POLICIES, obj)
+    return await cluster.client.create(networking.NETWORK_POLICIES, obj)
 
 
-async def pod(world, name, *, node="n1", address="", spec=None, **labels):
-    made = await world.pod(name, node=node, labels=labels, spec=spec)
+async def pod(cluster, name, *, node="n1", address="", spec=None, **labels):
+    created = await cluster.pod(name, node=node, labels=labels, spec=spec)
     if address:
-        await address_of(world, name, address)
-    return made
+        await set_pod_address(cluster, name, address)
+    return created
 
 
-async def address_of(world, name, address, phase="Running"):
+async def set_pod_address(cluster, name, address, phase="Running"):
     status = {"podIP": address, "podIPs": [{"ip": address}], "phase": phase}
-    await world.client.patch(core.PODS, Key("default", name), {"status": status}, subresource="status")
+    await cluster.client.patch(core.PODS, Key("default", name), {"status": status}, subresource="status")
 
 
 def selector(**labels):
@@ -53,165 +53,173 @@ FROM_APP = {
 }
 
 
-def answers(link):
-    """Addresses by query and node."""
+def peer_addresses(link):
+    """Return the peer addresses in the node's cache, by query and node."""
     found = {}
-    for piece in link.cache.peer_slices:
-        for node, ports in piece.peers.items():
-            found.setdefault(piece.query, {})[node] = ports
+    for peer_slice in link.cache.peer_slices:
+        for node, ports in peer_slice.peers.items():
+            found.setdefault(peer_slice.query, {})[node] = ports
     return found
 
 
 @pytest.fixture
-async def spaces(world):
-    made = core_v1.Namespace(metadata=meta_v1.ObjectMeta(name="other", labels={"team": "other"}))
-    await world.client.create(core.NAMESPACES, made)
-    return world
+async def with_other_namespace(cluster):
+    namespace = core_v1.Namespace(metadata=meta_v1.ObjectMeta(name="other", labels={"team": "other"}))
+    await cluster.client.create(core.NAMESPACES, namespace)
+    return cluster
 
 
-async def settle(world, *nodes):
-    await until(lambda: world.settled(*nodes))
-    world.said.clear()
+async def settle(cluster, *nodes):
+    await until(lambda: cluster.settled(*nodes))
+    cluster.messages.clear()
 
 
 class TestWhatNodesGet:
-    async def test_only_nodes_with_a_selected_pod_hear_of_a_policy(self, world):
-        await pod(world, "a", role="web")
-        await pod(world, "b", node="n2", address="10.244.2.2", app="app")
-        async with world.hub_running(), world.node_running() as one, world.node_running("n2") as two:
+    async def test_network_policy_is_sent_only_to_nodes_with_a_selected_pod(self, cluster):
+        await pod(cluster, "a", role="web")
+        await pod(cluster, "b", node="n2", address="10.244.2.2", app="app")
+        async with cluster.hub_running(), cluster.node_running() as one, cluster.node_running("n2") as two:
             await until(lambda: len(one.cache.pods) and len(two.cache.pods))
-            await settle(world, "n1", "n2")
-            await policy(world, "web", **FROM_APP)
-            await until(lambda: answers(one) == {APP: {"n2": {0: ("10.244.2.2",)}}})
+            await settle(cluster, "n1", "n2")
+            await policy(cluster, "web", **FROM_APP)
+            await until(lambda: peer_addresses(one) == {APP: {"n2": {0: ("10.244.2.2",)}}})
             assert one.cache.policies.get(Key("default", "web")).spec.policy_types == ("Ingress",)
-            await until(lambda: MessageKind.ACK in world.kinds(TOPICS.from_node("n1")))
+            await until(lambda: MessageKind.ACK in cluster.kinds(TOPICS.from_node("n1")))
             assert not len(two.cache.policies)
-            assert world.objects(TOPICS.to_node("n2")) == world.objects(TOPICS.broadcast) == []
-            # Its own pods' namespaces come along.
-            await world.client.delete(networking.NETWORK_POLICIES, Key("default", "web"))
+            assert cluster.objects(TOPICS.to_node("n2")) == cluster.objects(TOPICS.broadcast) == []
+            # Deleting the policy also removes its peer slices from the node.
+            await cluster.client.delete(networking.NETWORK_POLICIES, Key("default", "web"))
             await until(lambda: not len(one.cache.policies))
             await until(lambda: not len(one.cache.peer_slices))
 
-    async def test_a_peers_change_is_one_small_message_to_those_who_ask(self, world):
-        await pod(world, "a", role="web")
-        await pod(world, "b", node="n2", address="10.244.2.2", app="app")
-        await pod(world, "c", node="n2", address="10.244.2.3")
-        await policy(world, "web", **FROM_APP)
+    async def test_change_of_network_policy_peers_sends_one_small_message_only_to_affected_nodes(
+        self, cluster
+    ):
+        await pod(cluster, "a", role="web")
+        await pod(cluster, "b", node="n2", address="10.244.2.2", app="app")
+        await pod(cluster, "c", node="n2", address="10.244.2.3")
+        await policy(cluster, "web", **FROM_APP)
         async with (
-            world.hub_running(),
-            world.node_running() as one,
-            world.node_running("n2"),
-            world.node_running("n3"),
+            cluster.hub_running(),
+            cluster.node_running() as one,
+            cluster.node_running("n2"),
+            cluster.node_running("n3"),
         ):
-            await until(lambda: answers(one))
-            await settle(world, "n1", "n2", "n3")
+            await until(lambda: peer_addresses(one))
+            await settle(cluster, "n1", "n2", "n3")
             labels = {"metadata": {"labels": {"app": "app"}}}
-            await world.client.patch(core.PODS, Key("default", "c"), labels)
-            await until(lambda: answers(one) == {APP: {"n2": {0: ("10.244.2.2", "10.244.2.3")}}})
-            sent = world.objects(TOPICS.to_node("n1"))
+            await cluster.client.patch(core.PODS, Key("default", "c"), labels)
+            await until(lambda: peer_addresses(one) == {APP: {"n2": {0: ("10.244.2.2", "10.244.2.3")}}})
+            sent = cluster.objects(TOPICS.to_node("n1"))
             assert len(sent) == 1
             assert len(sent[0]) == 1
-            assert world.objects(TOPICS.to_node("n3")) == world.objects(TOPICS.broadcast) == []
-            world.said.clear()
-            # What does not matter to anybody says nothing to anybody.
-            await world.client.patch(
+            assert cluster.objects(TOPICS.to_node("n3")) == cluster.objects(TOPICS.broadcast) == []
+            cluster.messages.clear()
+            # A change that affects no policy sends no message.
+            await cluster.client.patch(
                 core.PODS, Key("default", "c"), {"status": {"message": "hm"}}, subresource="status"
             )
-            await address_of(world, "b", "10.244.2.2", "Succeeded")
-            await until(lambda: answers(one) == {APP: {"n2": {0: ("10.244.2.3",)}}})
-            assert len(world.objects(TOPICS.to_node("n1"))) == 1
+            await set_pod_address(cluster, "b", "10.244.2.2", "Succeeded")
+            await until(lambda: peer_addresses(one) == {APP: {"n2": {0: ("10.244.2.3",)}}})
+            assert len(cluster.objects(TOPICS.to_node("n1"))) == 1
 
-    async def test_a_pod_that_comes_and_goes_brings_and_takes_its_policies(self, world):
-        await policy(world, "web", **FROM_APP)
-        async with world.hub_running(), world.node_running() as link:
+    async def test_node_receives_a_network_policy_only_while_it_runs_a_pod_that_the_policy_selects(
+        self, cluster
+    ):
+        await policy(cluster, "web", **FROM_APP)
+        async with cluster.hub_running(), cluster.node_running() as link:
             await until(link.cache.pods.synced.is_set)
             assert not len(link.cache.policies)
-            await pod(world, "a", role="web")
+            await pod(cluster, "a", role="web")
             await until(lambda: len(link.cache.policies))
-            sent = [name for batch in world.objects(TOPICS.to_node("n1")) for name in batch]
-            # Before the pod itself: it never starts without it.
+            sent = [name for batch in cluster.objects(TOPICS.to_node("n1")) for name in batch]
+            # The policy arrives before the pod, so the pod never starts without it.
             assert sent.index(f"{POLICY}web") < sent.index("v1/pods/default/a")
-            await world.client.patch(core.PODS, Key("default", "a"), {"metadata": {"labels": {"role": "db"}}})
+            await cluster.client.patch(
+                core.PODS, Key("default", "a"), {"metadata": {"labels": {"role": "db"}}}
+            )
             await until(lambda: not len(link.cache.policies))
-            await world.client.patch(
+            await cluster.client.patch(
                 core.PODS, Key("default", "a"), {"metadata": {"labels": {"role": "web"}}}
             )
             await until(lambda: len(link.cache.policies))
-            await world.client.delete(core.PODS, Key("default", "a"), grace=0)
+            await cluster.client.delete(core.PODS, Key("default", "a"), grace=0)
             await until(lambda: not len(link.cache.policies))
 
-    async def test_namespace_labels_decide_and_may_change(self, spaces):
-        world = spaces
+    async def test_network_policy_peers_follow_namespace_label_changes(self, with_other_namespace):
+        cluster = with_other_namespace
         meta = meta_v1.ObjectMeta(name="default", namespace="other")
-        await world.client.create(core.SERVICE_ACCOUNTS, core_v1.ServiceAccount(metadata=meta))
+        await cluster.client.create(core.SERVICE_ACCOUNTS, core_v1.ServiceAccount(metadata=meta))
         far = core_v1.Pod(
             metadata=meta_v1.ObjectMeta(name="far", namespace="other"),
             spec=core_v1.PodSpec(
                 node_name="n2", containers=(core_v1.Container(name="main", image="localhost/x"),)
             ),
         )
-        await world.client.create(core.PODS, far)
+        await cluster.client.create(core.PODS, far)
         status = {"podIP": "10.244.2.9", "podIPs": [{"ip": "10.244.2.9"}]}
-        await world.client.patch(core.PODS, Key("other", "far"), {"status": status}, subresource="status")
-        await pod(world, "a", role="web")
+        await cluster.client.patch(core.PODS, Key("other", "far"), {"status": status}, subresource="status")
+        await pod(cluster, "a", role="web")
         peers = [{"namespaceSelector": selector(team="one")}]
-        await policy(world, "web", podSelector=selector(role="web"), ingress=[{"from": peers}])
-        async with world.hub_running(), world.node_running() as link:
+        await policy(cluster, "web", podSelector=selector(role="web"), ingress=[{"from": peers}])
+        async with cluster.hub_running(), cluster.node_running() as link:
             await until(lambda: len(link.cache.policies))
-            assert answers(link) == {}
+            assert peer_addresses(link) == {}
             for team, expected in (("one", True), ("two", False)):
                 patch = {"metadata": {"labels": {"team": team}}}
-                await world.client.patch(core.NAMESPACES, Key("", "other"), patch)
-                await until(lambda expected=expected: bool(answers(link)) == expected)
-            # Of its own pods' namespaces it knows the labels itself.
-            assert [space.metadata.name for space in link.cache.namespaces] == ["default"]
+                await cluster.client.patch(core.NAMESPACES, Key("", "other"), patch)
+                await until(lambda expected=expected: bool(peer_addresses(link)) == expected)
+            # The node receives only the namespaces of its own pods.
+            assert [namespace_object.metadata.name for namespace_object in link.cache.namespaces] == [
+                "default"
+            ]
 
-    async def test_all_pods_are_no_list(self, world):
-        await pod(world, "a", role="web")
-        await pod(world, "b", node="n2", address="10.244.2.2")
-        await policy(world, "open", podSelector={}, ingress=[{"from": [{"namespaceSelector": {}}]}])
-        async with world.hub_running(), world.node_running() as link:
+    async def test_network_policy_that_allows_all_pods_needs_no_list_of_peer_addresses(self, cluster):
+        await pod(cluster, "a", role="web")
+        await pod(cluster, "b", node="n2", address="10.244.2.2")
+        await policy(cluster, "open", podSelector={}, ingress=[{"from": [{"namespaceSelector": {}}]}])
+        async with cluster.hub_running(), cluster.node_running() as link:
             await until(lambda: len(link.cache.policies))
-            assert answers(link) == {}
+            assert peer_addresses(link) == {}
 
-    async def test_named_ports_of_peers_are_told(self, world):
+    async def test_named_ports_of_network_policy_peers_are_resolved_and_sent_to_the_node(self, cluster):
         ports = [
             {"name": "http", "containerPort": 8080},
             {"name": "dns", "containerPort": 53, "protocol": "UDP"},
         ]
         containers = {"containers": [{"name": "main", "image": "localhost/x", "ports": ports}]}
-        await pod(world, "a", role="web")
-        await pod(world, "b", node="n2", address="10.244.2.2", spec=containers, app="app")
-        await pod(world, "c", node="n2", address="10.244.2.3", app="app")
+        await pod(cluster, "a", role="web")
+        await pod(cluster, "b", node="n2", address="10.244.2.2", spec=containers, app="app")
+        await pod(cluster, "c", node="n2", address="10.244.2.3", app="app")
         rule = {"to": [{"podSelector": selector(app="app")}], "ports": [{"port": "http"}]}
-        await policy(world, "web", podSelector=selector(role="web"), policyTypes=["Egress"], egress=[rule])
-        async with world.hub_running(), world.node_running() as link:
-            await until(lambda: answers(link))
-            assert list(answers(link).values()) == [{"n2": {8080: ("10.244.2.2",)}}]
+        await policy(cluster, "web", podSelector=selector(role="web"), policyTypes=["Egress"], egress=[rule])
+        async with cluster.hub_running(), cluster.node_running() as link:
+            await until(lambda: peer_addresses(link))
+            assert list(peer_addresses(link).values()) == [{"n2": {8080: ("10.244.2.2",)}}]
 
-    async def test_a_node_that_comes_back_gets_only_what_it_lacks(self, world):
-        await pod(world, "a", role="web")
-        await pod(world, "b", node="n2", address="10.244.2.2", app="app")
-        await policy(world, "web", **FROM_APP)
-        async with world.hub_running(), world.node_running() as link:
-            await until(lambda: answers(link))
-            await settle(world, "n1")
-            world.broker.disconnect("n1")
-            await until(lambda: MessageKind.SNAPSHOT_END in world.kinds(TOPICS.to_node("n1")))
-            assert world.objects(TOPICS.to_node("n1")) == []
+    async def test_reconnecting_node_is_not_sent_unchanged_network_policy_data(self, cluster):
+        await pod(cluster, "a", role="web")
+        await pod(cluster, "b", node="n2", address="10.244.2.2", app="app")
+        await policy(cluster, "web", **FROM_APP)
+        async with cluster.hub_running(), cluster.node_running() as link:
+            await until(lambda: peer_addresses(link))
+            await settle(cluster, "n1")
+            cluster.broker.disconnect("n1")
+            await until(lambda: MessageKind.SNAPSHOT_END in cluster.kinds(TOPICS.to_node("n1")))
+            assert cluster.objects(TOPICS.to_node("n1")) == []
 
-    async def test_host_network_pods_are_neither_selected_nor_peers(self, world):
-        await pod(world, "a", role="web", spec={"hostNetwork": True})
-        await pod(world, "b", role="web", node="n3")
-        await pod(world, "c", node="n2", address="10.50.0.2", spec={"hostNetwork": True}, app="app")
-        await policy(world, "web", **FROM_APP)
-        async with world.hub_running(), world.node_running() as one, world.node_running("n3") as three:
+    async def test_host_network_pods_are_neither_policy_targets_nor_peers(self, cluster):
+        await pod(cluster, "a", role="web", spec={"hostNetwork": True})
+        await pod(cluster, "b", role="web", node="n3")
+        await pod(cluster, "c", node="n2", address="10.50.0.2", spec={"hostNetwork": True}, app="app")
+        await policy(cluster, "web", **FROM_APP)
+        async with cluster.hub_running(), cluster.node_running() as one, cluster.node_running("n3") as three:
             await until(lambda: len(three.cache.policies))
-            assert answers(three) == {}
+            assert peer_addresses(three) == {}
             assert not len(one.cache.policies)
 
 
-# --- Whatever happens in whatever order, the facts are what one would find by looking at everything
+# --- Incremental results must match a full recomputation for any order of events
 
 LABELS = st.dictionaries(st.sampled_from("ab"), st.sampled_from("12"), max_size=2)
 SELECTOR = st.just({}) | st.fixed_dictionaries({"matchLabels": LABELS})
@@ -219,22 +227,24 @@ PEER = st.fixed_dictionaries({"podSelector": SELECTOR}) | st.fixed_dictionaries(
     {"namespaceSelector": SELECTOR}, optional={"podSelector": SELECTOR}
 )
 NAMES = st.sampled_from("pqr")
-SPACES = st.sampled_from("xy")
+NAMESPACES = st.sampled_from("xy")
 NODES = st.sampled_from(["", "n1", "n2"])
 ADDRESSES = st.sampled_from(["", "10.0.0.1", "10.0.0.2"])
 STEP = st.one_of(
-    st.tuples(st.just("pod"), SPACES, NAMES, st.none() | st.tuples(LABELS, NODES, ADDRESSES, st.booleans())),
+    st.tuples(
+        st.just("pod"), NAMESPACES, NAMES, st.none() | st.tuples(LABELS, NODES, ADDRESSES, st.booleans())
+    ),
     st.tuples(
         st.just("policy"),
-        SPACES,
+        NAMESPACES,
         NAMES,
         st.none() | st.tuples(SELECTOR, st.lists(PEER, min_size=1, max_size=2), st.booleans()),
     ),
-    st.tuples(st.just("namespace"), SPACES, st.just(""), st.none() | LABELS),
+    st.tuples(st.just("namespace"), NAMESPACES, st.just(""), st.none() | LABELS),
 )
 
 
-def made(kind, namespace, name, value):
+def build_object(kind, namespace, name, value):
     if kind == "namespace":
         return core_v1.Namespace(metadata=meta_v1.ObjectMeta(name=namespace, labels=value))
     meta = meta_v1.ObjectMeta(namespace=namespace, name=name, uid=name)
@@ -254,16 +264,16 @@ def made(kind, namespace, name, value):
     )
 
 
-def expected(copies, node):
-    """Return what a node has to know, from scratch: policies, and addresses by query, node and port."""
-    pods = list(copies.of(core.PODS))
+def expected(informers, node):
+    """Compute from scratch the policies that a node needs, and the addresses by query, node and port."""
+    pods = list(informers.of(core.PODS))
     own = [item for item in pods if item.spec.node_name == node]
-    policies = [p for p in copies.of(networking.NETWORK_POLICIES) if any(selects(p, item) for item in own)]
+    policies = [p for p in informers.of(networking.NETWORK_POLICIES) if any(selects(p, item) for item in own)]
     found = {}
     for name, query in {k: v for p in policies for k, v in peer_queries(p).items()}.items():
         for item in pods:
-            space = copies.of(core.NAMESPACES).get(Key("", item.metadata.namespace))
-            labels = space.metadata.labels if space else {}
+            namespace_object = informers.of(core.NAMESPACES).get(Key("", item.metadata.namespace))
+            labels = namespace_object.metadata.labels if namespace_object else {}
             if item.status.pod_ip and query.matches(item.metadata.namespace, item.metadata.labels, labels):
                 for number in query.ports(item):
                     found.setdefault((name, item.spec.node_name, number), []).append(item.status.pod_ip)
@@ -274,37 +284,37 @@ def expected(copies, node):
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(STEP, min_size=1, max_size=25))
-def test_facts_are_the_same_in_whatever_order_they_come(steps):
-    # Nobody runs them: the test is what they hear of.
-    copies = Informers(Client(None))
-    looks = set()
-    facts = NetworkPolicyResolver(copies, ViewVersions(), looks.add)
-    facts.slices.subscribe(lambda old, new: looks.update(facts.nodes_using(new or old)))
+def test_incremental_network_policy_resolution_matches_full_recomputation(steps):
+    # The informers do not run. The test fills their caches directly.
+    informers = Informers(Client(None))
+    notified_nodes = set()
+    resolver = NetworkPolicyResolver(informers, ViewVersions(), notified_nodes.add)
+    resolver.slices.subscribe(lambda old, new: notified_nodes.update(resolver.nodes_using(new or old)))
     kinds = {"pod": core.PODS, "policy": networking.NETWORK_POLICIES, "namespace": core.NAMESPACES}
     before = {}
     for kind, namespace, name, value in steps:
-        copy = copies.of(kinds[kind])
-        looks.clear()
-        old = copy.get(Key(namespace, name))
+        cache = informers.of(kinds[kind])
+        notified_nodes.clear()
+        old = cache.get(Key(namespace, name))
         if value is None:
-            copy.delete(Key("", namespace) if kind == "namespace" else Key(namespace, name))
+            cache.delete(Key("", namespace) if kind == "namespace" else Key(namespace, name))
         else:
-            copy.set(made(kind, namespace, name, value))
+            cache.set(build_object(kind, namespace, name, value))
         for node in ("n1", "n2"):
-            own = tuple(item for item in copies.of(core.PODS) if item.spec.node_name == node)
-            refs = set(facts.node_objects(node, own))
+            own = tuple(item for item in informers.of(core.PODS) if item.spec.node_name == node)
+            refs = set(resolver.node_objects(node, own))
             policies = {ref.name + ref.namespace for ref in refs if ref.path.endswith("networkpolicies")}
             found = {}
             for ref in refs:
                 if ref.path == PEER_SLICES_PATH:
-                    piece = facts.slices.get(Key("", ref.name))
-                    for where, ports in piece.peers.items():
+                    peer_slice = resolver.slices.get(Key("", ref.name))
+                    for peer_node, ports in peer_slice.peers.items():
                         for number, addresses in ports.items():
-                            found.setdefault((piece.query, where, number), []).extend(addresses)
-            now = (policies, {key: sorted(held) for key, held in found.items()})
-            assert now == expected(copies, node)
-            # What happens to a node's own pods makes it look anyway.
+                            found.setdefault((peer_slice.query, peer_node, number), []).extend(addresses)
+            current = (policies, {key: sorted(held) for key, held in found.items()})
+            assert current == expected(informers, node)
+            # A change to a node's own pod triggers an update for that node anyway.
             own_pod = kind == "pod" and node in {old and old.spec.node_name, value and value[1]}
-            if now != before.get(node, (set(), {})) and not own_pod:
-                assert node in looks
-            before[node] = now
+            if current != before.get(node, (set(), {})) and not own_pod:
+                assert node in notified_nodes
+            before[node] = current

@@ -1,4 +1,4 @@
-"""What nodes get: no more than their pods need, no more often than it changes."""
+"""Tests that the hub sends each node only the objects that its pods need, and only when they change."""
 
 import asyncio
 
@@ -43,173 +43,173 @@ WITH_REFS = {
 }
 
 
-async def test_a_node_gets_its_pods_and_what_they_refer_to_and_nothing_else(world):
+async def test_node_receives_only_its_pods_and_the_objects_they_reference(cluster):
     config_maps = {"by-env", "whole", "volume", "projected"}
     secrets = {"secret-env", "secret-whole", "pull", "secret-volume", "secret-projected"}
     for name in config_maps | {"unrelated"}:
-        await world.config_map(name, k="v")
+        await cluster.config_map(name, k="v")
     for name in secrets | {"unrelated"}:
-        await world.secret(name, k="v")
-    await world.pod("a", spec=WITH_REFS)
-    await world.pod("b", node="n2")
-    async with world.hub_running(), world.node_running() as link:
+        await cluster.secret(name, k="v")
+    await cluster.pod("a", spec=WITH_REFS)
+    await cluster.pod("b", node="n2")
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(link.cache.pods.synced.is_set)
         assert {p.metadata.name for p in link.cache.pods} == {"a"}
         assert {c.metadata.name for c in link.cache.config_maps} == config_maps
         assert {s.metadata.name for s in link.cache.secrets} == secrets
-        await world.client.delete(core.PODS, POD_A, grace=0)
+        await cluster.client.delete(core.PODS, POD_A, grace=0)
         await until(lambda: not len(link.cache.pods))
         assert len(link.cache.config_maps) == len(link.cache.secrets) == 0
 
 
-async def test_one_change_is_one_message_to_one_node(world):
-    await world.pod("a")
-    await world.pod("b", node="n2")
-    async with world.hub_running(), world.node_running() as one, world.node_running("n2") as two:
+async def test_pod_change_sends_one_message_to_its_node_only(cluster):
+    await cluster.pod("a")
+    await cluster.pod("b", node="n2")
+    async with cluster.hub_running(), cluster.node_running() as one, cluster.node_running("n2") as two:
         await until(lambda: len(one.cache.pods) and len(two.cache.pods))
-        await until(lambda: world.settled("n1", "n2"))
-        world.said.clear()
-        await world.client.patch(core.PODS, POD_A, {"metadata": {"labels": {"x": "1"}}})
+        await until(lambda: cluster.settled("n1", "n2"))
+        cluster.messages.clear()
+        await cluster.client.patch(core.PODS, POD_A, {"metadata": {"labels": {"x": "1"}}})
         await until(lambda: one.cache.pods.get(POD_A).metadata.labels == {"x": "1"})
-        await until(lambda: MessageKind.ACK in world.kinds(TOPICS.from_node("n1")))
-        assert world.objects(TOPICS.to_node("n1")) == [["v1/pods/default/a"]]
-        assert world.objects(TOPICS.to_node("n2")) == world.objects(TOPICS.broadcast) == []
-        assert [kind for _, kind, _ in world.said] == [MessageKind.OBJECTS, MessageKind.ACK]
+        await until(lambda: MessageKind.ACK in cluster.kinds(TOPICS.from_node("n1")))
+        assert cluster.objects(TOPICS.to_node("n1")) == [["v1/pods/default/a"]]
+        assert cluster.objects(TOPICS.to_node("n2")) == cluster.objects(TOPICS.broadcast) == []
+        assert [kind for _, kind, _ in cluster.messages] == [MessageKind.OBJECTS, MessageKind.ACK]
 
 
-async def test_a_changed_config_map_goes_to_the_nodes_that_use_it_once(world):
-    await world.config_map("shared", k="1")
+async def test_changed_config_map_is_sent_once_to_each_node_that_uses_it(cluster):
+    await cluster.config_map("shared", k="1")
     spec = {"volumes": [{"name": "c", "configMap": {"name": "shared"}}]}
     for name, node in (("a", "n1"), ("a2", "n1"), ("b", "n2"), ("c", "n3")):
-        await world.pod(name, node=node, spec=spec if node != "n3" else None)
+        await cluster.pod(name, node=node, spec=spec if node != "n3" else None)
     async with (
-        world.hub_running(),
-        world.node_running() as one,
-        world.node_running("n2") as two,
-        world.node_running("n3") as three,
+        cluster.hub_running(),
+        cluster.node_running() as one,
+        cluster.node_running("n2") as two,
+        cluster.node_running("n3") as three,
     ):
         links = (one, two, three)
         await until(lambda: all(link.cache.pods.synced.is_set() for link in links))
-        world.said.clear()
+        cluster.messages.clear()
         key = Key("default", "shared")
-        await world.client.patch(core.CONFIG_MAPS, key, {"data": {"k": "2"}})
+        await cluster.client.patch(core.CONFIG_MAPS, key, {"data": {"k": "2"}})
         await until(lambda: all(link.cache.config_maps.get(key).data == {"k": "2"} for link in (one, two)))
         for node in ("n1", "n2"):
-            assert world.objects(TOPICS.to_node(node)) == [["v1/configmaps/default/shared"]]
-        assert world.objects(TOPICS.to_node("n3")) == []
+            assert cluster.objects(TOPICS.to_node(node)) == [["v1/configmaps/default/shared"]]
+        assert cluster.objects(TOPICS.to_node("n3")) == []
         assert len(three.cache.config_maps) == 0
 
 
-async def test_services_go_to_all_nodes_in_one_message(world):
-    async with world.hub_running(), world.node_running() as one, world.node_running("n2") as two:
+async def test_service_is_broadcast_to_all_nodes_in_one_message(cluster):
+    async with cluster.hub_running(), cluster.node_running() as one, cluster.node_running("n2") as two:
         await until(lambda: all(link.cache.services.synced.is_set() for link in (one, two)))
-        world.said.clear()
+        cluster.messages.clear()
         port = core_v1.ServicePort(port=80)
         service = core_v1.Service(
             metadata=meta_v1.ObjectMeta(name="web", namespace="default"),
             spec=core_v1.ServiceSpec(ports=(port,)),
         )
-        await world.client.create(core.SERVICES, service)
+        await cluster.client.create(core.SERVICES, service)
         key = Key("default", "web")
         await until(lambda: one.cache.services.get(key) and two.cache.services.get(key))
-        assert world.objects(TOPICS.broadcast) == [["v1/services/default/web"]]
-        assert world.objects(TOPICS.to_node("n1")) == world.objects(TOPICS.to_node("n2")) == []
+        assert cluster.objects(TOPICS.broadcast) == [["v1/services/default/web"]]
+        assert cluster.objects(TOPICS.to_node("n1")) == cluster.objects(TOPICS.to_node("n2")) == []
         meta = meta_v1.ObjectMeta(name="other", namespace="default")
-        await world.client.create(core.SERVICES, replace(service, metadata=meta))
+        await cluster.client.create(core.SERVICES, replace(service, metadata=meta))
         await until(lambda: two.cache.services.get(Key("default", "other")))
         patch = {"spec": {"ports": [{"port": 81}]}}
-        await world.client.patch(core.SERVICES, key, patch)
+        await cluster.client.patch(core.SERVICES, key, patch)
         for link in (one, two):
             await until(lambda link=link: link.cache.services.get(key).spec.ports[0].port == 81)
-        # Each change told alone, whatever else there is.
-        assert world.objects(TOPICS.broadcast)[1:] == [
+        # Each message contains only the Service that changed.
+        assert cluster.objects(TOPICS.broadcast)[1:] == [
             ["v1/services/default/other"],
             ["v1/services/default/web"],
         ]
-        await world.client.delete(core.SERVICES, key)
+        await cluster.client.delete(core.SERVICES, key)
         await until(lambda: not (one.cache.services.get(key) or two.cache.services.get(key)))
 
 
-async def test_a_resync_with_nothing_changed_sends_no_objects(world):
-    await world.config_map("whole", k="v")
-    await world.pod("a", spec=WITH_REFS)
-    async with world.hub_running(), world.node_running() as link:
+async def test_node_resync_without_changes_transfers_no_objects(cluster):
+    await cluster.config_map("whole", k="v")
+    await cluster.pod("a", spec=WITH_REFS)
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(link.cache.pods.synced.is_set)
-        await until(lambda: MessageKind.ACK in world.kinds(TOPICS.from_node("n1")))
-        world.said.clear()
-        world.broker.disconnect("n1")
-        await until(lambda: MessageKind.SNAPSHOT_END in world.kinds(TOPICS.to_node("n1")))
-        assert world.objects(TOPICS.to_node("n1")) == []
+        await until(lambda: MessageKind.ACK in cluster.kinds(TOPICS.from_node("n1")))
+        cluster.messages.clear()
+        cluster.broker.disconnect("n1")
+        await until(lambda: MessageKind.SNAPSHOT_END in cluster.kinds(TOPICS.to_node("n1")))
+        assert cluster.objects(TOPICS.to_node("n1")) == []
 
 
-async def test_after_a_pause_only_the_difference_is_sent(world):
+async def test_restarted_node_receives_only_objects_that_changed(cluster):
     for name in ("a", "b", "c"):
-        await world.pod(name)
-    async with world.hub_running():
-        async with world.node_running() as link:
+        await cluster.pod(name)
+    async with cluster.hub_running():
+        async with cluster.node_running() as link:
             await until(link.cache.pods.synced.is_set)
-            # All of it acknowledged: so all of it is on the node's disk, the mark that it is complete too.
-            await until(lambda: world.settled("n1"))
-        await world.client.delete(core.PODS, Key("default", "b"), grace=0)
-        await world.client.patch(core.PODS, Key("default", "c"), {"metadata": {"labels": {"x": "1"}}})
-        world.said.clear()
-        async with world.node_running() as link:
+            # Once everything is acknowledged, it is on the node's disk, including the snapshot's end marker.
+            await until(lambda: cluster.settled("n1"))
+        await cluster.client.delete(core.PODS, Key("default", "b"), grace=0)
+        await cluster.client.patch(core.PODS, Key("default", "c"), {"metadata": {"labels": {"x": "1"}}})
+        cluster.messages.clear()
+        async with cluster.node_running() as link:
             assert link.cache.pods.synced.is_set()
             assert {p.metadata.name for p in link.cache.pods} == {"a", "b", "c"}
             await until(lambda: {p.metadata.name for p in link.cache.pods} == {"a", "c"})
-            assert world.objects(TOPICS.to_node("n1")) == [["v1/pods/default/c"]]
+            assert cluster.objects(TOPICS.to_node("n1")) == [["v1/pods/default/c"]]
 
 
-async def test_a_new_hub_makes_nodes_resync(world):
-    await world.pod("a")
-    async with world.node_running() as link:
-        async with world.hub_running():
+async def test_nodes_resync_their_objects_after_the_server_restarts(cluster):
+    await cluster.pod("a")
+    async with cluster.node_running() as link:
+        async with cluster.hub_running():
             await until(link.cache.pods.synced.is_set)
-        await world.pod("b")
-        world.said.clear()
-        async with world.hub_running("hub-2"):
+        await cluster.pod("b")
+        cluster.messages.clear()
+        async with cluster.hub_running("hub-2"):
             await until(lambda: len(link.cache.pods) == 2)
-            assert world.objects(TOPICS.to_node("n1")) == [["v1/pods/default/b"]]
+            assert cluster.objects(TOPICS.to_node("n1")) == [["v1/pods/default/b"]]
 
 
-async def test_a_broker_restart_heals(world):
-    async with world.hub_running(), world.node_running() as link:
+async def test_node_receives_missed_objects_after_broker_restart(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(link.cache.pods.synced.is_set)
-        world.broker.stop()
-        await world.pod("a")
+        cluster.broker.stop()
+        await cluster.pod("a")
         await asyncio.sleep(0.05)
-        world.broker.start()
+        cluster.broker.start()
         await until(lambda: len(link.cache.pods) == 1)
 
 
-async def test_what_is_told_while_its_connection_is_away_arrives_later(world):
-    async with world.hub_running(), world.node_running() as link:
-        await until(lambda: link.cache.pods.synced.is_set() and world.settled("n1"))
-        world.broker.refused_clients.add("hub-down")
-        world.broker.disconnect("hub-down")
-        await world.pod("a")
-        await until(lambda: world.informers.of(core.PODS).get(POD_A))
-        world.broker.refused_clients.clear()
+async def test_objects_sent_while_the_server_is_disconnected_from_the_broker_reach_the_node_later(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: link.cache.pods.synced.is_set() and cluster.settled("n1"))
+        cluster.broker.refused_clients.add("hub-down")
+        cluster.broker.disconnect("hub-down")
+        await cluster.pod("a")
+        await until(lambda: cluster.informers.of(core.PODS).get(POD_A))
+        cluster.broker.refused_clients.clear()
         await until(lambda: link.cache.pods.get(POD_A))
-        await until(lambda: world.settled("n1"))
+        await until(lambda: cluster.settled("n1"))
 
 
-async def test_a_lost_message_is_noticed_by_the_next_and_made_good(world):
-    async with world.hub_running(), world.node_running() as link:
+async def test_node_detects_lost_message_from_sequence_gap_and_resyncs(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(link.cache.pods.synced.is_set)
-        world.broker.drops = lambda _message: True
-        await world.pod("a")
-        await until(lambda: world.hub.sessions.get("n1").known_versions)
-        world.broker.drops = lambda _message: False
+        cluster.broker.drops = lambda _message: True
+        await cluster.pod("a")
+        await until(lambda: cluster.hub.sessions.get("n1").known_versions)
+        cluster.broker.drops = lambda _message: False
         assert len(link.cache.pods) == 0
-        await world.pod("b")
+        await cluster.pod("b")
         await until(lambda: len(link.cache.pods) == 2)
-        assert MessageKind.RESYNC in world.kinds(TOPICS.from_node("n1"))
+        assert MessageKind.RESYNC in cluster.kinds(TOPICS.from_node("n1"))
 
 
 @pytest.mark.parametrize("what", ["pod", "service"])
-async def test_one_message_without_acknowledgement_leaves_no_node_deaf(world, what):
-    """The node keeps its connection, so it has no reason to ask."""
+async def test_node_still_receives_an_update_that_the_mqtt_broker_failed_to_acknowledge(cluster, what):
+    """The node stays connected, so it has no reason to request a resync."""
     refused = []
 
     def refuse_once(message):
@@ -218,85 +218,94 @@ async def test_one_message_without_acknowledgement_leaves_no_node_deaf(world, wh
             return True
         return False
 
-    async with world.hub_running(), world.node_running() as link:
-        await until(lambda: link.cache.pods.synced.is_set() and world.settled("n1"))
-        world.said.clear()
-        world.broker.unacknowledged = refuse_once
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: link.cache.pods.synced.is_set() and cluster.settled("n1"))
+        cluster.messages.clear()
+        cluster.broker.unacknowledged = refuse_once
         if what == "pod":
-            await world.pod("a")
+            await cluster.pod("a")
             await until(lambda: link.cache.pods.get(POD_A))
         else:
             spec = core_v1.ServiceSpec(ports=(core_v1.ServicePort(port=80),))
             meta = meta_v1.ObjectMeta(name="web", namespace="default")
-            await world.client.create(core.SERVICES, core_v1.Service(metadata=meta, spec=spec))
+            await cluster.client.create(core.SERVICES, core_v1.Service(metadata=meta, spec=spec))
             await until(lambda: link.cache.services.get(Key("default", "web")))
         assert refused
 
 
-async def test_a_lost_last_message_is_noticed_by_its_missing_acknowledgement(world, monkeypatch):
+async def test_server_detects_from_a_missing_acknowledgment_that_its_last_message_to_a_node_was_lost(
+    cluster, monkeypatch
+):
     monkeypatch.setattr("edgekube.hub.lifecycle.supervisor.CHECK_INTERVAL_SECONDS", 0.05)
     monkeypatch.setattr("edgekube.hub.sessions.resync_state.ACK_TIMEOUT_SECONDS", 0.1)
-    async with world.hub_running(), world.node_running() as link:
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(link.cache.pods.synced.is_set)
-        await until(lambda: world.hub.sessions.get("n1").sync.last_ack)
-        world.broker.drops = lambda _message: True
-        await world.pod("a")
-        await until(lambda: world.hub.sessions.get("n1").known_versions)
-        world.broker.drops = lambda _message: False
+        await until(lambda: cluster.hub.sessions.get("n1").sync.last_ack)
+        cluster.broker.drops = lambda _message: True
+        await cluster.pod("a")
+        await until(lambda: cluster.hub.sessions.get("n1").known_versions)
+        cluster.broker.drops = lambda _message: False
         await until(lambda: len(link.cache.pods) == 1)
 
 
-async def test_what_a_node_reports_of_a_pod_is_not_sent_back(world):
-    pod = await world.pod("a")
-    async with world.hub_running(), world.node_running() as link:
-        await until(lambda: world.settled("n1"))
-        world.said.clear()
+async def test_server_does_not_echo_pod_status_back_to_the_node_that_reported_it(cluster):
+    pod = await cluster.pod("a")
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: cluster.settled("n1"))
+        cluster.messages.clear()
         link.reporter.pod_status(
             POD_A, pod.metadata.uid, core_v1.PodStatus(phase="Running", pod_ip="10.0.0.1")
         )
         await until(lambda: link.unconfirmed == 0)
-        assert (await world.get("a")).status.phase == "Running"
-        assert sorted(kind for _, kind, _ in world.said) == [MessageKind.POD_STATUS, MessageKind.WRITTEN]
+        assert (await cluster.get("a")).status.phase == "Running"
+        assert sorted(kind for _, kind, _ in cluster.messages) == [
+            MessageKind.POD_STATUS,
+            MessageKind.WRITTEN,
+        ]
 
 
-async def test_every_node_gets_the_dns_config(world):
+async def test_every_node_receives_dns_config_map(cluster):
     key = Key("kube-system", "edgekube-dns")
-    made = core_v1.ConfigMap(
+    config_map = core_v1.ConfigMap(
         metadata=meta_v1.ObjectMeta(namespace=key.namespace, name=key.name), data={"stubDomains": "{}"}
     )
-    async with world.hub_running(), world.node_running() as one, world.node_running("n2") as two:
+    async with cluster.hub_running(), cluster.node_running() as one, cluster.node_running("n2") as two:
         links = (one, two)
         await until(lambda: all(link.cache.pods.synced.is_set() for link in links))
-        await world.client.create(core.CONFIG_MAPS, made)
+        await cluster.client.create(core.CONFIG_MAPS, config_map)
         await until(lambda: all(link.cache.config_maps.get(key) for link in links))
-        await world.client.delete(core.CONFIG_MAPS, key)
+        await cluster.client.delete(core.CONFIG_MAPS, key)
         await until(lambda: not any(link.cache.config_maps.get(key) for link in links))
 
 
-async def test_the_first_hello_after_a_resync_is_no_reason_for_another(world, caplog):
+async def test_first_hello_message_from_the_server_after_a_resync_does_not_trigger_another_resync(
+    cluster, caplog
+):
     caplog.set_level("INFO")
-    await world.client.create(core.NODES, core_v1.Node(metadata=meta_v1.ObjectMeta(name="n1")))
-    async with world.hub_running() as hub:
-        await until(lambda: world.kinds(TOPICS.broadcast))
-        async with world.node_running() as link:
-            await until(lambda: world.settled("n1"))
+    await cluster.client.create(core.NODES, core_v1.Node(metadata=meta_v1.ObjectMeta(name="n1")))
+    async with cluster.hub_running() as hub:
+        await until(lambda: cluster.kinds(TOPICS.broadcast))
+        async with cluster.node_running() as link:
+            await until(lambda: cluster.settled("n1"))
             await hub.downlink.broadcast_hello()
-            await world.pod("a")
+            await cluster.pod("a")
             await until(lambda: len(link.cache.pods))
     assert "requesting a resync" not in caplog.text
 
 
-async def test_a_resync_in_a_large_cluster_names_only_what_differs(world, monkeypatch):
+async def test_node_resync_in_a_large_cluster_names_only_objects_that_differ_from_the_server(
+    cluster, monkeypatch
+):
     monkeypatch.setattr("edgekube.transport.digest.MAX_NAMED", 10)
     for number in range(2, 60):
-        await world.client.create(core.NODES, core_v1.Node(metadata=meta_v1.ObjectMeta(name=f"n{number}")))
-    async with world.hub_running(), world.node_running():
-        await until(lambda: world.settled("n1"))
-    await world.client.delete(core.NODES, Key("", "n2"))
-    await world.client.patch(core.NODES, Key("", "n3"), {"metadata": {"labels": {"x": "1"}}})
-    world.said.clear()
-    async with world.hub_running("hub-2"), world.node_running() as link:
-        await until(lambda: world.settled("n1"))
+        await cluster.client.create(core.NODES, core_v1.Node(metadata=meta_v1.ObjectMeta(name=f"n{number}")))
+    async with cluster.hub_running(), cluster.node_running():
+        await until(lambda: cluster.settled("n1"))
+    await cluster.client.delete(core.NODES, Key("", "n2"))
+    await cluster.client.patch(core.NODES, Key("", "n3"), {"metadata": {"labels": {"x": "1"}}})
+    cluster.messages.clear()
+    async with cluster.hub_running("hub-2"), cluster.node_running() as link:
+        await until(lambda: cluster.settled("n1"))
         assert len(link.cache.nodes) == 58
         assert link.cache.nodes.get(Key("", "n3")).metadata.labels == {"x": "1"}
-        assert max(envelope.body.count(b"v1/nodes") for _, _, envelope in world.said) <= 3
+        assert max(envelope.body.count(b"v1/nodes") for _, _, envelope in cluster.messages) <= 3

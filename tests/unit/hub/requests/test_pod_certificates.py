@@ -1,4 +1,4 @@
-"""A node gets the trust bundles and certificates that its pods mount, and no others."""
+"""Tests that a node receives only the trust bundles and certificates that its pods mount."""
 
 import ssl
 from functools import partial
@@ -27,54 +27,56 @@ CERTIFICATE = {
 }
 
 
-def mounting(*sources):
+def spec_with_projected_volume(*sources):
     return {
         "automountServiceAccountToken": False,
         "volumes": [{"name": "v", "projected": {"sources": sources}}],
     }
 
 
-async def answer(world, status):
-    (request,) = (await world.client.list(POD_CERTIFICATE_REQUESTS)).items
+async def set_request_status(cluster, status):
+    (request,) = (await cluster.client.list(POD_CERTIFICATE_REQUESTS)).items
     patch = {"status": status(request.spec.stub_pkcs10_request)}
-    return await world.client.patch(POD_CERTIFICATE_REQUESTS, key_of(request), patch, subresource="status")
+    return await cluster.client.patch(POD_CERTIFICATE_REQUESTS, key_of(request), patch, subresource="status")
 
 
-async def test_a_node_has_the_bundles_that_its_pods_choose(world):
+async def test_node_receives_only_trust_bundles_that_its_pods_select(cluster):
     ca = authority()
     live = {"live": "yes"}
     for name, labels in (("named", {}), ("live", live), ("next", {})):
         spec = {"signerName": SIGNER, "trustBundle": f"a comment\n{ca}"}
-        await world.client.create(
+        await cluster.client.create(
             CLUSTER_TRUST_BUNDLES, {"metadata": {"name": f"a.io:b:{name}", "labels": labels}, "spec": spec}
         )
     sources = (
         {"name": "a.io:b:named", "path": "a"},
         {"signerName": SIGNER, "labelSelector": {"matchLabels": live}, "path": "b"},
     )
-    await world.pod("p", spec=mounting(*({"clusterTrustBundle": each} for each in sources)))
-    async with world.hub_running(), world.node_running() as link, world.node_running("n2") as other:
+    await cluster.pod(
+        "p", spec=spec_with_projected_volume(*({"clusterTrustBundle": each} for each in sources))
+    )
+    async with cluster.hub_running(), cluster.node_running() as link, cluster.node_running("n2") as other:
 
         def has(*names):
             return {each.metadata.name: each.anchors for each in link.cache.trust_bundles} == {
                 f"a.io:b:{name}": (ca,) for name in names
             }
 
-        await until(lambda: has("named", "live") and world.settled("n1", "n2"))
+        await until(lambda: has("named", "live") and cluster.settled("n1", "n2"))
         for name, labels in (("next", live), ("live", None)):
-            await world.client.patch(
+            await cluster.client.patch(
                 CLUSTER_TRUST_BUNDLES, Key("", f"a.io:b:{name}"), {"metadata": {"labels": labels}}
             )
         await until(lambda: has("named", "next"))
         assert not list(other.cache.trust_bundles)
 
 
-async def test_a_certificate_is_waited_for_and_serves_until_the_next_is_issued(world, tmp_path):
-    pod = await world.pod("p", spec=mounting(CERTIFICATE))
+async def test_pod_volume_waits_for_certificate_and_keeps_it_until_renewal_is_issued(cluster, tmp_path):
+    pod = await cluster.pod("p", spec=spec_with_projected_volume(CERTIFICATE))
     config = KubeletConfig(node_name="n1", node_ip="", data_dir=tmp_path / "agent")
     file = PodFolder.of(config.pods_dir, pod).volume("v") / "both"
-    async with world.hub_running(), world.node_running() as link:
-        await until(lambda: world.settled("n1"))
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: cluster.settled("n1"))
 
         def agent():
             manager = VolumeManager(
@@ -87,29 +89,29 @@ async def test_a_certificate_is_waited_for_and_serves_until_the_next_is_issued(w
             return partial(manager.make, pod, PodPlacement("10.244.0.5", "10.0.0.1"), None)
 
         make = agent()
-        with pytest.raises(VolumeError, match="waits for the signer"):
+        with pytest.raises(VolumeError, match="is waiting for the signer"):
             await make()
-        request = await answer(world, issued)
+        request = await set_request_status(cluster, issued)
         assert (request.spec.node_name, request.spec.pod_uid) == ("n1", pod.metadata.uid)
         assert 3000 < await make() <= 3600
         first = file.read_text()
         make = agent()
         assert await make() <= 1
         assert file.read_text() == first
-        request = await answer(world, issued)
+        request = await set_request_status(cluster, issued)
         await make()
         assert file.read_text().endswith(request.status.certificate_chain)
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(file)
 
 
-async def test_a_node_orders_only_what_its_own_pods_mount(world):
+async def test_node_can_request_only_certificates_that_its_own_pods_mount(cluster):
     own, foreign = [
-        await world.pod(node, node, spec=mounting({"secret": {"name": "s"}}, CERTIFICATE))
+        await cluster.pod(node, node, spec=spec_with_projected_volume({"secret": {"name": "s"}}, CERTIFICATE))
         for node in ("n1", "n2")
     ]
     order = PodCertificateOrder("default", "n1", own.metadata.uid, "v", 1, pod_pki.new_request("ED25519")[1])
-    async with world.hub_running(), world.node_running() as link:
-        await until(lambda: world.settled("n1"))
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: cluster.settled("n1"))
         for wrong in (
             {"pod": "n2", "uid": foreign.metadata.uid},
             {"uid": "x"},
@@ -119,14 +121,18 @@ async def test_a_node_orders_only_what_its_own_pods_mount(world):
         ):
             with pytest.raises(Disconnected, match="that its pods mount"):
                 await link.reporter.pod_certificate(replace(order, **wrong))
-        with pytest.raises(Disconnected, match="waits"):
+        with pytest.raises(Disconnected, match="is waiting for the signer"):
             await link.reporter.pod_certificate(order)
-        request = await answer(world, lambda _stub: verdict("Denied"))
+        request = await set_request_status(cluster, lambda _stub: verdict("Denied"))
         with pytest.raises(Disconnected, match="Denied: Test: so"):
             await link.reporter.pod_certificate(order)
     with pytest.raises(Forbidden):
-        await world.clients("n1").create(POD_CERTIFICATE_REQUESTS, request)
+        await cluster.clients("n1").create(POD_CERTIFICATE_REQUESTS, request)
     meta = {"name": "m-n1", "namespace": "default", "annotations": {"kubernetes.io/config.mirror": "x"}}
-    spec = {"nodeName": "n1", "containers": [{"name": "c", "image": "i"}], **mounting(CERTIFICATE)}
+    spec = {
+        "nodeName": "n1",
+        "containers": [{"name": "c", "image": "i"}],
+        **spec_with_projected_volume(CERTIFICATE),
+    }
     with pytest.raises(Forbidden, match="reference signers"):
-        await world.clients("n1").create(PODS, {"metadata": meta, "spec": spec})
+        await cluster.clients("n1").create(PODS, {"metadata": meta, "spec": spec})

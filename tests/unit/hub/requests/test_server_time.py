@@ -1,4 +1,4 @@
-"""A board without a clock takes the time from its server."""
+"""Tests that a node without a hardware clock gets the time from its server."""
 
 import subprocess
 import sys
@@ -21,21 +21,23 @@ DAY = 86400
         pytest.param(0, ServerTime(9000, False, 1), 9001, id="forward by any server"),
         pytest.param(9003, ServerTime(9000, True, 1), 0, id="not within the round trip"),
         pytest.param(9901, ServerTime(9000, True, 1), -900, id="back by a server with NTP"),
-        pytest.param(9901, ServerTime(9000, False, DAY), -900, id="back by one that has run for long"),
-        pytest.param(9901, ServerTime(9000, False, 1), 0, id="not back by one that has just booted"),
+        pytest.param(9901, ServerTime(9000, False, DAY), -900, id="back by a server with a long uptime"),
+        pytest.param(9901, ServerTime(9000, False, 1), 0, id="not back by a server that has just booted"),
         pytest.param(9901, ServerTime(4000, True, DAY), 0, id="never behind the known time"),
     ],
 )
-def test_the_clock_is_stepped(now, server, step):
+def test_server_time_may_advance_the_node_clock_but_only_a_trusted_server_may_set_it_back(now, server, step):
     assert plan(now, server, round_trip=2, known=5000) == step
 
 
 @pytest.mark.parametrize("offset", [-20_000 * DAY, 400 * DAY])
-async def test_a_board_takes_the_time_and_has_it_after_a_boot_without_the_server(world, tmp_path, offset):
+async def test_node_restores_the_time_last_synced_from_the_server_when_it_boots_offline(
+    cluster, tmp_path, offset
+):
     clock = FakeClock(offset=offset)
     file = tmp_path / "clock"
-    async with world.hub_running(), world.node_running() as link:
-        await until(lambda: world.settled("n1"))
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: cluster.settled("n1"))
         await TimeSync(clock, link, file=file, marker=tmp_path / "marker").reconcile()
         assert (tmp_path / "marker").exists() == (await link.requests.server_time()).is_synchronized
     assert abs(clock.offset) < 60
@@ -44,18 +46,20 @@ async def test_a_board_takes_the_time_and_has_it_after_a_boot_without_the_server
         await until(lambda: abs(clock.offset) < 60)
 
 
-async def test_a_clock_that_ntp_keeps_is_left_alone(world, tmp_path):
+async def test_time_sync_does_not_change_ntp_synchronized_clock(cluster, tmp_path):
     clock = FakeClock(offset=-DAY, synchronized=True)
-    async with world.hub_running(), world.node_running() as link:
-        await until(lambda: world.settled("n1"))
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: cluster.settled("n1"))
         await TimeSync(clock, link, file=tmp_path / "clock").reconcile()
     assert clock.offset == -DAY
 
 
 @pytest.mark.root
-def test_a_sandbox_does_not_set_its_hosts_clock():
+def test_agent_in_container_refuses_to_set_host_clock():
     code = "from edgekube.board.clock import LinuxClock; LinuxClock().step(0)"
-    # Without the capability, so that a failure of this test does no harm either.
+    # The capability is dropped, so that the clock cannot change even if this test fails.
     sandbox = ("unshare", "--pid", "--fork", "setpriv", "--bounding-set", "-sys_time")
-    said = subprocess.run([*sandbox, sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert "the clock of this container's host" in said.stderr
+    result = subprocess.run(
+        [*sandbox, sys.executable, "-c", code], capture_output=True, text=True, check=False
+    )
+    assert "cannot set the clock from a container" in result.stderr

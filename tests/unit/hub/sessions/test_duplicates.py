@@ -1,4 +1,4 @@
-"""Two living agents with one key are told from one that was restarted."""
+"""Tests that the hub distinguishes two running agents with the same key from one agent that restarted."""
 
 import pytest
 
@@ -15,8 +15,10 @@ from edgekube.hub.sessions.duplicates import DuplicateDetector
         ("abab", 5, ""),
     ],
 )
-def test_who_is_refused(epochs, seconds_apart, duplicate):
+def test_server_distinguishes_two_agents_with_the_same_node_name_from_one_restarting_agent(
+    epochs, seconds_apart, duplicate
+):
     detector = DuplicateDetector()
-    told = [detector.observe(epoch, number * seconds_apart) for number, epoch in enumerate(epochs)]
-    assert (detector.duplicate, told[-1]) == (duplicate, bool(duplicate))
-    assert not detector.observe("a", 100), "the first one is told once"
+    results = [detector.observe(epoch, number * seconds_apart) for number, epoch in enumerate(epochs)]
+    assert (detector.duplicate, results[-1]) == (duplicate, bool(duplicate))
+    assert not detector.observe("a", 100), "the original agent must be notified only once"

@@ -1,4 +1,4 @@
-"""The transitions of the hub's resync state machine."""
+"""Tests for the transitions of the hub's resync state machine."""
 
 import pytest
 
@@ -25,14 +25,14 @@ ALL_STATES = [UNSYNCED, SNAPSHOT_DUE, SYNCED, RESYNC_DUE]
         (RESYNC_DUE, SyncState.RESYNC_DUE),
     ],
 )
-def test_request_makes_a_snapshot_due_and_replaces_an_earlier_request(before, after):
+def test_resync_request_from_a_node_replaces_its_earlier_request_and_schedules_a_full_resync(before, after):
     assert resync_state.resync_requested(before, LATER_REQUEST) == NodeSync(
         state=after, request=LATER_REQUEST
     )
 
 
 @pytest.mark.parametrize("before", [SNAPSHOT_DUE, RESYNC_DUE])
-def test_snapshot_consumes_the_request(before):
+def test_server_clears_the_resync_request_of_a_node_after_sending_the_full_state(before):
     assert resync_state.snapshot_sent(before) == SYNCED
 
 
@@ -40,17 +40,17 @@ def test_snapshot_consumes_the_request(before):
     ("before", "after"),
     [(UNSYNCED, UNSYNCED), (SNAPSHOT_DUE, SNAPSHOT_DUE), (SYNCED, UNSYNCED), (RESYNC_DUE, SNAPSHOT_DUE)],
 )
-def test_lost_connection_stops_tracking_but_keeps_an_unanswered_request(before, after):
+def test_server_stops_sending_updates_to_a_disconnected_node_but_keeps_its_resync_request(before, after):
     assert resync_state.connection_lost(before) == after
 
 
 @pytest.mark.parametrize("before", ALL_STATES)
-def test_deleted_node_and_new_epoch_discard_the_request(before):
+def test_pending_resync_request_is_discarded_when_node_is_deleted_or_server_starts_a_new_session(before):
     assert resync_state.node_deleted(before) == UNSYNCED
     assert resync_state.epoch_started(before) == UNSYNCED
 
 
-def test_only_a_new_epoch_resets_the_sequence_numbers():
+def test_only_a_new_sender_session_resets_the_message_sequence_numbers():
     sync = NodeSync(state=SyncState.SYNCED, required_ack=7, last_ack=5)
     assert resync_state.node_deleted(sync) == NodeSync(required_ack=7, last_ack=5)
     assert resync_state.connection_lost(sync) == NodeSync(required_ack=7, last_ack=5)
@@ -66,7 +66,7 @@ def test_only_a_new_epoch_resets_the_sequence_numbers():
         (RESYNC_DUE, SyncAction.SEND_SNAPSHOT, SyncAction.SEND_SNAPSHOT),
     ],
 )
-def test_objects_are_sent_according_to_the_state_and_only_if_the_node_exists(
+def test_server_sends_objects_only_to_an_existing_node_whose_resync_state_allows_it(
     sync, without_changes, with_changes
 ):
     plan = resync_state.plan
@@ -83,20 +83,20 @@ def test_objects_are_sent_according_to_the_state_and_only_if_the_node_exists(
         (SYNCED, SyncAction.SEND_CHANGES),
     ],
 )
-def test_only_snapshots_wait_for_the_first_broadcast_of_the_node(sync, action):
+def test_full_resync_waits_until_the_node_object_is_broadcast_but_incremental_updates_do_not(sync, action):
     assert resync_state.plan(sync, node_exists=True, node_is_pending=True, has_changes=True) is action
 
 
 @pytest.mark.parametrize(
     ("before", "is_probed"), [(UNSYNCED, False), (SNAPSHOT_DUE, False), (SYNCED, True), (RESYNC_DUE, True)]
 )
-def test_tracked_node_is_probed_after_ten_seconds_without_an_acknowledgment(before, is_probed):
+def test_server_probes_a_node_that_has_not_acknowledged_its_updates_for_ten_seconds(before, is_probed):
     sync = resync_state.objects_sent(before, 3, now=100)
     assert not resync_state.is_ack_overdue(sync, 109)
     assert resync_state.is_ack_overdue(sync, 110) is is_probed
 
 
-def test_probes_stop_when_the_last_message_is_acknowledged():
+def test_server_stops_waiting_for_acknowledgment_once_the_node_acknowledges_the_last_message():
     sync = resync_state.ack_received(resync_state.objects_sent(SYNCED, 3, now=100), 2)
     assert resync_state.is_ack_overdue(sync, 200)
     sync = resync_state.ack_received(sync, 3)
@@ -104,7 +104,7 @@ def test_probes_stop_when_the_last_message_is_acknowledged():
     assert resync_state.ack_received(sync, 1).last_ack == 3
 
 
-def test_probe_timeout_doubles_up_to_a_limit_until_an_acknowledgment_arrives():
+def test_server_doubles_its_wait_for_a_node_acknowledgment_up_to_a_limit():
     sync = SYNCED
     for expected in (20, 40, 80, 160, 300, 300):
         sync = resync_state.probe_sent(sync)

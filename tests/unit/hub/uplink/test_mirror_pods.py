@@ -1,11 +1,11 @@
-"""Static pods as the API shows them."""
+"""Tests for the mirror pods that represent static pods in the API."""
 
 import json
 
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
-from edgekube.api.types import core_v1
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.node.static_pods.manifest import read_manifest
 from tests.support.hub.objects import node_object
 from tests.support.waiting import until
@@ -27,73 +27,82 @@ def static_pod(**meta):
     return read_manifest(json.dumps(tree).encode(), path="/m/web", node="n1", now=1e9)
 
 
-async def there(world, key=KEY):
+async def find_pod(cluster, key=KEY):
     try:
-        return await world.client.get(core.PODS, key)
+        return await cluster.client.get(core.PODS, key)
     except NotFound:
         return None
 
 
-async def mirrored(world, link, pod):
+async def create_mirror_pod(cluster, link, pod):
     link.reporter.node_status(node_object())
     await until(lambda: link.unconfirmed == 0)
     link.reporter.mirror_pod(pod)
-    return await until(lambda: there(world), "the mirror pod is there")
+    return await until(lambda: find_pod(cluster), "the mirror pod exists")
 
 
-async def test_a_mirror_is_made_bound_owned_and_sent_back(world):
-    async with world.hub_running(), world.node_running() as link:
+async def test_mirror_pod_is_created_with_node_as_owner_and_sent_to_node(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
         pod = static_pod(labels={"app": "web"})
-        made = await mirrored(world, link, pod)
-        node = await world.client.get(core.NODES, Key("", "n1"))
-        assert (made.spec.node_name, made.metadata.labels) == ("n1", {"app": "web"})
-        assert made.metadata.uid != pod.metadata.uid
-        assert made.metadata.annotations["kubernetes.io/config.mirror"] == pod.metadata.uid
-        assert [(o.kind, o.uid, o.controller) for o in made.metadata.owner_references] == [
+        mirror = await create_mirror_pod(cluster, link, pod)
+        node = await cluster.client.get(core.NODES, Key("", "n1"))
+        assert (mirror.spec.node_name, mirror.metadata.labels) == ("n1", {"app": "web"})
+        assert mirror.metadata.uid != pod.metadata.uid
+        assert mirror.metadata.annotations["kubernetes.io/config.mirror"] == pod.metadata.uid
+        assert [(o.kind, o.uid, o.controller) for o in mirror.metadata.owner_references] == [
             ("Node", node.metadata.uid, True)
         ]
-        assert made.spec.service_account_name == ""
-        assert made.spec.priority == 2_000_001_000
+        assert mirror.spec.service_account_name == ""
+        assert mirror.spec.priority == 2_000_001_000
         await until(lambda: link.cache.pods.get(KEY) is not None)
-        link.reporter.pod_status(KEY, made.metadata.uid, RUNNING)
+        link.reporter.pod_status(KEY, mirror.metadata.uid, RUNNING)
         await until(lambda: link.unconfirmed == 0)
-        assert (await there(world)).status.phase == "Running"
+        assert (await find_pod(cluster)).status.phase == "Running"
 
 
-async def test_a_static_pod_that_ended_with_its_machine_runs_again(world):
+async def test_mirror_pod_can_return_from_failed_to_running(cluster):
     failed = core_v1.PodStatus(phase="Failed", reason="Terminated", message="Pod was terminated.")
-    async with world.hub_running(), world.node_running() as link:
-        made = await mirrored(world, link, static_pod())
+    async with cluster.hub_running(), cluster.node_running() as link:
+        mirror = await create_mirror_pod(cluster, link, static_pod())
         for status in (failed, RUNNING):
-            link.reporter.pod_status(KEY, made.metadata.uid, status)
+            link.reporter.pod_status(KEY, mirror.metadata.uid, status)
             await until(lambda: link.unconfirmed == 0)
-        now = (await there(world)).status
-        assert (now.phase, now.reason) == ("Running", "")
+        current = (await find_pod(cluster)).status
+        assert (current.phase, current.reason) == ("Running", "")
 
 
-async def test_a_mirror_goes_when_its_node_says_so(world):
-    async with world.hub_running(), world.node_running() as link:
-        made = await mirrored(world, link, static_pod())
-        link.reporter.pod_gone(KEY, made.metadata.uid)
+async def test_mirror_pod_is_deleted_when_node_reports_it_gone(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
+        mirror = await create_mirror_pod(cluster, link, static_pod())
+        link.reporter.pod_gone(KEY, mirror.metadata.uid)
         await until(lambda: link.unconfirmed == 0)
-        assert await there(world) is None
+        assert await find_pod(cluster) is None
 
 
-async def test_an_ordinary_pod_of_that_name_is_left_alone(world):
-    async with world.hub_running(), world.node_running() as link:
-        other = await world.pod("web-n1")
-        made = await mirrored(world, link, static_pod())
+async def test_mirror_pod_report_does_not_replace_regular_pod_with_same_name(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
+        other = await cluster.pod("web-n1")
+        mirror = await create_mirror_pod(cluster, link, static_pod())
         await until(lambda: link.unconfirmed == 0)
-        assert made.metadata.uid == other.metadata.uid
+        assert mirror.metadata.uid == other.metadata.uid
         link.reporter.pod_gone(KEY, other.metadata.uid)
         await until(lambda: link.unconfirmed == 0)
-        assert await there(world) is not None
+        assert await find_pod(cluster) is not None
 
 
-async def test_without_its_namespace_there_is_no_mirror_and_the_hub_goes_on(world):
-    async with world.hub_running(), world.node_running() as link:
+async def test_mirror_pod_in_missing_namespace_is_skipped(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
         link.reporter.node_status(node_object())
         await until(lambda: link.unconfirmed == 0)
-        link.reporter.mirror_pod(static_pod(namespace="nowhere"))
+        pod = static_pod(namespace="later")
+        key = Key("later", "web-n1")
+        link.reporter.mirror_pod(pod)
         await until(lambda: link.unconfirmed == 0)
-        assert await there(world, Key("nowhere", "web-n1")) is None
+        # The pod is neither created in its own namespace nor moved to another one.
+        assert not (await cluster.client.list(core.PODS)).items
+
+        # The same report succeeds once the namespace exists.
+        namespace = core_v1.Namespace(metadata=meta_v1.ObjectMeta(name="later"))
+        await cluster.client.create(core.NAMESPACES, namespace)
+        link.reporter.mirror_pod(pod)
+        await until(lambda: find_pod(cluster, key), "the mirror pod exists")

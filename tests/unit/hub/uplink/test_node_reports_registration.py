@@ -1,4 +1,4 @@
-"""What a node's first report may do, and what it gets for its volumes."""
+"""Tests for the taints in a node's first report, and for the volume Secrets that a node receives."""
 
 import msgspec
 
@@ -10,20 +10,20 @@ from tests.support.hub.objects import node_object
 from tests.support.waiting import until
 
 
-async def test_taints_are_taken_from_the_first_report_only(world):
-    async with world.hub_running(), world.node_running() as link:
+async def test_taints_from_the_agent_are_applied_only_when_the_node_first_registers(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
         for key in ("first", "second"):
             spec = core_v1.NodeSpec(taints=(core_v1.Taint(key=key, effect="NoSchedule"),))
             link.reporter.node_status(msgspec.structs.replace(node_object(), spec=spec))
             await until(lambda: link.unconfirmed == 0)
-        taints = (await world.client.get(core.NODES, Key("", "n1"))).spec.taints
+        taints = (await cluster.client.get(core.NODES, Key("", "n1"))).spec.taints
         assert {taint.key for taint in taints} & {"first", "second"} == {"first"}
 
 
-async def test_a_claim_that_names_anothers_volume_brings_no_secret(world):
+async def test_claim_that_names_the_volume_of_another_claim_does_not_expose_the_volume_secret(cluster):
     async def create(kind, name, **tree):
         meta = {"name": name, "namespace": "default" if kind.namespaced else ""}
-        await world.client.create(kind, msgspec.convert({"metadata": meta, **tree}, kind.type))
+        await cluster.client.create(kind, msgspec.convert({"metadata": meta, **tree}, kind.type))
 
     size = {"storage": "1Gi"}
     modes = {"accessModes": ["ReadWriteOnce"]}
@@ -47,19 +47,21 @@ async def test_a_claim_that_names_anothers_volume_brings_no_secret(world):
         "web",
         spec={"nodeName": "n1", "containers": [{"name": "c", "image": "x"}], "volumes": volumes},
     )
-    async with world.hub_running(), world.node_running() as link:
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(lambda: link.cache.pods.get(Key("default", "web")))
         assert [secret.metadata.name for secret in link.cache.secrets] == ["own"]
 
 
-async def test_taints_do_not_pile_up_by_first_reports(world):
-    forget = {"metadata": {"annotations": {AGENT_LABELS: None}}}
-    async with world.hub_running(), world.node_running() as link:
-        for turn in range(4):
-            taints = tuple(core_v1.Taint(key=f"t{turn}-{n}", effect="NoSchedule") for n in range(MAX_TAINTS))
+async def test_repeated_node_registration_does_not_accumulate_taints(cluster):
+    reset_registration = {"metadata": {"annotations": {AGENT_LABELS: None}}}
+    async with cluster.hub_running(), cluster.node_running() as link:
+        for attempt in range(4):
+            taints = tuple(
+                core_v1.Taint(key=f"t{attempt}-{n}", effect="NoSchedule") for n in range(MAX_TAINTS)
+            )
             link.reporter.node_status(
                 msgspec.structs.replace(node_object(), spec=core_v1.NodeSpec(taints=taints))
             )
             await until(lambda: link.unconfirmed == 0)
-            node = await world.client.patch(core.NODES, Key("", "n1"), forget)
+            node = await cluster.client.patch(core.NODES, Key("", "n1"), reset_registration)
         assert len(node.spec.taints) < 2 * MAX_TAINTS

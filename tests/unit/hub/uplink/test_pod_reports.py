@@ -1,4 +1,4 @@
-"""What is written of a pod's reported status."""
+"""Tests for the patch that the hub computes from a reported pod status."""
 
 import msgspec
 
@@ -11,7 +11,7 @@ def patch_of(*statuses):
     return status_patch(*msgspec.convert(statuses, list[core_v1.PodStatus]))
 
 
-def test_a_pod_that_no_scheduler_saw_is_scheduled_and_written_once():
+def test_status_patch_adds_pod_scheduled_condition_once_if_missing():
     report = {"startTime": "2026-01-01T00:00:00Z", "conditions": [{"type": "Ready", "status": "True"}]}
     written = patch_of({}, report)
     assert {c["type"]: c["status"] for c in written["conditions"]} == {
@@ -21,7 +21,7 @@ def test_a_pod_that_no_scheduler_saw_is_scheduled_and_written_once():
     assert patch_of(written, report) == {}
 
 
-def test_the_status_patch_leaves_what_is_not_the_nodes():
+def test_pod_status_patch_preserves_fields_that_node_does_not_own():
     scheduled = {"type": "PodScheduled", "status": "True"}
     gate = {"type": "example.com/gate", "status": "True"}
     old_ready = {"type": "Ready", "status": "False"}
@@ -42,7 +42,7 @@ def test_the_status_patch_leaves_what_is_not_the_nodes():
     assert patch_of(after, report) == {}
 
 
-def test_the_schedulers_condition_follows_the_generation_that_the_node_saw():
+def test_pod_scheduled_condition_gets_observed_generation_from_node_report():
     scheduled = {"type": "PodScheduled", "status": "True"}
     seen = {"observedGeneration": 2}
     written = patch_of({"conditions": [scheduled]}, seen)
@@ -50,7 +50,7 @@ def test_the_schedulers_condition_follows_the_generation_that_the_node_saw():
     assert patch_of(written, seen) == {}
 
 
-def test_containers_of_all_kinds_show_their_mounts_and_a_repeated_name_gets_none():
+def test_container_statuses_include_volume_mounts_unless_the_container_name_is_a_duplicate():
     data = {"name": "data", "mountPath": "/d"}
     token = {"name": "token", "mountPath": "/t", "readOnly": True}
     mounts = [data | {"readOnly": False, "subPath": "a"}, token | {"recursiveReadOnly": "IfPossible"}]

@@ -1,4 +1,4 @@
-"""What nodes say, as it arrives in the API."""
+"""Tests for how the hub writes nodes' reports to the API."""
 
 import asyncio
 import zlib
@@ -12,8 +12,11 @@ from edgekube.api.kinds import coordination_v1 as coordination
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
+from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
+from edgekube.apiserver.server import ApiServerConfig
 from edgekube.client.typed import Client
 from edgekube.hub.uplink.node_reports import disconnected_conditions, metadata_patch, node_status_patch
+from edgekube.lib import pki
 from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.base import Disconnected, Message
 from edgekube.transport.topics import Topics
@@ -40,158 +43,160 @@ def ready_of(node):
     return next(((c.status, c.reason) for c in node.status.conditions if c.type == "Ready"), None)
 
 
-async def is_ready(world, *expected):
-    node = await node_of(world)
+async def is_ready(cluster, *expected):
+    node = await node_of(cluster)
     return node is not None and ready_of(node) == expected
 
 
-async def test_status_is_written_once_and_confirmed(world, api_carrier):
-    pod = await world.pod("a")
-    async with world.hub_running(), world.node_running() as link:
+async def test_pod_status_report_is_written_once_and_confirmed(cluster, api_transport):
+    pod = await cluster.pod("a")
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(lambda: len(link.cache.pods))
-        api_carrier.writes.clear()
+        api_transport.writes.clear()
         link.reporter.pod_status(POD_A, pod.metadata.uid, RUNNING)
         await until(lambda: link.unconfirmed == 0)
-        assert (await world.get("a")).status.pod_ip == "10.0.0.1"
+        assert (await cluster.get("a")).status.pod_ip == "10.0.0.1"
         link.reporter.pod_status(POD_A, pod.metadata.uid, RUNNING)
         assert link.unconfirmed == 0
-        assert [w for w in api_carrier.writes if w[1] == "pods"] == [("patch", "pods", "a", "status")]
+        assert [w for w in api_transport.writes if w[1] == "pods"] == [("patch", "pods", "a", "status")]
 
 
-async def test_status_said_while_the_master_is_away_arrives_later_and_only_the_newest(world):
-    pod = await world.pod("a")
-    async with world.node_running() as link:
-        async with world.hub_running():
+async def test_latest_pod_status_reported_while_offline_is_delivered_after_reconnect(cluster):
+    pod = await cluster.pod("a")
+    async with cluster.node_running() as link:
+        async with cluster.hub_running():
             await until(lambda: len(link.cache.pods))
-        world.said.clear()
-        world.broker.stop()
+        cluster.messages.clear()
+        cluster.broker.stop()
         for number in range(50):
             link.reporter.pod_status(
                 POD_A, pod.metadata.uid, msgspec.structs.replace(RUNNING, pod_ip=f"10.0.0.{number}")
             )
-        world.broker.start()
-        async with world.hub_running("hub-2"):
+        cluster.broker.start()
+        async with cluster.hub_running("hub-2"):
             await until(lambda: link.unconfirmed == 0)
-        assert (await world.get("a")).status.pod_ip == "10.0.0.49"
-        assert world.kinds(TOPICS.from_node("n1")).count(MessageKind.POD_STATUS) <= 3
+        assert (await cluster.get("a")).status.pod_ip == "10.0.0.49"
+        assert cluster.kinds(TOPICS.from_node("n1")).count(MessageKind.POD_STATUS) <= 3
 
 
-async def test_a_status_that_the_server_lost_is_told_again_by_a_node_that_missed_its_start(world):
-    pod = await world.pod("a")
+async def test_node_resends_pod_status_that_the_server_lost_in_an_unnoticed_restart(cluster):
+    pod = await cluster.pod("a")
     key = Key("default", "a")
 
     async def is_running():
-        return (await world.get("a")).status.phase == "Running"
+        return (await cluster.get("a")).status.phase == "Running"
 
-    async with world.node_running() as link:
-        async with world.hub_running():
+    async with cluster.node_running() as link:
+        async with cluster.hub_running():
             await until(link.cache.pods.synced.is_set)
             link.reporter.pod_status(key, pod.metadata.uid, core_v1.PodStatus(phase="Running"))
             await until(lambda: not link.unconfirmed)
-        world.broker.refused_clients.add("n1")
-        world.broker.disconnect("n1")
-        await world.client.patch(core.PODS, key, {"status": {"phase": "Pending"}}, subresource="status")
-        world.said.clear()
-        async with world.hub_running("hub-2"):
-            await until(lambda: MessageKind.HELLO in world.kinds(TOPICS.broadcast))
-            world.broker.refused_clients.clear()
+        cluster.broker.refused_clients.add("n1")
+        cluster.broker.disconnect("n1")
+        await cluster.client.patch(core.PODS, key, {"status": {"phase": "Pending"}}, subresource="status")
+        cluster.messages.clear()
+        async with cluster.hub_running("hub-2"):
+            await until(lambda: MessageKind.HELLO in cluster.kinds(TOPICS.broadcast))
+            cluster.broker.refused_clients.clear()
             await until(is_running)
 
 
-async def test_a_node_cannot_write_another_nodes_pod(world):
-    pod = await world.pod("a", node="n2")
-    async with world.hub_running(), world.node_running() as link:
+async def test_node_cannot_update_or_delete_pod_of_another_node(cluster):
+    pod = await cluster.pod("a", node="n2")
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(link.cache.pods.synced.is_set)
         link.reporter.pod_status(POD_A, pod.metadata.uid, RUNNING)
         link.reporter.pod_gone(POD_A, pod.metadata.uid)
         await until(lambda: link.unconfirmed == 0)
-        assert (await world.get("a")).status.phase == "Pending"
+        assert (await cluster.get("a")).status.phase == "Pending"
 
 
-async def test_an_ended_pod_is_deleted(world):
-    pod = await world.pod("a")
-    async with world.hub_running(), world.node_running() as link:
+async def test_terminating_pod_is_deleted_when_node_reports_it_gone(cluster):
+    pod = await cluster.pod("a")
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(lambda: len(link.cache.pods))
-        await world.client.delete(core.PODS, POD_A)
+        await cluster.client.delete(core.PODS, POD_A)
         await until(lambda: link.cache.pods.get(POD_A).metadata.deletion_timestamp)
-        assert await world.get("a")
+        assert await cluster.get("a")
         link.reporter.pod_gone(POD_A, pod.metadata.uid)
         await until(lambda: not len(link.cache.pods))
         with pytest.raises(NotFound):
-            await world.get("a")
+            await cluster.get("a")
 
 
-async def test_a_namesake_of_a_former_pod_is_left_alone(world):
-    old = await world.pod("a")
-    await world.client.delete(core.PODS, POD_A, grace=0)
-    await world.pod("a")
-    async with world.hub_running(), world.node_running() as link:
+async def test_reports_for_old_pod_uid_do_not_affect_new_pod_with_same_name(cluster):
+    old = await cluster.pod("a")
+    await cluster.client.delete(core.PODS, POD_A, grace=0)
+    await cluster.pod("a")
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(lambda: len(link.cache.pods))
         link.reporter.pod_status(POD_A, old.metadata.uid, RUNNING)
         link.reporter.pod_gone(POD_A, old.metadata.uid)
         await until(lambda: link.unconfirmed == 0)
-        assert (await world.get("a")).status.phase == "Pending"
+        assert (await cluster.get("a")).status.phase == "Pending"
 
 
-async def test_a_node_registers_updates_and_loses_labels(world):
-    async with world.hub_running(), world.node_running() as link:
+async def test_node_report_replaces_agent_labels_and_keeps_user_labels(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
         link.reporter.node_status(node_object(**{"edgekube.io/gpu": "v3d"}))
-        await until(lambda: is_ready(world, "True", "KubeletReady"))
-        await world.client.patch(core.NODES, Key("", "n1"), {"metadata": {"labels": {"mine": "1"}}})
+        await until(lambda: is_ready(cluster, "True", "KubeletReady"))
+        await cluster.client.patch(core.NODES, Key("", "n1"), {"metadata": {"labels": {"mine": "1"}}})
         await until(lambda: link.unconfirmed == 0)
         link.reporter.node_status(node_object(**{"edgekube.io/camera": "true"}))
         await until(lambda: link.unconfirmed == 0)
-        labels = (await node_of(world)).metadata.labels
+        labels = (await node_of(cluster)).metadata.labels
         assert labels == {"kubernetes.io/hostname": "n1", "edgekube.io/camera": "true", "mine": "1"}
         await until(lambda: link.cache.nodes.get(Key("", "n1")))
 
 
-async def test_a_vanished_node_is_unknown_at_once_and_ready_when_it_is_back(world):
-    async with world.hub_running():
-        async with world.node_running() as link:
+async def test_node_ready_condition_follows_disconnect_reconnect_and_shutdown(cluster):
+    async with cluster.hub_running():
+        async with cluster.node_running() as link:
             link.reporter.node_status(node_object())
-            await until(lambda: is_ready(world, "True", "KubeletReady"))
-            world.broker.refused_clients.add("n1")
-            world.broker.disconnect("n1")
-            await until(lambda: is_ready(world, "Unknown", "NodeStatusUnknown"))
-            assert not world.hub.presence.is_connected("n1")
-            world.broker.refused_clients.clear()
-            await until(lambda: is_ready(world, "True", "KubeletReady"))
-        await until(lambda: is_ready(world, "False", "KubeletStopped"))
+            await until(lambda: is_ready(cluster, "True", "KubeletReady"))
+            cluster.broker.refused_clients.add("n1")
+            cluster.broker.disconnect("n1")
+            await until(lambda: is_ready(cluster, "Unknown", "NodeStatusUnknown"))
+            assert not cluster.hub.presence.is_connected("n1")
+            cluster.broker.refused_clients.clear()
+            await until(lambda: is_ready(cluster, "True", "KubeletReady"))
+        await until(lambda: is_ready(cluster, "False", "KubeletStopped"))
 
 
-async def test_a_node_that_was_called_lost_and_is_there_is_ready_again_at_once(world):
-    async with world.hub_running(), world.node_running() as link:
-        await said(link, lambda: link.reporter.node_status(node_object()))
+async def test_connected_node_whose_ready_condition_is_unknown_becomes_ready_again(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await send_report(link, lambda: link.reporter.node_status(node_object()))
         lost = {"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}
-        await world.client.patch(
+        await cluster.client.patch(
             core.NODES, Key("", "n1"), {"status": {"conditions": [lost]}}, subresource="status"
         )
-        await until(lambda: is_ready(world, "True", "KubeletReady"))
+        await until(lambda: is_ready(cluster, "True", "KubeletReady"))
 
 
-async def test_a_short_interruption_does_not_touch_the_node(world, api_carrier):
-    async with world.hub_running(), world.node_running() as link:
+async def test_short_disconnect_causes_no_node_update(cluster, api_transport):
+    async with cluster.hub_running(), cluster.node_running() as link:
         link.reporter.node_status(node_object())
-        await until(lambda: is_ready(world, "True", "KubeletReady"))
+        await until(lambda: is_ready(cluster, "True", "KubeletReady"))
         await until(lambda: link.unconfirmed == 0)
-        api_carrier.writes.clear()
-        world.broker.disconnect("n1")
+        api_transport.writes.clear()
+        cluster.broker.disconnect("n1")
         await asyncio.sleep(1.3)
-        assert [w for w in api_carrier.writes if w[1] == "nodes"] == []
+        assert [w for w in api_transport.writes if w[1] == "nodes"] == []
 
 
-async def test_the_lease_is_renewed_while_the_node_is_there(world, monkeypatch):
+async def test_node_lease_is_renewed_only_while_node_is_connected(cluster, monkeypatch):
     monkeypatch.setattr("edgekube.hub.lifecycle.supervisor.CHECK_INTERVAL_SECONDS", 0.02)
 
     async def renewed():
         try:
-            return (await world.client.get(coordination.LEASES, Key("kube-node-lease", "n1"))).spec.renew_time
+            return (
+                await cluster.client.get(coordination.LEASES, Key("kube-node-lease", "n1"))
+            ).spec.renew_time
         except NotFound:
             return ""
 
-    async with world.hub_running():
-        async with world.node_running() as link:
+    async with cluster.hub_running():
+        async with cluster.node_running() as link:
             link.reporter.node_status(node_object())
             first = await until(renewed)
 
@@ -199,21 +204,21 @@ async def test_the_lease_is_renewed_while_the_node_is_there(world, monkeypatch):
                 return await renewed() > first
 
             await until(moved)
-        await until(lambda: not world.hub.presence.is_connected("n1"))
+        await until(lambda: not cluster.hub.presence.is_connected("n1"))
         last = await renewed()
         await asyncio.sleep(0.2)
         assert await renewed() == last
 
 
-async def test_leases_are_not_renewed_one_after_the_other(world, monkeypatch):
-    """With a thousand nodes and a busy store that takes longer than a Lease is good for."""
+async def test_node_leases_are_renewed_concurrently(cluster, monkeypatch):
+    """With 1,000 nodes and a busy store, sequential renewal would outlast the Lease duration."""
     monkeypatch.setattr("edgekube.hub.lifecycle.supervisor.CHECK_INTERVAL_SECONDS", 0.02)
     names = {"n1", "n2", "n3"}
     waiting = set()
     together = asyncio.Event()
 
     class Slow:
-        """A way to the API on which no renewal ends before all have begun."""
+        """An API transport that blocks each Lease renewal until all renewals have started."""
 
         def __init__(self, name, transport):
             self.name = name
@@ -229,52 +234,52 @@ async def test_leases_are_not_renewed_one_after_the_other(world, monkeypatch):
             return await self.transport.do(call)
 
     ready = asyncio.Event()
-    clients = world.clients
-    world.clients = lambda name: Client(Slow(name, clients(name).transport))
-    async with world.hub_running(), AsyncExitStack() as stack:
+    clients = cluster.clients
+    cluster.clients = lambda name: Client(Slow(name, clients(name).transport))
+    async with cluster.hub_running(), AsyncExitStack() as stack:
         for name in names:
-            await stack.enter_async_context(world.node_running(name))
+            await stack.enter_async_context(cluster.node_running(name))
 
         async def known():
-            return len((await world.client.list(coordination.LEASES)).items) == len(names)
+            return len((await cluster.client.list(coordination.LEASES)).items) == len(names)
 
         await until(known)
         ready.set()
         await until(together.is_set)
 
 
-async def test_events_are_counted(world):
-    async with world.hub_running(), world.node_running() as link:
-        pod = await world.pod("a")
+async def test_node_event_report_creates_event_with_count_and_source(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
+        pod = await cluster.pod("a")
         event = NodeEvent(
             "v1/pods", POD_A, pod.metadata.uid, "Warning", "BackOff", "restarting", "spec.containers{x}"
         )
         link.reporter.event(event)
         await until(lambda: link.unconfirmed == 0)
-        found = await world.client.list(core.EVENTS, namespace="default")
-        (made,) = (e for e in found.items if e.reason == "BackOff")
-        assert (made.count, made.involved_object.kind, made.source.host) == (1, "Pod", "n1")
+        found = await cluster.client.list(core.EVENTS, namespace="default")
+        (created,) = (e for e in found.items if e.reason == "BackOff")
+        assert (created.count, created.involved_object.kind, created.source.host) == (1, "Pod", "n1")
 
 
-async def test_events_of_one_second_are_listed_as_they_happened(world):
-    async with world.hub_running(), world.node_running() as link:
-        pod = await world.pod("a")
+async def test_events_within_one_second_are_listed_in_order(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
+        pod = await cluster.pod("a")
         reasons = ["Pulling", "Pulled", "Created", "Started", "Killing"]
         for reason in reasons:
             link.reporter.event(NodeEvent("v1/pods", POD_A, pod.metadata.uid, "Normal", reason, "x"))
         await until(lambda: link.unconfirmed == 0)
-        found = await world.client.list(core.EVENTS, namespace="default")
+        found = await cluster.client.list(core.EVENTS, namespace="default")
         assert [event.reason for event in found.items if event.reason in reasons] == reasons
 
 
-async def test_stats_are_kept_in_memory(world):
-    async with world.hub_running() as hub, world.node_running() as link:
+async def test_server_keeps_node_stats_in_memory(cluster):
+    async with cluster.hub_running() as hub, cluster.node_running() as link:
         link.reporter.stats(b"{}")
         await until(lambda: hub.summaries.by_node.get("n1") == b"{}")
 
 
-async def test_stats_travel_as_differences_and_whole_to_a_hub_that_missed_some(world):
-    async with world.hub_running() as hub, world.node_running() as link:
+async def test_server_recovers_full_node_stats_after_missing_an_incremental_update(cluster):
+    async with cluster.hub_running() as hub, cluster.node_running() as link:
         for summary, is_lost in ((b'{"a":1}', False), (b'{"a":2}', True), (b'{"a":3}', False)):
             link.reporter.stats(summary)
             await until(lambda summary=summary: hub.summaries.by_node.get("n1") == summary)
@@ -282,71 +287,91 @@ async def test_stats_travel_as_differences_and_whole_to_a_hub_that_missed_some(w
                 hub.summaries.by_node["n1"] = b'{"a":1}'
 
 
-async def test_tokens_only_for_pods_of_the_node(world):
-    async with world.hub_running(), world.node_running() as link:
+@pytest.fixture
+def api_config():
+    """Return a configuration with which the API server issues ServiceAccount tokens."""
+    tokens = ServiceAccountTokenConfig(key=pki.new_key(), issuer="test", audiences=("api",))
+    return ApiServerConfig(account_tokens=tokens)
+
+
+async def test_node_cannot_get_service_account_token_for_pod_of_another_node(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(link.cache.pods.synced.is_set)
-        foreign = await world.pod("a", node="n2")
-        with pytest.raises(Disconnected, match="forbidden"):
+        own = await cluster.pod("own")
+        await until(lambda: link.cache.pods.get(Key("default", "own")) is not None)
+        token, _ = await link.reporter.service_account_token(Key("default", "default"), "", 3600, own)
+        assert token
+        foreign = await cluster.pod("a", node="n2")
+        with pytest.raises(Disconnected, match="can only request tokens for pods running on the node"):
             await link.reporter.service_account_token(Key("default", "default"), "", 3600, foreign)
 
 
-async def test_a_node_gets_a_new_certificate_in_its_own_name(world):
-    async with world.hub_running(), world.node_running() as link:
+async def test_node_certificate_is_issued_in_the_requesting_nodes_name(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(link.cache.pods.synced.is_set)
         assert await link.requests.certificate(b"a key") == b"n1 has a key"
         with pytest.raises(Disconnected, match="empty"):
             await link.requests.certificate(b"")
 
 
-async def test_a_report_makes_no_node_and_a_board_without_one_is_told_nothing(world):
-    """`kubectl delete node` would be undone by the next report."""
-    async with world.hub_running() as hub, world.node_running() as link:
-        await said(link, lambda: link.reporter.node_status(node_object()))
-        await world.client.delete(core.NODES, Key("", "n1"))
+async def test_deleted_node_is_not_recreated_by_report_and_receives_no_objects(cluster):
+    """Otherwise the next report would undo `kubectl delete node`."""
+    async with cluster.hub_running() as hub, cluster.node_running() as link:
+        await send_report(link, lambda: link.reporter.node_status(node_object()))
+        await cluster.client.delete(core.NODES, Key("", "n1"))
         await until(lambda: not hub.presence.is_connected("n1"))
-        world.said.clear()
-        await said(link, lambda: link.reporter.node_status(node_object(a="b")))
-        assert await node_of(world) is None
+        cluster.messages.clear()
+        await send_report(link, lambda: link.reporter.node_status(node_object(a="b")))
+        assert await node_of(cluster) is None
         with pytest.raises(Disconnected, match="there is no node n1"):
             await link.requests.certificate(b"a key")
         link.transport.reconnect()
-        await world.config_map("later")
-        await until(lambda: MessageKind.RESYNC in world.kinds(TOPICS.from_node("n1")))
-        assert not world.objects(TOPICS.to_node("n1"))
+        await cluster.config_map("later")
+        await until(lambda: MessageKind.RESYNC in cluster.kinds(TOPICS.from_node("n1")))
+        assert not cluster.objects(TOPICS.to_node("n1"))
 
 
-async def said(link, report):
-    """Report, and wait until the hub has dealt with it."""
+async def send_report(link, report):
+    """Send a report, and wait until the hub has processed it."""
     report()
-    await until(lambda: link.unconfirmed == 0, "the hub is done with it")
+    await until(lambda: link.unconfirmed == 0, "the hub has confirmed the report")
 
 
-async def test_garbage_is_counted_and_dropped(world):
-    async with world.hub_running() as hub, world.node_running() as link:
+async def test_server_and_node_count_and_drop_malformed_messages(cluster):
+    async with cluster.hub_running() as hub, cluster.node_running() as link:
         await until(link.cache.pods.synced.is_set)
         for payload in (b"", b"\xc1", b"\x95\x01\xa1x\x01\xfb\xc4\x01\xc1"):
             await link.transport.publish(Message(TOPICS.from_node("n1"), payload))
             await link.transport.publish(Message(TOPICS.to_node("n1"), payload))
         await until(lambda: hub.uplink.malformed == 3)
         await until(lambda: link.dispatcher.malformed == 3)
-        await world.pod("a")
+        await cluster.pod("a")
         await until(lambda: len(link.cache.pods) == 1)
 
 
-DEEP = b"\x91" * 3000 + b"\x01"
-ODD_JSON = (b"", b"nonsense", b"[" * 3000, b'{"status":' * 3000, b"[]", b"null", b'{"metadata":7}', b"\xff")
+DEEPLY_NESTED = b"\x91" * 3000 + b"\x01"
+MALFORMED_JSON = (
+    b"",
+    b"nonsense",
+    b"[" * 3000,
+    b'{"status":' * 3000,
+    b"[]",
+    b"null",
+    b'{"metadata":7}',
+    b"\xff",
+)
 
 
-def odd_messages():
-    """Messages of every kind: bodies of any shape, and what is well-formed on the wire and nonsense within."""
+def malformed_messages():
+    """Yield messages of every kind, with malformed bodies or valid encodings of invalid content."""
     for kind in MessageKind:
-        yield kind, DEEP
+        yield kind, DEEPLY_NESTED
         yield kind, b"\x90"
-        yield kind, b"\x94\xa1a\x01\x01" + DEEP
+        yield kind, b"\x94\xa1a\x01\x01" + DEEPLY_NESTED
     encode = msgspec.msgpack.encode
     for number, subject in enumerate((TOKEN_REQUEST, CERTIFICATE_REQUEST, "nonsense")):
-        yield MessageKind.REQUEST, encode(Request(number, subject, DEEP))
-    for odd in ODD_JSON:
+        yield MessageKind.REQUEST, encode(Request(number, subject, DEEPLY_NESTED))
+    for odd in MALFORMED_JSON:
         yield MessageKind.POD_STATUS, encode(PodStatusReport("default", "bad", "", odd))
         yield MessageKind.NODE_STATUS, encode(NodeStatusReport(odd))
         yield MessageKind.STATS, encode(StatsReport(odd))
@@ -358,15 +383,19 @@ def odd_messages():
     )
 
 
-@pytest.mark.attack("stolen board", "sends malformed messages")
-async def test_whatever_a_bad_board_says_others_go_on_and_nothing_is_tried_for_ever(
-    world, caplog, monkeypatch
+@pytest.mark.attack("stolen board", "sends malformed messages to the hub")
+async def test_malformed_node_messages_do_not_affect_other_nodes_and_are_not_retried(
+    cluster, caplog, monkeypatch
 ):
     monkeypatch.setattr("edgekube.hub.uplink.receiver.BURST_KIB", 1 << 30)
-    async with world.hub_running() as hub, world.node_running("bad") as bad, world.node_running() as link:
+    async with (
+        cluster.hub_running() as hub,
+        cluster.node_running("bad") as bad,
+        cluster.node_running() as link,
+    ):
         await until(link.cache.pods.synced.is_set)
-        spoken = odd_messages()
-        for number, (kind, body) in enumerate(spoken, 1):
+        messages = malformed_messages()
+        for number, (kind, body) in enumerate(messages, 1):
             if kind is MessageKind.DISCONNECT:
                 continue
             for form, sent in ((1, body), (-1, zlib.compress(body))):
@@ -374,19 +403,19 @@ async def test_whatever_a_bad_board_says_others_go_on_and_nothing_is_tried_for_e
                 await bad.transport.publish(
                     Message(TOPICS.from_node("bad"), msgspec.msgpack.encode(envelope))
                 )
-        pod = await world.pod("a")
+        pod = await cluster.pod("a")
         await until(lambda: len(link.cache.pods) == 1)
         link.reporter.pod_status(POD_A, pod.metadata.uid, RUNNING)
         await until(lambda: link.unconfirmed == 0)
-        assert (await world.get("a")).status.phase == "Running"
+        assert (await cluster.get("a")).status.phase == "Running"
         assert hub.uplink.malformed > 20
-        # Nothing of it waits for another try.
+        # None of the malformed messages is queued for a retry.
         await until(lambda: not any(part.queue._working or len(part.queue) for part in hub.controllers))
         assert not {part.name: part.queue._timers for part in hub.controllers if part.queue._timers}
     assert "Traceback" not in caplog.text
 
 
-def test_a_node_that_was_unknown_turns_ready_now():
+def test_node_status_patch_updates_transition_time_and_removes_missing_capacity():
     current = {
         "conditions": [{"type": "Ready", "status": "Unknown", "lastTransitionTime": "2026-02-01T00:00:00Z"}]
     }
@@ -399,47 +428,47 @@ def test_a_node_that_was_unknown_turns_ready_now():
     assert removed == {"capacity": {"a": "1", "b": None}}
 
 
-async def test_resources_that_others_give_a_node_can_be_had_by_pods(world):
-    async with world.hub_running(), world.node_running() as link:
-        told = node_object()
-        status = msgspec.structs.replace(told.status, allocatable={"cpu": "3"})
-        link.reporter.node_status(msgspec.structs.replace(told, status=status))
+async def test_extended_resource_added_to_node_capacity_becomes_allocatable(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
+        reported = node_object()
+        status = msgspec.structs.replace(reported.status, allocatable={"cpu": "3"})
+        link.reporter.node_status(msgspec.structs.replace(reported, status=status))
         await until(lambda: link.unconfirmed == 0)
 
         async def has(amount):
-            status = (await node_of(world)).status
+            status = (await node_of(cluster)).status
             more = {} if amount is None else {"example.com/dongle": amount}
             return (status.capacity, status.allocatable) == ({"cpu": "4"} | more, {"cpu": "3"} | more)
 
         for amount in ("2", None):
             patch = {"status": {"capacity": {"example.com/dongle": amount}}}
-            await world.client.patch(core.NODES, Key("", "n1"), patch, subresource="status")
+            await cluster.client.patch(core.NODES, Key("", "n1"), patch, subresource="status")
             await until(lambda amount=amount: has(amount))
 
 
-def test_conditions_of_a_node_that_is_away():
-    told = disconnected_conditions(
+def test_disconnected_node_gets_unknown_ready_condition_and_keeps_custom_conditions():
+    conditions = disconnected_conditions(
         [{"type": "Ready", "status": "True"}, {"type": "Other", "status": "True"}], ("Unknown", "R", "m"), "t"
     )
-    assert [(c["type"], c["status"]) for c in told] == [("Ready", "Unknown"), ("Other", "True")]
-    assert disconnected_conditions(told, ("Unknown", "R", "m"), "t2") is None
+    assert [(c["type"], c["status"]) for c in conditions] == [("Ready", "Unknown"), ("Other", "True")]
+    assert disconnected_conditions(conditions, ("Unknown", "R", "m"), "t2") is None
 
 
-def test_unchanged_metadata_is_no_patch():
+def test_unchanged_node_metadata_produces_empty_patch():
     report = node_object(a="b").metadata
     owned = {"edgekube.io/agent-labels": "a,kubernetes.io/hostname"}
     assert metadata_patch(msgspec.structs.replace(report, annotations=owned), report) == {}
 
 
 @pytest.mark.parametrize(("count", "shown"), [(1, 1), (300, 0)])
-async def test_a_status_has_the_mounts_of_the_spec_unless_it_would_be_too_large(world, count, shown):
+async def test_pod_status_includes_volume_mounts_unless_too_large(cluster, count, shown):
     mounts = [{"name": "v", "mountPath": f"/{number}" + "/x" * 2000} for number in range(count)]
     container = {"name": "main", "image": "localhost/x", "volumeMounts": mounts}
-    pod = await world.pod("a", spec={"containers": [container], "volumes": [{"name": "v", "emptyDir": {}}]})
+    pod = await cluster.pod("a", spec={"containers": [container], "volumes": [{"name": "v", "emptyDir": {}}]})
     main = core_v1.ContainerStatus(name="main", image="localhost/x", image_id="", ready=True, restart_count=0)
-    async with world.hub_running(), world.node_running() as link:
+    async with cluster.hub_running(), cluster.node_running() as link:
         await until(lambda: len(link.cache.pods))
         link.reporter.pod_status(POD_A, pod.metadata.uid, core_v1.PodStatus(container_statuses=(main,)))
         await until(lambda: link.unconfirmed == 0)
-    (written,) = (await world.get("a")).status.container_statuses
+    (written,) = (await cluster.get("a")).status.container_statuses
     assert [each.name for each in written.volume_mounts].count("v") == shown

@@ -1,4 +1,4 @@
-"""Joining at a server that is none, or that refuses: the board says so in one line."""
+"""Tests the one-line error that a board reports when a server rejects it or is not an edgekube server."""
 
 import json
 import ssl
@@ -12,18 +12,18 @@ import pytest
 
 from edgekube.board.system_files import SystemFiles
 from edgekube.config.paths import AgentPaths
-from edgekube.joining.node.applicant import Applicant
 from edgekube.joining.node.client import post
 from edgekube.joining.node.enrollment import Enrollment
+from edgekube.joining.node.identity import Applicant
 from edgekube.lib import pki
 from edgekube.security.join_tokens import JoinToken
 
-pytestmark = pytest.mark.attack("joining", "joins without the right to")
+pytestmark = pytest.mark.attack("joining host", "joins the cluster without authorization")
 
 
 @pytest.fixture
 def server(tmp_path):
-    """An HTTPS server; `answers` are status and body by path."""
+    """Yield an HTTPS server whose `answers` attribute maps each path to a status, a body and headers."""
     authority = pki.new_authority("ca", datetime.now(UTC))
     pair = pki.issue(authority, pki.Subject(name="x", hosts=("127.0.0.1",)), datetime.now(UTC))
     pair.save(tmp_path / "x.crt", tmp_path / "x.key")
@@ -44,24 +44,28 @@ def server(tmp_path):
         def log_message(self, *_):
             pass
 
-    made = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    https_server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "x.crt", tmp_path / "x.key")
-    made.socket = context.wrap_socket(made.socket, server_side=True)
-    made.authority = authority.certificate
-    thread = threading.Thread(target=made.serve_forever, args=(0.01,))
+    https_server.socket = context.wrap_socket(https_server.socket, server_side=True)
+    https_server.authority = authority.certificate
+    thread = threading.Thread(target=https_server.serve_forever, args=(0.01,))
     thread.start()
-    yield made
-    made.shutdown()
+    yield https_server
+    https_server.shutdown()
     thread.join()
-    made.server_close()
+    https_server.server_close()
 
 
 @pytest.mark.parametrize(
-    ("authority", "join", "said"),
+    ("authority", "join", "message"),
     [
-        ((200, b"<html>"), None, "sends no certificate: it is no edgekube server"),
-        (None, (200, b"[]"), "its answer is malformed: it is no edgekube server of this version"),
+        ((200, b"<html>"), None, "did not send a CA certificate, so it is not an edgekube server"),
+        (
+            None,
+            (200, b"[]"),
+            "the server's response is malformed, so it is not an edgekube server of this version",
+        ),
         (None, (403, b"\x1b[2Jno\nway"), "?[2Jno?way"),
         ((404, b"no such page"), None, "no such page"),
         (
@@ -71,12 +75,12 @@ def server(tmp_path):
         ),
     ],
 )
-def test_why_a_board_cannot_join(server, tmp_path, authority, join, said):
+def test_failed_join_reports_the_reason_in_one_sanitized_line(server, tmp_path, authority, join, message):
     server.answers = {
         "/edgekube/v1/ca": authority or (200, server.authority),
         "/edgekube/v1/join": join,
     }
-    assert attempt(server, tmp_path, server.authority).endswith(f"{server.server_port}: {said}")
+    assert attempt(server, tmp_path, server.authority).endswith(f"{server.server_port}: {message}")
 
 
 def attempt(server, folder, authority):
@@ -86,28 +90,28 @@ def attempt(server, folder, authority):
 
 
 @pytest.mark.parametrize(
-    ("shown", "said"),
+    ("shown", "message"),
     [
-        (["own"], "has another CA"),
+        (["own"], "has a CA that does not match"),
         (["true"], "CERTIFICATE_VERIFY_FAILED"),
         (["true", "own"], "CERTIFICATE_VERIFY_FAILED"),
     ],
     ids=["its own CA", "the true CA", "the true CA with its own behind it"],
 )
-def test_a_false_master_gets_no_token_by_showing(server, tmp_path, shown, said):
+def test_join_token_is_not_sent_to_an_impostor_server(server, tmp_path, shown, message):
     known = {"own": server.authority, "true": pki.new_authority("true", datetime.now(UTC)).certificate}
     server.answers = {
         "/edgekube/v1/ca": (200, b"".join(known[each] for each in shown)),
         "/edgekube/v1/join": (403, b"got it"),
     }
-    assert said in attempt(server, tmp_path, known["true"])
+    assert message in attempt(server, tmp_path, known["true"])
 
 
 @pytest.mark.parametrize(
-    ("file", "said"), [("missing", "No such file or directory"), (".", "Is a directory")]
+    ("file", "message"), [("missing", "No such file or directory"), (".", "Is a directory")]
 )
-def test_a_token_file_that_cannot_be_read_ends_joining(tmp_path, file, said):
-    done = subprocess.run(
+def test_join_exits_with_an_error_if_the_token_file_is_unreadable(tmp_path, file, message):
+    result = subprocess.run(
         [
             sys.executable,
             "-m",
@@ -126,10 +130,10 @@ def test_a_token_file_that_cannot_be_read_ends_joining(tmp_path, file, said):
         check=False,
         timeout=50,
     )
-    assert (done.returncode, done.stderr) == (1, f"join: --token-file {tmp_path / file}: {said}\n")
+    assert (result.returncode, result.stderr) == (1, f"join: --token-file {tmp_path / file}: {message}\n")
 
 
-def test_who_takes_the_address_while_a_board_waits_needs_its_pin(server, tmp_path):
+def test_join_without_a_token_requires_a_pinned_ca_if_the_server_ca_changes_before_approval(server, tmp_path):
     applicant = Applicant.load(AgentPaths(tmp_path), "pi", files=SystemFiles(tmp_path))
     enrollment = Enrollment(applicant, [f"https://127.0.0.1:{server.server_port}"], searches=False)
     facts = dict.fromkeys(("cluster", "clusterDns", "clusterDomain", "clusterCidr", "serviceCidr"), "") | {
@@ -150,7 +154,7 @@ def test_who_takes_the_address_while_a_board_waits_needs_its_pin(server, tmp_pat
     assert "--pin" in waiting[-1].text
 
 
-def test_a_chunk_of_negative_size_is_not_read_without_end(server):
+def test_join_response_with_negative_chunk_size_is_read_only_up_to_the_limit(server):
     server.answers = {
         "/": (200, b"-1\r\n" + b"x" * 99 + b"\r\nffff\r\n" + b"x" * 999, ("Transfer-Encoding", "chunked"))
     }

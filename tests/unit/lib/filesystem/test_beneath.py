@@ -1,4 +1,4 @@
-"""Paths in folders that others change: nothing outside is ever opened, however they are changed meanwhile."""
+"""Tests that path lookups never escape a folder, even while a pod modifies it concurrently."""
 
 import contextlib
 import errno
@@ -14,7 +14,7 @@ from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
 
 @pytest.fixture
 def folder(tmp_path):
-    """A folder of a pod beside a file that is not the pod's."""
+    """Return a pod's volume folder, which is next to a file that belongs to the node."""
     (tmp_path / "secret").write_text("the node's")
     inside = tmp_path / "volume"
     (inside / "a/b").mkdir(parents=True)
@@ -24,7 +24,7 @@ def folder(tmp_path):
 
 @contextlib.contextmanager
 def swapping(folder, name, target):
-    """Swap a folder for a link to `target` and back, all the time, as fast as the kernel does it."""
+    """Continuously swap a folder with a symlink to `target`, as fast as the kernel allows."""
     program = (
         "import ctypes, os, sys\n"
         "libc, (one, two) = ctypes.CDLL(None), map(os.fsencode, sys.argv[1:])\n"
@@ -52,7 +52,7 @@ def swapping(folder, name, target):
         ("..data", "a/b", "..data/file"),
     ],
 )
-def test_links_within_are_followed(folder, link, target, path):
+def test_read_confined_to_a_folder_follows_symlinks_that_stay_inside_that_folder(folder, link, target, path):
     (folder / link).symlink_to(target.format(folder=folder))
     assert read_beneath(folder, path, limit=99) == b"the pod's"
 
@@ -60,13 +60,13 @@ def test_links_within_are_followed(folder, link, target, path):
 @pytest.mark.parametrize(
     "target", ["..", "../secret", "/", "/etc/passwd", "a/../../secret", "{folder}x/secret"]
 )
-def test_no_link_leads_out(folder, target):
+def test_open_confined_to_a_folder_rejects_symlinks_that_point_outside_that_folder(folder, target):
     (folder / "x").symlink_to(target.format(folder=folder))
     with pytest.raises(PathEscapes):
         open_beneath(folder, "x/secret")
 
 
-def test_refused_paths(folder):
+def test_open_confined_to_a_folder_rejects_escaping_looping_and_invalid_paths(folder):
     (folder / "loop").symlink_to("loop")
     (folder / "deep").symlink_to("a/b/../../" * 300 + "deep/" * 3)
     os.close(open_beneath(folder, "a/b/file"))
@@ -83,15 +83,15 @@ def test_refused_paths(folder):
             open_beneath(folder, path)
 
 
-def test_only_regular_files_are_read(folder):
+def test_read_confined_to_a_folder_accepts_only_regular_files(folder):
     os.mkfifo(folder / "pipe")
     for path in ("pipe", "a", "."):
         with pytest.raises(OSError, match="not a regular file"):
             read_beneath(folder, path, limit=9)
 
 
-@pytest.mark.attack("pod", "swaps a folder for a symlink")
-def test_swapped_meanwhile(folder, tmp_path):
+@pytest.mark.attack("pod", "escapes a volume by replacing a directory with a symlink")
+def test_read_confined_to_a_folder_never_escapes_while_a_subfolder_is_swapped_for_a_symlink(folder, tmp_path):
     (tmp_path / "file").write_text("the node's")
     found = set()
     with swapping(folder / "a", "b", tmp_path):
@@ -101,36 +101,36 @@ def test_swapped_meanwhile(folder, tmp_path):
     assert found == {b"the pod's"}
 
 
-def test_missing_folders_are_made_like_the_volume(folder):
+def test_open_confined_to_a_volume_creates_missing_folders_with_the_mode_of_the_volume(folder):
     folder.chmod(0o2770)
     os.close(open_beneath(folder, "a/new/newer", make=True))
     assert [(folder / name).stat().st_mode & 0o7777 for name in ("a/new", "a/new/newer")] == [0o2770] * 2
 
 
-def test_a_walk_sees_all_once_and_stays_inside(folder, tmp_path):
+def test_confined_directory_walk_visits_each_entry_once_and_does_not_follow_symlinks(folder, tmp_path):
     (folder / "out").symlink_to(tmp_path)
     assert sorted(found.name for found in walk_beneath(folder)) == ["a", "b", "file", "out"]
 
 
 def make_deep(folder, depth):
-    """Nest folders deeper than paths can say and programs may have files open."""
-    here = os.open(folder, os.O_RDONLY)
+    """Nest folders deeply enough to exceed the path length limit and the open file limit."""
+    parent = os.open(folder, os.O_RDONLY)
     for _ in range(depth):
-        os.mkdir("d", dir_fd=here)
-        below = os.open("d", os.O_RDONLY, dir_fd=here)
-        os.close(here)
-        here = below
-    os.close(here)
+        os.mkdir("d", dir_fd=parent)
+        child = os.open("d", os.O_RDONLY, dir_fd=parent)
+        os.close(parent)
+        parent = child
+    os.close(parent)
 
 
-def test_depth_costs_nothing(folder):
+def test_directory_walk_and_recursive_removal_handle_very_deep_nesting(folder):
     make_deep(folder, 5000)
     assert sum(1 for _ in walk_beneath(folder)) == 5003
     remove_tree(folder)
     assert not folder.exists()
 
 
-def test_a_walk_goes_on_when_folders_are_moved_under_it(folder):
+def test_confined_directory_walk_continues_when_a_folder_is_moved_during_the_walk(folder):
     (folder / "a/b/c/d").mkdir(parents=True)
     (folder / "a/other").mkdir()
     (folder / "z/seen").mkdir(parents=True)
@@ -143,7 +143,7 @@ def test_a_walk_goes_on_when_folders_are_moved_under_it(folder):
 
 
 @pytest.mark.root
-def test_what_is_mounted_below_is_not_removed(folder, tmp_path):
+def test_remove_tree_does_not_delete_the_contents_of_mounted_file_systems(folder, tmp_path):
     stick = tmp_path / "stick"
     mount_tmpfs(stick)
     try:
@@ -159,7 +159,7 @@ def test_what_is_mounted_below_is_not_removed(folder, tmp_path):
 
 @pytest.mark.root
 @pytest.mark.parametrize("files", [1, 400])
-def test_a_removal_that_fails_says_why(tmp_path, files):
+def test_remove_tree_raises_the_underlying_error_on_a_read_only_file_system(tmp_path, files):
     mount_tmpfs(tmp_path)
     try:
         (tmp_path / "kept").mkdir()

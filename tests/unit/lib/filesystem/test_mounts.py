@@ -1,4 +1,4 @@
-"""Mount propagation, in a mount namespace of the test's own."""
+"""Tests mount propagation in a separate mount namespace."""
 
 import subprocess
 import sys
@@ -11,12 +11,15 @@ from edgekube.lib.filesystem.mounts import is_mounted, is_shared, make_rshared
 volume = Path(sys.argv[1]) / "a volume"
 volume.mkdir()
 for _ in range(2):
-    subprocess.run(["unshare", "--mount", "--propagation=unchanged", "mount", "-t", "tmpfs", "x", volume], check=True)
+    command = ["unshare", "--mount", "--propagation=unchanged", "mount", "-t", "tmpfs", "x", volume]
+    subprocess.run(command, check=True)
     print(is_shared(volume.parent), is_mounted(volume))
     make_rshared(volume.parent)
 """
 
 
-def test_what_a_container_mounts_arrives_once_its_folder_is_shared(tmp_path):
-    said = subprocess.check_output(["unshare", "--mount", sys.executable, "-c", DRIVER, tmp_path], text=True)
-    assert said.splitlines() == ["False False", "True True"]
+def test_container_mount_propagates_to_the_host_after_make_rshared(tmp_path):
+    output = subprocess.check_output(
+        ["unshare", "--mount", sys.executable, "-c", DRIVER, tmp_path], text=True
+    )
+    assert output.splitlines() == ["False False", "True True"]

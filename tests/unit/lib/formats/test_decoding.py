@@ -1,4 +1,4 @@
-"""Decoders of strangers' bytes: a value or MalformedData."""
+"""Tests that the decoders of untrusted input either return a value or raise MalformedData."""
 
 import json
 import zlib
@@ -32,12 +32,12 @@ def depth(tree):
 
 @given(TREES, st.integers(0, 6))
 @example({"]": []}, 1)
-def test_the_depth_of_json_is_found_without_decoding_it(tree, levels):
+def test_json_nesting_depth_is_measured_without_decoding(tree, levels):
     assert is_nested_deeper(json.dumps(tree).encode(), levels) == (depth(tree) > levels)
 
 
 @pytest.mark.parametrize("data", [b"[" * 3000, b'{"a":' * 3000, b"\xff", b"", b"9" * 5000, b"1e999"])
-def test_json_that_is_none(data):
+def test_invalid_json_raises_malformed_data(data):
     with pytest.raises(MalformedData):
         decode_json(data)
 
@@ -45,12 +45,12 @@ def test_json_that_is_none(data):
 @pytest.mark.parametrize(
     "data", [b"\x91" * 3000 + b"\x01", b"", b"\xc1", b"\xdd\xff\xff\xff\xff", b"\x81\x80\x01"]
 )
-def test_msgpack_that_is_none(data):
+def test_invalid_msgpack_raises_malformed_data(data):
     with pytest.raises(MalformedData):
         decode_msgpack(data, object)
 
 
-def test_what_expands_too_far_is_refused_and_never_expanded():
+def test_decompression_rejects_oversized_truncated_and_invalid_data():
     assert inflate(zlib.compress(bytes(1000)), 1000) == bytes(1000)
     for data in (zlib.compress(bytes(1001)), zlib.compress(b"x")[:-1], b"x"):
         with pytest.raises(MalformedData):

@@ -1,4 +1,4 @@
-"""Durations in Go's syntax."""
+"""Tests parsing and formatting of durations in Go's syntax."""
 
 import pytest
 
@@ -13,21 +13,21 @@ from edgekube.lib.formats.duration import (
 @pytest.mark.parametrize(
     ("text", "seconds"), [("90s", 90), ("1h30m", 5400), (".5s", 0.5), ("1.m", 60), ("2µs", 2e-6), ("0", 0)]
 )
-def test_durations(text, seconds):
+def test_go_durations_are_parsed_as_seconds(text, seconds):
     assert parse_duration(text) == parse_timeout(text) == seconds
 
 
 @pytest.mark.parametrize(
     "text", ["", "m", "5 m", "5x", "1d", "1h3", "-5s", "1e3s", "٣s", ".s", "9999999h", "inf", "1.2.3"]
 )
-def test_wrong_durations_are_named(text):
+def test_invalid_duration_error_quotes_the_input(text):
     for parse in (parse_duration, parse_timeout):
         with pytest.raises(ValueError, match=f"^'{text}'"):
             parse(text)
 
 
 @pytest.mark.parametrize("text", ["0s", "250ms", "1.5s", "40s", "2m40s", "5m0s", "1h0m0s"])
-def test_durations_are_written_as_go_writes_them(text):
+def test_durations_are_formatted_as_in_go(text):
     assert format_duration(parse_duration(text)) == text
 
 

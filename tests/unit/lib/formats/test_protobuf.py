@@ -1,4 +1,7 @@
-"""Declared protobuf messages. The expected bytes follow https://protobuf.dev/programming-guides/encoding/."""
+"""Tests encoding and decoding of protobuf messages.
+
+The expected bytes follow https://protobuf.dev/programming-guides/encoding/.
+"""
 
 from typing import Annotated
 
@@ -40,12 +43,12 @@ class Sample(Message, frozen=True):
         (Sample(flag=True), "48 01"),
     ],
 )
-def test_messages_match_the_specified_encoding(message, encoded):
+def test_protobuf_messages_match_the_specified_wire_format(message, encoded):
     assert encode(message) == bytes.fromhex(encoded)
     assert decode(bytes.fromhex(encoded), Sample) == message
 
 
-def test_unknown_fields_are_skipped():
+def test_protobuf_decoder_skips_unknown_fields():
     assert decode(bytes.fromhex("50 01 5a 01 61 65 00000000 08 01"), Sample) == Sample(number=1)
 
 
@@ -62,12 +65,12 @@ def test_unknown_fields_are_skipped():
         ("12 01 ff", "utf-8"),
     ],
 )
-def test_malformed_input_is_rejected(encoded, reason):
+def test_protobuf_decoder_rejects_malformed_input(encoded, reason):
     with pytest.raises(MalformedData, match=reason):
         decode(bytes.fromhex(encoded), Sample)
 
 
-def test_nesting_is_limited():
+def test_protobuf_decoder_limits_nesting_depth():
     encoded = b""
     for _ in range(MAX_DEPTH):
         encoded = write_bytes(3, encoded)

@@ -1,4 +1,7 @@
-"""YAML as JSON trees: types, duplicate keys, and aliases that would fill the memory; with libyaml and without."""
+"""Tests loading YAML as JSON values, with and without libyaml.
+
+The tests cover value types, duplicate keys, and aliases that would exhaust memory.
+"""
 
 import pytest
 import yaml as pyyaml
@@ -9,7 +12,7 @@ LAUGHS = "a: &a [x, x, x, x, x, x, x, x, x, x]\n" + "".join(
     f"{name}: &{name} [{', '.join([f'*{before}'] * 10)}]\n"
     for before, name in zip("abcdefg", "bcdefgh", strict=True)
 )
-"""Less than 500 bytes that stand for 100 million values."""
+"""A "billion laughs" document of less than 500 bytes that expands to 100 million values."""
 
 
 @pytest.fixture(params=["libyaml", "python"], autouse=True)
@@ -24,7 +27,7 @@ def loader(request, monkeypatch):
     yaml._dumper.cache_clear()
 
 
-def test_the_c_loader_is_used_where_it_is(loader):
+def test_yaml_uses_the_libyaml_loader_when_available(loader):
     assert issubclass(yaml._loader(), pyyaml.CSafeLoader if loader == "libyaml" else pyyaml.SafeLoader)
 
 
@@ -38,7 +41,7 @@ def test_the_c_loader_is_used_where_it_is(loader):
         ("", None),
     ],
 )
-def test_values_have_the_types_of_json(text, tree):
+def test_yaml_values_are_loaded_as_json_types(text, tree):
     assert yaml.load(text) == yaml.load(text.encode()) == tree
 
 
@@ -51,7 +54,7 @@ def test_values_have_the_types_of_json(text, tree):
     ],
     ids=["lists", "merge keys", "long text"],
 )
-def test_aliases_do_not_expand_without_limit(text):
+def test_excessive_yaml_alias_expansion_is_rejected(text):
     with pytest.raises(yaml.YamlError, match="excessive aliasing"):
         yaml.load(text)
 
@@ -77,23 +80,23 @@ def test_aliases_do_not_expand_without_limit(text):
         "a: \x01",
     ],
 )
-def test_what_is_no_json_tree_is_an_error_that_says_so(text):
+def test_yaml_that_is_invalid_or_has_no_json_equivalent_raises_yaml_error(text):
     with pytest.raises(yaml.YamlError):
         yaml.load(text)
 
 
-def test_duplicate_keys_are_named_with_their_lines():
+def test_strict_yaml_loading_reports_duplicate_keys_with_line_numbers():
     assert yaml.load_strict("a: 1\nb: {c: 1, c: 2}\na: 3") == (
         {"a": 3, "b": {"c": 2}},
         [(2, "c"), (3, "a")],
     )
 
 
-def test_every_document_comes_in_order():
+def test_yaml_load_all_returns_every_document_in_order():
     assert yaml.load_all("a: 1\n---\n---\nb: *x\n".replace("*x", "2")) == [{"a": 1}, None, {"b": 2}]
 
 
-def test_what_is_written_has_no_aliases_and_reads_back():
+def test_dumped_yaml_has_no_aliases_and_loads_as_the_same_value():
     shared = {"z": "2024-01-02", "a": ["ü", "yes", "1"]}
     text = yaml.dump({"one": shared, "other": shared})
     assert "&" not in text

@@ -1,4 +1,4 @@
-"""The gRPC client and server, with grpcio as the peer."""
+"""Tests the gRPC client and server, with grpcio as the peer."""
 
 import asyncio
 import tempfile
@@ -65,13 +65,13 @@ def server(socket):
 
 
 @pytest.mark.parametrize(("excess", "reason"), [(1, "is larger than"), (8 << 20, "sent too much data")])
-async def test_the_size_of_a_reply_is_limited(server, socket, excess, reason):
+async def test_grpc_client_limits_the_reply_size(server, socket, excess, reason):
     assert len((await grpc.call(socket, "/Test/Get", Size(LARGEST), reply=Blob)).data) == LARGEST
     with pytest.raises(grpc.TransportError, match=reason):
         await grpc.call(socket, "/Test/Get", Size(LARGEST + excess), reply=Blob)
 
 
-async def test_the_size_limit_applies_to_each_reply_of_a_stream(server, socket):
+async def test_grpc_size_limit_applies_to_each_reply_of_a_stream(server, socket):
     replies = []
     await grpc.watch(socket, "/Test/Repeat", request=Size(LARGEST), reply=Blob, on_reply=replies.append)
     assert [len(reply.data) for reply in replies] == [LARGEST] * 5
@@ -81,17 +81,17 @@ async def test_the_size_limit_applies_to_each_reply_of_a_stream(server, socket):
     ("method", "message"),
     [("Fail", "code = NotFound desc = no café"), ("Missing", "code = Unimplemented")],
 )
-async def test_the_status_of_a_failed_call_is_reported(server, socket, method, message):
+async def test_grpc_client_reports_the_status_of_a_failed_call(server, socket, method, message):
     with pytest.raises(grpc.RpcError, match=message):
         await grpc.call(socket, f"/Test/{method}", Message(), reply=Message)
 
 
-async def test_a_call_has_a_deadline(server, socket):
+async def test_grpc_call_fails_when_its_deadline_is_exceeded(server, socket):
     with pytest.raises(grpc.RpcError, match="DeadlineExceeded"):
         await grpc.call(socket, "/Test/Hang", Message(), reply=Message, seconds=0.1)
 
 
-async def test_a_broken_stream_does_not_cancel_the_calling_task(server, socket):
+async def test_broken_grpc_stream_does_not_cancel_the_calling_task(server, socket):
     with pytest.raises(grpc.RpcError):
         await grpc.watch(
             socket, "/Test/Hang", request=Message(), reply=Message, on_reply=lambda _: server.stop(0)
@@ -99,7 +99,7 @@ async def test_a_broken_stream_does_not_cancel_the_calling_task(server, socket):
     assert asyncio.current_task().cancelling() == 0
 
 
-async def test_a_missing_socket_is_reported_as_unavailable(socket):
+async def test_missing_grpc_socket_is_reported_as_unavailable(socket):
     with pytest.raises(grpc.TransportError, match="code = Unavailable"):
         await grpc.call(socket, "/Test/Get", Message(), reply=Message)
 
@@ -113,7 +113,7 @@ async def test_a_missing_socket_is_reported_as_unavailable(socket):
         ("Missing", 1, grpcio.StatusCode.UNIMPLEMENTED, ""),
     ],
 )
-async def test_the_server_answers_valid_calls_and_rejects_others(socket, method, size, code, details):
+async def test_grpc_server_serves_valid_calls_and_rejects_invalid_ones(socket, method, size, code, details):
     def measure(body):
         if not (data := decode(body, Blob).data):
             raise EdgekubeError("the blob is empty")

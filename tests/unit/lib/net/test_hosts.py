@@ -1,4 +1,4 @@
-"""Tests of edgekube.lib.net.hosts."""
+"""Tests the detection of loopback host names and addresses."""
 
 import pytest
 

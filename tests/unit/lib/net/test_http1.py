@@ -1,11 +1,11 @@
-"""HTTP/1.1 messages over real connections: whole, in pieces, malformed, cut short."""
+"""Tests HTTP/1.1 over real sockets, with complete, fragmented, malformed and truncated messages."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from edgekube.lib.net.http1 import HEADER_LIMIT, ClientConnection, HttpError, ServerConnection
+from edgekube.lib.net.http1 import MAX_HEADER_BYTES, ClientConnection, HttpError, ServerConnection
 
 HOST = {"Host": "x"}
 
@@ -39,7 +39,7 @@ async def closed(writer):
 
 
 def sending(*pieces):
-    """Return a server that reads a request's head and sends these bytes, piece by piece."""
+    """Return a connection handler that reads the request headers and then sends `pieces` one at a time."""
 
     async def serve(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
@@ -67,14 +67,14 @@ def sending(*pieces):
         ([b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 No Content\r\n\r\n"], b""),
     ],
 )
-async def test_responses_of_every_framing(tmp_path, pieces, body):
+async def test_http_client_reads_content_length_chunked_and_close_delimited_responses(tmp_path, pieces, body):
     async with connected(tmp_path, sending(*pieces)) as connection:
         response = await connection.request("GET", "/", HOST)
         assert response.status in {200, 204}
         assert await connection.read_body(100) == body
 
 
-async def answered(connection):
+async def get_body(connection):
     await connection.request("GET", "/", HOST)
     return await connection.read_body(100)
 
@@ -88,22 +88,22 @@ async def answered(connection):
         b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nshort",
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nab",
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
-        b"HTTP/1.1 200 OK\r\nX: " + b"x" * (2 * HEADER_LIMIT),
-        b"HTTP/1.1 200 OK\r\n" + b"X: 1234567\r\n" * HEADER_LIMIT,
+        b"HTTP/1.1 200 OK\r\nX: " + b"x" * (2 * MAX_HEADER_BYTES),
+        b"HTTP/1.1 200 OK\r\n" + b"X: 1234567\r\n" * MAX_HEADER_BYTES,
         b"HTTP/1.1 200 OK\r\nContent-Length: 200\r\n\r\n" + b"x" * 200,
     ],
 )
-async def test_malformed_cut_short_or_too_large(tmp_path, answer):
+async def test_http_client_rejects_malformed_truncated_and_oversized_responses(tmp_path, answer):
     async def serve(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         writer.write(answer)
 
     async with connected(tmp_path, serve) as connection:
         with pytest.raises(HttpError):
-            await answered(connection)
+            await get_body(connection)
 
 
-async def test_an_upgraded_connection_belongs_to_the_caller_from_the_first_byte(tmp_path):
+async def test_http_upgrade_leaves_all_bytes_after_the_headers_for_the_caller(tmp_path):
     answer = b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: tcp\r\nConnection: Upgrade\r\n\r\nfirst bytes"
     async with connected(tmp_path, sending(answer)) as connection:
         headers = HOST | {"Upgrade": "tcp", "Connection": "Upgrade"}
@@ -114,7 +114,7 @@ async def test_an_upgraded_connection_belongs_to_the_caller_from_the_first_byte(
 @pytest.mark.parametrize(
     ("target", "headers"), [("/a b", {}), ("/", {"X": "a\r\nY: b"}), ("/", {"X Y": "a"})]
 )
-async def test_no_header_can_be_smuggled_into_a_request(tmp_path, target, headers):
+async def test_http_client_rejects_header_injection(tmp_path, target, headers):
     async def serve(reader, _):
         assert not await reader.read()
 
@@ -123,7 +123,7 @@ async def test_no_header_can_be_smuggled_into_a_request(tmp_path, target, header
             await connection.request("GET", target, HOST | headers)
 
 
-async def test_client_and_server_together(tmp_path):
+async def test_http_client_and_server_exchange_put_get_and_head_requests(tmp_path):
     async def serve(reader, writer):
         connection = ServerConnection(reader, writer)
         request = await connection.read_request()
@@ -152,14 +152,14 @@ async def test_client_and_server_together(tmp_path):
         (tmp_path / "s").unlink(missing_ok=True)
 
 
-async def test_a_client_that_sends_nonsense(tmp_path):
+async def test_http_server_rejects_malformed_requests(tmp_path):
     async def serve(reader, writer):
         with pytest.raises(HttpError):
             await ServerConnection(reader, writer).read_request()
 
-    for nonsense in (b"", b"GET /\r\n\r\n", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\n\n"):
+    for malformed in (b"", b"GET /\r\n\r\n", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\n\n"):
         async with connected(tmp_path, serve) as connection:
-            connection.writer.write(nonsense)
+            connection.writer.write(malformed)
             connection.writer.write_eof()
             await connection.reader.read()
         (tmp_path / "s").unlink(missing_ok=True)

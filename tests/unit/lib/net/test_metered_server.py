@@ -1,4 +1,4 @@
-"""What the HTTP servers log of a request that fails."""
+"""Tests what the HTTP servers log when a request fails."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from edgekube.lib.net.metered_server import MeteredServer
 
 
 @pytest.mark.parametrize("is_client_gone", [True, False])
-async def test_a_lost_connection_is_a_fault_unless_it_is_the_clients(caplog, is_client_gone):
+async def test_connection_reset_is_logged_as_an_error_unless_the_client_disconnected(caplog, is_client_gone):
     async def serve(request):
         response = web.StreamResponse()
         await response.prepare(request)

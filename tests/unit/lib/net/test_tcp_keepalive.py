@@ -1,4 +1,7 @@
-"""The review of another program's connections; here the program is the test."""
+"""Tests the management of TCP keepalive on another process's connections.
+
+The test process plays the role of the other process.
+"""
 
 import os
 import select
@@ -21,13 +24,13 @@ def accepted(namespace):
             yield connection
 
 
-def test_only_a_quiet_connection_is_spared_the_probes(accepted):
+def test_keepalive_probes_are_disabled_only_for_quiet_connections(accepted):
     for quiet_seconds, is_probed in ((600, 1), (0, 0)):
         review_in_child(os.getpid(), 7, silence_seconds=0, quiet_seconds=quiet_seconds)
         assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == is_probed
 
 
-def test_data_sent_into_silence_does_not_keep_a_connection(accepted):
+def test_tcp_keepalive_check_closes_a_connection_whose_peer_stops_acknowledging_data(accepted):
     subprocess.run(
         ["nft", "add table ip t; add chain ip t c { type filter hook input priority 0; policy drop; }"],
         check=True,
@@ -40,6 +43,6 @@ def test_data_sent_into_silence_does_not_keep_a_connection(accepted):
     assert accepted.recv(1, socket.MSG_DONTWAIT) == b""
 
 
-def test_an_emulators_short_answer_is_an_error_that_callers_expect(accepted):
+def test_truncated_tcp_info_from_an_emulator_raises_os_error(accepted):
     with pytest.raises(OSError, match="only 4 bytes"):
         parse_tcp_info(accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4))

@@ -1,4 +1,4 @@
-"""A client that does not know the time checks everything of a server but dates."""
+"""Tests that a TLS client without a reliable clock verifies everything except the validity dates."""
 
 import ssl
 from datetime import UTC, datetime, timedelta
@@ -10,7 +10,7 @@ from edgekube.lib.net.tls import ignore_dates
 
 
 @pytest.mark.parametrize("days", [-5000, 5000])
-def test_only_dates_are_ignored(tmp_path, days):
+def test_tls_client_that_ignores_certificate_dates_still_verifies_the_ca_and_host_name(tmp_path, days):
     then = datetime.now(UTC) + timedelta(days=days)
     own = pki.new_authority("ca", then)
     other = pki.new_authority("ca", then)

@@ -1,4 +1,4 @@
-"""Tests of edgekube.lib.process.programs."""
+"""Tests running external programs from asyncio."""
 
 import asyncio
 import os
@@ -8,7 +8,7 @@ import pytest
 from edgekube.lib.process.programs import run_program
 
 
-async def test_run_program_returns_the_exit_code_and_both_outputs():
+async def test_run_program_returns_the_exit_code_stdout_and_stderr():
     assert await run_program("sh", "-c", "echo out; echo err >&2; exit 3") == (3, b"out\n", b"err\n")
 
 

@@ -1,108 +1,116 @@
-"""When an address is claimed, asked for, given up and taken again."""
+"""Tests for when a node probes for, announces, gives up and reclaims an IP address."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.network.neighbors import arp
 from edgekube.network.neighbors.address_claims import (
-    AGAIN,
-    ANNOUNCEMENTS,
-    PATIENCE,
+    ANNOUNCEMENT_COUNT,
+    PROBE_TIMEOUT_SECONDS,
+    REPROBE_INTERVAL_SECONDS,
     AddressClaims,
     OutgoingPacket,
     PacketKind,
 )
 
-A = "192.0.2.1"
+ADDRESS = "192.0.2.1"
 
 
-def played(claims, seconds, *, start=0.0):
-    """Return (time, what) of all that is said, in steps of half a second."""
-    said = []
+def simulate(claims, seconds, *, start=0.0):
+    """Advance time in steps of half a second, and return (time, kind) for each packet sent."""
+    sent = []
     for step in range(int(seconds * 2)):
         now = start + step / 2
-        said += [(now, packet.kind) for packet in claims.due(now)]
-    return said
+        sent += [(now, packet.kind) for packet in claims.due(now)]
+    return sent
 
 
-def test_after_a_start_it_asks_and_then_announces():
+def test_node_probes_an_ip_address_for_conflicts_before_announcing_it_at_startup():
     claims = AddressClaims()
-    claims.set_addresses([A], 0.0)
-    assert claims.due(0.0) == [OutgoingPacket(PacketKind.PROBE, A)]
-    assert not claims.is_held(A)
-    said = played(claims, 7)
-    assert said == [(PATIENCE + number, PacketKind.ANNOUNCE) for number in range(ANNOUNCEMENTS)]
-    assert claims.is_held(A)
-    assert claims.next_due() == PATIENCE + ANNOUNCEMENTS
+    claims.set_addresses([ADDRESS], 0.0)
+    assert claims.due(0.0) == [OutgoingPacket(PacketKind.PROBE, ADDRESS)]
+    assert not claims.is_held(ADDRESS)
+    sent = simulate(claims, 7)
+    assert sent == [
+        (PROBE_TIMEOUT_SECONDS + number, PacketKind.ANNOUNCE) for number in range(ANNOUNCEMENT_COUNT)
+    ]
+    assert claims.is_held(ADDRESS)
+    assert claims.next_due() == PROBE_TIMEOUT_SECONDS + ANNOUNCEMENT_COUNT
 
 
-def test_an_owner_asks_now_and_then():
+def test_node_periodically_probes_for_conflicts_on_an_ip_address_that_it_holds():
     claims = AddressClaims()
     claims.set_addresses([], 0.0)
-    claims.set_addresses([A], 0.0)
-    said = played(claims, 150)
-    assert said[ANNOUNCEMENTS:] == [(ANNOUNCEMENTS + number * AGAIN, PacketKind.PROBE) for number in range(3)]
-    assert claims.is_held(A)
+    claims.set_addresses([ADDRESS], 0.0)
+    sent = simulate(claims, 150)
+    assert sent[ANNOUNCEMENT_COUNT:] == [
+        (ANNOUNCEMENT_COUNT + number * REPROBE_INTERVAL_SECONDS, PacketKind.PROBE) for number in range(3)
+    ]
+    assert claims.is_held(ADDRESS)
     claims.probe_again(151.0)
-    assert claims.due(151.0) == [OutgoingPacket(PacketKind.PROBE, A)]
+    assert claims.due(151.0) == [OutgoingPacket(PacketKind.PROBE, ADDRESS)]
 
 
-def test_told_later_it_announces_at_once():
+def test_node_immediately_announces_an_ip_address_that_is_assigned_after_startup():
     claims = AddressClaims()
     claims.set_addresses([], 0.0)
-    claims.set_addresses([A], 7.0)
-    assert claims.is_held(A)
-    assert [say for _, say in played(claims, 4.5, start=7.0)] == [PacketKind.ANNOUNCE] * ANNOUNCEMENTS
-    claims.set_addresses([A], 11.5)
+    claims.set_addresses([ADDRESS], 7.0)
+    assert claims.is_held(ADDRESS)
+    assert [kind for _, kind in simulate(claims, 4.5, start=7.0)] == [
+        PacketKind.ANNOUNCE
+    ] * ANNOUNCEMENT_COUNT
+    claims.set_addresses([ADDRESS], 11.5)
     assert claims.due(11.5) == []
 
 
-def test_who_hears_another_gives_way_and_asks_again_later():
+def test_node_releases_an_ip_address_on_conflict_and_probes_it_again_later():
     claims = AddressClaims()
     claims.set_addresses([], 0.0)
-    claims.set_addresses([A], 0.0)
-    assert claims.conflict(A, 1.0)
-    assert not claims.conflict(A, 2.0)
+    claims.set_addresses([ADDRESS], 0.0)
+    assert claims.conflict(ADDRESS, 1.0)
+    assert not claims.conflict(ADDRESS, 2.0)
     assert not claims.conflict("192.0.2.9", 2.0)
-    assert not claims.is_held(A)
-    said = played(claims, 200)
-    assert said[0] == (2.0 + AGAIN, PacketKind.PROBE)
-    assert claims.is_held(A)
+    assert not claims.is_held(ADDRESS)
+    sent = simulate(claims, 200)
+    assert sent[0] == (2.0 + REPROBE_INTERVAL_SECONDS, PacketKind.PROBE)
+    assert claims.is_held(ADDRESS)
 
 
 @given(
-    st.lists(st.tuples(st.sampled_from(["wish", "drop", "heard", "time"]), st.integers(0, 100)), max_size=60)
+    st.lists(
+        st.tuples(st.sampled_from(["add", "drop", "conflict", "time"]), st.integers(0, 100)), max_size=60
+    )
 )
-def test_it_speaks_only_for_what_was_wished_and_always_ends_in_one_state(steps):
+def test_node_eventually_claims_each_assigned_ip_address_and_holds_no_unassigned_address(steps):
     claims = AddressClaims()
     now = 0.0
-    wished = False
-    for what, number in steps:
+    is_desired = False
+    for action, number in steps:
         now += number
-        if what == "wish":
-            claims.set_addresses([A], now)
-            wished = True
-        elif what == "drop":
+        if action == "add":
+            claims.set_addresses([ADDRESS], now)
+            is_desired = True
+        elif action == "drop":
             claims.set_addresses([], now)
-            wished = False
-        elif what == "heard":
-            claims.conflict(A, now)
+            is_desired = False
+        elif action == "conflict":
+            claims.conflict(ADDRESS, now)
         else:
             claims.due(now)
-        assert wished or not claims.is_held(A)
+        assert is_desired or not claims.is_held(ADDRESS)
     for _ in range(400):
         now += 1
         claims.due(now)
-    assert claims.is_held(A) is wished
+    assert claims.is_held(ADDRESS) is is_desired
 
 
-def test_packets():
+def test_arp_packets_round_trip_and_invalid_frames_are_rejected():
     mac = bytes(range(6))
     other = bytes(range(6, 12))
-    claim = arp.parse(arp.Arp().broadcast(PacketKind.ANNOUNCE, A, mac))
-    assert claim == arp.ArpPacket(arp.REQUEST, mac, A, bytes(6), A)
-    asked = arp.parse(arp.Arp().broadcast(PacketKind.PROBE, A, other))
-    assert asked.sender == "0.0.0.0"
-    assert arp.parse(arp.answer(asked, mac)) == arp.ArpPacket(arp.REPLY, mac, A, other, "0.0.0.0")
+    claim = arp.parse(arp.Arp().broadcast(PacketKind.ANNOUNCE, ADDRESS, mac))
+    assert claim == arp.ArpPacket(arp.REQUEST, mac, ADDRESS, bytes(6), ADDRESS)
+    probe = arp.parse(arp.Arp().broadcast(PacketKind.PROBE, ADDRESS, other))
+    assert probe.sender == "0.0.0.0"
+    assert arp.parse(arp.answer(probe, mac)) == arp.ArpPacket(arp.REPLY, mac, ADDRESS, other, "0.0.0.0")
     assert arp.parse(b"\0" * 60) is None
     assert arp.parse(b"short") is None

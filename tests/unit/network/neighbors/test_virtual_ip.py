@@ -1,4 +1,4 @@
-"""The address that moves between servers."""
+"""Tests for the virtual IP address that moves between servers."""
 
 import asyncio
 import socket
@@ -6,12 +6,12 @@ import subprocess
 
 import pytest
 
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.network.neighbors import virtual_ip
 
 
 @pytest.mark.root
-async def test_clients_are_told_when_the_address_is_given_up(namespace):
+async def test_client_connections_are_closed_when_virtual_ip_is_released(namespace):
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     holder = asyncio.create_task(virtual_ip.hold("192.0.2.9", lambda: True))
     with socket.create_server(("", 6443)) as server, socket.socket() as client:
@@ -19,6 +19,6 @@ async def test_clients_are_told_when_the_address_is_given_up(namespace):
         while client.connect_ex(("192.0.2.9", 6443)):
             await asyncio.sleep(0.01)
         with server.accept()[0]:
-            await drop(holder)
+            await cancel_and_wait(holder)
             client.settimeout(5)
             assert client.recv(1) == b""

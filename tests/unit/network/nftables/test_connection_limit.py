@@ -1,4 +1,4 @@
-"""Connections of one machine to a port, counted by the kernel."""
+"""Tests for the kernel's limit on connections from one host to a port."""
 
 import contextlib
 import socket
@@ -15,40 +15,40 @@ LIMIT = 3
 
 @pytest.fixture
 def connect():
-    """Return a function that connects and keeps the connection, or returns None when it is not let in."""
+    """Provide a function that opens a connection and keeps it open, or returns None on a timeout."""
     with contextlib.ExitStack() as stack:
 
         def connect(host, source):
-            made = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET))
-            made.settimeout(0.2)
-            made.bind((source, 0))
+            client = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET))
+            client.settimeout(0.2)
+            client.bind((source, 0))
             try:
-                made.connect((host, PORT))
+                client.connect((host, PORT))
             except TimeoutError:
-                made.close()
+                client.close()
                 return None
-            return made
+            return client
 
         yield connect
 
 
-@pytest.mark.parametrize(("host", "others"), [("127.0.0.1", "127.0.0.2"), ("::1", "fd00:1::1")])
+@pytest.mark.parametrize(("host", "other_host"), [("127.0.0.1", "127.0.0.2"), ("::1", "fd00:1::1")])
 @pytest.mark.usefixtures("namespace")
-def test_who_has_many_connections_gets_no_more_and_others_do(connect, host, others):
+def test_connection_limit_blocks_host_at_limit_but_not_other_hosts(connect, host, other_host):
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    if ":" in others:
-        subprocess.run(["ip", "address", "add", others, "dev", "lo", "nodad"], check=True)
+    if ":" in other_host:
+        subprocess.run(["ip", "address", "add", other_host, "dev", "lo", "nodad"], check=True)
     connection_limit.program(PORT, LIMIT)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server((host, PORT), family=family, backlog=20) as server:
         held = [connect(host, host) for _ in range(LIMIT)]
         assert all(held)
-        # A connection that ended makes room for one.
+        # Closing a connection makes room for one more.
         held[0].close()
         server.accept()[0].close()
         assert connect(host, host)
         assert connect(host, host) is None
-        assert connect(host, others)
+        assert connect(host, other_host)
         connection_limit.clear(PORT)
         assert all(connect(host, host) for _ in range(LIMIT))
     tables = subprocess.run(["nft", "list", "tables"], check=True, capture_output=True, text=True)

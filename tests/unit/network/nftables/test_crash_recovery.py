@@ -1,8 +1,7 @@
-"""
-The agent dies anywhere while it writes packet rules: the kernel has the old ones or the new ones, whole.
+"""Tests that a crash while writing nftables rules leaves either the old or the new rules, never a mix.
 
-A process changes the kernel by system calls alone, so it is ended before and after every single one of
-every operation; tests/contract/test_service_traffic.py ends real ones within a call.
+A process changes the kernel only through system calls, so the tests simulate a crash before and after each
+system call of each operation. tests/contract/test_service_traffic.py kills real processes during a call.
 """
 
 import asyncio
@@ -25,7 +24,7 @@ from edgekube.network.policy import AllowRule, DesiredPolicies, Direction, Isola
 
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("namespace")]
 
-RANGES = ClusterCidrs(
+CIDRS = ClusterCidrs(
     service_cidr="10.96.0.0/16",
     cluster_cidr="10.244.0.0/16",
     service_cidr6="fd96::/112",
@@ -34,11 +33,11 @@ RANGES = ClusterCidrs(
 
 
 class Killed(BaseException):
-    """Raised where the process ends; nothing may catch it."""
+    """Simulates the death of the process. The code under test must not catch it."""
 
 
 def ruleset() -> dict[str, str]:
-    """Return what the kernel has by table, elements in order."""
+    """Return the kernel's ruleset by table, with set elements sorted."""
     listed = subprocess.run(
         ["nft", "list", "ruleset"], check=True, capture_output=True, text=True, timeout=20
     )
@@ -50,7 +49,11 @@ def ruleset() -> dict[str, str]:
 
 
 def killed_at(number: int, work: Callable[[], Awaitable[None]]) -> bool:
-    """Do `work` and end it at that boundary of a system call, from 1 up; False: it ended before."""
+    """Run `work`, and simulate a crash at the given system call boundary, counted from 1.
+
+    Returns:
+        False if `work` finished before it reached that boundary.
+    """
     seen = itertools.count(1)
 
     def around(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -74,23 +77,33 @@ def killed_at(number: int, work: Callable[[], Awaitable[None]]) -> bool:
     return False
 
 
-def sweep(before: Callable[[], Awaitable[Any]], act: Callable[[Any], Awaitable[None]]) -> int:
-    """Do `act` on what `before` returns, killed at every boundary; return how many there were."""
+def crash_at_every_boundary(
+    before: Callable[[], Awaitable[Any]], act: Callable[[Any], Awaitable[None]]
+) -> int:
+    """Crash `act` at each boundary in turn, and check that the ruleset is the old or the new one.
+
+    Args:
+        before: Writes the initial rules. Its result is passed to `act`.
+        act: The operation to interrupt.
+
+    Returns:
+        The number of boundaries.
+    """
 
     def start() -> Any:
         subprocess.run(["nft", "flush", "ruleset"], check=True, timeout=20)
         return asyncio.run(before())
 
-    made = start()
+    initial = start()
     old = ruleset()
-    assert not killed_at(0, lambda: act(made))
+    assert not killed_at(0, lambda: act(initial))
     new = ruleset()
     assert new != old
     for number in itertools.count(1):
-        made = start()
-        died = killed_at(number, lambda made=made: act(made))
-        found = ruleset()
-        assert found in (old, new), f"boundary {number}"
+        initial = start()
+        died = killed_at(number, lambda initial=initial: act(initial))
+        current = ruleset()
+        assert current in (old, new), f"boundary {number}"
         if not died:
             return number - 1
     raise AssertionError
@@ -102,8 +115,8 @@ WEB6 = Frontend("fd96::7", Transport.TCP, 80)
 PORT6 = Frontend(ANY_IPV6, Transport.UDP, 30053)
 
 
-def both(count: int, **more: Any) -> dict[Frontend, ForwardingRule]:
-    """Return Services of both families with so many backends."""
+def dual_stack_rules(count: int, **more: Any) -> dict[Frontend, ForwardingRule]:
+    """Return IPv4 and IPv6 Service rules that have `count` backends each."""
     four = tuple(Backend(f"10.244.1.{n}", 8080, local=True) for n in range(2, 2 + count))
     six = tuple(Backend(f"fd00:244::{n}", 8080, local=True) for n in range(2, 2 + count))
     return {
@@ -120,9 +133,9 @@ class Change:
 
 GUARDED = {
     front: replace(rule, source_ranges=("fd00::/16" if ":" in front.address else "10.0.0.0/8",))
-    for front, rule in both(2, masquerade=True).items()
+    for front, rule in dual_stack_rules(2, masquerade=True).items()
 }
-MOVED = {front: ForwardingRule("a/web", rule.backends[::-1]) for front, rule in both(2).items()}
+MOVED = {front: ForwardingRule("a/web", rule.backends[::-1]) for front, rule in dual_stack_rules(2).items()}
 
 
 @pytest.mark.parametrize(
@@ -130,47 +143,47 @@ MOVED = {front: ForwardingRule("a/web", rule.backends[::-1]) for front, rule in 
     [
         pytest.param("replace", id="replace"),
         pytest.param("clear", id="clear"),
-        pytest.param(Change({}, tuple(both(1))), id="drop"),
-        pytest.param(Change(both(3)), id="more"),
-        pytest.param(Change(both(1)), id="fewer"),
-        pytest.param(Change(both(0)), id="none"),
+        pytest.param(Change({}, tuple(dual_stack_rules(1))), id="drop"),
+        pytest.param(Change(dual_stack_rules(3)), id="more"),
+        pytest.param(Change(dual_stack_rules(1)), id="fewer"),
+        pytest.param(Change(dual_stack_rules(0)), id="none"),
         pytest.param(Change(MOVED), id="moved"),
-        pytest.param(Change(both(2, affinity_seconds=60)), id="sticky"),
+        pytest.param(Change(dual_stack_rules(2, affinity_seconds=60)), id="sticky"),
         pytest.param(Change(GUARDED), id="guarded"),
-        pytest.param(Change({WEB._replace(port=81): both(2)[WEB]}, (WEB, WEB6)), id="mixed"),
+        pytest.param(Change({WEB._replace(port=81): dual_stack_rules(2)[WEB]}, (WEB, WEB6)), id="mixed"),
     ],
 )
-def test_services_are_old_or_new(step):
-    made = []
+def test_crash_during_service_rule_update_leaves_old_or_new_rules(step):
+    instances = []
 
     async def before():
-        rules = NftablesServiceRules(RANGES)
-        made.append(rules)
-        await rules.replace(both(2))
+        rules = NftablesServiceRules(CIDRS)
+        instances.append(rules)
+        await rules.replace(dual_stack_rules(2))
         return rules
 
     async def act(rules):
         if step == "replace":
-            await rules.replace(both(3))
+            await rules.replace(dual_stack_rules(3))
         elif step == "clear":
             await rules.clear()
         else:
             await rules.change(step.put, step.drop)
 
-    assert sweep(before, act) >= 4
+    assert crash_at_every_boundary(before, act) >= 4
 
     async def next_process():
-        rules = NftablesServiceRules(RANGES)
-        made.append(rules)
-        await rules.replace(both(2))
+        rules = NftablesServiceRules(CIDRS)
+        instances.append(rules)
+        await rules.replace(dual_stack_rules(2))
         assert await rules.intact()
 
     asyncio.run(next_process())
-    for rules in made:
+    for rules in instances:
         rules.close()
 
 
-def policing(*cidrs: str) -> DesiredPolicies:
+def desired_policies(*cidrs: str) -> DesiredPolicies:
     policies = {
         Policy(Direction.INGRESS, f"a/{n}"): (AllowRule(cidrs=(cidr,)),) for n, cidr in enumerate(cidrs)
     }
@@ -178,26 +191,26 @@ def policing(*cidrs: str) -> DesiredPolicies:
     return DesiredPolicies(isolated=isolated, policies=policies)
 
 
-WISHES = [
-    policing("10.0.0.0/8", "fd00::/16"),
-    policing("10.0.0.0/9", "10.1.0.0/16", "fd01::/16"),
+DESIRED_POLICIES = [
+    desired_policies("10.0.0.0/8", "fd00::/16"),
+    desired_policies("10.0.0.0/9", "10.1.0.0/16", "fd01::/16"),
     DesiredPolicies(),
 ]
 
 
-@pytest.mark.parametrize("wish", WISHES, ids=["other", "more", "none"])
+@pytest.mark.parametrize("desired", DESIRED_POLICIES, ids=["other", "more", "none"])
 @pytest.mark.parametrize("name", ["replace", "change"])
-def test_policies_are_old_or_new(name, wish):
-    made = []
+def test_crash_during_network_policy_rule_update_leaves_old_or_new_rules(name, desired):
+    instances = []
 
     async def before():
         rules = NftablesPolicyRules()
-        made.append(rules)
-        await rules.replace(policing("192.0.2.0/24"))
+        instances.append(rules)
+        await rules.replace(desired_policies("192.0.2.0/24"))
         return rules
 
-    assert sweep(before, lambda rules: getattr(rules, name)(wish)) >= 4
-    for rules in made:
+    assert crash_at_every_boundary(before, lambda rules: getattr(rules, name)(desired)) >= 4
+    for rules in instances:
         rules.close()
 
 
@@ -209,11 +222,11 @@ def test_policies_are_old_or_new(name, wish):
     ],
     ids=["ip", "ip6"],
 )
-def test_masquerading_is_old_or_new(cidrs):
+def test_crash_during_masquerade_update_leaves_old_or_new_rules(cidrs):
     async def before():
         pod_masquerade.program(cidrs[0].replace("1", "2"), *cidrs[1:])
 
     async def act(_nothing):
         pod_masquerade.program(*cidrs)
 
-    assert sweep(before, act) >= 4
+    assert crash_at_every_boundary(before, act) >= 4

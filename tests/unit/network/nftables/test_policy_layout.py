@@ -1,4 +1,4 @@
-"""What messages a change of policies takes."""
+"""Tests for the netlink messages that a change of NetworkPolicies produces."""
 
 import random
 
@@ -26,10 +26,10 @@ FROM_APP = AllowRule(peers=("app",), ports=(HTTP,))
 def steps(old, new):
     change = Transaction("t")
     write_change(change, PolicyTable(old), PolicyTable(new))
-    return [step.what for step in change.steps]
+    return [step.description for step in change.steps]
 
 
-def wish(*, pods=("10.244.1.2",), peers=("10.244.2.2",), grants=(FROM_APP,), **more):
+def desired_policies(*, pods=("10.244.1.2",), peers=("10.244.2.2",), grants=(FROM_APP,), **more):
     return DesiredPolicies(
         isolated={IsolatedPod(IN, address): (WEB,) for address in pods},
         policies={WEB: grants},
@@ -38,45 +38,47 @@ def wish(*, pods=("10.244.1.2",), peers=("10.244.2.2",), grants=(FROM_APP,), **m
     )
 
 
-def test_the_same_again_is_nothing():
-    assert steps(wish(), wish()) == []
+def test_unchanged_network_policies_produce_no_netlink_messages():
+    assert steps(desired_policies(), desired_policies()) == []
 
 
-def test_a_peer_more_or_less_is_one_message():
-    assert steps(wish(), wish(peers=("10.244.2.2", "10.244.2.3"))) == ["elements of peers-app"]
-    assert steps(wish(), wish(peers=())) == ["elements of peers-app"]
+def test_adding_or_removing_a_network_policy_peer_takes_one_netlink_message():
+    assert steps(desired_policies(), desired_policies(peers=("10.244.2.2", "10.244.2.3"))) == [
+        "elements of peers-app"
+    ]
+    assert steps(desired_policies(), desired_policies(peers=())) == ["elements of peers-app"]
 
 
-def test_a_named_port_more_is_one_message():
+def test_adding_a_named_port_to_a_network_policy_takes_one_netlink_message():
     grant = (AllowRule(any_peer=True, port_sets=("http",)),)
-    places = [
+    pod_ports = [
         frozenset(PodPort(f"10.244.1.{n}", Transport.TCP, 80) for n in range(count)) for count in (1, 2)
     ]
-    old, new = (wish(grants=grant, port_sets={"http": held}) for held in places)
+    old, new = (desired_policies(grants=grant, port_sets={"http": held}) for held in pod_ports)
     assert steps(old, new) == ["elements of ports-http"]
 
 
-def test_another_pod_under_the_same_policies_takes_elements_only():
-    found = steps(wish(), wish(pods=("10.244.1.2", "10.244.1.3")))
-    assert found == ["elements of itself", "elements of isolated-ingress"]
+def test_adding_a_pod_to_existing_network_policies_changes_only_nftables_set_elements():
+    descriptions = steps(desired_policies(), desired_policies(pods=("10.244.1.2", "10.244.1.3")))
+    assert descriptions == ["elements of itself", "elements of isolated-ingress"]
 
 
-def test_a_policys_change_rewrites_its_chain_and_nothing_else():
-    found = steps(wish(), wish(grants=(AllowRule(peers=("app",)),)))
-    assert found == ["flush chain ingress-a/web", "rule in ingress-a/web"]
+def test_network_policy_change_rewrites_only_the_nftables_chain_of_that_policy():
+    descriptions = steps(desired_policies(), desired_policies(grants=(AllowRule(peers=("app",)),)))
+    assert descriptions == ["flush chain ingress-a/web", "rule in ingress-a/web"]
 
 
-def test_what_is_not_used_any_more_goes():
-    found = steps(wish(), DesiredPolicies())
-    assert found[-3:-1] == [
-        "delete chain pods-ingress-" + found[-3].rsplit("-", 1)[1],
+def test_unused_network_policy_chains_and_sets_are_deleted_from_nftables():
+    descriptions = steps(desired_policies(), DesiredPolicies())
+    assert descriptions[-3:-1] == [
+        "delete chain pods-ingress-" + descriptions[-3].rsplit("-", 1)[1],
         "delete chain ingress-a/web",
     ]
-    assert found[-1] == "delete set peers-app"
-    assert steps(DesiredPolicies(), wish()).count("set peers-app") == 1
+    assert descriptions[-1] == "delete set peers-app"
+    assert steps(DesiredPolicies(), desired_policies()).count("set peers-app") == 1
 
 
-def test_the_count_is_what_is_written():
+def test_network_policy_table_counts_the_nftables_rules_and_set_elements_that_it_writes():
     old = PolicyTable(DesiredPolicies())
     grants = (
         AllowRule(peers=("app", "other"), ports=(HTTP, PortRange(Transport.UDP))),
@@ -96,7 +98,7 @@ def test_the_count_is_what_is_written():
     change = Transaction("t")
     write_change(change, old, new)
     rules, elements = new.count()
-    written = sum(step.what.startswith("rule in") for step in change.steps)
+    written = sum(step.description.startswith("rule in") for step in change.steps)
     assert rules - PolicyTable(DesiredPolicies()).count()[0] == written == 2 * (4 + 2 + 1) + 3 + 2
     assert elements == {
         "peers-app": 1,
@@ -107,10 +109,10 @@ def test_the_count_is_what_is_written():
     }
 
 
-def test_names_fit_and_differ():
+def test_long_network_policy_names_give_unique_nftables_chain_names_within_the_length_limit():
     rng = random.Random(1)
     long = ["n" * 63 + "/" + "".join(rng.choice("abc") for _ in range(253)) for _ in range(20)]
-    names = [chain_of(Policy(way, name)) for way in Direction for name in long]
+    names = [chain_of(Policy(direction, name)) for direction in Direction for name in long]
     assert len(set(names)) == len(names)
     assert max(map(len, names)) < 256
     assert len(ports_set_of(long[0])) < 256

@@ -1,4 +1,4 @@
-"""Changes of nftables rules are heard of, whoever makes them."""
+"""Tests that the ruleset monitor notices nftables changes made by any program."""
 
 import asyncio
 import subprocess
@@ -9,20 +9,20 @@ from edgekube.network.nftables.ruleset_events import RulesetMonitor
 
 
 @pytest.mark.root
-async def test_each_batch_is_one_call(namespace):
+async def test_nftables_ruleset_monitor_runs_its_callback_once_per_batch_of_changes(namespace):
     calls = []
-    heard = asyncio.Event()
+    notified = asyncio.Event()
 
     def changed():
         calls.append(len(calls))
-        heard.set()
+        notified.set()
 
     async with RulesetMonitor(changed):
         for batch in (
             "add table ip a",
             "add chain ip a b; add rule ip a b accept; add set ip a s { type mark; }",
         ):
-            heard.clear()
+            notified.clear()
             await asyncio.to_thread(subprocess.run, ["nft", batch], check=True, timeout=20)
-            await asyncio.wait_for(heard.wait(), 20)
+            await asyncio.wait_for(notified.wait(), 20)
     assert len(calls) == 2

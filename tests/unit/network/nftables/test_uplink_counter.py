@@ -1,4 +1,4 @@
-"""What a data budget is charged: bytes that cross the router, counted by the kernel."""
+"""Tests for the kernel counters of bytes that cross the router, which count against the data budget."""
 
 import asyncio
 import socket
@@ -31,15 +31,15 @@ def send(*hosts):
 
 
 def receive(*hosts):
-    """Have an IPv6 packet of 140 bytes from each arrive."""
-    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as cable:
+    """Inject one IPv6 packet of 140 bytes from each host."""
+    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as raw_socket:
         for host in hosts:
-            ends = b"".join(socket.inet_pton(socket.AF_INET6, each) for each in (host, "fd00:1::99"))
-            packet = bytes.fromhex("6000000000643b40") + ends + bytes(100)
-            cable.sendto(packet, ("router", 0x86DD, 0, 0, bytes.fromhex("020000000001")))
+            addresses = b"".join(socket.inet_pton(socket.AF_INET6, each) for each in (host, "fd00:1::99"))
+            packet = bytes.fromhex("6000000000643b40") + addresses + bytes(100)
+            raw_socket.sendto(packet, ("router", 0x86DD, 0, 0, bytes.fromhex("020000000001")))
 
 
-def test_only_bytes_beyond_the_lan_count():
+def test_internet_usage_counter_counts_only_traffic_that_leaves_the_lan():
     subprocess.run(["ip", "-batch", "-"], input=LAN, text=True, check=True)
     assert (counted(), counted("lo"), counted("gone0")) == ({"ip": 0, "ip6": 0}, {}, {})
     send("192.168.1.20", "10.244.2.5", "224.0.0.251", "fd00:1::20", "192.0.2.1", "2001:db8::1")

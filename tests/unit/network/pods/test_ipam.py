@@ -1,4 +1,4 @@
-"""The address file: never the same address twice, whatever happens between two writes."""
+"""Tests that the pod address allocator never assigns an address twice, even across crashes."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(["allocate", "release", "restart", "c
 
 
 class PowerCut(Exception):
-    """Raised where the power goes."""
+    """Simulates a power cut."""
 
 
 @pytest.fixture(scope="module")
@@ -23,16 +23,16 @@ def folder(tmp_path_factory):
     return tmp_path_factory.mktemp("addresses")
 
 
-def opened(path: Path) -> PodAddressAllocator:
+def open_allocator(path: Path) -> PodAddressAllocator:
     return PodAddressAllocator("10.244.1.0/29", path, reserved=frozenset({"10.244.1.1"}))
 
 
 @given(steps=STEPS, written=st.booleans())
-def test_no_address_is_given_twice(folder, steps, written):
+def test_pod_address_is_never_allocated_twice(folder, steps, written):
     path = folder / "addresses.json"
     path.unlink(missing_ok=True)
-    store = opened(path)
-    promised: dict[str, str] = {}
+    store = open_allocator(path)
+    allocated: dict[str, str] = {}
     real = ipam.write_unsynced
 
     def cut(*arguments):
@@ -43,47 +43,47 @@ def test_no_address_is_given_twice(folder, steps, written):
     for step, uid in steps:
         if step == "release":
             store.release(uid)
-            promised.pop(uid, None)
+            allocated.pop(uid, None)
             continue
         if step == "restart":
-            store = opened(path)
+            store = open_allocator(path)
         with pytest.MonkeyPatch.context() as patch:
             if step == "crash":
                 patch.setattr(ipam, "write_unsynced", cut)
             try:
-                given_now = store.allocate(uid)
+                address = store.allocate(uid)
             except AddressesExhausted:
                 assert len(store.all()) == 5
                 continue
             except PowerCut:
-                # Nobody was told the address; after the restart it may be taken or free, never both.
-                store = opened(path)
+                # The caller never received the address. After the restart it is either allocated or free.
+                store = open_allocator(path)
                 continue
-        assert promised.setdefault(uid, given_now) == given_now
-        assert len(set(promised.values())) == len(promised)
-        assert given_now not in {"10.244.1.0", "10.244.1.1", "10.244.1.7"}
-    assert dict(opened(path).all()) == dict(store.all())
-    assert promised.items() <= store.all().items()
+        assert allocated.setdefault(uid, address) == address
+        assert len(set(allocated.values())) == len(allocated)
+        assert address not in {"10.244.1.0", "10.244.1.1", "10.244.1.7"}
+    assert dict(open_allocator(path).all()) == dict(store.all())
+    assert allocated.items() <= store.all().items()
 
 
-def test_the_kernel_is_believed_more_than_the_file(tmp_path):
-    store = opened(tmp_path / "a.json")
+def test_pod_ip_allocator_prefers_addresses_found_in_the_kernel_to_its_saved_state(tmp_path):
+    store = open_allocator(tmp_path / "a.json")
     store.allocate("a")
     store.allocate("b")
     store.adopt({"c": "10.244.1.2", "b": "10.244.1.3"})
-    assert dict(opened(tmp_path / "a.json").all()) == {"c": "10.244.1.2", "b": "10.244.1.3"}
+    assert dict(open_allocator(tmp_path / "a.json").all()) == {"c": "10.244.1.2", "b": "10.244.1.3"}
 
 
-def test_a_damaged_file_is_as_good_as_none(tmp_path):
+def test_corrupted_pod_address_file_is_treated_as_empty(tmp_path):
     path = tmp_path / "a.json"
     for content in (b"", b"[]", b"\xff", b'{"pods":{"a":1}}'):
         path.write_bytes(content)
-        assert opened(path).all() == {}
+        assert open_allocator(path).all() == {}
 
 
-def test_addresses_of_a_former_cidr_are_kept_by_those_who_have_them(tmp_path):
+def test_existing_pods_keep_their_addresses_after_pod_cidr_changes(tmp_path):
     path = tmp_path / "a.json"
     assert PodAddressAllocator("10.9.0.0/24", path).allocate("old") == "10.9.0.1"
-    store = opened(path)
+    store = open_allocator(path)
     assert store.allocate("old") == "10.9.0.1"
     assert store.allocate("new").startswith("10.244.1.")

@@ -1,8 +1,7 @@
-"""
-The agent dies anywhere, the power goes anywhere: no two interfaces ever have the same address.
+"""Tests that no two pod interfaces share an address after an agent crash or a power cut.
 
-First the file alone against a kernel that is a dictionary, in any order of events; then the real thing,
-dying at every single boundary of a pod's coming and going.
+The first test runs the allocator against a dictionary that stands in for the kernel, with events in any
+order. The second uses the real pod network and crashes at each step of attaching and detaching a pod.
 """
 
 import asyncio
@@ -37,42 +36,42 @@ EVENTS = st.lists(
 
 
 class Killed(BaseException):
-    """Raised where the process ends; nothing may catch it."""
+    """Simulates the death of the process. The code under test must not catch it."""
 
 
 @dataclass
 class Agent:
-    """Attach and detach as the pod network does them, with a dictionary for the kernel."""
+    """Attaches and detaches pods as the pod network does, with a dictionary in place of the kernel."""
 
     path: Path
     kernel: dict[str, str] = field(default_factory=dict)
-    promised: dict[str, str] = field(default_factory=dict)
-    """What somebody was told, and was not told the end of."""
-    fuse: int = 9
-    """How many steps are left before the process is killed."""
+    confirmed: dict[str, str] = field(default_factory=dict)
+    """The addresses that `attach` has confirmed and that have not been detached since, by pod UID."""
+    steps_left: int = 9
+    """The number of steps left before the process is killed."""
 
     def __post_init__(self) -> None:
         self.start()
 
     def start(self) -> None:
-        self.fuse = 9
+        self.steps_left = 9
         self.store = PodAddressAllocator("10.244.1.0/29", self.path, reserved=frozenset({"10.244.1.1"}))
         self.store.adopt(self.kernel)
         for uid in [uid for uid in self.store.all() if uid not in self.kernel]:
             self.store.release(uid)
 
     def step(self) -> None:
-        self.fuse -= 1
-        if self.fuse < 0:
+        self.steps_left -= 1
+        if self.steps_left < 0:
             raise Killed
 
     def write(self, path: Path, data: bytes) -> None:
         self.step()
-        beside = path.with_name(f".{path.name}.half")
-        beside.write_bytes(data[: len(data) // 2])
+        temporary = path.with_name(f".{path.name}.half")
+        temporary.write_bytes(data[: len(data) // 2])
         self.step()
-        beside.write_bytes(data)
-        beside.rename(path)
+        temporary.write_bytes(data)
+        temporary.rename(path)
         self.step()
 
     def attach(self, uid: str) -> None:
@@ -81,10 +80,10 @@ class Agent:
         assert self.kernel.get(uid, address) == address
         self.kernel[uid] = address
         self.step()
-        self.promised[uid] = address
+        self.confirmed[uid] = address
 
     def detach(self, uid: str) -> None:
-        self.promised.pop(uid, None)
+        self.confirmed.pop(uid, None)
         self.step()
         self.kernel.pop(uid, None)
         self.step()
@@ -92,7 +91,7 @@ class Agent:
 
     def check(self) -> None:
         assert len(set(self.kernel.values())) == len(self.kernel)
-        assert self.promised.items() <= self.kernel.items()
+        assert self.confirmed.items() <= self.kernel.items()
         assert not {"10.244.1.0", "10.244.1.1", "10.244.1.7"} & set(self.kernel.values())
 
 
@@ -103,14 +102,14 @@ def folder(tmp_path_factory):
 
 @settings(max_examples=200)
 @given(events=EVENTS)
-def test_no_two_interfaces_share_an_address(folder, events):
+def test_no_two_pod_interfaces_share_an_address_after_crashes(folder, events):
     path = folder / "addresses.json"
     path.unlink(missing_ok=True)
     agent = Agent(path)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ipam, "write_unsynced", agent.write)
-        for event, uid, fuse in events:
-            agent.fuse = fuse
+        for event, uid, steps_left in events:
+            agent.steps_left = steps_left
             try:
                 if event == "attach":
                     agent.attach(uid)
@@ -119,7 +118,7 @@ def test_no_two_interfaces_share_an_address(folder, events):
                 else:
                     if event == "power":
                         agent.kernel = {}
-                        agent.promised = {}
+                        agent.confirmed = {}
                     if event == "damage":
                         path.write_bytes(b'{"pods":{"a":"10.2')
                     agent.start()
@@ -128,12 +127,12 @@ def test_no_two_interfaces_share_an_address(folder, events):
             except Killed:
                 agent.start()
             agent.check()
-            # What is noted is never less than what is there.
+            # The allocator always records at least the addresses that the kernel has.
             assert agent.kernel.items() <= agent.store.all().items()
     assert [item.name for item in folder.iterdir() if item.name.endswith(".half")] == []
 
 
-# --- The real one ---
+# --- The real pod network ---
 
 ADDRESSING = NodeNetworkConfig(
     pod_cidr="10.244.1.0/29", cluster_cidr="10.244.0.0/16", service_cidr="10.96.0.0/16"
@@ -141,8 +140,11 @@ ADDRESSING = NodeNetworkConfig(
 
 
 @dataclass
-class Knife:
-    """Kills at the boundary of that number: before each change of the kernel or the file, and after it."""
+class CrashInjector:
+    """Simulates a crash at boundary `number`.
+
+    There is a boundary before and after each change to the kernel or the address file.
+    """
 
     number: int
     seen: int = 0
@@ -174,13 +176,13 @@ class Knife:
 
 
 def killed_in(work: Callable[[], Any], number: int) -> bool:
-    """Do `work` and kill it at that boundary; False: it ended before."""
-    knife = Knife(number)
+    """Run `work` with a crash at the given boundary. Return False if it finished before that."""
+    injector = CrashInjector(number)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ipam, "write_unsynced", knife.around(ipam.write_unsynced))
-        patch.setattr(Rtnetlink, "request", knife.around_request(Rtnetlink.request))
+        patch.setattr(ipam, "write_unsynced", injector.around(ipam.write_unsynced))
+        patch.setattr(Rtnetlink, "request", injector.around_request(Rtnetlink.request))
         for name in ("create", "remove"):
-            patch.setattr(netns, name, knife.around(getattr(netns, name)))
+            patch.setattr(netns, name, injector.around(getattr(netns, name)))
         try:
             asyncio.run(work())
         except Killed:
@@ -190,7 +192,7 @@ def killed_in(work: Callable[[], Any], number: int) -> bool:
 
 @pytest.mark.root
 @pytest.mark.timeout(120)
-def test_every_boundary_of_a_pods_coming_and_going(namespace, tmp_path):
+def test_pod_network_recovers_from_crash_at_every_step_of_attach_and_detach(namespace, tmp_path):
     def opened() -> "closing[LinuxPodNetwork]":
         return closing(LinuxPodNetwork(ADDRESSING, tmp_path, prefix=f"{namespace.name}-"))
 
@@ -201,16 +203,16 @@ def test_every_boundary_of_a_pods_coming_and_going(namespace, tmp_path):
 
     kept = asyncio.run(first())
 
-    async def life() -> None:
+    async def attach_and_detach() -> None:
         with opened() as network:
             await network.prepare()
             await network.attach("brief", "brief", sysctls={})
             await network.detach("brief")
 
-    async def aftermath() -> None:
+    async def check_recovery() -> None:
         with opened() as network:
             await network.prepare()
-            # A kubelet would finish what it finds; another pod may come first.
+            # A kubelet would finish the interrupted pod, but another pod may be attached first.
             pods = [await network.attach(uid, uid, sysctls={}) for uid in ("other", "brief", "kept")]
             assert len({pod.address for pod in pods}) == 3
             assert pods[2].address == kept
@@ -219,10 +221,10 @@ def test_every_boundary_of_a_pods_coming_and_going(namespace, tmp_path):
             assert [pod.uid for pod in await network.list()] == ["kept"]
 
     for number in itertools.count(1):
-        if not killed_in(life, number):
+        if not killed_in(attach_and_detach, number):
             assert number > 30
             break
-        asyncio.run(aftermath())
+        asyncio.run(check_recovery())
 
     async def end() -> None:
         with opened() as network:

@@ -1,4 +1,4 @@
-"""What our netlink code wrote, read back by somebody else's: iproute2 and nft."""
+"""Tests that write kernel state with edgekube's netlink code and read it back with iproute2 and nft."""
 
 import asyncio
 import json
@@ -33,26 +33,28 @@ def run(namespace):
         yield runner.run
 
 
-def listed(line: str) -> Any:
+def run_json(line: str) -> Any:
     return json.loads(
         subprocess.run(line.split(), check=True, capture_output=True, timeout=20).stdout or "[]"
     )
 
 
 def links() -> set[str]:
-    return {link["ifname"] for link in listed("ip -json link")}
+    return {link["ifname"] for link in run_json("ip -json link")}
 
 
 def routes() -> set[tuple[str, str | None]]:
-    return {(route["dst"], route.get("gateway")) for route in listed("ip -json route")}
+    return {(route["dst"], route.get("gateway")) for route in run_json("ip -json route")}
 
 
 def tables() -> set[str]:
-    found = (item.get("table", {}).get("name") for item in listed("nft --json list tables")["nftables"])
+    found = (item.get("table", {}).get("name") for item in run_json("nft --json list tables")["nftables"])
     return {name for name in found if name}
 
 
-def test_links_addresses_and_routes(namespace, run, tmp_path):
+def test_attaching_pod_creates_interface_address_and_routes_and_detaching_removes_them(
+    namespace, run, tmp_path
+):
     network = LinuxPodNetwork(ADDRESSING, tmp_path, prefix=f"{namespace.name}-")
     run(network.prepare())
     pod = run(network.attach("uid-1", "web", sysctls={}))
@@ -60,7 +62,7 @@ def test_links_addresses_and_routes(namespace, run, tmp_path):
     assert {(pod.address, None), ("10.96.0.0/16", None)} <= routes()
 
     def inside() -> None:
-        (eth0,) = listed("ip -json -4 address show dev eth0")
+        (eth0,) = run_json("ip -json -4 address show dev eth0")
         assert [(item["local"], item["prefixlen"]) for item in eth0["addr_info"]] == [(pod.address, 32)]
         assert ("default", ADDRESSING.gateways[0]) in routes()
 
@@ -71,7 +73,7 @@ def test_links_addresses_and_routes(namespace, run, tmp_path):
     run(network.clear())
 
 
-def test_routes_to_peers_on_the_lan(namespace, run, tmp_path):
+def test_route_to_lan_peer_is_added_and_removed_in_kernel(namespace, run, tmp_path):
     for line in (
         "ip link add lan0 type bridge",
         "ip address add 10.50.0.10/24 dev lan0",
@@ -87,31 +89,31 @@ def test_routes_to_peers_on_the_lan(namespace, run, tmp_path):
     run(network.clear())
 
 
-def test_masquerading_comes_back_when_somebody_took_it(namespace, run, tmp_path):
+def test_masquerade_rules_are_restored_after_nftables_flush(namespace, run, tmp_path):
     network = LinuxPodNetwork(ADDRESSING, tmp_path, prefix=f"{namespace.name}-")
     run(network.prepare())
     assert "edgekube-pods" in tables()
-    for restored in (network.restore(), network.set_peers({})):
+    for repair in (network.restore(), network.set_peers({})):
         subprocess.run(["nft", "flush", "ruleset"], check=True)
         assert "edgekube-pods" not in tables()
-        run(restored)
+        run(repair)
         assert "edgekube-pods" in tables()
     subprocess.run(["nft", "flush", "table", "ip", "edgekube-pods"], check=True)
     run(network.restore())
-    shown = subprocess.run(
+    listing = subprocess.run(
         ["nft", "list", "table", "ip", "edgekube-pods"], check=True, capture_output=True, text=True
     )
-    assert "masquerade" in shown.stdout
+    assert "masquerade" in listing.stdout
     run(network.clear())
 
 
-def test_service_rules_are_in_the_table(namespace, run):
+def test_service_rules_can_be_written_to_nftables_and_removed_again(namespace, run):
     rules = NftablesServiceRules(ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16"))
     front = Frontend("10.96.0.20", Transport.TCP, 80)
     run(rules.replace({front: ForwardingRule("default/web:http", (Backend("10.244.1.2", 8080),))}))
     assert "edgekube" in tables()
     chains = {
-        item["chain"]["name"] for item in listed("nft --json list chains")["nftables"] if "chain" in item
+        item["chain"]["name"] for item in run_json("nft --json list chains")["nftables"] if "chain" in item
     }
     assert any("10.96.0.20" in name for name in chains), chains
     run(rules.clear())
@@ -119,21 +121,21 @@ def test_service_rules_are_in_the_table(namespace, run):
     rules.close()
 
 
-def test_notifications_of_pods_links_stay_in_the_kernel(run):
-    async def names_told() -> set[str]:
-        told = asyncio.Queue()
+def test_netlink_notifications_for_pod_interfaces_are_filtered_in_the_kernel(run):
+    async def notified_names() -> set[str]:
+        notifications = asyncio.Queue()
         names = set()
         events = RtnetlinkEvents(
-            RTMGRP_LINK, lambda message: told.put_nowait(message.get_attr("IFLA_IFNAME"))
+            RTMGRP_LINK, lambda message: notifications.put_nowait(message.get_attr("IFLA_IFNAME"))
         )
         events.start()
-        listed("ip link add ek0af40105 type veth peer name wl0af40105")
-        listed("ip link delete ek0af40105")
-        listed("ip link add eklast type bridge")
+        run_json("ip link add ek0af40105 type veth peer name wl0af40105")
+        run_json("ip link delete ek0af40105")
+        run_json("ip link add eklast type bridge")
         async with asyncio.timeout(30):
             while "eklast" not in names:
-                names.add(await told.get())
+                names.add(await notifications.get())
         events.close()
         return names
 
-    assert run(names_told()) == {"wl0af40105", "eklast"}
+    assert run(notified_names()) == {"wl0af40105", "eklast"}

@@ -1,4 +1,4 @@
-"""The relay passes WireGuard's messages between admitted boards, and nothing else."""
+"""Tests that the relay forwards WireGuard messages between admitted nodes and drops everything else."""
 
 from hashlib import blake2s
 
@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 
 from edgekube.network.wireguard.relay_table import PING, REGISTER, RelayTable, control_message
 
-A, B, THIEF, STRANGER = ((name, 1) for name in "abts")
+A, B, ATTACKER, UNKNOWN_HOST = ((name, 1) for name in "abts")
 
 
-def secret(board):
-    return board[0].encode() * 32
+def secret(node):
+    return node[0].encode() * 32
 
 
 def initiation(receiver, index):
@@ -27,53 +27,60 @@ def data(index):
     return b"\4\0\0\0" + index + bytes(24)
 
 
-def goes_to(table, message, source, now=0.0):
+def destination_of(table, message, source, now=0.0):
     delivery = table.route(message, source, now=now)
     return delivery and delivery[1]
 
 
-def in_session():
+def table_with_session():
     table = RelayTable()
-    for board in (A, B, THIEF):
-        table.add(secret(board), secret(board))
-        goes_to(table, control_message(REGISTER, secret(board), counter=1), board)
-    assert goes_to(table, initiation(B, b"aaaa"), A) == B
-    assert goes_to(table, b"\2\0\0\0bbbbaaaa" + bytes(80), B) == A
+    for node in (A, B, ATTACKER):
+        table.add(secret(node), secret(node))
+        destination_of(table, control_message(REGISTER, secret(node), counter=1), node)
+    assert destination_of(table, initiation(B, b"aaaa"), A) == B
+    assert destination_of(table, b"\2\0\0\0bbbbaaaa" + bytes(80), B) == A
     return table
 
 
-def test_only_the_partner_sends_into_a_session():
-    table = in_session()
-    assert [goes_to(table, data(b"bbbb"), each) for each in (A, THIEF, STRANGER)] == [B, None, None]
-    assert goes_to(table, initiation(B, b"ssss"), STRANGER) is None
-    assert goes_to(table, control_message(PING, secret(STRANGER), counter=0), STRANGER) is None
+def test_wireguard_relay_forwards_session_data_only_from_the_other_node_of_that_session():
+    table = table_with_session()
+    assert [destination_of(table, data(b"bbbb"), each) for each in (A, ATTACKER, UNKNOWN_HOST)] == [
+        B,
+        None,
+        None,
+    ]
+    assert destination_of(table, initiation(B, b"ssss"), UNKNOWN_HOST) is None
+    assert destination_of(table, control_message(PING, secret(UNKNOWN_HOST), counter=0), UNKNOWN_HOST) is None
 
 
-def test_a_board_moves_by_a_new_registration_and_not_by_a_replayed_or_forged_one():
-    table = in_session()
+def test_wireguard_relay_updates_a_node_address_only_on_a_fresh_authenticated_registration():
+    table = table_with_session()
     new = control_message(REGISTER, secret(A), counter=2)
-    goes_to(table, control_message(REGISTER, secret(A), counter=1), STRANGER)
-    goes_to(table, new[:13] + bytes(16), STRANGER)
-    assert goes_to(table, data(b"aaaa"), B) == A
-    goes_to(table, new, ("a", 2))
-    assert (goes_to(table, data(b"aaaa"), B), goes_to(table, data(b"bbbb"), A)) == (("a", 2), None)
+    destination_of(table, control_message(REGISTER, secret(A), counter=1), UNKNOWN_HOST)
+    destination_of(table, new[:13] + bytes(16), UNKNOWN_HOST)
+    assert destination_of(table, data(b"aaaa"), B) == A
+    destination_of(table, new, ("a", 2))
+    assert (destination_of(table, data(b"aaaa"), B), destination_of(table, data(b"bbbb"), A)) == (
+        ("a", 2),
+        None,
+    )
 
 
-def test_a_stolen_board_neither_takes_nor_displaces_a_session():
-    table = in_session()
+def test_compromised_node_cannot_hijack_or_evict_the_wireguard_relay_session_of_another_node():
+    table = table_with_session()
     indexes = [b"aaaa", *(number.to_bytes(4) for number in range(500))]
-    assert sum(goes_to(table, initiation(B, index), THIEF) == B for index in indexes) == 200
-    assert goes_to(table, data(b"aaaa"), B) == A
-    assert sum(goes_to(table, data(index), B) == THIEF for index in indexes) == 32
+    assert sum(destination_of(table, initiation(B, index), ATTACKER) == B for index in indexes) == 200
+    assert destination_of(table, data(b"aaaa"), B) == A
+    assert sum(destination_of(table, data(index), B) == ATTACKER for index in indexes) == 32
 
 
-def test_a_removed_board_is_shut_out():
-    table = in_session()
+def test_wireguard_relay_drops_traffic_of_a_removed_node():
+    table = table_with_session()
     table.remove(secret(A))
-    goes_to(table, control_message(REGISTER, secret(A), counter=9), A)
-    assert (goes_to(table, data(b"aaaa"), B), goes_to(table, data(b"bbbb"), A)) == (None, None)
+    destination_of(table, control_message(REGISTER, secret(A), counter=9), A)
+    assert (destination_of(table, data(b"aaaa"), B), destination_of(table, data(b"bbbb"), A)) == (None, None)
 
 
 @given(st.integers(0, 5), st.binary(max_size=40), st.sampled_from((0, 29, 32, 92, 148)))
-def test_any_datagram_is_dropped_without_an_error(kind, rest, size):
-    assert goes_to(in_session(), (bytes([kind]) + rest).ljust(size)[:size], THIEF) is None
+def test_wireguard_relay_drops_arbitrary_datagrams_without_raising(kind, rest, size):
+    assert destination_of(table_with_session(), (bytes([kind]) + rest).ljust(size)[:size], ATTACKER) is None

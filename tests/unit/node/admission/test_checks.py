@@ -1,4 +1,4 @@
-"""Whether a pod may begin on a node: the node is never overbooked, and the kubelet's words."""
+"""Test the node's pod admission checks and their kubelet-compatible rejection messages."""
 
 import pytest
 from hypothesis import given
@@ -6,10 +6,10 @@ from hypothesis import strategies as st
 
 from edgekube.api.types import core_v1
 from edgekube.node.admission.checks import NodeSnapshot, Requests, admitted_pods, check_admission
-from tests.support.node.rig import make_pod
+from tests.support.node.kubelet_harness import make_pod
 
 
-def place(*pods, allocatable=None, labels=None, taints=()):
+def node_snapshot(*pods, allocatable=None, labels=None, taints=()):
     return NodeSnapshot(
         name="pi",
         labels=labels or {},
@@ -21,7 +21,7 @@ def place(*pods, allocatable=None, labels=None, taints=()):
     )
 
 
-def asking(name="a", uid=None, **requests):
+def pod_requesting(name="a", uid=None, **requests):
     container = {
         "name": "main",
         "resources": {"requests": {k.replace("_", "-"): v for k, v in requests.items()}},
@@ -30,93 +30,101 @@ def asking(name="a", uid=None, **requests):
 
 
 @pytest.mark.parametrize(
-    ("pod", "words"),
+    ("pod", "details"),
     [
-        (asking(cpu="3500m"), "cpu, requested: 3500, used: 1000, capacity: 4000"),
+        (pod_requesting(cpu="3500m"), "cpu, requested: 3500, used: 1000, capacity: 4000"),
         (
-            asking(memory="1Gi", cpu="1m"),
+            pod_requesting(memory="1Gi", cpu="1m"),
             "memory, requested: 1073741824, used: 104857600, capacity: 1073741824",
         ),
         (
-            asking(ephemeral_storage="9Gi"),
+            pod_requesting(ephemeral_storage="9Gi"),
             "ephemeral-storage, requested: 9663676416, used: 0, capacity: 8589934592",
         ),
-        (asking(**{"example.com/gpu": "2"}), "example.com/gpu, requested: 2, used: 0, capacity: 1"),
+        (pod_requesting(**{"example.com/gpu": "2"}), "example.com/gpu, requested: 2, used: 0, capacity: 1"),
     ],
 )
-def test_what_is_missing_is_named(pod, words):
-    found = check_admission(pod, place(asking("other", cpu="1", memory="100Mi")))
-    assert found is not None
-    assert found.reason == f"OutOf{words.partition(',')[0]}"
-    assert found.message == f"Pod was rejected: Node didn't have enough resource: {words}"
+def test_node_admission_error_names_the_resource_that_is_insufficient(pod, details):
+    rejection = check_admission(pod, node_snapshot(pod_requesting("other", cpu="1", memory="100Mi")))
+    assert rejection is not None
+    assert rejection.reason == f"OutOf{details.partition(',')[0]}"
+    assert rejection.message == f"Pod was rejected: Node didn't have enough resource: {details}"
 
 
-def test_what_no_node_has_may_be_the_clusters():
-    assert check_admission(asking(**{"example.com/licence": "1"}), place()) is None
-    assert check_admission(asking(**{"hugepages-2Mi": "2Mi"}), place()) is not None
+def test_admission_ignores_extended_resource_that_node_does_not_list():
+    assert check_admission(pod_requesting(**{"example.com/licence": "1"}), node_snapshot()) is None
+    assert check_admission(pod_requesting(**{"hugepages-2Mi": "2Mi"}), node_snapshot()) is not None
 
 
-def test_the_number_of_pods_has_a_limit():
-    others = [asking(name) for name in "bcd"]
-    found = check_admission(asking(), place(*others))
-    assert (found.reason, found.message.rpartition(": ")[0]) == (
+def test_admission_enforces_maximum_pod_count():
+    others = [pod_requesting(name) for name in "bcd"]
+    rejection = check_admission(pod_requesting(), node_snapshot(*others))
+    assert (rejection.reason, rejection.message.rpartition(": ")[0]) == (
         "OutOfpods",
         "Pod was rejected: Node didn't have enough resource: pods, requested: 1, used: 3, capacity",
     )
-    assert check_admission(asking(), place(*others[:2])) is None
+    assert check_admission(pod_requesting(), node_snapshot(*others[:2])) is None
 
 
-def test_a_changed_pod_is_counted_anew():
-    at = place(asking("b", cpu="1"))
-    assert check_admission(asking(cpu="3"), at) is None
+def test_node_admission_uses_the_updated_resource_requests_of_a_changed_pod():
+    snapshot = node_snapshot(pod_requesting("b", cpu="1"))
+    assert check_admission(pod_requesting(cpu="3"), snapshot) is None
     grown = NodeSnapshot(
         name="pi",
         labels={},
         taints=(),
-        allocatable=at.allocatable,
-        pods=(asking("b", cpu="2"),),
-        requests=at.requests,
+        allocatable=snapshot.allocatable,
+        pods=(pod_requesting("b", cpu="2"),),
+        requests=snapshot.requests,
     )
-    assert check_admission(asking(cpu="3"), grown) is not None
+    assert check_admission(pod_requesting(cpu="3"), grown) is not None
 
 
-def ports(name, *numbers, **more):
-    listed = [{"containerPort": 1, "hostPort": n, **more} for n in numbers]
+def pod_with_host_ports(name, *numbers, **fields):
+    listed = [{"containerPort": 1, "hostPort": n, **fields} for n in numbers]
     return make_pod({"containers": [{"name": "main", "ports": listed}]}, name=name, uid=f"uid-{name}")
 
 
 @pytest.mark.parametrize(
     ("pod", "refused"),
     [
-        (ports("a", 80), True),
-        (ports("a", 81), False),
-        (ports("a", 80, protocol="UDP"), False),
-        (ports("a", 80, hostIP="10.0.0.2"), True),
-        (ports("a"), False),
+        (pod_with_host_ports("a", 80), True),
+        (pod_with_host_ports("a", 81), False),
+        (pod_with_host_ports("a", 80, protocol="UDP"), False),
+        (pod_with_host_ports("a", 80, hostIP="10.0.0.2"), True),
+        (pod_with_host_ports("a"), False),
     ],
 )
-def test_host_ports(pod, refused):
-    found = check_admission(pod, place(ports("b", 79, 80)))
-    assert (found.reason if found else "") == ("NodePorts" if refused else "")
+def test_admission_rejects_conflicting_host_ports(pod, refused):
+    rejection = check_admission(pod, node_snapshot(pod_with_host_ports("b", 79, 80)))
+    assert (rejection.reason if rejection else "") == ("NodePorts" if refused else "")
 
 
-def test_addresses_of_their_own_do_not_clash():
+def test_same_host_port_on_different_host_ips_does_not_conflict():
     assert (
-        check_admission(ports("a", 80, hostIP="10.0.0.1"), place(ports("b", 80, hostIP="10.0.0.2"))) is None
+        check_admission(
+            pod_with_host_ports("a", 80, hostIP="10.0.0.1"),
+            node_snapshot(pod_with_host_ports("b", 80, hostIP="10.0.0.2")),
+        )
+        is None
     )
 
 
 @pytest.mark.parametrize(("tolerations", "refused"), [([], True), ([{"operator": "Exists"}], False)])
-def test_a_taint_that_drives_out(tolerations, refused):
+def test_admission_rejects_pod_that_does_not_tolerate_no_execute_taint(tolerations, refused):
     taint = core_v1.Taint(key="broken", effect="NoExecute")
     pod = make_pod({"tolerations": tolerations})
-    found = check_admission(pod, place(taints=(taint, core_v1.Taint(key="busy", effect="NoSchedule"))))
-    assert (found is not None) is refused
+    rejection = check_admission(
+        pod, node_snapshot(taints=(taint, core_v1.Taint(key="busy", effect="NoSchedule")))
+    )
+    assert (rejection is not None) is refused
     if refused:
-        assert found.message.endswith("Predicate TaintToleration failed: node(s) had untolerated taint(s)")
+        assert rejection.message.endswith(
+            "Predicate TaintToleration failed: node(s) had untolerated taint(s)"
+        )
 
 
-def test_only_pods_that_take_room_count():
+def test_node_admission_does_not_count_finished_pods_or_the_pod_being_admitted():
     ended = make_pod(name="ended", uid="uid-ended")
     ended = type(ended)(metadata=ended.metadata, spec=ended.spec, status=core_v1.PodStatus(phase="Succeeded"))
     own = make_pod(name="own", uid="uid-own")
@@ -125,11 +133,11 @@ def test_only_pods_that_take_room_count():
 
 
 @given(st.lists(st.tuples(st.integers(0, 2000), st.integers(0, 512)), max_size=12))
-def test_a_node_is_never_overbooked(rows):
+def test_admission_never_exceeds_allocatable_resources(pod_requests):
     admitted = []
-    for number, (cpu, memory) in enumerate(rows):
-        pod = asking(f"p{number}", cpu=f"{cpu}m", memory=f"{memory}Mi")
-        if check_admission(pod, place(*admitted)) is None:
+    for number, (cpu, memory) in enumerate(pod_requests):
+        pod = pod_requesting(f"p{number}", cpu=f"{cpu}m", memory=f"{memory}Mi")
+        if check_admission(pod, node_snapshot(*admitted)) is None:
             admitted.append(pod)
     amounts = [pod.spec.containers[0].resources.requests for pod in admitted]
     assert sum(int(a["cpu"][:-1]) for a in amounts) <= 4000

@@ -1,15 +1,15 @@
-"""A full node makes room for a critical pod: few others go, the cheapest first, and only if it helps."""
+"""Test that a full node preempts as few and as cheap pods as possible to admit a critical pod."""
 
 from dataclasses import replace
 
 import pytest
 
 from edgekube.node.admission.checks import NodeSnapshot, Requests, check_admission
-from edgekube.node.admission.preemption import make_room
+from edgekube.node.admission.preemption import select_victims
 from edgekube.node.pod.state import TerminationReason
-from tests.support.node.rig import make_pod
+from tests.support.node.kubelet_harness import make_pod
 
-ROOM = {"cpu": "4", "memory": "1Gi", "pods": "10"}
+ALLOCATABLE = {"cpu": "4", "memory": "1Gi", "pods": "10"}
 
 
 def pod(name, *, limits=False, priority=None, **requests):
@@ -18,14 +18,16 @@ def pod(name, *, limits=False, priority=None, **requests):
     return make_pod(spec, name=name, uid=f"uid-{name}")
 
 
-def place(*pods):
-    return NodeSnapshot(name="pi", labels={}, taints=(), pods=pods, requests=Requests(), allocatable=ROOM)
+def node_snapshot(*pods):
+    return NodeSnapshot(
+        name="pi", labels={}, taints=(), pods=pods, requests=Requests(), allocatable=ALLOCATABLE
+    )
 
 
-BEST = pod("best")
+BEST_EFFORT = pod("best")
 SMALL = pod("small", cpu="500m", memory="1Mi")
 LARGE = pod("large", cpu="1500m", memory="1Mi")
-SURE = pod("sure", limits=True, cpu="2", memory="1Mi")
+GUARANTEED = pod("sure", limits=True, cpu="2", memory="1Mi")
 SYSTEM = pod("system", priority=2_000_000_000, cpu="1")
 
 
@@ -39,16 +41,19 @@ SYSTEM = pod("system", priority=2_000_000_000, cpu="1")
         ("3", ["sure", "large"]),
     ],
 )
-def test_few_go_and_the_guaranteed_last(cpu, gone):
+def test_preemption_selects_few_victims_and_guaranteed_pods_last(cpu, gone):
     critical = pod("critical", priority=2_000_001_000, cpu=cpu)
-    at = place(BEST, SMALL, LARGE, SURE)
-    found = make_room(critical, at)
+    snapshot = node_snapshot(BEST_EFFORT, SMALL, LARGE, GUARANTEED)
+    found = select_victims(critical, snapshot)
     assert [victim.metadata.name for victim in found] == gone
-    assert check_admission(critical, replace(at, pods=tuple(p for p in at.pods if p not in found))) is None
+    assert (
+        check_admission(critical, replace(snapshot, pods=tuple(p for p in snapshot.pods if p not in found)))
+        is None
+    )
 
 
-def test_what_cannot_be_helped_ends_nobody():
-    found = make_room(pod("critical", priority=2_000_000_000, cpu="4"), place(SMALL, SYSTEM))
+def test_preemption_selects_no_victims_when_resources_cannot_be_freed():
+    found = select_victims(pod("critical", priority=2_000_000_000, cpu="4"), node_snapshot(SMALL, SYSTEM))
     assert isinstance(found, TerminationReason)
     assert found.reason == "UnexpectedAdmissionError"
     assert found.message.endswith(
@@ -56,24 +61,30 @@ def test_what_cannot_be_helped_ends_nobody():
     )
 
 
-async def test_a_static_pod_takes_anothers_place(rig, pod_of):
-    rig.start()
-    ask = {"resources": {"requests": {"cpu": "3"}}}
-    usual = pod_of(
-        {"containers": [{"name": "main", "image": "fake/sleep", **ask}]}, name="usual", uid="uid-usual"
+async def test_critical_pod_preempts_regular_pod_on_full_node(harness, pod_factory):
+    harness.start()
+    resources = {"resources": {"requests": {"cpu": "3"}}}
+    usual = pod_factory(
+        {"containers": [{"name": "main", "image": "fake/sleep", **resources}]}, name="usual", uid="uid-usual"
     )
-    rig.put(usual)
-    await rig.until(
-        lambda: "uid-usual" in rig.notes.statuses and rig.notes.statuses["uid-usual"][-1].phase == "Running"
+    harness.put(usual)
+    await harness.until(
+        lambda: (
+            "uid-usual" in harness.reporter.statuses
+            and harness.reporter.statuses["uid-usual"][-1].phase == "Running"
+        )
     )
-    urgent = pod_of(
-        {"priority": 2_000_001_000, "containers": [{"name": "main", "image": "fake/sleep", **ask}]},
+    urgent = pod_factory(
+        {"priority": 2_000_001_000, "containers": [{"name": "main", "image": "fake/sleep", **resources}]},
         name="urgent",
         uid="uid-urgent",
     )
-    rig.put(urgent)
-    await rig.until(
-        lambda: "uid-urgent" in rig.notes.statuses and rig.notes.statuses["uid-urgent"][-1].phase == "Running"
+    harness.put(urgent)
+    await harness.until(
+        lambda: (
+            "uid-urgent" in harness.reporter.statuses
+            and harness.reporter.statuses["uid-urgent"][-1].phase == "Running"
+        )
     )
-    ended = rig.notes.statuses["uid-usual"][-1]
+    ended = harness.reporter.statuses["uid-usual"][-1]
     assert (ended.phase, ended.reason) == ("Failed", "Preempting")

@@ -1,4 +1,4 @@
-"""What the cache of containers believes whom."""
+"""Test how the container cache combines create responses, events and relists."""
 
 import asyncio
 
@@ -12,22 +12,22 @@ from edgekube.runtime.spec import ContainerSpec
 from edgekube.testing.runtime.runtime import FakeRuntime
 
 
-def test_a_container_that_is_gone_does_not_come_back_by_the_word_of_its_maker():
-    news: list[str] = []
-    cache = ContainerCache(FakeRuntime().containers, news.append, period=60.0)
-    made = ContainerInfo(
+def test_late_response_to_container_creation_does_not_put_a_removed_container_back_in_the_cache():
+    changed_uids: list[str] = []
+    cache = ContainerCache(FakeRuntime().containers, changed_uids.append, period=60.0)
+    created = ContainerInfo(
         id="c1", name="a", image="b", image_id="c", phase=ContainerPhase.CREATED, labels={POD_UID: "u"}
     )
-    cache.made(made)
-    assert cache.of_pod("u") == (made,)
-    assert news == ["u"]
+    cache.record_created(created)
+    assert cache.of_pod("u") == (created,)
+    assert changed_uids == ["u"]
     asyncio.run(cache.refresh("c1"))
-    cache.made(made)
+    cache.record_created(created)
     assert cache.of_pod("u") == ()
 
 
-async def test_a_relist_that_is_asked_for_during_a_list_follows_it(monkeypatch):
-    monkeypatch.setattr("edgekube.node.containers.cache.SETTLE", 0.01)
+async def test_container_relist_requested_during_a_running_relist_runs_afterward(monkeypatch):
+    monkeypatch.setattr("edgekube.node.containers.cache.RELIST_DELAY_SECONDS", 0.01)
     containers = FakeRuntime().containers
     lists = asyncio.Queue()
 
@@ -52,7 +52,7 @@ async def test_a_relist_that_is_asked_for_during_a_list_follows_it(monkeypatch):
 
 
 @pytest.mark.looptime
-async def test_a_container_whose_maker_got_no_answer_is_found_at_once(tmp_path):
+async def test_container_cache_finds_container_whose_create_response_was_lost(tmp_path):
     runtime = FakeRuntime()
     await runtime.images.pull("fake/sleep")
     containers = runtime.containers
@@ -60,7 +60,7 @@ async def test_a_container_whose_maker_got_no_answer_is_found_at_once(tmp_path):
 
     async def create():
         await asyncio.sleep(5)
-        with cache.changing("u"):
+        with cache.defer_events("u"):
             await containers.create(
                 ContainerSpec(name="a", image="fake/sleep", labels={POD_UID: "u"}, log_path=tmp_path / "log")
             )

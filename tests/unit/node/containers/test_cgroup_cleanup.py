@@ -1,4 +1,4 @@
-"""Removing pods' cgroups: on plain folders shaped like the hierarchies, and on real ones."""
+"""Test the removal of pod cgroups, on directories that imitate cgroups and on real ones."""
 
 import uuid
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 from edgekube.node.containers.cgroup_cleanup import pod_cgroups, remove_cgroup
 
 
-def test_both_hierarchies_and_all_qualities(tmp_path):
+def test_pod_cgroups_are_removed_in_cgroup_v1_and_v2_and_in_all_qos_classes(tmp_path):
     for path in ("memory/ek/podg", "cpu/ek/burstable/podb/libpod-1", "ek/besteffort/pode", "ek/other"):
         (tmp_path / path).mkdir(parents=True)
     (tmp_path / "ek/besteffort/pode/cgroup.procs").write_text("")
@@ -23,7 +23,7 @@ def test_both_hierarchies_and_all_qualities(tmp_path):
     assert (tmp_path / "ek/other").is_dir()
 
 
-def test_no_root_means_hands_off(tmp_path):
+def test_empty_cgroup_root_disables_cgroup_cleanup(tmp_path):
     (tmp_path / "podx").mkdir()
     assert pod_cgroups(tmp_path, "") == {}
     assert remove_cgroup(tmp_path, "")
@@ -31,7 +31,7 @@ def test_no_root_means_hands_off(tmp_path):
 
 
 @pytest.mark.root
-def test_a_real_one():
+def test_real_cgroup_is_removed_with_its_children():
     mount = Path("/sys/fs/cgroup")
     tree = mount / "pids" if (mount / "pids").is_dir() else mount
     name = f"ekn-{uuid.uuid4().hex[:8]}"

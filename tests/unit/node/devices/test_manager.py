@@ -1,4 +1,4 @@
-"""Devices are one container's at a time, over restarts of the agent."""
+"""Test that device allocations are exclusive, survive agent restarts and report their health."""
 
 import pytest
 
@@ -9,20 +9,23 @@ from edgekube.node.devices.manager import DeviceAllocation, DeviceError, DeviceM
 from edgekube.node.kubelet import KubeletHooks
 
 STICK = "example.com/stick"
-WANTS = {"resources": {"limits": {STICK: "1"}}}
+DEVICE_REQUEST = {"resources": {"limits": {STICK: "1"}}}
 
 
 async def allocate(ids):
     return DeviceAllocation(env={"ID": ",".join(ids)})
 
 
-async def test_a_device_stays_with_its_pod_and_none_starts_without(tmp_path, pod_of):
+async def test_device_allocation_is_exclusive_and_survives_agent_restart(tmp_path, pod_factory):
     config = KubeletConfig(node_name="pi", node_ip="", data_dir=tmp_path)
     config.pods_dir.mkdir()
-    spec = {"initContainers": [{"name": "flash", **WANTS}], "containers": [{"name": "main", **WANTS}]}
+    spec = {
+        "initContainers": [{"name": "flash", **DEVICE_REQUEST}],
+        "containers": [{"name": "main", **DEVICE_REQUEST}],
+    }
 
     async def given(name):
-        pod = pod_of(spec, name=name, uid=name)
+        pod = pod_factory(spec, name=name, uid=name)
         containers = (*pod.spec.init_containers, *pod.spec.containers)
         return {(await devices.allocate(pod, each)).env["ID"] for each in containers}
 
@@ -40,27 +43,29 @@ async def test_a_device_stays_with_its_pod_and_none_starts_without(tmp_path, pod
     assert await given("two") == {"b"}
 
 
-async def test_a_status_follows_the_health_of_devices(rig, pod_of):
-    rig.hooks = KubeletHooks(prepare_claimed=lambda _names: DeviceAllocation())
-    rig.start()
-    devices = rig.kubelet.devices
+async def test_container_status_tracks_health_of_allocated_devices(harness, pod_factory):
+    harness.hooks = KubeletHooks(prepare_claimed=lambda _names: DeviceAllocation())
+    harness.start()
+    devices = harness.kubelet.devices
     devices.offer(STICK, DeviceOffer(healthy=("a",), allocate=allocate))
     devices.offer("edgekube.io/camera", DeviceOffer(healthy=("eye",), allocate=allocate))
     meta = meta_v1.ObjectMeta(name="c", namespace="default")
-    rig.cache.resource_claims.set(
+    harness.cache.resource_claims.set(
         ClaimedDevices(metadata=meta, devices=(("r", "eye"),), reserved_for=("uid-web",))
     )
     main = {"name": "main", "resources": {"limits": {STICK: "1"}, "claims": [{"name": "c"}]}}
-    rig.put(pod_of({"containers": [main], "resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}))
+    harness.put(
+        pod_factory({"containers": [main], "resourceClaims": [{"name": "c", "resourceClaimName": "c"}]})
+    )
 
     def health():
         return {
             each.name: each.resources[0].health
-            for each in rig.notes.last().container_statuses[0].allocated_resources_status
+            for each in harness.reporter.last().container_statuses[0].allocated_resources_status
         }
 
-    await rig.until(lambda: rig.notes.statuses and rig.notes.last().phase == "Running")
+    await harness.until(lambda: harness.reporter.statuses and harness.reporter.last().phase == "Running")
     assert health() == {STICK: "Healthy", "claim:c": "Healthy"}
     devices.offer(STICK, DeviceOffer(healthy=(), unhealthy=("a",), allocate=allocate))
     devices.offer("edgekube.io/camera", DeviceOffer(healthy=(), allocate=allocate))
-    await rig.until(lambda: health() == {STICK: "Unhealthy", "claim:c": "Unhealthy"})
+    await harness.until(lambda: health() == {STICK: "Unhealthy", "claim:c": "Unhealthy"})

@@ -1,4 +1,4 @@
-"""Environments, the downward API, expansion: tables."""
+"""Test container environments, the downward API and variable expansion."""
 
 import base64
 
@@ -14,7 +14,7 @@ from edgekube.node.env.environment import ConfigError, Sources, environment
 from edgekube.node.env.expand import expand, missing
 from edgekube.node.env.services import service_environment
 
-PLACE = PodPlacement("10.244.0.5", "192.168.1.9", {"cpu": "4", "memory": "4Gi"})
+PLACEMENT = PodPlacement("10.244.0.5", "192.168.1.9", {"cpu": "4", "memory": "4Gi"})
 CONFIG = {"metadata": {"name": "c", "namespace": "default"}, "data": {"a": "1", "b": "2"}}
 SECRET = {
     "metadata": {"name": "s", "namespace": "default"},
@@ -25,7 +25,7 @@ SECRET = {
 def sources(services=None):
     maps = {Key("default", "c"): msgspec.convert(CONFIG, core_v1.ConfigMap)}
     secrets = {Key("default", "s"): msgspec.convert(SECRET, core_v1.Secret)}
-    return Sources(maps.get, secrets.get, services or {}, PLACE)
+    return Sources(maps.get, secrets.get, services or {}, PLACEMENT)
 
 
 @pytest.mark.parametrize(
@@ -43,12 +43,12 @@ def sources(services=None):
         ("$", "$"),
     ],
 )
-def test_expand(text, wanted):
+def test_env_variable_expansion_substitutes_references_and_handles_escapes(text, wanted):
     assert expand(text, {"A": "1", "B": "2"}) == wanted
 
 
 @given(st.text(alphabet="abc() ", max_size=20))
-def test_text_without_dollars_is_left_alone(text):
+def test_env_variable_expansion_leaves_text_without_dollar_signs_unchanged(text):
     assert expand(text, {"a": "1"}) == text
 
 
@@ -85,8 +85,8 @@ def test_text_without_dollars_is_left_alone(text):
         ),
     ],
 )
-def test_environment(pod_of, container, wanted):
-    pod = pod_of({"containers": [{"name": "main", **container}]})
+def test_container_environment_resolves_env_and_env_from(pod_factory, container, wanted):
+    pod = pod_factory({"containers": [{"name": "main", **container}]})
     services = {"WEB_SERVICE_HOST": "10.96.0.9"} if "WEB_SERVICE_HOST" in wanted else {}
     assert environment(pod, pod.spec.containers[0], sources(services)) == wanted
 
@@ -106,8 +106,8 @@ def test_environment(pod_of, container, wanted):
         ),
     ],
 )
-def test_what_is_missing_is_named(pod_of, container, message):
-    pod = pod_of({"containers": [{"name": "main", **container}]})
+def test_environment_error_names_missing_config_map_secret_or_key(pod_factory, container, message):
+    pod = pod_factory({"containers": [{"name": "main", **container}]})
     with pytest.raises(ConfigError) as caught:
         environment(pod, pod.spec.containers[0], sources())
     assert str(caught.value) == message
@@ -125,13 +125,13 @@ def test_what_is_missing_is_named(pod_of, container, message):
         ("status.hostIP", "192.168.1.9"),
     ],
 )
-def test_fields(pod_of, path, wanted):
-    assert field_value(pod_of(labels={"app": "x", "quote": 'a"b'}), path, PLACE) == wanted
+def test_downward_api_returns_pod_field_values(pod_factory, path, wanted):
+    assert field_value(pod_factory(labels={"app": "x", "quote": 'a"b'}), path, PLACEMENT) == wanted
 
 
-def test_unknown_field(pod_of):
+def test_downward_api_rejects_unknown_field(pod_factory):
     with pytest.raises(UnknownField):
-        field_value(pod_of(), "spec.secrets", PLACE)
+        field_value(pod_factory(), "spec.secrets", PLACEMENT)
 
 
 @pytest.mark.parametrize(
@@ -145,11 +145,11 @@ def test_unknown_field(pod_of):
         ("requests.cpu", "1m", "500"),
     ],
 )
-def test_resources(pod_of, resource, divisor, wanted):
+def test_downward_api_returns_resource_values_scaled_by_divisor(pod_factory, resource, divisor, wanted):
     resources = {"limits": {"cpu": "500m"}, "requests": {"memory": "64Mi"}}
-    pod = pod_of({"containers": [{"name": "main", "resources": resources}]})
+    pod = pod_factory({"containers": [{"name": "main", "resources": resources}]})
     selector = core_v1.ResourceFieldSelector(resource=resource, divisor=divisor)
-    assert resource_value(pod, selector, PLACE, container="main") == wanted
+    assert resource_value(pod, selector, PLACEMENT, container="main") == wanted
 
 
 def service(name, namespace, **spec):
@@ -157,7 +157,7 @@ def service(name, namespace, **spec):
     return msgspec.convert(tree, core_v1.Service)
 
 
-def test_service_variables():
+def test_service_environment_variables_respect_enable_service_links():
     services = [
         service("kubernetes", "default", ports=[{"port": 443, "name": "https"}]),
         service("my-db", "shop", clusterIP="10.96.0.7", ports=[{"port": 53, "protocol": "UDP"}]),
@@ -180,9 +180,9 @@ def test_service_variables():
     }
 
 
-@pytest.mark.attack("pod", "keeps the agent parsing")
-def test_references_that_never_end_are_read_once():
-    """Read anew from each of them, a megabyte would stop the agent for minutes."""
+@pytest.mark.attack("pod", "blocks the agent with input that is slow to process")
+def test_env_variable_expansion_stays_fast_with_many_unclosed_references():
+    """Rescanning a megabyte of text from each reference would block the agent for minutes."""
     text = "$(" * 1_000_000
     assert expand(text, {}) == text
     assert not missing(text, {})

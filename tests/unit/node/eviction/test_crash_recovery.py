@@ -1,4 +1,4 @@
-"""The agent dies at every boundary of an eviction, of a static pod's life and of a node's shutdown."""
+"""Test recovery from an agent crash at every step of an eviction and of a static pod's lifecycle."""
 
 import contextlib
 import itertools
@@ -7,65 +7,67 @@ from dataclasses import replace
 import pytest
 
 from edgekube.runtime.base import ContainerPhase
-from tests.support.node.crash import CHANGES, Knife, Patient, PowerCut
-from tests.support.node.crash_scenarios import PLAIN, left, lives, survive
-from tests.support.node.rig import USAGE, Rig
+from tests.support.node.crash import CHANGES, CrashingNode, CrashInjector, PowerCut
+from tests.support.node.crash_scenarios import PLAIN, leftover_files, run_until_stable, run_with_crash
+from tests.support.node.kubelet_harness import USAGE, KubeletHarness
 from tests.support.node.static_pods import write
 
 pytestmark = [pytest.mark.looptime, pytest.mark.timeout(180)]
 
 
-async def evicted(patient):
-    rig = patient.rig
-    await lives(patient, PLAIN, ["one-0", "two-0"])
-    short = replace(USAGE, memory_available=50 << 20)
-    # The pressure is over as soon as the first container has ended; the pod goes all the same.
-    rig.board.stats = lambda **_: short if _running(rig) == 2 else USAGE
-    await patient.until(lambda: rig.notes.last().phase == "Failed")
-    await patient.sleep(30)
-    assert (rig.notes.last().phase, rig.notes.last().reason) == ("Failed", "Evicted")
-    assert _running(rig) == 0
-    assert len(rig.containers()) == 2
+async def evicted(run):
+    harness = run.harness
+    await run_until_stable(run, PLAIN, ["one-0", "two-0"])
+    low_memory = replace(USAGE, memory_available=50 << 20)
+    # The pressure ends when the first container exits, but the eviction must still complete.
+    harness.board.stats = lambda **_: low_memory if _running(harness) == 2 else USAGE
+    await run.until(lambda: harness.reporter.last().phase == "Failed")
+    await run.sleep(30)
+    assert (harness.reporter.last().phase, harness.reporter.last().reason) == ("Failed", "Evicted")
+    assert _running(harness) == 0
+    assert len(harness.containers()) == 2
 
 
-def _running(rig):
-    return [i.phase for i in rig.containers()].count(ContainerPhase.RUNNING)
+def _running(harness):
+    return [i.phase for i in harness.containers()].count(ContainerPhase.RUNNING)
 
 
-async def static(patient):
-    rig = patient.rig
-    path = write(rig, "web.yaml")
-    await patient.until(lambda: _running(rig) == 1)
-    await patient.sleep(10)
-    [before] = rig.containers()
+async def static(run):
+    harness = run.harness
+    path = write(harness, "web.yaml")
+    await run.until(lambda: _running(harness) == 1)
+    await run.sleep(10)
+    [before] = harness.containers()
     path.unlink()
-    await patient.until(lambda: not rig.containers() and not left(rig))
+    await run.until(lambda: not harness.containers() and not leftover_files(harness))
     assert before.labels["edgekube.io/attempt"] == "0"
-    assert await rig.network.list() == []
+    assert await harness.network.list() == []
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
-async def test_an_eviction_survives_the_agents_death(tmp_path, after):
-    for at in itertools.count(1):
-        if not await survive(evicted, tmp_path / str(at), Knife(at, after=after), CHANGES):
+async def test_eviction_completes_after_agent_crash_at_every_step(tmp_path, after):
+    for crash_point in itertools.count(1):
+        if not await run_with_crash(
+            evicted, tmp_path / str(crash_point), CrashInjector(crash_point, after=after), CHANGES
+        ):
             break
-    assert at > 10
+    assert crash_point > 10
 
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
-async def test_a_static_pod_survives_the_agents_death(tmp_path, after):
-    for at in itertools.count(1):
-        rig = Rig(tmp_path / str(at))
-        knife = Knife(at, after=after)
-        rig.folder.mkdir()
-        patient = Patient(rig, knife, CHANGES)
-        rig.start()
+async def test_static_pod_lifecycle_completes_after_agent_crash_at_every_step(tmp_path, after):
+    for crash_point in itertools.count(1):
+        harness = KubeletHarness(tmp_path / str(crash_point))
+        injector = CrashInjector(crash_point, after=after)
+        harness.folder.mkdir()
+        run = CrashingNode(harness, injector, CHANGES)
+        harness.start()
         try:
-            await static(patient)
+            await static(run)
         finally:
             with contextlib.suppress(PowerCut, BaseExceptionGroup):
-                await rig.stop()
-            rig.machine.power_off()
-        if not knife.fell:
+                await harness.stop()
+            harness.machine.power_off()
+        if not injector.crashed:
             break
-    assert at > 6
+    assert crash_point > 6

@@ -1,4 +1,4 @@
-"""Garbage collection of images and dead containers: tables, properties, and whole runs in virtual time."""
+"""Test garbage collection of images and dead containers, as functions and in virtual time."""
 
 import asyncio
 from dataclasses import replace
@@ -20,11 +20,11 @@ from edgekube.node.eviction.image_garbage_collection import (
 from edgekube.node.eviction.plan import Observation
 from edgekube.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
 from edgekube.transport.base import STDOUT
-from tests.support.node.rig import USAGE
+from tests.support.node.kubelet_harness import USAGE
 from tests.support.node.streams import Pipe, serve
 
 GI = 1 << 30
-RULES = ImageGcSettings()
+SETTINGS = ImageGcSettings()
 
 
 def image(name, size=1 << 20):
@@ -35,13 +35,13 @@ def image(name, size=1 << 20):
     ("available", "wanted"),
     [(16, 0), (15, 5), (14, 6), (0, 20), (20, 0), (100, 0)],
 )
-def test_how_much_must_go(available, wanted):
-    assert bytes_to_free(Observation(available * GI, 100 * GI), RULES) == wanted * GI
+def test_image_gc_computes_the_bytes_to_free_from_the_disk_usage_thresholds(available, wanted):
+    assert bytes_to_free(Observation(available * GI, 100 * GI), SETTINGS) == wanted * GI
 
 
-def test_a_disk_of_no_size_and_collection_switched_off():
-    assert bytes_to_free(Observation(0, 0), RULES) == 0
-    assert bytes_to_free(Observation(0, GI), replace(RULES, high=100)) == 0
+def test_image_gc_frees_nothing_when_disabled_or_disk_size_is_zero():
+    assert bytes_to_free(Observation(0, 0), SETTINGS) == 0
+    assert bytes_to_free(Observation(0, GI), replace(SETTINGS, high=100)) == 0
 
 
 @pytest.mark.parametrize(
@@ -56,17 +56,17 @@ def test_a_disk_of_no_size_and_collection_switched_off():
         ("id-docker.io/library/busybox", True),
     ],
 )
-def test_names_are_compared_in_full(named, found):
+def test_image_in_use_check_compares_fully_qualified_names(named, found):
     assert bool(in_use([image("docker.io/library/busybox")], set(), {named})) is found
 
 
-def test_an_image_of_a_dead_container_is_in_use():
+def test_image_of_dead_container_counts_as_in_use():
     assert in_use([image("a"), image("b")], {"id-a"}, set()) == {"id-a"}
 
 
-def test_the_longest_unused_goes_first_and_the_young_stay():
+def test_image_gc_removes_least_recently_used_first_and_keeps_new_images():
     images = [image("new"), image("old"), image("never"), image("loaded"), image("pinned"), image("used")]
-    seen = {
+    records = {
         "id-new": ImageRecord(950.0),
         "id-old": ImageRecord(0.0, 500.0),
         "id-never": ImageRecord(100.0),
@@ -76,31 +76,38 @@ def test_the_longest_unused_goes_first_and_the_young_stay():
     }
     found = removable_images(
         images,
-        seen,
+        records,
         {"id-used"},
-        replace(RULES, pinned=("pin*",)),
+        replace(SETTINGS, pinned=("pin*",)),
         pulled=lambda i: i != "id-loaded",
         now=1000.0,
     )
     assert [i.id for i in found] == ["id-never", "id-old"]
-    assert [i.id for i in expired_images(found, seen, replace(RULES, max_age=600.0), 1000.0)] == ["id-never"]
+    assert [i.id for i in expired_images(found, records, replace(SETTINGS, max_age=600.0), 1000.0)] == [
+        "id-never"
+    ]
 
 
 @given(
     st.lists(st.tuples(st.booleans(), st.booleans(), st.booleans(), st.integers(0, 300)), max_size=10),
 )
-def test_what_is_used_pinned_or_loaded_never_goes(rows):
+def test_image_gc_never_removes_used_pinned_or_preloaded_images(rows):
     images = [image(f"{'pin' if pinned else 'free'}{n}") for n, (_, _, pinned, _) in enumerate(rows)]
     used = {i.id for i, (is_used, _, _, _) in zip(images, rows, strict=True) if is_used}
     loaded = {i.id for i, (_, is_loaded, _, _) in zip(images, rows, strict=True) if is_loaded}
-    seen = {i.id: ImageRecord(float(age)) for i, (_, _, _, age) in zip(images, rows, strict=True)}
+    records = {i.id: ImageRecord(float(age)) for i, (_, _, _, age) in zip(images, rows, strict=True)}
     found = removable_images(
-        images, seen, used, replace(RULES, pinned=("pin*",)), pulled=lambda i: i not in loaded, now=300.0
+        images,
+        records,
+        used,
+        replace(SETTINGS, pinned=("pin*",)),
+        pulled=lambda i: i not in loaded,
+        now=300.0,
     )
     for item in found:
         assert item.id not in used | loaded
         assert not item.names[0].startswith("pin")
-        assert seen[item.id].first <= 180.0
+        assert records[item.id].first <= 180.0
 
 
 def attempt(number, phase, *, pod="uid", name="main"):
@@ -132,9 +139,9 @@ LIVE = ContainerPhase.RUNNING
         ([], 0, True, []),
     ],
 )
-def test_dead_containers(phases, keep, over, gone):
+def test_container_gc_keeps_configured_number_of_dead_containers(phases, keep, over, gone):
     infos = [attempt(n, phase) for n, phase in enumerate(phases)]
-    found = removable_containers(infos, keep=keep, over=lambda _: over)
+    found = removable_containers(infos, keep=keep, is_terminated=lambda _: over)
     assert sorted(i.id for i in found) == [f"uid-main-{n}" for n in gone]
 
 
@@ -144,7 +151,7 @@ def test_dead_containers(phases, keep, over, gone):
     ),
     st.integers(0, 2),
 )
-def test_nothing_that_runs_and_no_newest_attempt_goes(rows, keep):
+def test_container_gc_never_removes_running_or_newest_container(rows, keep):
     infos = [attempt(n, phase, pod=pod, name=name) for n, (pod, name, phase) in enumerate(rows)]
     found = removable_containers(infos, keep=keep)
     newest = {(pod, name): n for n, (pod, name, _) in enumerate(rows)}
@@ -152,45 +159,47 @@ def test_nothing_that_runs_and_no_newest_attempt_goes(rows, keep):
     assert not {i.id for i in found} & {f"{pod}-{name}-{n}" for (pod, name), n in newest.items()}
 
 
-# --- On the in-memory adapters ---
+# The following tests run the kubelet with in-memory fakes.
 
 
-async def pull(rig, name):
+async def pull(harness, name):
     container = core_v1.Container(name="x", image=name, image_pull_policy="Always")
-    await rig.kubelet._images.ensure(container, (), lambda *_: None)
+    await harness.kubelet._images.ensure(container, (), lambda *_: None)
 
 
-def names(rig):
-    return {name for item in rig.machine.images.values() for name in item.info.names}
+def names(harness):
+    return {name for item in harness.machine.images.values() for name in item.info.names}
 
 
 @pytest.mark.looptime
-async def test_images_go_when_the_disk_fills_and_used_or_loaded_ones_stay(rig, pod_of):
-    rig.machine.add_image("example.org/preloaded:1", size=9 * GI)
-    rig.start()
-    rig.put(pod_of({"containers": [{"name": "main", "image": "example.org/app:1"}]}))
-    await rig.until(rig.containers)
+async def test_image_gc_on_a_nearly_full_disk_keeps_preloaded_images_and_images_that_pods_need(
+    harness, pod_factory
+):
+    harness.machine.add_image("example.org/preloaded:1", size=9 * GI)
+    harness.start()
+    harness.put(pod_factory({"containers": [{"name": "main", "image": "example.org/app:1"}]}))
+    await harness.until(harness.containers)
     for name in ("one", "two"):
-        await pull(rig, f"example.org/{name}:1")
-    waits = {
+        await pull(harness, f"example.org/{name}:1")
+    pending_spec = {
         "containers": [{"name": "main", "image": "example.org/two:1"}],
         "volumes": [{"name": "v", "configMap": {"name": "not-there-yet"}}],
     }
-    rig.put(pod_of(waits, name="later", uid="uid-later"))
+    harness.put(pod_factory(pending_spec, name="later", uid="uid-later"))
     await asyncio.sleep(200)
-    rig.board.set_stats(disk_available=int(USAGE.disk_capacity * 0.152))
+    harness.board.set_stats(disk_available=int(USAGE.disk_capacity * 0.152))
     await asyncio.sleep(400)
-    kept = {"example.org/preloaded:1", "example.org/app:1", "example.org/two:1"}
-    assert {n for n in names(rig) if n.startswith("example.org")} == kept
+    expected_images = {"example.org/preloaded:1", "example.org/app:1", "example.org/two:1"}
+    assert {n for n in names(harness) if n.startswith("example.org")} == expected_images
 
 
 @pytest.mark.looptime
-async def test_what_cannot_be_freed_is_said_in_the_kubelets_words(rig):
-    rig.start()
+async def test_failed_image_gc_records_kubelet_compatible_events(harness):
+    harness.start()
     await asyncio.sleep(1)
-    rig.board.set_stats(disk_available=int(USAGE.disk_capacity * 0.15) + 1)
+    harness.board.set_stats(disk_available=int(USAGE.disk_capacity * 0.15) + 1)
     await asyncio.sleep(900)
-    events = {event.reason: event for event in rig.notes.events}
+    events = {event.reason: event for event in harness.reporter.events}
     assert events["FreeDiskSpaceFailed"].message.startswith(
         "Failed to garbage collect required amount of images. Attempted to free "
     )
@@ -200,44 +209,48 @@ async def test_what_cannot_be_freed_is_said_in_the_kubelets_words(rig):
 
 
 @pytest.mark.looptime
-async def test_an_image_with_two_names_goes_whole(rig):
-    rig.start()
+async def test_image_gc_removes_image_with_two_tags(harness):
+    harness.start()
     await asyncio.sleep(1)
-    await pull(rig, "example.org/one:1")
-    [(key, item)] = [(k, i) for k, i in rig.machine.images.items() if "example.org/one:1" in i.info.names]
-    rig.machine.images[key] = replace(
+    await pull(harness, "example.org/one:1")
+    [(key, item)] = [(k, i) for k, i in harness.machine.images.items() if "example.org/one:1" in i.info.names]
+    harness.machine.images[key] = replace(
         item, info=replace(item.info, names=("example.org/one:1", "example.org/one:2"))
     )
     await asyncio.sleep(300)
-    await rig.kubelet._image_gc.delete_unused()
-    assert key not in rig.machine.images
+    await harness.kubelet._image_gc.delete_unused()
+    assert key not in harness.machine.images
 
 
 @pytest.mark.looptime
-async def test_under_pressure_dead_containers_go_and_their_logs_stay(rig, pod_of):
-    rig.start()
+async def test_disk_pressure_removes_dead_containers_but_keeps_their_logs(harness, pod_factory):
+    harness.start()
     spec = {"restartPolicy": "Never", "containers": [{"name": "main", "command": ["sh", "-c", "echo done"]}]}
-    rig.put(pod_of(spec))
-    await rig.until(lambda: "uid-web" in rig.notes.statuses and rig.notes.last().phase == "Succeeded")
-    rig.board.set_stats(disk_available=GI)
-    await rig.until(lambda: not rig.containers(), 60)
+    harness.put(pod_factory(spec))
+    await harness.until(
+        lambda: "uid-web" in harness.reporter.statuses and harness.reporter.last().phase == "Succeeded"
+    )
+    harness.board.set_stats(disk_available=GI)
+    await harness.until(lambda: not harness.containers(), 60)
     await asyncio.sleep(60)
-    assert rig.notes.last().phase == "Succeeded"
+    assert harness.reporter.last().phase == "Succeeded"
     pipe = Pipe()
-    await serve(rig, pipe, kind="logs", container="main")
+    await serve(harness, pipe, kind="logs", container="main")
     assert b"done" in pipe.of(STDOUT)
 
 
 @pytest.mark.looptime
-async def test_the_image_of_a_pod_that_has_ended_goes_under_pressure(rig, pod_of):
-    rig.start()
+async def test_disk_pressure_removes_image_of_finished_pod(harness, pod_factory):
+    harness.start()
     spec = {
         "restartPolicy": "Never",
         "containers": [{"name": "main", "image": "example.org/job:1", "command": ["true"]}],
     }
-    rig.put(pod_of(spec))
-    await rig.until(lambda: "uid-web" in rig.notes.statuses and rig.notes.last().phase == "Succeeded")
+    harness.put(pod_factory(spec))
+    await harness.until(
+        lambda: "uid-web" in harness.reporter.statuses and harness.reporter.last().phase == "Succeeded"
+    )
     await asyncio.sleep(400)
-    assert "example.org/job:1" in names(rig)
-    rig.board.set_stats(disk_available=GI)
-    await rig.until(lambda: "example.org/job:1" not in names(rig), 60)
+    assert "example.org/job:1" in names(harness)
+    harness.board.set_stats(disk_available=GI)
+    await harness.until(lambda: "example.org/job:1" not in names(harness), 60)

@@ -1,11 +1,11 @@
-"""Garbage collection and measuring on real podman."""
+"""Test image garbage collection and usage measurement on real Podman."""
 
 import pytest
 
 from edgekube.node.eviction.signals import UsageMeter
-from edgekube.node.images.pulled import PulledImage
+from edgekube.node.images.pull_records import PulledImage
 from edgekube.runtime.image_archive import write_archive
-from tests.support.node.podman_rig import node
+from tests.support.node.podman_harness import node
 from tests.support.runtime.machine import IMAGE
 
 __all__ = ["node"]
@@ -36,13 +36,13 @@ SPEC = {
 }
 
 
-async def test_unused_images_go_and_use_is_measured(node, pod_of, tmp_path):
+async def test_agent_on_real_podman_removes_unused_images_and_measures_pod_usage(node, pod_factory, tmp_path):
     write_archive(tmp_path / "other.tar", "localhost/other:2", files={"file": b"x"}, command=("sh",))
-    pod = pod_of(SPEC)
+    pod = pod_factory(SPEC)
     node.start()
     node.put(pod)
-    await node.until(lambda: "uid-web" in node.notes.statuses and node.notes.last().phase == "Running")
-    await node.until(lambda: node.notes.last().container_statuses[0].ready)
+    await node.until(lambda: "uid-web" in node.reporter.statuses and node.reporter.last().phase == "Running")
+    await node.until(lambda: node.reporter.last().container_statuses[0].ready)
     kubelet = node.kubelet
     images = kubelet._runtime.images
     await images.load(tmp_path / "other.tar")
@@ -51,7 +51,7 @@ async def test_unused_images_go_and_use_is_measured(node, pod_of, tmp_path):
     assert (await images.inspect("localhost/other:2")).names == ("localhost/other:2",)
     for image in await images.list():
         collector._pulled._records.images[image.id] = PulledImage(0.0)
-    collector._seen.clear()
+    collector._records.clear()
     await collector.delete_unused()
     assert [image.names for image in await images.list()] == [(IMAGE,)]
 
@@ -66,4 +66,4 @@ async def test_unused_images_go_and_use_is_measured(node, pod_of, tmp_path):
     assert container.memory > 0
     assert container.pids >= 1
     node.delete(pod, grace=1)
-    await node.until(lambda: node.notes.gone)
+    await node.until(lambda: node.reporter.gone)

@@ -1,4 +1,4 @@
-"""Which thresholds are met, who goes first and what is said: tables and properties."""
+"""Test eviction thresholds, the ranking of pods and eviction messages."""
 
 from dataclasses import replace
 
@@ -14,10 +14,10 @@ from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.common.pod_priority import is_critical
 from edgekube.node.eviction import plan
 from edgekube.node.eviction.plan import EvictionState, Observation
-from edgekube.node.eviction.rank import ContainerUse, PodUse, exceeded_limit, message, rank
+from edgekube.node.eviction.rank import ContainerUsage, PodUsage, exceeded_limit, message, rank
 from edgekube.node.eviction.signals import observations, volumes_of
 from edgekube.node.status.allocatable import allocatable_resources
-from tests.support.node.rig import USAGE
+from tests.support.node.kubelet_harness import USAGE
 from tests.support.pods import build_pod
 
 MI = 1 << 20
@@ -38,9 +38,9 @@ def pod(name, *, requests=None, priority=0, limits=None, volumes=(), **meta):
     return build_pod(name, {"priority": priority, "volumes": list(volumes)}, container=container, **meta)
 
 
-def use(of, *, memory=0, disk=0, inodes=0, pids=0, volumes=None):
-    container = ContainerUse(memory=memory, disk=disk, inodes=inodes, pids=pids)
-    return PodUse(of, {"main": container}, volumes or {})
+def pod_usage(of, *, memory=0, disk=0, inodes=0, pids=0, volumes=None):
+    container = ContainerUsage(memory=memory, disk=disk, inodes=inodes, pids=pids)
+    return PodUsage(of, {"main": container}, volumes or {})
 
 
 @pytest.mark.parametrize(
@@ -53,12 +53,12 @@ def use(of, *, memory=0, disk=0, inodes=0, pids=0, volumes=None):
         ({"hard": {}, "soft": {"memory.available": "1Gi"}}, "grace period must be specified"),
     ],
 )
-def test_bad_thresholds_are_refused(table, words):
+def test_invalid_eviction_thresholds_are_rejected(table, words):
     with pytest.raises(BadThreshold, match=words):
         EvictionSettings(**table).thresholds()
 
 
-def test_the_kubelets_defaults_and_zero_to_switch_off():
+def test_eviction_thresholds_have_kubelet_defaults_and_zero_disables_them():
     assert {t.signal for t in EvictionSettings().thresholds()} == {
         "memory.available",
         "nodefs.available",
@@ -69,7 +69,7 @@ def test_the_kubelets_defaults_and_zero_to_switch_off():
     assert EvictionSettings(hard={"nodefs.available": "0%", "memory.available": "0"}).thresholds() == ()
 
 
-def test_observations_of_one_disk_and_of_two():
+def test_eviction_signals_handle_shared_and_separate_image_disks():
     one = observations(USAGE, memory=4 * GI)
     assert one["imagefs.available"] == one["nodefs.available"] == Observation(16 * GI, 32 * GI)
     assert "pid.available" not in one
@@ -83,54 +83,54 @@ def test_observations_of_one_disk_and_of_two():
     assert two["pid.available"] == Observation(100, 1000)
 
 
-def look(state, chosen, seen, now):
-    return plan.update_state(state, chosen.thresholds(), seen, now=now, transition=chosen.transition)
+def observe(state, config, observed, now):
+    return plan.update_state(state, config.thresholds(), observed, now=now, transition=config.transition)
 
 
-def test_a_hard_threshold_acts_at_once_and_the_condition_outlives_it():
-    chosen = settings()
-    state = look(EvictionState(), chosen, memory(50 * MI), 0)
+def test_hard_eviction_threshold_sets_memory_pressure_at_once_and_for_the_whole_transition_period():
+    config = settings()
+    state = observe(EvictionState(), config, memory(50 * MI), 0)
     assert [t.signal for t in state.met] == ["memory.available"]
     assert state.conditions == {"MemoryPressure"}
-    state = look(state, chosen, memory(GI), 10)
+    state = observe(state, config, memory(GI), 10)
     assert (state.met, state.conditions) == ((), {"MemoryPressure"})
-    assert look(state, chosen, memory(GI), 299).conditions == {"MemoryPressure"}
-    assert look(state, chosen, memory(GI), 300).conditions == frozenset()
+    assert observe(state, config, memory(GI), 299).conditions == {"MemoryPressure"}
+    assert observe(state, config, memory(GI), 300).conditions == frozenset()
 
 
-def test_a_soft_threshold_waits_for_its_grace_period():
-    chosen = settings(hard={}, soft={"memory.available": "500Mi"}, soft_grace={"memory.available": 90})
-    state = look(EvictionState(), chosen, memory(400 * MI), 0)
+def test_soft_eviction_threshold_is_met_only_after_its_grace_period():
+    config = settings(hard={}, soft={"memory.available": "500Mi"}, soft_grace={"memory.available": 90})
+    state = observe(EvictionState(), config, memory(400 * MI), 0)
     assert (state.met, state.conditions) == ((), {"MemoryPressure"})
-    state = look(state, chosen, memory(GI), 60)
-    state = look(state, chosen, memory(400 * MI), 80)
-    assert look(state, chosen, memory(400 * MI), 160).met == ()
-    assert look(state, chosen, memory(400 * MI), 170).met != ()
+    state = observe(state, config, memory(GI), 60)
+    state = observe(state, config, memory(400 * MI), 80)
+    assert observe(state, config, memory(400 * MI), 160).met == ()
+    assert observe(state, config, memory(400 * MI), 170).met != ()
 
 
-def test_minimum_reclaim_keeps_a_threshold_met():
-    chosen = settings(minimum_reclaim={"memory.available": "200Mi"})
-    state = look(EvictionState(), chosen, memory(50 * MI), 0)
-    state = look(state, chosen, memory(250 * MI), 10)
+def test_eviction_threshold_stays_met_until_the_minimum_reclaim_is_reached():
+    config = settings(minimum_reclaim={"memory.available": "200Mi"})
+    state = observe(EvictionState(), config, memory(50 * MI), 0)
+    state = observe(state, config, memory(250 * MI), 10)
     assert state.met != ()
-    assert look(state, chosen, memory(301 * MI), 20).met == ()
-    assert look(EvictionState(), chosen, memory(250 * MI), 10).met == ()
+    assert observe(state, config, memory(301 * MI), 20).met == ()
+    assert observe(EvictionState(), config, memory(250 * MI), 10).met == ()
 
 
-def test_memory_goes_before_the_disk():
-    chosen = EvictionSettings()
-    seen = observations(replace(USAGE, disk_available=GI, memory_available=MI), memory=4 * GI)
-    state = look(EvictionState(), chosen, seen, 0)
+def test_memory_threshold_takes_precedence_over_disk_thresholds():
+    config = EvictionSettings()
+    observed = observations(replace(USAGE, disk_available=GI, memory_available=MI), memory=4 * GI)
+    state = observe(EvictionState(), config, observed, 0)
     assert [t.signal for t in state.met] == ["memory.available", "nodefs.available", "imagefs.available"]
     assert state.conditions == {"MemoryPressure", "DiskPressure"}
 
 
-def test_memory_that_is_nearly_short_is_looked_at_more_often():
-    chosen = settings()
+def test_eviction_checks_run_more_often_near_memory_threshold():
+    config = settings()
     near = plan.seconds_to_next_check(
-        EvictionState(), chosen.thresholds(), memory(150 * MI), now=0, period=10
+        EvictionState(), config.thresholds(), memory(150 * MI), now=0, period=10
     )
-    far = plan.seconds_to_next_check(EvictionState(), chosen.thresholds(), memory(GI), now=0, period=10)
+    far = plan.seconds_to_next_check(EvictionState(), config.thresholds(), memory(GI), now=0, period=10)
     assert (near, far) == (2, 10)
 
 
@@ -138,62 +138,68 @@ def test_memory_that_is_nearly_short_is_looked_at_more_often():
     st.lists(st.tuples(st.integers(0, 400), st.floats(0.5, 400)), min_size=1, max_size=12),
     st.integers(0, 100),
 )
-def test_conditions_never_flap_within_the_transition_period(steps, reclaim):
-    chosen = settings(minimum_reclaim={"memory.available": f"{reclaim}Mi"})
+def test_pressure_condition_never_flaps_within_transition_period(steps, reclaim):
+    config = settings(minimum_reclaim={"memory.available": f"{reclaim}Mi"})
     state = EvictionState()
     now = 0.0
-    short_at = -1e9
+    last_met_at = -1e9
     for available, wait in steps:
         now += wait
-        state = look(state, chosen, memory(available * MI), now)
+        state = observe(state, config, memory(available * MI), now)
         if available < 100:
             assert state.met
         if state.met:
-            short_at = now
-        assert ("MemoryPressure" in state.conditions) == (now - short_at < 300)
-        assert set(state.met) <= set(state.first)
+            last_met_at = now
+        assert ("MemoryPressure" in state.conditions) == (now - last_met_at < 300)
+        assert set(state.met) <= set(state.met_since)
 
 
-def names(uses):
-    return [item.pod.metadata.name for item in uses]
+def names(usages):
+    return [item.pod.metadata.name for item in usages]
 
 
-def test_memory_ranks_by_request_then_priority_then_use():
-    uses = [
-        use(pod("within", requests={"memory": "200Mi"}), memory=150 * MI),
-        use(pod("important", priority=1000), memory=900 * MI),
-        use(pod("small"), memory=10 * MI),
-        use(pod("large", requests={"memory": "100Mi"}), memory=150 * MI),
+def test_memory_eviction_ranks_pods_by_request_then_priority_then_usage():
+    usages = [
+        pod_usage(pod("within", requests={"memory": "200Mi"}), memory=150 * MI),
+        pod_usage(pod("important", priority=1000), memory=900 * MI),
+        pod_usage(pod("small"), memory=10 * MI),
+        pod_usage(pod("large", requests={"memory": "100Mi"}), memory=150 * MI),
     ]
-    assert names(rank(uses, "memory")) == ["large", "small", "important", "within"]
+    assert names(rank(usages, "memory")) == ["large", "small", "important", "within"]
 
 
-def test_disk_counts_layers_logs_and_volumes():
-    uses = [
-        use(pod("asked", requests={"ephemeral-storage": "1Gi"}), disk=900 * MI),
-        use(pod("volume"), disk=10 * MI, volumes={"data": 500 * MI}),
-        use(pod("layer"), disk=100 * MI),
+def test_disk_eviction_ranking_counts_container_and_volume_usage():
+    usages = [
+        pod_usage(pod("asked", requests={"ephemeral-storage": "1Gi"}), disk=900 * MI),
+        pod_usage(pod("volume"), disk=10 * MI, volumes={"data": 500 * MI}),
+        pod_usage(pod("layer"), disk=100 * MI),
     ]
-    assert names(rank(uses, "ephemeral-storage")) == ["volume", "layer", "asked"]
+    assert names(rank(usages, "ephemeral-storage")) == ["volume", "layer", "asked"]
 
 
-def test_processes_rank_by_priority_first():
-    uses = [use(pod("a", priority=5), pids=900), use(pod("b"), pids=3), use(pod("c"), pids=8)]
-    assert names(rank(uses, "pids")) == ["c", "b", "a"]
+def test_pid_eviction_ranks_pods_by_priority_first():
+    usages = [
+        pod_usage(pod("a", priority=5), pids=900),
+        pod_usage(pod("b"), pids=3),
+        pod_usage(pod("c"), pids=8),
+    ]
+    assert names(rank(usages, "pids")) == ["c", "b", "a"]
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5), st.integers(0, 2)), max_size=8), st.randoms())
-def test_ranking_is_one_order_whatever_comes_first(rows, random):
-    uses = [
-        use(pod(f"p{n}", requests={"memory": f"{asked}Mi"}, priority=priority), memory=used * MI)
-        for n, (asked, used, priority) in enumerate(rows)
+def test_eviction_ranking_is_independent_of_input_order(rows, random):
+    usages = [
+        pod_usage(pod(f"p{n}", requests={"memory": f"{requested}Mi"}, priority=priority), memory=used * MI)
+        for n, (requested, used, priority) in enumerate(rows)
     ]
-    ranked = names(rank(uses, "memory"))
-    random.shuffle(uses)
-    assert names(rank(uses, "memory")) == ranked
+    ranked = names(rank(usages, "memory"))
+    random.shuffle(usages)
+    assert names(rank(usages, "memory")) == ranked
     over = [
-        item.total("memory") > asked * MI
-        for (asked, _, _), item in zip(rows, sorted(uses, key=lambda u: u.pod.metadata.name), strict=True)
+        item.total("memory") > requested * MI
+        for (requested, _, _), item in zip(
+            rows, sorted(usages, key=lambda u: u.pod.metadata.name), strict=True
+        )
     ]
     by_name = {f"p{n}": exceeds for n, exceeds in enumerate(over)}
     flags = [by_name[name] for name in ranked]
@@ -209,14 +215,16 @@ def test_ranking_is_one_order_whatever_comes_first(rows, random):
         (pod("mirror", annotations={"kubernetes.io/config.mirror": "x"}), True),
     ],
 )
-def test_critical_pods(made, critical):
+def test_system_priority_static_and_mirror_pods_are_critical(made, critical):
     assert is_critical(made) is critical
 
 
-def test_the_message_is_the_kubelets():
+def test_eviction_message_matches_kubelet():
     [threshold] = settings().thresholds()
     text = message(
-        threshold, Observation(50 * MI, 4 * GI), use(pod("p", requests={"memory": "10Mi"}), memory=20 * MI)
+        threshold,
+        Observation(50 * MI, 4 * GI),
+        pod_usage(pod("p", requests={"memory": "10Mi"}), memory=20 * MI),
     )
     assert text == (
         "The node was low on resource: memory. Threshold quantity: 100Mi, available: 50Mi. "
@@ -230,24 +238,24 @@ EMPTY = {"name": "data", "emptyDir": {"sizeLimit": "10Mi"}}
 @pytest.mark.parametrize(
     ("found", "words"),
     [
-        (use(pod("p", volumes=[EMPTY]), volumes={"data": 10 * MI}), ""),
+        (pod_usage(pod("p", volumes=[EMPTY]), volumes={"data": 10 * MI}), ""),
         (
-            use(pod("p", volumes=[EMPTY]), volumes={"data": 11 * MI}),
+            pod_usage(pod("p", volumes=[EMPTY]), volumes={"data": 11 * MI}),
             'Usage of EmptyDir volume "data" exceeds the limit "10Mi". ',
         ),
         (
-            use(pod("p", limits={"ephemeral-storage": "5Mi"}), disk=6 * MI),
+            pod_usage(pod("p", limits={"ephemeral-storage": "5Mi"}), disk=6 * MI),
             "Pod ephemeral local storage usage exceeds the total limit of containers 5Mi. ",
         ),
-        (use(pod("p", limits={"ephemeral-storage": "5Mi"}), disk=5 * MI), ""),
-        (use(pod("p"), disk=500 * GI), ""),
+        (pod_usage(pod("p", limits={"ephemeral-storage": "5Mi"}), disk=5 * MI), ""),
+        (pod_usage(pod("p"), disk=500 * GI), ""),
     ],
 )
-def test_limits_on_local_storage(found, words):
+def test_pod_exceeding_local_storage_limit_gets_eviction_message(found, words):
     assert exceeded_limit(found) == words
 
 
-def test_a_container_over_its_own_limit():
+def test_container_exceeding_own_storage_limit_gets_eviction_message():
     tree = {
         "metadata": {"name": "p"},
         "spec": {
@@ -257,11 +265,13 @@ def test_a_container_over_its_own_limit():
             ]
         },
     }
-    found = PodUse(msgspec.convert(tree, core_v1.Pod), {"a": ContainerUse(disk=6 * MI), "b": ContainerUse()})
+    found = PodUsage(
+        msgspec.convert(tree, core_v1.Pod), {"a": ContainerUsage(disk=6 * MI), "b": ContainerUsage()}
+    )
     assert exceeded_limit(found) == 'Container a exceeded its local ephemeral storage limit "5Mi". '
 
 
-def test_space_counts_links_once_and_needs_no_folder(tmp_path):
+def test_disk_usage_counts_hard_links_once_and_tolerates_missing_directory(tmp_path):
     (tmp_path / "one").write_bytes(b"x" * 100_000)
     (tmp_path / "two").hardlink_to(tmp_path / "one")
     (tmp_path / "below").mkdir()
@@ -272,8 +282,8 @@ def test_space_counts_links_once_and_needs_no_folder(tmp_path):
     assert disk_usage(tmp_path / "missing").size == 0
 
 
-def test_what_a_pod_writes_to_the_files_it_is_given_counts(tmp_path, pod_of):
-    pod = pod_of(
+def test_pod_disk_usage_includes_hosts_file_and_termination_log(tmp_path, pod_factory):
+    pod = pod_factory(
         {"volumes": [{"name": "v", "emptyDir": {}}, {"name": "m", "emptyDir": {"medium": "Memory"}}]}
     )
     folder = PodFolder(tmp_path)
@@ -284,7 +294,7 @@ def test_what_a_pod_writes_to_the_files_it_is_given_counts(tmp_path, pod_of):
     assert {name: space.size // 100_000 for name, space in found.items()} == {"": 2, "v": 1}
 
 
-def test_allocatable_is_less_by_what_is_reserved_and_guarded():
+def test_allocatable_excludes_reserved_resources_and_eviction_thresholds():
     capacity = {"cpu": "4", "memory": "1048576Ki", "ephemeral-storage": "1000000Ki", "pods": "110"}
     found = allocatable_resources(
         capacity, [{"cpu": "250m", "memory": "100Mi"}, {"cpu": "250m"}], EvictionSettings().thresholds()

@@ -1,4 +1,4 @@
-"""`edgekube image` against a kubelet with real podman."""
+"""Test the `edgekube image` command against a kubelet with real Podman."""
 
 import asyncio
 import io
@@ -9,10 +9,10 @@ import pytest
 
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.architecture import goarch
 from edgekube.runtime.image_archive import write_archive
-from tests.support.node.podman_rig import podman_rig
+from tests.support.node.podman_harness import podman_harness
 from tests.support.node.pulled_images import waits_for
 from tests.support.runtime.machine import PodmanMachine
 
@@ -31,12 +31,12 @@ def machine():
 
 @pytest.fixture
 async def node(machine, tmp_path):
-    async with podman_rig(machine, tmp_path) as rig:
-        rig.start()
-        server = asyncio.create_task(rig.kubelet.image_commands.serve(rig.folder))
-        await rig.until((rig.folder / "images.sock").exists)
-        yield rig
-        await drop(server)
+    async with podman_harness(machine, tmp_path) as harness:
+        harness.start()
+        server = asyncio.create_task(harness.kubelet.image_commands.serve(harness.folder))
+        await harness.until((harness.folder / "images.sock").exists)
+        yield harness
+        await cancel_and_wait(server)
 
 
 @pytest.fixture
@@ -44,8 +44,8 @@ def image(node, tmp_path, capsys):
     """Return a function that runs `edgekube image` and returns its exit code and its output."""
     (tmp_path / "agent").symlink_to(node.folder)
 
-    async def image(*words):
-        code = await asyncio.to_thread(run, ["image", *map(str, words), "--data-dir", str(tmp_path)])
+    async def image(*args):
+        code = await asyncio.to_thread(run, ["image", *map(str, args), "--data-dir", str(tmp_path)])
         return code, "".join(capsys.readouterr())
 
     return image
@@ -64,25 +64,27 @@ def write_app(path, name, version):
     )
 
 
-def put_pod(node, pod_of, name, *, image, command=(), **spec):
+def put_pod(node, pod_factory, name, *, image, command=(), **spec):
     container = {"name": "main", "image": image, "imagePullPolicy": "Always", "command": command}
     container["volumeMounts"] = [
         {"name": each["name"], "mountPath": "/v"} for each in spec.get("volumes", ())
     ]
     spec |= {"hostNetwork": True, "restartPolicy": "Never", "containers": [container]}
-    pod = pod_of(spec, name=name, uid=name)
+    pod = pod_factory(spec, name=name, uid=name)
     node.put(pod)
     return pod
 
 
 async def exit_code_of(node, name):
-    await node.until(lambda: name in node.notes.statuses and node.notes.last(name).phase == "Failed")
-    return node.notes.last(name).container_statuses[0].state.terminated.exit_code
+    await node.until(lambda: name in node.reporter.statuses and node.reporter.last(name).phase == "Failed")
+    return node.reporter.last(name).container_statuses[0].state.terminated.exit_code
 
 
-async def test_import_list_replace_and_remove(node, machine, image, pod_of, tmp_path):
+async def test_image_command_imports_lists_replaces_and_removes_images(
+    node, machine, image, pod_factory, tmp_path
+):
     name = "127.0.0.1:1/app"
-    first = put_pod(node, pod_of, "first", image=name)
+    first = put_pod(node, pod_factory, "first", image=name)
     await node.until(lambda: waits_for(node, first) == "ErrImagePull")
     old = write_app(tmp_path / "app.tar", f"{name}:latest", 11)
     assert await image("import", tmp_path / "app.tar") == (0, f"Imported {name}:latest ({old[:12]})\n")
@@ -90,7 +92,7 @@ async def test_import_list_replace_and_remove(node, machine, image, pod_of, tmp_
 
     new = write_app(tmp_path / "app.tar", f"{name}:latest", 12)
     await image("import", tmp_path / "app.tar")
-    put_pod(node, pod_of, "second", image=name)
+    put_pod(node, pod_factory, "second", image=name)
     assert await exit_code_of(node, "second") == 12
     rows = [line.split() for line in (await image("ls"))[1].splitlines()]
     assert [row[:3] + row[4:] for row in rows if row[2] in (old[:12], new[:12])] == [
@@ -110,22 +112,26 @@ async def test_import_list_replace_and_remove(node, machine, image, pod_of, tmp_
     assert "no such image" in (await image("rm", old[:12]))[1]
 
 
-async def test_archives_of_docker_and_podman_work_by_short_names(node, machine, image, pod_of, tmp_path):
+async def test_imported_docker_and_podman_archives_are_usable_by_short_name(
+    node, machine, image, pod_factory, tmp_path
+):
     write_app(tmp_path / "docker.tar", "nginx:latest", 21)
     write_app(tmp_path / "built.tar", "localhost/myapp:latest", 22)
     machine.podman("load", "--input", str(tmp_path / "built.tar"))
     machine.podman("save", "--format", "oci-archive", "--output", str(tmp_path / "oci.tar"), "myapp")
     machine.podman("rmi", "myapp")
     await image("import", tmp_path / "docker.tar", tmp_path / "oci.tar")
-    put_pod(node, pod_of, "docker", image="docker.io/library/nginx")
+    put_pod(node, pod_factory, "docker", image="docker.io/library/nginx")
     volume = {"name": "v", "image": {"reference": "nginx", "pullPolicy": "Always"}}
     command = ["sh", "-c", "exit $(($(cat /version) + $(cat /v/version)))"]
-    put_pod(node, pod_of, "oci", image="myapp", command=command, volumes=[volume])
+    put_pod(node, pod_factory, "oci", image="myapp", command=command, volumes=[volume])
     assert await exit_code_of(node, "docker") == 21
     assert await exit_code_of(node, "oci") == 22 + 21
 
 
-async def test_removed_name_does_not_return_from_a_shared_archive(node, machine, image, tmp_path):
+async def test_removed_image_name_is_not_restored_from_an_archive_that_also_holds_other_names(
+    node, machine, image, tmp_path
+):
     write_app(tmp_path / "one.tar", "localhost/app:1", 1)
     machine.podman("load", "--input", str(tmp_path / "one.tar"))
     machine.podman("tag", "app:1", "localhost/app:2")
@@ -137,7 +143,7 @@ async def test_removed_name_does_not_return_from_a_shared_archive(node, machine,
     assert [name for name in names if "/app:" in name] == ["localhost/app:2"]
 
 
-async def test_archive_that_podman_rejects_fails_and_keeps_the_previous_one(node, image, tmp_path):
+async def test_rejected_image_import_keeps_previous_archive(node, image, tmp_path):
     good = write_app(tmp_path / "good.tar", "app:1", 1)
     await image("import", tmp_path / "good.tar")
     write_app(tmp_path / "next.tar", "app:1", 2)

@@ -1,4 +1,4 @@
-"""The link on its own: what it does without a master, and with one that is played."""
+"""Test the agent's connection to the hub, with a fake hub and with no hub at all."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -27,7 +27,7 @@ from edgekube.transport.wire import (
 )
 
 TOPICS = Topics("c")
-WAIT = 20
+TIMEOUT_SECONDS = 20
 POD = core_v1.Pod(metadata=meta_v1.ObjectMeta(name="a", namespace="default", uid="u"), spec=core_v1.PodSpec())
 
 
@@ -36,31 +36,31 @@ def delta(pod=POD, version="1"):
     return ObjectDelta("v1/pods", meta.namespace, meta.name, version, msgspec.json.encode(pod))
 
 
-class Master:
-    """Plays the hub, message by message."""
+class FakeHub:
+    """A fake hub that a test drives one message at a time."""
 
     def __init__(self):
         self.broker = MemoryBroker()
         self.transport = MemoryTransport(self.broker, client_id="hub")
         self.sender = SequenceSender("hub")
-        self.heard = asyncio.Queue()
+        self.received = asyncio.Queue()
         self.transport.subscribe(TOPICS.from_node("+"), self._receive)
 
     def _receive(self, message):
         envelope = decode(message.payload)
         is_bundle = envelope.kind == MessageKind.BUNDLE
         for each in decode_body(envelope, Bundle).messages if is_bundle else (envelope,):
-            self.heard.put_nowait(each)
+            self.received.put_nowait(each)
 
-    async def say(self, kind, body):
+    async def send(self, kind, body):
         await self.transport.publish(Message(TOPICS.to_node("n1"), self.sender.encode(kind, body)))
 
-    async def count_event(self, kind, shape):
-        async with asyncio.timeout(WAIT):
+    async def wait_for(self, kind, body_type):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             while True:
-                envelope = await self.heard.get()
+                envelope = await self.received.get()
                 if envelope.kind == kind:
-                    return decode_body(envelope, shape) if shape else None
+                    return decode_body(envelope, body_type) if body_type else None
 
     @asynccontextmanager
     async def running(self):
@@ -84,144 +84,146 @@ async def running(link):
 
 
 @pytest.fixture
-async def master():
-    async with Master().running() as made:
-        yield made
+async def hub():
+    async with FakeHub().running() as fake_hub:
+        yield fake_hub
 
 
 @pytest.fixture
-def make(master, tmp_path):
-    def made():
-        transport = MemoryTransport(master.broker, client_id="n1", will=Message(TOPICS.node_will("n1"), b""))
-        return NodeLink(transport, "c", "n1", tmp_path / "wish", clock=lambda: 1000.0)
+def make_link(hub, tmp_path):
+    def factory():
+        transport = MemoryTransport(hub.broker, client_id="n1", will=Message(TOPICS.node_will("n1"), b""))
+        return NodeLink(transport, "c", "n1", tmp_path / "desired-state", clock=lambda: 1000.0)
 
-    return made
+    return factory
 
 
-async def fill(master, *deltas):
-    assert (await master.count_event(MessageKind.RESYNC, Resync)).digest == {}
-    await master.say(MessageKind.OBJECTS, Objects(deltas))
-    await master.say(MessageKind.SNAPSHOT_END, SnapshotEnd({d.key: d.version for d in deltas}, b"", 0))
-    while (await master.count_event(MessageKind.ACK, Ack)).node_seq < master.sender.seq:
+async def send_snapshot(hub, *deltas):
+    assert (await hub.wait_for(MessageKind.RESYNC, Resync)).digest == {}
+    await hub.send(MessageKind.OBJECTS, Objects(deltas))
+    await hub.send(MessageKind.SNAPSHOT_END, SnapshotEnd({d.key: d.version for d in deltas}, b"", 0))
+    while (await hub.wait_for(MessageKind.ACK, Ack)).node_seq < hub.sender.seq:
         pass
 
 
-async def test_a_node_boots_from_its_disk_without_master_and_broker(master, make):
-    link = make()
+async def test_node_loads_desired_state_from_disk_without_server_or_broker(hub, make_link):
+    link = make_link()
     assert not link.cache.pods.synced.is_set()
     async with running(link):
-        await fill(master, delta())
-    master.broker.stop()
-    again = make()
-    assert again.cache.pods.synced.is_set()
-    assert [pod.metadata.name for pod in again.cache.pods] == ["a"]
-    async with running(again):
+        await send_snapshot(hub, delta())
+    hub.broker.stop()
+    restarted = make_link()
+    assert restarted.cache.pods.synced.is_set()
+    assert [pod.metadata.name for pod in restarted.cache.pods] == ["a"]
+    async with running(restarted):
         with pytest.raises(Disconnected):
-            await again.reporter.service_account_token(Key("default", "default"), "", 600, POD)
+            await restarted.reporter.service_account_token(Key("default", "default"), "", 600, POD)
 
 
-async def test_what_is_acknowledged_is_on_disk(master, make):
-    async with running(make()):
-        await fill(master, delta())
-        assert [pod.metadata.name for pod in make().cache.pods] == ["a"]
+async def test_node_writes_objects_to_disk_before_acknowledging_them(hub, make_link):
+    async with running(make_link()):
+        await send_snapshot(hub, delta())
+        assert [pod.metadata.name for pod in make_link().cache.pods] == ["a"]
 
 
-async def test_an_incomplete_state_is_not_synced(master, make):
-    async with running(make()):
-        await master.count_event(MessageKind.RESYNC, Resync)
-        await master.say(MessageKind.OBJECTS, Objects((delta(),)))
-        await master.count_event(MessageKind.ACK, Ack)
-    assert not make().cache.pods.synced.is_set()
+async def test_incomplete_resync_does_not_mark_the_agent_cache_as_synced(hub, make_link):
+    async with running(make_link()):
+        await hub.wait_for(MessageKind.RESYNC, Resync)
+        await hub.send(MessageKind.OBJECTS, Objects((delta(),)))
+        await hub.wait_for(MessageKind.ACK, Ack)
+    assert not make_link().cache.pods.synced.is_set()
 
 
-async def test_a_damaged_disk_is_filled_again(master, make, tmp_path):
-    async with running(make()):
-        await fill(master, delta())
-    path = tmp_path / "wish" / "objects.log"
+async def test_damaged_desired_state_file_is_rebuilt_by_resync(hub, make_link, tmp_path):
+    async with running(make_link()):
+        await send_snapshot(hub, delta())
+    path = tmp_path / "desired-state" / "objects.log"
     path.write_bytes(b"junk" + path.read_bytes())
-    link = make()
+    link = make_link()
     assert not link.cache.pods.synced.is_set()
     async with running(link):
-        await fill(master, delta())
+        await send_snapshot(hub, delta())
         assert link.cache.pods.synced.is_set()
 
 
-async def test_an_unchanged_resync_writes_nothing(master, make, tmp_path):
-    async with running(make()):
-        await fill(master, delta())
-    path = tmp_path / "wish" / "objects.log"
+async def test_node_resync_without_changes_writes_nothing_to_disk(hub, make_link, tmp_path):
+    async with running(make_link()):
+        await send_snapshot(hub, delta())
+    path = tmp_path / "desired-state" / "objects.log"
     before = path.read_bytes()
-    async with running(make()):
-        assert (await master.count_event(MessageKind.RESYNC, Resync)).digest == {"v1/pods/default/a": "1"}
-        await master.say(MessageKind.SNAPSHOT_END, SnapshotEnd({"v1/pods/default/a": "1"}, b"", 0))
-        await master.count_event(MessageKind.ACK, Ack)
+    async with running(make_link()):
+        assert (await hub.wait_for(MessageKind.RESYNC, Resync)).digest == {"v1/pods/default/a": "1"}
+        await hub.send(MessageKind.SNAPSHOT_END, SnapshotEnd({"v1/pods/default/a": "1"}, b"", 0))
+        await hub.wait_for(MessageKind.ACK, Ack)
     assert path.read_bytes() == before
 
 
-async def test_objects_of_an_unknown_resource_stay_in_the_digest(master, make):
-    strange = ObjectDelta("v9/widgets", "default", "w", "1", b"{}")
-    async with running(make()):
-        await fill(master, strange, delta())
-    async with running(make()):
-        assert "v9/widgets/default/w" in (await master.count_event(MessageKind.RESYNC, Resync)).digest
+async def test_agent_still_lists_objects_of_an_unknown_resource_type_in_its_resync_request(hub, make_link):
+    unknown = ObjectDelta("v9/widgets", "default", "w", "1", b"{}")
+    async with running(make_link()):
+        await send_snapshot(hub, unknown, delta())
+    async with running(make_link()):
+        assert "v9/widgets/default/w" in (await hub.wait_for(MessageKind.RESYNC, Resync)).digest
 
 
-async def test_an_object_that_cannot_be_read_does_not_stop_the_others(master, make):
+async def test_undecodable_object_does_not_block_sync_of_other_objects(hub, make_link):
     bad = ObjectDelta("v1/pods", "default", "bad", "1", b'{"spec": 5}')
-    async with running(make()) as link:
-        await fill(master, bad, delta())
+    async with running(make_link()) as link:
+        await send_snapshot(hub, bad, delta())
         assert [pod.metadata.name for pod in link.cache.pods] == ["a"]
         assert link.cache.pods.synced.is_set()
 
 
-async def test_an_orderly_stop_says_goodbye(master, make):
-    async with running(make()):
-        await master.count_event(MessageKind.RESYNC, Resync)
-    await master.count_event(MessageKind.DISCONNECT, None)
+async def test_agent_sends_disconnect_message_on_clean_stop(hub, make_link):
+    async with running(make_link()):
+        await hub.wait_for(MessageKind.RESYNC, Resync)
+    await hub.wait_for(MessageKind.DISCONNECT, None)
 
 
-async def test_a_token_is_asked_for_once(master, make):
-    async with running(make()) as link:
-        await fill(master, delta())
-        asking = asyncio.create_task(
+async def test_service_account_token_is_requested_once_and_cached(hub, make_link):
+    async with running(make_link()) as link:
+        await send_snapshot(hub, delta())
+        token_task = asyncio.create_task(
             link.reporter.service_account_token(Key("default", "default"), "", 600, POD)
         )
-        request = await master.count_event(MessageKind.REQUEST, Request)
+        request = await hub.wait_for(MessageKind.REQUEST, Request)
         token = Token("secret", "1970-01-01T00:26:40Z")
-        await master.say(MessageKind.REPLY, Reply(request.id, "", msgspec.msgpack.encode(token)))
-        assert await asyncio.wait_for(asking, WAIT) == ("secret", "1970-01-01T00:26:40Z")
+        await hub.send(MessageKind.REPLY, Reply(request.id, "", msgspec.msgpack.encode(token)))
+        assert await asyncio.wait_for(token_task, TIMEOUT_SECONDS) == ("secret", "1970-01-01T00:26:40Z")
         assert (await link.reporter.service_account_token(Key("default", "default"), "", 600, POD))[
             0
         ] == "secret"
         other = asyncio.create_task(
             link.reporter.service_account_token(Key("default", "default"), "x", 600, POD)
         )
-        request = await master.count_event(MessageKind.REQUEST, Request)
-        await master.say(MessageKind.REPLY, Reply(request.id, "no such account", b""))
+        request = await hub.wait_for(MessageKind.REQUEST, Request)
+        await hub.send(MessageKind.REPLY, Reply(request.id, "no such account", b""))
         with pytest.raises(Disconnected, match="no such account"):
             await other
 
 
-async def test_a_full_disk_is_no_acknowledgement(master, make, tmp_path):
-    link = make()
-    (tmp_path / "wish").write_text("in the way of the folder")
+async def test_node_does_not_acknowledge_received_objects_when_writing_them_to_disk_fails(
+    hub, make_link, tmp_path
+):
+    link = make_link()
+    (tmp_path / "desired-state").write_text("in the way of the folder")
     async with running(link):
-        await master.count_event(MessageKind.RESYNC, Resync)
-        await master.say(MessageKind.OBJECTS, Objects((delta(),)))
+        await hub.wait_for(MessageKind.RESYNC, Resync)
+        await hub.send(MessageKind.OBJECTS, Objects((delta(),)))
         await asyncio.sleep(0.05)
         assert len(link.cache.pods) == 1
-        assert not any(e.kind == MessageKind.ACK for e in master.heard._queue)
+        assert not any(e.kind == MessageKind.ACK for e in hub.received._queue)
 
 
-async def test_a_late_message_takes_no_pod_away_after_a_reconnect(master, make):
-    late = master.sender.encode(MessageKind.SNAPSHOT_END, SnapshotEnd({}, b"", 0))
-    async with running(make()) as link:
-        await master.count_event(MessageKind.RESYNC, None)
-        await master.say(MessageKind.OBJECTS, Objects((delta(),)))
-        await master.count_event(MessageKind.ACK, None)
-        master.broker.disconnect("n1")
-        await master.count_event(MessageKind.RESYNC, None)
-        await master.transport.publish(Message(TOPICS.to_node("n1"), late))
-        await master.say(MessageKind.OBJECTS, Objects(()))
-        await master.count_event(MessageKind.ACK, None)
+async def test_late_end_of_resync_message_from_an_earlier_connection_does_not_remove_pods(hub, make_link):
+    late = hub.sender.encode(MessageKind.SNAPSHOT_END, SnapshotEnd({}, b"", 0))
+    async with running(make_link()) as link:
+        await hub.wait_for(MessageKind.RESYNC, None)
+        await hub.send(MessageKind.OBJECTS, Objects((delta(),)))
+        await hub.wait_for(MessageKind.ACK, None)
+        hub.broker.disconnect("n1")
+        await hub.wait_for(MessageKind.RESYNC, None)
+        await hub.transport.publish(Message(TOPICS.to_node("n1"), late))
+        await hub.send(MessageKind.OBJECTS, Objects(()))
+        await hub.wait_for(MessageKind.ACK, None)
         assert len(link.cache.pods) == 1

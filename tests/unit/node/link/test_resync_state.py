@@ -44,11 +44,11 @@ def message(epoch, seq=1, kind=MessageKind.OBJECTS):
         (AWAITING_SNAPSHOT, ResyncEvent.TIMED_OUT, REQUEST_DUE),
     ],
 )
-def test_event_leads_to_the_next_state(before, event, after):
+def test_each_event_moves_the_resync_state_machine_of_the_agent_to_the_expected_state(before, event, after):
     assert transition(before, event) is after
 
 
-def test_snapshot_for_an_earlier_request_does_not_cancel_a_new_resync():
+def test_reply_to_an_earlier_resync_request_does_not_cancel_a_new_resync():
     state = transition(AWAITING_SNAPSHOT, ResyncEvent.RESYNC_NEEDED)
     state = transition(state, ResyncEvent.SNAPSHOT_COMPLETE)
     assert state is REQUEST_DUE
@@ -59,18 +59,20 @@ def test_snapshot_for_an_earlier_request_does_not_cancel_a_new_resync():
 @pytest.mark.parametrize(
     ("before", "after", "accept_stale"), [(5, 10, False), (20, 40, False), (40, 60, True), (60, 60, True)]
 )
-def test_timeout_doubles_and_stale_messages_are_accepted_only_at_its_limit(before, after, accept_stale):
+def test_agent_accepts_stale_messages_only_after_its_doubling_resync_timeout_reaches_the_maximum(
+    before, after, accept_stale
+):
     assert plan_retry(before) == RetryPlan(timeout_seconds=after, accept_stale=accept_stale)
 
 
 @pytest.mark.parametrize(
     ("result", "expected"), [(ReceiveResult.ACCEPT, CONTINUE), (ReceiveResult.GAP, RESYNC)]
 )
-def test_only_a_gap_causes_a_resync_within_an_epoch(result, expected):
+def test_agent_resyncs_within_a_server_session_only_after_a_gap_in_message_sequence_numbers(result, expected):
     assert plan_message(message("a.1"), result, is_first=False, hub_epoch="a.1") == expected
 
 
-def test_new_epoch_during_a_connection_causes_a_resync_and_repeats_the_reports():
+def test_new_server_session_makes_a_connected_agent_resync_and_resend_its_reports():
     plan = plan_message(message("a.2"), ReceiveResult.NEW_EPOCH, is_first=False, hub_epoch="a.1")
     assert plan == RESYNC_AND_REPEAT
 
@@ -86,7 +88,9 @@ def test_new_epoch_during_a_connection_causes_a_resync_and_repeats_the_reports()
         pytest.param(MessageKind.HELLO, "b.1", RESYNC_AND_REPEAT, id="hello from another hub"),
     ],
 )
-def test_first_message_of_a_connection_causes_a_resync_only_if_it_is_hello(kind, previous_epoch, expected):
+def test_first_server_message_after_connecting_causes_a_resync_only_if_it_is_a_hello_message(
+    kind, previous_epoch, expected
+):
     envelope = message("a.1", kind=kind)
     assert (
         plan_message(envelope, ReceiveResult.NEW_EPOCH, is_first=True, hub_epoch=previous_epoch) == expected
@@ -105,7 +109,7 @@ def test_first_message_of_a_connection_causes_a_resync_only_if_it_is_hello(kind,
         ("b.1", 1, False),
     ],
 )
-def test_message_is_stale_if_the_same_hub_has_sent_a_later_one(epoch, seq, expected):
+def test_agent_treats_a_message_as_stale_if_the_same_server_has_sent_a_later_message(epoch, seq, expected):
     position = position_of(message(epoch, seq))
     assert is_stale(position, position_of(message("a.2", 5))) is expected
     assert not is_stale(position, None)

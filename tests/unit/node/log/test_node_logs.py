@@ -1,4 +1,4 @@
-"""The kubelet's page /logs/: files below /var/log, and what the journal says of services."""
+"""Test the kubelet's /logs/ endpoint, which serves files in /var/log and the systemd journal."""
 
 import os
 from datetime import UTC, datetime
@@ -8,7 +8,7 @@ import pytest
 from edgekube.node.log.node_log_query import parse_query
 from edgekube.node.log.node_logs import answer
 
-JOURNAL = """#!/bin/sh
+FAKE_JOURNALCTL = """#!/bin/sh
 case "$1" in
 --field) printf 'kubelet.service\\ncrond.service\\n' ;;
 *) for word in "$@"; do printf '%s\\n' "$word"; done ;;
@@ -18,7 +18,7 @@ esac
 
 @pytest.fixture
 def root(tmp_path, monkeypatch):
-    """A /var/log with files and links, and a journal that repeats what it is asked."""
+    """Return a fake /var/log, and install a fake journalctl that prints its arguments."""
     log = tmp_path / "log"
     outside = tmp_path / "outside"
     (log / "pods").mkdir(parents=True)
@@ -37,31 +37,31 @@ def root(tmp_path, monkeypatch):
     (log / "latest.log").symlink_to("boot.log")
     os.mkfifo(log / "pipe")
     program = outside / "journalctl"
-    program.write_text(JOURNAL)
+    program.write_text(FAKE_JOURNALCTL)
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{outside}:/usr/bin:/bin")
     return log
 
 
-async def ask(root, url):
+async def get(root, url):
     found = await answer(url, root)
     body = b"".join([piece async for piece in found.body])
     assert found.headers.get("Content-Length", str(len(body))) == str(len(body))
     return found.code, found.headers, body.decode()
 
 
-async def test_folders_are_listed_and_files_come_whole(root):
-    code, headers, text = await ask(root, "/")
+async def test_node_logs_list_directories_and_serve_whole_files(root):
+    code, headers, text = await get(root, "/")
     assert (code, headers["Content-Type"]) == (200, "text/html; charset=utf-8")
     assert '<a href="boot.log">boot.log</a>\n' in text
     assert '<a href="a%20b%3Cc%3E.log">a b&lt;c&gt;.log</a>\n' in text
     assert '<a href="pods/">pods/</a>\n' in text
-    assert (await ask(root, ""))[2] == text
-    code, headers, text = await ask(root, "/latest.log")
+    assert (await get(root, ""))[2] == text
+    code, headers, text = await get(root, "/latest.log")
     assert (code, headers["Content-Type"], text) == (200, "text/plain; charset=utf-8", "hello\n" * 20_000)
-    assert (await ask(root, "/a%20b%3Cc%3E.log"))[2] == "odd"
-    assert (await ask(root, "/wtmp"))[1]["Content-Type"] == "application/octet-stream"
-    code, headers, _ = await ask(root, "/pods")
+    assert (await get(root, "/a%20b%3Cc%3E.log"))[2] == "odd"
+    assert (await get(root, "/wtmp"))[1]["Content-Type"] == "application/octet-stream"
+    code, headers, _ = await get(root, "/pods")
     assert (code, headers["Location"]) == (301, "pods/")
 
 
@@ -78,13 +78,13 @@ async def test_folders_are_listed_and_files_come_whole(root):
         "/pipe",
     ],
 )
-async def test_nothing_else_of_the_node_can_be_read(root, url):
-    assert (await ask(root, url))[::2] == (404, "404 page not found\n")
+async def test_node_logs_return_404_except_for_regular_files_in_log_directory(root, url):
+    assert (await get(root, url))[::2] == (404, "404 page not found\n")
 
 
-async def test_services_are_looked_for_in_the_journal_and_then_in_files(root):
+async def test_node_log_query_searches_journal_and_then_files(root):
     query = "?query=kubelet&sinceTime=2026-01-01T01:00:00%2B01:00&tailLines=5&pattern=err&boot=-1"
-    assert (await ask(root, f"/{query}"))[2].splitlines() == [
+    assert (await get(root, f"/{query}"))[2].splitlines() == [
         "--utc",
         "--no-pager",
         "--output=short-precise",
@@ -97,11 +97,11 @@ async def test_services_are_looked_for_in_the_journal_and_then_in_files(root):
         "--boot",
         "-1",
     ]
-    assert (await ask(root, "/?query=web"))[2] == "of web\n"
-    assert (await ask(root, "/?query=nothing"))[2] == "\nlog not found for nothing\n"
-    assert "try without specifying options" in (await ask(root, "/?query=web&tailLines=1"))[2]
-    assert (await ask(root, "/?query=/boot.log"))[2].startswith("hello")
-    assert (await ask(root, "/?query=/../outside/secret"))[0] == 404
+    assert (await get(root, "/?query=web"))[2] == "of web\n"
+    assert (await get(root, "/?query=nothing"))[2] == "\nlog not found for nothing\n"
+    assert "try without specifying options" in (await get(root, "/?query=web&tailLines=1"))[2]
+    assert (await get(root, "/?query=/boot.log"))[2].startswith("hello")
+    assert (await get(root, "/?query=/../outside/secret"))[0] == 404
 
 
 @pytest.mark.parametrize(
@@ -126,17 +126,17 @@ async def test_services_are_looked_for_in_the_journal_and_then_in_files(root):
         ),
     ],
 )
-async def test_what_is_wrong_with_a_query_is_said(root, query, code, why):
-    found, _, text = await ask(root, f"/?{query}")
+async def test_invalid_node_log_query_returns_descriptive_error(root, query, code, why):
+    found, _, text = await get(root, f"/?{query}")
     assert found == code
     assert why in text
 
 
-async def test_a_query_has_no_path(root):
-    assert (await ask(root, "/boot.log?query=a"))[0] == 406
+async def test_node_log_request_with_both_a_query_and_a_file_path_is_rejected(root):
+    assert (await get(root, "/boot.log?query=a"))[0] == 406
 
 
-def test_no_query_is_none():
+def test_node_log_query_parser_returns_none_without_query_parameters():
     assert parse_query("") is parse_query("timeout=3s") is None
-    asked = parse_query("query=a&untilTime=2026-01-01T00:00:00Z")
-    assert asked.until == datetime(2026, 1, 1, tzinfo=UTC)
+    query = parse_query("query=a&untilTime=2026-01-01T00:00:00Z")
+    assert query.until == datetime(2026, 1, 1, tzinfo=UTC)

@@ -1,4 +1,4 @@
-"""A board on its own: CronJobs, probes that steer Services, and what is told afterwards."""
+"""Test CronJobs, Service endpoints and delayed reporting on an offline node."""
 
 import asyncio
 import json
@@ -29,7 +29,7 @@ def minutes(board):
     return [int(name.split("-")[1]) for name in board.starts]
 
 
-async def test_cron_jobs_run_once_a_time_through_absence_boot_and_return(cluster):
+async def test_cron_job_runs_once_per_schedule_while_its_node_disconnects_reboots_and_reconnects(cluster):
     barn = await cluster.add_board("barn")
     await cluster.create(core.SECRETS, "key", stringData={"a": "b"})
     token = {"name": "token", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}}
@@ -37,8 +37,8 @@ async def test_cron_jobs_run_once_a_time_through_absence_boot_and_return(cluster
     await cluster.create(NETWORK_POLICIES, "closed", spec={"podSelector": {}})
     await until(lambda: barn.starts)
     await asyncio.sleep(10)
-    assert len(barn.link.cache.policies) == 1, "it would run unprotected"
-    # Nobody notices at first, and the server makes a Job that does not arrive.
+    assert len(barn.link.cache.policies) == 1, "without the NetworkPolicy, the pod would run unprotected"
+    # The outage is not detected at first, so the server creates a Job that never reaches the node.
     cluster.broker.drops = lambda message: "/barn/" in message.topic
     await until(lambda: len(barn.starts) == 2, seconds=100)
     cluster.broker.drops = lambda _message: False
@@ -56,7 +56,7 @@ async def test_cron_jobs_run_once_a_time_through_absence_boot_and_return(cluster
     assert sum(each.count for each in await cluster.events("OfflineRun")) >= 2
 
 
-async def test_a_failed_run_is_repeated_up_to_its_limit_and_none_that_admission_refuses(cluster):
+async def test_offline_cron_job_respects_retry_limit_and_pod_security_admission(cluster):
     barn = await cluster.add_board("barn")
     baseline = {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "baseline"}}}
     await cluster.client.patch(core.NAMESPACES, Key("", "default"), baseline)
@@ -69,7 +69,7 @@ async def test_a_failed_run_is_repeated_up_to_its_limit_and_none_that_admission_
     assert [(name[:5], name[-2:]) for name in barn.starts] == [("fails", "-0"), ("fails", "-1")]
 
 
-async def test_services_follow_the_boards_own_pods(cluster):
+async def test_offline_node_updates_service_endpoints_from_local_pod_readiness(cluster):
     barn = await cluster.add_board("barn")
     await cluster.create(core.SERVICES, "web", spec={"selector": {"app": "web"}, "ports": [{"port": 80}]})
     await cluster.deploy("web")
@@ -91,7 +91,9 @@ async def test_services_follow_the_boards_own_pods(cluster):
     await until(lambda: readiness() == [True])
 
 
-async def test_events_and_statistics_arrive_later_and_a_power_cut_is_marked(cluster):
+async def test_reconnected_node_sends_its_buffered_events_and_metrics_and_reports_any_lost_in_a_power_cut(
+    cluster,
+):
     barn = await cluster.add_board("barn")
     await asyncio.sleep(160)
     barn.cut_off()
@@ -107,7 +109,7 @@ async def test_events_and_statistics_arrive_later_and_a_power_cut_is_marked(clus
     assert [len(await cluster.events(reason)) for reason in ("Frost", "RecordsLost")] == [1, 1]
 
 
-async def test_over_budget_events_are_written_once_so_that_a_power_cut_is_marked(cluster):
+async def test_node_over_its_daily_data_limit_still_reports_that_events_were_lost_in_a_power_cut(cluster):
     barn = await cluster.add_board("barn")
     await barn.annotate({DATA_BUDGET: "1M"})
     barn.hardware.set_stats(link_bytes={"wwan0": 1_200_000}, uplinks=("wwan0",))
@@ -125,15 +127,15 @@ async def test_over_budget_events_are_written_once_so_that_a_power_cut_is_marked
     assert [len(await cluster.events(reason)) for reason in ("Thaw", "RecordsLost")] == [0, 1]
 
 
-def test_the_local_api_says_why_it_refuses_root():
-    rights = AuthorizerChain([ReadMostlyAuthorizer()])
+def test_node_local_api_refers_root_to_a_server_when_it_forbids_a_request():
+    authorizer = AuthorizerChain([ReadMostlyAuthorizer()])
     root = User("root", ())
-    rights.require(root, AccessRequest(verb="list", plural="pods"))
-    with pytest.raises(Forbidden, match="ask a server"):
-        rights.require(root, AccessRequest(verb="list", group="batch", plural="cronjobs"))
+    authorizer.require(root, AccessRequest(verb="list", plural="pods"))
+    with pytest.raises(Forbidden, match="Use a server"):
+        authorizer.require(root, AccessRequest(verb="list", group="batch", plural="cronjobs"))
 
 
-async def test_events_keep_to_their_bytes_mark_the_gap_and_let_control_go_first():
+async def test_offline_event_buffer_is_bounded_reports_dropped_events_and_is_sent_after_statuses():
     outbox = Outbox()
     journal = EventJournal(outbox, "barn")
     for number in range(300):

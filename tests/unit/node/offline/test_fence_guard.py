@@ -1,4 +1,4 @@
-"""The guard, a real process, against processes in real cgroups."""
+"""Test the real fencing guard process against processes in real cgroups."""
 
 import asyncio
 import subprocess
@@ -14,7 +14,7 @@ from edgekube.node.offline.guard_process import start_guard
 pytestmark = pytest.mark.root
 
 
-def test_it_kills_the_containers_of_the_pod_whose_time_is_over(tmp_path):
+def test_fencing_kills_the_containers_of_a_pod_on_an_offline_node_after_the_deadline(tmp_path):
     root = next(each for each in map(Path, ("/sys/fs/cgroup/pids", "/sys/fs/cgroup")) if each.exists())
     uid = str(uuid.uuid4())
     processes = {}
@@ -36,7 +36,8 @@ def test_it_kills_the_containers_of_the_pod_whose_time_is_over(tmp_path):
         assert processes["conmon"].poll() is None
 
 
-def test_a_program_that_cannot_run_is_not_made_a_service_whose_failure_reboots(tmp_path, monkeypatch):
+def test_starting_the_pod_fencing_process_raises_an_error_if_it_cannot_run(tmp_path, monkeypatch):
+    """A broken guard must not be installed as a service, because its failure reboots the node."""
     monkeypatch.setattr("sys.executable", "/bin/false")
-    with pytest.raises(OSError, match="the guard exits with code 1"):
+    with pytest.raises(OSError, match="the fencing guard exited with code 1"):
         asyncio.run(start_guard(tmp_path))

@@ -1,4 +1,4 @@
-"""What becomes of pods, and of the Node, while a board is away."""
+"""Test what happens to pods and to the Node object while a node is offline."""
 
 import asyncio
 
@@ -20,7 +20,7 @@ __all__ = ["api_config", "cluster"]
 pytestmark = pytest.mark.looptime
 
 
-async def test_a_copy_runs_meanwhile_and_the_boards_own_pods_stay(cluster):
+async def test_offline_node_keeps_its_pods_while_temporary_replacement_runs_elsewhere(cluster):
     barn = await cluster.add_board("barn")
     await cluster.deploy("web")
     await cluster.deploy("db", apps.STATEFUL_SETS)
@@ -36,7 +36,7 @@ async def test_a_copy_runs_meanwhile_and_the_boards_own_pods_stay(cluster):
     assert (cluster.ready(), barn.running(), house.running()) == (["barn"] * 4, before, set())
 
 
-async def test_a_pod_that_stops_has_ended_before_its_successor_starts(cluster):
+async def test_fenced_pod_on_offline_node_stops_before_replacement_starts(cluster):
     barn = await cluster.add_board("barn")
     await cluster.deploy("db", apps.STATEFUL_SETS, cut_off="stop")
     house = await cluster.add_board("house")
@@ -44,19 +44,19 @@ async def test_a_pod_that_stops_has_ended_before_its_successor_starts(cluster):
     await barn.stop()
     barn.start()
     await asyncio.sleep(30)
-    assert barn.running() == before, "renewals keep it, also over a restart of the agent"
+    assert barn.running() == before, "lease renewals must keep the pod running across an agent restart"
     barn.cut_off()
     await until(lambda: not barn.running(), seconds=19)
     assert not house.running()
     await barn.reboot()
     await until(house.running, seconds=90)
-    assert {each.id for each in barn.containers()} == before, "no start without a lease"
+    assert {each.id for each in barn.containers()} == before, "the pod must not start without a lease"
     barn.reconnect()
     await until(lambda: barn.running() or not barn.containers())
     assert not barn.running()
 
 
-async def test_a_pod_that_stopped_goes_on_if_the_board_is_back_in_time(cluster):
+async def test_fenced_pod_resumes_when_node_reconnects_in_time(cluster):
     barn = await cluster.add_board("barn")
     await cluster.deploy("db", apps.STATEFUL_SETS, cut_off="stop")
     uid = cluster.pods()[0].metadata.uid
@@ -67,7 +67,7 @@ async def test_a_pod_that_stopped_goes_on_if_the_board_is_back_in_time(cluster):
     assert cluster.pods()[0].metadata.uid == uid
 
 
-async def test_no_pod_of_an_agent_that_cannot_fence_is_replaced(cluster):
+async def test_pod_on_an_offline_node_is_not_replaced_if_the_agent_does_not_support_fencing(cluster):
     barn = await cluster.add_board("barn")
     barn.labels.clear()
     await cluster.deploy("db", apps.STATEFUL_SETS, cut_off="stop")
@@ -77,7 +77,7 @@ async def test_no_pod_of_an_agent_that_cannot_fence_is_replaced(cluster):
     await until(lambda: cut_off_reason(cluster.pods()[0]) == "Pinned", seconds=90)
 
 
-async def test_what_a_board_away_would_not_learn_is_refused(cluster):
+async def test_pod_annotation_for_offline_node_behavior_must_be_valid_and_is_immutable(cluster):
     await cluster.add_board("barn")
     with pytest.raises(Invalid, match='must be "run" or "stop"'):
         await cluster.deploy("typo", cut_off="Stop")
@@ -90,21 +90,21 @@ async def test_what_a_board_away_would_not_learn_is_refused(cluster):
         await cluster.client.patch(core.PODS, Key("default", "p"), change)
 
 
-async def test_a_flapping_link_is_ready_once_it_holds(cluster):
+async def test_node_with_flapping_connection_becomes_ready_once_stable(cluster):
     barn = await cluster.add_board("barn")
-    seen = []
+    reasons = []
     for _ in range(7):
         for change in (barn.cut_off, barn.reconnect):
             change()
             await asyncio.sleep(3)
-            seen.append(barn.condition()[1])
-    assert seen == ["NodeStatusUnknown", "KubeletReady"] * 3 + ["NodeStatusUnknown"] + ["LinkFlapping"] * 7
-    begun = now()
+            reasons.append(barn.condition()[1])
+    assert reasons == ["NodeStatusUnknown", "KubeletReady"] * 3 + ["NodeStatusUnknown"] + ["LinkFlapping"] * 7
+    started_at = now()
     await until(lambda: barn.condition()[0] == "True", seconds=65)
-    assert now() - begun > 50
+    assert now() - started_at > 50
 
 
-async def test_a_shutdown_is_told_from_a_loss_for_as_long_as_it_lasts(cluster):
+async def test_node_condition_distinguishes_shutdown_from_lost_connection(cluster):
     barn = await cluster.add_board("barn")
     await barn.kubelet.suspend(grace=5)
     await until(lambda: barn.condition()[0] == "False")
@@ -113,7 +113,7 @@ async def test_a_shutdown_is_told_from_a_loss_for_as_long_as_it_lasts(cluster):
     assert barn.condition()[1:] == ("KubeletStopped", "the node was shut down")
 
 
-async def test_after_a_boot_pods_start_by_priority(cluster):
+async def test_pods_start_in_priority_order_after_boot(cluster):
     barn = await cluster.add_board("barn")
     await cluster.deploy("app")
     probe = {"exec": {"command": ["true"]}, "initialDelaySeconds": 8}
@@ -134,7 +134,7 @@ async def test_after_a_boot_pods_start_by_priority(cluster):
     ("operator", "terms", "pinned"),
     [("In", [["a"]], "a"), ("In", [["a", "b"]], ""), ("In", [["a"], ["b"]], ""), ("NotIn", [["a"]], "")],
 )
-async def test_an_affinity_to_one_node_pins_as_a_selector_does(operator, terms, pinned):
+async def test_affinity_to_exactly_one_node_pins_pod(operator, terms, pinned):
     terms = [
         {"matchExpressions": [{"key": HOSTNAME, "operator": operator, "values": each}]} for each in terms
     ]

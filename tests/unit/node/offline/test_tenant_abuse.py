@@ -1,4 +1,4 @@
-"""A user of one namespace against the boards that all share."""
+"""Test that a user with one namespace cannot fill up or reboot shared nodes."""
 
 import asyncio
 import signal
@@ -16,11 +16,13 @@ from tests.support.simulated_cluster_fixtures import api_config, cluster
 
 __all__ = ["api_config", "cluster"]
 
-pytestmark = pytest.mark.attack("user", "fills or reboots boards")
+pytestmark = pytest.mark.attack("user", "fills the disks of shared nodes or reboots them")
 
 
 @pytest.mark.looptime
-async def test_boards_keep_neither_a_services_ballast_nor_only_one_namespaces_cron_jobs(cluster, monkeypatch):
+async def test_one_namespace_cannot_fill_the_agent_cache_with_service_metadata_or_cron_jobs(
+    cluster, monkeypatch
+):
     monkeypatch.setattr(cron_pods, "MAX_PER_NAMESPACE", 1)
     cache = (await cluster.add_board("barn")).link.cache
     meta = {
@@ -29,9 +31,9 @@ async def test_boards_keep_neither_a_services_ballast_nor_only_one_namespaces_cr
     }
     await cluster.create(core.SERVICES, "fat", metadata=meta, spec={"ports": [{"port": 80}]})
     await until(lambda: cache.services.get(Key("default", "fat")))
-    kept = cache.services.get(Key("default", "fat"))
-    assert len(msgspec.json.encode(kept)) < 3000
-    assert kept.metadata.annotations["edgekube.io/balance"] == "random"
+    cached = cache.services.get(Key("default", "fat"))
+    assert len(msgspec.json.encode(cached)) < 3000
+    assert cached.metadata.annotations["edgekube.io/balance"] == "random"
     for name in ("one", "two"):
         await cluster.cron_job(name, "barn", "0 0 30 2 *")
         await until(lambda: len(cache.cron_pods))
@@ -40,7 +42,7 @@ async def test_boards_keep_neither_a_services_ballast_nor_only_one_namespaces_cr
 
 
 @pytest.mark.parametrize(("state", "reboots"), [("R", False), ("Z", False), ("D", True)])
-def test_a_pod_that_is_only_slow_to_die_reboots_no_board(tmp_path, state, reboots):
+def test_fencing_reboots_node_only_for_process_in_uninterruptible_sleep(tmp_path, state, reboots):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         (folder := tmp_path / str(process.pid)).mkdir()
         (folder / "cgroup").write_text("0::/kubepods/podu/libpod-1\n")

@@ -1,4 +1,4 @@
-"""Claims are prepared and unprepared by a driver on grpcio, over failures, restarts and boots."""
+"""Test DRA claim handling with a grpcio driver, across failures, agent restarts and reboots."""
 
 import asyncio
 import tempfile
@@ -37,23 +37,23 @@ def driver():
             server.stop(0).wait()
 
 
-async def test_a_device_is_prepared_once_a_boot_and_given_back_before_another_claim_gets_it(driver):
+async def test_dra_device_is_prepared_once_per_boot_and_unprepared_before_reuse(driver):
     root, errors = driver
 
     async def agent():
-        made = DraManager(root / "state", lambda: None)
-        await register(root / "plugins_registry/a.io.sock", add_driver=None, add_devices=None, dra=made)
-        return made
+        manager = DraManager(root / "state", lambda: None)
+        await register(root / "plugins_registry/a.io.sock", add_driver=None, add_devices=None, dra=manager)
+        return manager
 
     def prepared():
         return [file.stem for file in root.glob("*.json")]
 
     await (await agent()).prepare("one", claims("x"), boot_id="1")
-    alone = DraManager(root / "state", lambda: None)
-    await alone.prepare("two", claims("x"), boot_id="1")
-    assert [device.source for device in alone.devices([("x", "a"), ("x", "b")])] == ["a.io/npu=cx"]
+    without_driver = DraManager(root / "state", lambda: None)
+    await without_driver.prepare("two", claims("x"), boot_id="1")
+    assert [device.source for device in without_driver.devices([("x", "a"), ("x", "b")])] == ["a.io/npu=cx"]
     with pytest.raises(DeviceError, match="not registered"):
-        await alone.prepare("two", claims("x"), boot_id="2")
+        await without_driver.prepare("two", claims("x"), boot_id="2")
 
     dra = await agent()
     errors.append("busy")
@@ -70,21 +70,21 @@ async def test_a_device_is_prepared_once_a_boot_and_given_back_before_another_cl
 
 
 @pytest.mark.looptime
-async def test_a_driver_that_stays_away_is_reported(tmp_path):
+async def test_dra_driver_that_stays_unregistered_is_reported_in_annotation(tmp_path):
     (tmp_path / "state").write_text('{"a.io": {}}')
     dra = DraManager(tmp_path / "state", lambda: None)
-    for gone in ("", "", "a.io"):
+    for missing_drivers in ("", "", "a.io"):
         dra.keep_only(())
-        assert dra.annotations() == {GONE_DRIVERS_ANNOTATION: gone}
+        assert dra.annotations() == {GONE_DRIVERS_ANNOTATION: missing_drivers}
         await asyncio.sleep(20)
 
 
-async def test_a_driver_reports_health_until_it_falls_silent():
+async def test_dra_device_health_becomes_unknown_when_driver_stops_reporting():
     device = field(1, field(1, "pool") + field(2, "npu")) + write_number(2, 2) + field(5, "hot")
     with tempfile.TemporaryDirectory() as folder:
         root = Path(folder)
         service = "v1alpha1.DRAResourceHealth"
-        seen = asyncio.Queue()
+        health_updates = asyncio.Queue()
         info = b"".join(
             map(field, (1, 2, 3, 4, 4), ("DRAPlugin", "a.io", f"{root}/d", "v1.DRAPlugin", service))
         )
@@ -93,17 +93,17 @@ async def test_a_driver_reports_health_until_it_falls_silent():
             serve(root / "r", "pluginregistration.Registration", calls),
             serve(root / "d", service, {"NodeWatchResources": (Message, lambda _: iter([field(1, device)]))}),
         )
-        dra = DraManager(root / "state", lambda: seen.put_nowait(dra.health_of("a.io/pool/npu")))
+        dra = DraManager(root / "state", lambda: health_updates.put_nowait(dra.health_of("a.io/pool/npu")))
         async with asyncio.TaskGroup() as group:
             task = group.create_task(register(root / "r", add_driver=None, add_devices=None, dra=dra))
-            told = [await seen.get() for _ in range(3)]
+            reports = [await health_updates.get() for _ in range(3)]
             task.cancel()
         for server in servers:
             server.stop(0).wait()
-    assert [(each.health, each.message) for each in told] == [
+    assert [(each.health, each.message) for each in reports] == [
         ("Unknown", ""),
         ("Unhealthy", "hot"),
         ("Unknown", ""),
     ]
-    dra.report_health(root / "r", {"a.io/pool/npu": (told[1], asyncio.get_running_loop().time() - 1)})
+    dra.report_health(root / "r", {"a.io/pool/npu": (reports[1], asyncio.get_running_loop().time() - 1)})
     assert dra.health_of("a.io/pool/npu").health == "Unknown"

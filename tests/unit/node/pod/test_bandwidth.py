@@ -1,4 +1,4 @@
-"""What the bandwidth annotations say."""
+"""Test the parsing of pod bandwidth annotations."""
 
 import pytest
 
@@ -23,11 +23,11 @@ def pod(*, host_network=False, **annotations):
         (pod(egress="1P", host_network=True), UNLIMITED),
     ],
 )
-def test_limits(given, expected):
+def test_bandwidth_annotations_are_parsed_into_limits(given, expected):
     assert bandwidth_of(given) == expected
 
 
 @pytest.mark.parametrize("text", ["fast", "10 M", "999", "0", "-5M", "2P"])
-def test_refuses_what_makes_no_sense(text):
+def test_malformed_or_out_of_range_bandwidth_is_rejected(text):
     with pytest.raises(NetworkError, match="egress-bandwidth"):
         bandwidth_of(pod(egress=text))

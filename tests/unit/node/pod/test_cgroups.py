@@ -1,4 +1,4 @@
-"""The cgroups of pods and QoS classes: values by table, files of both hierarchies, resizes, the end."""
+"""Test the resource values and the cgroup v1 and v2 files of pods and QoS classes."""
 
 import pytest
 
@@ -37,23 +37,23 @@ MIB = 1 << 20
         ([{}], {"overhead": {"cpu": "500m"}}, CgroupResources(512)),
     ],
 )
-def test_values(pod_of, containers, more, wanted):
+def test_pod_cgroup_resources_are_computed_from_pod_spec(pod_factory, containers, more, wanted):
     named = [{"name": f"c{number}", "resources": resources} for number, resources in enumerate(containers)]
-    assert cgroup_resources(pod_of({"containers": named, **more})) == wanted
+    assert cgroup_resources(pod_factory({"containers": named, **more})) == wanted
 
 
 @pytest.mark.parametrize(("shares", "wanted"), [(2, 1), (1024, 39), (262_144, 10_000)])
-def test_weights(shares, wanted):
+def test_cpu_shares_convert_to_cgroup_v2_weight(shares, wanted):
     assert weight(shares) == wanted
 
 
-def test_enough_for_both():
-    assert CgroupResources(2, 100, None).or_more(CgroupResources(5, 50, 7)) == CgroupResources(5, 100, None)
+def test_merging_cgroup_resources_takes_the_larger_value_of_each_resource():
+    assert CgroupResources(2, 100, None).max_with(CgroupResources(5, 50, 7)) == CgroupResources(5, 100, None)
 
 
 @pytest.fixture(params=["v1", "v2"])
 def tree(request, tmp_path):
-    """Return a folder that looks like a cgroup mount."""
+    """Return the cgroup version and a directory that imitates its mount."""
     mount = tmp_path / "cgroup"
     mount.mkdir()
     if request.param == "v2":
@@ -73,16 +73,16 @@ def values(tree, path):
     return [(mount / name.format(path)).read_text() for name in names]
 
 
-def test_files(tree, tmp_path, pod_of):
+def test_pod_and_qos_class_limits_are_written_to_cgroup_files(tree, tmp_path, pod_factory):
     config = KubeletConfig(node_name="pi", node_ip="10.0.0.1", data_dir=tmp_path, cgroup_mount=tree[1])
     cgroups = PodCgroups(config)
-    pod = pod_of({"containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}}}]})
-    cgroups.fit(pod, "/edgekube/burstable/poduid-web", CgroupResources(1024, 50_000, 64 * MIB))
-    wanted = {"v1": ["1024", "50000", str(64 * MIB)], "v2": ["39", "50000 100000", str(64 * MIB)]}[tree[0]]
-    assert values(tree, "edgekube/burstable/poduid-web") == wanted
+    pod = pod_factory({"containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}}}]})
+    cgroups.apply(pod, "/edgekube/burstable/poduid-web", CgroupResources(1024, 50_000, 64 * MIB))
+    expected = {"v1": ["1024", "50000", str(64 * MIB)], "v2": ["39", "50000 100000", str(64 * MIB)]}[tree[0]]
+    assert values(tree, "edgekube/burstable/poduid-web") == expected
     class_wide = {"v1": ["1024", "-1", "-1"], "v2": ["39", "max 100000", "max"]}[tree[0]]
     assert values(tree, "edgekube/burstable") == class_wide
-    cgroups.fit(pod_of(uid="other"), "/edgekube/besteffort/podother", CgroupResources(2))
+    cgroups.apply(pod_factory(uid="other"), "/edgekube/besteffort/podother", CgroupResources(2))
     assert values(tree, "edgekube/besteffort")[0] == {"v1": "2", "v2": "1"}[tree[0]]
     cgroups.drop("uid-web", "/edgekube/burstable/poduid-web")
     assert values(tree, "edgekube/burstable")[0] == {"v1": "2", "v2": "1"}[tree[0]]

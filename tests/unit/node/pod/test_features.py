@@ -1,4 +1,4 @@
-"""What a pod may ask of its node, feature by feature: small pods on the in-memory adapters, in virtual time."""
+"""Test individual pod spec features with small pods, in-memory fakes and virtual time."""
 
 import asyncio
 from dataclasses import replace
@@ -11,48 +11,52 @@ from edgekube.api.types import meta_v1, node_v1
 from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.env.env_file import InvalidEnvFile, parse
 from edgekube.node.images.reference import invalid_reference_reason
-from edgekube.node.pod.limits import limits_of
-from edgekube.node.pod.sysctls import forbidden
+from edgekube.node.pod.runtime_settings import limits_of
+from edgekube.node.pod.sysctls import check_sysctls
 
 pytestmark = pytest.mark.looptime
 
 
-def spec_of(rig, name="main"):
-    """Return what the runtime was asked to make of a container last."""
+def spec_of(harness, name="main"):
+    """Return the runtime spec of the newest container with this name."""
     found = [
-        c for c in rig.machine.containers.values() if c.info.labels["edgekube.io/container-name"] == name
+        c for c in harness.machine.containers.values() if c.info.labels["edgekube.io/container-name"] == name
     ]
     return max(found, key=lambda c: c.info.created_at).spec
 
 
-async def running(rig, pod):
-    rig.start()
-    rig.put(pod)
-    await rig.until(lambda: rig.notes.statuses and rig.notes.last().phase == "Running")
+async def run_pod(harness, pod):
+    harness.start()
+    harness.put(pod)
+    await harness.until(lambda: harness.reporter.statuses and harness.reporter.last().phase == "Running")
 
 
-async def waiting(rig, pod, reason):
-    """Run until the container waits for that reason; return what it says."""
-    rig.start()
-    rig.put(pod)
+async def run_until_waiting(harness, pod, reason):
+    """Run the pod until its container is waiting with this reason, and return the message."""
+    harness.start()
+    harness.put(pod)
 
     def state():
-        return rig.notes.last().container_statuses[0].state.waiting if rig.notes.statuses else None
+        return (
+            harness.reporter.last().container_statuses[0].state.waiting if harness.reporter.statuses else None
+        )
 
-    await rig.until(lambda: state() and state().reason == reason)
+    await harness.until(lambda: state() and state().reason == reason)
     return state().message
 
 
-# --- Containers and their order ---------------------------------------------------------------
+# Containers and their order.
 
 
-async def test_statuses_of_containers_go_by_name_and_those_of_init_containers_by_their_turn(rig, pod_of):
+async def test_container_statuses_are_sorted_by_name_and_init_statuses_by_spec_order(harness, pod_factory):
     first = [{"name": "z", "command": ["sleep", "5"]}, {"name": "s", "restartPolicy": "Always"}]
-    await running(rig, pod_of({"initContainers": first, "containers": [{"name": "web"}, {"name": "cache"}]}))
-    early = [each for each in rig.notes.statuses["uid-web"] if each.init_container_statuses[0].state.running][
-        -1
-    ]
-    # Any other reason is shown by kubectl instead of Init:0/2.
+    await run_pod(
+        harness, pod_factory({"initContainers": first, "containers": [{"name": "web"}, {"name": "cache"}]})
+    )
+    early = [
+        each for each in harness.reporter.statuses["uid-web"] if each.init_container_statuses[0].state.running
+    ][-1]
+    # kubectl would show any other reason in place of Init:0/2.
     assert [
         (each.name, each.state.waiting.reason)
         for each in (*early.init_container_statuses[1:], *early.container_statuses)
@@ -63,30 +67,30 @@ async def test_statuses_of_containers_go_by_name_and_those_of_init_containers_by
     ]
 
 
-async def test_a_status_names_the_image_that_runs_not_the_one_that_will(rig, pod_of):
+async def test_container_status_shows_running_image_during_image_change(harness, pod_factory):
     slow = {"name": "main", "lifecycle": {"preStop": {"sleep": {"seconds": 10}}}}
-    await running(rig, pod_of({"containers": [slow | {"image": "fake/sleep:1"}]}))
-    rig.put(pod_of({"containers": [slow | {"image": "fake/sleep:2"}]}, generation=2))
-    await rig.until(lambda: rig.notes.last().container_statuses[0].restart_count == 1, seconds=60)
-    shown = (each.container_statuses[0] for each in rig.notes.statuses["uid-web"])
-    assert {(each.restart_count, each.image) for each in shown if each.state.running} == {
+    await run_pod(harness, pod_factory({"containers": [slow | {"image": "fake/sleep:1"}]}))
+    harness.put(pod_factory({"containers": [slow | {"image": "fake/sleep:2"}]}, generation=2))
+    await harness.until(lambda: harness.reporter.last().container_statuses[0].restart_count == 1, seconds=60)
+    statuses = (each.container_statuses[0] for each in harness.reporter.statuses["uid-web"])
+    assert {(each.restart_count, each.image) for each in statuses if each.state.running} == {
         (0, "fake/sleep:1"),
         (1, "fake/sleep:2"),
     }
 
 
-async def test_sidecars_start_in_order_and_end_in_reverse(rig, pod_of):
+async def test_sidecars_start_in_order_and_stop_in_reverse_order(harness, pod_factory):
     sidecars = [{"name": f"side-{n}", "restartPolicy": "Always", "image": "fake/slow"} for n in (1, 2)]
     plain = {"name": "init", "image": "fake/exit:0"}
-    pod = pod_of({"initContainers": [sidecars[0], plain, sidecars[1]]})
-    await running(rig, pod)
-    begun = {i.labels["edgekube.io/container-name"]: i.id for i in rig.containers()}
-    assert sorted(begun, key=begun.get) == ["side-1", "init", "side-2", "main"]
+    pod = pod_factory({"initContainers": [sidecars[0], plain, sidecars[1]]})
+    await run_pod(harness, pod)
+    container_ids = {i.labels["edgekube.io/container-name"]: i.id for i in harness.containers()}
+    assert sorted(container_ids, key=container_ids.get) == ["side-1", "init", "side-2", "main"]
     ended = []
-    rig.machine.subscribe()
-    queue = rig.machine.subscribe()
-    rig.delete(pod)
-    await rig.until(lambda: rig.notes.gone)
+    harness.machine.subscribe()
+    queue = harness.machine.subscribe()
+    harness.delete(pod)
+    await harness.until(lambda: harness.reporter.gone)
     while not queue.empty():
         event = queue.get_nowait()
         if event.action == "died":
@@ -94,14 +98,16 @@ async def test_sidecars_start_in_order_and_end_in_reverse(rig, pod_of):
     assert ended == ["main", "side-2", "side-1"]
 
 
-async def test_stubborn_containers_and_their_sidecars_share_one_grace(rig, pod_of):
+async def test_containers_and_sidecars_share_one_termination_grace_period(harness, pod_factory):
     sidecars = [{"name": f"side-{n}", "restartPolicy": "Always", "image": "fake/stubborn"} for n in (1, 2)]
-    pod = pod_of({"initContainers": sidecars, "containers": [{"name": "main", "image": "fake/stubborn"}]})
-    await running(rig, pod)
-    begun = rig.now()
-    rig.delete(pod, grace=20)
-    await rig.until(lambda: rig.notes.gone, seconds=90)
-    assert 20 <= rig.now() - begun < 25
+    pod = pod_factory(
+        {"initContainers": sidecars, "containers": [{"name": "main", "image": "fake/stubborn"}]}
+    )
+    await run_pod(harness, pod)
+    started_at = harness.now()
+    harness.delete(pod, grace=20)
+    await harness.until(lambda: harness.reporter.gone, seconds=90)
+    assert 20 <= harness.now() - started_at < 25
 
 
 @pytest.mark.parametrize(
@@ -130,26 +136,28 @@ async def test_stubborn_containers_and_their_sidecars_share_one_grace(rig, pod_o
         ("Never", [], "fake/exit:1", False),
     ],
 )
-async def test_a_container_may_have_a_restart_policy_of_its_own(rig, pod_of, policy, rules, image, restarts):
+async def test_container_restart_policy_and_rules_override_pod_policy(
+    harness, pod_factory, policy, rules, image, restarts
+):
     own = {"name": "own", "image": image, "restartPolicy": policy, "restartPolicyRules": rules}
     pod_policy = "Always" if policy == "Never" and not restarts else "Never"
-    await running(rig, pod_of({"restartPolicy": pod_policy, "containers": [own, {"name": "main"}]}))
+    await run_pod(harness, pod_factory({"restartPolicy": pod_policy, "containers": [own, {"name": "main"}]}))
     await asyncio.sleep(60)
-    count = max(s.restart_count for s in rig.notes.last().container_statuses if s.name == "own")
+    count = max(s.restart_count for s in harness.reporter.last().container_statuses if s.name == "own")
     assert (count > 0) is restarts
-    assert rig.notes.last().phase == "Running"
+    assert harness.reporter.last().phase == "Running"
 
 
-async def test_the_deadline(rig, pod_of):
-    await running(rig, pod_of({"activeDeadlineSeconds": 30}))
-    await rig.until(lambda: rig.notes.last().phase == "Failed", seconds=40)
-    status = rig.notes.last()
+async def test_active_deadline_fails_pod_with_kubelet_message_and_event(harness, pod_factory):
+    await run_pod(harness, pod_factory({"activeDeadlineSeconds": 30}))
+    await harness.until(lambda: harness.reporter.last().phase == "Failed", seconds=40)
+    status = harness.reporter.last()
     text = "Pod was active on the node longer than the specified deadline"
     assert (status.reason, status.message) == ("DeadlineExceeded", text)
-    assert [e.message for e in rig.notes.events if e.reason == "DeadlineExceeded"] == [text]
+    assert [e.message for e in harness.reporter.events if e.reason == "DeadlineExceeded"] == [text]
 
 
-async def test_readiness_is_asked_while_a_pod_ends(rig, pod_of):
+async def test_readiness_probe_keeps_running_while_pod_terminates(harness, pod_factory):
     script = "trap 'sleep 20; exit 0' TERM; sleep infinity"
     main = {
         "name": "main",
@@ -161,55 +169,59 @@ async def test_readiness_is_asked_while_a_pod_ends(rig, pod_of):
         },
         "volumeMounts": [{"name": "flag", "mountPath": "/flag"}],
     }
-    pod = pod_of({"containers": [main], "volumes": [{"name": "flag", "emptyDir": {}}]})
-    await running(rig, pod)
-    flag = rig.folder / "pods/default_web_uid-web/.volumes/flag/up"
+    pod = pod_factory({"containers": [main], "volumes": [{"name": "flag", "emptyDir": {}}]})
+    await run_pod(harness, pod)
+    flag = harness.folder / "pods/default_web_uid-web/.volumes/flag/up"
     flag.touch()
-    await rig.until(lambda: rig.notes.last().container_statuses[0].ready)
-    rig.delete(pod, grace=60)
+    await harness.until(lambda: harness.reporter.last().container_statuses[0].ready)
+    harness.delete(pod, grace=60)
     await asyncio.sleep(3)
-    assert rig.notes.last().container_statuses[0].ready
+    assert harness.reporter.last().container_statuses[0].ready
     flag.unlink()
     await asyncio.sleep(3)
-    assert not rig.notes.last().container_statuses[0].ready
-    assert rig.notes.last().container_statuses[0].state.running
+    assert not harness.reporter.last().container_statuses[0].ready
+    assert harness.reporter.last().container_statuses[0].state.running
 
 
-async def test_a_stop_signal_of_ones_own(rig, pod_of):
+async def test_container_is_stopped_with_custom_stop_signal(harness, pod_factory):
     main = {
         "name": "main",
         "command": ["sh", "-c", "trap 'exit 5' USR1; sleep infinity"],
         "lifecycle": {"stopSignal": "SIGUSR1"},
     }
-    pod = pod_of({"containers": [main], "restartPolicy": "Never", "os": {"name": "linux"}})
-    await running(rig, pod)
-    assert rig.notes.last().container_statuses[0].stop_signal == "SIGUSR1"
-    rig.delete(pod)
-    await rig.until(lambda: rig.notes.gone)
-    assert rig.notes.last().container_statuses[0].state.terminated.exit_code == 5
+    pod = pod_factory({"containers": [main], "restartPolicy": "Never", "os": {"name": "linux"}})
+    await run_pod(harness, pod)
+    assert harness.reporter.last().container_statuses[0].stop_signal == "SIGUSR1"
+    harness.delete(pod)
+    await harness.until(lambda: harness.reporter.gone)
+    assert harness.reporter.last().container_statuses[0].state.terminated.exit_code == 5
 
 
 @pytest.mark.parametrize(
-    ("policy", "command", "wanted"),
+    ("policy", "command", "expected"),
     [
         ("File", "echo no; exit 1", ""),
         ("FallbackToLogsOnError", "echo last words; exit 1", "last words\n"),
         ("FallbackToLogsOnError", "echo fine; exit 0", ""),
     ],
 )
-async def test_termination_messages(rig, pod_of, policy, command, wanted):
+async def test_termination_message_uses_logs_only_on_error_with_fallback_policy(
+    harness, pod_factory, policy, command, expected
+):
     main = {"name": "main", "command": ["sh", "-c", command], "terminationMessagePolicy": policy}
-    rig.start()
-    rig.put(pod_of({"containers": [main], "restartPolicy": "Never"}))
-    await rig.until(lambda: rig.notes.statuses and rig.notes.last().phase in ("Failed", "Succeeded"))
-    assert rig.notes.last().container_statuses[0].state.terminated.message == wanted
+    harness.start()
+    harness.put(pod_factory({"containers": [main], "restartPolicy": "Never"}))
+    await harness.until(
+        lambda: harness.reporter.statuses and harness.reporter.last().phase in ("Failed", "Succeeded")
+    )
+    assert harness.reporter.last().container_statuses[0].state.terminated.message == expected
 
 
-# --- What a node refuses ---------------------------------------------------------------------
+# Pods that the node rejects.
 
 
 @pytest.mark.parametrize(
-    ("sysctl", "more", "message"),
+    ("sysctl", "extra_spec", "message"),
     [
         ("net.ipv4.tcp_syncookies", {}, ""),
         ("net/ipv4/tcp_syncookies", {}, ""),
@@ -226,22 +238,22 @@ async def test_termination_messages(rig, pod_of, policy, command, wanted):
         ),
     ],
 )
-def test_sysctls(pod_of, sysctl, more, message):
+def test_sysctl_check_enforces_allowlist_and_host_namespace_rules(pod_factory, sysctl, extra_spec, message):
     context = {"sysctls": [{"name": sysctl, "value": "1"}]}
-    assert forbidden(pod_of({"securityContext": context, **more})) == message
+    assert check_sysctls(pod_factory({"securityContext": context, **extra_spec})) == message
 
 
-async def test_a_pod_with_an_unsafe_sysctl_is_refused(rig, pod_of):
+async def test_pod_with_unsafe_sysctl_is_rejected(harness, pod_factory):
     context = {"sysctls": [{"name": "kernel.msgmax", "value": "1"}]}
-    rig.start()
-    rig.put(pod_of({"securityContext": context}))
-    await rig.until(lambda: rig.notes.statuses and rig.notes.last().phase == "Failed")
-    assert rig.notes.last().reason == "SysctlForbidden"
-    assert rig.containers() == []
+    harness.start()
+    harness.put(pod_factory({"securityContext": context}))
+    await harness.until(lambda: harness.reporter.statuses and harness.reporter.last().phase == "Failed")
+    assert harness.reporter.last().reason == "SysctlForbidden"
+    assert harness.containers() == []
 
 
 DOUBLING = [{"name": "A", "value": "$(A)$(A)"}] * 5
-"""Forty of them would need more memory than there is."""
+"""Each entry doubles the value, so 40 entries would exhaust the node's memory."""
 
 
 @pytest.mark.parametrize(
@@ -313,30 +325,32 @@ DOUBLING = [{"name": "A", "value": "$(A)$(A)"}] * 5
         ),
     ],
 )
-async def test_what_cannot_be_configured(rig, pod_of, spec, message):
-    pod = pod_of({"volumes": [{"name": "v", "emptyDir": {}}], **spec})
-    assert await waiting(rig, pod, "CreateContainerConfigError") == message
-    assert any(e.message == f"Error: {message}" for e in rig.notes.events if e.reason == "Failed")
+async def test_invalid_container_configuration_reports_create_container_config_error(
+    harness, pod_factory, spec, message
+):
+    pod = pod_factory({"volumes": [{"name": "v", "emptyDir": {}}], **spec})
+    assert await run_until_waiting(harness, pod, "CreateContainerConfigError") == message
+    assert any(e.message == f"Error: {message}" for e in harness.reporter.events if e.reason == "Failed")
 
 
-async def test_an_image_cannot_fill_the_memory_with_labels(rig, pod_of):
-    """The runtime tells of them again and again, for each container that was made from it."""
-    image = rig.machine.images[rig.machine.add_image("fake/labelled")]
-    rig.machine.images[image.info.id] = replace(image, info=replace(image.info, label_bytes=4 << 20))
-    pod = pod_of({"containers": [{"name": "main", "image": "fake/labelled"}]})
-    assert "4096 KiB of labels" in await waiting(rig, pod, "CreateContainerConfigError")
+async def test_image_with_oversized_labels_is_rejected(harness, pod_factory):
+    """The runtime repeats the labels for every container of the image, which could exhaust memory."""
+    image = harness.machine.images[harness.machine.add_image("fake/labelled")]
+    harness.machine.images[image.info.id] = replace(image, info=replace(image.info, label_bytes=4 << 20))
+    pod = pod_factory({"containers": [{"name": "main", "image": "fake/labelled"}]})
+    assert "4096 KiB of labels" in await run_until_waiting(harness, pod, "CreateContainerConfigError")
 
 
-# --- Environment and volumes -----------------------------------------------------------------
+# Environment variables and volumes.
 
 
-async def test_variables_from_a_file_that_an_init_container_wrote(rig, pod_of):
-    async def write(process, words, channel):
+async def test_env_variables_are_read_from_file_written_by_init_container(harness, pod_factory):
+    async def write(process, args, channel):
         source, _ = process.context.mounts["/work"]
         (source / "env").write_text("# made\nA='one\ntwo'\nB='three'\n")
         return 0
 
-    rig.machine.programs["write"] = write
+    harness.machine.programs["write"] = write
     init = {"name": "init", "command": ["write"], "volumeMounts": [{"name": "v", "mountPath": "/work"}]}
     env = [
         {
@@ -350,13 +364,13 @@ async def test_variables_from_a_file_that_an_init_container_wrote(rig, pod_of):
         "initContainers": [init],
         "containers": [{"name": "main", "env": env}],
     }
-    await running(rig, pod_of(spec))
-    found = spec_of(rig).env
+    await run_pod(harness, pod_factory(spec))
+    found = spec_of(harness).env
     assert (found["X"], found["Y"], "Z" in found) == ("one\ntwo", "three", False)
 
 
 @pytest.mark.parametrize(
-    ("text", "wanted"),
+    ("text", "expected"),
     [
         ("A=1\n\n# no\nB='a=b'\n", {"A": "1", "B": "a=b"}),
         ("A='1'\nA='2'", {"A": "2"}),
@@ -364,40 +378,40 @@ async def test_variables_from_a_file_that_an_init_container_wrote(rig, pod_of):
         ("", {}),
     ],
 )
-def test_env_files(text, wanted):
-    assert parse(text) == wanted
+def test_env_file_parser_handles_quotes_comments_and_duplicates(text, expected):
+    assert parse(text) == expected
 
 
 @pytest.mark.parametrize("text", ["nothing", "=x", "1A=x", "A='x", "A='x'y"])
-def test_bad_env_files(text):
+def test_env_file_parser_rejects_malformed_lines(text):
     with pytest.raises(InvalidEnvFile):
         parse(text)
 
 
-async def test_an_image_as_a_volume(rig, pod_of):
+async def test_image_volume_is_pulled_and_mounted_read_only(harness, pod_factory):
     spec = {
         "volumes": [{"name": "v", "image": {"reference": "fake/files:1", "pullPolicy": "IfNotPresent"}}],
         "containers": [{"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
     }
-    await running(rig, pod_of(spec))
-    (mount,) = [m for m in spec_of(rig).mounts if m.target == "/v"]
+    await run_pod(harness, pod_factory(spec))
+    (mount,) = [m for m in spec_of(harness).mounts if m.target == "/v"]
     assert (mount.source, mount.image, mount.read_only) == (
-        rig.machine.image("fake/files:1").info.id,
+        harness.machine.image("fake/files:1").info.id,
         True,
         True,
     )
-    assert "fake/files:1" in rig.machine.pulls
+    assert "fake/files:1" in harness.machine.pulls
 
 
-async def test_an_image_volume_that_cannot_be_had(rig, pod_of):
+async def test_unavailable_image_volume_reports_err_image_pull(harness, pod_factory):
     spec = {
         "volumes": [{"name": "v", "image": {"reference": "127.0.0.1:1/files", "pullPolicy": "Always"}}],
         "containers": [{"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
     }
-    assert "connection refused" in await waiting(rig, pod_of(spec), "ErrImagePull")
+    assert "connection refused" in await run_until_waiting(harness, pod_factory(spec), "ErrImagePull")
 
 
-# --- Images -----------------------------------------------------------------------------------
+# Images.
 
 
 @pytest.mark.parametrize(
@@ -413,7 +427,10 @@ async def test_an_image_volume_that_cannot_be_had(rig, pod_of):
             "Fake/Upper",
             "InvalidImageName",
             "InspectFailed",
-            'Failed to apply default image tag "Fake/Upper": couldn\'t parse image name "Fake/Upper": invalid reference format: repository name (Fake/Upper) must be lowercase',
+            (
+                'Failed to apply default image tag "Fake/Upper": couldn\'t parse image name "Fake/Upper": '
+                "invalid reference format: repository name (Fake/Upper) must be lowercase"
+            ),
         ),
         (
             "fake/x",
@@ -423,58 +440,64 @@ async def test_an_image_volume_that_cannot_be_had(rig, pod_of):
         ),
     ],
 )
-async def test_images_in_words(rig, pod_of, image, reason, event, message):
+async def test_image_errors_record_kubelet_compatible_events(
+    harness, pod_factory, image, reason, event, message
+):
     policy = "Never" if reason == "ErrImageNeverPull" else "Always"
-    pod = pod_of({"containers": [{"name": "main", "image": image, "imagePullPolicy": policy}]})
-    await waiting(rig, pod, reason)
-    told = [
+    pod = pod_factory({"containers": [{"name": "main", "image": image, "imagePullPolicy": policy}]})
+    await run_until_waiting(harness, pod, reason)
+    events = [
         (e.type, e.reason, e.message)
-        for e in rig.notes.events
+        for e in harness.reporter.events
         if e.path == "v1/pods" and e.reason not in ("Pulling", "Scheduled")
     ]
-    assert told == [("Warning", event, message), ("Warning", "Failed", f"Error: {reason}")]
+    assert events == [("Warning", event, message), ("Warning", "Failed", f"Error: {reason}")]
 
 
-async def test_pulls_in_words(rig, pod_of):
+async def test_pull_backoff_and_success_record_kubelet_compatible_events(harness, pod_factory):
     main = {"name": "main", "image": "127.0.0.1:1/x"}
-    assert "connection refused" in await waiting(rig, pod_of({"containers": [main]}), "ErrImagePull")
+    assert "connection refused" in await run_until_waiting(
+        harness, pod_factory({"containers": [main]}), "ErrImagePull"
+    )
     await asyncio.sleep(5)
-    told = {(e.type, e.reason, e.message) for e in rig.notes.events}
-    assert ("Normal", "BackOff", 'Back-off pulling image "127.0.0.1:1/x"') in told
-    assert ("Warning", "Failed", "Error: ImagePullBackOff") in told
-    waits = rig.notes.last().container_statuses[0].state.waiting
-    assert waits.message.startswith('Back-off pulling image "127.0.0.1:1/x": ErrImagePull: ')
-    del rig.machine.pull_errors["127.0.0.1:1"]
-    await rig.until(lambda: "Pulled" in rig.notes.reasons(), seconds=60)
-    pulled = next(e.message for e in rig.notes.events if e.reason == "Pulled")
+    events = {(e.type, e.reason, e.message) for e in harness.reporter.events}
+    assert ("Normal", "BackOff", 'Back-off pulling image "127.0.0.1:1/x"') in events
+    assert ("Warning", "Failed", "Error: ImagePullBackOff") in events
+    waiting_state = harness.reporter.last().container_statuses[0].state.waiting
+    assert waiting_state.message.startswith('Back-off pulling image "127.0.0.1:1/x": ErrImagePull: ')
+    del harness.machine.pull_errors["127.0.0.1:1"]
+    await harness.until(lambda: "Pulled" in harness.reporter.reasons(), seconds=60)
+    pulled = next(e.message for e in harness.reporter.events if e.reason == "Pulled")
     assert (
-        pulled
-        == 'Successfully pulled image "127.0.0.1:1/x" in 0s (0s including waiting). Image size: 1048576 bytes.'
+        pulled == 'Successfully pulled image "127.0.0.1:1/x" in 0s (0s including waiting). '
+        "Image size: 1048576 bytes."
     )
 
 
-@pytest.mark.parametrize("away", [True, False])
-async def test_without_a_way_to_the_registry_a_pod_runs_on_what_it_had(rig, pod_of, away):
+@pytest.mark.parametrize("unreachable", [True, False])
+async def test_existing_pod_restarts_with_cached_image_only_if_registry_is_unreachable(
+    harness, pod_factory, unreachable
+):
     main = {
         "name": "main",
         "image": "example.org/x",
         "imagePullPolicy": "Always",
         "command": ["sh", "-c", "sleep 20; exit 1"],
     }
-    rig.start()
-    rig.put(pod_of({"containers": [main]}))
-    await rig.until(lambda: rig.notes.statuses and rig.notes.last().phase == "Running")
-    rig.machine.pull_errors["example.org"] = "no"
-    if away:
-        rig.machine.away.add("example.org")
-    rig.put(pod_of({"containers": [main]}, name="new", uid="uid-new"))
+    harness.start()
+    harness.put(pod_factory({"containers": [main]}))
+    await harness.until(lambda: harness.reporter.statuses and harness.reporter.last().phase == "Running")
+    harness.machine.pull_errors["example.org"] = "no"
+    if unreachable:
+        harness.machine.unreachable.add("example.org")
+    harness.put(pod_factory({"containers": [main]}, name="new", uid="uid-new"))
     await asyncio.sleep(60)
-    assert rig.notes.last("uid-new").container_statuses[0].state.waiting.reason == "ImagePullBackOff"
-    assert (rig.notes.last("uid-web").container_statuses[0].restart_count > 0) is away
+    assert harness.reporter.last("uid-new").container_statuses[0].state.waiting.reason == "ImagePullBackOff"
+    assert (harness.reporter.last("uid-web").container_statuses[0].restart_count > 0) is unreachable
 
 
 @pytest.mark.parametrize(
-    ("image", "good"),
+    ("image", "valid"),
     [
         ("busybox", True),
         ("busybox:1.36", True),
@@ -493,15 +516,15 @@ async def test_without_a_way_to_the_registry_a_pod_runs_on_what_it_had(rig, pod_
         (f"{'a' * 256}", False),
     ],
 )
-def test_image_names(image, good):
-    assert (invalid_reference_reason(image) == "") is good
+def test_image_reference_validation_accepts_only_valid_names(image, valid):
+    assert (invalid_reference_reason(image) == "") is valid
 
 
-# --- Security ---------------------------------------------------------------------------------
+# Security.
 
 
 @pytest.mark.parametrize(
-    ("own", "general", "wanted"),
+    ("container_context", "pod_context", "expected"),
     [
         ({}, {}, {"seccomp": "unconfined", "user": "", "groups": ()}),
         (
@@ -539,44 +562,47 @@ def test_image_names(image, good):
         ({}, {"appArmorProfile": {"type": "Unconfined"}}, {"apparmor": "unconfined"}),
     ],
 )
-async def test_security(rig, pod_of, own, general, wanted):
-    main = {"name": "main", "securityContext": own}
-    await running(rig, pod_of({"securityContext": general, "containers": [main]}))
-    security = spec_of(rig).security
-    for name, value in wanted.items():
-        text = value.format(data=rig.folder) if isinstance(value, str) else value
+async def test_security_context_is_translated_into_runtime_settings(
+    harness, pod_factory, container_context, pod_context, expected
+):
+    main = {"name": "main", "securityContext": container_context}
+    await run_pod(harness, pod_factory({"securityContext": pod_context, "containers": [main]}))
+    security = spec_of(harness).security
+    for name, value in expected.items():
+        text = value.format(data=harness.folder) if isinstance(value, str) else value
         assert getattr(security, name) == text, name
 
 
 @pytest.mark.parametrize(
-    ("spec", "wanted"),
+    ("spec", "expected"),
     [
         ({"hostPID": True}, {"pid_of": "host"}),
         ({"hostIPC": True}, {"ipc_of": "host"}),
         ({"hostNetwork": True}, {"netns": "", "hostname": ""}),
     ],
 )
-async def test_namespaces_of_the_node(rig, pod_of, spec, wanted):
-    await running(rig, pod_of(spec))
-    assert {name: getattr(spec_of(rig), name) for name in wanted} == wanted
+async def test_host_pid_ipc_and_network_use_host_namespaces(harness, pod_factory, spec, expected):
+    await run_pod(harness, pod_factory(spec))
+    assert {name: getattr(spec_of(harness), name) for name in expected} == expected
 
 
-async def test_shared_processes(rig, pod_of):
-    await running(
-        rig, pod_of({"shareProcessNamespace": True, "containers": [{"name": "one"}, {"name": "two"}]})
+async def test_share_process_namespace_joins_pid_namespace_of_first_container(harness, pod_factory):
+    await run_pod(
+        harness,
+        pod_factory({"shareProcessNamespace": True, "containers": [{"name": "one"}, {"name": "two"}]}),
     )
-    first = rig.containers(name="one")[0]
-    assert spec_of(rig, "one").pid_of == ""
-    assert spec_of(rig, "two").pid_of == first.id
+    first = harness.containers(name="one")[0]
+    assert spec_of(harness, "one").pid_of == ""
+    assert spec_of(harness, "two").pid_of == first.id
 
 
-def test_out_of_memory_scores(pod_of):
+def test_oom_score_adjustment_follows_memory_request_and_priority(pod_factory):
     small = {"requests": {"memory": "1Gi"}}
     spec = {
         "initContainers": [{"name": "side", "restartPolicy": "Always"}, {"name": "init"}],
         "containers": [{"name": "main", "resources": small}],
     }
-    pod = pod_of(spec)
+    pod = pod_factory(spec)
     scores = {
         c.name: limits_of(pod, c, node_memory=4 << 30).oom_score_adj
         for c in (*pod.spec.init_containers, *pod.spec.containers)
@@ -586,53 +612,57 @@ def test_out_of_memory_scores(pod_of):
     assert limits_of(critical, pod.spec.containers[0], node_memory=4 << 30).oom_score_adj == -997
 
 
-async def test_a_runtime_class_that_the_node_does_not_have(rig, pod_of):
+async def test_unknown_runtime_class_handler_fails_pod_sandbox_creation(harness, pod_factory):
     tree = {"metadata": {"name": "odd", "resourceVersion": "1"}, "handler": "nosuch"}
-    rig.cache.runtime_classes.set(msgspec.convert(tree, node_v1.RuntimeClass))
-    rig.start()
-    rig.put(pod_of({"runtimeClassName": "odd"}))
-    await rig.until(lambda: "FailedCreatePodSandBox" in rig.notes.reasons())
+    harness.cache.runtime_classes.set(msgspec.convert(tree, node_v1.RuntimeClass))
+    harness.start()
+    harness.put(pod_factory({"runtimeClassName": "odd"}))
+    await harness.until(lambda: "FailedCreatePodSandBox" in harness.reporter.reasons())
     await asyncio.sleep(1)
-    state = rig.notes.last().container_statuses[0].state.waiting
-    why = 'failed to get sandbox runtime: no runtime for "nosuch" is configured'
-    assert (state.reason, state.message) == ("ContainerCreating", f"Failed to create pod sandbox: {why}")
-    assert len(rig.notes.reasons("v1/pods")) < 6
+    state = harness.reporter.last().container_statuses[0].state.waiting
+    cause = 'failed to get sandbox runtime: no runtime for "nosuch" is configured'
+    assert (state.reason, state.message) == ("ContainerCreating", f"Failed to create pod sandbox: {cause}")
+    assert len(harness.reporter.reasons("v1/pods")) < 6
 
 
-async def test_pod_is_reported_ready_again_after_an_image_change(rig, pod_of):
-    await running(rig, pod_of())
-    reports = rig.notes.statuses["uid-web"]
+async def test_pod_is_reported_ready_again_after_an_image_change(harness, pod_factory):
+    await run_pod(harness, pod_factory())
+    reports = harness.reporter.statuses["uid-web"]
     reports.clear()
-    rig.put(pod_of({"containers": [{"name": "main", "image": "fake/slow"}]}, generation=2))
-    await rig.until(lambda: reports and reports[-1].container_statuses[0].restart_count == 1)
-    await rig.until(lambda: reports[-1].container_statuses[0].ready)
+    harness.put(pod_factory({"containers": [{"name": "main", "image": "fake/slow"}]}, generation=2))
+    await harness.until(lambda: reports and reports[-1].container_statuses[0].restart_count == 1)
+    await harness.until(lambda: reports[-1].container_statuses[0].ready)
     assert reports[-1].container_statuses[0].restart_count == 1
 
 
-async def test_a_trust_bundle_is_waited_for_and_followed(rig, pod_of):
-    chosen = {"signerName": "a.io/b", "labelSelector": {"matchLabels": {"live": "yes"}}, "path": "ca"}
+async def test_cluster_trust_bundle_volume_waits_for_bundle_and_follows_updates(harness, pod_factory):
+    selected = {"signerName": "a.io/b", "labelSelector": {"matchLabels": {"live": "yes"}}, "path": "ca"}
     sources = [
-        {"clusterTrustBundle": each} for each in (chosen, {"name": "x", "optional": True, "path": "none"})
+        {"clusterTrustBundle": each} for each in (selected, {"name": "x", "optional": True, "path": "none"})
     ]
-    pod = pod_of({"volumes": [{"name": "v", "projected": {"sources": sources}}]})
-    folder = PodFolder.of(rig.config().pods_dir, pod).volume("v")
+    pod = pod_factory({"volumes": [{"name": "v", "projected": {"sources": sources}}]})
+    folder = PodFolder.of(harness.config().pods_dir, pod).volume("v")
 
     def publish(anchors, signer="a.io/b", live="yes"):
         meta = meta_v1.ObjectMeta(name=anchors, labels={"live": live})
-        rig.cache.trust_bundles.set(TrustBundle(metadata=meta, signer_name=signer, anchors=tuple(anchors)))
+        harness.cache.trust_bundles.set(
+            TrustBundle(metadata=meta, signer_name=signer, anchors=tuple(anchors))
+        )
 
     publish("8", signer="a.io/c")
     publish("9", live="no")
-    rig.start()
-    rig.put(pod)
-    await rig.until(lambda: "FailedMount" in rig.notes.reasons())
+    harness.start()
+    harness.put(pod)
+    await harness.until(lambda: "FailedMount" in harness.reporter.reasons())
     publish("12")
-    await rig.until(lambda: rig.notes.last().phase == "Running")
+    await harness.until(lambda: harness.reporter.last().phase == "Running")
     publish("23")
-    await rig.until(lambda: (folder / "ca").read_text() == "123")
+    await harness.until(lambda: (folder / "ca").read_text() == "123")
     assert not (folder / "none").read_text()
 
 
-async def test_a_host_name_that_linux_would_refuse_is_explained(rig, pod_of):
-    pod = pod_of({"hostname": "x" * 60, "subdomain": "sub", "setHostnameAsFQDN": True})
-    assert "is too long (64 characters is the max" in await waiting(rig, pod, "CreateContainerConfigError")
+async def test_overlong_fqdn_hostname_reports_configuration_error(harness, pod_factory):
+    pod = pod_factory({"hostname": "x" * 60, "subdomain": "sub", "setHostnameAsFQDN": True})
+    assert "is too long (64 characters is the max" in await run_until_waiting(
+        harness, pod, "CreateContainerConfigError"
+    )

@@ -1,4 +1,4 @@
-"""The plan for one pod: tables, and properties that hold whatever is found."""
+"""Test the pure planning function for one pod, with example cases and property-based tests."""
 
 import msgspec
 import pytest
@@ -29,11 +29,11 @@ from edgekube.node.pod.state import (
 )
 from edgekube.node.probes.state import Health
 from edgekube.runtime.base import ContainerInfo, ContainerPhase
-from tests.support.node.rig import make_pod
+from tests.support.node.kubelet_harness import make_pod
 
 NOW = 1_700_000_000.0
 BOOT = "boot-1"
-PLACE = Attachment("uid-web", "/run/netns/x", "10.244.0.5", "")
+ATTACHMENT = Attachment("uid-web", "/run/netns/x", "10.244.0.5", "")
 
 
 def container(name="main", attempt=0, phase=ContainerPhase.RUNNING, *, code=0, boot=BOOT, ended=NOW - 1):
@@ -55,17 +55,17 @@ def container(name="main", attempt=0, phase=ContainerPhase.RUNNING, *, code=0, b
     )
 
 
-def ready(**more):
-    return WorkerState(attachment=PLACE, volumes_ready=True, **more)
+def ready_state(**fields):
+    return WorkerState(attachment=ATTACHMENT, volumes_ready=True, **fields)
 
 
-def look(pod, *containers, memory=None, now=NOW):
+def plan_pod(pod, *containers, state=None, now=NOW):
     observed = ObservedPod(containers=containers, node_ip="10.0.0.1", boot_id=BOOT)
-    return plan(pod, observed, memory or ready(), now)
+    return plan(pod, observed, state or ready_state(), now)
 
 
 START = [EnsureImage("main"), CreateContainer("main", 0)]
-AGAIN = [EnsureImage("main"), CreateContainer("main", 1)]
+RESTART = [EnsureImage("main"), CreateContainer("main", 1)]
 EXITED = ContainerPhase.EXITED
 
 
@@ -73,118 +73,136 @@ EXITED = ContainerPhase.EXITED
     ("policy", "containers", "memory", "steps"),
     [
         ("Always", (), WorkerState(), [AttachNetwork()]),
-        ("Always", (), WorkerState(attachment=PLACE), [MakeVolumes()]),
-        ("Always", (), ready(), START),
-        ("Always", (container(phase=ContainerPhase.CREATED),), ready(), [RunContainer("main", "main-0")]),
-        ("Always", (container(),), ready(), []),
-        ("Always", (container(phase=EXITED, code=1),), ready(), AGAIN),
-        ("Always", (container(phase=EXITED),), ready(), AGAIN),
-        ("Always", (container(phase=EXITED, code=1),), ready(restarts={"main": Restart(10, NOW - 20)}), []),
+        ("Always", (), WorkerState(attachment=ATTACHMENT), [MakeVolumes()]),
+        ("Always", (), ready_state(), START),
+        (
+            "Always",
+            (container(phase=ContainerPhase.CREATED),),
+            ready_state(),
+            [RunContainer("main", "main-0")],
+        ),
+        ("Always", (container(),), ready_state(), []),
+        ("Always", (container(phase=EXITED, code=1),), ready_state(), RESTART),
+        ("Always", (container(phase=EXITED),), ready_state(), RESTART),
+        (
+            "Always",
+            (container(phase=EXITED, code=1),),
+            ready_state(restarts={"main": Restart(10, NOW - 20)}),
+            [],
+        ),
         (
             "Always",
             (container(phase=EXITED, code=1, ended=NOW - 11),),
-            ready(restarts={"main": Restart(10, NOW - 20)}),
-            AGAIN,
+            ready_state(restarts={"main": Restart(10, NOW - 20)}),
+            RESTART,
         ),
-        ("OnFailure", (container(phase=EXITED, code=1),), ready(), AGAIN),
+        ("OnFailure", (container(phase=EXITED, code=1),), ready_state(), RESTART),
         (
             "OnFailure",
             (container(phase=EXITED),),
-            ready(),
+            ready_state(),
             [RemoveVolumes(everything=False), DetachNetwork()],
         ),
-        ("OnFailure", (container(phase=EXITED),), ready(replace={"main-0"}), AGAIN),
+        ("OnFailure", (container(phase=EXITED),), ready_state(replace={"main-0"}), RESTART),
         (
             "Never",
             (container(phase=EXITED, code=1),),
-            ready(),
+            ready_state(),
             [RemoveVolumes(everything=False), DetachNetwork()],
         ),
-        ("Never", (container(phase=EXITED, code=1),), ready(detached=True, volumes_removed=True), []),
-        ("Always", (container(phase=ContainerPhase.CREATED, boot="boot-0"),), ready(), AGAIN),
+        ("Never", (container(phase=EXITED, code=1),), ready_state(detached=True, volumes_removed=True), []),
+        ("Always", (container(phase=ContainerPhase.CREATED, boot="boot-0"),), ready_state(), RESTART),
         ("Always", (container(phase=ContainerPhase.CREATED, boot=BOOT),), WorkerState(), [AttachNetwork()]),
         (
             "Always",
             (container(attempt=0, phase=EXITED), container(attempt=1, phase=EXITED)),
-            ready(),
+            ready_state(),
             [RemoveContainer("main-0", log=True), EnsureImage("main"), CreateContainer("main", 2)],
         ),
         (
             "Always",
             (),
-            ready(failures={"main": Failure(reason="x", message="", at=NOW, retry_at=NOW + 5)}),
+            ready_state(failures={"main": Failure(reason="x", message="", at=NOW, retry_at=NOW + 5)}),
             [],
         ),
-        ("Always", (), ready(attempts={"main": 4}), [EnsureImage("main"), CreateContainer("main", 5)]),
-        ("Always", (container(),), ready(volumes_stale=True), [MakeVolumes()]),
-        ("Always", (container(),), ready(volumes_refresh_at=NOW), [MakeVolumes()]),
+        ("Always", (), ready_state(attempts={"main": 4}), [EnsureImage("main"), CreateContainer("main", 5)]),
+        ("Always", (container(),), ready_state(volumes_stale=True), [MakeVolumes()]),
+        ("Always", (container(),), ready_state(volumes_refresh_at=NOW), [MakeVolumes()]),
     ],
 )
-def test_next_steps(pod_of, policy, containers, memory, steps):
-    assert list(look(pod_of({"restartPolicy": policy}), *containers, memory=memory).steps) == steps
+def test_next_actions_for_a_pod_are_derived_from_its_observed_state(
+    pod_factory, policy, containers, memory, steps
+):
+    assert list(plan_pod(pod_factory({"restartPolicy": policy}), *containers, state=memory).steps) == steps
 
 
-def test_after_a_reboot_a_pod_starts_from_the_beginning(pod_of):
+def test_init_containers_and_sidecars_are_scheduled_to_run_again_after_a_reboot(pod_factory):
     probe = {"exec": {"command": ["true"]}}
     inits = [{"name": "init"}, {"name": "vpn", "restartPolicy": "Always", "startupProbe": probe}]
-    pod = pod_of({"initContainers": inits})
+    pod = pod_factory({"initContainers": inits})
     before = [
         container("init", phase=EXITED, boot="boot-0"),
         container("vpn", phase=ContainerPhase.CREATED, boot="boot-0"),
         container(phase=ContainerPhase.CREATED, boot="boot-0"),
     ]
-    first = look(pod, *before)
+    first = plan_pod(pod, *before)
     assert first.steps == (EnsureImage("init"), CreateContainer("init", 1))
     assert first.status.phase == "Pending"
     assert {c.type: c.status for c in first.status.conditions}["Initialized"] == "False"
     before.append(container("init", 1, phase=EXITED))
-    assert look(pod, *before).steps == (EnsureImage("vpn"), CreateContainer("vpn", 1))
+    assert plan_pod(pod, *before).steps == (EnsureImage("vpn"), CreateContainer("vpn", 1))
     before.append(container("vpn", 1))
-    assert look(pod, *before).steps == (), "the sidecar's startup probe is waited for"
-    started = ready(health={"vpn-1": Health(started=True)})
-    assert look(pod, *before, memory=started).steps == tuple(AGAIN)
+    assert plan_pod(pod, *before).steps == (), "the plan must wait for the sidecar's startup probe"
+    started = ready_state(health={"vpn-1": Health(started=True)})
+    assert plan_pod(pod, *before, state=started).steps == tuple(RESTART)
 
 
-def test_what_had_succeeded_before_a_reboot_is_not_done_again(pod_of):
-    pod = pod_of({"restartPolicy": "OnFailure", "initContainers": [{"name": "init"}]})
+def test_pod_that_succeeded_before_reboot_is_not_rerun(pod_factory):
+    pod = pod_factory({"restartPolicy": "OnFailure", "initContainers": [{"name": "init"}]})
     done = [container(name, phase=EXITED, boot="boot-0") for name in ("init", "main")]
-    assert look(pod, *done).status.phase == "Succeeded"
-    # Podman 5 shows what a power cut ended as exited with 0, at no time.
-    cut = container(phase=EXITED, boot="boot-0", ended=0.0)
-    assert look(pod, done[0], cut).steps == (EnsureImage("init"), CreateContainer("init", 1))
+    assert plan_pod(pod, *done).status.phase == "Succeeded"
+    # Podman 5 reports a container that a power cut killed with exit code 0 and no finish time.
+    interrupted = container(phase=EXITED, boot="boot-0", ended=0.0)
+    assert plan_pod(pod, done[0], interrupted).steps == (EnsureImage("init"), CreateContainer("init", 1))
 
 
 @pytest.mark.parametrize(
     ("phase", "restarts"), [(ContainerPhase.CREATED, 1), (ContainerPhase.RUNNING, 2), (EXITED, 2)]
 )
-def test_a_restart_counts_once_the_container_has_started(pod_of, phase, restarts):
-    status = look(pod_of(), container(attempt=1, phase=EXITED), container(attempt=2, phase=phase)).status
+def test_restart_count_increases_only_after_container_starts(pod_factory, phase, restarts):
+    status = plan_pod(
+        pod_factory(), container(attempt=1, phase=EXITED), container(attempt=2, phase=phase)
+    ).status
     assert status.container_statuses[0].restart_count == restarts
 
 
-def test_when_to_look_again(pod_of):
-    back_off = look(
-        pod_of(), container(phase=EXITED, code=1), memory=ready(restarts={"main": Restart(40, NOW - 60)})
+def test_pod_is_synced_again_when_its_backoff_ends_or_its_volumes_need_a_refresh(pod_factory):
+    back_off = plan_pod(
+        pod_factory(),
+        container(phase=EXITED, code=1),
+        state=ready_state(restarts={"main": Restart(40, NOW - 60)}),
     )
-    assert back_off.again == 39
-    assert [notice.reason for notice in back_off.notices] == ["BackOff"]
-    refresh = look(pod_of(), container(), memory=ready(volumes_refresh_at=NOW + 100))
-    assert refresh.again == 100
-    assert look(pod_of(), container()).again is None
+    assert back_off.requeue_after == 39
+    assert [notice.reason for notice in back_off.events] == ["BackOff"]
+    refresh = plan_pod(pod_factory(), container(), state=ready_state(volumes_refresh_at=NOW + 100))
+    assert refresh.requeue_after == 100
+    assert plan_pod(pod_factory(), container()).requeue_after is None
 
 
-def test_the_order_of_an_end(pod_of):
-    pod = pod_of(
+def test_pod_deletion_stops_app_containers_then_sidecars_then_cleans_up(pod_factory):
+    pod = pod_factory(
         {"initContainers": [{"name": name, "restartPolicy": "Always"} for name in ("side", "late")]},
         deletionTimestamp="2023-11-14T22:14:00Z",
     )
-    (first,) = look(pod, container(), container("side"), container("late")).steps
+    (first,) = plan_pod(pod, container(), container("side"), container("late")).steps
     assert isinstance(first, StopContainers)
-    turns = {target.container: target.turn for target in first.targets}
-    assert turns == {"main": 0, "late": 1, "side": 2}
-    (second,) = look(pod, container(phase=EXITED), container("side"), container("late", phase=EXITED)).steps
+    stop_orders = {target.container: target.stop_order for target in first.targets}
+    assert stop_orders == {"main": 0, "late": 1, "side": 2}
+    (second,) = plan_pod(
+        pod, container(phase=EXITED), container("side"), container("late", phase=EXITED)
+    ).steps
     assert [target.container for target in second.targets] == ["side"]
-    rest = look(
+    rest = plan_pod(
         pod, container(phase=EXITED), container("side", phase=EXITED), container("late", phase=EXITED)
     ).steps
     assert [type(step) for step in rest] == [
@@ -227,9 +245,11 @@ def test_the_order_of_an_end(pod_of):
         ),
     ],
 )
-def test_a_deleted_pod_has_a_last_phase(pod_of, found, phase, ran):
-    pod = pod_of({"containers": [{"name": "a"}, {"name": "b"}]}, deletionTimestamp="2023-11-14T22:14:00Z")
-    status = look(pod, *found, memory=ready(status=core_v1.PodStatus(phase="Pending"))).status
+def test_deleted_pod_gets_terminal_phase(pod_factory, found, phase, ran):
+    pod = pod_factory(
+        {"containers": [{"name": "a"}, {"name": "b"}]}, deletionTimestamp="2023-11-14T22:14:00Z"
+    )
+    status = plan_pod(pod, *found, state=ready_state(status=core_v1.PodStatus(phase="Pending"))).status
     assert status.phase == phase
     assert [
         one.state.terminated.reason != "ContainerStatusUnknown" for one in status.container_statuses
@@ -238,35 +258,35 @@ def test_a_deleted_pod_has_a_last_phase(pod_of, found, phase, ran):
 
 @pytest.mark.parametrize(
     ("image", "memory", "steps"),
-    [("fake/sleep", "1Mi", []), ("fake/other", "1Mi", AGAIN), ("fake/sleep", "2Mi", AGAIN)],
+    [("fake/sleep", "1Mi", []), ("fake/other", "1Mi", RESTART), ("fake/sleep", "2Mi", RESTART)],
 )
-def test_no_back_off_holds_up_another_image_or_other_resources(pod_of, image, memory, steps):
-    pod = pod_of(
+def test_image_or_resource_change_skips_restart_backoff(pod_factory, image, memory, steps):
+    pod = pod_factory(
         {"containers": [{"name": "main", "image": image, "resources": {"limits": {"memory": memory}}}]}
     )
-    state = ready(
+    state = ready_state(
         restarts={"main": Restart(300, NOW - 10)},
         granted={"main": pod.spec.containers[0].resources},
         applied={"main-0": core_v1.ResourceRequirements(limits={"memory": "1Mi"})},
     )
-    made = look(pod, container(phase=EXITED, code=137), memory=state)
-    assert list(made.steps) == steps
-    assert (made.status.container_statuses[0].state.waiting is None) == bool(steps)
+    pod_plan = plan_pod(pod, container(phase=EXITED, code=137), state=state)
+    assert list(pod_plan.steps) == steps
+    assert (pod_plan.status.container_statuses[0].state.waiting is None) == bool(steps)
 
 
-def test_a_terminal_pod_never_runs_again(pod_of):
+def test_terminal_pod_never_runs_again(pod_factory):
     status = core_v1.PodStatus(phase="Succeeded")
-    pod = msgspec.structs.replace(pod_of({"restartPolicy": "Never"}), status=status)
-    made = look(pod, memory=WorkerState())
-    assert not any(isinstance(step, CreateContainer | AttachNetwork) for step in made.steps)
-    assert made.status == status
+    pod = msgspec.structs.replace(pod_factory({"restartPolicy": "Never"}), status=status)
+    pod_plan = plan_pod(pod, state=WorkerState())
+    assert not any(isinstance(step, CreateContainer | AttachNetwork) for step in pod_plan.steps)
+    assert pod_plan.status == status
 
 
 PHASES = st.sampled_from([ContainerPhase.CREATED, ContainerPhase.RUNNING, ContainerPhase.EXITED])
 
 
 @st.composite
-def worlds(draw):
+def pod_states(draw):
     names = draw(st.lists(st.sampled_from(["init", "side", "one", "two"]), unique=True))
     found = []
     for name in names:
@@ -281,7 +301,7 @@ def worlds(draw):
             )
             for number in attempts
         ]
-    memory = draw(st.sampled_from([WorkerState, ready]))()
+    memory = draw(st.sampled_from([WorkerState, ready_state]))()
     if draw(st.booleans()):
         memory.restarts = {name: Restart(10 * 2 ** draw(st.integers(0, 5)), NOW - 5) for name in names}
     if draw(st.booleans()):
@@ -292,9 +312,9 @@ def worlds(draw):
 
 
 @settings(max_examples=300, deadline=None)
-@given(worlds())
-def test_whatever_is_found(world):
-    policy, found, memory, deleted = world
+@given(pod_states())
+def test_next_actions_for_a_pod_are_deterministic_and_safe_for_any_observed_state(pod_state):
+    policy, found, memory, deleted = pod_state
     spec = {
         "restartPolicy": policy,
         "initContainers": [{"name": "init"}, {"name": "side", "restartPolicy": "Always"}],
@@ -302,29 +322,33 @@ def test_whatever_is_found(world):
     }
     meta = {"deletionTimestamp": "2023-11-14T22:14:00Z"} if deleted else {}
     pod = make_pod(spec, **meta)
-    made = look(pod, *found, memory=memory)
-    assert made == look(pod, *found, memory=memory), "a plan depends on nothing else"
+    pod_plan = plan_pod(pod, *found, state=memory)
+    assert pod_plan == plan_pod(pod, *found, state=memory), "the plan must depend only on its arguments"
     newest = {}
     for info in found:
         name = info.labels[container_labels.CONTAINER_NAME]
         attempt = int(info.labels[container_labels.ATTEMPT])
         if attempt >= newest.get(name, (-1, None))[0]:
             newest[name] = (attempt, info)
-    for step in made.steps:
+    for step in pod_plan.steps:
         if isinstance(step, CreateContainer):
             attempt, info = newest.get(step.container, (-1, None))
             assert step.attempt == attempt + 1
-            assert info is None or info.phase is ContainerPhase.EXITED, "never two of one container"
+            assert info is None or info.phase is ContainerPhase.EXITED, (
+                "a container must never have two live instances"
+            )
             assert not deleted
         if isinstance(step, RunContainer):
             assert newest[step.container][1].id == step.id
             assert not deleted
         if isinstance(step, FinishWorker):
             assert not any(info.phase is ContainerPhase.RUNNING for _, info in newest.values())
-    assert made.again is None or made.again >= 0
-    if not made.steps and not deleted and made.status.phase == "Pending":
-        assert made.again is not None or any(info.phase is ContainerPhase.RUNNING for info in found)
-    running = {status.name for status in made.status.container_statuses if status.state.running}
+    assert pod_plan.requeue_after is None or pod_plan.requeue_after >= 0
+    if not pod_plan.steps and not deleted and pod_plan.status.phase == "Pending":
+        assert pod_plan.requeue_after is not None or any(
+            info.phase is ContainerPhase.RUNNING for info in found
+        )
+    running = {status.name for status in pod_plan.status.container_statuses if status.state.running}
     assert running == {name for name, (_, info) in newest.items() if info.phase is ContainerPhase.RUNNING} & {
         "one",
         "two",
@@ -332,23 +356,23 @@ def test_whatever_is_found(world):
 
 
 @given(st.lists(st.floats(0, 2000), min_size=1, max_size=30))
-def test_back_off_never_leaves_its_bounds(runs):
+def test_restart_backoff_stays_between_10_and_300_seconds(runs):
     now = NOW
-    known = None
+    previous = None
     for run in runs:
         ended = now + run
-        now = max(ended, retry_at(known, ended))
+        now = max(ended, retry_at(previous, ended))
         assert now - ended <= 300
-        fresh = after_restart(known, ended, now=now)
-        if known is not None and ended - known.since <= 600:
-            assert fresh.delay == min(known.delay * 2, 300)
+        current = after_restart(previous, ended, now=now)
+        if previous is not None and ended - previous.since <= 600:
+            assert current.delay == min(previous.delay * 2, 300)
         else:
-            assert fresh.delay == 10
-        known = fresh
+            assert current.delay == 10
+        previous = current
 
 
 @pytest.mark.parametrize(
-    ("resources", "wanted"),
+    ("resources", "expected"),
     [
         ([{}], "BestEffort"),
         ([{"limits": {"cpu": "1", "memory": "1Gi"}}], "Guaranteed"),
@@ -365,6 +389,6 @@ def test_back_off_never_leaves_its_bounds(runs):
         ([{"limits": {"example.com/gpu": "1"}}], "BestEffort"),
     ],
 )
-def test_qos(pod_of, resources, wanted):
+def test_qos_class_is_derived_from_requests_and_limits(pod_factory, resources, expected):
     containers = [{"name": f"c{number}", "resources": item} for number, item in enumerate(resources)]
-    assert qos_class(pod_of({"containers": containers})) == wanted
+    assert qos_class(pod_factory({"containers": containers})) == expected

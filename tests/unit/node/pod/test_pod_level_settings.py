@@ -1,4 +1,4 @@
-"""What concerns all containers of a pod: RestartAllContainers, resources of the pod itself, its hostname."""
+"""Test pod-wide settings: RestartAllContainers, pod-level resources and the hostname."""
 
 import asyncio
 
@@ -23,15 +23,15 @@ def fails_once(after, then="sleep infinity", policy="Never"):
     }
 
 
-def restarts(rig):
-    status = rig.notes.last()
+def restarts(harness):
+    status = harness.reporter.last()
     return {
         one.name: one.restart_count for one in (*status.init_container_statuses, *status.container_statuses)
     }
 
 
 @pytest.mark.parametrize(
-    ("inits", "mains", "of_main"),
+    ("inits", "mains", "main_restarts"),
     [
         ([], [fails_once(0)], 1),
         ([], [fails_once(5, policy="Always")], 1),
@@ -40,12 +40,14 @@ def restarts(rig):
     ],
     ids=["at once", "later", "sidecar", "init"],
 )
-async def test_one_exit_restarts_all_containers_once(rig, pod_of, inits, mains, of_main):
-    # Being killed matches this rule, too.
+async def test_restart_all_containers_rule_restarts_pod_containers_once(
+    harness, pod_factory, inits, mains, main_restarts
+):
+    # A container that is killed for the restart also matches this rule.
     on_any = [{"action": "RestartAllContainers", "exitCodes": {"operator": "NotIn", "values": [0]}}]
     await running(
-        rig,
-        pod_of(
+        harness,
+        pod_factory(
             {
                 "restartPolicy": "Never",
                 "volumes": [{"name": "work", "emptyDir": {}}],
@@ -62,55 +64,60 @@ async def test_one_exit_restarts_all_containers_once(rig, pod_of, inits, mains, 
         ),
     )
     await asyncio.sleep(10)
-    await rig.stop()
-    rig.start()
+    await harness.stop()
+    harness.start()
     await asyncio.sleep(15)
-    assert restarts(rig) == {"init": 1, "side": 1, "source": 1, "main": of_main}
-    assert (condition(rig, "Ready").status, condition(rig, "AllContainersRestarting").status) == (
+    assert restarts(harness) == {"init": 1, "side": 1, "source": 1, "main": main_restarts}
+    assert (condition(harness, "Ready").status, condition(harness, "AllContainersRestarting").status) == (
         "True",
         "False",
     )
-    assert len({status.pod_ip for status in rig.notes.statuses["uid-web"]} - {""}) == 1
+    assert len({status.pod_ip for status in harness.reporter.statuses["uid-web"]} - {""}) == 1
 
 
-def spec_of(rig):
-    return next(iter(rig.machine.containers.values())).spec
+def spec_of(harness):
+    return next(iter(harness.machine.containers.values())).spec
 
 
-async def test_containers_inherit_the_limits_of_their_pod_and_follow_its_resize(rig, pod_of):
+async def test_containers_inherit_the_limits_of_their_pod_and_follow_its_resize(harness, pod_factory):
     def sized(resources):
         env = [{"name": "MEMORY", "valueFrom": {"resourceFieldRef": {"resource": "limits.memory"}}}]
-        return pod_of({"resources": resources, "containers": [{"name": "main", "env": env}]})
+        return pod_factory({"resources": resources, "containers": [{"name": "main", "env": env}]})
 
-    await running(rig, sized(SMALL))
-    assert (spec_of(rig).limits.memory, spec_of(rig).env["MEMORY"]) == (128 << 20, str(128 << 20))
-    assert (rig.notes.last().qos_class, msgspec.to_builtins(main(rig).resources)) == ("Burstable", {})
-    await rig.stop()
-    await running(rig, sized(LARGE))
-    await rig.until(lambda: "ResizeCompleted" in rig.notes.reasons())
-    status = rig.notes.last()
+    await running(harness, sized(SMALL))
+    assert (spec_of(harness).limits.memory, spec_of(harness).env["MEMORY"]) == (128 << 20, str(128 << 20))
+    assert (harness.reporter.last().qos_class, msgspec.to_builtins(main(harness).resources)) == (
+        "Burstable",
+        {},
+    )
+    await harness.stop()
+    await running(harness, sized(LARGE))
+    await harness.until(lambda: "ResizeCompleted" in harness.reporter.reasons())
+    status = harness.reporter.last()
     assert (msgspec.to_builtins(status.resources), status.allocated_resources) == (LARGE, LARGE["requests"])
-    assert (spec_of(rig).limits.memory, main(rig).restart_count) == (256 << 20, 0)
+    assert (spec_of(harness).limits.memory, main(harness).restart_count) == (256 << 20, 0)
 
-    rig.put(sized({part: {**LARGE[part], "memory": "1"} for part in LARGE}))
-    await rig.until(lambda: "ResizeError" in rig.notes.reasons())
-    assert "below current usage" in condition(rig, "PodResizeInProgress").message
-    assert rig.notes.last().resources == status.resources
+    harness.put(sized({part: {**LARGE[part], "memory": "1"} for part in LARGE}))
+    await harness.until(lambda: "ResizeError" in harness.reporter.reasons())
+    assert "below current usage" in condition(harness, "PodResizeInProgress").message
+    assert harness.reporter.last().resources == status.resources
 
 
-async def test_a_running_init_container_is_resized(rig, pod_of):
-    rig.start()
+async def test_a_running_init_container_is_resized(harness, pod_factory):
+    harness.start()
     for size in (SMALL, LARGE):
-        rig.put(pod_of({"initContainers": [{"name": "init", "resources": size}]}))
+        harness.put(pod_factory({"initContainers": [{"name": "init", "resources": size}]}))
         await asyncio.sleep(2)
-        (status,) = rig.notes.last().init_container_statuses
+        (status,) = harness.reporter.last().init_container_statuses
         assert (msgspec.to_builtins(status.resources), status.allocated_resources) == (size, size["requests"])
-    assert spec_of(rig).limits.memory == 256 << 20
+    assert spec_of(harness).limits.memory == 256 << 20
 
 
-async def test_an_overridden_hostname_gets_no_domain(rig, pod_of):
-    await running(rig, pod_of({"hostnameOverride": "a" * 64, "subdomain": "t"}))
-    (hosts,) = (mount.source for mount in spec_of(rig).mounts if mount.target == "/etc/hosts")
+async def test_an_overridden_hostname_gets_no_domain(harness, pod_factory):
+    await running(harness, pod_factory({"hostnameOverride": "a" * 64, "subdomain": "t"}))
+    (hosts,) = (mount.source for mount in spec_of(harness).mounts if mount.target == "/etc/hosts")
     assert (
-        (rig.folder / hosts).read_text().splitlines()[-1].split()[1:] == [spec_of(rig).hostname] == ["a" * 64]
+        (harness.folder / hosts).read_text().splitlines()[-1].split()[1:]
+        == [spec_of(harness).hostname]
+        == ["a" * 64]
     )

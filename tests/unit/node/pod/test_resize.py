@@ -1,4 +1,4 @@
-"""In-place resize (KEP-1287): granted, deferred, infeasible, by restart, refused by the kernel, over restarts."""
+"""Test in-place pod resize (KEP-1287), including deferred, infeasible and failed resizes."""
 
 import json
 
@@ -14,66 +14,75 @@ pytestmark = pytest.mark.looptime
 
 
 @pytest.fixture
-def sized(pod_of):
-    """Return the maker of pods with one container of that size."""
+def sized(pod_factory):
+    """Return a function that builds a pod whose only container has the given resources."""
 
     def make(resources=SMALL, generation=1, **container):
-        pod = pod_of({"containers": [{"name": "main", "resources": resources, **container}]})
+        pod = pod_factory({"containers": [{"name": "main", "resources": resources, **container}]})
         meta = msgspec.structs.replace(pod.metadata, generation=generation)
         return msgspec.structs.replace(pod, metadata=meta)
 
     return make
 
 
-def has(rig):
-    """Return what the status says the running container has, as JSON says it."""
-    return msgspec.to_builtins(main(rig).resources)
+def reported_resources(harness):
+    """Return the resources in the running container's status, as plain JSON data."""
+    return msgspec.to_builtins(main(harness).resources)
 
 
-async def test_a_status_tells_what_containers_have(rig, sized):
-    await running(rig, sized())
-    assert has(rig) == SMALL
-    assert main(rig).allocated_resources == SMALL["requests"]
-    assert condition(rig, "PodResizePending") is None
+async def test_container_status_reports_actual_and_allocated_resources(harness, sized):
+    await running(harness, sized())
+    assert reported_resources(harness) == SMALL
+    assert main(harness).allocated_resources == SMALL["requests"]
+    assert condition(harness, "PodResizePending") is None
 
 
-async def test_a_resize_changes_the_cgroup_and_nothing_else(rig, sized):
-    await running(rig, sized())
-    (before,) = rig.containers()
-    rig.put(sized(LARGE, 2))
-    await rig.until(lambda: has(rig) == LARGE)
-    (after,) = rig.containers()
+async def test_resize_updates_limits_without_restarting_container(harness, sized):
+    await running(harness, sized())
+    (before,) = harness.containers()
+    harness.put(sized(LARGE, 2))
+    await harness.until(lambda: reported_resources(harness) == LARGE)
+    (after,) = harness.containers()
     assert (after.id, after.started_at) == (before.id, before.started_at)
-    limits = rig.machine.containers[after.id].spec.limits
+    limits = harness.machine.containers[after.id].spec.limits
     assert (limits.memory, limits.cpu_quota, limits.cpu_shares) == (256 << 20, 100_000, 204)
-    status = rig.notes.last()
-    assert (main(rig).allocated_resources, main(rig).restart_count) == (LARGE["requests"], 0)
+    status = harness.reporter.last()
+    assert (main(harness).allocated_resources, main(harness).restart_count) == (LARGE["requests"], 0)
     assert status.observed_generation == 2
-    assert condition(rig, "PodResizeInProgress") is None
+    assert condition(harness, "PodResizeInProgress") is None
     in_progress = [
-        c for s in rig.notes.statuses["uid-web"] for c in s.conditions if c.type == "PodResizeInProgress"
+        c
+        for s in harness.reporter.statuses["uid-web"]
+        for c in s.conditions
+        if c.type == "PodResizeInProgress"
     ]
     assert [(c.status, c.reason, c.observed_generation) for c in in_progress] == [("True", "", 2)]
-    told = {e.reason: e.message for e in rig.notes.events}
-    text = told["ResizeCompleted"].removeprefix("Pod resize completed: ")
+    messages = {e.reason: e.message for e in harness.reporter.events}
+    text = messages["ResizeCompleted"].removeprefix("Pod resize completed: ")
     assert json.loads(text) == {"containers": [{"name": "main", "resources": LARGE}], "generation": 2}
-    assert "ResizeStarted" in told
+    assert "ResizeStarted" in messages
 
 
-async def test_a_resource_may_say_that_it_needs_a_restart(rig, sized):
+async def test_resize_restarts_container_only_when_resize_policy_requires_it(harness, sized):
     policy = [
         {"resourceName": "memory", "restartPolicy": "RestartContainer"},
         {"resourceName": "cpu", "restartPolicy": "NotRequired"},
     ]
-    await running(rig, sized(resizePolicy=policy))
+    await running(harness, sized(resizePolicy=policy))
     more_cpu = {**SMALL, "limits": {**SMALL["limits"], "cpu": "600m"}}
-    rig.put(sized(more_cpu, 2, resizePolicy=policy))
-    await rig.until(lambda: main(rig).resources and has(rig) == more_cpu)
-    assert main(rig).restart_count == 0
-    rig.put(sized(LARGE, 3, resizePolicy=policy))
-    await rig.until(lambda: main(rig).restart_count == 1 and main(rig).resources and has(rig) == LARGE)
-    assert rig.machine.containers[rig.containers()[-1].id].spec.limits.memory == 256 << 20
-    assert any(e.message == "Container main resize requires restart" for e in rig.notes.events)
+    harness.put(sized(more_cpu, 2, resizePolicy=policy))
+    await harness.until(lambda: main(harness).resources and reported_resources(harness) == more_cpu)
+    assert main(harness).restart_count == 0
+    harness.put(sized(LARGE, 3, resizePolicy=policy))
+    await harness.until(
+        lambda: (
+            main(harness).restart_count == 1
+            and main(harness).resources
+            and reported_resources(harness) == LARGE
+        )
+    )
+    assert harness.machine.containers[harness.containers()[-1].id].spec.limits.memory == 256 << 20
+    assert any(e.message == "Container main resize requires restart" for e in harness.reporter.events)
 
 
 @pytest.mark.parametrize(
@@ -83,21 +92,21 @@ async def test_a_resource_may_say_that_it_needs_a_restart(rig, sized):
         ("5", "5Gi", f"Node didn't have enough capacity: memory, requested: {5 << 30}, capacity: "),
     ],
 )
-async def test_what_never_fits_is_infeasible(rig, sized, cpu, memory, message):
-    await running(rig, sized())
+async def test_pod_resize_beyond_node_capacity_is_infeasible(harness, sized, cpu, memory, message):
+    await running(harness, sized())
     amounts = {"cpu": cpu, "memory": memory}
-    rig.put(sized({"requests": amounts, "limits": amounts}, 2))
-    await rig.until(lambda: condition(rig, "PodResizePending"))
-    found = condition(rig, "PodResizePending")
+    harness.put(sized({"requests": amounts, "limits": amounts}, 2))
+    await harness.until(lambda: condition(harness, "PodResizePending"))
+    found = condition(harness, "PodResizePending")
     assert (found.status, found.reason) == ("True", "Infeasible")
     assert found.message.startswith(message)
     assert found.observed_generation == 2
-    assert has(rig) == SMALL
-    rig.put(sized(SMALL, 3))
-    await rig.until(lambda: condition(rig, "PodResizePending") is None)
+    assert reported_resources(harness) == SMALL
+    harness.put(sized(SMALL, 3))
+    await harness.until(lambda: condition(harness, "PodResizePending") is None)
 
 
-def test_deferred_resizes_go_by_priority_then_qos_then_age(tmp_path, pod_of):
+def test_deferred_pod_resizes_are_granted_in_order_of_priority_then_qos_class_then_age(tmp_path, pod_factory):
     def pod(name, cpu):
         amounts = {"cpu": cpu, "memory": "1Mi"}
         resources = {"requests": amounts} | ({"limits": amounts} if name == "guaranteed" else {})
@@ -105,7 +114,7 @@ def test_deferred_resizes_go_by_priority_then_qos_then_age(tmp_path, pod_of):
             "containers": [{"name": "main", "resources": resources}],
             "priority": {"high": 1, "huge": 2}.get(name),
         }
-        return pod_of(spec, name=name, uid=name)
+        return pod_factory(spec, name=name, uid=name)
 
     allocations = Allocations(tmp_path)
     granted = []
@@ -113,8 +122,8 @@ def test_deferred_resizes_go_by_priority_then_qos_then_age(tmp_path, pod_of):
     pods = {name: pod(name, "9" if name == "huge" else "2") for name in names}
 
     def fits(name):
-        room = allocations.room(name, pods.values(), {"cpu": "3", "memory": "1Gi"})
-        return room.used["cpu"] + 2000 <= room.capacity["cpu"]
+        free = allocations.free_resources(name, pods.values(), {"cpu": "3", "memory": "1Gi"})
+        return free.used["cpu"] + 2000 <= free.capacity["cpu"]
 
     pods["first"] = pod("first", "2")
     for name in names:
@@ -126,60 +135,60 @@ def test_deferred_resizes_go_by_priority_then_qos_then_age(tmp_path, pod_of):
     assert granted == ["high", "guaranteed", "older", "younger"]
 
 
-async def test_what_does_not_fit_now_is_deferred(rig, sized, pod_of):
+async def test_pod_resize_is_deferred_until_the_node_has_free_resources(harness, sized, pod_factory):
     other = {"name": "main", "resources": {"requests": {"cpu": "3"}}}
-    await running(rig, sized())
-    neighbour = pod_of({"containers": [other]}, name="other", uid="uid-other")
-    rig.put(neighbour)
-    wish = {"requests": {"cpu": "2", "memory": "64Mi"}, "limits": {"cpu": "2", "memory": "128Mi"}}
-    rig.put(sized(wish, 2))
-    await rig.until(lambda: condition(rig, "PodResizePending"))
-    found = condition(rig, "PodResizePending")
+    await running(harness, sized())
+    neighbor = pod_factory({"containers": [other]}, name="other", uid="uid-other")
+    harness.put(neighbor)
+    desired = {"requests": {"cpu": "2", "memory": "64Mi"}, "limits": {"cpu": "2", "memory": "128Mi"}}
+    harness.put(sized(desired, 2))
+    await harness.until(lambda: condition(harness, "PodResizePending"))
+    found = condition(harness, "PodResizePending")
     text = "Node didn't have enough resource: cpu, requested: 2000, used: 3000, capacity: 4000"
     assert (found.reason, found.message) == ("Deferred", text)
-    await rig.stop()
-    rig.start()
-    await rig.until(lambda: rig.now() > 1_700_000_100, seconds=200)
-    assert condition(rig, "PodResizePending").reason == "Deferred"
-    assert main(rig).allocated_resources == SMALL["requests"], (
-        "what a container was made with is on its label"
+    await harness.stop()
+    harness.start()
+    await harness.until(lambda: harness.now() > 1_700_000_100, seconds=200)
+    assert condition(harness, "PodResizePending").reason == "Deferred"
+    assert main(harness).allocated_resources == SMALL["requests"], (
+        "the original allocation must be restored from the container's label"
     )
-    rig.cache.pods.delete(key_of(neighbour))
-    await rig.until(lambda: has(rig) == wish, seconds=60)
+    harness.cache.pods.delete(key_of(neighbor))
+    await harness.until(lambda: reported_resources(harness) == desired, seconds=60)
 
 
-async def test_memory_is_not_taken_from_who_uses_it(rig, sized):
-    await running(rig, sized())
+async def test_resize_does_not_lower_memory_limit_below_current_usage(harness, sized):
+    await running(harness, sized())
     tiny = {"requests": {"cpu": "100m", "memory": "1Mi"}, "limits": {"cpu": "500m", "memory": "1Mi"}}
-    rig.put(sized(tiny, 2))
-    await rig.until(lambda: (c := condition(rig, "PodResizeInProgress")) and c.reason)
-    found = condition(rig, "PodResizeInProgress")
+    harness.put(sized(tiny, 2))
+    await harness.until(lambda: (c := condition(harness, "PodResizeInProgress")) and c.reason)
+    found = condition(harness, "PodResizeInProgress")
     text = f"attempting to set container memory limit ({1 << 20}) below current usage ({4 << 20})"
     assert (found.reason, found.message) == ("Error", text)
-    assert has(rig) == SMALL
-    assert main(rig).allocated_resources == tiny["requests"]
-    await rig.until(lambda: rig.now() > 1_700_000_400, seconds=900)
-    assert rig.notes.reasons().count("ResizeError") == 1
-    rig.put(sized(SMALL, 3))
-    await rig.until(lambda: condition(rig, "PodResizeInProgress") is None)
+    assert reported_resources(harness) == SMALL
+    assert main(harness).allocated_resources == tiny["requests"]
+    await harness.until(lambda: harness.now() > 1_700_000_400, seconds=900)
+    assert harness.reporter.reasons().count("ResizeError") == 1
+    harness.put(sized(SMALL, 3))
+    await harness.until(lambda: condition(harness, "PodResizeInProgress") is None)
 
 
-async def test_a_refusal_is_tried_again(rig, sized):
-    await running(rig, sized())
-    rig.machine.fail("update", ContainerRuntimeError("device or resource busy"))
-    rig.put(sized(LARGE, 2))
-    await rig.until(lambda: has(rig) == LARGE, seconds=60)
+async def test_pod_resize_is_retried_after_a_container_runtime_error(harness, sized):
+    await running(harness, sized())
+    harness.machine.fail("update", ContainerRuntimeError("device or resource busy"))
+    harness.put(sized(LARGE, 2))
+    await harness.until(lambda: reported_resources(harness) == LARGE, seconds=60)
 
 
-async def test_the_next_agent_goes_on_with_what_was_granted(rig, sized):
-    await running(rig, sized())
-    rig.put(sized(LARGE, 2))
-    await rig.until(lambda: has(rig) == LARGE)
-    await rig.stop()
-    rig.machine.power_off()
+async def test_granted_pod_resize_survives_a_power_cut(harness, sized):
+    await running(harness, sized())
+    harness.put(sized(LARGE, 2))
+    await harness.until(lambda: reported_resources(harness) == LARGE)
+    await harness.stop()
+    harness.machine.power_off()
     amounts = {"cpu": "5", "memory": "5Gi"}
-    rig.put(sized({"requests": amounts, "limits": amounts}, 3))
-    rig.start()
-    await rig.until(lambda: main(rig).restart_count == 1 and main(rig).state.running)
-    assert has(rig) == LARGE
-    assert condition(rig, "PodResizePending").reason == "Infeasible"
+    harness.put(sized({"requests": amounts, "limits": amounts}, 3))
+    harness.start()
+    await harness.until(lambda: main(harness).restart_count == 1 and main(harness).state.running)
+    assert reported_resources(harness) == LARGE
+    assert condition(harness, "PodResizePending").reason == "Infeasible"

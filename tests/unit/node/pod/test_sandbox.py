@@ -1,4 +1,4 @@
-"""A pod's container is created while its network is attached, and starts only afterwards."""
+"""Test that a container is created during network attachment and starts only afterward."""
 
 import asyncio
 
@@ -15,23 +15,25 @@ class SlowNetwork(MemoryPodNetwork):
         super().__init__("127.8.0.0/24")
         self.outcomes = asyncio.Queue()
 
-    async def attach(self, uid, hostname, **more):
+    async def attach(self, uid, hostname, **kwargs):
         if error := await self.outcomes.get():
             raise error
-        return await super().attach(uid, hostname, **more)
+        return await super().attach(uid, hostname, **kwargs)
 
 
 @pytest.mark.parametrize("failures", [0, 2])
-async def test_a_container_is_created_early_and_waits_for_its_network(rig, pod_of, failures):
-    rig.network = SlowNetwork()
-    rig.start()
-    rig.put(pod_of())
-    await rig.until(lambda: "Created" in rig.notes.reasons())
+async def test_container_is_created_early_but_starts_only_after_network_is_attached(
+    harness, pod_factory, failures
+):
+    harness.network = SlowNetwork()
+    harness.start()
+    harness.put(pod_factory())
+    await harness.until(lambda: "Created" in harness.reporter.reasons())
     for _ in range(failures):
-        rig.network.outcomes.put_nowait(NetworkError("policies cannot be enforced"))
+        harness.network.outcomes.put_nowait(NetworkError("policies cannot be enforced"))
     await asyncio.sleep(30)
-    assert ("FailedCreatePodSandBox" in rig.notes.reasons()) == bool(failures)
-    assert "Started" not in rig.notes.reasons()
-    rig.network.outcomes.put_nowait(None)
-    await rig.until(lambda: rig.notes.last().phase == "Running")
-    assert len(rig.machine.containers) == 1
+    assert ("FailedCreatePodSandBox" in harness.reporter.reasons()) == bool(failures)
+    assert "Started" not in harness.reporter.reasons()
+    harness.network.outcomes.put_nowait(None)
+    await harness.until(lambda: harness.reporter.last().phase == "Running")
+    assert len(harness.machine.containers) == 1

@@ -1,4 +1,4 @@
-"""HTTPS probes of a server that ends its connections itself."""
+"""Test HTTPS probes against a server that closes the connection itself."""
 
 import asyncio
 import ssl
@@ -10,7 +10,7 @@ from edgekube.node.probes.check import ProbeTarget, check
 from edgekube.testing.runtime import FakeRuntime
 
 
-async def test_an_answer_that_comes_with_the_connections_end_counts(tmp_path):
+async def test_https_probe_accepts_response_followed_by_immediate_close(tmp_path):
     now = datetime.now(UTC)
     pair = pki.issue(pki.new_authority("test", now), pki.Subject(name="pod", hosts=("pod",)), now)
     (tmp_path / "pod.pem").write_bytes(pair.certificate + pair.key)

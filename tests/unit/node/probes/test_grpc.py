@@ -1,4 +1,4 @@
-"""gRPC probes against an HTTP/2 server of another maker (h2), and against servers that are none."""
+"""Test gRPC probes against an independent HTTP/2 implementation (h2) and broken servers."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -18,28 +18,28 @@ GRPC_HEADERS = [(":status", "200"), ("content-type", "application/grpc")]
 
 @asynccontextmanager
 async def serving(handle):
-    """Serve on a free port; nothing of it is left afterwards."""
-    talks = set()
+    """Serve on a free port, yield the port, and close all connections on exit."""
+    connection_tasks = set()
 
-    async def talk(reader, writer):
-        talks.add(asyncio.current_task())
+    async def handle_connection(reader, writer):
+        connection_tasks.add(asyncio.current_task())
         try:
             with suppress(ConnectionError):
                 await handle(reader, writer)
         finally:
             writer.close()
 
-    server = await asyncio.start_server(talk, "127.0.0.1", 0)
+    server = await asyncio.start_server(handle_connection, "127.0.0.1", 0)
     async with server:
         yield server.sockets[0].getsockname()[1]
         await asyncio.sleep(0)
-        for task in talks:
+        for task in connection_tasks:
             task.cancel()
-        await asyncio.gather(*talks, return_exceptions=True)
+        await asyncio.gather(*connection_tasks, return_exceptions=True)
 
 
-def health_server(asked, reply):
-    """Keep what was asked in `asked`; `reply(connection, stream)` answers."""
+def health_server(received, reply):
+    """Return a handler that appends requests to `received` and calls `reply(connection, stream)`."""
 
     async def handle(reader, writer):
         connection = H2Connection(config=H2Configuration(client_side=False))
@@ -49,9 +49,9 @@ def health_server(asked, reply):
         while data := await reader.read(65536):
             for event in connection.receive_data(data):
                 if isinstance(event, RequestReceived):
-                    asked.append({name.decode(): value.decode() for name, value in event.headers})
+                    received.append({name.decode(): value.decode() for name, value in event.headers})
                 elif isinstance(event, DataReceived):
-                    asked.append(event.data)
+                    received.append(event.data)
                 elif isinstance(event, StreamEnded):
                     reply(connection, event.stream_id)
             writer.write(connection.data_to_send())
@@ -59,7 +59,7 @@ def health_server(asked, reply):
     return handle
 
 
-def answer(body, *, padding=None):
+def reply_with_body(body, *, padding=None):
     def reply(connection, stream):
         connection.send_headers(stream, GRPC_HEADERS)
         connection.send_data(stream, b"\x00" + len(body).to_bytes(4, "big"), pad_length=padding)
@@ -69,7 +69,12 @@ def answer(body, *, padding=None):
     return reply
 
 
-def ending(*headers):
+def reply_and_send_goaway(connection, stream):
+    reply_with_body(b"\x08\x01")(connection, stream)
+    connection.close_connection()
+
+
+def reply_with_trailers(*headers):
     return lambda connection, stream: connection.send_headers(
         stream, [*GRPC_HEADERS, *headers], end_stream=True
     )
@@ -84,22 +89,30 @@ async def probe(port, service=""):
 @pytest.mark.parametrize(
     ("reply", "success", "output"),
     [
-        (answer(b"\x08\x01"), True, "service healthy"),
-        (answer(b"\x08\x01", padding=7), True, "service healthy"),
-        (answer(b"\x08\x02"), False, 'service unhealthy (responded with "NOT_SERVING")'),
-        (answer(b""), False, 'service unhealthy (responded with "UNKNOWN")'),
+        (reply_with_body(b"\x08\x01"), True, "service healthy"),
+        (reply_with_body(b"\x08\x01", padding=7), True, "service healthy"),
+        (reply_and_send_goaway, True, "service healthy"),
+        (reply_with_body(b"\x08\x02"), False, 'service unhealthy (responded with "NOT_SERVING")'),
+        (reply_with_body(b""), False, 'service unhealthy (responded with "UNKNOWN")'),
         (
-            answer(b"\x0a\x01x"),
+            reply_with_body(b"\x0a\x01x"),
             False,
             f"{FAILED} Unavailable desc = not a HealthCheckResponse: wrong wire type",
         ),
         (
-            ending(("grpc-status", "12"), ("grpc-message", "unknown service")),
+            reply_with_trailers(("grpc-status", "12"), ("grpc-message", "unknown service")),
             False,
-            "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): unknown service",
+            (
+                "error: this server does not implement the grpc health protocol "
+                "(grpc.health.v1.Health): unknown service"
+            ),
         ),
-        (ending(("grpc-status", "14"), ("grpc-message", "busy")), False, f"{FAILED} Unavailable desc = busy"),
-        (ending(), False, f"{FAILED} Unknown desc = the stream ended without a status"),
+        (
+            reply_with_trailers(("grpc-status", "14"), ("grpc-message", "busy")),
+            False,
+            f"{FAILED} Unavailable desc = busy",
+        ),
+        (reply_with_trailers(), False, f"{FAILED} Unknown desc = the stream ended without a status"),
         (
             lambda c, s: c.reset_stream(s, 7),
             False,
@@ -107,19 +120,19 @@ async def probe(port, service=""):
         ),
     ],
 )
-async def test_what_servers_answer(reply, success, output):
+async def test_grpc_probe_maps_server_responses_to_results(reply, success, output):
     async with serving(health_server([], reply)) as port:
         found = await probe(port)
     assert (found.success, found.output) == (success, output)
 
 
 @pytest.mark.parametrize("service", ["", "readiness", "s" * 200])
-async def test_what_is_asked(service):
-    asked = []
-    async with serving(health_server(asked, answer(b"\x08\x01"))) as port:
+async def test_grpc_probe_sends_valid_health_check_request(service):
+    received = []
+    async with serving(health_server(received, reply_with_body(b"\x08\x01"))) as port:
         assert (await probe(port, service)).success
-    headers = asked[0]
-    body = b"".join(asked[1:])
+    headers = received[0]
+    body = b"".join(received[1:])
     assert headers[":path"] == "/grpc.health.v1.Health/Check"
     assert headers["content-type"] == "application/grpc"
     assert headers["user-agent"].startswith("kube-probe/")
@@ -128,7 +141,7 @@ async def test_what_is_asked(service):
     assert body[5:].endswith(service.encode())
 
 
-async def test_server_of_another_kind():
+async def test_grpc_probe_fails_against_http1_server():
     async def http1(reader, writer):
         await reader.readline()
         writer.write(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n")
@@ -139,7 +152,7 @@ async def test_server_of_another_kind():
     assert found.output.startswith(FAILED)
 
 
-async def test_a_server_that_never_comes_to_the_point():
+async def test_grpc_probe_fails_on_oversized_response():
     def reply(connection, stream):
         connection.send_headers(stream, GRPC_HEADERS)
         for _ in range(3):
@@ -150,8 +163,8 @@ async def test_a_server_that_never_comes_to_the_point():
     assert found.output == f"{FAILED} Unavailable desc = the peer sent too much data"
 
 
-async def test_nobody_listens():
-    async with serving(health_server([], ending())) as port:
+async def test_grpc_probe_reports_connection_refused():
+    async with serving(health_server([], reply_with_trailers())) as port:
         pass
     found = await probe(port)
     assert not found.success
@@ -159,7 +172,7 @@ async def test_nobody_listens():
 
 
 @pytest.mark.looptime
-async def test_a_server_that_says_nothing():
+async def test_grpc_probe_times_out_when_server_does_not_respond():
     async def silent(reader, writer):
         await asyncio.sleep(3600)
 

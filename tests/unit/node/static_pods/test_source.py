@@ -1,4 +1,4 @@
-"""Static pods and their mirrors: files, whole lives without a master, and what is refused."""
+"""Test static pod manifests, static pod lifecycles without a server, and mirror pods."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ def read(text, path="/m/web.yaml", node="pi"):
     return read_manifest(text.encode(), path=path, node=node, now=1e9)
 
 
-def test_a_manifest_becomes_the_pod_the_api_would_have():
+def test_static_pod_manifest_gets_api_defaults_and_annotations():
     pod = read(POD)
     meta = pod.metadata
     spec = pod.spec
@@ -37,7 +37,7 @@ def test_a_manifest_becomes_the_pod_the_api_would_have():
     )
 
 
-def test_the_uid_is_the_files_and_the_nodes():
+def test_static_pod_uid_depends_on_content_path_and_node():
     assert read(POD).metadata.uid == read(POD).metadata.uid
     others = {
         read(POD + "# x\n").metadata.uid,
@@ -47,7 +47,7 @@ def test_the_uid_is_the_files_and_the_nodes():
     assert len(others | {read(POD).metadata.uid}) == 4
 
 
-def test_json_is_read_too():
+def test_static_pod_manifest_can_be_json():
     tree = {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -63,13 +63,13 @@ def spec(**changes):
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected_error"),
     [
-        ("a: [", "no YAML"),
-        ("", "one Pod is wanted"),
+        ("a: [", "invalid YAML"),
+        ("", "must contain exactly one Pod"),
         (POD + "---" + POD, "2 documents"),
-        ("[1]", "one Pod is wanted"),
-        ("apiVersion: apps/v1\nkind: Deployment", "not apps/v1 Deployment"),
+        ("[1]", "must contain exactly one Pod"),
+        ("apiVersion: apps/v1\nkind: Deployment", "got apps/v1 Deployment"),
         (
             "apiVersion: v1\nkind: Pod\nspec: {containers: [{name: a, image: b}]}",
             "metadata.name: Required value",
@@ -85,168 +85,171 @@ def spec(**changes):
             spec(volumes=[{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]),
             "persistentvolumeclaims",
         ),
-        ("\x00\xff", "no YAML"),
+        ("\x00\xff", "invalid YAML"),
     ],
 )
-def test_what_is_no_static_pod_is_explained(text, words):
+def test_invalid_static_pod_manifest_gets_descriptive_error(text, expected_error):
     with pytest.raises(InvalidManifest) as caught:
         read(text)
-    assert words in str(caught.value)
+    assert expected_error in str(caught.value)
 
 
 @given(st.one_of(st.binary(max_size=60), st.text(max_size=60).map(str.encode)))
-def test_any_bytes_are_a_pod_or_refused(data):
+def test_arbitrary_bytes_as_static_pod_manifest_raise_invalid_manifest(data):
     with pytest.raises(InvalidManifest):
         read_manifest(data, path="x", node="n", now=0.0)
 
 
-# --- On the in-memory adapters ---
+# The following tests run the kubelet with in-memory fakes.
 
 pytest_looptime = pytest.mark.looptime
 
 
-def uid_of(rig, name="web-pi"):
-    return next((p.metadata.uid for p in rig.kubelet._static if p.metadata.name == name), "")
+def uid_of(harness, name="web-pi"):
+    return next((p.metadata.uid for p in harness.kubelet._static if p.metadata.name == name), "")
 
 
-def mirror_of(rig, pod, uid, **meta):
+def mirror_of(harness, pod, uid, **meta):
     annotations = {**pod.metadata.annotations, "kubernetes.io/config.mirror": pod.metadata.uid}
     fields = {"uid": uid, "annotations": annotations, "creation_timestamp": "", **meta}
     return msgspec.structs.replace(pod, metadata=msgspec.structs.replace(pod.metadata, **fields))
 
 
 @pytest_looptime
-async def test_static_pods_run_without_a_master_and_end_with_their_file(rig):
-    rig.cache.pods.synced.clear()
-    path = write(rig, "web.yaml")
-    rig.start()
-    await runs(rig)
-    assert rig.notes.mirrors == []
+async def test_static_pod_runs_without_server_and_stops_when_manifest_is_removed(harness):
+    harness.cache.pods.synced.clear()
+    path = write(harness, "web.yaml")
+    harness.start()
+    await runs(harness)
+    assert harness.reporter.mirrors == []
     path.unlink()
-    await runs(rig, 0)
-    await rig.until(lambda: not rig.containers())
-    assert not list((rig.folder / "pods").iterdir())
+    await runs(harness, 0)
+    await harness.until(lambda: not harness.containers())
+    assert not list((harness.folder / "pods").iterdir())
 
 
 @pytest_looptime
-async def test_a_restarted_agent_adopts_static_pods(rig):
-    write(rig, "web.yaml")
-    rig.start()
-    await runs(rig)
-    before = rig.containers()
-    await rig.stop()
-    rig.start()
+async def test_a_restarted_agent_adopts_static_pods(harness):
+    write(harness, "web.yaml")
+    harness.start()
+    await runs(harness)
+    before = harness.containers()
+    await harness.stop()
+    harness.start()
     await asyncio.sleep(120)
-    assert rig.containers() == before
+    assert harness.containers() == before
 
 
 @pytest_looptime
-async def test_a_changed_file_replaces_the_pod_after_the_former_has_ended(rig):
-    write(rig, "web.yaml", POD.replace("fake/sleep", "fake/stubborn"))
-    rig.start()
-    await runs(rig)
-    [old] = rig.containers()
-    write(rig, "web.yaml")
+async def test_changing_a_static_pod_manifest_starts_the_new_pod_only_after_the_old_pod_stops(harness):
+    write(harness, "web.yaml", POD.replace("fake/sleep", "fake/stubborn"))
+    harness.start()
+    await runs(harness)
+    [old] = harness.containers()
+    write(harness, "web.yaml")
     await asyncio.sleep(20)
-    assert [i.id for i in rig.containers()] == [old.id]
-    await rig.until(lambda: rig.containers() and rig.containers()[0].id != old.id, 60)
-    await runs(rig)
-    assert rig.containers()[0].image == "fake/sleep"
+    assert [i.id for i in harness.containers()] == [old.id]
+    await harness.until(lambda: harness.containers() and harness.containers()[0].id != old.id, 60)
+    await runs(harness)
+    assert harness.containers()[0].image == "fake/sleep"
 
 
 @pytest_looptime
-async def test_a_bad_file_is_told_and_the_others_go_on(rig):
-    write(rig, "bad.yaml", "kind: [")
-    write(rig, "web.yaml")
-    write(rig, "twin.yaml")
-    rig.start()
-    await runs(rig)
+async def test_invalid_manifest_is_reported_and_other_static_pods_run(harness):
+    write(harness, "bad.yaml", "kind: [")
+    write(harness, "web.yaml")
+    write(harness, "twin.yaml")
+    harness.start()
+    await runs(harness)
     await asyncio.sleep(60)
-    events = [event for event in rig.notes.events if event.reason == "InvalidManifest"]
+    events = [event for event in harness.reporter.events if event.reason == "InvalidManifest"]
     assert [event.path for event in events] == ["v1/nodes"] * 2
-    assert "bad.yaml: no YAML" in events[0].message
-    assert "web.yaml: twin.yaml has a pod of that name" in events[1].message
-    assert len(rig.containers()) == 1
-    (rig.folder / "manifests" / "twin.yaml").unlink()
-    await rig.until(
+    assert "bad.yaml: invalid YAML" in events[0].message
+    assert "web.yaml: twin.yaml already defines a pod with the same name" in events[1].message
+    assert len(harness.containers()) == 1
+    (harness.folder / "manifests" / "twin.yaml").unlink()
+    await harness.until(
         lambda: (
-            uid_of(rig) == read(POD, path=str(rig.folder / "manifests" / "web.yaml"), node="pi").metadata.uid
+            uid_of(harness)
+            == read(POD, path=str(harness.folder / "manifests" / "web.yaml"), node="pi").metadata.uid
         ),
         60,
     )
 
 
 @pytest_looptime
-async def test_the_mirror_is_asked_for_and_gets_the_status(rig):
-    write(rig, "web.yaml")
-    rig.start()
-    await rig.until(lambda: rig.notes.mirrors)
-    [pod] = rig.notes.mirrors
-    await runs(rig)
-    assert rig.notes.statuses == {}
+async def test_mirror_pod_is_requested_and_receives_static_pod_status(harness):
+    write(harness, "web.yaml")
+    harness.start()
+    await harness.until(lambda: harness.reporter.mirrors)
+    [pod] = harness.reporter.mirrors
+    await runs(harness)
+    assert harness.reporter.statuses == {}
     await asyncio.sleep(130)
-    assert len(rig.notes.mirrors) == 3
-    rig.cache.pods.set(mirror_of(rig, pod, "mirror-1"))
-    await rig.until(lambda: "mirror-1" in rig.notes.statuses)
-    assert rig.notes.last("mirror-1").phase == "Running"
-    assert len(rig.containers()) == 1
+    assert len(harness.reporter.mirrors) == 3
+    harness.cache.pods.set(mirror_of(harness, pod, "mirror-1"))
+    await harness.until(lambda: "mirror-1" in harness.reporter.statuses)
+    assert harness.reporter.last("mirror-1").phase == "Running"
+    assert len(harness.containers()) == 1
     await asyncio.sleep(130)
-    assert len(rig.notes.mirrors) == 3
+    assert len(harness.reporter.mirrors) == 3
 
 
 @pytest_looptime
-async def test_deleting_the_mirror_does_not_stop_the_pod(rig):
-    write(rig, "web.yaml")
-    rig.start()
-    await rig.until(lambda: rig.notes.mirrors)
-    pod = rig.notes.mirrors.pop()
-    mirror = mirror_of(rig, pod, "mirror-1")
-    rig.cache.pods.set(mirror)
-    await runs(rig)
-    [before] = rig.containers()
-    rig.cache.pods.set(mirror_of(rig, pod, "mirror-1", deletion_timestamp="2023-11-14T22:14:00Z"))
-    await rig.until(lambda: "mirror-1" in rig.notes.gone)
-    rig.cache.pods.delete(("default", "web-pi"))
-    await rig.until(lambda: rig.notes.mirrors)
-    rig.cache.pods.set(mirror_of(rig, pod, "mirror-2"))
-    await rig.until(lambda: "mirror-2" in rig.notes.statuses)
-    assert [i.id for i in rig.containers()] == [before.id]
-    assert pod.metadata.uid not in rig.notes.gone
+async def test_deleting_mirror_pod_does_not_stop_static_pod(harness):
+    write(harness, "web.yaml")
+    harness.start()
+    await harness.until(lambda: harness.reporter.mirrors)
+    pod = harness.reporter.mirrors.pop()
+    mirror = mirror_of(harness, pod, "mirror-1")
+    harness.cache.pods.set(mirror)
+    await runs(harness)
+    [before] = harness.containers()
+    harness.cache.pods.set(mirror_of(harness, pod, "mirror-1", deletion_timestamp="2023-11-14T22:14:00Z"))
+    await harness.until(lambda: "mirror-1" in harness.reporter.gone)
+    harness.cache.pods.delete(("default", "web-pi"))
+    await harness.until(lambda: harness.reporter.mirrors)
+    harness.cache.pods.set(mirror_of(harness, pod, "mirror-2"))
+    await harness.until(lambda: "mirror-2" in harness.reporter.statuses)
+    assert [i.id for i in harness.containers()] == [before.id]
+    assert pod.metadata.uid not in harness.reporter.gone
 
 
 @pytest_looptime
-async def test_mirrors_of_what_is_not_here_any_more_go(rig):
-    path = write(rig, "web.yaml")
-    rig.start()
-    await rig.until(lambda: rig.notes.mirrors)
-    rig.cache.pods.set(mirror_of(rig, rig.notes.mirrors[0], "mirror-1"))
-    await runs(rig)
+async def test_mirror_pod_is_deleted_when_manifest_is_removed(harness):
+    path = write(harness, "web.yaml")
+    harness.start()
+    await harness.until(lambda: harness.reporter.mirrors)
+    harness.cache.pods.set(mirror_of(harness, harness.reporter.mirrors[0], "mirror-1"))
+    await runs(harness)
     path.unlink()
-    await rig.until(lambda: "mirror-1" in rig.notes.gone)
+    await harness.until(lambda: "mirror-1" in harness.reporter.gone)
 
 
 @pytest_looptime
-async def test_hidden_files_and_folders_are_no_pods(rig):
-    write(rig, ".web.yaml.swp")
-    (rig.folder / "manifests" / "more").mkdir()
-    os.mkfifo(rig.folder / "manifests" / "pipe")
-    rig.start()
+async def test_static_pod_source_ignores_hidden_files_directories_and_fifos(harness):
+    write(harness, ".web.yaml.swp")
+    (harness.folder / "manifests" / "more").mkdir()
+    os.mkfifo(harness.folder / "manifests" / "pipe")
+    harness.start()
     await asyncio.sleep(30)
-    assert rig.containers() == []
-    assert rig.notes.reasons("v1/pods") == []
+    assert harness.containers() == []
+    assert harness.reporter.reasons("v1/pods") == []
 
 
 @pytest_looptime
-async def test_a_pod_that_calls_itself_static_is_an_ordinary_one(rig, pod_of):
-    rig.start()
-    pod = pod_of(
+async def test_api_pod_with_static_pod_annotations_gets_no_special_treatment(harness, pod_factory):
+    harness.start()
+    pod = pod_factory(
         {"containers": [{"name": "main", "resources": {"requests": {"cpu": "64"}}}]},
         annotations={"kubernetes.io/config.source": "file"},
     )
-    rig.put(pod)
-    await rig.until(lambda: "uid-web" in rig.notes.statuses and rig.notes.last().phase == "Failed")
-    assert rig.notes.last().reason == "OutOfcpu"
-    fake = pod_of(name="fake", uid="uid-fake", annotations={"kubernetes.io/config.mirror": "x"})
-    rig.put(fake)
-    await rig.until(lambda: "uid-fake" in rig.notes.gone)
-    assert rig.containers() == []
+    harness.put(pod)
+    await harness.until(
+        lambda: "uid-web" in harness.reporter.statuses and harness.reporter.last().phase == "Failed"
+    )
+    assert harness.reporter.last().reason == "OutOfcpu"
+    fake = pod_factory(name="fake", uid="uid-fake", annotations={"kubernetes.io/config.mirror": "x"})
+    harness.put(fake)
+    await harness.until(lambda: "uid-fake" in harness.reporter.gone)
+    assert harness.containers() == []

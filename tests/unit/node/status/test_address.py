@@ -1,4 +1,4 @@
-"""Which address a node goes by, and that changes are told."""
+"""Test how a node chooses its IP addresses and reports changes to them."""
 
 import asyncio
 from dataclasses import replace
@@ -7,8 +7,8 @@ import pytest
 
 from edgekube.network.base import Bandwidth, NodeAddress
 from edgekube.node.status.address import (
-    NOWHERE,
-    NOWHERE6,
+    FALLBACK_IPV4,
+    FALLBACK_IPV6,
     AddressPreference,
     NodeAddressLoop,
     choose_address,
@@ -25,17 +25,17 @@ ANY = AddressPreference()
 
 
 @pytest.mark.parametrize(
-    ("addresses", "wish", "before", "chosen"),
+    ("addresses", "preference", "before", "chosen"),
     [
-        ([], ANY, "", NOWHERE),
+        ([], ANY, "", FALLBACK_IPV4),
         ([], ANY, "192.168.1.10", "192.168.1.10"),
         ([DOCKER, ETH, WLAN], ANY, "", "192.168.1.10"),
         ([DOCKER, ETH, WLAN._replace(default=True)], ANY, "", "192.168.1.20"),
         ([LOCAL, WLAN], ANY, "", "192.168.1.20"),
         ([LOCAL], ANY, "", "169.254.7.7"),
-        # As good as another: stays.
+        # The current address is kept when no other address is better.
         ([ETH, WLAN], ANY, "192.168.1.20", "192.168.1.20"),
-        # The way out is another one now.
+        # The default route has moved to another interface.
         ([ETH._replace(default=True), WLAN], ANY, "192.168.1.20", "192.168.1.10"),
         ([ETH, WLAN], ANY, "192.168.1.30", "192.168.1.10"),
         ([ETH._replace(default=True), WLAN], AddressPreference(interface="wlan0"), "", "192.168.1.20"),
@@ -45,110 +45,122 @@ ANY = AddressPreference()
         ([DOCKER, ETH6], ANY, "", "172.17.0.1"),
     ],
 )
-def test_chooses(addresses, wish, before, chosen):
-    assert choose_address(addresses, wish, before=before) == chosen
+def test_node_address_is_chosen_by_preference_default_route_and_current_address(
+    addresses, preference, before, chosen
+):
+    assert choose_address(addresses, preference, current=before) == chosen
 
 
-def test_chooses_of_ipv6_where_that_is_first():
+def test_node_address_is_ipv6_when_ipv6_is_primary_family():
     local = NodeAddress("eth0", "fe80::7", default=True)
     assert choose_address([ETH, local, ETH6], ANY, ipv6=True) == ETH6.address
-    assert choose_address([ETH], ANY, ipv6=True) == NOWHERE6
+    assert choose_address([ETH], ANY, ipv6=True) == FALLBACK_IPV6
     assert choose_secondary_address([WLAN, ETH, ETH6], ETH6.address) == ETH.address
 
 
 @pytest.mark.looptime
-async def test_tells_changes_only():
-    around = MemoryHostAddresses()
-    told: list[str] = []
-    loop = NodeAddressLoop(around, ANY, lambda address, _six: told.append(address), known=(NOWHERE, ""))
+async def test_node_ip_address_monitor_reports_only_actual_changes():
+    host_addresses = MemoryHostAddresses()
+    reported: list[str] = []
+    loop = NodeAddressLoop(
+        host_addresses, ANY, lambda address, _ipv6: reported.append(address), initial=(FALLBACK_IPV4, "")
+    )
     task = asyncio.create_task(loop.run())
     await asyncio.sleep(1)
-    assert told == []
+    assert reported == []
     for addresses in ([ETH], [], [ETH], [WLAN], [WLAN, DOCKER]):
-        around.set(addresses)
+        host_addresses.set(addresses)
         await asyncio.sleep(2)
-    assert told == [ETH.address, WLAN.address]
-    # One change in two steps is one.
-    around.set([])
+    assert reported == [ETH.address, WLAN.address]
+    # An address that disappears and returns right away is not reported.
+    host_addresses.set([])
     await asyncio.sleep(0.1)
-    around.set([WLAN])
+    host_addresses.set([WLAN])
     await asyncio.sleep(200)
-    assert told == [ETH.address, WLAN.address]
+    assert reported == [ETH.address, WLAN.address]
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
 
 
-async def test_an_address_given_is_never_changed():
+async def test_explicitly_configured_node_address_never_changes():
     await NodeAddressLoop(
-        MemoryHostAddresses([ETH]), AddressPreference("10.0.0.1"), pytest.fail, known=("10.0.0.1", "")
+        MemoryHostAddresses([ETH]), AddressPreference("10.0.0.1"), pytest.fail, initial=("10.0.0.1", "")
     ).run()
 
 
 @pytest.mark.looptime
-async def test_the_ipv6_address_is_that_of_the_same_interface():
-    around = MemoryHostAddresses([ETH, WLAN, NodeAddress("wlan0", "fd00::2"), NodeAddress("eth0", "fd00::1")])
-    told: list[tuple[str, str]] = []
+async def test_node_ipv6_address_comes_from_same_interface_as_ipv4():
+    host_addresses = MemoryHostAddresses(
+        [ETH, WLAN, NodeAddress("wlan0", "fd00::2"), NodeAddress("eth0", "fd00::1")]
+    )
+    reported: list[tuple[str, str]] = []
     fixed = AddressPreference(address=ETH.address)
     loop = NodeAddressLoop(
-        around, fixed, lambda *addresses: told.append(addresses), known=(ETH.address, ""), dual=True
+        host_addresses,
+        fixed,
+        lambda *addresses: reported.append(addresses),
+        initial=(ETH.address, ""),
+        dual=True,
     )
     task = asyncio.create_task(loop.run())
     await asyncio.sleep(1)
-    assert told == [(ETH.address, "fd00::1")]
-    around.set([ETH, NodeAddress("eth0", "fd00::9"), NodeAddress("eth0", "fd00::1")])
+    assert reported == [(ETH.address, "fd00::1")]
+    host_addresses.set([ETH, NodeAddress("eth0", "fd00::9"), NodeAddress("eth0", "fd00::1")])
     await asyncio.sleep(1)
-    around.set([ETH])
+    host_addresses.set([ETH])
     await asyncio.sleep(1)
-    assert told[1:] == [(ETH.address, "")]
+    assert reported[1:] == [(ETH.address, "")]
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
 
-def internal(rig):
-    return [item.address for item in rig.notes.nodes[-1].status.addresses if item.type == "InternalIP"]
+def internal_ips(harness):
+    return [item.address for item in harness.reporter.nodes[-1].status.addresses if item.type == "InternalIP"]
 
 
 @pytest.mark.looptime
-async def test_node_and_pods_go_by_the_new_address(rig, pod_of):
-    rig.start()
-    pod = pod_of(annotations={"kubernetes.io/egress-bandwidth": "1M"})
-    rig.put(pod)
-    await rig.until(lambda: "uid-web" in rig.notes.statuses and rig.notes.last().phase == "Running")
-    assert rig.notes.last().host_ip == "127.0.0.1"
-    assert rig.network.bandwidths["uid-web"] == Bandwidth(egress=1_000_000)
-    rig.kubelet.set_node_ip("10.9.9.9", "fd00::9")
-    await rig.until(lambda: internal(rig) == ["10.9.9.9", "fd00::9"], seconds=5)
-    await rig.until(lambda: rig.notes.last().host_ip == "10.9.9.9", seconds=5)
-    assert [item.ip for item in rig.notes.last().host_ips] == ["10.9.9.9", "fd00::9"]
-    assert rig.notes.last().phase == "Running"
+async def test_node_ip_change_updates_node_and_pod_statuses(harness, pod_factory):
+    harness.start()
+    pod = pod_factory(annotations={"kubernetes.io/egress-bandwidth": "1M"})
+    harness.put(pod)
+    await harness.until(
+        lambda: "uid-web" in harness.reporter.statuses and harness.reporter.last().phase == "Running"
+    )
+    assert harness.reporter.last().host_ip == "127.0.0.1"
+    assert harness.network.bandwidths["uid-web"] == Bandwidth(egress=1_000_000)
+    harness.kubelet.set_node_ip("10.9.9.9", "fd00::9")
+    await harness.until(lambda: internal_ips(harness) == ["10.9.9.9", "fd00::9"], seconds=5)
+    await harness.until(lambda: harness.reporter.last().host_ip == "10.9.9.9", seconds=5)
+    assert [item.ip for item in harness.reporter.last().host_ips] == ["10.9.9.9", "fd00::9"]
+    assert harness.reporter.last().phase == "Running"
 
 
 @pytest.mark.looptime
-async def test_a_node_in_the_wrong_says_so(rig):
-    rig.start()
+async def test_pod_cidr_conflict_sets_network_unavailable_condition(harness):
+    harness.start()
 
     def unavailable():
-        conditions = rig.notes.nodes[-1].status.conditions if rig.notes.nodes else ()
+        conditions = harness.reporter.nodes[-1].status.conditions if harness.reporter.nodes else ()
         return next((c.status for c in conditions if c.type == "NetworkUnavailable"), "")
 
-    await rig.until(lambda: unavailable() == "False")
-    rig.kubelet.set_network_problem("another has it")
-    await rig.until(lambda: unavailable() == "True", seconds=5)
-    event = rig.notes.events[-1]
+    await harness.until(lambda: unavailable() == "False")
+    harness.kubelet.set_network_problem("another has it")
+    await harness.until(lambda: unavailable() == "True", seconds=5)
+    event = harness.reporter.events[-1]
     assert (event.path, event.key.name, event.reason) == ("v1/nodes", "pi", "PodCIDRConflict")
-    rig.kubelet.set_network_problem("")
-    await rig.until(lambda: unavailable() == "False", seconds=5)
-    assert rig.notes.events[-1] is event
+    harness.kubelet.set_network_problem("")
+    await harness.until(lambda: unavailable() == "False", seconds=5)
+    assert harness.reporter.events[-1] is event
 
 
 @pytest.mark.looptime
-async def test_a_senseless_bandwidth_keeps_the_pod_waiting(rig, pod_of):
-    rig.start()
-    rig.put(pod_of(annotations={"kubernetes.io/egress-bandwidth": "fast"}))
-    await rig.until(lambda: "FailedCreatePodSandBox" in rig.notes.reasons())
-    message = next(e.message for e in rig.notes.events if e.reason == "FailedCreatePodSandBox")
-    assert "'fast' is no quantity" in message
+async def test_invalid_bandwidth_annotation_fails_pod_sandbox_creation(harness, pod_factory):
+    harness.start()
+    harness.put(pod_factory(annotations={"kubernetes.io/egress-bandwidth": "fast"}))
+    await harness.until(lambda: "FailedCreatePodSandBox" in harness.reporter.reasons())
+    message = next(e.message for e in harness.reporter.events if e.reason == "FailedCreatePodSandBox")
+    assert "'fast' is not a valid quantity" in message
 
 
 @pytest.mark.looptime
@@ -161,32 +173,36 @@ async def test_a_senseless_bandwidth_keeps_the_pod_waiting(rig, pod_of):
         ({"hostPort": 80, "hostIP": "10.50.0.1"}, False),
     ],
 )
-async def test_the_nodes_loopback_leads_to_pods_with_host_ports_there(rig, pod_of, port, opened):
-    rig.start()
-    rig.put(pod_of({"containers": [{"name": "main", "ports": [{"containerPort": 80, **port}]}]}))
-    await rig.until(lambda: "uid-web" in rig.network.loopbacks)
-    assert rig.network.loopbacks["uid-web"] is opened
+async def test_loopback_forwarding_is_enabled_only_for_host_ports_on_loopback(
+    harness, pod_factory, port, opened
+):
+    harness.start()
+    harness.put(pod_factory({"containers": [{"name": "main", "ports": [{"containerPort": 80, **port}]}]}))
+    await harness.until(lambda: "uid-web" in harness.network.loopbacks)
+    assert harness.network.loopbacks["uid-web"] is opened
 
 
 @pytest.mark.looptime
-async def test_a_pod_with_two_addresses_tells_both(rig, pod_of):
+async def test_dual_stack_pod_has_both_ips_in_status_env_and_hosts_file(harness, pod_factory):
     class Dual(MemoryPodNetwork):
         async def reserve(self, uid):
             return replace(await super().reserve(uid), secondary_address="fd00::5")
 
-        async def attach(self, uid, hostname, **more):
-            return replace(await super().attach(uid, hostname, **more), secondary_address="fd00::5")
+        async def attach(self, uid, hostname, **kwargs):
+            return replace(await super().attach(uid, hostname, **kwargs), secondary_address="fd00::5")
 
-    rig.network = Dual("127.8.0.0/24")
-    rig.start()
+    harness.network = Dual("127.8.0.0/24")
+    harness.start()
     env = [{"name": "IPS", "valueFrom": {"fieldRef": {"fieldPath": "status.podIPs"}}}]
-    rig.put(pod_of({"containers": [{"name": "main", "env": env}]}))
-    await rig.until(lambda: "uid-web" in rig.notes.statuses and rig.notes.last().phase == "Running")
-    addresses = [item.ip for item in rig.notes.last().pod_ips]
-    assert addresses == [rig.notes.last().pod_ip, "fd00::5"]
-    (container,) = rig.machine.containers.values()
+    harness.put(pod_factory({"containers": [{"name": "main", "env": env}]}))
+    await harness.until(
+        lambda: "uid-web" in harness.reporter.statuses and harness.reporter.last().phase == "Running"
+    )
+    addresses = [item.ip for item in harness.reporter.last().pod_ips]
+    assert addresses == [harness.reporter.last().pod_ip, "fd00::5"]
+    (container,) = harness.machine.containers.values()
     assert container.spec.env["IPS"] == ",".join(addresses)
-    (hosts,) = rig.folder.rglob("hosts")
+    (hosts,) = harness.folder.rglob("hosts")
     assert {line.split("\t")[0] for line in hosts.read_text().splitlines() if line.endswith("\tweb")} == {
         *addresses
     }

@@ -1,4 +1,4 @@
-"""Budgets of data and flash, and metered hours."""
+"""Test daily budgets for network data and flash writes, and metered hours."""
 
 import asyncio
 import json
@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from edgekube.api.edge.boards import LINK_ANNOTATION
+from edgekube.api.edge.board_annotations import LINK_ANNOTATION
 from edgekube.api.edge.budgets import DATA_BUDGET, FLASH_BUDGET, METERED_HOURS, read_budgets
 from edgekube.api.errors import Invalid
 from edgekube.api.kinds import core_v1 as core
@@ -20,9 +20,9 @@ __all__ = ["api_config", "cluster"]
 
 
 @pytest.mark.looptime
-async def test_over_budget_large_pulls_and_telemetry_wait_and_control_goes_on(cluster):
+async def test_node_over_its_daily_data_limit_defers_large_image_pulls_and_metrics_but_starts_pods(cluster):
     barn = await cluster.add_board("barn")
-    with pytest.raises(Invalid, match="bytes a day"):
+    with pytest.raises(Invalid, match="bytes per day"):
         await barn.annotate({DATA_BUDGET: "50m"})
     with pytest.raises(Invalid, match="intermittent or metered"):
         await barn.annotate({LINK_ANNOTATION: "Metered"})
@@ -52,7 +52,7 @@ async def test_over_budget_large_pulls_and_telemetry_wait_and_control_goes_on(cl
 
 
 @pytest.mark.parametrize(("day", "flash"), [(100, 5100), (99, 5100), (101, 0), (50, 0)])
-def test_only_another_day_gives_a_new_budget(day, flash):
+def test_daily_count_of_flash_storage_writes_resets_on_a_new_day_but_not_on_reboot(day, flash):
     spent = advance(
         Spending(100, flash=5000, boot_id="a", disk_bytes=70),
         replace(STATS, disk_written_bytes=100),
@@ -63,7 +63,7 @@ def test_only_another_day_gives_a_new_budget(day, flash):
     assert plan(spent, read_budgets({FLASH_BUDGET: "5k"}), minute=0, metered=False).is_over == bool(flash)
 
 
-def test_metered_hours_may_span_midnight():
+def test_configured_hours_of_metered_network_use_may_span_midnight():
     budgets = read_budgets({METERED_HOURS: "22:00-2:00, 12:00-12:30"})
     hours = [
         hour for hour in range(24) if plan(Spending(), budgets, minute=60 * hour, metered=False).pulls_wait

@@ -1,4 +1,4 @@
-"""What people read of a node in `kubectl describe node`."""
+"""Test the node events that `kubectl describe node` shows."""
 
 import pytest
 
@@ -23,20 +23,20 @@ def conditions(**found):
         ({"NetworkUnavailable": True}, {"NetworkUnavailable": False}, []),
     ],
 )
-def test_conditions_that_changed(before, after, reasons):
-    told = list(condition_events("pi", conditions(**before), conditions(**after)))
-    assert told == [(reason, f"Node pi status is now: {reason}") for reason in reasons]
+def test_node_condition_changes_record_events(before, after, reasons):
+    events = list(condition_events("pi", conditions(**before), conditions(**after)))
+    assert events == [(reason, f"Node pi status is now: {reason}") for reason in reasons]
 
 
 @pytest.mark.parametrize(
-    ("last_boot", "told"), [("", ["Starting"]), ("b1", ["Starting"]), ("b0", ["Starting", "Rebooted"])]
+    ("last_boot", "events"), [("", ["Starting"]), ("b1", ["Starting"]), ("b0", ["Starting", "Rebooted"])]
 )
-def test_a_reboot_is_told(last_boot, told):
-    assert [reason for reason, _ in startup_events("pi", "b1", last_boot)] == told
+def test_changed_boot_id_records_rebooted_event(last_boot, events):
+    assert [reason for reason, _ in startup_events("pi", "b1", last_boot)] == events
 
 
 @pytest.mark.looptime
-async def test_an_agent_that_starts_is_heard_of(rig):
-    rig.start()
-    await rig.until(lambda: "NodeReady" in rig.notes.reasons())
-    assert rig.notes.reasons()[0] == "Starting"
+async def test_agent_startup_records_starting_and_node_ready_events(harness):
+    harness.start()
+    await harness.until(lambda: "NodeReady" in harness.reporter.reasons())
+    assert harness.reporter.reasons()[0] == "Starting"

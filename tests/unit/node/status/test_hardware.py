@@ -1,4 +1,4 @@
-"""A board's health and devices, from a tree of files to the node's status and its containers."""
+"""Test how board health and devices in a fake file tree reach the node status and containers."""
 
 import os
 from pathlib import Path
@@ -13,10 +13,10 @@ from edgekube.board.system_files import SystemFiles
 from edgekube.node.devices.board_devices import BoardDevices
 from edgekube.node.kubelet import KubeletHooks
 from edgekube.node.status.hardware import HardwareMonitor
-from edgekube.node.status.health_conditions import CHECKS, ConditionState, advance, figures
+from edgekube.node.status.health_conditions import CHECKS, ConditionState, advance, health_metrics
 from tests.support.boards import file_trees
 
-WORD = "sys/devices/platform/soc/soc:firmware/get_throttled"
+THROTTLED_FILE = "sys/devices/platform/soc/soc:firmware/get_throttled"
 CARD = "sys/devices/mmc0/mmcblk0"
 COOLING = "sys/class/thermal/cooling_device0"
 EXT4 = "sys/fs/ext4/mmcblk0p2"
@@ -25,16 +25,18 @@ IO_ERROR = "I/O error, dev mmcblk0, sector 8 op 0x1:(WRITE) flags 0x800\n"
 
 @pytest.fixture
 def pi(tmp_path):
-    file_trees.write(file_trees.pi4(tmp_path / "pi"), {WORD: "0", "proc/uptime": "1000.5 3", "data/x": ""})
+    file_trees.write(
+        file_trees.pi4(tmp_path / "pi"), {THROTTLED_FILE: "0", "proc/uptime": "1000.5 3", "data/x": ""}
+    )
     return tmp_path / "pi"
 
 
 @pytest.mark.parametrize(
-    ("files", "reasons", "shown"),
+    ("files", "reasons", "expected_metrics"),
     [
         ({}, "", {"underVoltageCount": 0}),
-        ({WORD: "50005"}, "SupplyVoltageLow ThrottledByVoltage", {}),
-        ({WORD: "50000"}, "", {"underVoltageSinceBoot": 1, "throttledSinceBoot": 1}),
+        ({THROTTLED_FILE: "50005"}, "SupplyVoltageLow ThrottledByVoltage", {}),
+        ({THROTTLED_FILE: "50000"}, "", {"underVoltageSinceBoot": 1, "throttledSinceBoot": 1}),
         (
             {"dev/kmsg": "2,7,990000000,-;hwmon hwmon1: Undervoltage detected!\n" * 3},
             "SupplyVoltageLow",
@@ -66,7 +68,8 @@ def pi(tmp_path):
         ),
         (
             {
-                "proc/self/mountinfo": "22 1 179:2 / / ro - ext4 /dev/root ro\n23 22 8:1 / /data rw - ext4 /dev/sda1 rw,errors=remount-ro"
+                "proc/self/mountinfo": "22 1 179:2 / / ro - ext4 /dev/root ro\n"
+                "23 22 8:1 / /data rw - ext4 /dev/sda1 rw,errors=remount-ro"
             },
             "",
             {},
@@ -74,7 +77,8 @@ def pi(tmp_path):
         ({"dev/kmsg": f"3,7,5000000,-;{IO_ERROR}"}, "IOErrors", {"diskErrors": 1}),
         (
             {
-                "dev/kmsg": f"11,7,5,-;{IO_ERROR}6,8,5,-;pod[1]: {IO_ERROR}3,9,5,-;{IO_ERROR.replace('mmcblk0', 'loop0')}"
+                "dev/kmsg": f"11,7,5,-;{IO_ERROR}6,8,5,-;pod[1]: {IO_ERROR}"
+                f"3,9,5,-;{IO_ERROR.replace('mmcblk0', 'loop0')}"
             },
             "",
             {"diskErrors": 0},
@@ -88,14 +92,16 @@ def pi(tmp_path):
         ({"proc/net/wireless": "Inter-|\n face |\n wlan0: 0000   0.  -256.  -256  0 0"}, "", {}),
     ],
 )
-def test_what_the_kernel_tells(pi, files, reasons, shown):
+def test_hardware_health_data_from_the_kernel_is_converted_to_node_conditions_and_metrics(
+    pi, files, reasons, expected_metrics
+):
     file_trees.write(pi, files)
     sample = HealthSensors(SystemFiles(pi), Path("/data")).read()
     assert [found[0] for check in CHECKS.values() if (found := check.find(sample))] == reasons.split()
-    assert shown.items() <= figures(sample).items()
+    assert expected_metrics.items() <= health_metrics(sample).items()
 
 
-def test_an_nvme_drive_s_log():
+def test_nvme_smart_log_is_parsed_into_disk_wear():
     page = bytearray(512)
     page[0] = 0x04
     page[5] = 97
@@ -104,7 +110,7 @@ def test_an_nvme_drive_s_log():
     assert parse_smart(bytes(page)) == DiskWear(97, False, 1_024_000, 7, True)
 
 
-def test_the_disk_is_not_probed_at_the_start_and_then_rarely(pi):
+def test_disk_health_write_check_does_not_run_at_startup_and_runs_rarely_afterward(pi):
     sensors = HealthSensors(SystemFiles(pi), Path("/data"))
     probe = pi / "data/sync-probe"
     probed = []
@@ -116,77 +122,84 @@ def test_the_disk_is_not_probed_at_the_start_and_then_rarely(pi):
     assert probed == [False, False, True, False, True]
 
 
-def test_a_temperature_around_the_limit_does_not_flap():
+def test_high_temperature_condition_does_not_flap_near_limit():
     state = ConditionState()
-    seen = ""
+    timeline = ""
     for step, celsius in enumerate([81, 79] * 3 + [81] * 3 + [79, 81] * 20 + [70] * 22):
         state = advance(CHECKS["HighTemperature"], state, sample=HealthSample(15 * step, celsius))
-        seen += "T" if state.finding else "-"
-    assert seen == "-" * 8 + "T" * 61 + "--"
+        timeline += "T" if state.finding else "-"
+    assert timeline == "-" * 8 + "T" * 61 + "--"
 
 
-def start(rig, pi):
+def start(harness, pi):
     board_devices = BoardDevices(SystemFiles(pi))
-    rig.hooks = KubeletHooks(prepare_claimed=board_devices.prepare)
-    rig.start()
+    harness.hooks = KubeletHooks(prepare_claimed=board_devices.prepare)
+    harness.start()
     return HardwareMonitor(
         SystemFiles(pi),
         Path("/data"),
         board_devices=board_devices,
-        devices=rig.kubelet.devices,
-        report=rig.kubelet.set_hardware,
+        devices=harness.kubelet.devices,
+        report=harness.kubelet.set_hardware,
     )
 
 
-async def test_health_becomes_conditions_events_and_figures(rig, pi):
+async def test_under_voltage_is_reported_as_condition_events_and_metric(harness, pi):
     def voltage():
         return [
             (each.status, each.message)
-            for node in rig.notes.nodes[-1:]
+            for node in harness.reporter.nodes[-1:]
             for each in node.status.conditions
             if each.type == "UnderVoltage"
         ]
 
-    rig.settings["stats_period"] = 0.05
-    monitor = start(rig, pi)
-    file_trees.write(pi, {WORD: "1"})
+    harness.settings["stats_period"] = 0.05
+    monitor = start(harness, pi)
+    file_trees.write(pi, {THROTTLED_FILE: "1"})
     await monitor.check_health()
-    await rig.until(lambda: voltage() and voltage()[0][0] == "True")
-    file_trees.write(pi, {WORD: "0", "proc/uptime": "2000 0"})
+    await harness.until(lambda: voltage() and voltage()[0][0] == "True")
+    file_trees.write(pi, {THROTTLED_FILE: "0", "proc/uptime": "2000 0"})
     await monitor.check_health()
-    await rig.until(lambda: voltage() == [("False", "not now, but it has occurred since boot")])
-    told = [
+    await harness.until(
+        lambda: voltage() == [("False", "the problem is not present now, but it has occurred since boot")]
+    )
+    events = [
         (each.type, each.reason)
-        for each in rig.notes.events
+        for each in harness.reporter.events
         if "Voltage" in each.reason or "Wifi" in each.reason
     ]
-    assert told == [("Warning", "SupplyVoltageLow"), ("Normal", "NoUnderVoltage")]
-    await rig.until(
+    assert events == [("Warning", "SupplyVoltageLow"), ("Normal", "NoUnderVoltage")]
+    await harness.until(
         lambda: (
-            rig.notes.summaries and rig.notes.summaries[-1]["node"]["board"].get("underVoltageCount") == 1
+            harness.reporter.summaries
+            and harness.reporter.summaries[-1]["node"]["board"].get("underVoltageCount") == 1
         ),
         150,
     )
 
 
-def spec_of(rig, name):
-    found = [each.spec for each in rig.machine.containers.values()]
+def spec_of(harness, name):
+    found = [each.spec for each in harness.machine.containers.values()]
     return next((each for each in found if each.labels["edgekube.io/container-name"] == name), None)
 
 
-def waits(rig, uid, words):
-    return any(words in str(each.container_statuses) for each in rig.notes.statuses.get(uid, ()))
+def status_contains(harness, uid, text):
+    return any(text in str(each.container_statuses) for each in harness.reporter.statuses.get(uid, ()))
 
 
 @pytest.mark.root
-async def test_limits_and_claims_never_get_one_device_and_wait_for_theirs(rig, pi, pod_of):
+async def test_pods_that_request_devices_by_limit_or_claim_get_exclusive_devices_or_wait_for_them(
+    harness, pi, pod_factory
+):
     def pod(name, resources, **spec):
-        return pod_of({"containers": [{"name": name, "resources": resources}], **spec}, name=name, uid=name)
+        return pod_factory(
+            {"containers": [{"name": name, "resources": resources}], **spec}, name=name, uid=name
+        )
 
     def claim(name, serial):
         meta = meta_v1.ObjectMeta(name=name, namespace="default")
         devices = (("r", f"camera-046d-0825-{serial}"),)
-        rig.cache.resource_claims.set(
+        harness.cache.resource_claims.set(
             ClaimedDevices(metadata=meta, devices=devices, node="pi", reserved_for=(name,))
         )
 
@@ -198,18 +211,18 @@ async def test_limits_and_claims_never_get_one_device_and_wait_for_theirs(rig, p
         )
 
     def given(name):
-        return {each.target: Path(each.source).name for each in spec_of(rig, name).devices}
+        return {each.target: Path(each.source).name for each in spec_of(harness, name).devices}
 
     file_trees.plug(pi, "1-1", "video2", serial="a")
     file_trees.plug(pi, "1-2", "video4", serial="b")
     os.chown(pi / "dev/video4", 0, 44)
-    monitor = start(rig, pi)
+    monitor = start(harness, pi)
     claim("owner", "a")
-    rig.put(pod("any", {"limits": {"edgekube.io/camera": "1"}}))
-    await rig.until(lambda: spec_of(rig, "any"))
-    assert rig.notes.nodes[0].metadata.labels["edgekube.io/camera"] == "true"
+    harness.put(pod("any", {"limits": {"edgekube.io/camera": "1"}}))
+    await harness.until(lambda: spec_of(harness, "any"))
+    assert harness.reporter.nodes[0].metadata.labels["edgekube.io/camera"] == "true"
     assert given("any") == {"/dev/video4": "video4", "/dev/edgekube/camera0": "video4"}
-    assert spec_of(rig, "any").security.groups == (44,)
+    assert spec_of(harness, "any").security.groups == (44,)
     file_trees.unplug(pi, "video2")
     await monitor.check_devices()
     claim("late", "b")
@@ -219,16 +232,19 @@ async def test_limits_and_claims_never_get_one_device_and_wait_for_theirs(rig, p
         claiming("late", "late"),
         pod("pins", {"limits": {"edgekube.io/gpio": "1"}}),
     ):
-        rig.put(each)
-    await rig.until(lambda: waits(rig, "owner", "camera-046d-0825-a is not connected"))
-    await rig.until(lambda: any("not reserved" in event.message for event in rig.notes.events))
-    await rig.until(
-        lambda: waits(rig, "late", "in use") and waits(rig, "pins", "unavailable for edgekube.io/gpio")
+        harness.put(each)
+    await harness.until(lambda: status_contains(harness, "owner", "camera-046d-0825-a is not connected"))
+    await harness.until(lambda: any("not reserved" in event.message for event in harness.reporter.events))
+    await harness.until(
+        lambda: (
+            status_contains(harness, "late", "in use")
+            and status_contains(harness, "pins", "unavailable for edgekube.io/gpio")
+        )
     )
     file_trees.write(pi, {"dev/gpiochip0": ""})
     file_trees.plug(pi, "1-3", "video6", serial="a")
     await monitor.check_devices()
-    await rig.until(lambda: spec_of(rig, "owner") and spec_of(rig, "pins"))
+    await harness.until(lambda: spec_of(harness, "owner") and spec_of(harness, "pins"))
     assert given("owner") == {"/dev/video6": "video6", "/dev/edgekube/door": "video6"}
-    assert spec_of(rig, "owner").security.groups == ()
-    assert not spec_of(rig, "thief")
+    assert spec_of(harness, "owner").security.groups == ()
+    assert not spec_of(harness, "thief")

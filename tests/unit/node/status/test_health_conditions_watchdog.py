@@ -1,4 +1,4 @@
-"""A watchdog that refused its time-out is a condition of the node."""
+"""Test that a watchdog that is inactive, because it rejected its timeout, sets a node condition."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from tests.support.boards.cards import write_files
 
 
 @pytest.mark.parametrize("state", ["inactive", "active"])
-def test_the_kernel_is_asked(tmp_path, state):
+def test_node_condition_for_an_inactive_hardware_watchdog_follows_the_state_in_sysfs(tmp_path, state):
     root = write_files(file_trees.pi_without_memory(tmp_path), {"sys/class/watchdog/watchdog0/state": state})
     sample = HealthSensors(SystemFiles(root), Path("/")).read()
     assert bool(CHECKS["WatchdogInactive"].find(sample)) == (state == "inactive")

@@ -1,4 +1,4 @@
-"""Claims on a temporary folder: from the claim to the path, and the end of released volumes."""
+"""Test the setup of PersistentVolumeClaims and the removal of released volumes."""
 
 import asyncio
 from contextlib import suppress
@@ -42,7 +42,7 @@ async def token(audience, seconds):
     return "token", "2023-11-14T23:13:20Z"
 
 
-async def made(tmp_path, pod_of, claims=(), volumes=(), source=CLAIMED):
+async def set_up_volumes(tmp_path, pod_factory, claims=(), volumes=(), source=CLAIMED):
     config = KubeletConfig(node_name="pi", node_ip="10.0.0.1", data_dir=tmp_path / "ek")
     manager = VolumeManager(
         config,
@@ -51,42 +51,51 @@ async def made(tmp_path, pod_of, claims=(), volumes=(), source=CLAIMED):
         tmpfs=False,
         certificates=PodCertificates(None),
     )
-    await manager.make(pod_of({"volumes": [source]}), PodPlacement("10.244.0.5", "10.0.0.1"), token)
+    await manager.make(pod_factory({"volumes": [source]}), PodPlacement("10.244.0.5", "10.0.0.1"), token)
 
 
-async def test_our_directory_is_made_with_the_pod_for_any_user(tmp_path, pod_of):
+async def test_local_path_volume_directory_is_created_writable_for_all_users(tmp_path, pod_factory):
     folder = tmp_path / "storage" / "pv1_default_web"
-    await made(tmp_path, pod_of, [claim()], [volume(local_path(folder), finalizers=[LOCAL_PATH])])
+    await set_up_volumes(
+        tmp_path, pod_factory, [claim()], [volume(local_path(folder), finalizers=[LOCAL_PATH])]
+    )
     assert folder.is_dir()
     assert folder.stat().st_mode & 0o777 == 0o777
 
 
-@pytest.mark.attack("user", "reads pods' files with an account on the board")
-@pytest.mark.parametrize(("beside", "mode"), [("pvc-1_a_b", 0o700), ("photos", 0o755)])
-async def test_a_folder_of_volumes_is_closed_to_other_accounts(tmp_path, pod_of, beside, mode):
+@pytest.mark.attack("user", "reads pods' files from a local account on a node")
+@pytest.mark.parametrize(("sibling", "mode"), [("pvc-1_a_b", 0o700), ("photos", 0o755)])
+async def test_volume_parent_directory_is_made_private_only_if_it_holds_only_volumes(
+    tmp_path, pod_factory, sibling, mode
+):
     disk = tmp_path / "ssd"
-    (disk / beside).mkdir(parents=True)
+    (disk / sibling).mkdir(parents=True)
     disk.chmod(0o755)
-    await made(
-        tmp_path, pod_of, [claim()], [volume(local_path(disk / "pv1_default_web"), finalizers=[LOCAL_PATH])]
+    await set_up_volumes(
+        tmp_path,
+        pod_factory,
+        [claim()],
+        [volume(local_path(disk / "pv1_default_web"), finalizers=[LOCAL_PATH])],
     )
     assert disk.stat().st_mode & 0o777 == mode
 
 
-async def test_a_directory_that_is_there_keeps_its_mode(tmp_path, pod_of):
+async def test_existing_volume_directory_keeps_its_mode_and_files(tmp_path, pod_factory):
     folder = tmp_path / "pv1_default_web"
     folder.mkdir(mode=0o700)
     (folder / "kept").touch()
-    await made(tmp_path, pod_of, [claim()], [volume(local_path(folder), finalizers=[LOCAL_PATH])])
+    await set_up_volumes(
+        tmp_path, pod_factory, [claim()], [volume(local_path(folder), finalizers=[LOCAL_PATH])]
+    )
     assert folder.stat().st_mode & 0o777 == 0o700
     assert (folder / "kept").exists()
 
 
-async def test_a_generic_ephemeral_volume_is_the_claim_of_the_pod_and_the_volume(tmp_path, pod_of):
+async def test_generic_ephemeral_volume_uses_claim_named_after_pod_and_volume(tmp_path, pod_factory):
     folder = tmp_path / "e"
-    name = f"{pod_of({}).metadata.name}-data"
+    name = f"{pod_factory({}).metadata.name}-data"
     found = volume(local_path(folder), claim_name=name)
-    await made(tmp_path, pod_of, [claim(name)], [found], EPHEMERAL)
+    await set_up_volumes(tmp_path, pod_factory, [claim(name)], [found], EPHEMERAL)
     assert folder.is_dir()
 
 
@@ -101,18 +110,20 @@ async def test_a_generic_ephemeral_volume_is_the_claim_of_the_pod_and_the_volume
         ([claim()], {"fc": {"lun": 1}}, "no volume plugin matched"),
     ],
 )
-async def test_claims_that_cannot_be_mounted(tmp_path, pod_of, claims, source, message):
+async def test_persistent_volume_claim_that_cannot_be_mounted_raises_a_descriptive_error(
+    tmp_path, pod_factory, claims, source, message
+):
     with pytest.raises(VolumeError, match=message):
-        await made(tmp_path, pod_of, claims, [volume(source)])
+        await set_up_volumes(tmp_path, pod_factory, claims, [volume(source)])
 
 
 @pytest.mark.parametrize("path", ["/data/other", "/data/pv1", "/", "storage/pv1_x", "/data/pv10_default_web"])
-def test_only_what_was_made_for_the_volume_is_removed(path):
+def test_volume_reclaimer_ignores_paths_not_provisioned_for_volume(path):
     assert directory_of(volume(local_path(path))) is None
     assert directory_of(volume({"local": {"path": "/data/pv1_default_web"}})) is None
 
 
-class Notes:
+class FakeReporter:
     def __init__(self):
         self.gone = []
 
@@ -120,21 +131,21 @@ class Notes:
         self.gone.append((name, uid))
 
 
-async def reclaimed(cache):
-    """Let the reclaimer look; return what it reported."""
-    notes = Notes()
+async def run_reclaimer(cache):
+    """Run the reclaimer and return the volumes that it reported as removed."""
+    reporter = FakeReporter()
     cache.pods.synced.set()
-    task = asyncio.create_task(VolumeReclaimer(cache, notes).run())
+    task = asyncio.create_task(VolumeReclaimer(cache, reporter).run())
     with suppress(TimeoutError):
         async with asyncio.timeout(20):
-            while not notes.gone:
+            while not reporter.gone:
                 await asyncio.sleep(0.01)
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
-    return notes.gone
+    return reporter.gone
 
 
-GOING = {"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [LOCAL_PATH]}
+DELETING = {"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [LOCAL_PATH]}
 
 
 @pytest.mark.parametrize("present", [True, False])
@@ -143,21 +154,23 @@ async def test_a_released_volume_is_removed_and_reported(tmp_path, present):
     if present:
         folder.mkdir()
         (folder / "file").write_text("x")
-    neighbour = tmp_path / "pv2_default_web"
-    neighbour.mkdir()
-    cache = ClusterCache(volumes=ObjectCache([volume(local_path(folder), **GOING)]))
-    assert await reclaimed(cache) == [("pv1", "v1")]
+    neighbor = tmp_path / "pv2_default_web"
+    neighbor.mkdir()
+    cache = ClusterCache(volumes=ObjectCache([volume(local_path(folder), **DELETING)]))
+    assert await run_reclaimer(cache) == [("pv1", "v1")]
     assert not folder.exists()
-    assert neighbour.is_dir()
+    assert neighbor.is_dir()
 
 
 @pytest.mark.looptime
-async def test_a_volume_that_a_pod_still_uses_or_nobody_deleted_stays(tmp_path, pod_of):
+async def test_volume_reclaimer_keeps_volumes_that_are_in_use_or_not_deleted(tmp_path, pod_factory):
     folder = tmp_path / "pv1_default_web"
     folder.mkdir()
-    pod = pod_of({"volumes": [CLAIMED]})
-    used = ClusterCache(pods=ObjectCache([pod]), volumes=ObjectCache([volume(local_path(folder), **GOING)]))
-    kept = ClusterCache(volumes=ObjectCache([volume(local_path(folder), finalizers=[LOCAL_PATH])]))
-    assert await reclaimed(used) == []
-    assert await reclaimed(kept) == []
+    pod = pod_factory({"volumes": [CLAIMED]})
+    used = ClusterCache(
+        pods=ObjectCache([pod]), volumes=ObjectCache([volume(local_path(folder), **DELETING)])
+    )
+    not_deleted = ClusterCache(volumes=ObjectCache([volume(local_path(folder), finalizers=[LOCAL_PATH])]))
+    assert await run_reclaimer(used) == []
+    assert await run_reclaimer(not_deleted) == []
     assert folder.is_dir()

@@ -1,4 +1,4 @@
-"""fsGroup: who owns a volume's files; how large a memory-backed volume may be."""
+"""Test fsGroup ownership of volume files and the size of memory-backed volumes."""
 
 import os
 import stat
@@ -7,20 +7,20 @@ import pytest
 
 from edgekube.api.types import core_v1
 from edgekube.node.volumes.empty_dir import memory_size
-from edgekube.node.volumes.ownership import give
+from edgekube.node.volumes.ownership import apply_fs_group
 
 pytestmark = pytest.mark.root
 GROUP = 4242
 
 
 def modes(folder):
-    """Return group and mode of everything below, "" the folder itself."""
+    """Return the group and mode of the directory and everything in it, by relative path."""
     found = {}
     for root, folders, files in os.walk(folder):
         for name in ("", *folders, *files):
-            about = os.lstat(os.path.join(root, name))
+            file_stat = os.lstat(os.path.join(root, name))
             path = os.path.relpath(os.path.join(root, name), folder)
-            found[path] = (about.st_gid, oct(stat.S_IMODE(about.st_mode)))
+            found[path] = (file_stat.st_gid, oct(stat.S_IMODE(file_stat.st_mode)))
     return found
 
 
@@ -36,9 +36,9 @@ def volume(tmp_path):
     return folder
 
 
-def test_everything_is_given(volume):
+def test_fs_group_applies_recursively_without_following_symlinks(volume):
     host = os.lstat("/etc/hostname")
-    assert give(volume, GROUP, policy="Always")
+    assert apply_fs_group(volume, GROUP, policy="Always")
     found = modes(volume)
     link = found.pop("link")
     assert found == {
@@ -50,26 +50,26 @@ def test_everything_is_given(volume):
     assert os.lstat("/etc/hostname") == host
 
 
-def test_a_read_only_volume_is_only_made_readable(volume):
-    give(volume, GROUP, policy="Always", read_only=True)
+def test_fs_group_adds_no_write_permission_on_read_only_volume(volume):
+    apply_fs_group(volume, GROUP, policy="Always", read_only=True)
     assert modes(volume)["sub/file"] == (GROUP, "0o640")
 
 
-def test_on_root_mismatch_looks_at_the_root_only(volume):
-    assert give(volume, GROUP, policy="OnRootMismatch")
+def test_fs_group_policy_on_root_mismatch_checks_only_volume_root(volume):
+    assert apply_fs_group(volume, GROUP, policy="OnRootMismatch")
     (volume / "sub/file").chmod(0o600)
-    assert not give(volume, GROUP, policy="OnRootMismatch")
+    assert not apply_fs_group(volume, GROUP, policy="OnRootMismatch")
     assert modes(volume)["sub/file"] == (GROUP, "0o600")
-    assert give(volume, GROUP, policy="Always")
+    assert apply_fs_group(volume, GROUP, policy="Always")
     assert modes(volume)["sub/file"] == (GROUP, "0o660")
-    assert give(volume, GROUP + 1, policy="OnRootMismatch")
+    assert apply_fs_group(volume, GROUP + 1, policy="OnRootMismatch")
 
 
 MIB = 1 << 20
 
 
 @pytest.mark.parametrize(
-    ("limit", "memory", "wanted"),
+    ("limit", "memory", "expected"),
     [
         ("64Mi", [], 64),
         ("", [], 1024),
@@ -78,10 +78,12 @@ MIB = 1 << 20
         ("2Gi", [None, "32Mi"], 1024),
     ],
 )
-def test_size_of_memory_volumes(pod_of, limit, memory, wanted):
+def test_memory_volume_size_is_capped_by_size_limit_pod_limit_and_node_memory(
+    pod_factory, limit, memory, expected
+):
     containers = [
         {"name": f"c{n}", "resources": {"limits": {"memory": m} if m else {}}} for n, m in enumerate(memory)
     ]
-    pod = pod_of({"containers": containers} if containers else {})
+    pod = pod_factory({"containers": containers} if containers else {})
     source = core_v1.EmptyDirVolumeSource(medium="Memory", size_limit=limit or None)
-    assert memory_size(pod, source, {"memory": "1Gi"}) == wanted * MIB
+    assert memory_size(pod, source, {"memory": "1Gi"}) == expected * MIB

@@ -1,4 +1,4 @@
-"""Volumes on a temporary folder, and the files every pod gets."""
+"""Test volumes in a temporary directory, and the /etc files that every pod gets."""
 
 import base64
 import ctypes
@@ -55,12 +55,12 @@ def manager(config):
     return VolumeManager(config, cache, clock=lambda: NOW, tmpfs=False, certificates=PodCertificates(None))
 
 
-async def make(manager, pod):
+async def set_up_volumes(manager, pod):
     return await manager.make(pod, PodPlacement("10.244.0.5", "10.0.0.1"), token)
 
 
-def names(folder):
-    """Return what a container sees, through all links: path → (text, mode)."""
+def visible_files(folder):
+    """Return the text and mode of each file that a container sees, by path. Symlinks are followed."""
     found = {}
     for root, _, files in os.walk(folder, followlinks=True):
         for name in files:
@@ -75,7 +75,7 @@ def names(folder):
 
 
 @pytest.mark.parametrize(
-    ("volume", "wanted"),
+    ("volume", "expected"),
     [
         ({"configMap": {"name": "c"}}, {"a": ("1", 0o644), "b": ("2", 0o644), "bin": ("\x00\x01", 0o644)}),
         (
@@ -106,15 +106,17 @@ def names(folder):
         ),
     ],
 )
-async def test_filled_volumes(manager, config, pod_of, volume, wanted):
-    pod = pod_of({"volumes": [{"name": "v", **volume}]})
-    refresh = await make(manager, pod)
+async def test_config_map_secret_downward_api_and_projected_volumes_contain_expected_files(
+    manager, config, pod_factory, volume, expected
+):
+    pod = pod_factory({"volumes": [{"name": "v", **volume}]})
+    refresh = await set_up_volumes(manager, pod)
     folder = PodFolder.of(config.pods_dir, pod).volume("v")
-    assert names(folder) == wanted
-    assert refresh == (NOW + 0.8 * 3600 if "token" in wanted else math.inf)
+    assert visible_files(folder) == expected
+    assert refresh == (NOW + 0.8 * 3600 if "token" in expected else math.inf)
     before = os.readlink(folder / "..data")
-    await make(manager, pod)
-    assert os.readlink(folder / "..data") == before, "nothing changed, nothing is written"
+    await set_up_volumes(manager, pod)
+    assert os.readlink(folder / "..data") == before, "an unchanged volume must not be rewritten"
 
 
 @pytest.mark.parametrize(
@@ -135,20 +137,22 @@ async def test_filled_volumes(manager, config, pod_of, volume, wanted):
         ({"hostPath": {"path": "/proc/self/exe-none", "type": "File"}}, "is not a file"),
     ],
 )
-async def test_volumes_that_cannot_be(manager, pod_of, volume, message):
+async def test_invalid_volume_raises_mount_setup_error(manager, pod_factory, volume, message):
     with pytest.raises(VolumeError) as caught:
-        await make(manager, pod_of({"volumes": [{"name": "v", **volume}]}))
+        await set_up_volumes(manager, pod_factory({"volumes": [{"name": "v", **volume}]}))
     assert str(caught.value).startswith('MountVolume.SetUp failed for volume "v" : ')
     assert message in str(caught.value)
 
 
-async def test_empty_dir_keeps_what_is_in_it_and_its_group(manager, config, pod_of):
-    pod = pod_of({"securityContext": {"fsGroup": os.getgid()}, "volumes": [{"name": "v", "emptyDir": {}}]})
-    await make(manager, pod)
+async def test_empty_dir_keeps_contents_across_setup_until_removed(manager, config, pod_factory):
+    pod = pod_factory(
+        {"securityContext": {"fsGroup": os.getgid()}, "volumes": [{"name": "v", "emptyDir": {}}]}
+    )
+    await set_up_volumes(manager, pod)
     folder = PodFolder.of(config.pods_dir, pod).volume("v")
     assert folder.stat().st_mode & 0o7777 == 0o2777
     (folder / "file").write_text("kept")
-    await make(manager, pod)
+    await set_up_volumes(manager, pod)
     assert (folder / "file").read_text() == "kept"
     await manager.remove(PodFolder.of(config.pods_dir, pod), everything=True)
     assert not folder.exists()
@@ -156,7 +160,7 @@ async def test_empty_dir_keeps_what_is_in_it_and_its_group(manager, config, pod_
 
 @pytest.mark.root
 @pytest.mark.parametrize(
-    ("general", "own", "group", "seen"),
+    ("pod_context", "container_context", "group", "expected_stat"),
     [
         ({"runAsUser": 1000}, {}, None, (0o600, 1000, 0)),
         ({"runAsUser": 1000}, {}, 10000, (0o640, 1000, 10000)),
@@ -166,11 +170,13 @@ async def test_empty_dir_keeps_what_is_in_it_and_its_group(manager, config, pod_
         ({}, {"runAsUser": 2000}, None, (0o644, 0, 0)),
     ],
 )
-async def test_a_token_belongs_to_the_one_user_of_the_pod(manager, config, pod_of, general, own, group, seen):
+async def test_service_account_token_file_ownership_follows_run_as_user_and_fs_group(
+    manager, config, pod_factory, pod_context, container_context, group, expected_stat
+):
     source = {"serviceAccountToken": {"path": "token"}}
-    containers = [{"name": "main"}, {"name": "other", "securityContext": own}]
-    security = {**general, **({} if group is None else {"fsGroup": group})}
-    pod = pod_of(
+    containers = [{"name": "main"}, {"name": "other", "securityContext": container_context}]
+    security = {**pod_context, **({} if group is None else {"fsGroup": group})}
+    pod = pod_factory(
         {
             "securityContext": security,
             "containers": containers,
@@ -178,69 +184,73 @@ async def test_a_token_belongs_to_the_one_user_of_the_pod(manager, config, pod_o
         }
     )
     for _ in range(2):
-        await make(manager, pod)
-        about = (PodFolder.of(config.pods_dir, pod).volume("v") / "token").stat()
-        assert (about.st_mode & 0o777, about.st_uid, about.st_gid) == seen
+        await set_up_volumes(manager, pod)
+        file_stat = (PodFolder.of(config.pods_dir, pod).volume("v") / "token").stat()
+        assert (file_stat.st_mode & 0o777, file_stat.st_uid, file_stat.st_gid) == expected_stat
 
 
-async def test_fs_group_may_read(manager, config, pod_of):
-    pod = pod_of(
+async def test_fs_group_makes_secret_files_group_readable(manager, config, pod_factory):
+    pod = pod_factory(
         {
             "securityContext": {"fsGroup": os.getgid()},
             "volumes": [{"name": "v", "secret": {"secretName": "s", "defaultMode": 0o400}}],
         }
     )
-    await make(manager, pod)
-    assert names(PodFolder.of(config.pods_dir, pod).volume("v")) == {"pw": ("hush", 0o440)}
+    await set_up_volumes(manager, pod)
+    assert visible_files(PodFolder.of(config.pods_dir, pod).volume("v")) == {"pw": ("hush", 0o440)}
 
 
 @pytest.mark.parametrize("kind", ["DirectoryOrCreate", "FileOrCreate", ""])
-async def test_host_path(manager, tmp_path, pod_of, kind):
+async def test_missing_host_path_is_created_according_to_type(manager, tmp_path, pod_factory, kind):
     target = tmp_path / "host"
-    await make(manager, pod_of({"volumes": [{"name": "v", "hostPath": {"path": str(target), "type": kind}}]}))
+    await set_up_volumes(
+        manager, pod_factory({"volumes": [{"name": "v", "hostPath": {"path": str(target), "type": kind}}]})
+    )
     assert target.is_file() if kind == "FileOrCreate" else target.is_dir()
 
 
 @pytest.fixture
 def dead(tmp_path):
-    """The mount point of a file system whose server never answers."""
+    """Yield the mount point of a FUSE file system whose server never responds."""
     folder = tmp_path / "dead"
     folder.mkdir()
     server = os.open("/dev/fuse", os.O_RDWR)
     options = f"fd={server},rootmode=40000,user_id=0,group_id=0".encode()
     assert ctypes.CDLL(None).mount(b"dead", bytes(folder), b"fuse", 0, options) == 0
     yield folder
-    os.close(server)  # Ends whoever hangs.
+    os.close(server)  # Closing the device unblocks the threads that are waiting.
     subprocess.run(["umount", "--lazy", folder], check=True)
 
 
 @pytest.mark.root
-async def test_a_dead_disk_holds_up_its_own_pods_only(manager, pod_of, dead, monkeypatch):
-    """The kernel lets nobody go who asks it for a file there, nor lets them be killed by a timeout."""
-    monkeypatch.setattr(on_disk, "__kwdefaults__", {"patience": 0.2})
-    pod = pod_of({"volumes": [{"name": "v", "hostPath": {"path": str(dead / "data")}}]})
+async def test_unresponsive_file_system_blocks_only_pods_that_use_it(manager, pod_factory, dead, monkeypatch):
+    """File access on such a mount blocks in the kernel, and a timeout cannot interrupt it."""
+    monkeypatch.setattr(on_disk, "__kwdefaults__", {"timeout_seconds": 0.2})
+    pod = pod_factory({"volumes": [{"name": "v", "hostPath": {"path": str(dead / "data")}}]})
     for _ in range(3):
-        with pytest.raises(VolumeError, match="does not answer"):
-            await make(manager, pod)
+        with pytest.raises(VolumeError, match="timed out accessing"):
+            await set_up_volumes(manager, pod)
     assert len([thread for thread in threading.enumerate() if str(dead) in thread.name]) == 1
-    monkeypatch.setattr(on_disk, "__kwdefaults__", {"patience": 30})
-    await make(manager, pod_of({"volumes": [{"name": "v", "hostPath": {"path": str(dead.parent)}}]}))
+    monkeypatch.setattr(on_disk, "__kwdefaults__", {"timeout_seconds": 30})
+    await set_up_volumes(
+        manager, pod_factory({"volumes": [{"name": "v", "hostPath": {"path": str(dead.parent)}}]})
+    )
 
 
-async def test_mounts(manager, config, pod_of):
+async def test_container_mounts_include_sub_paths_propagation_and_etc_files(manager, config, pod_factory):
     mounts = [
         {"name": "v", "mountPath": "/v", "mountPropagation": "HostToContainer"},
         {"name": "v", "mountPath": "/sub", "subPath": "a/b", "readOnly": True},
         {"name": "v", "mountPath": "/expr", "subPathExpr": "$(WHO)"},
         {"name": "c", "mountPath": "/c/a", "subPath": "a"},
     ]
-    pod = pod_of(
+    pod = pod_factory(
         {
             "volumes": [{"name": "v", "emptyDir": {}}, {"name": "c", "configMap": {"name": "c"}}],
             "containers": [{"name": "main", "volumeMounts": mounts}],
         }
     )
-    await make(manager, pod)
+    await set_up_volumes(manager, pod)
     mounted = await manager.mounts(pod, pod.spec.containers[0], {"WHO": "me"}, attempt=0)
     found = {mount.target: mount for mount in mounted}
     folder = PodFolder.of(config.pods_dir, pod)
@@ -258,24 +268,24 @@ async def test_mounts(manager, config, pod_of):
     assert {"/etc/hosts", "/etc/hostname", "/etc/resolv.conf", "/dev/termination-log"} <= set(found)
 
 
-async def test_a_sub_path_of_a_missing_optional_key_is_an_empty_folder(manager, pod_of):
+async def test_sub_path_of_missing_optional_secret_is_empty_directory(manager, pod_factory):
     container = {"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v", "subPath": "key"}]}
     volume = {"name": "v", "secret": {"secretName": "none", "optional": True}}
-    await make(manager, pod := pod_of({"containers": [container], "volumes": [volume]}))
+    await set_up_volumes(manager, pod := pod_factory({"containers": [container], "volumes": [volume]}))
     mount, *_ = await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
     assert (os.listdir(mount.source), mount.read_only) == ([], True)
 
 
 @pytest.mark.parametrize("sub_path", ["../out", "/abs", "link/x"])
-async def test_sub_paths_stay_in_their_volume(manager, config, pod_of, tmp_path, sub_path):
+async def test_sub_path_cannot_escape_its_volume(manager, config, pod_factory, tmp_path, sub_path):
     mount = {"name": "v", "mountPath": "/v", "subPath": sub_path}
-    pod = pod_of(
+    pod = pod_factory(
         {
             "volumes": [{"name": "v", "emptyDir": {}}],
             "containers": [{"name": "main", "volumeMounts": [mount]}],
         }
     )
-    await make(manager, pod)
+    await set_up_volumes(manager, pod)
     (PodFolder.of(config.pods_dir, pod).volume("v") / "link").symlink_to(tmp_path)
     with pytest.raises(ConfigError):
         await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
@@ -283,13 +293,13 @@ async def test_sub_paths_stay_in_their_volume(manager, config, pod_of, tmp_path,
 
 @pytest.fixture
 def mounting(config):
-    """The volumes of a node that may mount."""
+    """Return a volume manager that creates real mounts."""
     return VolumeManager(
         config, ClusterCache(), clock=lambda: NOW, tmpfs=True, certificates=PodCertificates(None)
     )
 
 
-PARTS = {
+SUB_PATH_SPEC = {
     "volumes": [{"name": "v", "emptyDir": {}}],
     "containers": [
         {
@@ -304,14 +314,14 @@ PARTS = {
 
 
 @pytest.mark.root
-async def test_a_sub_path_is_what_it_was_when_it_was_mounted(mounting, config, pod_of, tmp_path):
-    """Another container swaps it for a link after it was checked, and before the runtime opens it."""
-    pod = pod_of(PARTS)
+async def test_sub_path_mount_is_unaffected_by_later_symlink_swap(mounting, config, pod_factory, tmp_path):
+    """Another container swaps in a symlink after the check, before the runtime opens the path."""
+    pod = pod_factory(SUB_PATH_SPEC)
     folder = PodFolder.of(config.pods_dir, pod)
-    await make(mounting, pod)
+    await set_up_volumes(mounting, pod)
     volume = folder.volume("v")
     (volume / "f").write_text("the pod's")
-    for _ in range(2):  # A restarted container gets mounts of its own.
+    for _ in range(2):  # A restarted container gets new mounts.
         mounts = await mounting.mounts(pod, pod.spec.containers[0], {}, attempt=0)
         found = {mount.target: mount.source for mount in mounts}
         (volume / "a").rename(volume / "b")
@@ -336,7 +346,7 @@ async def test_a_sub_path_is_what_it_was_when_it_was_mounted(mounting, config, p
 
 
 @pytest.mark.parametrize(
-    ("name", "why"),
+    ("name", "expected_error"),
     [
         ("pipe", "not a regular file"),
         ("out", "leads out of its folder"),
@@ -344,49 +354,55 @@ async def test_a_sub_path_is_what_it_was_when_it_was_mounted(mounting, config, p
         ("binary", "decode"),
     ],
 )
-async def test_files_of_variables_that_are_none(manager, config, pod_of, name, why):
-    """A pipe without a writer would keep who opens it waiting for ever."""
+async def test_env_file_is_rejected_if_it_is_a_fifo_an_escaping_symlink_oversized_or_binary(
+    manager, config, pod_factory, name, expected_error
+):
+    """Opening a FIFO that has no writer would block forever."""
     env = [
         {
             "name": "A",
             "valueFrom": {"fileKeyRef": {"volumeName": "v", "path": name, "key": "A", "optional": True}},
         }
     ]
-    pod = pod_of({"volumes": [{"name": "v", "emptyDir": {}}], "containers": [{"name": "main", "env": env}]})
-    await make(manager, pod)
+    pod = pod_factory(
+        {"volumes": [{"name": "v", "emptyDir": {}}], "containers": [{"name": "main", "env": env}]}
+    )
+    await set_up_volumes(manager, pod)
     volume = PodFolder.of(config.pods_dir, pod).volume("v")
     os.mkfifo(volume / "pipe")
     (volume / "out").symlink_to("/etc/hostname")
     (volume / "large").write_text("#" * 70_000)
     (volume / "binary").write_bytes(b"\xff")
-    with pytest.raises(ConfigError, match=why):
+    with pytest.raises(ConfigError, match=expected_error):
         await manager.env_files(pod, pod.spec.containers[0])
 
 
-async def test_a_pod_may_write_much_to_its_hosts_file(manager, config, pod_of):
-    """Containers may write to /etc/hosts: the agent reads no more of it than it would write itself."""
-    pod = pod_of({})
-    await make(manager, pod)
+async def test_huge_hosts_file_written_by_pod_is_replaced_without_reading_all_of_it(
+    manager, config, pod_factory
+):
+    """Containers can write to /etc/hosts, so the agent reads only as much as it would write."""
+    pod = pod_factory({})
+    await set_up_volumes(manager, pod)
     hosts = PodFolder.of(config.pods_dir, pod).etc("hosts")
-    wanted = hosts.read_text()
+    expected = hosts.read_text()
     os.truncate(hosts, 1 << 40)
-    await make(manager, pod)
-    assert hosts.read_text() == wanted
+    await set_up_volumes(manager, pod)
+    assert hosts.read_text() == expected
 
 
-async def test_a_refresh_does_not_even_write_access_times(manager, config, pod_of):
-    pod = pod_of({})
-    await make(manager, pod)
+async def test_volume_refresh_does_not_update_hosts_file_timestamps(manager, config, pod_factory):
+    pod = pod_factory({})
+    await set_up_volumes(manager, pod)
     hosts = PodFolder.of(config.pods_dir, pod).etc("hosts")
     os.utime(hosts, (1, 1))
-    await make(manager, pod)
+    await set_up_volumes(manager, pod)
     assert (hosts.stat().st_atime, hosts.stat().st_mtime) == (1, 1)
 
 
-def test_atomic_writes_drop_old_files(tmp_path):
+def test_atomic_volume_write_removes_old_files(tmp_path):
     assert write_files(tmp_path / "v", {"a": VolumeFile(b"1"), "d/x": VolumeFile(b"2")})
     assert write_files(tmp_path / "v", {"a": VolumeFile(b"3")})
-    assert names(tmp_path / "v") == {"a": ("3", 0o644)}
+    assert visible_files(tmp_path / "v") == {"a": ("3", 0o644)}
     assert sorted(entry for entry in os.listdir(tmp_path / "v") if not entry.startswith("..20")) == [
         "..data",
         "a",
@@ -396,7 +412,7 @@ def test_atomic_writes_drop_old_files(tmp_path):
 
 
 @pytest.mark.root
-def test_tmpfs(tmp_path):
+def test_tmpfs_mount_is_idempotent_size_limited_and_not_swapped(tmp_path):
     folder = tmp_path / "m"
     mount_tmpfs(folder, size=1 << 20)
     try:
@@ -410,19 +426,22 @@ def test_tmpfs(tmp_path):
     assert not folder.is_mount()
 
 
-NODE = "nameserver 192.168.1.1\nsearch lan\noptions edns0\n"
-CLUSTER = "search default.svc.cluster.local svc.cluster.local cluster.local lan\nnameserver 10.96.0.10\noptions ndots:5\n"
+NODE_RESOLV_CONF = "nameserver 192.168.1.1\nsearch lan\noptions edns0\n"
+CLUSTER_RESOLV_CONF = (
+    "search default.svc.cluster.local svc.cluster.local cluster.local lan\n"
+    "nameserver 10.96.0.10\noptions ndots:5\n"
+)
 
 
 @pytest.mark.parametrize(
-    ("spec", "wanted"),
+    ("spec", "expected"),
     [
-        ({}, CLUSTER),
+        ({}, CLUSTER_RESOLV_CONF),
         (
             {"dnsPolicy": "ClusterFirst", "hostNetwork": True},
             "search lan\nnameserver 192.168.1.1\noptions edns0\n",
         ),
-        ({"dnsPolicy": "ClusterFirstWithHostNet", "hostNetwork": True}, CLUSTER),
+        ({"dnsPolicy": "ClusterFirstWithHostNet", "hostNetwork": True}, CLUSTER_RESOLV_CONF),
         ({"dnsPolicy": "Default"}, "search lan\nnameserver 192.168.1.1\noptions edns0\n"),
         (
             {
@@ -433,16 +452,16 @@ CLUSTER = "search default.svc.cluster.local svc.cluster.local cluster.local lan\
         ),
         (
             {"dnsConfig": {"options": [{"name": "ndots", "value": "1"}], "searches": ["lan"]}},
-            CLUSTER.replace("ndots:5", "ndots:1"),
+            CLUSTER_RESOLV_CONF.replace("ndots:5", "ndots:1"),
         ),
     ],
 )
-def test_resolv_conf(config, pod_of, spec, wanted):
-    assert etc.resolv_conf(pod_of(spec), config, NODE) == wanted
+def test_resolv_conf_follows_dns_policy_and_dns_config(config, pod_factory, spec, expected):
+    assert etc.resolv_conf(pod_factory(spec), config, NODE_RESOLV_CONF) == expected
 
 
-def test_hosts(config, pod_of):
-    pod = pod_of(
+def test_hosts_file_contains_pod_name_aliases_or_node_entries(config, pod_factory):
+    pod = pod_factory(
         {"hostname": "db-0", "subdomain": "db", "hostAliases": [{"ip": "1.2.3.4", "hostnames": ["a", "b"]}]}
     )
     lines = etc.hosts(pod, "10.244.0.5", config).splitlines()
@@ -450,6 +469,6 @@ def test_hosts(config, pod_of):
     assert "10.244.0.5\tdb-0.db.default.svc.cluster.local\tdb-0" in lines
     assert lines[-2:] == ["# Entries added by HostAliases.", "1.2.3.4\ta\tb"]
     node = etc.hosts(
-        pod_of({"hostNetwork": True}), "", config, node_hosts="127.0.0.1 localhost\n"
+        pod_factory({"hostNetwork": True}), "", config, node_hosts="127.0.0.1 localhost\n"
     ).splitlines()
     assert node == ["# Kubernetes-managed hosts file (host network).", "127.0.0.1 localhost"]

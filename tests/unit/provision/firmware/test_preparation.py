@@ -1,4 +1,7 @@
-"""`edgekube board prepare` on cards and on a board's files, judged by what the firmware's stand-in loads."""
+"""Tests `edgekube board prepare` on SD cards and on the files of a running board.
+
+A simulated firmware loads the resulting boot files.
+"""
 
 import json
 import re
@@ -18,7 +21,7 @@ from tests.support.paths import REPO_ROOT
 
 TOKEN = f"edge1::{'a' * 64}::abcdef.0123456789abcdef"
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5 it's $(me)"
-# IEEE 802.11i, H.4.2: of the password "password" in the network "IEEE".
+# The test vector from IEEE 802.11i, H.4.2, for the passphrase "password" and the SSID "IEEE".
 WIFI_KEY = "f42c6fc52df0ebef9ebb4b90b38a5f902e83fe1b135a70e23aed762e9710a12e"
 KNOWN = [
     "pi-os-12",
@@ -33,8 +36,8 @@ KNOWN = [
 
 @pytest.fixture
 def prepare(capsys):
-    def call(*words):
-        assert run(["board", "prepare", *map(str, words), "-o", "json"]) == 0
+    def call(*args):
+        assert run(["board", "prepare", *map(str, args), "-o", "json"]) == 0
         return json.loads(capsys.readouterr().out)
 
     return call
@@ -56,7 +59,7 @@ def flags(tmp_path):
 
 
 @pytest.mark.parametrize("system", KNOWN)
-def test_every_model_boots_with_the_memory_cgroup_and_undo_restores_every_byte(
+def test_prepared_sd_card_enables_the_memory_cgroup_on_every_pi_model_and_can_be_reverted(
     tmp_path, prepare, flags, system
 ):
     boot = flash(tmp_path / "boot", system)
@@ -85,34 +88,36 @@ def test_every_model_boots_with_the_memory_cgroup_and_undo_restores_every_byte(
 
 
 @pytest.mark.parametrize(
-    ("system", "files", "answer"),
+    ("system", "files", "message"),
     [
         ("pi-os-11", {}, "Raspberry Pi OS 11 or older.*Flash Raspberry Pi OS 12"),
         ("ubuntu-22.04", {}, "Ubuntu 22.04 or older"),
         ("ubuntu-24.04", {"config.txt": "kernel=uboot_rpi_4.bin\n"}, "U-Boot"),
         ("pc", {}, "not the boot partition of a Raspberry Pi.*GRUB"),
         ("armbian", {}, "armbianEnv.txt"),
-        ("pi-os-12", {"config.txt": "cmdline=gone.txt\n"}, "leads to no kernel command line"),
+        ("pi-os-12", {"config.txt": "cmdline=gone.txt\n"}, "does not point to a kernel command line"),
         (
             "pi-os-12",
             {"config.txt": "cmdline=../outside\n", "../outside": "x"},
-            "leads to no kernel command line",
+            "does not point to a kernel command line",
         ),
-        ("pi-os-12", {"config.txt": "# BEGIN edgekube board prepare\nmine=1\n"}, "no pair"),
+        ("pi-os-12", {"config.txt": "# BEGIN edgekube board prepare\nmine=1\n"}, "not a matching pair"),
         ("pi-os-12", {"cmdline.txt": "\nroot=/dev/sda2\n"}, "first line"),
         ("pi-os-12", {"cmdline.txt": "root=x systemd.run=/mine\n"}, "runs /mine"),
-        ("pi-os-13", {"user-data": "#!/bin/sh\necho\n"}, "nothing can be added"),
+        ("pi-os-13", {"user-data": "#!/bin/sh\necho\n"}, "cannot be extended"),
         ("pi-os-13", {"user-data": "#cloud-config\nruncmd: x\n"}, "runcmd must be a list"),
-        ("pi-os-13", {"network-config": "version: 1\n"}, "version 2 only"),
+        ("pi-os-13", {"network-config": "version: 1\n"}, "requires version 2"),
         ("pi-os-13", {"../token": "secret"}, "--token-file"),
         ("pi-os-13", {"../password": "short"}, "8 to 63"),
         ("pi-os-13", {"../bundle/edgekube_1_arm64.deb": "torn"}, "damaged"),
     ],
 )
-def test_a_refusal_says_why_and_changes_nothing(tmp_path, prepare, flags, system, files, answer):
+def test_board_prepare_rejects_unsupported_input_with_a_reason_and_changes_nothing(
+    tmp_path, prepare, flags, system, files, message
+):
     boot = write_files(flash(tmp_path / "boot", system), files)
     before = contents(tmp_path)
-    with pytest.raises(EdgekubeError, match=answer):
+    with pytest.raises(EdgekubeError, match=message):
         prepare(boot, *flags)
     assert contents(tmp_path) == before
 
@@ -127,7 +132,9 @@ def test_a_refusal_says_why_and_changes_nothing(tmp_path, prepare, flags, system
         {"config.txt": "os_prefix=no-kernel/\n", "no-kernel/cmdline.txt": "root=y"},
     ],
 )
-def test_files_that_people_have_edited(tmp_path, prepare, files):
+def test_board_prepare_command_works_on_manually_edited_boot_files_and_can_be_undone(
+    tmp_path, prepare, files
+):
     boot = write_files(flash(tmp_path, "pi-os-13"), files)
     before = contents(boot)
     prepare(boot)
@@ -139,7 +146,7 @@ def test_files_that_people_have_edited(tmp_path, prepare, files):
     assert contents(boot) == before
 
 
-def test_undo_keeps_what_others_changed_since(tmp_path, prepare):
+def test_board_prepare_undo_keeps_later_changes_by_other_programs(tmp_path, prepare):
     boot = flash(tmp_path, "pi-os-13")
     prepare(boot)
     subprocess.run(["sed", "-i", "s/067e19d7/12345678/; s/ resize//", boot / "cmdline.txt"], check=True)
@@ -150,7 +157,7 @@ def test_undo_keeps_what_others_changed_since(tmp_path, prepare):
     assert (loaded.kernel.name, loaded.config[-1]) == ("kernel_2712.img", ("arm_freq", "900"))
 
 
-def test_our_words_outlive_the_imagers_script(tmp_path, prepare):
+def test_kernel_arguments_survive_the_raspberry_pi_imager_first_run_script(tmp_path, prepare):
     boot = flash(tmp_path, "pi-os-12-imager")
     prepare(boot)
     assert "first-boot.sh" in (boot / "firstrun.sh").read_text().splitlines()[1]
@@ -158,7 +165,9 @@ def test_our_words_outlive_the_imagers_script(tmp_path, prepare):
     assert firmware.load(boot).has_memory_cgroup
 
 
-def test_what_the_first_boot_finds(tmp_path, prepare, flags):
+def test_board_prepare_writes_cloud_init_files_join_token_and_install_bundle_for_first_boot(
+    tmp_path, prepare, flags
+):
     boot = flash(tmp_path / "boot", "pi-os-13-imager")
     prepare(boot, *flags)
     user_data, network = (yaml.load((boot / name).read_text()) for name in ("user-data", "network-config"))
@@ -179,7 +188,7 @@ def test_what_the_first_boot_finds(tmp_path, prepare, flags):
 
 
 @pytest.mark.root
-def test_a_bundle_that_does_not_fit_is_refused_before_anything_is_written(tmp_path, flags):
+def test_board_prepare_writes_nothing_if_the_install_bundle_does_not_fit_on_the_sd_card(tmp_path, flags):
     script = 'mount -t tmpfs -o size=512k card card; cp -r boot/* card; ! "$@" && diff -r boot card'
     flash(tmp_path / "boot", "pi-os-13")
     (tmp_path / "card").mkdir()
@@ -196,17 +205,19 @@ def test_a_bundle_that_does_not_fit_is_refused_before_anything_is_written(tmp_pa
         "board",
         "prepare",
     ]
-    done = subprocess.run(
+    result = subprocess.run(
         [*command, "card", *flags], cwd=tmp_path, capture_output=True, text=True, check=True
     )
-    assert "the partition has 0 MiB free" in done.stderr
+    assert "the partition has 0 MiB free" in result.stderr
 
 
-def test_a_second_run_takes_no_way_in_off_a_card(tmp_path, prepare, flags):
+def test_repeated_board_prepare_refuses_to_drop_earlier_join_ssh_and_wifi_settings(tmp_path, prepare, flags):
     boot = flash(tmp_path / "boot", "pi-os-12")
     prepare(boot, *flags, "--role", "both")
     before = contents(boot)
-    with pytest.raises(EdgekubeError, match="with --role, --server, --token-file, --ssh-key, --wifi, which"):
+    with pytest.raises(
+        EdgekubeError, match="with --role, --server, --token-file, --ssh-key, --wifi, and these"
+    ):
         prepare(boot, "--features", "spi")
     assert contents(boot) == before
     prepare(boot, "--undo")
@@ -214,21 +225,21 @@ def test_a_second_run_takes_no_way_in_off_a_card(tmp_path, prepare, flags):
     assert prepare(boot, *flags)["changed"]
 
 
-@pytest.mark.parametrize("words", ["--role agent", "--server auto", "--server https://192.168.1.10:6443"])
-def test_a_card_joins_without_a_token_only_with_insecure_join(tmp_path, prepare, words):
+@pytest.mark.parametrize("args", ["--role agent", "--server auto", "--server https://192.168.1.10:6443"])
+def test_board_prepare_requires_a_join_token_or_insecure_join(tmp_path, prepare, args):
     boot = flash(tmp_path / "boot", "pi-os-13")
     with pytest.raises(EdgekubeError, match="needs a join token"):
-        prepare(boot, *words.split())
-    assert prepare(boot, *words.split(), "--insecure-join")["changed"]
+        prepare(boot, *args.split())
+    assert prepare(boot, *args.split(), "--insecure-join")["changed"]
 
 
 @pytest.mark.parametrize(
-    ("words", "installer_arguments"),
+    ("args", "installer_arguments"),
     [([], ""), (["--insecure-join"], "agent --no-start --insecure-join")],
 )
-def test_the_first_boot_starts_an_agent_only_on_request(tmp_path, prepare, words, installer_arguments):
+def test_the_first_boot_starts_an_agent_only_on_request(tmp_path, prepare, args, installer_arguments):
     boot = flash(tmp_path / "boot", "pi-os-13")
-    prepare(boot, *words)
+    prepare(boot, *args)
     own = boot / "edgekube"
     write_files(own / "bundle", {"install.sh": 'echo "installer: $*"'})
     function = re.search(r"(?ms)^install_edgekube\(\).*?^}", (own / "first-boot.sh").read_text())[0]
@@ -238,23 +249,23 @@ def test_the_first_boot_starts_an_agent_only_on_request(tmp_path, prepare, words
     assert ("install" in calls) == bool(installer_arguments)
 
 
-def test_next_card_next_name(tmp_path):
+def test_board_prepare_gives_each_inserted_sd_card_the_next_node_name_in_the_given_range(tmp_path):
     slot = flash(tmp_path / "bootfs", "pi-os-12")
     command = [sys.executable, "-m", "edgekube.cli.main", "board", "prepare", slot, "--name", "pi-{09..10}"]
     with subprocess.Popen(
         ["timeout", "100", *command], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
     ) as process:
-        assert any(b"put in the card for pi-10" in line for line in process.stderr)
+        assert any(b"insert the SD card for pi-10" in line for line in process.stderr)
         first = slot.rename(tmp_path / "first")
         flash(tmp_path / "second", "pi-os-13").rename(slot)
         assert process.wait() == 0
     assert [card.name_on(first), card.name_on(slot)] == ["pi-09", "pi-10"]
 
 
-def test_on_windows(tmp_path, flags):
+def test_board_prepare_works_on_simulated_windows(tmp_path, flags):
     boot = flash(tmp_path / "boot", "pi-os-13")
-    barred = "fcntl,pwd,grp,termios,resource,psutil,cryptography,aiohttp,pyroute2"
-    command = [sys.executable, REPO_ROOT / "tests/support/simulated_platform.py", "win32", barred]
+    blocked_modules = "fcntl,pwd,grp,termios,resource,psutil,cryptography,aiohttp,pyroute2"
+    command = [sys.executable, REPO_ROOT / "tests/support/simulated_platform.py", "win32", blocked_modules]
     lines = json.dumps([["board", "prepare", str(boot), *flags]])
     assert json.loads(subprocess.check_output(command, input=lines, text=True))[0][0] == 0
     assert firmware.load(boot).has_memory_cgroup
@@ -271,7 +282,7 @@ def board(root, system="pi-os-12", **watchdog):
 
 
 @pytest.mark.parametrize("system", ["pi-os-12", "ubuntu-26.04", "debian"])
-def test_a_running_board(tmp_path, prepare, system):
+def test_board_prepare_on_a_running_board_requires_a_reboot_and_can_be_undone(tmp_path, prepare, system):
     before = contents(board(tmp_path, system, max_timeout="15"))
     assert prepare("--root", tmp_path, "--features", "spi")["reboot_required"]
     loaded = firmware.load(tmp_path / "boot/firmware")
@@ -285,12 +296,12 @@ def test_a_running_board(tmp_path, prepare, system):
     assert contents(tmp_path) == before | {"proc/cmdline": loaded.cmdline.encode()}
 
 
-def test_the_folder_that_nobody_reads_is_refused(tmp_path, prepare):
-    with pytest.raises(EdgekubeError, match=r"reads nothing in .*; name .*/boot/firmware"):
+def test_board_prepare_rejects_a_boot_folder_that_the_firmware_does_not_read(tmp_path, prepare):
+    with pytest.raises(EdgekubeError, match=r"firmware boots from; specify .*/boot/firmware"):
         prepare(board(tmp_path) / "boot")
 
 
-def test_a_pc_is_told_its_boot_loader(tmp_path, prepare):
+def test_board_prepare_on_a_pc_prints_a_note_about_grub(tmp_path, prepare):
     result = prepare("--root", board(tmp_path, "pc"), "--skip", "zram")
     assert "GRUB" in result["notes"][0] and not result["reboot_required"]
     assert "Storage=volatile" in result["diff"] and not re.search(r"zram|RuntimeWatchdog", result["diff"])
@@ -306,6 +317,8 @@ def test_a_pc_is_told_its_boot_loader(tmp_path, prepare):
         ("", {"max_timeout": "2046"}, 60),
     ],
 )
-def test_the_watchdog_is_asked_for_what_its_driver_accepts(tmp_path, prepare, model, driver, seconds):
+def test_board_prepare_sets_a_watchdog_timeout_that_the_driver_supports(
+    tmp_path, prepare, model, driver, seconds
+):
     write_files(board(tmp_path, **driver), {"proc/device-tree/model": f"{model}\0"})
     assert f"+RuntimeWatchdogSec={seconds}\n" in prepare("--root", tmp_path, "--dry-run")["diff"]

@@ -1,4 +1,4 @@
-"""`edgekube board try`: whatever is broken and whenever the power goes, the board ends on a system that works."""
+"""Tests that `edgekube board try` leaves a working system after any failure or power cut."""
 
 import itertools
 import shutil
@@ -14,11 +14,14 @@ from edgekube.provision.steps import RunCommand
 from tests.support.boards import firmware
 from tests.support.boards.cards import contents, flash, write_files
 
-OLD = "\0kernel8.img"
+OLD_KERNEL = "\0kernel8.img"
 
 
 class Board:
-    """Boots by the firmware's stand-in. A kernel's text says how it behaves; reboots are played here, never run."""
+    """A board that boots through the simulated firmware and only simulates reboots.
+
+    The text in a kernel file determines how that kernel behaves.
+    """
 
     def __init__(self, root, system="pi-os-12"):
         self.root = root
@@ -26,14 +29,17 @@ class Board:
         self.booted = []
         self.steps = 0
 
-    def call(self, *words):
-        return run(["board", "try", "--root", str(self.root), *map(str, words)])
+    def call(self, *args):
+        return run(["board", "try", "--root", str(self.root), *map(str, args)])
 
     def stage(self, kernel):
         self.call(write_files(self.root / "new", {"kernel8.img": kernel}))
 
     def power_on(self, cut_at=None):
-        """Return the kernel on which it comes to rest; the power goes once, before step `cut_at`."""
+        """Boot until no further reboot is requested, and return the text of the running kernel.
+
+        The power is cut once, before step number `cut_at`. None means that it is never cut.
+        """
         tryboot = False
         for _ in range(8):
             loaded = firmware.load(self.boot, tryboot=tryboot)
@@ -54,7 +60,7 @@ class Board:
                 step.apply()
             else:
                 return self.booted[-1]
-        return pytest.fail(f"it reboots for ever: {self.booted}")
+        return pytest.fail(f"the board is in a reboot loop: {self.booted}")
 
     def health(self, trial):
         return "the agent is dead" if self.booted[-1] == "dead agent" else ""
@@ -62,10 +68,10 @@ class Board:
 
 @pytest.mark.parametrize(
     ("kernel", "ends_on", "code"),
-    [("good", "good", 0), ("panics", OLD, 1), ("dead agent", OLD, 1)],
+    [("good", "good", 0), ("panics", OLD_KERNEL, 1), ("dead agent", OLD_KERNEL, 1)],
     ids=["good", "panics", "dead"],
 )
-def test_a_power_cut_before_any_step(tmp_path, kernel, ends_on, code):
+def test_trial_boot_ends_on_a_working_kernel_after_a_power_cut_at_any_step(tmp_path, kernel, ends_on, code):
     staged = Board(tmp_path / "staged")
     staged.stage(kernel)
     assert staged.call("--status") == 3
@@ -81,7 +87,7 @@ def test_a_power_cut_before_any_step(tmp_path, kernel, ends_on, code):
             break
 
 
-def test_slots_take_turns_and_apt_cannot_touch_the_default(tmp_path):
+def test_repeated_trial_boots_keep_the_last_good_kernel_when_apt_replaces_the_kernel(tmp_path):
     board = Board(tmp_path)
     flashed = contents(board.boot)
     for kernel, ends_on in [
@@ -89,7 +95,7 @@ def test_slots_take_turns_and_apt_cannot_touch_the_default(tmp_path):
         ("panics", "one"),
         ("two", "two"),
         ("dead agent", "two"),
-        (OLD, OLD),
+        (OLD_KERNEL, OLD_KERNEL),
     ]:
         (board.boot / "kernel8.img").write_text(kernel)
         board.call()
@@ -101,7 +107,7 @@ def test_slots_take_turns_and_apt_cannot_touch_the_default(tmp_path):
 
 
 @pytest.mark.parametrize("end", ["cancelled", "damaged"])
-def test_a_trial_that_is_dropped_never_boots(tmp_path, end):
+def test_canceled_or_damaged_trial_of_a_new_kernel_is_never_booted(tmp_path, end):
     board = Board(tmp_path)
     board.stage("good")
     if end == "cancelled":
@@ -109,29 +115,29 @@ def test_a_trial_that_is_dropped_never_boots(tmp_path, end):
     else:
         (board.boot / "edgekube/trial.json").write_text("{")
     board.power_on()
-    assert board.booted == [OLD] and not trials.is_pending(board.boot)
+    assert board.booted == [OLD_KERNEL] and not trials.is_pending(board.boot)
 
 
 @pytest.mark.parametrize(
-    ("system", "files", "answer"),
+    ("system", "files", "message"),
     [
         ("ubuntu-26.04", {"new/vmlinuz": "x"}, "piboot-try"),
-        ("pc", {"new/vmlinuz": "x"}, "needs the firmware of a Raspberry Pi"),
+        ("pc", {"new/vmlinuz": "x"}, "requires Raspberry Pi firmware"),
         ("pi-os-12", {"new/vmlinuz": "x"}, "none of the files.*kernel8.img"),
         ("pi-os-12", {"new/cmdline.txt": "root=/dev/sda3"}, "--new-root"),
-        ("pi-os-12", {"new/kernel8.img": "x", "boot/firmware/tryboot.txt": ""}, "another program's"),
-        ("pi-os-12", {"new/kernel8.img": "x", "proc/cmdline": "edgekube.trial=slot-a"}, "a trial itself"),
+        ("pi-os-12", {"new/kernel8.img": "x", "boot/firmware/tryboot.txt": ""}, "belongs to another program"),
+        ("pi-os-12", {"new/kernel8.img": "x", "proc/cmdline": "edgekube.trial=slot-a"}, "running a trial"),
     ],
 )
-def test_a_refusal_changes_nothing(tmp_path, system, files, answer):
+def test_rejected_request_for_a_trial_boot_changes_no_files(tmp_path, system, files, message):
     board = Board(tmp_path, system)
     before = contents(write_files(tmp_path, files))
-    with pytest.raises(EdgekubeError, match=answer):
+    with pytest.raises(EdgekubeError, match=message):
         board.call(tmp_path / "new")
     assert contents(tmp_path) == before
 
 
-def test_another_root_file_system_gets_the_gate(tmp_path):
+def test_trial_boot_of_a_new_root_file_system_installs_the_boot_health_check_there(tmp_path):
     board = Board(
         write_files(tmp_path, {"new/cmdline.txt": "root=/dev/sda3", "mnt/etc/systemd/system.conf": ""})
     )
@@ -151,12 +157,12 @@ def test_another_root_file_system_gets_the_gate(tmp_path):
         (["true"], ["date", "+%N"], "did not stay up"),
     ],
 )
-def test_the_gate_says_what_is_wrong(check, restarts, problem):
+def test_health_check_after_a_trial_boot_reports_why_it_failed(check, restarts, problem):
     trial = trials.Trial(slot="slot-a", timeout_seconds=0.1, settle_seconds=0.01)
     assert problem in trial_gate.await_health(trial, [check], restarts=restarts)
 
 
-def test_the_gate_opens():
+def test_health_check_after_a_trial_boot_passes_when_all_check_commands_succeed():
     assert not trial_gate.await_health(
         trials.Trial(slot="slot-a", settle_seconds=0), [["true"]], restarts=["true"]
     )

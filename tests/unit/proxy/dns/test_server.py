@@ -1,4 +1,4 @@
-"""The DNS server as its clients see it, by dnslib as an independent reader."""
+"""Tests for the DNS server over real loopback sockets, with dnslib as the client."""
 
 import asyncio
 import json
@@ -18,33 +18,35 @@ from tests.support.network.dns_server import PORT, loopback
 
 
 def service(name, *, namespace="a", ports=(("http", 80, "TCP"),), **spec):
-    made = tuple(
+    service_ports = tuple(
         core_v1.ServicePort(name=port, port=number, protocol=protocol) for port, number, protocol in ports
     )
     return core_v1.Service(
         metadata=meta_v1.ObjectMeta(namespace=namespace, name=name),
-        spec=core_v1.ServiceSpec(ports=made, **spec),
+        spec=core_v1.ServiceSpec(ports=service_ports, **spec),
     )
 
 
-def endpoints(of, *given, name="", port=8080):
-    made = tuple(
+def endpoints(service_name, *entries, name="", port=8080):
+    slice_endpoints = tuple(
         discovery_v1.Endpoint(
             addresses=(address,), hostname=hostname, conditions=discovery_v1.EndpointConditions(ready=ready)
         )
-        for address, hostname, ready in given
+        for address, hostname, ready in entries
     )
     return discovery_v1.EndpointSlice(
         metadata=meta_v1.ObjectMeta(
-            namespace="a", name=name or f"{of}-1", labels={"kubernetes.io/service-name": of}
+            namespace="a",
+            name=name or f"{service_name}-1",
+            labels={"kubernetes.io/service-name": service_name},
         ),
         address_type="IPv4",
-        endpoints=made,
+        endpoints=slice_endpoints,
         ports=(discovery_v1.EndpointPort(name="http", port=port, protocol="TCP"),),
     )
 
 
-def filled() -> ClusterCache:
+def populated_cache() -> ClusterCache:
     cache = ClusterCache()
     cache.services.replace(
         [
@@ -76,23 +78,23 @@ def dns_config(**data) -> core_v1.ConfigMap:
 
 
 class Upstream:
-    """A server elsewhere, which counts what it is asked."""
+    """A fake upstream DNS server that records the queries it receives."""
 
     def __init__(self, address: str) -> None:
         self.address = address
-        self.asked: list[str] = []
-        self.spelled: list[str] = []
-        """The same, letter by letter."""
-        self.lowers = False
+        self.queried_names: list[str] = []
+        self.queried_names_with_case: list[str] = []
+        """The queried names with their original letter case."""
+        self.lowercases_names = False
         self.tcp = 0
         self.code = 0
 
     def reply(self, data: bytes, *, tcp: bool) -> bytes:
         query = dnslib.DNSRecord.parse(data)
-        self.spelled.append(str(query.q.qname))
+        self.queried_names_with_case.append(str(query.q.qname))
         name = str(query.q.qname).lower()
-        self.asked.append(name)
-        if self.lowers and not tcp:
+        self.queried_names.append(name)
+        if self.lowercases_names and not tcp:
             query.q.qname = name
         answer = query.reply(ra=1, aa=0)
         if self.code:
@@ -118,7 +120,7 @@ class Upstream:
 
     def datagram_received(self, data, client):
         answer = self.reply(data, tcp=False)
-        # A forger guesses first: another id, then another question.
+        # Send two spoofed responses first, one with the wrong ID and one with the wrong question.
         self.transport.sendto(bytes([answer[0] ^ 1]) + answer[1:], client)
         self.transport.sendto(answer[:13] + b"x" + answer[14:], client)
         self.transport.sendto(answer, client)
@@ -134,18 +136,18 @@ class Upstream:
 @asynccontextmanager
 async def upstream():
     loop = asyncio.get_running_loop()
-    made = Upstream(loopback())
-    transport, _protocol = await loop.create_datagram_endpoint(lambda: made, local_addr=(made.address, PORT))
-    server = await asyncio.start_server(made.stream, made.address, PORT)
+    fake = Upstream(loopback())
+    transport, _protocol = await loop.create_datagram_endpoint(lambda: fake, local_addr=(fake.address, PORT))
+    server = await asyncio.start_server(fake.stream, fake.address, PORT)
     try:
-        yield made
+        yield fake
     finally:
         transport.close()
         server.close()
 
 
 async def listening(task, address):
-    """Wait until a server's task accepts connections; raises what ended it."""
+    """Wait until the server accepts connections, or raise the error that ended its task."""
     async with asyncio.timeout(10):
         while not task.done():
             try:
@@ -174,11 +176,11 @@ async def serving(cache, *upstreams):
 
 async def send(address: str, data: bytes) -> bytes:
     loop = asyncio.get_running_loop()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as made:
-        made.connect((address, PORT))
-        made.send(data)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as client:
+        client.connect((address, PORT))
+        client.send(data)
         async with asyncio.timeout(10):
-            return await loop.sock_recv(made, 65535)
+            return await loop.sock_recv(client, 65535)
 
 
 async def send_stream(address: str, *queries: bytes) -> list[bytes]:
@@ -193,7 +195,7 @@ async def send_stream(address: str, *queries: bytes) -> list[bytes]:
     return answers
 
 
-async def ask(address: str, name: str, kind: str = "A", *, edns: int = 0) -> dnslib.DNSRecord:
+async def resolve(address: str, name: str, kind: str = "A", *, edns: int = 0) -> dnslib.DNSRecord:
     query = dnslib.DNSRecord.question(name, kind)
     if edns:
         query.add_ar(dnslib.EDNS0(udp_len=edns))
@@ -237,10 +239,10 @@ class TestClusterNames:
             ("cluster.local", "NS", ["ns.dns.cluster.local."]),
         ],
     )
-    async def test_are_answered(self, name, kind, expected):
-        async with serving(filled()) as address:
+    async def test_dns_server_answers_cluster_names_authoritatively(self, name, kind, expected):
+        async with serving(populated_cache()) as address:
             for _again in range(2):
-                answer = await ask(address, name, kind)
+                answer = await resolve(address, name, kind)
                 assert (code(answer), data(answer)) == ("NOERROR", expected)
                 assert answer.header.aa == 1
 
@@ -252,7 +254,7 @@ class TestClusterNames:
             ("svc.cluster.local", "A", "NOERROR"),
             ("_tcp.web.a.svc.cluster.local", "A", "NOERROR"),
             ("pending.a.svc.cluster.local", "A", "NOERROR"),
-            ("nobody.a.svc.cluster.local", "A", "NXDOMAIN"),
+            ("missing.a.svc.cluster.local", "A", "NXDOMAIN"),
             ("web.b.svc.cluster.local", "A", "NXDOMAIN"),
             ("b.svc.cluster.local", "A", "NXDOMAIN"),
             ("empty.a.svc.cluster.local", "A", "NXDOMAIN"),
@@ -264,55 +266,57 @@ class TestClusterNames:
             ("example.org.cluster.local", "A", "NXDOMAIN"),
         ],
     )
-    async def test_that_are_not_there_are_denied_with_a_soa(self, name, kind, expected):
-        async with serving(filled()) as address:
-            answer = await ask(address, name, kind)
+    async def test_missing_cluster_dns_record_gets_negative_answer_with_soa(self, name, kind, expected):
+        async with serving(populated_cache()) as address:
+            answer = await resolve(address, name, kind)
             assert (code(answer), data(answer)) == (expected, [])
             assert [dnslib.QTYPE[record.rtype] for record in answer.auth] == ["SOA"]
             assert str(answer.auth[0].rname) == "cluster.local."
 
-    async def test_srv_brings_the_addresses_along(self):
-        async with serving(filled()) as address:
-            answer = await ask(address, "_http._tcp.db.a.svc.cluster.local", "SRV")
+    async def test_srv_response_includes_addresses_in_additional_section(self):
+        async with serving(populated_cache()) as address:
+            answer = await resolve(address, "_http._tcp.db.a.svc.cluster.local", "SRV")
             assert {(str(record.rname), str(record.rdata)) for record in answer.ar} == {
                 ("db-0.db.a.svc.cluster.local.", "10.244.1.5"),
                 ("10-244-1-6.db.a.svc.cluster.local.", "10.244.1.6"),
             }
 
-    async def test_several_addresses_take_turns(self):
-        async with serving(filled()) as address:
-            first = {str((await ask(address, "db.a.svc.cluster.local")).rr[0].rdata) for _number in range(4)}
+    async def test_dns_server_rotates_order_of_addresses(self):
+        async with serving(populated_cache()) as address:
+            first = {
+                str((await resolve(address, "db.a.svc.cluster.local")).rr[0].rdata) for _number in range(4)
+            }
             assert first == {"10.244.1.5", "10.244.1.6"}
 
-    async def test_changes_show_at_once(self):
-        cache = filled()
+    async def test_dns_answers_reflect_service_and_endpoint_changes_immediately(self):
+        cache = populated_cache()
         async with serving(cache) as address:
             name = "db.a.svc.cluster.local"
-            assert len((await ask(address, name)).rr) == 2
+            assert len((await resolve(address, name)).rr) == 2
             cache.endpoint_slices.set(endpoints("db", ("10.244.9.9", "", True)))
-            assert data(await ask(address, name)) == ["10.244.9.9"]
-            assert data(await ask(address, name)) == ["10.244.9.9"]
+            assert data(await resolve(address, name)) == ["10.244.9.9"]
+            assert data(await resolve(address, name)) == ["10.244.9.9"]
             cache.services.delete(Key("a", "db"))
-            assert code(await ask(address, name)) == "NXDOMAIN"
+            assert code(await resolve(address, name)) == "NXDOMAIN"
 
-    async def test_nothing_is_denied_before_everything_is_known(self):
+    async def test_dns_server_returns_servfail_until_cache_is_synced(self):
         cache = ClusterCache()
         async with serving(cache) as address:
-            assert code(await ask(address, "web.a.svc.cluster.local")) == "SERVFAIL"
-            full = filled()
+            assert code(await resolve(address, "web.a.svc.cluster.local")) == "SERVFAIL"
+            full = populated_cache()
             cache.services.replace(full.services)
             cache.endpoint_slices.replace(full.endpoint_slices)
-            assert data(await ask(address, "web.a.svc.cluster.local")) == ["10.96.7.1"]
+            assert data(await resolve(address, "web.a.svc.cluster.local")) == ["10.96.7.1"]
 
-    async def test_many_addresses_are_truncated_and_complete_over_tcp(self):
-        cache = filled()
+    async def test_large_dns_response_is_truncated_over_udp_and_complete_over_tcp(self):
+        cache = populated_cache()
         many = [(f"10.244.2.{number}", "", True) for number in range(1, 201)]
         cache.endpoint_slices.set(endpoints("db", *many))
         async with serving(cache) as address:
-            short = await ask(address, "db.a.svc.cluster.local")
+            short = await resolve(address, "db.a.svc.cluster.local")
             assert short.header.tc == 1
             assert 10 < len(short.rr) < 32
-            longer = await ask(address, "db.a.svc.cluster.local", edns=4096)
+            longer = await resolve(address, "db.a.svc.cluster.local", edns=4096)
             assert longer.header.tc == 1
             assert 60 < len(longer.rr) < 80
             assert longer.ar[0].rtype == dnslib.QTYPE.OPT
@@ -323,140 +327,146 @@ class TestClusterNames:
             assert data(web) == ["10.96.7.1"]
 
 
-class TestElsewhere:
-    async def test_is_asked_and_remembered(self):
-        async with upstream() as other, serving(filled(), f"{other.address}:{PORT}") as address:
+class TestForwarding:
+    async def test_external_dns_names_are_forwarded_and_cached(self):
+        async with upstream() as other, serving(populated_cache(), f"{other.address}:{PORT}") as address:
             for _again in range(3):
-                answer = await ask(address, "www.example.org")
+                answer = await resolve(address, "www.example.org")
                 assert data(answer) == ["192.0.2.7"]
                 assert 0 < answer.rr[0].ttl <= 60
                 assert answer.header.ra == 1
-            assert other.asked == ["www.example.org."]
+            assert other.queried_names == ["www.example.org."]
             for _again in range(2):
-                assert code(await ask(address, "no.example.org")) == "NXDOMAIN"
-            assert other.asked == ["www.example.org.", "no.example.org."]
+                assert code(await resolve(address, "no.example.org")) == "NXDOMAIN"
+            assert other.queried_names == ["www.example.org.", "no.example.org."]
 
-    async def test_the_machine_moves_to_another_network(self):
+    async def test_changing_upstream_dns_servers_sends_queries_to_new_server(self):
         async with upstream() as before, upstream() as after:
-            own = loopback()
-            server = DnsServer(filled(), addresses=[own], upstreams=[f"{before.address}:{PORT}"], port=PORT)
+            address = loopback()
+            server = DnsServer(
+                populated_cache(), addresses=[address], upstreams=[f"{before.address}:{PORT}"], port=PORT
+            )
             task = asyncio.create_task(server.run())
-            await listening(task, own)
-            for there in (before, after):
-                server.set_upstreams([f"{there.address}:{PORT}"])
-                assert data(await ask(own, "www.example.org")) == ["192.0.2.7"]
-                assert there.asked == ["www.example.org."]
+            await listening(task, address)
+            for current in (before, after):
+                server.set_upstreams([f"{current.address}:{PORT}"])
+                assert data(await resolve(address, "www.example.org")) == ["192.0.2.7"]
+                assert current.queried_names == ["www.example.org."]
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
-    async def test_cluster_names_are_not_asked_there(self):
-        async with upstream() as other, serving(filled(), f"{other.address}:{PORT}") as address:
-            assert code(await ask(address, "nobody.a.svc.cluster.local")) == "NXDOMAIN"
-            assert other.asked == []
+    async def test_cluster_dns_names_are_not_forwarded_upstream(self):
+        async with upstream() as other, serving(populated_cache(), f"{other.address}:{PORT}") as address:
+            assert code(await resolve(address, "missing.a.svc.cluster.local")) == "NXDOMAIN"
+            assert other.queried_names == []
 
-    async def test_an_external_name_is_followed(self):
-        async with upstream() as other, serving(filled(), f"{other.address}:{PORT}") as address:
-            answer = await ask(address, "out.a.svc.cluster.local")
+    async def test_external_name_service_is_resolved_through_upstream_dns(self):
+        async with upstream() as other, serving(populated_cache(), f"{other.address}:{PORT}") as address:
+            answer = await resolve(address, "out.a.svc.cluster.local")
             assert [str(record.rdata) for record in answer.rr] == ["www.example.org.", "192.0.2.7"]
             assert str(answer.rr[1].rname) == "www.example.org."
 
-    async def test_large_answers_come_over_tcp(self):
-        async with upstream() as other, serving(filled(), f"{other.address}:{PORT}") as address:
-            short = await ask(address, "big.example.org")
+    async def test_truncated_upstream_dns_response_is_fetched_over_tcp(self):
+        async with upstream() as other, serving(populated_cache(), f"{other.address}:{PORT}") as address:
+            short = await resolve(address, "big.example.org")
             assert short.header.tc == 1
             (full,) = await send_stream(address, dnslib.DNSRecord.question("big.example.org").pack())
             assert len(dnslib.DNSRecord.parse(full).rr) == 100
             assert other.tcp == 1
 
-    async def test_a_second_server_helps_out(self):
+    async def test_second_upstream_dns_server_is_used_when_first_is_unreachable(self):
         async with upstream() as other:
-            # Nobody listens at the first.
+            # Nothing listens at the first address.
             servers = (f"{loopback()}:{PORT}", f"{other.address}:{PORT}")
-            async with serving(filled(), *servers) as address:
-                assert data(await ask(address, "www.example.org")) == ["192.0.2.7"]
+            async with serving(populated_cache(), *servers) as address:
+                assert data(await resolve(address, "www.example.org")) == ["192.0.2.7"]
 
-    async def test_a_server_that_fails_is_passed_over(self):
+    async def test_upstream_dns_server_that_returns_servfail_is_skipped(self):
         async with upstream() as bad, upstream() as good:
             bad.code = 2
-            async with serving(filled(), f"{bad.address}:{PORT}", f"{good.address}:{PORT}") as address:
-                assert data(await ask(address, "www.example.org")) == ["192.0.2.7"]
+            async with serving(
+                populated_cache(), f"{bad.address}:{PORT}", f"{good.address}:{PORT}"
+            ) as address:
+                assert data(await resolve(address, "www.example.org")) == ["192.0.2.7"]
                 good.code = 5
-                assert code(await ask(address, "other.example.org")) in {"SERVFAIL", "REFUSED"}
+                assert code(await resolve(address, "other.example.org")) in {"SERVFAIL", "REFUSED"}
 
-    async def test_letters_are_by_chance_and_the_clients_come_back(self):
-        async with upstream() as other, serving(filled(), f"{other.address}:{PORT}") as address:
+    async def test_dns_forwarder_randomizes_the_letter_case_of_a_query_and_restores_it_in_the_response(self):
+        async with upstream() as other, serving(populated_cache(), f"{other.address}:{PORT}") as address:
             name = "n" * 40 + ".Example.org"
-            assert str((await ask(address, name)).q.qname) == f"{name}."
-            assert other.spelled[0] != other.spelled[0].lower()
-            assert other.asked == [f"{name.lower()}."]
+            assert str((await resolve(address, name)).q.qname) == f"{name}."
+            assert other.queried_names_with_case[0] != other.queried_names_with_case[0].lower()
+            assert other.queried_names == [f"{name.lower()}."]
 
-    async def test_an_answer_in_other_letters_is_asked_for_over_tcp(self):
-        async with upstream() as other, serving(filled(), f"{other.address}:{PORT}") as address:
-            other.lowers = True
-            assert data(await ask(address, "www.example.org")) == ["192.0.2.7"]
-            assert other.asked == ["www.example.org."] * 2
+    async def test_upstream_dns_query_is_retried_over_tcp_when_the_response_changes_the_letter_case(self):
+        async with upstream() as other, serving(populated_cache(), f"{other.address}:{PORT}") as address:
+            other.lowercases_names = True
+            assert data(await resolve(address, "www.example.org")) == ["192.0.2.7"]
+            assert other.queried_names == ["www.example.org."] * 2
 
-    async def test_stub_domains_and_servers_come_from_the_config_map(self):
-        cache = filled()
-        async with upstream() as stub, upstream() as own, upstream() as said:
-            servers = (f"{own.address}:{PORT}",)
+    async def test_stub_domains_and_upstream_servers_are_read_from_config_map(self):
+        cache = populated_cache()
+        async with upstream() as stub, upstream() as node_upstream, upstream() as configured_upstream:
+            servers = (f"{node_upstream.address}:{PORT}",)
             async with serving(cache, *servers) as address:
-                await ask(address, "a.example.org")
+                await resolve(address, "a.example.org")
                 stubs = {"example.org": [f"{stub.address}:{PORT}"]}
                 cache.config_maps.set(
-                    dns_config(stubDomains=stubs, upstreamNameservers=[f"{said.address}:{PORT}"])
+                    dns_config(
+                        stubDomains=stubs, upstreamNameservers=[f"{configured_upstream.address}:{PORT}"]
+                    )
                 )
                 for name in ("www.Example.org", "example.org", "example.net", "www.badexample.org"):
-                    await ask(address, name)
-                assert "192.0.2.7" in data(await ask(address, "out.a.svc.cluster.local"))
-                assert set(stub.asked) == {"www.example.org.", "example.org."}
-                assert said.asked == ["example.net.", "www.badexample.org."]
-                # What makes no sense leaves everything as it is; without it the node's own are asked.
+                    await resolve(address, name)
+                assert "192.0.2.7" in data(await resolve(address, "out.a.svc.cluster.local"))
+                assert set(stub.queried_names) == {"www.example.org.", "example.org."}
+                assert configured_upstream.queried_names == ["example.net.", "www.badexample.org."]
+                # An invalid ConfigMap is ignored. Without a ConfigMap, the node's own servers are used.
                 cache.config_maps.set(dns_config(stubDomains=["example.org"]))
-                await ask(address, "example.com")
-                assert said.asked[-1] == "example.com."
+                await resolve(address, "example.com")
+                assert configured_upstream.queried_names[-1] == "example.com."
                 cache.config_maps.replace(())
-                await ask(address, "b.example.org")
-                assert own.asked == ["a.example.org.", "b.example.org."]
+                await resolve(address, "b.example.org")
+                assert node_upstream.queried_names == ["a.example.org.", "b.example.org."]
 
-    async def test_a_config_map_gives_a_node_without_servers_one(self):
-        cache = filled()
-        async with upstream() as said, serving(cache) as address:
-            assert code(await ask(address, "www.example.org")) == "REFUSED"
-            cache.config_maps.set(dns_config(upstreamNameservers=[f"{said.address}:{PORT}"]))
-            assert data(await ask(address, "www.example.org")) == ["192.0.2.7"]
+    async def test_config_map_provides_an_upstream_dns_server_for_a_node_without_nameservers(self):
+        cache = populated_cache()
+        async with upstream() as configured_upstream, serving(cache) as address:
+            assert code(await resolve(address, "www.example.org")) == "REFUSED"
+            cache.config_maps.set(dns_config(upstreamNameservers=[f"{configured_upstream.address}:{PORT}"]))
+            assert data(await resolve(address, "www.example.org")) == ["192.0.2.7"]
 
-    async def test_without_servers_refuses_at_once(self):
-        async with serving(filled()) as address:
-            assert code(await ask(address, "www.example.org")) == "REFUSED"
-            assert data(await ask(address, "out.a.svc.cluster.local")) == ["www.example.org."]
+    async def test_external_dns_query_is_refused_without_upstream_servers(self):
+        async with serving(populated_cache()) as address:
+            assert code(await resolve(address, "www.example.org")) == "REFUSED"
+            assert data(await resolve(address, "out.a.svc.cluster.local")) == ["www.example.org."]
 
-    async def test_when_nobody_listens_fails(self):
-        async with serving(filled(), f"{loopback()}:{PORT}") as address:
-            assert code(await ask(address, "www.example.org")) == "SERVFAIL"
-            assert code(await ask(address, "other.example.org")) == "SERVFAIL"
-            assert data(await ask(address, "web.a.svc.cluster.local")) == ["10.96.7.1"]
+    async def test_external_dns_query_gets_servfail_when_upstream_is_unreachable(self):
+        async with serving(populated_cache(), f"{loopback()}:{PORT}") as address:
+            assert code(await resolve(address, "www.example.org")) == "SERVFAIL"
+            assert code(await resolve(address, "other.example.org")) == "SERVFAIL"
+            assert data(await resolve(address, "web.a.svc.cluster.local")) == ["10.96.7.1"]
 
 
 class TestRobustness:
-    async def test_bad_messages_are_answered_or_dropped_and_never_stop_it(self):
+    async def test_dns_server_keeps_running_after_malformed_messages(self):
         good = dnslib.DNSRecord.question("web.a.svc.cluster.local").pack()
-        async with serving(filled()) as address:
+        async with serving(populated_cache()) as address:
             answer = dnslib.DNSRecord.parse(await send(address, good[:12] + b"\xc0\x0c\0\1\0\1"))
             assert code(answer) == "FORMERR"
             assert (
                 code(dnslib.DNSRecord.parse(await send(address, good[:2] + b"\x28\0" + good[4:]))) == "NOTIMP"
             )
             loop = asyncio.get_running_loop()
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as made:
-                made.connect((address, PORT))
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as client:
+                client.connect((address, PORT))
                 for bad in (b"", b"\0", good[:11], good[:2] + b"\x80" + good[3:]):
-                    made.send(bad)
-                made.send(good)
+                    client.send(bad)
+                client.send(good)
                 async with asyncio.timeout(10):
-                    answer = dnslib.DNSRecord.parse(await loop.sock_recv(made, 65535))
+                    answer = dnslib.DNSRecord.parse(await loop.sock_recv(client, 65535))
             assert data(answer) == ["10.96.7.1"]
-            # A stream that ends in the middle, and one that brings nonsense.
+            # Two TCP streams end in the middle of a message, and one carries an invalid message.
             for bad in (b"\0", b"\0\x10abc", b"\0\x03abc"):
                 _reader, writer = await asyncio.open_connection(address, PORT)
                 writer.write(bad)
@@ -464,8 +474,8 @@ class TestRobustness:
             (full,) = await send_stream(address, good)
             assert data(dnslib.DNSRecord.parse(full)) == ["10.96.7.1"]
 
-    async def test_other_classes_and_newer_edns_are_refused(self):
-        async with serving(filled()) as address:
+    async def test_dns_server_rejects_non_internet_class_and_unknown_edns_version(self):
+        async with serving(populated_cache()) as address:
             query = dnslib.DNSRecord(q=dnslib.DNSQuestion("web.a.svc.cluster.local", 1, 3))
             assert code(dnslib.DNSRecord.parse(await send(address, query.pack()))) == "REFUSED"
             query = dnslib.DNSRecord.question("web.a.svc.cluster.local")
@@ -473,8 +483,8 @@ class TestRobustness:
             answer = dnslib.DNSRecord.parse(await send(address, query.pack()))
             assert answer.ar[0].edns_rcode << 4 | answer.header.rcode == 16
 
-    async def test_listens_before_its_address_is_there(self):
-        task = asyncio.create_task(DnsServer(filled(), addresses=["192.0.2.53"], port=PORT).run())
+    async def test_dns_server_binds_address_that_is_not_yet_assigned(self):
+        task = asyncio.create_task(DnsServer(populated_cache(), addresses=["192.0.2.53"], port=PORT).run())
         while not task.done() and f"350200C0:{PORT:04X}" not in Path("/proc/thread-self/net/tcp").read_text():
             await asyncio.sleep(0.001)
         assert not task.done()
@@ -482,8 +492,8 @@ class TestRobustness:
         with pytest.raises(asyncio.CancelledError):
             await task
 
-    async def test_says_which_address_is_taken_and_starts_again_at_once(self):
-        cache = filled()
+    async def test_dns_server_reports_address_in_use_and_can_restart_immediately(self):
+        cache = populated_cache()
         address = loopback()
         first = asyncio.create_task(DnsServer(cache, addresses=[address], port=PORT).run())
         await listening(first, address)
@@ -495,16 +505,16 @@ class TestRobustness:
             await first
         second = asyncio.create_task(DnsServer(cache, addresses=[address], port=PORT).run())
         await listening(second, address)
-        assert data(await ask(address, "web.a.svc.cluster.local")) == ["10.96.7.1"]
+        assert data(await resolve(address, "web.a.svc.cluster.local")) == ["10.96.7.1"]
         second.cancel()
         with pytest.raises(asyncio.CancelledError):
             await second
 
 
-@pytest.mark.attack("pod", "takes all of its board's DNS")
-async def test_one_client_does_not_take_all_connections():
+@pytest.mark.attack("pod", "exhausts its node's DNS server")
+async def test_one_dns_client_cannot_use_all_tcp_connections():
     query = dnslib.DNSRecord.question("web.a.svc.cluster.local").pack()
-    async with serving(filled()) as address:
+    async with serving(populated_cache()) as address:
         greedy = (loopback(), 0)
         held = [await asyncio.open_connection(address, PORT, local_addr=greedy) for _ in range(70)]
         assert await held[-1][0].read() == b""
@@ -514,9 +524,9 @@ async def test_one_client_does_not_take_all_connections():
             writer.close()
 
 
-@pytest.mark.attack("pod", "takes all of its board's DNS")
-async def test_one_client_does_not_take_all_turns_at_upstream_servers():
-    cache = filled()
+@pytest.mark.attack("pod", "exhausts its node's DNS server")
+async def test_one_dns_client_cannot_use_all_upstream_query_slots():
+    cache = populated_cache()
     with socket.socket(type=socket.SOCK_DGRAM) as silent, socket.socket(type=socket.SOCK_DGRAM) as greedy:
         silent.bind((loopback(), PORT))
         greedy.bind((loopback(), 0))
@@ -525,4 +535,4 @@ async def test_one_client_does_not_take_all_turns_at_upstream_servers():
             for number in range(300):
                 greedy.sendto(dnslib.DNSRecord.question(f"n{number}.slow.example").pack(), (address, PORT))
                 await asyncio.sleep(0)
-            assert data(await ask(address, "www.example.org")) == ["192.0.2.7"]
+            assert data(await resolve(address, "www.example.org")) == ["192.0.2.7"]

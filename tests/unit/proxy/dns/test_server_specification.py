@@ -1,8 +1,7 @@
-"""
-The Kubernetes DNS-Based Service Discovery specification, version 1.1.0, clause by clause.
+"""Tests for the Kubernetes DNS-Based Service Discovery specification, version 1.1.0.
 
-Each row is what one clause promises, asked of the running server and read by dnslib. The examples'
-addresses are the specification's own where it has any.
+Each table entry checks one clause against a running server, and dnslib parses the response. The addresses
+come from the specification's examples where it has any.
 """
 
 import asyncio
@@ -23,25 +22,31 @@ V6 = "fd00:10:96::1:2"
 
 
 def service(name, *ports, **spec):
-    made = tuple(core_v1.ServicePort(name=port, port=number, protocol=proto) for port, number, proto in ports)
+    service_ports = tuple(
+        core_v1.ServicePort(name=port, port=number, protocol=proto) for port, number, proto in ports
+    )
     meta = meta_v1.ObjectMeta(namespace="default", name=name)
-    return core_v1.Service(metadata=meta, spec=core_v1.ServiceSpec(ports=made, **spec))
+    return core_v1.Service(metadata=meta, spec=core_v1.ServiceSpec(ports=service_ports, **spec))
 
 
-def endpoints(of, *given, family="IPv4", ports=(("https", 443),)):
-    made = tuple(
+def endpoints(service_name, *entries, family="IPv4", ports=(("https", 443),)):
+    slice_endpoints = tuple(
         discovery_v1.Endpoint(
             addresses=(address,), hostname=hostname, conditions=discovery_v1.EndpointConditions(ready=ready)
         )
-        for address, hostname, ready in given
+        for address, hostname, ready in entries
     )
     meta = meta_v1.ObjectMeta(
-        namespace="default", name=f"{of}-{family}", labels={"kubernetes.io/service-name": of}
+        namespace="default",
+        name=f"{service_name}-{family}",
+        labels={"kubernetes.io/service-name": service_name},
     )
     numbers = tuple(
         discovery_v1.EndpointPort(name=name, port=number, protocol="TCP") for name, number in ports
     )
-    return discovery_v1.EndpointSlice(metadata=meta, address_type=family, endpoints=made, ports=numbers)
+    return discovery_v1.EndpointSlice(
+        metadata=meta, address_type=family, endpoints=slice_endpoints, ports=numbers
+    )
 
 
 SERVICES = [
@@ -70,7 +75,7 @@ def srv(port, target):
 
 
 SIX_LABEL = "fd00-10-244--5"
-# clause, name, type, code, answers
+# Each entry holds the clause, the query name, the query type, the response code and the answers.
 TABLE = [
     ("2.2 schema version", f"dns-version.{ZONE}", "TXT", "NOERROR", {'"1.1.0"'}),
     ("2.3.1 A of a ClusterIP", f"kubernetes.default.svc.{ZONE}", "A", "NOERROR", {"10.3.0.1"}),
@@ -144,7 +149,13 @@ TABLE = [
         "NOERROR",
         {"fd00:10:244::5"},
     ),
-    ("2.4.1 no record of one that is not ready", f"sick.headless.default.svc.{ZONE}", "A", "NXDOMAIN", set()),
+    (
+        "2.4.1 no record of an endpoint that is not ready",
+        f"sick.headless.default.svc.{ZONE}",
+        "A",
+        "NXDOMAIN",
+        set(),
+    ),
     ("2.4.1 NXDOMAIN when none is ready", f"silent.default.svc.{ZONE}", "A", "NXDOMAIN", set()),
     (
         "2.4.2 SRV of each endpoint",
@@ -177,15 +188,15 @@ TABLE = [
     ("2.5 CNAME of an ExternalName", f"foo.default.svc.{ZONE}", "CNAME", "NOERROR", {"www.example.com."}),
     ("2.6.1 A of a pod", f"1-2-3-4.default.pod.{ZONE}", "A", "NOERROR", {"1.2.3.4"}),
     ("2.6.1 AAAA of a pod", f"fd00-10-244--5.default.pod.{ZONE}", "AAAA", "NOERROR", {"fd00:10:244::5"}),
-    ("a Service nobody made", f"nothing.default.svc.{ZONE}", "A", "NXDOMAIN", set()),
-    ("a namespace of no Services", f"web.nowhere.svc.{ZONE}", "A", "NXDOMAIN", set()),
+    ("a Service that does not exist", f"nothing.default.svc.{ZONE}", "A", "NXDOMAIN", set()),
+    ("a namespace without Services", f"web.nowhere.svc.{ZONE}", "A", "NXDOMAIN", set()),
     ("an empty non-terminal (RFC 8020)", f"default.svc.{ZONE}", "A", "NOERROR", set()),
     ("an empty non-terminal of SRV", f"_tcp.kubernetes.default.svc.{ZONE}", "SRV", "NOERROR", set()),
 ]
 
 
 @pytest.fixture
-async def asked():
+async def resolve():
     cache = ClusterCache()
     cache.services.replace(SERVICES)
     cache.endpoint_slices.replace(SLICES)
@@ -205,7 +216,7 @@ async def asked():
                         await loop.sock_sendall(client, question)
                         return dnslib.DNSRecord.parse(await loop.sock_recv(client, 65535))
                     except ConnectionRefusedError:
-                        # It does not listen yet.
+                        # The server is not listening yet.
                         assert not serving.done()
                         await asyncio.sleep(0.01)
 
@@ -214,7 +225,7 @@ async def asked():
     await asyncio.gather(serving, return_exceptions=True)
 
 
-def shown(record):
+def format_record(record):
     if record.rtype == dnslib.QTYPE.SRV:
         return f"{record.rdata.port} {record.rdata.target}"
     if record.rtype == dnslib.QTYPE.AAAA:
@@ -225,16 +236,19 @@ def shown(record):
 @pytest.mark.parametrize(
     ("name", "kind", "code", "answers"), [row[1:] for row in TABLE], ids=[r[0] for r in TABLE]
 )
-async def test_the_specification(asked, name, kind, code, answers):
-    found = await asked(name, kind)
-    assert dnslib.RCODE[found.header.rcode] == code
-    assert {shown(record) for record in found.rr} == answers
-    assert all(dnslib.QTYPE[record.rtype] == kind for record in found.rr)
-    # A denial says for how long it holds (RFC 2308), an answer is about what was asked.
-    assert bool(found.auth) != bool(found.rr)
-    assert all(str(record.rname).lower() == name.lower() for record in found.rr)
+async def test_dns_server_follows_kubernetes_dns_specification(resolve, name, kind, code, answers):
+    response = await resolve(name, kind)
+    assert dnslib.RCODE[response.header.rcode] == code
+    assert {format_record(record) for record in response.rr} == answers
+    assert all(dnslib.QTYPE[record.rtype] == kind for record in response.rr)
+    # A negative answer carries its TTL in an SOA record (RFC 2308). A positive one matches the query name.
+    assert bool(response.auth) != bool(response.rr)
+    assert all(str(record.rname).lower() == name.lower() for record in response.rr)
 
 
-async def test_srv_brings_the_addresses_along(asked):
-    found = await asked(f"_https._tcp.kubernetes.default.svc.{ZONE}", "SRV")
-    assert {shown(record) for record in found.ar if record.rtype != dnslib.QTYPE.OPT} == {"10.3.0.1", V6}
+async def test_srv_response_includes_addresses_of_both_ip_families(resolve):
+    response = await resolve(f"_https._tcp.kubernetes.default.svc.{ZONE}", "SRV")
+    assert {format_record(record) for record in response.ar if record.rtype != dnslib.QTYPE.OPT} == {
+        "10.3.0.1",
+        V6,
+    }

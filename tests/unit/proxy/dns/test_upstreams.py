@@ -1,4 +1,4 @@
-"""The ConfigMap of stub domains, and answers that outlive their servers."""
+"""Tests for the DNS ConfigMap and the forwarder, including stale answers when upstream servers fail."""
 
 import asyncio
 import struct
@@ -27,7 +27,7 @@ from edgekube.proxy.dns.upstreams import (
         ("[fd00::53]", ("fd00::53", 53)),
     ],
 )
-def test_a_server_is_an_address_and_perhaps_a_port(text, expected):
+def test_dns_server_address_is_parsed_with_optional_port(text, expected):
     assert parse_server_address(text) == expected
 
 
@@ -44,12 +44,12 @@ def test_a_server_is_an_address_and_perhaps_a_port(text, expected):
         "192.0.2.1]:53",
     ],
 )
-def test_anything_else_is_none(text):
+def test_invalid_dns_server_address_is_rejected(text):
     with pytest.raises(InvalidUpstreamConfig):
         parse_server_address(text)
 
 
-def test_the_config_map_is_kube_dns_s():
+def test_dns_config_map_is_parsed_in_kube_dns_format():
     data = {
         "stubDomains": '{"Acme.local": ["192.0.2.1"], "consul.": ["192.0.2.2:8600", "192.0.2.3"]}',
         "upstreamNameservers": '["192.0.2.9"]',
@@ -76,7 +76,7 @@ def test_the_config_map_is_kube_dns_s():
         {"upstreamNameservers": "[1]"},
     ],
 )
-def test_a_bad_one_says_so(data):
+def test_invalid_dns_config_map_is_rejected(data):
     with pytest.raises(InvalidUpstreamConfig):
         parse_config(data)
 
@@ -85,17 +85,17 @@ LABEL = st.text("abcXYZ019-_[@`{", min_size=1, max_size=63)
 
 
 @given(st.lists(LABEL, max_size=3), st.integers(0, 2**256 - 1))
-def test_a_disguise_changes_nothing_but_the_case_of_letters(labels, bits):
+def test_dns_name_case_randomization_changes_only_letter_case_and_is_reversible(labels, bits):
     name = b"".join(bytes([len(label)]) + label.encode() for label in labels) + b"\0"
     body = struct.pack(">HHHHH", 0x100, 1, 0, 0, 0) + name + b"\0\1\0\1"
-    made = randomize_case(body, bits)
-    assert made.lower() == body.lower()
-    assert made[:10] == body[:10]
-    assert randomize_case(made, bits) == body
+    randomized = randomize_case(body, bits)
+    assert randomized.lower() == body.lower()
+    assert randomized[:10] == body[:10]
+    assert randomize_case(randomized, bits) == body
 
 
 class Selective(asyncio.DatagramProtocol):
-    """Never answers for names in dead.example."""
+    """A fake DNS server that never answers queries for names in dead.example."""
 
     def connection_made(self, transport):
         self.transport = transport
@@ -110,21 +110,21 @@ def question(name):
     return bytes(dnslib.DNSRecord.question(name).pack())
 
 
-async def test_names_without_an_answer_take_no_others_away(monkeypatch):
-    monkeypatch.setattr("edgekube.proxy.dns.forwarder._TIMEOUT", 0.2)
+async def test_dns_timeouts_for_some_names_do_not_block_other_names(monkeypatch):
+    monkeypatch.setattr("edgekube.proxy.dns.forwarder._TIMEOUT_SECONDS", 0.2)
     loop = asyncio.get_running_loop()
     transport, _ = await loop.create_datagram_endpoint(Selective, local_addr=("127.0.0.1", 0))
     forwarder = Forwarder([transport.get_extra_info("sockname")])
     try:
         names = [f"{number}.dead.example" for number in range(4)]
-        assert await asyncio.gather(*(forwarder.ask(question(name)) for name in names)) == [None] * 4
-        assert await forwarder.ask(question("alive.example"))
+        assert await asyncio.gather(*(forwarder.resolve(question(name)) for name in names)) == [None] * 4
+        assert await forwarder.resolve(question("alive.example"))
     finally:
         transport.close()
 
 
 class Flaky(asyncio.DatagramProtocol):
-    """Answers for one second of TTL, until it fails."""
+    """A fake DNS server that answers with a TTL of one second, or with SERVFAIL if `failing` is set."""
 
     failing = False
 
@@ -141,39 +141,39 @@ class Flaky(asyncio.DatagramProtocol):
         self.transport.sendto(answer.pack(), client)
 
 
-async def test_a_stale_answer_is_better_than_none():
+async def test_forwarder_serves_stale_dns_answer_when_upstream_fails():
     loop = asyncio.get_running_loop()
     transport, server = await loop.create_datagram_endpoint(Flaky, local_addr=("127.0.0.1", 0))
     forwarder = Forwarder([transport.get_extra_info("sockname")])
     query = bytes(dnslib.DNSRecord.question("www.example.org").pack())
     try:
-        assert await forwarder.ask(query)
+        assert await forwarder.resolve(query)
         async with asyncio.timeout(20):
-            while forwarder.remembered(query) is not None:
+            while forwarder.cached_response(query) is not None:
                 await asyncio.sleep(0.05)
         server.failing = True
-        for asked in (query, b"zz" + query[2:]):
-            answer = await forwarder.ask(asked)
+        for request in (query, b"zz" + query[2:]):
+            answer = await forwarder.resolve(request)
             assert answer is not None
-            assert answer[:2] == asked[:2]
-            found = dnslib.DNSRecord.parse(answer)
-            assert [str(record.rdata) for record in found.rr] == ["192.0.2.7"]
-            assert found.rr[0].ttl == 30
-        # What never was answered is not made up.
-        other = await forwarder.ask(bytes(dnslib.DNSRecord.question("no.example.org").pack()))
+            assert answer[:2] == request[:2]
+            parsed = dnslib.DNSRecord.parse(answer)
+            assert [str(record.rdata) for record in parsed.rr] == ["192.0.2.7"]
+            assert parsed.rr[0].ttl == 30
+        # A name that was never cached gets the upstream server's error.
+        other = await forwarder.resolve(bytes(dnslib.DNSRecord.question("no.example.org").pack()))
         assert other is not None
         assert dnslib.DNSRecord.parse(other).header.rcode == 2
     finally:
         transport.close()
 
 
-async def test_a_padded_query_is_answered_but_not_kept():
+async def test_padded_dns_query_is_answered_but_not_cached():
     loop = asyncio.get_running_loop()
     transport, _ = await loop.create_datagram_endpoint(Flaky, local_addr=("127.0.0.1", 0))
     forwarder = Forwarder([transport.get_extra_info("sockname")])
     query = question("www.example.org") + bytes(5000)
     try:
-        assert await forwarder.ask(query)
+        assert await forwarder.resolve(query)
         assert forwarder.stale(query) is None
     finally:
         transport.close()

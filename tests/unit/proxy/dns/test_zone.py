@@ -1,4 +1,4 @@
-"""Whatever is asked, the zone has an answer that can be sent; whatever upstream servers send, nothing breaks."""
+"""Tests for the cluster DNS zone, including property tests with arbitrary names and corrupted responses."""
 
 import dnslib
 import pytest
@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
-from edgekube.proxy.dns.forwarder import _answers, _entry
+from edgekube.proxy.dns.forwarder import _cache_entry, _is_response_to
 from edgekube.proxy.dns.message import Answer, MalformedMessage, Record, Type, build, pack_name, parse_query
 from edgekube.proxy.dns.server import _addresses_in
 from edgekube.proxy.dns.zone import Alias, Zone
@@ -43,7 +43,7 @@ NAMES = st.lists(LABELS, max_size=7).flatmap(
 
 
 def zone() -> Zone:
-    made = Zone("cluster.local", ["10.96.0.10"])
+    result = Zone("cluster.local", ["10.96.0.10"])
     ports = (core_v1.ServicePort(name="http", port=80),)
     for name, spec in (
         (
@@ -53,12 +53,12 @@ def zone() -> Zone:
         ("db", core_v1.ServiceSpec(cluster_ip="None", ports=ports)),
         ("ns", core_v1.ServiceSpec(type="ExternalName", external_name="a..b")),
     ):
-        made.service_changed(
+        result.service_changed(
             None, core_v1.Service(metadata=meta_v1.ObjectMeta(namespace="a", name=name), spec=spec)
         )
     endpoints = (discovery_v1.Endpoint(addresses=("10.244.1.5", "odd"), hostname="db-0"),)
     labels = {"kubernetes.io/service-name": "db"}
-    made.slice_changed(
+    result.slice_changed(
         None,
         discovery_v1.EndpointSlice(
             metadata=meta_v1.ObjectMeta(namespace="a", name="db-1", labels=labels),
@@ -67,18 +67,18 @@ def zone() -> Zone:
             ports=(discovery_v1.EndpointPort(name="http", port=8080),),
         ),
     )
-    return made
+    return result
 
 
 ZONE = zone()
 
 
 @given(NAMES, st.sampled_from([*Type, 99]))
-def test_every_name_has_an_answer_that_can_be_sent(name, kind):
-    asked = pack_name(name)
-    if len(asked) > 255:
+def test_cluster_dns_builds_a_valid_response_for_any_name_in_its_zone(name, kind):
+    packed_name = pack_name(name)
+    if len(packed_name) > 255:
         return
-    query = parse_query(b"\0\1\1\0\0\1\0\0\0\0\0\0" + asked + int(kind).to_bytes(2, "big") + b"\0\1")
+    query = parse_query(b"\0\1\1\0\0\1\0\0\0\0\0\0" + packed_name + int(kind).to_bytes(2, "big") + b"\0\1")
     answer = ZONE.answer(query.name, query.type)
     if answer is None:
         assert not ZONE.owns(query.name)
@@ -87,30 +87,30 @@ def test_every_name_has_an_answer_that_can_be_sent(name, kind):
         answer = Answer(answers=[answer.record])
     packed = build(query, answer, limit=65535)
     if not all(label.isascii() and label.isprintable() for label in name):
-        # dnslib cannot read those.
+        # dnslib cannot parse these labels.
         return
-    read = dnslib.DNSRecord.parse(packed)
-    assert (len(read.rr), len(read.auth), len(read.ar)) == tuple(
+    parsed = dnslib.DNSRecord.parse(packed)
+    assert (len(parsed.rr), len(parsed.auth), len(parsed.ar)) == tuple(
         map(len, (answer.answers, answer.authority, answer.additional))
     )
-    # Denials carry the SOA, found names do not.
+    # Only negative answers carry the SOA record.
     assert bool(answer.answers) != bool(answer.authority)
 
 
-def test_both_families_of_a_cluster_ip():
+def test_dual_stack_service_has_a_and_aaaa_records():
     web = ("web", "a", "svc", "cluster", "local")
     answers = [ZONE.answer(web, kind) for kind in (Type.A, Type.AAAA, Type.ANY)]
     assert [len(answer.answers) for answer in answers if isinstance(answer, Answer)] == [1, 1, 3]
 
 
-def test_forgets_what_is_gone():
-    made = zone()
+def test_dns_zone_returns_nxdomain_for_namespace_after_its_services_are_deleted():
+    dns_zone = zone()
     web = core_v1.Service(metadata=meta_v1.ObjectMeta(namespace="a", name="web"))
     for name in ("web", "db", "ns"):
         old = core_v1.Service(metadata=meta_v1.ObjectMeta(namespace="a", name=name))
-        made.service_changed(old, None)
-    made.service_changed(web, None)
-    answer = made.answer(("a", "svc", "cluster", "local"), Type.A)
+        dns_zone.service_changed(old, None)
+    dns_zone.service_changed(web, None)
+    answer = dns_zone.answer(("a", "svc", "cluster", "local"), Type.A)
     assert isinstance(answer, Answer)
     assert answer.code == 3
 
@@ -126,14 +126,14 @@ ALIAS = Alias(
 
 
 @given(st.integers(0, 90), st.binary(max_size=6), st.integers(12, 200))
-def test_any_answer_from_elsewhere_is_read_or_refused(place, noise, length):
+def test_corrupted_upstream_dns_response_raises_no_exception(offset, noise, length):
     packed = bytearray(REPLY.pack())
-    packed[place : place + len(noise)] = noise
+    packed[offset : offset + len(noise)] = noise
     damaged = bytes(packed[:length])
     if len(damaged) < 12:
         return
-    _answers(QUERY.pack(), damaged)
-    _entry(damaged, 0.0)
+    _is_response_to(QUERY.pack(), damaged)
+    _cache_entry(damaged, 0.0)
     try:
         found = _addresses_in(damaged, ALIAS)
     except MalformedMessage:
@@ -141,16 +141,16 @@ def test_any_answer_from_elsewhere_is_read_or_refused(place, noise, length):
     assert found is None or all(record.type in {Type.A, Type.AAAA} for record in found)
 
 
-@pytest.mark.attack("pod", "keeps the agent parsing")
-def test_a_question_does_not_multiply_endpoints_by_endpoints_or_ports():
+@pytest.mark.attack("pod", "blocks the agent with input that is slow to process")
+def test_dns_srv_query_does_not_scan_the_endpoint_list_once_per_endpoint_or_port():
     class Counted(tuple):
         __slots__ = ()
 
         def __iter__(self):
-            looks.append(None)
+            iterations.append(None)
             return super().__iter__()
 
-    looks = []
+    iterations = []
     zone = Zone("cluster.local", ())
     names = [f"p{number}" for number in range(100)]
     meta = meta_v1.ObjectMeta(namespace="a", name="db", labels={"kubernetes.io/service-name": "db"})
@@ -170,4 +170,4 @@ def test_a_question_does_not_multiply_endpoints_by_endpoints_or_ports():
         ),
     )
     assert len(zone.answer(("db", "a", "svc", "cluster", "local"), Type.SRV).additional) == 1000
-    assert len(looks) < 10
+    assert len(iterations) < 10

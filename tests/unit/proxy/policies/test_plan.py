@@ -1,4 +1,8 @@
-"""NetworkPolicies from the API to a verdict: the well-known recipes, and all others by comparison."""
+"""Tests that NetworkPolicies produce the right verdicts on each node.
+
+The tests cover the well-known NetworkPolicy recipes, and compare generated policies with a reference
+implementation.
+"""
 
 import asyncio
 
@@ -15,13 +19,13 @@ from tests.support.network.policy_cluster import (
     SCTP,
     TCP,
     UDP,
-    World,
+    PolicyCluster,
     address,
-    naive,
     peers,
     pod,
     policy,
     port,
+    reference_allows,
     sel,
     six,
 )
@@ -29,8 +33,8 @@ from tests.support.network.policy_cluster import (
 OUTSIDE = "203.0.113.9"
 
 
-def world(*policies):
-    """Three namespaces; each pod has a counterpart on the other node."""
+def build_cluster(*policies):
+    """Build a cluster with the given policies, and with pods in three namespaces on two nodes."""
     http = port("http", 80)
     dns = port("dns", 53, "UDP")
     pods = [
@@ -49,13 +53,14 @@ def world(*policies):
         "prod": {"purpose": "production", "team": "operations"},
         "kube-system": {"kubernetes.io/metadata.name": "kube-system"},
     }
-    return World(pods, namespaces, list(policies))
+    return PolicyCluster(pods, namespaces, list(policies))
 
 
 DENY_OUT = {"podSelector": sel(app="web"), "policyTypes": ["Egress"]}
 DNS = {"ports": [{"port": 53, "protocol": "UDP"}, {"port": 53, "protocol": "TCP"}]}
 EVERYWHERE = {"namespaceSelector": {}}
-# What: policies; who reaches whom (at port 80 by TCP unless said), and who does not.
+# Each recipe holds the policies, the allowed connections and the denied connections. A connection is written
+# as "source target [protocol] [port]" and defaults to TCP port 80.
 RECIPES = {
     "deny all traffic to an application": (
         [policy(podSelector=sel(app="web"), ingress=[])],
@@ -297,28 +302,31 @@ RECIPES = {
 PROTOCOLS = {"tcp": TCP, "udp": UDP, "sctp": SCTP, "icmp": None}
 
 
-def question(made, words):
-    source, target, *rest = words.split()
+def parse_connection(cluster, connection):
+    """Parse "source target [protocol] [port]" into the arguments of `allows`."""
+    source, target, *rest = connection.split()
     protocol = PROTOCOLS[rest[0]] if rest else TCP
     number = int(rest[1]) if len(rest) > 1 else 80
-    return address(made, source), address(made, target), protocol, number
+    return address(cluster, source), address(cluster, target), protocol, number
 
 
 @pytest.mark.parametrize("name", RECIPES)
-async def test_recipe(name):
+async def test_example_network_policy_allows_and_denies_the_expected_connections(name):
     policies, allowed, denied = RECIPES[name]
-    made = world(*policies)
-    judges = await made.judges()
-    for words, expected in [(w, True) for w in allowed] + [(w, False) for w in denied]:
-        asked = question(made, words)
-        assert naive(made, *asked) == expected, words
-        assert all(judge.allows(*asked) for judge in judges) == expected, words
-        if OUTSIDE not in words:
-            asked = (six(asked[0]), six(asked[1]), *asked[2:])
-            assert all(judge.allows(*asked) for judge in judges) == naive(made, *asked), words
+    cluster = build_cluster(*policies)
+    node_rules = await cluster.rules_per_node()
+    for connection, expected in [(w, True) for w in allowed] + [(w, False) for w in denied]:
+        packet = parse_connection(cluster, connection)
+        assert reference_allows(cluster, *packet) == expected, connection
+        assert all(rule_set.allows(*packet) for rule_set in node_rules) == expected, connection
+        if OUTSIDE not in connection:
+            packet = (six(packet[0]), six(packet[1]), *packet[2:])
+            assert all(rule_set.allows(*packet) for rule_set in node_rules) == reference_allows(
+                cluster, *packet
+            ), connection
 
 
-# --- All others: the judge over resolved rules says what the documentation says
+# --- Generated policies, compared with a reference implementation of the Kubernetes documentation
 
 LABELS = st.dictionaries(st.sampled_from("ab"), st.sampled_from("12"), max_size=2)
 EXPRESSION = st.fixed_dictionaries(
@@ -360,10 +368,10 @@ PORT = NUMBERED | st.fixed_dictionaries(
 
 
 def rules(key):
-    said = st.fixed_dictionaries({key: st.lists(PEER, min_size=1, max_size=2)})
-    any_port = st.fixed_dictionaries({"ports": st.lists(PORT, min_size=1, max_size=2)})
-    both = st.builds(lambda a, b: {**a, **b}, said, any_port)
-    return st.lists(said | any_port | both | st.just({}), min_size=0, max_size=2)
+    with_peers = st.fixed_dictionaries({key: st.lists(PEER, min_size=1, max_size=2)})
+    with_ports = st.fixed_dictionaries({"ports": st.lists(PORT, min_size=1, max_size=2)})
+    both = st.builds(lambda a, b: {**a, **b}, with_peers, with_ports)
+    return st.lists(with_peers | with_ports | both | st.just({}), min_size=0, max_size=2)
 
 
 SPEC = st.one_of(
@@ -385,14 +393,19 @@ PODS = st.tuples(
 
 
 @st.composite
-def worlds(draw):
+def clusters(draw):
     pods = []
     for number, (labels, namespace, node, ports) in enumerate(draw(st.lists(PODS, min_size=2, max_size=5))):
-        taken = {NAMED[index].name: NAMED[index] for index in ports}
+        ports_by_name = {NAMED[index].name: NAMED[index] for index in ports}
         name = f"p{number}"
         pods.append(
             pod(
-                name, f"10.244.1.{number + 2}", namespace=namespace, node=node, ports=taken.values(), **labels
+                name,
+                f"10.244.1.{number + 2}",
+                namespace=namespace,
+                node=node,
+                ports=ports_by_name.values(),
+                **labels,
             )
         )
     policies = [
@@ -401,23 +414,25 @@ def worlds(draw):
             draw(st.lists(st.tuples(st.sampled_from("xy"), SPEC), min_size=1, max_size=3))
         )
     ]
-    return World(pods, {name: draw(LABELS) for name in "xy"}, policies)
+    return PolicyCluster(pods, {name: draw(LABELS) for name in "xy"}, policies)
 
 
 PROBES = ((TCP, 80), (TCP, 8080), (UDP, 80), (UDP, 8080), (SCTP, 81), (None, 0))
 
 
 @settings(max_examples=300, deadline=None)
-@given(worlds())
-def test_the_resolved_rules_mean_what_the_policies_say(made):
-    judges = asyncio.run(made.judges())
-    ends = [item.status.pod_ip for item in made.pods] + [OUTSIDE, "203.0.113.1"]
-    others = [six(item.status.pod_ip) for item in made.pods] + ["2001:db8::1"]
-    for source in ends + others:
-        for target in others if source in others else ends:
+@given(clusters())
+def test_computed_network_policy_rules_match_the_reference_implementation(cluster):
+    node_rules = asyncio.run(cluster.rules_per_node())
+    ipv4_addresses = [item.status.pod_ip for item in cluster.pods] + [OUTSIDE, "203.0.113.1"]
+    ipv6_addresses = [six(item.status.pod_ip) for item in cluster.pods] + ["2001:db8::1"]
+    for source in ipv4_addresses + ipv6_addresses:
+        for target in ipv6_addresses if source in ipv6_addresses else ipv4_addresses:
             for transport, number in PROBES:
-                asked = (source, target, transport, number)
-                assert all(judge.allows(*asked) for judge in judges) == naive(made, *asked), asked
+                packet = (source, target, transport, number)
+                assert all(rule_set.allows(*packet) for rule_set in node_rules) == reference_allows(
+                    cluster, *packet
+                ), packet
 
 
 @pytest.mark.parametrize(
@@ -432,34 +447,36 @@ def test_the_resolved_rules_mean_what_the_policies_say(made):
         ("fd00::/126", ["fd00::/127", "10.0.0.0/8"], ["fd00::2/127"]),
     ],
 )
-def test_what_is_left_of_a_block(cidr, holes, left):
+def test_network_policy_ip_block_is_converted_to_cidrs_that_exclude_its_exceptions(cidr, holes, left):
     block = networking_v1.IPBlock(cidr=cidr, except_=tuple(holes))
     assert list(block_cidrs(block)) == left
 
 
-def test_only_isolated_pods_of_this_node_are_programmed():
-    made = world(policy(podSelector=sel(app="web"), ingress=[]), policy("b", "prod", ingress=[]))
-    assert set(plan_policies(made.knowledge()).isolated) == {
+def test_network_policy_rules_cover_only_isolated_pods_of_this_node():
+    cluster = build_cluster(policy(podSelector=sel(app="web"), ingress=[]), policy("b", "prod", ingress=[]))
+    assert set(plan_policies(cluster.policy_inputs()).isolated) == {
         IsolatedPod(Direction.INGRESS, address)
         for four in ("10.244.1.2", "10.244.1.5")
         for address in (four, six(four))
     }
-    assert not plan_policies(world().knowledge())
+    assert not plan_policies(build_cluster().policy_inputs())
 
 
-def test_own_pods_are_answered_for_by_the_node_itself():
-    """The master may be behind, or away: what it says of our pods is not asked."""
-    made = world(policy(podSelector=sel(app="web"), ingress=peers({"podSelector": sel(role="search")})))
-    known = made.knowledge()
-    moved = {**known.addresses, "default-search": ("10.244.1.99",)}
-    found = plan_policies(
-        type(known)(**{name: getattr(known, name) for name in known.__slots__} | {"addresses": moved})
+def test_network_policy_rules_use_locally_known_ip_addresses_for_pods_on_this_node():
+    """The server may be out of date or unreachable, so its addresses for local pods are ignored."""
+    cluster = build_cluster(
+        policy(podSelector=sel(app="web"), ingress=peers({"podSelector": sel(role="search")}))
     )
-    assert list(found.addresses.values()) == [frozenset({"10.244.1.99"})]
+    inputs = cluster.policy_inputs()
+    moved = {**inputs.addresses, "default-search": ("10.244.1.99",)}
+    plan = plan_policies(
+        type(inputs)(**{name: getattr(inputs, name) for name in inputs.__slots__} | {"addresses": moved})
+    )
+    assert list(plan.addresses.values()) == [frozenset({"10.244.1.99"})]
 
 
 @pytest.mark.parametrize(
-    ("query", "said"),
+    ("query", "expected"),
     [
         (PeerQuery(namespace="a"), "pods all in a"),
         (
@@ -484,23 +501,23 @@ def test_own_pods_are_answered_for_by_the_node_itself():
         ),
     ],
 )
-def test_queries_can_be_read(query, said):
-    assert str(query) == said
+def test_network_policy_peer_selector_has_a_readable_string_form(query, expected):
+    assert str(query) == expected
 
 
-def test_a_policy_that_cannot_be_read_isolates_its_pods_and_stops_no_other():
+def test_unsupported_network_policy_isolates_its_pods_without_affecting_other_policies():
     newer = policy(
         "newer", podSelector=sel(app="web"), ingress=[{"ports": [{"protocol": "QUIC", "port": 443}]}]
     )
     plain = policy("plain", podSelector=sel(role="db"), ingress=peers({"podSelector": sel(role="search")}))
-    made = MemoryPolicyRules()
-    asyncio.run(made.replace(plan_policies(world(newer, plain).knowledge("n1"))))
-    assert not made.allows("10.244.1.3", "10.244.1.2", TCP, 443)
-    assert made.allows("10.244.1.3", "10.244.1.4", TCP, 80)
-    assert not made.allows("10.244.1.2", "10.244.1.4", TCP, 80)
+    policy_rules = MemoryPolicyRules()
+    asyncio.run(policy_rules.replace(plan_policies(build_cluster(newer, plain).policy_inputs("n1"))))
+    assert not policy_rules.allows("10.244.1.3", "10.244.1.2", TCP, 443)
+    assert policy_rules.allows("10.244.1.3", "10.244.1.4", TCP, 80)
+    assert not policy_rules.allows("10.244.1.2", "10.244.1.4", TCP, 80)
 
 
-def test_exceptions_do_not_cost_the_square_of_their_number():
-    """That would outlast the test's time limit."""
+def test_network_policy_ip_block_with_thousands_of_exceptions_is_converted_quickly():
+    """A quadratic algorithm would exceed the test's time limit."""
     singles = tuple(f"10.0.{n >> 8}.{n & 255}/32" for n in range(1 << 15))
     assert block_cidrs(networking_v1.IPBlock(cidr="10.0.0.0/17", except_=singles[::2])) == singles[1::2]

@@ -1,4 +1,7 @@
-"""Tests of the plan in edgekube.proxy.relays.published_ports. tests/e2e/test_host_network.py tests the whole path."""
+"""Tests for the plan in edgekube.proxy.relays.published_ports.
+
+tests/e2e/test_host_network.py tests the whole path.
+"""
 
 import msgspec
 
@@ -29,7 +32,7 @@ def plan(services=(), ingresses=(), *, nodes=None):
     return {tuple(port): list(target.upstreams) for port, target in ports.items()}
 
 
-def test_only_node_ports_of_tcp_and_udp_are_published():
+def test_only_tcp_and_udp_node_ports_are_published_on_the_host():
     ports = [
         {"port": 1},
         {"port": 2, "nodePort": 30002, "protocol": "UDP"},
@@ -38,7 +41,7 @@ def test_only_node_ports_of_tcp_and_udp_are_published():
     assert plan([service(*ports)]) == {("UDP", 30002): [("10.50.0.2", 30002)]}
 
 
-def test_ready_nodes_are_tried_first():
+def test_port_published_on_the_host_prefers_ready_nodes_as_forwarding_targets():
     nodes = [node("10.50.0.10", ready="Unknown"), node("10.50.0.11")]
     planned = plan([service({"port": 80, "nodePort": 30080})], nodes=nodes)
     assert planned == {("TCP", 30080): [("10.50.0.11", 30080), ("10.50.0.10", 30080)]}
@@ -53,12 +56,12 @@ def test_a_load_balancer_without_node_ports_is_reached_at_its_cluster_ip():
     assert plan([service({"port": 80}, status=HAS_ADDRESS)]) == {("TCP", 80): [("10.96.0.7", 80)]}
 
 
-def test_an_ingress_takes_only_the_ports_that_it_serves():
+def test_ingress_publishes_only_the_ports_it_serves():
     assert plan(ingresses=[ingress()]) == {}
     assert plan(ingresses=[ingress(status=HAS_ADDRESS)]).keys() == {("TCP", 80)}
     assert plan(ingresses=[ingress(status=HAS_ADDRESS, tls=[{}])]).keys() == {("TCP", 80), ("TCP", 443)}
 
 
-def test_a_load_balancer_takes_port_80_from_an_ingress():
+def test_load_balancer_takes_precedence_over_ingress_for_port_80():
     balancer = service({"port": 80, "nodePort": 30080}, status=HAS_ADDRESS)
     assert plan([balancer], [ingress(status=HAS_ADDRESS)])["TCP", 80] == [("10.50.0.2", 30080)]

@@ -6,15 +6,15 @@ import socket
 
 import pytest
 
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.proxy.relays.relay import PortRelays, connect_socket, relay_tcp, relay_udp
 
 
-def bound(kind):
-    made = socket.socket(type=kind)
-    made.bind(("127.0.0.1", 0))
-    made.setblocking(False)
-    return made
+def bound_socket(kind):
+    sock = socket.socket(type=kind)
+    sock.bind(("127.0.0.1", 0))
+    sock.setblocking(False)
+    return sock
 
 
 @contextlib.asynccontextmanager
@@ -26,7 +26,7 @@ async def running_relay(kind, upstream, *, max_clients):
         opened.append(socket.socket(type=kind))
         return await connect_socket(opened[-1], upstream, timeout_seconds=60)
 
-    with bound(kind) as listener:
+    with bound_socket(kind) as listener:
         if kind == socket.SOCK_STREAM:
             listener.listen()
         relay = relay_tcp if kind == socket.SOCK_STREAM else relay_udp
@@ -34,7 +34,7 @@ async def running_relay(kind, upstream, *, max_clients):
         try:
             yield listener.getsockname(), opened
         finally:
-            await drop(task)
+            await cancel_and_wait(task)
     assert all(each.fileno() == -1 for each in opened)
 
 
@@ -46,7 +46,7 @@ async def send_and_read_reply(address, data):
         return await reader.read()
 
 
-async def test_tcp_relays_the_reply_after_a_half_close_and_serves_waiting_clients():
+async def test_tcp_relay_forwards_reply_after_half_close_and_serves_waiting_clients():
     async def reverse(reader, writer):
         with contextlib.closing(writer):
             writer.write((await reader.read())[::-1])
@@ -61,8 +61,8 @@ async def test_tcp_relays_the_reply_after_a_half_close_and_serves_waiting_client
     assert replies == [data[::-1] for data in requests]
 
 
-async def test_tcp_closes_each_client_when_the_upstream_refuses():
-    with bound(socket.SOCK_STREAM) as not_listening:
+async def test_tcp_relay_closes_client_connection_when_upstream_refuses():
+    with bound_socket(socket.SOCK_STREAM) as not_listening:
         async with running_relay(socket.SOCK_STREAM, not_listening.getsockname(), max_clients=1) as (
             address,
             _,
@@ -74,12 +74,12 @@ async def test_tcp_closes_each_client_when_the_upstream_refuses():
 
 
 @pytest.mark.parametrize(("max_clients", "expected_sockets"), [(2, 2), (1, 3)])
-async def test_udp_returns_each_reply_to_its_client_and_limits_the_clients(max_clients, expected_sockets):
+async def test_udp_relay_returns_each_reply_to_its_client_and_limits_clients(max_clients, expected_sockets):
     loop = asyncio.get_running_loop()
     with (
-        bound(socket.SOCK_DGRAM) as server,
-        bound(socket.SOCK_DGRAM) as first,
-        bound(socket.SOCK_DGRAM) as second,
+        bound_socket(socket.SOCK_DGRAM) as server,
+        bound_socket(socket.SOCK_DGRAM) as first,
+        bound_socket(socket.SOCK_DGRAM) as second,
     ):
         async with running_relay(socket.SOCK_DGRAM, server.getsockname(), max_clients=max_clients) as (
             address,
@@ -93,7 +93,7 @@ async def test_udp_returns_each_reply_to_its_client_and_limits_the_clients(max_c
             assert len(opened) == expected_sockets
 
 
-async def test_port_relays_serve_a_listener_until_it_is_stopped():
+async def test_port_relay_forwards_traffic_from_a_listening_socket_until_it_is_stopped():
     async def greet(_reader, writer):
         writer.write(b"hello")
         writer.close()

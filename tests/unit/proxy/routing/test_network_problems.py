@@ -1,4 +1,4 @@
-"""What a node says about rules that are not ours, and about a full table of connections."""
+"""Tests for the events that a node emits about other programs' firewall rules and a full conntrack table."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -40,11 +40,11 @@ def sub(name: str, *rules: Rule) -> Chain:
         ([forward(family="ip6")], False),
         ([forward(family="inet")], True),
         ([forward(hook=Hook.NONE)], False),
-        # What Docker has: its own bridges alone are let through.
+        # Docker's rules accept only traffic to its own bridges.
         ([forward(Rule((), NONE), Rule((DOCKER, ESTABLISHED), ACCEPT), Rule((DOCKER,), ACCEPT))], True),
         ([forward(Rule((ESTABLISHED,), ACCEPT))], True),
         ([forward(Rule((), ACCEPT))], False),
-        # What is not understood may let it through.
+        # A match that the detector does not understand might accept the packet.
         ([forward(Rule((UNKNOWN,), ACCEPT))], False),
         ([forward(Rule((UNKNOWN, DOCKER), ACCEPT))], True),
         ([forward(Rule((UNKNOWN,), DROP), drops=False)], False),
@@ -62,27 +62,28 @@ def sub(name: str, *rules: Rule) -> Chain:
         ([forward(Rule((), Verdict.JUMP, "loop")), sub("loop", Rule((), Verdict.JUMP, "loop"))], False),
     ],
 )
-def test_only_what_is_certain_is_an_obstacle(chains, stopped):
+def test_firewall_chain_is_reported_only_if_it_certainly_drops_pod_traffic(chains, stopped):
     assert bool(find_blocking_chains(chains, PACKETS)) is stopped
 
 
-def test_it_is_said_what_is_stopped():
+def test_warning_about_another_programs_firewall_chain_states_which_traffic_is_dropped():
     (found,) = find_blocking_chains([forward(Rule((Match(Field.OUT, b"ek"),), ACCEPT))], PACKETS)
     assert str(found) == (
-        "another program's chain FORWARD of table ip filter drops what pods send: let interfaces ek* pass there"
+        "another program's chain FORWARD of table ip filter drops traffic from pods: "
+        "allow the interfaces ek* in that chain"
     )
     both = find_blocking_chains([forward(family="inet")], (*PACKETS, *sample_packets("fd00::2", "")))
-    assert len(both[0].stops) == 3
+    assert len(both[0].dropped) == 3
     closed = Chain(family="inet", table="fw", name="in", hook=Hook.INPUT, drops=True)
     (found,) = find_blocking_chains([closed], PACKETS)
-    assert found.stops == ("what pods ask the node's DNS",)
+    assert found.dropped == ("DNS queries from pods",)
     open_for_dns = Rule((Match(Field.PROTOCOL, b"\x11"), Match(Field.PORT, b"\0\x35")), ACCEPT)
     opened = Chain(family="inet", table="fw", name="in", hook=Hook.INPUT, drops=True, rules=(open_for_dns,))
     assert find_blocking_chains([opened], PACKETS) == []
 
 
-class Heard:
-    """A Reporter's one verb that is used here."""
+class EventRecorder:
+    """A fake Reporter that records events and implements only the `event` method."""
 
     def __init__(self):
         self.events = []
@@ -90,17 +91,19 @@ class Heard:
     def event(self, event):
         self.events.append(event)
 
-    def said(self, reason):
+    def messages(self, reason):
         return [event.message for event in self.events if event.reason == reason]
 
 
 @asynccontextmanager
 async def running(rules, foreign):
-    heard = Heard()
-    look = NetworkProblemDetector(heard, "here", rules, foreign, sample_packets=packets, check=10)
-    task = asyncio.create_task(look.run())
+    recorder = EventRecorder()
+    detector = NetworkProblemDetector(
+        recorder, "here", rules, foreign, sample_packets=packets, check_seconds=10
+    )
+    task = asyncio.create_task(detector.run())
     try:
-        yield heard
+        yield recorder
     finally:
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -108,23 +111,23 @@ async def running(rules, foreign):
 
 
 @pytest.mark.looptime
-async def test_a_full_table_of_connections_is_said_once():
+async def test_full_conntrack_table_is_reported_once_until_usage_drops():
     rules = MemoryServiceRules()
-    async with running(rules, MemoryForeignRules()) as heard:
-        for known, times in ((10, 0), (96, 1), (99, 1), (90, 1), (50, 1), (94, 1), (100, 2)):
-            rules.tracked = ConntrackUsage(known, 100)
+    async with running(rules, MemoryForeignRules()) as recorder:
+        for entry_count, event_count in ((10, 0), (96, 1), (99, 1), (90, 1), (50, 1), (94, 1), (100, 2)):
+            rules.tracked = ConntrackUsage(entry_count, 100)
             await asyncio.sleep(20)
-            assert len(heard.said(CONNTRACK_FULL)) == times
-        assert "96 of 100 entries" in heard.said(CONNTRACK_FULL)[0]
+            assert len(recorder.messages(CONNTRACK_FULL)) == event_count
+        assert "96 of 100 entries" in recorder.messages(CONNTRACK_FULL)[0]
 
 
 @pytest.mark.looptime
-async def test_an_obstacle_is_said_once_and_again_when_it_is_back():
+async def test_blocking_firewall_chain_is_reported_once_and_again_when_it_returns():
     foreign = MemoryForeignRules()
-    async with running(MemoryServiceRules(), foreign) as heard:
-        for there, times in (((), 0), ([forward()], 1), ([forward()], 1), ((), 1), ([forward()], 2)):
-            foreign.there = there
+    async with running(MemoryServiceRules(), foreign) as recorder:
+        for chains, event_count in (((), 0), ([forward()], 1), ([forward()], 1), ((), 1), ([forward()], 2)):
+            foreign.stored_chains = chains
             await asyncio.sleep(20)
-            assert len(heard.said(FOREIGN_RULES_DROP)) == times
-        assert "table ip filter" in heard.events[0].message
-        assert (heard.events[0].path, heard.events[0].type) == ("v1/nodes", "Warning")
+            assert len(recorder.messages(FOREIGN_RULES_DROP)) == event_count
+        assert "table ip filter" in recorder.events[0].message
+        assert (recorder.events[0].path, recorder.events[0].type) == ("v1/nodes", "Warning")

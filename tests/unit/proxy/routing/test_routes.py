@@ -1,4 +1,4 @@
-"""Nodes become peers; the older of two that claim one pod CIDR keeps it; changed links are looked at again."""
+"""Tests for deriving peers from Nodes, resolving pod CIDR conflicts and keeping routes up to date."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.api.edge.boards import PROBE_KEY_ANNOTATION, PROBES_LABEL
+from edgekube.api.edge.board_annotations import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.network.base import NetworkError, NodeAddress, Peer
@@ -33,15 +33,15 @@ def node(name: str, cidr: str, address: str, *, created: str = "2026-01-01T00:00
     )
 
 
-HERE = node("here", "10.244.1.0/24", "10.0.0.1")
-THERE = node("there", "10.244.2.0/24", "10.0.0.2")
+LOCAL_NODE = node("here", "10.244.1.0/24", "10.0.0.1")
+REMOTE_NODE = node("there", "10.244.2.0/24", "10.0.0.2")
 
 
-def test_peers_are_the_others_that_have_both():
-    others = plan_peers(
+def test_routing_peers_are_the_other_nodes_that_have_a_valid_address_and_pod_cidr():
+    plan = plan_peers(
         [
-            HERE,
-            THERE,
+            LOCAL_NODE,
+            REMOTE_NODE,
             node("new", "", "10.0.0.3"),
             node("lost", "10.244.4.0/24", ""),
             node("six", "fd00::/64", "10.0.0.6"),
@@ -49,11 +49,11 @@ def test_peers_are_the_others_that_have_both():
         ],
         "here",
     )
-    assert others.peers == {"there": Peer("10.0.0.2", "10.244.2.0/24", "fd00::1")}
-    assert (others.own, others.conflicts) == ("10.0.0.1", ())
+    assert plan.peers == {"there": Peer("10.0.0.2", "10.244.2.0/24", "fd00::1")}
+    assert (plan.own, plan.conflicts) == ("10.0.0.1", ())
 
 
-def test_peers_may_have_two_cidrs():
+def test_dual_stack_peer_has_both_pod_cidrs():
     both = core_v1.Node(
         metadata=meta_v1.ObjectMeta(name="both"),
         spec=core_v1.NodeSpec(pod_cidr="10.244.2.0/24", pod_cidrs=("10.244.2.0/24", "fd00:244:0:2::/64")),
@@ -64,28 +64,28 @@ def test_peers_may_have_two_cidrs():
     }
 
 
-def test_where_there_is_no_ipv4_peers_are_of_ipv6():
+def test_routes_to_other_nodes_use_ipv6_in_an_ipv6_only_cluster():
     nodes = [node(name, f"fd00:244:0:{n}::/64", "") for n, name in enumerate(("here", "there"))]
     clash = node("clash", "fd00:244::/60", "", created="2026-02-02T00:00:00Z")
-    others = plan_peers([*nodes, clash], "here")
-    assert (others.own, others.peers) == ("fd00::1", {"there": Peer("fd00::1", "fd00:244:0:1::/64")})
-    assert [item.loser for item in others.conflicts] == ["clash"]
+    plan = plan_peers([*nodes, clash], "here")
+    assert (plan.own, plan.peers) == ("fd00::1", {"there": Peer("fd00::1", "fd00:244:0:1::/64")})
+    assert [item.loser for item in plan.conflicts] == ["clash"]
 
 
-def test_the_older_of_two_keeps_the_cidr():
+def test_older_node_wins_pod_cidr_conflict():
     younger = node("alpha", "10.244.2.0/24", "10.0.0.9", created="2026-02-02T00:00:00Z")
-    for nodes in ([HERE, THERE, younger], [younger, THERE, HERE]):
-        others = plan_peers(nodes, "here")
-        assert others.peers == {"there": Peer("10.0.0.2", "10.244.2.0/24", "fd00::1")}
-        assert others.conflicts == (CidrConflict("alpha", "there", "10.244.2.0/24"),)
-    # Of the same age: some order, the same on every node.
+    for nodes in ([LOCAL_NODE, REMOTE_NODE, younger], [younger, REMOTE_NODE, LOCAL_NODE]):
+        plan = plan_peers(nodes, "here")
+        assert plan.peers == {"there": Peer("10.0.0.2", "10.244.2.0/24", "fd00::1")}
+        assert plan.conflicts == (CidrConflict("alpha", "there", "10.244.2.0/24"),)
+    # Nodes of the same age are put in a fixed order, which is the same on every node.
     twin = node("twin", "10.244.2.0/25", "10.0.0.9")
-    assert plan_peers([HERE, twin, THERE], "here").conflicts[0].loser == "twin"
+    assert plan_peers([LOCAL_NODE, twin, REMOTE_NODE], "here").conflicts[0].loser == "twin"
 
 
-def test_without_a_date_is_younger_than_with_one():
+def test_node_without_creation_timestamp_loses_pod_cidr_conflict():
     undated = node("alpha", "10.244.2.0/24", "10.0.0.9", created="")
-    assert plan_peers([undated, THERE], "here").conflicts[0].loser == "alpha"
+    assert plan_peers([undated, REMOTE_NODE], "here").conflicts[0].loser == "alpha"
 
 
 CIDRS = st.tuples(st.integers(0, 31), st.integers(24, 30)).map(
@@ -94,14 +94,14 @@ CIDRS = st.tuples(st.integers(0, 31), st.integers(24, 30)).map(
 
 
 @given(st.lists(CIDRS, max_size=12))
-def test_no_two_peers_overlap_and_nobody_is_turned_away_for_nothing(cidrs):
+def test_routes_exclude_only_nodes_whose_pod_cidr_overlaps_that_of_another_node(cidrs):
     nodes = [node(f"n{number:02}", cidr, f"10.9.0.{number}") for number, cidr in enumerate(cidrs)]
-    others = plan_peers(nodes, "nobody")
-    networks = {name: IPv4Network(peer.pod_cidr) for name, peer in others.peers.items()}
+    plan = plan_peers(nodes, "missing")
+    networks = {name: IPv4Network(peer.pod_cidr) for name, peer in plan.peers.items()}
     assert not any(one.overlaps(two) for a, one in networks.items() for b, two in networks.items() if a != b)
-    losers = {conflict.loser for conflict in others.conflicts}
+    losers = {conflict.loser for conflict in plan.conflicts}
     assert losers | networks.keys() == {item.metadata.name for item in nodes}
-    for conflict in others.conflicts:
+    for conflict in plan.conflicts:
         assert IPv4Network(conflict.cidr).overlaps(networks[conflict.owner])
         assert conflict.owner < conflict.loser
 
@@ -116,15 +116,15 @@ async def running(routes: NodeRoutes):
         await asyncio.gather(task, return_exceptions=True)
 
 
-class Counting(MemoryPodNetwork):
-    """Counts what is programmed and restored, and fails on demand."""
+class CountingPodNetwork(MemoryPodNetwork):
+    """A pod network that counts calls to `set_peers` and `restore`, and can be made to fail."""
 
-    looks = restored = 0
+    set_peers_calls = restored = 0
     failure = ""
 
     async def set_peers(self, peers, *, own=""):
         await super().set_peers(peers, own=own)
-        self.looks += 1
+        self.set_peers_calls += 1
         if self.failure:
             raise NetworkError(self.failure)
 
@@ -133,12 +133,12 @@ class Counting(MemoryPodNetwork):
 
 
 @pytest.mark.looptime
-async def test_follows_nodes_links_and_time():
+async def test_node_routes_are_updated_on_node_changes_address_changes_and_periodically():
     cache = ClusterCache()
-    network = Counting()
-    around = MemoryHostAddresses()
-    cache.nodes.replace([HERE, THERE])
-    routes = NodeRoutes(cache, network, "here", host=around)
+    network = CountingPodNetwork()
+    host_addresses = MemoryHostAddresses()
+    cache.nodes.replace([LOCAL_NODE, REMOTE_NODE])
+    routes = NodeRoutes(cache, network, "here", host=host_addresses)
     async with running(routes):
         await asyncio.sleep(1)
         assert network.peers == {"there": Peer("10.0.0.2", "10.244.2.0/24", "fd00::1")}
@@ -146,34 +146,34 @@ async def test_follows_nodes_links_and_time():
         cache.nodes.set(node("there", "10.244.2.0/24", "10.0.0.77"))
         await asyncio.sleep(0.1)
         assert network.peers["there"].address == "10.0.0.77"
-        assert network.looks == 2
-        # Two signs of one change, one look.
-        around.set([])
+        assert network.set_peers_calls == 2
+        # Two notifications in quick succession may be combined into one update.
+        host_addresses.set([])
         await asyncio.sleep(0.1)
-        around.set([NodeAddress("eth0", "10.0.0.5")])
+        host_addresses.set([NodeAddress("eth0", "10.0.0.5")])
         await asyncio.sleep(1)
-        assert network.looks in {3, 4}
-        # Heartbeats change nothing; packet rules are looked after when some program changed any.
-        before = network.looks
+        assert network.set_peers_calls in {3, 4}
+        # A heartbeat causes no update. Packet rules are restored after any program changes them.
+        before = network.set_peers_calls
         cache.nodes.set(node("there", "10.244.2.0/24", "10.0.0.77"))
         await asyncio.sleep(11)
         restored = network.restored
         routes.rules_changed()
         await asyncio.sleep(1)
-        assert (network.looks, network.restored) == (before, restored + 1)
+        assert (network.set_peers_calls, network.restored) == (before, restored + 1)
         await asyncio.sleep(300)
-        assert network.looks == before + 1
+        assert network.set_peers_calls == before + 1
 
 
 @pytest.mark.looptime
-async def test_a_failure_is_told_once(caplog):
+async def test_repeated_routing_failure_is_logged_once(caplog):
     cache = ClusterCache()
-    network = Counting()
-    cache.nodes.replace([HERE, THERE])
+    network = CountingPodNetwork()
+    cache.nodes.replace([LOCAL_NODE, REMOTE_NODE])
     network.failure = "no way to there"
     async with running(NodeRoutes(cache, network, "here")):
         await asyncio.sleep(100)
-        assert network.looks > 5
+        assert network.set_peers_calls > 5
         assert caplog.text.count("no way to there") == 1
         network.failure = ""
         await asyncio.sleep(11)
@@ -184,24 +184,29 @@ async def test_a_failure_is_told_once(caplog):
 
 
 @pytest.mark.looptime
-async def test_a_node_in_the_wrong_is_told_so_until_it_is_over():
+async def test_pod_cidr_conflict_is_reported_once_and_cleared_when_resolved():
     cache = ClusterCache()
-    network = Counting()
-    heard: list[str] = []
-    cache.nodes.replace([node("here", "10.244.2.0/24", "10.0.0.1", created="2026-03-01T00:00:00Z"), THERE])
-    async with running(NodeRoutes(cache, network, "here", on_conflict=heard.append)):
+    network = CountingPodNetwork()
+    conflicts: list[str] = []
+    cache.nodes.replace(
+        [node("here", "10.244.2.0/24", "10.0.0.1", created="2026-03-01T00:00:00Z"), REMOTE_NODE]
+    )
+    async with running(NodeRoutes(cache, network, "here", on_conflict=conflicts.append)):
         await asyncio.sleep(100)
-        assert len(heard) == 1
-        assert "in use by the older node there" in heard[0]
+        assert len(conflicts) == 1
+        assert "in use by the older node there" in conflicts[0]
         cache.nodes.delete(Key("", "there"))
         await asyncio.sleep(1)
-        assert heard[1:] == [""]
+        assert conflicts[1:] == [""]
 
 
-def test_a_node_whose_first_report_has_not_come_back_trusts_no_address():
+def test_node_probes_routes_to_other_nodes_while_its_own_ip_address_is_unknown():
     meta = msgspec.structs.replace(
-        THERE.metadata, labels={PROBES_LABEL: "true"}, annotations={PROBE_KEY_ANNOTATION: "key"}
+        REMOTE_NODE.metadata, labels={PROBES_LABEL: "true"}, annotations={PROBE_KEY_ANNOTATION: "key"}
     )
-    there = msgspec.structs.replace(THERE, metadata=meta)
-    new = msgspec.structs.replace(HERE, status=core_v1.NodeStatus())
-    assert [plan_peers([here, there], "here").peers["there"].probe_key for here in (new, HERE)] == ["key", ""]
+    there = msgspec.structs.replace(REMOTE_NODE, metadata=meta)
+    new = msgspec.structs.replace(LOCAL_NODE, status=core_v1.NodeStatus())
+    assert [plan_peers([here, there], "here").peers["there"].probe_key for here in (new, LOCAL_NODE)] == [
+        "key",
+        "",
+    ]

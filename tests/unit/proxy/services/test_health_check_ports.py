@@ -1,4 +1,4 @@
-"""healthCheckNodePort: what is counted, and what a balancer gets."""
+"""Tests for healthCheckNodePort, covering which endpoints count and what a load balancer receives."""
 
 import asyncio
 import json
@@ -21,25 +21,25 @@ WEB = Key("a", "web")
 
 
 def service(**spec) -> core_v1.Service:
-    given = {
+    fields = {
         "type": "LoadBalancer",
         "external_traffic_policy": "Local",
         "health_check_node_port": 31000,
         **spec,
     }
     return core_v1.Service(
-        metadata=meta_v1.ObjectMeta(namespace="a", name="web"), spec=core_v1.ServiceSpec(**given)
+        metadata=meta_v1.ObjectMeta(namespace="a", name="web"), spec=core_v1.ServiceSpec(**fields)
     )
 
 
-def piece(*endpoints, family="IPv4"):
-    made = tuple(
+def endpoint_slice(*endpoints, family="IPv4"):
+    slice_endpoints = tuple(
         discovery_v1.Endpoint(
             addresses=(address,), node_name=node, conditions=discovery_v1.EndpointConditions(**conditions)
         )
         for address, node, conditions in endpoints
     )
-    return discovery_v1.EndpointSlice(address_type=family, endpoints=made)
+    return discovery_v1.EndpointSlice(address_type=family, endpoints=slice_endpoints)
 
 
 @pytest.mark.parametrize(
@@ -49,20 +49,24 @@ def piece(*endpoints, family="IPv4"):
         ([("10.244.1.2", "here", {"ready": True})], 1),
         ([("10.244.1.2", "here", {})], 1),
         ([("10.244.2.2", "there", {"ready": True})], 0),
-        # A pod that ends serves, yet a balancer should send to other nodes from now on.
+        # A terminating pod still serves, but the load balancer should now use other nodes.
         ([("10.244.1.2", "here", {"ready": False, "serving": True, "terminating": True})], 0),
     ],
 )
-def test_ready_endpoints_of_this_node_count(endpoints, count):
-    # Twice the same slice, and the other family's, are the same pods.
-    given = (piece(*endpoints), piece(*endpoints), piece(("fd00::2", "here", {}), family="IPv6"))
-    assert plan_health_check(service(), given, "here") == ServiceHealthCheck(WEB, 31000, count)
+def test_service_health_check_counts_only_ready_endpoints_on_the_local_node(endpoints, count):
+    # A duplicate slice and a slice of the other IP family must not be counted again.
+    slices = (
+        endpoint_slice(*endpoints),
+        endpoint_slice(*endpoints),
+        endpoint_slice(("fd00::2", "here", {}), family="IPv6"),
+    )
+    assert plan_health_check(service(), slices, "here") == ServiceHealthCheck(WEB, 31000, count)
 
 
-def test_a_service_counts_the_pods_of_its_first_family():
+def test_service_health_check_counts_endpoints_of_the_primary_ip_family():
     both = (
-        piece(("10.244.1.2", "here", {})),
-        piece(*[("fd00::2", "here", {}), ("fd00::3", "here", {})], family="IPv6"),
+        endpoint_slice(("10.244.1.2", "here", {})),
+        endpoint_slice(*[("fd00::2", "here", {}), ("fd00::3", "here", {})], family="IPv6"),
     )
     for families, count in ((("IPv4", "IPv6"), 1), (("IPv6", "IPv4"), 2), ((), 1)):
         assert plan_health_check(service(ip_families=families), both, "here") == ServiceHealthCheck(
@@ -73,11 +77,11 @@ def test_a_service_counts_the_pods_of_its_first_family():
 @pytest.mark.parametrize(
     "spec", [{"type": "NodePort"}, {"external_traffic_policy": "Cluster"}, {"health_check_node_port": 0}]
 )
-def test_others_have_no_check(spec):
+def test_service_health_check_requires_type_load_balancer_local_traffic_policy_and_a_port(spec):
     assert plan_health_check(service(**spec), (), "here") is None
 
 
-def test_the_answer_is_kube_proxys():
+def test_service_health_check_response_matches_kube_proxy():
     head, _, body = health_response(ServiceHealthCheck(WEB, 1, 2)).partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 200 ")
     assert b"X-Load-Balancing-Endpoint-Weight: 2" in head
@@ -99,7 +103,7 @@ async def running(checks: HealthCheckServer):
 
 
 async def status(port: int, *, host: str = "127.0.0.1") -> int:
-    """Return the HTTP status; waits until somebody listens."""
+    """Wait until the port accepts connections, and return the HTTP status of /healthz."""
     async with asyncio.timeout(20):
         while True:
             try:
@@ -112,7 +116,7 @@ async def status(port: int, *, host: str = "127.0.0.1") -> int:
             return int((await reader.read()).split()[1])
 
 
-async def test_listens_where_it_is_told_and_no_longer():
+async def test_service_health_check_server_opens_and_closes_ports_as_services_change():
     checks = HealthCheckServer(hosts=["127.0.0.1"])
     port = free_port()
     other = free_port()
@@ -131,13 +135,13 @@ async def test_listens_where_it_is_told_and_no_longer():
                 try:
                     _reader, writer = await asyncio.open_connection("127.0.0.1", other)
                 except OSError:
-                    # Refused, or reset when it was waiting to be accepted.
+                    # The connection was refused, or was reset while it waited to be accepted.
                     break
                 writer.close()
                 await asyncio.sleep(0.01)
 
 
-async def test_a_port_somebody_else_has_does_not_stop_the_others():
+async def test_service_health_check_port_that_is_in_use_does_not_affect_other_health_check_ports():
     checks = HealthCheckServer(hosts=["127.0.0.1"])
     port = free_port()
     with closing(socket.socket()) as taken:
@@ -149,7 +153,7 @@ async def test_a_port_somebody_else_has_does_not_stop_the_others():
             assert await status(port) == 200
 
 
-async def test_a_client_that_says_nothing_sensible_is_let_go():
+async def test_service_health_check_server_closes_the_connection_on_an_oversized_request():
     checks = HealthCheckServer(hosts=["127.0.0.1"])
     port = free_port()
     async with running(checks):
@@ -164,7 +168,7 @@ async def test_a_client_that_says_nothing_sensible_is_let_go():
         assert await status(port) == 200
 
 
-async def test_answers_in_both_families():
+async def test_health_check_server_responds_on_ipv4_and_ipv6():
     checks = HealthCheckServer(hosts=["127.0.0.1", "::1"])
     port = free_port()
     async with running(checks):

@@ -1,4 +1,4 @@
-"""hostPort of pods, as a function of the pod; and through the proxy's loop."""
+"""Tests for planning hostPort rules from a pod, and for applying them in the Service proxy's loop."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -37,30 +37,30 @@ def pod(*ports, name="web", uid="uid-web", address="", **spec) -> core_v1.Pod:
         ({"protocol": "TCP"}, None),
     ],
 )
-def test_where_a_host_port_listens(port, frontend):
-    made = plan_host_ports(pod({"container_port": 80, "name": "http", **port}), "10.244.1.2")
-    near = Backend("10.244.1.2", 80, local=True)
-    # Without hostIP it is at 127.0.0.0/8 too, where a Service's node port is not.
+def test_host_port_rule_matches_the_host_ip_and_protocol_of_the_container_port(port, frontend):
+    rules = plan_host_ports(pod({"container_port": 80, "name": "http", **port}), "10.244.1.2")
+    backend = Backend("10.244.1.2", 80, local=True)
+    # Without hostIP, a hostPort also listens on 127.0.0.0/8, unlike a Service's node port.
     anywhere = frontend is not None and frontend.address == ANY_IPV4
-    wish = ForwardingRule("a/web:http", (near,), own_address=not anywhere, loopback=anywhere)
-    assert made == ({frontend: wish} if frontend else {})
+    expected = ForwardingRule("a/web:http", (backend,), own_address=not anywhere, loopback=anywhere)
+    assert rules == ({frontend: expected} if frontend else {})
 
 
-def test_pods_without_a_place_of_their_own_have_none():
+def test_no_host_port_rules_for_host_network_finished_or_addressless_pods():
     port = {"container_port": 80, "host_port": 8080}
     assert plan_host_ports(pod(port), "") == {}
     assert plan_host_ports(pod(port, host_network=True), "10.50.0.1") == {}
-    ended = msgspec.structs.replace(pod(port), status=core_v1.PodStatus(phase="Succeeded"))
-    assert plan_host_ports(ended, "10.244.1.2") == {}
+    finished = msgspec.structs.replace(pod(port), status=core_v1.PodStatus(phase="Succeeded"))
+    assert plan_host_ports(finished, "10.244.1.2") == {}
 
 
-def test_sidecars_have_host_ports_and_other_init_containers_none():
+def test_sidecars_get_host_ports_but_other_init_containers_do_not():
     def init(number: int, policy: str) -> core_v1.Container:
         ports = (core_v1.ContainerPort(container_port=80, host_port=number),)
         return core_v1.Container(name=f"c{number}", ports=ports, restart_policy=policy)
 
-    made = plan_host_ports(pod(init_containers=(init(1, "Always"), init(2, ""))), "10.244.1.2")
-    assert set(made) == {Frontend(ANY_IPV4, TCP, 1)}
+    rules = plan_host_ports(pod(init_containers=(init(1, "Always"), init(2, ""))), "10.244.1.2")
+    assert set(rules) == {Frontend(ANY_IPV4, TCP, 1)}
 
 
 @asynccontextmanager
@@ -84,22 +84,22 @@ async def running(cache: ClusterCache, rules: MemoryServiceRules, network: Memor
 
 @pytest.mark.looptime
 class TestLoop:
-    async def test_a_pod_is_reached_as_soon_as_it_has_its_address(self):
+    async def test_host_port_is_forwarded_as_soon_as_pod_is_attached(self):
         cache = ClusterCache()
         rules = MemoryServiceRules()
         async with running(cache, rules, MemoryPodNetwork("10.244.1.0/28")) as network:
             cache.pods.set(pod({"container_port": 80, "host_port": 8080}))
             await asyncio.sleep(1)
             assert rules.rules == {}
-            # The master need not have heard of it.
-            made = await network.attach("uid-web", "web", sysctls={})
+            # The rule is written before the server knows the pod's address.
+            attachment = await network.attach("uid-web", "web", sysctls={})
             await asyncio.sleep(1)
-            assert rules.rules[PORT].backends == (Backend(made.address, 80, local=True),)
+            assert rules.rules[PORT].backends == (Backend(attachment.address, 80, local=True),)
             cache.pods.replace(())
             await asyncio.sleep(1)
             assert rules.rules == {}
 
-    async def test_what_is_attached_counts_before_what_is_said(self):
+    async def test_host_port_prefers_the_ip_of_the_pod_interface_over_the_ip_in_the_pod_status(self):
         cache = ClusterCache()
         rules = MemoryServiceRules()
         network = MemoryPodNetwork("10.244.1.0/28")
@@ -107,18 +107,18 @@ class TestLoop:
         cache.pods.replace(
             [pod(port, address="10.244.1.9"), pod(port, name="other", uid="x", address="10.244.1.8")]
         )
-        made = await network.attach("uid-web", "web", sysctls={})
-        async with running(cache, rules, network) as told:
-            # Two of one port: the first by name.
+        attachment = await network.attach("uid-web", "web", sysctls={})
+        async with running(cache, rules, network) as proxy_network:
+            # If two pods use the same port, the first by name wins.
             assert rules.rules[PORT].backends[0].address == "10.244.1.8"
             cache.pods.set(pod(name="other", uid="x"))
             await asyncio.sleep(1)
-            assert rules.rules[PORT].backends[0].address == made.address
-            await told.detach("uid-web")
+            assert rules.rules[PORT].backends[0].address == attachment.address
+            await proxy_network.detach("uid-web")
             await asyncio.sleep(1)
             assert rules.rules[PORT].backends[0].address == "10.244.1.9"
 
-    async def test_pods_without_host_ports_cost_nothing(self):
+    async def test_pods_without_host_ports_cause_no_rule_updates(self):
         cache = ClusterCache()
         rules = MemoryServiceRules()
         async with running(cache, rules, MemoryPodNetwork("10.244.1.0/28")) as network:
@@ -138,7 +138,7 @@ class TestLoop:
         ("::1", {}),
     ],
 )
-def test_a_pod_of_both_families_is_reached_by_both(host, frontends):
+def test_dual_stack_pod_gets_host_port_for_each_family_that_host_ip_allows(host, frontends):
     port = {"container_port": 80, "host_port": 8080, "host_ip": host}
-    made = plan_host_ports(pod(port), "10.244.1.2", "fd00:1::2")
-    assert {frontend: rule.backends[0].address for frontend, rule in made.items()} == frontends
+    rules = plan_host_ports(pod(port), "10.244.1.2", "fd00:1::2")
+    assert {frontend: rule.backends[0].address for frontend, rule in rules.items()} == frontends

@@ -1,4 +1,4 @@
-"""The proxy's loop over the memory adapter."""
+"""Tests for the Service proxy's loop, with in-memory rules."""
 
 import asyncio
 from collections import Counter
@@ -35,7 +35,7 @@ def endpoints(*addresses, name="web-1", of="web"):
     )
 
 
-def synced():
+def synced_cache():
     cache = ClusterCache()
     for copy in (cache.services, cache.endpoint_slices, cache.nodes, cache.pods):
         copy.synced.set()
@@ -43,8 +43,8 @@ def synced():
 
 
 @asynccontextmanager
-async def running(part):
-    task = asyncio.create_task(part.run())
+async def running(proxy):
+    task = asyncio.create_task(proxy.run())
     try:
         await asyncio.sleep(0.01)
         yield
@@ -58,8 +58,8 @@ def addresses(rules, frontend=WEB):
     return [backend.address for backend in rules.rules[frontend].backends]
 
 
-class Stuck(MemoryServiceRules):
-    """Rules that cannot be written while `stuck`."""
+class StuckRules(MemoryServiceRules):
+    """Service rules that cannot be written while `stuck` is set."""
 
     stuck = False
 
@@ -76,20 +76,22 @@ class Stuck(MemoryServiceRules):
 
 @pytest.mark.looptime
 class TestServiceProxy:
-    async def test_a_service_that_cannot_be_planned_stops_no_other(self):
-        cache = synced()
+    async def test_malformed_service_does_not_block_rules_of_other_services(self):
+        cache = synced_cache()
         rules = MemoryServiceRules()
-        odd = service("odd", "10.96.0.9")
-        odd = msgspec.structs.replace(odd, spec=msgspec.structs.replace(odd.spec, ports=(None,)))
+        malformed = service("odd", "10.96.0.9")
+        malformed = msgspec.structs.replace(
+            malformed, spec=msgspec.structs.replace(malformed.spec, ports=(None,))
+        )
         plain = [service(f"s{number}", f"10.96.1.{number}") for number in range(20)]
         async with running(ServiceProxy(cache, rules, "here")):
-            for each in (*plain[:10], odd, *plain[10:]):
+            for each in (*plain[:10], malformed, *plain[10:]):
                 cache.services.set(each)
             await asyncio.sleep(1)
             assert {frontend.address for frontend in rules.rules} == {item.spec.cluster_ip for item in plain}
 
-    async def test_a_pod_whose_host_ports_cannot_be_planned_stops_no_other(self):
-        cache = synced()
+    async def test_pod_with_malformed_host_port_does_not_block_other_rules(self):
+        cache = synced_cache()
         rules = MemoryServiceRules()
         for name, protocol in (("odd", ["TCP"]), ("plain", "TCP")):
             port = core_v1.ContainerPort(container_port=80, host_port=8080, protocol=protocol)
@@ -106,7 +108,7 @@ class TestServiceProxy:
             await asyncio.sleep(1)
             assert {frontend.port for frontend in rules.rules} == {80, 8080}
 
-    async def test_waits_until_it_knows_everything(self):
+    async def test_service_proxy_writes_no_rules_until_caches_are_synced(self):
         cache = ClusterCache()
         rules = MemoryServiceRules()
         async with running(ServiceProxy(cache, rules, "here")):
@@ -115,15 +117,15 @@ class TestServiceProxy:
             assert rules.transactions == 0
             cache.endpoint_slices.replace([endpoints("10.244.1.2")])
             await asyncio.sleep(5)
-            # Its pods' hostPorts would be swept away.
+            # Writing rules before the pods are known would remove their hostPorts.
             assert rules.transactions == 0
             cache.pods.replace(())
             await asyncio.sleep(1)
             assert addresses(rules) == ["10.244.1.2"]
             assert rules.transactions == 1
 
-    async def test_follows_changes(self):
-        cache = synced()
+    async def test_service_proxy_follows_service_and_endpoint_changes(self):
+        cache = synced_cache()
         rules = MemoryServiceRules()
         async with running(ServiceProxy(cache, rules, "here")):
             assert rules.rules == {}
@@ -142,14 +144,14 @@ class TestServiceProxy:
             await asyncio.sleep(1)
             assert rules.rules == {}
 
-    async def test_follows_the_node_to_another_zone(self):
+    async def test_service_proxy_updates_backends_when_node_zone_changes(self):
         def node(zone: str) -> core_v1.Node:
             labels = {"topology.kubernetes.io/zone": zone}
             return core_v1.Node(metadata=meta_v1.ObjectMeta(name="here", labels=labels))
 
-        cache = synced()
+        cache = synced_cache()
         rules = MemoryServiceRules()
-        given = [
+        hinted_endpoints = [
             discovery_v1.Endpoint(
                 addresses=(f"10.244.{number}.2",),
                 hints=discovery_v1.EndpointHints(for_zones=(discovery_v1.ForZone(name=zone),)),
@@ -157,7 +159,7 @@ class TestServiceProxy:
             for number, zone in enumerate("yz")
         ]
         cache.services.set(service())
-        cache.endpoint_slices.set(msgspec.structs.replace(endpoints(), endpoints=tuple(given)))
+        cache.endpoint_slices.set(msgspec.structs.replace(endpoints(), endpoints=tuple(hinted_endpoints)))
         async with running(ServiceProxy(cache, rules, "here")):
             await asyncio.sleep(1)
             assert addresses(rules) == ["10.244.0.2", "10.244.1.2"]
@@ -170,8 +172,8 @@ class TestServiceProxy:
                 await asyncio.sleep(1)
                 assert addresses(rules) == expected
 
-    async def test_many_changes_become_few_steps(self):
-        cache = synced()
+    async def test_service_proxy_batches_many_changes_into_few_transactions(self):
+        cache = synced_cache()
         rules = MemoryServiceRules()
         async with running(ServiceProxy(cache, rules, "here")):
             cache.services.set(service())
@@ -184,8 +186,8 @@ class TestServiceProxy:
             assert addresses(rules) == ["10.244.1.250"]
             assert 5 <= rules.transactions - before <= 12
 
-    async def test_what_did_not_change_is_not_written(self):
-        cache = synced()
+    async def test_service_proxy_does_not_rewrite_unchanged_rules(self):
+        cache = synced_cache()
         rules = MemoryServiceRules()
         async with running(ServiceProxy(cache, rules, "here")):
             cache.services.set(service())
@@ -195,10 +197,10 @@ class TestServiceProxy:
             await asyncio.sleep(1)
             assert rules.transactions == before
 
-    async def test_tells_when_the_rules_are_late(self, monkeypatch):
+    async def test_proxy_healthz_fails_while_rules_cannot_be_written(self, monkeypatch):
         monkeypatch.setattr(proxy_health, "STALE_SECONDS", 0.0)
-        cache = synced()
-        rules = Stuck()
+        cache = synced_cache()
+        rules = StuckRules()
         cache.nodes.set(core_v1.Node(metadata=meta_v1.ObjectMeta(name="here")))
         proxy = ServiceProxy(cache, rules, "here")
         async with running(proxy):
@@ -212,8 +214,8 @@ class TestServiceProxy:
             await asyncio.sleep(60)
             assert proxy.own.page("/healthz")[0] == 200
 
-    async def test_restores_what_somebody_flushed(self):
-        cache = synced()
+    async def test_service_proxy_restores_flushed_rules(self):
+        cache = synced_cache()
         rules = MemoryServiceRules()
         async with running(ServiceProxy(cache, rules, "here")):
             cache.services.set(service())
@@ -222,31 +224,31 @@ class TestServiceProxy:
             rules.flush()
             await asyncio.sleep(31)
             assert addresses(rules) == ["10.244.1.2"]
-            # A change that meets the flush does not wait for the look.
+            # A change after a flush restores the rules at once, without waiting for the periodic check.
             rules.flush()
             cache.endpoint_slices.set(endpoints("10.244.1.3"))
             await asyncio.sleep(1)
             assert addresses(rules) == ["10.244.1.3"]
 
-    async def test_tries_again_when_the_kernel_refuses(self):
-        class Refusing(MemoryServiceRules):
+    async def test_service_proxy_retries_when_kernel_rejects_rules(self):
+        class RejectingRules(MemoryServiceRules):
             failures = 2
 
-            async def replace(self, wish):
+            async def replace(self, desired):
                 if self.failures:
                     self.failures -= 1
                     raise NetworkError("no")
-                await super().replace(wish)
+                await super().replace(desired)
 
-        cache = synced()
-        rules = Refusing()
+        cache = synced_cache()
+        rules = RejectingRules()
         cache.services.set(service())
         async with running(ServiceProxy(cache, rules, "here")):
             await asyncio.sleep(5)
             assert list(rules.rules) == [WEB]
 
-    async def test_loses_no_change_when_it_cannot_look(self):
-        class Blind(MemoryServiceRules):
+    async def test_service_proxy_keeps_pending_changes_when_integrity_check_fails(self):
+        class UncheckableRules(MemoryServiceRules):
             failures = 2
 
             async def intact(self):
@@ -255,8 +257,8 @@ class TestServiceProxy:
                     raise NetworkError("no answer")
                 return await super().intact()
 
-        cache = synced()
-        rules = Blind()
+        cache = synced_cache()
+        rules = UncheckableRules()
         cache.services.set(service())
         async with running(ServiceProxy(cache, rules, "here")):
             await asyncio.sleep(60.001)
@@ -265,8 +267,8 @@ class TestServiceProxy:
             assert rules.failures == 0
             assert addresses(rules) == ["10.244.1.2"]
 
-    async def test_the_dns_address_leads_to_the_nodes_own_server_whatever_its_service_says(self):
-        cache = synced()
+    async def test_cluster_dns_address_always_forwards_to_node_local_dns_server(self):
+        cache = synced_cache()
         rules = MemoryServiceRules()
         cache.services.set(service("dns", "10.96.0.10"))
         cache.services.set(service())

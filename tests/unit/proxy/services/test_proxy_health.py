@@ -1,4 +1,4 @@
-"""kube-proxy's own health page: when a balancer should send a node traffic, and when not."""
+"""Tests for the kube-proxy health endpoints, which load balancers use to decide which nodes get traffic."""
 
 import asyncio
 import json
@@ -12,7 +12,7 @@ from edgekube.proxy.services.health_check_ports import HealthCheckServer, Servic
 from edgekube.proxy.services.proxy_health import STALE_SECONDS, ProxyHealth
 from tests.support.ports import free_port
 
-NOON = 1_700_000_000.0
+START_TIME = 1_700_000_000.0
 
 
 def node(*taints, **meta):
@@ -22,11 +22,11 @@ def node(*taints, **meta):
     )
 
 
-class Case:
-    """A page whose clock and node are in the test's hands."""
+class HealthFixture:
+    """A ProxyHealth with a clock and a Node that the test controls."""
 
     def __init__(self):
-        self.now = NOON
+        self.now = START_TIME
         self.node = node()
         self.own = ProxyHealth(lambda: self.node, ("IPv4", "IPv6"), clock=lambda: self.now)
 
@@ -34,13 +34,13 @@ class Case:
         return self.own.page("/healthz")[0], self.own.page("/livez")[0]
 
 
-def test_rules_that_are_late_make_it_ill():
-    case = Case()
-    assert case.codes() == (200, 200)  # It starts.
+def test_service_proxy_is_unhealthy_when_rule_changes_are_not_applied_for_too_long():
+    case = HealthFixture()
+    assert case.codes() == (200, 200)  # The proxy is healthy at startup.
     case.own.changed()
     case.own.written()
     case.now += 3 * STALE_SECONDS
-    assert case.codes() == (200, 200)  # Nothing happened since.
+    assert case.codes() == (200, 200)  # No change is pending.
     case.own.changed()
     case.now += STALE_SECONDS - 1
     case.own.changed()
@@ -52,7 +52,7 @@ def test_rules_that_are_late_make_it_ill():
 
 
 @pytest.mark.parametrize(
-    ("there", "code"),
+    ("current_node", "code"),
     [
         (node("node.kubernetes.io/unschedulable"), 200),
         (node("ToBeDeletedByClusterAutoscaler"), 503),
@@ -60,14 +60,14 @@ def test_rules_that_are_late_make_it_ill():
         (None, 503),
     ],
 )
-def test_a_node_that_is_about_to_go_wants_no_traffic_and_lives(there, code):
-    case = Case()
-    case.node = there
+def test_node_being_deleted_fails_proxy_healthz_but_passes_livez(current_node, code):
+    case = HealthFixture()
+    case.node = current_node
     assert case.codes() == (code, 200)
 
 
-def test_the_page_is_kube_proxys():
-    case = Case()
+def test_proxy_health_response_matches_kube_proxy():
+    case = HealthFixture()
     case.own.written()
     case.own.changed()
     case.now += STALE_SECONDS
@@ -83,7 +83,7 @@ def test_the_page_is_kube_proxys():
     assert case.own.page("/other") == (404, None)
 
 
-async def ask(port, path):
+async def http_get(port, path):
     async with asyncio.timeout(20):
         while True:
             try:
@@ -97,32 +97,32 @@ async def ask(port, path):
             return int(head.split()[1]), body
 
 
-async def test_it_is_served_and_services_are_as_ill_as_the_proxy():
+async def test_proxy_health_is_served_over_http_and_unhealthy_proxy_fails_service_checks():
     ports = [free_port(), free_port()]
-    case = Case()
+    case = HealthFixture()
     web = Key("a", "web")
     checks = HealthCheckServer(case.own, own_port=ports[0], hosts=["127.0.0.1"])
     checks.put(web, ServiceHealthCheck(web, ports[1], 1))
     task = asyncio.create_task(checks.run())
-    code, body = await ask(ports[0], "/healthz?verbose")
+    code, body = await http_get(ports[0], "/healthz?verbose")
     assert (code, json.loads(body)["nodeEligible"]) == (200, True)
-    assert (await ask(ports[0], "/metrics"))[0] == 404
-    assert (await ask(ports[1], "/"))[0] == 200
+    assert (await http_get(ports[0], "/metrics"))[0] == 404
+    assert (await http_get(ports[1], "/"))[0] == 200
     case.own.changed()
     case.now += STALE_SECONDS
-    code, body = await ask(ports[1], "/")
+    code, body = await http_get(ports[1], "/")
     assert (code, json.loads(body)["serviceProxyHealthy"]) == (503, False)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
 
 
-async def test_the_mode_is_told_on_loopback_only():
+async def test_proxy_mode_endpoint_listens_only_on_localhost():
     port = free_port()
     task = asyncio.create_task(HealthCheckServer(status_port=port, hosts=["127.0.0.2"]).run())
-    assert await ask(port, "/proxyMode") == (200, b"nftables")
-    assert await ask(port, "/healthz") == (200, b"ok")
-    assert (await ask(port, "/metrics"))[0] == 404
+    assert await http_get(port, "/proxyMode") == (200, b"nftables")
+    assert await http_get(port, "/healthz") == (200, b"ok")
+    assert (await http_get(port, "/metrics"))[0] == 404
     with pytest.raises(ConnectionRefusedError):
         await asyncio.open_connection("127.0.0.2", port)
     task.cancel()

@@ -1,4 +1,4 @@
-"""Who is a neighbour, when the tunnel counts as broken, and which endpoints that leaves."""
+"""Tests for detecting LAN neighbors and failed tunnels, and for excluding unreachable endpoints."""
 
 from ipaddress import ip_network
 
@@ -9,68 +9,68 @@ from edgekube.network.base import Peer
 from edgekube.network.wireguard.base import PeerCounters
 from edgekube.proxy.services.endpoints import select_endpoints, unreachable_nodes
 from edgekube.proxy.services.reachability import HOST_ADDRESS, Reachability
-from edgekube.proxy.sites.neighbors import DOUBT_SECONDS, LOST_SECONDS, NeighbourTable
+from edgekube.proxy.sites.neighbors import LOST_SECONDS, VERIFY_SECONDS, NeighborTable
 from edgekube.proxy.sites.tunnel_state import IDLE_SECONDS, NO_ANSWER, TunnelState
 
-TEN = "192.168.1.10"
-ELEVEN = "192.168.1.11"
+ADDRESS_A = "192.168.1.10"
+ADDRESS_B = "192.168.1.11"
 NODES = {
-    "a": Peer(TEN, "10.244.1.0/24", probe_key="ka"),
-    "b": Peer(ELEVEN, "10.244.2.0/24", probe_key="kb"),
-    "far": Peer(ELEVEN, "10.244.3.0/24", probe_key="kf"),
+    "a": Peer(ADDRESS_A, "10.244.1.0/24", probe_key="ka"),
+    "b": Peer(ADDRESS_B, "10.244.2.0/24", probe_key="kb"),
+    "far": Peer(ADDRESS_B, "10.244.3.0/24", probe_key="kf"),
     "old": Peer("192.168.1.12", "10.244.4.0/24"),
 }
 
 
 def table(name, *, key="", routed=()):
-    made = NeighbourTable(name, key or NODES[name].probe_key)
-    made.update(
+    neighbors = NeighborTable(name, key or NODES[name].probe_key)
+    neighbors.update(
         {other: peer for other, peer in NODES.items() if other != name}, NODES[name].address, routed=routed
     )
-    return made
+    return neighbors
 
 
-def exchange(a, other, *, now=0.0, seen_as=TEN):
+def exchange(a, other, *, now=0.0, seen_as=ADDRESS_A):
     answers = [answer for probe in a.probes(now) if (answer := other.receive(probe.data, seen_as, now=now))]
     for answer in answers:
-        a.receive(answer, ELEVEN, now=now)
+        a.receive(answer, ADDRESS_B, now=now)
     return answers
 
 
-def test_of_two_nodes_with_one_address_only_who_answers_is_a_neighbour():
+def test_when_two_nodes_share_an_ip_only_the_node_that_answers_probes_counts_as_on_the_lan():
     a = table("a")
     exchange(a, table("b"))
-    assert a.distant == {"far"}
+    assert a.remote_nodes == {"far"}
 
 
-def test_strangers_echoes_replays_and_nat_make_no_neighbour():
+def test_lan_reachability_probe_rejects_wrong_keys_echoes_replays_and_nat():
     a = table("a")
     (recorded,) = exchange(table("a"), table("b"))
     exchange(a, table("b", key="guessed"))
     exchange(a, table("b"), now=10, seen_as="10.0.0.1")
     challenge = a.probes(20)[0].data
     for data in (b"", recorded, challenge, recorded[:9] + challenge[9:17] + recorded[17:]):
-        assert a.receive(data, ELEVEN, now=20) is None
-    assert a.distant == {"b", "far"}
+        assert a.receive(data, ADDRESS_B, now=20) is None
+    assert a.remote_nodes == {"b", "far"}
 
 
-@pytest.mark.parametrize("seconds", [LOST_SECONDS, DOUBT_SECONDS])
-def test_routes_outlast_restarts_of_both_agents_but_not_long_silence(seconds):
+@pytest.mark.parametrize("seconds", [LOST_SECONDS, VERIFY_SECONDS])
+def test_existing_direct_route_to_another_node_is_kept_until_reachability_probes_time_out(seconds):
     a = table("a", routed={"10.244.2.0/24"})
-    a.doubt(["b"] if seconds == DOUBT_SECONDS else [], 0)
+    a.verify(["b"] if seconds == VERIFY_SECONDS else [], 0)
     for now in range(int(seconds)):
         a.probes(now)
-    assert "b" not in a.distant
+    assert "b" not in a.remote_nodes
     a.probes(seconds)
-    assert "b" in a.distant
+    assert "b" in a.remote_nodes
 
 
-def test_a_distant_node_costs_the_link_three_probes():
+def test_node_outside_the_lan_gets_only_three_routed_reachability_probes():
     a = table("a")
     assert sum(probe.is_routed for now in range(0, 86400, 60) for probe in a.probes(now)) == 2 * 3
 
 
-def test_a_peer_fails_by_unanswered_data_and_is_back_only_when_it_answers():
+def test_tunnel_to_a_node_is_marked_failed_after_unanswered_traffic_and_recovers_on_a_reply():
     state = TunnelState()
     state.demand("b", b"syn", now=0)
     for now, sent in ((1, 300), (11, 332), (60, 332), (61, 500)):
@@ -78,16 +78,22 @@ def test_a_peer_fails_by_unanswered_data_and_is_back_only_when_it_answers():
         assert not state.problems
     state.observe({"b": PeerCounters(92, 900)}, 80)
     assert (state.problems, state.wanted, state.demand("b", b"syn", now=80)) == ({"b": NO_ANSWER}, {}, False)
-    state.advance(90, distant={"b"}, missed={"b"})
+    state.advance(90, remote_nodes={"b"}, unreachable_nodes={"b"})
     assert set(state.wanted) == set(state.problems) == {"b"}
     state.observe({"b": PeerCounters(184, 1000)}, 91)
     assert not state.problems
-    state.advance(91 + IDLE_SECONDS, distant={"b"}, missed=())
+    state.advance(91 + IDLE_SECONDS, remote_nodes={"b"}, unreachable_nodes=())
     assert not state.wanted
 
 
-def test_endpoints_that_cannot_be_reached_are_left_out():
-    nodes = {"10.244.2.2": "b", "10.244.3.2": "far", ELEVEN: "far", "10.244.5.2": "cut", "10.244.6.2": "mute"}
+def test_unreachable_endpoints_are_excluded_from_service_backends():
+    nodes = {
+        "10.244.2.2": "b",
+        "10.244.3.2": "far",
+        ADDRESS_B: "far",
+        "10.244.5.2": "cut",
+        "10.244.6.2": "mute",
+    }
     endpoints = tuple(
         discovery_v1.Endpoint(addresses=(address,), node_name=node) for address, node in nodes.items()
     )
@@ -96,7 +102,7 @@ def test_endpoints_that_cannot_be_reached_are_left_out():
             address_type="IPv4", endpoints=endpoints, ports=(discovery_v1.EndpointPort(port=80),)
         )
     ]
-    ways = Reachability(
+    reachability = Reachability(
         frozenset({"far", "cut"}), {"cut": "why"}, frozenset({"mute"}), (ip_network("10.244.0.0/16"),)
     )
 
@@ -104,10 +110,10 @@ def test_endpoints_that_cannot_be_reached_are_left_out():
         return [
             each.address
             for each in select_endpoints(
-                slices, core_v1.ServicePort(port=80), "a", "", ways=ways, **more
+                slices, core_v1.ServicePort(port=80), "a", "", reachability=reachability, **more
             ).cluster
         ]
 
     assert chosen() == ["10.244.2.2", "10.244.3.2"]
     assert chosen(prefers_site=True) == ["10.244.2.2"]
-    assert unreachable_nodes(slices, ways) == {"far": HOST_ADDRESS, "cut": "why"}
+    assert unreachable_nodes(slices, reachability) == {"far": HOST_ADDRESS, "cut": "why"}

@@ -1,4 +1,4 @@
-"""Containers that hide their files or processes from the agent, or /proc from the runtime."""
+"""Test containers that try to hide files or processes from the agent, or /proc from the runtime."""
 
 import os
 import shutil
@@ -14,13 +14,13 @@ from edgekube.runtime.image_archive import ArchiveEntry, write_archive
 from edgekube.runtime.spec import ContainerSpec, Mount
 from tests.support.runtime.podman_node import node
 
-pytestmark = pytest.mark.attack("pod", "hides its files, its processes or /proc")
+pytestmark = pytest.mark.attack("pod", "hides its files, its processes or /proc from the node")
 
 __all__ = ["node"]
 
 
 @pytest.mark.root
-async def test_files_count_in_deep_folders_and_in_an_images_volumes(node, tmp_path):
+async def test_container_disk_usage_counts_deep_directories_and_image_volumes(node, tmp_path):
     name = "localhost/hiding:1"
     applets = ("sh", "head", "mkdir", "mv", "seq")
     write_archive(
@@ -29,12 +29,12 @@ async def test_files_count_in_deep_folders_and_in_an_images_volumes(node, tmp_pa
     await node.runtime.images.load(tmp_path / "hiding.tar")
     write = "mkdir d; for f in d/f v/f; do head -c 1000000 /dev/urandom >$f; done"
     bury = f"for i in $(seq 21); do mkdir e; mv d e/{'x' * 200}; mv e d; done"
-    info, _ = await node.ended("sh", "-c", f"{write}; {bury}", image=name)
+    info, _ = await node.run_to_exit("sh", "-c", f"{write}; {bury}", image=name)
     assert 2_000_000 < (await node.runtime.containers.writable_layer_sizes())[info.id] < 3_000_000
 
 
-def test_processes_count_in_cgroups_of_the_containers_own(tmp_path):
-    """Else podman would be left to wait for their end, with one of our few threads."""
+def test_container_process_list_includes_nested_cgroups(tmp_path):
+    """Otherwise, a Podman call would wait for these processes and block one of the few client threads."""
     (tmp_path / "cgroup.controllers").touch()
     (tmp_path / "c/a/b").mkdir(parents=True)
     (tmp_path / "c/cgroup.procs").touch()
@@ -44,7 +44,7 @@ def test_processes_count_in_cgroups_of_the_containers_own(tmp_path):
 
 @pytest.mark.root
 @pytest.mark.parametrize("target", ["/up", "/up/up/up/up/proc"])
-async def test_no_link_leads_a_volume_over_the_root_or_proc(node, tmp_path, target):
+async def test_image_symlink_cannot_redirect_volume_mount_over_root_or_proc(node, tmp_path, target):
     name = "localhost/up:1"
     busybox = Path("/bin/busybox")
     volume = tmp_path / "volume"
@@ -59,6 +59,6 @@ async def test_no_link_leads_a_volume_over_the_root_or_proc(node, tmp_path, targ
     await node.run("busybox", "true", image=name, mounts=(Mount(source=str(volume), target="/up/data"),))
 
 
-def test_docker_limits_processes_as_podman_does(tmp_path):
+def test_docker_containers_get_same_default_pid_limit_as_podman(tmp_path):
     body = create_body(ContainerSpec(name="a", image="b", log_path=tmp_path), owner="c", seccomp="")
     assert body["HostConfig"]["PidsLimit"] == 2048

@@ -1,4 +1,7 @@
-"""What only a real podman can show: limits, namespaces, hangs, deaths, an independent witness."""
+"""Test behavior that requires real Podman: limits, namespaces, and service hangs and crashes.
+
+One test checks the results against Podman's own Python client.
+"""
 
 import asyncio
 import os
@@ -25,14 +28,14 @@ from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.podman import PodmanService, ServicePaths, open_runtime
 from edgekube.runtime.spec import ContainerSecurityContext, Device, ResourceLimits
 from tests.support.runtime.machine import IMAGE, PodmanMachine, make_image, service_pid
-from tests.support.runtime.podman_node import SLEEP, Node, node, over, text
+from tests.support.runtime.podman_node import SLEEP, Node, node, text, wait_for_exit
 
 __all__ = ["node"]
 
 pytestmark = pytest.mark.root
 
 
-async def holds(url: str, container: str) -> ContainerInfo:
+async def inspect_container(url: str, container: str) -> ContainerInfo:
     runtime = open_runtime(url)
     try:
         return await runtime.containers.inspect(container)
@@ -40,18 +43,18 @@ async def holds(url: str, container: str) -> ContainerInfo:
         await runtime.close()
 
 
-# --- Limits and isolation -------------------------------------------------------------------------
+# Limits and isolation.
 
 
-@pytest.mark.attack("pod", "names the node's files in its image")
-async def test_device_files_of_an_image_open_nothing(node):
-    """Podman opens an image's /etc/passwd outside of the container's cgroup."""
+@pytest.mark.attack("pod", "accesses the node's files or devices through its image")
+async def test_image_root_file_system_is_mounted_nodev(node):
+    """Podman opens an image's /etc/passwd outside the container's cgroup."""
     container, _ = await node.run(*SLEEP)
     root = node.machine.podman("inspect", "--format", "{{.GraphDriver.Data.MergedDir}}", container).strip()
     assert os.statvfs(f"/proc/{node.machine.pid1}/root{root}").f_flag & os.ST_NODEV
 
 
-async def test_limits_reach_the_kernel(node):
+async def test_container_limits_are_applied_to_cgroup(node):
     limits = ResourceLimits(memory=32 << 20, cpu_shares=512, cpu_quota=20_000, pids=17, oom_score_adj=500)
     container, spec = await node.run(*SLEEP, limits=limits)
     cgroup = f"{spec.cgroup_parent.lstrip('/')}/libpod-{container}"
@@ -78,7 +81,7 @@ async def test_limits_reach_the_kernel(node):
     await session.close()
 
 
-async def test_changed_limits_reach_the_kernel(node):
+async def test_updated_container_limits_are_applied_to_cgroup(node):
     container, spec = await node.run(
         *SLEEP, limits=ResourceLimits(memory=32 << 20, cpu_shares=512, cpu_quota=20_000)
     )
@@ -99,18 +102,18 @@ async def test_changed_limits_reach_the_kernel(node):
         assert {name: (root / name).read_text().strip() for name in expected} == expected
 
 
-async def test_a_start_that_was_half_done_goes_on(node):
+async def test_initialized_container_can_be_started_by_new_runtime_client(node):
     container = await node.runtime.containers.create(node.spec(*SLEEP))
     node.machine.podman("init", container)
-    again = open_runtime(node.machine.paths.url)
-    assert (await again.containers.inspect(container)).phase is ContainerPhase.CREATED
-    await again.containers.start(container)
-    assert (await again.containers.inspect(container)).phase is ContainerPhase.RUNNING
-    await again.close()
+    reopened = open_runtime(node.machine.paths.url)
+    assert (await reopened.containers.inspect(container)).phase is ContainerPhase.CREATED
+    await reopened.containers.start(container)
+    assert (await reopened.containers.inspect(container)).phase is ContainerPhase.RUNNING
+    await reopened.close()
 
 
-async def test_a_fork_too_many_fails(node):
-    info, log = await node.ended(
+async def test_fork_fails_at_container_pid_limit(node):
+    info, log = await node.run_to_exit(
         "sh", "-c", "sleep 5 & sleep 5 & sleep 5 & sleep 5 & echo not reached", limits=ResourceLimits(pids=3)
     )
     assert info.exit_code != 0
@@ -118,110 +121,131 @@ async def test_a_fork_too_many_fails(node):
     assert "not reached" not in log
 
 
-async def test_exit_code_137_alone_is_no_out_of_memory_kill(node):
-    info, _ = await node.ended("sh", "-c", "exit 137", limits=ResourceLimits(memory=16 << 20))
+async def test_exit_code_137_alone_is_not_reported_as_oom_kill(node):
+    info, _ = await node.run_to_exit("sh", "-c", "exit 137", limits=ResourceLimits(memory=16 << 20))
     assert (info.exit_code, info.oom_killed) == (137, False)
 
 
-async def test_a_child_killed_for_memory_counts(node):
-    info, _ = await node.ended(
+async def test_oom_kill_of_child_process_marks_container_as_oom_killed(node):
+    info, _ = await node.run_to_exit(
         "sh", "-c", "tail -c 64m /dev/zero; exit $?", limits=ResourceLimits(memory=16 << 20)
     )
     assert (info.exit_code, info.oom_killed) == (137, True)
 
 
-async def test_an_adopted_container_is_watched_too(node):
+async def test_oom_kill_is_detected_in_adopted_container(node):
     container, _ = await node.run(
         "sh", "-c", "read x; tail -c 64m /dev/zero", stdin=True, limits=ResourceLimits(memory=16 << 20)
     )
     await node.runtime.close()
-    again = open_runtime(node.machine.paths.url)
-    assert [info.phase for info in await again.containers.list()] == [ContainerPhase.RUNNING]
-    session = await again.sessions.attach(container, stdin=True, tty=False)
+    reopened = open_runtime(node.machine.paths.url)
+    assert [info.phase for info in await reopened.containers.list()] == [ContainerPhase.RUNNING]
+    session = await reopened.sessions.attach(container, stdin=True, tty=False)
     await session.write(b"go\n")
-    info = await over(again, container)
+    info = await wait_for_exit(reopened, container)
     assert (info.exit_code, info.oom_killed) == (137, True)
     await session.close()
-    await again.close()
+    await reopened.close()
 
 
-async def test_nothing_is_left_in_the_root_folder(node):
-    await node.ended("tail", "-c", "64m", "/dev/zero", limits=ResourceLimits(memory=16 << 20))
+async def test_oom_kill_leaves_no_marker_file_in_root_directory(node):
+    await node.run_to_exit("tail", "-c", "64m", "/dev/zero", limits=ResourceLimits(memory=16 << 20))
     assert not Path("/oom").exists()
 
 
-async def test_rights(node):
+async def test_security_context_sets_user_capabilities_and_seccomp(node):
     status = ("cat", "/proc/self/status")
-    _, plain = await node.ended(*status)
+    _, plain = await node.run_to_exit(*status)
     security = ContainerSecurityContext(user="5:6", groups=(77,), cap_drop=("ALL",), no_new_privileges=True)
-    _, bound = await node.ended(*status, security=security)
+    _, restricted = await node.run_to_exit(*status, security=security)
     fields = [
-        dict(line.split(":\t", 1) for line in log.splitlines() if ":\t" in line) for log in (plain, bound)
+        dict(line.split(":\t", 1) for line in log.splitlines() if ":\t" in line)
+        for log in (plain, restricted)
     ]
     assert [int(f["CapBnd"], 16) == 0 for f in fields] == [False, True]
     assert [f["NoNewPrivs"] for f in fields] == ["0", "1"]
     assert fields[0]["Seccomp"] == "2"
     assert fields[1]["Uid"].split() == ["5"] * 4
     assert set(fields[1]["Groups"].split()) == {"6", "77"}
-    _, free = await node.ended(*status, security=ContainerSecurityContext(seccomp="unconfined"))
+    _, free = await node.run_to_exit(*status, security=ContainerSecurityContext(seccomp="unconfined"))
     assert "Seccomp:\t0" in free
 
 
-async def test_privileges_and_devices(node):
-    _, log = await node.ended("cat", "/proc/self/status", security=ContainerSecurityContext(privileged=True))
+async def test_privileged_container_has_no_seccomp_filter_and_devices_are_passed_through(node):
+    _, log = await node.run_to_exit(
+        "cat", "/proc/self/status", security=ContainerSecurityContext(privileged=True)
+    )
     assert "Seccomp:\t0" in log
     device = Device(source="/dev/null", target="/dev/mine", permissions="rw")
-    info, log = await node.ended("sh", "-c", "cat /dev/mine && ls -l /dev/mine", devices=(device,))
+    info, log = await node.run_to_exit("sh", "-c", "cat /dev/mine && ls -l /dev/mine", devices=(device,))
     assert info.exit_code == 0
     assert log.startswith("c")
 
 
-async def test_a_container_joins_the_network_namespace_it_is_given(node):
+async def test_container_joins_given_network_namespace(node):
     inside = node.machine.enter
     subprocess.run([*inside, "ip", "netns", "add", "pod"], check=True)
     try:
         number = subprocess.run(
             [*inside, "stat", "-Lc", "%i", "/run/netns/pod"], check=True, capture_output=True, text=True
         ).stdout.strip()
-        _, log = await node.ended("readlink", "/proc/self/ns/net", netns="/run/netns/pod")
+        _, log = await node.run_to_exit("readlink", "/proc/self/ns/net", netns="/run/netns/pod")
         assert log == f"net:[{number}]\n"
-        _, log = await node.ended("readlink", "/proc/self/ns/net")
+        _, log = await node.run_to_exit("readlink", "/proc/self/ns/net")
         assert log != f"net:[{number}]\n"
     finally:
         subprocess.run([*inside, "ip", "netns", "delete", "pod"], check=True)
 
 
-async def test_containers_share_processes_and_ipc(node):
+async def test_container_can_share_pid_namespace_of_another_container(node):
     first, _ = await node.run("sleep", "12345")
-    _, log = await node.ended("ps", "-o", "args", pid_of=first, ipc_of=first)
+    _, log = await node.run_to_exit("ps", "-o", "args", pid_of=first)
     assert "sleep 12345" in log
-    _, log = await node.ended("ps", "-o", "args")
+    _, log = await node.run_to_exit("ps", "-o", "args")
     assert "sleep 12345" not in log
 
 
-async def test_the_agents_environment_does_not_leak(node, monkeypatch):
-    _, log = await node.ended("env")
+async def test_container_can_share_ipc_namespace_of_another_container(node):
+    first, _ = await node.run(*SLEEP)
+    command = ("readlink", "/proc/self/ns/ipc")
+    namespace = node.machine.podman("exec", first, *command).strip()
+    _, shared = await node.run_to_exit(*command, ipc_of=first)
+    assert shared.strip() == namespace
+    _, private = await node.run_to_exit(*command)
+    assert private.startswith("ipc:[")
+    assert private.strip() != namespace
+
+
+async def test_agent_environment_does_not_leak_into_containers(node, monkeypatch):
+    # The service inherits the agent's environment. By default, Podman passes proxy variables to containers.
+    monkeypatch.setenv("AGENT_SECRET", "hunter2")
+    monkeypatch.setenv("ftp_proxy", "http://127.0.0.1:9")
+    node.machine.kill()
+    node.machine.start()
+    assert b"AGENT_SECRET=hunter2" in Path(f"/proc/{node.machine.pid()}/environ").read_bytes()
+    _, log = await node.run_to_exit("env")
     names = {line.partition("=")[0] for line in log.splitlines()}
+    assert "PATH" in names
     assert names <= {"PATH", "TERM", "HOME", "HOSTNAME", "container"}
 
 
-async def test_a_command_that_is_not_there(node):
+async def test_container_with_a_missing_executable_fails_to_start_and_stays_in_the_created_state(node):
     container = await node.runtime.containers.create(node.spec("/nosuch"))
     with pytest.raises(InvalidContainerSpec, match="nosuch"):
         await node.runtime.containers.start(container)
-    # It never ran: the next attempt may have its name.
+    # The container never ran, so the next attempt may reuse its name.
     assert (await node.runtime.containers.inspect(container)).phase is ContainerPhase.CREATED
 
 
-async def test_bad_values_are_refused(node):
+async def test_container_with_unknown_stop_signal_is_rejected(node):
     with pytest.raises(InvalidContainerSpec, match="SIGNOPE"):
         await node.runtime.containers.create(node.spec(stop_signal="SIGNOPE"))
 
 
-# --- Logs and streams -----------------------------------------------------------------------------
+# Logs and streams.
 
 
-async def test_a_log_rotated_under_load_loses_no_line(node):
+async def test_log_rotation_under_load_loses_no_lines(node):
     container, spec = await node.run("seq", "1", "200000")
     log = spec.log_path
     rotated = []
@@ -229,15 +253,15 @@ async def test_a_log_rotated_under_load_loses_no_line(node):
         if (await node.runtime.containers.inspect(container)).phase is not ContainerPhase.RUNNING:
             break
         rotated.append(log.rename(log.with_suffix(f".{number}")))
-        with suppress(Exception):  # it may end just then
+        with suppress(Exception):  # The container may exit at this moment.
             await node.runtime.sessions.reopen_log(container)
-    await over(node.runtime, container)
+    await wait_for_exit(node.runtime, container)
     logs = [*rotated, log] if log.exists() else rotated
     assert rotated
     assert text(*logs) == "".join(f"{number}\n" for number in range(1, 200_001))
 
 
-async def test_much_output_arrives_whole(node):
+async def test_large_exec_output_arrives_complete(node):
     container, _ = await node.run(*SLEEP)
     session = await node.runtime.sessions.exec(
         container, ["sh", "-c", "seq 1 300000; exit 3"], stdin=False, tty=False
@@ -250,7 +274,7 @@ async def test_much_output_arrives_whole(node):
     await session.close()
 
 
-async def test_an_exit_code_is_known_after_podman_has_forgotten_the_exec(node):
+async def test_exec_exit_code_is_available_after_podman_removes_exec_session(node):
     container, _ = await node.run(*SLEEP)
     sessions = open_runtime(node.machine.paths.url).sessions
     session = await sessions.exec(container, ["sh", "-c", "echo bye; exit 7"], stdin=False, tty=False)
@@ -260,8 +284,8 @@ async def test_an_exit_code_is_known_after_podman_has_forgotten_the_exec(node):
     await session.close()
 
 
-async def test_the_monitors_of_ended_execs_go_away(node):
-    # exit_command_delay is 5 s, not 5 min: seen in the monitors' own command lines.
+async def test_conmon_of_finished_exec_has_five_second_exit_delay(node):
+    # The conmon command lines show that exit_command_delay is 5 seconds instead of 5 minutes.
     container, _ = await node.run(*SLEEP)
     session = await open_runtime(node.machine.paths.url).sessions.exec(
         container, ["true"], stdin=False, tty=False
@@ -269,17 +293,15 @@ async def test_the_monitors_of_ended_execs_go_away(node):
     assert await session.wait() == 0
     await session.close()
     delays = {
-        words[words.index("--exit-delay") + 1]
-        for words in command_lines()
-        if words[0].endswith("conmon")
-        and str(node.machine.root) in " ".join(words)
-        and "--exit-delay" in words
+        argv[argv.index("--exit-delay") + 1]
+        for argv in command_lines()
+        if argv[0].endswith("conmon") and str(node.machine.root) in " ".join(argv) and "--exit-delay" in argv
     }
-    assert delays <= {"5"}
+    assert delays == {"5"}
 
 
 @pytest.mark.parametrize("end", ["killed", "stopped"])
-async def test_the_end_of_a_container_is_noticed_without_its_monitor(node, end):
+async def test_container_exit_is_detected_after_conmon_is_killed(node, end):
     containers = node.runtime.containers
     (container, _) = await node.run(*SLEEP)
     pids = node.machine.podman(
@@ -310,36 +332,36 @@ def command_lines() -> list[list[str]]:
     found = []
     for file in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
-            words = file.read_bytes().decode(errors="replace").split("\0")
-            found.append(words)
+            argv = file.read_bytes().decode(errors="replace").split("\0")
+            found.append(argv)
     return found
 
 
-# --- The service ----------------------------------------------------------------------------------
+# The Podman service.
 
 
-async def test_a_hung_service_is_told_in_bounded_time_and_forgiven(node):
+async def test_calls_to_hung_podman_service_time_out_and_work_after_it_resumes(node):
     container, _ = await node.run(*SLEEP)
-    impatient = open_runtime(f"{node.machine.paths.url}&timeout=0.3")
+    short_timeout_runtime = open_runtime(f"{node.machine.paths.url}&timeout=0.3")
     node.machine.suspend()
     try:
-        with pytest.raises(RuntimeUnavailable, match="does not answer"):
-            await impatient.containers.list()
+        with pytest.raises(RuntimeUnavailable, match="did not respond"):
+            await short_timeout_runtime.containers.list()
         with pytest.raises(RuntimeUnavailable):
-            await impatient.sessions.exec(container, ["true"], stdin=False, tty=False)
+            await short_timeout_runtime.sessions.exec(container, ["true"], stdin=False, tty=False)
     finally:
         node.machine.resume()
     assert (await node.runtime.containers.inspect(container)).phase is ContainerPhase.RUNNING
-    await impatient.close()
+    await short_timeout_runtime.close()
 
 
 @asynccontextmanager
 async def supervised(
-    machine: PodmanMachine, name: str, *, every: float = 10.0, before: tuple[str, ...] = ()
+    machine: PodmanMachine, name: str, *, check_interval: float = 10.0, before: tuple[str, ...] = ()
 ) -> AsyncIterator[PodmanService]:
-    """Run a service of its own storage in the machine's namespaces."""
+    """Run a Podman service with its own storage in the machine's namespaces."""
     paths = ServicePaths(machine.root / name, machine.root / f"{name}-run")
-    service = PodmanService(paths, enter=(*before, *machine.enter), every=every)
+    service = PodmanService(paths, enter=(*before, *machine.enter), check_interval=check_interval)
     task = asyncio.create_task(service.run())
     try:
         await service.ready()
@@ -351,13 +373,13 @@ async def supervised(
     assert service.pid == 0
 
 
-async def test_a_service_that_starts_slowly_is_not_taken_for_hung(machine):
+async def test_slow_starting_podman_service_is_not_treated_as_hung(machine):
     late = ("sh", "-c", 'sleep 3; exec "$@"', "sh")
-    async with supervised(machine, "slow", every=0.5, before=late) as service:
+    async with supervised(machine, "slow", check_interval=0.5, before=late) as service:
         assert service.pid
 
 
-async def test_a_killed_service_comes_back_and_containers_never_notice(machine, tmp_path):
+async def test_killed_podman_service_restarts_without_affecting_containers(machine, tmp_path):
     async with supervised(machine, "again") as service:
         runtime = open_runtime(service.url)
         await runtime.images.load(make_image(tmp_path))
@@ -372,14 +394,14 @@ async def test_a_killed_service_comes_back_and_containers_never_notice(machine, 
             await service.ready()
             assert await runtime.containers.inspect(container) == before
         await runtime.close()
-    # The next agent's service finds it, too.
+    # The service of a restarted agent also finds the container.
     async with supervised(machine, "again") as service:
-        assert await holds(service.url, container) == before
+        assert await inspect_container(service.url, container) == before
         await open_runtime(service.url).containers.remove(container)
 
 
-async def test_a_hung_service_is_killed_and_comes_back(machine, tmp_path):
-    async with supervised(machine, "hung", every=2.0) as service:
+async def test_hung_podman_service_is_killed_and_restarted(machine, tmp_path):
+    async with supervised(machine, "hung", check_interval=2.0) as service:
         runtime = open_runtime(service.url)
         await runtime.images.load(make_image(tmp_path))
         node = Node(machine, runtime, tmp_path)
@@ -410,7 +432,7 @@ asyncio.run(main())
 """
 
 
-def test_the_service_never_outlives_the_agent(machine):
+def test_podman_service_exits_when_agent_is_killed(machine):
     folders = [str(machine.root / name) for name in ("orphan", "orphan-run")]
     agent = subprocess.Popen(
         [*machine.enter, sys.executable, "-c", AGENT, *folders], stdout=subprocess.PIPE, text=True
@@ -418,42 +440,42 @@ def test_the_service_never_outlives_the_agent(machine):
     try:
         assert agent.stdout is not None
         assert int(agent.stdout.readline()) > 0
-        assert any(folders[0] in " ".join(words) and words[0] == "podman" for words in command_lines())
+        assert any(folders[0] in " ".join(argv) and argv[0] == "podman" for argv in command_lines())
     finally:
         os.kill(service_pid(agent.pid), signal.SIGKILL)
         agent.wait()
         agent.stdout.close()
-    while any(folders[0] in " ".join(words) and words[0] == "podman" for words in command_lines()):
+    while any(folders[0] in " ".join(argv) and argv[0] == "podman" for argv in command_lines()):
         time.sleep(0.02)
 
 
-# --- An independent witness -----------------------------------------------------------------------
+# Comparison with Podman's own client.
 
 
-async def test_podmans_own_client_sees_the_same(node):
+async def test_podman_py_client_reports_same_container_state(node):
     container, spec = await node.run(*SLEEP, env={"A": "b"}, stop_signal="SIGUSR1")
     other, _ = await node.run("sh", "-c", "exit 3")
-    await over(node.runtime, other)
+    await wait_for_exit(node.runtime, other)
 
-    def look():
+    def inspect_all():
         with PodmanClient(base_url=f"unix://{node.machine.paths.socket}") as client:
             return {c.id: c.inspect() for c in client.containers.list(all=True)}, client.images.list()
 
-    seen, images = await asyncio.to_thread(look)
-    assert seen[container]["Name"] == spec.name
-    assert seen[container]["State"]["Status"] == "running"
-    assert seen[container]["HostConfig"]["LogConfig"]["Type"] == "k8s-file"
-    assert seen[container]["Config"]["StopSignal"] == 10
-    assert "A=b" in seen[container]["Config"]["Env"]
-    assert seen[other]["State"]["ExitCode"] == 3
+    inspected, images = await asyncio.to_thread(inspect_all)
+    assert inspected[container]["Name"] == spec.name
+    assert inspected[container]["State"]["Status"] == "running"
+    assert inspected[container]["HostConfig"]["LogConfig"]["Type"] == "k8s-file"
+    assert inspected[container]["Config"]["StopSignal"] == 10
+    assert "A=b" in inspected[container]["Config"]["Env"]
+    assert inspected[other]["State"]["ExitCode"] == 3
     assert [tag for image in images for tag in image.tags if tag == IMAGE]
     listed = {info.id: info for info in await node.runtime.containers.list()}
-    # Podman says "stopped" until it has cleared up after a container.
-    phases = {i: s["State"]["Status"].replace("stopped", "exited") for i, s in seen.items()}
+    # Podman reports "stopped" until it has cleaned up after a container.
+    phases = {i: s["State"]["Status"].replace("stopped", "exited") for i, s in inspected.items()}
     assert phases == {i: info.phase.value for i, info in listed.items()}
 
 
-async def test_volumes_of_images_go_with_their_containers(node: Node, tmp_path: Path) -> None:
+async def test_anonymous_image_volumes_are_removed_with_their_containers(node: Node, tmp_path: Path) -> None:
     image = "localhost/database:1"
     volumes = node.machine.paths.storage / "volumes"
     archive = tmp_path / "database.tar"
@@ -463,23 +485,23 @@ async def test_volumes_of_images_go_with_their_containers(node: Node, tmp_path: 
     await node.runtime.images.load(archive)
     write = ("sh", "-c", "echo x > /data/file")
     first, _ = await node.run(*write, image=image)
-    await over(node.runtime, first)
+    await wait_for_exit(node.runtime, first)
     assert len(list(volumes.glob("*/_data/file"))) == 1
     await node.runtime.containers.remove(first)
     assert list(volumes.glob("*/_data/file")) == []
-    # What earlier containers left is swept, what others have stays.
-    lost, _ = await node.run(*write, image=image)
+    # Volumes that removed containers left behind are deleted. Volumes of existing containers stay.
+    orphaned, _ = await node.run(*write, image=image)
     kept, _ = await node.run(*write, image=image)
-    await over(node.runtime, lost)
-    await over(node.runtime, kept)
-    node.machine.podman("rm", lost)
+    await wait_for_exit(node.runtime, orphaned)
+    await wait_for_exit(node.runtime, kept)
+    node.machine.podman("rm", orphaned)
     assert len(list(volumes.glob("*/_data/file"))) == 2
     await node.runtime.containers.remove_unused_volumes()
     assert len(list(volumes.glob("*/_data/file"))) == 1
     await node.runtime.containers.remove(kept)
 
 
-async def test_secrets_of_removed_containers_are_on_the_disk_no_more(node: Node) -> None:
+async def test_secrets_of_removed_container_are_erased_from_disk(node: Node) -> None:
     storage = node.machine.paths.storage
 
     def left(value: str) -> bool:
@@ -499,7 +521,7 @@ async def test_secrets_of_removed_containers_are_on_the_disk_no_more(node: Node)
     await node.runtime.containers.remove(other)
 
 
-async def test_an_image_is_inspected_again_only_when_somebody_has_changed_images(node: Node) -> None:
+async def test_image_inspection_is_cached_until_image_store_changes(node: Node) -> None:
     images = node.runtime.images
     name = "localhost/edgekube-test:other"
     node.machine.podman("tag", IMAGE, name)

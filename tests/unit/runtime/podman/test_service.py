@@ -1,4 +1,4 @@
-"""Podman after a power cut, on a slow board."""
+"""Test the wait for the Podman service, which starts slowly on a board after a power cut."""
 
 import asyncio
 
@@ -9,8 +9,8 @@ from edgekube.runtime.podman.service import PodmanService, ServicePaths
 
 
 @pytest.mark.looptime
-async def test_it_is_waited_for_longer_than_a_minute_and_not_for_ever(tmp_path):
-    began = asyncio.get_running_loop().time()
+async def test_wait_for_podman_service_times_out_after_more_than_one_minute(tmp_path):
+    started_at = asyncio.get_running_loop().time()
     with pytest.raises(RuntimeUnavailable):
         await PodmanService(ServicePaths(tmp_path, tmp_path)).ready()
-    assert asyncio.get_running_loop().time() - began > 60
+    assert asyncio.get_running_loop().time() - started_at > 60

@@ -1,9 +1,18 @@
+"""Test the translation between runtime types and the JSON of Podman's API."""
+
 from pathlib import Path
 
 import pytest
 
 from edgekube.runtime.base import ContainerPhase
-from edgekube.runtime.podman.translate import create_body, image, inspected, listed, seconds, signal_number
+from edgekube.runtime.podman.translate import (
+    create_body,
+    image,
+    info_from_inspect,
+    info_from_list,
+    seconds,
+    signal_number,
+)
 from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Device, Mount, ResourceLimits
 
 LOG = Path("/var/log/x")
@@ -23,24 +32,24 @@ def body(**changes):
         ((), (), {}),
     ],
 )
-def test_command_and_args_are_kubernetes(command, args, expected):
-    made = body(command=command, args=args)
-    assert {key: made[key] for key in ("entrypoint", "command") if key in made} == expected
+def test_command_and_args_map_to_podman_entrypoint_and_command(command, args, expected):
+    request = body(command=command, args=args)
+    assert {key: request[key] for key in ("entrypoint", "command") if key in request} == expected
 
 
-def test_limits():
+def test_resource_limits_map_to_podman_create_request():
     limits = ResourceLimits(memory=64 << 20, cpu_shares=512, cpu_quota=50_000, pids=10, oom_score_adj=-997)
-    made = body(limits=limits)
-    assert made["resource_limits"] == {
+    request = body(limits=limits)
+    assert request["resource_limits"] == {
         "memory": {"limit": 64 << 20, "swap": 64 << 20},
         "cpu": {"shares": 512, "quota": 50_000, "period": 100_000},
         "pids": {"limit": 10},
     }
-    assert made["oom_score_adj"] == -997
+    assert request["oom_score_adj"] == -997
     assert body()["resource_limits"] == {}
 
 
-def test_security():
+def test_security_context_maps_to_podman_create_request():
     security = ContainerSecurityContext(
         user="1:2",
         groups=(3, 4),
@@ -52,20 +61,20 @@ def test_security():
         sysctls={"net.ipv4.ip_forward": "1"},
         mask_proc=False,
     )
-    made = body(security=security)
-    assert made["user"] == "1:2"
-    assert made["groups"] == ["3", "4"]
-    assert made["cap_drop"] == ["ALL"]
-    assert made["read_only_filesystem"] is made["no_new_privileges"] is True
-    assert made["seccomp_profile_path"] == "unconfined"
-    assert made["sysctl"] == {"net.ipv4.ip_forward": "1"}
-    assert made["unmask"] == ["ALL"]
-    assert "privileged" not in made
+    request = body(security=security)
+    assert request["user"] == "1:2"
+    assert request["groups"] == ["3", "4"]
+    assert request["cap_drop"] == ["ALL"]
+    assert request["read_only_filesystem"] is request["no_new_privileges"] is True
+    assert request["seccomp_profile_path"] == "unconfined"
+    assert request["sysctl"] == {"net.ipv4.ip_forward": "1"}
+    assert request["unmask"] == ["ALL"]
+    assert "privileged" not in request
     assert body(security=ContainerSecurityContext(privileged=True))["privileged"] is True
 
 
-def test_namespaces_mounts_and_devices():
-    made = body(
+def test_namespaces_mounts_and_devices_map_to_podman_create_request():
+    request = body(
         netns="/run/netns/p",
         pid_of="abc",
         ipc_of="host",
@@ -73,29 +82,29 @@ def test_namespaces_mounts_and_devices():
         devices=(Device(source="/dev/x", target="/dev/y", permissions="r"),),
         stop_signal="SIGRTMIN+3",
     )
-    assert made["netns"] == {"nsmode": "path", "value": "/run/netns/p"}
-    assert made["pidns"] == {"nsmode": "container", "value": "abc"}
-    assert made["ipcns"] == {"nsmode": "host"}
-    assert made["mounts"] == [
+    assert request["netns"] == {"nsmode": "path", "value": "/run/netns/p"}
+    assert request["pidns"] == {"nsmode": "container", "value": "abc"}
+    assert request["ipcns"] == {"nsmode": "host"}
+    assert request["mounts"] == [
         {"type": "bind", "source": "/a", "destination": "/b", "options": ["rbind", "ro", "rslave"]}
     ]
-    assert made["devices"] == [{"path": "/dev/x:/dev/y:r"}]
-    assert made["stop_signal"] == 37
+    assert request["devices"] == [{"path": "/dev/x:/dev/y:r"}]
+    assert request["stop_signal"] == 37
     assert body()["netns"] == {"nsmode": "host"}
     assert "pidns" not in body()
 
 
 @pytest.mark.parametrize(("name", "number"), [("SIGTERM", 15), ("TERM", 15), ("9", 9), ("sigint", 2)])
-def test_signals(name, number):
+def test_signal_names_are_converted_to_numbers(name, number):
     assert signal_number(name) == number
 
 
-def test_unknown_signals_are_refused():
+def test_unknown_signal_name_is_rejected():
     with pytest.raises(ValueError, match="SIGNOPE"):
         signal_number("SIGNOPE")
 
 
-def test_times():
+def test_podman_timestamps_are_converted_to_unix_seconds():
     assert seconds("0001-01-01T00:00:00Z") == 0.0
     assert seconds("2026-11-23T05:01:43.421046446Z") == 1795410103.421046
     assert seconds("2026-11-23T06:01:43.5+01:00") == 1795410103.5
@@ -112,9 +121,9 @@ def test_times():
         ("novel", ContainerPhase.UNKNOWN),
     ],
 )
-def test_states(state, phase):
+def test_podman_list_and_inspect_states_map_to_same_container_phase(state, phase):
     common = {"Id": "1", "Created": "2026-11-23T05:01:43Z", "Image": "i"}
-    row = common | {
+    list_entry = common | {
         "Names": ["n"],
         "ImageID": "2",
         "State": state,
@@ -125,7 +134,7 @@ def test_states(state, phase):
         "Exited": phase is ContainerPhase.EXITED,
         "ExitCode": 3,
     }
-    tree = common | {
+    inspect_result = common | {
         "Name": "n",
         "ImageName": "i",
         "Image": "2",
@@ -140,12 +149,12 @@ def test_states(state, phase):
             "FinishedAt": "1970-01-01T00:00:06.9Z",
         },
     }
-    info = listed(row, oom_killed=False)
-    assert info == inspected(tree, oom_killed=False)
+    info = info_from_list(list_entry, oom_killed=False)
+    assert info == info_from_inspect(inspect_result, oom_killed=False)
     assert (info.phase, info.exit_code) == (phase, 3 if phase is ContainerPhase.EXITED else 0)
 
 
-def test_what_an_image_asks_of_the_node_is_noticed():
+def test_image_with_wildcard_env_or_runtime_annotation_is_marked_unsafe():
     plain = {
         "Id": "1",
         "Size": 1,

@@ -1,4 +1,7 @@
-"""The way Docker Hub answers: a token from one server, the blob from another that must not see it."""
+"""Test the registry client against a fake that behaves like Docker Hub.
+
+The token comes from one server. The blob comes from another, which must not receive the token.
+"""
 
 import asyncio
 from urllib.parse import parse_qs, urlsplit
@@ -16,15 +19,15 @@ from edgekube.runtime.registry.configuration import RegistryEndpoint
 from edgekube.runtime.registry.pull_through import ROOT, PullThroughRegistry
 from edgekube.runtime.registry.reference import parse_reference
 
-LOGIN = RegistryCredentials("ann", "secret")
+CREDENTIALS = RegistryCredentials("ann", "secret")
 BLOB = bytes(range(256)) * 1000
 
 
-class Hub:
-    """Two plain servers: registry and token service on one, a storage's on the other."""
+class FakeDockerHub:
+    """Two plain HTTP servers, one for the registry and its token service and one for blob storage."""
 
     def __init__(self):
-        self.asked: list[tuple[str, str, str | None]] = []
+        self.requests: list[tuple[str, str, str | None]] = []
         self.cut = len(BLOB)
         self.failures = []
 
@@ -39,7 +42,7 @@ class Hub:
 
     async def _serve(self, reader, writer):
         first = await reader.readexactly(1)
-        if first == b"\x16":  # TLS is tried first.
+        if first == b"\x16":  # The client tries TLS first.
             writer.write(b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTPS request to an HTTP server.\n")
             writer.close()
             return
@@ -52,11 +55,11 @@ class Hub:
             for field in fields
         )
         target = line.split()[1]
-        self.asked.append((headers["host"], target, headers.get("authorization")))
-        writer.write(self._answer(headers, target))
+        self.requests.append((headers["host"], target, headers.get("authorization")))
+        writer.write(self._response(headers, target))
         writer.close()
 
-    def _answer(self, headers, target):
+    def _response(self, headers, target):
         if headers["host"] == self.storage and self.failures:
             return self.failures.pop()
         if headers["host"] == self.storage:
@@ -64,38 +67,50 @@ class Hub:
         if target.startswith("/token"):
             return b'HTTP/1.1 200 OK\r\nContent-Length: 13\r\n\r\n{"token":"t"}'
         if headers.get("authorization") != "Bearer t":
-            asks = f'Bearer realm="http://{self.registry}/token",service="hub",scope="repository:a/b:pull"'
-            return f"HTTP/1.1 401 No\r\nWWW-Authenticate: {asks}\r\nContent-Length: 0\r\n\r\n".encode()
-        return f"HTTP/1.1 307 There\r\nLocation: http://{self.storage}/x?y=1\r\nContent-Length: 0\r\n\r\n".encode()
+            challenge = (
+                f'Bearer realm="http://{self.registry}/token",service="hub",scope="repository:a/b:pull"'
+            )
+            return f"HTTP/1.1 401 No\r\nWWW-Authenticate: {challenge}\r\nContent-Length: 0\r\n\r\n".encode()
+        return (
+            f"HTTP/1.1 307 There\r\nLocation: http://{self.storage}/x?y=1\r\nContent-Length: 0\r\n\r\n"
+        ).encode()
 
 
-async def test_tokens_stay_with_the_registry():
-    async with Hub() as hub:
-        upstream = RegistryClient(RegistryEndpoint(hub.registry, "a/b", insecure=True), LOGIN)
-        async with upstream.ask("blobs/sha256:1", {}) as reply:
-            assert b"".join([piece async for piece in reply.pieces()]) == BLOB
-        (_, _, first), (_, token, who), (_, _, second), (host, target, third) = hub.asked
-        assert (first, who, second, third) == (None, basic_authorization(LOGIN), "Bearer t", None)
+async def test_registry_token_is_not_sent_to_redirect_target():
+    async with FakeDockerHub() as hub:
+        upstream = RegistryClient(RegistryEndpoint(hub.registry, "a/b", insecure=True), CREDENTIALS)
+        async with upstream.request("blobs/sha256:1", {}) as reply:
+            assert b"".join([piece async for piece in reply.chunks()]) == BLOB
+        (_, _, first), (_, token, token_auth), (_, _, second), (host, target, third) = hub.requests
+        assert (first, token_auth, second, third) == (
+            None,
+            basic_authorization(CREDENTIALS),
+            "Bearer t",
+            None,
+        )
         assert parse_qs(urlsplit(token).query) == {"service": ["hub"], "scope": ["repository:a/b:pull"]}
         assert (host, target) == (hub.storage, "/x?y=1")
 
 
-async def test_a_cut_answer_is_a_broken_link_and_a_refusal_is_not():
-    async with Hub() as hub:
+async def test_registry_client_raises_distinct_errors_for_a_truncated_response_and_a_plain_http_server():
+    async with FakeDockerHub() as hub:
         hub.cut = 1000
         upstream = RegistryClient(RegistryEndpoint(hub.registry, "a/b", insecure=True), None)
         with pytest.raises(RegistryConnectionError, match="without sending complete"):
-            async with upstream.ask("blobs/sha256:1", {}) as reply:
-                [piece async for piece in reply.pieces()]
-        with pytest.raises(RegistryRefusal):  # Plain HTTP where nobody allowed it.
-            async with RegistryClient(RegistryEndpoint(hub.registry, "a/b"), None).ask("blobs/sha256:1", {}):
+            async with upstream.request("blobs/sha256:1", {}) as reply:
+                [piece async for piece in reply.chunks()]
+        # The server uses plain HTTP, but the endpoint is not marked as insecure.
+        with pytest.raises(RegistryRefusal):
+            async with RegistryClient(RegistryEndpoint(hub.registry, "a/b"), None).request(
+                "blobs/sha256:1", {}
+            ):
                 pass
 
 
 async def manifest(relay):
-    """Ask for the image's manifest as podman does."""
+    """Request the image's manifest as Podman does."""
     reader, writer = await asyncio.open_connection(*relay.name.partition("/")[0].split(":"))
-    login = basic_authorization(relay.login)
+    login = basic_authorization(relay.credentials)
     writer.write(f"GET {ROOT}manifests/1 HTTP/1.1\r\nHost: x\r\nAuthorization: {login}\r\n\r\n".encode())
     try:
         return await reader.read()
@@ -105,8 +120,8 @@ async def manifest(relay):
         writer.close()
 
 
-async def test_a_lost_or_busy_answer_is_not_the_registrys_end(tmp_path):
-    async with Hub() as hub:
+async def test_manifest_request_is_retried_after_lost_or_503_response(tmp_path):
+    async with FakeDockerHub() as hub:
         upstream = RegistryClient(RegistryEndpoint(hub.registry, "a/b", insecure=True), None)
         hub.failures = [b"", b"HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n"]
         reference = parse_reference(f"{hub.registry}/a/b:1")
@@ -115,15 +130,15 @@ async def test_a_lost_or_busy_answer_is_not_the_registrys_end(tmp_path):
         assert not relay.connection_error
 
 
-async def test_a_silent_registry_is_asked_once(tmp_path, monkeypatch):
-    monkeypatch.setattr("edgekube.runtime.registry.client.CONNECT", 1.0)
-    monkeypatch.setattr("edgekube.runtime.registry.pull_through.MANIFEST_PATIENCE", 0.1)
-    # Reading the system's CAs may take longer than that.
+async def test_unresponsive_registry_is_not_retried_after_manifest_deadline(tmp_path, monkeypatch):
+    monkeypatch.setattr("edgekube.runtime.registry.client.CONNECT_TIMEOUT_SECONDS", 1.0)
+    monkeypatch.setattr("edgekube.runtime.registry.pull_through.MANIFEST_DEADLINE_SECONDS", 0.1)
+    # Loading the system's CA certificates may take longer than these timeouts.
     monkeypatch.setenv("SSL_CERT_FILE", "/dev/null")
-    asked = []
+    requests = []
 
     async def silent(reader, writer):
-        asked.append(await reader.read(1))
+        requests.append(await reader.read(1))
         await reader.read()
         writer.close()
 
@@ -134,5 +149,5 @@ async def test_a_silent_registry_is_asked_once(tmp_path, monkeypatch):
             parse_reference(f"{host}/a/b:1"), [upstream], tmp_path, owner="o"
         ) as relay:
             assert await manifest(relay) == b""
-        assert "no answer" in relay.connection_error
-        assert len(asked) == 1
+        assert "no response" in relay.connection_error
+        assert len(requests) == 1

@@ -1,4 +1,4 @@
-"""A registry with TLS that refers to a host without: whoever is on the LAN can be that host."""
+"""Test a TLS registry that redirects to a plain HTTP host, which anyone on the LAN can impersonate."""
 
 import asyncio
 import ssl
@@ -15,12 +15,15 @@ from edgekube.runtime.registry.blobs import BlobCache
 from edgekube.runtime.registry.client import RegistryClient, RegistryConnectionError, RegistryRefusal
 from edgekube.runtime.registry.configuration import RegistryEndpoint
 
-pytestmark = pytest.mark.attack("LAN host", "answers in a registry's or broker's place")
+pytestmark = pytest.mark.attack("LAN host", "impersonates an image registry or an MQTT broker")
 
 
 @pytest.fixture
 async def hosts(tmp_path):
-    """The registry, a host with TLS and one without; each gives its `answer`, and notes the logins it has `heard`."""
+    """Yield a registry, a TLS host and a plain HTTP host.
+
+    Each one sends its `response` and records the Authorization headers that it receives in `authorizations`.
+    """
     authority = pki.new_authority("ca", datetime.now(UTC))
     files = (tmp_path / "crt", tmp_path / "key")
     authority.save(tmp_path / "ca", tmp_path / "ca.key")
@@ -31,51 +34,54 @@ async def hosts(tmp_path):
     async def start(context):
         async def serve(reader, writer):
             connection = ServerConnection(reader, writer)
-            host.heard.append((await connection.read_request()).headers.get("authorization"))
-            await connection.respond(*host.answer)
+            host.authorizations.append((await connection.read_request()).headers.get("authorization"))
+            await connection.respond(*host.response)
             writer.transport.abort()
 
         server = await asyncio.start_server(serve, "127.0.0.1", 0, ssl=context)
         host = SimpleNamespace(
-            server=server, name=f"127.0.0.1:{server.sockets[0].getsockname()[1]}", heard=[], answer=(200, {})
+            server=server,
+            name=f"127.0.0.1:{server.sockets[0].getsockname()[1]}",
+            authorizations=[],
+            response=(200, {}),
         )
         return host
 
-    async def ask(path):
+    async def request(path):
         endpoint = RegistryEndpoint(registry.name, "a", ca_file=str(tmp_path / "ca"))
-        async with RegistryClient(endpoint, RegistryCredentials("ann", "secret")).ask(path, {}) as reply:
+        async with RegistryClient(endpoint, RegistryCredentials("ann", "secret")).request(path, {}) as reply:
             return reply.status
 
     registry = await start(tls)
     storage = await start(tls)
     plain = await start(None)
     with closing(registry.server), closing(storage.server), closing(plain.server):
-        yield SimpleNamespace(registry=registry, storage=storage, plain=plain, ask=ask)
+        yield SimpleNamespace(registry=registry, storage=storage, plain=plain, request=request)
 
 
-async def test_only_layers_come_without_tls(hosts):
+async def test_registry_redirect_to_plain_http_is_allowed_only_for_layers(hosts):
     url = f"http://{hosts.plain.name}/"
-    for hosts.registry.answer in (
+    for hosts.registry.response in (
         (401, {"WWW-Authenticate": f'Bearer realm="{url}"'}),
         (307, {"Location": url}),
     ):
         with pytest.raises(RegistryConnectionError, match="without TLS"):
-            await hosts.ask("manifests/1")
-    assert await hosts.ask("blobs/sha256:1") == 200
-    assert hosts.plain.heard == [None]
+            await hosts.request("manifests/1")
+    assert await hosts.request("blobs/sha256:1") == 200
+    assert hosts.plain.authorizations == [None]
 
 
-async def test_a_host_of_layers_cannot_ask_for_the_password(hosts):
+async def test_registry_credentials_are_not_sent_to_blob_storage_host(hosts):
     url = f"https://{hosts.storage.name}/"
-    hosts.registry.answer = (307, {"Location": url})
-    hosts.storage.answer = (401, {"WWW-Authenticate": f'Bearer realm="{url}"'})
+    hosts.registry.response = (307, {"Location": url})
+    hosts.storage.response = (401, {"WWW-Authenticate": f'Bearer realm="{url}"'})
     with pytest.raises(RegistryRefusal):
-        await hosts.ask("blobs/sha256:1")
-    assert hosts.storage.heard == [None, None]
+        await hosts.request("blobs/sha256:1")
+    assert hosts.storage.authorizations == [None, None]
 
 
-async def test_a_layer_ends_at_the_manifests_size(hosts, tmp_path):
-    hosts.plain.answer = (200, {}, bytes(1000))
+async def test_image_layer_larger_than_the_size_in_its_manifest_is_rejected(hosts, tmp_path):
+    hosts.plain.response = (200, {}, bytes(1000))
     digest = "sha256:" + "0" * 64
     mirror = RegistryClient(
         RegistryEndpoint(hosts.plain.name, "a", url=f"http://{hosts.plain.name}/v2"), None

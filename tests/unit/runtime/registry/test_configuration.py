@@ -1,4 +1,4 @@
-"""Where an image comes from: names, podman's registries.conf, what only podman itself may pull."""
+"""Test image name parsing, Podman's registries.conf, and the pulls that must be left to Podman."""
 
 import base64
 import json
@@ -52,12 +52,12 @@ DIGEST = "sha256:" + "a" * 64
         (f"redis:7@{DIGEST}", f"docker.io/library/redis@{DIGEST}"),
     ],
 )
-def test_names_mean_what_they_mean_in_kubernetes(image, exact):
+def test_image_references_are_normalized_as_in_kubernetes(image, exact):
     assert parse_reference(image).exact == exact
 
 
 @pytest.mark.parametrize(
-    ("image", "places"),
+    ("image", "expected_endpoints"),
     [
         ("a/b:1", [("mirror.lan:5000", "hub/a/b", True), ("docker.io", "a/b", False)]),
         (
@@ -75,15 +75,15 @@ def test_names_mean_what_they_mean_in_kubernetes(image, exact):
         ("x.example.com:5000/a", [("x.example.com:5000", "a", True)]),
     ],
 )
-def test_mirrors_come_first_and_the_longest_prefix_counts(image, places):
+def test_registry_endpoints_list_mirrors_first_and_use_longest_prefix(image, expected_endpoints):
     rules = tomllib.loads(RULES)["registry"]
     assert [
-        (place.host, place.path, place.insecure)
-        for place in registry_endpoints(parse_reference(image), rules)
-    ] == places
+        (endpoint.host, endpoint.path, endpoint.insecure)
+        for endpoint in registry_endpoints(parse_reference(image), rules)
+    ] == expected_endpoints
 
 
-def test_later_files_replace_earlier_ones(tmp_path):
+def test_registries_conf_drop_in_overrides_main_file(tmp_path):
     (tmp_path / "registries.conf.d").mkdir()
     (tmp_path / "registries.conf").write_text(RULES)
     (tmp_path / "registries.conf.d/a.conf").write_text(
@@ -92,7 +92,7 @@ def test_later_files_replace_earlier_ones(tmp_path):
     assert registry_endpoints(parse_reference("a/b"), read_registries_conf(tmp_path)) == []
 
 
-def test_logins_of_the_machine(tmp_path, monkeypatch):
+def test_stored_registry_credentials_match_most_specific_repository(tmp_path, monkeypatch):
     file = tmp_path / "auth.json"
     auths = {"board.lan:5000/a": "ann:1", "board.lan:5000": "bob:2", "https://index.docker.io/v1/": "hub:3"}
     logins = {name: {"auth": base64.b64encode(pair.encode()).decode()} for name, pair in auths.items()}
@@ -100,8 +100,8 @@ def test_logins_of_the_machine(tmp_path, monkeypatch):
     monkeypatch.setenv("REGISTRY_AUTH_FILE", str(file))
     monkeypatch.setenv("HOME", str(tmp_path))
     found = [
-        stored_credentials(RegistryEndpoint(*place))
-        for place in (
+        stored_credentials(RegistryEndpoint(*endpoint))
+        for endpoint in (
             ("board.lan:5000", "a/b"),
             ("board.lan:5000", "ab"),
             ("docker.io", "library/x"),
@@ -111,7 +111,9 @@ def test_logins_of_the_machine(tmp_path, monkeypatch):
     assert [login and login.username for login in found] == ["ann", "bob", "hub", None]
 
 
-def test_signatures_and_proxies_are_podmans_business(tmp_path, monkeypatch):
+def test_image_pulls_are_left_to_podman_when_a_signature_policy_or_http_proxy_is_configured(
+    tmp_path, monkeypatch
+):
     for name in ("https_proxy", "HTTPS_PROXY", "http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
         monkeypatch.delenv(name, raising=False)
     policy = tmp_path / "policy.json"
@@ -122,6 +124,7 @@ def test_signatures_and_proxies_are_podmans_business(tmp_path, monkeypatch):
     assert not allows_direct_pull(tmp_path)
     monkeypatch.delenv("https_proxy")
     policy.write_text(
-        '{"default": [{"type": "insecureAcceptAnything"}], "transports": {"docker": {"a.org": [{"type": "signedBy"}]}}}'
+        '{"default": [{"type": "insecureAcceptAnything"}], '
+        '"transports": {"docker": {"a.org": [{"type": "signedBy"}]}}}'
     )
     assert not allows_direct_pull(tmp_path)

@@ -1,4 +1,4 @@
-"""One board of a LAN fetches a layer for all; neighbours get and give nothing that they should not."""
+"""Test that nodes on a LAN share image layers without leaking them or accepting corrupt ones."""
 
 import asyncio
 import hashlib
@@ -29,7 +29,7 @@ def port():
 
 
 @pytest.fixture
-async def boards(tmp_path, port):
+async def nodes(tmp_path, port):
     pair = pki.new_authority("board", datetime.now(UTC))
     files = (tmp_path / "crt", tmp_path / "key")
     files[0].write_bytes(pair.certificate)
@@ -38,21 +38,21 @@ async def boards(tmp_path, port):
     def board(own):
         return LayerExchange(Lan(lambda: own, lambda: set(ADDRESSES) - {own}, *files, port), tmp_path)
 
-    made = list(map(board, ADDRESSES))
+    exchanges = list(map(board, ADDRESSES))
     before = asyncio.all_tasks()
-    yield made
-    for each in made:
+    yield exchanges
+    for each in exchanges:
         each.server.clear()
     await asyncio.gather(*asyncio.all_tasks() - before - {asyncio.current_task()})
 
 
 async def pull(board, ticket=TICKET, *, content=LAYER, meanwhile=None):
-    """Return where a board got the layer from."""
+    """Fetch the layer and return its source, either "neighbor" or "registry"."""
     with tempfile.TemporaryFile(buffering=0) as own:
         async with board.find(ticket, own.fileno(), progress=lambda: None) as shared:
             if shared:
                 assert shared.read() == LAYER
-                return "neighbour"
+                return "neighbor"
             own.write(content[:100_000])
             await (meanwhile or asyncio.sleep(0))
             own.write(content[100_000:])
@@ -60,20 +60,20 @@ async def pull(board, ticket=TICKET, *, content=LAYER, meanwhile=None):
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_of_boards_that_pull_at_once_one_asks_the_registry(boards, seed):
-    late, *others = Random(seed).sample(boards, 5)
+async def test_only_one_of_several_concurrent_nodes_fetches_layer_from_registry(nodes, seed):
+    late, *others = Random(seed).sample(nodes, 5)
     assert (await asyncio.gather(*map(pull, others))).count("registry") == 1
-    assert await pull(late) == "neighbour"
+    assert await pull(late) == "neighbor"
 
 
-async def test_a_digest_is_no_right_to_a_layer(boards):
-    await pull(boards[0])
+async def test_knowing_layer_digest_does_not_grant_access_to_shared_layer(nodes):
+    await pull(nodes[0])
     for repository, manifest in (("thief/own", MANIFEST), ("shop/private", MANIFEST + b" ")):
-        assert await pull(boards[1], tickets_of(repository, manifest)[DIGEST]) == "registry"
+        assert await pull(nodes[1], tickets_of(repository, manifest)[DIGEST]) == "registry"
 
 
-async def test_overheard_names_and_relayed_proofs_get_nothing(boards, port):
-    await pull(boards[0])
+async def test_image_layer_sharing_between_nodes_rejects_eavesdropped_or_relayed_authentication(nodes, port):
+    await pull(nodes[0])
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname = False
     tls.verify_mode = ssl.CERT_NONE
@@ -86,15 +86,17 @@ async def test_overheard_names_and_relayed_proofs_get_nothing(boards, port):
     writer.close()
 
 
-async def test_a_neighbours_false_content_is_not_used(boards):
-    await pull(boards[0], content=bytes(len(LAYER)))
-    assert await pull(boards[1]) == "registry"
+async def test_corrupt_image_layer_from_another_node_is_not_used(nodes):
+    await pull(nodes[0], content=bytes(len(LAYER)))
+    assert await pull(nodes[1]) == "registry"
 
 
-async def test_a_neighbour_that_stalls_is_given_up(boards, monkeypatch):
-    monkeypatch.setattr(layer_exchange, "STALL_SECONDS", 0.1)
+async def test_image_pull_falls_back_to_the_registry_when_a_download_from_another_node_stalls(
+    nodes, monkeypatch
+):
+    monkeypatch.setattr(layer_exchange, "STALL_TIMEOUT_SECONDS", 0.1)
 
     async def second():
-        assert await pull(boards[1]) == "registry"
+        assert await pull(nodes[1]) == "registry"
 
-    await pull(boards[0], meanwhile=second())
+    await pull(nodes[0], meanwhile=second())

@@ -1,4 +1,4 @@
-"""Which devices of a node a claim gets."""
+"""Tests for choosing which of a node's devices a ResourceClaim gets."""
 
 import asyncio
 import itertools
@@ -20,15 +20,15 @@ def device(name, bus="usb", **more):
     return {"name": name, "attributes": {"bus": {"string": bus}}, **more}
 
 
-def wish(test="", **more):
+def device_request(test="", **more):
     tests = [{"cel": {"expression": f'device.attributes["edgekube.io"].{test}'}}] if test else []
     return {"deviceClassName": "any", "selectors": tests, **more}
 
 
-def allocate(wishes, constraints=(), *, devices, taken=(), **pool):
+def allocate(request_specs, constraints=(), *, devices, taken=(), **pool):
     requests = [
         {"name": f"r{n}", "firstAvailable" if isinstance(each, list) else "exactly": each}
-        for n, each in enumerate(wishes)
+        for n, each in enumerate(request_specs)
     ]
     claim = msgspec.convert(
         {"spec": {"devices": {"requests": requests, "constraints": constraints}}}, resource_v1.ResourceClaim
@@ -47,57 +47,59 @@ def allocate(wishes, constraints=(), *, devices, taken=(), **pool):
 
 
 @pytest.mark.parametrize(
-    ("wishes", "constraints", "taken", "expected"),
+    ("request_specs", "constraints", "taken", "expected"),
     [
-        ([wish()], [], "a", "r0=b"),
-        ([wish(adminAccess=True, allocationMode="All")], [], "a", "r0=a r0=b r0=c"),
-        ([wish(count=3)], [], "a", None),
-        ([wish(), wish('bus == "csi"')], [], "", "r0=b r1=a"),
-        ([wish('bus == "usb"', allocationMode="All")], [], "a", "r0=b r0=c"),
-        ([wish('bus == "usb"', allocationMode="All")], [], "b", None),
-        ([[wish('bus == "csi"', name="best"), wish(name="else")]], [], "a", "r0/else=b"),
-        ([wish(), wish()], [{"matchAttribute": "edgekube.io/bus"}], "", "r0=b r1=c"),
-        ([wish(count=2)], [{"distinctAttribute": "edgekube.io/bus"}], "a", None),
-        ([wish('colour == "red"')], [], "", None),
+        ([device_request()], [], "a", "r0=b"),
+        ([device_request(adminAccess=True, allocationMode="All")], [], "a", "r0=a r0=b r0=c"),
+        ([device_request(count=3)], [], "a", None),
+        ([device_request(), device_request('bus == "csi"')], [], "", "r0=b r1=a"),
+        ([device_request('bus == "usb"', allocationMode="All")], [], "a", "r0=b r0=c"),
+        ([device_request('bus == "usb"', allocationMode="All")], [], "b", None),
+        ([[device_request('bus == "csi"', name="best"), device_request(name="else")]], [], "a", "r0/else=b"),
+        ([device_request(), device_request()], [{"matchAttribute": "edgekube.io/bus"}], "", "r0=b r1=c"),
+        ([device_request(count=2)], [{"distinctAttribute": "edgekube.io/bus"}], "a", None),
+        ([device_request('colour == "red"')], [], "", None),
     ],
 )
-def test_allocations(wishes, constraints, taken, expected):
+def test_device_allocator_honors_selectors_modes_counts_and_constraints(
+    request_specs, constraints, taken, expected
+):
     devices = [device("a", "csi"), device("b", "usb"), device("c", "usb")]
-    assert allocate(wishes, constraints, devices=devices, taken=set(taken)) == expected
+    assert allocate(request_specs, constraints, devices=devices, taken=set(taken)) == expected
 
 
-def test_a_claim_cannot_hold_the_scheduler_up():
+def test_device_allocator_rejects_claims_that_are_too_expensive_to_evaluate():
     devices = [device(f"d{n}", f"b{n % 20}") for n in range(64)]
     with pytest.raises(AllocationError, match="too many combinations"):
-        allocate([wish(count=21)], [{"distinctAttribute": "edgekube.io/bus"}], devices=devices)
+        allocate([device_request(count=21)], [{"distinctAttribute": "edgekube.io/bus"}], devices=devices)
     loops = f"{list(range(50))}.all(x, " * 6 + "true" + ")" * 6
-    with pytest.raises(AllocationError, match="cost too much"):
-        allocate([wish(f'bus != "" && {loops}')], devices=devices)
+    with pytest.raises(AllocationError, match="exceed the evaluation cost limit"):
+        allocate([device_request(f'bus != "" && {loops}')], devices=devices)
 
 
-def test_the_time_of_selectors_is_counted_for_all_devices_together(monkeypatch):
-    clock = itertools.count(step=selectors.CEL_SECONDS / 20)
+def test_device_selector_time_limit_applies_to_all_devices_together(monkeypatch):
+    clock = itertools.count(step=selectors.MAX_CEL_SECONDS / 20)
     monkeypatch.setattr(time, "thread_time", lambda: next(clock))
     devices = [device(f"d{n}", f"b{n}") for n in range(64)]
     many_calls = " || ".join(["'a'.matches('b')"] * 15)
     for test, count in (('bus == "x"', 64), (f"bus == 'x' || {many_calls} || {many_calls}", 1)):
-        with pytest.raises(AllocationError, match="cost too much"):
-            allocate([wish(test)], devices=devices[:count])
+        with pytest.raises(AllocationError, match="exceed the evaluation cost limit"):
+            allocate([device_request(test)], devices=devices[:count])
 
 
-async def test_selectors_are_compiled_one_in_a_turn(monkeypatch):
-    wishes = [wish(f"number in {[number] * 1000}") for number in range(3)]
-    requests = [{"name": f"r{number}", "exactly": each} for number, each in enumerate(wishes)]
+async def test_precompiling_device_selectors_yields_to_event_loop(monkeypatch):
+    request_specs = [device_request(f"number in {[number] * 1000}") for number in range(3)]
+    requests = [{"name": f"r{number}", "exactly": each} for number, each in enumerate(request_specs)]
     claim = {"metadata": {"name": "c", "namespace": "n"}, "spec": {"devices": {"requests": requests}}}
     monkeypatch.setattr("edgekube.lib.time_budget.SLICE_NANOSECONDS", 1)
     task = asyncio.create_task(
         selectors.precompile_selectors([msgspec.convert(claim, resource_v1.ResourceClaim)])
     )
-    turns = 0
+    iterations = 0
     while not task.done():
         await asyncio.sleep(0)
-        turns += 1
-    assert turns > len(wishes)
+        iterations += 1
+    assert iterations > len(request_specs)
 
 
 @pytest.mark.parametrize(
@@ -109,24 +111,28 @@ async def test_selectors_are_compiled_one_in_a_turn(monkeypatch):
         '!has(device.attributes["other.io"].cores) && has(device.attributes["edgekube.io"].cores)',
     ],
 )
-def test_selectors_see_attributes_of_all_types_and_capacities(expression):
+def test_device_selectors_can_use_all_attribute_types_and_capacities(expression):
     compile_with(expression, ["device"])
     check_selector_size(expression)
     attributes = {"pci.io/firmware": {"version": "1.10.0"}, "cores": {"int": 0}, "fast": {"bool": True}}
     small, large = ({"memory": {"value": str((80 << 30) + more)}} for more in (0, 1))
     devices = [device("a", capacity=small), device("b", attributes=attributes, capacity=large)]
-    assert allocate([wish(selectors=[{"cel": {"expression": expression}}])], devices=devices) == "r0=b"
+    assert (
+        allocate([device_request(selectors=[{"cel": {"expression": expression}}])], devices=devices) == "r0=b"
+    )
 
 
-def test_shares_of_a_device_are_rounded_up_and_add_up():
+def test_shared_device_capacity_requests_are_rounded_up_and_summed():
     policy = {"default": "1Gi", "validRange": {"min": "1Gi", "step": "1Gi"}}
     capacity = {"memory": {"value": "4Gi", "requestPolicy": policy}}
     devices = [device(name, allowMultipleAllocations=True, capacity=capacity) for name in "ab"]
-    some = wish(capacity={"requests": {"memory": "1100Mi"}})
-    assert allocate([some, wish(), some, wish()], devices=devices) == "r0=a r1=a r2=b r3=a"
+    some = device_request(capacity={"requests": {"memory": "1100Mi"}})
+    assert (
+        allocate([some, device_request(), some, device_request()], devices=devices) == "r0=a r1=a r2=b r3=a"
+    )
 
 
-def test_partitions_draw_on_the_counters_of_their_pool():
+def test_device_partitions_consume_shared_counters_of_their_pool():
     def cores(count):
         return {"counters": {"cores": {"value": count}}}
 
@@ -135,14 +141,19 @@ def test_partitions_draw_on_the_counters_of_their_pool():
         device(name, consumesCounters=[{"counterSet": "chip", **cores(n)}]) for name, n in sizes.items()
     ]
     chip = [{"name": "chip", **cores("4")}]
-    assert allocate([wish(count=2)], devices=devices, sharedCounters=chip) == "r0=left r0=right"
-    assert allocate([wish()], devices=devices, sharedCounters=chip, taken={"left"}) == "r0=right"
+    assert allocate([device_request(count=2)], devices=devices, sharedCounters=chip) == "r0=left r0=right"
+    assert allocate([device_request()], devices=devices, sharedCounters=chip, taken={"left"}) == "r0=right"
 
 
-def test_tainted_devices_and_incomplete_pools_are_left_alone():
+def test_device_allocator_skips_untolerated_devices_and_incomplete_pools():
     devices = [device("a", taints=[{"key": "hot", "effect": "NoSchedule"}]), device("b")]
-    assert allocate([wish(), wish(tolerations=[{"operator": "Exists"}])], devices=devices) == "r0=b r1=a"
     assert (
-        allocate([wish()], devices=devices, pool={"name": "p", "generation": 1, "resourceSliceCount": 2})
+        allocate([device_request(), device_request(tolerations=[{"operator": "Exists"}])], devices=devices)
+        == "r0=b r1=a"
+    )
+    assert (
+        allocate(
+            [device_request()], devices=devices, pool={"name": "p", "generation": 1, "resourceSliceCount": 2}
+        )
         is None
     )

@@ -1,4 +1,7 @@
-"""What several servers need of one real etcd: fresh reads, fencing, election, and volatile keys in a leader's memory."""
+"""Tests the store of a multi-server cluster against a real etcd.
+
+The tests cover up-to-date reads, fencing, leader election, and volatile keys in the leader's memory.
+"""
 
 import asyncio
 import contextlib
@@ -8,7 +11,7 @@ import socket
 import pytest
 
 from edgekube.api.resource import Durability
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.store.base import (
     Compacted,
     KeyExists,
@@ -41,32 +44,32 @@ def etcd(tmp_path_factory):
 
 @pytest.fixture
 async def stores(etcd, request):
-    """The stores of two servers."""
+    """Yield the stores of two servers that share one etcd."""
     await etcd.ready()
-    made = [etcd.store(f"/{request.node.name}") for _ in range(2)]
-    yield made
-    for store in made:
+    server_stores = [etcd.store(f"/{request.node.name}") for _ in range(2)]
+    yield server_stores
+    for store in server_stores:
         await store.close()
 
 
 @contextlib.asynccontextmanager
-async def running(*works):
-    tasks = [asyncio.create_task(work) for work in works]
+async def running(*coroutines):
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
         yield tasks
     finally:
-        await drop(*tasks)
+        await cancel_and_wait(*tasks)
 
 
 @pytest.mark.parametrize(
     "url", ["etcd://a,b", "etcd://a:x?cacert=a&cert=b&key=c", "etcd://a,?cacert=a&cert=b&key=c"]
 )
-def test_a_wrong_url_is_told_the_right_form(url):
-    with pytest.raises(StoreError, match="write it as etcd://HOST"):
+def test_invalid_etcd_url_error_shows_the_expected_format(url):
+    with pytest.raises(StoreError, match="must have the form etcd://HOST"):
         open_store(url)
 
 
-async def test_a_watch_goes_on_after_a_lost_connection(stores):
+async def test_etcd_watch_delivers_all_events_after_a_lost_connection(stores):
     first, second = stores
     start = await first.revision()
     written = [await first.put("/a/1", b"", expected=0)]
@@ -77,7 +80,7 @@ async def test_a_watch_goes_on_after_a_lost_connection(stores):
         assert [event.record for event in await anext(events)] == written
 
 
-async def test_loaded_records_have_higher_revisions_and_old_ones_match_nothing(stores):
+async def test_records_imported_into_etcd_get_new_revisions_so_writes_with_old_revisions_conflict(stores):
     first, second = stores
     await first.load(
         RecordPage([Record(f"/a/{number:03}", bytes(3000), 7, 7) for number in range(600)], 10**9)
@@ -90,7 +93,7 @@ async def test_loaded_records_have_higher_revisions_and_old_ones_match_nothing(s
             await second.put(key, b"", expected=expected)
 
 
-async def test_the_next_server_leads_when_one_stops_whose_late_write_does_not_count(stores):
+async def test_leadership_fails_over_and_a_late_write_of_the_old_leader_is_rejected(stores):
     first, second = (
         Election(store, ServerIdentity(name, ""), lease_seconds=600)
         for store, name in zip(stores, "ab", strict=True)
@@ -115,7 +118,7 @@ async def test_the_next_server_leads_when_one_stops_whose_late_write_does_not_co
         async with running(second.campaign(lead_second)):
             await second.changed.until(lambda: len(second.alive) == 2)
             assert terms.empty()
-            await drop(campaign)
+            await cancel_and_wait(campaign)
             assert (await terms.get()).is_valid() and not old.is_valid()
             assert ([each.name for each in second.known], second.alive) == (["a", "b"], [second.identity])
             late.set()
@@ -124,7 +127,7 @@ async def test_the_next_server_leads_when_one_stops_whose_late_write_does_not_co
     assert await stores[1].get("/late") is None
 
 
-async def test_volatile_keys_are_shared_without_etcd_and_outlive_the_leader(stores):
+async def test_memory_only_keys_are_replicated_without_etcd_and_survive_a_leader_change(stores):
     first, second = (ReplicatedStore(store, KEYS) for store in stores)
     near, far = [PeerConnection(*await asyncio.open_connection(sock=end)) for end in socket.socketpair()]
     token = await first.put("/leader", b"", expected=0)
@@ -155,8 +158,8 @@ async def test_volatile_keys_are_shared_without_etcd_and_outlive_the_leader(stor
         assert await stores[0].get("/leases/x") is None
 
 
-async def test_a_connection_that_breaks_under_a_call_does_not_cancel_the_caller(etcd, stores):
-    """Else the caller's next time-out ends its task without a word."""
+async def test_etcd_connection_loss_during_a_call_does_not_cancel_the_calling_task(etcd, stores):
+    """A leftover cancellation would make the caller's next timeout terminate its task silently."""
     store = stores[0]
     await store.revision()
     etcd.freeze(0)

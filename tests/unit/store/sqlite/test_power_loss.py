@@ -1,4 +1,4 @@
-"""What survives when the power goes."""
+"""Tests which writes survive a simulated power cut, using ext4 on a loop device."""
 
 import json
 import shutil
@@ -21,7 +21,7 @@ pytestmark = [
 ]
 
 
-def test_a_power_cut_loses_nothing_durable_and_repeats_no_revision(tmp_path):
+def test_power_cut_loses_no_durable_write_and_repeats_no_revision(tmp_path):
     command = [
         "unshare",
         "--mount",
@@ -34,12 +34,12 @@ def test_a_power_cut_loses_nothing_durable_and_repeats_no_revision(tmp_path):
         "150",
         "40",
     ]
-    done = subprocess.run(command, check=True, capture_output=True, timeout=50)
+    process = subprocess.run(command, check=True, capture_output=True, timeout=50)
     seen = set()
-    for result in json.loads(done.stdout):
-        told = [*result["acknowledged"], *result["late"]]
-        revisions = {revision for _, revision, _ in told}
-        assert len(revisions) == len(told)
+    for result in json.loads(process.stdout):
+        writes = [*result["acknowledged"], *result["late"]]
+        revisions = {revision for _, revision, _ in writes}
+        assert len(revisions) == len(writes)
         assert min(revisions) > max(seen, default=0)
         seen |= revisions
         assert result["revision"] > max(seen)

@@ -1,4 +1,7 @@
-"""What the embedded store promises beyond the contract: few writes, and nothing lost."""
+"""Tests the SQLite store's guarantees beyond the store contract.
+
+The store must write to disk rarely and must not lose acknowledged data.
+"""
 
 import asyncio
 import random
@@ -35,12 +38,12 @@ async def store(path):
 
 
 def files(path):
-    """What a write would change."""
+    """Return the size and modification time of each file in the database's folder."""
     found = {file.name: file.stat() for file in path.parent.iterdir()}
     return {name: (stat.st_size, stat.st_mtime_ns) for name, stat in found.items()}
 
 
-async def test_concurrent_writers_share_commits(store):
+async def test_concurrent_datastore_writes_are_grouped_into_shared_sqlite_commits(store):
     async def write(index):
         revision = 0
         for step in range(10):
@@ -53,7 +56,7 @@ async def test_concurrent_writers_share_commits(store):
     assert store.counters.synced == store.counters.commits
 
 
-async def test_the_file_is_asked_only_where_it_may_know(store, path):
+async def test_creating_a_memory_only_key_queries_sqlite_only_if_the_key_may_already_be_on_disk(store, path):
     for name in "abc":
         await store.put(f"/events/{name}", b"1", expected=0, durability=VOLATILE)
     assert store.counters.lookups == 0
@@ -66,7 +69,7 @@ async def test_the_file_is_asked_only_where_it_may_know(store, path):
     await again.close()
 
 
-async def test_an_idle_store_writes_nothing(store, path):
+async def test_reads_and_rejected_writes_do_not_touch_the_disk(store, path):
     record = await store.put("/k", b"1", expected=0)
     commits = store.counters.commits
     before = files(path)
@@ -82,7 +85,7 @@ async def test_an_idle_store_writes_nothing(store, path):
     assert files(path) == before
 
 
-async def test_opening_and_reading_writes_no_row(path):
+async def test_opening_and_reading_the_store_commits_nothing(path):
     for _ in range(3):
         store = SqliteStore(path)
         await store.list("/")
@@ -97,7 +100,7 @@ async def test_durable_delete_is_synced_before_it_returns(store):
     assert store.counters.synced == synced + 1
 
 
-async def test_soft_writes_are_not_synced_one_by_one(store):
+async def test_datastore_writes_with_deferred_fsync_are_not_synced_individually(store):
     await store.put("/k", b"0", expected=0)
     synced = store.counters.synced
     for index in range(5):
@@ -106,7 +109,7 @@ async def test_soft_writes_are_not_synced_one_by_one(store):
     assert store.counters.flushes == 0
 
 
-async def test_soft_writes_are_synced_by_the_clock_once(path):
+async def test_datastore_writes_with_deferred_fsync_are_synced_once_by_the_flush_timer(path):
     store = SqliteStore(path, flush=0.01)
     try:
         await store.put("/k", b"0", expected=0)
@@ -122,7 +125,7 @@ async def test_soft_writes_are_synced_by_the_clock_once(path):
         await store.close()
 
 
-async def test_a_durable_write_syncs_the_soft_ones_before_it(store):
+async def test_durable_datastore_write_also_syncs_earlier_writes_whose_fsync_was_deferred(store):
     await store.put("/k", b"0", expected=0)
     await store.put("/soft", b"1", expected=0, durability=SOFT)
     assert store._writer._unsynced_since
@@ -130,7 +133,7 @@ async def test_a_durable_write_syncs_the_soft_ones_before_it(store):
     assert not store._writer._unsynced_since
 
 
-async def test_volatile_writes_cost_one_reservation(store):
+async def test_many_memory_only_writes_need_only_one_sqlite_commit_to_reserve_revisions(store):
     revision = 0
     for step in range(100):
         record = await store.put("/lease", b"%d" % step, expected=revision, durability=VOLATILE)
@@ -139,14 +142,14 @@ async def test_volatile_writes_cost_one_reservation(store):
     assert store.counters.commits == 1
 
 
-async def test_deleting_what_is_only_in_memory_costs_nothing(store):
+async def test_deleting_a_memory_only_key_needs_no_sqlite_commit(store):
     record = await store.put("/lease", b"1", expected=0, durability=VOLATILE)
     commits = store.counters.commits
     await store.delete("/lease", expected=record.revision)
     assert store.counters.commits == commits
 
 
-async def test_after_a_restart(path):
+async def test_store_restart_keeps_persisted_keys_drops_memory_only_keys_and_increases_the_revision(path):
     store = SqliteStore(path)
     await store.put("/durable", b"1", expected=0)
     await store.put("/soft", b"2", expected=0, durability=SOFT)
@@ -162,7 +165,7 @@ async def test_after_a_restart(path):
         await store.close()
 
 
-async def test_reservations_stay_ahead(path, monkeypatch):
+async def test_revision_reserved_on_disk_never_falls_behind_the_current_revision(path, monkeypatch):
     monkeypatch.setattr("edgekube.store.sqlite.writer.REVISION_BLOCK", 10)
     store = SqliteStore(path)
     revision = 0
@@ -176,11 +179,11 @@ async def test_reservations_stay_ahead(path, monkeypatch):
     await store.close()
 
 
-async def test_a_full_disk_is_told_and_survived(store):
+async def test_store_reports_a_full_disk_and_recovers(store):
     record = await store.put("/k", b"1", expected=0)
     lease = await store.put("/lease", b"1", expected=0, durability=VOLATILE)
     connection = store._writer.connection
-    await store._between(lambda _: connection.execute("PRAGMA max_page_count = 1"))
+    await store._run_on_writer(lambda _: connection.execute("PRAGMA max_page_count = 1"))
     results = await asyncio.gather(
         store.put("/k", b"x" * 100_000, expected=record.revision),
         store.put("/lease", b"2", expected=lease.revision, durability=VOLATILE),
@@ -192,13 +195,13 @@ async def test_a_full_disk_is_told_and_survived(store):
     assert results[1].value == b"2"
     assert isinstance(results[2], StoreUnavailable)
     assert await store.get("/k") == record
-    await store._between(lambda _: connection.execute("PRAGMA max_page_count = 1000000"))
+    await store._run_on_writer(lambda _: connection.execute("PRAGMA max_page_count = 1000000"))
     again = await store.put("/k", b"y" * 100_000, expected=record.revision)
     assert again.revision > results[1].revision
     assert await store.get("/new") is None
 
 
-async def test_an_io_error_is_told_and_survived(store, path):
+async def test_store_reports_an_io_error_and_recovers(store, path):
     record = await store.put("/k", b"1", expected=0)
     wal = path.with_name("state.db-wal")
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -213,7 +216,7 @@ async def test_an_io_error_is_told_and_survived(store, path):
     assert (await store.get("/k")).value == b"x" * 100_000
 
 
-async def test_a_second_process_is_refused(store, path):
+async def test_database_that_is_in_use_cannot_be_opened_again(store, path):
     with pytest.raises(StoreUnavailable, match="in use"):
         SqliteStore(path)
     await store.put("/k", b"1", expected=0)
@@ -238,32 +241,32 @@ async def make_newer(path):
 
 
 @pytest.mark.parametrize(
-    ("make", "says"),
+    ("make", "message"),
     [(make_text, "not a database"), (make_foreign, "not a store"), (make_newer, "another version")],
 )
-async def test_files_that_are_no_store(path, make, says):
-    made = make(path)
-    if made is not None:
-        await made
-    for _ in range(2):  # the lock is let go
-        with pytest.raises(StoreUnavailable, match=says):
+async def test_store_rejects_files_that_are_not_a_compatible_database(path, make, message):
+    pending = make(path)
+    if pending is not None:
+        await pending
+    for _ in range(2):  # The second attempt shows that the first one released the lock.
+        with pytest.raises(StoreUnavailable, match=message):
             SqliteStore(path)
 
 
 @pytest.mark.parametrize("url", ["sqlite://", "sqlite:///", "sqlite://host/path"])
-def test_urls_without_a_path(url):
+def test_sqlite_url_without_a_local_path_is_rejected(url):
     with pytest.raises(StoreUnavailable):
         open_store(url)
 
 
-async def test_secrets_are_readable_by_the_owner_only(store, path):
+async def test_database_and_snapshot_files_are_accessible_only_to_their_owner(store, path):
     await store.put("/secret", b"1", expected=0)
     await store.snapshot(path.parent / "backup.db")
     for file in path.parent.iterdir():
         assert file.stat().st_mode & 0o077 == 0, file
 
 
-async def test_restore(store, path, tmp_path):
+async def test_sqlite_restore_bumps_the_revision_and_never_overwrites_a_database(store, path, tmp_path):
     record = await store.put("/k", b"1", expected=0)
     revision = await store.snapshot(tmp_path / "backup.db")
     later = await store.put("/k", b"2", expected=record.revision)
@@ -283,7 +286,7 @@ async def test_restore(store, path, tmp_path):
         restore(f"sqlite://{path}", tmp_path / "backup.db")
 
 
-async def test_restore_of_what_is_no_backup(tmp_path):
+async def test_sqlite_restore_rejects_files_that_are_not_snapshots(tmp_path):
     target = f"sqlite://{tmp_path / 'new.db'}"
     with pytest.raises(StoreError, match="no such file"):
         restore(target, tmp_path / "none")
@@ -296,8 +299,8 @@ async def test_restore_of_what_is_no_backup(tmp_path):
     assert not (tmp_path / "new.db").exists()
 
 
-async def test_snapshot_while_writing(store, tmp_path):
-    """A backup is the state at its revision: all that was there, and nothing of what came later."""
+async def test_snapshot_taken_during_writes_is_consistent_with_its_revision(store, tmp_path):
+    """A snapshot contains every write up to its revision and no later write."""
     revisions = {}
 
     async def write(index):
@@ -319,7 +322,7 @@ async def test_snapshot_while_writing(store, tmp_path):
     assert len(found) >= 20
 
 
-async def test_a_torn_log_leaves_a_state_that_was(store, path, tmp_path):
+async def test_truncated_write_ahead_log_recovers_to_an_earlier_consistent_state(store, path, tmp_path):
     """A power cut may lose the unsynced end of the log, but never something in the middle."""
     expected = []
     for step in range(12):
@@ -337,7 +340,7 @@ async def test_a_torn_log_leaves_a_state_that_was(store, path, tmp_path):
         try:
             copy = SqliteStore(torn)
         except StoreUnavailable:
-            assert length < 20_000  # cut within the making of the tables
+            assert length < 20_000  # The log was truncated before the tables were created.
             continue
         found = {record.key: record for record in (await copy.list("/")).records}
         await copy.close()
@@ -350,20 +353,24 @@ WRITER = REPO_ROOT / "tests/support/store/writer.py"
 
 
 def killed_run(path, lines):
-    """Let a process write until it has acknowledged `lines` writes, kill it, and return what it acknowledged."""
+    """Run a writer process until it has acknowledged `lines` writes, and then kill it.
+
+    Returns:
+        The key, revision and step of every acknowledged write.
+    """
     with subprocess.Popen([sys.executable, WRITER, path], stdout=subprocess.PIPE) as child:
-        heard = [child.stdout.readline() for _ in range(lines)]
+        output = [child.stdout.readline() for _ in range(lines)]
         child.kill()
-        heard += child.stdout.readlines()
-    words = [line.decode().split() for line in heard if line.endswith(b"\n")]
-    return [(key, int(revision), int(step)) for key, revision, step in words]
+        output += child.stdout.readlines()
+    fields = [line.decode().split() for line in output if line.endswith(b"\n")]
+    return [(key, int(revision), int(step)) for key, revision, step in fields]
 
 
-async def test_kill_loses_nothing_acknowledged(path):
-    dice = random.Random(7)
+async def test_killing_the_store_process_loses_no_acknowledged_write(path):
+    rng = random.Random(7)
     revisions = set()
     for _ in range(4):
-        acknowledged = killed_run(path, dice.randrange(1, 400))
+        acknowledged = killed_run(path, rng.randrange(1, 400))
         assert acknowledged
         fresh = {revision for _, revision, _ in acknowledged}
         assert len(fresh) == len(acknowledged)
@@ -379,7 +386,7 @@ async def test_kill_loses_nothing_acknowledged(path):
                 if key.startswith("/volatile/"):
                     assert record is None
                 else:
-                    # One more write may have been on its way.
+                    # One more write may have been in flight.
                     assert (record.revision, int(record.value)) == (revision, step) or int(
                         record.value
                     ) == step + 1
@@ -390,7 +397,9 @@ async def test_kill_loses_nothing_acknowledged(path):
 
 
 @pytest.mark.parametrize("seconds", [0.01, 3600])
-async def test_deferred_writes_reach_the_file_in_time_or_at_the_end(tmp_path, monkeypatch, seconds):
+async def test_deferred_datastore_writes_reach_the_disk_after_the_flush_delay_or_on_close(
+    tmp_path, monkeypatch, seconds
+):
     monkeypatch.setattr("edgekube.store.sqlite.writer.DEFER_SECONDS", seconds)
     store = SqliteStore(tmp_path / "state.db")
     gone = await store.put("/gone", b"x", expected=0, durability=Durability.DEFERRED)

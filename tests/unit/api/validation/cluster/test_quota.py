@@ -1,8 +1,8 @@
-"""What LimitRanges and ResourceQuotas may say."""
+"""Tests validation of LimitRanges and ResourceQuotas."""
 
 import pytest
 
-from edgekube.api.field_errors import SHOWN_CHARACTERS, FieldErrors, repeated
+from edgekube.api.field_errors import MAX_QUOTED_CHARACTERS, FieldErrors, repeated
 from edgekube.api.validation.cluster.quota import limit_range, resource_quota
 
 
@@ -13,7 +13,7 @@ def causes(check, spec):
 
 
 @pytest.mark.parametrize(
-    ("item", "field", "words"),
+    ("item", "field", "message"),
     [
         ({"min": "2", "max": "1"}, "min[cpu]", 'Invalid value: "2": min value 2 is greater than max value 1'),
         (
@@ -43,14 +43,14 @@ def causes(check, spec):
         ),
     ],
 )
-def test_bounds_that_no_container_could_keep(item, field, words):
+def test_limit_range_with_contradictory_bounds_is_rejected(item, field, message):
     limits = [{"type": "Container", **{name: {"cpu": amount} for name, amount in item.items()}}]
-    assert causes(limit_range, {"limits": limits}) == [(f"spec.limits[0].{field}", words)]
+    assert causes(limit_range, {"limits": limits}) == [(f"spec.limits[0].{field}", message)]
 
 
-def test_a_limit_is_of_a_known_type_or_of_somebody_s():
-    words = 'Invalid value: "Foo": must be a standard limit type or fully qualified'
-    assert causes(limit_range, {"limits": [{"type": "Foo"}]}) == [("spec.limits[0].type", words)]
+def test_limit_range_type_must_be_standard_or_fully_qualified():
+    message = 'Invalid value: "Foo": must be a standard limit type or fully qualified'
+    assert causes(limit_range, {"limits": [{"type": "Foo"}]}) == [("spec.limits[0].type", message)]
     assert not causes(limit_range, {"limits": [{"type": "example.com/Foo"}]})
 
 
@@ -65,21 +65,23 @@ def test_a_limit_is_of_a_known_type_or_of_somebody_s():
         ("BestEffort", "Exists", "pods", ""),
     ],
 )
-def test_scopes_chosen_by_expressions(name, operator, hard, field):
+def test_quota_scope_selector_must_use_an_operator_and_resource_that_the_scope_supports(
+    name, operator, hard, field
+):
     values = {"values": ["a"]} if operator == "In" else {}
-    want = {"scopeName": name, "operator": operator, **values}
-    found = causes(resource_quota, {"hard": {hard: "1"}, "scopeSelector": {"matchExpressions": [want]}})
+    expression = {"scopeName": name, "operator": operator, **values}
+    found = causes(resource_quota, {"hard": {hard: "1"}, "scopeSelector": {"matchExpressions": [expression]}})
     path = "spec.scopeSelector.matchExpressions[0]."
     assert [where for where, _ in found] == ([path + field] if field else [])
 
 
-def test_a_long_value_is_not_repeated_for_each_of_its_mistakes():
+def test_validation_errors_do_not_repeat_a_long_value_in_every_message():
     quota = {"metadata": {"name": "a"}, "spec": {"scopes": [f"scope-{n}" for n in range(2000)], "hard": {}}}
     errors = FieldErrors()
     resource_quota(quota, errors)
     assert len(errors.causes) >= 2000
-    assert sum(len(cause.message) for cause in errors.causes) < 2 * SHOWN_CHARACTERS
+    assert sum(len(cause.message) for cause in errors.causes) < 2 * MAX_QUOTED_CHARACTERS
 
 
-def test_repeated_items_are_found():
+def test_duplicate_detection_returns_the_indexes_of_repeated_list_items():
     assert repeated(["a", "b", "a", {"x": 1, "y": 2}, {"y": 2, "x": 1}, "a"]) == {2, 4, 5}

@@ -1,11 +1,11 @@
-"""A device selector cannot build values that fill the server's memory."""
+"""Tests that a device selector cannot build values that exhaust the server's memory."""
 
 import pytest
 
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.devices import claims as devices
 
-pytestmark = pytest.mark.attack("user", "writes little that multiplies")
+pytestmark = pytest.mark.attack("user", "submits small input that expands to exhaust the server")
 
 NAME = "device.attributes['edgekube.io'].product"
 REPLACED = "'a'" + ".replace('a', 'aaaaaaaaaa')" * 10
@@ -30,7 +30,7 @@ def causes(text):
     ],
     ids=range(7),
 )
-def test_what_grows_is_refused(text):
+def test_dra_device_selector_that_builds_exponentially_large_values_is_rejected(text):
     (message,) = causes(text)
     assert "may build a value" in message
 
@@ -47,5 +47,5 @@ def test_what_grows_is_refused(text):
     ],
     ids=range(6),
 )
-def test_what_people_write_is_taken(text):
+def test_realistic_dra_device_selector_stays_within_the_cel_value_size_limit(text):
     assert causes(text) == []

@@ -1,4 +1,4 @@
-"""What expressions of an admission policy may speak of."""
+"""Tests which variables and result types the CEL expressions of an admission policy may use."""
 
 import pytest
 
@@ -9,7 +9,7 @@ VARIABLES = [{"name": "a", "expression": "object.data"}, {"name": "b", "expressi
 
 
 @pytest.mark.parametrize(
-    ("spec", "field", "words"),
+    ("spec", "field", "message"),
     [
         ({"validations": [{"expression": "variables.b == 1 && 'variables.c' != ''"}]}, "", ""),
         (
@@ -50,7 +50,8 @@ VARIABLES = [{"name": "a", "expression": "object.data"}, {"name": "b", "expressi
             {
                 "validations": [
                     {
-                        "expression": "request.userInfo.groups.exists(g, g == 'a') && namespaceObject.metadata.labels.x == 'a'"
+                        "expression": "request.userInfo.groups.exists(g, g == 'a') "
+                        "&& namespaceObject.metadata.labels.x == 'a'"
                     }
                 ]
             },
@@ -64,8 +65,8 @@ VARIABLES = [{"name": "a", "expression": "object.data"}, {"name": "b", "expressi
         ),
     ],
 )
-def test_what_a_policy_does_not_have(spec, field, words):
+def test_admission_policy_expressions_are_checked_for_undefined_names_and_result_type(spec, field, message):
     errors = FieldErrors()
     check({"variables": VARIABLES, **spec}, errors)
     assert [cause.field for cause in errors.causes] == ([f"spec.{field}"] if field else [])
-    assert all(words in cause.message for cause in errors.causes)
+    assert all(message in cause.message for cause in errors.causes)

@@ -1,4 +1,4 @@
-"""Addresses that no endpoint has, and what ControllerRevisions keep."""
+"""Tests validation of endpoint addresses and of ControllerRevisions."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def endpoints(address, name="web", part="addresses"):
     return {"metadata": {"name": name, "namespace": "default"}, "subsets": [subset]}
 
 
-def piece(address, name="web-1", kind=""):
+def endpoint_slice(address, name="web-1", kind=""):
     return {
         "metadata": {"name": name, "namespace": "default"},
         "addressType": kind or ("IPv6" if ":" in address else "IPv4"),
@@ -30,35 +30,39 @@ def piece(address, name="web-1", kind=""):
     }
 
 
-def told(row, tree):
-    return [(cause.field, cause.message) for cause in validation.create(row, tree)]
+def create_errors(resource, tree):
+    return [(cause.field, cause.message) for cause in validation.create(resource, tree)]
 
 
 @pytest.mark.parametrize("address", SPECIAL)
-def test_addresses_that_mean_something_else_on_every_node_are_refused(address):
-    why = f'Invalid value: "{address}": {SPECIAL[address]}'
-    assert told(ENDPOINTS, endpoints(address)) == [("subsets[0].addresses[0].ip", why)]
+def test_loopback_link_local_and_unspecified_endpoint_addresses_are_rejected(address):
+    message = f'Invalid value: "{address}": {SPECIAL[address]}'
+    assert create_errors(ENDPOINTS, endpoints(address)) == [("subsets[0].addresses[0].ip", message)]
     unready = endpoints(address, part="notReadyAddresses")
-    assert told(ENDPOINTS, unready) == [("subsets[0].notReadyAddresses[0].ip", why)]
-    assert told(ENDPOINT_SLICES, piece(address)) == [("endpoints[0].addresses[0]", why)]
+    assert create_errors(ENDPOINTS, unready) == [("subsets[0].notReadyAddresses[0].ip", message)]
+    assert create_errors(ENDPOINT_SLICES, endpoint_slice(address)) == [("endpoints[0].addresses[0]", message)]
 
 
-def test_other_addresses_are_fine():
-    assert told(ENDPOINTS, endpoints("10.0.0.1")) == told(ENDPOINT_SLICES, piece("fd00::1")) == []
-    assert told(ENDPOINT_SLICES, piece("localhost", kind="FQDN")) == []
-    # A server whose machine has no network yet.
-    assert told(ENDPOINTS, endpoints("127.0.0.1", "kubernetes")) == []
-    assert told(ENDPOINT_SLICES, piece("127.0.0.1", "kubernetes")) == []
+def test_ordinary_endpoint_addresses_and_loopback_for_the_kubernetes_service_are_accepted():
+    assert (
+        create_errors(ENDPOINTS, endpoints("10.0.0.1"))
+        == create_errors(ENDPOINT_SLICES, endpoint_slice("fd00::1"))
+        == []
+    )
+    assert create_errors(ENDPOINT_SLICES, endpoint_slice("localhost", kind="FQDN")) == []
+    # A server uses the loopback address while its machine has no network yet.
+    assert create_errors(ENDPOINTS, endpoints("127.0.0.1", "kubernetes")) == []
+    assert create_errors(ENDPOINT_SLICES, endpoint_slice("127.0.0.1", "kubernetes")) == []
 
 
-def test_revisions_have_data_that_stay_and_numbers_from_0():
+def test_controller_revision_requires_immutable_data_and_a_non_negative_revision():
     tree = {"metadata": {"name": "r", "namespace": "default"}, "data": {"a": 1}, "revision": 1}
-    assert told(CONTROLLER_REVISIONS, tree) == []
+    assert create_errors(CONTROLLER_REVISIONS, tree) == []
     negative = "Invalid value: -1: must be greater than or equal to 0"
-    assert told(CONTROLLER_REVISIONS, {**tree, "revision": -1}) == [("revision", negative)]
+    assert create_errors(CONTROLLER_REVISIONS, {**tree, "revision": -1}) == [("revision", negative)]
     bare = {"metadata": tree["metadata"], "revision": 1}
-    assert told(CONTROLLER_REVISIONS, bare) == [("data", "Required value: data is mandatory")]
-    held = {**tree, "metadata": {**tree["metadata"], "resourceVersion": "1"}}
-    assert validation.update(CONTROLLER_REVISIONS, {**held, "revision": 2}, held) == []
-    (cause,) = validation.update(CONTROLLER_REVISIONS, {**held, "data": {"a": 2}}, held)
+    assert create_errors(CONTROLLER_REVISIONS, bare) == [("data", "Required value: data is mandatory")]
+    stored = {**tree, "metadata": {**tree["metadata"], "resourceVersion": "1"}}
+    assert validation.update(CONTROLLER_REVISIONS, {**stored, "revision": 2}, stored) == []
+    (cause,) = validation.update(CONTROLLER_REVISIONS, {**stored, "data": {"a": 2}}, stored)
     assert (cause.field, cause.message.endswith("field is immutable")) == ("data", True)

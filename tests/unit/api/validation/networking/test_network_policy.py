@@ -1,4 +1,4 @@
-"""What NetworkPolicies may say, and what is meant by what they do not say."""
+"""Tests defaulting and validation of NetworkPolicies."""
 
 import pytest
 
@@ -8,14 +8,17 @@ from edgekube.api.kinds.networking_v1 import NETWORK_POLICIES
 RULE = {"ports": [{"port": 80}]}
 
 
-def filled(**spec):
+def defaulted_policy(**spec):
     tree = {"metadata": {"name": "a", "namespace": "default"}, "spec": spec}
     defaults.apply(NETWORK_POLICIES, tree)
     return tree
 
 
 def causes(**spec):
-    return [(cause.field, cause.message) for cause in validation.create(NETWORK_POLICIES, filled(**spec))]
+    return [
+        (cause.field, cause.message)
+        for cause in validation.create(NETWORK_POLICIES, defaulted_policy(**spec))
+    ]
 
 
 @pytest.mark.parametrize(
@@ -31,12 +34,12 @@ def causes(**spec):
         ({"policyTypes": [], "egress": [{}]}, ["Ingress", "Egress"]),
     ],
 )
-def test_the_types_follow_the_rules(spec, types):
-    assert filled(podSelector={}, **spec)["spec"]["policyTypes"] == types
+def test_network_policy_types_are_defaulted_from_its_rules(spec, types):
+    assert defaulted_policy(podSelector={}, **spec)["spec"]["policyTypes"] == types
 
 
-def test_ports_are_of_tcp_unless_said():
-    spec = filled(ingress=[{"ports": [{"port": 80}, {"protocol": "UDP"}]}], egress=[RULE])["spec"]
+def test_network_policy_port_protocol_defaults_to_tcp():
+    spec = defaulted_policy(ingress=[{"ports": [{"port": 80}, {"protocol": "UDP"}]}], egress=[RULE])["spec"]
     assert spec["ingress"][0]["ports"] == [{"port": 80, "protocol": "TCP"}, {"protocol": "UDP"}]
     assert spec["egress"][0]["ports"] == [{"port": 80, "protocol": "TCP"}]
     assert spec["podSelector"] == {}
@@ -53,7 +56,7 @@ def test_ports_are_of_tcp_unless_said():
         {"ports": [{"port": 8000, "endPort": 8000}, {"port": "http"}, {"protocol": "SCTP"}]},
     ],
 )
-def test_what_a_rule_may_say(rule):
+def test_valid_network_policy_rule_is_accepted(rule):
     assert causes(ingress=[rule]) == []
 
 
@@ -83,11 +86,11 @@ def test_what_a_rule_may_say(rule):
         ({"ports": [{"port": 80, "protocol": "ICMP"}]}, "ports[0].protocol"),
     ],
 )
-def test_what_a_rule_may_not_say(rule, field):
+def test_invalid_network_policy_rule_is_rejected_at_the_offending_field(rule, field):
     assert [cause for cause, _message in causes(ingress=[rule])] == [f"spec.ingress[0].{field}"]
 
 
-def test_types_that_do_not_exist():
+def test_network_policy_with_unknown_or_too_many_policy_types_is_rejected():
     assert causes(policyTypes=["Sideways"]) == [
         ("spec.policyTypes[0]", 'Unsupported value: "Sideways": supported values: "Egress", "Ingress"')
     ]
@@ -97,6 +100,6 @@ def test_types_that_do_not_exist():
 
 
 @pytest.mark.parametrize(("peers", "refused"), [(100, []), (101, ["spec.ingress"])])
-def test_a_small_policy_makes_no_million_rules(peers, refused):
+def test_network_policy_with_too_many_peer_and_port_combinations_is_rejected(peers, refused):
     rule = {"from": [{"podSelector": {}}] * peers, "ports": [{"port": 80 + n} for n in range(100)]}
     assert [field for field, _ in causes(ingress=[rule])] == refused

@@ -1,4 +1,4 @@
-"""What Services may say, and what of it may change."""
+"""Tests create, update and status validation of Services."""
 
 import copy
 
@@ -9,12 +9,12 @@ from edgekube.api.kinds.core_v1 import SERVICES
 
 BALANCER = {"type": "LoadBalancer"}
 ONLY_BALANCERS = "Forbidden: may only be used when `type` is 'LoadBalancer'"
-ALIAS = {"type": "ExternalName", "externalName": "example.com"}
-ALIAS_LACKS = "Forbidden: may not be set for ExternalName services"
+EXTERNAL_NAME = {"type": "ExternalName", "externalName": "example.com"}
+EXTERNAL_NAME_FORBIDDEN = "Forbidden: may not be set for ExternalName services"
 LOOPBACK = "may not be in the loopback range (127.0.0.0/8, ::1/128)"
 
 
-def filled(spec, **meta):
+def defaulted_service(spec, **meta):
     tree = {
         "metadata": {"name": "a", "namespace": "default", **meta},
         "spec": {"ports": [{"port": 80}], **copy.deepcopy(spec)},
@@ -42,11 +42,11 @@ def causes(found):
         BALANCER | {"externalTrafficPolicy": "Local", "healthCheckNodePort": 31000},
         BALANCER | {"allocateLoadBalancerNodePorts": False, "internalTrafficPolicy": "Local"},
         {"clusterIP": "None", "ports": []},
-        ALIAS | {"ports": []},
+        EXTERNAL_NAME | {"ports": []},
     ],
 )
-def test_what_a_service_may_say(spec):
-    assert causes(validation.create(SERVICES, filled(spec))) == []
+def test_valid_service_spec_is_accepted(spec):
+    assert causes(validation.create(SERVICES, defaulted_service(spec))) == []
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,10 @@ def test_what_a_service_may_say(spec):
         (
             BALANCER | {"healthCheckNodePort": 31000},
             "spec.healthCheckNodePort",
-            "Invalid value: 31000: may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'",
+            (
+                "Invalid value: 31000: may only be set when `type` is 'LoadBalancer' "
+                "and `externalTrafficPolicy` is 'Local'"
+            ),
         ),
         (
             BALANCER | {"ports": [{"port": 10250}]},
@@ -111,11 +114,11 @@ def test_what_a_service_may_say(spec):
             "spec.externalIPs[0]",
             'Invalid value: "0.0.0.0": may not be unspecified (0.0.0.0)',
         ),
-        (ALIAS | {"clusterIP": "10.0.0.1"}, "spec.clusterIPs", ALIAS_LACKS),
-        (ALIAS | {"ipFamilies": ["IPv4"]}, "spec.ipFamilies", ALIAS_LACKS),
-        (ALIAS | {"ipFamilyPolicy": "SingleStack"}, "spec.ipFamilyPolicy", ALIAS_LACKS),
-        (ALIAS | {"externalName": "a_b"}, "spec.externalName", None),
-        (ALIAS | {"externalName": ""}, "spec.externalName", "Required value"),
+        (EXTERNAL_NAME | {"clusterIP": "10.0.0.1"}, "spec.clusterIPs", EXTERNAL_NAME_FORBIDDEN),
+        (EXTERNAL_NAME | {"ipFamilies": ["IPv4"]}, "spec.ipFamilies", EXTERNAL_NAME_FORBIDDEN),
+        (EXTERNAL_NAME | {"ipFamilyPolicy": "SingleStack"}, "spec.ipFamilyPolicy", EXTERNAL_NAME_FORBIDDEN),
+        (EXTERNAL_NAME | {"externalName": "a_b"}, "spec.externalName", None),
+        (EXTERNAL_NAME | {"externalName": ""}, "spec.externalName", "Required value"),
         (
             {"ipFamilies": ["IPv5"]},
             "spec.ipFamilies[0]",
@@ -138,25 +141,25 @@ def test_what_a_service_may_say(spec):
         ),
     ],
 )
-def test_what_a_service_may_not_say(spec, field, message):
-    found = causes(validation.create(SERVICES, filled(spec)))
+def test_invalid_service_spec_is_rejected_at_the_offending_field(spec, field, message):
+    found = causes(validation.create(SERVICES, defaulted_service(spec)))
     assert [where for where, _ in found] == [field]
     if message is not None:
         assert found == [(field, message)]
 
 
-def test_source_ranges_may_be_an_annotation():
+def test_load_balancer_source_ranges_annotation_is_validated():
     name = "service.beta.kubernetes.io/load-balancer-source-ranges"
-    good = filled(BALANCER, annotations={name: "192.0.2.0/24, 198.51.100.0/24"})
+    good = defaulted_service(BALANCER, annotations={name: "192.0.2.0/24, 198.51.100.0/24"})
     assert causes(validation.create(SERVICES, good)) == []
-    (bad,) = causes(validation.create(SERVICES, filled(BALANCER, annotations={name: "192.0.2.1"})))
+    (bad,) = causes(validation.create(SERVICES, defaulted_service(BALANCER, annotations={name: "192.0.2.1"})))
     assert bad[0] == f"metadata.annotations[{name}]"
-    (bad,) = causes(validation.create(SERVICES, filled({}, annotations={name: "192.0.2.0/24"})))
+    (bad,) = causes(validation.create(SERVICES, defaulted_service({}, annotations={name: "192.0.2.0/24"})))
     assert bad[1] == ONLY_BALANCERS
 
 
-HAS = {"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"]}
-TWO = {
+WITH_CLUSTER_IP = {"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"]}
+DUAL_STACK = {
     "clusterIP": "10.0.0.1",
     "clusterIPs": ["10.0.0.1", "fd00::1"],
     "ipFamilies": ["IPv4", "IPv6"],
@@ -168,50 +171,50 @@ TWO = {
     ("old", "new", "expected"),
     [
         (
-            HAS,
-            HAS | {"clusterIP": "10.0.0.2", "clusterIPs": ["10.0.0.2"]},
+            WITH_CLUSTER_IP,
+            WITH_CLUSTER_IP | {"clusterIP": "10.0.0.2", "clusterIPs": ["10.0.0.2"]},
             [("spec.clusterIPs[0]", 'Invalid value: ["10.0.0.2"]: may not change once set')],
         ),
         (
-            HAS,
+            WITH_CLUSTER_IP,
             {"clusterIP": "None", "clusterIPs": ["None"]},
             [("spec.clusterIPs[0]", 'Invalid value: ["None"]: may not change once set')],
         ),
         (
-            HAS | {"ipFamilies": ["IPv4"]},
-            HAS | {"ipFamilies": []},
+            WITH_CLUSTER_IP | {"ipFamilies": ["IPv4"]},
+            WITH_CLUSTER_IP | {"ipFamilies": []},
             [("spec.ipFamilies[0]", "Invalid value: []: may not change once set")],
         ),
         (
-            TWO,
-            TWO | {"clusterIPs": ["10.0.0.1", "fd00::2"]},
+            DUAL_STACK,
+            DUAL_STACK | {"clusterIPs": ["10.0.0.1", "fd00::2"]},
             [("spec.clusterIPs[1]", 'Invalid value: ["10.0.0.1","fd00::2"]: may not change once set')],
         ),
-        (TWO, HAS | {"ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"}, []),
+        (DUAL_STACK, WITH_CLUSTER_IP | {"ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"}, []),
         (
-            HAS | {"ipFamilies": ["IPv4"]},
+            WITH_CLUSTER_IP | {"ipFamilies": ["IPv4"]},
             {"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ipFamilies": ["IPv6"]},
             [("spec.ipFamilies[0]", 'Invalid value: ["IPv6"]: may not change once set')],
         ),
-        (HAS, ALIAS, []),
-        (ALIAS, HAS, []),
+        (WITH_CLUSTER_IP, EXTERNAL_NAME, []),
+        (EXTERNAL_NAME, WITH_CLUSTER_IP, []),
         (
-            HAS | BALANCER | {"loadBalancerClass": "x.io/a"},
-            HAS | BALANCER | {"loadBalancerClass": "x.io/b"},
+            WITH_CLUSTER_IP | BALANCER | {"loadBalancerClass": "x.io/a"},
+            WITH_CLUSTER_IP | BALANCER | {"loadBalancerClass": "x.io/b"},
             [("spec.loadBalancerClass", 'Invalid value: "x.io/b": may not change once set')],
         ),
         (
-            HAS | BALANCER,
-            HAS | BALANCER | {"loadBalancerClass": "x.io/b"},
+            WITH_CLUSTER_IP | BALANCER,
+            WITH_CLUSTER_IP | BALANCER | {"loadBalancerClass": "x.io/b"},
             [("spec.loadBalancerClass", 'Invalid value: "x.io/b": may not change once set')],
         ),
-        (HAS, HAS | BALANCER | {"loadBalancerClass": "x.io/b"}, []),
+        (WITH_CLUSTER_IP, WITH_CLUSTER_IP | BALANCER | {"loadBalancerClass": "x.io/b"}, []),
     ],
 )
-def test_what_of_a_service_may_change(old, new, expected):
-    mine = {"uid": "u", "resourceVersion": "1"}
-    before = filled(old, **mine)
-    after = filled(new, **mine)
+def test_service_update_restricts_changes_to_cluster_ips_families_and_load_balancer_class(old, new, expected):
+    metadata = {"uid": "u", "resourceVersion": "1"}
+    before = defaulted_service(old, **metadata)
+    after = defaulted_service(new, **metadata)
     assert causes(validation.update(SERVICES, after, before)) == expected
 
 
@@ -227,12 +230,12 @@ def test_what_of_a_service_may_change(old, new, expected):
         ({"hostname": "192.0.2.1"}, ["status.loadBalancer.ingress[0].hostname"]),
     ],
 )
-def test_the_addresses_of_a_load_balancer(entry, expected):
-    tree = filled(BALANCER) | {"status": {"loadBalancer": {"ingress": [entry]}}}
+def test_load_balancer_ingress_addresses_in_service_status_are_validated(entry, expected):
+    tree = defaulted_service(BALANCER) | {"status": {"loadBalancer": {"ingress": [entry]}}}
     defaults.apply(SERVICES, tree)
-    found = validation.part(SERVICES, tree, tree | {"status": {}}, "status")
+    found = validation.validate_subresource(SERVICES, tree, tree | {"status": {}}, "status")
     assert [cause.field for cause in found] == expected
     plain = tree | {"spec": tree["spec"] | {"type": "ClusterIP"}}
-    errors = validation.part(SERVICES, plain, plain | {"status": {}}, "status")
+    errors = validation.validate_subresource(SERVICES, plain, plain | {"status": {}}, "status")
     assert [cause.field for cause in errors][:1] == ["status.loadBalancer.ingress"]
-    assert not validation.part(SERVICES, plain, tree, "status")
+    assert not validation.validate_subresource(SERVICES, plain, tree, "status")

@@ -1,4 +1,4 @@
-"""The finer rules of pods, and what may change in one."""
+"""Tests the less common pod validation rules, and which pod fields may be updated."""
 
 import copy
 
@@ -90,7 +90,7 @@ def exists(key):
         ),
     ],
 )
-def test_a_pod_is_refused(spec, field):
+def test_invalid_pod_spec_is_rejected_at_the_offending_field(spec, field):
     assert field in [cause.field for cause in validation.create(PODS, pod(**spec))]
 
 
@@ -120,12 +120,12 @@ def test_a_pod_is_refused(spec, field):
         ),
     ],
 )
-def test_a_container_is_refused(container, field):
+def test_invalid_container_is_rejected_at_the_offending_field(container, field):
     tree = pod(container, volumes=[{"name": "v"}])
     assert field in [cause.field for cause in validation.create(PODS, tree)]
 
 
-def test_what_is_fine():
+def test_pod_with_valid_sysctls_dns_config_and_spread_constraints_is_accepted():
     tree = pod(
         {"resizePolicy": [{"resourceName": "cpu", "restartPolicy": "NotRequired"}]},
         securityContext={
@@ -143,7 +143,7 @@ def test_what_is_fine():
 
 
 @pytest.mark.parametrize(
-    ("change", "fine"),
+    ("change", "allowed"),
     [
         ({"nodeSelector": {"a": "1", "b": "2"}}, True),
         ({"nodeSelector": {"a": "2"}}, False),
@@ -156,14 +156,14 @@ def test_what_is_fine():
         ({"hostname": "other"}, False),
     ],
 )
-def test_a_waiting_pod_may_only_get_choosier(change, fine):
+def test_pod_with_scheduling_gates_may_only_narrow_node_selection_or_remove_gates(change, allowed):
     old = pod(schedulingGates=[{"name": "g"}], nodeSelector={"a": "1"}, affinity=terms(exists("a")))
     new = copy.deepcopy(old)
     new["spec"].update(change)
-    assert (validation.update(PODS, new, old) == []) is fine
+    assert (validation.update(PODS, new, old) == []) is allowed
 
 
-def test_a_pod_that_waits_no_longer_stays():
+def test_node_selector_of_a_pod_without_scheduling_gates_is_immutable():
     old = pod(nodeSelector={"a": "1"})
     new = copy.deepcopy(old)
     new["spec"]["nodeSelector"]["b"] = "2"
@@ -171,14 +171,14 @@ def test_a_pod_that_waits_no_longer_stays():
     assert "may not change fields" in cause.message
 
 
-def test_headers_of_probes_have_names_that_servers_know():
+def test_http_probe_with_an_invalid_header_name_is_rejected():
     get = {"port": 80, "httpHeaders": [{"name": "X-Fine", "value": ""}, {"name": "a b", "value": "c"}]}
     (cause,) = validation.create(PODS, pod(container={"livenessProbe": {"httpGet": get}}))
     assert cause.field == f"{C}.livenessProbe.httpGet.httpHeaders"
     assert "a valid HTTP header must consist of" in cause.message
 
 
-def test_a_mirror_is_of_a_node():
+def test_mirror_pod_must_set_a_node_name():
     one = pod()
     one["metadata"]["annotations"] = {"kubernetes.io/config.mirror": "x"}
     (cause,) = validation.create(PODS, one)
@@ -188,7 +188,7 @@ def test_a_mirror_is_of_a_node():
 
 
 @pytest.mark.parametrize(
-    ("key", "profile", "why"),
+    ("key", "profile", "message"),
     [
         ("c", "runtime/default", ""),
         ("c", "localhost/mine", ""),
@@ -198,9 +198,9 @@ def test_a_mirror_is_of_a_node():
         ("c", "mine", 'Invalid value: "mine": invalid AppArmor profile name: "mine"'),
     ],
 )
-def test_apparmor_annotations_name_containers_and_profiles(key, profile, why):
+def test_apparmor_annotation_must_name_an_existing_container_and_a_valid_profile(key, profile, message):
     annotation = f"container.apparmor.security.beta.kubernetes.io/{key}"
     tree = pod(initContainers=[{"name": "i", "image": "x:1"}])
     tree["metadata"]["annotations"] = {annotation: profile}
     found = [(cause.field, cause.message) for cause in validation.create(PODS, tree)]
-    assert found == ([(f"metadata.annotations[{annotation}]", why)] if why else [])
+    assert found == ([(f"metadata.annotations[{annotation}]", message)] if message else [])

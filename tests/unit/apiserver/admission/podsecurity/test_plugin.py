@@ -1,20 +1,25 @@
-"""PodSecurity: every check as a table, and the Namespace's labels through the API."""
+"""Tests of the PodSecurity admission plugin.
+
+Tables cover the individual checks. The namespace labels are tested through the API.
+"""
 
 import pytest
 
 from edgekube.api.podsecurity.policy import Standard, policy_of, violations
 
-GOOD = {
+RESTRICTED_CONTEXT = {
     "allowPrivilegeEscalation": False,
     "capabilities": {"drop": ["ALL"]},
     "runAsNonRoot": True,
     "seccompProfile": {"type": "RuntimeDefault"},
 }
-BARE = (
-    'allowPrivilegeEscalation != false (container "c" must set securityContext.allowPrivilegeEscalation=false), '
+DEFAULT_POD_VIOLATIONS = (
+    'allowPrivilegeEscalation != false (container "c" must set '
+    "securityContext.allowPrivilegeEscalation=false), "
     'unrestricted capabilities (container "c" must set securityContext.capabilities.drop=["ALL"]), '
     'runAsNonRoot != true (pod or container "c" must set securityContext.runAsNonRoot=true), '
-    'seccompProfile (pod or container "c" must set securityContext.seccompProfile.type to "RuntimeDefault" or "Localhost")'
+    'seccompProfile (pod or container "c" must set securityContext.seccompProfile.type to '
+    '"RuntimeDefault" or "Localhost")'
 )
 
 
@@ -25,7 +30,7 @@ def spec(security=None, *, pod=None, container=None, **more):
     return {"containers": [one], "securityContext": pod or {}, **more}
 
 
-def found(level, tree, version="latest", **metadata):
+def violation_text(level, tree, version="latest", **metadata):
     return ", ".join(map(str, violations(Standard(level, version), metadata, tree)))
 
 
@@ -36,7 +41,10 @@ BASELINE = [
     (spec(container={"ports": [{"hostPort": 80}]}), 'hostPort (container "c" uses hostPort 80)'),
     (
         spec({"capabilities": {"add": ["NET_ADMIN", "CHOWN"]}}),
-        'non-default capabilities (container "c" must not include "NET_ADMIN" in securityContext.capabilities.add)',
+        (
+            'non-default capabilities (container "c" must not include "NET_ADMIN" in '
+            "securityContext.capabilities.add)"
+        ),
     ),
     (
         spec({"procMount": "Unmasked"}),
@@ -44,7 +52,10 @@ BASELINE = [
     ),
     (
         spec({"seLinuxOptions": {"type": "x", "user": "u"}}),
-        'seLinuxOptions (container "c" set forbidden securityContext.seLinuxOptions: type "x"; user may not be set)',
+        (
+            'seLinuxOptions (container "c" set forbidden securityContext.seLinuxOptions: '
+            'type "x"; user may not be set)'
+        ),
     ),
     (
         spec(pod={"seccompProfile": {"type": "Unconfined"}}),
@@ -66,54 +77,65 @@ BASELINE = [
 ]
 
 
-@pytest.mark.parametrize(("tree", "words"), BASELINE, ids=lambda value: str(value)[:24])
-def test_baseline(tree, words):
-    assert found("baseline", tree) == words
-    assert found("privileged", tree) == ""
+@pytest.mark.parametrize(("tree", "message"), BASELINE, ids=lambda value: str(value)[:24])
+def test_baseline_pod_security_level_reports_each_violation(tree, message):
+    assert violation_text("baseline", tree) == message
+    assert violation_text("privileged", tree) == ""
 
 
 RESTRICTED = [
-    (spec(), BARE),
-    (spec(GOOD), ""),
-    (spec({**GOOD, "runAsUser": 0}), 'runAsUser=0 (container "c" must not set runAsUser=0)'),
+    (spec(), DEFAULT_POD_VIOLATIONS),
+    (spec(RESTRICTED_CONTEXT), ""),
+    (spec({**RESTRICTED_CONTEXT, "runAsUser": 0}), 'runAsUser=0 (container "c" must not set runAsUser=0)'),
     (
-        spec({**GOOD, "runAsNonRoot": False}),
+        spec({**RESTRICTED_CONTEXT, "runAsNonRoot": False}),
         'runAsNonRoot != true (container "c" must not set securityContext.runAsNonRoot=false)',
     ),
     (
-        spec({**GOOD, "capabilities": {"drop": ["ALL"], "add": ["SYS_TIME", "NET_BIND_SERVICE"]}}),
-        'unrestricted capabilities (container "c" must not include "SYS_TIME" in securityContext.capabilities.add)',
+        spec(
+            {**RESTRICTED_CONTEXT, "capabilities": {"drop": ["ALL"], "add": ["SYS_TIME", "NET_BIND_SERVICE"]}}
+        ),
+        (
+            'unrestricted capabilities (container "c" must not include "SYS_TIME" in '
+            "securityContext.capabilities.add)"
+        ),
     ),
     (
-        spec(GOOD, volumes=[{"name": "v", "hostPath": {"path": "/"}}, {"name": "n", "nfs": {}}]),
+        spec(
+            RESTRICTED_CONTEXT, volumes=[{"name": "v", "hostPath": {"path": "/"}}, {"name": "n", "nfs": {}}]
+        ),
         'restricted volume types (volumes "v", "n" use restricted volume types "hostPath", "nfs")',
     ),
-    (spec(GOOD, volumes=[{"name": "v", "emptyDir": {}}]), ""),
+    (spec(RESTRICTED_CONTEXT, volumes=[{"name": "v", "emptyDir": {}}]), ""),
 ]
 
 
-@pytest.mark.parametrize(("tree", "words"), RESTRICTED, ids=lambda value: str(value)[:24])
-def test_restricted(tree, words):
-    assert found("restricted", tree) == words
+@pytest.mark.parametrize(("tree", "message"), RESTRICTED, ids=lambda value: str(value)[:24])
+def test_restricted_pod_security_level_reports_each_violation(tree, message):
+    assert violation_text("restricted", tree) == message
 
 
-def test_older_versions_ask_for_less():
-    assert "capabilities" not in found("restricted", spec(), "v1.21")
+def test_pod_security_checks_depend_on_the_policy_version():
+    assert "capabilities" not in violation_text("restricted", spec(), "v1.21")
     reserved = spec(pod={"sysctls": [{"name": "net.ipv4.ip_local_reserved_ports", "value": "1"}]})
-    assert found("baseline", reserved, "v1.26") == "forbidden sysctls (net.ipv4.ip_local_reserved_ports)"
-    assert found("baseline", reserved) == ""
+    assert (
+        violation_text("baseline", reserved, "v1.26")
+        == "forbidden sysctls (net.ipv4.ip_local_reserved_ports)"
+    )
+    assert violation_text("baseline", reserved) == ""
 
 
-def test_labels_nobody_can_read_are_the_strictest():
+def test_invalid_pod_security_enforce_label_falls_back_to_restricted():
     policy = policy_of({"pod-security.kubernetes.io/enforce": "wat"})
     assert str(policy.enforce) == "restricted:latest"
     assert policy.audit.level == "privileged"
 
 
-# --- through the API
+# ---- tests through the API ----
 
 
-async def space(api, name="safe", **labels):
+async def create_namespace(api, name="safe", **labels):
+    """Create a namespace with the given PodSecurity labels, and return its API path."""
     labels = {f"pod-security.kubernetes.io/{k.replace('_', '-')}": v for k, v in labels.items()}
     await api.post("/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
     await api.post(f"/api/v1/namespaces/{name}/serviceaccounts", {"metadata": {"name": "default"}})
@@ -124,24 +146,29 @@ def warnings(response):
     return [value for name, value in response.headers if name.lower() == "warning"]
 
 
-async def test_pods_are_refused(api, pod):
-    path = await space(api, enforce="restricted")
+async def test_pod_that_violates_the_enforced_pod_security_level_is_rejected(api, pod):
+    path = await create_namespace(api, enforce="restricted")
     status = await api.post(f"{path}/pods", pod("p"), code=403)
-    assert status["message"] == f'pods "p" is forbidden: violates PodSecurity "restricted:latest": {BARE}'
-    await api.post(f"{path}/pods", pod("p", **spec(GOOD)))
+    assert (
+        status["message"]
+        == f'pods "p" is forbidden: violates PodSecurity "restricted:latest": {DEFAULT_POD_VIOLATIONS}'
+    )
+    await api.post(f"{path}/pods", pod("p", **spec(RESTRICTED_CONTEXT)))
     assert (await api.get(f"{path}/pods"))["items"]
 
 
-async def test_workloads_are_only_warned_about(api, deployment):
-    path = (await space(api, enforce="restricted", warn="restricted")).replace("/api/v1", "/apis/apps/v1")
+async def test_deployment_that_violates_pod_security_gets_only_a_warning(api, deployment):
+    path = (await create_namespace(api, enforce="restricted", warn="restricted")).replace(
+        "/api/v1", "/apis/apps/v1"
+    )
     response = await api.send("POST", f"{path}/deployments", deployment("d"))
     assert response.code == 201
     (warning,) = warnings(response)
     assert 'would violate PodSecurity \\"restricted:latest\\": allowPrivilegeEscalation != false' in warning
 
 
-async def test_a_stricter_namespace_tells_about_its_pods(api, pod):
-    path = await space(api)
+async def test_stricter_pod_security_label_warns_about_existing_pods(api, pod):
+    path = await create_namespace(api)
     for name in ("a", "b"):
         await api.post(f"{path}/pods", pod(name))
     labels = {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}}
@@ -149,23 +176,24 @@ async def test_a_stricter_namespace_tells_about_its_pods(api, pod):
     assert response.code == 200
     first, second = warnings(response)
     assert (
-        'existing pods in namespace \\"safe\\" violate the new PodSecurity enforce level \\"restricted:latest\\"'
-        in first
+        'existing pods in namespace \\"safe\\" violate the new PodSecurity enforce level '
+        '\\"restricted:latest\\"' in first
     )
     assert "a (and 1 other pod): allowPrivilegeEscalation != false, unrestricted capabilities" in second
 
 
-async def test_labels_are_checked(api):
+async def test_namespace_with_invalid_pod_security_label_is_rejected(api):
     labels = {"pod-security.kubernetes.io/enforce": "wat"}
     body = {"metadata": {"name": "x", "labels": labels}}
     status = await api.post("/api/v1/namespaces", body, code=422)
     assert status["message"] == (
-        'Namespace "x" is invalid: metadata.labels[pod-security.kubernetes.io/enforce]: Invalid value: "wat": '
+        'Namespace "x" is invalid: metadata.labels[pod-security.kubernetes.io/enforce]: '
+        'Invalid value: "wat": '
         "must be one of privileged, baseline, restricted"
     )
 
 
-INLINE = {
+INLINE_VOLUMES = {
     "media": {"nfs": {"server": "nas.lan", "path": "/media/films"}},
     "backup": {"nfs": {"server": "nas.lan", "path": "/backup"}},
     "around": {"nfs": {"server": "nas.lan", "path": "/media/../backup"}},
@@ -174,20 +202,20 @@ INLINE = {
 }
 
 
-@pytest.mark.attack("pod", "has the node mount the NAS")
+@pytest.mark.attack("pod", "mounts network storage that its namespace may not use")
 @pytest.mark.parametrize(
     ("level", "patterns", "allowed"),
     [
-        ("privileged", None, INLINE),
+        ("privileged", None, INLINE_VOLUMES),
         ("privileged", "", ()),
         ("baseline", None, ("media", "backup", "own")),
         ("baseline", "nfs://*.lan/media/*, iscsi://nas.lan", ("media", "disk")),
     ],
 )
-async def test_a_namespace_says_what_nodes_mount_for_its_pods(api, pod, level, patterns, allowed):
-    path = await space(api, enforce=level)
+async def test_namespace_annotation_limits_inline_nfs_and_iscsi_volumes(api, pod, level, patterns, allowed):
+    path = await create_namespace(api, enforce=level)
     patch = {"metadata": {"annotations": {"edgekube.io/inline-volumes": patterns}}}
     await api.send("PATCH", path, patch, content_type="application/merge-patch+json")
-    for name, source in INLINE.items():
-        made = pod(name, volumes=[{"name": "v", **source}])
-        await api.post(f"{path}/pods", made, code=201 if name in allowed else 403)
+    for name, source in INLINE_VOLUMES.items():
+        manifest = pod(name, volumes=[{"name": "v", **source}])
+        await api.post(f"{path}/pods", manifest, code=201 if name in allowed else 403)

@@ -1,4 +1,4 @@
-"""MutatingAdmissionPolicies: configurations and patches in CEL change what is written."""
+"""Tests of MutatingAdmissionPolicies, which modify objects with apply configurations and JSON patches."""
 
 import pytest
 
@@ -20,39 +20,44 @@ def json_patch(expression):
     return {"patchType": "JSONPatch", "jsonPatch": {"expression": expression}}
 
 
-async def test_a_configuration_is_applied(api):
+async def test_mutating_admission_policy_changes_objects_on_create_and_update(api):
     await bound(
         api,
         policy("p", apply("Object{metadata: Object.metadata{labels: {'by': request.userInfo.username}}}")),
     )
-    made = await api.post(MAPS, config(a="1"))
-    assert made["metadata"]["labels"] == {"by": "admin"}
-    assert made["data"] == {"a": "1"}
-    made["metadata"]["labels"] = {"own": "x"}
-    assert (await api.put(f"{MAPS}/c", made))["metadata"]["labels"] == {"own": "x", "by": "admin"}
+    created = await api.post(MAPS, config(a="1"))
+    assert created["metadata"]["labels"] == {"by": "admin"}
+    assert created["data"] == {"a": "1"}
+    created["metadata"]["labels"] = {"own": "x"}
+    assert (await api.put(f"{MAPS}/c", created))["metadata"]["labels"] == {"own": "x", "by": "admin"}
     await api.delete(f"{MAPS}/c")
 
 
-async def test_lists_with_keys_are_merged(api, account, pod):
+async def test_mutating_admission_policy_merges_list_items_by_their_key(api, account, pod):
     sidecar = """
         Object{spec: Object.spec{initContainers: [
             Object.spec.initContainers{name: "mesh", image: "localhost/mesh:1", restartPolicy: "Always"}
         ]}}"""
     conditions = [{"name": "once", "expression": "!has(object.spec.initContainers)"}]
-    image = "Object{spec: Object.spec{containers: object.spec.containers.map(c, Object.spec.containers{name: c.name, image: c.image + '-slim'})}}"
+    image = (
+        "Object{spec: Object.spec{containers: object.spec.containers.map(c, "
+        "Object.spec.containers{name: c.name, image: c.image + '-slim'})}}"
+    )
     await bound(
         api,
         policy("p", apply(sidecar), apply(image), resource="pods", matchConditions=conditions),
     )
-    made = (await api.post(PODS, pod("a")))["spec"]
-    assert [(c["name"], c["image"], c["restartPolicy"]) for c in made["initContainers"]] == [
+    created = (await api.post(PODS, pod("a")))["spec"]
+    assert [(c["name"], c["image"], c["restartPolicy"]) for c in created["initContainers"]] == [
         ("mesh", "localhost/mesh:1", "Always")
     ]
-    assert made["initContainers"][0]["imagePullPolicy"] == "IfNotPresent", "it is defaulted"
-    assert [(c["name"], c["image"]) for c in made["containers"]] == [("c", "localhost/x:1-slim")]
+    assert created["initContainers"][0]["imagePullPolicy"] == "IfNotPresent", (
+        "the added container should get default values"
+    )
+    assert [(c["name"], c["image"]) for c in created["containers"]] == [("c", "localhost/x:1-slim")]
 
 
-async def test_a_patch_is_applied(api):
+async def test_mutating_policy_applies_a_json_patch(api):
     patch = """
         has(object.metadata.labels) ? [] : [
             JSONPatch{op: "add", path: "/metadata/labels", value: {}},
@@ -64,14 +69,14 @@ async def test_a_patch_is_applied(api):
     assert (await api.post(MAPS, own))["metadata"]["labels"] == {"x": "y"}
 
 
-async def test_policies_run_in_order_and_again_when_they_want(api):
+async def test_mutating_policies_run_in_order_and_are_reinvoked_if_needed(api):
     count = "Object{data: {'n': string(size(object.data))}}"
     await bound(api, policy("a", apply(count), reinvocationPolicy="IfNeeded"))
     await bound(api, policy("b", apply("Object{data: {'more': 'x'}}")))
     assert (await api.post(MAPS, config(k="1")))["data"] == {"k": "1", "n": "3", "more": "x"}
 
 
-async def test_variables_and_parameters(api):
+async def test_mutating_policy_can_use_variables_and_parameters(api):
     await api.post(MAPS, config("limits", tier="gold"))
     tree = policy(
         "p",
@@ -93,7 +98,7 @@ async def test_variables_and_parameters(api):
         (json_patch("[JSONPatch{op: 'remove', path: '/nothing'}]"), "resulted in error"),
     ],
 )
-async def test_what_fails_counts_as_the_policy_says(api, mutation, message):
+async def test_mutating_admission_policy_error_is_handled_according_to_failure_policy(api, mutation, message):
     await bound(api, policy("p", mutation))
     status = await api.post(MAPS, config(), 422)
     assert "MutatingAdmissionPolicy 'p' with binding 'p' denied request" in status["message"]
@@ -102,7 +107,7 @@ async def test_what_fails_counts_as_the_policy_says(api, mutation, message):
     await api.post(MAPS, config())
 
 
-async def test_atomic_lists_cannot_be_merged_into(api, account, pod):
+async def test_mutating_policy_apply_configuration_may_not_change_atomic_lists(api, account, pod):
     await bound(api, policy("p", apply("Object{spec: Object.spec{tolerations: []}}"), resource="pods"))
     status = await api.post(PODS, pod("a"), 422)
     assert "may not mutate atomic arrays, maps or structs: .spec.tolerations" in status["message"]
@@ -119,23 +124,23 @@ async def test_atomic_lists_cannot_be_merged_into(api, account, pod):
         ({"matchConstraints": {}}, "spec.matchConstraints.resourceRules"),
     ],
 )
-async def test_policies_that_cannot_be(api, change, field):
+async def test_invalid_mutating_admission_policy_is_rejected(api, change, field):
     tree = policy("p", apply("Object{}"))
     tree["spec"] |= change
     status = await api.post(POLICIES, tree, 422)
     assert field in {cause["field"] for cause in status["details"]["causes"]}
 
 
-async def test_columns(api):
+async def test_mutating_policy_and_binding_tables_have_the_expected_columns(api):
     await bound(api, policy("p", apply("Object{}")))
     table = "application/json;as=Table;v=v1;g=meta.k8s.io"
-    found = await api.get(POLICIES, accept=table)
-    assert [column["name"] for column in found["columnDefinitions"]] == [
+    result = await api.get(POLICIES, accept=table)
+    assert [column["name"] for column in result["columnDefinitions"]] == [
         "Name",
         "Mutations",
         "ParamKind",
         "Age",
     ]
-    assert found["rows"][0]["cells"][:3] == ["p", 1, "<unset>"]
-    found = await api.get(BINDINGS, accept=table)
-    assert found["rows"][0]["cells"][:3] == ["p", "p", "<unset>"]
+    assert result["rows"][0]["cells"][:3] == ["p", 1, "<unset>"]
+    result = await api.get(BINDINGS, accept=table)
+    assert result["rows"][0]["cells"][:3] == ["p", "p", "<unset>"]

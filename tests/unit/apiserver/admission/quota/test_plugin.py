@@ -1,4 +1,4 @@
-"""ResourceQuota through the API: charging, refusing, refunding, and never too much."""
+"""Tests of ResourceQuota admission through the API: charging usage, rejecting requests and refunding."""
 
 import asyncio
 
@@ -8,16 +8,19 @@ NS = "/api/v1/namespaces/default"
 PODS = f"{NS}/pods"
 
 
-async def limited(api, name="q", used=None, **hard):
-    """Make a quota whose status a controller has filled."""
+async def create_quota(api, name="q", used=None, **hard):
+    """Create a ResourceQuota with the status that the quota controller would write.
+
+    In keyword arguments, a double underscore stands for a dot in the resource name.
+    """
     hard = {key.replace("__", "."): amount for key, amount in hard.items()}
-    await restricted(api, name, {"hard": hard}, used or dict.fromkeys(hard, "0"))
+    await create_quota_from_spec(api, name, {"hard": hard}, used or dict.fromkeys(hard, "0"))
 
 
-async def restricted(api, name, spec, used):
-    made = await api.post(f"{NS}/resourcequotas", {"metadata": {"name": name}, "spec": spec})
-    made["status"] = {"hard": spec["hard"], "used": used}
-    await api.put(f"{NS}/resourcequotas/{name}/status", made)
+async def create_quota_from_spec(api, name, spec, used):
+    created = await api.post(f"{NS}/resourcequotas", {"metadata": {"name": name}, "spec": spec})
+    created["status"] = {"hard": spec["hard"], "used": used}
+    await api.put(f"{NS}/resourcequotas/{name}/status", created)
 
 
 async def used(api, name="q"):
@@ -28,8 +31,8 @@ def containers(**resources):
     return [{"name": "c", "image": "localhost/x:1", "resources": resources}]
 
 
-async def test_a_hundred_writers_never_exceed(api, account, pod):
-    await limited(api, pods="17")
+async def test_resource_quota_is_never_exceeded_by_100_concurrent_creates(api, account, pod):
+    await create_quota(api, pods="17")
     responses = await asyncio.gather(*(api.send("POST", PODS, pod(f"p{n}")) for n in range(100)))
     codes = [response.code for response in responses]
     assert codes.count(201) == 17
@@ -38,24 +41,24 @@ async def test_a_hundred_writers_never_exceed(api, account, pod):
     assert (await used(api))["pods"] == "17"
 
 
-async def test_the_words_when_it_is_exceeded(api, account, pod):
-    await limited(api, pods="2", used={"pods": "2"})
+async def test_exceeded_quota_error_lists_requested_used_and_limited_amounts(api, account, pod):
+    await create_quota(api, pods="2", used={"pods": "2"})
     status = await api.post(PODS, pod("p"), code=403)
     assert status["message"] == (
         'pods "p" is forbidden: exceeded quota: q, requested: pods=1, used: pods=2, limited: pods=2'
     )
 
 
-async def test_what_must_be_specified(api, account, pod):
-    await limited(api, limits__cpu="2", requests__memory="1Gi")
+async def test_pod_must_specify_the_resources_that_a_quota_limits(api, account, pod):
+    await create_quota(api, limits__cpu="2", requests__memory="1Gi")
     status = await api.post(PODS, pod("p"), code=403)
     assert status["message"] == (
         'pods "p" is forbidden: failed quota: q: must specify limits.cpu for: c; requests.memory for: c'
     )
 
 
-async def test_compute_is_charged_in_its_own_form(api, account, pod):
-    await limited(api, requests__cpu="1", limits__memory="2Gi")
+async def test_quota_tracks_cpu_and_memory_usage_in_canonical_units(api, account, pod):
+    await create_quota(api, requests__cpu="1", limits__memory="2Gi")
     resources = {"requests": {"cpu": "300m"}, "limits": {"memory": "512Mi"}}
     await api.post(PODS, pod("a", containers=containers(**resources)))
     await api.post(PODS, pod("b", containers=containers(**resources)))
@@ -63,13 +66,14 @@ async def test_compute_is_charged_in_its_own_form(api, account, pod):
     big = {"requests": {"cpu": "500m"}, "limits": {"memory": "2Gi"}}
     status = await api.post(PODS, pod("c", containers=containers(**big)), code=403)
     assert status["message"].endswith(
-        "exceeded quota: q, requested: limits.memory=2Gi,requests.cpu=500m, used: limits.memory=1Gi,requests.cpu=600m, "
+        "exceeded quota: q, requested: limits.memory=2Gi,requests.cpu=500m, "
+        "used: limits.memory=1Gi,requests.cpu=600m, "
         "limited: limits.memory=2Gi,requests.cpu=1"
     )
 
 
-async def test_a_write_that_fails_is_given_back(api, account, pod):
-    await limited(api, pods="2")
+async def test_failed_or_dry_run_create_does_not_consume_quota(api, account, pod):
+    await create_quota(api, pods="2")
     await api.post(PODS, pod("a"))
     for _ in range(3):
         await api.post(PODS, pod("a"), code=409)
@@ -79,16 +83,16 @@ async def test_a_write_that_fails_is_given_back(api, account, pod):
     await api.post(PODS, pod("c"), code=403)
 
 
-async def test_two_quotas_are_charged_together_or_not_at_all(api, account, pod):
-    await limited(api, "wide", pods="10")
-    await limited(api, "narrow", pods="1")
+async def test_no_quota_is_charged_when_one_of_two_quotas_is_exceeded(api, account, pod):
+    await create_quota(api, "wide", pods="10")
+    await create_quota(api, "narrow", pods="1")
     await api.post(PODS, pod("a"))
     status = await api.post(PODS, pod("b"), code=403)
     assert "exceeded quota: narrow" in status["message"]
     assert await used(api, "wide") == {"pods": "1"}
 
 
-async def test_without_status_it_limits_nothing_yet(api, account, pod):
+async def test_quota_without_status_is_not_enforced(api, account, pod):
     body = {"metadata": {"name": "q"}, "spec": {"hard": {"pods": "0"}}}
     await api.post(f"{NS}/resourcequotas", body)
     await api.post(PODS, pod("a"))
@@ -121,14 +125,14 @@ async def test_without_status_it_limits_nothing_yet(api, account, pod):
         ),
     ],
 )
-async def test_scopes(api, account, pod, spec, counted):
-    await restricted(api, "q", {"hard": {"pods": "5"}, **spec}, {"pods": "0"})
+async def test_scoped_quota_counts_only_matching_pods(api, account, pod, spec, counted):
+    await create_quota_from_spec(api, "q", {"hard": {"pods": "5"}, **spec}, {"pods": "0"})
     await api.post(PODS, pod("a"))
     assert await used(api) == {"pods": str(int(counted))}
 
 
-async def test_services_and_anything_by_number(api, config_map):
-    await limited(
+async def test_quota_limits_services_node_ports_and_object_counts(api, config_map):
+    await create_quota(
         api,
         services="5",
         services__nodeports="2",
@@ -137,8 +141,8 @@ async def test_services_and_anything_by_number(api, config_map):
     ports = [{"name": "a", "port": 1}, {"name": "b", "port": 2}]
     service = {"metadata": {"name": "s"}, "spec": {"type": "NodePort", "ports": ports}}
     await api.post(f"{NS}/services", service)
-    found = await used(api)
-    assert (found["services"], found["services.nodeports"]) == ("1", "2")
+    usage = await used(api)
+    assert (usage["services"], usage["services.nodeports"]) == ("1", "2")
     balanced = {"metadata": {"name": "t"}, "spec": {"type": "LoadBalancer", "ports": ports}}
     status = await api.post(f"{NS}/services", balanced, code=403)
     assert "requested: services.nodeports=2, used: services.nodeports=2" in status["message"]
@@ -150,8 +154,8 @@ async def test_services_and_anything_by_number(api, config_map):
     )
 
 
-async def test_a_service_that_grows_pays_the_difference(api):
-    await limited(api, services__nodeports="1", services="9")
+async def test_service_update_is_charged_only_for_additional_quota_usage(api):
+    await create_quota(api, services__nodeports="1", services="9")
     service = {"metadata": {"name": "s"}, "spec": {"type": "ClusterIP", "ports": [{"port": 1}]}}
     await api.post(f"{NS}/services", service)
     await api.patch(f"{NS}/services/s", {"spec": {"type": "NodePort"}})
@@ -160,9 +164,9 @@ async def test_a_service_that_grows_pays_the_difference(api):
     assert "exceeded quota" in (await api.patch(f"{NS}/services/s", more, code=403))["message"]
 
 
-async def test_claims_by_class(api):
+async def test_quota_limits_storage_requests_per_storage_class(api):
     gold = "gold.storageclass.storage.k8s.io/requests.storage"
-    await limited(api, requests__storage="10Gi", **{gold.replace(".", "__"): "2Gi"})
+    await create_quota(api, requests__storage="10Gi", **{gold.replace(".", "__"): "2Gi"})
 
     def claim(name, size, storage_class):
         spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}}
@@ -176,16 +180,16 @@ async def test_claims_by_class(api):
     assert f"requested: {gold}=2Gi, used: {gold}=1Gi, limited: {gold}=2Gi" in status["message"]
 
 
-async def test_a_resized_pod_pays_the_difference(api, account, pod):
-    await limited(api, requests__cpu="1")
+async def test_pod_resize_is_charged_only_for_additional_quota_usage(api, account, pod):
+    await create_quota(api, requests__cpu="1")
     small = containers(requests={"cpu": "300m"})
     await api.post(PODS, pod("a", containers=small))
 
-    def wish(cpu):
+    def resize_patch(cpu):
         return {"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]}}
 
     more = {"kind": "strategic-merge-patch+json"}
-    await api.patch(f"{PODS}/a/resize", wish("500m"), **more)
+    await api.patch(f"{PODS}/a/resize", resize_patch("500m"), **more)
     assert await used(api) == {"requests.cpu": "500m"}
-    status = await api.patch(f"{PODS}/a/resize", wish("2"), code=403, **more)
+    status = await api.patch(f"{PODS}/a/resize", resize_patch("2"), code=403, **more)
     assert "exceeded quota: q, requested: requests.cpu=1500m, used: requests.cpu=500m" in status["message"]

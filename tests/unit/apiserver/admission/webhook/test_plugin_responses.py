@@ -1,4 +1,4 @@
-"""What webhooks and policies may answer, change and ask for, and what is held against them."""
+"""Tests of what webhooks and admission policies may change, and of how invalid responses are handled."""
 
 import base64
 import copy
@@ -26,16 +26,16 @@ DEPLOYMENT = {
 }
 
 
-def of(*resources):
+def rules_for(*resources):
     return [{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": list(resources)}]
 
 
-def patched(text):
+def patch_response(text):
     return {"allowed": True, "patchType": "JSONPatch", "patch": base64.b64encode(text).decode()}
 
 
-async def changing(api, judge, *operations, **more):
-    await register(api, "Mutating", "m", judge.hook("/m", change(*operations), **more))
+async def register_mutating_webhook(api, webhooks, *operations, **more):
+    await register(api, "Mutating", "m", webhooks.hook("/m", change(*operations), **more))
 
 
 def op(path, value):
@@ -46,35 +46,39 @@ def policy(**spec):
     return {**copy.deepcopy(POLICY), "spec": {**copy.deepcopy(POLICY["spec"]), **spec}}
 
 
-async def test_a_change_of_the_spec_by_a_webhook_counts_as_a_generation(api, judge):
+async def test_spec_change_by_a_webhook_increments_the_generation(api, webhooks):
     await api.post(DEPLOYMENTS, DEPLOYMENT)
-    await changing(api, judge, op("/spec/replicas", 3), rules=of("deployments"))
+    await register_mutating_webhook(api, webhooks, op("/spec/replicas", 3), rules=rules_for("deployments"))
     changed = await api.patch(f"{DEPLOYMENTS}/d", {"metadata": {"labels": {"x": "y"}}})
     assert (changed["spec"]["replicas"], changed["metadata"]["generation"]) == (3, 2)
 
 
-async def test_the_status_is_not_for_webhooks_of_the_object(api, judge):
-    await changing(api, judge, op("/status", {"replicas": 9}), rules=of("deployments"))
-    made = await api.post(DEPLOYMENTS, DEPLOYMENT)
+async def test_mutating_webhook_cannot_set_status_outside_the_status_subresource(api, webhooks):
+    await register_mutating_webhook(
+        api, webhooks, op("/status", {"replicas": 9}), rules=rules_for("deployments")
+    )
+    created = await api.post(DEPLOYMENTS, DEPLOYMENT)
     changed = await api.patch(f"{DEPLOYMENTS}/d", {"metadata": {"labels": {"x": "y"}}})
-    assert [(tree.get("status") or {}).get("replicas") for tree in (made, changed)] == [None, None]
+    assert [(tree.get("status") or {}).get("replicas") for tree in (created, changed)] == [None, None]
 
 
-async def test_an_object_stays_in_its_namespace(api, judge):
-    await changing(api, judge, op("/metadata/namespace", "kube-system"))
+async def test_webhook_cannot_change_the_namespace_of_an_object(api, webhooks):
+    await register_mutating_webhook(api, webhooks, op("/metadata/namespace", "kube-system"))
     status = await api.post(MAPS, config(), 400)
     assert "does not match the namespace sent on the request" in status["message"]
 
 
-async def test_the_server_names_the_uid(api, judge):
-    await changing(api, judge, op("/metadata/uid", "123"))
+async def test_webhook_cannot_set_the_uid_of_a_new_object(api, webhooks):
+    await register_mutating_webhook(api, webhooks, op("/metadata/uid", "123"))
     assert (await api.post(MAPS, config()))["metadata"]["uid"] != "123"
 
 
-async def test_a_webhook_may_supply_what_is_missing(api, judge):
+async def test_mutating_webhook_can_add_a_missing_required_field(api, webhooks):
     account = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}}
     await api.post("/api/v1/namespaces/default/serviceaccounts", account)
-    await changing(api, judge, op("/spec/containers/0/name", "c"), rules=of("pods"))
+    await register_mutating_webhook(
+        api, webhooks, op("/spec/containers/0/name", "c"), rules=rules_for("pods")
+    )
     pod = {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -84,48 +88,48 @@ async def test_a_webhook_may_supply_what_is_missing(api, judge):
     assert (await api.post("/api/v1/namespaces/default/pods", pod))["spec"]["containers"][0]["name"] == "c"
 
 
-async def test_long_answers_are_read_whole(api, judge):
-    await changing(api, judge, put("big", "x" * 400_000))
+async def test_large_webhook_response_is_read_completely(api, webhooks):
+    await register_mutating_webhook(api, webhooks, put("big", "x" * 400_000))
     assert len((await api.post(MAPS, config(a="1")))["data"]["big"]) == 400_000
 
 
-async def test_redirects_are_not_followed(api, judge):
-    async def elsewhere(_wish):
-        raise web.HTTPTemporaryRedirect(f"{judge.url}/other")
+async def test_webhook_redirects_are_not_followed(api, webhooks):
+    async def redirect(_review):
+        raise web.HTTPTemporaryRedirect(f"{webhooks.url}/other")
 
-    judge.answers["/other"] = allow
-    await register(api, "Validating", "v", judge.hook("/v", elsewhere))
+    webhooks.handlers["/other"] = allow
+    await register(api, "Validating", "v", webhooks.hook("/v", redirect))
     await api.post(MAPS, config(), 500)
-    assert [path for path, _ in judge.asked] == ["/v"]
+    assert [path for path, _ in webhooks.requests] == ["/v"]
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         {"allowed": True, "warnings": 5},
         {"allowed": True, "patch": 5, "patchType": "JSONPatch"},
         {"allowed": False, "status": "x"},
         {"allowed": "false", "status": 1},
-        patched(b'[{"op":"replace","path":"","value":{}}]'),
-        patched(b'[{"op":"replace","path":"/metadata","value":null}]'),
-        patched(b'[{"op":"replace","path":"/data","value":7}]'),
+        patch_response(b'[{"op":"replace","path":"","value":{}}]'),
+        patch_response(b'[{"op":"replace","path":"/metadata","value":null}]'),
+        patch_response(b'[{"op":"replace","path":"/data","value":7}]'),
     ],
 )
-async def test_nonsense_names_the_webhook(api, judge, answer):
-    await register(api, "Mutating", "m", judge.hook("/m", lambda _wish: answer))
+async def test_error_for_invalid_webhook_response_names_the_webhook(api, webhooks, response):
+    await register(api, "Mutating", "m", webhooks.hook("/m", lambda _review: response))
     status = await api.post(MAPS, config(a="1"), 500)
     assert "m.example.com" in status["message"]
 
 
-async def test_a_dry_run_in_the_body_of_a_delete_is_one(api, judge):
+async def test_dry_run_in_delete_options_is_passed_to_the_webhook(api, webhooks):
     await api.post(MAPS, config())
-    await register(api, "Validating", "v", judge.hook("/v", allow))
+    await register(api, "Validating", "v", webhooks.hook("/v", allow))
     await api.delete(f"{MAPS}/c", {"kind": "DeleteOptions", "apiVersion": "v1", "dryRun": ["All"]})
-    assert [wish["dryRun"] for _, wish in judge.asked] == [True]
+    assert [review["dryRun"] for _, review in webhooks.requests] == [True]
 
 
-async def test_match_conditions_that_cannot_be_compiled_are_refused(api, judge):
-    hook = judge.hook("/v", allow, matchConditions=[{"name": "x", "expression": "object.(("}])
+async def test_webhook_with_invalid_match_condition_expression_is_rejected(api, webhooks):
+    hook = webhooks.hook("/v", allow, matchConditions=[{"name": "x", "expression": "object.(("}])
     tree = {
         "apiVersion": "admissionregistration.k8s.io/v1",
         "kind": "ValidatingWebhookConfiguration",
@@ -157,12 +161,12 @@ async def test_match_conditions_that_cannot_be_compiled_are_refused(api, judge):
         ),
     ],
 )
-async def test_policies_that_cannot_be_compiled_are_refused(api, spec, field):
+async def test_validating_policy_with_invalid_cel_expression_is_rejected(api, spec, field):
     status = await api.post(f"{CONFIGS}/validatingadmissionpolicies", policy(**spec), 422)
     assert [cause["field"] for cause in status["details"]["causes"]] == [field]
 
 
-async def test_a_policy_for_named_objects(api):
+async def test_validating_policy_with_resource_names_applies_only_to_those_objects(api):
     constraints = copy.deepcopy(POLICY["spec"]["matchConstraints"])
     constraints["resourceRules"][0]["resourceNames"] = ["only"]
     only = policy(matchConstraints=constraints, validations=[{"expression": "false"}])
@@ -171,7 +175,7 @@ async def test_a_policy_for_named_objects(api):
     await api.post(MAPS, config("only"), 422)
 
 
-async def test_a_variable_fails_only_where_it_is_used(api):
+async def test_failing_admission_policy_variable_causes_an_error_only_when_it_is_used(api):
     variables = [{"name": "bad", "expression": "object.nope.x"}, *POLICY["spec"]["variables"]]
     await bind(api, policy(variables=variables), binding("Deny"))
     await api.post(MAPS, config(a="1"))

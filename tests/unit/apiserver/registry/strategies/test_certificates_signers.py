@@ -1,4 +1,4 @@
-"""What ClusterTrustBundles and PodCertificateRequests may hold, and who may speak for a signer."""
+"""Tests of validation and signer permissions for ClusterTrustBundles and PodCertificateRequests."""
 
 import pytest
 
@@ -36,7 +36,7 @@ async def signers(api):
     await api.get(f"{RBAC}/clusterrolebindings")
 
 
-async def test_a_bundle_has_authorities_that_its_signer_attests(api):
+async def test_cluster_trust_bundle_requires_ca_certificates_and_the_attest_permission(api):
     def bundle(pem, name="a.io:b:1", signer=SIGNER):
         return {"metadata": {"name": name}, "spec": {"signerName": signer, "trustBundle": pem}}
 
@@ -56,7 +56,7 @@ async def test_a_bundle_has_authorities_that_its_signer_attests(api):
     assert len((await api.get(f"{BUNDLES}?fieldSelector=spec.signerName={SIGNER}"))["items"]) == 1
 
 
-async def test_a_request_is_answered_once_by_its_signer_for_its_key(api):
+async def test_pod_certificate_is_issued_once_by_its_signer_and_must_match_the_request(api):
     stub, another = (pod_pki.new_request(kind)[1] for kind in ("ECDSAP384", "ED25519"))
     spec = {f"{whose}{what}": "x" for whose in ("pod", "node", "serviceAccount") for what in ("Name", "UID")}
     for request, code in (("AAAA", 422), (stub, 201)):

@@ -1,4 +1,4 @@
-"""Leases across a crash of the server: holders stay, renewals and heartbeats cost no write."""
+"""Tests that Lease holders survive a server crash, and that renewals are not written to disk."""
 
 import shutil
 
@@ -22,7 +22,10 @@ def lease(holder, *, second=0, transitions=0):
 
 @pytest.fixture
 async def crash(make_server, start, tmp_path):
-    """`async with crash()` runs a server on the files as the one before it left them, which never closed them."""
+    """Yield a function that starts a server as if the previous one had crashed.
+
+    Each `async with crash()` uses a copy of the database files, which the previous server never closed.
+    """
     stores = []
 
     def restart():
@@ -45,33 +48,33 @@ async def namespaces(api):
         await api.post("/api/v1/namespaces", {"metadata": {"name": name}})
 
 
-async def test_a_crash_frees_no_lease(crash):
+async def test_lease_keeps_its_holder_after_a_server_crash(crash):
     async with crash() as api:
         await namespaces(api)
         await api.post(ELECTION, lease("a"))
         await api.patch(f"{ELECTION}/operator", {"spec": {"holderIdentity": "b", "leaseTransitions": 1}})
         last = await api.patch(f"{ELECTION}/operator", {"spec": {"renewTime": RENEWED.format(9)}})
-        async with crash() as again:
-            found = await again.get(f"{ELECTION}/operator")
+        async with crash() as restarted:
+            found = await restarted.get(f"{ELECTION}/operator")
             assert (found["spec"]["holderIdentity"], found["spec"]["leaseTransitions"]) == ("b", 1)
-            # Some candidates compare it with their clock: it must not look like one that expired.
+            # Some candidates compare renewTime with their own clock, so the Lease must not look expired.
             assert found["spec"]["renewTime"] > last["spec"]["renewTime"]
-            await again.put(f"{ELECTION}/operator", last, code=409)
-            await again.delete(f"{ELECTION}/operator")
+            await restarted.put(f"{ELECTION}/operator", last, code=409)
+            await restarted.delete(f"{ELECTION}/operator")
             async with crash() as third:
                 await third.get(f"{ELECTION}/operator", code=404)
 
 
-async def test_renewals_and_heartbeats_are_not_written(crash, tmp_path):
+async def test_lease_renewals_and_node_heartbeats_are_not_written_to_disk(crash, tmp_path):
     async with crash() as api:
         await namespaces(api)
-        made = await api.post(ELECTION, lease("a"))
+        created = await api.post(ELECTION, lease("a"))
         await api.post(HEARTBEATS, lease("node"))
         await api.patch(f"{ELECTION}/operator", {"spec": {"renewTime": RENEWED.format(9)}})
         await api.replace(f"{HEARTBEATS}/operator", lease("node", second=9))
         shutil.copytree(tmp_path / "0", tmp_path / "copy")
     written = open_store(f"sqlite:///{tmp_path}/copy/db")
     stored = await written.get(path_of(LEASE, Key("default", "operator")))
-    assert str(stored.revision) == made["metadata"]["resourceVersion"]
+    assert str(stored.revision) == created["metadata"]["resourceVersion"]
     assert await written.get(path_of(LEASE, Key("kube-node-lease", "operator"))) is None
     await written.close()

@@ -1,4 +1,4 @@
-"""Workloads as the API server fills, refuses and shows them."""
+"""Tests of defaulting, validation and table output for workload kinds."""
 
 import msgspec
 import pytest
@@ -7,7 +7,7 @@ from edgekube.api.scheme import Scheme
 
 LABELS = {"app": "a"}
 TEMPLATE = {"metadata": {"labels": LABELS}, "spec": {"containers": [{"name": "c", "image": "localhost/x:1"}]}}
-ONCE = {"spec": {**TEMPLATE["spec"], "restartPolicy": "Never"}}
+JOB_TEMPLATE = {"spec": {**TEMPLATE["spec"], "restartPolicy": "Never"}}
 SELECTED = {"selector": {"matchLabels": LABELS}, "template": TEMPLATE}
 KINDS = {
     ("apps/v1", "ReplicaSet"): SELECTED,
@@ -15,8 +15,8 @@ KINDS = {
     ("apps/v1", "StatefulSet"): {**SELECTED, "serviceName": "a"},
     ("apps/v1", "DaemonSet"): SELECTED,
     ("v1", "ReplicationController"): {"template": TEMPLATE},
-    ("batch/v1", "Job"): {"template": ONCE},
-    ("batch/v1", "CronJob"): {"schedule": "*/5 * * * *", "jobTemplate": {"spec": {"template": ONCE}}},
+    ("batch/v1", "Job"): {"template": JOB_TEMPLATE},
+    ("batch/v1", "CronJob"): {"schedule": "*/5 * * * *", "jobTemplate": {"spec": {"template": JOB_TEMPLATE}}},
     ("autoscaling/v2", "HorizontalPodAutoscaler"): {
         "maxReplicas": 3,
         "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"},
@@ -29,39 +29,42 @@ WIDE = "application/json;as=Table;v=v1;g=meta.k8s.io"
 JOBS = "/apis/batch/v1/namespaces/default/jobs"
 
 
-def row_of(kind):
+def resource_of(kind):
     return Scheme().by_kind(*kind)
 
 
-def made(kind, name="a", **more):
-    api_version, word = kind
+def manifest(kind, name="a", **more):
+    api_version, kind_name = kind
     return {
         "apiVersion": api_version,
-        "kind": word,
+        "kind": kind_name,
         "metadata": {"name": name},
         "spec": {**KINDS[kind], **more},
     }
 
 
-async def shown(api, kind):
-    table = msgspec.json.decode((await api.send("GET", row_of(kind).path("default", "a"), accept=WIDE)).body)
+async def table_row(api, kind):
+    """Return the table row of the object named "a", keyed by column name."""
+    table = msgspec.json.decode(
+        (await api.send("GET", resource_of(kind).path("default", "a"), accept=WIDE)).body
+    )
     names = [c["name"] for c in table["columnDefinitions"]]
     (row,) = table["rows"]
     return dict(zip(names, row["cells"], strict=True))
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind[1])
-async def test_what_is_made_can_be_read_and_changes_nothing_twice(api, kind):
-    path = row_of(kind).path("default")
-    first = await api.post(path, made(kind))
-    msgspec.convert(first, row_of(kind).type)
+async def test_updating_a_new_workload_with_its_own_content_changes_nothing(api, kind):
+    path = resource_of(kind).path("default")
+    first = await api.post(path, manifest(kind))
+    msgspec.convert(first, resource_of(kind).type)
     again = await api.put(f"{path}/a", first)
     assert again == first
-    assert len(await shown(api, kind)) >= 2
+    assert len(await table_row(api, kind)) >= 2
 
 
-async def test_a_job_gets_its_selector(api):
-    job = await api.post(JOBS, made(("batch/v1", "Job")))
+async def test_job_gets_generated_selector_labels_and_defaults(api):
+    job = await api.post(JOBS, manifest(("batch/v1", "Job")))
     uid = job["metadata"]["uid"]
     assert job["spec"]["selector"] == {"matchLabels": {"batch.kubernetes.io/controller-uid": uid}}
     assert job["spec"]["template"]["metadata"]["labels"] == {
@@ -82,17 +85,17 @@ async def test_a_job_gets_its_selector(api):
     assert {name: job["spec"][name] for name in filled} == filled
 
 
-async def test_a_job_may_choose_for_itself(api):
+async def test_job_keeps_manual_selector_and_rejects_conflicting_job_name_label(api):
     own = {
         "manualSelector": True,
         "selector": {"matchLabels": LABELS},
-        "template": {**ONCE, "metadata": {"labels": LABELS}},
+        "template": {**JOB_TEMPLATE, "metadata": {"labels": LABELS}},
     }
-    job = await api.post(JOBS, made(("batch/v1", "Job"), **own))
+    job = await api.post(JOBS, manifest(("batch/v1", "Job"), **own))
     assert job["spec"]["selector"] == {"matchLabels": LABELS}
     assert job["metadata"]["labels"] == LABELS
-    wrong = {"template": {**ONCE, "metadata": {"labels": {"job-name": "b"}}}}
-    refused = await api.post(JOBS, made(("batch/v1", "Job"), "b2", **wrong), code=422)
+    wrong = {"template": {**JOB_TEMPLATE, "metadata": {"labels": {"job-name": "b"}}}}
+    refused = await api.post(JOBS, manifest(("batch/v1", "Job"), "b2", **wrong), code=422)
     assert [c["field"] for c in refused["details"]["causes"]] == ["spec.template.metadata.labels[job-name]"]
 
 
@@ -106,22 +109,24 @@ async def test_a_job_may_choose_for_itself(api):
         ({"parallelism": -1}, "spec.parallelism"),
     ],
 )
-async def test_what_may_not_change_in_a_job(api, change, field):
-    await api.post(JOBS, made(("batch/v1", "Job")))
+async def test_invalid_job_updates_are_rejected(api, change, field):
+    await api.post(JOBS, manifest(("batch/v1", "Job")))
     refused = await api.patch(f"{JOBS}/a", {"spec": change}, code=422)
     assert refused["details"]["causes"][0]["field"] == field
 
 
-async def test_an_indexed_job_grows_with_its_parallelism(api):
-    await api.post(JOBS, made(("batch/v1", "Job"), completionMode="Indexed", completions=2, parallelism=2))
+async def test_indexed_job_completions_can_change_only_together_with_parallelism(api):
+    await api.post(
+        JOBS, manifest(("batch/v1", "Job"), completionMode="Indexed", completions=2, parallelism=2)
+    )
     await api.patch(f"{JOBS}/a", {"spec": {"completions": 3}}, code=422)
     await api.patch(f"{JOBS}/a", {"spec": {"completions": 3, "parallelism": 3}})
 
 
-async def test_a_suspended_job_may_be_placed_elsewhere(api):
-    await api.post(JOBS, made(("batch/v1", "Job"), suspend=True))
-    there = {"spec": {"template": {"spec": {"nodeSelector": {"disk": "ssd"}}}}}
-    await api.patch(f"{JOBS}/a", there)
+async def test_job_node_selector_can_change_only_while_suspended(api):
+    await api.post(JOBS, manifest(("batch/v1", "Job"), suspend=True))
+    node_selector = {"spec": {"template": {"spec": {"nodeSelector": {"disk": "ssd"}}}}}
+    await api.patch(f"{JOBS}/a", node_selector)
     await api.patch(f"{JOBS}/a", {"spec": {"suspend": False}})
     await api.patch(f"{JOBS}/a", {"spec": {"template": {"spec": {"nodeSelector": {"disk": "sd"}}}}}, code=422)
 
@@ -154,16 +159,16 @@ async def test_a_suspended_job_may_be_placed_elsewhere(api):
         (("v1", "ResourceQuota"), {"hard": {"bananas": "1"}}, "spec.hard[bananas]"),
     ],
 )
-async def test_what_is_refused(api, kind, spec, field):
-    body = made(kind, **spec)
+async def test_invalid_workload_spec_is_rejected_and_the_error_names_the_field(api, kind, spec, field):
+    body = manifest(kind, **spec)
     body["spec"] = {name: value for name, value in body["spec"].items() if value is not None}
-    refused = await api.post(row_of(kind).path("default"), body, code=422)
+    refused = await api.post(resource_of(kind).path("default"), body, code=422)
     assert field in [cause["field"] for cause in refused["details"]["causes"]]
 
 
-async def test_columns(api):
-    await api.post(JOBS, made(("batch/v1", "Job"), completions=3, parallelism=2))
-    job = await shown(api, ("batch/v1", "Job"))
+async def test_job_cron_job_stateful_set_and_daemon_set_tables_have_the_expected_cells(api):
+    await api.post(JOBS, manifest(("batch/v1", "Job"), completions=3, parallelism=2))
+    job = await table_row(api, ("batch/v1", "Job"))
     assert (job["Status"], job["Completions"], job["Duration"], job["Images"]) == (
         "Running",
         "0/3",
@@ -173,20 +178,20 @@ async def test_columns(api):
     started = {"startTime": "2026-01-01T00:00:00Z", "completionTime": "2026-01-01T00:01:30Z", "succeeded": 3}
     done = [{"type": "Complete", "status": "True"}]
     await api.patch(f"{JOBS}/a/status", {"status": {**started, "conditions": done}})
-    job = await shown(api, ("batch/v1", "Job"))
+    job = await table_row(api, ("batch/v1", "Job"))
     assert (job["Status"], job["Completions"], job["Duration"]) == ("Complete", "3/3", "90s")
-    await api.post("/apis/batch/v1/namespaces/default/cronjobs", made(("batch/v1", "CronJob")))
-    cron = await shown(api, ("batch/v1", "CronJob"))
+    await api.post("/apis/batch/v1/namespaces/default/cronjobs", manifest(("batch/v1", "CronJob")))
+    cron = await table_row(api, ("batch/v1", "CronJob"))
     assert (cron["Suspend"], cron["Active"], cron["Last Schedule"], cron["Timezone"]) == (
         "False",
         0,
         "<none>",
         "<none>",
     )
-    await api.post("/apis/apps/v1/namespaces/default/statefulsets", made(("apps/v1", "StatefulSet")))
-    assert (await shown(api, ("apps/v1", "StatefulSet")))["Ready"] == "0/1"
-    await api.post("/apis/apps/v1/namespaces/default/daemonsets", made(("apps/v1", "DaemonSet")))
-    daemons = await shown(api, ("apps/v1", "DaemonSet"))
+    await api.post("/apis/apps/v1/namespaces/default/statefulsets", manifest(("apps/v1", "StatefulSet")))
+    assert (await table_row(api, ("apps/v1", "StatefulSet")))["Ready"] == "0/1"
+    await api.post("/apis/apps/v1/namespaces/default/daemonsets", manifest(("apps/v1", "DaemonSet")))
+    daemons = await table_row(api, ("apps/v1", "DaemonSet"))
     assert list(daemons) == [
         "Name",
         "Desired",
@@ -203,66 +208,67 @@ async def test_columns(api):
     assert (daemons["Desired"], daemons["Node Selector"]) == (0, "<none>")
 
 
-async def test_columns_of_limits(api):
+async def test_autoscaler_disruption_budget_and_quota_tables_have_the_expected_cells(api):
     hpas = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers"
-    await api.post(hpas, made(("autoscaling/v2", "HorizontalPodAutoscaler")))
-    scaler = await shown(api, ("autoscaling/v2", "HorizontalPodAutoscaler"))
+    await api.post(hpas, manifest(("autoscaling/v2", "HorizontalPodAutoscaler")))
+    scaler = await table_row(api, ("autoscaling/v2", "HorizontalPodAutoscaler"))
     assert (scaler["Reference"], scaler["Targets"]) == ("Deployment/a", "cpu: <unknown>/80%")
     current = {"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 12}}}
     await api.patch(f"{hpas}/a/status", {"status": {"desiredReplicas": 1, "currentMetrics": [current]}})
-    assert (await shown(api, ("autoscaling/v2", "HorizontalPodAutoscaler")))["Targets"] == "cpu: 12%/80%"
+    assert (await table_row(api, ("autoscaling/v2", "HorizontalPodAutoscaler")))["Targets"] == "cpu: 12%/80%"
     await api.post(
-        "/apis/policy/v1/namespaces/default/poddisruptionbudgets", made(("policy/v1", "PodDisruptionBudget"))
+        "/apis/policy/v1/namespaces/default/poddisruptionbudgets",
+        manifest(("policy/v1", "PodDisruptionBudget")),
     )
-    budget = await shown(api, ("policy/v1", "PodDisruptionBudget"))
+    budget = await table_row(api, ("policy/v1", "PodDisruptionBudget"))
     assert (budget["Min Available"], budget["Max Unavailable"], budget["Allowed Disruptions"]) == (
         "N/A",
         "50%",
         0,
     )
     quotas = "/api/v1/namespaces/default/resourcequotas"
-    await api.post(quotas, made(("v1", "ResourceQuota")))
+    await api.post(quotas, manifest(("v1", "ResourceQuota")))
     counted = {"hard": {"pods": "4", "limits.cpu": "2"}, "used": {"pods": "1"}}
     await api.patch(f"{quotas}/a/status", {"status": counted})
-    quota = await shown(api, ("v1", "ResourceQuota"))
+    quota = await table_row(api, ("v1", "ResourceQuota"))
     assert (quota["Request"], quota["Limit"]) == ("pods: 1/4", "limits.cpu: 0/2")
 
 
-async def test_pods_are_resized_in_place(api, pod, account):
+async def test_pod_resize_subresource_changes_only_cpu_and_memory(api, pod, account):
     pods = "/api/v1/namespaces/default/pods"
-    asked = {"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "128Mi"}}
-    await api.post(pods, pod("p", containers=[{"name": "c", "image": "x:1", "resources": asked}]))
+    requested = {"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "128Mi"}}
+    await api.post(pods, pod("p", containers=[{"name": "c", "image": "x:1", "resources": requested}]))
     more = {"name": "c", "image": "y:2", "resources": {"requests": {"cpu": "200m"}}}
-    wish = {"spec": {"containers": [more], "priority": 7}}
-    changed = await api.patch(f"{pods}/p/resize", wish, kind="strategic-merge-patch+json")
+    patch = {"spec": {"containers": [more], "priority": 7}}
+    changed = await api.patch(f"{pods}/p/resize", patch, kind="strategic-merge-patch+json")
     container = changed["spec"]["containers"][0]
     assert (container["image"], container["resources"]["requests"]["cpu"]) == ("x:1", "200m")
     assert changed["metadata"]["generation"] == 2
-    for resources, why in (
+    for resources, message in (
         ({"limits": {"cpu": "200m"}, "requests": {"memory": "128Mi"}}, "QOS Class may not change"),
         ({"requests": {"cpu": None}}, "requests cannot be removed"),
         ({"requests": {"ephemeral-storage": "1Gi"}}, "only cpu and memory resources are mutable"),
     ):
         body = {"spec": {"containers": [{"name": "c", "resources": resources}]}}
         refused = await api.patch(f"{pods}/p/resize", body, code=422, kind="strategic-merge-patch+json")
-        assert why in refused["message"]
-    again = await api.patch(f"{pods}/p", wish, code=422, kind="strategic-merge-patch+json")
+        assert message in refused["message"]
+    again = await api.patch(f"{pods}/p", patch, code=422, kind="strategic-merge-patch+json")
     assert "pod updates may not change fields" in again["message"]
 
 
-async def test_workloads_are_found_by_their_counts(api):
-    await api.post(JOBS, made(("batch/v1", "Job")))
+async def test_field_selectors_match_job_success_count_and_replica_set_replica_count(api):
+    await api.post(JOBS, manifest(("batch/v1", "Job")))
     found = await api.get(f"{JOBS}?fieldSelector=status.successful=0")
     assert [item["metadata"]["name"] for item in found["items"]] == ["a"]
     sets = "/apis/apps/v1/namespaces/default/replicasets"
-    await api.post(sets, made(("apps/v1", "ReplicaSet")))
+    await api.post(sets, manifest(("apps/v1", "ReplicaSet")))
     assert (await api.get(f"{sets}?fieldSelector=status.replicas=1"))["items"] == []
     assert len((await api.get(f"{sets}?fieldSelector=status.replicas=0"))["items"]) == 1
 
 
-async def test_a_gated_pod_is_not_bound(api, pod, account):
-    made = await api.post("/api/v1/namespaces/default/pods", pod("p", schedulingGates=[{"name": "g"}]))
-    assert [(c["type"], c["reason"]) for c in made["status"]["conditions"]] == [
+async def test_pod_with_scheduling_gates_cannot_be_bound(api, pod, account):
+    created = await api.post("/api/v1/namespaces/default/pods", pod("p", schedulingGates=[{"name": "g"}]))
+    assert [(c["type"], c["reason"]) for c in created["status"]["conditions"]] == [
         ("PodScheduled", "SchedulingGated")
     ]
     binding = {"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}}
@@ -270,20 +276,20 @@ async def test_a_gated_pod_is_not_bound(api, pod, account):
     assert "non-empty .spec.schedulingGates" in refused["message"]
 
 
-async def test_what_go_never_leaves_out_is_there(api, deployment):
-    """Clients that read plain JSON reach into these without looking."""
-    made = await api.post("/apis/apps/v1/namespaces/default/deployments", deployment("d"))
-    assert made["status"] == {}
+async def test_empty_status_structs_are_serialized_as_in_kubernetes(api, deployment):
+    """Clients that read plain JSON access these fields without checking that they exist."""
+    created = await api.post("/apis/apps/v1/namespaces/default/deployments", deployment("d"))
+    assert created["status"] == {}
     service = {"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}]}}
-    made = await api.post("/api/v1/namespaces/default/services", service)
-    assert made["status"] == {"loadBalancer": {}}
-    made = await api.post(
+    created = await api.post("/api/v1/namespaces/default/services", service)
+    assert created["status"] == {"loadBalancer": {}}
+    created = await api.post(
         "/apis/rbac.authorization.k8s.io/v1/clusterroles", {"metadata": {"name": "r"}, "rules": []}
     )
-    assert "generation" not in made["metadata"]
+    assert "generation" not in created["metadata"]
 
 
-async def test_a_scale_is_of_the_object_in_the_path(api, deployment):
+async def test_scale_request_whose_name_differs_from_the_url_is_rejected(api, deployment):
     path = "/apis/apps/v1/namespaces/default/deployments"
     await api.post(path, deployment("d"))
     other = {"metadata": {"name": "e"}, "spec": {"replicas": 2}}

@@ -1,4 +1,4 @@
-"""What a pod's author gets of network volumes; nothing is mounted here."""
+"""Test which options a pod may set on inline network volumes. Nothing is mounted."""
 
 import pytest
 
@@ -6,10 +6,10 @@ from edgekube.api.types import core_v1
 from edgekube.node.volumes.base import VolumeError
 from edgekube.node.volumes.claim import network_volume
 
-pytestmark = pytest.mark.attack("pod", "has the node mount its own /proc")
+pytestmark = pytest.mark.attack("pod", "mounts the node's /proc through a network volume")
 
 
-def test_a_pod_names_no_file_system_that_reaches_the_node(tmp_path):
+def test_inline_iscsi_volume_rejects_file_system_types_that_expose_node(tmp_path):
     def inline(fs_type):
         disk = core_v1.ISCSIVolumeSource(target_portal="nas", iqn="iqn.2026-01.a:b", lun=0, fs_type=fs_type)
         return network_volume(
@@ -21,5 +21,5 @@ def test_a_pod_names_no_file_system_that_reaches_the_node(tmp_path):
 
     assert inline("").spec.mount_options == ("errors=remount-ro",)
     for fs_type in ("proc", "cgroup2", "fuse.sh", "auto"):
-        with pytest.raises(VolumeError, match="needs a PersistentVolume"):
+        with pytest.raises(VolumeError, match="requires a PersistentVolume"):
             inline(fs_type)

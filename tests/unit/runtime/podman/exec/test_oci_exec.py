@@ -1,4 +1,4 @@
-"""Probes run without podman, and are confined as their container is."""
+"""Test that exec probes run without the Podman service and are confined like their container."""
 
 import asyncio
 
@@ -10,12 +10,15 @@ from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Resou
 from tests.support.runtime.machine import IMAGE, make_image
 
 pytestmark = pytest.mark.root
-RIGHTS = (b"Uid", b"Gid", b"Groups", b"Cap", b"NoNewPrivs", b"Seccomp:")
+PRIVILEGE_FIELDS = (b"Uid", b"Gid", b"Groups", b"Cap", b"NoNewPrivs", b"Seccomp:")
 
 
 @pytest.fixture
 async def shell(machine, tmp_path):
-    """Return the output of a shell line in a confined container, while podman's service hangs."""
+    """Yield a function that runs a shell command in a confined container and returns its output.
+
+    The Podman service is suspended for the duration of the test.
+    """
     runtime = open_runtime(machine.service.url)
     await runtime.images.load(make_image(tmp_path))
     container = await runtime.containers.create(
@@ -46,18 +49,18 @@ async def shell(machine, tmp_path):
     await runtime.close()
 
 
-async def test_a_probe_has_what_its_container_has_and_no_more(shell):
+async def test_exec_probe_has_same_privileges_and_namespaces_as_its_container(shell):
     async def traits(pid):
         status = (await shell(f"cat /proc/{pid}/status")).splitlines()
         rest = f"cd /proc/{pid}; cat cgroup oom_score_adj limits; for n in ns/*; do readlink $n; done"
-        return [line for line in status if line.startswith(RIGHTS)], await shell(rest)
+        return [line for line in status if line.startswith(PRIVILEGE_FIELDS)], await shell(rest)
 
     assert await traits("self") == await traits(1)
     assert await shell("echo $WORD $PWD >/dev/stdout; ls /proc/$$/fd; true") == b"secret /bin\n0\n1\n2\n"
     assert await shell("dd if=/dev/zero bs=65536 count=16") == bytes(EXEC_OUTPUT_BYTES)
 
 
-async def test_a_probe_that_is_given_up_leaves_no_process(shell):
+async def test_canceled_exec_probe_leaves_no_process(shell):
     probe = asyncio.create_task(shell("sleep 4711; true"))
     while (await shell("ps")).count(b"sleep 4711") < 2:
         await asyncio.sleep(0.02)
@@ -67,7 +70,7 @@ async def test_a_probe_that_is_given_up_leaves_no_process(shell):
         await asyncio.sleep(0.02)
 
 
-async def test_a_hook_may_leave_a_program_in_the_background(shell):
+async def test_exec_hook_can_leave_background_process_running(shell):
     assert await shell("sleep 4711 & echo started") == b"started\n"
     while b"sleep 4711" not in await shell("ps"):
         await asyncio.sleep(0.02)

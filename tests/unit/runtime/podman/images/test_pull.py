@@ -1,4 +1,4 @@
-"""Pulls from Debian's docker-registry over a link that breaks: what has come is not sent again."""
+"""Test resumable image pulls from Debian's docker-registry over an unreliable connection."""
 
 import asyncio
 import hashlib
@@ -28,7 +28,7 @@ from edgekube.runtime.registry.layer_exchange import LayerExchange, tickets_of
 from tests.support.runtime.machine import service_pid
 
 pytestmark = pytest.mark.root
-LOGIN = RegistryCredentials("ann", "secret")
+CREDENTIALS = RegistryCredentials("ann", "secret")
 USERS = "ann:$2b$04$Kv8qpiQpCKDlyFxe7aHKKuoIZBFC3hP9sV8mbTIgzriD1FkEErACK\n"
 CONFIGURATION = """\
 version: 0.1
@@ -41,22 +41,25 @@ MANIFEST_TYPES = (
     "application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json"
 )
 MB = 1 << 20
-BIG = 12 * MB
+LAYER_BYTES = 12 * MB
 NAME = "127.0.0.1:5001/big:1"
 
 
 @dataclass
-class Link:
-    """A cable to the registry: each connection breaks after `cut` bytes, and all when `total` have come."""
+class FlakyProxy:
+    """A TCP proxy in front of the registry that drops connections.
+
+    Each connection closes after `cut` bytes. All connections close once `total` bytes have been received.
+    """
 
     cut: int = 1 << 40
     total: int = 1 << 40
-    came: int = 0
+    received: int = 0
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     @asynccontextmanager
     async def up(self):
-        server = await asyncio.start_server(self._carry, "127.0.0.1", 5001)
+        server = await asyncio.start_server(self._proxy_connection, "127.0.0.1", 5001)
         try:
             yield self
         finally:
@@ -65,39 +68,41 @@ class Link:
                 task.cancel()
             await asyncio.gather(*self.tasks, return_exceptions=True)
 
-    async def _carry(self, reader, writer):
+    async def _proxy_connection(self, reader, writer):
         self.tasks.add(asyncio.current_task())
-        there, back = await asyncio.open_connection("127.0.0.1", 5000)
-        asking = asyncio.create_task(self._ask(reader, back))
-        left = self.cut
+        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", 5000)
+        request_task = asyncio.create_task(self._forward_requests(reader, upstream_writer))
+        remaining = self.cut
         try:
-            while self.came < self.total and (piece := await there.read(min(left, 1 << 16))):
+            while self.received < self.total and (
+                piece := await upstream_reader.read(min(remaining, 1 << 16))
+            ):
                 writer.write(piece)
                 await writer.drain()
-                self.came += len(piece)
-                left -= len(piece)
+                self.received += len(piece)
+                remaining -= len(piece)
         except OSError:
             pass
         finally:
-            asking.cancel()
+            request_task.cancel()
             writer.close()
-            back.close()
+            upstream_writer.close()
 
-    async def _ask(self, reader, back):
+    async def _forward_requests(self, reader, upstream_writer):
         with suppress(OSError):
             while piece := await reader.read(1 << 16):
-                back.write(piece)
+                upstream_writer.write(piece)
 
 
 @pytest.fixture(scope="module")
 def registry(machine, tmp_path_factory):
-    """The registry in the machine's namespace, with an image of one large layer."""
+    """Run a registry in the machine's namespace, with an image that has one large layer."""
     folder = tmp_path_factory.mktemp("registry")
     (folder / "users").write_text(USERS)
     (folder / "config.yml").write_text(CONFIGURATION.format(folder=folder))
     process = subprocess.Popen([*machine.enter, "docker-registry", "serve", str(folder / "config.yml")])
     try:
-        write_archive(folder / "big.tar", "localhost/big:1", files={"data": Random(1).randbytes(BIG)})
+        write_archive(folder / "big.tar", "localhost/big:1", files={"data": Random(1).randbytes(LAYER_BYTES)})
         machine.podman("load", "-i", str(folder / "big.tar"))
         for _ in range(50):
             with suppress(subprocess.CalledProcessError):
@@ -118,8 +123,8 @@ def registry(machine, tmp_path_factory):
 
 
 @pytest.fixture
-def pulling(registry, tmp_path):
-    """Run a test where agent and podman are: in the machine's network namespace."""
+def run_in_machine(registry, tmp_path):
+    """Yield a function that runs a test in the machine's network namespace, where Podman runs."""
 
     def runtime(lan=None):
         return PodmanRuntime(
@@ -134,20 +139,20 @@ def pulling(registry, tmp_path):
     registry.podman("rmi", "--all", "--force")
 
 
-def kept(tmp_path):
+def cached_bytes(tmp_path):
     return sum(path.stat().st_size for path in (tmp_path / "downloads").iterdir())
 
 
-def test_a_link_that_breaks_again_and_again_carries_an_image_once(pulling, registry, tmp_path):
+def test_pull_over_unreliable_connection_downloads_image_only_once(run_in_machine, registry, tmp_path):
     async def test(runtime):
-        async with Link(cut=5 * MB).up() as link:
-            identity = await runtime().images.pull(NAME, LOGIN)
+        async with FlakyProxy(cut=5 * MB).up() as proxy:
+            image_id = await runtime().images.pull(NAME, CREDENTIALS)
             info = await runtime().images.inspect(NAME)
-        assert (info.id, info.names) == (identity, (NAME,))
-        assert BIG < link.came < BIG * 1.05
+        assert (info.id, info.names) == (image_id, (NAME,))
+        assert LAYER_BYTES < proxy.received < LAYER_BYTES * 1.05
 
-    pulling(test)
-    assert kept(tmp_path) == 0
+    run_in_machine(test)
+    assert cached_bytes(tmp_path) == 0
     assert registry.podman("images", "--noheading", "--format", "{{.Repository}}").split() == [
         "127.0.0.1:5001/big"
     ]
@@ -155,7 +160,7 @@ def test_a_link_that_breaks_again_and_again_carries_an_image_once(pulling, regis
 
 @pytest.fixture
 def files(tmp_path):
-    """A board's certificate and key."""
+    """Return the paths of a node's certificate and key."""
     pair = pki.new_authority("board", datetime.now(UTC))
     files = (tmp_path / "crt", tmp_path / "key")
     files[0].write_bytes(pair.certificate)
@@ -163,144 +168,146 @@ def files(tmp_path):
     return files
 
 
-def test_three_boards_behind_a_link_that_breaks_fetch_a_layer_once(pulling, files, tmp_path):
-    boards = {"127.0.0.2", "127.0.0.3", "127.0.0.4"}
+def test_three_nodes_sharing_unreliable_connection_download_layer_once(run_in_machine, files, tmp_path):
+    addresses = {"127.0.0.2", "127.0.0.3", "127.0.0.4"}
     exchanges = []
 
-    async def pull(own):
-        client = RegistryClient(RegistryEndpoint(host="127.0.0.1:5001", path="big", insecure=True), LOGIN)
-        exchanges.append(LayerExchange(Lan(lambda: own, lambda: boards - {own}, *files), tmp_path))
-        cache = blobs.BlobCache(tmp_path, [client], owner=own, exchange=exchanges[-1])
-        async with client.ask("manifests/1", {"Accept": MANIFEST_TYPES}) as reply:
+    async def pull(address):
+        client = RegistryClient(
+            RegistryEndpoint(host="127.0.0.1:5001", path="big", insecure=True), CREDENTIALS
+        )
+        exchanges.append(LayerExchange(Lan(lambda: address, lambda: addresses - {address}, *files), tmp_path))
+        cache = blobs.BlobCache(tmp_path, [client], owner=address, exchange=exchanges[-1])
+        async with client.request("manifests/1", {"Accept": MANIFEST_TYPES}) as reply:
             cache.add_manifest("big", manifest := await reply.read(MB))
         return sum(
             [len(piece) for digest in tickets_of("big", manifest) async for piece in cache.read(digest)]
         )
 
     async def test(_runtime):
-        async with Link(cut=5 * MB).up() as link:
-            sizes = await asyncio.gather(*map(pull, boards))
+        async with FlakyProxy(cut=5 * MB).up() as proxy:
+            sizes = await asyncio.gather(*map(pull, addresses))
         for each in exchanges:
             each.server.clear()
-        assert BIG < min(sizes) < link.came < BIG * 1.1
+        assert LAYER_BYTES < min(sizes) < proxy.received < LAYER_BYTES * 1.1
 
-    pulling(test)
+    run_in_machine(test)
 
 
-def test_a_neighbour_has_pulled_the_layers_but_the_login_is_still_needed(pulling, files):
+def test_pulling_image_layers_from_another_node_still_requires_registry_credentials(run_in_machine, files):
     async def test(runtime):
         first = runtime(Lan(lambda: "127.0.0.2", lambda: ["127.0.0.3"], *files)).images
         second = runtime(Lan(lambda: "127.0.0.3", lambda: ["127.0.0.2"], *files)).images
-        async with Link().up() as link:
-            identity = await first.pull(NAME, LOGIN)
+        async with FlakyProxy().up() as proxy:
+            image_id = await first.pull(NAME, CREDENTIALS)
             await first.remove(NAME)
             with pytest.raises(ImagePullError):
                 await second.pull(NAME)
-            assert await second.pull(NAME, LOGIN) == identity
+            assert await second.pull(NAME, CREDENTIALS) == image_id
         for board in (first, second):
             await board.remove_partial_downloads()
-        assert BIG < link.came < BIG * 1.01
+        assert LAYER_BYTES < proxy.received < LAYER_BYTES * 1.01
 
-    pulling(test)
+    run_in_machine(test)
 
 
-def test_the_next_agent_goes_on_where_the_last_one_stopped(pulling, tmp_path, monkeypatch):
-    monkeypatch.setattr(blobs, "ATTEMPTS", 2)
+def test_restarted_agent_resumes_partial_image_download(run_in_machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(blobs, "MAX_ATTEMPTS", 2)
 
     async def test(runtime):
-        async with Link(total=8 * MB).up() as first:
+        async with FlakyProxy(total=8 * MB).up() as first:
             with pytest.raises(ImagePullError, match="are cached"):
-                await runtime().images.pull(NAME, LOGIN)
+                await runtime().images.pull(NAME, CREDENTIALS)
             with pytest.raises(ImageNotFound):
                 await runtime().images.inspect(NAME)
-            with pytest.raises(ImagePullError):  # Nothing comes, and nothing is lost.
-                await runtime().images.pull(NAME, LOGIN)
-        assert kept(tmp_path) > 7 * MB
-        async with Link().up() as second:
-            await runtime().images.pull(NAME, LOGIN)
-        assert BIG < first.came + second.came < BIG * 1.05
+            with pytest.raises(ImagePullError):  # No data arrives, and the cached data is kept.
+                await runtime().images.pull(NAME, CREDENTIALS)
+        assert cached_bytes(tmp_path) > 7 * MB
+        async with FlakyProxy().up() as second:
+            await runtime().images.pull(NAME, CREDENTIALS)
+        assert LAYER_BYTES < first.received + second.received < LAYER_BYTES * 1.05
 
-    pulling(test)
+    run_in_machine(test)
 
 
-def test_a_full_disk_gets_the_halves_back(pulling, tmp_path, monkeypatch):
-    monkeypatch.setattr(blobs, "ATTEMPTS", 1)
+def test_removing_partial_image_downloads_frees_disk_space(run_in_machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(blobs, "MAX_ATTEMPTS", 1)
 
     async def test(runtime):
-        async with Link(total=8 * MB).up():
+        async with FlakyProxy(total=8 * MB).up():
             with pytest.raises(ImagePullError):
-                await runtime().images.pull(NAME, LOGIN)
-        assert kept(tmp_path)
+                await runtime().images.pull(NAME, CREDENTIALS)
+        assert cached_bytes(tmp_path)
         await runtime().images.remove_partial_downloads()
-        assert not kept(tmp_path)
+        assert not cached_bytes(tmp_path)
 
-    pulling(test)
+    run_in_machine(test)
 
 
-def test_what_the_disk_spoiled_is_fetched_anew(pulling, tmp_path, monkeypatch):
-    monkeypatch.setattr(blobs, "ATTEMPTS", 1)
+def test_image_pull_recovers_from_corrupt_partial_download(run_in_machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(blobs, "MAX_ATTEMPTS", 1)
 
     async def test(runtime):
-        async with Link(total=8 * MB).up():
+        async with FlakyProxy(total=8 * MB).up():
             with pytest.raises(ImagePullError):
-                await runtime().images.pull(NAME, LOGIN)
+                await runtime().images.pull(NAME, CREDENTIALS)
         largest = max((tmp_path / "downloads").iterdir(), key=lambda path: path.stat().st_size)
         with largest.open("r+b") as file:
             file.write(b"a power cut")
-        async with Link().up():
-            assert await runtime().images.pull(NAME, LOGIN)
+        async with FlakyProxy().up():
+            assert await runtime().images.pull(NAME, CREDENTIALS)
 
-    pulling(test)
+    run_in_machine(test)
 
 
-def test_an_image_by_digest_has_that_name(pulling, registry):
+def test_image_pulled_by_digest_is_listed_under_that_digest(run_in_machine, registry):
     async def test(runtime):
-        async with Link().up() as link:
+        async with FlakyProxy().up() as proxy:
             images = runtime().images
-            first = await images.inspect(await images.pull(NAME, LOGIN))
+            first = await images.inspect(await images.pull(NAME, CREDENTIALS))
             await images.remove(NAME)
             exact = first.digests[0]
-            link.came = 0
-            again = await images.inspect(await images.pull(exact.replace("@", ":1@"), LOGIN))
-            assert exact in again.digests
-            assert link.came < BIG * 1.05
+            proxy.received = 0
+            second = await images.inspect(await images.pull(exact.replace("@", ":1@"), CREDENTIALS))
+            assert exact in second.digests
+            assert proxy.received < LAYER_BYTES * 1.05
 
-    pulling(test)
+    run_in_machine(test)
     assert "edgekube-pull" not in registry.podman("images", "--digests")
 
 
-def test_the_registrys_no_is_told_in_podmans_words(pulling):
+def test_pull_errors_report_failed_authentication_and_unknown_manifest(run_in_machine):
     async def test(runtime):
-        async with Link().up():
+        async with FlakyProxy().up():
             with pytest.raises(ImagePullError, match=r"big:1: .*authentication required"):
                 await runtime().images.pull(NAME, RegistryCredentials("ann", "wrong"))
             with pytest.raises(ImagePullError, match="manifest unknown"):
-                await runtime().images.pull("127.0.0.1:5001/big:2", LOGIN)
+                await runtime().images.pull("127.0.0.1:5001/big:2", CREDENTIALS)
 
-    pulling(test)
+    run_in_machine(test)
 
 
-async def test_what_is_left_of_a_pull_is_only_for_who_began_it(tmp_path):
-    """Who knows a layer's digest would get another one's private layer, by an image of their own that names it."""
+async def test_partial_download_is_reusable_only_with_same_repository_and_credentials(tmp_path):
+    """Otherwise, anyone who knows a private layer's digest could obtain it by naming it in an image."""
     layer = b"private"
     digest = f"sha256:{hashlib.sha256(layer).hexdigest()}"
     owners = {
         (repository, login): owner_of(repository, login)
         for repository in ("r/a", "r/b")
-        for login in (None, LOGIN)
+        for login in (None, CREDENTIALS)
     }
-    (tmp_path / f"{owners['r/a', LOGIN]}-{digest.replace(':', '-')}").write_bytes(layer)
+    (tmp_path / f"{owners['r/a', CREDENTIALS]}-{digest.replace(':', '-')}").write_bytes(layer)
     for key, owner in owners.items():
         cache = blobs.BlobCache(tmp_path, (), owner=owner)
-        if key == ("r/a", LOGIN):
+        if key == ("r/a", CREDENTIALS):
             assert [piece async for piece in cache.read(digest)] == [layer]
         else:
             with pytest.raises(RegistryRefusal):
                 assert [piece async for piece in cache.read(digest)]
 
 
-def test_a_mirror_with_a_login_in_registries_yaml_gives_images_by_tag_and_by_digest(
-    pulling, registry, tmp_path
+def test_authenticated_mirror_in_registries_yaml_serves_pulls_by_tag_and_digest(
+    run_in_machine, registry, tmp_path
 ):
     file = tmp_path / "registries.yaml"
     mirrors = "mirrors: {ghcr.io: {endpoint: ['http://127.0.0.1:5000'], rewrite: {'^home/(.*)': '$1'}}}\n"
@@ -313,31 +320,31 @@ def test_a_mirror_with_a_login_in_registries_yaml_gives_images_by_tag_and_by_dig
         with pytest.raises(ImagePullError, match=r"registries.yaml: .*unknown field `mirror`"):
             await images.pull("ghcr.io/home/big:1")
         file.write_text(mirrors + "configs: {'127.0.0.1:5000': {auth: {username: ann, password: secret}}}")
-        identity = await images.pull("ghcr.io/home/big:1")
+        image_id = await images.pull("ghcr.io/home/big:1")
         (by_digest,) = (await images.inspect("ghcr.io/home/big:1")).digests
-        await images.remove(identity)
-        assert await images.pull(by_digest) == (await images.inspect(by_digest)).id == identity
+        await images.remove(image_id)
+        assert await images.pull(by_digest) == (await images.inspect(by_digest)).id == image_id
 
-    pulling(test)
+    run_in_machine(test)
 
 
-@pytest.mark.attack("pod", "names the node's files in its image")
+@pytest.mark.attack("pod", "accesses the node's files or devices through its image")
 @pytest.mark.parametrize("digest", ["sha256:/../../outside", f"sha256:{'0' * 64}/../../outside", "none:00"])
-async def test_a_digest_in_a_manifest_names_no_file_of_the_node(tmp_path, digest):
+async def test_malicious_layer_digest_cannot_access_node_files(tmp_path, digest):
     cache = blobs.BlobCache(tmp_path / "downloads", (), owner="o")
     with pytest.raises(RegistryRefusal):
         await anext(cache.read(digest))
     assert not list(tmp_path.iterdir())
 
 
-def test_a_pull_over_its_limit_fetches_no_large_layer(pulling, tmp_path):
+def test_pull_over_size_limit_downloads_no_large_layer(run_in_machine, tmp_path):
     async def test(runtime):
-        async with Link().up():
+        async with FlakyProxy().up():
             with pytest.raises(PullTooLarge):
-                await runtime().images.pull(NAME, LOGIN, max_bytes=5 * MB)
-            assert kept(tmp_path) < MB
-        # What is asked for again after a break counts once.
-        async with Link(cut=8 * MB).up():
-            assert await runtime().images.pull(NAME, LOGIN, max_bytes=BIG + MB)
+                await runtime().images.pull(NAME, CREDENTIALS, max_bytes=5 * MB)
+            assert cached_bytes(tmp_path) < MB
+        # Data that is requested again after a dropped connection counts only once.
+        async with FlakyProxy(cut=8 * MB).up():
+            assert await runtime().images.pull(NAME, CREDENTIALS, max_bytes=LAYER_BYTES + MB)
 
-    pulling(test)
+    run_in_machine(test)

@@ -1,0 +1,80 @@
+"""Annotations and labels that bind a Node to the board that joined under its name.
+
+When a board joins, it proves that it has its private key and receives two certificates. Both certificates
+contain the SHA-256 hash of the board's public key. The certificates are valid only as long as a Node with the
+same name and key exists.
+"""
+
+from collections.abc import Mapping
+
+SIGNER = "edgekube.io/board"
+"""The signer name in the CertificateSigningRequests of joining boards.
+
+Approving such a request creates the Node and issues both certificates.
+"""
+KEY_ANNOTATION = "edgekube.io/board-key"
+"""The Node annotation with the SHA-256 digest of the board's public key, in hexadecimal."""
+SERIAL_ANNOTATION = "edgekube.io/board-serial"
+"""The Node annotation with the serial number that the board reported."""
+TOKEN_ANNOTATION = "edgekube.io/board-token"  # noqa: S105 - an annotation key
+"""The Node annotation with the ID of the join token that the board used."""
+ANNOTATIONS = frozenset({KEY_ANNOTATION, SERIAL_ANNOTATION, TOKEN_ANNOTATION})
+"""The annotations that are set when a board joins. The node is not allowed to change them."""
+FIRMWARE_ANNOTATION = "edgekube.io/firmware"
+"""The Node annotation with the version of the board's firmware."""
+REBOOT_ANNOTATION = "edgekube.io/reboot"
+"""The Node annotation that requests a reboot.
+
+The board reboots if the value equals its current boot ID (`status.nodeInfo.bootID`).
+"""
+PROBE_KEY_ANNOTATION = "edgekube.io/neighbour-key"
+"""The Node annotation with the key for the probes that nodes send to their neighbors."""
+PROBES_LABEL = "edgekube.io/neighbour-probes"
+"""The label of a Node that answers neighbor probes.
+
+Unlike an annotation, the label is removed when the agent is downgraded.
+"""
+LINK_ANNOTATION = "edgekube.io/link"
+"""The Node annotation that describes the node's connection.
+
+With the value `intermittent` or `metered`, being offline is not treated as a failure.
+"""
+LINK_KINDS = ("intermittent", "metered")
+
+JOIN_USER = "system:edgekube-join"
+"""The user that creates the CertificateSigningRequests of joining boards.
+
+The annotations on requests from any other user must not be trusted.
+"""
+# A join request has the following annotations in addition to the key and the serial number.
+MODEL_ANNOTATION = "edgekube.io/board-model"
+ADDRESS_ANNOTATION = "edgekube.io/join-address"
+"""The network address from which the join request came."""
+NONCE_ANNOTATION = "edgekube.io/join-nonce"
+"""The random number that the server chose after it received the board's key, in hexadecimal."""
+CODE_ANNOTATION = "edgekube.io/join-code"
+"""The short code that the board also displays."""
+NAME_ANNOTATION = "edgekube.io/join-name"
+"""The name of the Node that is created when the request is approved."""
+REASON_ANNOTATION = "edgekube.io/join-reason"
+"""The machine-readable reason why the request requires manual approval."""
+MESSAGE_ANNOTATION = "edgekube.io/join-message"
+"""The message that explains why the request requires manual approval."""
+NEEDS_PIN_ANNOTATION = "edgekube.io/join-needs-pin"
+"""Present if the board found several clusters. It joins the cluster that proves it has the board's PIN."""
+PIN_PROOF_ANNOTATION = "edgekube.io/join-pin-proof"
+"""The approver sets this annotation to prove to the board that the approver has its PIN."""
+CHOSEN_NAME_ANNOTATION = "edgekube.io/join-chosen-name"
+"""The approver sets this annotation to give the Node a different name."""
+REPLACES_ANNOTATION = "edgekube.io/join-replaces"
+"""The key of the previous board, whose Node the joining board takes over after approval."""
+
+
+def board_identity(annotations: Mapping[str, str]) -> str:
+    """Return the ID of the board that joined as a Node, as it appears in the node's certificates.
+
+    Returns:
+        The first 32 hexadecimal digits of the hash of the board's public key, or "" if no board has joined as
+        this Node.
+    """
+    return annotations.get(KEY_ANNOTATION, "")[:32]

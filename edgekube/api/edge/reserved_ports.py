@@ -1,0 +1,18 @@
+"""The TCP ports on which every node itself listens.
+
+A Service or a hostPort cannot use these ports on a node's IP addresses.
+"""
+
+SSH = 22
+KUBELET = 10250
+PROXY_HEALTH = 10256
+NEIGHBORS = 8473
+"""Nodes use this port to discover their neighbors (UDP) and to serve image layers to them (TCP)."""
+MACHINE_PORTS = frozenset({SSH, NEIGHBORS, KUBELET, PROXY_HEALTH})
+DASHBOARD = 6446
+"""The default port of the web dashboard. Only servers listen on it, and it receives passwords."""
+DASHBOARD_BROKER = 6883
+"""The default port of the MQTT broker for dashboards.
+
+Only servers listen on it, and it receives passwords.
+"""

@@ -1,0 +1,115 @@
+"""Streams the `/logs/`, `/configz` and `/checks` endpoints from a node.
+
+The first two are kubelet endpoints. The last one returns the results of the node's health checks.
+"""
+
+from http import HTTPStatus
+from urllib.parse import quote, unquote
+
+import msgspec
+from aiohttp import web
+from multidict import CIMultiDict
+
+from edgekube.api.errors import ServiceUnavailable
+from edgekube.apiserver.endpoints.request_filters import InFlightRequest
+from edgekube.apiserver.streams.node_data import status_error
+from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.transport.base import (
+    ERROR,
+    NODE_CHECKS,
+    NODE_CONFIG,
+    NODE_LOGS,
+    STDOUT,
+    Stream,
+    StreamClosed,
+    StreamRequest,
+)
+
+LOGS_PATH = "logs"
+STREAMS = {LOGS_PATH: NODE_LOGS, "checks": NODE_CHECKS, "configz": NODE_CONFIG}
+"""Maps the first segment of a path to the kind of stream that serves it."""
+NODE_HEADERS = ("Content-Type", "Content-Length")
+NO_SCRIPT_HEADERS = {
+    "Content-Security-Policy": "sandbox; default-src 'none'",
+    "X-Content-Type-Options": "nosniff",
+}
+"""Headers that disable scripts.
+
+Behind `kubectl proxy`, a script from a node could otherwise call the API as the user.
+"""
+
+
+class _ResponseHead(msgspec.Struct, frozen=True):
+    code: int
+    headers: dict[str, str]
+
+
+def stream_request(raw: web.BaseRequest, page: str) -> StreamRequest:
+    """Build the request that streams the kubelet endpoint `page`, such as `logs`, from a node."""
+    return StreamRequest(kind=STREAMS[page], url=raw.raw_path.partition(f"/proxy/{page}")[2])
+
+
+async def relay(raw: web.BaseRequest, stream: Stream, in_flight: InFlightRequest) -> web.StreamResponse:
+    """Stream a node's response to the client, and close the stream.
+
+    Args:
+        raw: The client's HTTP request.
+        stream: The open stream to the node.
+        in_flight: Tracks the request and provides additional response headers.
+
+    Raises:
+        StatusError: The node reported an error or sent no valid response header.
+    """
+    try:
+        head = await _read_head(stream)
+        response = web.StreamResponse(
+            status=head.code,
+            headers=CIMultiDict((*_headers(head).items(), *in_flight.response_started(head.code))),
+        )
+        await response.prepare(raw)
+        if raw.method != "HEAD":
+            await _copy(stream, response)
+        await response.write_eof()
+        return response
+    finally:
+        await stream.close()
+
+
+def _headers(head: _ResponseHead) -> dict[str, str]:
+    """Return the response headers to forward, or raise ServiceUnavailable for an unsafe response.
+
+    Only a redirect to a subdirectory is allowed, because clients follow redirects with their credentials
+    (CVE-2020-8559).
+    """
+    headers = {name: head.headers[name] for name in NODE_HEADERS if name in head.headers} | NO_SCRIPT_HEADERS
+    if head.code == HTTPStatus.OK or head.code in range(400, 600):
+        return headers
+    folder = unquote(head.headers.get("Location", "")).removesuffix("/")
+    if head.code != HTTPStatus.MOVED_PERMANENTLY or "/" in folder or folder in {"", ".", ".."}:
+        raise ServiceUnavailable("the node sent an invalid response")
+    return headers | {"Location": f"{quote(folder)}/"}
+
+
+async def _read_head(stream: Stream) -> _ResponseHead:
+    try:
+        frame = await stream.receive()
+    except StreamClosed as error:
+        raise ServiceUnavailable(f"the node did not respond: {error.reason}") from error
+    if frame is None:
+        raise ServiceUnavailable("the node did not respond")
+    if frame[0] == ERROR:
+        raise status_error(frame[1])
+    try:
+        return decode_json(frame[1], _ResponseHead)
+    except MalformedData as error:
+        raise ServiceUnavailable("the node sent an invalid response") from error
+
+
+async def _copy(stream: Stream, response: web.StreamResponse) -> None:
+    try:
+        while (frame := await stream.receive()) is not None:
+            if frame[0] == STDOUT:
+                await response.write(frame[1])
+    except StreamClosed:
+        # The response has already started, so close the connection to signal the error.
+        response.force_close()

@@ -1,0 +1,60 @@
+"""Print and apply provisioning steps, with support for `--dry-run` and `-o json`."""
+
+import argparse
+import json
+from collections.abc import Sequence
+from dataclasses import asdict
+
+from edgekube.board.base import REBOOT, PreflightFailure
+from edgekube.provision.steps import Step, UndoLog
+from edgekube.provision.systemd import RestartUnit
+
+
+def add_output(parser: argparse.ArgumentParser) -> None:
+    """Add the `-o` option to `parser`."""
+    parser.add_argument(
+        "-o", "--output", choices=("json",), help="print the result in a machine-readable format"
+    )
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Add the `--dry-run` and `-o` options to `parser`."""
+    parser.add_argument("--dry-run", action="store_true", help="print what would change, and change nothing")
+    add_output(parser)
+
+
+def apply_steps(steps: Sequence[Step], options: argparse.Namespace, *, log: UndoLog | None = None) -> None:
+    """Print and apply each step. In a dry run, print the step's diff instead of applying it.
+
+    Args:
+        steps: The planned changes.
+        options: The parsed `--dry-run` and `-o` options.
+        log: If given, the steps are recorded in it so that they can be undone.
+    """
+    for step in steps:
+        if not options.output:
+            print(
+                f"{step.summary} (dry run)\n{step.diff()}".rstrip("\n") if options.dry_run else step.summary,
+                flush=True,
+            )
+        if options.dry_run:
+            continue
+        if log is None:
+            step.apply()
+        else:
+            log.apply([step])
+    if not steps and not options.output:
+        print("nothing to change")
+
+
+def print_json(steps: Sequence[Step], problems: Sequence[PreflightFailure] = ()) -> None:
+    """Print the steps and the detected problems as JSON."""
+    result = {
+        "changed": bool(steps),
+        "steps": [step.summary for step in steps],
+        "diff": "".join(step.diff() for step in steps),
+        "restarted": [step.unit for step in steps if isinstance(step, RestartUnit)],
+        "problems": [asdict(problem) for problem in problems],
+        "reboot_required": any(problem.fix == REBOOT for problem in problems),
+    }
+    print(json.dumps(result, indent=2))

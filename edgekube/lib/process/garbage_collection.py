@@ -1,0 +1,74 @@
+"""Controls when Python's cyclic garbage collector runs in the server.
+
+The server cannot handle requests during a collection, so full collections are kept rare.
+"""
+
+import asyncio
+import gc
+import sys
+import time
+from collections.abc import Mapping
+
+YOUNG_THRESHOLD = 2_000
+"""The gc.set_threshold value for the youngest generation, chosen to keep its collections short."""
+MIDDLE_THRESHOLD = 0
+"""The threshold for the middle generation, chosen to keep its collections short."""
+OLD_THRESHOLD = 150
+"""The threshold for the oldest generation.
+
+An API object consists of about 100 containers and has no cycles. With Python's default thresholds, the
+collector would scan all objects of a fleet again and again.
+"""
+NEVER = 1 << 30
+GROWTH = 1.1
+"""The factor of heap growth since the last full collection at which one runs when the server is idle."""
+URGENT_GROWTH = 1.5
+"""The factor of heap growth at which a full collection runs even if the server is busy."""
+CHECK_INTERVAL_SECONDS = 5.0
+IDLE_SHARE = 0.1
+"""The event loop counts as idle if it used less than this share of CPU time during the last check interval.
+"""
+
+
+def configure() -> "FullCollections":
+    """Install the garbage collection policy in this process, and return it."""
+    gc.callbacks.append(collections := FullCollections())
+    gc.collect()
+    gc.freeze()  # Modules are never freed, and would be half of a full collection's work.
+    return collections
+
+
+class FullCollections:
+    """Allows a full garbage collection only after the heap has grown, preferably when idle.
+
+    A full collection cannot be done incrementally. Python schedules it by the number of objects that reached
+    the oldest generation, even if they have all been freed since, like the items of a large list response.
+    The heap also grows most when the server is busiest, and those objects are not garbage.
+    """
+
+    def __init__(self) -> None:
+        self._blocks = 0
+        self._is_due = False
+
+    def __call__(self, phase: str, info: Mapping[str, int]) -> None:
+        """Update the thresholds after a collection. This is a callback for `gc.callbacks`."""
+        # The count is 0 after a full collection. Counting blocks takes too long to do it every time.
+        if phase != "stop" or info["generation"] == 0 or gc.get_count()[2] % OLD_THRESHOLD:
+            return
+        blocks = sys.getallocatedblocks()
+        self._blocks = blocks if info["generation"] == 2 else min(blocks, self._blocks)
+        self._is_due = blocks >= self._blocks * GROWTH
+        gc.set_threshold(
+            YOUNG_THRESHOLD,
+            MIDDLE_THRESHOLD,
+            OLD_THRESHOLD if blocks >= self._blocks * URGENT_GROWTH else NEVER,
+        )
+
+    def collect_when_idle(self, loop: asyncio.AbstractEventLoop, previous_cpu_seconds: float = 0.0) -> None:
+        """Run a full collection if one is due and the event loop is idle, and repeat periodically.
+
+        `previous_cpu_seconds` is the thread's CPU time at the previous check.
+        """
+        if self._is_due and time.thread_time() - previous_cpu_seconds < IDLE_SHARE * CHECK_INTERVAL_SECONDS:
+            gc.collect()
+        loop.call_later(CHECK_INTERVAL_SECONDS, self.collect_when_idle, loop, time.thread_time())

@@ -1,0 +1,47 @@
+"""Let the node of `edgekube up` join again after its Node object was deleted."""
+
+import contextlib
+import os
+import signal
+from pathlib import Path
+
+from edgekube.config.paths import AgentPaths
+from edgekube.machine.sandbox import MachineRef
+from edgekube.provision.systemd import RestartUnit
+from edgekube.provision.units import unit_name
+
+AGENT_CMDLINE = b"\0edgekube.cli.main\0agent\0"
+
+
+def forget_membership(paths: AgentPaths, machine: MachineRef | None) -> bool:
+    """Delete the node's membership and restart its agent, so that the node joins again.
+
+    Only root on the server's own machine can do this. Any other removed node needs a new token from an
+    administrator.
+
+    Args:
+        paths: The paths of the agent's files.
+        machine: The supervisor that restarts the agent, or None if systemd runs it.
+
+    Returns:
+        True if there was a membership to delete.
+    """
+    try:
+        paths.membership.unlink()
+    except FileNotFoundError:
+        return False
+    if machine is None:
+        RestartUnit(unit_name("agent")).apply()
+        return True
+    for pid in _children(machine.pid):
+        with contextlib.suppress(OSError):
+            if AGENT_CMDLINE in Path(f"/proc/{pid}/cmdline").read_bytes():
+                os.kill(pid, signal.SIGTERM)
+    return True
+
+
+def _children(pid: int) -> list[int]:
+    try:
+        return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    except OSError:
+        return []

@@ -1,0 +1,239 @@
+"""Record which images were pulled from a registry, and with which credentials.
+
+This implements KEP-2535 (KubeletEnsureSecretPulledImages). A pod may use a local image only if it was pulled
+anonymously or with credentials that the pod also has. All pods may use images that the agent did not pull,
+for example after a manual `podman pull`. This matches the kubelet's default policy,
+NeverVerifyPreloadedImages.
+
+The records are stored on disk, with credentials as salted hashes. A pull that changes nothing causes no
+write.
+"""
+
+import asyncio
+import hashlib
+import logging
+import secrets
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from edgekube.lib.clock import Clock
+from edgekube.lib.filesystem.files import write_atomic
+from edgekube.runtime.base import ImageInfo, RegistryCredentials
+from edgekube.runtime.registry.reference import parse_reference
+
+log = logging.getLogger(__name__)
+
+MAX_CACHED_HASHES = 64
+"""The number of credential hashes that are cached in memory.
+
+Hashing deliberately takes 10 to 100 ms, so that a stolen file does not reveal passwords.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class PullLogin:
+    """Registry credentials, and the UID of the Secret that contains them."""
+
+    credentials: RegistryCredentials
+    secret: str = ""
+
+
+class RepositoryAccess(msgspec.Struct, frozen=True):
+    """The access rights to an image under one repository name."""
+
+    anyone: bool = False
+    """Whether the image was pulled without pod credentials, so that every pod may use it."""
+    logins: frozenset[str] = frozenset()
+    """The hashes of the credentials that pulled the image."""
+    secrets: frozenset[str] = frozenset()
+    """The UIDs of the Secrets that held these credentials.
+
+    As in Kubernetes, rotating a password does not require a new pull.
+    """
+
+
+class PulledImage(msgspec.Struct, frozen=True):
+    """The time of an image's first pull (Unix seconds), and its access rights by repository."""
+
+    time: float
+    access: dict[str, RepositoryAccess] = {}
+
+
+class _Records(msgspec.Struct):
+    """The contents of the records file."""
+
+    salt: str
+    images: dict[str, PulledImage] = {}
+    names: set[str] = set()
+    """All names for which a pull was started.
+
+    If such an image has no record, a crash interrupted its pull.
+    """
+    preloaded: dict[str, str] = {}
+    """The IDs of the preloaded public images that these names referred to before their first pull."""
+
+
+class PulledImages:
+    """The pull records of one node.
+
+    If the records file is unreadable, access to every image is verified with its registry again.
+    """
+
+    def __init__(self, path: Path, clock: Clock) -> None:
+        self._path = path
+        self._clock = clock
+        self._writing = asyncio.Lock()
+        self._pulling: set[str] = set()
+        self._hashes: dict[RegistryCredentials, str] = {}
+        self._damaged = False
+        self._records = self._load()
+
+    def __contains__(self, image: str) -> bool:
+        return image in self._records.images
+
+    def at(self, image: str) -> float | None:
+        """Return when the image with this ID was pulled, or None if the agent did not pull it."""
+        found = self._records.images.get(image)
+        return found.time if found else None
+
+    async def may_use(self, image: str, identity: str, logins: Sequence[PullLogin]) -> bool:
+        """Return whether a pod may use a local image without pulling it again.
+
+        Args:
+            image: The name by which the pod refers to the image.
+            identity: The ID of the local image.
+            logins: The pod's credentials for the image's registry.
+        """
+        reference = parse_reference(image)
+        record = self._records.images.get(identity)
+        if self._records.preloaded.get(reference.exact) == identity:
+            return True
+        if record is None:
+            return not self._damaged and reference.exact not in self._records.names
+        access = record.access.get(reference.repository)
+        if access is None:
+            return False
+        if access.anyone or any(login.secret in access.secrets for login in logins if login.secret):
+            return True
+        return any([await self._hash(login.credentials) in access.logins for login in logins])
+
+    async def begin(self, image: str, *, public: ImageInfo | None = None) -> None:
+        """Record that a pull is about to start. Call this before any data is downloaded.
+
+        Args:
+            image: The name of the image.
+            public: A local image with this name that all pods may use. It stays public regardless of how the
+                pull ends.
+
+        Raises:
+            OSError: The records cannot be written.
+        """
+        name = parse_reference(image).exact
+        self._pulling.add(name)
+        if name not in self._records.names:
+            if public is not None and self._is_preloaded(public, name):
+                self._records.preloaded[name] = public.id
+            self._records.names.add(name)
+            try:
+                await self._write()
+            except OSError:
+                self._records.names.discard(name)
+                raise
+
+    async def add(self, image: str, identity: str, login: PullLogin | None) -> None:
+        """Record a successful pull and the credentials that it used.
+
+        If the disk is full, the record is lost and the agent contacts the registry again after a restart.
+
+        Args:
+            image: The name that was pulled.
+            identity: The ID of the pulled image.
+            login: The credentials, or None for an anonymous pull.
+        """
+        reference = parse_reference(image)
+        identity = identity.removeprefix("sha256:")
+        self._pulling.discard(reference.exact)
+        record = self._records.images.get(identity) or PulledImage(float(int(self._clock())))
+        access = record.access.get(reference.repository, RepositoryAccess())
+        if login is None:
+            access = msgspec.structs.replace(access, anyone=True)
+        else:
+            access = msgspec.structs.replace(
+                access,
+                logins=access.logins | {await self._hash(login.credentials)},
+                secrets=access.secrets | {login.secret} - {""},
+            )
+        updated = PulledImage(record.time, record.access | {reference.repository: access})
+        if self._records.images.get(identity) != updated:
+            self._records.images[identity] = updated
+            await self._try_write()
+
+    async def keep(self, images: Iterable[ImageInfo]) -> None:
+        """Delete the records of all images except the given ones."""
+        images = tuple(images)
+        present_ids = {image.id for image in images}
+        names = {parse_reference(name).exact for image in images for name in (*image.names, *image.digests)}
+        removed_ids = self._records.images.keys() - present_ids
+        stale = self._records.names - names - self._pulling
+        if removed_ids or stale:
+            self._records.names -= stale
+            self._records.preloaded = {
+                name: image_id
+                for name, image_id in self._records.preloaded.items()
+                if image_id in present_ids
+            }
+            for identity in removed_ids:
+                del self._records.images[identity]
+            await self._try_write()
+
+    def _is_preloaded(self, image: ImageInfo, name: str) -> bool:
+        """Distinguish a preloaded image from an unrecorded pull of another name with the same digest."""
+        tags, digests = (
+            {parse_reference(reference).exact for reference in references}
+            for references in (image.names, image.digests)
+        )
+        pulled = (tags | digests) & self._records.names
+        return name in tags - digests or all(
+            self._records.preloaded.get(reference) == image.id for reference in pulled
+        )
+
+    async def _hash(self, login: RegistryCredentials) -> str:
+        digest = self._hashes.get(login)
+        if digest is None:
+            text = f"{login.username}:{login.password}".encode()
+            salt = bytes.fromhex(self._records.salt)
+            derived_key = await asyncio.to_thread(
+                hashlib.scrypt, text, salt=salt, n=1 << 12, r=8, p=1, dklen=16
+            )
+            digest = self._hashes[login] = derived_key.hex()
+            if len(self._hashes) > MAX_CACHED_HASHES:
+                del self._hashes[next(iter(self._hashes))]
+        return digest
+
+    def _load(self) -> _Records:
+        try:
+            return msgspec.json.decode(self._path.read_bytes(), type=_Records)
+        except FileNotFoundError:
+            pass
+        except (OSError, msgspec.DecodeError) as error:
+            log.error(  # noqa: TRY400 - expected
+                "cannot read %s: %s; access to all images will be verified with their registries again",
+                self._path,
+                error,
+            )
+            self._damaged = True
+        return _Records(secrets.token_hex(16))
+
+    async def _try_write(self) -> None:
+        try:
+            await self._write()
+        except OSError as error:
+            log.warning("%s: %s", self._path, error.strerror)
+
+    async def _write(self) -> None:
+        async with self._writing:
+            data = msgspec.json.encode(self._records, order="deterministic")
+            await asyncio.to_thread(write_atomic, self._path, data)

@@ -1,0 +1,47 @@
+"""Tests when full garbage collections run, by counting them in a separate process."""
+
+import subprocess
+import sys
+
+PROGRAM = """
+import gc
+from edgekube.lib.process.garbage_collection import OLD_THRESHOLD, YOUNG_THRESHOLD, configure
+
+def full_collections(work):
+    before = gc.get_stats()[2]["collections"]
+    for _ in range(2 * OLD_THRESHOLD):
+        work([[] for _ in range(3 * YOUNG_THRESHOLD)])
+    return gc.get_stats()[2]["collections"] - before
+
+heap = list(range(200_000))
+configure()
+print(full_collections(len), full_collections(lambda items: items.append(items)))
+"""
+
+
+def test_full_python_garbage_collection_runs_only_when_reference_cycles_accumulate():
+    freed, cycles = map(int, subprocess.check_output([sys.executable, "-c", PROGRAM]).split())
+    assert freed == 0 < cycles
+
+
+GROWING = """
+import asyncio, gc, sys, time
+from edgekube.lib.process import garbage_collection as policy
+
+collections = policy.configure()
+kept = []
+policy.OLD_THRESHOLD = 2
+policy.YOUNG_THRESHOLD = 100
+gc.collect()
+before = gc.get_stats()[2]["collections"]
+blocks = sys.getallocatedblocks()
+while sys.getallocatedblocks() < 1.45 * blocks:
+    kept.append([[] for _ in range(100)])
+for worked in (policy.CHECK_INTERVAL_SECONDS, 0, 0):
+    collections.collect_when_idle(asyncio.SelectorEventLoop(), time.thread_time() - worked)
+    print(gc.get_stats()[2]["collections"] - before)
+"""
+
+
+def test_grown_heap_is_garbage_collected_once_when_the_server_is_idle():
+    assert subprocess.check_output([sys.executable, "-c", GROWING]).split() == [b"0", b"1", b"1"]
